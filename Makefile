@@ -82,7 +82,7 @@ test-swarm-long: .venv/.test
 # what is missing; elsewhere a test whose program is missing is left out, and says so. Screenshots: .screenshots
 test-ops: ops-programs
 	@test "$$(id -u)" != 0 || export SMTPRAFT_REQUIRE_PROGRAMS=1; PATH="$(CURDIR)/$(BIN):$$PATH" SMTPRAFT_SCREENSHOTS="$${SMTPRAFT_SCREENSHOTS:-$(CURDIR)/.screenshots}" \
-		$(BIN)/python -m pytest -m ops tests/ops $(ARGS)
+		$(BIN)/python -m pytest -m ops tests/ops tests/integration/test_dovecot_logins.py $(ARGS)
 
 ops-programs: .venv/.ops mail-programs
 	@command -v prometheus promtool haproxy chromium openssl git >/dev/null \

@@ -27,7 +27,7 @@ settings.register_profile("thorough", settings.get_profile("smtpraft"), derandom
 settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "smtpraft"))
 
 # No test asks a name server, nor does a process that one starts: glibc sends a question so many times (resolv.conf(5)).
-# /etc/hosts still answers. `tests.fault.far_side.resolving` takes this away where a server on loopback is to be asked.
+# /etc/hosts still answers. `tests.rig.servers.far_side.resolving` takes this away for a server on loopback.
 os.environ["RES_OPTIONS"] = "attempts:0"
 
 MADE_OF = Path(__file__).parents[1] / "build" / "compiled-from.json"

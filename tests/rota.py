@@ -84,5 +84,10 @@ def main() -> int:
     return 0
 
 
+def workers_in_turn(path: Path, number: int) -> int:
+    """Return how many workers a node has in this file's tests while `number` is the rota's number."""
+    return (sorted(path.parent.glob("test_*.py")).index(path) + number) % 2
+
+
 if __name__ == "__main__":
     sys.exit(main())

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.internet.namespace import own_network
-from tests.ops.previous import ROOT, build_previous
+from tests.rig.cluster.previous import ROOT, build_previous
+from tests.rig.namespace import own_network
 
 from .sites import ADDRESSES
 

@@ -18,7 +18,7 @@ from typing import IO, Final
 
 from smtpraft.cluster.network.distance import advised_timeout_ms
 from smtpraft.demo.nodes import DemoNode
-from tests.fault.cluster import Stage
+from tests.rig.cluster.nodes import Stage
 
 ADDRESSES: Final = [f"10.9.0.{number}" for number in range(1, 6)]
 _TUNSETIFF: Final = 0x400454CA

@@ -15,10 +15,10 @@ from statistics import median
 import pytest
 
 from smtpraft.bench.load import send_mail
-from tests.fault.cluster import log_of
-from tests.fault.journal import Fault
-from tests.fault.talk import Talk
-from tests.waiting import until
+from tests.rig.cluster.journal import Fault
+from tests.rig.cluster.nodes import log_of
+from tests.rig.smtp_client import RawClient
+from tests.rig.waiting import until
 
 from .sites import enlarge_buffers, running
 
@@ -47,14 +47,14 @@ async def next_250_s(stage, since, nodes):
 
 async def probe_s(stage, nodes, fault):
     """Return the time from `fault` to the 250 at each of these nodes, for final dots that leave right after it."""
-    async with Talk(nodes[0], stage.journal) as one, Talk(nodes[1], stage.journal) as other:
-        for talk in (one, other):
-            talk.write(await talk.begin(SMALL))
+    async with RawClient(nodes[0], stage.journal) as one, RawClient(nodes[1], stage.journal) as other:
+        for client in (one, other):
+            client.write(await client.begin(SMALL))
         began = time.monotonic()
         fault()
 
-        async def end(talk):
-            assert (await talk.end()).startswith("250 ")
+        async def end(client):
+            assert (await client.end()).startswith("250 ")
             return time.monotonic() - began
 
         return await asyncio.gather(end(one), end(other))
@@ -166,13 +166,13 @@ async def test_small_mail_passes_a_large_message_on_a_thin_line(builds, is_bench
         async with running(package, 20) as sites:
             stage, leader = sites.stage, await sites.cluster.leader()
             sites.lines(20, mbit=10)
-            async with steady(stage, [leader]) as load, Talk(leader, stage.journal) as talk:
+            async with steady(stage, [leader]) as load, RawClient(leader, stage.journal) as client:
                 await load.wait_acknowledged(20)
                 began = time.monotonic()
-                reply = await talk.send(LARGE)
+                reply = await client.send(LARGE)
                 took_s = time.monotonic() - began
                 await load.finish()
-            longest_s[name] = max(a.at - a.sent_at for a in stage.journal.answers if a.attempt != talk.attempt)
+            longest_s[name] = max(a.at - a.sent_at for a in stage.journal.answers if a.attempt != client.attempt)
             print(f"10 Mbit/s, {name}: {reply[:3]} to 5 MB after {took_s:.1f} s; small mail {longest_s[name]:.2f} s")
     assert reply.startswith("250 ")
     if is_benchmark:

@@ -14,8 +14,9 @@ import pytest
 import uvloop
 
 from tests import rota
+from tests.rig.cluster.nodes import Cluster
+from tests.rota import workers_in_turn
 
-from .cluster import Cluster
 from .figures import Figures
 
 _HERE: Final = Path(__file__).parent
@@ -52,11 +53,6 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker(pytest.mark.slow)
             item.add_marker(pytest.mark.other_half)
     items[:] = [item for item in items if item not in left_out]
-
-
-def workers_in_turn(path: Path, number: int) -> int:
-    """Return how many workers a node has in this file's tests while `number` is the rota's number."""
-    return (sorted(_HERE.glob("test_*.py")).index(path) + number) % 2
 
 
 def _workers_by_fixture(item: pytest.Item) -> int | None:

@@ -12,7 +12,7 @@ from typing import Final, Self
 
 from smtpraft.demo.nodes import DemoNode
 from smtpraft.simulator.checkers.linearizability import ABSENT, Delete, Get, KeyValueCall, Operation, Put
-from tests.waiting import until
+from tests.rig.waiting import until
 
 TIMEOUT_S: Final = 3.0  # longer than the pauses: a node that wakes answers what it was asked meanwhile
 NEVER: Final = frozenset(

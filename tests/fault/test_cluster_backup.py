@@ -5,8 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-import subprocess
-import sys
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -16,33 +14,15 @@ import pytest
 from smtpraft.client.api import ApiClient
 from smtpraft.demo.nodes import DemoCluster, DemoNode
 from smtpraft.spool.records import Space
-from tests.waiting import until
-
-from .cluster import Stage
-from .state import at_one_index, difference, read_state
-from .town import Line
+from tests.rig.cluster.accounts import Line
+from tests.rig.cluster.commands import config_of, smtpraft
+from tests.rig.cluster.nodes import Stage
+from tests.rig.cluster.state import at_one_index, difference, read_state
+from tests.rig.waiting import until
 
 pytestmark = [pytest.mark.fault, pytest.mark.timeout(180), pytest.mark.usefixtures("workers")]
 
 QUEUED: Final = 60
-
-
-async def smtpraft(*arguments: str | Path) -> tuple[int, str, str]:
-    """Run a command; return its exit status, what it said and what it complained of."""
-    environ = {name: value for name, value in os.environ.items() if not name.startswith("SMTPRAFT_")}
-    process = await asyncio.to_thread(
-        subprocess.run,
-        [sys.executable, "-m", "smtpraft", *map(str, arguments)],
-        capture_output=True,
-        text=True,
-        timeout=60,
-        env=environ,
-    )
-    return process.returncode, process.stdout, process.stderr
-
-
-def config_of(node: DemoNode) -> Path:
-    return node.directory / "smtpraft.toml"
 
 
 def new_cluster(directory: Path, sink_port: int, count: int) -> DemoCluster:

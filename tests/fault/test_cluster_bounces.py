@@ -10,9 +10,8 @@ from typing import Final
 import pytest
 
 from smtpraft.demo.book import AttemptOutcome
-
-from .cluster import Stage
-from .journal import Origin
+from tests.rig.cluster.journal import Origin
+from tests.rig.cluster.nodes import Stage
 
 pytestmark = [pytest.mark.fault, pytest.mark.timeout(180), pytest.mark.usefixtures("workers")]
 

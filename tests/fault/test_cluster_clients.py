@@ -10,9 +10,8 @@ from typing import Final
 import pytest
 
 from smtpraft.demo.book import AttemptOutcome
-
-from .cluster import Stage
-from .talk import Talk
+from tests.rig.cluster.nodes import Stage
+from tests.rig.smtp_client import RawClient
 
 pytestmark = [pytest.mark.fault, pytest.mark.timeout(180), pytest.mark.usefixtures("workers")]
 
@@ -22,25 +21,25 @@ TRICKLE_S: Final = 0.01
 
 async def hang_up_after_the_dot(stage: Stage, number: int, *, reset: bool) -> str:
     node = stage.cluster.nodes[number % len(stage.cluster.nodes)]
-    async with Talk(node, stage.journal) as talk:
-        talk.write(await talk.begin(b"Subject: hangs up\r\n\r\n" + (b"x" * 98 + b"\r\n") * number))
-        talk.write(b".\r\n")
-        await talk.writer.drain()
-        talk.hang_up(reset=reset)
-        talk.close(AttemptOutcome.UNKNOWN)
-        return talk.attempt
+    async with RawClient(node, stage.journal) as client:
+        client.write(await client.begin(b"Subject: hangs up\r\n\r\n" + (b"x" * 98 + b"\r\n") * number))
+        client.write(b".\r\n")
+        await client.writer.drain()
+        client.hang_up(reset=reset)
+        client.close(AttemptOutcome.UNKNOWN)
+        return client.attempt
 
 
 async def hang_up_before_the_dot(stage: Stage, number: int) -> str:
     node = stage.cluster.nodes[number % len(stage.cluster.nodes)]
-    async with Talk(node, stage.journal) as talk:
-        talk.write(await talk.begin(b"Subject: never ends\r\n\r\n" + b"x" * 500 + b"\r\n"))
+    async with RawClient(node, stage.journal) as client:
+        client.write(await client.begin(b"Subject: never ends\r\n\r\n" + b"x" * 500 + b"\r\n"))
         if number % 2:
-            talk.write(b".\r")
-        await talk.writer.drain()
-        talk.hang_up(reset=number % 3 == 0)
-        talk.close(AttemptOutcome.BROKEN_OFF)
-        return talk.attempt
+            client.write(b".\r")
+        await client.writer.drain()
+        client.hang_up(reset=number % 3 == 0)
+        client.close(AttemptOutcome.BROKEN_OFF)
+        return client.attempt
 
 
 async def test_clients_that_hang_up(directory: Path) -> None:
@@ -83,21 +82,21 @@ async def test_a_client_that_trickles_through_a_failover_gets_its_250(directory:
         stuffed = text.replace(b"\r\n.", b"\r\n..")
 
         async def trickle(number: int) -> str:
-            async with Talk(survivors[number % 2], stage.journal) as talk:
-                content = talk.open(text)
+            async with RawClient(survivors[number % 2], stage.journal) as client:
+                content = client.open(text)
                 for line in (b"MAIL FROM:<slow@demo.example>\r\n", b"RCPT TO:<somebody@demo.example>\r\n", b"DATA\r\n"):
-                    await slowly(talk, line)
-                    reply = await talk.reply()
+                    await slowly(client, line)
+                    reply = await client.reply()
                     assert reply.startswith(("2", "3")), reply
-                await slowly(talk, content.removesuffix(text) + stuffed)
-                await slowly(talk, b".\r\n"[:-1])
-                talk.write(b"\n")
-                return await talk.answered()
+                await slowly(client, content.removesuffix(text) + stuffed)
+                await slowly(client, b".\r\n"[:-1])
+                client.write(b"\n")
+                return await client.answered()
 
-        async def slowly(talk: Talk, data: bytes) -> None:
+        async def slowly(client: RawClient, data: bytes) -> None:
             while data:
                 size = source.randint(1, 3)
-                talk.write(data[:size])
+                client.write(data[:size])
                 data = data[size:]
                 await asyncio.sleep(TRICKLE_S)
 

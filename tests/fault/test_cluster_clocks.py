@@ -15,12 +15,11 @@ import pytest
 from smtpraft.client.api import ApiClient
 from smtpraft.cluster.base.level import LEVEL
 from smtpraft.demo.nodes import DemoNode
-from tests.integration.sinks import OK, Sink
-from tests.integration.test_admin_site import daemon
-from tests.waiting import until
-
-from .cluster import Stage, log_of
-from .test_cluster_commands import typed
+from tests.rig.cluster.commands import typed_at
+from tests.rig.cluster.daemon import daemon
+from tests.rig.cluster.nodes import Stage, log_of
+from tests.rig.servers.smtp_server import OK, Sink
+from tests.rig.waiting import until
 
 pytestmark = [pytest.mark.fault, pytest.mark.timeout(240), pytest.mark.usefixtures("workers")]
 
@@ -137,7 +136,7 @@ async def test_no_wall_clock_makes_mail_older(directory: Path) -> None:
         spread_ms = max(due.values()) - min(due.values())
         assert spread_ms < 1000 * HOUR_S / 2, "the cluster's time has jumped between the old and the new"
         open_again = True
-        assert (await typed(right.admin_port, "queue", "flush"))[0] == 0
+        assert (await typed_at(right.admin_port, "queue", "flush"))[0] == 0
         await sink.wait_received(count, 60)
         for node in nodes:
             assert "Expiration" not in log_of(node)
@@ -182,8 +181,8 @@ async def test_a_message_has_one_age_on_all_nodes_after_an_outage_and_after_the_
             clocks.set(node, 0)
         await until(is_a_day_old)
         port = nodes[1].admin_port
-        assert "Deleted: 0" in (await typed(port, "queue", "delete", "--until", "25h"))[1]
-        assert "Deleted: 1" in (await typed(port, "queue", "delete", "--until", "23h"))[1]
+        assert "Deleted: 0" in (await typed_at(port, "queue", "delete", "--until", "25h"))[1]
+        assert "Deleted: 1" in (await typed_at(port, "queue", "delete", "--until", "23h"))[1]
 
 
 async def test_the_queue_of_an_idle_node_learns_how_long_its_machine_was_off(tmp_path: Path) -> None:

@@ -3,29 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-import smtplib
-import sys
 from pathlib import Path
 
 import pytest
 
-from .cluster import Stage
+from tests.rig.cluster.commands import typed_at
+from tests.rig.cluster.nodes import Stage
+from tests.rig.smtp_client import send
 
 pytestmark = [pytest.mark.fault, pytest.mark.timeout(120), pytest.mark.usefixtures("workers")]
-
-
-async def typed(port: int, *words: str) -> tuple[int, str, str]:
-    command = (sys.executable, "-m", "smtpraft", *words, "--endpoints", f"127.0.0.1:{port}")
-    pipe = asyncio.subprocess.PIPE
-    process = await asyncio.create_subprocess_exec(*command, stdout=pipe, stderr=pipe)
-    output, errors = await process.communicate()
-    assert process.returncode is not None
-    return process.returncode, output.decode(), errors.decode()
-
-
-def send(port: int) -> None:
-    with smtplib.SMTP("127.0.0.1", port, timeout=30) as client:
-        client.sendmail("a@example.org", ["b@example.net"], b"Subject: x\r\n\r\nhello\r\n")
 
 
 async def test_without_a_majority_reads_tell_what_one_node_knows(tmp_path: Path) -> None:
@@ -35,8 +21,8 @@ async def test_without_a_majority_reads_tell_what_one_node_knows(tmp_path: Path)
         left, *others = stage.cluster.nodes
         port = left.admin_port
         await asyncio.to_thread(send, left.smtp_port)
-        assert (await typed(port, "kv", "put", "K", "V"))[0] == 0
-        status, output, errors = await typed(port, "queue", "list")
+        assert (await typed_at(port, "kv", "put", "K", "V"))[0] == 0
+        status, output, errors = await typed_at(port, "queue", "list")
         assert (status, "b@example.net" in output, errors) == (0, True, "")
         message = output.splitlines()[1].split()[0].rstrip("!")
         stage.kill(*others)
@@ -53,16 +39,16 @@ async def test_without_a_majority_reads_tell_what_one_node_knows(tmp_path: Path)
             (("kv", "list"), "K", 75),
             (("kv", "get", "K", "--stale"), "V", 0),
         )
-        answers = await asyncio.gather(*(typed(port, *words) for words, _, _ in cases))  # each waits for a majority
+        answers = await asyncio.gather(*(typed_at(port, *words) for words, _, _ in cases))  # each waits for a majority
         for (words, expected, exit_status), (status, output, errors) in zip(cases, answers, strict=True):
             assert (status, expected in output) == (exit_status, True), (words, status, output, errors)
             marked = "this is the local state of" in errors
             assert marked == (words[0] in ("queue", "member", "kv") and "--stale" not in words), (words, errors)
-        _, _, errors = await typed(port, "status")
+        _, _, errors = await typed_at(port, "status")
         assert f"{left.id} has no majority, and accepts no mail: it needs 2 of 3 voters" in errors
         assert f"cannot reach {others[0].id}, {others[1].id}" in errors
-        _, output, _ = await typed(port, "check", "queue")
+        _, output, _ = await typed_at(port, "check", "queue")
         assert f"no majority: local state of {left.id}" in output
-        status, _, errors = await typed(port, "queue", "delete", message)
+        status, _, errors = await typed_at(port, "queue", "delete", message)
         assert status == 75, "a change needs a majority"
         assert "this is the local state of" not in errors

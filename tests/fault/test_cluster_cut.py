@@ -9,11 +9,11 @@ from typing import Final
 import pytest
 
 from smtpraft.demo.nodes import DemoNode
-from tests.waiting import until
+from tests.rig.cluster.nodes import Stage
+from tests.rig.waiting import until
 
-from .cluster import Stage
 from .links import Links
-from .test_cluster_outages import moved_or_gone
+from .owners import moved_or_gone
 
 pytestmark = [pytest.mark.fault, pytest.mark.timeout(120), pytest.mark.usefixtures("workers")]
 

@@ -12,13 +12,13 @@ import pytest
 from smtpraft.client.exits import Exit
 from smtpraft.demo.nodes import DemoNode
 from smtpraft.storage.writer import VOUCH_AFTER_S
-from tests.waiting import until
+from tests.rig.cluster.journal import Fault
+from tests.rig.cluster.nodes import PATIENT, WAIT_S, Stage
+from tests.rig.smtp_client import RawClient
+from tests.rig.waiting import until
 
-from .cluster import PATIENT, WAIT_S, Stage
 from .figures import Figures
-from .journal import Fault
 from .syscalls import Strace
-from .talk import Talk
 
 pytestmark = [pytest.mark.fault, pytest.mark.timeout(180), pytest.mark.usefixtures("workers")]
 
@@ -90,8 +90,8 @@ async def test_a_log_that_is_refused_every_write_takes_no_mail_and_resumes_by_it
 
 
 async def replies(stage: Stage, node: DemoNode, beginning: str) -> bool:
-    async with Talk(node, stage.journal) as talk:
-        return (await talk.say("MAIL FROM:<a@demo.example>")).startswith(beginning)
+    async with RawClient(node, stage.journal) as client:
+        return (await client.say("MAIL FROM:<a@demo.example>")).startswith(beginning)
 
 
 async def test_a_leader_whose_disk_hangs_is_replaced(directory: Path, figures: Figures) -> None:
@@ -152,10 +152,10 @@ async def test_the_clients_of_a_node_with_a_slow_disk_do_not_wait_for_it(directo
         trace = directory / "trace"
         async with (
             Strace([slow], trace, inject=f"fdatasync:delay_enter={FOR_GOOD_US}", only=log_files(slow)),
-            Talk(slow, stage.journal) as talk,
+            RawClient(slow, stage.journal) as client,
         ):
             for _ in range(11):
-                assert (await talk.send()).startswith("250 ")
+                assert (await client.send()).startswith("250 ")
             await until(lambda: "fdatasync(" in trace.read_text(), "a sync has begun")
             assert " = 0" not in trace.read_text()
         await stage.settle()

@@ -11,9 +11,9 @@ from typing import Final
 import pytest
 
 from smtpraft.demo.nodes import DemoNode
-from tests.waiting import until
+from tests.rig.cluster.nodes import Stage
+from tests.rig.waiting import until
 
-from .cluster import Stage
 from .figures import Figures
 from .links import Links
 

@@ -10,11 +10,10 @@ from typing import Final
 import pytest
 
 from smtpraft.client.api import ApiClient
-from tests.waiting import LIMIT_S, until
-
-from .cluster import PATIENT, Stage, log_of
-from .members import succeed, wipe
-from .tapped import Tapped, wait_encrypted
+from tests.rig.cluster.membership import succeed, wipe
+from tests.rig.cluster.nodes import PATIENT, Stage, log_of
+from tests.rig.cluster.tapped import Tapped, wait_encrypted
+from tests.rig.waiting import LIMIT_S, until
 
 pytestmark = [pytest.mark.fault, pytest.mark.timeout(180), pytest.mark.usefixtures("workers")]
 

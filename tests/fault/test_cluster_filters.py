@@ -12,12 +12,12 @@ import pytest
 
 from smtpraft.demo.book import ID_FIELD
 from smtpraft.demo.nodes import DemoNode
-from tests.integration import faulty_handler
-from tests.waiting import until
+from tests.rig import faulty_handler
+from tests.rig.cluster.nodes import PATIENT, Stage, log_of
+from tests.rig.smtp_client import RawClient
+from tests.rig.waiting import until
 
-from .cluster import PATIENT, Stage, log_of
 from .filtering import EXPECTED, send_fault
-from .talk import Talk
 
 pytestmark = [pytest.mark.fault, pytest.mark.timeout(600)]
 
@@ -79,8 +79,8 @@ async def test_faulty_handlers_cost_only_a_451(directory: Path, workers: int, ro
         assert node.process is not None
         node.process.send_signal(signal.SIGHUP)
         await until(lambda: not any(map(runs, before)), "SIGHUP ends the old filter processes")
-        async with Talk(node, journal) as talk:
-            assert (await talk.say("MAIL FROM:<>")).startswith(("250", "451"))
+        async with RawClient(node, journal) as client:
+            assert (await client.say("MAIL FROM:<>")).startswith(("250", "451"))
         left = filter_processes(node)
         assert left
         for pid in left:

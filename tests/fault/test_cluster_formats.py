@@ -29,8 +29,7 @@ from smtpraft.storage.segments.segment import (
     encode_segment_header,
 )
 from smtpraft.versions import IDENTITY, NOTES, PROMISES, SEGMENT
-
-from .cluster import Stage
+from tests.rig.cluster.nodes import Stage
 
 pytestmark = [pytest.mark.fault, pytest.mark.timeout(120), pytest.mark.usefixtures("workers")]
 

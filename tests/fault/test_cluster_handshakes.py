@@ -12,9 +12,9 @@ import pytest
 
 from benches.system.tlsload import certificate
 from smtpraft.bench.sink import sink
-from tests.waiting import until
+from tests.rig.cluster.nodes import Stage
+from tests.rig.waiting import until
 
-from .cluster import Stage
 from .figures import Figures
 
 pytestmark = [pytest.mark.fault, pytest.mark.timeout(180), pytest.mark.usefixtures("workers")]

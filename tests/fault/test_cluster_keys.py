@@ -17,8 +17,8 @@ import pytest
 
 from smtpraft.demo.nodes import DemoNode
 from smtpraft.simulator.checkers.linearizability import KeyValueModel, check
+from tests.rig.cluster.nodes import Stage
 
-from .cluster import Stage
 from .figures import Figures
 from .keyload import KeyLoad
 from .links import Links

@@ -15,11 +15,11 @@ import pytest
 import uvloop
 
 from smtpraft.demo.book import AttemptOutcome, Kill
-from tests.waiting import until
+from tests.rig.cluster.journal import Journal
+from tests.rig.cluster.nodes import Stage, log_of
+from tests.rig.waiting import until
 
-from .cluster import Stage, log_of
 from .figures import Figures
-from .journal import Journal
 
 pytestmark = [pytest.mark.fault, pytest.mark.timeout(300)]
 

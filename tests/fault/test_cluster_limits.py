@@ -11,11 +11,11 @@ from pathlib import Path
 import pytest
 
 from smtpraft.demo.nodes import DemoNode
-from tests.waiting import until
+from tests.rig.cluster.accounts import TEAM, Accounts, Line, open_accounts
+from tests.rig.cluster.nodes import PATIENT, log_of
+from tests.rig.waiting import until
 
-from .cluster import PATIENT, log_of
 from .figures import Figures
-from .town import TEAM, Line, Town, open_town
 
 pytestmark = [pytest.mark.fault, pytest.mark.timeout(180)]
 
@@ -42,9 +42,9 @@ async def is_known(node: DemoNode, client: str, senders: itertools.count[int]) -
     return (await try_once(node, client, f"new{next(senders)}")).startswith("250")
 
 
-async def send_until_refused(town: Town, node: DemoNode, user: str) -> int:
+async def send_until_refused(accounts: Accounts, node: DemoNode, user: str) -> int:
     """Send messages of 20 pipelined recipients until one recipient is refused. Return the number accepted."""
-    async with Line("127.0.1.1", town.submissions_port(node), town.tls) as line:
+    async with Line("127.0.1.1", accounts.submissions_port(node), accounts.tls) as line:
         assert (await line.log_in(user)).startswith("235")
         for accepted in itertools.count(0, 20):
             await line.say(f"MAIL FROM:<{user}>")
@@ -59,8 +59,8 @@ async def send_until_refused(town: Town, node: DemoNode, user: str) -> int:
     raise AssertionError
 
 
-async def last_index(town: Town) -> int:
-    indexes = [status["last_index"] for _, status in await town.stage.cluster.statuses() if status is not None]
+async def last_index(accounts: Accounts) -> int:
+    indexes = [status["last_index"] for _, status in await accounts.stage.cluster.statuses() if status is not None]
     return max(index for index in indexes if isinstance(index, int))
 
 
@@ -84,10 +84,10 @@ async def flood(node: DemoNode, networks: range) -> None:
 
 @pytest.mark.parametrize("workers", ["0", "1"])
 async def test_the_greylist_and_a_users_limit_hold_over_all_nodes_and_a_restart(directory: Path, workers: str) -> None:
-    async with open_town(directory, people=1, SMTP__WORKERS=workers, **SETTINGS) as town:
-        stage, nodes, senders = town.stage, town.stage.cluster.nodes, itertools.count()
+    async with open_accounts(directory, people=1, SMTP__WORKERS=workers, **SETTINGS) as accounts:
+        stage, nodes, senders = accounts.stage, accounts.stage.cluster.nodes, itertools.count()
         first, second, third = nodes
-        (user,) = town.people
+        (user,) = accounts.people
 
         # The network's one try at node 3 passes only if node 3 knows of the try at node 1. Slow news takes a new one.
         async def passes_at_the_third() -> bool:
@@ -100,7 +100,7 @@ async def test_the_greylist_and_a_users_limit_hold_over_all_nodes_and_a_restart(
         await until(lambda: is_known(second, "192.0.2.3", senders), "node 2 knows the network")
         assert not await is_known(second, "198.51.100.1", senders)
 
-        counts = await asyncio.gather(*(send_until_refused(town, node, user) for node in nodes * 2))
+        counts = await asyncio.gather(*(send_until_refused(accounts, node, user) for node in nodes * 2))
         assert USER_LIMIT <= sum(counts) <= USER_LIMIT * 1.1
         for node in nodes:
             await until(lambda node=node: f"deferred filter=user_limit client=127.0.1.1 user='{user}'" in log_of(node))
@@ -109,7 +109,7 @@ async def test_the_greylist_and_a_users_limit_hold_over_all_nodes_and_a_restart(
         (outage,) = stage.kill(third)
         await stage.restart(outage)
         await until(lambda: is_known(third, "192.0.2.4", senders), "node 3 has caught up")  # logins are sent first
-        assert await send_until_refused(town, third, user) == 0
+        assert await send_until_refused(accounts, third, user) == 0
 
 
 @pytest.mark.usefixtures("workers")
@@ -117,8 +117,8 @@ async def test_the_greylist_and_a_users_limit_hold_over_all_nodes_and_a_restart(
 async def test_strangers_add_no_entry_to_the_log_and_stay_within_the_memory(
     directory: Path, figures: Figures, tries: int
 ) -> None:
-    async with open_town(directory, LOG__LEVEL="warning", **PATIENT) as town:
-        cluster, senders = town.stage.cluster, itertools.count()
+    async with open_accounts(directory, LOG__LEVEL="warning", **PATIENT) as accounts:
+        cluster, senders = accounts.stage.cluster, itertools.count()
         assert (await try_once(cluster.nodes[0], "192.0.2.1", "early")).startswith("250")
         before = [resident_bytes(node) for node in cluster.nodes]
         for node in cluster.nodes:  # a reload turns the greylist on
@@ -131,9 +131,9 @@ async def test_strangers_add_no_entry_to_the_log_and_stay_within_the_memory(
                 return not await is_known(node, "192.0.2.1", senders)
 
             await until(greylists, f"{node.id} has reloaded")
-        index = await last_index(town)
+        index = await last_index(accounts)
         await asyncio.gather(*(flood(node, range(n, tries // 50, 3)) for n, node in enumerate(cluster.nodes)))
-        assert await last_index(town) == index
+        assert await last_index(accounts) == index
         grown = [resident_bytes(node) - size for node, size in zip(cluster.nodes, before, strict=True)]
         figures.add(f"memory of a node's greylist after {tries} tries", [size / 1e6 for size in grown], "MB")
         assert max(grown) < TABLES_BYTES_MAX + 4_000_000  # the rest is for the sessions and their caches

@@ -10,11 +10,11 @@ import pytest
 
 from smtpraft.client.exits import Exit
 from smtpraft.demo.nodes import DemoNode
-from tests.waiting import until
+from tests.rig.cluster.membership import add, command, found, join, launch_joining, members, succeed, voting, wipe
+from tests.rig.cluster.nodes import Stage, log_of
+from tests.rig.waiting import until
 
-from .cluster import Stage, log_of
 from .figures import Figures
-from .members import add, command, found, join, launch_joining, members, succeed, voting, wipe
 
 SHORT_LOG: Final = {"CLUSTER__MAX_LOG_ENTRIES": "200", "CLUSTER__SNAPSHOT_THRESHOLD": "100"}
 """So that who is new gets a snapshot first."""

@@ -9,10 +9,11 @@ from typing import Final
 
 import pytest
 
-from .cluster import Stage
+from tests.rig.cluster.nodes import Stage
+from tests.rig.smtp_client import RawClient
+
 from .figures import Figures
 from .links import Links
-from .talk import Talk
 
 pytestmark = [pytest.mark.fault, pytest.mark.timeout(120), pytest.mark.usefixtures("workers")]
 
@@ -33,9 +34,9 @@ async def test_a_long_message_at_a_node_with_a_narrow_link_is_taken_and_sent_onc
             far = cluster.others(leader)[0]
             links.narrow(far, BYTES_PER_S)
             before = dict(links.carried_bytes)
-            async with Talk(far, stage.journal) as talk:
+            async with RawClient(far, stage.journal) as client:
                 began = time.monotonic()
-                assert (await talk.send(LONG)).startswith("250 ")
+                assert (await client.send(LONG)).startswith("250 ")
             figures.add("3 MB over a link of 8 Mbit/s and back", [time.monotonic() - began], "s")
             for pair in ((far.id, leader.id), (leader.id, far.id)):
                 assert links.carried_bytes[pair] - before[pair] < 1.3 * len(LONG), f"{pair[0]} to {pair[1]}"

@@ -17,10 +17,10 @@ from typing import Final
 import pytest
 
 from smtpraft.demo.nodes import DemoNode
+from tests.rig.cluster.journal import Fault, Outage
+from tests.rig.cluster.nodes import Stage
 
-from .cluster import Stage
 from .figures import Figures
-from .journal import Fault, Outage
 
 pytestmark = [pytest.mark.fault, pytest.mark.timeout(600), pytest.mark.usefixtures("workers")]
 

@@ -10,11 +10,12 @@ from typing import Final
 import pytest
 
 from smtpraft.demo.nodes import DemoNode
-from tests.waiting import until
+from tests.rig.cluster.nodes import Stage
+from tests.rig.smtp_client import RawClient
+from tests.rig.waiting import until
 
-from .cluster import Stage
 from .figures import Figures
-from .talk import Talk
+from .owners import owned_by
 
 pytestmark = [pytest.mark.fault, pytest.mark.timeout(180), pytest.mark.usefixtures("workers")]
 
@@ -59,23 +60,23 @@ async def test_a_minority_of_one_refuses_and_never_says_250(
             await load.wait_acknowledged(100)
             await load.finish()
         survivor = await pick(stage, leads=survivor_leads)
-        talks = [await Talk(survivor, journal).__aenter__() for _ in range(4)]
-        at_the_dot, idle = talks[:3], talks[3]
-        for talk, text in zip(at_the_dot, (b"short\r\n", b"short\r\n", b"long\r\n" * 500_000), strict=True):
-            talk.write(await talk.begin(b"Subject: at the dot\r\n\r\n" + text))
-            await talk.writer.drain()
+        clients = [await RawClient(survivor, journal).__aenter__() for _ in range(4)]
+        at_the_dot, idle = clients[:3], clients[3]
+        for client, text in zip(at_the_dot, (b"short\r\n", b"short\r\n", b"long\r\n" * 500_000), strict=True):
+            client.write(await client.begin(b"Subject: at the dot\r\n\r\n" + text))
+            await client.writer.drain()
 
         outages = stage.kill(*stage.cluster.others(survivor))
         killed_at = time.monotonic()
         async with asyncio.TaskGroup() as tasks:
-            dots = [tasks.create_task(talk.end()) for talk in at_the_dot]
+            dots = [tasks.create_task(client.end()) for client in at_the_dot]
             mail = tasks.create_task(until(lambda: mail_refused(idle), "MAIL is refused"))
         figures.add("minority: MAIL refused after", [mail.result()], "s")
         figures.add("minority: every final dot answered, or cut off, after", [time.monotonic() - killed_at], "s")
         # "" is a connection closed without a word: whether it is in the log nobody can say.
         replies = [dot.result() for dot in dots]
         assert all(reply == "" or reply.startswith("4") for reply in replies), replies
-        async with Talk(survivor, journal) as late:
+        async with RawClient(survivor, journal) as late:
             reply = await late.say("MAIL FROM:<late@demo.example>")
             assert reply.startswith("451 4.3.0"), reply
             assert "reaches no leader that has a majority" in reply
@@ -89,16 +90,16 @@ async def test_a_minority_of_one_refuses_and_never_says_250(
         async with stage.load(pair) as load:
             await load.wait_acknowledged(50)
             await load.finish()
-        for talk in talks:
-            talk.writer.close()
+        for client in clients:
+            client.writer.close()
         await stage.settle(pair)
         stage.check_mail()
 
 
-async def mail_refused(talk: Talk) -> bool:
-    reply = await talk.say("MAIL FROM:<idle@demo.example>")
+async def mail_refused(client: RawClient) -> bool:
+    reply = await client.say("MAIL FROM:<idle@demo.example>")
     if reply.startswith("2"):
-        await talk.say("RSET")
+        await client.say("RSET")
         await asyncio.sleep(0.2)  # a hundred commands without mail would end the session
         return False
     assert reply.startswith("451"), reply
@@ -133,15 +134,6 @@ async def test_the_queue_of_a_dead_node_is_delivered_by_the_others(
         await stage.settle()
         stage.journal.check_mail()
         assert not stage.journal.repeats()
-
-
-async def moved_or_gone(stage: Stage, node: DemoNode, owners: set[str]) -> bool:
-    return set(await stage.cluster.owners(node)) <= owners
-
-
-async def owned_by(stage: Stage, node: DemoNode, owners: set[str]) -> bool:
-    found = await stage.cluster.owners(node)
-    return bool(found) and set(found) <= owners
 
 
 def journal_end(stage: Stage) -> float:

@@ -11,13 +11,13 @@ from typing import Final
 import pytest
 
 from smtpraft.demo.nodes import DemoNode
-from tests.waiting import until
+from tests.rig.cluster.journal import REPEATS_PER_KILL_MAX
+from tests.rig.cluster.nodes import Stage
+from tests.rig.cluster.witness import DATA, DOT
+from tests.rig.waiting import until
 
-from .cluster import Stage
 from .figures import Figures
-from .journal import REPEATS_PER_KILL_MAX
-from .test_cluster_outages import moved_or_gone, owned_by
-from .witness import DATA, DOT
+from .owners import moved_or_gone, owned_by
 
 pytestmark = [pytest.mark.fault, pytest.mark.timeout(180), pytest.mark.usefixtures("workers")]
 

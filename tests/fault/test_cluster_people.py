@@ -11,10 +11,10 @@ import pytest
 
 from smtpraft.demo.nodes import DemoNode
 from smtpraft.logins.failed_logins import A_MINUTE
-from tests.waiting import until
+from tests.rig.cluster.accounts import HOME, PASSWORD, TEAM, Accounts, Crowd, Line, open_accounts
+from tests.rig.waiting import until
 
 from .figures import Figures
-from .town import HOME, PASSWORD, TEAM, Crowd, Line, Town, open_town
 
 pytestmark = [pytest.mark.fault, pytest.mark.timeout(180)]
 
@@ -27,67 +27,71 @@ SEEN = (*(f"{what} 5" for what in REFUSED), "alias that is new 2", "user who is 
 """What some stranger must have been told, with the first digit of the reply."""
 
 
-async def move(town: Town, node: DemoNode, number: int) -> None:
+async def move(accounts: Accounts, node: DemoNode, number: int) -> None:
     """Have an operator at `node` add a user and an alias, and delete those before them."""
-    await town.add_user(node, f"user{number}@{HOME}")
-    await town.add_alias(node, f"list{number}@{HOME}")
+    await accounts.add_user(node, f"user{number}@{HOME}")
+    await accounts.add_alias(node, f"list{number}@{HOME}")
     if number:
-        await town.delete_user(node, f"user{number - 1}@{HOME}")
-        await town.delete_alias(node, f"list{number - 1}@{HOME}")
+        await accounts.delete_user(node, f"user{number - 1}@{HOME}")
+        await accounts.delete_alias(node, f"list{number - 1}@{HOME}")
 
 
-async def kill_leaders(town: Town, rounds: int) -> None:
+async def kill_leaders(accounts: Accounts, rounds: int) -> None:
     """Kill the leader `rounds` times among people and strangers; while it is away, an operator changes both lists."""
-    stage, cluster = town.stage, town.stage.cluster
-    await move(town, cluster.nodes[0], 0)
-    async with Crowd(town, PEOPLE, pace_s=0.5, stranger_pace_s=1.5) as crowd:
+    stage, cluster = accounts.stage, accounts.stage.cluster
+    await move(accounts, cluster.nodes[0], 0)
+    async with Crowd(accounts, PEOPLE, pace_s=0.5, stranger_pace_s=1.5) as crowd:
         for number in range(1, rounds + 1):
             await crowd.wait_acknowledged(60)
             leader = await cluster.leader()
             (outage,) = stage.kill(leader)
-            await move(town, cluster.others(leader)[number % 2], number)
+            await move(accounts, cluster.others(leader)[number % 2], number)
             await stage.restart(outage)
         await crowd.wait_acknowledged(60)
-        await until(lambda: all(town.replies[what] for what in SEEN), lambda: f"all of {SEEN}: {town.replies}")
+        await until(lambda: all(accounts.replies[what] for what in SEEN), lambda: f"all of {SEEN}: {accounts.replies}")
         await crowd.finish()
     await stage.settle()
 
 
-def check(town: Town, figures: Figures, name: str) -> None:
-    journal = town.stage.journal
-    town.check()
-    town.stage.check_mail()
+def check(accounts: Accounts, figures: Figures, name: str) -> None:
+    journal = accounts.stage.journal
+    accounts.check()
+    accounts.stage.check_mail()
     journal.check_sessions()
     figures.add(f"{name}: acknowledged to people who had logged in", [journal.acknowledged], "messages")
-    figures.add(f"{name}: strangers refused or taken, as it should be", [sum(town.replies.values())], "times")
+    figures.add(f"{name}: strangers refused or taken, as it should be", [sum(accounts.replies.values())], "times")
 
 
 @pytest.mark.usefixtures("workers")
 async def test_the_leader_is_killed_while_people_send_and_strangers_knock(directory: Path, figures: Figures) -> None:
-    async with open_town(directory, people=PEOPLE // 5) as town:  # each has five programs: a new account costs 0.1 s
-        await kill_leaders(town, 2)
-        check(town, figures, "people, leader killed twice")
+    async with open_accounts(
+        directory, people=PEOPLE // 5
+    ) as accounts:  # each has five programs: a new account costs 0.1 s
+        await kill_leaders(accounts, 2)
+        check(accounts, figures, "people, leader killed twice")
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("workers", ["0", "2"])
 async def test_leaders_are_killed_for_minutes(directory: Path, figures: Figures, workers: str) -> None:
-    async with open_town(directory, people=PEOPLE, SMTP__WORKERS=workers) as town:
-        await kill_leaders(town, ROUNDS_SLOW)
-        check(town, figures, f"people, leader killed {ROUNDS_SLOW} times, workers={workers}")
+    async with open_accounts(directory, people=PEOPLE, SMTP__WORKERS=workers) as accounts:
+        await kill_leaders(accounts, ROUNDS_SLOW)
+        check(accounts, figures, f"people, leader killed {ROUNDS_SLOW} times, workers={workers}")
 
 
-async def can_log_in(town: Town, node: DemoNode, name: str, password: str = PASSWORD, *, client: str = "") -> str:
+async def can_log_in(
+    accounts: Accounts, node: DemoNode, name: str, password: str = PASSWORD, *, client: str = ""
+) -> str:
     """Return the first digit of what somebody hears who logs in; "": the node hangs up, as on those who are banned."""
     try:
-        async with Line("127.0.1.1", town.submissions_port(node), town.tls, proxied=client) as line:
+        async with Line("127.0.1.1", accounts.submissions_port(node), accounts.tls, proxied=client) as line:
             return (await line.log_in(name, password) if line.greeting.startswith("2") else line.greeting)[:1]
     except ConnectionError:
         return ""
 
 
-async def is_taken(town: Town, node: DemoNode, address: str) -> str:
+async def is_taken(accounts: Accounts, node: DemoNode, address: str) -> str:
     """Return the first digit of what a stranger hears who has mail for `address`."""
     async with Line("127.0.1.1", node.smtp_port) as line:
         begun = await line.say("MAIL FROM:<stranger@far.example>")
@@ -98,57 +102,57 @@ async def is_taken(town: Town, node: DemoNode, address: str) -> str:
 async def test_what_one_node_is_told_all_know_and_remember(directory: Path, workers: str) -> None:
     """A user, a password, an alias and a ban: at once, after their node is gone, and after all nodes were."""
     ann, sales = f"ann@{HOME}", f"sales@{HOME}"
-    async with open_town(directory, SMTP__WORKERS=workers) as town:
-        stage, (first, second, third) = town.stage, town.stage.cluster.nodes
+    async with open_accounts(directory, SMTP__WORKERS=workers) as accounts:
+        stage, (first, second, third) = accounts.stage, accounts.stage.cluster.nodes
         for number in range(3):
-            await town.add_user(first, ann)
-            assert await can_log_in(town, third, ann) == "2"
-            await town.change(second, "users/password", name=ann, password=f"another {number}")
-            assert await can_log_in(town, third, ann) == "5"
-            assert await can_log_in(town, third, ann, f"another {number}") == "2"
-            await town.change(first, "aliases/put", name=f"{number}{sales}", targets=[ann])
-            assert await is_taken(town, third, f"{number}{sales}") == "2"
-            await town.delete_user(first, ann)
-            assert await can_log_in(town, third, ann, f"another {number}") == "5"
-        await town.add_user(third, ann)
+            await accounts.add_user(first, ann)
+            assert await can_log_in(accounts, third, ann) == "2"
+            await accounts.change(second, "users/password", name=ann, password=f"another {number}")
+            assert await can_log_in(accounts, third, ann) == "5"
+            assert await can_log_in(accounts, third, ann, f"another {number}") == "2"
+            await accounts.change(first, "aliases/put", name=f"{number}{sales}", targets=[ann])
+            assert await is_taken(accounts, third, f"{number}{sales}") == "2"
+            await accounts.delete_user(first, ann)
+            assert await can_log_in(accounts, third, ann, f"another {number}") == "5"
+        await accounts.add_user(third, ann)
 
         for number in range(A_MINUTE):
-            assert await can_log_in(town, second, ann, f"guess {number}", client=GUESSER) == "5"
-        assert await can_log_in(town, second, ann, client=GUESSER) != "2"
-        await until(lambda: has_ban(town, first), "the ban is committed")
+            assert await can_log_in(accounts, second, ann, f"guess {number}", client=GUESSER) == "5"
+        assert await can_log_in(accounts, second, ann, client=GUESSER) != "2"
+        await until(lambda: has_ban(accounts, first), "the ban is committed")
         stage.kill(second)
-        assert await can_log_in(town, first, ann, client=GUESSER) != "2"
-        assert await can_log_in(town, first, ann, client="192.0.2.1") == "2"
+        assert await can_log_in(accounts, first, ann, client=GUESSER) != "2"
+        assert await can_log_in(accounts, first, ann, client="192.0.2.1") == "2"
 
         stage.kill(first, third)
         said = (first.directory / "log").stat().st_size
         stage.cluster.launch(first)  # it begins alone, and knows what is on its disk
         await until(lambda: b" serving " in (first.directory / "log").read_bytes()[said:], "node 1 listens")
-        assert await alone(town, first, ann, f"0{sales}") == ["4"] * 4
+        assert await alone(accounts, first, ann, f"0{sales}") == ["4"] * 4
         for node in (second, third):
             stage.cluster.launch(node)
         for node in stage.cluster.nodes:
             await stage.cluster.wait_ready(node)
-            assert await can_log_in(town, node, ann, client=GUESSER) != "2"
-            assert await can_log_in(town, node, ann) == "2"
-            assert await is_taken(town, node, f"0{sales}") == "2"
-            assert await is_taken(town, node, f"new{sales}") == "5"
-        await town.change(third, "bans/delete", network=GUESSER)
-        await until(lambda: is_free(town, first), "the guesser may log in again")
+            assert await can_log_in(accounts, node, ann, client=GUESSER) != "2"
+            assert await can_log_in(accounts, node, ann) == "2"
+            assert await is_taken(accounts, node, f"0{sales}") == "2"
+            assert await is_taken(accounts, node, f"new{sales}") == "5"
+        await accounts.change(third, "bans/delete", network=GUESSER)
+        await until(lambda: is_free(accounts, first), "the guesser may log in again")
 
 
 async def test_changes_at_one_node_reach_an_open_session_in_a_worker_of_another(directory: Path) -> None:
     ann, sales = f"ann@{HOME}", f"sales@{HOME}"
-    async with open_town(directory, SMTP__WORKERS="1", SMTP__FOREIGN_FROM="refuse") as town:
-        first, _, third = town.stage.cluster.nodes
+    async with open_accounts(directory, SMTP__WORKERS="1", SMTP__FOREIGN_FROM="refuse") as accounts:
+        first, _, third = accounts.stage.cluster.nodes
 
         async def change(what: str, **body: object) -> None:
             """Return once the third node has applied it: it does so by itself within a second."""
-            await town.change(first, what, name=ann, **body)
-            assert await is_taken(town, third, f"nobody@{HOME}") == "5"
+            await accounts.change(first, what, name=ann, **body)
+            assert await is_taken(accounts, third, f"nobody@{HOME}") == "5"
 
-        await town.add_user(first, ann)
-        async with Line("127.0.1.1", town.submissions_port(third), town.tls) as line:
+        await accounts.add_user(first, ann)
+        async with Line("127.0.1.1", accounts.submissions_port(third), accounts.tls) as line:
 
             async def send_as_sales() -> str:
                 for command in ("MAIL FROM:<>", "RCPT TO:<friend@demo.example>", "DATA"):
@@ -157,11 +161,11 @@ async def test_changes_at_one_node_reach_an_open_session_in_a_worker_of_another(
 
             assert (await line.log_in(ann))[:3] == "235"
             assert await send_as_sales() == "550"
-            await town.change(first, "users/grant", name=ann, address=sales)
+            await accounts.change(first, "users/grant", name=ann, address=sales)
             assert [await send_as_sales(), await send_as_sales()] == ["250", "250"]
 
             async def took_the_fast_path() -> bool:
-                return await town.stage.cluster.metric(third, "smtpraft_messages_in_lane_total") > 0
+                return await accounts.stage.cluster.metric(third, "smtpraft_messages_in_lane_total") > 0
 
             await until(took_the_fast_path, "the worker reports a user's message on the fast path")
             await change("users/revoke", address=sales)
@@ -173,32 +177,32 @@ async def test_changes_at_one_node_reach_an_open_session_in_a_worker_of_another(
 
 @pytest.mark.usefixtures("workers")
 async def test_a_node_that_is_left_alone_lets_nobody_in_and_refuses_nobody_for_good(directory: Path) -> None:
-    async with open_town(directory, people=1) as town:
-        (ann,), (first, second, third) = town.people, town.stage.cluster.nodes
-        assert await can_log_in(town, third, ann) == "2"
-        town.stage.kill(first, second)
+    async with open_accounts(directory, people=1) as accounts:
+        (ann,), (first, second, third) = accounts.people, accounts.stage.cluster.nodes
+        assert await can_log_in(accounts, third, ann) == "2"
+        accounts.stage.kill(first, second)
         for _ in range(3):  # at once, and once the node has noticed
-            user, guesser, known, unknown = await alone(town, third, ann, TEAM)
+            user, guesser, known, unknown = await alone(accounts, third, ann, TEAM)
             assert (user, guesser, unknown) == ("4", "4", "4")
             assert known != "5"  # the promise is the reply to the final dot
 
 
-async def alone(town: Town, node: DemoNode, user: str, alias: str) -> list[str]:
+async def alone(accounts: Accounts, node: DemoNode, user: str, alias: str) -> list[str]:
     """Return what a node without a majority says to a user, a guesser, and mail for an alias and for nobody."""
     return await asyncio.gather(
-        can_log_in(town, node, user),
-        can_log_in(town, node, user, "a guess"),
-        is_taken(town, node, alias),
-        is_taken(town, node, f"nobody@{HOME}"),
+        can_log_in(accounts, node, user),
+        can_log_in(accounts, node, user, "a guess"),
+        is_taken(accounts, node, alias),
+        is_taken(accounts, node, f"nobody@{HOME}"),
     )
 
 
-async def has_ban(town: Town, node: DemoNode) -> bool:
-    return GUESSER.encode() in await town.stage.cluster.ask(node, "/v1/bans")
+async def has_ban(accounts: Accounts, node: DemoNode) -> bool:
+    return GUESSER.encode() in await accounts.stage.cluster.ask(node, "/v1/bans")
 
 
-async def is_free(town: Town, node: DemoNode) -> bool:
-    return await can_log_in(town, node, f"ann@{HOME}", client=GUESSER) == "2"
+async def is_free(accounts: Accounts, node: DemoNode) -> bool:
+    return await can_log_in(accounts, node, f"ann@{HOME}", client=GUESSER) == "2"
 
 
 def beats(metrics: str) -> tuple[float, float, float]:
@@ -219,8 +223,8 @@ def beats(metrics: str) -> tuple[float, float, float]:
 @pytest.mark.slow
 async def test_twenty_logins_a_second_cost_no_heartbeat(directory: Path, figures: Figures) -> None:
     """All nodes on one core; each login is a new TLS session, and a password that has to be hashed."""
-    async with open_town(directory, people=1) as town:
-        cluster = town.stage.cluster
+    async with open_accounts(directory, people=1) as accounts:
+        cluster = accounts.stage.cluster
         for node in cluster.nodes:
             assert node.process is not None
             for task in os.listdir(f"/proc/{node.process.pid}/task"):
@@ -228,8 +232,8 @@ async def test_twenty_logins_a_second_cost_no_heartbeat(directory: Path, figures
         leader = await cluster.leader()
 
         async def log_in() -> None:
-            async with Line("127.0.1.1", town.submissions_port(leader), town.tls) as line:
-                assert (await line.log_in(town.people[0], "the wrong password")).startswith("535")
+            async with Line("127.0.1.1", accounts.submissions_port(leader), accounts.tls) as line:
+                assert (await line.log_in(accounts.people[0], "the wrong password")).startswith("535")
 
         terms = set()
         for what, per_second in (("without logins", 0), ("with 20 logins a second", 20)) * 3:

@@ -5,10 +5,8 @@ With `smtp.workers` it stops one worker, and no node.
 
 from __future__ import annotations
 
-import asyncio
 import os
 import signal
-import subprocess
 import sys
 import time
 from pathlib import Path
@@ -16,28 +14,23 @@ from pathlib import Path
 import pytest
 
 from smtpraft.bench.processes import cpu_seconds
-from smtpraft.demo.nodes import DemoNode
 from smtpraft.runtime.sandbox.child import CPU_S
-from tests.waiting import until
+from tests.rig.cluster import poisoned
+from tests.rig.cluster.commands import command
+from tests.rig.cluster.journal import Fault
+from tests.rig.cluster.nodes import Stage, log_of
+from tests.rig.cluster.workers import pids as worker_pids
+from tests.rig.cluster.workers import runs
+from tests.rig.smtp_client import RawClient
+from tests.rig.waiting import until
 
-from . import poisoned
-from .cluster import Stage, log_of
 from .figures import Figures
-from .journal import Fault
-from .talk import Talk
-from .test_cluster_workers import pids as worker_pids
-from .test_cluster_workers import runs
 
 pytestmark = [pytest.mark.fault, pytest.mark.timeout(180)]
 
 READS_ALL_MAIL = "smtpraft.delivery.content.text:suits_all"
 CONVERTS = "smtpraft.delivery.content.mime:fitted"
 POISON = poisoned.MARK + b"\r\n" + b"a line that is too long " * 50 + b"\r\n"
-
-
-async def command(node: DemoNode, *words: str) -> subprocess.CompletedProcess[str]:
-    line = [sys.executable, "-m", "smtpraft", *words, "--endpoints", f"127.0.0.1:{node.admin_port}"]
-    return await asyncio.to_thread(subprocess.run, line, capture_output=True, text=True, check=False)
 
 
 @pytest.mark.usefixtures("workers")
@@ -73,10 +66,10 @@ async def test_poison_is_held_and_a_majority_takes_mail_throughout(
         async with stage.load() as load:
             await load.wait_acknowledged(20)
             began = time.monotonic()
-            async with Talk(victim, stage.journal) as talk:
+            async with RawClient(victim, stage.journal) as client:
                 if function == READS_ALL_MAIL:  # the outage begins with the poison, not with the later kill
                     outage = stage.journal.outage(victim.id, Fault.RUNS_ON if workers else Fault.ENDS)
-                assert (await talk.send(POISON)).startswith("250")
+                assert (await client.send(POISON)).startswith("250")
             if (effect, function) == ("exits", READS_ALL_MAIL) and not workers:
                 await until(lambda: not victim.running, "the bug ends the node")
                 victim.kill()
@@ -102,7 +95,7 @@ async def test_poison_is_held_and_a_majority_takes_mail_throughout(
 
         switch.unlink()
         assert (await command(survivor, "queue", "release", held["id"])).returncode == 0
-        await until(lambda: stage.journal.copies[talk.attempt], "the released message arrives")
+        await until(lambda: stage.journal.copies[client.attempt], "the released message arrives")
         assert all(node.running for node in cluster.nodes)
         restarted = [node for node in cluster.nodes if node.process.pid != pids[node.id]]
         assert restarted == ([victim] if function == READS_ALL_MAIL and not workers else [])
@@ -126,8 +119,8 @@ async def test_a_worker_that_spins_in_c_does_not_outlive_its_node_for_ever(direc
         [worker] = worker_pids(node)
         try:
             idle_s = cpu_seconds(worker)
-            async with Talk(node, stage.journal) as talk:
-                await talk.send(POISON)
+            async with RawClient(node, stage.journal) as client:
+                await client.send(POISON)
             await until(lambda: cpu_seconds(worker) > idle_s + 1, "the worker spins")
             stage.kill(node)
             await until(lambda: not runs(worker), "the worker ends")

@@ -11,9 +11,9 @@ import pytest
 from smtpraft.client.api import ApiClient, Json
 from smtpraft.cluster.membership.priority import STEADY_S
 from smtpraft.demo.nodes import DemoNode
-from tests.waiting import until
+from tests.rig.cluster.nodes import PATIENT, Stage
+from tests.rig.waiting import until
 
-from .cluster import PATIENT, Stage
 from .figures import Figures
 
 pytestmark = [pytest.mark.fault, pytest.mark.timeout(120), pytest.mark.usefixtures("workers")]

@@ -13,10 +13,9 @@ from typing import Final
 import pytest
 
 from smtpraft.demo.nodes import DemoNode
-from tests.waiting import until
-
-from .cluster import Stage
-from .test_cluster_backup import config_of, smtpraft
+from tests.rig.cluster.commands import config_of, smtpraft
+from tests.rig.cluster.nodes import Stage
+from tests.rig.waiting import until
 
 pytestmark = [pytest.mark.fault, pytest.mark.timeout(180), pytest.mark.usefixtures("workers")]
 

@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 
 from smtpraft.demo.book import AttemptOutcome
+from tests.rig.cluster.load import quiet_waits_ms, small_messages
+from tests.rig.cluster.membership import members
+from tests.rig.cluster.nodes import PATIENT, Stage
 
-from .cluster import PATIENT, Stage
 from .figures import Figures
-from .members import members
-from .test_cluster_transfers import quiet_waits_ms, small_messages
 
 pytestmark = [pytest.mark.fault, pytest.mark.timeout(180), pytest.mark.usefixtures("workers")]
 

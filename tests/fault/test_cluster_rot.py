@@ -23,11 +23,11 @@ from smtpraft.demo.nodes import DemoNode
 from smtpraft.spool.database.scrub import check_all
 from smtpraft.spool.database.store import DAMAGE, Store
 from smtpraft.spool.errors import SpoolDamaged
-from tests.waiting import until
+from tests.rig.cluster.load import small_messages
+from tests.rig.cluster.nodes import Stage, log_of
+from tests.rig.waiting import until
 
-from .cluster import Stage, log_of
 from .figures import Figures
-from .test_cluster_transfers import small_messages
 
 pytestmark = [pytest.mark.fault, pytest.mark.timeout(280), pytest.mark.usefixtures("workers")]
 

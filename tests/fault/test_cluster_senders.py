@@ -13,13 +13,12 @@ import pytest
 
 from smtpraft.delivery.poison.guard import WORKERS_LOST_MAX
 from smtpraft.demo.nodes import DemoNode
-from tests.waiting import until
-
-from .cluster import PATIENT, Stage, log_of
-from .talk import Talk
-from .test_cluster_poison import command
-from .test_cluster_workers import pids, runs
-from .witness import DATA, DOT
+from tests.rig.cluster.commands import command
+from tests.rig.cluster.nodes import PATIENT, Stage, log_of
+from tests.rig.cluster.witness import DATA, DOT
+from tests.rig.cluster.workers import pids, runs
+from tests.rig.smtp_client import RawClient
+from tests.rig.waiting import until
 
 pytestmark = [pytest.mark.fault, pytest.mark.timeout(180)]
 
@@ -30,10 +29,12 @@ KILLED: Final = "ended status='signal 9'"
 async def send(stage: Stage, node: DemoNode, *, held_at: str = "", text: bytes = b"\r\nhello\r\n") -> str:
     """Send a message to `node`, and return its attempt when it has arrived, or the sink withholds a reply to it."""
     stage.witness.holds = lambda sender, point: point == held_at and sender == node.id
-    async with Talk(node, stage.journal) as talk:
-        assert (await talk.send(text)).startswith("250")
-    await until(lambda: stage.witness.waiting(held_at) if held_at else stage.journal.copies[talk.attempt], "it is sent")
-    return talk.attempt
+    async with RawClient(node, stage.journal) as client:
+        assert (await client.send(text)).startswith("250")
+    await until(
+        lambda: stage.witness.waiting(held_at) if held_at else stage.journal.copies[client.attempt], "it is sent"
+    )
+    return client.attempt
 
 
 async def worker_of(node: DemoNode, other_than: int = 0) -> int:
@@ -84,8 +85,8 @@ async def test_large_and_converted_messages_cross_to_the_worker_whole(directory:
         assert await stage.cluster.metric(node, "smtpraft_delivery_connections") == len(stage.witness.sessions)
         arrived: list[bytes] = []
         stage.witness.arrived = lambda origin, recipients, content: arrived.append(content)
-        async with Talk(node, stage.journal) as talk:
-            assert (await talk.send(b"\r\n" + b"word " * 400 + b"\r\n")).startswith("250")
+        async with RawClient(node, stage.journal) as client:
+            assert (await client.send(b"\r\n" + b"word " * 400 + b"\r\n")).startswith("250")
         await until(lambda: arrived, "the message with a long line arrives")
         assert max(map(len, arrived[0].splitlines())) <= 998
 
@@ -128,7 +129,7 @@ async def test_a_worker_sends_no_final_dot_for_a_node_that_is_gone(directory: Pa
             await until(lambda: stage.journal.copies[attempt], "another node delivers it")
             stage.witness.release()
         if fault == "frozen":
-            async with Talk(node, stage.journal):  # the worker greets, so it has read the 354 too
+            async with RawClient(node, stage.journal):  # the worker greets, so it has read the 354 too
                 stage.resume(node)
         await until(lambda: stage.witness.unfinished, "the worker drops the session")
         assert [copy.node != node.id for copy in stage.journal.copies[attempt]] == [True]

@@ -15,15 +15,13 @@ import pytest
 from smtpraft.cli.entry import main
 from smtpraft.client.api import ApiClient, Json
 from smtpraft.demo.nodes import DemoNode
-from tests.waiting import until
-
-from .cluster import PATIENT, WAIT_S, Cluster, Stage, log_of
-from .town import Line
-from .witness import Witness
+from tests.rig.cluster.accounts import FRIEND, STRANGER, Line, offer
+from tests.rig.cluster.nodes import PATIENT, WAIT_S, Cluster, Stage, log_of
+from tests.rig.cluster.witness import Witness
+from tests.rig.waiting import until
 
 pytestmark = [pytest.mark.fault, pytest.mark.timeout(180), pytest.mark.parametrize("workers", [0, 1], indirect=True)]
 
-STRANGER, FRIEND = "127.0.7.1", "127.0.0.1"
 MANY = [f"customer-{number * 2654435761 % 2**32:x}.example" for number in range(4000)]
 
 
@@ -46,13 +44,6 @@ async def reload(node: DemoNode) -> Json:
 
 async def command(node: DemoNode, *words: str) -> int:
     return await asyncio.to_thread(main, [*words, "--endpoints", f"127.0.0.1:{node.admin_port}"])
-
-
-async def offer(node: DemoNode, address: str, client: str = STRANGER) -> str:
-    """Return the code of the reply to RCPT."""
-    async with Line(client, node.smtp_port) as line:
-        assert (await line.say("MAIL FROM:<bob@far.example>")).startswith("250")
-        return (await line.say(f"RCPT TO:<{address}>"))[:3]
 
 
 async def answers(node: DemoNode, address: str, code: str, client: str = STRANGER) -> None:

@@ -11,11 +11,11 @@ import pytest
 
 from smtpraft.demo.book import AttemptOutcome
 from smtpraft.demo.nodes import DemoNode
-from tests.waiting import until
+from tests.rig.cluster.nodes import PATIENT, Stage
+from tests.rig.cluster.witness import DOT
+from tests.rig.waiting import until
 
-from .cluster import PATIENT, Stage
 from .figures import Figures
-from .witness import DOT
 
 pytestmark = [pytest.mark.fault, pytest.mark.timeout(180), pytest.mark.usefixtures("workers")]
 

@@ -14,11 +14,11 @@ from typing import Final
 import pytest
 
 from smtpraft.demo.nodes import DemoNode
-from tests.waiting import until
+from tests.rig.cluster.journal import Journal
+from tests.rig.cluster.nodes import PATIENT, Stage, log_of
+from tests.rig.waiting import until
 
-from .cluster import PATIENT, Stage, log_of
 from .figures import Figures
-from .journal import Journal
 
 pytestmark = [pytest.mark.fault, pytest.mark.timeout(180), pytest.mark.usefixtures("workers")]
 

@@ -14,11 +14,11 @@ from typing import Final
 import pytest
 
 from smtpraft.demo.nodes import DemoNode
-from tests.waiting import until
+from tests.rig.cluster.journal import Outage
+from tests.rig.cluster.nodes import Stage
+from tests.rig.waiting import until
 
-from .cluster import Stage
 from .figures import Figures
-from .journal import Outage
 
 pytestmark = [pytest.mark.fault, pytest.mark.timeout(240), pytest.mark.usefixtures("workers")]
 

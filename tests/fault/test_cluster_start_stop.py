@@ -12,10 +12,9 @@ from pathlib import Path
 import pytest
 
 from smtpraft.cluster.base.level import LEVEL
-from tests.waiting import LIMIT_S, until
-
-from .cluster import PATIENT, Stage
-from .town import Line
+from tests.rig.cluster.accounts import Line
+from tests.rig.cluster.nodes import PATIENT, Stage
+from tests.rig.waiting import LIMIT_S, until
 
 pytestmark = [pytest.mark.fault, pytest.mark.timeout(120)]
 

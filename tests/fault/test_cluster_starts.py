@@ -15,10 +15,9 @@ from smtpraft.client.exits import Exit
 from smtpraft.demo.nodes import DemoNode
 from smtpraft.storage.batch import BATCH_HEADER_BYTES, BatchHeader, decode_header, encode_header
 from smtpraft.storage.segments.segment import SEGMENT_HEADER_BYTES, decode_segment_header
-from tests.waiting import until
-
-from .cluster import Stage, log_of
-from .members import succeed, voting
+from tests.rig.cluster.membership import succeed, voting
+from tests.rig.cluster.nodes import Stage, log_of
+from tests.rig.waiting import until
 
 pytestmark = [pytest.mark.fault, pytest.mark.timeout(180), pytest.mark.usefixtures("workers")]
 

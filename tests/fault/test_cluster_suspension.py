@@ -8,8 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from .cluster import Stage
-from .test_cluster_commands import send, typed
+from tests.rig.cluster.commands import typed_at
+from tests.rig.cluster.nodes import Stage
+from tests.rig.smtp_client import send
 
 pytestmark = [pytest.mark.fault, pytest.mark.timeout(120), pytest.mark.usefixtures("workers")]
 
@@ -18,10 +19,12 @@ async def test_a_suspended_destination_gets_no_mail_until_it_is_resumed(tmp_path
     async with Stage(tmp_path) as stage:
         first, second, third = stage.cluster.nodes
         sink = f"smtp://127.0.0.1:{stage.witness.port}"
-        status, _, errors = await typed(first.admin_port, "queue", "suspend", "smtp://elsewhere:25")
+        status, _, errors = await typed_at(first.admin_port, "queue", "suspend", "smtp://elsewhere:25")
         assert status != 0
         assert sink in errors, "it says which there are"
-        status, output, errors = await typed(first.admin_port, "queue", "suspend", sink, "--why", "it is being moved")
+        status, output, errors = await typed_at(
+            first.admin_port, "queue", "suspend", sink, "--why", "it is being moved"
+        )
         assert (status, errors) == (0, "")
         assert "until you resume it" in output
 
@@ -31,14 +34,14 @@ async def test_a_suspended_destination_gets_no_mail_until_it_is_resumed(tmp_path
         await stage.cluster.start()
         await asyncio.to_thread(send, second.smtp_port)
         await asyncio.sleep(1)
-        status, output, _ = await typed(second.admin_port, "queue", "list", "-j")
+        status, output, _ = await typed_at(second.admin_port, "queue", "list", "-j")
         assert len(output.splitlines()) == 4, "nothing has gone"
         for node in (second, third):
-            _, output, _ = await typed(node.admin_port, "queue", "destinations")
+            _, output, _ = await typed_at(node.admin_port, "queue", "destinations")
             assert "suspended" in output
             assert "it is being moved" in output
 
-        assert (await typed(third.admin_port, "queue", "resume", sink))[0] == 0
+        assert (await typed_at(third.admin_port, "queue", "resume", sink))[0] == 0
         async with asyncio.timeout(30):
             while json.loads(await stage.cluster.ask(first, "/v1/overview"))["queue"]["queued"]:  # noqa: ASYNC110 - another process empties it
                 await asyncio.sleep(0.1)

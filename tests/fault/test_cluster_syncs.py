@@ -10,7 +10,8 @@ from typing import Final
 
 import pytest
 
-from .cluster import Stage
+from tests.rig.cluster.nodes import Stage
+
 from .figures import Figures
 from .syscalls import SYNCS, Call, Promise, Strace, promises, queue_ids, read_trace
 

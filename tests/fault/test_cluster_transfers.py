@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import itertools
 import time
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
@@ -13,21 +12,16 @@ import pytest
 
 from smtpraft.client.api import ApiClient
 from smtpraft.demo.book import AttemptOutcome
+from tests.rig.cluster.journal import Journal
+from tests.rig.cluster.load import quiet_waits_ms, small_messages
+from tests.rig.cluster.nodes import PATIENT, Stage
 
-from .cluster import PATIENT, Stage
 from .figures import Figures
-from .journal import Journal
 
 pytestmark = [pytest.mark.fault, pytest.mark.usefixtures("workers")]
 
 SPAN_S: Final = 0.25  # what was sent or answered so soon after a transfer began may have waited for it
 REST_S: Final = 0.03
-
-
-def small_messages() -> Iterator[bytes]:
-    """Yield messages that cost nothing but the way through the log."""
-    for number in itertools.count():
-        yield b"Subject: %d\r\n\r\nshort\r\n" % number
 
 
 def waits_ms(journal: Journal, moments: list[float]) -> list[float]:
@@ -41,15 +35,6 @@ def waits_ms(journal: Journal, moments: list[float]) -> list[float]:
         held = [wait for at, wait, sent_at in answers[first : first + 2000] if sent_at <= moment + SPAN_S]
         longest.append(max(held, default=0.0) * 1000)
     return longest
-
-
-def quiet_waits_ms(journal: Journal, begin: float, end: float) -> list[float]:
-    """Return how long 250s took while leadership stayed where it was."""
-    return sorted(
-        (answer.at - answer.sent_at) * 1000
-        for answer in journal.answers
-        if begin <= answer.sent_at and answer.at <= end
-    )
 
 
 async def transfer_often(directory: Path, figures: Figures, count: int) -> None:

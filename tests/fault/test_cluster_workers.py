@@ -8,34 +8,20 @@ import signal
 import smtplib
 import time
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from smtpraft.demo.nodes import DemoNode
-from tests.waiting import until
+from tests.rig.cluster.journal import Fault
+from tests.rig.cluster.nodes import WAIT_S, Stage
+from tests.rig.cluster.workers import pids, runs
+from tests.rig.waiting import until
 
-from .cluster import WAIT_S, Stage
 from .figures import Figures
-from .journal import Fault
 
 pytestmark = [pytest.mark.fault, pytest.mark.timeout(180)]
 
 WORKERS = 2
-
-
-def pids(node: DemoNode) -> list[int]:
-    """Return the processes that speak SMTP for a node and listen."""
-    status: dict[str, Any] = node.status() or {}
-    return [int(row["pid"]) for row in status.get("smtp_workers", ()) if row["state"] == "listens"]
-
-
-def runs(pid: int) -> bool:
-    """Does this process exist, other than as a zombie?"""
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
-    except OSError:
-        return False
 
 
 async def all_listen(node: DemoNode) -> list[int]:

@@ -27,12 +27,11 @@ from smtpraft.demo.nodes import DemoNode
 from smtpraft.demo.sink import SinkSession
 from smtpraft.mail import header
 from smtpraft.smtp.proxy import V2_SIGNATURE
-from tests.fuzz.growth import LETTER, NUMBER, TEXT, Shape
-from tests.integration.certificates import Shop
-from tests.waiting import until
-
-from .cluster import PATIENT, Stage
-from .town import HOME, Line, Town, furnish
+from tests.rig.certificates import Shop
+from tests.rig.cluster.accounts import HOME, Accounts, Line, furnish
+from tests.rig.cluster.nodes import PATIENT, Stage
+from tests.rig.growth import LETTER, NUMBER, TEXT, Shape
+from tests.rig.waiting import until
 
 pytestmark = [pytest.mark.fault, pytest.mark.usefixtures("workers")]
 
@@ -63,8 +62,8 @@ class OldServer(SinkSession):
 class Trial:
     """A cluster under test, and the ways to send it a text. Connection `number` comes from an address of its own."""
 
-    def __init__(self, town: Town) -> None:
-        self.town = town
+    def __init__(self, accounts: Accounts) -> None:
+        self.accounts = accounts
         self.accepted = 0
         self.arrived = 0
         self.memory_bytes = 0
@@ -83,7 +82,7 @@ class Trial:
 
     async def login(self, node: DemoNode, number: int, text: bytes) -> None:
         mechanism, _, said = text.replace(b"#", b"%d" % number).partition(b" ")
-        async with Line(f"{STRANGERS}.{number}", self.town.submissions_port(node), self.town.tls) as line:
+        async with Line(f"{STRANGERS}.{number}", self.accounts.submissions_port(node), self.accounts.tls) as line:
             assert (await line.say(f"AUTH {mechanism.decode()}")).startswith("334")
             assert (await line.say(base64.b64encode(said).decode())).startswith(("334", "4", "5"))
 
@@ -179,7 +178,7 @@ async def open_trial(directory: Path, **settings: str) -> AsyncIterator[Trial]:
     form = serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     key.write_bytes(Ed25519PrivateKey.generate().private_bytes(*form))
     async with Stage(directory, start=False) as stage:
-        cluster, trial = stage.cluster, Trial(Town(stage, shop, 0))
+        cluster, trial = stage.cluster, Trial(Accounts(stage, shop, 0))
         server = await asyncio.get_running_loop().create_server(lambda: OldServer(trial.count_arrival), "127.0.0.1")
         ports = {"demo.example": stage.witness.port, OLD: server.sockets[0].getsockname()[1]}
         settings |= {
@@ -187,14 +186,16 @@ async def open_trial(directory: Path, **settings: str) -> AsyncIterator[Trial]:
             "SMTP__RELAY_NETWORKS": f"127.0.0.1/32,{RELAY_CLIENTS}.0/24",
         }
         for node in cluster.nodes:
-            furnish(node, trial.town.submissions_port(node), shop.files(HOME))
+            furnish(node, trial.accounts.submissions_port(node), shop.files(HOME))
             with (node.directory / "smtpraft.toml").open("a") as file:
                 file.write(f'[dkim]\nkeys = [{{ domain = "{HOME}", selector = "s", key_file = "{key}" }}]\n')
             cluster.launch(node, **settings)
             resource.prlimit(stage.pid_of(node.id), resource.RLIMIT_DATA, (MEMORY_BYTES_MAX, MEMORY_BYTES_MAX))
         await asyncio.gather(*map(cluster.wait_ready, cluster.nodes))
         for name in ("old", "gone"):
-            await trial.town.change(cluster.nodes[0], "aliases/put", name=f"{name}@{HOME}", targets=[f"{name}@{OLD}"])
+            await trial.accounts.change(
+                cluster.nodes[0], "aliases/put", name=f"{name}@{HOME}", targets=[f"{name}@{OLD}"]
+            )
         for node in cluster.nodes:
             await cluster.ask(node, "/v1/aliases")
         elections = await cluster.elections(cluster.nodes)
@@ -218,7 +219,7 @@ async def open_trial(directory: Path, **settings: str) -> AsyncIterator[Trial]:
 
 async def _watch_memory(trial: Trial) -> None:
     """Note the most resident memory of a node and its children together: the limit holds for each process alone."""
-    stage = trial.town.stage
+    stage = trial.accounts.stage
     while True:
         families = await asyncio.to_thread(_resident_bytes)
         trial.memory_bytes = max(trial.memory_bytes, *(families[stage.pid_of(node.id)] for node in stage.cluster.nodes))
@@ -238,7 +239,7 @@ def _resident_bytes() -> Counter[int]:
 
 async def test_a_little_of_each_worst_input_is_delivered_beside_ordinary_mail(directory: Path) -> None:
     async with open_trial(directory, **PATIENT) as trial:
-        nodes = trial.town.stage.cluster.nodes
+        nodes = trial.accounts.stage.cluster.nodes
         await asyncio.gather(
             *(
                 worst.send(trial, nodes[number % len(nodes)], number, worst.text(SMALL_BYTES))
@@ -257,7 +258,7 @@ async def test_the_worst_input_on_200_connections_costs_the_leader_nothing(direc
     worst = WORST[parser]
     text = worst.text(_LARGEST)
     async with open_trial(directory) as trial:
-        leader = await trial.town.stage.cluster.leader()
+        leader = await trial.accounts.stage.cluster.leader()
         async with asyncio.TaskGroup() as group:
             sending = [group.create_task(worst.send(trial, leader, n, text)) for n in range(1, CONNECTIONS + 1)]
             enough = ARRIVALS if worst.size_bytes == _LARGEST else CONNECTIONS

@@ -15,13 +15,13 @@ import pytest
 from smtpraft.client.api import ApiClient
 from smtpraft.client.exits import Exit
 from smtpraft.demo.nodes import DemoNode
-from tests.waiting import until
+from tests.rig.cluster.journal import Fault
+from tests.rig.cluster.nodes import Stage, log_of
+from tests.rig.smtp_client import RawClient
+from tests.rig.waiting import until
 
-from .cluster import Stage, log_of
 from .figures import Figures
-from .journal import Fault
 from .mounts import MIB, Mounts, fill, take_inodes
-from .talk import Talk
 
 pytestmark = [pytest.mark.fault, pytest.mark.privileged, pytest.mark.timeout(240), pytest.mark.usefixtures("workers")]
 
@@ -40,8 +40,8 @@ def data(node: DemoNode) -> Path:
 
 
 async def mail_from(node: DemoNode, stage: Stage) -> str:
-    async with Talk(node, stage.journal) as talk:
-        return await talk.say("MAIL FROM:<a@demo.example>")
+    async with RawClient(node, stage.journal) as client:
+        return await client.say("MAIL FROM:<a@demo.example>")
 
 
 async def refuses(node: DemoNode, stage: Stage) -> bool:
@@ -121,8 +121,8 @@ async def test_a_full_node_still_deletes_from_the_queue(directory: Path) -> None
             await start_small(stage, mounts)
             node = stage.cluster.nodes[0]
             await stage.witness.close()  # nothing is delivered from now on
-            async with Talk(node, stage.journal) as talk:
-                assert (await talk.send()).startswith("250 ")
+            async with RawClient(node, stage.journal) as client:
+                assert (await client.send()).startswith("250 ")
             fillers = [fill(data(each)) for each in stage.cluster.nodes]
             for each in stage.cluster.nodes:
                 await until(lambda each=each: refuses(each, stage), f"{each.id} says 452")  # type: ignore[misc]

@@ -7,8 +7,7 @@ import time
 import pytest
 
 from smtpraft.demo.book import ID_FIELD
-
-from .journal import REPEATS_PER_KILL_MAX, Fault, Journal, Origin
+from tests.rig.cluster.journal import REPEATS_PER_KILL_MAX, Fault, Journal, Origin
 
 LOST_LEASE = "WARNING delivery.delivery lease lost id=00000000N000: it may arrive twice\n"
 LOST_REPLY = "INFO delivery.records TransientFailure content='x: closed while waiting for the answer to the message'\n"

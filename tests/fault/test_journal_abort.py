@@ -10,7 +10,7 @@ import pytest
 
 from smtpraft.fastlog import ENTRY_NORMAL, Log
 from smtpraft.storage import RealDisk, Wal, WalWriter, begin_writing
-from tests.waiting import until
+from tests.rig.waiting import until
 
 from .mounts import MIB, Mounts
 

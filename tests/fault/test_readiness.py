@@ -9,13 +9,13 @@ from pathlib import Path
 import pytest
 
 from smtpraft.demo.nodes import DemoNode
-from tests.integration import faulty_handler
-from tests.integration.milter.scripted import ScriptedMilter
-from tests.waiting import until
+from tests.rig import faulty_handler
+from tests.rig.cluster.membership import command
+from tests.rig.cluster.nodes import Stage
+from tests.rig.servers.milter import ScriptedMilter
+from tests.rig.waiting import until
 
-from .cluster import Stage
 from .filtering import EXPECTED, send_fault
-from .members import command
 
 pytestmark = [pytest.mark.fault]
 

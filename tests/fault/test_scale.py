@@ -16,11 +16,11 @@ from typing import Final
 import pytest
 import uvloop
 
-from tests.waiting import until
+from tests.rig.cluster.scale import cluster_for, send, serve, term
+from tests.rig.servers.far_side import FarSide
+from tests.rig.waiting import until
 
-from .far_side import FarSide
 from .figures import Figures
-from .scale import cluster_for, send, serve, term
 
 SCALE: Final = float(os.environ.get("SMTPRAFT_SCALE", "1"))
 HALF_DEAD: Final = ["live", "refuses", "live", "silent", "live", "nameless", "live", "unresolved"]

@@ -4,9 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import os
-import smtplib
-import sys
 from pathlib import Path
 from typing import Any
 
@@ -17,9 +14,10 @@ from smtpraft.client.exits import Exit
 from smtpraft.cluster.base.level import LEVEL
 from smtpraft.demo.nodes import DemoNode
 from smtpraft.spool.types import id_of_number, number_of
-from tests.waiting import until
-
-from .cluster import PATIENT, Stage, log_of
+from tests.rig.cluster.commands import run
+from tests.rig.cluster.nodes import PATIENT, Stage, log_of
+from tests.rig.cluster.search import search, send
+from tests.rig.waiting import until
 
 pytestmark = [pytest.mark.fault, pytest.mark.timeout(300)]
 
@@ -29,33 +27,6 @@ class Picky:
     async def handle_DATA(self, server, session, envelope):
         return "554 5.7.1 Not this one"
 """
-
-
-async def run(node: DemoNode, *arguments: str) -> tuple[int | None, str, str]:
-    command = (sys.executable, "-m", "smtpraft", *arguments, "--endpoints", f"127.0.0.1:{node.admin_port}")
-    pipe = asyncio.subprocess.PIPE
-    process = await asyncio.create_subprocess_exec(*command, stdout=pipe, stderr=pipe, env=os.environ | {"TZ": "UTC"})
-    out, errors = await process.communicate()
-    return process.returncode, out.decode(), errors.decode()
-
-
-async def send(node: DemoNode, sender: str, recipient: str, message_id: str, host: str = "127.0.0.1") -> str:
-    """Return the reply that ends the transaction."""
-
-    def talk() -> str:
-        with smtplib.SMTP("127.0.0.1", node.smtp_port, "client.example", 30, (host, 0)) as client:
-            client.ehlo()
-            client.mail(sender)
-            code, text = client.rcpt(recipient)
-            if code == 250:
-                code, text = client.data(f"Message-ID: {message_id}\r\nDate: today\r\n\r\ntext\r\n")
-            return f"{code} {text.decode()}"
-
-    return await asyncio.to_thread(talk)
-
-
-async def search(stage: Stage, node: DemoNode, query: str) -> list[dict[str, Any]]:
-    return list(json.loads(await stage.cluster.ask(node, f"/v1/search?{query}"))["results"])
 
 
 async def wait_level(stage: Stage) -> None:

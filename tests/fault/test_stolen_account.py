@@ -12,10 +12,9 @@ import pytest
 
 from smtpraft.demo.nodes import DemoNode
 from smtpraft.spool.machine import COMPILED
-from tests.integration.test_cli_status import typed
-from tests.waiting import until
-
-from .town import HOME, PASSWORD, Line, Town, open_town
+from tests.rig.cluster.accounts import HOME, PASSWORD, Accounts, Line, open_accounts
+from tests.rig.cluster.commands import typed
+from tests.rig.waiting import until
 
 pytestmark = [pytest.mark.fault, pytest.mark.timeout(180)]
 
@@ -43,16 +42,16 @@ async def send(line: Line, sender: str) -> str:
     return reply.rpartition(" ")[2] if reply.startswith("250") else ""
 
 
-def connect(town: Town, node: DemoNode, host: str = "127.0.1.1") -> Line:
-    return Line(host, town.submissions_port(node), town.tls)
+def connect(accounts: Accounts, node: DemoNode, host: str = "127.0.1.1") -> Line:
+    return Line(host, accounts.submissions_port(node), accounts.tls)
 
 
 @pytest.mark.parametrize("workers", ["0", "1"])
 async def test_one_command_stops_a_stolen_login(
     directory: Path, workers: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    async with open_town(directory, SMTP__WORKERS=workers) as town, contextlib.AsyncExitStack() as lines:
-        cluster = town.stage.cluster
+    async with open_accounts(directory, SMTP__WORKERS=workers) as accounts, contextlib.AsyncExitStack() as lines:
+        cluster = accounts.stage.cluster
         first, second, third = cluster.nodes
 
         async def run(node: DemoNode, *words: str) -> Any:
@@ -61,7 +60,7 @@ async def test_one_command_stops_a_stolen_login(
             return json.loads(output) if "json" in words else output
 
         async def logged_in(node: DemoNode, name: str, password: str = PASSWORD, host: str = "127.0.1.1") -> Line:
-            line = await lines.enter_async_context(connect(town, node, host))
+            line = await lines.enter_async_context(connect(accounts, node, host))
             assert (await line.log_in(name, password)).startswith("235")
             return line
 
@@ -73,14 +72,14 @@ async def test_one_command_stops_a_stolen_login(
             found = await run(third, "trace", *filters, "--limit", "100000", "-w", "json")
             return {result["id"] for result in found["results"] if result["id"]}
 
-        relay = f"smtp://127.0.0.1:{town.stage.witness.port}"
-        await town.change(first, "destinations/suspend", destination=relay)
-        town.stage.witness.arrived = lambda *_: None  # this mail is not in the journal
+        relay = f"smtp://127.0.0.1:{accounts.stage.witness.port}"
+        await accounts.change(first, "destinations/suspend", destination=relay)
+        accounts.stage.witness.arrived = lambda *_: None  # this mail is not in the journal
         for name in (ANN, BOB):
-            await town.add_user(first, name)
-            await town.change(first, "users/grant", name=name, address=SHOP)
-        await town.change(first, "users/grant", name=ANN, address="@granted.example")
-        await town.change(first, "aliases/put", name=SALES, targets=[ANN, BOB])
+            await accounts.add_user(first, name)
+            await accounts.change(first, "users/grant", name=name, address=SHOP)
+        await accounts.change(first, "users/grant", name=ANN, address="@granted.example")
+        await accounts.change(first, "aliases/put", name=SALES, targets=[ANN, BOB])
         passwords = (PASSWORD, (await run(first, "user", "app", "add", ANN, "phone", "-w", "json"))["password"])
 
         thieves = [await logged_in(node, ANN, password) for node in cluster.nodes for password in passwords]
@@ -114,7 +113,7 @@ async def test_one_command_stops_a_stolen_login(
         await floods
         for node in cluster.nodes:
             for password in passwords:
-                async with connect(town, node) as line:
+                async with connect(accounts, node) as line:
                     assert (await line.log_in(ANN, password)).startswith("535")
         others.append(await send(bob, BOB))
         assert await held() == dict.fromkeys(stolen, True) | dict.fromkeys(others, False)
@@ -124,7 +123,7 @@ async def test_one_command_stops_a_stolen_login(
         await run(first, "user", "enable", ANN)
         assert (await idle.say(f"MAIL FROM:<{ANN}>")).startswith("421")
         assert await send(await logged_in(third, ANN), ANN)
-        await town.change(first, "destinations/resume", destination=relay)
+        await accounts.change(first, "destinations/resume", destination=relay)
 
         async def only_stolen_mail_waits() -> bool:
             return await held() == dict.fromkeys(stolen, True)

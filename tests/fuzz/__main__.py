@@ -10,7 +10,8 @@ import time
 from collections.abc import Sequence
 from random import Random
 
-from .growth import TEXT, Parser, search, shapes
+from tests.rig.growth import TEXT, Parser, search, shapes
+
 from .parsers import PARSERS
 from .subjects import SUBJECTS, run
 

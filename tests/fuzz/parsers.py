@@ -58,8 +58,7 @@ from smtpraft.smtp.policy import STRANGER, Rights
 from smtpraft.smtp.proxy import V2_SIGNATURE, ProxyError, ProxyHeader
 from smtpraft.smtp.scan.faults import COMMAND_BYTES_MAX_EXTENDED, BareOctet
 from smtpraft.tls.certificate import public_key
-
-from .growth import LETTER, NUMBER, TEXT, Parser
+from tests.rig.growth import LETTER, NUMBER, TEXT, Parser
 
 MESSAGE_BYTES: Final = 100_000
 """Below the limits of a header and of a field."""

@@ -30,8 +30,8 @@ from smtpraft.smtp.server import SmtpServer
 from smtpraft.spool.client import SpoolClient
 from smtpraft.spool.machine import SpoolMachine
 from smtpraft.types import NodeId
-from tests.unit.dkim.judges import made
-from tests.unit.smtp import people
+from tests.rig.dkim import made
+from tests.rig.parts import people
 
 ME: Final = NodeId("n1")
 SESSION: Final = 7
@@ -398,3 +398,13 @@ class _Heard(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         before, ms, after = record.getMessage().partition(" ms=")
         self._lines.append(before + ms + after.partition(" ")[2])
+
+
+def say(side: Side, *words: bytes) -> bytes:
+    """Say `words` and commit nothing; return the answers."""
+    before = len(side.transport.said)
+    for each in words:
+        room = memoryview(side.session.get_buffer(-1))
+        room[: len(each)] = each
+        side.session.buffer_updated(len(each))
+    return side.transport.said[before:]

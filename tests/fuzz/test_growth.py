@@ -8,7 +8,8 @@ from random import Random
 
 import pytest
 
-from .growth import LETTER, NUMBER, TEXT, Parser, Result, Shape, read, search, shapes
+from tests.rig.growth import LETTER, NUMBER, TEXT, Parser, Result, Shape, read, search, shapes
+
 from .parsers import PARSERS
 
 

@@ -5,11 +5,10 @@ from __future__ import annotations
 import pytest
 
 from smtpraft.cluster.commands import lane
-from tests.unit.smtp.peer import codes
-from tests.unit.smtp.people import ANN
+from tests.rig.parts.people import ANN
+from tests.rig.parts.session import codes
 
-from .sessions import CHANGES, KEY, LOGIN, Directory, Side, compare
-from .test_smtp_lane import say
+from .sessions import CHANGES, KEY, LOGIN, Directory, Side, compare, say
 
 pytestmark = pytest.mark.skipif(not lane.COMPILED, reason="the lane is not built, or not asked for")
 

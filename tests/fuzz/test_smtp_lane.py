@@ -13,7 +13,7 @@ from smtpraft.cluster.commands import lane
 from smtpraft.errors import Fatal
 from smtpraft.types import NodeId
 
-from .sessions import ME, SESSION, Directory, Side, compare
+from .sessions import ME, SESSION, Directory, Side, compare, say
 
 pytestmark = pytest.mark.skipif(not lane.COMPILED, reason="the lane is not built, or not asked for")
 
@@ -35,16 +35,6 @@ async def side() -> AsyncIterator[Callable[..., Side]]:
         each.session.abandon()
         each.session.connection_lost(None)
         assert each.server.host.memory.used_bytes == 0
-
-
-def say(side: Side, *words: bytes) -> bytes:
-    """Say `words` and commit nothing; return the answers."""
-    before = len(side.transport.said)
-    for each in words:
-        room = memoryview(side.session.get_buffer(-1))
-        room[: len(each)] = each
-        side.session.buffer_updated(len(each))
-    return side.transport.said[before:]
 
 
 def done_below(payload: bytes) -> int:

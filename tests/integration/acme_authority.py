@@ -17,7 +17,7 @@ from urllib.parse import urlsplit
 
 import trustme
 
-from tests.pebble import Pebble
+from tests.rig.servers.pebble import Pebble
 
 
 @dataclass

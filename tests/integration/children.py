@@ -23,7 +23,7 @@ from smtpraft.runtime.sandbox import ForkServer, ProcessSandbox
 from smtpraft.smtp.external.process import FilterProcess
 from smtpraft.smtp.services import Services
 from smtpraft.smtp.statistics import SmtpStatistics
-from tests.unit.runtime.sandbox import steps
+from tests.rig import sandbox_steps as steps
 
 
 async def main(folder: str, authority_port: str, nameserver_port: str) -> None:

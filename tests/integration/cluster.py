@@ -12,8 +12,8 @@ from typing import Final
 from smtpraft.cluster import Node, NodeOptions, Peer, derive_cluster_id
 from smtpraft.consensus import Role
 from smtpraft.types import NodeId
-from tests.fault.ports import PortBlock
-from tests.waiting import until
+from tests.rig.ports import PortBlock
+from tests.rig.waiting import until
 
 EXAMPLE: Final = Path(__file__).parents[2] / "docs" / "examples" / "kv.py"
 DISK_TIMEOUT_S: Final = 30.0  # in place of the election timeout, by which a node judges its disk

@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 
 from smtpraft.delivery import laststep
-from tests.integration.clock import HOUR_S
-from tests.integration.house import House
-from tests.integration.sinks import EXTENSIONS
 from tests.integration.transactions import WITHOUT_PIPELINING
+from tests.rig.clock import HOUR_S
+from tests.rig.parts.delivery import DeliveryRig
+from tests.rig.servers.smtp_server import EXTENSIONS
 
 
 @pytest.fixture
@@ -55,18 +55,18 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 
     That form is among the slow tests, except for tests of the final dot: those with "dot" in their name.
     """
-    if "house" in metafunc.fixturenames and metafunc.definition.path.stem in _ALSO_WITH_A_WORKER:
+    if "rig" in metafunc.fixturenames and metafunc.definition.path.stem in _ALSO_WITH_A_WORKER:
         marks = () if "dot" in metafunc.definition.name.split("_") else pytest.mark.slow
         forms = [pytest.param(False, id=pytest.HIDDEN_PARAM), pytest.param(True, id="worker", marks=marks)]
-        metafunc.parametrize("house", forms, indirect=True)
+        metafunc.parametrize("rig", forms, indirect=True)
 
 
 @pytest.fixture
-def house(request: pytest.FixtureRequest, tmp_path: Path, unhurried: None) -> House:
+def rig(request: pytest.FixtureRequest, tmp_path: Path, unhurried: None) -> DeliveryRig:
     """A queue, a node and the delivery between them."""
-    house = House(tmp_path)
-    house.has_worker = getattr(request, "param", False)
-    return house
+    rig = DeliveryRig(tmp_path)
+    rig.has_worker = getattr(request, "param", False)
+    return rig
 
 
 @pytest.fixture(params=["pipelining", "stepwise"])

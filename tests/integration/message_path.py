@@ -21,8 +21,8 @@ from typing import Final
 import smtpraft
 from smtpraft.client.api import ApiClient
 from smtpraft.demo.nodes import DemoCluster, DemoNode
-from tests.integration.sinks import Sink
-from tests.waiting import until
+from tests.rig.servers.smtp_server import Sink
+from tests.rig.waiting import until
 
 PACKAGE: Final = Path(smtpraft.__file__).parent
 SETTLED_S: Final = 3.0  # by then nothing is left of the messages before

@@ -18,8 +18,7 @@ from smtpraft.client.api import ApiClient
 from smtpraft.config import AdminSettings, ClusterSettings, Config, NodeSettings, SmtpSettings
 from smtpraft.node.daemon import Daemon
 from smtpraft.node.systemd import ServiceManager
-
-from .logging_kept import logging_as_it_was
+from tests.rig.logging_kept import logging_as_it_was
 
 PAGE: Final = Path(__file__).parents[2] / "docs" / "metrics.md"
 BEGIN: Final = "<!-- begin: made by python -m tests.integration.metrics_reference --write -->"

@@ -33,11 +33,11 @@ from smtpraft.acme.messages import (
 )
 from smtpraft.acme.store import AcmeStore
 from smtpraft.config import AcmeSettings, Config, SmtpSettings
-from tests.parity.name_server import Zone
-from tests.pebble import Pebble
+from tests.rig.cluster.acme import DOMAIN, SHARED_NAME, name_server
+from tests.rig.servers.dns_server import Zone
+from tests.rig.servers.pebble import Pebble
 
 from .acme_authority import FrontEnd, Reply, Request, front_end, problem
-from .acme_cluster import DOMAIN, SHARED_NAME, name_server
 
 pytestmark = pytest.mark.nodes
 

@@ -21,12 +21,19 @@ from smtpraft.acme.messages import (
 )
 from smtpraft.acme.store import AcmeStore
 from smtpraft.config import AcmeSettings, Config, SmtpSettings
-from tests.fault.cluster import log_of
-from tests.parity.name_server import Zone
-from tests.pebble import Pebble
-from tests.waiting import until
-
-from .acme_cluster import DOMAIN, SHARED_NAME, acme_cluster, in_clear_text, name_server, presented, trusting_client
+from tests.rig.cluster.acme import (
+    DOMAIN,
+    SHARED_NAME,
+    acme_cluster,
+    in_clear_text,
+    name_server,
+    presented,
+    trusting_client,
+)
+from tests.rig.cluster.nodes import log_of
+from tests.rig.servers.dns_server import Zone
+from tests.rig.servers.pebble import Pebble
+from tests.rig.waiting import until
 
 pytestmark = pytest.mark.nodes
 

@@ -41,9 +41,8 @@ from smtpraft.admin.certificates import NodeCertificates
 from smtpraft.cluster.network.rpc import Declined
 from smtpraft.config import AcmeSettings, Config, ConfigError, NodeSettings, SmtpSettings, TlsSettings
 from smtpraft.node.certificates import ServerCertificates
-from tests.members import QueryMember, QueryNetwork, always
-
-from .certificates import Shop
+from tests.rig.certificates import Shop
+from tests.rig.parts.queries import QueryMember, QueryNetwork, always
 
 HOUR_S: Final = 3600
 DAY_S: Final = 24 * HOUR_S

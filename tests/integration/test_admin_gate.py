@@ -18,10 +18,10 @@ from smtpraft.admin import gate, server
 from smtpraft.config import AdminSettings
 from smtpraft.node.daemon import Daemon
 from smtpraft.runtime.turns import LoopBudget
-from tests.integration import test_admin_site
-from tests.integration.certificates import Authority, Shop
-from tests.unit.smtp.peer import FakeTransport
-from tests.waiting import LIMIT_S
+from tests.rig.certificates import Authority, Shop
+from tests.rig.cluster.daemon import daemon
+from tests.rig.parts.session import FakeTransport
+from tests.rig.waiting import LIMIT_S
 
 TOKEN = b"t" * 32
 SLOTS = 8
@@ -73,8 +73,8 @@ async def port(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pyte
         shop = Shop(tmp_path)
         files, context = shop.files("admin.test"), shop.client()
         settings = AdminSettings(listen="127.0.0.1:0", tls_cert_file=files.cert_file, tls_key_file=files.key_file)
-        monkeypatch.setattr(test_admin_site, "AdminSettings", lambda **_: settings)
-    async with test_admin_site.daemon(tmp_path / "data", TOKEN) as (node, _):
+        monkeypatch.setattr("tests.rig.cluster.daemon.AdminSettings", lambda **_: settings)
+    async with daemon(tmp_path / "data", TOKEN) as (node, _):
         port = Port(node, context)
         yield port
         for writer in port.writers:
@@ -170,8 +170,8 @@ async def test_a_client_certificate_gives_its_role(
         tls_client_ca_file=str(tmp_path / "ca.pem"),
         operators=["operator.test"],
     )
-    monkeypatch.setattr(test_admin_site, "AdminSettings", lambda **_: settings)
-    async with test_admin_site.daemon(tmp_path / "data") as (node, _), asyncio.timeout(LIMIT_S):
+    monkeypatch.setattr("tests.rig.cluster.daemon.AdminSettings", lambda **_: settings)
+    async with daemon(tmp_path / "data") as (node, _), asyncio.timeout(LIMIT_S):
 
         async def status(authority: Authority, name: str) -> int:
             context = shop.client()

@@ -10,9 +10,8 @@ import pytest
 
 from smtpraft.admin.events.feed import Feed
 from smtpraft.spool.types import Envelope
-from tests.waiting import LIMIT_S
-
-from .test_admin_site import daemon
+from tests.rig.cluster.daemon import daemon
+from tests.rig.waiting import LIMIT_S
 
 
 async def test_head_answers_as_get_without_content(tmp_path: Path) -> None:

@@ -23,7 +23,7 @@ from smtpraft.spool.keyclient import KeyValues
 from smtpraft.spool.machine import SpoolMachine
 
 
-class House:
+class DeliveryRig:
     """One node with its map and its API."""
 
     def __init__(self, folder: Path, token: bytes = b"") -> None:
@@ -61,70 +61,70 @@ class House:
 
 
 @pytest.fixture
-async def house(tmp_path: Path) -> AsyncIterator[House]:
-    house = House(tmp_path)
-    await house.node.start()
-    await house.admin.start()
-    yield house
-    await house.admin.stop()
-    await house.node.stop()
+async def rig(tmp_path: Path) -> AsyncIterator[DeliveryRig]:
+    rig = DeliveryRig(tmp_path)
+    await rig.node.start()
+    await rig.admin.start()
+    yield rig
+    await rig.admin.stop()
+    await rig.node.stop()
 
 
 @pytest.mark.parametrize("key", ["plain", "a/b//c/", "..", "../etc/./x", "%41", "a b+c", "ä?x=1#y", "\U0001f4e7&;=%"])
-async def test_any_key_goes_in_and_comes_out(house: House, key: str, capfdbinary: Any) -> None:
+async def test_any_key_goes_in_and_comes_out(rig: DeliveryRig, key: str, capfdbinary: Any) -> None:
     """Slashes and dots too: a path that somebody tidied up would be another key."""
-    assert await house.smtpraft("kv", "put", key, "value of " + key) == 0
-    assert (await house.keys.keys())[0].key == key
+    assert await rig.smtpraft("kv", "put", key, "value of " + key) == 0
+    assert (await rig.keys.keys())[0].key == key
     capfdbinary.readouterr()
-    assert await house.smtpraft("kv", "get", key) == 0
+    assert await rig.smtpraft("kv", "get", key) == 0
     assert capfdbinary.readouterr().out == ("value of " + key).encode()
-    assert await house.smtpraft("kv", "delete", key) == 0
-    assert await house.keys.keys() == []
+    assert await rig.smtpraft("kv", "delete", key) == 0
+    assert await rig.keys.keys() == []
 
 
-async def test_compare_and_set_from_the_command_line(house: House, capsys: pytest.CaptureFixture[str]) -> None:
-    assert await house.smtpraft("kv", "cas", "k", "0", "a", "-w", "json") == 0
+async def test_compare_and_set_from_the_command_line(rig: DeliveryRig, capsys: pytest.CaptureFixture[str]) -> None:
+    assert await rig.smtpraft("kv", "cas", "k", "0", "a", "-w", "json") == 0
     revision = json.loads(capsys.readouterr().out)["revision"]
-    assert await house.smtpraft("kv", "cas", "k", "0", "b") == 1
+    assert await rig.smtpraft("kv", "cas", "k", "0", "b") == 1
     err = capsys.readouterr().err
     assert err == f"smtpraft: conflict: 'k' is at revision {revision}, but was to be created; read it again\n"
-    assert await house.smtpraft("kv", "cas", "k", str(revision), "b") == 0
-    assert await house.smtpraft("kv", "delete", "k", "--revision", str(revision)) == 1
+    assert await rig.smtpraft("kv", "cas", "k", str(revision), "b") == 0
+    assert await rig.smtpraft("kv", "delete", "k", "--revision", str(revision)) == 1
     assert "conflict: 'k' is at revision" in capsys.readouterr().err
-    assert await house.smtpraft("kv", "get", "k", "--stale") == 0
+    assert await rig.smtpraft("kv", "get", "k", "--stale") == 0
     assert capsys.readouterr().out == "b"
 
 
-async def test_a_key_that_is_not_there_is_67(house: House, capsys: pytest.CaptureFixture[str]) -> None:
-    assert await house.smtpraft("kv", "get", "nothing") == 67
-    assert await house.smtpraft("kv", "delete", "nothing") == 67
+async def test_a_key_that_is_not_there_is_67(rig: DeliveryRig, capsys: pytest.CaptureFixture[str]) -> None:
+    assert await rig.smtpraft("kv", "get", "nothing") == 67
+    assert await rig.smtpraft("kv", "delete", "nothing") == 67
     assert capsys.readouterr().err == "smtpraft: 'nothing': no such key\n" * 2
 
 
 async def test_keys_are_listed_page_by_page(
-    house: House, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+    rig: DeliveryRig, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("smtpraft.cli.kv.PAGE_KEYS", 2)
     for name in ("a/1", "a/2", "a/3", "b"):
-        await house.keys.put(name, b"xyz")
-    assert await house.smtpraft("kv", "list", "a/") == 0
+        await rig.keys.put(name, b"xyz")
+    assert await rig.smtpraft("kv", "list", "a/") == 0
     rows = [line.split() for line in capsys.readouterr().out.splitlines()]
     assert [row[0] for row in rows] == ["KEY", "a/1", "a/2", "a/3"]
     assert {row[2] for row in rows[1:]} == {"3"}
-    assert await house.smtpraft("kv", "list", "--limit", "3", "-w", "json") == 0
+    assert await rig.smtpraft("kv", "list", "--limit", "3", "-w", "json") == 0
     assert [info["key"] for info in json.loads(capsys.readouterr().out)["keys"]] == ["a/1", "a/2", "a/3"]
 
 
-async def test_any_bytes_are_a_value(house: House, monkeypatch: pytest.MonkeyPatch, capfdbinary: Any) -> None:
+async def test_any_bytes_are_a_value(rig: DeliveryRig, monkeypatch: pytest.MonkeyPatch, capfdbinary: Any) -> None:
     class Stdin:
         buffer = io.BytesIO(bytes(range(256)))
 
     monkeypatch.setattr(sys, "stdin", Stdin())
-    assert await house.smtpraft("kv", "put", "k", "-") == 0
+    assert await rig.smtpraft("kv", "put", "k", "-") == 0
     capfdbinary.readouterr()
-    assert await house.smtpraft("kv", "get", "k") == 0
+    assert await rig.smtpraft("kv", "get", "k") == 0
     assert capfdbinary.readouterr().out == bytes(range(256))
-    status, found = await house.ask("GET", "/v1/kv/k")
+    status, found = await rig.ask("GET", "/v1/kv/k")
     assert (status, "value" in found) == (200, False)
 
 
@@ -151,31 +151,31 @@ async def test_any_bytes_are_a_value(house: House, monkeypatch: pytest.MonkeyPat
         ("GET", "/v1/kv/a%0Ab", None, "control characters"),
     ],
 )
-async def test_a_bad_request_says_what_to_send(house: House, method: str, path: str, body: Any, text: str) -> None:
-    status, answer = await house.ask(method, path.replace("²", "%C2%B2"), body)
+async def test_a_bad_request_says_what_to_send(rig: DeliveryRig, method: str, path: str, body: Any, text: str) -> None:
+    status, answer = await rig.ask(method, path.replace("²", "%C2%B2"), body)
     assert status == 400
     assert text in answer["error"]
-    assert await house.keys.keys() == []
+    assert await rig.keys.keys() == []
 
 
-async def test_a_conflict_is_told_to_programs(house: House) -> None:
-    status, written = await house.ask("POST", "/v1/kv/k", {"value": "a", "revision": 0})
+async def test_a_conflict_is_told_to_programs(rig: DeliveryRig) -> None:
+    status, written = await rig.ask("POST", "/v1/kv/k", {"value": "a", "revision": 0})
     assert status == 200
-    status, answer = await house.ask("POST", "/v1/kv/k", {"value": "b", "revision": 0})
+    status, answer = await rig.ask("POST", "/v1/kv/k", {"value": "b", "revision": 0})
     assert (status, answer["code"], answer["revision"]) == (409, "conflict", written["revision"])
     later = written["revision"] + 1
-    status, answer = await house.ask("POST", "/v1/kv/k", {"delete": True, "revision": later})
+    status, answer = await rig.ask("POST", "/v1/kv/k", {"delete": True, "revision": later})
     assert (status, answer["code"], answer["revision"]) == (409, "conflict", written["revision"])
 
 
-async def test_what_changes_a_key_needs_a_token_or_json(house: House, tmp_path: Path) -> None:
+async def test_what_changes_a_key_needs_a_token_or_json(rig: DeliveryRig, tmp_path: Path) -> None:
     """A web page in an operator's browser cannot send JSON to another origin without asking."""
-    assert (await house.ask("POST", "/v1/kv/k"))[0] == 415
+    assert (await rig.ask("POST", "/v1/kv/k"))[0] == 415
     for method in ("PUT", "DELETE", "PATCH"):
-        assert (await house.ask(method, "/v1/kv/k", {"value": "a"}))[0] == 405, "these would be repeated by themselves"
+        assert (await rig.ask(method, "/v1/kv/k", {"value": "a"}))[0] == 405, "these would be repeated by themselves"
     other = tmp_path / "other"
     other.mkdir()
-    guarded = House(other, token=b"0123456789abcdef")
+    guarded = DeliveryRig(other, token=b"0123456789abcdef")
     await guarded.admin.start()
     try:
         for method in ("GET", "POST"):
@@ -186,7 +186,7 @@ async def test_what_changes_a_key_needs_a_token_or_json(house: House, tmp_path: 
 
 
 async def test_a_write_whose_outcome_is_unknown_is_not_tried_elsewhere(
-    house: House, capsys: pytest.CaptureFixture[str]
+    rig: DeliveryRig, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """The next node might do it a second time, over what another client wrote in between."""
 
@@ -204,19 +204,19 @@ async def test_a_write_whose_outcome_is_unknown_is_not_tried_elsewhere(
 
     silent, task = listen(lambda _: None)
     put = ["kv", "put", "k", "v", "--endpoints"]
-    assert await asyncio.to_thread(main, [*put, f"{silent},{house.endpoint}"]) == 75
+    assert await asyncio.to_thread(main, [*put, f"{silent},{rig.endpoint}"]) == 75
     assert "check before retrying" in capsys.readouterr().err
     await task
     problem = json.dumps({"error": "no majority answered in time", "code": "outcome-unknown"}).encode()
     head = b"HTTP/1.1 503 x\r\nContent-Length: %d\r\n\r\n" % len(problem)
     unsure, task = listen(lambda connection: connection.sendall(head + problem))
-    assert await asyncio.to_thread(main, [*put, f"{unsure},{house.endpoint}"]) == 75
+    assert await asyncio.to_thread(main, [*put, f"{unsure},{rig.endpoint}"]) == 75
     await task
-    assert await house.keys.get("k") is None
+    assert await rig.keys.get("k") is None
     nobody = "127.0.0.1:1"
-    assert await asyncio.to_thread(main, [*put, f"{nobody},{house.endpoint}"]) == 0
+    assert await asyncio.to_thread(main, [*put, f"{nobody},{rig.endpoint}"]) == 0
     refused = json.dumps({"error": "withdrawn", "code": "not-replicated"}).encode()
     head = b"HTTP/1.1 503 x\r\nContent-Length: %d\r\n\r\n" % len(refused)
     unable, task = listen(lambda connection: connection.sendall(head + refused))
-    assert await asyncio.to_thread(main, [*put, f"{unable},{house.endpoint}"]) == 0
+    assert await asyncio.to_thread(main, [*put, f"{unable},{rig.endpoint}"]) == 0
     await task

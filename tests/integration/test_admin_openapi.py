@@ -5,95 +5,26 @@ A response may not have a field that the description lacks. `tests/ops/test_api.
 
 from __future__ import annotations
 
-import json
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import aiohttp
 import msgspec
 import pytest
-from jsonschema import Draft202012Validator
 
-from smtpraft.admin.openapi import all_handlers, describe
 from smtpraft.admin.overview import FACTS
 from smtpraft.cluster.base.level import LEVEL
 from smtpraft.cluster.base.queries import NO_ARGUMENTS
 from smtpraft.spool.types import Envelope
-from tests.members import QueryMember, QueryNetwork, always
-from tests.waiting import LIMIT_S, until
+from tests.rig.cluster.daemon import daemon
+from tests.rig.parts.queries import QueryMember, QueryNetwork, always
+from tests.rig.waiting import LIMIT_S, until
 
-from .test_admin_api import Bench
-from .test_admin_site import daemon
+from .api_requests import DESCRIPTION, MAKING, UNMAKING, checked, violations
+from .fake_admin import Bench
 
-
-def closed(schema: dict[str, Any]) -> dict[str, Any]:
-    return schema | {"additionalProperties": False} if "properties" in schema and "type" in schema else schema
-
-
-DESCRIPTION: Final = json.loads(describe(all_handlers()), object_hook=closed)
 OPERATIONS: Final = [(method, path) for path, methods in DESCRIPTION["paths"].items() for method in methods]
-
-ANN: Final = {"name": "ann@example.org"}
-SALES: Final = {"name": "sales@example.org", "targets": ["ann@example.org"]}
-DESTINATION: Final = {"destination": "smtp://127.0.0.1:1"}
-MAKING: Final = (
-    ("/v1/queue/flush", {"all": True, "piece": True}, 200),
-    ("/v1/queue/hold", {"all": True}, 200),
-    ("/v1/kv/{key}", {"value": "blue"}, 200),
-    ("/v1/kv/{key}", {"value": "green", "revision": 0}, 409),
-    ("/v1/users/add", ANN | {"password": "correct horse battery"}, 200),
-    ("/v1/users/password", ANN | {"password": "another horse battery"}, 200),
-    ("/v1/users/app-passwords/add", ANN | {"label": "phone"}, 200),
-    ("/v1/users/grant", ANN | {"address": "@example.org"}, 200),
-    ("/v1/users/disable", ANN, 200),
-    ("/v1/users/import", {"name": "bert@example.org", "hash": "{PLAIN}secret", "dry_run": True}, 200),
-    ("/v1/aliases/domains", {"domains": ["example.org"]}, 200),
-    ("/v1/aliases/put", SALES, 200),
-    ("/v1/aliases/add", SALES | {"targets": ["bert@y.example"]}, 200),
-    ("/v1/destinations/suspend", DESTINATION | {"why": "repairs"}, 200),
-    ("/v1/log/level", {"level": "info"}, 200),
-)
-UNMAKING: Final = (
-    ("/v1/queue/release", {"ids": ["00000ZZZZ000"]}, 200),
-    ("/v1/queue/delete", {"all": True}, 200),
-    ("/v1/kv/{key}", {"delete": True}, 200),
-    ("/v1/users/app-passwords/delete", ANN | {"label": "phone"}, 200),
-    ("/v1/aliases/delete", {"name": SALES["name"]}, 200),
-    ("/v1/users/revoke", ANN | {"address": "@example.org"}, 200),
-    ("/v1/users/enable", ANN, 200),
-    ("/v1/users/delete", ANN, 200),
-    ("/v1/destinations/resume", DESTINATION, 200),
-    ("/v1/bans/delete", {"network": "192.0.2.1"}, 200),
-    ("/v1/bans/delete", {"network": "192.0.2.1"}, 404),
-    ("/v1/members/promote", {"node": "nobody"}, 409),
-    ("/v1/certificates/renew", {}, 409),
-)
-
-
-async def checked(session: aiohttp.ClientSession, method: str, path: str, message: str, body: object = None) -> int:
-    """Send a request, check the response against the description, and return its status."""
-    async with session.request(method, path.format(id=message, key="colour"), json=body) as answer:
-        what = f"{method} {path} {body}: {answer.status} {answer.content_type}"
-        responses = DESCRIPTION["paths"][path][method]["responses"]
-        assert str(answer.status) in responses, what
-        described = resolved(responses[str(answer.status)])["content"]
-        assert answer.content_type in described, what
-        if answer.content_type == "application/json":
-            assert violations(described[answer.content_type]["schema"], await answer.json()) == [], what
-        return answer.status
-
-
-def violations(schema: dict[str, Any], value: object) -> list[str]:
-    errors = Draft202012Validator(schema | {"components": DESCRIPTION["components"]}).iter_errors(value)
-    return [f"{error.json_path}: {error.message}" for error in errors]
-
-
-def resolved(part: dict[str, Any]) -> dict[str, Any]:
-    if "$ref" not in part:
-        return part
-    _, _, kind, name = part["$ref"].split("/")
-    return dict(DESCRIPTION["components"][kind][name])
 
 
 async def test_a_node_answers_every_operation_as_it_is_described(tmp_path: Path) -> None:

@@ -8,30 +8,20 @@ import json
 import logging
 import sys
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
-import aiohttp
 import pytest
 
 from smtpraft.client.exits import Exit
 from smtpraft.cluster.base.level import LEVEL
 from smtpraft.spool import recordclient
-from tests.fault.cluster import Stage
-from tests.waiting import until
-
-from .test_admin_site import daemon
-from .test_cli_status import typed
+from tests.rig.cluster.commands import typed
+from tests.rig.cluster.daemon import ask, daemon
+from tests.rig.cluster.nodes import Stage
+from tests.rig.waiting import until
 
 PASSWORD: Final = "correct horse battery"
 ANN: Final = "ann@example.org"
-
-
-async def ask(session: aiohttp.ClientSession, path: str, body: object = None, token: str = "") -> tuple[int, Any]:
-    """Return status and content of an answer."""
-    headers = {"Authorization": f"Bearer {token}"} if token else {}
-    method = "GET" if body is None else "POST"
-    async with session.request(method, path, json=body, headers=headers) as answer:
-        return answer.status, await answer.json()
 
 
 async def test_what_is_wrong_with_a_change_is_said_with_the_status_that_programs_expect(tmp_path: Path) -> None:

@@ -16,8 +16,8 @@ from aiohttp import web
 import smtpraft
 from smtpraft.admin import answers
 from smtpraft.spool.types import Changes, Envelope
-from tests.integration.test_admin_site import daemon
-from tests.waiting import LIMIT_S
+from tests.rig.cluster.daemon import daemon
+from tests.rig.waiting import LIMIT_S
 
 RECIPIENTS = 1000
 MESSAGES = 30

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import json
-from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
@@ -14,46 +12,9 @@ import aiohttp
 from smtpraft.admin.events import feed as feeds
 from smtpraft.admin.events.watch import Watch
 from smtpraft.admin.openapi import all_handlers, describe
-from smtpraft.config import (
-    AdminSettings,
-    AuthSettings,
-    ClusterSettings,
-    Config,
-    DeliverySettings,
-    NodeSettings,
-    RouteSettings,
-    SmtpSettings,
-)
-from smtpraft.node.daemon import Daemon
-from smtpraft.node.systemd import ServiceManager
 from smtpraft.spool.types import Envelope
-from tests.waiting import LIMIT_S, until
-
-from .logging_kept import logging_as_it_was
-
-
-@contextlib.asynccontextmanager
-async def daemon(
-    directory: Path, token: bytes = b"", read_token_file: str = "", users: str = "cluster", **smtp: Any
-) -> AsyncIterator[tuple[Daemon, aiohttp.ClientSession]]:
-    """Run one node, whose mail goes nowhere yet, and a client of its API."""
-    config = Config(
-        node=NodeSettings(data_dir=str(directory)),
-        cluster=ClusterSettings(segment_bytes=1024 * 1024),
-        auth=AuthSettings(users),
-        smtp=SmtpSettings(listen=["127.0.0.1:0"], local_domains=["a.example", "example.org"], **smtp),
-        delivery=DeliverySettings(routes=[RouteSettings("*", "smtp://127.0.0.1:1")]),
-        admin=AdminSettings(listen="127.0.0.1:0", read_token_file=read_token_file),
-    )
-    node = Daemon(config, None, token, manager=ServiceManager({}))
-    node._build()
-    async with contextlib.AsyncExitStack() as parts:
-        parts.enter_context(logging_as_it_was())
-        await node._start(parts)
-        assert await node.node.wait_quorum(20)
-        host, port = node.admin.address
-        async with aiohttp.ClientSession(f"http://{host}:{port}") as session:
-            yield node, session
+from tests.rig.cluster.daemon import daemon
+from tests.rig.waiting import LIMIT_S, until
 
 
 async def read_events(response: aiohttp.ClientResponse, until: str) -> list[tuple[str, Any]]:

@@ -23,11 +23,11 @@ from smtpraft.cli.parser.declaration import Parser
 from smtpraft.client.exits import Exit
 from smtpraft.cluster.base.level import LEVEL
 from smtpraft.spool.types import Envelope
-from tests.unit.cli.test_help import words_of
-from tests.waiting import LIMIT_S, until
+from tests.rig.cluster.commands import words_of
+from tests.rig.cluster.daemon import daemon
+from tests.rig.waiting import LIMIT_S, until
 
-from .test_admin_openapi import ANN, DESTINATION, MAKING, SALES, UNMAKING, checked
-from .test_admin_site import daemon
+from .api_requests import ANN, DESTINATION, MAKING, SALES, UNMAKING, checked
 
 DESCRIPTION: Final = json.loads(describe(all_handlers()))
 CHANGES: Final = {path: methods["post"] for path, methods in DESCRIPTION["paths"].items() if "post" in methods}

@@ -20,10 +20,10 @@ from smtpraft.bench import openloop, session
 from smtpraft.cli import main
 from smtpraft.client.exits import Exit
 from smtpraft.mail.benchdomain import BENCH_ADDRESS, DISCARDED, LEVEL_TOO_LOW
-from tests.fault.cluster import PATIENT, Stage, log_of
-from tests.integration.certificates import Shop
-from tests.ops.previous import unbuilt
-from tests.waiting import LIMIT_S
+from tests.rig.certificates import Shop
+from tests.rig.cluster.nodes import PATIENT, Stage, log_of
+from tests.rig.cluster.previous import unbuilt
+from tests.rig.waiting import LIMIT_S
 
 ACCEPTED = "250 2.0.0 Ok"
 TWENTY = ("--rate", "1000", "--duration", "20ms", "--sessions", "1", "--timeout", f"{LIMIT_S}s")

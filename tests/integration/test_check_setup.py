@@ -25,13 +25,12 @@ from smtpraft.cli.checks.logins import login_findings
 from smtpraft.cli.checks.servers import route_findings
 from smtpraft.config import AuthSettings, Config, DeliverySettings, RouteSettings, SmtpSettings
 from smtpraft.dkim.keys import record_of
-from tests.internet import dovecot
-from tests.internet.namespace import own_network
-from tests.parity.name_server import NameServer, Zone
-from tests.waiting import LIMIT_S, until_blocking
-
-from .milter.scripted import ScriptedMilter
-from .sinks import Sink
+from tests.rig.namespace import own_network
+from tests.rig.servers import dovecot
+from tests.rig.servers.dns_server import NameServer, Zone
+from tests.rig.servers.milter import ScriptedMilter
+from tests.rig.servers.smtp_server import Sink
+from tests.rig.waiting import LIMIT_S, until_blocking
 
 pytestmark = pytest.mark.nodes
 

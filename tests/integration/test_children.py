@@ -19,7 +19,7 @@ import pytest
 
 import smtpraft
 from smtpraft.runtime.child import NICENESS, NODE_SIGNALS, OOM_SCORE, OTHER_RELEASE, Child, ChildEnded
-from tests.waiting import LIMIT_S, until_blocking
+from tests.rig.waiting import LIMIT_S, until_blocking
 
 pytestmark = pytest.mark.nodes
 

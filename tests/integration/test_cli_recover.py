@@ -11,10 +11,9 @@ import pytest
 from smtpraft.cli import main
 from smtpraft.client.exits import Exit
 from smtpraft.spool.types import Envelope, index_of
-from tests.waiting import LIMIT_S
-
-from .test_admin_site import daemon
-from .test_cli_status import endpoint, typed
+from tests.rig.cluster.commands import typed
+from tests.rig.cluster.daemon import daemon, endpoint
+from tests.rig.waiting import LIMIT_S
 
 
 async def test_a_restore_that_fails_leaves_nothing_and_is_typed_again(

@@ -11,26 +11,13 @@ from pathlib import Path
 
 import pytest
 
-from smtpraft.cli.entry import build_parser, main
+from smtpraft.cli.entry import build_parser
 from smtpraft.client.exits import Exit
 from smtpraft.cluster.commands import lane
-from smtpraft.node.daemon import Daemon
 from smtpraft.spool.types import Envelope
-from tests.waiting import LIMIT_S, until
-
-from .test_admin_site import daemon
-
-
-async def typed(capsys: pytest.CaptureFixture[str], *words: str) -> tuple[int, str, str]:
-    """Return exit status, output and errors of a command line."""
-    capsys.readouterr()
-    status = await asyncio.to_thread(main, words)
-    output, errors = capsys.readouterr()
-    return status, output, errors
-
-
-def endpoint(node: Daemon) -> str:
-    return "{}:{}".format(*node.admin.address)
+from tests.rig.cluster.commands import typed
+from tests.rig.cluster.daemon import daemon, endpoint
+from tests.rig.waiting import LIMIT_S, until
 
 
 async def test_a_message_is_found_followed_and_reported_without_secrets(

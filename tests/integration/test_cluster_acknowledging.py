@@ -18,7 +18,7 @@ from smtpraft.cluster import Node
 from smtpraft.cluster.network.handshake import Channel
 from smtpraft.storage import Wal
 from smtpraft.storage.fastwriter import COMPILED
-from tests.waiting import until
+from tests.rig.waiting import until
 
 from .cluster import Cluster, SteadyCluster
 

@@ -15,7 +15,7 @@ from smtpraft.cluster.base import envelope
 from smtpraft.cluster.base.queries import NO_ARGUMENTS, NoArguments, Query
 from smtpraft.cluster.network.rpc import Declined
 from smtpraft.errors import NotReplicated, OutcomeUnknown, Removed, Stopped
-from tests.waiting import LIMIT_S, until
+from tests.rig.waiting import LIMIT_S, until
 
 from .cluster import Cluster, SteadyCluster
 

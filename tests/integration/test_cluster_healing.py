@@ -18,7 +18,7 @@ from smtpraft.cluster.state.log_loss import Abstention
 from smtpraft.consensus import LogLost
 from smtpraft.storage import WalCorrupt
 from smtpraft.types import NodeId
-from tests.waiting import LIMIT_S, until
+from tests.rig.waiting import LIMIT_S, until
 
 from .cluster import Cluster, kv
 

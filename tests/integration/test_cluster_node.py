@@ -28,7 +28,7 @@ from smtpraft.errors import OutcomeUnknown
 from smtpraft.fastlog import Log
 from smtpraft.storage.errors import WalCorrupt
 from smtpraft.types import NodeId
-from tests.waiting import LIMIT_S, until
+from tests.rig.waiting import LIMIT_S, until
 
 from .cluster import EXAMPLE, Cluster, SteadyCluster
 
@@ -387,11 +387,11 @@ async def test_a_machine_without_room_is_waited_for(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path, 1)
     node = await cluster.start(NodeId("n1"))
     machine = cluster.machines[node.id]
-    apply, room = machine.apply, False  # type: ignore[attr-defined]
+    apply, server = machine.apply, False  # type: ignore[attr-defined]
     refused: list[Sequence[Item]] = []
 
     def apply_if_room(items: Sequence[Item], notes: bytes) -> Sequence[object]:
-        if not room:
+        if not server:
             refused.append(items)
             raise NoRoom
         return apply(items, notes)  # type: ignore[no-any-return]
@@ -401,10 +401,10 @@ async def test_a_machine_without_room_is_waited_for(tmp_path: Path) -> None:
     waiting = asyncio.create_task(node.replicate(b"b=1"))
     await until(lambda: len(refused) >= 2, "the machine is asked again")
     assert not waiting.done()
-    room = True
+    server = True
     assert await waiting is None
     assert machine.get("b") == "1"  # type: ignore[attr-defined]
-    room = False
+    server = False
     refused.clear()
     given_up = asyncio.create_task(node.replicate(b"c=1"))
     await until(lambda: any(item.data == b"c=1" for items in refused for item in items))

@@ -10,7 +10,7 @@ import pytest
 
 from smtpraft.cluster import Node
 from smtpraft.errors import NotReplicated, SmtpRaftError
-from tests.waiting import until
+from tests.rig.waiting import until
 
 from .cluster import Cluster, SteadyCluster
 

@@ -15,7 +15,7 @@ from smtpraft.cluster.network.rpc import Declined
 from smtpraft.cluster.operations import changes, handover
 from smtpraft.consensus import ChangeSingle, ChangeType, ConfChangeV2, ProposalDropped
 from smtpraft.errors import OutcomeUnknown
-from tests.waiting import until
+from tests.rig.waiting import until
 
 from .cluster import DISK_TIMEOUT_S, Cluster, SteadyCluster
 

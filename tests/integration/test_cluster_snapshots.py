@@ -14,7 +14,7 @@ from smtpraft.cluster.snapshot import snapshots
 from smtpraft.cluster.upkeep import retention
 from smtpraft.consensus import ConfState
 from smtpraft.types import NodeId
-from tests.waiting import until
+from tests.rig.waiting import until
 
 from .cluster import Cluster, SteadyCluster
 

@@ -14,9 +14,9 @@ from smtpraft.recipients.lookup import AddressBook
 from smtpraft.recipients.mailstore import YES_FRESH_S
 from smtpraft.recipients.result import RecipientAnswer
 from smtpraft.spool.recordclient import Records
-from tests.integration.sinks import DISCONNECT, HANG, Sink
-from tests.integration.test_delivery_mailboxes import ANNA, EXISTS, MISSING, NOBODY, asking, known, knows_anna
-from tests.unit.recipients.conftest import records
+from tests.integration.mailboxes import ANNA, EXISTS, MISSING, NOBODY, asking, known, knows_anna
+from tests.rig.parts.records import records
+from tests.rig.servers.smtp_server import DISCONNECT, HANG, Sink
 
 __all__ = ["records"]
 

@@ -3,39 +3,28 @@
 from __future__ import annotations
 
 import asyncio
-import random
 
 import pytest
 
 from smtpraft.config import LimitSettings
 from smtpraft.delivery import queues
-from smtpraft.delivery.delivery import Delivery
-from smtpraft.delivery.internet.servers import DomainServers, Internet
-from smtpraft.delivery.routes import parse_destination
-from smtpraft.delivery.smtp.servers import Servers
-from smtpraft.dns.message import Tlsa
 from smtpraft.dns.resolver import Exchanger, Found, Kind
 from smtpraft.spool.types import RecipientState
-from tests.integration.house import House
-from tests.integration.sinks import DISCONNECT, OK, Session, Sink
-from tests.integration.test_delivery_blame import tried
-from tests.waiting import until
+from tests.integration.mx_routes import TwoHosts, lead_by_dns, lead_to
+from tests.rig.parts.delivery import DeliveryRig, tried
+from tests.rig.servers.smtp_server import DISCONNECT, OK, Session, Sink
+from tests.rig.waiting import until
 
 pytestmark = pytest.mark.virtual_time
 
 
-def lead_to(delivery: Delivery, sink: Sink) -> None:
-    assert delivery._queues._domains is not None
-    delivery._queues._domains.servers = lambda domain: Servers(parse_destination(sink.url))
-
-
-async def test_mail_goes_no_faster_than_its_limit(house: House) -> None:
+async def test_mail_goes_no_faster_than_its_limit(rig: DeliveryRig) -> None:
     limit = LimitSettings("example.org", connections=1, messages_per_minute=600)
-    async with Sink() as sink, house.deliver(("*", "mx:"), limits=[limit]) as delivery:
+    async with Sink() as sink, rig.deliver(("*", "mx:"), limits=[limit]) as delivery:
         lead_to(delivery, sink)
         for number in range(6):
-            house.queue.accept([f"u{number}@example.org"])
-            house.queue.accept([f"u{number}@example.net"])
+            rig.queue.accept([f"u{number}@example.org"])
+            rig.queue.accept([f"u{number}@example.net"])
         await asyncio.sleep(0.05)
         for count in range(1, 7):  # one in each tenth of a second
             assert len(sink.received) == 6 + count
@@ -46,69 +35,46 @@ async def test_mail_goes_no_faster_than_its_limit(house: House) -> None:
 
 @pytest.mark.parametrize(("name", "counts"), [("*", (4, 1)), ("127.0.0.1", (1, 0))])
 async def test_limits_apply_to_a_relay_by_its_name_and_to_the_smart_host_by_default(
-    house: House, name: str, counts: tuple[int, int]
+    rig: DeliveryRig, name: str, counts: tuple[int, int]
 ) -> None:
     """Both routes lead to one host, so they share the limit that names it."""
     limits = [LimitSettings(name, messages_per_minute=60)]
     async with (
         Sink() as store,
         Sink() as relay,
-        house.deliver(("example.org", store.url), ("*", relay.url), limits=limits),
+        rig.deliver(("example.org", store.url), ("*", relay.url), limits=limits),
     ):
         for _ in range(4):
-            house.queue.accept(["u@example.org"])
-            house.queue.accept(["u@example.net"])
+            rig.queue.accept(["u@example.org"])
+            rig.queue.accept(["u@example.net"])
         await asyncio.sleep(0.5)
         assert (len(store.received), len(relay.received)) == counts
-        await house.queue.wait_empty()
+        await rig.queue.wait_empty()
 
 
-async def test_a_domain_without_mail_is_forgotten(house: House, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_domain_without_mail_is_forgotten(rig: DeliveryRig, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(queues, "FORGET_EVERY_S", 0.05)
-    async with Sink() as sink, house.deliver(("*", "mx:"), idle_timeout_s=0.1) as delivery:
+    async with Sink() as sink, rig.deliver(("*", "mx:"), idle_timeout_s=0.1) as delivery:
         lead_to(delivery, sink)
         for number in range(20):
-            house.queue.accept([f"u@d{number}.example"])
+            rig.queue.accept([f"u@d{number}.example"])
         await sink.wait_received(20)
         await until(lambda: not delivery.destinations, "all forgotten", 5)
-        house.queue.accept(["u@d1.example"])
+        rig.queue.accept(["u@d1.example"])
         await sink.wait_received(21)
 
 
-class TwoHosts:
-    """DNS that names two mail servers, of which the second has no address."""
-
-    async def exchangers(self, domain: str) -> Found[Exchanger]:
-        return Found(Kind.FOUND, (Exchanger(10, "mx1"), Exchanger(20, "mx2")))
-
-    async def addresses(self, host: str, *, ipv6: bool) -> Found[str]:
-        return Found(Kind.FOUND, ("127.0.0.1",), name=host) if host == "mx1" and not ipv6 else Found(Kind.NO_DATA)
-
-    async def tlsa(self, host: str, port: int) -> Found[Tlsa]:
-        return Found(Kind.NO_DATA)
-
-    async def texts(self, name: str) -> Found[str]:
-        return Found(Kind.NO_DATA)
-
-
-def lead_by_dns(delivery: Delivery, sink: Sink, dns: TwoHosts, ours: str = "") -> Internet:
-    internet = Internet(dns, random.Random(1), lambda host: host == ours, private_destinations=True, port=sink.port)
-    assert delivery._queues._domains is not None
-    delivery._queues._domains.servers = lambda domain: DomainServers(domain, internet)
-    return internet
-
-
-async def test_what_the_only_server_said_is_the_reason_though_another_is_named(house: House) -> None:
+async def test_what_the_only_server_said_is_the_reason_though_another_is_named(rig: DeliveryRig) -> None:
     """It has no room: another might have, but there is none. The domain is not down for that."""
     reply = "452 4.3.1 no room"
     async with (
         Sink(lambda stage, said: reply if stage == "dot" else OK) as sink,
-        house.deliver(("*", "mx:")) as delivery,
+        rig.deliver(("*", "mx:")) as delivery,
     ):
         lead_by_dns(delivery, sink, TwoHosts())
-        info = house.queue.accept(["u@example.org"])
-        await house.queue.wait(lambda: house.queue.infos[info.id].recipients[0].attempts > 0)
-        assert house.queue.infos[info.id].recipients[0].last_reply == reply
+        info = rig.queue.accept(["u@example.org"])
+        await rig.queue.wait(lambda: rig.queue.infos[info.id].recipients[0].attempts > 0)
+        assert rig.queue.infos[info.id].recipients[0].last_reply == reply
         assert [queue.outage for queue in delivery.destinations] == [None]
 
 
@@ -127,7 +93,7 @@ class OneServer(TwoHosts):
 
 @pytest.mark.parametrize("host", ["mx.provider.example", "{}.provider.example"])
 @pytest.mark.parametrize("refusal", ["421 4.7.0 too many connections", "554 too many connections", DISCONNECT])
-async def test_domains_on_a_full_server_take_turns(house: House, host: str, refusal: str) -> None:
+async def test_domains_on_a_full_server_take_turns(rig: DeliveryRig, host: str, refusal: str) -> None:
     """None is deferred, although most find the server full before any session is past EHLO."""
     served: list[Session] = []
 
@@ -141,26 +107,26 @@ async def test_domains_on_a_full_server_take_turns(house: House, host: str, refu
 
     async with (
         Sink(two_at_a_time, delay_s={"hello": 0.1}) as sink,
-        house.deliver(("*", "mx:"), retry_s=[3600.0]) as delivery,
+        rig.deliver(("*", "mx:"), retry_s=[3600.0]) as delivery,
     ):
         internet = lead_by_dns(delivery, sink, OneServer(host))
         for number in range(36):
-            house.queue.accept([f"u{number}@d{number % 12}.example"])
-        await house.queue.wait_empty()
+            rig.queue.accept([f"u{number}@d{number % 12}.example"])
+        await rig.queue.wait_empty()
         assert len(sink.received) == 36
         assert all(queue.outage is None for queue in delivery.destinations)
         assert len(sink.sessions) - len(served) <= 24, "it learns the limit"
         await until(lambda: internet.sites.at("127.0.0.1").is_idle, "all slots are free", 60)
 
 
-async def test_a_server_that_refuses_all_is_down_for_all_its_domains(house: House) -> None:
+async def test_a_server_that_refuses_all_is_down_for_all_its_domains(rig: DeliveryRig) -> None:
     async with (
         Sink(lambda stage, said: "421 4.3.2 maintenance") as sink,
-        house.deliver(("*", "mx:")) as delivery,
+        rig.deliver(("*", "mx:")) as delivery,
     ):
         lead_by_dns(delivery, sink, OneServer("{}.provider.example"))
         for number in range(12):
-            house.queue.accept([f"u@d{number}.example"])
+            rig.queue.accept([f"u@d{number}.example"])
         await until(lambda: sum(queue.outage is not None for queue in delivery.destinations) == 12, "all down", 5)
         assert len(sink.sessions) == 12
 
@@ -182,7 +148,7 @@ class ThreeHosts(TwoHosts):
     ],
 )
 async def test_what_a_backup_refuses_is_decided_by_the_preferred_server_if_that_is_back(
-    house: House, stage: str, reply: str, state: RecipientState
+    rig: DeliveryRig, stage: str, reply: str, state: RecipientState
 ) -> None:
     """The first message finds it down, and leaves a connection to the backup. The third server has no say."""
     refusal = "554 5.7.1 no relaying"
@@ -194,27 +160,27 @@ async def test_what_a_backup_refuses_is_decided_by_the_preferred_server_if_that_
         Sink(back_again) as first,
         Sink(lambda at, said: refusal if "second@" in said else OK, host="127.0.0.2", port=first.port) as backup,
         Sink(host="127.0.0.3", port=first.port) as third,
-        house.deliver(("*", "mx:"), retry_s=[3600.0]) as delivery,
+        rig.deliver(("*", "mx:"), retry_s=[3600.0]) as delivery,
     ):
         lead_by_dns(delivery, first, ThreeHosts())
-        await tried(house, house.queue.accept(["first@example.org"]))
-        (second,) = await tried(house, house.queue.accept(["second@example.org"], sender=""))
+        await tried(rig, rig.queue.accept(["first@example.org"]))
+        (second,) = await tried(rig, rig.queue.accept(["second@example.org"], sender=""))
         assert second.state is state
         assert second.last_reply == (refusal if stage == "connect" else reply) or reply == OK
         assert (len(backup.received), len(third.received)) == (1, 0)
         assert [queue.outage for queue in delivery.destinations] == [None]
 
 
-async def test_mail_waits_for_the_preferred_server_if_the_backup_turns_out_to_be_us(house: House) -> None:
+async def test_mail_waits_for_the_preferred_server_if_the_backup_turns_out_to_be_us(rig: DeliveryRig) -> None:
     """Behind NAT only the greeting shows it."""
     async with (
         Sink(lambda at, said: DISCONNECT if len(first.sessions) == 1 else OK) as first,
         Sink(lambda at, said: "220 us.example" if at == "connect" else OK, host="127.0.0.2", port=first.port),
-        house.deliver(("*", "mx:"), retry_s=[60.0]) as delivery,
+        rig.deliver(("*", "mx:"), retry_s=[60.0]) as delivery,
     ):
         lead_by_dns(delivery, first, ThreeHosts(), ours="us.example")
-        info = house.queue.accept(["u@example.org"])
-        (recipient,) = await tried(house, info)
+        info = rig.queue.accept(["u@example.org"])
+        (recipient,) = await tried(rig, info)
         assert recipient.state is RecipientState.DEFERRED
         await asyncio.sleep(120)
         assert len(first.received) == 1

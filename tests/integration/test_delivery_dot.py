@@ -15,7 +15,6 @@ from smtpraft.delivery import laststep
 from smtpraft.delivery.attempt import Abandoned, Verdict
 from smtpraft.delivery.smtp.client import SmtpConnection
 from smtpraft.delivery.smtp.session import Server
-from tests.integration.sinks import EXTENSIONS, Sink
 from tests.integration.transactions import (
     CONTENT,
     IMPATIENT,
@@ -25,7 +24,8 @@ from tests.integration.transactions import (
     send,
     transaction,
 )
-from tests.waiting import LIMIT_S, until
+from tests.rig.servers.smtp_server import EXTENSIONS, Sink
+from tests.rig.waiting import LIMIT_S, until
 
 pytestmark = pytest.mark.usefixtures("unhurried")
 

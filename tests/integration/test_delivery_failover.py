@@ -14,9 +14,9 @@ from smtpraft.delivery.smtp import servers
 from smtpraft.delivery.smtp.first_server import AVOIDED_S
 from smtpraft.delivery.smtp.servers import RETURN_S
 from smtpraft.runtime.ports import free_port
-from tests.integration.house import A, House, report_of
-from tests.integration.sinks import DISCONNECT, HANG, OK, Rule, Sink
-from tests.integration.test_delivery_mailboxes import ANNA, EXISTS, MISSING, NOBODY, UNKNOWN, asking, known, knows_anna
+from tests.integration.mailboxes import ANNA, EXISTS, MISSING, NOBODY, UNKNOWN, asking, known, knows_anna
+from tests.rig.parts.delivery import A, DeliveryRig, report_of
+from tests.rig.servers.smtp_server import DISCONNECT, HANG, OK, Rule, Sink
 
 pytestmark = pytest.mark.virtual_time
 
@@ -27,22 +27,22 @@ def at(failing_stage: str, reply: str) -> Rule:
     return lambda stage, said: reply if stage == failing_stage else knows_anna(stage, said)
 
 
-async def send(house: House, count: int, pause_s: float = 0.0) -> None:
+async def send(rig: DeliveryRig, count: int, pause_s: float = 0.0) -> None:
     """Deliver messages one after the other."""
     for number in range(count):
-        house.queue.accept([ANNA], sender=f"sender@{number}.example")
-        await house.queue.wait_empty(LIMIT_S)
+        rig.queue.accept([ANNA], sender=f"sender@{number}.example")
+        await rig.queue.wait_empty(LIMIT_S)
         await asyncio.sleep(pause_s)
 
 
 async def test_the_second_server_is_left_alone_while_the_first_works(tmp_path: Path) -> None:
-    house = House(tmp_path)
+    rig = DeliveryRig(tmp_path)
     async with (
         Sink(lmtp=True, path=str(tmp_path / "s")) as first,
         Sink(lmtp=True) as second,
-        house.deliver(RouteSettings("*", [first.url, second.url])) as delivery,
+        rig.deliver(RouteSettings("*", [first.url, second.url])) as delivery,
     ):
-        await send(house, 5, pause_s=3)
+        await send(rig, 5, pause_s=3)
         assert [str(queue.destination) for queue in delivery.destinations] == [f"{first.url},{second.url}"]
     assert (len(first.received), second.sessions) == (5, [])
 
@@ -62,19 +62,19 @@ async def test_a_failing_first_server_delays_few_messages_and_gets_mail_again_wh
     tmp_path: Path, stage: str, reply: str, sessions: int
 ) -> None:
     """No connection is reused here, so each message chooses its server."""
-    house = House(tmp_path)
+    rig = DeliveryRig(tmp_path)
     async with (
         Sink(at(stage, reply), lmtp=True) as first,
         Sink(lmtp=True) as second,
-        house.deliver(RouteSettings("*", [first.url, second.url]), messages_per_connection=1),
+        rig.deliver(RouteSettings("*", [first.url, second.url]), messages_per_connection=1),
     ):
-        await send(house, 10)
+        await send(rig, 10)
         used = [each for each in first.sessions if stage != "mail" or b"MAIL" in each.got]  # not the watchdog's
         assert (len(used), len(second.received)) == (sessions, 10)
-        assert len(house.queue.outcomes) == 10  # none was deferred
+        assert len(rig.queue.outcomes) == 10  # none was deferred
         first.rule = knows_anna
         await asyncio.sleep(AVOIDED_S)
-        await send(house, 3)
+        await send(rig, 3)
     assert (len(first.received), len(second.received)) == (3, 10)
 
 
@@ -84,44 +84,44 @@ async def test_a_server_that_freezes_in_open_sessions_does_not_hold_their_mail(
     tmp_path: Path, lmtp: bool, stage: str
 ) -> None:
     """The sessions' own timeouts are longer than the test waits."""
-    house = House(tmp_path)
+    rig = DeliveryRig(tmp_path)
     async with (
         Sink(lmtp=lmtp) as first,
         Sink(lmtp=lmtp) as second,
-        house.deliver(RouteSettings("*", [first.url, second.url]), command_timeout_s=LIMIT_S),
+        rig.deliver(RouteSettings("*", [first.url, second.url]), command_timeout_s=LIMIT_S),
     ):
-        await send(house, 1)
+        await send(rig, 1)
         first.rule = lambda now, said: HANG if now in ("connect", stage) else OK
         for _ in range(20):
-            house.queue.accept([ANNA])
-        await house.queue.wait_empty(LIMIT_S / 2)
-    assert (len(first.received), len(second.received), house.queue.bounces) == (1, 20, [])
+            rig.queue.accept([ANNA])
+        await rig.queue.wait_empty(LIMIT_S / 2)
+    assert (len(first.received), len(second.received), rig.queue.bounces) == (1, 20, [])
 
 
 @pytest.mark.parametrize(("greeting", "second_greeting"), [(OK, OK), ("421 4.3.2 full", OK), (HANG, DISCONNECT)])
 async def test_a_slow_server_keeps_its_session_if_it_answers_a_new_one_or_no_other_does(
     tmp_path: Path, greeting: str, second_greeting: str
 ) -> None:
-    house = House(tmp_path)
+    rig = DeliveryRig(tmp_path)
     async with (
         Sink(lmtp=True, delay_s={"dot": 200.0}) as first,
         Sink(at("connect", second_greeting), lmtp=True) as second,
-        house.deliver(RouteSettings("*", [first.url, second.url])),
+        rig.deliver(RouteSettings("*", [first.url, second.url])),
     ):
-        await send(house, 1)
+        await send(rig, 1)
         first.rule = at("connect", greeting)
-        await send(house, 1)
-    assert (len(first.received), second.received, len(house.queue.outcomes)) == (2, [], 2)
+        await send(rig, 1)
+    assert (len(first.received), second.received, len(rig.queue.outcomes)) == (2, [], 2)
 
 
 async def test_steady_mail_returns_to_a_server_that_was_restarted(tmp_path: Path) -> None:
-    house, port = House(tmp_path), free_port()
-    async with Sink() as second, house.deliver(RouteSettings("*", [f"smtp://127.0.0.1:{port}", second.url])):
-        await send(house, 2, pause_s=1)
+    rig, port = DeliveryRig(tmp_path), free_port()
+    async with Sink() as second, rig.deliver(RouteSettings("*", [f"smtp://127.0.0.1:{port}", second.url])):
+        await send(rig, 2, pause_s=1)
         async with Sink(port=port) as first:
-            await send(house, int(RETURN_S) + 5, pause_s=1)
+            await send(rig, int(RETURN_S) + 5, pause_s=1)
             at_second = len(second.received)
-            await send(house, 5, pause_s=1)
+            await send(rig, 5, pause_s=1)
     assert len(second.sessions) == 1
     assert len(second.received) == at_second
     assert len(first.received) == 2 + RETURN_S + 10 - at_second
@@ -142,40 +142,40 @@ async def test_a_name_that_does_not_resolve_counts_as_a_failed_server(
         raise OSError("no such name")
 
     monkeypatch.setattr(servers, "look_up", look_up)
-    house = House(tmp_path)
+    rig = DeliveryRig(tmp_path)
     async with (
         Sink() as second,
-        house.deliver(RouteSettings("*", ["smtp://gone.example", second.url]), messages_per_connection=1),
+        rig.deliver(RouteSettings("*", ["smtp://gone.example", second.url]), messages_per_connection=1),
     ):
-        await send(house, 5)
+        await send(rig, 5)
     assert (lookups, len(second.received)) == (1, 5)
 
 
 async def test_mail_waits_while_all_servers_are_down_and_the_reason_names_each(tmp_path: Path) -> None:
-    house = House(tmp_path)
+    rig = DeliveryRig(tmp_path)
     async with (
         Sink(at("connect", "421 4.3.2 first")) as first,
         Sink(at("connect", "554 5.3.2 second")) as second,
-        house.deliver(RouteSettings("*", [first.url, second.url])),
+        rig.deliver(RouteSettings("*", [first.url, second.url])),
     ):
-        info = house.queue.accept([ANNA])
-        await house.queue.wait(lambda: bool(house.queue.outcomes))
-        reason = house.queue.infos[info.id].recipients[0].last_reply
+        info = rig.queue.accept([ANNA])
+        await rig.queue.wait(lambda: bool(rig.queue.outcomes))
+        reason = rig.queue.infos[info.id].recipients[0].last_reply
         assert "421 4.3.2 first" in reason
         assert "554 5.3.2 second" in reason
         second.rule = knows_anna
-        await house.queue.wait_empty(LIMIT_S)
-    assert (len(second.received), house.queue.bounces) == (1, [])
+        await rig.queue.wait_empty(LIMIT_S)
+    assert (len(second.received), rig.queue.bounces) == (1, [])
 
 
 async def test_a_notification_names_the_server_that_refused(tmp_path: Path) -> None:
-    house = House(tmp_path)
+    rig = DeliveryRig(tmp_path)
     async with Sink(knows_anna, lmtp=True) as second:
         route = RouteSettings("example.org", [f"lmtp+unix://{tmp_path}/none", second.url])
-        async with house.deliver(route, ("*", "discard:")):
-            house.queue.accept([A])
-            await house.queue.wait(lambda: bool(house.queue.bounces))
-    assert report_of(house)["Remote-MTA"] == "dns; [127.0.0.1]"
+        async with rig.deliver(route, ("*", "discard:")):
+            rig.queue.accept([A])
+            await rig.queue.wait(lambda: bool(rig.queue.bounces))
+    assert report_of(rig)["Remote-MTA"] == "dns; [127.0.0.1]"
 
 
 @pytest.mark.parametrize("lmtp", [True, False])

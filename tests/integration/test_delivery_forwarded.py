@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from smtpraft.spool.types import Forwarded
-from tests.integration.house import House, bounce_of
-from tests.integration.sinks import OK, Sink
+from tests.rig.parts.delivery import DeliveryRig, bounce_of
+from tests.rig.servers.smtp_server import OK, Sink
 
 pytestmark = pytest.mark.virtual_time
 
@@ -17,12 +17,12 @@ OURS = "SRS0=M=D=far.example=carl@example.org"
 CARL = "carl@far.example"
 
 
-async def test_a_server_gets_a_transaction_for_each_sender(house: House) -> None:
+async def test_a_server_gets_a_transaction_for_each_sender(rig: DeliveryRig) -> None:
     away = [f"{n}@elsewhere.example" for n in range(150)]
     recipients = [ANNA, *away, BERT]
-    async with Sink() as sink, house.deliver(("*", sink.url), connections_per_route=1):
-        house.queue.accept(recipients, sender=CARL, forwarded=Forwarded(OURS, tuple(range(1, 151))))
-        await house.queue.wait_empty()
+    async with Sink() as sink, rig.deliver(("*", sink.url), connections_per_route=1):
+        rig.queue.accept(recipients, sender=CARL, forwarded=Forwarded(OURS, tuple(range(1, 151))))
+        await rig.queue.wait_empty()
     assert len(sink.sessions) == 1
     assert sorted(len(received.recipients) for received in sink.received) == [2, 50, 100]
     for received in sink.received:
@@ -30,20 +30,20 @@ async def test_a_server_gets_a_transaction_for_each_sender(house: House) -> None
     assert sorted(name for received in sink.received for name in received.recipients) == sorted(recipients)
 
 
-async def test_the_true_sender_hears_of_a_failure(house: House) -> None:
+async def test_the_true_sender_hears_of_a_failure(rig: DeliveryRig) -> None:
     def rule(stage: str, said: str) -> str:
         return "550 5.1.1 unknown" if (stage, said) == ("rcpt", "x@elsewhere.example") else OK
 
-    async with Sink(rule) as sink, house.deliver(("*", sink.url)):
-        house.queue.accept([ANNA, "x@elsewhere.example"], sender=CARL, forwarded=Forwarded(OURS, (1,)))
-        await house.queue.wait_empty()
-        assert bounce_of(house)["To"] == f"<{CARL}>"
+    async with Sink(rule) as sink, rig.deliver(("*", sink.url)):
+        rig.queue.accept([ANNA, "x@elsewhere.example"], sender=CARL, forwarded=Forwarded(OURS, (1,)))
+        await rig.queue.wait_empty()
+        assert bounce_of(rig)["To"] == f"<{CARL}>"
 
 
-async def test_a_maildir_shows_the_sender_that_counts_for_it(house: House, tmp_path: Path) -> None:
-    async with house.deliver():
-        house.queue.accept([ANNA, "x@elsewhere.example"], sender=CARL, forwarded=Forwarded(OURS, (1,)))
-        await house.queue.wait_empty()
+async def test_a_maildir_shows_the_sender_that_counts_for_it(rig: DeliveryRig, tmp_path: Path) -> None:
+    async with rig.deliver():
+        rig.queue.accept([ANNA, "x@elsewhere.example"], sender=CARL, forwarded=Forwarded(OURS, (1,)))
+        await rig.queue.wait_empty()
     for mailbox, sender in (("example.org/anna", CARL), ("elsewhere.example/x", OURS)):
         (mail,) = (tmp_path / "mail" / mailbox / "new").iterdir()
         assert mail.read_text().startswith(f"Return-Path: <{sender}>\n")

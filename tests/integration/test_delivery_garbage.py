@@ -15,15 +15,15 @@ from smtpraft.config import RouteSettings
 from smtpraft.delivery import queues
 from smtpraft.delivery.delivery import Delivery
 from smtpraft.delivery.internet.servers import DomainServers
-from tests.integration.certificates import Authority, context
-from tests.integration.house import A, House
-from tests.integration.sinks import DISCONNECT, OK, Sink
-from tests.integration.test_delivery_domains import TwoHosts, lead_by_dns
-from tests.waiting import until
+from tests.integration.mx_routes import TwoHosts, lead_by_dns
+from tests.rig.certificates import Authority, context
+from tests.rig.parts.delivery import A, DeliveryRig
+from tests.rig.servers.smtp_server import DISCONNECT, OK, Sink
+from tests.rig.waiting import until
 
 pytestmark = [
     pytest.mark.usefixtures("no_collections"),
-    pytest.mark.parametrize("house", [False, True], ids=["in the node", "in a worker"], indirect=True),
+    pytest.mark.parametrize("rig", [False, True], ids=["in the node", "in a worker"], indirect=True),
 ]
 
 
@@ -60,57 +60,57 @@ def lead_to(delivery: Delivery, sink: Sink) -> None:
     delivery._queues._domains.servers = partial(DomainServers, internet=internet)
 
 
-async def attempt_two(house: House, delivery: Delivery) -> None:
+async def attempt_two(rig: DeliveryRig, delivery: Delivery) -> None:
     """Return when an attempt has a result, and all connections are closed. A second message takes the fast path."""
-    first, _ = [house.queue.accept([A]) for _ in range(2)]
-    await house.queue.wait(lambda: first.id in house.queue.ended or house.queue.infos[first.id].recipients[0].attempts)
+    first, _ = [rig.queue.accept([A]) for _ in range(2)]
+    await rig.queue.wait(lambda: first.id in rig.queue.ended or rig.queue.infos[first.id].recipients[0].attempts)
     await until(lambda: not any(queue.slots for queue in delivery.destinations))
 
 
 @pytest.mark.parametrize("has_tls", [False, True], ids=["plain", "TLS"])
 @pytest.mark.parametrize("stage", ["", "connect", "rcpt", "dot"], ids="ends at {!r}".format)
-async def test_a_session_leaves_nothing(house: House, has_tls: bool, stage: str) -> None:
+async def test_a_session_leaves_nothing(rig: DeliveryRig, has_tls: bool, stage: str) -> None:
     tls = context(Authority().issue("mx1")) if has_tls else None
     async with (
         Sink(lambda at, said: DISCONNECT if at == stage else OK, tls=tls) as sink,
-        house.deliver(("*", "mx:"), retry_s=[60.0], idle_timeout_s=0.01) as delivery,
+        rig.deliver(("*", "mx:"), retry_s=[60.0], idle_timeout_s=0.01) as delivery,
     ):
         lead_to(delivery, sink)
-        await attempt_two(house, delivery)
+        await attempt_two(rig, delivery)
         assert our_garbage() == set()
 
 
-async def test_a_forgotten_domain_leaves_nothing(house: House, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_forgotten_domain_leaves_nothing(rig: DeliveryRig, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(queues, "FORGET_EVERY_S", 0.01)
-    async with Sink() as sink, house.deliver(("*", "mx:"), idle_timeout_s=0.01) as delivery:
+    async with Sink() as sink, rig.deliver(("*", "mx:"), idle_timeout_s=0.01) as delivery:
         lead_to(delivery, sink)
-        await attempt_two(house, delivery)
+        await attempt_two(rig, delivery)
         await until(lambda: not delivery.destinations)
         assert our_garbage() == set()
 
 
-async def test_a_failed_handshake_leaves_nothing(house: House) -> None:
+async def test_a_failed_handshake_leaves_nothing(rig: DeliveryRig) -> None:
     async with (
         Sink(tls=context(Authority().issue("untrusted.example"))) as sink,
-        house.deliver(RouteSettings("*", sink.url, tls="required"), retry_s=[60.0]) as delivery,
+        rig.deliver(RouteSettings("*", sink.url, tls="required"), retry_s=[60.0]) as delivery,
     ):
-        await attempt_two(house, delivery)
+        await attempt_two(rig, delivery)
         assert our_garbage() == set()
 
 
-async def test_a_silent_server_leaves_nothing(house: House) -> None:
+async def test_a_silent_server_leaves_nothing(rig: DeliveryRig) -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         url = f"smtp://127.0.0.1:{silent.getsockname()[1]}"
-        async with house.deliver(("*", url), retry_s=[60.0], command_timeout_s=0.01) as delivery:
-            await attempt_two(house, delivery)
+        async with rig.deliver(("*", url), retry_s=[60.0], command_timeout_s=0.01) as delivery:
+            await attempt_two(rig, delivery)
             assert our_garbage() == set()
 
 
-async def test_a_host_without_an_address_leaves_nothing(house: House, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_host_without_an_address_leaves_nothing(rig: DeliveryRig, monkeypatch: pytest.MonkeyPatch) -> None:
     def no_such_name(*_: object, **__: object) -> None:
         raise socket.gaierror(socket.EAI_NONAME, "no such name")
 
     monkeypatch.setattr(socket, "getaddrinfo", no_such_name)
-    async with house.deliver(("*", "smtp://nameless.example"), retry_s=[60.0]) as delivery:
-        await attempt_two(house, delivery)
+    async with rig.deliver(("*", "smtp://nameless.example"), retry_s=[60.0]) as delivery:
+        await attempt_two(rig, delivery)
         assert our_garbage() == set()

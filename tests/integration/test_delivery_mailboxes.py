@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 
 import pytest
 
@@ -13,39 +11,10 @@ from smtpraft.delivery.smtp import mailboxes
 from smtpraft.delivery.smtp.mailboxes import Mailboxes
 from smtpraft.mail.mailboxstate import MailboxState
 from smtpraft.runtime.ports import free_port
-from tests.integration.sinks import DISCONNECT, HANG, OK, Sink
+from tests.integration.mailboxes import ANNA, EXISTS, MISSING, NOBODY, UNKNOWN, asking, known, knows_anna
+from tests.rig.servers.smtp_server import DISCONNECT, HANG, OK, Sink
 
 pytestmark = pytest.mark.virtual_time
-
-ANNA, NOBODY = "anna@example.org", "nobody@example.org"
-EXISTS, MISSING, UNKNOWN = MailboxState.EXISTS, MailboxState.MISSING, MailboxState.UNKNOWN
-
-
-def knows_anna(stage: str, said: str) -> str:
-    """As Dovecot answers."""
-    return "550 5.1.1 <x> User doesn't exist" if stage == "rcpt" and not said.startswith("anna@") else OK
-
-
-@asynccontextmanager
-async def asking(url: str | list[str], **settings: object) -> AsyncIterator[Mailboxes]:
-    routes = [RouteSettings(domain="example.org", to=url), RouteSettings(domain="example.com", to="maildir:///m")]
-    found = Mailboxes(
-        DeliverySettings(routes=routes, **settings),  # type: ignore[arg-type]
-        hostname="mx.example.org",
-        local_domains=["example.org"],
-    )
-    try:
-        yield found
-    finally:
-        await found.close()
-
-
-async def known(found: Mailboxes, *addresses: str) -> list[MailboxState]:
-    """Ask for all at once."""
-    futures = [asyncio.get_running_loop().create_future() for _ in addresses]
-    for address, future in zip(addresses, futures, strict=True):
-        found.ask(address, future.set_result)
-    return [await future for future in futures]
 
 
 @pytest.mark.parametrize(

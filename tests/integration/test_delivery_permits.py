@@ -11,12 +11,12 @@ import pytest
 from smtpraft.cluster.base.clock import passed_s
 from smtpraft.delivery.poison.guard import WORKERS_LOST_MAX
 from smtpraft.node.workers.outgoing import permits
-from tests.integration.certificates import Authority, context
-from tests.integration.fake_queue import CONTENT, OTHER
-from tests.integration.house import LEASE_S, A, House
-from tests.integration.sinks import EXTENSIONS, HANG, OK, Rule, Sink
-from tests.integration.test_delivery_poison import EIGHT_BIT, Scripted
+from tests.integration.failing_sandbox import EIGHT_BIT, Scripted
 from tests.integration.transactions import WITHOUT_PIPELINING
+from tests.rig.certificates import Authority, context
+from tests.rig.parts.delivery import LEASE_S, A, DeliveryRig
+from tests.rig.parts.fake_queue import CONTENT, OTHER
+from tests.rig.servers.smtp_server import EXTENSIONS, HANG, OK, Rule, Sink
 
 pytestmark = pytest.mark.virtual_time
 
@@ -33,9 +33,9 @@ MOMENTS = [
 
 
 @pytest.fixture
-def house(house: House) -> House:
-    house.has_worker = True
-    return house
+def rig(rig: DeliveryRig) -> DeliveryRig:
+    rig.has_worker = True
+    return rig
 
 
 def sink_of(kind: str, rule: Rule) -> Sink:
@@ -69,74 +69,74 @@ def arrived(sink: Sink) -> list[str]:
 @pytest.mark.parametrize("cause", ["lease expires", "lease ends early", "contact ends early"])
 @pytest.mark.parametrize(("kind", "stage", "number"), MOMENTS)
 async def test_no_dot_leaves_without_lease_and_contact(
-    house: House, monkeypatch: pytest.MonkeyPatch, kind: str, stage: str, number: int, cause: str
+    rig: DeliveryRig, monkeypatch: pytest.MonkeyPatch, kind: str, stage: str, number: int, cause: str
 ) -> None:
     def lose() -> None:
         if cause == "lease expires":  # the node does not write to the table: only the clock moves
             monkeypatch.setattr(permits, "passed_s", lambda: passed_s() + LEASE_S)
-            vars(house.node)["lease"] = False
+            vars(rig.node)["lease"] = False
         elif cause == "lease ends early":
-            house.node.lease = False
+            rig.node.lease = False
         else:
-            house.node.contact = False
+            rig.node.contact = False
 
     for recipient in RECIPIENTS:
-        house.queue.accept([recipient], silent=True)
-    async with sink_of(kind, at(stage, number, lose)) as sink, house.deliver(("*", sink.url), connections_per_route=1):
+        rig.queue.accept([recipient], silent=True)
+    async with sink_of(kind, at(stage, number, lose)) as sink, rig.deliver(("*", sink.url), connections_per_route=1):
         await asyncio.sleep(0.2)
-        assert not (house.node.lease and house.node.contact), "the stage was reached"
+        assert not (rig.node.lease and rig.node.contact), "the stage was reached"
         assert arrived(sink) == RECIPIENTS[: number + (stage == "dot")]
-        assert len(house.queue.outcomes) == len(sink.received)
-        house.node.lease = house.node.contact = True
-        await house.queue.wait_empty()
+        assert len(rig.queue.outcomes) == len(sink.received)
+        rig.node.lease = rig.node.contact = True
+        await rig.queue.wait_empty()
     assert arrived(sink) == RECIPIENTS
 
 
 @pytest.mark.parametrize(("cause", "ahead"), [("held", 0), ("deleted", 0), ("moved", 0), ("held", 1), ("moved", 2)])
 @pytest.mark.parametrize(("kind", "stage", "number"), [moment for moment in MOMENTS if moment[1] in ("data", "dot")])
 async def test_no_dot_leaves_for_a_revoked_message(
-    house: House, kind: str, stage: str, number: int, cause: str, ahead: int
+    rig: DeliveryRig, kind: str, stage: str, number: int, cause: str, ahead: int
 ) -> None:
     """`ahead` messages are before it that have no dot yet. In the pipeline, the worker may already have it."""
-    infos = [house.queue.accept([recipient], silent=True) for recipient in RECIPIENTS]
+    infos = [rig.queue.accept([recipient], silent=True) for recipient in RECIPIENTS]
     info = infos[number + (stage == "dot") + ahead]
     revoke = {
-        "held": lambda: house.queue.operator_holds(info),
-        "deleted": lambda: house.queue.delete(info),
-        "moved": lambda: house.queue.move(info, OTHER),
+        "held": lambda: rig.queue.operator_holds(info),
+        "deleted": lambda: rig.queue.delete(info),
+        "moved": lambda: rig.queue.move(info, OTHER),
     }[cause]
     async with (
         sink_of(kind, at(stage, number, revoke)) as sink,
-        house.deliver(("*", sink.url), connections_per_route=1),
+        rig.deliver(("*", sink.url), connections_per_route=1),
     ):
-        await house.queue.wait(lambda: len(house.queue.outcomes) >= len(RECIPIENTS) - 1)
+        await rig.queue.wait(lambda: len(rig.queue.outcomes) >= len(RECIPIENTS) - 1)
         await asyncio.sleep(0.2)
     assert arrived(sink) == [recipient for recipient in RECIPIENTS if recipient != info.recipients[0].address]
 
 
 @pytest.mark.parametrize("number", range(3))
 @pytest.mark.parametrize("stage", ["mail", "data", "dot"])
-async def test_a_worker_that_ends_before_a_reply_loses_nothing(house: House, stage: str, number: int) -> None:
+async def test_a_worker_that_ends_before_a_reply_loses_nothing(rig: DeliveryRig, stage: str, number: int) -> None:
     """The messages that it was sending, and those that were offered in advance, go to the next worker."""
     reached = asyncio.Event()
     for recipient in RECIPIENTS:
-        house.queue.accept([recipient], silent=True)
+        rig.queue.accept([recipient], silent=True)
     async with (
         sink_of("pipelining", at(stage, number, reached.set, HANG)) as sink,
-        house.deliver(("*", sink.url), connections_per_route=1) as delivery,
+        rig.deliver(("*", sink.url), connections_per_route=1) as delivery,
     ):
         await reached.wait()
         await asyncio.sleep(0.1)
-        await house.replace_worker()
-        await house.queue.wait_empty()
+        await rig.replace_worker()
+        await rig.queue.wait_empty()
         assert delivery.taken_ahead == 0
     assert arrived(sink) == RECIPIENTS
-    assert len(house.queue.outcomes) == len(RECIPIENTS)
+    assert len(rig.queue.outcomes) == len(RECIPIENTS)
 
 
-async def test_only_workers_that_end_in_a_row_hold_a_message(house: House) -> None:
+async def test_only_workers_that_end_in_a_row_hold_a_message(rig: DeliveryRig) -> None:
     """A message that a slow server defers for days is in flight whenever a worker ends for another reason."""
-    house.sandbox = Scripted()
+    rig.sandbox = Scripted()
     replies = iter([*[HANG, "451 4.2.0 later"] * WORKERS_LOST_MAX, OK])
     hangs: asyncio.Queue[None] = asyncio.Queue()
 
@@ -146,22 +146,22 @@ async def test_only_workers_that_end_in_a_row_hold_a_message(house: House) -> No
             hangs.put_nowait(None)
         return reply
 
-    async with Sink(rule) as sink, house.deliver(("*", sink.url)):
-        house.queue.accept([A])
+    async with Sink(rule) as sink, rig.deliver(("*", sink.url)):
+        rig.queue.accept([A])
         for _ in range(WORKERS_LOST_MAX):
             await hangs.get()
-            await house.replace_worker()
-        await house.queue.wait(lambda: bool(house.queue.poison or house.queue.ended))
-    assert not house.queue.poison
+            await rig.replace_worker()
+        await rig.queue.wait(lambda: bool(rig.queue.poison or rig.queue.ended))
+    assert not rig.queue.poison
     assert arrived(sink) == [A]
 
 
 @pytest.mark.parametrize("when", ["during", "after"])
-async def test_a_session_that_ends_around_a_failed_conversion_is_not_used_again(house: House, when: str) -> None:
-    house.sandbox = sandbox = Scripted("conversion")
+async def test_a_session_that_ends_around_a_failed_conversion_is_not_used_again(rig: DeliveryRig, when: str) -> None:
+    rig.sandbox = sandbox = Scripted("conversion")
     sandbox.go.clear()
-    async with Sink(extensions=()) as sink, house.deliver(("*", sink.url), connections_per_route=1):
-        house.queue.accept([A], EIGHT_BIT + b"poison\r\n")
+    async with Sink(extensions=()) as sink, rig.deliver(("*", sink.url), connections_per_route=1):
+        rig.queue.accept([A], EIGHT_BIT + b"poison\r\n")
         if when == "after":
             sandbox.go.set()
         await asyncio.sleep(0.1)
@@ -169,7 +169,7 @@ async def test_a_session_that_ends_around_a_failed_conversion_is_not_used_again(
             conversation.cancel()
         await asyncio.sleep(0.1)
         sandbox.go.set()
-        await house.queue.wait(lambda: bool(house.queue.poison))
-        house.queue.accept([A])
-        await house.queue.wait(lambda: bool(house.queue.outcomes))
+        await rig.queue.wait(lambda: bool(rig.queue.poison))
+        rig.queue.accept([A])
+        await rig.queue.wait(lambda: bool(rig.queue.outcomes))
         assert [mail.content for mail in sink.received] == [CONTENT]

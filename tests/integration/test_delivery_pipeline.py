@@ -15,10 +15,10 @@ from smtpraft.delivery import laststep
 from smtpraft.delivery.smtp import pipeline
 from smtpraft.delivery.smtp.client import DotStuffer, SmtpConnection, Stage
 from smtpraft.node.workers.outgoing.permits import PermitReader
-from tests.integration.certificates import Authority, context
-from tests.integration.fake_queue import CONTENT
-from tests.integration.house import House
-from tests.integration.sinks import DISCONNECT, EXTENSIONS, HANG, OK, Rule, Sink
+from tests.rig.certificates import Authority, context
+from tests.rig.parts.delivery import DeliveryRig
+from tests.rig.parts.fake_queue import CONTENT
+from tests.rig.servers.smtp_server import DISCONNECT, EXTENSIONS, HANG, OK, Rule, Sink
 
 pytestmark = pytest.mark.virtual_time
 
@@ -31,11 +31,11 @@ def tls(request: pytest.FixtureRequest) -> ssl.SSLContext | None:
     return context(Authority().issue("mx.example.org")) if request.param == "tls" else None
 
 
-def accept(house: House, count: int = COUNT) -> list[str]:
+def accept(rig: DeliveryRig, count: int = COUNT) -> list[str]:
     """Queue messages for as many recipients; return these."""
     recipients = [f"u{number}@example.org" for number in range(count)]
     for recipient in recipients:
-        house.queue.accept([recipient], silent=True)
+        rig.queue.accept([recipient], silent=True)
     return recipients
 
 
@@ -52,7 +52,7 @@ def once(stage: str, reply: str, at: int) -> Rule:
 
 
 async def test_the_next_envelope_leaves_with_the_dot_before_it(
-    house: House, monkeypatch: pytest.MonkeyPatch, tls: ssl.SSLContext | None
+    rig: DeliveryRig, monkeypatch: pytest.MonkeyPatch, tls: ssl.SSLContext | None
 ) -> None:
     """RFC 2920 §3.1: the end of a message's text may be followed by the next MAIL in one write."""
     written: list[bytes] = []
@@ -63,11 +63,11 @@ async def test_the_next_envelope_leaves_with_the_dot_before_it(
         return write_now(transport, fd, data, deadline)
 
     monkeypatch.setattr(laststep, "write", watched)
-    recipients = accept(house)
+    recipients = accept(rig)
     # A worker gets its next message from the node, which must be nearer than the server.
-    delay_s = {"dot": 0.001} if house.has_worker else {}
-    async with Sink(tls=tls, delay_s=delay_s) as sink, house.deliver(("*", sink.url), connections_per_route=1):
-        await house.queue.wait_empty()
+    delay_s = {"dot": 0.001} if rig.has_worker else {}
+    async with Sink(tls=tls, delay_s=delay_s) as sink, rig.deliver(("*", sink.url), connections_per_route=1):
+        await rig.queue.wait_empty()
     assert [received.recipients for received in sink.received] == [[recipient] for recipient in recipients]
     assert {received.content for received in sink.received} == {CONTENT}
     assert len(sink.sessions) == 1
@@ -78,15 +78,15 @@ async def test_the_next_envelope_leaves_with_the_dot_before_it(
         assert together[0].partition(b"\r\n.\r\n")[2] == envelope.replace(b"u1", b"u2")
 
 
-async def test_a_connection_has_no_message_waiting_that_another_could_take(house: House) -> None:
+async def test_a_connection_has_no_message_waiting_that_another_could_take(rig: DeliveryRig) -> None:
     """While fewer messages wait than there are connections, each has a connection of its own."""
-    async with Sink(delay_s={"dot": 0.1}) as sink, house.deliver(("*", sink.url), connections_per_route=4):
-        accept(house, 4)
-        house.queue.tell(resync=True)
-        await house.queue.wait_empty()
+    async with Sink(delay_s={"dot": 0.1}) as sink, rig.deliver(("*", sink.url), connections_per_route=4):
+        accept(rig, 4)
+        rig.queue.tell(resync=True)
+        await rig.queue.wait_empty()
         for number in range(2):
-            house.queue.accept([f"v{number}@example.org"])
-        await house.queue.wait_empty()
+            rig.queue.accept([f"v{number}@example.org"])
+        await rig.queue.wait_empty()
     assert len({received.session for received in sink.received[-2:]}) == 2
 
 
@@ -94,34 +94,34 @@ async def test_a_connection_has_no_message_waiting_that_another_could_take(house
 @pytest.mark.parametrize("stage", ["mail", "rcpt", "data", "dot"])
 @pytest.mark.parametrize("reply", ["451 4.2.0 later", "421 4.3.2 closing", DISCONNECT, "250-2.0.0 in\r\n250 two lines"])
 async def test_all_arrive_once_whatever_the_server_says_once(
-    house: House, stage: str, reply: str, at: int, tls: ssl.SSLContext | None
+    rig: DeliveryRig, stage: str, reply: str, at: int, tls: ssl.SSLContext | None
 ) -> None:
     if stage == "data" and reply.startswith("250"):
         reply = "354-go\r\n354 on"
-    recipients = accept(house)
-    async with Sink(once(stage, reply, at), tls=tls) as sink, house.deliver(("*", sink.url), connections_per_route=1):
-        await house.queue.wait_empty()
+    recipients = accept(rig)
+    async with Sink(once(stage, reply, at), tls=tls) as sink, rig.deliver(("*", sink.url), connections_per_route=1):
+        await rig.queue.wait_empty()
     assert Counter(received.recipients[0] for received in sink.received) == Counter(recipients)
 
 
 @pytest.mark.parametrize("stage", ["mail", "rcpt", "dot"])
-async def test_a_refusal_is_that_of_its_message(house: House, stage: str) -> None:
+async def test_a_refusal_is_that_of_its_message(rig: DeliveryRig, stage: str) -> None:
     """The envelope behind a dot has its own replies."""
-    recipients = accept(house)
+    recipients = accept(rig)
     async with (
         Sink(once(stage, "550 5.7.1 no", 5)) as sink,
-        house.deliver(("*", sink.url), connections_per_route=1),
+        rig.deliver(("*", sink.url), connections_per_route=1),
     ):
-        await house.queue.wait_empty()
+        await rig.queue.wait_empty()
     arrived = [received.recipients[0] for received in sink.received]
     assert arrived == [recipient for recipient in recipients if recipient != "u4@example.org"]
-    assert len(house.queue.bounces) == 1
+    assert len(rig.queue.bounces) == 1
     assert len(sink.sessions) == 1
 
 
 @pytest.mark.parametrize("dot", [1, 2, 5], ids=["by a coroutine", "first of the pipeline", "later"])
 async def test_no_dot_leaves_after_a_pause_between_the_check_and_the_write(
-    house: House, monkeypatch: pytest.MonkeyPatch, dot: int, tls: ssl.SSLContext | None
+    rig: DeliveryRig, monkeypatch: pytest.MonkeyPatch, dot: int, tls: ssl.SSLContext | None
 ) -> None:
     """The process stands still when the lease has just been checked, and has lost the lease when it wakes."""
     write, writes, woke = laststep.write, 0, asyncio.Event()
@@ -131,54 +131,54 @@ async def test_no_dot_leaves_after_a_pause_between_the_check_and_the_write(
         writes += 1
         if writes == dot:
             deadline -= 2 * laststep.VALID_S  # as if the clock had gone on by so much
-            house.node.lease = False
+            rig.node.lease = False
             woke.set()
         return write(transport, fd, data, deadline)
 
     monkeypatch.setattr(laststep, "write", paused)
-    recipients = accept(house, 12)
-    async with Sink(tls=tls) as sink, house.deliver(("*", sink.url), connections_per_route=1):
+    recipients = accept(rig, 12)
+    async with Sink(tls=tls) as sink, rig.deliver(("*", sink.url), connections_per_route=1):
         await woke.wait()
         await sink.sessions[0].over.wait()
         assert len(sink.received) == dot - 1
-        house.node.lease = True
-        await house.queue.wait_empty()
+        rig.node.lease = True
+        await rig.queue.wait_empty()
     assert Counter(received.recipients[0] for received in sink.received) == Counter(recipients)
 
 
 @pytest.mark.parametrize("question", range(1, 28, 3))
 async def test_no_dot_leaves_once_the_lease_is_gone(
-    house: House, monkeypatch: pytest.MonkeyPatch, question: int, tls: ssl.SSLContext | None
+    rig: DeliveryRig, monkeypatch: pytest.MonkeyPatch, question: int, tls: ssl.SSLContext | None
 ) -> None:
     """Lose the lease at one question after the other: what has arrived is what was reported, and the rest follows."""
     lost, may_send = asyncio.Event(), PermitReader.may_send
 
     def counted(reader: PermitReader, ticket: int) -> bool:
-        house.node.lease_valid()  # a worker's question counts too, but only the shared table answers it
+        rig.node.lease_valid()  # a worker's question counts too, but only the shared table answers it
         return may_send(reader, ticket)
 
     monkeypatch.setattr(PermitReader, "may_send", counted)
 
     def on_ask(count: int) -> None:
         if count >= question:
-            house.node.lease = False
+            rig.node.lease = False
             lost.set()
 
-    house.node.on_ask = on_ask
-    accept(house, 12)
-    async with Sink(tls=tls) as sink, house.deliver(("*", sink.url), connections_per_route=1):
+    rig.node.on_ask = on_ask
+    accept(rig, 12)
+    async with Sink(tls=tls) as sink, rig.deliver(("*", sink.url), connections_per_route=1):
         await lost.wait()
         await asyncio.sleep(0.1)
-        assert len(sink.received) == len(house.queue.outcomes) < 12
-        house.node.on_ask = lambda count: None
-        house.node.lease = True
-        await house.queue.wait_empty()
+        assert len(sink.received) == len(rig.queue.outcomes) < 12
+        rig.node.on_ask = lambda count: None
+        rig.node.lease = True
+        await rig.queue.wait_empty()
     assert Counter(received.recipients[0] for received in sink.received) == {f"u{n}@example.org": 1 for n in range(12)}
 
 
 @pytest.mark.parametrize("left", [1, 2, 3, 4, 50, len(CONTENT), len(CONTENT) + 3])
 async def test_what_the_kernel_leaves_of_a_message_follows(
-    house: House, monkeypatch: pytest.MonkeyPatch, left: int
+    rig: DeliveryRig, monkeypatch: pytest.MonkeyPatch, left: int
 ) -> None:
     """`left` bytes of a message and its dot find no room in the kernel, now and then."""
     write_now = laststep.write
@@ -193,18 +193,20 @@ async def test_what_the_kernel_leaves_of_a_message_follows(
         return write_now(transport, fd, data[: whole - left], deadline) if left < whole else 0
 
     monkeypatch.setattr(laststep, "write", narrow)
-    recipients = accept(house)
-    async with Sink() as sink, house.deliver(("*", sink.url), connections_per_route=1):
-        await house.queue.wait_empty()
+    recipients = accept(rig)
+    async with Sink() as sink, rig.deliver(("*", sink.url), connections_per_route=1):
+        await rig.queue.wait_empty()
     assert [received.recipients[0] for received in sink.received] == recipients
     assert {received.content for received in sink.received} == {CONTENT}
 
 
-async def test_a_message_does_not_wait_behind_a_silent_server(house: House, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_message_does_not_wait_behind_a_silent_server(
+    rig: DeliveryRig, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(pipeline, "PATIENCE_S", 0.2)
-    recipients = accept(house)
-    async with Sink(once("dot", HANG, 5)) as sink, house.deliver(("*", sink.url), connections_per_route=2):
-        await house.queue.wait(lambda: len(house.queue.outcomes) == COUNT - 1)
+    recipients = accept(rig)
+    async with Sink(once("dot", HANG, 5)) as sink, rig.deliver(("*", sink.url), connections_per_route=2):
+        await rig.queue.wait(lambda: len(rig.queue.outcomes) == COUNT - 1)
     arrived = Counter(received.recipients[0] for received in sink.received)
     assert len(Counter(recipients) - arrived) == 1  # whose dot is not answered yet
     assert set(arrived.values()) == {1}
@@ -212,7 +214,7 @@ async def test_a_message_does_not_wait_behind_a_silent_server(house: House, monk
 
 @pytest.mark.parametrize("taken", [0, 20])
 async def test_what_the_kernel_leaves_of_a_record_follows(
-    house: House, monkeypatch: pytest.MonkeyPatch, taken: int
+    rig: DeliveryRig, monkeypatch: pytest.MonkeyPatch, taken: int
 ) -> None:
     """A record holds a message, its dot and the next envelope: the kernel takes a part of every third."""
     write_now = laststep.write
@@ -224,20 +226,20 @@ async def test_what_the_kernel_leaves_of_a_record_follows(
         return write_now(transport, fd, data if count % 3 else data[:taken], deadline)
 
     monkeypatch.setattr(laststep, "write", narrow)
-    recipients = accept(house)
+    recipients = accept(rig)
     tls = context(Authority().issue("mx.example.org"))
-    async with Sink(tls=tls) as sink, house.deliver(("*", sink.url), connections_per_route=1):
-        await house.queue.wait_empty()
+    async with Sink(tls=tls) as sink, rig.deliver(("*", sink.url), connections_per_route=1):
+        await rig.queue.wait_empty()
     assert [received.recipients[0] for received in sink.received] == recipients
     assert len(sink.sessions) == 1
     assert sink.sessions[0].secure
 
 
-async def test_messages_that_are_read_from_disk_arrive_too(house: House) -> None:
-    house.queue.in_memory = False
-    recipients = accept(house)
-    async with Sink() as sink, house.deliver(("*", sink.url), connections_per_route=1):
-        await house.queue.wait_empty()
+async def test_messages_that_are_read_from_disk_arrive_too(rig: DeliveryRig) -> None:
+    rig.queue.in_memory = False
+    recipients = accept(rig)
+    async with Sink() as sink, rig.deliver(("*", sink.url), connections_per_route=1):
+        await rig.queue.wait_empty()
     assert [received.recipients[0] for received in sink.received] == recipients
 
 
@@ -249,11 +251,11 @@ async def test_messages_that_are_read_from_disk_arrive_too(house: House) -> None
         lambda n: [f"ü{n}@example.org"],
     ],
 )
-async def test_unusual_messages_keep_their_place(house: House, unusual: Callable[[int], list[str]]) -> None:
-    async with Sink() as sink, house.deliver(("*", sink.url), connections_per_route=1, messages_per_connection=7):
+async def test_unusual_messages_keep_their_place(rig: DeliveryRig, unusual: Callable[[int], list[str]]) -> None:
+    async with Sink() as sink, rig.deliver(("*", sink.url), connections_per_route=1, messages_per_connection=7):
         for number in range(COUNT):
-            house.queue.accept(unusual(number) if number % 4 == 3 else [f"u{number}@example.org"])
-        await house.queue.wait_empty()
+            rig.queue.accept(unusual(number) if number % 4 == 3 else [f"u{number}@example.org"])
+        await rig.queue.wait_empty()
     assert [int("".join(filter(str.isdigit, received.recipients[0]))) for received in sink.received] == [*range(COUNT)]
     assert len(sink.sessions) == 5
 
@@ -296,7 +298,7 @@ def text_of(size_bytes: int) -> bytes:
 
 @pytest.mark.parametrize("lmtp", [False, True])
 async def test_real_mail_stays_in_the_pipeline_and_is_stuffed_once(
-    house: House, monkeypatch: pytest.MonkeyPatch, slow: list[Stage], tls: ssl.SSLContext | None, lmtp: bool
+    rig: DeliveryRig, monkeypatch: pytest.MonkeyPatch, slow: list[Stage], tls: ssl.SSLContext | None, lmtp: bool
 ) -> None:
     stuffed: list[bytes] = []
     block = DotStuffer.block
@@ -304,9 +306,9 @@ async def test_real_mail_stays_in_the_pipeline_and_is_stuffed_once(
     texts = [CONTENT, *map(text_of, (14_000, 16_384, 20_000, 70_000, 262_144)), CONTENT + "Grüße\r\n".encode()]
     recipients = ["a@example.org", "b@example.org", "c@example.org"]
     for text in texts:
-        house.queue.accept(recipients, text, silent=True)
-    async with Sink(tls=tls, lmtp=lmtp) as sink, house.deliver(("*", sink.url), connections_per_route=1):
-        await house.queue.wait_empty()
+        rig.queue.accept(recipients, text, silent=True)
+    async with Sink(tls=tls, lmtp=lmtp) as sink, rig.deliver(("*", sink.url), connections_per_route=1):
+        await rig.queue.wait_empty()
     arrived = [(recipient, received.content) for received in sink.received for recipient in received.recipients]
     assert arrived == [(recipient, text) for text in texts for recipient in recipients]
     assert sink.received[-1].mail_parameters == f"SIZE={len(texts[-1])} BODY=8BITMIME"
@@ -315,13 +317,13 @@ async def test_real_mail_stays_in_the_pipeline_and_is_stuffed_once(
     assert stuffed == texts
 
 
-async def test_what_needs_a_conversion_is_declined_before_its_envelope(house: House, slow: list[Stage]) -> None:
+async def test_what_needs_a_conversion_is_declined_before_its_envelope(rig: DeliveryRig, slow: list[Stage]) -> None:
     mime = b"Received: by us\r\nMIME-Version: 1.0\r\nContent-Type: text/plain; charset=utf-8\r\n\r\n"
     for text in (CONTENT, mime + "Grüße\r\n".encode(), CONTENT + b"x" * 999 + b"\r\n", CONTENT):
-        house.queue.accept(["u@example.org"], text, silent=True)
+        rig.queue.accept(["u@example.org"], text, silent=True)
     seven_bits = tuple(name for name in EXTENSIONS if name not in ("8BITMIME", "SMTPUTF8"))
-    async with Sink(extensions=seven_bits) as sink, house.deliver(("*", sink.url), connections_per_route=1):
-        await house.queue.wait_empty()
+    async with Sink(extensions=seven_bits) as sink, rig.deliver(("*", sink.url), connections_per_route=1):
+        await rig.queue.wait_empty()
     assert slow == [Stage.NEW] * 3
     assert len(sink.received) == 4
     assert all(mail.content.isascii() and b"x" * 999 not in mail.content for mail in sink.received)
@@ -330,76 +332,78 @@ async def test_what_needs_a_conversion_is_declined_before_its_envelope(house: Ho
 @pytest.mark.parametrize("reply", ["550 5.1.1 unknown", "451 4.2.0 later"])
 @pytest.mark.parametrize(("lmtp", "stage"), [(False, "rcpt"), (True, "rcpt"), (True, "dot")])
 @pytest.mark.parametrize("at", [7, 8, 9])
-async def test_a_refusal_concerns_only_its_recipient(house: House, lmtp: bool, stage: str, reply: str, at: int) -> None:
+async def test_a_refusal_concerns_only_its_recipient(
+    rig: DeliveryRig, lmtp: bool, stage: str, reply: str, at: int
+) -> None:
     recipients = [f"u{number}@example.org" for number in range(15)]
     for start in range(0, 15, 3):
-        house.queue.accept(recipients[start : start + 3], silent=True)
+        rig.queue.accept(recipients[start : start + 3], silent=True)
     async with (
         Sink(once(stage, reply, at), lmtp=lmtp) as sink,
-        house.deliver(("*", sink.url), connections_per_route=1),
+        rig.deliver(("*", sink.url), connections_per_route=1),
     ):
-        await house.queue.wait_empty()
+        await rig.queue.wait_empty()
     if reply.startswith("5"):
         del recipients[at - 1]
     assert Counter(recipient for mail in sink.received for recipient in mail.recipients) == Counter(recipients)
-    assert len(house.queue.bounces) == reply.startswith("5")
+    assert len(rig.queue.bounces) == reply.startswith("5")
 
 
 async def test_no_envelope_follows_a_dot_that_gets_several_replies(
-    house: House, monkeypatch: pytest.MonkeyPatch
+    rig: DeliveryRig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     written: list[bytes] = []
     write = laststep.write
     monkeypatch.setattr(laststep, "write", lambda *given: written.append(given[2]) or write(*given))
     for _ in range(5):
-        house.queue.accept(["a@example.org", "b@example.org"], silent=True)
-    async with Sink(lmtp=True) as sink, house.deliver(("*", sink.url), connections_per_route=1):
-        await house.queue.wait_empty()
+        rig.queue.accept(["a@example.org", "b@example.org"], silent=True)
+    async with Sink(lmtp=True) as sink, rig.deliver(("*", sink.url), connections_per_route=1):
+        await rig.queue.wait_empty()
     assert written == [CONTENT + b".\r\n"] * 5
 
 
 @pytest.mark.usefixtures("narrow_socket")
 @pytest.mark.parametrize("then", ["the server reads", "the lease ends", "the server stays silent"])
 async def test_a_text_that_waits_in_a_buffer_does_not_carry_its_dot(
-    house: House, slow: list[Stage], tls: ssl.SSLContext | None, then: str
+    rig: DeliveryRig, slow: list[Stage], tls: ssl.SSLContext | None, then: str
 ) -> None:
     text = text_of(250_000)
     async with (
         Sink(tls=tls, receive_bytes=4096) as sink,
-        house.deliver(("*", sink.url), connections_per_route=1, command_timeout_s=10.0),
+        rig.deliver(("*", sink.url), connections_per_route=1, command_timeout_s=10.0),
     ):
-        house.queue.accept(["first@example.org"])
-        await house.queue.wait_empty()
+        rig.queue.accept(["first@example.org"])
+        await rig.queue.wait_empty()
         sink.reads_text.clear()
-        house.queue.accept(["u@example.org"], text)
+        rig.queue.accept(["u@example.org"], text)
         await asyncio.sleep(1)
         assert slow == [Stage.NEW], "the pipeline has the message"
         if then == "the server stays silent":
             await asyncio.sleep(5.1)  # past the timeout for a block
             assert slow[1] is Stage.TEXT
-        house.node.lease = then != "the lease ends"
+        rig.node.lease = then != "the lease ends"
         sink.reads_text.set()
         if then != "the server reads":
             await sink.sessions[0].over.wait()
             assert [mail.session for mail in sink.received].count(0) == 1
-        house.node.lease = True
-        await house.queue.wait_empty()
+        rig.node.lease = True
+        await rig.queue.wait_empty()
     assert [mail.content for mail in sink.received] == [CONTENT, text]
 
 
 @pytest.mark.usefixtures("narrow_socket")
 async def test_a_refusal_in_the_middle_of_a_text_is_that_of_its_message(
-    house: House, slow: list[Stage], tls: ssl.SSLContext | None
+    rig: DeliveryRig, slow: list[Stage], tls: ssl.SSLContext | None
 ) -> None:
     async with (
         Sink(once("text", "552 5.3.4 too large", 2), tls=tls, receive_bytes=4096) as sink,
-        house.deliver(("*", sink.url), connections_per_route=1),
+        rig.deliver(("*", sink.url), connections_per_route=1),
     ):
-        house.queue.accept(["first@example.org"])
-        await house.queue.wait_empty()
+        rig.queue.accept(["first@example.org"])
+        await rig.queue.wait_empty()
         sink.reads_text.clear()
-        house.queue.accept(["u@example.org"], text_of(250_000))
-        await house.queue.wait_empty()
+        rig.queue.accept(["u@example.org"], text_of(250_000))
+        await rig.queue.wait_empty()
     assert slow[1] in (Stage.ENVELOPE, Stage.TEXT)  # the first if the refusal arrives with the 354
     assert len(sink.received) == 1
-    assert b"552 5.3.4 too large" in house.queue.bounces[0][1]
+    assert b"552 5.3.4 too large" in rig.queue.bounces[0][1]

@@ -21,10 +21,10 @@ from smtpraft.delivery.smtp.mailboxes import Mailboxes
 from smtpraft.delivery.smtp.session import Server, Timeouts
 from smtpraft.delivery.tls.client import TlsClient
 from smtpraft.delivery.tls.demand import Check, TlsDemand, Use
-from tests.fault.ports import PortBlock
-from tests.integration.certificates import Authority, tlsa
-from tests.integration.sinks import Sink
-from tests.integration.test_delivery_mailboxes import EXISTS, MISSING, known
+from tests.integration.mailboxes import EXISTS, MISSING, known
+from tests.rig.certificates import Authority, tlsa
+from tests.rig.ports import PortBlock
+from tests.rig.servers.smtp_server import Sink
 
 pytestmark = pytest.mark.nodes
 

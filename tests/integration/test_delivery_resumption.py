@@ -18,9 +18,9 @@ from smtpraft.delivery.tls.client import TlsClient
 from smtpraft.delivery.tls.demand import IF_OFFERED, Check, TlsDemand, Use
 from smtpraft.delivery.tls.failure import TlsFailed
 from smtpraft.delivery.tls.layer import ClientLayer
-from tests.integration.certificates import Authority, context, tlsa
-from tests.integration.sinks import DISCONNECT, OK, Sink
-from tests.integration.test_delivery_tls import BY_NAME, NAME, by_dane, mail, opened
+from tests.integration.tls_sessions import BY_NAME, NAME, by_dane, mail, opened
+from tests.rig.certificates import Authority, context, tlsa
+from tests.rig.servers.smtp_server import DISCONNECT, OK, Sink
 
 pytestmark = pytest.mark.usefixtures("unhurried")
 

@@ -8,9 +8,9 @@ import pytest
 
 from smtpraft.config import LimitSettings, RouteSettings
 from smtpraft.spool.types import Forwarded
-from tests.integration.certificates import Authority, context
-from tests.integration.house import House
-from tests.integration.sinks import Sink
+from tests.rig.certificates import Authority, context
+from tests.rig.parts.delivery import DeliveryRig
+from tests.rig.servers.smtp_server import Sink
 
 ANN, BOB, FAR = "ann@example.org", "bob@example.org", "someone@far.example"
 
@@ -23,7 +23,7 @@ async def test_each_sender_logs_in_with_its_own_account_and_all_share_the_relays
             logins.append(said)
         return ""
 
-    house, passwords = House(tmp_path), {"ann": "one", "office": "two"}
+    rig, passwords = DeliveryRig(tmp_path), {"ann": "one", "office": "two"}
     for user, password in passwords.items():
         (tmp_path / user).write_text(password)
     async with Sink(note_login, tls=context(Authority().issue("relay.example")), passwords=passwords) as relay:
@@ -31,10 +31,10 @@ async def test_each_sender_logs_in_with_its_own_account_and_all_share_the_relays
             RouteSettings("*", relay.url, user, str(tmp_path / user), sender=sender, tls="unchecked")
             for user, sender in (("ann", ANN), ("office", "example.org"))
         ]
-        async with house.deliver(*routes, limits=[LimitSettings("*", messages_per_minute=60_000)]) as delivery:
+        async with rig.deliver(*routes, limits=[LimitSettings("*", messages_per_minute=60_000)]) as delivery:
             for sender in (ANN, BOB):
-                house.queue.accept([FAR], sender=sender)
-                await house.queue.wait_empty()
+                rig.queue.accept([FAR], sender=sender)
+                await rig.queue.wait_empty()
             anns, offices = delivery.destinations
     assert [(mail.sender, logins[mail.session]) for mail in relay.received] == [(ANN, "ann"), (BOB, "office")]
     assert str(anns.destination) == relay.url.replace("//", "//ann@")
@@ -45,36 +45,36 @@ async def test_each_sender_logs_in_with_its_own_account_and_all_share_the_relays
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("per_minute", [6, 600])
 async def test_one_senders_backlog_does_not_use_up_a_shared_limit(tmp_path: Path, per_minute: int) -> None:
-    house = House(tmp_path)
+    rig = DeliveryRig(tmp_path)
     async with Sink() as one, Sink() as other:
         routes = (RouteSettings("*", one.url, sender=ANN), RouteSettings("*", other.url))
-        async with house.deliver(*routes, limits=[LimitSettings("127.0.0.1", messages_per_minute=per_minute)]):
+        async with rig.deliver(*routes, limits=[LimitSettings("127.0.0.1", messages_per_minute=per_minute)]):
             for sender in [ANN] * 30 + [BOB] * 5:
-                house.queue.accept([FAR], sender=sender)
+                rig.queue.accept([FAR], sender=sender)
             await other.wait_received(5, 3600)
             assert len(one.received) <= 10
 
 
 @pytest.mark.virtual_time
 async def test_forwarded_recipients_are_routed_by_the_rewritten_sender(tmp_path: Path) -> None:
-    house, rewritten = House(tmp_path), "SRS0=hash=tt=far.example=someone@example.org"
+    rig, rewritten = DeliveryRig(tmp_path), "SRS0=hash=tt=far.example=someone@example.org"
     async with (
         Sink() as ours,
         Sink() as general,
-        house.deliver(RouteSettings("*", ours.url, sender="@example.org"), ("*", general.url)),
+        rig.deliver(RouteSettings("*", ours.url, sender="@example.org"), ("*", general.url)),
     ):
-        house.queue.accept(["a@one.example", "b@one.example"], sender=FAR, forwarded=Forwarded(rewritten, (1,)))
-        await house.queue.wait_empty()
+        rig.queue.accept(["a@one.example", "b@one.example"], sender=FAR, forwarded=Forwarded(rewritten, (1,)))
+        await rig.queue.wait_empty()
     assert [(mail.sender, mail.recipients) for mail in ours.received] == [(rewritten, ["b@one.example"])]
     assert [(mail.sender, mail.recipients) for mail in general.received] == [(FAR, ["a@one.example"])]
 
 
 @pytest.mark.virtual_time
 async def test_discarding_at_commit_respects_the_sender(tmp_path: Path) -> None:
-    house = House(tmp_path)
-    async with Sink() as relay, house.deliver(RouteSettings("*", relay.url, sender="example.net"), ("*", "discard:")):
-        house.queue.accept([FAR], sender=BOB)
-        await house.queue.wait_empty()
-        house.queue.commit([[FAR]])
-        await house.queue.wait_empty()
+    rig = DeliveryRig(tmp_path)
+    async with Sink() as relay, rig.deliver(RouteSettings("*", relay.url, sender="example.net"), ("*", "discard:")):
+        rig.queue.accept([FAR], sender=BOB)
+        await rig.queue.wait_empty()
+        rig.queue.commit([[FAR]])
+        await rig.queue.wait_empty()
     assert [mail.sender for mail in relay.received] == ["sender@example.net"]

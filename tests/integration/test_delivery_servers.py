@@ -12,7 +12,6 @@ from smtpraft.delivery.routes import parse_destination
 from smtpraft.delivery.smtp import servers
 from smtpraft.delivery.smtp.servers import Servers
 from smtpraft.delivery.tls.client import TlsClient
-from tests.integration.sinks import DISCONNECT, HANG, OK, Rule, Sink
 from tests.integration.transactions import (
     IMPATIENT,
     TIMEOUTS,
@@ -21,6 +20,7 @@ from tests.integration.transactions import (
     transaction,
     when,
 )
+from tests.rig.servers.smtp_server import DISCONNECT, HANG, OK, Rule, Sink
 
 pytestmark = [pytest.mark.virtual_time, pytest.mark.usefixtures("unhurried")]
 

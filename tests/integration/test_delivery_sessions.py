@@ -10,8 +10,8 @@ import pytest
 
 from smtpraft.delivery.smtp import servers
 from smtpraft.spool.types import RecipientState
-from tests.integration.house import A, House
-from tests.integration.sinks import DISCONNECT, OK, Rule, Sink
+from tests.rig.parts.delivery import A, DeliveryRig
+from tests.rig.servers.smtp_server import DISCONNECT, OK, Rule, Sink
 
 pytestmark = pytest.mark.virtual_time
 
@@ -47,18 +47,20 @@ def after(count: int, stage: str, reply: str) -> Rule:
         ("dot", "421 4.3.2 closing"),
     ],
 )
-async def test_a_session_that_takes_no_more_costs_no_message_an_attempt(house: House, stage: str, reply: str) -> None:
+async def test_a_session_that_takes_no_more_costs_no_message_an_attempt(
+    rig: DeliveryRig, stage: str, reply: str
+) -> None:
     async with (
         Sink(after(2, stage, reply)) as sink,
-        house.deliver(("*", sink.url), retry_s=[60.0], connections_per_route=1),
+        rig.deliver(("*", sink.url), retry_s=[60.0], connections_per_route=1),
     ):
-        infos = [house.queue.accept([A]) for _ in range(7)]
-        await house.queue.wait_empty()
+        infos = [rig.queue.accept([A]) for _ in range(7)]
+        await rig.queue.wait_empty()
         assert len(sink.received) == 7
-        assert {house.queue.ended[info.id].recipients[0].attempts for info in infos} == {1}
+        assert {rig.queue.ended[info.id].recipients[0].attempts for info in infos} == {1}
 
 
-async def test_nobody_is_taken_for_delivered_because_others_were(house: House) -> None:
+async def test_nobody_is_taken_for_delivered_because_others_were(rig: DeliveryRig) -> None:
     """The server closes after each message; what follows the first hundred recipients goes over other connections."""
     recipients = [f"{number}@example.org" for number in range(250)]
     got: list[str] = []
@@ -75,10 +77,10 @@ async def test_nobody_is_taken_for_delivered_because_others_were(house: House) -
         writer.close()
 
     server = await asyncio.start_server(serve, "127.0.0.1")
-    async with house.deliver(("*", f"smtp://127.0.0.1:{server.sockets[0].getsockname()[1]}")):
-        info = house.queue.accept(recipients)
-        await house.queue.wait_empty()
-        assert {r.state for r in house.queue.ended[info.id].recipients} == {RecipientState.DELIVERED}
+    async with rig.deliver(("*", f"smtp://127.0.0.1:{server.sockets[0].getsockname()[1]}")):
+        info = rig.queue.accept(recipients)
+        await rig.queue.wait_empty()
+        assert {r.state for r in rig.queue.ended[info.id].recipients} == {RecipientState.DELIVERED}
         assert sorted(got) == sorted(recipients)
     server.close()
 
@@ -99,7 +101,7 @@ async def test_nobody_is_taken_for_delivered_because_others_were(house: House) -
     ],
 )
 async def test_what_one_server_cannot_take_now_another_gets_at_once(
-    house: House,
+    rig: DeliveryRig,
     stage: str,
     reply: str,
     monkeypatch: pytest.MonkeyPatch,
@@ -111,17 +113,17 @@ async def test_what_one_server_cannot_take_now_another_gets_at_once(
             return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", ("127.0.0.1", each.port)) for each in (bad, good)]
 
         monkeypatch.setattr(servers, "look_up", two)
-        async with house.deliver(("*", "smtp://relay.example:25"), retry_s=[60.0], connections_per_route=1):
-            infos = [house.queue.accept([f"u{n}@example.org", A], sender=f"s@d{n}.example") for n in range(5)]
-            await house.queue.wait_empty()
-            assert {r.attempts for info in infos for r in house.queue.ended[info.id].recipients} == {1}
+        async with rig.deliver(("*", "smtp://relay.example:25"), retry_s=[60.0], connections_per_route=1):
+            infos = [rig.queue.accept([f"u{n}@example.org", A], sender=f"s@d{n}.example") for n in range(5)]
+            await rig.queue.wait_empty()
+            assert {r.attempts for info in infos for r in rig.queue.ended[info.id].recipients} == {1}
             assert not bad.received
             assert len(good.received) == 5
             assert len(bad.sessions) == 3  # after three in a row, messages begin with the other
 
 
 async def test_a_server_that_may_have_taken_a_message_is_believed_to_have_it(
-    house: House,
+    rig: DeliveryRig,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """RFC 1047: silence after the dot is no refusal, and nobody else is asked before the schedule says so."""
@@ -131,7 +133,7 @@ async def test_a_server_that_may_have_taken_a_message_is_believed_to_have_it(
             return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", ("127.0.0.1", each.port)) for each in (silent, other)]
 
         monkeypatch.setattr(servers, "look_up", two)
-        async with house.deliver(("*", "smtp://relay.example:25"), retry_s=[60.0]):
-            info = house.queue.accept([A])
-            await house.queue.wait(lambda: house.queue.infos[info.id].recipients[0].attempts == 1)
+        async with rig.deliver(("*", "smtp://relay.example:25"), retry_s=[60.0]):
+            info = rig.queue.accept([A])
+            await rig.queue.wait(lambda: rig.queue.infos[info.id].recipients[0].attempts == 1)
             assert not other.sessions

@@ -13,10 +13,10 @@ import uvloop
 
 from smtpraft.delivery.attempt import Verdict
 from smtpraft.delivery.smtp.session import Timeouts
-from tests.integration.clock import Clock
-from tests.integration.sinks import DISCONNECT, EXTENSIONS, HANG, OK, Sink
 from tests.integration.transactions import CONTENT, IMPATIENT, TIMEOUTS, connected, send, transaction, when
-from tests.waiting import LIMIT_S, until
+from tests.rig.clock import Clock
+from tests.rig.servers.smtp_server import DISCONNECT, EXTENSIONS, HANG, OK, Sink
+from tests.rig.waiting import LIMIT_S, until
 
 pytestmark = pytest.mark.usefixtures("unhurried")
 

@@ -14,10 +14,10 @@ import pytest
 from smtpraft.cli.entry import main
 from smtpraft.config import DeliverySettings
 from smtpraft.delivery.smtp.source import Source, internet_sources
-from tests.integration.house import A, House
-from tests.integration.sinks import OK, Sink
-from tests.internet.namespace import own_network
-from tests.waiting import until
+from tests.rig.namespace import own_network
+from tests.rig.parts.delivery import A, DeliveryRig
+from tests.rig.servers.smtp_server import OK, Sink
+from tests.rig.waiting import until
 
 FIRST, SECOND, ABSENT, FAR = "192.0.2.10", "192.0.2.25", "192.0.2.99", "198.51.100.1"
 FIRST_6, SECOND_6, ABSENT_6, FAR_6 = "2001:db8::10", "2001:db8::25", "2001:db8::99", "2001:db8:f::1"
@@ -74,31 +74,31 @@ async def listening(sink: Sink, host: str, port: int = 0) -> AsyncIterator[tuple
     ],
 )
 async def test_the_address_that_a_server_sees(
-    house: House, sources: list[str], scheme: str, host: str, seen: str
+    rig: DeliveryRig, sources: list[str], scheme: str, host: str, seen: str
 ) -> None:
     async with listening(Sink(lmtp=scheme == "lmtp"), host.removeprefix("::ffff:"), 25) as (_, clients):
         url = "mx:" if scheme == "mx" else f"{scheme}://{f'[{host}]' if ':' in host else host}:25"
-        async with house.deliver(("*", url), source_address=sources, nameservers=["127.0.0.1"]):
-            house.queue.accept([f"a@[{host}]" if scheme == "mx" else A])
-            await house.queue.wait_empty()
+        async with rig.deliver(("*", url), source_address=sources, nameservers=["127.0.0.1"]):
+            rig.queue.accept([f"a@[{host}]" if scheme == "mx" else A])
+            await rig.queue.wait_empty()
     assert clients == [seen]
 
 
-async def test_the_connection_after_failed_tls_leaves_from_there_too(house: House) -> None:
+async def test_the_connection_after_failed_tls_leaves_from_there_too(rig: DeliveryRig) -> None:
     sink = Sink(lambda stage, said: "250-sink\r\n250 STARTTLS" if stage == "hello" else OK)
     async with (
         listening(sink, "127.0.0.1") as (port, clients),
-        house.deliver(("*", f"smtp://127.0.0.1:{port}"), source_address=["127.0.0.2"]),
+        rig.deliver(("*", f"smtp://127.0.0.1:{port}"), source_address=["127.0.0.2"]),
     ):
-        house.queue.accept([A])
-        await house.queue.wait_empty()
+        rig.queue.accept([A])
+        await rig.queue.wait_empty()
     assert clients == ["127.0.0.2"] * 2
 
 
 @pytest.mark.usefixtures("network")
 @pytest.mark.parametrize(("source", "host", "literal"), [(ABSENT, FAR, FAR), (ABSENT_6, FAR_6, f"IPv6:{FAR_6}")])
 async def test_mail_waits_until_the_machine_has_the_address(
-    house: House,
+    rig: DeliveryRig,
     caplog: pytest.LogCaptureFixture,
     monkeypatch: pytest.MonkeyPatch,
     source: str,
@@ -109,16 +109,16 @@ async def test_mail_waits_until_the_machine_has_the_address(
     caplog.set_level(logging.INFO)
     async with (
         listening(Sink(), host, 25) as (_, clients),
-        house.deliver(("*", "mx:"), source_address=[source], nameservers=["127.0.0.1"]),
+        rig.deliver(("*", "mx:"), source_address=[source], nameservers=["127.0.0.1"]),
     ):
-        house.queue.accept([f"a@[{literal}]"])
-        await until(lambda: house.queue.outcomes)
-        [result] = house.queue.outcomes[0].results
+        rig.queue.accept([f"a@[{literal}]"])
+        await until(lambda: rig.queue.outcomes)
+        [result] = rig.queue.outcomes[0].results
         assert (result.state, result.status, clients) == ("deferred", "4.3.5", [])
         assert result.reply == f"delivery.source_address: this machine does not have the address {source}"
         add = ["ip", "addr", "add", source, "dev", "lo", *(["nodad"] if ":" in source else [])]
         subprocess.run(add, check=True)  # noqa: ASYNC221 - only this thread is in the namespace
-        await house.queue.wait_empty()
+        await rig.queue.wait_empty()
     assert clients == [source]
     assert "server does not serve" not in caplog.text
 

@@ -11,8 +11,8 @@ import pytest
 
 from smtpraft.delivery.smtp.client import RECIPIENTS_PER_TRANSACTION
 from smtpraft.spool.types import DsnRequest, MessageInfo, RecipientState
-from tests.integration.house import House
-from tests.integration.sinks import HANG, OK, Sink
+from tests.rig.parts.delivery import DeliveryRig
+from tests.rig.servers.smtp_server import HANG, OK, Sink
 
 pytestmark = pytest.mark.virtual_time
 
@@ -35,14 +35,14 @@ class Frozen:
 
 
 @pytest.fixture(params=[False, True], ids=["node", "worker"])
-def house(request: pytest.FixtureRequest, tmp_path: Path) -> House:
-    house = House(tmp_path)
-    house.has_worker = request.param
-    return house
+def rig(request: pytest.FixtureRequest, tmp_path: Path) -> DeliveryRig:
+    rig = DeliveryRig(tmp_path)
+    rig.has_worker = request.param
+    return rig
 
 
-def delivered(house: House, info: MessageInfo) -> list[str]:
-    info = house.queue.infos.get(info.id) or house.queue.ended[info.id]
+def delivered(rig: DeliveryRig, info: MessageInfo) -> list[str]:
+    info = rig.queue.infos.get(info.id) or rig.queue.ended[info.id]
     return [each.address for each in info.recipients if each.state is RecipientState.DELIVERED]
 
 
@@ -54,109 +54,109 @@ def answers(stage: str, address: str, reply: str) -> Callable[[str, str], str]:
     return lambda *asked: reply if asked == (stage, address) else OK
 
 
-async def test_a_delivery_does_not_wait_for_the_notification_about_another_recipient(house: House) -> None:
-    house.sandbox = sandbox = Frozen()
-    async with Sink(answers("rcpt", A, "550 5.1.1 no")) as sink, house.deliver(("*", sink.url)):
-        info = house.queue.accept([A, B])
-        await house.queue.wait(lambda: delivered(house, info) == [B])
-        assert not house.queue.infos[info.id].recipients[0].attempts
+async def test_a_delivery_does_not_wait_for_the_notification_about_another_recipient(rig: DeliveryRig) -> None:
+    rig.sandbox = sandbox = Frozen()
+    async with Sink(answers("rcpt", A, "550 5.1.1 no")) as sink, rig.deliver(("*", sink.url)):
+        info = rig.queue.accept([A, B])
+        await rig.queue.wait(lambda: delivered(rig, info) == [B])
+        assert not rig.queue.infos[info.id].recipients[0].attempts
         sandbox.thawed.set()
-        await house.queue.wait_empty()
-    assert len(house.queue.bounces) == len(sink.received) == 1
+        await rig.queue.wait_empty()
+    assert len(rig.queue.bounces) == len(sink.received) == 1
 
 
-async def test_a_delivery_does_not_wait_for_the_next_transaction(house: House) -> None:
-    async with Sink(answers("rcpt", MANY[-1], HANG)) as sink, house.deliver(("*", sink.url)):
-        info = house.queue.accept(MANY)
-        await house.queue.wait(lambda: delivered(house, info) == MANY[:-1])
+async def test_a_delivery_does_not_wait_for_the_next_transaction(rig: DeliveryRig) -> None:
+    async with Sink(answers("rcpt", MANY[-1], HANG)) as sink, rig.deliver(("*", sink.url)):
+        info = rig.queue.accept(MANY)
+        await rig.queue.wait(lambda: delivered(rig, info) == MANY[:-1])
 
 
-async def test_a_delivery_does_not_wait_for_the_next_server(house: House) -> None:
+async def test_a_delivery_does_not_wait_for_the_next_server(rig: DeliveryRig) -> None:
     async with (
         Sink(answers("rcpt", B, "451 4.3.0 later")) as first,
         Sink(answers("rcpt", B, HANG)) as second,
-        house.deliver(("*", [first.url, second.url])),  # type: ignore[arg-type]
+        rig.deliver(("*", [first.url, second.url])),  # type: ignore[arg-type]
     ):
-        info = house.queue.accept([A, B])
-        await house.queue.wait(lambda: delivered(house, info) == [A])
-        assert not house.queue.infos[info.id].recipients[1].attempts
+        info = rig.queue.accept([A, B])
+        await rig.queue.wait(lambda: delivered(rig, info) == [A])
+        assert not rig.queue.infos[info.id].recipients[1].attempts
 
 
 @pytest.mark.parametrize("commit_s", [0.0, 1.5], ids=["recorded", "being recorded"])
-async def test_an_attempt_that_is_given_up_halfway_repeats_nothing(house: House, commit_s: float) -> None:
-    house.queue.commit_s = commit_s
+async def test_an_attempt_that_is_given_up_halfway_repeats_nothing(rig: DeliveryRig, commit_s: float) -> None:
+    rig.queue.commit_s = commit_s
 
     def lose_lease_once(stage: str, said: str) -> str:
         if (stage, said) == ("rcpt", MANY[-1]) and len(sink.sessions) == 1:
-            house.node.lease = False
+            rig.node.lease = False
         return OK
 
-    async with Sink(lose_lease_once, delay_s={"data": 1.0}) as sink, house.deliver(("*", sink.url)) as delivery:
-        house.queue.accept(MANY)
+    async with Sink(lose_lease_once, delay_s={"data": 1.0}) as sink, rig.deliver(("*", sink.url)) as delivery:
+        rig.queue.accept(MANY)
         await sink.wait(lambda: bool(sink.sessions) and sink.sessions[0].over.is_set())
-        house.node.lease = True
-        await house.queue.wait_empty()
+        rig.node.lease = True
+        await rig.queue.wait_empty()
         assert delivery.metrics.abandoned == 1
     assert [address for mail in sink.received for address in mail.recipients] == MANY
 
 
 async def test_a_stop_records_a_delivery_whose_notification_cannot_be_written(
-    house: House, caplog: pytest.LogCaptureFixture
+    rig: DeliveryRig, caplog: pytest.LogCaptureFixture
 ) -> None:
-    house.sandbox = Frozen()
-    async with Sink(answers("rcpt", A, "550 5.1.1 no")) as sink, house.deliver(("*", sink.url)) as delivery:
-        info = house.queue.accept([A, B], dsn=DsnRequest(recipients=(("", ""), ("SUCCESS", ""))))
+    rig.sandbox = Frozen()
+    async with Sink(answers("rcpt", A, "550 5.1.1 no")) as sink, rig.deliver(("*", sink.url)) as delivery:
+        info = rig.queue.accept([A, B], dsn=DsnRequest(recipients=(("", ""), ("SUCCESS", ""))))
         await sink.wait_received(1)
         await delivery.drain(DRAIN_S)
-    assert [each.state for each in house.queue.infos[info.id].recipients] == ["queued", "delivered"]
+    assert [each.state for each in rig.queue.infos[info.id].recipients] == ["queued", "delivered"]
     assert "the sender is not notified of a delivery" in caplog.text
 
 
-async def test_a_stop_records_and_notifies_the_first_transaction_of_an_attempt_that_hangs(house: House) -> None:
-    async with Sink(answers("rcpt", MANY[-1], HANG)) as sink, house.deliver(("*", sink.url)) as delivery:
-        info = house.queue.accept(MANY, dsn=success_for(MANY))
+async def test_a_stop_records_and_notifies_the_first_transaction_of_an_attempt_that_hangs(rig: DeliveryRig) -> None:
+    async with Sink(answers("rcpt", MANY[-1], HANG)) as sink, rig.deliver(("*", sink.url)) as delivery:
+        info = rig.queue.accept(MANY, dsn=success_for(MANY))
         await sink.wait_received(1)
         await delivery.drain(DRAIN_S)
-    assert delivered(house, info) == MANY[:-1]
-    assert not house.queue.infos[info.id].recipients[-1].attempts
-    assert len(house.queue.bounces) == 1
+    assert delivered(rig, info) == MANY[:-1]
+    assert not rig.queue.infos[info.id].recipients[-1].attempts
+    assert len(rig.queue.bounces) == 1
 
 
-async def test_a_stop_records_the_first_transaction_while_the_next_server_does_not_greet(house: House) -> None:
+async def test_a_stop_records_the_first_transaction_while_the_next_server_does_not_greet(rig: DeliveryRig) -> None:
     async with (
         Sink(answers("rcpt", B, "451 4.3.0 later")) as first,
         Sink(lambda stage, said: HANG) as second,
-        house.deliver(("*", [first.url, second.url])) as delivery,  # type: ignore[arg-type]
+        rig.deliver(("*", [first.url, second.url])) as delivery,  # type: ignore[arg-type]
     ):
-        info = house.queue.accept([A, B], dsn=success_for([A, B]))
+        info = rig.queue.accept([A, B], dsn=success_for([A, B]))
         await first.wait_received(1)
         await delivery.drain(DRAIN_S)
-    assert delivered(house, info) == [A]
+    assert delivered(rig, info) == [A]
 
 
 @pytest.mark.parametrize("earlier", [0, 1], ids=["new connection", "fast path"])
-async def test_a_stop_records_the_replies_that_a_mail_store_has_given(house: House, earlier: int) -> None:
-    async with Sink(answers("dot", B, HANG), lmtp=True) as store, house.deliver(("*", store.url)) as delivery:
+async def test_a_stop_records_the_replies_that_a_mail_store_has_given(rig: DeliveryRig, earlier: int) -> None:
+    async with Sink(answers("dot", B, HANG), lmtp=True) as store, rig.deliver(("*", store.url)) as delivery:
         if earlier:
-            house.queue.accept([A])
-            await house.queue.wait_empty()
-        info = house.queue.accept([A, B])
+            rig.queue.accept([A])
+            await rig.queue.wait_empty()
+        info = rig.queue.accept([A, B])
         await store.wait_received(earlier + 1)
         await delivery.drain(DRAIN_S)
-    assert delivered(house, info) == [A]
-    assert not house.queue.infos[info.id].recipients[1].attempts, "the next owner tries it at once"
+    assert delivered(rig, info) == [A]
+    assert not rig.queue.infos[info.id].recipients[1].attempts, "the next owner tries it at once"
 
 
 @pytest.mark.parametrize("earlier", [0, 1], ids=["new connection", "fast path"])
-async def test_a_stop_sends_no_final_dot_whose_reply_it_might_miss(house: House, earlier: int) -> None:
-    async with Sink() as sink, house.deliver(("*", sink.url)) as delivery:
+async def test_a_stop_sends_no_final_dot_whose_reply_it_might_miss(rig: DeliveryRig, earlier: int) -> None:
+    async with Sink() as sink, rig.deliver(("*", sink.url)) as delivery:
         if earlier:
-            house.queue.accept([A])
-            await house.queue.wait_empty()
+            rig.queue.accept([A])
+            await rig.queue.wait_empty()
         sink.delay_s |= {"data": 0.9 * DRAIN_S, "dot": DRAIN_S}
-        info = house.queue.accept([A])
+        info = rig.queue.accept([A])
         await sink.wait(lambda: bool(sink.sessions) and sink.sessions[0].commands.count("DATA") > earlier)
         await delivery.drain(DRAIN_S)
         await sink.sessions[0].over.wait()
     assert sink.sessions[0].got.count(b"\r\n.\r\n") == earlier
-    assert not house.queue.infos[info.id].recipients[0].attempts
+    assert not rig.queue.infos[info.id].recipients[0].attempts

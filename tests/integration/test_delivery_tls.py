@@ -14,8 +14,7 @@ import pytest
 import uvloop
 
 from smtpraft.delivery import laststep
-from smtpraft.delivery.attempt import Abandoned, Concern, DestinationFailed, OutgoingMail, Verdict
-from smtpraft.delivery.content.text import MailText
+from smtpraft.delivery.attempt import Abandoned, Concern, DestinationFailed, Verdict
 from smtpraft.delivery.internet.exchangers import HostOrder
 from smtpraft.delivery.internet.tls_policy import demand_of
 from smtpraft.delivery.smtp.client import SmtpConnection
@@ -26,20 +25,12 @@ from smtpraft.delivery.tls.client import TlsClient
 from smtpraft.delivery.tls.demand import IF_OFFERED, Check, TlsDemand, Use
 from smtpraft.dns.message import Tlsa
 from smtpraft.dns.resolver import Resolver
-from tests.integration.certificates import Authority, context, tlsa
-from tests.integration.sinks import DISCONNECT, OK, Rule, Sink
-from tests.integration.transactions import TIMEOUTS
-from tests.waiting import LIMIT_S, until
+from tests.integration.tls_sessions import BY_NAME, NAME, TEXT, by_dane, mail, opened
+from tests.rig.certificates import Authority, context, tlsa
+from tests.rig.servers.smtp_server import DISCONNECT, OK, Rule, Sink
+from tests.rig.waiting import LIMIT_S, until
 
 pytestmark = pytest.mark.usefixtures("unhurried")
-
-NAME = "mx.example.org"
-TEXT = b"Subject: hello\r\n\r\n.a line with a dot\r\nend\r\n"
-BY_NAME = TlsDemand(Use.REQUIRED, Check.NAMES, (NAME,), source="mta-sts")
-
-
-def by_dane(*records: Tlsa) -> TlsDemand:
-    return TlsDemand(Use.REQUIRED, Check.DANE, (NAME,), records, source="dane")
 
 
 @pytest.fixture
@@ -47,21 +38,6 @@ def authority(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Authority:
     made = Authority()
     made.trusted(tmp_path, monkeypatch)
     return made
-
-
-async def opened(
-    sink: Sink, demand: TlsDemand = IF_OFFERED, tls: TlsClient | None = None, login: Login | None = None
-) -> SmtpConnection:
-    server = Server(2, "127.0.0.1", sink.port)
-    tls = tls or TlsClient()
-    return await SmtpConnection.open(
-        server, lmtp=False, hostname="us.example.net", timeouts=TIMEOUTS, tls=tls, demand=demand, login=login
-    )
-
-
-def mail(*content: bytes, may_send: Callable[[], bool] = lambda: True) -> OutgoingMail:
-    recipients = ["a@example.org"]
-    return OutgoingMail("1", "b@example.net", recipients, MailText(content or (TEXT,)), may_send, lambda: True)
 
 
 async def refused(sink: Sink, demand: TlsDemand, login: Login | None = None) -> str:

@@ -16,12 +16,12 @@ import trustme
 from smtpraft.config import DeliverySettings, RouteSettings
 from smtpraft.delivery import Delivery
 from smtpraft.delivery.smtp.mailboxes import SILENT_S, Mailboxes
-from tests.integration.certificates import Authority, context, tlsa
-from tests.integration.clock import Clock
-from tests.integration.fake_queue import FakeNode, FakeQueue
-from tests.integration.sinks import Sink
-from tests.integration.test_delivery_mailboxes import UNKNOWN, known
-from tests.waiting import until
+from tests.integration.mailboxes import UNKNOWN, known
+from tests.rig.certificates import Authority, context, tlsa
+from tests.rig.clock import Clock
+from tests.rig.parts.fake_queue import FakeNode, FakeQueue
+from tests.rig.servers.smtp_server import Sink
+from tests.rig.waiting import until
 
 pytestmark = pytest.mark.usefixtures("unhurried")
 

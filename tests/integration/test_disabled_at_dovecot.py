@@ -4,22 +4,22 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from smtpraft.logins.conversation import LoginResult
-from tests.unit.logins.clients import plain
-from tests.unit.logins.test_disabled import is_valid
-from tests.waiting import until
+from tests.rig.cluster.daemon import ask, daemon
+from tests.rig.sasl_client import is_valid, plain
+from tests.rig.waiting import until
 
-from . import test_dovecot_logins as dovecot
-from .test_admin_people import ask
-from .test_admin_site import daemon
+from .dovecot_auth import auth_server, needs_dovecot
 
-pytestmark = dovecot.pytestmark
+pytestmark = [pytest.mark.nodes, needs_dovecot]
 
 BERT = {"name": "bert@example.org"}
 
 
 async def test_a_user_of_dovecot_is_disabled_by_the_name_that_dovecot_reports(tmp_path: Path) -> None:
-    with dovecot.new_judge(Path("/")) as judge:
+    with auth_server(Path("/")) as judge:
         judge.start()
         async with daemon(tmp_path, users=f"dovecot:{judge.socket}") as (node, session):
             logins = node.mail.accounts.logins.logins

@@ -3,13 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import os
-import shutil
 import signal
-import subprocess
-import tempfile
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
 import pytest
@@ -18,155 +13,45 @@ from smtpraft.config import Address
 from smtpraft.logins import dovecot_servers as module
 from smtpraft.logins.conversation import LoginResult, Step
 from smtpraft.logins.dovecot import DovecotLogins
-from tests.fault.ports import PortBlock
-from tests.unit.logins.clients import login, plain, said_to, scram
-from tests.waiting import until, until_blocking
+from tests.integration.dovecot_auth import (
+    AuthServer,
+    auth_server,
+    needs_dovecot,
+)
+from tests.rig.debian_releases import RELEASES, root_of
+from tests.rig.sasl_client import login, plain, said_to, scram
+from tests.rig.waiting import until
 
-PROGRAM = shutil.which("dovecot", path=f"{os.environ['PATH']}:/usr/sbin")
+pytestmark = [pytest.mark.nodes, needs_dovecot]
 
-pytestmark = [
-    pytest.mark.nodes,
-    pytest.mark.skipif(PROGRAM is None or os.geteuid() != 0, reason="needs dovecot-core, as root"),
-]
-
-SETTINGS = """\
-base_dir = {run}
-state_dir = {run}
-log_path = {directory}/log
-protocols =
-ssl = no
-auth_mechanisms = {mechanisms}
-auth_failure_delay = 0
-auth_verbose = yes
-listen = 127.0.0.1
-service auth {{
-  unix_listener auth-client {{
-    mode = 0600
-  }}
-  inet_listener nodes {{
-    port = {port}
-  }}
-}}
-"""
-OF_VERSION = {
-    "2.3": """\
-disable_plaintext_auth = yes
-passdb {{
-  driver = passwd-file
-  args = username_format=%u {directory}/users
-}}
-userdb {{
-  driver = static
-  args = uid=65534 gid=65534 home=/nonexistent
-}}
-""",
-    "2.4": """\
-dovecot_config_version = 2.4.0
-dovecot_storage_version = 2.4.0
-auth_allow_cleartext = no
-passdb passwd-file {{
-  passwd_file_path = {directory}/users
-}}
-userdb static {{
-}}
-""",
-}
 DEFAULT_DOMAIN = {"2.3": "auth_default_realm", "2.4": "auth_default_domain"}
-# Runs a command in the root directory $0, which gets our /dev, and the directory of temporary files $1.
-IN_ROOT = 'mkdir -p "$0$1"; mount --bind "$1" "$0$1"; mount --rbind /dev "$0/dev"; shift; exec chroot "$0" "$@"'
-USERS = """\
-anna@example.org:{PLAIN}correct horse::::::
-bert:{PLAIN}battery staple::::::user=Bert@Example.org
-carl:{PLAIN}one two three::::::
-suspended:{PLAIN}correct horse::::::nologin=y reason=unpaid
-elsewhere:::::::nopassword=y proxy=y host=192.0.2.9
-"""
 ANNA = Step(LoginResult.WELCOME, user="anna@example.org")
 SECOND = Step(LoginResult.WELCOME, user="second@example.org")
 WRONG = Step(LoginResult.WRONG)
 Ask = Callable[..., DovecotLogins]
 
 
-class Judge:
-    """A Dovecot that does nothing but know people."""
-
-    def __init__(self, directory: Path, port: int, root: Path) -> None:
-        """`root` is the root directory of the system whose Dovecot it is."""
-        assert PROGRAM is not None
-        enter = ["unshare", "--mount", "sh", "-ec", IN_ROOT, str(root), str(directory.parent)]
-        self._program = [PROGRAM] if root == Path("/") else [*enter, "/usr/sbin/dovecot"]
-        self.version = subprocess.check_output([*self._program, "--version"], text=True)[:3]
-        self.directory = directory
-        self.run = directory / "run"
-        self.socket = str(self.run / "auth-client")
-        self.port = port
-        (directory / "users").write_text(USERS)
-        self._process: subprocess.Popen[bytes] | None = None
-        self._groups: list[int] = []
-
-    def start(self, mechanisms: str = "plain login scram-sha-256 cram-md5") -> None:
-        file = self.directory / "dovecot.conf"
-        settings = OF_VERSION[self.version] + SETTINGS
-        file.write_text(settings.format(run=self.run, directory=self.directory, mechanisms=mechanisms, port=self.port))
-        self._process = subprocess.Popen([*self._program, "-F", "-c", str(file)], start_new_session=True)
-        self._groups.append(self._process.pid)
-        process = self._process
-        until_blocking(lambda: os.path.exists(self.socket) or process.poll() is not None, self.log)
-        assert process.poll() is None, self.log()
-
-    def stop(self, *, gently: bool = False) -> None:
-        """Gently: those who are connected are served on."""
-        if self._process is not None:
-            self._process.terminate()
-            self._process.wait(30)
-            if not gently:
-                self.kill_rest()
-            self._process = None
-
-    def signal(self, number: signal.Signals) -> None:
-        """Send a signal to all of its processes."""
-        os.killpg(self._groups[-1], number)
-
-    def kill_rest(self) -> None:
-        for group in self._groups:
-            with suppress(ProcessLookupError):
-                os.killpg(group, signal.SIGKILL)
-        self._groups.clear()
-
-    def log(self) -> str:
-        file = self.directory / "log"
-        return file.read_text() if file.exists() else ""
-
-
-@contextmanager
-def new_judge(root: Path) -> Iterator[Judge]:
-    # A socket's path has 107 bytes at most.
-    with tempfile.TemporaryDirectory(prefix="smtpraft-dovecot-") as name, closing(PortBlock()) as block:
-        directory = Path(name)
-        directory.chmod(0o755)  # its parts have users of their own
-        judge = Judge(directory, block.ports[0], root)
-        try:
-            yield judge
-        finally:
-            judge.kill_rest()  # first: an orderly stop takes a second
-            judge.stop()
+@pytest.fixture(
+    params=[
+        pytest.param(None, id=pytest.HIDDEN_PARAM),
+        *(pytest.param(release, id=f"debian-{release}", marks=pytest.mark.ops) for release in RELEASES),
+    ]
+)
+def root(request: pytest.FixtureRequest) -> Path:
+    """The root directory of this machine, and of each release of Debian."""
+    return Path("/") if request.param is None else root_of(request.param)
 
 
 @pytest.fixture
-def root() -> Path:
-    return Path("/")
-
-
-@pytest.fixture
-def judge(root: Path) -> Iterator[Judge]:
-    with new_judge(root) as judge:
+def judge(root: Path) -> Iterator[AuthServer]:
+    with auth_server(root) as judge:
         yield judge
 
 
 @pytest.fixture
-def second(root: Path) -> Iterator[Judge]:
+def second(root: Path) -> Iterator[AuthServer]:
     """A running server that reports Anna under another name, which shows that it has checked the login."""
-    with new_judge(root) as judge:
+    with auth_server(root) as judge:
         (judge.directory / "users").write_text("anna@example.org:{PLAIN}correct horse::::::user=second@example.org\n")
         judge.start()
         yield judge
@@ -212,7 +97,7 @@ async def ask() -> AsyncIterator[Ask]:
 
 
 async def test_an_ok_with_nologin_or_proxy_is_no_login(
-    judge: Judge, ask: Ask, caplog: pytest.LogCaptureFixture
+    judge: AuthServer, ask: Ask, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level("INFO", "smtpraft.logins")
     judge.start()
@@ -223,7 +108,7 @@ async def test_an_ok_with_nologin_or_proxy_is_no_login(
 
 
 @pytest.mark.parametrize("over", ["socket", "tcp"])
-async def test_dovecot_says_who_a_client_is(judge: Judge, ask: Ask, over: str) -> None:
+async def test_dovecot_says_who_a_client_is(judge: AuthServer, ask: Ask, over: str) -> None:
     judge.start()
     place = judge.socket if over == "socket" else Address("127.0.0.1", judge.port)
     logins, another = ask(place), ask(place)  # in one process, as in containers of one process number
@@ -259,7 +144,7 @@ async def test_dovecot_says_who_a_client_is(judge: Judge, ask: Ask, over: str) -
 
 
 async def test_clients_are_told_to_come_again_while_dovecot_is_away(
-    judge: Judge, ask: Ask, monkeypatch: pytest.MonkeyPatch
+    judge: AuthServer, ask: Ask, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(module, "WAIT_CONNECTED_S", 0.1)
     logins = ask(judge.socket)
@@ -283,7 +168,7 @@ async def test_clients_are_told_to_come_again_while_dovecot_is_away(
 
 
 async def test_a_dovecot_that_was_started_anew_is_asked(
-    judge: Judge, ask: Ask, monkeypatch: pytest.MonkeyPatch
+    judge: AuthServer, ask: Ask, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its old process serves old connections on, by its old settings."""
     monkeypatch.setattr(module, "RENEW_S", 0.2)
@@ -300,7 +185,9 @@ async def test_a_dovecot_that_was_started_anew_is_asked(
     assert await plain(logins, "anna@example.org", "correct horse") == ANNA
 
 
-async def both(judge: Judge, second: Judge, ask: Ask, mechanisms: str = "plain login scram-sha-256") -> DovecotLogins:
+async def both(
+    judge: AuthServer, second: AuthServer, ask: Ask, mechanisms: str = "plain login scram-sha-256"
+) -> DovecotLogins:
     judge.start(mechanisms)
     logins = ask(Address("127.0.0.1", judge.port), second.socket)
     await until(lambda: connected(logins) == [True, True])
@@ -308,7 +195,7 @@ async def both(judge: Judge, second: Judge, ask: Ask, mechanisms: str = "plain l
 
 
 async def test_logins_move_to_the_second_server_and_back(
-    judge: Judge, second: Judge, ask: Ask, monkeypatch: pytest.MonkeyPatch
+    judge: AuthServer, second: AuthServer, ask: Ask, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(module, "RETRY_S", 0.05)
     logins = await both(judge, second, ask)
@@ -330,7 +217,7 @@ async def test_logins_move_to_the_second_server_and_back(
 
 
 async def test_a_hanging_server_is_left_without_waiting_for_the_timeout_of_a_login(
-    judge: Judge, second: Judge, ask: Ask, monkeypatch: pytest.MonkeyPatch
+    judge: AuthServer, second: AuthServer, ask: Ask, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     logins = await both(judge, second, ask)
     for name, value in {"LATE_S": 0.05, "CHECK_S": 0.05, "FAILOVER_S": 3600, "CONNECT_S": 3600}.items():
@@ -351,7 +238,7 @@ async def test_a_hanging_server_is_left_without_waiting_for_the_timeout_of_a_log
 
 
 async def test_a_wrong_password_is_tried_once_although_its_refusal_is_late(
-    judge: Judge, second: Judge, ask: Ask, monkeypatch: pytest.MonkeyPatch
+    judge: AuthServer, second: AuthServer, ask: Ask, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name, value in {"LATE_S": 0.001, "CHECK_S": 3600, "FAILOVER_S": 3600}.items():
         monkeypatch.setattr(module, name, value)
@@ -364,7 +251,7 @@ async def test_a_wrong_password_is_tried_once_although_its_refusal_is_late(
 
 
 async def test_a_server_whose_backend_is_down_is_avoided(
-    judge: Judge, second: Judge, ask: Ask, monkeypatch: pytest.MonkeyPatch
+    judge: AuthServer, second: AuthServer, ask: Ask, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(module, "AVOID_S", 3600)
     (judge.directory / "users").chmod(0)
@@ -384,7 +271,7 @@ async def test_a_server_whose_backend_is_down_is_avoided(
 
 
 async def test_dovecot_gets_the_name_with_the_default_domain(
-    judge: Judge, ask: Ask, caplog: pytest.LogCaptureFixture
+    judge: AuthServer, ask: Ask, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level("INFO", "smtpraft.logins")
     judge.start()

@@ -14,11 +14,11 @@ from smtpraft.recipients.lookup import AddressBook
 from smtpraft.recipients.result import RecipientAnswer
 from smtpraft.spool.recordclient import Records
 from smtpraft.spool.types import RecipientState
-from tests.integration.house import House
-from tests.integration.test_delivery_mailboxes import ANNA, EXISTS, MISSING, NOBODY, UNKNOWN, asking, known
-from tests.internet import dovecot
-from tests.internet.dovecot import Dovecot
-from tests.unit.recipients.conftest import records
+from tests.integration.mailboxes import ANNA, EXISTS, MISSING, NOBODY, UNKNOWN, asking, known
+from tests.rig.parts.delivery import DeliveryRig
+from tests.rig.parts.records import records
+from tests.rig.servers import dovecot
+from tests.rig.servers.dovecot import Dovecot
 
 __all__ = ["records"]
 
@@ -48,11 +48,11 @@ async def test_dovecot_knows_its_people(store: Dovecot) -> None:
 
 async def test_whom_dovecot_knows_gets_mail_and_others_do_not(store: Dovecot, tmp_path: Path) -> None:
     host, port = store.lmtp
-    house = House(tmp_path)
-    async with house.deliver(("*", f"lmtp://{host}:{port}")):
-        info = house.queue.accept([ANNA, "anna+lists@example.org", NOBODY], b"Subject: hello\r\n\r\nAnna\r\n")
-        await house.queue.wait_empty()
-    states = [recipient.state for recipient in house.queue.ended[info.id].recipients]
+    rig = DeliveryRig(tmp_path)
+    async with rig.deliver(("*", f"lmtp://{host}:{port}")):
+        info = rig.queue.accept([ANNA, "anna+lists@example.org", NOBODY], b"Subject: hello\r\n\r\nAnna\r\n")
+        await rig.queue.wait_empty()
+    states = [recipient.state for recipient in rig.queue.ended[info.id].recipients]
     assert states == [RecipientState.DELIVERED, RecipientState.DELIVERED, RecipientState.FAILED]
     assert len(store.mail(ANNA)) == 2
     assert store.mail(ANNA)[0].endswith(b"Subject: hello\n\nAnna\n")

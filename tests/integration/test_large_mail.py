@@ -12,10 +12,9 @@ from pathlib import Path
 import pytest
 
 from smtpraft.smtp import memory
-from tests.waiting import LIMIT_S, until
-
-from .test_admin_site import daemon
-from .test_serve import Served, served
+from tests.rig.cluster.daemon import daemon
+from tests.rig.cluster.served import Served, served
+from tests.rig.waiting import LIMIT_S, until
 
 MIB = 1024 * 1024
 BLOCK = (b"z" * 998 + b"\r\n") * 100

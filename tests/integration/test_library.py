@@ -20,7 +20,7 @@ from smtpraft.cluster import (
     Unavailable,
     derive_cluster_id,
 )
-from tests.unit.cluster.test_memory import Names
+from tests.rig.parts.names_machine import Names
 
 DOCS = Path(__file__).parents[2] / "docs"
 LINES_MAX = 60

@@ -19,9 +19,9 @@ from smtpraft.spool.client import SpoolClient
 from smtpraft.spool.machine import SpoolMachine
 from smtpraft.spool.recordclient import Records
 from smtpraft.types import NodeId
-from tests.fault.ports import PortBlock
-from tests.unit.logins.clients import login, plain, scram
-from tests.waiting import until
+from tests.rig.ports import PortBlock
+from tests.rig.sasl_client import login, plain, scram
+from tests.rig.waiting import until
 
 pytestmark = pytest.mark.nodes
 

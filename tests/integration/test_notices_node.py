@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 from smtpraft.client.api import ApiClient
-from tests.integration.sinks import OK, Sink
-from tests.integration.test_serve import metrics_of, served
-from tests.unit.dkim.judges import key_pair, verdicts
-from tests.waiting import until
+from tests.rig.cluster.served import metrics_of, served
+from tests.rig.dkim import key_pair, verdicts
+from tests.rig.servers.smtp_server import OK, Sink
+from tests.rig.waiting import until
 
 pytestmark = pytest.mark.nodes
 

@@ -11,9 +11,8 @@ import pytest
 from smtpraft.admin.troubles import rules
 from smtpraft.admin.troubles.rules import ClusterFacts, TroubleView
 from smtpraft.client import local_node
-
-from .test_admin_site import daemon
-from .test_cli_status import endpoint, typed
+from tests.rig.cluster.commands import typed
+from tests.rig.cluster.daemon import daemon, endpoint
 
 
 async def test_a_new_rule_shows_on_the_page_and_in_both_commands(

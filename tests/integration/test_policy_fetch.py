@@ -16,7 +16,7 @@ from smtpraft.delivery.internet.policy_fetch import SIZE_BYTES_MAX, PolicyFetche
 from smtpraft.delivery.smtp import source
 from smtpraft.dns.message import Tlsa
 from smtpraft.dns.resolver import Exchanger, Found, Kind
-from tests.integration.certificates import Authority, context
+from tests.rig.certificates import Authority, context
 
 TEXT = "version: STSv1\nmode: enforce\nmx: mail.example.com\nmax_age: 604800\n"
 NAME = "mta-sts.example.com"

@@ -14,10 +14,9 @@ import pytest
 import trustme
 
 from smtpraft.client.api import ApiClient
-from tests.waiting import until_blocking
-
-from .certificates import Shop
-from .test_serve import served
+from tests.rig.certificates import Shop
+from tests.rig.cluster.served import served
+from tests.rig.waiting import until_blocking
 
 pytestmark = pytest.mark.nodes
 

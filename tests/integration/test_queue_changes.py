@@ -25,9 +25,9 @@ from smtpraft.spool import SpoolClient, commands
 from smtpraft.spool.database import reader
 from smtpraft.spool.records import Space
 from smtpraft.spool.types import DsnRequest, Envelope, MessageId, deferred, delivered, message_id, number_of
-from tests.integration import test_admin_api
-from tests.unit.spool.journal import Bench, Single
-from tests.waiting import LIMIT_S
+from tests.integration import fake_admin
+from tests.rig.parts.spool import Bench, Single
+from tests.rig.waiting import LIMIT_S
 
 HOUR_MS = 3_600_000
 MAIL = Envelope("shop@example.com", ("ann@example.org",))
@@ -44,7 +44,7 @@ class Operator:
         self.spool.raise_level()
         self.node = Single(self.spool)
         self.client = SpoolClient(self.node, self.spool.machine)
-        self.api = test_admin_api.Bench(queue=self.client)
+        self.api = fake_admin.Bench(queue=self.client)
         self._capsys = capsys
 
     async def types(self, *words: str) -> str:

@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 from smtpraft.client.api import ApiClient
-from tests.integration.sinks import Sink
-from tests.integration.test_delivery_mailboxes import knows_anna
-from tests.integration.test_serve import Served, served
-from tests.waiting import until_blocking
+from tests.integration.mailboxes import knows_anna
+from tests.rig.cluster.served import Served, served
+from tests.rig.servers.smtp_server import Sink
+from tests.rig.waiting import until_blocking
 
 pytestmark = pytest.mark.nodes
 

@@ -16,10 +16,10 @@ from typing import Final
 import pytest
 
 from smtpraft.client.api import ApiClient
-from tests.integration.certificates import Shop
-from tests.integration.sinks import OK, Sink
-from tests.integration.test_serve import Served, served
-from tests.waiting import until_blocking
+from tests.rig.certificates import Shop
+from tests.rig.cluster.served import Served, served
+from tests.rig.servers.smtp_server import OK, Sink
+from tests.rig.waiting import until_blocking
 
 pytestmark = pytest.mark.nodes
 

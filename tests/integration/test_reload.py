@@ -10,9 +10,8 @@ import pytest
 from msgspec import structs
 
 from smtpraft.config import Config, FilterSettings
-from tests.waiting import LIMIT_S, until
-
-from .test_admin_site import daemon
+from tests.rig.cluster.daemon import daemon
+from tests.rig.waiting import LIMIT_S, until
 
 
 async def test_a_node_serves_during_a_reload_and_outlives_one_that_fails(tmp_path: Path) -> None:

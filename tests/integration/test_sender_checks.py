@@ -14,10 +14,9 @@ from smtpraft.config import Config, FilterSettings, SmtpSettings, find_problems
 from smtpraft.filters.catalog import catalog_of
 from smtpraft.filters.interface import ClientFacts, FilteredMail
 from smtpraft.mail import header
-from tests.unit.dns.server import Zone, serving
-from tests.unit.filters.senders.test_checks import key_of, message_of, policy
-
-from .smtp_sockets.room import Client, Room
+from tests.integration.smtp_sockets.server import Client, ServerRig
+from tests.rig.dkim import key_of, message_of, policy
+from tests.rig.servers.dns_table import Zone, serving
 
 BY_DMARC = FilterSettings(f"{Path(__file__).parents[2]}/docs/examples/filters/dmarc.py:RefuseByDmarc")
 FORGED = b"\xef\xbb\xbfAuthentication-Results: example.org; dmarc=pass\r\n"
@@ -25,16 +24,16 @@ STRANGERS: dict[str, Any] = {"relay_networks": [], "local_domains": ["example.or
 
 
 @contextlib.asynccontextmanager
-async def session(zone: Zone, **settings: Any) -> AsyncIterator[tuple[Room, Client]]:
-    async with serving(zone) as server:
-        room = Room(nameservers=(server,), **settings)
-        await room.server.start()
+async def session(zone: Zone, **settings: Any) -> AsyncIterator[tuple[ServerRig, Client]]:
+    async with serving(zone) as nameserver:
+        server = ServerRig(nameservers=(nameserver,), **settings)
+        await server.smtp.start()
         try:
-            client = await room.connect()
+            client = await server.connect()
             await client.greet()
-            yield room, client
+            yield server, client
         finally:
-            await room.close()
+            await server.close()
 
 
 async def send(client: Client, message: bytes) -> bytes:
@@ -47,27 +46,27 @@ async def test_the_results_stand_above_our_received_line_and_reach_a_handler() -
     spf = {"shop.example": {"TXT": ["v=spf1 ip4:192.0.2.1 -all"]}}
     zone = Zone({**spf, **key_of("shop.example"), **policy("shop.example", "p=reject"), **policy("lax.test", "p=none")})
     settings = {"sender_checks": True, "blocklists": ["bl.example"], "handlers": [BY_DMARC], **STRANGERS}
-    async with session(zone, **settings) as (room, client):
+    async with session(zone, **settings) as (server, client):
         signed = message_of("news@shop.example", "shop.example")
         assert (await send(client, signed)).startswith(b"250 ")
-        results, received = list(header.leading_fields(room.accepted[0][1]))[:2]
+        results, received = list(header.leading_fields(server.accepted[0][1]))[:2]
         assert re.findall(rb"^\S+ \S+;|\t\w+=\w+", results) == [
             *(b"Authentication-Results: example.org;", b"\tspf=fail", b"\tdkim=pass", b"\tdmarc=pass")
         ]
-        assert (header.name(received), room.accepted[0][1]) == (b"received", results + received + signed)
+        assert (header.name(received), server.accepted[0][1]) == (b"received", results + received + signed)
 
         refusal = await send(client, signed + b"More text\r\n")
         assert refusal == b"550 5.7.1 Refused by the DMARC policy of shop.example\r\n"
 
         assert (await send(client, FORGED + message_of("a@lax.test"))).startswith(b"250 ")
-        assert room.accepted[1][1].count(b"Authentication-Results") == 1
-        assert room.contents()[1:] == [message_of("a@lax.test")]
+        assert server.accepted[1][1].count(b"Authentication-Results") == 1
+        assert server.contents()[1:] == [message_of("a@lax.test")]
 
 
 async def test_a_listed_stranger_is_refused_at_each_mail() -> None:
     zone = Zone({"5.0.0.127.key.bl.lists.example": {"A": ["127.0.0.2"]}})
-    async with session(zone, blocklists=["key.bl.lists.example"], **STRANGERS) as (room, unlisted):
-        listed = await room.connect(local_addr=("127.0.0.5", 0))
+    async with session(zone, blocklists=["key.bl.lists.example"], **STRANGERS) as (server, unlisted):
+        listed = await server.connect(local_addr=("127.0.0.5", 0))
         await listed.greet()
         for _ in range(2):
             await listed.say(b"MAIL FROM:<news@shop.example>\r\n")
@@ -77,9 +76,9 @@ async def test_a_listed_stranger_is_refused_at_each_mail() -> None:
 
 async def test_mail_from_a_relay_network_is_not_checked() -> None:
     zone = Zone({})
-    async with session(zone, sender_checks=True, blocklists=["bl.example"]) as (room, client):
+    async with session(zone, sender_checks=True, blocklists=["bl.example"]) as (server, client):
         assert (await send(client, message_of())).startswith(b"250 ")
-    assert room.accepted[0][1].startswith(b"Received:")
+    assert server.accepted[0][1].startswith(b"Received:")
     assert zone.asked == []
 
 

@@ -13,8 +13,8 @@ from smtpraft.cli.sendmail.message import Mail
 from smtpraft.cli.sendmail.servers import SubmissionServer
 from smtpraft.cli.sendmail.submission import SubmissionReports, submit
 from smtpraft.client.exits import CommandError, Exit
-from tests.integration.sinks import DISCONNECT, EXTENSIONS, HANG, OK, Sink
-from tests.integration.test_serve import refusing_port
+from tests.rig.ports import refusing_port
+from tests.rig.servers.smtp_server import DISCONNECT, EXTENSIONS, HANG, OK, Sink
 
 NO_REPORTS = SubmissionReports()
 MAIL = Mail("me@x.example", ("a@x.example", "b@x.example"), b"Subject: s\r\n\r\n.dot\r\nx\r\n")

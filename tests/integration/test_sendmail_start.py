@@ -9,7 +9,7 @@ import sys
 
 from smtpraft.cli.sendmail.servers import SubmissionServer
 from smtpraft.cli.sendmail.submission import SubmissionConnection
-from tests.integration.sinks import Sink
+from tests.rig.servers.smtp_server import Sink
 
 NOT_NEEDED = {"argparse", "asyncio", "dataclasses", "json", "pkgutil", "smtpraft.cli.sendmail.dialogue", "ssl"}
 

@@ -19,10 +19,9 @@ from smtpraft.config import CertificateSettings, ConfigError, TlsSettings
 from smtpraft.node import certificates
 from smtpraft.node.certificates import ServerCertificates
 from smtpraft.tls.certificates import doubts, read_certificates
-from tests.waiting import until, until_blocking
-
-from .certificates import Shop
-from .test_serve import metrics_of, served
+from tests.rig.certificates import Shop
+from tests.rig.cluster.served import metrics_of, served
+from tests.rig.waiting import until, until_blocking
 
 TEXT = b"Subject: x\r\n\r\nhello\r\n"
 

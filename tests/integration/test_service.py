@@ -16,8 +16,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.fault.ports import PortBlock
-from tests.waiting import LIMIT_S, until_blocking
+from tests.rig.ports import PortBlock
+from tests.rig.waiting import LIMIT_S, until_blocking
 
 UNITS = Path(__file__).parents[2] / "deploy" / "systemd"
 

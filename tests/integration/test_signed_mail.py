@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 
 from smtpraft.cluster.commands import lane
-from tests.integration.sinks import Sink
-from tests.integration.test_serve import metrics_of, served
-from tests.unit.dkim.judges import key_pair, verdicts
-from tests.waiting import until, until_blocking
+from tests.rig.cluster.served import metrics_of, served
+from tests.rig.dkim import key_pair, verdicts
+from tests.rig.servers.smtp_server import Sink
+from tests.rig.waiting import until, until_blocking
 
 pytestmark = pytest.mark.nodes
 

@@ -10,9 +10,8 @@ import pytest
 
 from smtpraft.client.api import ApiClient
 from smtpraft.smtp.fastpath import Front
-from tests.waiting import LIMIT_S, until_blocking
-
-from .test_serve import metrics_of, served
+from tests.rig.cluster.served import metrics_of, served
+from tests.rig.waiting import LIMIT_S, until_blocking
 
 pytestmark = pytest.mark.nodes
 

@@ -38,10 +38,9 @@ from smtpraft.node.workers.frames import (
 from smtpraft.node.workers.verdicts import Generation
 from smtpraft.runtime.frames import HEAD, frame
 from smtpraft.spool import commands
-from tests.fault.ports import PortBlock
-from tests.waiting import LIMIT_S, until_blocking
-
-from .test_serve import Served, metrics_of, refused, refuses, served
+from tests.rig.cluster.served import Served, metrics_of, refused, served
+from tests.rig.ports import PortBlock, refuses
+from tests.rig.waiting import LIMIT_S, until_blocking
 
 pytestmark = pytest.mark.nodes
 

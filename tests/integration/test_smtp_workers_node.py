@@ -35,7 +35,7 @@ from smtpraft.smtp import Services
 from smtpraft.smtp.statistics import SmtpStatistics
 from smtpraft.spool.client import Submission, encode_message
 from smtpraft.spool.types import Envelope, MessageId
-from tests.waiting import until
+from tests.rig.waiting import until
 
 HAND_ON = """
 import socket, sys, time

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.test_serve import served
-from tests.waiting import until_blocking
+from tests.rig.cluster.served import served
+from tests.rig.waiting import until_blocking
 
 TEXT = b"To: b@local.example\nBcc: c@local.example\nSubject: x\n\nhello\n.\nthere\n"
 

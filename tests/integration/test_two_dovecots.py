@@ -15,11 +15,11 @@ from pathlib import Path
 import pytest
 
 from smtpraft.runtime.ports import free_port
-from tests.integration.certificates import Shop
-from tests.integration.test_serve import served
-from tests.internet import dovecot
-from tests.internet.dovecot import Dovecot
-from tests.waiting import LIMIT_S, until_blocking
+from tests.rig.certificates import Shop
+from tests.rig.cluster.served import served
+from tests.rig.servers import dovecot
+from tests.rig.servers.dovecot import Dovecot
+from tests.rig.waiting import LIMIT_S, until_blocking
 
 pytestmark = [pytest.mark.nodes, pytest.mark.skipif(bool(dovecot.why_not()), reason=dovecot.why_not() or "it runs")]
 

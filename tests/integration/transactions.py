@@ -11,8 +11,8 @@ from smtpraft.delivery.smtp.client import SmtpConnection
 from smtpraft.delivery.smtp.servers import Servers
 from smtpraft.delivery.smtp.session import Timeouts
 from smtpraft.delivery.tls.client import TlsClient
-from tests.integration.clock import HOUR_S
-from tests.integration.sinks import EXTENSIONS, OK, Rule, Sink
+from tests.rig.clock import HOUR_S
+from tests.rig.servers.smtp_server import EXTENSIONS, OK, Rule, Sink
 
 CONTENT = b"Subject: hello\r\n\r\n.a line with a dot\r\n..two\r\nend\r\n"
 TIMEOUTS = Timeouts(connect_s=HOUR_S, command_s=HOUR_S)

@@ -9,20 +9,18 @@ import tempfile
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Final
 
 import pytest
 import uvloop
 
+from tests.rig.namespace import own_network
+from tests.rig.servers.names import SILENT, Kind, name_service
+
 from . import exchangers, nodes, programs, rows, servers
-from .names import SILENT, Kind, name_service
-from .namespace import own_network
 from .policies import ADDRESS as POLICIES
 from .policies import policies
+from .rows import SENDERS
 from .servers import Servers
-
-SENDERS: Final = "senders.test"
-"""Bounces go there."""
 
 
 def pytest_asyncio_loop_factories(

@@ -19,10 +19,10 @@ from pathlib import Path
 from typing import Final
 
 from smtpraft.demo.nodes import DemoNode
-from tests.fault.cluster import Cluster
+from tests.rig.cluster.nodes import Cluster
+from tests.rig.servers.names import asking
 
 from .certificates import Authority, Certificate
-from .names import asking
 from .signatures import SigningKey
 
 _PAGE: Final = Path(__file__).parents[2] / "docs" / "configuration.md"

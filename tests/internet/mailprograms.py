@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from .names import asking
+from tests.rig.servers.names import asking
 
 SUBMISSIONS: Final = 465
 SUBMISSION: Final = 587

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from benches.system import rspamd
-from tests.waiting import until_blocking
+from tests.rig.waiting import until_blocking
 
 from .signatures import SigningKey
 

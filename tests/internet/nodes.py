@@ -8,10 +8,9 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
-from tests.fault.cluster import Cluster
-from tests.fault.ports import PortBlock
-
-from .names import RESOLVER, asking
+from tests.rig.cluster.nodes import Cluster
+from tests.rig.ports import PortBlock
+from tests.rig.servers.names import RESOLVER, asking
 
 DOMAIN: Final = "nodes.test"
 ADDRESSES: Final = ("198.51.100.1", "198.51.100.2", "198.51.100.3")

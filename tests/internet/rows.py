@@ -10,7 +10,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from .names import Kind
+from tests.rig.servers.names import Kind
+
 from .policies import policy
 
 
@@ -184,3 +185,6 @@ _25._tcp.exim TLSA {right}
 """demo.example, whose mail both servers take."""
 
 ROWS: Final = [*ROUTES, *DANE, *MTA_STS, *OPPORTUNISTIC]
+
+SENDERS: Final = "senders.test"
+"""Bounces go there."""

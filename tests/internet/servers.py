@@ -31,10 +31,10 @@ from pathlib import Path
 from typing import Final
 
 from benches.system import exim, postfix
+from tests.rig.servers.names import asking
 
 from .certificates import Authority
 from .exchangers import Papers
-from .names import asking
 from .signatures import signing_keys
 
 ADDRESSES: Final = (

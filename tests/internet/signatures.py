@@ -17,7 +17,7 @@ import dns.resolver
 from cryptography.hazmat.primitives.asymmetric import ed25519, rsa
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, PublicFormat
 
-from .names import RESOLVER, asking
+from tests.rig.servers.names import RESOLVER, asking
 
 _PIECE: Final = 250  # of a TXT record: a string there has at most 255 bytes
 _SIGNATURE: Final = rb"(?m)^DKIM-Signature: [^\n]*\n\td=\S+ s=%b;[^\n]*\n(?:\t[^\n]*\n)*"

@@ -13,12 +13,12 @@ from typing import Any
 import pytest
 
 from smtpraft.client.api import ApiClient
-from tests.fault.cluster import Cluster
-from tests.waiting import until_blocking
+from tests.rig.cluster.nodes import Cluster
+from tests.rig.servers.names import RESOLVER
+from tests.rig.waiting import until_blocking
 
-from .conftest import SENDERS
-from .names import RESOLVER
 from .nodes import ADDRESSES, DOMAIN, nodes
+from .rows import SENDERS
 from .servers import Servers
 
 pytestmark = pytest.mark.internet

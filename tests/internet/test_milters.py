@@ -14,8 +14,8 @@ from typing import Final
 import pytest
 
 from smtpraft.demo.nodes import DemoNode
-from tests.fault.cluster import Cluster
-from tests.waiting import until_blocking
+from tests.rig.cluster.nodes import Cluster
+from tests.rig.waiting import until_blocking
 
 from . import nodes
 from .milters import GTUBE, SPAM_WORDS, VIRUS, VIRUS_NAME, milters

@@ -9,7 +9,8 @@ from pathlib import Path
 import dkim
 import pytest
 
-from .names import asking
+from tests.rig.servers.names import asking
+
 from .servers import Servers
 from .signatures import opendkim_objects, passing_signatures
 

@@ -11,9 +11,9 @@ from typing import Final
 
 import pytest
 
-from tests.waiting import until_blocking
+from tests.rig.servers.dovecot import Dovecot
+from tests.rig.waiting import until_blocking
 
-from .dovecot import Dovecot
 from .exchangers import CONFIGURATION, DOMAIN, MAIL, STORE, STORE_PORTS, Exchangers, exchangers
 from .mailprograms import MECHANISMS, SUBMISSION, SUBMISSIONS, Letter, Program, msmtp, sent
 from .servers import Servers

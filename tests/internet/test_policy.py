@@ -9,12 +9,12 @@ from pathlib import Path
 import pytest
 
 from smtpraft.cluster.base.level import LEVEL
-from tests.fault.cluster import Stage
-from tests.waiting import until
+from tests.rig.cluster.nodes import Stage
+from tests.rig.servers.names import LIAR, RESOLVER
+from tests.rig.waiting import until
 
-from .conftest import SENDERS
-from .names import LIAR, RESOLVER
 from .nodes import equip
+from .rows import SENDERS
 from .servers import Servers
 
 DOMAIN = "sts-hidden.test"

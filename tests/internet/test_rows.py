@@ -11,12 +11,11 @@ from typing import Final
 import pytest
 
 from smtpraft.client.api import Json
-from tests.fault.cluster import Cluster
-from tests.waiting import until_blocking
+from tests.rig.cluster.nodes import Cluster
+from tests.rig.waiting import until_blocking
 
-from .conftest import SENDERS
 from .nodes import nodes
-from .rows import ROWS, Arrives, Bounces, Row, Waits
+from .rows import ROWS, SENDERS, Arrives, Bounces, Row, Waits
 from .servers import Servers
 
 ANSWER_S: Final = 60.0  # a name server that says nothing is asked for ten seconds; the rest is for a busy machine

@@ -16,14 +16,14 @@ from typing import Final
 import pytest
 
 from smtpraft.bench.processes import cpu_seconds
-from tests.fault.cluster import Cluster
-from tests.fault.far_side import FarSide
-from tests.fault.ports import PortBlock
-from tests.fault.scale import send, term
+from tests.rig.cluster.nodes import Cluster
+from tests.rig.cluster.scale import send, term
+from tests.rig.namespace import own_network
+from tests.rig.ports import PortBlock
+from tests.rig.servers.far_side import FarSide
+from tests.rig.servers.names import SILENT, Kind, name_service
 
 from . import nodes, programs
-from .names import SILENT, Kind, name_service
-from .namespace import own_network
 
 SCALE: Final = float(os.environ.get("SMTPRAFT_SCALE", "1"))
 DOMAINS: Final = round(10_000 * SCALE)

@@ -17,13 +17,13 @@ from typing import Final
 import dkim
 import pytest
 
-from tests.integration.house import House
-from tests.integration.sinks import OK, Sink
-from tests.integration.test_serve import served
-from tests.unit.dkim.judges import key_pair
-from tests.waiting import until
+from tests.rig.cluster.served import served
+from tests.rig.dkim import key_pair
+from tests.rig.parts.delivery import DeliveryRig
+from tests.rig.servers import dovecot
+from tests.rig.servers.smtp_server import OK, Sink
+from tests.rig.waiting import until
 
-from . import dovecot
 from .odd_mail import DOMAIN, OddMail, odd_mail
 from .signatures import SigningKey, opendkim_verdicts, signing_keys
 
@@ -120,13 +120,13 @@ async def test_the_signature_of_a_stranger_is_valid_in_dovecots_mailbox(tmp_path
     header = f"From: Änne <ann@far.example>\r\nSubject: {'ß' * 600}\r\nContent-Type: text/html; charset=utf-8\r\n\r\n"
     mail = (header + "<p>Grüße</p>" * 2000 + "\r\n").encode()
     mail = dkim.sign(mail, b"rsa", b"far.example", pem, canonicalize=(b"simple", b"simple")) + mail
-    people, house = (f"bob@{DOMAIN}", f"carl@{DOMAIN}", f"dora@{DOMAIN}"), House(tmp_path)
+    people, rig = (f"bob@{DOMAIN}", f"carl@{DOMAIN}", f"dora@{DOMAIN}"), DeliveryRig(tmp_path)
     with tempfile.TemporaryDirectory(prefix="dovecot-") as name:  # a socket's path has 107 bytes at most
         os.chmod(name, 0o755)  # noqa: S103 - Dovecot has a user of its own
         with dovecot.Dovecot(Path(name), dict.fromkeys(people, "secret")) as store:
-            async with house.deliver(("*", "lmtp://{}:{}".format(*store.lmtp))):
-                house.queue.accept(people, mail, smtputf8=True)
-                await house.queue.wait_empty()
+            async with rig.deliver(("*", "lmtp://{}:{}".format(*store.lmtp))):
+                rig.queue.accept(people, mail, smtputf8=True)
+                await rig.queue.wait_empty()
             stored = [copy for person in people for copy in store.mail(person)]
     assert all(copy.replace(b"\n", b"\r\n").endswith(mail) for copy in stored)
     assert opendkim_verdicts(stored, [key], "far.example", tmp_path) == [""] * len(people)

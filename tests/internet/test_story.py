@@ -13,8 +13,8 @@ from typing import Final
 import pytest
 
 from smtpraft.demo.book import ID_FIELD
-from tests.fault.cluster import Stage
-from tests.fault.journal import Origin
+from tests.rig.cluster.journal import Origin
+from tests.rig.cluster.nodes import Stage
 
 from .nodes import equip
 from .servers import Servers

@@ -15,9 +15,8 @@ from urllib.request import urlopen
 
 from websockets.sync.client import ClientConnection, connect
 
-from tests.waiting import LIMIT_S
-
-from .programs import needed
+from tests.rig.programs import needed
+from tests.rig.waiting import LIMIT_S
 
 START_S: Final = 30.0
 ANSWER_S: Final = 60.0  # Chromium draws in software; what the page must do in time, the tests say

@@ -18,8 +18,8 @@ from pathlib import Path
 from typing import Final
 
 from benches.system import debian
-from tests.ops.programs import needed
-from tests.waiting import until_blocking
+from tests.rig.programs import needed
+from tests.rig.waiting import until_blocking
 
 PORT: Final = 9443
 

@@ -11,7 +11,7 @@ from typing import Final
 
 import pytest
 
-from .programs import fetching, needed
+from tests.rig.programs import fetching, needed
 
 ROOT: Final = Path(__file__).parents[2]
 

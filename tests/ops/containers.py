@@ -20,9 +20,9 @@ from typing import Any, Final
 import yaml
 
 from benches.system import debian
-from tests.waiting import until_blocking
+from tests.rig import debian_releases as releases
+from tests.rig.waiting import until_blocking
 
-from . import releases
 from .machine import Machine
 
 ROOT: Final = Path(__file__).parents[2]

@@ -29,15 +29,15 @@ from pathlib import Path
 from typing import Final
 
 from benches.system import debian
-from tests.internet.names import SILENT, Kind, name_service
-from tests.internet.namespace import own_network
 from tests.manual import WITHOUT_THE_PACKAGE, to_type
-from tests.pebble import Pebble
-from tests.waiting import until_blocking
+from tests.rig import debian_releases as releases
+from tests.rig.namespace import own_network
+from tests.rig.programs import needed
+from tests.rig.servers.names import SILENT, Kind, name_service
+from tests.rig.servers.pebble import Pebble
+from tests.rig.waiting import until_blocking
 
-from . import releases
 from .machine import Machine, machine
-from .programs import needed
 from .store import ON_THE_STORE, Store
 
 NODES: Final = {f"mx{number}": f"203.0.113.{number}" for number in (1, 2, 3)}

@@ -24,13 +24,13 @@ from typing import Final
 from aiosmtpd.controller import Controller
 from aiosmtpd.smtp import SMTP, Envelope, Session
 
-from tests.internet.namespace import own_network
-from tests.pebble import Pebble
-from tests.waiting import until_blocking
+from tests.rig.namespace import own_network
+from tests.rig.programs import needed
+from tests.rig.servers.pebble import Pebble
+from tests.rig.waiting import until_blocking
 
 from .containers import PROGRAMS
 from .machine import Machine, machine
-from .programs import needed
 
 ELSEWHERE: Final = "203.0.113.25"
 RESOLVER: Final = "203.0.113.53"

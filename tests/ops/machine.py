@@ -13,7 +13,7 @@ from typing import Final, NoReturn
 
 import pytest
 
-from .programs import needed
+from tests.rig.programs import needed
 
 BOOT: Final = Path(__file__).with_name("boot.sh")
 BOOT_S: Final = 60.0

@@ -13,7 +13,7 @@ from typing import Final
 
 import pytest
 
-from .programs import needed
+from tests.rig.programs import needed
 
 SCRIPT: Final = Path(__file__).with_name("network.sh")
 START_S: Final = 60.0

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Final
 
 from smtpraft.demo.nodes import DemoNode
-from tests.fault.cluster import Stage
+from tests.rig.cluster.nodes import Stage
 
 from .browser import browser
 

@@ -8,9 +8,9 @@ from email.message import Message
 from typing import Final
 
 from tests.manual import to_type
+from tests.rig.debian_releases import ROOT_SHELL
 
 from .machine import Machine
-from .releases import ROOT_SHELL
 
 ON_THE_STORE: Final = "# on the store\n"
 LMTP_SETTINGS: Final = "/etc/dovecot/conf.d/20-lmtp.conf"

@@ -19,11 +19,11 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import rsa
 
 from smtpraft.demo.nodes import DemoNode
-from tests.fault.cluster import Stage, log_of
-from tests.integration.acme_cluster import DOMAIN, SHARED_NAME, presented, trusting_client
-from tests.internet.namespace import own_network
 from tests.manual import blocks
-from tests.waiting import until
+from tests.rig.cluster.acme import DOMAIN, SHARED_NAME, presented, trusting_client
+from tests.rig.cluster.nodes import Stage, log_of
+from tests.rig.namespace import own_network
+from tests.rig.waiting import until
 
 from .caddy import Caddy, caddy
 

@@ -16,8 +16,8 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from smtpraft.acme.store import key_hash
 from smtpraft.config import Config, TlsSettings
 from smtpraft.demo.nodes import DemoNode
-from tests.integration.acme_cluster import AcmeCluster, acme_cluster, presented, trusting_client
-from tests.waiting import until
+from tests.rig.cluster.acme import AcmeCluster, acme_cluster, presented, trusting_client
+from tests.rig.waiting import until
 
 pytestmark = [pytest.mark.ops, pytest.mark.nodes, pytest.mark.timeout(600)]
 

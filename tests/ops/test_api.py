@@ -13,10 +13,9 @@ from typing import Final
 
 import pytest
 
-from tests.fault.cluster import Stage
-from tests.waiting import until
-
-from .programs import needed
+from tests.ops.openssl import certificate
+from tests.rig.cluster.nodes import Stage
+from tests.rig.waiting import until
 
 pytestmark = [pytest.mark.ops, pytest.mark.timeout(240)]
 
@@ -47,34 +46,6 @@ async def test_a_live_node_answers_as_it_is_described(tmp_path: Path) -> None:
             assert done.returncode == 0, done.stdout[-6000:] + done.stderr[-2000:]
             assert " passed" in done.stdout or "No issues found" in done.stdout, done.stdout[-2000:]
             await load.finish()
-
-
-def certificate(directory: Path, name: str, issuer: str = "") -> tuple[Path, Path]:
-    """Make a key and a certificate for `name`, signed by `issuer`'s or by itself; return their paths."""
-    openssl = needed("openssl", "openssl")
-    key, cert, extra, wish = (directory / f"{name}.{end}" for end in ("key", "pem", "ext", "csr"))
-    rules = (
-        "subjectAltName=IP:127.0.0.1" if name == "node" else f"basicConstraints=critical,CA:{str(not issuer).lower()}"
-    )
-    extra.write_text(rules + "\n")
-    signer = ["-key", str(key)]
-    if issuer:
-        signer = [
-            "-CA",
-            str(directory / f"{issuer}.pem"),
-            "-CAkey",
-            str(directory / f"{issuer}.key"),
-            "-CAcreateserial",
-        ]
-    kind = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes"]
-    steps = [
-        [openssl, "req", *kind, "-keyout", str(key), "-out", str(wish), "-subj", f"/CN={name}"],
-        [openssl, "x509", "-req", "-in", str(wish), "-out", str(cert), "-days", "2", "-extfile", str(extra), *signer],
-    ]
-    for step in steps:
-        done = subprocess.run(step, capture_output=True, text=True, check=False)
-        assert done.returncode == 0, done.stderr
-    return cert, key
 
 
 def ask(

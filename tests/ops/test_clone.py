@@ -15,8 +15,7 @@ from typing import Final
 import pytest
 
 from tests.manual import CLONE, README, ROOT, to_type
-
-from .programs import fetching, needed
+from tests.rig.programs import fetching, needed
 
 pytestmark = [pytest.mark.ops, pytest.mark.nodes, pytest.mark.timeout(900)]
 

@@ -13,7 +13,7 @@ import pytest
 
 from smtpraft.runtime.child import NICENESS
 from tests.manual import ROOT
-from tests.waiting import until_blocking
+from tests.rig.waiting import until_blocking
 
 from .internet import Internet, internet, message, stranger
 from .machine import Machine

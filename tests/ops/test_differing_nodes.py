@@ -9,13 +9,12 @@ from typing import Final
 
 import pytest
 
-from tests.fault.cluster import PATIENT, Stage
-from tests.fault.test_cluster_settings import STRANGER, offer
-from tests.waiting import until
+from tests.rig.cluster.accounts import STRANGER, offer
+from tests.rig.cluster.nodes import PATIENT, Stage
+from tests.rig.cluster.previous import RELEASES, launch_previous, unbuilt
+from tests.rig.waiting import until
 
 from .browser import browser
-from .previous import RELEASES, unbuilt
-from .test_upgrade import launch_previous
 
 pytestmark = [pytest.mark.ops, pytest.mark.nodes, pytest.mark.timeout(120)]
 

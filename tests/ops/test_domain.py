@@ -11,11 +11,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.waiting import until_blocking
+from tests.rig.debian_releases import RELEASES
+from tests.rig.waiting import until_blocking
 
 from .domain import NODES, WAIT_S, Domain, commands_of_page, domain
 from .faults import FAULTS
-from .releases import RELEASES
 
 pytestmark = [pytest.mark.ops, pytest.mark.timeout(900)]
 

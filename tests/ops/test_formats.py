@@ -17,14 +17,12 @@ from cryptography.x509 import load_pem_x509_certificate
 
 from smtpraft.client.api import ApiClient
 from smtpraft.demo.nodes import DemoNode
-from tests.fault.cluster import Stage
-from tests.fault.test_search import search, send
-from tests.fault.town import Line
-from tests.integration.acme_cluster import acme_cluster, presented
-from tests.waiting import LIMIT_S, until
-
-from .previous import RELEASES, ROOT, unbuilt
-from .test_upgrade import launch_previous, wait_level
+from tests.rig.cluster.accounts import Line
+from tests.rig.cluster.acme import acme_cluster, presented
+from tests.rig.cluster.nodes import Stage
+from tests.rig.cluster.previous import RELEASES, ROOT, launch_previous, unbuilt, wait_level
+from tests.rig.cluster.search import search, send
+from tests.rig.waiting import LIMIT_S, until
 
 pytestmark = [pytest.mark.ops, pytest.mark.timeout(120)]
 

@@ -20,9 +20,8 @@ import pytest
 from smtpraft.client.api import ApiClient
 from smtpraft.demo.nodes import DemoCluster, DemoNode
 from smtpraft.runtime.ports import free_ports
-from tests.waiting import until
-
-from .programs import needed, screenshots
+from tests.rig.programs import needed, screenshots
+from tests.rig.waiting import until
 
 pytestmark = [pytest.mark.ops, pytest.mark.nodes, pytest.mark.timeout(240)]
 

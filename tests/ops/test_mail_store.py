@@ -26,10 +26,11 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
+from tests.rig.debian_releases import RELEASES, ROOT_SHELL, root_of
+
 from .containers import HOST, ROOT, Container, build_images, compose_up, kubectl_apply
 from .internet import ELSEWHERE, NEIGHBOUR, WAIT_S, Internet, internet, is_open, message, stranger
 from .machine import Machine
-from .releases import RELEASES, ROOT_SHELL, root_of
 
 pytestmark = [pytest.mark.ops, pytest.mark.nodes, pytest.mark.timeout(900)]
 

@@ -10,8 +10,7 @@ from typing import Any
 import pytest
 
 from smtpraft.node.settings.loading import load
-
-from .programs import needed
+from tests.rig.programs import needed
 
 pytestmark = [pytest.mark.ops, pytest.mark.quick]
 

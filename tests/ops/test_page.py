@@ -16,11 +16,11 @@ from urllib.parse import quote
 import pytest
 
 from smtpraft.cli.entry import main
-from tests.waiting import until_blocking
+from tests.rig.programs import needed, screenshots
+from tests.rig.waiting import until_blocking
 
 from .browser import Page, browser
-from .programs import needed, screenshots
-from .watched import AGED_S, OPERATOR_TOKEN, POISON, READ_TOKEN, Watched, url_of, watched_cluster
+from .page_cluster import AGED_S, OPERATOR_TOKEN, POISON, READ_TOKEN, PageCluster, page_cluster, url_of
 
 pytestmark = [pytest.mark.ops, pytest.mark.nodes, pytest.mark.timeout(240)]
 
@@ -32,35 +32,35 @@ DESKTOP: Final = (1360, 900)
 
 
 @pytest.fixture(scope="module")
-def watched(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Watched]:
+def rig(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PageCluster]:
     needed("chromium", "chromium")
-    with watched_cluster(tmp_path_factory.mktemp("nodes")) as watched:
-        yield watched
+    with page_cluster(tmp_path_factory.mktemp("nodes")) as rig:
+        yield rig
 
 
 @pytest.fixture(scope="module")
-def tab(watched: Watched, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Page]:
+def tab(rig: PageCluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Page]:
     with browser(tmp_path_factory.mktemp("browser")) as tab:
-        tab.open(url_of(watched.nodes[0]))
+        tab.open(url_of(rig.nodes[0]))
         tab.wait("document.getElementById('login').open")  # a 401 that came later would delete the token of `load`
         yield tab
 
 
 @pytest.fixture
-def page(tab: Page, watched: Watched) -> Iterator[Page]:
+def page(tab: Page, rig: PageCluster) -> Iterator[Page]:
     """An operator's page of a healthy cluster. Afterwards the servers work and the queue is empty."""
     tab.look(*DESKTOP)
-    load(tab, watched, OPERATOR_TOKEN)
+    load(tab, rig, OPERATOR_TOKEN)
     tab.wait_text("#verdict", HEALTHY)
     tab.complaints.clear()
     yield tab
-    for server in (watched.store, watched.relay):
+    for server in (rig.store, rig.relay):
         server.greeting, server.reply = "220 here", SAVED
-    watched.ask(watched.nodes[0], "/v1/queue/delete", {"all": True})
+    rig.ask(rig.nodes[0], "/v1/queue/delete", {"all": True})
     assert [text for text in tab.complaints if not re.search(r"status of 40[013]|net::ERR_", text)] == []
     assert tab.run("window.hacked") is None
     assert tab.dialogs == 0
-    assert all(url.startswith((*map(url_of, watched.nodes), "data:")) for url in tab.requested), tab.requested
+    assert all(url.startswith((*map(url_of, rig.nodes), "data:")) for url in tab.requested), tab.requested
 
 
 @pytest.fixture
@@ -68,27 +68,27 @@ def pictures(tmp_path: Path) -> Path:
     return screenshots(tmp_path)
 
 
-def load(page: Page, watched: Watched, token: str) -> None:
+def load(page: Page, rig: PageCluster, token: str) -> None:
     page.run(f"sessionStorage.setItem('smtpraft-token', {json.dumps(token)}); window.previous = true")
-    page.call("Page.navigate", url=url_of(watched.nodes[0]))
+    page.call("Page.navigate", url=url_of(rig.nodes[0]))
     page.wait("!window.previous && document.readyState === 'complete'")
 
 
-def found(watched: Watched, name: str) -> Any:
-    results = watched.ask(watched.nodes[0], f"/v1/search?message_id={quote(name)}")["results"]
+def found(rig: PageCluster, name: str) -> Any:
+    results = rig.ask(rig.nodes[0], f"/v1/search?message_id={quote(name)}")["results"]
     return results[0] if results else {"state": "", "steps": []}
 
 
-def wait_step(watched: Watched, name: str, what: str) -> None:
-    until_blocking(lambda: any(step["what"] == what for step in found(watched, name)["steps"]), what)
+def wait_step(rig: PageCluster, name: str, what: str) -> None:
+    until_blocking(lambda: any(step["what"] == what for step in found(rig, name)["steps"]), what)
 
 
-def deferred(watched: Watched) -> str:
+def deferred(rig: PageCluster) -> str:
     """Send a message that the mail store defers once; return its Message-ID."""
-    watched.store.reply = BUSY
-    name = watched.send(watched.nodes[1], "bert@example.org")
-    wait_step(watched, name, "deferred")
-    watched.store.reply = SAVED
+    rig.store.reply = BUSY
+    name = rig.send(rig.nodes[1], "bert@example.org")
+    wait_step(rig, name, "deferred")
+    rig.store.reply = SAVED
     return name
 
 
@@ -116,14 +116,14 @@ def in_three_looks(page: Page, path: Path, *, whole: bool = True) -> None:
 # ---- search and actions ----
 
 
-def test_a_search_finds_delivered_returned_and_refused_mail_of_other_nodes(page: Page, watched: Watched) -> None:
-    _, second, third = watched.nodes
+def test_a_search_finds_delivered_returned_and_refused_mail_of_other_nodes(page: Page, rig: PageCluster) -> None:
+    _, second, third = rig.nodes
     sender = "carl@search.example"
-    wait_step(watched, watched.send(second, "bert@example.org", sender=sender), "delivered")
-    wait_step(watched, watched.send(third, "nobody@example.net", sender=sender), "done")
+    wait_step(rig, rig.send(second, "bert@example.org", sender=sender), "delivered")
+    wait_step(rig, rig.send(third, "nobody@example.net", sender=sender), "done")
     with pytest.raises(smtplib.SMTPRecipientsRefused):
-        watched.send(third, "nobody@example.org", sender=sender)
-    until_blocking(lambda: watched.ask(second, f"/v1/search?sender={sender}&state=refused")["results"])
+        rig.send(third, "nobody@example.org", sender=sender)
+    until_blocking(lambda: rig.ask(second, f"/v1/search?sender={sender}&state=refused")["results"])
     page.enter("#search [name=sender]", sender)
     page.wait_text("#search-status", "3 results")
     assert page.text("#result-rows .pill").split() == ["refused", "returned", "delivered"]
@@ -138,13 +138,13 @@ def test_a_search_finds_delivered_returned_and_refused_mail_of_other_nodes(page:
     assert "saved" in page.text("#message .steps")
 
 
-def test_a_search_says_when_it_is_wrong_and_when_there_is_nothing_or_more(page: Page, watched: Watched) -> None:
+def test_a_search_says_when_it_is_wrong_and_when_there_is_nothing_or_more(page: Page, rig: PageCluster) -> None:
     page.enter("#search [name=recipient]", "bert")
     page.wait_text("#search-status", "recipient must be an address")
     page.enter("#search [name=recipient]", "many@example.org")
     page.wait_text("#search-status", "Nothing found.")
-    names = [watched.send(watched.nodes[0], "many@example.org") for _ in range(21)]
-    wait_step(watched, names[-1], "delivered")
+    names = [rig.send(rig.nodes[0], "many@example.org") for _ in range(21)]
+    wait_step(rig, names[-1], "delivered")
     page.click("#search-form button")
     page.wait_text("#search-status", "20 results so far")
     page.click("#search-more")
@@ -152,8 +152,8 @@ def test_a_search_says_when_it_is_wrong_and_when_there_is_nothing_or_more(page: 
     assert page.count("#result-rows tr") == 21
 
 
-def test_a_search_is_limited_to_a_client_or_a_login(page: Page, watched: Watched) -> None:
-    open_story(page, deferred(watched))
+def test_a_search_is_limited_to_a_client_or_a_login(page: Page, rig: PageCluster) -> None:
+    open_story(page, deferred(rig))
     page.click("#message-close")
     page.wait("!document.getElementById('message').open")
     for name, value, status in (
@@ -165,8 +165,8 @@ def test_a_search_is_limited_to_a_client_or_a_login(page: Page, watched: Watched
         page.wait_text("#search-status", status)
 
 
-def test_a_search_is_limited_to_the_chosen_time(page: Page, watched: Watched) -> None:
-    name = deferred(watched)
+def test_a_search_is_limited_to_the_chosen_time(page: Page, rig: PageCluster) -> None:
+    name = deferred(rig)
     page.run("document.querySelector('#search [name=since]').value = '3600'")
     open_story(page, name)
     page.click("#message-close")
@@ -175,47 +175,47 @@ def test_a_search_is_limited_to_the_chosen_time(page: Page, watched: Watched) ->
     page.wait_text("#search-status", "Nothing found")
 
 
-def test_retry_delivers_a_deferred_message(page: Page, watched: Watched, pictures: Path) -> None:
-    name = deferred(watched)
+def test_retry_delivers_a_deferred_message(page: Page, rig: PageCluster, pictures: Path) -> None:
+    name = deferred(rig)
     open_story(page, name)
     assert "the mailbox is locked" in page.text("#message .steps")
     in_three_looks(page, pictures / "story", whole=False)
     page.click("#message-actions button", "Retry now")
     page.wait_text("#message .pill", "delivered")
-    assert sum(name.encode() in content for content in watched.store.delivered) == 1
+    assert sum(name.encode() in content for content in rig.store.delivered) == 1
     assert page.text("#result-rows .pill") == "delivered"
     assert page.count("#message-actions button") == 0
 
 
-def test_hold_and_release_work_on_a_phone(page: Page, watched: Watched) -> None:
-    name = deferred(watched)
+def test_hold_and_release_work_on_a_phone(page: Page, rig: PageCluster) -> None:
+    name = deferred(rig)
     page.look(390, 844, phone=True)
     open_story(page, name)
     page.click("#message-actions button", "Hold")
     page.wait_text("#message .pill", "held")
-    assert found(watched, name)["state"] == "held"
+    assert found(rig, name)["state"] == "held"
     page.click("#message-actions button", "Release")
     page.wait_text("#message-status", "Released.")
-    wait_step(watched, name, "released")
-    assert found(watched, name)["state"] != "held"
+    wait_step(rig, name, "released")
+    assert found(rig, name)["state"] != "held"
 
 
-def test_delete_asks_first(page: Page, watched: Watched) -> None:
-    name = deferred(watched)
+def test_delete_asks_first(page: Page, rig: PageCluster) -> None:
+    name = deferred(rig)
     page.look(*DESKTOP, dark=True)
-    page.click("#message-rows button", found(watched, name)["id"])
+    page.click("#message-rows button", found(rig, name)["id"])
     page.click("#message-actions button", "Delete")
     page.wait_text("#change[open]", "cannot be undone")
     assert page.run("document.activeElement.textContent") == "Cancel"
     page.click("#change-cancel")
-    assert found(watched, name)["state"] == "waiting"
+    assert found(rig, name)["state"] == "waiting"
     page.click("#message-actions button", "Delete")
     page.click("#change-do")
     page.wait_text("#message .pill", "deleted")
-    assert watched.ask(watched.nodes[2], "/v1/queue")["messages"] == []
+    assert rig.ask(rig.nodes[2], "/v1/queue")["messages"] == []
 
 
-def test_a_message_is_found_and_held_by_keyboard(page: Page, watched: Watched) -> None:
+def test_a_message_is_found_and_held_by_keyboard(page: Page, rig: PageCluster) -> None:
     def tab_to(condition: str) -> None:
         for _ in range(15):
             page.press("Tab", code=9)
@@ -224,7 +224,7 @@ def test_a_message_is_found_and_held_by_keyboard(page: Page, watched: Watched) -
                 return
         pytest.fail(f"Tab does not reach {condition}")
 
-    name = deferred(watched)
+    name = deferred(rig)
     tab_to("id === 'search-text'")
     page.call("Input.insertText", text=name)
     page.press("Enter", code=13, text="\r")
@@ -247,9 +247,9 @@ def test_a_message_is_found_and_held_by_keyboard(page: Page, watched: Watched) -
     assert page.run("document.activeElement.matches('#node-rows a')")
 
 
-def test_a_wrong_token_is_named_and_a_reader_has_no_actions(page: Page, watched: Watched) -> None:
-    name = deferred(watched)
-    load(page, watched, "")
+def test_a_wrong_token_is_named_and_a_reader_has_no_actions(page: Page, rig: PageCluster) -> None:
+    name = deferred(rig)
+    load(page, rig, "")
     page.wait("document.getElementById('login').open")
     assert page.text("#login-error") == ""
     page.enter("#token", "wrong")
@@ -266,31 +266,31 @@ def test_a_wrong_token_is_named_and_a_reader_has_no_actions(page: Page, watched:
     page.wait_text("#message-actions", "Delete")
 
 
-def test_a_page_of_another_origin_cannot_delete(page: Page, watched: Watched) -> None:
-    name = deferred(watched)
-    target = json.dumps(f"{url_of(watched.nodes[0])}v1/queue/delete")
+def test_a_page_of_another_origin_cannot_delete(page: Page, rig: PageCluster) -> None:
+    name = deferred(rig)
+    target = json.dumps(f"{url_of(rig.nodes[0])}v1/queue/delete")
     body = "method: 'POST', body: JSON.stringify({all: true}), credentials: 'include'"
-    page.open(f"{url_of(watched.nodes[1])}livez")
+    page.open(f"{url_of(rig.nodes[1])}livez")
     assert page.run(f"fetch({target}, {{{body}, mode: 'no-cors'}}).then(answer => answer.type)") == "opaque"
     headers = json.dumps({"Content-Type": "application/json", "Authorization": f"Bearer {OPERATOR_TOKEN}"})
     assert page.run(f"fetch({target}, {{{body}, headers: {headers}}}).then(() => 'sent', () => 'kept')") == "kept"
-    assert found(watched, name)["state"] == "waiting"
-    page.open(url_of(watched.nodes[0]))
+    assert found(rig, name)["state"] == "waiting"
+    page.open(url_of(rig.nodes[0]))
     page.complaints.clear()
 
 
-def test_markup_and_bidi_controls_of_strangers_stay_text(page: Page, watched: Watched, pictures: Path) -> None:
-    watched.store.reply = f"451 4.2.1 {MARKUP} \u202elater"
+def test_markup_and_bidi_controls_of_strangers_stay_text(page: Page, rig: PageCluster, pictures: Path) -> None:
+    rig.store.reply = f"451 4.2.1 {MARKUP} \u202elater"
     rest = f"Subject: {MARKUP} \u2067x\r\n\r\nhello\r\n".encode()
     sender, name = f'"{MARKUP}"@evil.example', "<\u202e&lt;b&gt;'\"onclick=window.hacked=2@evil.example>"
     with pytest.raises(smtplib.SMTPRecipientsRefused):
-        watched.send(watched.nodes[1], "moc.\u202eknab@example.org", sender="eve@refused.example")
-    until_blocking(lambda: watched.ask(watched.nodes[1], "/v1/search?q=refused.example")["results"])
+        rig.send(rig.nodes[1], "moc.\u202eknab@example.org", sender="eve@refused.example")
+    until_blocking(lambda: rig.ask(rig.nodes[1], "/v1/search?q=refused.example")["results"])
     open_story(page, "refused.example")
     assert re.search(r"moc\.\\\S+knab", page.text("#message")), "the control is shown as a code"
     assert "\u202e" not in page.run("document.documentElement.outerHTML")
     page.press("Escape", code=27)
-    watched.send(watched.nodes[1], "bert@example.org", sender=sender, name=name, rest=rest)
+    rig.send(rig.nodes[1], "bert@example.org", sender=sender, name=name, rest=rest)
     page.wait_text("#message-rows", "later")
     open_story(page, "evil.example")
     page.wait_text("#message", "Subject")
@@ -305,24 +305,24 @@ def test_markup_and_bidi_controls_of_strangers_stay_text(page: Page, watched: Wa
 # ---- charts, domains and nodes ----
 
 
-def test_single_messages_show_in_the_charts_and_outlive_restarts(page: Page, watched: Watched) -> None:
-    first, second, third = watched.nodes
+def test_single_messages_show_in_the_charts_and_outlive_restarts(page: Page, rig: PageCluster) -> None:
+    first, second, third = rig.nodes
     series = ("accepted", "delivered", "deferred", "returned", "refused")
 
     def totals(node: Any, period: str = "hour") -> list[int]:
-        chart = watched.ask(node, f"/v1/charts?period={period}")
+        chart = rig.ask(node, f"/v1/charts?period={period}")
         return [sum(chart[name]) for name in series]
 
-    watched.restart(second)
+    rig.restart(second)
     before = totals(first)
-    deferred(watched)
-    wait_step(watched, watched.send(second, "nobody@example.net", sender=""), "done")
-    watched.send(second, "bert@example.org")
+    deferred(rig)
+    wait_step(rig, rig.send(second, "nobody@example.net", sender=""), "done")
+    rig.send(second, "bert@example.org")
     with pytest.raises(smtplib.SMTPRecipientsRefused):
-        watched.send(second, "nobody@example.org")
+        rig.send(second, "nobody@example.org")
     until_blocking(lambda: all(now > old for now, old in zip(totals(first), before, strict=True)))
     before = totals(first)
-    watched.restart(second)
+    rig.restart(second)
     assert all(now >= old for now, old in zip(totals(second), before, strict=True))
     for period, step in (("Day", "half hour"), ("Week", "3 hours"), ("Hour", "minute")):
         page.click("#periods label", period)
@@ -335,7 +335,7 @@ def test_single_messages_show_in_the_charts_and_outlive_restarts(page: Page, wat
     assert shown[:2] == shown[4:6], "the tiles change with the chart"
     page.click("#periods label", "5 min")
     page.wait_text("#chart-note", "3 seconds")
-    watched.send(second, "bert@example.org")
+    rig.send(second, "bert@example.org")
     until_blocking(lambda: page.count("[data-series=accepted] rect"), "a bar in the last five minutes")
 
 
@@ -352,165 +352,163 @@ def test_one_outlier_does_not_flatten_the_latency_chart(page: Page, pictures: Pa
     in_three_looks(page, pictures / "healthy")
 
 
-def test_domains_show_their_records_and_certificates(page: Page, watched: Watched, pictures: Path) -> None:
-    watched.zone.names["_dmarc.example.org"] = {"TXT": ["v=DMARC1; p=reject"]}
-    assert "_dmarc.example.org" not in watched.zone.asked, "DNS is asked only on request"
+def test_domains_show_their_records_and_certificates(page: Page, rig: PageCluster, pictures: Path) -> None:
+    rig.zone.names["_dmarc.example.org"] = {"TXT": ["v=DMARC1; p=reject"]}
+    assert "_dmarc.example.org" not in rig.zone.asked, "DNS is asked only on request"
     page.click("#domains summary")
     page.wait_text("#dns-status", "DNS was checked")
-    assert f"delivered to lmtp://127.0.0.1:{watched.store.port}" in page.text("[data-domain='example.org'] h3")
+    assert f"delivered to lmtp://127.0.0.1:{rig.store.port}" in page.text("[data-domain='example.org'] h3")
     assert "rightTXT _dmarc.example.org" in page.text("[data-domain='example.org'] li")
     assert "missingA node-3.example.org" in page.text(".domain li")
     page.wait_text("#certificate-rows", "node-3.example.org")
-    asked = len(watched.zone.asked)
-    assert not watched.ask(watched.nodes[0], "/v1/domains?check=1")["checking"]
-    assert len(watched.zone.asked) == asked
+    asked = len(rig.zone.asked)
+    assert not rig.ask(rig.nodes[0], "/v1/domains?check=1")["checking"]
+    assert len(rig.zone.asked) == asked
     page.click("#dns-check")
     page.wait("performance.getEntriesByName(`${location.origin}/v1/domains?check=1`).length === 2")
     page.click("#raft summary")
     in_three_looks(page, pictures / "domains")
 
 
-def test_rafts_numbers_and_the_other_nodes_are_one_click_away(page: Page, watched: Watched) -> None:
+def test_rafts_numbers_and_the_other_nodes_are_one_click_away(page: Page, rig: PageCluster) -> None:
     assert "Committed" not in page.run("document.body.innerText")
     page.click("#raft summary")
     assert "Committed" in page.run("document.body.innerText")
     assert page.count("#raft-rows tr") == 3
     page.click("#node-rows a", "node-3")
-    page.wait(f"location.href === {json.dumps(url_of(watched.nodes[2]))} && document.readyState === 'complete'")
-    page.open(url_of(watched.nodes[0]))
+    page.wait(f"location.href === {json.dumps(url_of(rig.nodes[2]))} && document.readyState === 'complete'")
+    page.open(url_of(rig.nodes[0]))
 
 
 # ---- the headline ----
 
 
 def test_a_dead_mail_store_turns_the_headline(
-    page: Page, watched: Watched, pictures: Path, capsys: pytest.CaptureFixture[str]
+    page: Page, rig: PageCluster, pictures: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     reason = f"{MARKUP} the volume of the mailboxes is not mounted, {'and then some more, ' * 15}the end"
-    watched.send(watched.nodes[1], "bert@example.org")  # the node now knows that this mailbox exists
-    until_blocking(lambda: not watched.ask(watched.nodes[1], "/v1/queue")["messages"])
-    watched.store.greeting = f"421 4.3.0 {reason}"
-    name = watched.send(watched.nodes[1], "bert@example.org")
+    rig.send(rig.nodes[1], "bert@example.org")  # the node now knows that this mailbox exists
+    until_blocking(lambda: not rig.ask(rig.nodes[1], "/v1/queue")["messages"])
+    rig.store.greeting = f"421 4.3.0 {reason}"
+    name = rig.send(rig.nodes[1], "bert@example.org")
     page.wait_text("#verdict.bad", "The mail store is down: 1 message waits")
     page.wait_text("#troubles", reason)
     assert "smtpraft queue flush" in page.text("#troubles .remedy code")
     page.wait_text("#destination-rows", "…; next try")
     assert not re.search(r"\d\s[AP]M", page.text("body"))
-    assert watched.ask(watched.nodes[2], "/v1/troubles")["headline"] == page.text("#verdict")
-    token = ["--token-file", str(watched.cluster.directory / "read")]
-    assert main(["status", "--endpoints", f"127.0.0.1:{watched.nodes[2].admin_port}", *token]) == 0
+    assert rig.ask(rig.nodes[2], "/v1/troubles")["headline"] == page.text("#verdict")
+    token = ["--token-file", str(rig.cluster.directory / "read")]
+    assert main(["status", "--endpoints", f"127.0.0.1:{rig.nodes[2].admin_port}", *token]) == 0
     assert reason in capsys.readouterr().err
     in_three_looks(page, pictures / "store-down")
-    watched.store.greeting = "220 here"
-    watched.ask(watched.nodes[0], "/v1/queue/flush", {"all": True})
-    wait_step(watched, name, "delivered")
+    rig.store.greeting = "220 here"
+    rig.ask(rig.nodes[0], "/v1/queue/flush", {"all": True})
+    wait_step(rig, name, "delivered")
     page.wait_text("#verdict.good", HEALTHY)
 
 
-def test_a_dead_mail_store_turns_the_headline_although_no_mail_is_queued(page: Page, watched: Watched) -> None:
-    watched.store.greeting = "421 4.3.0 the user database is gone"
-    with smtplib.SMTP(
-        "127.0.0.1", watched.nodes[2].smtp_port, "a.example", source_address=("127.0.0.2", 0)
-    ) as stranger:
+def test_a_dead_mail_store_turns_the_headline_although_no_mail_is_queued(page: Page, rig: PageCluster) -> None:
+    rig.store.greeting = "421 4.3.0 the user database is gone"
+    with smtplib.SMTP("127.0.0.1", rig.nodes[2].smtp_port, "a.example", source_address=("127.0.0.2", 0)) as stranger:
         stranger.ehlo()
         stranger.mail("ann@example.net")
         assert stranger.rcpt("never.seen@example.org")[0] == 450
     page.wait_text("#verdict.bad", "The mail store is down")
     page.wait_text("#troubles", "the user database is gone")
-    watched.store.greeting = "220 here"
+    rig.store.greeting = "220 here"
     page.wait_text("#verdict.good", HEALTHY)
 
 
-def test_a_dead_relay_turns_the_headline(page: Page, watched: Watched) -> None:
-    watched.relay.greeting = "421 4.3.2 closed for repairs"
-    name = watched.send(watched.nodes[2], "dora@example.net")
+def test_a_dead_relay_turns_the_headline(page: Page, rig: PageCluster) -> None:
+    rig.relay.greeting = "421 4.3.2 closed for repairs"
+    name = rig.send(rig.nodes[2], "dora@example.net")
     page.wait_text("#verdict.bad", "The relay is down")
-    watched.relay.greeting = "220 here"
-    watched.ask(watched.nodes[0], "/v1/queue/flush", {"all": True})
-    wait_step(watched, name, "delivered")
+    rig.relay.greeting = "220 here"
+    rig.ask(rig.nodes[0], "/v1/queue/flush", {"all": True})
+    wait_step(rig, name, "delivered")
 
 
 def test_a_queue_that_ages_turns_the_headline_but_one_dead_domain_does_not(
-    page: Page, watched: Watched, pictures: Path
+    page: Page, rig: PageCluster, pictures: Path
 ) -> None:
-    first, second, _ = watched.nodes
+    first, second, _ = rig.nodes
     for _ in range(6):
-        watched.send(second, "emil@dead.example")
-    deferred(watched)
-    until_blocking(lambda: watched.ask(first, "/v1/overview")["queue"]["oldest_age_s"] > AGED_S + 1.5)
+        rig.send(second, "emil@dead.example")
+    deferred(rig)
+    until_blocking(lambda: rig.ask(first, "/v1/overview")["queue"]["oldest_age_s"] > AGED_S + 1.5)
     page.wait_text("#destination-rows", "down")
     assert page.text("#verdict") == HEALTHY
-    watched.store.reply = BUSY
+    rig.store.reply = BUSY
     for _ in range(4):
-        watched.send(second, "bert@example.org")
+        rig.send(second, "bert@example.org")
     page.wait_text("#verdict.warn", "The queue ages: 5 messages")
     page.wait_text("#troubles", "the mailbox is locked")
     in_three_looks(page, pictures / "ageing")
 
 
-def test_a_poison_message_turns_the_headline(page: Page, watched: Watched, pictures: Path) -> None:
-    watched.send(watched.nodes[1], "dora@example.net", rest=POISON)
+def test_a_poison_message_turns_the_headline(page: Page, rig: PageCluster, pictures: Path) -> None:
+    rig.send(rig.nodes[1], "dora@example.net", rest=POISON)
     page.wait_text("#verdict.warn", "1 message is held as poison")
     page.wait_text("#message-rows .pill", "poison")
     in_three_looks(page, pictures / "poison", whole=False)
 
 
-def test_nodes_that_differ_turn_the_headline(page: Page, watched: Watched, pictures: Path) -> None:
-    node = watched.nodes[2]
+def test_nodes_that_differ_turn_the_headline(page: Page, rig: PageCluster, pictures: Path) -> None:
+    node = rig.nodes[2]
     try:
-        watched.write_settings(node, "max_message_bytes = 1000000")
-        watched.ask(node, "/v1/reload", {})
+        rig.write_settings(node, "max_message_bytes = 1000000")
+        rig.ask(node, "/v1/reload", {})
         page.wait_text("#verdict.warn", "The nodes have different settings")
         assert "smtp.max_message_bytes" in page.text("#troubles")
         in_three_looks(page, pictures / "differing", whole=False)
     finally:
-        watched.write_settings(node)
-        watched.ask(node, "/v1/reload", {})
+        rig.write_settings(node)
+        rig.ask(node, "/v1/reload", {})
 
 
-def test_a_failing_filter_turns_the_headline(page: Page, watched: Watched, pictures: Path) -> None:
-    node, milter = watched.nodes[2], f"inet:127.0.0.1:{watched.closed_port}"
+def test_a_failing_filter_turns_the_headline(page: Page, rig: PageCluster, pictures: Path) -> None:
+    node, milter = rig.nodes[2], f"inet:127.0.0.1:{rig.closed_port}"
     try:
-        watched.write_settings(node, f'milters = [{{ use = "{milter}" }}]')
-        watched.ask(node, "/v1/reload", {})
+        rig.write_settings(node, f'milters = [{{ use = "{milter}" }}]')
+        rig.ask(node, "/v1/reload", {})
         with pytest.raises(smtplib.SMTPException):
-            watched.send(node, "dora@example.net")
+            rig.send(node, "dora@example.net")
         page.wait_text("#verdict.bad", "A filter fails: mail is refused for now")
         assert f"{milter} failed 1 time on node-3" in page.text("#troubles")
         in_three_looks(page, pictures / "filter", whole=False)
     finally:
-        watched.write_settings(node)
-        watched.ask(node, "/v1/reload", {})
+        rig.write_settings(node)
+        rig.ask(node, "/v1/reload", {})
 
 
-def test_a_certificate_that_ends_turns_the_headline(page: Page, watched: Watched, pictures: Path) -> None:
-    node = watched.nodes[1]
+def test_a_certificate_that_ends_turns_the_headline(page: Page, rig: PageCluster, pictures: Path) -> None:
+    node = rig.nodes[1]
     try:
-        watched.write_certificate(node, hours_left=20)
-        watched.ask(node, "/v1/reload", {})
+        rig.write_certificate(node, hours_left=20)
+        rig.ask(node, "/v1/reload", {})
         page.wait_text("#verdict.bad", "A certificate expires within a day")
         assert "node-2.example.org for 20 more hours; renew it" in page.text("#troubles")
         in_three_looks(page, pictures / "certificate", whole=False)
     finally:
-        watched.write_certificate(node)
-        watched.ask(node, "/v1/reload", {})
+        rig.write_certificate(node)
+        rig.ask(node, "/v1/reload", {})
 
 
-def test_an_acme_order_that_fails_turns_the_headline(page: Page, watched: Watched, pictures: Path) -> None:
-    node, directory = watched.nodes[2], f"https://127.0.0.1:{watched.closed_port}/directory"
+def test_an_acme_order_that_fails_turns_the_headline(page: Page, rig: PageCluster, pictures: Path) -> None:
+    node, directory = rig.nodes[2], f"https://127.0.0.1:{rig.closed_port}/directory"
     acme = {"ENABLED": "true", "ACCEPT_TERMS": "true", "DIRECTORY": directory}
-    acme["LISTEN"] = json.dumps([f"127.0.0.1:{watched.spare_port}"])
+    acme["LISTEN"] = json.dumps([f"127.0.0.1:{rig.spare_port}"])
     try:
-        watched.restart(node, TLS__CERT_FILE="", **{f"ACME__{name}": value for name, value in acme.items()})
+        rig.restart(node, TLS__CERT_FILE="", **{f"ACME__{name}": value for name, value in acme.items()})
         page.wait_text("#verdict.bad", "The order of a certificate fails")
         assert "node-3 has only a self-signed certificate" in page.text("#troubles")
         page.photograph(pictures / "acme.png", whole=False)
     finally:
-        watched.restart(node)
+        rig.restart(node)
 
 
-def test_lost_nodes_turn_the_headline(page: Page, watched: Watched, pictures: Path) -> None:
-    first, second, third = watched.nodes
+def test_lost_nodes_turn_the_headline(page: Page, rig: PageCluster, pictures: Path) -> None:
+    first, second, third = rig.nodes
     try:
         third.kill()
         page.wait_text("#verdict.warn", "Mail is accepted, but node-3 is missing")
@@ -525,5 +523,5 @@ def test_lost_nodes_turn_the_headline(page: Page, watched: Watched, pictures: Pa
         page.enter("#token", READ_TOKEN)
         page.wait_text("#verdict.bad", "No majority: 1 of 3 nodes answer")
     finally:
-        watched.restart(first, third)
+        rig.restart(first, third)
         page.open(url_of(first))

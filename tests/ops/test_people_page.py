@@ -10,10 +10,10 @@ from typing import Final
 
 import pytest
 
-from tests.integration.test_admin_site import daemon
+from tests.rig.cluster.daemon import daemon
+from tests.rig.programs import screenshots
 
 from .browser import Page, browser
-from .programs import screenshots
 
 pytestmark = [pytest.mark.ops, pytest.mark.nodes, pytest.mark.timeout(240)]
 

@@ -16,10 +16,9 @@ from urllib.request import urlopen
 
 import pytest
 
-from tests.fault.cluster import Stage
-from tests.waiting import until
-
-from .programs import needed
+from tests.rig.cluster.nodes import Stage
+from tests.rig.programs import needed
+from tests.rig.waiting import until
 
 pytestmark = pytest.mark.ops
 

@@ -19,10 +19,10 @@ from typing import Final
 import pytest
 
 from tests.manual import AT_ONE_NODE, CLONE, FROM_THE_START, README, ROOT, WITHOUT_THE_PACKAGE, blocks, read, to_type
-from tests.waiting import until_blocking
+from tests.rig.programs import fetching, needed
+from tests.rig.waiting import until_blocking
 
 from .network import Network, network
-from .programs import fetching, needed
 
 pytestmark = [pytest.mark.ops, pytest.mark.timeout(400)]
 

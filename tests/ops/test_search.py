@@ -10,11 +10,11 @@ import pytest
 
 from smtpraft.client.exits import Exit
 from smtpraft.demo.nodes import DemoNode
-from tests.fault.cluster import PATIENT, Stage
-from tests.fault.test_search import run, search, send
-from tests.waiting import until
-
-from .previous import unbuilt
+from tests.rig.cluster.commands import run
+from tests.rig.cluster.nodes import PATIENT, Stage
+from tests.rig.cluster.previous import unbuilt
+from tests.rig.cluster.search import search, send
+from tests.rig.waiting import until
 
 pytestmark = [pytest.mark.ops, pytest.mark.nodes, pytest.mark.timeout(180)]
 

@@ -10,7 +10,7 @@ from urllib.parse import unquote, urldefrag
 
 import pytest
 
-from .programs import needed
+from tests.rig.programs import needed
 
 pytestmark = [pytest.mark.ops, pytest.mark.timeout(180)]
 

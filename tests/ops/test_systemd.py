@@ -10,7 +10,7 @@ from typing import Final
 
 import pytest
 
-from tests.waiting import until_blocking
+from tests.rig.waiting import until_blocking
 
 from .machine import Machine, machine
 

@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 
 from smtpraft.cli.entry import main
-from tests.fault.cluster import Stage
-from tests.waiting import until
+from tests.rig.cluster.nodes import Stage
+from tests.rig.waiting import until
 
-from .test_api import certificate
+from .openssl import certificate
 
 pytestmark = [pytest.mark.ops, pytest.mark.nodes, pytest.mark.timeout(180)]
 

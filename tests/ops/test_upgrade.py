@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import os
 import shutil
 import time
 from collections import Counter
@@ -19,24 +18,31 @@ from smtpraft.client.exits import Exit
 from smtpraft.cluster.base.level import LEVEL
 from smtpraft.demo.book import ID_FIELD, AttemptOutcome
 from smtpraft.demo.nodes import DemoNode
-from tests.fault.cluster import PATIENT, Cluster, Stage, log_of
-from tests.fault.load import Load
-from tests.fault.members import succeed, wipe
-from tests.fault.talk import outcome_of
-from tests.fault.tapped import Tapped, wait_encrypted
-from tests.fault.town import HOME, PASSWORD, POSTMASTER, TEAM, Line, Person, Town, furnish
-from tests.integration.certificates import Shop
-from tests.waiting import LIMIT_S, until
-
-from .previous import FIRST, RELEASES, build_previous, running, unbuilt
+from tests.rig.certificates import Shop
+from tests.rig.cluster.accounts import HOME, PASSWORD, POSTMASTER, TEAM, Accounts, Line, Person, furnish
+from tests.rig.cluster.load import Load
+from tests.rig.cluster.membership import succeed, wipe
+from tests.rig.cluster.nodes import PATIENT, Cluster, Stage, log_of
+from tests.rig.cluster.previous import (
+    FIRST,
+    RELEASES,
+    Environment,
+    build_previous,
+    launch_previous,
+    levels,
+    running,
+    unbuilt,
+    wait_level,
+)
+from tests.rig.cluster.tapped import Tapped, wait_encrypted
+from tests.rig.smtp_client import outcome_of
+from tests.rig.waiting import LIMIT_S, until
 
 # `func_only`: building the older release takes minutes on a busy machine, and is no part of a test.
 pytestmark = [pytest.mark.ops, pytest.mark.nodes, pytest.mark.timeout(300, func_only=True)]
 
 MESSAGES = 300
 """So many each combination of leader and followers takes."""
-
-Environment = dict[str, str]
 
 
 @pytest.fixture(scope="module")
@@ -49,11 +55,6 @@ def built(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Environme
 def previous(built: Callable[[str], Environment], release: str) -> Environment:
     """The environment that runs the test's `release`, compiled."""
     return built(release)
-
-
-def launch_previous(node: DemoNode, previous: Environment, **settings: str) -> None:
-    """Start `node` with an earlier release."""
-    node.start(os.environ | previous | {f"SMTPRAFT_{name}": value for name, value in (PATIENT | settings).items()})
 
 
 def level_shown(release: str) -> int | None:
@@ -98,23 +99,9 @@ async def works(cluster: Cluster, load: Load, messages: int = MESSAGES) -> None:
         await cluster.statuses()
 
 
-async def levels(cluster: Cluster) -> set[object]:
-    """Return the levels at which the nodes work; None: a release that knows of none."""
-    return {status.get("level") for _, status in await cluster.statuses(cluster.running) if status is not None}
-
-
 def encryption(node: DemoNode) -> dict[str, bool | None]:
     """Return for each peer whether the node's connections with it are encrypted."""
     return {name: peer["encrypted"] for name, peer in (node.status() or {}).get("peers", {}).items()}
-
-
-async def wait_level(cluster: Cluster, level: int | None = LEVEL) -> None:
-    """Return when all nodes work at `level`."""
-
-    async def risen() -> bool:
-        return await levels(cluster) == {level}
-
-    await until(risen, f"the cluster works at level {level}")
 
 
 @pytest.mark.quick
@@ -232,10 +219,10 @@ async def test_records_of_people_wait_for_the_last_node_of_level_2(
     shop, ann = Shop(tmp_path), f"ann@{HOME}"
     files = shop.files(HOME)
     async with Stage(tmp_path, count=2, settings=PATIENT, start=False) as stage:
-        cluster, town = stage.cluster, Town(stage, shop, 0)
+        cluster, accounts = stage.cluster, Accounts(stage, shop, 0)
         old, new = cluster.nodes
         for node in cluster.nodes:
-            furnish(node, town.submissions_port(node), files)
+            furnish(node, accounts.submissions_port(node), files)
         domains = f"{HOME},alias.example"
         launch_previous(old, unbuilt("d13857e", tmp_path_factory), SMTP__LOCAL_DOMAINS=domains)
         cluster.launch(new, SMTP__LOCAL_DOMAINS=domains)
@@ -243,24 +230,24 @@ async def test_records_of_people_wait_for_the_last_node_of_level_2(
             await cluster.wait_ready(node)
         await wait_level(cluster, 2)
 
-        await town.add_user(old, ann)
+        await accounts.add_user(old, ann)
         phone = (await succeed(new, "user", "app", "add", ann, "phone")).split("Password")[1].split()[0]
         for changing, password in ((new, "the second password"), (old, "the third password")):
-            await town.change(changing, "users/password", name=ann, password=password)
+            await accounts.change(changing, "users/password", name=ann, password=password)
             for node, (tried, code) in itertools.product(
                 cluster.nodes, ((password, "235"), (phone, "235"), (PASSWORD, "535"))
             ):
-                async with Line("127.0.0.1", town.submissions_port(node), town.tls) as line:
+                async with Line("127.0.0.1", accounts.submissions_port(node), accounts.tls) as line:
                     assert (await line.log_in(ann, tried)).startswith(code), (node.id, tried)
         await cluster.statuses()
 
         alias = {"name": "@alias.example", "targets": [f"@{HOME}"]}
         with pytest.raises(AssertionError, match="alias domains need this release on all nodes"):
-            await town.change(new, "aliases/add", **alias)
+            await accounts.change(new, "aliases/add", **alias)
         await stop(stage, old)
         await cluster.restart(old)
         await wait_level(cluster)
-        await town.change(new, "aliases/add", **alias)
+        await accounts.change(new, "aliases/add", **alias)
 
 
 class Modern:
@@ -317,7 +304,7 @@ async def test_what_is_new_waits_for_the_last_old_node(
     shop = Shop(tmp_path)
     files = shop.files(HOME)
     async with Stage(tmp_path, settings=PATIENT, start=False) as stage:
-        cluster, journal, town = stage.cluster, stage.journal, Town(stage, shop, 0)
+        cluster, journal, accounts = stage.cluster, stage.journal, Accounts(stage, shop, 0)
         await start_previous(cluster, release, previous, SMTP__RELAY_NETWORKS="127.0.0.1/32")  # as `furnish` sets it
         clients: dict[Modern, asyncio.Task[None]] = {}
         async with stage.load(clients_per_node=2) as load:
@@ -329,20 +316,20 @@ async def test_what_is_new_waits_for_the_last_old_node(
                 (outage,) = stage.terminate(victim)
                 assert victim.process is not None
                 assert await asyncio.to_thread(victim.process.wait, LIMIT_S) == 0
-                furnish(victim, town.submissions_port(victim), files)
+                furnish(victim, accounts.submissions_port(victim), files)
                 await stage.restart(outage)
                 old.remove(victim)
                 client = Modern(stage, victim)
                 clients[client] = asyncio.create_task(client.run())
                 if old and release == FIRST:
                     with pytest.raises(AssertionError, match="older release"):
-                        await town.add_user(victim, f"ann@{HOME}")
+                        await accounts.add_user(victim, f"ann@{HOME}")
                     with pytest.raises(AssertionError, match="older release"):
-                        await town.add_alias(victim, TEAM)
+                        await accounts.add_alias(victim, TEAM)
                 elif len(old) == (0 if release == FIRST else 2):
-                    await town.add_user(victim, f"ann@{HOME}")
-                    await town.add_alias(victim, TEAM)
-            people = [Person(town, node, f"ann@{HOME}", keeps=True, pace_s=0.05) for node in cluster.nodes]
+                    await accounts.add_user(victim, f"ann@{HOME}")
+                    await accounts.add_alias(victim, TEAM)
+            people = [Person(accounts, node, f"ann@{HOME}", keeps=True, pace_s=0.05) for node in cluster.nodes]
             sending = [asyncio.create_task(person.run()) for person in people]
             await until(lambda: all(client.used["DSN"] > 10 for client in clients), "notifications are asked for")
             await works(cluster, load)
@@ -351,7 +338,7 @@ async def test_what_is_new_waits_for_the_last_old_node(
             await asyncio.gather(*clients.values(), *sending)
             await load.finish()
         await stage.settle()
-        town.check()
+        accounts.check()
         stage.check_mail()
         journal.check_sessions()
         assert not journal.repeats()

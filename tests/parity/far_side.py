@@ -14,7 +14,8 @@ from collections.abc import AsyncIterator, Sequence
 from functools import partial
 from typing import Final
 
-from .name_server import Zone
+from tests.rig.servers.dns_server import Zone
+
 from .situations import TLS_STAGES, Behaviour, Route, Second, Situation, Stage, Then
 
 PORT: Final = 25

@@ -20,11 +20,11 @@ from typing import ClassVar, Final
 
 from benches.system import postfix
 from smtpraft.client.api import ApiClient
-from tests.fault.cluster import Cluster
-from tests.fault.far_side import resolving
-from tests.waiting import until
+from tests.rig.cluster.nodes import Cluster
+from tests.rig.servers import dns_server as name_server
+from tests.rig.servers.far_side import resolving
+from tests.rig.waiting import until
 
-from . import name_server
 from .far_side import PORT, Site
 from .fates import State
 from .situations import Route

@@ -23,12 +23,12 @@ import trustme
 from aiosmtpd.smtp import SMTP, AuthResult, Envelope, LoginPassword, Session
 
 from benches.system import postfix
-from tests.fault.far_side import resolving
-from tests.internet import dovecot
-from tests.internet.namespace import own_network
-from tests.waiting import until
+from tests.rig.namespace import own_network
+from tests.rig.servers import dns_server as name_server
+from tests.rig.servers import dovecot
+from tests.rig.servers.far_side import resolving
+from tests.rig.waiting import until
 
-from . import name_server
 from .moves import FAR_SERVERS, GUEST, MOVES, OFFICE, PASSWORDS, RELAY_PASSWORDS, SERVER, STORE, STRANGER, Mail, Move
 
 pytestmark = [pytest.mark.nodes, pytest.mark.timeout(600)]

@@ -19,11 +19,11 @@ from typing import Final
 
 import trustme
 
-from tests.internet.namespace import own_network
+from tests.rig.namespace import own_network
+from tests.rig.servers.dns_server import NameServer, Zone
 
 from .far_side import CONCERNED_PREFIX, IPV6_NETWORK, PORT, Site
 from .fates import Fate, State
-from .name_server import NameServer, Zone
 from .senders import AUTHORS, AUTHORS_SERVER, LIMIT_S, TIMEOUT_S, Node, Postfix, Sender
 from .situations import CONCERNED, Situation
 

@@ -10,7 +10,9 @@ from smtpraft.consensus import Role
 from smtpraft.simulator.process import Process
 from smtpraft.simulator.timeline import MS, S
 
-from .test_leader_loss import run
+
+def run(world, duration_us):
+    world.timeline.run_until(world.timeline.now + duration_us)
 
 
 def test_an_idle_leader_wakes_for_heartbeats_and_an_idle_follower_needs_no_timer(calm, monkeypatch):

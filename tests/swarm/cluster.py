@@ -16,8 +16,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
 
-from tests.integration.certificates import Shop
 from tests.manual import ROOT
+from tests.rig.certificates import Shop
 
 from . import network
 from .addresses import HOME

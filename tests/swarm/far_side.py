@@ -18,7 +18,7 @@ from typing import Any, Final
 from aiosmtpd.lmtp import LMTP
 from aiosmtpd.smtp import SMTP
 
-from tests.parity.name_server import NameServer, Zone
+from tests.rig.servers.dns_server import NameServer, Zone
 
 from . import copies, milter
 from .addresses import FAR, FAR_HOSTS, HOME, kind_of

@@ -10,7 +10,7 @@ import threading
 import time
 from collections.abc import Iterator, Sequence
 
-from tests.waiting import until_blocking
+from tests.rig.waiting import until_blocking
 
 from .cluster import LIMIT_S, Cluster, Node
 from .far_side import FarSide

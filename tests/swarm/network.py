@@ -14,7 +14,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
-from tests.waiting import until_blocking
+from tests.rig.waiting import until_blocking
 
 SERVICES: Final = "10.0.0.254"
 EXCHANGER: Final = "203.0.113.254"

@@ -22,8 +22,8 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from tests.integration.certificates import context
-from tests.waiting import until_blocking
+from tests.rig.certificates import context
+from tests.rig.waiting import until_blocking
 
 from .addresses import FAR
 from .checker import violations

@@ -8,8 +8,7 @@ from collections.abc import Mapping
 import pytest
 
 from tests import rota
-from tests.fault.conftest import workers_in_turn
-from tests.rota import ROOT, Rota, Slice, matches
+from tests.rota import ROOT, Rota, Slice, matches, workers_in_turn
 from tests.suites import COLLECTED, LONGEST_FIRST, suite_of, takes_turns
 
 Tests = Mapping[str, frozenset[str]]

@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from tests.virtual_time import VirtualTimeLoop
+from tests.rig.virtual_time import VirtualTimeLoop
 
 
 @pytest.mark.virtual_time

@@ -25,8 +25,8 @@ from aiosmtpd.controller import BaseController, InetMixin
 from aiosmtpd.testing.statuscodes import StatusCode
 
 from smtpraft.config import ENGINE_FAST, ENGINES
-from tests.fault.ports import PortBlock
-from tests.waiting import LIMIT_S
+from tests.rig.ports import PortBlock
+from tests.rig.waiting import LIMIT_S
 
 from .engine import SERVERS, engine_class
 

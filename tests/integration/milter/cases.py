@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from .scripted import (
+from tests.rig.servers.milter import (
     BODY,
     CONTINUE,
     HEADER,

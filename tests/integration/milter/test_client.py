@@ -14,10 +14,7 @@ from msgspec.structs import replace
 from smtpraft.filters.interface import PASSED, Decision, FilteredMail, FilterFailed, Ruling
 from smtpraft.filters.milter import Milter, draft, session
 from smtpraft.mail.header import SECTION_BYTES_MAX, SECTION_LINES_MAX
-from tests.waiting import until
-
-from .cases import ALL_STEPS, CASES, at_end
-from .scripted import (
+from tests.rig.servers.milter import (
     CLIENT,
     CONTINUE,
     HANG_UP,
@@ -31,6 +28,9 @@ from .scripted import (
     say,
     session_with,
 )
+from tests.rig.waiting import until
+
+from .cases import ALL_STEPS, CASES, at_end
 
 
 @pytest.mark.parametrize("name", CASES)

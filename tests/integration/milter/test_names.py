@@ -10,8 +10,7 @@ from msgspec.structs import replace
 
 from smtpraft.dns.resolver import Found, Kind, Resolver
 from smtpraft.filters.milter import ClientNames, Milter
-
-from .scripted import CLIENT, ScriptedMilter
+from tests.rig.servers.milter import CLIENT, ScriptedMilter
 
 POINTERS = {
     "192.0.2.1": ("forged.example", "mail.example"),

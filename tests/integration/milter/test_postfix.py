@@ -14,12 +14,12 @@ from pathlib import Path
 import pytest
 
 from benches.system.postfix import Instance, why_not
-from tests.fault.ports import PortBlock
-from tests.integration.sinks import Sink
-from tests.waiting import until
+from tests.rig.ports import PortBlock
+from tests.rig.servers.milter import CLIENT, OWN, RECIPIENTS, SENDER, Fate, ScriptedMilter, fate_of, session_with
+from tests.rig.servers.smtp_server import Sink
+from tests.rig.waiting import until
 
 from .cases import CASES
-from .scripted import CLIENT, OWN, RECIPIENTS, SENDER, Fate, ScriptedMilter, fate_of, session_with
 
 pytestmark = pytest.mark.nodes
 

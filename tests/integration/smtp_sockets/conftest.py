@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 import uvloop
 
-from smtpraft.smtp import proxy, server
+from smtpraft.smtp import proxy
 from smtpraft.tls import server as tls_server
-from tests.integration.clock import HOUR_S, Clock
+from tests.rig.clock import HOUR_S, Clock
 
-from .room import Room, StartRoom
+from .server import ServerRig, StartServer
 
 
 def pytest_asyncio_loop_factories(
@@ -29,7 +29,7 @@ def timeouts_out_of_reach(request: pytest.FixtureRequest, monkeypatch: pytest.Mo
     monkeypatch.setattr(proxy, "HEADER_S", HOUR_S)
     monkeypatch.setattr(tls_server, "HANDSHAKE_S", HOUR_S)
     if "clock" not in request.fixturenames:
-        monkeypatch.setattr(server, "SWEEP_S_MIN", HOUR_S)
+        monkeypatch.setattr("smtpraft.smtp.server.SWEEP_S_MIN", HOUR_S)
 
 
 @pytest.fixture
@@ -39,17 +39,17 @@ async def clock() -> Clock:
 
 
 @pytest.fixture
-async def start_room() -> AsyncIterator[StartRoom]:
+async def start_server() -> AsyncIterator[StartServer]:
     """Start servers; they are closed after the test, and must have forgotten everything by then."""
-    rooms: list[Room] = []
+    servers: list[ServerRig] = []
 
-    async def start(**settings: Any) -> Room:
-        room = Room(**settings)
-        rooms.append(room)
-        await room.server.start()
-        return room
+    async def start(**settings: Any) -> ServerRig:
+        server = ServerRig(**settings)
+        servers.append(server)
+        await server.smtp.start()
+        return server
 
     yield start
-    for room in rooms:
-        await room.close()
-        assert room.server.host.memory.used_bytes == 0
+    for server in servers:
+        await server.close()
+        assert server.smtp.host.memory.used_bytes == 0

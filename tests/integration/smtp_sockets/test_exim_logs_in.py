@@ -18,13 +18,16 @@ import pytest
 from benches.system import exim
 from smtpraft.logins.cluster import ClusterLogins
 from smtpraft.logins.failed_logins import FailedLogins
-from tests.fault.ports import PortBlock
-from tests.integration.certificates import Shop
-from tests.unit.logins.conftest import Site, site  # noqa: F401 -- a fixture
-from tests.unit.smtp.people import People
-from tests.waiting import until
+from tests.rig.certificates import Shop
+from tests.rig.parts.people import People
+from tests.rig.parts.records import (
+    Site,
+    site,  # noqa: F401 -- a fixture
+)
+from tests.rig.ports import PortBlock
+from tests.rig.waiting import until
 
-from .room import StartRoom
+from .server import StartServer
 
 pytestmark = pytest.mark.nodes
 
@@ -68,7 +71,7 @@ login:
 """
 
 
-async def test_exim_logs_in_with_each_mechanism(start_room: StartRoom, site: Site, tmp_path: Path) -> None:  # noqa: F811
+async def test_exim_logs_in_with_each_mechanism(start_server: StartServer, site: Site, tmp_path: Path) -> None:  # noqa: F811
     """With LOGIN it leaves out the domain. The recipient's local part selects the port."""
     if reason := exim.why_not():
         (pytest.fail if os.environ.get("SMTPRAFT_REQUIRE_PROGRAMS") else pytest.skip)(reason)
@@ -78,8 +81,8 @@ async def test_exim_logs_in_with_each_mechanism(start_room: StartRoom, site: Sit
     people, shop = People(), Shop(tmp_path)
     people.converse, people.is_valid = logins.converse, logins.is_valid  # type: ignore[method-assign, assignment]
     listen = ["submission=127.0.0.1:0", "submissions=127.0.0.1:0"]
-    room = await start_room(certificates=shop.read(shop.files("mx.test")), listen=listen, people=people)
-    ports = dict(zip(("starttls", "implicit"), (address[1] for address in room.server.addresses), strict=True))
+    server = await start_server(certificates=shop.read(shop.files("mx.test")), listen=listen, people=people)
+    ports = dict(zip(("starttls", "implicit"), (address[1] for address in server.smtp.addresses), strict=True))
     with tempfile.TemporaryDirectory(prefix="smtpraft-satellite-") as name, closing(PortBlock()) as block:
         await asyncio.to_thread(Path(name).chmod, 0o755)  # Exim's own user must enter it
         address = ("127.0.0.1", block.ports[0])
@@ -95,7 +98,7 @@ async def test_exim_logs_in_with_each_mechanism(start_room: StartRoom, site: Sit
                 assert f" A={mechanism.lower()} " in log().splitlines()[-2]
         finally:
             await asyncio.to_thread(satellite.end)
-    assert [envelope.auth for envelope, _ in room.accepted] == [ANNA] * 4
+    assert [envelope.auth for envelope, _ in server.accepted] == [ANNA] * 4
 
 
 def submit(address: tuple[str, int], recipient: str) -> None:

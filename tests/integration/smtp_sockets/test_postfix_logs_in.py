@@ -14,13 +14,16 @@ import pytest
 from benches.system.postfix import Instance, why_not
 from smtpraft.logins.cluster import ClusterLogins
 from smtpraft.logins.failed_logins import FailedLogins
-from tests.fault.ports import PortBlock
-from tests.integration.certificates import Shop
-from tests.unit.logins.conftest import Site, site  # noqa: F401 -- a fixture
-from tests.unit.smtp.people import People
-from tests.waiting import until
+from tests.rig.certificates import Shop
+from tests.rig.parts.people import People
+from tests.rig.parts.records import (
+    Site,
+    site,  # noqa: F401 -- a fixture
+)
+from tests.rig.ports import PortBlock
+from tests.rig.waiting import until
 
-from .room import StartRoom
+from .server import StartServer
 
 pytestmark = pytest.mark.nodes
 
@@ -40,31 +43,31 @@ smtp_send_dummy_mail_auth = yes
 """
 
 
-async def test_postfix_logs_in_with_each_mechanism(start_room: StartRoom, site: Site, tmp_path: Path) -> None:  # noqa: F811
+async def test_postfix_logs_in_with_each_mechanism(start_server: StartServer, site: Site, tmp_path: Path) -> None:  # noqa: F811
     if reason := why_not() or ("" if HAS_MODULES else "libsasl2-modules is not installed"):
         (pytest.fail if os.environ.get("SMTPRAFT_REQUIRE_PROGRAMS") else pytest.skip)(reason)
     await site.users.add(ANNA, PASSWORD)
     failed_logins = FailedLogins(site.bans, is_exempt=lambda client: True, now_s=lambda: 0.0)
     logins, people, shop = ClusterLogins(site.records, site.hashing, failed_logins), People(), Shop(tmp_path)
     people.converse, people.is_valid = logins.converse, logins.is_valid  # type: ignore[method-assign, assignment]
-    room = await start_room(
+    server = await start_server(
         certificates=shop.read(shop.files("mx.test")), listen=["submission=127.0.0.1:0"], people=people
     )
     with tempfile.TemporaryDirectory(prefix="smtpraft-satellite-") as directory, closing(PortBlock()) as block:
         await asyncio.to_thread(Path(directory).chmod, 0o755)  # Postfix's own users must enter it
         address = ("127.0.0.1", block.ports[0])
-        main = MAIN.format(port=room.server.addresses[0][1], user=ANNA, password=PASSWORD)
+        main = MAIN.format(port=server.smtp.addresses[0][1], user=ANNA, password=PASSWORD)
         postfix = Instance(Path(directory, "postfix"), main, f"127.0.0.1:{address[1]} inet n - n - - smtpd\n", address)
         await asyncio.to_thread(postfix.begin)
         try:
             for count, mechanism in enumerate(logins.mechanisms, 1):
                 people.mechanisms = (mechanism,)
                 await asyncio.to_thread(submit, address)
-                await until(lambda count=count: len(room.accepted) == count, f"mail arrives by {mechanism}")
+                await until(lambda count=count: len(server.accepted) == count, f"mail arrives by {mechanism}")
         finally:
             await asyncio.to_thread(postfix.end)
-    assert [envelope.auth for envelope, _ in room.accepted] == [ANNA] * 3
-    assert room.server.statistics.logins == 3
+    assert [envelope.auth for envelope, _ in server.accepted] == [ANNA] * 3
+    assert server.smtp.statistics.logins == 3
 
 
 def submit(address: tuple[str, int]) -> None:

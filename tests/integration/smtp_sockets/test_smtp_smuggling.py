@@ -9,7 +9,7 @@ import asyncio
 
 import pytest
 
-from .room import StartRoom
+from .server import StartServer
 
 ENDINGS = {
     "LF.LF": b"\n.\n",
@@ -31,10 +31,10 @@ SMUGGLED = b"MAIL FROM:<admin@victim>\r\nRCPT TO:<joe@victim>\r\nDATA\r\nFrom: a
 @pytest.mark.parametrize("ending", ENDINGS.values(), ids=ENDINGS.keys())
 @pytest.mark.parametrize("at_once", [True, False], ids=["one-write", "octets"])
 async def test_a_false_ending_is_refused_and_the_connection_closed(
-    start_room: StartRoom, ending: bytes, at_once: bool
+    start_server: StartServer, ending: bytes, at_once: bool
 ) -> None:
-    room = await start_room(relay_networks=[], local_domains=["d"])
-    client = await room.connect()
+    server = await start_server(relay_networks=[], local_domains=["d"])
+    client = await server.connect()
     await client.begin_data()
     data = b"Subject: x\r\n\r\nouter" + ending + SMUGGLED
     if at_once:
@@ -46,55 +46,55 @@ async def test_a_false_ending_is_refused_and_the_connection_closed(
     output = await client.hear_all()
     assert output.startswith(b"554 5.5.2 ")
     assert output.count(b"\r\n") == 1
-    assert not room.accepted
+    assert not server.accepted
     client.writer.close()
 
 
 @pytest.mark.parametrize("ending", [ending for ending in ENDINGS.values() if b"\0" not in ending])
-async def test_a_false_ending_of_the_own_network_is_text(start_room: StartRoom, ending: bytes) -> None:
+async def test_a_false_ending_of_the_own_network_is_text(start_server: StartServer, ending: bytes) -> None:
     """Its lines may end with LF; they become lines of mail, and the end is CRLF.CRLF for all."""
-    room = await start_room()
-    client = await room.connect()
+    server = await start_server()
+    client = await server.connect()
     await client.begin_data()
     await client.say(b"Subject: x\r\n\r\nouter" + ending + SMUGGLED + b"QUIT\r\n")
     assert [line[:3] for line in (await client.hear_all()).splitlines()] == [b"250", b"221"]
-    ((envelope, content),) = room.accepted
+    ((envelope, content),) = server.accepted
     assert envelope.sender == "a@b"
     assert b"smuggled\r\n" in content
     assert content.count(b"\r") == content.count(b"\n") == content.count(b"\r\n")
 
 
 @pytest.mark.parametrize("ending", [b"\n", b"\r", b"\0\r\n", b"\r\0\n"])
-async def test_only_crlf_ends_a_command(start_room: StartRoom, ending: bytes) -> None:
-    room = await start_room()
-    client = await room.connect()
+async def test_only_crlf_ends_a_command(start_server: StartServer, ending: bytes) -> None:
+    server = await start_server()
+    client = await server.connect()
     await client.greet()
     await client.say(b"NOOP" + ending + b"MAIL FROM:<a@b>" + ending + b"NOOP\r\nQUIT\r\n")
     codes = [int(line[:3]) for line in (await client.hear_all()).splitlines()]
     assert codes[-1] == 221
     assert set(codes[:-1]) <= {500, 250}
     assert codes[0] == 500
-    assert room.server.statistics.messages_rejected["command", 500] == len(codes) - 1 - codes.count(250)
+    assert server.smtp.statistics.messages_rejected["command", 500] == len(codes) - 1 - codes.count(250)
 
 
-async def test_what_is_accepted_holds_no_bare_octet(start_room: StartRoom) -> None:
+async def test_what_is_accepted_holds_no_bare_octet(start_server: StartServer) -> None:
     """So nothing of the kind can leave us either."""
-    room = await start_room(relay_networks=[], local_domains=["d"])
-    client = await room.connect()
+    server = await start_server(relay_networks=[], local_domains=["d"])
+    client = await server.connect()
     await client.begin_data()
     assert await client.ask(b"Subject: x\r\n\r\n..\r\n.x\r\n \xff\x80\x01\r\n.") == 250
-    _, content = room.accepted[0]
+    _, content = server.accepted[0]
     assert content.count(b"\r") == content.count(b"\n") == content.count(b"\r\n")
     assert b"\0" not in content
-    assert room.contents() == [b"Subject: x\r\n\r\n.\r\nx\r\n \xff\x80\x01\r\n"]
+    assert server.contents() == [b"Subject: x\r\n\r\n.\r\nx\r\n \xff\x80\x01\r\n"]
 
 
-async def test_commands_after_an_accepted_dot_are_commands(start_room: StartRoom) -> None:
+async def test_commands_after_an_accepted_dot_are_commands(start_server: StartServer) -> None:
     """Pipelining the next transaction right behind the dot is legal."""
-    room = await start_room()
-    client = await room.connect()
+    server = await start_server()
+    client = await server.connect()
     await client.begin_data()
     await client.say(b"first\r\n.\r\n" + SMUGGLED + b"QUIT\r\n")
     codes = [int(line[:3]) for line in (await client.hear_all()).splitlines()]
     assert codes == [250, 250, 250, 354, 250, 221]
-    assert len(room.accepted) == 2
+    assert len(server.accepted) == 2

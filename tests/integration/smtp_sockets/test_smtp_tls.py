@@ -20,16 +20,16 @@ import trustme
 from smtpraft.config import ENGINES
 from smtpraft.keyfiles.pem import load_pem
 from smtpraft.runtime.turns import PASS_S
-from smtpraft.smtp import COMPILED, server
+from smtpraft.smtp import COMPILED
 from smtpraft.tls import server as tls_server
 from smtpraft.tls.layer import OLD_CIPHERS
-from tests.integration.certificates import Shop
-from tests.integration.clock import HOUR_S, Clock
-from tests.unit.smtp.halves import plain_modules
-from tests.unit.smtp.people import ANN, PASSWORD, People
-from tests.waiting import LIMIT_S, until
+from tests.rig.certificates import Shop
+from tests.rig.clock import HOUR_S, Clock
+from tests.rig.parts.halves import plain_modules
+from tests.rig.parts.people import ANN, PASSWORD, People
+from tests.rig.waiting import LIMIT_S, until
 
-from .room import Client, Room, StartRoom, turns
+from .server import Client, ServerRig, StartServer, turns
 
 PLAIN = "fast, plain"
 NAME = "mx.test"
@@ -44,15 +44,15 @@ def shop(tmp_path: Path) -> Shop:
 @pytest.fixture(params=[*ENGINES, *([PLAIN] if COMPILED else [])])
 def engine(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
     if request.param == PLAIN:
-        monkeypatch.setattr(server, "SessionProtocol", plain_modules()["session"].SessionProtocol)
+        monkeypatch.setattr("smtpraft.smtp.server.SessionProtocol", plain_modules()["session"].SessionProtocol)
         return "fast"
     return str(request.param)
 
 
 @pytest.fixture
-async def room(start_room: StartRoom, shop: Shop, engine: str) -> Room:
+async def server(start_server: StartServer, shop: Shop, engine: str) -> ServerRig:
     """A server with a listener for other servers and one for people who want TLS at once."""
-    return await start_room(
+    return await start_server(
         engine=engine,
         certificates=shop.read(shop.files(NAME)),
         listen=["127.0.0.1:0", "submissions=127.0.0.1:0"],
@@ -60,25 +60,25 @@ async def room(start_room: StartRoom, shop: Shop, engine: str) -> Room:
     )
 
 
-async def secured(room: Room, shop: Shop, **how: Any) -> Client:
+async def secured(server: ServerRig, shop: Shop, **how: Any) -> Client:
     """Return a client that has TLS from the first byte."""
-    return await room.connect(listener=1, ssl=shop.client(), server_hostname=NAME, **how)
+    return await server.connect(listener=1, ssl=shop.client(), server_hostname=NAME, **how)
 
 
-async def test_a_session_inside_tls_is_freed_without_the_garbage_collector(room: Room, shop: Shop) -> None:
+async def test_a_session_inside_tls_is_freed_without_the_garbage_collector(server: ServerRig, shop: Shop) -> None:
     """A node rarely runs a full collection, so a reference cycle through the TLS layer would be a memory leak."""
     gc.collect()
     gc.disable()
     try:
-        implicit, upgraded = await secured(room, shop), await room.connect()
+        implicit, upgraded = await secured(server, shop), await server.connect()
         await log_in(implicit)
         await upgraded.greet()
         await start_tls(upgraded, shop)
         assert await upgraded.ask(b"EHLO client.example", b"MAIL FROM:<a@b>", b"RCPT TO:<c@d>", b"DATA") == 354
-        clients = [weakref.ref(session.session) for session in room.server.host.admission.sessions]
+        clients = [weakref.ref(session.session) for session in server.smtp.host.admission.sessions]
         implicit.vanish(reset=True)
         upgraded.vanish(reset=True)
-        await until(lambda: not room.server.statistics.connections)
+        await until(lambda: not server.smtp.statistics.connections)
         await until(lambda: [client() for client in clients] == [None, None], "both sessions are freed")
     finally:
         gc.enable()
@@ -101,8 +101,8 @@ async def send(client: Client, content: bytes = b"Subject: x\r\n\r\ntext\r\n") -
     assert (await client.hear()).startswith(b"250 ")
 
 
-async def test_mail_comes_after_starttls_and_says_so(room: Room, shop: Shop) -> None:
-    client = await room.connect()
+async def test_mail_comes_after_starttls_and_says_so(server: ServerRig, shop: Shop) -> None:
+    client = await server.connect()
     await client.hear()
     await client.say(b"EHLO client.example\r\n")
     assert b"STARTTLS" in await client.hear()
@@ -110,25 +110,25 @@ async def test_mail_comes_after_starttls_and_says_so(room: Room, shop: Shop) -> 
     await client.say(b"EHLO client.example\r\n")
     assert b"STARTTLS" not in await client.hear()
     await send(client)
-    assert b"with ESMTPS (TLSv1.3 TLS_" in room.accepted[0][1]
-    assert room.server.statistics.tls_sessions == {"TLSv1.3": 1}
+    assert b"with ESMTPS (TLSv1.3 TLS_" in server.accepted[0][1]
+    assert server.smtp.statistics.tls_sessions == {"TLSv1.3": 1}
     assert await client.ask(b"STARTTLS") == 503
     assert await client.ask(b"QUIT") == 221
     assert await client.hear_all() == b""
 
 
-async def test_tls_from_the_first_byte(room: Room, shop: Shop) -> None:
-    client = await secured(room, shop)
+async def test_tls_from_the_first_byte(server: ServerRig, shop: Shop) -> None:
+    client = await secured(server, shop)
     await log_in(client)
     await send(client)
-    assert b"with ESMTPSA (" in room.accepted[0][1]
+    assert b"with ESMTPSA (" in server.accepted[0][1]
     assert await client.ask(b"QUIT") == 221
     assert await client.hear_all() == b""
 
 
-async def test_nothing_said_before_the_handshake_counts_after_it(room: Room, shop: Shop) -> None:
+async def test_nothing_said_before_the_handshake_counts_after_it(server: ServerRig, shop: Shop) -> None:
     """RFC 3207 §4.2. In one segment, as somebody in the middle would put it there."""
-    client = await room.connect()
+    client = await server.connect()
     await client.greet()
     assert await client.ask(b"MAIL FROM:<a@b>") == 250
     await client.say(b"STARTTLS\r\nEHLO evil.example\r\nMAIL FROM:<evil@example.org>\r\n")
@@ -139,24 +139,24 @@ async def test_nothing_said_before_the_handshake_counts_after_it(room: Room, sho
     assert await client.ask(b"EHLO client.example", b"MAIL FROM:<a@b>") == 250
 
 
-async def test_plain_text_in_the_place_of_a_handshake_ends_the_connection(room: Room) -> None:
-    client = await room.connect()
+async def test_plain_text_in_the_place_of_a_handshake_ends_the_connection(server: ServerRig) -> None:
+    client = await server.connect()
     await client.greet()
     assert await client.ask(b"STARTTLS") == 220
     await client.say(b"EHLO evil.example\r\nMAIL FROM:<evil@example.org>\r\n")
     assert b"250" not in await client.hear_all()
-    await until(lambda: room.server.statistics.tls_failures == 1)
-    await until(lambda: room.server.statistics.connections == 0)
+    await until(lambda: server.smtp.statistics.tls_failures == 1)
+    await until(lambda: server.smtp.statistics.connections == 0)
 
 
 async def test_starttls_takes_no_argument_and_needs_a_certificate(
-    start_room: StartRoom, shop: Shop, engine: str
+    start_server: StartServer, shop: Shop, engine: str
 ) -> None:
-    with_certificate = await start_room(engine=engine, certificates=shop.read(shop.files(NAME)))
+    with_certificate = await start_server(engine=engine, certificates=shop.read(shop.files(NAME)))
     client = await with_certificate.connect()
     await client.greet()
     assert await client.ask(b"STARTTLS now") == 501
-    without = await start_room(engine=engine)
+    without = await start_server(engine=engine)
     client = await without.connect()
     await client.hear()
     await client.say(b"EHLO client.example\r\n")
@@ -164,8 +164,8 @@ async def test_starttls_takes_no_argument_and_needs_a_certificate(
     assert await client.ask(b"STARTTLS") == 502
 
 
-async def test_large_messages_and_commands_in_one_go(room: Room, shop: Shop) -> None:
-    client = await secured(room, shop)
+async def test_large_messages_and_commands_in_one_go(server: ServerRig, shop: Shop) -> None:
+    client = await secured(server, shop)
     await log_in(client)
     header = b"Date: Thu, 26 Nov 2026 12:00:00 +0000\r\nMessage-ID: <x@y>\r\n\r\n"  # or they would be added
     content = header + (b"x" * 70 + b"\r\n") * 140_000
@@ -174,30 +174,30 @@ async def test_large_messages_and_commands_in_one_go(room: Room, shop: Shop) -> 
         assert [(await client.hear())[:3] for _ in range(3)] == [b"250", b"250", b"354"]
         await client.say(content + b".\r\nNOOP\r\nRSET\r\n")
         assert [(await client.hear())[:3] for _ in range(3)] == [b"250"] * 3
-    assert room.contents() == [content, content]
+    assert server.contents() == [content, content]
 
 
-async def test_what_waits_during_a_commit_is_answered_after_it(room: Room, shop: Shop) -> None:
+async def test_what_waits_during_a_commit_is_answered_after_it(server: ServerRig, shop: Shop) -> None:
     """A session that is busy does not read: text that has come stays in the layer, and wakes nobody by itself."""
-    client = await secured(room, shop)
+    client = await secured(server, shop)
     await log_in(client)
     assert await client.ask(FROM, b"RCPT TO:<c@d.example>", b"DATA") == 354
-    room.shut_gate()
+    server.shut_gate()
     await client.say(b"Subject: x\r\n\r\n.\r\n")
-    await until(lambda: room.handed_over == 1)
+    await until(lambda: server.handed_over == 1)
     for _ in range(3):
         await client.say(b"NOOP\r\n")
         await turns()  # in records of their own
-    room.open_gate()
+    server.open_gate()
     assert [(await client.hear())[:3] for _ in range(4)] == [b"250"] * 4
     assert await client.ask(b"QUIT") == 221
 
 
-async def test_a_client_that_closed_its_half_is_answered(room: Room, shop: Shop) -> None:
+async def test_a_client_that_closed_its_half_is_answered(server: ServerRig, shop: Shop) -> None:
     """With sockets of the standard library, whose TLS can end one direction."""
 
     def talk() -> bytes:
-        host, port = room.server.addresses[0]
+        host, port = server.smtp.addresses[0]
         incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         tls = shop.client().wrap_bio(incoming, outgoing, server_hostname=NAME)
         with socket.create_connection((host, port), LIMIT_S) as plain:
@@ -225,23 +225,23 @@ async def test_a_client_that_closed_its_half_is_answered(room: Room, shop: Shop)
             return bytes(step(tls.read, 1000))
 
     assert (await asyncio.to_thread(talk)).startswith(b"250 2.0.0 ")
-    assert len(room.accepted) == 1
+    assert len(server.accepted) == 1
 
 
-async def test_a_session_that_is_ended_says_so_inside_tls(room: Room, shop: Shop) -> None:
-    client = await secured(room, shop)
+async def test_a_session_that_is_ended_says_so_inside_tls(server: ServerRig, shop: Shop) -> None:
+    client = await secured(server, shop)
     await client.greet()
-    draining = asyncio.create_task(room.server.drain(HOUR_S))
+    draining = asyncio.create_task(server.smtp.drain(HOUR_S))
     assert (await client.hear_all()).startswith(b"421 4.3.2 ")
     client.writer.close()
     await asyncio.wait_for(draining, LIMIT_S)
 
 
-async def test_a_slow_handshake_in_pieces(room: Room, shop: Shop) -> None:
-    host, port = room.server.addresses[1]
+async def test_a_slow_handshake_in_pieces(server: ServerRig, shop: Shop) -> None:
+    host, port = server.smtp.addresses[1]
     incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
     tls = shop.client().wrap_bio(incoming, outgoing, server_hostname=NAME)
-    client = await room.connect(listener=1)
+    client = await server.connect(listener=1)
     assert (host, port) == client.writer.get_extra_info("peername")
     greeting = b""
     while not greeting:
@@ -259,9 +259,9 @@ async def test_a_slow_handshake_in_pieces(room: Room, shop: Shop) -> None:
 
 
 @pytest.mark.parametrize("kind", ["TLS 1.3", "TLS 1.2", "a second hello"])
-async def test_no_step_of_a_handshake_runs_on_the_loop(start_room: StartRoom, shop: Shop, kind: str) -> None:
+async def test_no_step_of_a_handshake_runs_on_the_loop(start_server: StartServer, shop: Shop, kind: str) -> None:
     """The client decides which step signs: by its segments, its version, and a key share that we do not take."""
-    room = await start_room(certificates=shop.read(shop.files(NAME)), listen=["submissions=127.0.0.1:0"])
+    server = await start_server(certificates=shop.read(shop.files(NAME)), listen=["submissions=127.0.0.1:0"])
     threads: list[threading.Thread] = []
 
     class Watched(ssl.SSLObject):
@@ -269,16 +269,16 @@ async def test_no_step_of_a_handshake_runs_on_the_loop(start_room: StartRoom, sh
             threads.append(threading.current_thread())
             super().do_handshake()
 
-    assert room.server.host.tls is not None
-    room.server.host.tls._context.sslobject_class = Watched
+    assert server.smtp.host.tls is not None
+    server.smtp.host.tls._context.sslobject_class = Watched
     context = shop.client()
     if kind == "TLS 1.2":
         context.maximum_version = ssl.TLSVersion.TLSv1_2
     elif kind == "a second hello":
-        room.server.host.tls._context.set_ecdh_curve("secp521r1")
+        server.smtp.host.tls._context.set_ecdh_curve("secp521r1")
     incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
     tls = context.wrap_bio(incoming, outgoing, server_hostname=NAME)
-    client = await room.connect()
+    client = await server.connect()
     greeting = b""
     while not greeting:
         try:
@@ -295,10 +295,10 @@ async def test_no_step_of_a_handshake_runs_on_the_loop(start_room: StartRoom, sh
     assert threading.current_thread() not in threads
 
 
-async def test_mail_over_tls_is_whole_when_every_step_uses_up_the_pass(room: Room, shop: Shop) -> None:
+async def test_mail_over_tls_is_whole_when_every_step_uses_up_the_pass(server: ServerRig, shop: Shop) -> None:
     ticks = itertools.count()
-    room.server.host.turns.start(asyncio.get_running_loop(), lambda: next(ticks) * PASS_S)
-    client = await room.connect()
+    server.smtp.host.turns.start(asyncio.get_running_loop(), lambda: next(ticks) * PASS_S)
+    client = await server.connect()
     await client.greet()
     await client.say(b"NOOP\r\nSTARTTLS\r\nEHLO evil.example\r\n")
     assert [(await client.hear())[:3] for _ in range(2)] == [b"250", b"220"]
@@ -307,94 +307,94 @@ async def test_mail_over_tls_is_whole_when_every_step_uses_up_the_pass(room: Roo
     assert await client.ask(b"EHLO client.example") == 250
     content = b"Subject: x\r\n\r\n" + b"".join(b"line %d\r\n" % number for number in range(30_000))
     await send(client, content)
-    assert room.accepted[0][1].endswith(content)
+    assert server.accepted[0][1].endswith(content)
     assert await client.ask(b"QUIT") == 221
 
 
 async def test_a_renewal_loads_no_certificate_but_the_one_that_is_asked_for(
-    start_room: StartRoom, shop: Shop, monkeypatch: pytest.MonkeyPatch
+    start_server: StartServer, shop: Shop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     files = [shop.files(f"mail{number}.test") for number in range(10)]
-    room = await start_room(certificates=shop.read(*files), listen=["submissions=127.0.0.1:0"])
-    await room.connect(ssl=shop.client(), server_hostname="mail3.test")
+    server = await start_server(certificates=shop.read(*files), listen=["submissions=127.0.0.1:0"])
+    await server.connect(ssl=shop.client(), server_hostname="mail3.test")
     files[7] = shop.files("mail7.test")
     renewed = shop.read(*files)
     loaded = []
     monkeypatch.setattr(tls_server, "load_pem", lambda context, pem: loaded.append(pem) or load_pem(context, pem))
-    room.server.configure(room.settings, certificates=renewed)
+    server.smtp.configure(server.settings, certificates=renewed)
     assert loaded == []
     for number in (0, 3, 7, 7):
-        client = await room.connect(ssl=shop.client(), server_hostname=f"mail{number}.test")
+        client = await server.connect(ssl=shop.client(), server_hostname=f"mail{number}.test")
         shown = client.writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
         assert hashlib.sha256(shown).hexdigest() == renewed.shown[number].fingerprint
     assert loaded == [renewed.shown[7].pem]
 
 
-async def test_clients_in_the_handshake_count_and_may_leave(room: Room) -> None:
-    silent = [await room.connect(listener=1) for _ in range(3)]
-    await until(lambda: room.server.statistics.connections == 3)
+async def test_clients_in_the_handshake_count_and_may_leave(server: ServerRig) -> None:
+    silent = [await server.connect(listener=1) for _ in range(3)]
+    await until(lambda: server.smtp.statistics.connections == 3)
     for number, client in enumerate(silent):
         if number:
             await client.say(b"\x16\x03\x01\x00")
         client.vanish(reset=number == 2)
-    await until(lambda: room.server.statistics.connections == 0)
+    await until(lambda: server.smtp.statistics.connections == 0)
 
 
-async def test_who_is_in_the_handshake_does_not_hold_up_the_end(room: Room, shop: Shop) -> None:
-    at_once, asked = await room.connect(listener=1), await room.connect()
+async def test_who_is_in_the_handshake_does_not_hold_up_the_end(server: ServerRig, shop: Shop) -> None:
+    at_once, asked = await server.connect(listener=1), await server.connect()
     await asked.greet()
     assert await asked.ask(b"STARTTLS") == 220
-    await until(lambda: room.server.statistics.connections == 2)
+    await until(lambda: server.smtp.statistics.connections == 2)
     async with asyncio.timeout(LIMIT_S):
-        await room.server.drain(HOUR_S)
+        await server.smtp.drain(HOUR_S)
     assert await at_once.hear_all() == await asked.hear_all() == b""
 
 
-async def test_a_client_that_is_silent_in_the_handshake_is_left(start_room: StartRoom, shop: Shop) -> None:
+async def test_a_client_that_is_silent_in_the_handshake_is_left(start_server: StartServer, shop: Shop) -> None:
     clock = Clock()
-    room = await start_room(certificates=shop.read(shop.files(NAME)), listen=["submissions=127.0.0.1:0"])
-    client = await room.connect()
+    server = await start_server(certificates=shop.read(shop.files(NAME)), listen=["submissions=127.0.0.1:0"])
+    client = await server.connect()
     await client.say(b"\x16")
-    await until(lambda: room.server.statistics.connections == 1)
+    await until(lambda: server.smtp.statistics.connections == 1)
     await turns()
     clock.skip(tls_server.HANDSHAKE_S + 1)
     assert await client.hear_all() == b""
-    assert room.server.statistics.tls_failures == 1
+    assert server.smtp.statistics.tls_failures == 1
 
 
-async def test_too_many_connections_cost_no_handshake(start_room: StartRoom, shop: Shop, engine: str) -> None:
-    room = await start_room(
+async def test_too_many_connections_cost_no_handshake(start_server: StartServer, shop: Shop, engine: str) -> None:
+    server = await start_server(
         engine=engine, certificates=shop.read(shop.files(NAME)), listen=["submissions=127.0.0.1:0"], max_connections=1
     )
-    first = await room.connect(ssl=shop.client(), server_hostname=NAME)
+    first = await server.connect(ssl=shop.client(), server_hostname=NAME)
     await first.greet()
-    second = await room.connect()
+    second = await server.connect()
     assert await second.hear_all() == b""
-    assert room.server.statistics.connections_denied == {"total": 1}
+    assert server.smtp.statistics.connections_denied == {"total": 1}
 
 
-async def test_a_balancer_says_who_comes_before_tls(start_room: StartRoom, shop: Shop, engine: str) -> None:
-    room = await start_room(
+async def test_a_balancer_says_who_comes_before_tls(start_server: StartServer, shop: Shop, engine: str) -> None:
+    server = await start_server(
         engine=engine,
         certificates=shop.read(shop.files(NAME)),
         listen=["submissions=127.0.0.1:0"],
         proxy_protocol=["127.0.0.0/8"],
         people=People(),
     )
-    client = await room.connect()
+    client = await server.connect()
     await client.say(b"PROXY TCP4 192.0.2.7 192.0.2.1 51000 465\r\n")
     await client.writer.start_tls(shop.client(), server_hostname=NAME)
     await log_in(client)
     await send(client)
-    assert b"from client.example ([192.0.2.7])" in room.accepted[0][1]
+    assert b"from client.example ([192.0.2.7])" in server.accepted[0][1]
 
 
-async def test_each_name_has_its_certificate(start_room: StartRoom, shop: Shop) -> None:
+async def test_each_name_has_its_certificate(start_server: StartServer, shop: Shop) -> None:
     rsa, ec = trustme.KeyType.RSA, trustme.KeyType.ECDSA
     certificates = shop.read(
         shop.files(NAME, kind=rsa), shop.files("mail.example", "*.example"), shop.files(NAME, "smtp.test", kind=ec)
     )
-    room = await start_room(certificates=certificates, listen=["submissions=127.0.0.1:0"])
+    server = await start_server(certificates=certificates, listen=["submissions=127.0.0.1:0"])
 
     async def names(wanted: str, ciphers: str = "") -> set[str]:
         context = shop.client()
@@ -402,7 +402,7 @@ async def test_each_name_has_its_certificate(start_room: StartRoom, shop: Shop) 
         if ciphers:
             context.maximum_version = ssl.TLSVersion.TLSv1_2
             context.set_ciphers(ciphers)
-        client = await room.connect(ssl=context, server_hostname=wanted)
+        client = await server.connect(ssl=context, server_hostname=wanted)
         shown = client.writer.get_extra_info("ssl_object").getpeercert()
         return {name for _, name in shown["subjectAltName"]}
 
@@ -413,42 +413,44 @@ async def test_each_name_has_its_certificate(start_room: StartRoom, shop: Shop) 
     assert await names("a.b.example", "ECDHE-RSA-AES256-GCM-SHA384") == {NAME}
 
 
-async def test_new_certificates_are_for_new_sessions(start_room: StartRoom, shop: Shop) -> None:
-    room = await start_room(certificates=shop.read(shop.files(NAME)), listen=["submissions=127.0.0.1:0"])
-    before = await room.connect(ssl=shop.client(), server_hostname=NAME)
+async def test_new_certificates_are_for_new_sessions(start_server: StartServer, shop: Shop) -> None:
+    server = await start_server(certificates=shop.read(shop.files(NAME)), listen=["submissions=127.0.0.1:0"])
+    before = await server.connect(ssl=shop.client(), server_hostname=NAME)
     await before.greet()
-    room.server.configure(room.settings, certificates=shop.read(shop.files("new.test")))
-    after = await room.connect(ssl=shop.client(), server_hostname="new.test")
+    server.smtp.configure(server.settings, certificates=shop.read(shop.files("new.test")))
+    after = await server.connect(ssl=shop.client(), server_hostname="new.test")
     await after.greet()
     assert await before.ask(b"NOOP") == 250
 
 
 @pytest.mark.filterwarnings("ignore:ssl.TLSVersion")
-async def test_old_devices_only_where_the_setting_lets_them(start_room: StartRoom, shop: Shop) -> None:
+async def test_old_devices_only_where_the_setting_lets_them(start_server: StartServer, shop: Shop) -> None:
     files = shop.files(NAME, kind=trustme.KeyType.RSA)
     old = shop.client()
     old.minimum_version, old.maximum_version = ssl.TLSVersion.TLSv1, ssl.TLSVersion.TLSv1
     old.set_ciphers(OLD_CIPHERS)
-    today = await start_room(certificates=shop.read(files), listen=["submissions=127.0.0.1:0"])
+    today = await start_server(certificates=shop.read(files), listen=["submissions=127.0.0.1:0"])
     with pytest.raises((ssl.SSLError, ConnectionError)):
         await today.connect(ssl=old, server_hostname=NAME)
-    kind = await start_room(certificates=shop.read(files, min_version="1.0"), listen=["submissions=127.0.0.1:0"])
+    kind = await start_server(certificates=shop.read(files, min_version="1.0"), listen=["submissions=127.0.0.1:0"])
     await (await kind.connect(ssl=old, server_hostname=NAME)).greet()
-    assert kind.server.statistics.tls_sessions == {"TLSv1": 1}
+    assert kind.smtp.statistics.tls_sessions == {"TLSv1": 1}
 
 
-async def test_a_banned_client_reads_its_421_inside_tls(start_room: StartRoom, shop: Shop, engine: str) -> None:
+async def test_a_banned_client_reads_its_421_inside_tls(start_server: StartServer, shop: Shop, engine: str) -> None:
     people = People()
     people.banned.add("127.0.0.1")
     certificates = shop.read(shop.files(NAME))
-    room = await start_room(engine=engine, certificates=certificates, listen=["submissions=127.0.0.1:0"], people=people)
-    client = await room.connect(ssl=shop.client(), server_hostname=NAME)
+    server = await start_server(
+        engine=engine, certificates=certificates, listen=["submissions=127.0.0.1:0"], people=people
+    )
+    client = await server.connect(ssl=shop.client(), server_hostname=NAME)
     assert await client.hear_all() == b"421 4.7.0 mx.test Error: too many failed logins, come back later\r\n"
-    assert room.server.statistics.connections_denied == {"banned": 1}
-    await until(lambda: room.server.statistics.connections == 0)
-    silent = await room.connect()
-    await until(lambda: room.server.statistics.connections == 1, "its handshake counts towards the limits")
-    await room.server.drain(HOUR_S)
+    assert server.smtp.statistics.connections_denied == {"banned": 1}
+    await until(lambda: server.smtp.statistics.connections == 0)
+    silent = await server.connect()
+    await until(lambda: server.smtp.statistics.connections == 1, "its handshake counts towards the limits")
+    await server.smtp.drain(HOUR_S)
     assert await silent.hear_all() == b""
 
 
@@ -460,9 +462,11 @@ def client_hello(shop: Shop, name: str) -> bytes:
 
 
 @pytest.mark.parametrize("cut", [1, 4, 100])
-async def test_a_server_name_beyond_ascii_is_answered_like_an_unknown_one(room: Room, shop: Shop, cut: int) -> None:
+async def test_a_server_name_beyond_ascii_is_answered_like_an_unknown_one(
+    server: ServerRig, shop: Shop, cut: int
+) -> None:
     hello = client_hello(shop, "buecher.test").replace(b"buecher", "bücher".encode())
-    client = await room.connect(listener=1)
+    client = await server.connect(listener=1)
     await client.say(hello[:cut])
     await turns()
     await client.say(hello[cut:])
@@ -472,10 +476,10 @@ async def test_a_server_name_beyond_ascii_is_answered_like_an_unknown_one(room: 
 
 
 async def test_a_handshake_on_a_starttls_port_is_logged_as_one(
-    room: Room, shop: Shop, caplog: pytest.LogCaptureFixture
+    server: ServerRig, shop: Shop, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level("INFO")
-    client = await room.connect()
+    client = await server.connect()
     await client.say(client_hello(shop, NAME))
     await client.hear_all()
     assert "TLS handshake instead of a command" in caplog.text

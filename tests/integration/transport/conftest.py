@@ -11,7 +11,7 @@ import uvloop
 
 from smtpraft.cluster.network import link, transport
 from smtpraft.runtime.ports import free_ports
-from tests.integration.clock import HOUR_S
+from tests.rig.clock import HOUR_S
 
 from .members import Run
 

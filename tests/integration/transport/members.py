@@ -13,8 +13,8 @@ from smtpraft.cluster.network import tls
 from smtpraft.cluster.network.handshake import Acceptor, Channel, Dialler, NodeIdentity
 from smtpraft.cluster.network.transport import Transport
 from smtpraft.types import NodeId
-from tests.integration.clock import HOUR_S
-from tests.waiting import LIMIT_S, until
+from tests.rig.clock import HOUR_S
+from tests.rig.waiting import LIMIT_S, until
 
 ONE, TWO, THREE = NodeId("node-1"), NodeId("node-2"), NodeId("node-3")
 CLUSTER = b"a cluster's id.."

@@ -27,9 +27,9 @@ from smtpraft.cluster.network.handshake import (
 )
 from smtpraft.cluster.network.transport import Transport
 from smtpraft.cluster.operations.identify import NoAnswer, NodeAnswer, ask, encode_answer
-from tests.fault.tap import Streams, Tap
-from tests.integration.clock import HOUR_S, Clock
-from tests.waiting import until
+from tests.rig.clock import HOUR_S, Clock
+from tests.rig.servers.tap import Streams, Tap
+from tests.rig.waiting import until
 
 from .members import CLUSTER, FAKE, ONE, THREE, TWO, TYPE, Cluster, Driver, FakePeer, Run, cluster_of, pair
 

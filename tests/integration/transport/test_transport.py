@@ -21,8 +21,8 @@ from smtpraft.cluster.network import connection as connection_module
 from smtpraft.cluster.network import transport as transport_module
 from smtpraft.cluster.network.handshake import Channel
 from smtpraft.types import NodeId
-from tests.integration.clock import HOUR_S, Clock
-from tests.waiting import LIMIT_S, until
+from tests.rig.clock import HOUR_S, Clock
+from tests.rig.waiting import LIMIT_S, until
 
 from .members import (
     FAKE,

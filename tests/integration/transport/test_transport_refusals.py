@@ -18,7 +18,7 @@ from smtpraft import fastlog
 from smtpraft.cluster.network import connection as connection_module
 from smtpraft.cluster.network import transport as transport_module
 from smtpraft.fastlog import CorruptFrame
-from tests.waiting import until
+from tests.rig.waiting import until
 
 from .members import (
     FAKE,

@@ -11,7 +11,7 @@ from smtpraft.admin.answers import ApiError
 from smtpraft.admin.events.charts import CHARTS, FILE_NAME, PERIODS, SAVE_EVERY, ChartQuery, Charts, ChartView
 from smtpraft.admin.events.history import Sample
 from smtpraft.smtp.statistics import ACK_SECONDS_BOUNDS
-from tests.members import QueryMember, QueryNetwork
+from tests.rig.parts.queries import QueryMember, QueryNetwork
 
 BUCKETS = len(ACK_SECONDS_BOUNDS) + 1
 

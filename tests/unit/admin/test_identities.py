@@ -5,7 +5,7 @@ from __future__ import annotations
 from smtpraft.admin.identities import KEYS_BYTES_MAX, Identities, IdentityRequest, fingerprints
 from smtpraft.cluster.network.rpc import ANSWER_BYTES_MAX
 from smtpraft.types import NodeId
-from tests.members import QueryMember, QueryNetwork
+from tests.rig.parts.queries import QueryMember, QueryNetwork
 
 
 async def test_a_name_is_known_until_its_node_leaves_the_cluster() -> None:

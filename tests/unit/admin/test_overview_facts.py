@@ -8,7 +8,7 @@ import pytest
 from smtpraft.admin.events.history import SLOTS, Slot
 from smtpraft.admin.overview import DESTINATIONS_MAX, FACTS, RECENT_SLOTS, TEXT_MAX, NodeReport
 from smtpraft.cluster.base.queries import NO_ARGUMENTS
-from tests.members import QueryMember, QueryNetwork, always
+from tests.rig.parts.queries import QueryMember, QueryNetwork, always
 
 
 def busy_report(name: str) -> NodeReport:

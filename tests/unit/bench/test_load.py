@@ -16,7 +16,7 @@ import pytest
 from smtpraft.bench import load
 from smtpraft.bench.load import Load
 from smtpraft.bench.loadplan import KEYS, SMTP, LoadFailed
-from tests.waiting import LIMIT_S, until_blocking
+from tests.rig.waiting import LIMIT_S, until_blocking
 
 Handler = Callable[[socket.socket], None]
 

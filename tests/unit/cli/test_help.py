@@ -17,6 +17,7 @@ from smtpraft.cli.parser.helptext import command_help
 from smtpraft.cli.parser.postfix import EQUIVALENTS
 from smtpraft.cli.sendmail import options as sendmail_options
 from smtpraft.config import SETTINGS
+from tests.rig.cluster.commands import words_of
 
 PARSER = build_parser()
 ROOT = read(PARSER)
@@ -36,13 +37,6 @@ def typed(line: str, capsys: pytest.CaptureFixture[str]) -> tuple[object, str, s
     except SystemExit as ended:
         status = ended.code
     return status, *capsys.readouterr()
-
-
-def words_of(example: str) -> list[str]:
-    """Return the arguments that a shell passes to smtpraft."""
-    program, *words = shlex.split(re.split(r" [<>|] ", example.replace("\\\n", ""))[0], comments=True)
-    assert program == "smtpraft"
-    return words
 
 
 def test_every_command_says_what_it_does_and_has_an_example() -> None:

@@ -16,7 +16,6 @@ from smtpraft.cluster import (
     Command,
     CommandFailed,
     Item,
-    MemoryMachine,
     NodeDown,
     NodeId,
     NodeUp,
@@ -25,32 +24,9 @@ from smtpraft.cluster import (
 )
 from smtpraft.cluster.memory import POINT_BYTES, POINT_INTERVAL
 from smtpraft.errors import Fatal
+from tests.rig.parts.names_machine import Names
 
 N1 = NodeId("n1")
-
-
-class Names(MemoryMachine):
-    """Names in the order in which they came, and which nodes work."""
-
-    def __init__(self, path: str) -> None:
-        super().__init__(path)
-        self.names: list[str] = []
-        self.up: list[str] = []
-
-    def command(self, item: Command) -> object:
-        self.names.append(item.data.decode())
-        return len(self.names)
-
-    def node_changed(self, item: NodeUp | NodeDown) -> None:
-        self.up = [node for node in self.up if node != item.node]
-        if isinstance(item, NodeUp):
-            self.up.append(item.node)
-
-    def dump(self) -> bytes:
-        return json.dumps([self.names, self.up]).encode()
-
-    def load(self, state: bytes) -> None:
-        self.names, self.up = json.loads(state)
 
 
 def items(first: int, names: Sequence[str]) -> list[Item]:

@@ -10,7 +10,7 @@ import threading
 import pytest
 
 from smtpraft.delivery import names
-from tests.waiting import until
+from tests.rig.waiting import until
 
 
 async def test_an_address_needs_no_look_up(monkeypatch: pytest.MonkeyPatch) -> None:

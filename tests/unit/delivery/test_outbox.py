@@ -13,7 +13,7 @@ from smtpraft.delivery.outcomes import GATHER_COUNT, UNREPORTED_MAX, Outbox
 from smtpraft.delivery.schedule import Job
 from smtpraft.errors import Stopped
 from smtpraft.spool.types import Outcome, message_id
-from tests.waiting import until
+from tests.rig.waiting import until
 
 pytestmark = pytest.mark.virtual_time
 

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from smtpraft.delivery.destination import DestinationQueue, Item, Job, Ready
 from smtpraft.delivery.routes import DISCARD
 
-from .test_schedule import message
+from .schedules import message
 
 QUEUE = DestinationQueue(DISCARD, connections_max=1, probe_s=60, jitter=lambda: 1.0)
 

@@ -14,7 +14,7 @@ from smtpraft.delivery.routes import NO_ROUTE, MemberRoutes, Routes
 from smtpraft.delivery.schedule import Job, Schedule
 from smtpraft.spool.types import Changes, MessageId, message_id
 
-from .test_schedule import ME, OTHER, World, message, schedule, take
+from .schedules import ME, OTHER, World, message, schedule, take
 
 
 def routes(**hosts: str) -> Routes:

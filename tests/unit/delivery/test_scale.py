@@ -12,7 +12,7 @@ from smtpraft.delivery.routes import Routes
 from smtpraft.delivery.schedule import Schedule
 from smtpraft.spool.types import Changes, number_of
 
-from .test_schedule import ME, answer, message, outcome
+from .schedules import ME, answer, message, outcome
 
 
 def cost(destinations: int, messages: int, loaded_max: int) -> float:

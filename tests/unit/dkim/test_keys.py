@@ -25,9 +25,9 @@ from smtpraft.client import local_node
 from smtpraft.config import ConfigError, DkimKeySettings
 from smtpraft.dkim.keys import load, read_keys
 from smtpraft.node.signing import signer_of
+from tests.rig.dkim import key_pair, verdicts
 
 from . import facts
-from .judges import key_pair, verdicts
 
 WEAK = b"""\
 -----BEGIN RSA PRIVATE KEY-----

@@ -16,9 +16,9 @@ from smtpraft.dkim.keys import load, sign
 from smtpraft.dkim.signer import Signer
 from smtpraft.mail.header import fields
 from smtpraft.node.signing import signer_of
+from tests.rig.dkim import made, verdicts
 
 from . import facts
-from .judges import made, verdicts
 
 TRACE = b"Received: from client ([192.0.2.1])\r\n\tby mx; Thu, 26 Nov 2026 12:00:00 +0000\r\n"
 NOW = 1_798_000_000

@@ -20,9 +20,8 @@ from smtpraft.dkim.canonical import signed_data
 from smtpraft.dkim.keys import load, sign
 from smtpraft.dkim.verifier import DkimResult, examine, verify
 from smtpraft.mail.header import fields
-from tests.vectors import VECTORS, needs_vectors
-
-from .judges import key_pair
+from tests.rig.dkim import key_pair
+from tests.rig.vectors import VECTORS, needs_vectors
 
 NOW_S = 1_800_000_000
 HEADER = b"From: <ann@a.example>\r\nSubject: Lunch\r\n"

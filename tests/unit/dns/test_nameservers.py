@@ -11,8 +11,7 @@ import pytest
 from smtpraft.dns import message, nameservers, resolver
 from smtpraft.dns.nameservers import NameServers
 from smtpraft.dns.resolver import Kind, Resolver
-
-from .server import (
+from tests.rig.servers.dns_table import (
     ASKED_NAME,
     AUTHENTIC,
     AUTHORITATIVE,

@@ -10,9 +10,8 @@ import yaml
 
 from smtpraft.dns import spf
 from smtpraft.dns.resolver import Resolver
-from tests.vectors import VECTORS, needs_vectors
-
-from .server import Zone, serving
+from tests.rig.servers.dns_table import Zone, serving
+from tests.rig.vectors import VECTORS, needs_vectors
 
 
 @pytest.fixture(autouse=True)

@@ -21,7 +21,7 @@ from smtpraft.filters.handlers import HandlerFilter, load_handler
 from smtpraft.filters.interface import ClientFacts
 from smtpraft.node.settings.loading import examine, load
 
-from .test_chain import MESSAGE, Run, Scripted, setting
+from .scripted import MESSAGE, Run, Scripted, setting
 
 DOCS = Path(__file__).parents[3] / "docs"
 EXAMPLES = DOCS / "examples" / "filters"

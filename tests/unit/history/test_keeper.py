@@ -14,9 +14,9 @@ from smtpraft.history import keeper
 from smtpraft.history.keeper import DiskLimits
 from smtpraft.spool.machine import SpoolMachine
 from smtpraft.versions import HISTORY
-from tests.unit.spool.journal import A, Journal
+from tests.rig.parts.spool import A, Journal
 
-from .conftest import Cluster, Member
+from .cluster import Cluster, Member
 
 NO_DISK = 1 << 62
 

@@ -18,9 +18,9 @@ from smtpraft.history.search import ONE_SPELLING, FoundMessage, MailSearch
 from smtpraft.spool import commands, selection
 from smtpraft.spool.selection import MailQuery, address_key
 from smtpraft.spool.types import DsnRequest, Outcome, RecipientState, Result, id_of_number, index_of, number_of
-from tests.unit.spool.journal import A, B, outcomes_command
+from tests.rig.parts.spool import A, B, outcomes_command
 
-from .conftest import Cluster, Member
+from .cluster import Cluster, Member
 
 
 async def steps_of(member: Member, message: str, **wanted: str) -> list[tuple[str, str]]:

@@ -15,7 +15,7 @@ from smtpraft.cluster.network.rpc import Declined
 from smtpraft.limits.exchange import BATCH_BYTES_MAX, CHANGES_MAX, DECLINED_RETRY_S_MAX, LIMITS, PACE_S, RETRY_S_MAX
 from smtpraft.limits.interface import OVER_LIMIT
 from smtpraft.limits.shared import DAY_MS
-from tests.members import QueryMember, QueryNetwork
+from tests.rig.parts.queries import QueryMember, QueryNetwork
 
 from .members import START_MS, Members
 

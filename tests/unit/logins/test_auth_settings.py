@@ -10,9 +10,8 @@ from smtpraft.logins.conversation import LoginResult
 from smtpraft.logins.failed_logins import A_MINUTE
 from smtpraft.logins.node import NodeLogins, parse_users
 from smtpraft.node.settings.loading import examine, load
-
-from .clients import login, plain, scram
-from .conftest import Site
+from tests.rig.parts.records import Site
+from tests.rig.sasl_client import login, plain, scram
 
 ANNA, PASSWORD = "anna@example.org", "correct horse"
 

@@ -8,10 +8,9 @@ import pytest
 
 from smtpraft.logins import bans
 from smtpraft.logins.bans import FIRST_MS, LONGEST_MS, REMEMBERED_MS, Ban, BanError, network_of
-from tests.unit.spool.journal import Single
-from tests.waiting import until
-
-from .conftest import Site
+from tests.rig.parts.records import Site
+from tests.rig.parts.spool import Single
+from tests.rig.waiting import until
 
 GUESSER = "192.0.2.1"
 

@@ -19,9 +19,8 @@ from smtpraft.logins.failed_logins import A_DAY, A_MINUTE, FailedLogins
 from smtpraft.logins.hashing import OPERATOR, Busy, Hashing
 from smtpraft.logins.node import NodeLogins
 from smtpraft.logins.users import UserError
-
-from .clients import login, plain, said_to, scram
-from .conftest import Site
+from tests.rig.parts.records import Site
+from tests.rig.sasl_client import login, plain, said_to, scram
 
 ANNA = "anna@example.org"
 PASSWORD = "correct horse, battery=ß"

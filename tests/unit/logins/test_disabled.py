@@ -6,22 +6,15 @@ import pytest
 
 from smtpraft.config import Config
 from smtpraft.features import Feature
-from smtpraft.logins.conversation import LoginResult, Logins, Step
+from smtpraft.logins.conversation import LoginResult, Step
 from smtpraft.logins.failed_logins import A_MINUTE
 from smtpraft.logins.node import NodeLogins
 from smtpraft.spool import recordclient
 from smtpraft.spool.recordclient import LevelTooLow
-
-from .clients import plain, scram
-from .conftest import Site
+from tests.rig.parts.records import Site
+from tests.rig.sasl_client import is_valid, plain, scram
 
 ANN = "ann@example.org"
-
-
-def is_valid(logins: Logins, step: Step) -> bool | None:
-    found: list[bool | None] = []
-    logins.is_valid(step.user, step.credential, found.append)
-    return found[0]
 
 
 async def test_a_session_from_before_stays_revoked_after_enable(site: Site) -> None:

@@ -19,9 +19,8 @@ from smtpraft.logins.imported_accounts import ImportedAccounts
 from smtpraft.logins.users import UserError, UserExists
 from smtpraft.spool import recordclient
 from smtpraft.spool.records import Space
-
-from .clients import login, plain, scram
-from .conftest import Site
+from tests.rig.parts.records import Site
+from tests.rig.sasl_client import login, plain, scram
 
 ANNA, PASSWORD = "anna@example.org", "grüne Wiese"
 HASHES: Final = (Path(__file__).parents[2] / "data" / "dovecot-hashes.txt").read_text().split()

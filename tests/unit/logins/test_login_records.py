@@ -12,9 +12,8 @@ from smtpraft.logins.conversation import LoginResult
 from smtpraft.logins.failed_logins import FailedLogins
 from smtpraft.logins.users import AppPassword, Person
 from smtpraft.spool.records import Space
-
-from .clients import plain, scram
-from .conftest import Site
+from tests.rig.parts.records import Site
+from tests.rig.sasl_client import plain, scram
 
 LINES = (Path(__file__).parents[2] / "data" / "login_records_v1.txt").read_text().splitlines()
 GOLDEN = {name: bytes.fromhex(data) for name, data in (line.split() for line in LINES if not line.startswith("#"))}

@@ -13,9 +13,8 @@ from smtpraft.logins.cluster import ClusterLogins
 from smtpraft.logins.conversation import LoginResult
 from smtpraft.logins.failed_logins import FailedLogins
 from smtpraft.spool.records import Space
-
-from .clients import login, plain, scram
-from .conftest import Site
+from tests.rig.parts.records import Site
+from tests.rig.sasl_client import login, plain, scram
 
 ANNA, PASSWORD = "anna@example.org", "correct horse"
 MANY, FEWER = 20, 10

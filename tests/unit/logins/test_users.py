@@ -11,8 +11,7 @@ from smtpraft.logins import users as module
 from smtpraft.logins.passwords import app_digest, matches
 from smtpraft.logins.users import Account, AppPassword, Person, UserError, Users, decode_account
 from smtpraft.spool.records import Space
-
-from .conftest import Site
+from tests.rig.parts.records import Site
 
 ANNA = "anna@example.org"
 PASSWORD = "correct horse battery"

@@ -9,7 +9,7 @@ import pytest
 
 from smtpraft.mail import hostdomain
 from smtpraft.mail.hostdomain import host_domain
-from tests.waiting import LIMIT_S
+from tests.rig.waiting import LIMIT_S
 
 
 @pytest.fixture

@@ -8,7 +8,7 @@ import pytest
 
 from smtpraft.config import SmtpSettings
 from smtpraft.node.own_addresses import OwnAddresses
-from tests.internet.namespace import own_network
+from tests.rig.namespace import own_network
 
 NETWORK = (
     "link add near type veth peer name far",

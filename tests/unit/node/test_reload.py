@@ -29,7 +29,7 @@ from smtpraft.node.settings import reload as reloading
 from smtpraft.node.settings.advice import advise
 from smtpraft.node.settings.reload import Prepared, Reloads, compare, prepare
 from smtpraft.node.signing import public_records
-from tests.parity.name_server import NameServer, Zone
+from tests.rig.servers.dns_server import NameServer, Zone
 
 
 def prepared(running: Config, wanted: Config) -> Prepared:

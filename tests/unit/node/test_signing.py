@@ -11,7 +11,7 @@ from smtpraft.dkim.keys import DkimKey
 from smtpraft.node import signing
 from smtpraft.node.signing import DeliverySigner, delivered_form, signer_of
 from smtpraft.runtime.sandbox import InProcess
-from tests.unit.dkim.judges import key_pair, made, verdicts
+from tests.rig.dkim import key_pair, made, verdicts
 
 RSA, RSA_ZONE = made("example.org", "r", "rsa")
 ED25519, ED25519_ZONE = made("example.org", "e", "ed25519")

@@ -11,32 +11,32 @@ from smtpraft.recipients.expansion import REACHED_MAX
 from smtpraft.recipients.mailstore import KnownMailboxes
 from smtpraft.spool.recordclient import Records
 
-from .test_lookup import Store, Town
+from .book import BookRig, Store
 
 
 async def test_an_alias_past_its_limit_is_expanded_once_until_it_changes(
     records: Records, caplog: pytest.LogCaptureFixture
 ) -> None:
-    town = Town(records, Store("smtp"))
-    await town.alias("all@example.org", "many@example.org", "one.more@example.com")
-    await town.alias("many@example.org", *(f"{number}@example.com" for number in range(REACHED_MAX)))
-    assert {town.reached("all@example.org") for _ in range(5)} == {"451 4.3.5"}
-    assert town.may_send_as("1@example.com", "all@example.org") is False
+    rig = BookRig(records, Store("smtp"))
+    await rig.alias("all@example.org", "many@example.org", "one.more@example.com")
+    await rig.alias("many@example.org", *(f"{number}@example.com" for number in range(REACHED_MAX)))
+    assert {rig.reached("all@example.org") for _ in range(5)} == {"451 4.3.5"}
+    assert rig.may_send_as("1@example.com", "all@example.org") is False
     assert caplog.text.count(f"more than {REACHED_MAX} addresses") == 1
-    await town.alias("many@example.org", "1@example.com")
-    assert town.reached("all@example.org") == ("1@example.com", "one.more@example.com")
+    await rig.alias("many@example.org", "1@example.com")
+    assert rig.reached("all@example.org") == ("1@example.com", "one.more@example.com")
 
 
 async def test_expansions_are_cached_up_to_a_size(records: Records, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lookup, "EXPANSIONS_BYTES_MAX", 100_000)
-    town = Town(records, Store("smtp"))
+    rig = BookRig(records, Store("smtp"))
     targets = tuple(f"{number:0200}@example.com" for number in range(100))
-    await town.alias("many@example.org", *targets)
+    await rig.alias("many@example.org", *targets)
     for number in range(10):
-        await town.alias(f"{number}@example.org", "many@example.org")
+        await rig.alias(f"{number}@example.org", "many@example.org")
     for number in range(10):
-        assert town.reached(f"{number}@example.org") == targets
-        assert 1 <= len(town.book._reached) <= 3
+        assert rig.reached(f"{number}@example.org") == targets
+        assert 1 <= len(rig.book._reached) <= 3
 
 
 @pytest.mark.parametrize("letter", ["a", "\N{DESERET SMALL LETTER LONG I}"])

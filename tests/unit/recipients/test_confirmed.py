@@ -20,10 +20,10 @@ from smtpraft.spool import records as table
 from smtpraft.spool.client import SpoolClient
 from smtpraft.spool.recordclient import Records
 from smtpraft.spool.types import Changes
-from tests.unit.spool.journal import Bench
+from tests.rig.parts.records import Node
+from tests.rig.parts.spool import Bench
 
-from .conftest import Node
-from .test_lookup import Store
+from .book import Store
 
 SALES, ANNA, BERT = "sales@example.org", "anna@example.org", "bert@example.org"
 

@@ -7,8 +7,8 @@ import pytest
 from smtpraft.recipients.expansion import ADDRESS_BYTES_MAX, REACHED_MAX
 from smtpraft.recipients.result import RecipientAnswer
 from smtpraft.spool.types import Envelope
-from tests.unit.smtp.peer import Peer
-from tests.unit.smtp.people import ANN, People
+from tests.rig.parts.people import ANN, People
+from tests.rig.parts.session import Peer
 
 
 async def accepted(*recipients: str) -> tuple[Envelope, bytes]:

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 
 import msgspec
 import pytest
 
 from smtpraft.config import Config, SmtpSettings
 from smtpraft.features import Feature
-from smtpraft.mail.mailboxstate import MailboxState
 from smtpraft.recipients.lookup import AddressBook
 from smtpraft.recipients.result import RecipientAnswer, forwarded
 from smtpraft.recipients.secret import ClusterKey
@@ -18,204 +16,140 @@ from smtpraft.spool import recordclient
 from smtpraft.spool.recordclient import Records
 from smtpraft.spool.records import Space
 from smtpraft.spool.types import Forwarded
-
-STRANGER = "stranger@far.example"
-NOW = 1_800_000_000_000
-
-
-class Store:
-    """A mail store that is what a test says: `kept` by what, `known` to whom; None: it is down."""
-
-    def __init__(self, kept: str = "lmtp", known: tuple[str, ...] | None = ()) -> None:
-        self.kept = kept
-        self.known = known
-        self.refused: dict[str, MailboxState] = {}
-        self.asked: list[str] = []
-
-    def ask_lacks_smtputf8(self, sender: str, addresses: object, answered: Callable[[bool], None]) -> None:
-        answered(False)
-
-    def route_kind(self, domain: str) -> str:
-        return self.kept
-
-    def ask(self, address: str, answered: Callable[[MailboxState], None]) -> None:
-        self.asked.append(address)
-        if self.known is None:
-            answered(MailboxState.UNKNOWN)
-        else:
-            answered(self.refused.get(address, MailboxState.EXISTS if address in self.known else MailboxState.MISSING))
-
-
-class Town:
-    """An address book with its records."""
-
-    def __init__(self, records: Records, store: Store, **settings: str) -> None:
-        self.records = records
-        self.store = store
-        smtp = SmtpSettings(hostname="mx.example.org", local_domains=["example.org", "example.com"], **settings)  # type: ignore[arg-type]
-        self.config = Config(smtp=smtp)
-        self.now_s = 0.0
-        self.book = AddressBook(self.config, records=records, store=store, now_ms=lambda: NOW, clock=lambda: self.now_s)
-
-    async def alias(self, name: str, *targets: str) -> None:
-        await self.book.aliases.put(name, targets)
-
-    async def user(self, *names: str) -> None:
-        for name in names:
-            await self.records.write(Space.USERS, name, b"")
-
-    def found(self, address: str, sender: str = STRANGER) -> RecipientAnswer:
-        found: list[RecipientAnswer] = []
-        asked = len(self.store.asked)
-        is_itself = self.book.is_plain_mailbox(address)  # so each row of this file checks the short answer too
-        self.book.find(address, sender, found.append)
-        assert len(found) == 1
-        if is_itself:
-            assert (found[0], len(self.store.asked)) == (RecipientAnswer(addresses=(address,)), asked)
-        return found[0]
-
-    def reached(self, address: str) -> tuple[str, ...] | str:
-        found = self.found(address)
-        return found.refusal[:9] or found.addresses
-
-    def may_send_as(self, user: str, address: str) -> bool | None:
-        found: list[bool | None] = []
-        self.book.may_send_as(user, address, found.append)
-        assert len(found) == 1
-        return found[0]
+from tests.unit.recipients.book import NOW, STRANGER, BookRig, Store
 
 
 @pytest.mark.parametrize("kept", ["lmtp", "maildir", "smtp", "relay", "discard", ""])
 def test_where_nothing_is_known_everybody_exists(records: Records, kept: str) -> None:
     """As in the first release: no store is asked."""
-    town = Town(records, Store(kept, None))
+    rig = BookRig(records, Store(kept, None))
     for address in ("anybody@example.org", "Any+body@mx.example.org", "postmaster@example.org"):
-        assert town.found(address) == RecipientAnswer(addresses=(address,))
-    assert town.found("postmaster") == RecipientAnswer(addresses=("postmaster@mx.example.org",))
-    assert town.store.asked == []
+        assert rig.found(address) == RecipientAnswer(addresses=(address,))
+    assert rig.found("postmaster") == RecipientAnswer(addresses=("postmaster@mx.example.org",))
+    assert rig.store.asked == []
 
 
 async def test_a_store_is_asked_once_somebody_is_known(records: Records) -> None:
-    town = Town(records, Store("lmtp", ("anna@example.org", "bert@example.org")))
-    assert town.reached("carl@example.org") == ("carl@example.org",)
-    await town.alias("sales@example.org", "anna@example.org", "bert+sales@example.org")
-    assert town.reached("Anna@example.org") == "550 5.1.1"  # to the store in this test, `Anna` is another
-    assert town.reached("bert@example.org") == ("bert@example.org",)
-    assert town.reached("carl@example.org") == "550 5.1.1"
-    assert town.reached("SALES@Example.org") == ("anna@example.org", "bert+sales@example.org")
-    assert town.reached("sales+eu@example.org") == ("anna@example.org", "bert+sales@example.org")
-    assert town.reached("bert+eu@example.org") == ("bert@example.org",)  # for this store knows no tags
+    rig = BookRig(records, Store("lmtp", ("anna@example.org", "bert@example.org")))
+    assert rig.reached("carl@example.org") == ("carl@example.org",)
+    await rig.alias("sales@example.org", "anna@example.org", "bert+sales@example.org")
+    assert rig.reached("Anna@example.org") == "550 5.1.1"  # to the store in this test, `Anna` is another
+    assert rig.reached("bert@example.org") == ("bert@example.org",)
+    assert rig.reached("carl@example.org") == "550 5.1.1"
+    assert rig.reached("SALES@Example.org") == ("anna@example.org", "bert+sales@example.org")
+    assert rig.reached("sales+eu@example.org") == ("anna@example.org", "bert+sales@example.org")
+    assert rig.reached("bert+eu@example.org") == ("bert@example.org",)  # for this store knows no tags
 
 
 @pytest.mark.parametrize(("setting", "reply"), [("known", "550 5.1.1"), ("any", ("carl@example.org",))])
 def test_the_setting_decides(records: Records, setting: str, reply: str | tuple[str, ...]) -> None:
-    assert Town(records, Store("lmtp"), recipients=setting).reached("carl@example.org") == reply
+    assert BookRig(records, Store("lmtp"), recipients=setting).reached("carl@example.org") == reply
 
 
 async def test_while_the_store_is_down_known_people_get_their_mail(records: Records) -> None:
-    town = Town(records, Store("lmtp", ("anna@example.org",)), recipients="known")
-    await town.user("bert@example.org")
-    assert town.reached("anna@example.org") == ("anna@example.org",)
-    assert town.reached("carl@example.org") == "550 5.1.1"
-    town.store.known = None
-    assert town.reached("anna@example.org") == ("anna@example.org",)
-    assert town.reached("bert+x@example.org") == ("bert+x@example.org",)
-    assert town.reached("carl@example.org") == "550 5.1.1"  # remembered, too
-    assert town.reached("dora@example.org") == "450 4.2.1"
-    assert town.found("dora@example.org").addresses == ("dora@example.org",)  # from a printer it is taken
-    assert town.reached("abuse@example.org") == ("abuse@example.org",)
+    rig = BookRig(records, Store("lmtp", ("anna@example.org",)), recipients="known")
+    await rig.user("bert@example.org")
+    assert rig.reached("anna@example.org") == ("anna@example.org",)
+    assert rig.reached("carl@example.org") == "550 5.1.1"
+    rig.store.known = None
+    assert rig.reached("anna@example.org") == ("anna@example.org",)
+    assert rig.reached("bert+x@example.org") == ("bert+x@example.org",)
+    assert rig.reached("carl@example.org") == "550 5.1.1"  # remembered, too
+    assert rig.reached("dora@example.org") == "450 4.2.1"
+    assert rig.found("dora@example.org").addresses == ("dora@example.org",)  # from a printer it is taken
+    assert rig.reached("abuse@example.org") == ("abuse@example.org",)
 
 
 async def test_maildirs_are_those_of_the_users_once_there_is_one(records: Records) -> None:
-    town = Town(records, Store("maildir"))
-    await town.alias("sales@example.org", "anna@example.org")
-    assert town.reached("carl@example.org") == ("carl@example.org",)  # an alias is no list of people
-    await town.user("anna@example.org")
-    assert town.reached("Anna@example.org") == ("Anna@example.org",)
-    assert town.reached("Anna+x@example.org") == ("anna@example.org",)  # `anna+x` would be a mailbox that nobody reads
-    assert town.reached("carl@example.org") == "550 5.1.1"
-    assert town.reached("carl@example.com") == ("carl@example.com",)  # another domain
+    rig = BookRig(records, Store("maildir"))
+    await rig.alias("sales@example.org", "anna@example.org")
+    assert rig.reached("carl@example.org") == ("carl@example.org",)  # an alias is no list of people
+    await rig.user("anna@example.org")
+    assert rig.reached("Anna@example.org") == ("Anna@example.org",)
+    assert rig.reached("Anna+x@example.org") == ("anna@example.org",)  # `anna+x` would be a mailbox that nobody reads
+    assert rig.reached("carl@example.org") == "550 5.1.1"
+    assert rig.reached("carl@example.com") == ("carl@example.com",)  # another domain
 
 
 async def test_a_tag_of_a_target_is_for_a_store_that_reads_it(records: Records) -> None:
-    town = Town(records, Store("maildir"))
-    await town.alias("sales@example.org", "anna+sales@example.org", "Anna+s@example.org", "carl+s@example.com")
-    assert town.reached("sales@example.org") == ("anna+sales@example.org", "Anna+s@example.org", "carl+s@example.com")
-    await town.user("anna@example.org")
-    assert town.reached("sales@example.org") == ("anna@example.org", "carl+s@example.com")
+    rig = BookRig(records, Store("maildir"))
+    await rig.alias("sales@example.org", "anna+sales@example.org", "Anna+s@example.org", "carl+s@example.com")
+    assert rig.reached("sales@example.org") == ("anna+sales@example.org", "Anna+s@example.org", "carl+s@example.com")
+    await rig.user("anna@example.org")
+    assert rig.reached("sales@example.org") == ("anna@example.org", "carl+s@example.com")
 
 
 async def test_mail_that_could_only_wait_here_waits_outside(records: Records) -> None:
     """A forgotten route is no reason to return mail, nor to keep a stranger's for a forged sender."""
-    town = Town(records, Store(""))
-    assert town.reached("carl@example.com") == ("carl@example.com",)
-    await town.alias("info@example.org", "anna@example.org")
-    assert town.reached("carl@example.com") == "451 4.3.5"
-    assert town.reached("postmaster@example.com") == ("postmaster@example.com",)
-    assert town.reached("carl@mx.example.org") == "550 5.1.1"  # nobody has asked for mail there
-    assert town.reached("postmaster@mx.example.org") == ("postmaster@mx.example.org",)
+    rig = BookRig(records, Store(""))
+    assert rig.reached("carl@example.com") == ("carl@example.com",)
+    await rig.alias("info@example.org", "anna@example.org")
+    assert rig.reached("carl@example.com") == "451 4.3.5"
+    assert rig.reached("postmaster@example.com") == ("postmaster@example.com",)
+    assert rig.reached("carl@mx.example.org") == "550 5.1.1"  # nobody has asked for mail there
+    assert rig.reached("postmaster@mx.example.org") == ("postmaster@mx.example.org",)
 
 
 async def test_a_domain_of_aliases_has_nobody_else(records: Records) -> None:
-    town = Town(records, Store(""))
-    assert town.reached("carl@example.com") == ("carl@example.com",)
-    await town.alias("info@example.com", "anna@far.example")
-    assert town.found("info@example.com", "") == RecipientAnswer(addresses=("anna@far.example",))
-    assert town.reached("carl@example.com") == "550 5.1.1"
+    rig = BookRig(records, Store(""))
+    assert rig.reached("carl@example.com") == ("carl@example.com",)
+    await rig.alias("info@example.com", "anna@far.example")
+    assert rig.found("info@example.com", "") == RecipientAnswer(addresses=("anna@far.example",))
+    assert rig.reached("carl@example.com") == "550 5.1.1"
 
 
 async def test_a_login_for_a_printer_hides_nobody_behind_another_server(records: Records) -> None:
-    town = Town(records, Store("smtp"))
-    await town.user("printer@example.org")
-    assert town.reached("carl@example.org") == ("carl@example.org",)
+    rig = BookRig(records, Store("smtp"))
+    await rig.user("printer@example.org")
+    assert rig.reached("carl@example.org") == ("carl@example.org",)
 
 
 async def test_a_catch_all_takes_what_is_nobody_elses(records: Records) -> None:
-    town = Town(records, Store("lmtp", ("anna@example.org", "bert@example.org")), recipients="any")
-    await town.alias("@example.org", "anna@example.org")
-    await town.alias("sales@example.org", "bert@example.org")
-    assert town.reached("carl@example.org") == ("anna@example.org",)
-    assert town.reached("bert@example.org") == ("bert@example.org",)
-    assert town.reached("sales@example.org") == ("bert@example.org",)
-    assert town.reached("carl@example.com") == ("carl@example.com",)
-    town.store.known = None
-    assert town.reached("dora@example.org") == "450 4.2.1"  # she may have a mailbox
+    rig = BookRig(records, Store("lmtp", ("anna@example.org", "bert@example.org")), recipients="any")
+    await rig.alias("@example.org", "anna@example.org")
+    await rig.alias("sales@example.org", "bert@example.org")
+    assert rig.reached("carl@example.org") == ("anna@example.org",)
+    assert rig.reached("bert@example.org") == ("bert@example.org",)
+    assert rig.reached("sales@example.org") == ("bert@example.org",)
+    assert rig.reached("carl@example.com") == ("carl@example.com",)
+    rig.store.known = None
+    assert rig.reached("dora@example.org") == "450 4.2.1"  # she may have a mailbox
 
 
 async def test_postmaster_and_abuse_are_always_there(records: Records) -> None:
     store = Store("lmtp", ("abuse@example.org", "anna@example.org", "bert@example.org", "root@example.com"))
-    town = Town(records, store, recipients="known", postmaster="root@example.com")
-    assert town.reached("Postmaster@example.org") == ("root@example.com",)
-    assert town.reached("abuse@example.org") == ("abuse@example.org",)
-    assert town.reached("postmaster") == ("root@example.com",)
-    await town.alias("root@example.com", "anna@example.org")
-    assert town.reached("postmaster@example.org") == ("anna@example.org",)
-    await town.alias("postmaster@example.org", "bert@example.org")
-    assert town.reached("postmaster@example.org") == ("bert@example.org",)
+    rig = BookRig(records, store, recipients="known", postmaster="root@example.com")
+    assert rig.reached("Postmaster@example.org") == ("root@example.com",)
+    assert rig.reached("abuse@example.org") == ("abuse@example.org",)
+    assert rig.reached("postmaster") == ("root@example.com",)
+    await rig.alias("root@example.com", "anna@example.org")
+    assert rig.reached("postmaster@example.org") == ("anna@example.org",)
+    await rig.alias("postmaster@example.org", "bert@example.org")
+    assert rig.reached("postmaster@example.org") == ("bert@example.org",)
 
 
 def test_mail_is_not_taken_for_a_postmaster_whose_mailbox_is_gone(records: Records) -> None:
-    town = Town(records, Store(), recipients="known", postmaster="gone@example.org")
+    rig = BookRig(records, Store(), recipients="known", postmaster="gone@example.org")
     for address in ("postmaster", "postmaster@example.org", "abuse@example.com"):
-        assert town.reached(address) == "451 4.3.5"
-        assert town.found(address).addresses == ("gone@example.org",)  # for our own clients
+        assert rig.reached(address) == "451 4.3.5"
+        assert rig.found(address).addresses == ("gone@example.org",)  # for our own clients
 
 
 async def test_an_alias_may_name_a_postmaster_that_has_no_mailbox(records: Records) -> None:
     store = Store(known=("anna@example.org", "bert@example.org", "abuse@example.org"))
-    town = Town(records, store, postmaster="admins@example.org")
-    await town.alias("admins@example.org", "anna@example.org")
-    await town.alias("root@example.org", "postmaster@example.org", "abuse@example.org", "bert@example.org")
-    assert town.reached("root@example.org") == ("anna@example.org", "abuse@example.org", "bert@example.org")
-    await town.alias("@example.com", "postmaster@example.com")  # each leads to the other
-    assert town.reached("anybody@example.com") == "550 5.1.1"
+    rig = BookRig(records, store, postmaster="admins@example.org")
+    await rig.alias("admins@example.org", "anna@example.org")
+    await rig.alias("root@example.org", "postmaster@example.org", "abuse@example.org", "bert@example.org")
+    assert rig.reached("root@example.org") == ("anna@example.org", "abuse@example.org", "bert@example.org")
+    await rig.alias("@example.com", "postmaster@example.com")  # each leads to the other
+    assert rig.reached("anybody@example.com") == "550 5.1.1"
 
 
 async def test_the_postmaster_of_a_domain_without_mailboxes_is_the_one_that_the_settings_name(records: Records) -> None:
-    town = Town(records, Store(""), recipients="known", postmaster="root@elsewhere.example")
+    rig = BookRig(records, Store(""), recipients="known", postmaster="root@elsewhere.example")
     for address in ("postmaster@example.org", "abuse@example.org", "postmaster"):
         answer: asyncio.Future[RecipientAnswer] = asyncio.get_running_loop().create_future()
-        town.book.find(address, STRANGER, answer.set_result)
+        rig.book.find(address, STRANGER, answer.set_result)
         assert (await answer).addresses == ("root@elsewhere.example",)
 
 
@@ -226,50 +160,50 @@ async def test_the_first_domain_with_a_route_has_the_postmaster(records: Records
         def route_kind(self, domain: str) -> str:
             return "" if domain == "mx.example.org" else "lmtp"
 
-    town = Town(records, Routed(known=("anna@example.org",)), recipients="known")
+    rig = BookRig(records, Routed(known=("anna@example.org",)), recipients="known")
     everywhere = "postmaster", "postmaster@mx.example.org", "abuse@example.org", "Postmaster@example.com"
     for address in ("postmaster@example.org", *everywhere):
-        assert town.reached(address) == "451 4.3.5"
-    assert town.found("postmaster").addresses == ("postmaster@example.org",)  # for clients of our own
-    inhabited = Town(records, Routed(known=("postmaster@example.org",)), recipients="known")
+        assert rig.reached(address) == "451 4.3.5"
+    assert rig.found("postmaster").addresses == ("postmaster@example.org",)  # for clients of our own
+    inhabited = BookRig(records, Routed(known=("postmaster@example.org",)), recipients="known")
     for address in everywhere:
         assert inhabited.reached(address) == ("postmaster@example.org",)
-    await town.alias("postmaster@example.org", "anna@example.org")
+    await rig.alias("postmaster@example.org", "anna@example.org")
     for address in everywhere:
-        assert town.reached(address) == ("anna@example.org",)
+        assert rig.reached(address) == ("anna@example.org",)
 
 
 async def test_an_alias_that_leads_nowhere_is_the_operators_to_mend(records: Records) -> None:
-    town = Town(records, Store(known=("b@example.org",)))
-    await town.alias("a@example.org", "b@example.org")
-    assert town.reached("a@example.org") == ("b@example.org",)
-    await town.alias("b@example.org", "a@example.org", "c@example.org")
-    await town.alias("c@example.org", "d@example.org")
+    rig = BookRig(records, Store(known=("b@example.org",)))
+    await rig.alias("a@example.org", "b@example.org")
+    assert rig.reached("a@example.org") == ("b@example.org",)
+    await rig.alias("b@example.org", "a@example.org", "c@example.org")
+    await rig.alias("c@example.org", "d@example.org")
     # `put` refuses to close the loop, but an older release or a concurrent change on another node can.
     await records.write(Space.ALIASES, "c@example.org", msgspec.msgpack.encode(["c@example.org", ["a@example.org"]]))
-    assert town.reached("a@example.org") == "451 4.3.5"
+    assert rig.reached("a@example.org") == "451 4.3.5"
 
 
 async def test_mail_that_leaves_has_a_sender_of_ours_and_its_notifications_come_back(records: Records) -> None:
-    town = Town(records, Store("lmtp", ("anna@example.org",)))
-    await town.alias("shop@example.com", "anna@example.org", "shop@elsewhere.example")
-    await town.alias("team@example.com", "anna@example.org")
+    rig = BookRig(records, Store("lmtp", ("anna@example.org",)))
+    await rig.alias("shop@example.com", "anna@example.org", "shop@elsewhere.example")
+    await rig.alias("team@example.com", "anna@example.org")
     found: asyncio.Future[RecipientAnswer] = asyncio.get_running_loop().create_future()
-    town.book.find("Shop@Example.com", STRANGER, found.set_result)  # the first one makes the key
+    rig.book.find("Shop@Example.com", STRANGER, found.set_result)  # the first one makes the key
     first = await found
     assert first.addresses == ("anna@example.org", "shop@elsewhere.example")
     assert first.sender.startswith("SRS0=")
     assert first.sender.endswith("=far.example=stranger@example.com")
-    assert town.found("shop@example.com") == first
-    assert town.found(first.sender, "") == RecipientAnswer(addresses=(STRANGER,))
-    probe = town.found(first.sender, "verifier@elsewhere.example")
+    assert rig.found("shop@example.com") == first
+    assert rig.found(first.sender, "") == RecipientAnswer(addresses=(STRANGER,))
+    probe = rig.found(first.sender, "verifier@elsewhere.example")
     assert (probe.refusal, probe.addresses) == ("", (STRANGER,))
     assert probe.sender.endswith("=elsewhere.example=verifier@example.com")
     for sender in ("", "anna@example.org"):
-        assert town.found("shop@example.com", sender).sender == ""
-    assert town.found("team@example.com").sender == ""
-    assert town.reached("SRS0=AAAAAAAA=AA=far.example=victim@example.org") == "550 5.1.1"
-    other = AddressBook(town.config, records=records, store=town.store, now_ms=lambda: NOW + 22 * 86_400_000)
+        assert rig.found("shop@example.com", sender).sender == ""
+    assert rig.found("team@example.com").sender == ""
+    assert rig.reached("SRS0=AAAAAAAA=AA=far.example=victim@example.org") == "550 5.1.1"
+    other = AddressBook(rig.config, records=records, store=rig.store, now_ms=lambda: NOW + 22 * 86_400_000)
     late: list[RecipientAnswer] = []
     other.find(first.sender, "", late.append)
     assert late[0].refusal[:9] == "550 5.1.1"
@@ -279,12 +213,12 @@ async def test_mail_leaves_as_it_is_only_while_an_older_release_takes_part(
     records: Records, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Without a majority there can be no key for now, and the sender is to come again."""
-    town = Town(records, Store("lmtp"))
-    await town.alias("shop@example.com", "shop@elsewhere.example")
+    rig = BookRig(records, Store("lmtp"))
+    await rig.alias("shop@example.com", "shop@elsewhere.example")
 
     async def found() -> RecipientAnswer:
         answer: asyncio.Future[RecipientAnswer] = asyncio.get_running_loop().create_future()
-        town.book.find("shop@example.com", STRANGER, answer.set_result)
+        rig.book.find("shop@example.com", STRANGER, answer.set_result)
         return await answer
 
     records._node.refuse = 1  # type: ignore[attr-defined]
@@ -297,12 +231,12 @@ async def test_mail_leaves_as_it_is_only_while_an_older_release_takes_part(
 
 
 async def test_who_may_send_as_whom(records: Records) -> None:
-    town = Town(records, Store("lmtp", ("dora@example.com",)))
-    await town.user("anna@example.org", "bert@example.org")
-    await town.alias("sales@example.org", "team@example.org", "x@far.example")
-    await town.alias("team@example.org", "anna+team@example.org")
-    await town.alias("@example.com", "anna@example.org")
-    await town.alias("info@example.com", "bert@example.org")
+    rig = BookRig(records, Store("lmtp", ("dora@example.com",)))
+    await rig.user("anna@example.org", "bert@example.org")
+    await rig.alias("sales@example.org", "team@example.org", "x@far.example")
+    await rig.alias("team@example.org", "anna+team@example.org")
+    await rig.alias("@example.com", "anna@example.org")
+    await rig.alias("info@example.com", "bert@example.org")
     anna = {
         "anna@example.org": True,
         "ANNA+any@example.org": True,
@@ -317,27 +251,27 @@ async def test_who_may_send_as_whom(records: Records) -> None:
         "anna@far.example": False,
         "x@far.example": False,
     }
-    assert {address: town.may_send_as("Anna@example.org", address) for address in anna} == anna
-    assert not town.may_send_as("bert@example.org", "sales@example.org")
-    assert town.may_send_as("bert@example.org", "info@example.com")
+    assert {address: rig.may_send_as("Anna@example.org", address) for address in anna} == anna
+    assert not rig.may_send_as("bert@example.org", "sales@example.org")
+    assert rig.may_send_as("bert@example.org", "info@example.com")
 
 
 async def test_a_tagged_address_that_is_an_account_or_alias_is_not_the_untagged_users(records: Records) -> None:
-    town = Town(records, Store("lmtp"))
-    await town.user("anna@example.org", "anna+shop@example.org", "bert@example.org")
-    await town.alias("anna+list@example.org", "bert@example.org")
-    await town.alias("orders@example.org", "anna+shop@example.org")
+    rig = BookRig(records, Store("lmtp"))
+    await rig.user("anna@example.org", "anna+shop@example.org", "bert@example.org")
+    await rig.alias("anna+list@example.org", "bert@example.org")
+    await rig.alias("orders@example.org", "anna+shop@example.org")
     for address in ("anna+shop@example.org", "anna+list@example.org", "orders@example.org"):
-        assert town.may_send_as("anna@example.org", address) is False
-    assert town.may_send_as("anna+shop@example.org", "orders@example.org")
-    assert town.may_send_as("anna+shop@example.org", "anna@example.org") is False
+        assert rig.may_send_as("anna@example.org", address) is False
+    assert rig.may_send_as("anna+shop@example.org", "orders@example.org")
+    assert rig.may_send_as("anna+shop@example.org", "anna@example.org") is False
 
 
 async def test_a_grant_covers_an_address_with_its_tags_or_exactly_one_domain(records: Records) -> None:
-    town = Town(records, Store("lmtp"))
-    await town.user("help+vip@example.org")
+    rig = BookRig(records, Store("lmtp"))
+    await rig.user("help+vip@example.org")
     for address in ("help@example.org", "@news.example"):
-        await town.book.grants.grant("anna@example.org", address)
+        await rig.book.grants.grant("anna@example.org", address)
     anna = {
         "Help@example.org": True,
         "help+42@example.org": True,
@@ -345,20 +279,20 @@ async def test_a_grant_covers_an_address_with_its_tags_or_exactly_one_domain(rec
         "help+vip@example.org": False,
         "anybody@sub.news.example": False,
     }
-    assert {address: town.may_send_as("anna@example.org", address) for address in anna} == anna
-    assert town.may_send_as("bert@example.org", "help@example.org") is False
-    await town.book.grants.revoke("anna@example.org", "help@example.org")
-    assert town.may_send_as("anna@example.org", "help@example.org") is False
+    assert {address: rig.may_send_as("anna@example.org", address) for address in anna} == anna
+    assert rig.may_send_as("bert@example.org", "help@example.org") is False
+    await rig.book.grants.revoke("anna@example.org", "help@example.org")
+    assert rig.may_send_as("anna@example.org", "help@example.org") is False
 
 
 async def test_settings_are_followed(records: Records) -> None:
-    town = Town(records, Store("lmtp"), recipients="any")
-    await town.alias("info@example.com", "anna@example.org")
-    assert town.found("info@example.com").sender == ""
+    rig = BookRig(records, Store("lmtp"), recipients="any")
+    await rig.alias("info@example.com", "anna@example.org")
+    assert rig.found("info@example.com").sender == ""
     smtp = SmtpSettings(hostname="mx.example.org", local_domains=["example.com"], recipients="known")
-    town.book.reload(Config(smtp=smtp))
-    assert not town.book.serves("example.org")
-    assert town.reached("carl@example.com") == "550 5.1.1"
+    rig.book.reload(Config(smtp=smtp))
+    assert not rig.book.serves("example.org")
+    assert rig.reached("carl@example.com") == "550 5.1.1"
 
 
 def test_an_envelope_names_those_who_are_elsewhere() -> None:
@@ -383,17 +317,17 @@ async def test_nodes_that_need_the_key_at_once_have_the_same(records: Records) -
 @pytest.mark.parametrize("setting", ["auto", "known", "any"])
 @pytest.mark.parametrize("kept", ["lmtp", "maildir", "smtp", "relay", "discard", ""])
 async def test_a_plain_mailbox_is_found_as_itself(records: Records, kept: str, setting: str) -> None:
-    """The front of a session takes such an address without `find`. `Town.found` compares the two."""
-    town = Town(records, Store(kept, ("anna@example.org", "carl@example.org")), recipients=setting)
+    """The front of a session takes such an address without `find`. `BookRig.found` compares the two."""
+    rig = BookRig(records, Store(kept, ("anna@example.org", "carl@example.org")), recipients=setting)
     names = ("anna", "Anna", "anna+x", "carl", "dora", "sales", "sales+x", "postmaster", "abuse")
     addresses = [f"{name}@{domain}" for name in names for domain in ("example.org", "Example.com", "mx.example.org")]
     for step in range(4):
         if step == 1:
-            await town.user("anna@example.org")
+            await rig.user("anna@example.org")
         elif step > 1:
-            await town.alias("sales@example.org" if step == 2 else "@example.com", "anna@example.org")
+            await rig.alias("sales@example.org" if step == 2 else "@example.com", "anna@example.org")
         for address in 2 * addresses:
-            town.found(address)
-    assert town.book.is_plain_mailbox("anna@example.org")
-    assert not town.book.is_plain_mailbox("sales@example.org")
-    assert not town.book.is_plain_mailbox("dora@example.com")
+            rig.found(address)
+    assert rig.book.is_plain_mailbox("anna@example.org")
+    assert not rig.book.is_plain_mailbox("sales@example.org")
+    assert not rig.book.is_plain_mailbox("dora@example.com")

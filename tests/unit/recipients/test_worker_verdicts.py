@@ -17,9 +17,9 @@ from smtpraft.runtime.frames import HEAD
 from smtpraft.runtime.link import OpenCalls
 from smtpraft.smtp import People
 from smtpraft.spool.recordclient import Records
-from tests.unit.smtp import people
+from tests.rig.parts import people
 
-from .test_lookup import STRANGER, Store, Town
+from .book import STRANGER, BookRig, Store
 
 ANNA, BERT, SALES = "anna@example.org", "bert@example.org", "sales@example.org"
 STATE = NodeState(ready=True, full=False, term=1, log_level="info", log_format="text")
@@ -50,12 +50,12 @@ class Pair:
 
     def __init__(self, records: Records, generation: Generation) -> None:
         self.store = Store(known=(ANNA, BERT))
-        self.town = Town(records, self.store, recipients="known")
+        self.rig = BookRig(records, self.store, recipients="known")
         self.logins = people.People()
         self.now_s = 0.0
         self.requests, self.responses = Wire(), Wire()
-        self.town.book.subscribe(generation.advance)
-        self.node = Responder(People(self.logins, self.town.book, subscribe=self.town.book.subscribe), self.responses)
+        self.rig.book.subscribe(generation.advance)
+        self.node = Responder(People(self.logins, self.rig.book, subscribe=self.rig.book.subscribe), self.responses)
         cache = VerdictCache(Generation(generation.fd), lambda: self.now_s)
         self.worker = NodePeople(self.requests, lambda: STATE, cache)
 
@@ -89,7 +89,7 @@ async def test_a_mailbox_is_asked_for_once_and_until_it_becomes_an_alias(pair: P
     assert not pair.worker.is_plain_mailbox(ANNA)
     assert [pair.find(ANNA), pair.find(ANNA)] == [((ANNA,), "node"), ((ANNA,), "cache")]
     assert pair.worker.is_plain_mailbox(ANNA)
-    await pair.town.alias(ANNA, BERT)
+    await pair.rig.alias(ANNA, BERT)
     assert not pair.worker.is_plain_mailbox(ANNA)
     assert [pair.find(ANNA), pair.find(ANNA)] == [((BERT,), "node")] * 2
 
@@ -102,7 +102,7 @@ async def test_a_refusal_is_never_cached(pair: Pair) -> None:
 async def test_a_mailbox_that_the_store_no_longer_has_is_refused(pair: Pair) -> None:
     pair.find(ANNA)
     pair.store.known = (BERT,)
-    pair.town.book.recheck(ANNA)
+    pair.rig.book.recheck(ANNA)
     assert pair.find(ANNA) == ("550", "node")
 
 
@@ -114,28 +114,28 @@ async def test_mail_for_nobody_does_not_empty_the_cache(pair: Pair) -> None:
 
 async def test_a_reload_empties_the_cache(pair: Pair) -> None:
     pair.find(ANNA)
-    pair.town.book.reload(pair.town.config)
+    pair.rig.book.reload(pair.rig.config)
     assert pair.find(ANNA) == ((ANNA,), "node")
 
 
 async def test_a_response_that_a_change_has_overtaken_is_not_cached(pair: Pair) -> None:
     pair.worker.find(ANNA, STRANGER, lambda answer: None)
     pair.requests.deliver(pair.node.take)
-    await pair.town.alias(ANNA, BERT)
+    await pair.rig.alias(ANNA, BERT)
     pair.responses.deliver(pair.worker.take)
     assert pair.find(ANNA) == ((BERT,), "node")
 
 
 async def test_a_grant_is_cached_for_its_user_until_it_is_revoked(pair: Pair) -> None:
-    await pair.town.book.grants.grant(ANNA, SALES)
+    await pair.rig.book.grants.grant(ANNA, SALES)
     assert [pair.may_send_as(SALES), pair.may_send_as(SALES)] == [(True, "node"), (True, "cache")]
     assert pair.ask(pair.worker.may_send_as, BERT, SALES) == (False, "node")
-    await pair.town.book.grants.revoke(ANNA, SALES)
+    await pair.rig.book.grants.revoke(ANNA, SALES)
     assert pair.may_send_as(SALES) == (False, "node")
 
 
 async def test_a_sender_address_that_a_new_mailbox_would_take_away_is_not_cached(pair: Pair) -> None:
-    await pair.town.alias("@example.org", ANNA)
+    await pair.rig.alias("@example.org", ANNA)
     assert [pair.may_send_as(SALES), pair.may_send_as(SALES)] == [(True, "node")] * 2
 
 
@@ -144,7 +144,7 @@ async def test_a_login_is_cached_for_its_password_until_an_account_changes(pair:
     assert [pair.ask(*login), pair.ask(*login)] == [(True, "node"), (True, "cache")]
     assert pair.ask(*login[:2], b"another") == (False, "node")
     pair.logins.revoked = True
-    await pair.town.user(people.FULL.user)
+    await pair.rig.user(people.FULL.user)
     assert pair.ask(*login) == (False, "node")
 
 

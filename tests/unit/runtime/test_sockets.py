@@ -13,7 +13,7 @@ import pytest
 import uvloop
 
 from smtpraft.runtime import sockets
-from tests.waiting import until
+from tests.rig.waiting import until
 
 LOOPS: Final = {"uvloop": uvloop.new_event_loop, "asyncio": asyncio.new_event_loop}
 BIG: Final = bytes(range(256)) * 64 * 1024  # 16 MiB, more than any kernel takes at once

@@ -11,9 +11,8 @@ import pytest
 
 from smtpraft.config import ENGINE_FAST, ENGINES
 from smtpraft.smtp import COMPILED, server
-
-from .halves import plain_modules
-from .peer import Peer
+from tests.rig.parts.halves import plain_modules
+from tests.rig.parts.session import Peer
 
 PLAIN = f"{ENGINE_FAST}, plain"
 NO_FRONT = f"{ENGINE_FAST}, without its front"

@@ -2,38 +2,22 @@
 
 from __future__ import annotations
 
-import base64
 import logging
-from typing import Any
 
 import pytest
 
 from smtpraft.recipients.result import RecipientAnswer
 from smtpraft.spool.types import Envelope
-
-from .peer import Peer, codes
-from .people import ANN, PASSWORD, People
+from tests.rig.parts.people import ANN, PASSWORD, People
+from tests.rig.parts.session import Peer, codes
+from tests.unit.smtp.logins import FROM_ANN, PLAIN, b64, met
 
 pytestmark = pytest.mark.usefixtures("engine")
-
-
-def b64(text: bytes) -> bytes:
-    return base64.b64encode(text)
-
-
-PLAIN = b"AUTH PLAIN " + b64(b"\0" + ANN.encode() + b"\0" + PASSWORD) + b"\r\n"
-FROM_ANN = f"MAIL FROM:<{ANN}>\r\n".encode()
 
 
 @pytest.fixture(params=[False, True], ids=["at once", "later"])
 def people(request: pytest.FixtureRequest) -> People:
     return People(request.param)
-
-
-async def met(people: People, **settings: Any) -> Peer:
-    peer = Peer(people=people, submission=True, **settings)
-    assert b"250-AUTH PLAIN LOGIN\r\n" in await peer.say(b"EHLO client.test\r\n")
-    return peer
 
 
 async def test_who_has_logged_in_sends_to_anybody(people: People, caplog: pytest.LogCaptureFixture) -> None:

@@ -10,8 +10,7 @@ from hypothesis import given, seed, settings
 from hypothesis import strategies as st
 
 from smtpraft.smtp.chunks import Chunks
-
-from .peer import MAIL, RCPT, Peer, codes
+from tests.rig.parts.session import MAIL, RCPT, Peer, codes
 
 pytestmark = pytest.mark.usefixtures("engine")
 

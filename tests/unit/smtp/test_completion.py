@@ -9,8 +9,7 @@ import pytest
 
 from smtpraft.mail.mending import mended
 from smtpraft.smtp.completion import FIELDS_BYTES_MAX, Completion, inserted
-
-from .peer import Peer
+from tests.rig.parts.session import Peer
 
 pytestmark = pytest.mark.usefixtures("engine")
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import itertools
-import re
 import tracemalloc
 from types import ModuleType
 
@@ -12,6 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from smtpraft.smtp.scan.faults import BareOctet
+from tests.unit.smtp.reference import Result, loose_reference
 
 # What other servers were found to take for the end of a message; none of them is.
 FALSE_ENDINGS = [
@@ -28,8 +28,6 @@ FALSE_ENDINGS = [
     b"\r\r\n.",
     b"\r\n.\r\r\n",
 ]
-
-Result = tuple[str, bytes, bytes]
 
 
 def read(scan: ModuleType, chunks: list[bytes], size_max_bytes: int = 1 << 20, *, loose: bool = False) -> Result:
@@ -63,24 +61,6 @@ def reference(data: bytes, size_max_bytes: int = 1 << 20) -> Result:
         content += line[1:] if line.startswith(b".") else line
         line.clear()
     return "incomplete", b"", b""
-
-
-def loose_reference(data: bytes) -> Result:
-    """The same of a client that may end lines with LF: the end first, then line by line."""
-    before, end, rest = (b"\r\n" + data).partition(b"\r\n.\r\n")
-    if b"\0" in before:
-        return "bare", b"", b""
-    if not end:
-        return "incomplete", b"", b""
-    content = bytearray()
-    after_crlf = True
-    for line in (before + b"\r\n")[2:].split(b"\n")[:-1]:
-        text = line.rstrip(b"\r")
-        if after_crlf or text.startswith(b".."):
-            text = text.removeprefix(b".")
-        content += re.sub(rb"\r+", b" ", text) + b"\r\n"
-        after_crlf = line.endswith(b"\r")
-    return "complete", bytes(content), rest
 
 
 def chunked(data: bytes, cuts: list[int]) -> list[bytes]:

@@ -13,9 +13,9 @@ from hypothesis import assume, example, given
 from hypothesis import strategies as st
 
 from smtpraft.smtp.session import ERRORS_MAX
+from tests.rig.parts.session import MAIL, RCPT, Peer, codes
 
-from .peer import MAIL, RCPT, Peer, codes
-from .test_content import loose_reference
+from .reference import loose_reference
 
 pytestmark = pytest.mark.usefixtures("engine")
 

@@ -7,9 +7,8 @@ import pytest
 from smtpraft.recipients.result import RecipientAnswer
 from smtpraft.spool.commands import encode_accept
 from smtpraft.spool.types import CHUNK_BYTES, DsnRequest
-
-from .peer import MAIL, Peer, codes
-from .people import People
+from tests.rig.parts.people import People
+from tests.rig.parts.session import MAIL, Peer, codes
 
 pytestmark = pytest.mark.usefixtures("engine")
 

@@ -10,8 +10,7 @@ import pytest
 
 from smtpraft.smtp import checks, handler
 from smtpraft.smtp.filters import PASS, STAGE_S, Filter
-
-from .peer import MAIL, RCPT, Peer, codes
+from tests.rig.parts.session import MAIL, RCPT, Peer, codes
 
 pytestmark = [pytest.mark.usefixtures("engine"), pytest.mark.virtual_time]
 

@@ -16,10 +16,9 @@ from smtpraft.recipients.result import RecipientAnswer
 from smtpraft.smtp import SmtpServer, checks
 from smtpraft.smtp.filters import PASS, Filter
 from smtpraft.smtp.state import Client, Transaction
+from tests.rig.parts.people import ANN, PASSWORD, People
+from tests.rig.parts.session import Peer, codes
 from tests.unit.limits.members import Members
-
-from .peer import Peer, codes
-from .people import ANN, PASSWORD, People
 
 pytestmark = pytest.mark.usefixtures("engine")
 

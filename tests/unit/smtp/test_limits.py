@@ -23,8 +23,7 @@ from smtpraft.smtp.session import (
     OVERDUE_COMMIT_S,
     RECIPIENTS_REFUSED_MAX,
 )
-
-from .peer import MAIL, RCPT, Peer, codes
+from tests.rig.parts.session import MAIL, RCPT, Peer, codes
 
 pytestmark = [pytest.mark.usefixtures("engine"), pytest.mark.virtual_time]
 

@@ -7,9 +7,8 @@ import pytest
 
 from smtpraft.recipients.result import RecipientAnswer
 from smtpraft.smtp.policy import MemberDomains, Terms
-
-from .peer import MAIL, RCPT, Peer, codes
-from .people import People
+from tests.rig.parts.people import People
+from tests.rig.parts.session import MAIL, RCPT, Peer, codes
 
 pytestmark = pytest.mark.usefixtures("engine")
 

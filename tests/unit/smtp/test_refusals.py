@@ -11,8 +11,7 @@ import pytest
 from smtpraft.errors import NotReplicated
 from smtpraft.features import Feature
 from smtpraft.history.refusals import RefusedMail
-
-from .peer import Peer, codes
+from tests.rig.parts.session import Peer, codes
 
 pytestmark = [pytest.mark.usefixtures("engine"), pytest.mark.virtual_time]
 

@@ -9,11 +9,11 @@ import pytest
 
 from smtpraft.node.signing import signer_of
 from smtpraft.smtp.authors import WARN_AGAIN_S, Authorship, AuthorWarnings
-from tests.unit.dkim.test_signer import made
+from tests.rig.dkim import made
+from tests.rig.parts.people import ANN, People
+from tests.rig.parts.session import Peer, codes
 
-from .peer import Peer, codes
-from .people import ANN, People
-from .test_auth import PLAIN, met
+from .logins import PLAIN, met
 
 pytestmark = pytest.mark.usefixtures("engine")
 

@@ -8,8 +8,7 @@ import pytest
 
 from smtpraft.errors import NotReplicated, OutcomeUnknown, Stopped
 from smtpraft.spool.types import Envelope
-
-from .peer import MAIL, RCPT, Peer, codes
+from tests.rig.parts.session import MAIL, RCPT, Peer, codes
 
 pytestmark = pytest.mark.usefixtures("engine")
 

@@ -11,10 +11,9 @@ from smtpraft.config import SmtpSettings
 from smtpraft.errors import NotReplicated
 from smtpraft.node.signing import signer_of
 from smtpraft.smtp.session import OVERDUE_COMMIT_S
-from tests.unit.dkim.judges import made, verdicts
-from tests.waiting import until
-
-from .peer import MAIL, Peer, codes
+from tests.rig.dkim import made, verdicts
+from tests.rig.parts.session import MAIL, Peer, codes
+from tests.rig.waiting import until
 
 pytestmark = pytest.mark.usefixtures("engine")
 

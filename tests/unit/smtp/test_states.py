@@ -14,11 +14,11 @@ from smtpraft.smtp import server
 from smtpraft.smtp.connection import MEMORY_WAIT_S
 from smtpraft.smtp.memory import Loan
 from smtpraft.smtp.state import TRANSITIONS, SessionState
+from tests.rig.parts.halves import plain_modules
+from tests.rig.parts.people import ANN, People
+from tests.rig.parts.session import MAIL, RCPT, Peer
 
-from .halves import plain_modules
-from .peer import MAIL, RCPT, Peer
-from .people import ANN, People
-from .test_auth import FROM_ANN, PLAIN
+from .logins import FROM_ANN, PLAIN
 
 pytestmark = pytest.mark.virtual_time
 

@@ -13,9 +13,8 @@ from smtpraft.recipients.result import RecipientAnswer
 from smtpraft.runtime.metering import metered
 from smtpraft.runtime.turns import PASS_S, TURN_S, LoopBudget
 from smtpraft.smtp.connection import QUEUED_READ_BYTES
-
-from .peer import MAIL, FakeTransport, Peer, codes
-from .people import People
+from tests.rig.parts.people import People
+from tests.rig.parts.session import MAIL, FakeTransport, Peer, codes
 
 LOOK_UP_S = 1.25 * TURN_S
 LOOK_UPS_PER_PASS = round(PASS_S / LOOK_UP_S)

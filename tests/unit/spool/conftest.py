@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from .journal import Bench
+from tests.rig.parts.spool import Bench
 
 
 @pytest.fixture

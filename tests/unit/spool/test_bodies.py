@@ -22,8 +22,7 @@ from smtpraft.spool.types import (
     message_id,
     number_of,
 )
-
-from .journal import ENVELOPE, START_MS, TWO, A, B, Bench
+from tests.rig.parts.spool import ENVELOPE, START_MS, TWO, A, B, Bench
 
 
 def chunk(bench: Bench, upload: int, number: int, body: bytes) -> object:

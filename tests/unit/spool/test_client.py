@@ -30,9 +30,8 @@ from smtpraft.spool.types import (
     message_id,
     number_of,
 )
-from tests.waiting import until
-
-from .journal import ENVELOPE, TWO, A, B, Bench, Single
+from tests.rig.parts.spool import ENVELOPE, TWO, A, B, Bench, Single
+from tests.rig.waiting import until
 
 pytestmark = pytest.mark.virtual_time
 

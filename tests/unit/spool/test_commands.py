@@ -23,8 +23,7 @@ from smtpraft.spool.types import (
     failed,
     message_id,
 )
-
-from .journal import Bench, outcomes_command
+from tests.rig.parts.spool import Bench, outcomes_command
 
 GOLDEN = [Path(__file__).parents[2] / "data" / f"spool_commands_v{version}.txt" for version in (1, 2, 3, 4)]
 

@@ -31,8 +31,7 @@ from smtpraft.spool.types import (
     number_of,
 )
 from smtpraft.types import NodeId
-
-from .journal import NULL_SENDER, TWO, A, B, Bench, C, outcomes_command, recounted, replay, tables
+from tests.rig.parts.spool import NULL_SENDER, TWO, A, B, Bench, C, outcomes_command, recounted, replay, tables
 
 NODES = (A, B, C)
 ENVELOPES = (

@@ -13,9 +13,8 @@ from smtpraft.spool.client import SpoolClient
 from smtpraft.spool.machine import SpoolMachine
 from smtpraft.spool.records import Space
 from smtpraft.spool.types import MessageId, MessageInfo
-from tests.waiting import until
-
-from .journal import ENVELOPE, A, Bench, Single, replay, tables
+from tests.rig.parts.spool import ENVELOPE, A, Bench, Single, replay, tables
+from tests.rig.waiting import until
 
 ANN, BOB = (replace(ENVELOPE, auth=login) for login in ("ann@example.org", "bob@example.org"))
 DISABLE, ENABLE = (commands.encode_record(Space.DISABLED, ANN.auth, value) for value in (b"\x01", b""))

@@ -41,8 +41,7 @@ from smtpraft.spool.types import (
 )
 from smtpraft.spool.types import Result as Attempt
 from smtpraft.types import NodeId
-
-from .journal import START_MS, A, B, C, outcomes_command, tables
+from tests.rig.parts.spool import START_MS, A, B, C, outcomes_command, tables
 
 pytestmark = pytest.mark.skipif(not spool_machine.COMPILED, reason="the fast path is disabled or not built")
 

@@ -12,8 +12,7 @@ from smtpraft.spool import queue
 from smtpraft.spool.commands import encode_accept
 from smtpraft.spool.machine import SpoolMachine
 from smtpraft.spool.types import Forwarded, deferred, delivered, failed
-
-from .journal import TWO, B, Bench, replay, tables
+from tests.rig.parts.spool import TWO, B, Bench, replay, tables
 
 FORWARDED = msgspec.structs.replace(TWO, forwarded=Forwarded("SRS0=M=D=example.org=alice@example.com", (1,)))
 

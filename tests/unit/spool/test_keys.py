@@ -25,8 +25,7 @@ from smtpraft.spool.keyvalues import (
 )
 from smtpraft.spool.machine import SpoolMachine
 from smtpraft.spool.types import MessageInfo
-
-from .journal import A, B, Bench, Journal, Single, replay, tables
+from tests.rig.parts.spool import A, B, Bench, Journal, Single, replay, tables
 
 
 @pytest.fixture

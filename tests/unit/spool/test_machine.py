@@ -27,8 +27,7 @@ from smtpraft.spool.types import (
     number_of,
 )
 from smtpraft.types import NodeId
-
-from .journal import ENVELOPE, NULL_SENDER, START_MS, TWO, A, B, Bench, C, recounted
+from tests.rig.parts.spool import ENVELOPE, NULL_SENDER, START_MS, TWO, A, B, Bench, C, recounted
 
 BOUNCE = b"Subject: it came back\r\n\r\nsorry\r\n"
 

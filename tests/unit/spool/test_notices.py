@@ -11,8 +11,7 @@ import pytest
 from smtpraft.spool import commands, queue
 from smtpraft.spool.errors import SpoolDamaged
 from smtpraft.spool.types import DsnRequest, MessageId, Outcome, deferred, delivered, failed
-
-from .journal import ENVELOPE, NULL_SENDER, TWO, Bench, outcomes_command
+from tests.rig.parts.spool import ENVELOPE, NULL_SENDER, TWO, Bench, outcomes_command
 
 DSN = DsnRequest("HDRS", "QQ314159", (("SUCCESS", "rfc822;bob@example.net"), ("NEVER", "")))
 NOTICE = b"Subject: told\r\n\r\n"

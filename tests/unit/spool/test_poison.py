@@ -8,7 +8,7 @@ import pytest
 
 from smtpraft.spool import commands
 from smtpraft.spool.types import MessageId, number_of
-from tests.unit.spool.journal import A, B, Bench
+from tests.rig.parts.spool import A, B, Bench
 
 
 def hold_poison(bench: Bench, message: MessageId, *, node=A, epoch: int | None = None) -> object:

@@ -13,8 +13,7 @@ import pytest
 from smtpraft.spool import commands
 from smtpraft.spool.database import checkpointer
 from smtpraft.spool.machine import SpoolMachine
-
-from .journal import ENVELOPE, A, Bench, replay, tables
+from tests.rig.parts.spool import ENVELOPE, A, Bench, replay, tables
 
 
 class PowerVFS(apsw.VFS):

@@ -15,9 +15,8 @@ from smtpraft.spool import commands, quarantine
 from smtpraft.spool.client import SpoolClient, SubmissionCall, encode_message
 from smtpraft.spool.journal import EXPIRED, JournalBatch
 from smtpraft.spool.types import CHUNK_BYTES, Changes, DsnRequest, MessageId, MessageInfo, deferred, number_of
-from tests.waiting import until
-
-from .journal import ENVELOPE, TWO, A, B, Bench, Single
+from tests.rig.parts.spool import ENVELOPE, TWO, A, B, Bench, Single
+from tests.rig.waiting import until
 
 pytestmark = pytest.mark.virtual_time
 

@@ -18,8 +18,7 @@ from smtpraft.spool.keyvalues import KeyConflict
 from smtpraft.spool.machine import SpoolMachine
 from smtpraft.spool.recordclient import LevelTooLow, Records
 from smtpraft.spool.records import Space, SpaceFull
-
-from .journal import B, Bench, Single, replay, tables
+from tests.rig.parts.spool import B, Bench, Single, replay, tables
 
 pytestmark = pytest.mark.virtual_time
 

@@ -16,8 +16,7 @@ from smtpraft.spool.database.scrub import START, Place
 from smtpraft.spool.errors import SpoolDamaged, SpoolUnusable
 from smtpraft.spool.machine import SpoolMachine
 from smtpraft.spool.types import BodyPart, Envelope, RecipientState, number_of
-
-from .journal import A, B, Bench, replay
+from tests.rig.parts.spool import A, B, Bench, replay
 
 PLACES = 80
 PAGE = 4096

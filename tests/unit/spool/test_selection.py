@@ -10,8 +10,7 @@ from smtpraft.mail.mailbox import is_same_mailbox
 from smtpraft.spool import SpoolClient, selection
 from smtpraft.spool.selection import MailQuery, address_key, login_key, network_key
 from smtpraft.spool.types import NUMBER_END, DsnRequest, Envelope, delivered, number_of
-
-from .journal import Bench, Single
+from tests.rig.parts.spool import Bench, Single
 
 ADDRESSES = (
     "Ann@Example.org",

@@ -17,8 +17,7 @@ from smtpraft.spool.database.reader import Reader
 from smtpraft.spool.database.store import CorruptRow
 from smtpraft.spool.machine import SpoolMachine
 from smtpraft.spool.types import Changes, Recipient, delivered, number_of
-
-from .journal import A, B, Bench, Single, tables
+from tests.rig.parts.spool import A, B, Bench, Single, tables
 
 
 def installed(bench: Bench, path: Path, tmp_path: Path, node: str = "other") -> SpoolMachine:

@@ -15,7 +15,7 @@ from smtpraft.storage import Disk, HardState, RealDisk, Wal, WalFailed, unwritte
 from smtpraft.storage.disk import RealFile
 from smtpraft.storage.segments.spares import SparePool
 from smtpraft.storage.simdisk import DiskOperation, PowerLoss, SimulatedDisk
-from tests.waiting import until_blocking
+from tests.rig.waiting import until_blocking
 
 # ----------------------------------------------------------------------------------------------------------- both disks
 

@@ -24,7 +24,7 @@ from smtpraft.storage import HardState, RealDisk, Wal, WalCorrupt, WalFailed, Wa
 from smtpraft.storage.fastwriter import COMPILED, CompiledWalWriter
 from smtpraft.storage.hard_state_copy import BEHIND_MAX, SLOT_BYTES, decode_promise
 from smtpraft.storage.wal import BATCH_HEADER_BYTES
-from tests.waiting import until
+from tests.rig.waiting import until
 
 CLUSTER = b"0123456789abcdef"
 SEGMENT_BYTES = 64 * 1024

@@ -13,7 +13,7 @@ from smtpraft.errors import Stopped
 from smtpraft.fastlog import ENTRY_NORMAL, Compacted, Log, Unavailable
 from smtpraft.storage import HardState, Recovery, Wal, WalCorrupt, WalFailed, WalForeign, WalFull
 from smtpraft.storage.simdisk import DiskOperation, PowerCut, PowerLoss, SimulatedDisk
-from tests.waiting import until_blocking
+from tests.rig.waiting import until_blocking
 
 CLUSTER = b"0123456789abcdef"
 SEGMENT_BYTES = 64 * 1024

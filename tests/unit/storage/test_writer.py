@@ -15,7 +15,7 @@ from smtpraft.fastlog import ENTRY_NORMAL, Log
 from smtpraft.storage import HardState, Wal, WalFailed, WalWriter
 from smtpraft.storage.simdisk import DiskOperation, PowerLoss, SimulatedDisk
 from smtpraft.storage.stats import WalStats
-from tests.waiting import until_blocking
+from tests.rig.waiting import until_blocking
 
 CLUSTER = b"0123456789abcdef"
 WAIT_S = 10

@@ -9,7 +9,7 @@ import pytest
 
 from smtpraft.cli.checks.filters import filter_findings
 from smtpraft.config import Config, FilterSettings, SmtpSettings
-from tests.integration.milter.scripted import HANG_UP, ScriptedMilter, say
+from tests.rig.servers.milter import HANG_UP, ScriptedMilter, say
 
 HANDLER = """
 class Handler:

@@ -13,8 +13,8 @@ import pytest
 from smtpraft.cli.checks.envelopes import LMTP_PROBES_MAX, KnownAddresses, envelopes
 from smtpraft.cli.checks.servers import route_findings
 from smtpraft.config import Config, DeliverySettings, RouteSettings, SmtpSettings
-from tests.integration.certificates import Authority, context
-from tests.integration.sinks import DISCONNECT, OK, Rule, Sink
+from tests.rig.certificates import Authority, context
+from tests.rig.servers.smtp_server import DISCONNECT, OK, Rule, Sink
 
 ANN, BOB, CARL = "ann@example.org", "bob@example.org", "carl@example.net"
 NO_USER = "550 5.1.1 User doesn't exist"

@@ -17,8 +17,8 @@ from smtpraft.cli.checks.members import compared_clocks, compared_settings, trou
 from smtpraft.cli.checks.servers import route_findings
 from smtpraft.client import local_node
 from smtpraft.config import AuthSettings, Config, DeliverySettings, RouteSettings
-from tests.integration.certificates import Authority, context
-from tests.integration.sinks import Sink
+from tests.rig.certificates import Authority, context
+from tests.rig.servers.smtp_server import Sink
 
 
 def findings(capsys: pytest.CaptureFixture[str], *options: str) -> tuple[int, list[str]]:

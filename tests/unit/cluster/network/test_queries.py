@@ -13,7 +13,7 @@ from smtpraft.cluster.network import pages
 from smtpraft.cluster.network.pages import KEPT_MAX, KEPT_S, PAGE_BYTES, KeptAnswers, Page, read_pages
 from smtpraft.cluster.network.rpc import ANSWER_BYTES_MAX, PAGE_OPERATION, TOO_LONG, Declined
 from smtpraft.types import NodeId
-from tests.members import QueryMember, QueryNetwork, always
+from tests.rig.parts.queries import QueryMember, QueryNetwork, always
 
 B = NodeId("b")
 TEXT = Query("text", NoArguments, str, timeout_s=5)

@@ -16,7 +16,7 @@ from smtpraft.dkim import author
 from smtpraft.dkim.canonical import relaxed_text
 from smtpraft.mail import lineends, mending
 from smtpraft.mail.header import SECTION_LINES_MAX
-from tests.fuzz.growth import peak_bytes
+from tests.rig.growth import peak_bytes
 
 SEVEN_BIT = ContentLimits(eight_bit=True, utf8_header=True)
 MULTIPART = b"Content-Type: multipart/mixed; boundary=b\r\n\r\n"

@@ -9,7 +9,7 @@ import pytest
 
 from smtpraft.filters.interface import PASSED, ClientFacts, Decision, Ruling
 from smtpraft.filters.senders import Blocklists, blocklists
-from tests.unit.dns.server import Zone, serving
+from tests.rig.servers.dns_table import Zone, serving
 
 ZONE = "secretkey.bl.lists.example"
 LISTED = {"A": ["127.0.0.2"]}

@@ -4,42 +4,21 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Mapping, Sequence
 from typing import Any
 
 import pytest
 
-from smtpraft.dkim.signer import Signer, drafts
 from smtpraft.dns.resolver import Found, Kind
 from smtpraft.filters.interface import PASSED, ClientFacts, FilteredMail, FilterSession
 from smtpraft.filters.senders import SenderChecks, SenderResults, checks
 from smtpraft.mail.header import fields
-from tests.unit.dkim.judges import key_pair, made
-from tests.unit.dns.server import Zone, serving
-from tests.vectors import VECTORS, needs_vectors
+from tests.rig.dkim import Names, key_of, message_of, policy
+from tests.rig.servers.dns_table import Zone, serving
+from tests.rig.vectors import VECTORS, needs_vectors
 
 CLIENT = ClientFacts("192.0.2.1", helo="mail.shop.example")
 ALLOWS = {"TXT": ["v=spf1 ip4:192.0.2.1 -all"]}
 SERVFAIL = {"*": "SERVFAIL"}
-
-Names = Mapping[str, Mapping[str, Sequence[str]]]
-
-
-def message_of(author: str = "news@shop.example", *signers: str) -> bytes:
-    """Return a message, signed by each domain of `signers`."""
-    message = f"From: {author}\r\nSubject: Offers\r\n\r\nText\r\n".encode()
-    for domain in signers:
-        signer = Signer([made(domain, "s", "ed25519")[0]], lambda blocks: blocks)
-        message = signer.completed(drafts(signer.key_names, [message], 0)[0]) + message
-    return message
-
-
-def key_of(domain: str) -> Names:
-    return {f"s._domainkey.{domain}": {"TXT": [key_pair("ed25519")[1].decode()]}}
-
-
-def policy(domain: str, tags: str) -> Names:
-    return {f"_dmarc.{domain}": {"TXT": [f"v=DMARC1; {tags}"]}}
 
 
 async def checked(

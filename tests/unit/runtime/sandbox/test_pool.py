@@ -14,8 +14,8 @@ import pytest
 
 from smtpraft.runtime.sandbox import ForkServer, InProcess, ProcessSandbox, StepFailed, child, pool
 from smtpraft.runtime.sandbox.pool import CHILDREN_MAX
-from tests.unit.runtime.sandbox import steps
-from tests.waiting import until, until_blocking
+from tests.rig import sandbox_steps as steps
+from tests.rig.waiting import until, until_blocking
 
 
 @pytest.fixture(scope="module")
@@ -145,7 +145,7 @@ async def test_a_step_waits_while_no_child_can_be_started(sandbox, forks, monkey
 
 def test_a_program_that_is_killed_leaves_no_process_and_no_socket() -> None:
     with socket.create_server(("127.0.0.1", 0)) as inherited:
-        command = [sys.executable, "-c", "from tests.unit.runtime.sandbox import steps; steps.program()"]
+        command = [sys.executable, "-c", "from tests.rig.sandbox_steps import program; program()"]
         root = Path(__file__).parents[4]
         with subprocess.Popen(command, stdout=subprocess.PIPE, pass_fds=[inherited.fileno()], cwd=root) as program:
             pids = [int(pid) for pid in program.stdout.readline().split()]

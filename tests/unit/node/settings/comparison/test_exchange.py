@@ -18,10 +18,10 @@ from smtpraft.node.settings.comparison.profile import Packed
 from smtpraft.node.settings.comparison.queries import PROFILE
 from smtpraft.smtp.policy import Terms
 from smtpraft.types import NodeId
-from tests.members import QueryMember, QueryNetwork
-from tests.waiting import until
+from tests.rig.parts.queries import QueryMember, QueryNetwork
+from tests.rig.waiting import until
 
-from .test_profile import packed
+from .profiles import packed
 
 A, B, C = NAMES = tuple(map(NodeId, "abc"))
 

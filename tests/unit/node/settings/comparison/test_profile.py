@@ -2,26 +2,18 @@
 
 from __future__ import annotations
 
-import tomllib
 import zlib
-from collections.abc import Sequence
 
-import msgspec
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
-from smtpraft.config import SETTINGS, Config
-from smtpraft.delivery.routes import Routes
+from smtpraft.config import SETTINGS
 from smtpraft.dkim.keys import DkimKey
 from smtpraft.node.settings.comparison.differences import differences
-from smtpraft.node.settings.comparison.profile import Packed, Profile, profile_of, unpack
+from smtpraft.node.settings.comparison.profile import Packed, Profile, unpack
 from smtpraft.types import NodeId
-
-
-def packed(toml: str = "", keys: Sequence[DkimKey] = ()) -> Packed:
-    config = msgspec.convert(tomllib.loads(toml), Config)
-    return profile_of(config, Routes(config.delivery.routes), keys)
+from tests.unit.node.settings.comparison.profiles import packed
 
 
 def texts(*profiles: Profile) -> list[str]:

@@ -1,0 +1,386 @@
+"""A cluster that people log in to, and strangers knock at: accounts, aliases, and clients that judge each reply.
+
+    node         mx port: aliases of people.example, nothing else      submissions port: people with a password
+    Person       logs in over TLS and sends; the journal has what was promised
+    Stranger     tries what must never work, and what must never be refused for good
+
+Who is let in wrongly, or refused for good wrongly, is a line in `Accounts.wrongs`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import contextlib
+import itertools
+import ssl
+import time
+from collections import Counter
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from pathlib import Path
+from typing import Final, Self
+
+from smtpraft.client.api import ApiClient
+from smtpraft.config import CertificateSettings
+from smtpraft.demo.book import ID_FIELD, AttemptOutcome
+from smtpraft.demo.nodes import DemoNode
+from tests.rig.certificates import Shop
+from tests.rig.cluster.nodes import Stage
+from tests.rig.smtp_client import outcome_of
+from tests.rig.waiting import until
+
+HOME: Final = "people.example"
+PASSWORD: Final = "the right password"
+TARGETS: Final = ("one@demo.example", "two@demo.example")
+TEAM: Final = f"team@{HOME}"
+POSTMASTER: Final = "postmaster@demo.example"
+REPLY_S: Final = 30.0
+AGAIN_S: Final = 0.03  # a node that starts is to be met in its first moments
+
+
+class Accounts:
+    """The accounts of a running cluster: the users `people`, and the alias `TEAM` for `TARGETS`."""
+
+    def __init__(self, stage: Stage, shop: Shop, people: int) -> None:
+        self.stage = stage
+        self.people = [f"p{number}@{HOME}" for number in range(people)]
+        self.tls = shop.client()
+        self.tls.check_hostname = False
+        self.known: set[str] = set()
+        """Users and aliases that are there: whoever asks now must not be refused for good."""
+        self.gone: set[str] = set()
+        """Users and aliases that are there no more: whoever asks now must not be let in."""
+        self.wrongs: list[str] = []
+        self.replies: Counter[str] = Counter()
+        """What strangers heard, by what they tried and the first digit; `-`: the connection ended."""
+        self._ports = dict(zip((node.id for node in stage.cluster.nodes), stage.cluster.spare_ports, strict=False))
+
+    def submissions_port(self, node: DemoNode) -> int:
+        """Return where people log in."""
+        return self._ports[node.id]
+
+    async def change(self, node: DemoNode, what: str, **body: object) -> None:
+        """Have an operator POST to `/v1/<what>` at `node`."""
+        ask = ApiClient([], timeout_s=30.0).ask
+        answer = await asyncio.to_thread(ask, f"127.0.0.1:{node.admin_port}", "POST", f"/v1/{what}", dict(body))
+        assert answer.status == 200, f"{node.id} {what} {body}: {answer.status} {answer.error()}"
+
+    async def add_user(self, node: DemoNode, name: str) -> None:
+        await self.change(node, "users/add", name=name, password=PASSWORD)
+        self.known.add(name)
+
+    async def delete_user(self, node: DemoNode, name: str) -> None:
+        self.known.discard(name)
+        await self.change(node, "users/delete", name=name)
+        self.gone.add(name)
+
+    async def add_alias(self, node: DemoNode, name: str) -> None:
+        await self.change(node, "aliases/put", name=name, targets=list(TARGETS))
+        self.known.add(name)
+
+    async def delete_alias(self, node: DemoNode, name: str) -> None:
+        self.known.discard(name)
+        await self.change(node, "aliases/delete", name=name)
+        for other in self.stage.cluster.running:  # mail is taken for an old alias until a node hears of the change
+            await self.stage.cluster.ask(other, "/v1/aliases")
+        self.gone.add(name)
+
+    def check(self) -> None:
+        """Fail if anybody was let in, or refused for good, who should not have been."""
+        assert not self.wrongs, f"{len(self.wrongs)}\n  " + "\n  ".join(self.wrongs[:10])
+
+
+def furnish(node: DemoNode, port: int, files: CertificateSettings) -> None:
+    """Give a node, which does not run, a certificate, `port` for people, and a domain."""
+    path = node.directory / "smtpraft.toml"
+    listen = f'listen = ["127.0.0.1:{node.smtp_port}"]'
+    text = path.read_text()
+    assert listen in text
+    text = text.replace('domain = "*"', 'domain = "demo.example"').replace(
+        listen,
+        f'listen = ["mx=127.0.0.1:{node.smtp_port}", "submissions=127.0.0.1:{port}"]\n'
+        f'local_domains = ["{HOME}"]\nrelay_networks = ["127.0.0.1/32"]\nproxy_protocol = ["127.0.9.0/24"]\n'
+        f'postmaster = "{POSTMASTER}"',
+    )
+    path.write_text(f'{text}\n[tls]\ncert_file = "{files.cert_file}"\nkey_file = "{files.key_file}"\n')
+
+
+@contextlib.asynccontextmanager
+async def open_accounts(directory: Path, *, people: int = 0, **settings: str) -> AsyncIterator[Accounts]:
+    """Return a cluster whose users and aliases were added at node 1."""
+    shop = Shop(directory)
+    async with Stage(directory, start=False, settings=settings) as stage:
+        accounts = Accounts(stage, shop, people)
+        files = shop.files(HOME)
+        for node in stage.cluster.nodes:
+            furnish(node, accounts.submissions_port(node), files)
+        await stage.cluster.start()
+        first = stage.cluster.nodes[0]
+        await asyncio.gather(*(accounts.add_user(first, name) for name in accounts.people))
+        await accounts.add_alias(first, TEAM)
+        yield accounts
+
+
+class Line:
+    """One SMTP session from an address of its own; `say` returns the last line of a reply, "" if the server left."""
+
+    def __init__(self, host: str, port: int, tls: ssl.SSLContext | None = None, *, proxied: str = "") -> None:
+        """`proxied`: the client for whom a load balancer connects."""
+        self._where = port, tls
+        self._host = "127.0.9.1" if proxied else host
+        self._proxied = proxied
+
+    async def __aenter__(self) -> Self:
+        port, tls = self._where
+        async with asyncio.timeout(REPLY_S):
+            self.reader, self.writer = await asyncio.open_connection(
+                "127.0.0.1", port, local_addr=(self._host, 0), ssl=None if self._proxied else tls
+            )
+            if self._proxied:
+                self.writer.write(f"PROXY TCP4 {self._proxied} 127.0.0.1 999 {port}\r\n".encode())
+                if tls is not None:
+                    await self.writer.start_tls(tls)
+        self.heard: list[str] = []
+        """The lines of the last reply."""
+        greeting = await self.reply()
+        self.greeting = greeting
+        if greeting.startswith("2"):
+            await self.say("EHLO client.demo.example")
+        self.offers = {line[4:].partition(" ")[0] for line in self.heard[1:]}
+        """What the server knows, by its answer to EHLO."""
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        self.writer.close()
+
+    def write(self, data: bytes) -> None:
+        """Send `data`.
+
+        Raises:
+            ConnectionError: the server has left.
+        """
+        try:
+            self.writer.write(data)
+        except RuntimeError as error:  # uvloop's word for it
+            raise ConnectionResetError(str(error)) from None
+
+    async def say(self, line: str) -> str:
+        self.write(line.encode() + b"\r\n")
+        return await self.reply()
+
+    async def reply(self) -> str:
+        self.heard.clear()
+        async with asyncio.timeout(REPLY_S):
+            try:
+                while True:
+                    line = await self.reader.readuntil(b"\r\n")
+                    self.heard.append(line.decode().rstrip())
+                    if line[3:4] != b"-":
+                        return self.heard[-1]
+            except (asyncio.IncompleteReadError, ConnectionError, ssl.SSLError):
+                return ""
+
+    async def log_in(self, name: str, password: str = PASSWORD) -> str:
+        return await self.say("AUTH PLAIN " + base64.b64encode(f"\0{name}\0{password}".encode()).decode())
+
+
+class Person:
+    """Sends through one node until told to stop, as a mail program does that tries again."""
+
+    def __init__(self, accounts: Accounts, node: DemoNode, name: str, *, keeps: bool, pace_s: float) -> None:
+        """`keeps`: one session for all messages, not one for each."""
+        self._accounts = accounts
+        self._node = node
+        self._name = name
+        self._keeps = keeps
+        self._pace_s = pace_s
+        self._journal = accounts.stage.journal
+        self._number = self._journal.new_sender(node.id)
+        self._attempts = itertools.count(1)
+        self.stops = False
+
+    async def run(self) -> None:
+        while not self.stops:
+            began_at = time.monotonic()
+            try:
+                await self._session()
+            except (OSError, EOFError, TimeoutError) as error:
+                self._journal.trouble(self._node.id, error, began_at)
+                await asyncio.sleep(AGAIN_S)
+
+    async def _session(self) -> None:
+        accounts = self._accounts
+        async with Line("127.0.1.1", accounts.submissions_port(self._node), accounts.tls) as line:
+            self._check("greeting", line.greeting)
+            self._check("login", await line.log_in(self._name))
+            while not self.stops:
+                await self._send(line)
+                await asyncio.sleep(self._pace_s)
+                if not self._keeps:
+                    break
+            await line.say("QUIT")
+
+    async def _send(self, line: Line) -> None:
+        number = next(self._attempts)
+        to, recipients = (TEAM, TARGETS) if number % 3 == 0 else (TARGETS[0], TARGETS[:1])
+        attempt = f"{number}-{self._number}-1"
+        field = ID_FIELD + attempt.encode()
+        content = field + f"\r\nDate: now\r\nMessage-ID: <{attempt}@x>\r\nSubject: x\r\n\r\nhello\r\n".encode()
+        self._journal.open(attempt, content, recipients)
+        outcome, sent_at = AttemptOutcome.BROKEN_OFF, 0.0
+        try:
+            for command in (f"MAIL FROM:<{self._name}>", f"RCPT TO:<{to}>", "DATA"):
+                self._check(command, await line.say(command))
+            outcome = AttemptOutcome.UNKNOWN
+            sent_at = time.monotonic()
+            line.write(content + b".\r\n")
+            reply = await line.reply()
+            outcome = outcome_of(reply)
+            self._check("the final dot", reply)
+        finally:
+            self._journal.close(attempt, outcome, sent_at)
+
+    def _check(self, what: str, reply: str) -> None:
+        """Go on if the server does; a node may say "later", and never "no".
+
+        Raises:
+            EOFError: it does not.
+        """
+        if reply.startswith("5"):
+            self._accounts.wrongs.append(f"{self._node.id} refused {self._name} for good at {what}: {reply}")
+        if not reply.startswith(("2", "3")):
+            raise EOFError(f"{what}: {reply}")
+
+
+class Stranger:
+    """Tries one thing after the other at one node."""
+
+    def __init__(self, accounts: Accounts, node: DemoNode, number: int, *, pace_s: float) -> None:
+        self._accounts = accounts
+        self._node = node
+        self._number = number
+        self._host = f"127.0.2.{number + 1}"
+        self._pace_s = pace_s
+        self._mx = node.smtp_port, None
+        self._door = accounts.submissions_port(node), accounts.tls
+        self.stops = False
+
+    async def run(self) -> None:
+        tries: Sequence[tuple[str, Callable[[], Awaitable[str | None]]]] = [
+            ("unknown recipient", lambda: self._recipient(f"nobody{self._number}@{HOME}")),
+            ("wrong password", lambda: self._login(self._accounts.people[0], "the wrong password")),
+            ("relaying", lambda: self._recipient("somebody@demo.example")),
+            ("user who was deleted", lambda: self._gone(self._login)),
+            ("alias that was deleted", lambda: self._gone(self._recipient)),
+            ("no login", self._without_login),
+            ("sender of others", self._as_another),
+            ("alias that is new", lambda: self._known(self._recipient)),
+            ("user who is new", lambda: self._known(self._login)),
+        ]
+        for what, attempt in itertools.islice(itertools.cycle(tries), self._number % len(tries), None):
+            if self.stops:
+                return
+            try:
+                reply = await attempt()
+            except (OSError, TimeoutError):
+                await asyncio.sleep(AGAIN_S)
+                continue
+            if reply is not None:
+                self._judge(what, reply)
+            await asyncio.sleep(self._pace_s)
+
+    def _judge(self, what: str, reply: str) -> None:
+        self._accounts.replies[f"{what} {reply[:1] or '-'}"] += 1
+        if reply.startswith("5" if what.endswith("new") else "2"):
+            self._accounts.wrongs.append(f"{self._node.id} {what}: {reply}")
+
+    async def _recipient(self, address: str) -> str:
+        async with Line(self._host, *self._mx) as line:
+            begun = await line.say("MAIL FROM:<stranger@far.example>")
+            return await line.say(f"RCPT TO:<{address}>") if begun.startswith("2") else begun
+
+    async def _login(self, name: str, password: str = PASSWORD) -> str:
+        async with Line(self._host, *self._door) as line:
+            return await line.log_in(name, password) if line.greeting.startswith("2") else line.greeting
+
+    async def _without_login(self) -> str:
+        async with Line(self._host, *self._door) as line:
+            return await line.say("MAIL FROM:<stranger@far.example>")
+
+    async def _as_another(self) -> str | None:
+        own, other = self._accounts.people[1:3]
+        async with Line(self._host, *self._door) as line:
+            if not (await line.log_in(own)).startswith("2"):
+                return None
+            return await line.say(f"MAIL FROM:<{other}>")
+
+    async def _known(self, attempt: Callable[[str], Awaitable[str]]) -> str | None:
+        return await self._one_of(self._accounts.known, attempt)
+
+    async def _gone(self, attempt: Callable[[str], Awaitable[str]]) -> str | None:
+        return await self._one_of(self._accounts.gone, attempt)
+
+    async def _one_of(self, names: set[str], attempt: Callable[[str], Awaitable[str]]) -> str | None:
+        """Ask for the newest of `names` that `attempt` is made for; None: what is true of it has changed meanwhile."""
+        wants_user = attempt == self._login
+        fitting = [
+            name for name in names if name.startswith("user") == wants_user and name.startswith(("user", "list"))
+        ]
+        if not fitting:
+            return None
+        name = max(fitting, key=lambda name: int(name.partition("@")[0][4:]))
+        reply = await attempt(name)
+        return reply if name in names else None
+
+
+class Crowd:
+    """`async with Crowd(accounts) as crowd: …; await crowd.finish()`: all people send, and as many strangers knock."""
+
+    def __init__(self, accounts: Accounts, size: int, *, pace_s: float, stranger_pace_s: float) -> None:
+        """`size` people, some with one account, and as many strangers."""
+        nodes = accounts.stage.cluster.nodes
+        self.members: list[Person | Stranger] = []
+        for number, name in zip(range(size), itertools.cycle(accounts.people)):
+            node = nodes[number % len(nodes)]
+            self.members.append(Person(accounts, node, name, keeps=number % 2 == 0, pace_s=pace_s))
+            self.members.append(Stranger(accounts, node, number, pace_s=stranger_pace_s))
+        self._journal = accounts.stage.journal
+        self._tasks: list[asyncio.Task[None]] = []
+
+    async def __aenter__(self) -> Self:
+        self._tasks = [asyncio.create_task(member.run()) for member in self.members]
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    async def wait_acknowledged(self, more: int) -> None:
+        """Return when so many more messages have been acknowledged."""
+        enough = self._journal.acknowledged + more
+
+        def enough_now() -> bool:
+            for task in self._tasks:
+                if task.done():
+                    task.result()
+            return self._journal.acknowledged >= enough
+
+        await until(enough_now, f"{more} more messages are acknowledged")
+
+    async def finish(self) -> None:
+        """Begin nothing new; return when what is under way has its answers."""
+        for member in self.members:
+            member.stops = True
+        async with asyncio.timeout(60):
+            await asyncio.gather(*self._tasks)
+
+
+STRANGER, FRIEND = "127.0.7.1", "127.0.0.1"
+
+
+async def offer(node: DemoNode, address: str, client: str = STRANGER) -> str:
+    """Return the code of the reply to RCPT."""
+    async with Line(client, node.smtp_port) as line:
+        assert (await line.say("MAIL FROM:<bob@far.example>")).startswith("250")
+        return (await line.say(f"RCPT TO:<{address}>"))[:3]

@@ -1,0 +1,60 @@
+"""One whole node in the test's process."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import aiohttp
+
+from smtpraft.config import (
+    AdminSettings,
+    AuthSettings,
+    ClusterSettings,
+    Config,
+    DeliverySettings,
+    NodeSettings,
+    RouteSettings,
+    SmtpSettings,
+)
+from smtpraft.node.daemon import Daemon
+from smtpraft.node.systemd import ServiceManager
+from tests.rig.logging_kept import logging_as_it_was
+
+
+@contextlib.asynccontextmanager
+async def daemon(
+    directory: Path, token: bytes = b"", read_token_file: str = "", users: str = "cluster", **smtp: Any
+) -> AsyncIterator[tuple[Daemon, aiohttp.ClientSession]]:
+    """Run one node, whose mail goes nowhere yet, and a client of its API."""
+    config = Config(
+        node=NodeSettings(data_dir=str(directory)),
+        cluster=ClusterSettings(segment_bytes=1024 * 1024),
+        auth=AuthSettings(users),
+        smtp=SmtpSettings(listen=["127.0.0.1:0"], local_domains=["a.example", "example.org"], **smtp),
+        delivery=DeliverySettings(routes=[RouteSettings("*", "smtp://127.0.0.1:1")]),
+        admin=AdminSettings(listen="127.0.0.1:0", read_token_file=read_token_file),
+    )
+    node = Daemon(config, None, token, manager=ServiceManager({}))
+    node._build()
+    async with contextlib.AsyncExitStack() as parts:
+        parts.enter_context(logging_as_it_was())
+        await node._start(parts)
+        assert await node.node.wait_quorum(20)
+        host, port = node.admin.address
+        async with aiohttp.ClientSession(f"http://{host}:{port}") as session:
+            yield node, session
+
+
+async def ask(session: aiohttp.ClientSession, path: str, body: object = None, token: str = "") -> tuple[int, Any]:
+    """Return status and content of an answer."""
+    headers = {"Authorization": f"Bearer {token}"} if token else {}
+    method = "GET" if body is None else "POST"
+    async with session.request(method, path, json=body, headers=headers) as answer:
+        return answer.status, await answer.json()
+
+
+def endpoint(node: Daemon) -> str:
+    return "{}:{}".format(*node.admin.address)

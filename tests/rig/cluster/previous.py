@@ -1,0 +1,97 @@
+"""The releases before this one, taken from the history: what a rolling upgrade comes from."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import tarfile
+from pathlib import Path
+from typing import Final
+
+import pytest
+
+from smtpraft.cluster.base.level import LEVEL
+from smtpraft.demo.nodes import DemoNode
+from tests.rig.cluster.nodes import PATIENT, Cluster
+from tests.rig.programs import fetching, needed
+from tests.rig.waiting import until
+
+ROOT: Final = Path(__file__).resolve().parents[3]
+
+RELEASES: Final = {"4d336be": 1, "d13857e": 2, "69cfb317": 3}
+"""Their commits, oldest first, each with the level that it knows."""
+FIRST: Final = "4d336be"
+
+
+def unbuilt(ref: str, directories: pytest.TempPathFactory) -> dict[str, str]:
+    """Return the environment in which a node is that of `ref`, with its plain half. Skips as `unpack` does."""
+    directory = directories.getbasetemp() / f"release-{ref}"
+    if not (directory / "source").exists():
+        directory.mkdir(exist_ok=True)
+        unpack(ref, directory, "smtpraft")
+    return running(directory / "source") | {"SMTPRAFT_PURE": "1"}
+
+
+def running(package: Path) -> dict[str, str]:
+    """Return the environment in which a node runs from the package below `package`."""
+    # Without PYTHONSAFEPATH the tree that the tests are started in would come first. Bytecode makes later starts cheap.
+    return {"PYTHONPATH": str(package), "PYTHONSAFEPATH": "1", "PYTHONDONTWRITEBYTECODE": ""}
+
+
+def unpack(ref: str, directory: Path, *paths: str) -> Path:
+    """Put the tree of `ref`, or these paths of it, below `directory`; return where.
+
+    Skips the test where there is no history.
+    """
+    if not (ROOT / ".git").exists():
+        pytest.skip("no git history here: no older release can be had")
+    needed("git", "git")
+    if _git("cat-file", "-e", f"{ref}^{{commit}}").returncode:
+        pytest.skip(f"{ref} is not in this history (a shallow clone?): git fetch --unshallow")
+    source, archive = directory / "source", directory / "source.tar"
+    done = _git("archive", "--format=tar", f"--output={archive}", ref, *paths)
+    assert done.returncode == 0, done.stderr
+    with tarfile.open(archive) as tar:
+        tar.extraction_filter = getattr(tarfile, "data_filter", None)  # Debian 12's Python 3.11.2 has none
+        tar.extractall(source)  # noqa: S202 - our own archive
+    return source
+
+
+def build_previous(directory: Path, ref: str = FIRST) -> Path:
+    """Build a release below `directory`; return what PYTHONPATH must begin with to run it."""
+    source, target = unpack(ref, directory), directory / "package"
+    install = (sys.executable, "-m", "pip", "install", "-q", "--disable-pip-version-check", "--no-deps")
+    # Its dependencies are those of today's environment: they are the same, or newer within the same bounds.
+    clean = {name: value for name, value in fetching().items() if not name.startswith("SMTPRAFT_")}
+    built = subprocess.run(
+        [*install, "--target", str(target), str(source)], env=clean, capture_output=True, text=True, check=False
+    )
+    assert built.returncode == 0, built.stdout[-2000:] + built.stderr[-2000:]
+    return target
+
+
+def _git(*words: str) -> subprocess.CompletedProcess[str]:
+    return subprocess.run(["git", "-C", str(ROOT), *words], capture_output=True, text=True, check=False)
+
+
+Environment = dict[str, str]
+
+
+def launch_previous(node: DemoNode, previous: Environment, **settings: str) -> None:
+    """Start `node` with an earlier release."""
+    node.start(os.environ | previous | {f"SMTPRAFT_{name}": value for name, value in (PATIENT | settings).items()})
+
+
+async def levels(cluster: Cluster) -> set[object]:
+    """Return the levels at which the nodes work; None: a release that knows of none."""
+    return {status.get("level") for _, status in await cluster.statuses(cluster.running) if status is not None}
+
+
+async def wait_level(cluster: Cluster, level: int | None = LEVEL) -> None:
+    """Return when all nodes work at `level`."""
+
+    async def risen() -> bool:
+        return await levels(cluster) == {level}
+
+    await until(risen, f"the cluster works at level {level}")

@@ -1,0 +1,22 @@
+"""Finds a node's worker processes."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+from smtpraft.demo.nodes import DemoNode
+
+
+def pids(node: DemoNode) -> list[int]:
+    """Return the processes that speak SMTP for a node and listen."""
+    status: dict[str, Any] = node.status() or {}
+    return [int(row["pid"]) for row in status.get("smtp_workers", ()) if row["state"] == "listens"]
+
+
+def runs(pid: int) -> bool:
+    """Does this process exist, other than as a zombie?"""
+    try:
+        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
+    except OSError:
+        return False

@@ -1,0 +1,70 @@
+"""The releases of Debian that a mail store may run, each as the root directory of a machine.
+
+This machine stands for its own release. The others are made with debootstrap, once, and kept in `CACHE`.
+"""
+
+from __future__ import annotations
+
+import os
+import platform
+import shutil
+import subprocess
+from pathlib import Path
+from typing import Final
+
+from benches.system import debian
+from tests.rig.programs import missing
+
+RELEASES: Final = {12: "bookworm", 13: "trixie"}
+CACHE: Final = Path("/var/cache/smtpraft-tests")
+ROOT_SHELL: Final = "apt-get() { shift 2; dpkg --status $* > /dev/null; }; PATH=/usr/local/bin:$PATH; cd /mnt\n"
+"""What goes before a page's commands: their packages are installed already."""
+_PACKAGES: Final = ("dovecot-imapd", "dovecot-lmtpd", "certbot", "nftables", "iproute2")
+_COMPLETE: Final = "etc/smtpraft-test-packages"
+
+
+def root_of(release: int) -> Path:
+    """Return the root directory of a release, with the packages of a mail store as Debian installs them."""
+    root = _place(release)
+    if not _is_complete(root):
+        missing(f"there is no Debian {release} in {CACHE}: python -m tests.ops.domain makes it")
+    return root
+
+
+def install() -> None:
+    """Make the releases that are missing. Needs root."""
+    for release, name in RELEASES.items():
+        root = _place(release)
+        if _is_complete(root):
+            continue
+        if not root.exists():
+            _bootstrap(name, root)
+        policy = root / "usr/sbin/policy-rc.d"  # no package starts its service
+        policy.write_text("#!/bin/sh\nexit 101\n")
+        policy.chmod(0o755)
+        script = 'mount -t proc proc /proc; apt-get update -qq; apt-get install -qq -y --no-install-recommends "$@"'
+        command = ["unshare", "--mount", "chroot", str(root), "sh", "-ec", script, "sh", *_PACKAGES]
+        environ = os.environ | {"DEBIAN_FRONTEND": "noninteractive", "LC_ALL": "C"}
+        subprocess.run(command, check=True, stdout=subprocess.DEVNULL, env=environ)
+        policy.unlink()
+        (root / _COMPLETE).write_text(" ".join(_PACKAGES))
+
+
+def _bootstrap(name: str, root: Path) -> None:
+    debian.install([] if shutil.which("debootstrap") else ["debootstrap", "debian-archive-keyring"])
+    unfinished = root.with_suffix(".new")
+    shutil.rmtree(unfinished, ignore_errors=True)
+    unfinished.mkdir(parents=True)
+    command = ["unshare", "--mount", "debootstrap", "--variant=minbase", "--include=systemd,dbus", name]
+    subprocess.run([*command, str(unfinished)], check=True, stdout=subprocess.DEVNULL)
+    unfinished.rename(root)
+
+
+def _place(release: int) -> Path:
+    is_own = platform.freedesktop_os_release().get("VERSION_CODENAME") == RELEASES[release]
+    return Path("/") if is_own else CACHE / RELEASES[release]
+
+
+def _is_complete(root: Path) -> bool:
+    note = root / _COMPLETE
+    return root == Path("/") or (note.exists() and note.read_text() == " ".join(_PACKAGES))

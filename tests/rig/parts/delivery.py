@@ -1,0 +1,125 @@
+"""A delivery between a queue and sinks, for tests that say what the queue holds and look at what arrives."""
+
+from __future__ import annotations
+
+import asyncio
+import email
+import os
+import random
+import socket
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+from email.message import Message
+from pathlib import Path
+
+from smtpraft.cluster.base.level import LEVEL
+from smtpraft.config import DeliverySettings, RouteSettings
+from smtpraft.delivery import Delivery
+from smtpraft.delivery.interfaces import FindRecipients, QueueSigner
+from smtpraft.node.workers.outgoing.network import WorkerNetwork
+from smtpraft.node.workers.outgoing.permits import Permits
+from smtpraft.node.workers.outgoing.service import OutgoingService
+from smtpraft.runtime.sandbox import InProcess, Sandbox
+from smtpraft.spool.types import MessageInfo, Recipient
+from tests.rig.parts.fake_queue import FakeNode, FakeQueue
+
+A = "a@example.org"
+LEASE_S = 1e9
+
+
+class DeliveryRig:
+    """A queue, a node and the delivery between them."""
+
+    def __init__(self, tmp_path: Path) -> None:
+        self.sandbox: Sandbox | None = None
+        self.level = LEVEL
+        self.find_recipients: FindRecipients | None = None
+        self.signer: QueueSigner | None = None
+        self.has_worker = False
+        """True to send through the code that a node with `smtp.workers` uses."""
+        self.queue = FakeQueue()
+        self.node = FakeNode()
+        self.failures: list[BaseException] = []
+        self._tmp_path = tmp_path
+
+    @asynccontextmanager
+    async def deliver(
+        self, *routes: tuple[str, str] | RouteSettings, loaded_max: int = 20_000, **settings: object
+    ) -> AsyncIterator[Delivery]:
+        table = [route if isinstance(route, RouteSettings) else RouteSettings(*route) for route in routes]
+        chosen = DeliverySettings(routes=table, **{"retry_s": [0.2], "idle_timeout_s": 2.0, **settings})  # type: ignore[arg-type]
+        network = await self._worker_network(chosen) if self.has_worker else None
+        delivery = Delivery(
+            chosen,
+            client=self.queue,
+            node=self.node,
+            hostname="mx.example.org",
+            data_dir=str(self._tmp_path),
+            rng=random.Random(7),
+            on_failure=lambda _, error: self.failures.append(error),
+            loaded_max=loaded_max,
+            sandbox=self.sandbox,
+            level=lambda: self.level,
+            find_recipients=self.find_recipients,
+            signer=self.signer,
+            network=network,
+        )
+        await delivery.start()
+        try:
+            yield delivery
+        finally:
+            await delivery.close()
+            if network is not None:
+                self._service.abort()
+                await self._service.wait_ended()
+                os.close(network.permits_fd)
+                assert not self._permits._by_message, "every ticket is released"
+            assert not self.failures
+
+    async def replace_worker(self) -> None:
+        """End the worker's sessions and its link as its death would, and start another worker."""
+        self._service.abort()
+        await self._service.wait_ended()
+        await self._network.take_over()
+
+    async def _worker_network(self, settings: DeliverySettings) -> WorkerNetwork:
+        """Return the network of a node with one worker, whose end of the link runs on this loop."""
+
+        async def sign_again(original: Sequence[bytes], converted: Sequence[bytes]) -> Sequence[bytes]:
+            return converted if self.signer is None else await self.signer.signed_again(original, converted)
+
+        async def serve(line: socket.socket, permits_fd: int) -> None:
+            self._service = OutgoingService(permits_fd, self.sandbox or InProcess(), sign_again)
+            await asyncio.get_running_loop().create_unix_connection(lambda: self._service, sock=line)
+
+        self._permits = Permits(lambda: LEASE_S * self.node.lease, lambda: LEASE_S * self.node.contact)
+        self.node.on_change = self._permits.publish
+        self._network = WorkerNetwork(settings, self._permits, serve)
+        await self._network.take_over()
+        return self._network
+
+
+def bounce_of(rig: DeliveryRig) -> Message:
+    """Return the only notification."""
+    (bounce,) = rig.queue.bounces
+    return email.message_from_bytes(bounce[1])
+
+
+def report_of(rig: DeliveryRig) -> Message:
+    """Return what the only notification says of its only recipient."""
+    (part,) = [part for part in bounce_of(rig).walk() if part.get_content_type() == "message/delivery-status"]
+    groups = part.get_payload()
+    assert isinstance(groups, list)
+    group = groups[1]
+    assert isinstance(group, Message)
+    return group
+
+
+async def tried(rig: DeliveryRig, info: MessageInfo) -> tuple[Recipient, ...]:
+    """Return the message's recipients after its first attempt."""
+
+    def recipients() -> tuple[Recipient, ...]:
+        return (rig.queue.infos.get(info.id) or rig.queue.ended[info.id]).recipients
+
+    await rig.queue.wait(lambda: all(recipient.attempts for recipient in recipients()))
+    return recipients()

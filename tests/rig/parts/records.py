@@ -1,0 +1,84 @@
+"""Records, users and bans on a real state machine that commits at once."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import pytest
+
+from smtpraft.cluster.base.level import LEVEL
+from smtpraft.features import Feature
+from smtpraft.logins.bans import Bans
+from smtpraft.logins.hashing import Hashing
+from smtpraft.logins.users import Users
+from smtpraft.spool.client import SpoolClient
+from smtpraft.spool.recordclient import Records
+from tests.rig.parts.spool import Bench, Single
+
+
+@dataclass
+class Site:
+    """One node of a cluster of one; its clock stands still."""
+
+    bench: Bench
+    client: SpoolClient
+    hashing: Hashing
+    now_ms: int = 1_800_000_000_000
+    level: int = LEVEL
+    spared: set[str] = field(default_factory=set)
+
+    def __post_init__(self) -> None:
+        self.records = self.more_records()
+        self.users = Users(self.records, self.hashing, now_ms=self.clock, serves=lambda domain: domain == "example.org")
+        self.bans = self.more_bans(self.records)
+
+    def clock(self) -> int:
+        return self.now_ms
+
+    def more_records(self) -> Records:
+        """As another node has them."""
+        return Records(Node(self.bench), self.bench.machine, self.client, level=lambda: self.level)
+
+    def more_bans(self, records: Records) -> Bans:
+        return Bans(records, now_ms=self.clock, is_exempt=self.spared.__contains__)
+
+
+class Node(Single):
+    """Its loop hears of changes before the answer, as a real one's does."""
+
+    async def replicate(
+        self,
+        command: bytes,
+        *,
+        deadline_s: float | None = None,
+        foreseen: Callable[[int], object] | None = None,
+        committed: Callable[[], object] | None = None,
+    ) -> object:
+        answer = await super().replicate(command, deadline_s=deadline_s, foreseen=foreseen, committed=committed)
+        await asyncio.sleep(0)
+        return answer
+
+
+@pytest.fixture
+async def site(tmp_path: Path) -> AsyncIterator[Site]:
+    bench = Bench(str(tmp_path / "spool.db"))
+    client = SpoolClient(Node(bench), bench.machine)
+    client.attach(asyncio.get_running_loop())
+    hashing = Hashing()
+    yield Site(bench, client, hashing)
+    hashing.close()
+    await client.close()
+    bench.machine.close()
+
+
+@pytest.fixture
+async def records(tmp_path: Path) -> AsyncIterator[Records]:
+    bench = Bench(str(tmp_path / "spool.db"))
+    client = SpoolClient(Node(bench), bench.machine)
+    client.attach(asyncio.get_running_loop())
+    yield Records(Node(bench), bench.machine, client, level=lambda: Feature.GRANTS)
+    await client.close()
+    bench.machine.close()

@@ -1,0 +1,1 @@
+"""The servers that nodes connect to: scripted ones, and real programs."""
