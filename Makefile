@@ -66,8 +66,7 @@ test-aiosmtpd: .venv/.interface
 # Full, frozen and failing disks, as root on Debian: file systems of their own are mounted, and taken away afterwards.
 test-faults: .venv/.test
 	@test "$$(id -u)" = 0 || { echo "make test-faults mounts file systems: run it as root"; exit 1; }
-	@command -v strace mkfs.ext4 fsfreeze >/dev/null && test "$$(command -v strace mkfs.ext4 fsfreeze | wc -l)" = 3 \
-		|| { apt-get update -qq && apt-get install -qq -y strace e2fsprogs util-linux >/dev/null; }
+	@$(BIN)/python -m tests.rig.packages faults
 	@$(BIN)/python -m pytest -m '' --suite faults $(ARGS)
 
 # The product as users run it, under faults, for a minute: as root, in network namespaces of its own.
@@ -85,17 +84,12 @@ test-ops: ops-programs
 		$(BIN)/python -m pytest -m ops tests/ops tests/integration/test_dovecot_logins.py $(ARGS)
 
 ops-programs: .venv/.ops mail-programs
-	@command -v prometheus promtool haproxy chromium openssl git >/dev/null \
-		&& test "$$(command -v prometheus promtool haproxy chromium openssl git | wc -l)" = 6 || test "$$(id -u)" != 0 \
-		|| { apt-get update -qq && DEBIAN_FRONTEND=noninteractive apt-get install -qq -y --no-install-recommends \
-			prometheus haproxy chromium openssl git >/dev/null; }
-	@test "$$(id -u)" != 0 || $(BIN)/python -m tests.ops.caddy
-	@test "$$(id -u)" != 0 || $(BIN)/python -m tests.ops.domain
-	@test "$$(id -u)" != 0 || $(BIN)/python -m tests.ops.containers
+	@test "$$(id -u)" != 0 || $(BIN)/python -m tests.rig.packages ops
+	@test "$$(id -u)" != 0 || $(BIN)/python -m tests.rig.debian_releases
 
 # Name servers and mail servers of others, as root on Debian. None of them is started.
 mail-programs: .venv/.dependencies
-	@test "$$(id -u)" != 0 || ! command -v apt-get >/dev/null || $(BIN)/python -m tests.internet.programs
+	@test "$$(id -u)" != 0 || ! command -v apt-get >/dev/null || $(BIN)/python -m tests.rig.packages mail
 
 # Mail to Postfix, Exim and names of others, in a network of its own that no packet leaves: as root on Debian, where it
 # installs what is missing. What takes seconds is in `make test-nodes` too.

@@ -14,10 +14,11 @@ import pytest
 from smtpraft.client.api import ApiClient
 from smtpraft.demo.nodes import DemoCluster, DemoNode
 from smtpraft.spool.records import Space
-from tests.rig.cluster.accounts import Line
-from tests.rig.cluster.commands import config_of, smtpraft
+from tests.rig.cluster.commands import smtpraft
 from tests.rig.cluster.nodes import Stage
+from tests.rig.cluster.settings import config_of, configure
 from tests.rig.cluster.state import at_one_index, difference, read_state
+from tests.rig.smtp_client import Line
 from tests.rig.waiting import until
 
 pytestmark = [pytest.mark.fault, pytest.mark.timeout(180), pytest.mark.usefixtures("workers")]
@@ -30,8 +31,7 @@ def new_cluster(directory: Path, sink_port: int, count: int) -> DemoCluster:
     directory.mkdir()
     cluster = DemoCluster(directory, count, sink_port)
     for node in cluster.nodes:
-        text = config_of(node).read_text()
-        config_of(node).write_text(text.replace('name = "demo"', 'name = "restored"'))
+        configure(node, cluster={"name": "restored"})
     return cluster
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-import smtplib
 from collections import Counter
 from pathlib import Path
 from typing import Any, Final
@@ -15,10 +14,12 @@ import pytest
 from smtpraft.client.api import ApiClient
 from smtpraft.cluster.base.level import LEVEL
 from smtpraft.demo.nodes import DemoNode
-from tests.rig.cluster.commands import typed_at
+from tests.rig.cluster.commands import run_at
 from tests.rig.cluster.daemon import daemon
 from tests.rig.cluster.nodes import Stage, log_of
+from tests.rig.cluster.settings import configure, route_table
 from tests.rig.servers.smtp_server import OK, Sink
+from tests.rig.smtp_client import send
 from tests.rig.waiting import until
 
 pytestmark = [pytest.mark.fault, pytest.mark.timeout(240), pytest.mark.usefixtures("workers")]
@@ -83,11 +84,6 @@ async def due_after_two_tries(stage: Stage, count: int) -> dict[str, int]:
     return {recipient["address"]: recipient["next_attempt"] for recipient in recipients}
 
 
-def send(node: DemoNode, recipient: str) -> None:
-    with smtplib.SMTP("127.0.0.1", node.smtp_port) as client:
-        client.sendmail("a@example.org", [recipient], "Subject: x\r\n\r\nx")
-
-
 async def test_no_wall_clock_makes_mail_older(directory: Path) -> None:
     """RFC 5321 §4.5.4.1: mail is given up after days, not when somebody's clock says so.
 
@@ -105,9 +101,7 @@ async def test_no_wall_clock_makes_mail_older(directory: Path) -> None:
     async with Stage(directory, start=False) as stage, Sink(rule) as sink:
         nodes = stage.cluster.nodes
         for node in nodes:
-            file = node.directory / "smtpraft.toml"
-            text = file.read_text().replace(f"127.0.0.1:{stage.witness.port}", f"127.0.0.1:{sink.port}")
-            file.write_text(text.replace("retry_s = [1]", f"retry_s = [1, {HOUR_S}]"))
+            configure(node, delivery={"routes": route_table({"*": sink.url}), "retry_s": [1, HOUR_S]})
         clocks = Clocks(stage, directory)
         right, behind, ahead = nodes
         for node, seconds in ((right, 0), (behind, -2 * 3600), (ahead, 10 * DAY_S)):
@@ -115,7 +109,7 @@ async def test_no_wall_clock_makes_mail_older(directory: Path) -> None:
         await clocks.start(*nodes)
         await lead(stage, right)
         for number in range(MESSAGES):
-            await asyncio.to_thread(send, nodes[number % 3], f"b{number}@example.net")
+            await asyncio.to_thread(send, nodes[number % 3].smtp_port, to=f"b{number}@example.net")
         await due_after_two_tries(stage, MESSAGES)
         await lead(stage, ahead)
         stage.kill(ahead)
@@ -129,14 +123,14 @@ async def test_no_wall_clock_makes_mail_older(directory: Path) -> None:
         await clocks.start(*nodes)
         await lead(stage, right)
         for number, node in enumerate(nodes, MESSAGES):  # each node tries these after all that it thinks is due
-            await asyncio.to_thread(send, node, f"b{number}@example.net")
+            await asyncio.to_thread(send, node.smtp_port, to=f"b{number}@example.net")
         count = MESSAGES + len(nodes)
         due = await due_after_two_tries(stage, count)
         assert list(tried.values()) == [2] * count
         spread_ms = max(due.values()) - min(due.values())
         assert spread_ms < 1000 * HOUR_S / 2, "the cluster's time has jumped between the old and the new"
         open_again = True
-        assert (await typed_at(right.admin_port, "queue", "flush"))[0] == 0
+        assert (await run_at(right.admin_port, "queue", "flush"))[0] == 0
         await sink.wait_received(count, 60)
         for node in nodes:
             assert "Expiration" not in log_of(node)
@@ -162,12 +156,10 @@ async def test_a_message_has_one_age_on_all_nodes_after_an_outage_and_after_the_
         nodes = stage.cluster.nodes
         clocks = Clocks(stage, directory)
         for node in nodes:
-            file = node.directory / "smtpraft.toml"
-            text = file.read_text().replace(f"127.0.0.1:{stage.witness.port}", f"127.0.0.1:{sink.port}")
-            file.write_text(text.replace("retry_s = [1]", f"retry_s = [1, {2 * DAY_S}]"))
+            configure(node, delivery={"routes": route_table({"*": sink.url}), "retry_s": [1, 2 * DAY_S]})
             clocks.set(node, -DAY_S - 2 * HOUR_S)
         await clocks.start(*nodes)
-        await asyncio.to_thread(send, nodes[0], "b@example.net")
+        await asyncio.to_thread(send, nodes[0].smtp_port, to="b@example.net")
         await due_after_two_tries(stage, 1)
         await until(lambda: all(any(node.directory.rglob("clock.json")) for node in nodes))
         stage.kill(*nodes)
@@ -181,8 +173,8 @@ async def test_a_message_has_one_age_on_all_nodes_after_an_outage_and_after_the_
             clocks.set(node, 0)
         await until(is_a_day_old)
         port = nodes[1].admin_port
-        assert "Deleted: 0" in (await typed_at(port, "queue", "delete", "--until", "25h"))[1]
-        assert "Deleted: 1" in (await typed_at(port, "queue", "delete", "--until", "23h"))[1]
+        assert "Deleted: 0" in (await run_at(port, "queue", "delete", "--until", "25h"))[1]
+        assert "Deleted: 1" in (await run_at(port, "queue", "delete", "--until", "23h"))[1]
 
 
 async def test_the_queue_of_an_idle_node_learns_how_long_its_machine_was_off(tmp_path: Path) -> None:

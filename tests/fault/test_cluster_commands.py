@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.rig.cluster.commands import typed_at
+from tests.rig.cluster.commands import run_at
 from tests.rig.cluster.nodes import Stage
 from tests.rig.smtp_client import send
 
@@ -21,8 +21,8 @@ async def test_without_a_majority_reads_tell_what_one_node_knows(tmp_path: Path)
         left, *others = stage.cluster.nodes
         port = left.admin_port
         await asyncio.to_thread(send, left.smtp_port)
-        assert (await typed_at(port, "kv", "put", "K", "V"))[0] == 0
-        status, output, errors = await typed_at(port, "queue", "list")
+        assert (await run_at(port, "kv", "put", "K", "V"))[0] == 0
+        status, output, errors = await run_at(port, "queue", "list")
         assert (status, "b@example.net" in output, errors) == (0, True, "")
         message = output.splitlines()[1].split()[0].rstrip("!")
         stage.kill(*others)
@@ -39,16 +39,16 @@ async def test_without_a_majority_reads_tell_what_one_node_knows(tmp_path: Path)
             (("kv", "list"), "K", 75),
             (("kv", "get", "K", "--stale"), "V", 0),
         )
-        answers = await asyncio.gather(*(typed_at(port, *words) for words, _, _ in cases))  # each waits for a majority
+        answers = await asyncio.gather(*(run_at(port, *words) for words, _, _ in cases))  # each waits for a majority
         for (words, expected, exit_status), (status, output, errors) in zip(cases, answers, strict=True):
             assert (status, expected in output) == (exit_status, True), (words, status, output, errors)
             marked = "this is the local state of" in errors
             assert marked == (words[0] in ("queue", "member", "kv") and "--stale" not in words), (words, errors)
-        _, _, errors = await typed_at(port, "status")
+        _, _, errors = await run_at(port, "status")
         assert f"{left.id} has no majority, and accepts no mail: it needs 2 of 3 voters" in errors
         assert f"cannot reach {others[0].id}, {others[1].id}" in errors
-        _, output, _ = await typed_at(port, "check", "queue")
+        _, output, _ = await run_at(port, "check", "queue")
         assert f"no majority: local state of {left.id}" in output
-        status, _, errors = await typed_at(port, "queue", "delete", message)
+        status, _, errors = await run_at(port, "queue", "delete", message)
         assert status == 75, "a change needs a majority"
         assert "this is the local state of" not in errors

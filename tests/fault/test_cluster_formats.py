@@ -5,7 +5,6 @@ from __future__ import annotations
 import hashlib
 import json
 import shutil
-import smtplib
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
@@ -30,6 +29,7 @@ from smtpraft.storage.segments.segment import (
 )
 from smtpraft.versions import IDENTITY, NOTES, PROMISES, SEGMENT
 from tests.rig.cluster.nodes import Stage
+from tests.rig.smtp_client import send
 
 pytestmark = [pytest.mark.fault, pytest.mark.timeout(120), pytest.mark.usefixtures("workers")]
 
@@ -122,8 +122,7 @@ async def test_an_entry_of_a_newer_release_ends_a_node_for_good(directory: Path)
 async def test_what_a_newer_release_wrote_is_refused_and_left_as_it_is(directory: Path) -> None:
     async with Stage(directory, count=1, expected=(" ERROR ", " CRITICAL ")) as stage:
         (node,) = stage.cluster.nodes
-        with smtplib.SMTP("127.0.0.1", node.smtp_port, timeout=20) as client:
-            client.sendmail("a@x.example", ["b@y.example"], b"Subject: x\r\n\r\nhello\r\n")
+        send(node.smtp_port, "a@x.example", ["b@y.example"])
         stage.terminate(node)
         assert node.process is not None
         assert node.process.wait(20) == 0

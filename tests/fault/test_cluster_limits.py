@@ -11,8 +11,10 @@ from pathlib import Path
 import pytest
 
 from smtpraft.demo.nodes import DemoNode
-from tests.rig.cluster.accounts import TEAM, Accounts, Line, open_accounts
+from tests.rig.cluster.accounts import TEAM, Accounts, open_accounts
 from tests.rig.cluster.nodes import PATIENT, log_of
+from tests.rig.cluster.settings import configure
+from tests.rig.smtp_client import Line
 from tests.rig.waiting import until
 
 from .figures import Figures
@@ -122,8 +124,7 @@ async def test_strangers_add_no_entry_to_the_log_and_stay_within_the_memory(
         assert (await try_once(cluster.nodes[0], "192.0.2.1", "early")).startswith("250")
         before = [resident_bytes(node) for node in cluster.nodes]
         for node in cluster.nodes:  # a reload turns the greylist on
-            path = node.directory / "smtpraft.toml"
-            path.write_text(path.read_text().replace("[smtp]\n", "[smtp]\ngreylist_s = 3600\n"))
+            configure(node, smtp={"greylist_s": 3600})
             assert node.process is not None
             node.process.send_signal(signal.SIGHUP)
 

@@ -11,7 +11,8 @@ import pytest
 
 from smtpraft.demo.nodes import DemoNode
 from smtpraft.logins.failed_logins import A_MINUTE
-from tests.rig.cluster.accounts import HOME, PASSWORD, TEAM, Accounts, Crowd, Line, open_accounts
+from tests.rig.cluster.accounts import HOME, TEAM, Accounts, Crowd, open_accounts
+from tests.rig.smtp_client import PASSWORD, Line
 from tests.rig.waiting import until
 
 from .figures import Figures

@@ -16,7 +16,7 @@ import pytest
 from smtpraft.bench.processes import cpu_seconds
 from smtpraft.runtime.sandbox.child import CPU_S
 from tests.rig.cluster import poisoned
-from tests.rig.cluster.commands import command
+from tests.rig.cluster.commands import run
 from tests.rig.cluster.journal import Fault
 from tests.rig.cluster.nodes import Stage, log_of
 from tests.rig.cluster.workers import pids as worker_pids
@@ -90,11 +90,11 @@ async def test_poison_is_held_and_a_majority_takes_mail_throughout(
         [held] = [message for message in await cluster.queue(survivor) if message["state"] == "held"]
         assert held["is_poison"]
         assert held["last_reply"].endswith("with status 99" if effect == "exits" else "exceeded its time limit")
-        assert "1 message is held as poison" in (await command(survivor, "status")).stderr
-        assert "1 held as poison" in (await command(survivor, "check", "queue")).stdout
+        assert "1 message is held as poison" in (await run(survivor, "status")).stderr
+        assert "1 held as poison" in (await run(survivor, "check", "queue")).stdout
 
         switch.unlink()
-        assert (await command(survivor, "queue", "release", held["id"])).returncode == 0
+        assert (await run(survivor, "queue", "release", held["id"])).returncode == 0
         await until(lambda: stage.journal.copies[client.attempt], "the released message arrives")
         assert all(node.running for node in cluster.nodes)
         restarted = [node for node in cluster.nodes if node.process.pid != pids[node.id]]

@@ -6,15 +6,16 @@ import asyncio
 import hashlib
 import json
 import os
-import re
+import shutil
 from pathlib import Path
 from typing import Final
 
 import pytest
 
 from smtpraft.demo.nodes import DemoNode
-from tests.rig.cluster.commands import config_of, smtpraft
+from tests.rig.cluster.commands import smtpraft
 from tests.rig.cluster.nodes import Stage
+from tests.rig.cluster.settings import config_of, configure
 from tests.rig.waiting import until
 
 pytestmark = [pytest.mark.fault, pytest.mark.timeout(180), pytest.mark.usefixtures("workers")]
@@ -31,11 +32,10 @@ def tree(directory: Path) -> dict[str, str]:
 def as_one(node: DemoNode, directory: Path) -> DemoNode:
     """Return a node with the ports of `node` that is a whole cluster of another name."""
     directory.mkdir()
-    text = config_of(node).read_text().replace('name = "demo"', 'name = "recovered"')
-    text = text.replace(str(node.directory / "data"), str(directory / "data"))
-    text = re.sub(r"peers = \[.*\]", "peers = []", text)
-    (directory / "smtpraft.toml").write_text(text)
-    return DemoNode(node.id, directory, node.cluster_port, node.smtp_port, node.admin_port)
+    alone = DemoNode(node.id, directory, node.cluster_port, node.smtp_port, node.admin_port)
+    shutil.copy(config_of(node), config_of(alone))
+    configure(alone, node={"data_dir": str(directory / "data")}, cluster={"name": "recovered", "peers": []})
+    return alone
 
 
 async def test_one_survivor_begins_a_new_cluster_and_says_what_is_lost(directory: Path) -> None:

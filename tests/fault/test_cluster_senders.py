@@ -13,7 +13,7 @@ import pytest
 
 from smtpraft.delivery.poison.guard import WORKERS_LOST_MAX
 from smtpraft.demo.nodes import DemoNode
-from tests.rig.cluster.commands import command
+from tests.rig.cluster.commands import run
 from tests.rig.cluster.nodes import PATIENT, Stage, log_of
 from tests.rig.cluster.witness import DATA, DOT
 from tests.rig.cluster.workers import pids, runs
@@ -103,7 +103,7 @@ async def test_a_frozen_worker_does_not_complete_a_message_that_was_held_meanwhi
         await until(lambda: has_queued(stage, node, 1), "only this message is queued")
         [message] = await stage.cluster.queue(node)
         with frozen(await worker_of(node)):
-            assert (await command(node, "queue", "hold", message["id"])).returncode == 0
+            assert (await run(node, "queue", "hold", message["id"])).returncode == 0
             stage.witness.release()
         await until(lambda: stage.witness.unfinished, "the worker drops the session")
         assert not stage.journal.copies[attempt]
@@ -167,7 +167,7 @@ async def test_a_message_that_ends_every_worker_is_held_and_mail_flows_again(dir
         await until(lambda: has_queued(stage, node, 1), "only the held message is queued")
         [held] = await stage.cluster.queue(node)
         assert held["last_reply"].endswith(f"{WORKERS_LOST_MAX} worker processes ended while sending it")
-        assert (await command(node, "queue", "release", held["id"])).returncode == 0
+        assert (await run(node, "queue", "release", held["id"])).returncode == 0
         await until(lambda: stage.journal.copies[attempt], "the released message arrives")
 
 

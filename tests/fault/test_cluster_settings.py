@@ -15,9 +15,11 @@ import pytest
 from smtpraft.cli.entry import main
 from smtpraft.client.api import ApiClient, Json
 from smtpraft.demo.nodes import DemoNode
-from tests.rig.cluster.accounts import FRIEND, STRANGER, Line, offer
+from tests.rig.cluster.accounts import FRIEND, STRANGER, offer
 from tests.rig.cluster.nodes import PATIENT, WAIT_S, Cluster, Stage, log_of
+from tests.rig.cluster.settings import configure, route_table
 from tests.rig.cluster.witness import Witness
+from tests.rig.smtp_client import Line
 from tests.rig.waiting import until
 
 pytestmark = [pytest.mark.fault, pytest.mark.timeout(180), pytest.mark.parametrize("workers", [0, 1], indirect=True)]
@@ -25,14 +27,13 @@ pytestmark = [pytest.mark.fault, pytest.mark.timeout(180), pytest.mark.parametri
 MANY = [f"customer-{number * 2654435761 % 2**32:x}.example" for number in range(4000)]
 
 
-def configure(node: DemoNode, domains: Sequence[str], routes: dict[str, str], more: str = "") -> None:
-    """Rewrite the mail settings in a node's file. `more` are further lines of `[delivery]`."""
-    file = node.directory / "smtpraft.toml"
-    text = re.sub(r"(?m)^(local_domains|relay_networks|routes|limits|retry_s) = .*\n", "", file.read_text())
-    table = ", ".join(f'{{ domain = "{domain}", to = "{to}" }}' for domain, to in routes.items())
-    smtp = f'[smtp]\nrelay_networks = ["{FRIEND}"]\nlocal_domains = {json.dumps(domains)}\n'
-    delivery = f"[delivery]\nroutes = [{table}]\nretry_s = [3600]\n{more}\n"
-    file.write_text(text.replace("[smtp]\n", smtp).replace("[delivery]\n", delivery))
+def set_domains(node: DemoNode, domains: Sequence[str], routes: dict[str, str], **delivery: object) -> None:
+    """Set a node's local domains and routes, and further settings of `[delivery]`."""
+    configure(
+        node,
+        smtp={"relay_networks": [FRIEND], "local_domains": domains},
+        delivery={"routes": route_table(routes), "retry_s": [3600], **delivery},
+    )
 
 
 async def reload(node: DemoNode) -> Json:
@@ -78,13 +79,13 @@ async def test_a_node_defers_the_domain_that_it_lacks_and_everyone_is_told(
         cluster, everything = stage.cluster, {"*": "discard:"}
         first, second, third = cluster.nodes
         for node in cluster.nodes:
-            configure(node, ["example.org"], everything)
+            set_domains(node, ["example.org"], everything)
         await cluster.start()
         await answers(third, f"ann@{MANY[-1]}", "550")
         assert await offer(third, f"ann@{MANY[-1]}", FRIEND) == "250"
 
         async with Line(STRANGER, first.smtp_port) as older:
-            configure(first, ["example.org", *MANY], everything)
+            set_domains(first, ["example.org", *MANY], everything)
             assert await reload(first) == {"changed": ["smtp.local_domains"], "needs_restart": [], "warnings": []}
             await answers(first, f"ann@{MANY[-1]}", "250")
             await older.say("MAIL FROM:<bob@far.example>")
@@ -111,16 +112,16 @@ async def test_a_node_defers_the_domain_that_it_lacks_and_everyone_is_told(
         assert await offer(third, f"ann@{MANY[0]}") == "451"
         await answers(third, "ann@foreign.example", "550")
 
-        configure(third, ["example.org", *MANY], {"*": "discard:", "late.example": "discard:"})
+        set_domains(third, ["example.org", *MANY], {"*": "discard:", "late.example": "discard:"})
         assert await command(third, "reload") == 78
         assert "comes after '*'" in capsys.readouterr().err
         assert await offer(third, f"ann@{MANY[0]}") == "451", "a refused file changes nothing"
         for node in (second, third):
-            configure(node, ["example.org", *MANY], everything)
+            set_domains(node, ["example.org", *MANY], everything)
         assert second.process is not None
         second.process.send_signal(signal.SIGHUP)
         await answers(second, f"ann@{MANY[0]}", "250")
-        configure(third, ["example.org", *MANY], everything, "idle_timeout_s = 7")
+        set_domains(third, ["example.org", *MANY], everything, idle_timeout_s=7)
         assert await command(third, "reload") == 0
         printed = capsys.readouterr().out
         assert "changed: smtp.local_domains\n" in printed
@@ -142,9 +143,9 @@ async def test_mail_of_a_dead_node_waits_for_its_route(directory: Path, workers:
         async with listening(relay) as to_relay:
             to_store = f"smtp://127.0.0.1:{store.port}"
             whole = {"example.net": to_store, "partner.example": to_store, "*": to_relay}
-            configure(first, ["example.net"], whole)
+            set_domains(first, ["example.net"], whole)
             for node in others:
-                configure(node, [], {"*": to_relay})
+                set_domains(node, [], {"*": to_relay})
             await cluster.start()
             for address in ("ann@example.net", "ben@partner.example"):
                 await send(first, address)
@@ -163,9 +164,8 @@ async def test_mail_of_a_dead_node_waits_for_its_route(directory: Path, workers:
             await until(are_unrouted, "both wait")
             async with listening(store):
                 for node in others:
-                    configure(node, ["example.net"], whole)
-                    file = node.directory / "smtpraft.toml"
-                    file.write_text(file.read_text().replace(f"{node.id}.demo.example", "renamed.demo.example"))
+                    set_domains(node, ["example.net"], whole)
+                    configure(node, smtp={"hostname": "renamed.demo.example"})
                     await reload(node)
                 await until(is_empty, "both are delivered")
     assert store.dots == {"renamed": 2}, "EHLO has the reloaded host name"
@@ -186,21 +186,21 @@ async def test_reloads_under_load_lose_and_repeat_nothing(directory: Path, worke
         other = Witness(cluster.spare_ports[0], stage.journal.arrived_from, stage.pid_of)
         to_first, to_nobody = (f"smtp://127.0.0.1:{port}" for port in (stage.witness.port, cluster.spare_ports[1]))
         for node in cluster.nodes:
-            configure(node, [], {"*": to_first})
+            set_domains(node, [], {"*": to_first})
         await cluster.start()
         async with listening(other) as to_other, stage.load() as load:
-            slow = 'limits = [{ domain = "127.0.0.1", messages_per_minute = 1 }]'
+            slow = [{"domain": "127.0.0.1", "messages_per_minute": 1}]
             steps = [
-                ({"demo.example": to_other, "*": "mx:"}, ""),
-                ({"*": to_nobody}, ""),
-                ({"*": to_first}, ""),
-                ({"other.example": to_first}, ""),
+                ({"demo.example": to_other, "*": "mx:"}, None),
+                ({"*": to_nobody}, None),
+                ({"*": to_first}, None),
+                ({"other.example": to_first}, None),
                 ({"*": to_other}, slow),
-                ({"*": to_other}, ""),
+                ({"*": to_other}, None),
             ]
-            for routes, more in steps:
+            for routes, limits in steps:
                 for node in cluster.nodes:
-                    configure(node, ["demo.example"], routes, more)
+                    set_domains(node, ["demo.example"], routes, limits=limits)
                     await reload(node)
                     await load.wait_acknowledged(10)
             await load.finish()

@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from smtpraft.cluster.base.level import LEVEL
-from tests.rig.cluster.accounts import Line
 from tests.rig.cluster.nodes import PATIENT, Stage
+from tests.rig.smtp_client import Line
 from tests.rig.waiting import LIMIT_S, until
 
 pytestmark = [pytest.mark.fault, pytest.mark.timeout(120)]

@@ -28,9 +28,11 @@ from smtpraft.demo.sink import SinkSession
 from smtpraft.mail import header
 from smtpraft.smtp.proxy import V2_SIGNATURE
 from tests.rig.certificates import Shop
-from tests.rig.cluster.accounts import HOME, Accounts, Line, furnish
+from tests.rig.cluster.accounts import HOME, Accounts, furnish
 from tests.rig.cluster.nodes import PATIENT, Stage
+from tests.rig.cluster.settings import configure
 from tests.rig.growth import LETTER, NUMBER, TEXT, Shape
+from tests.rig.smtp_client import Line
 from tests.rig.waiting import until
 
 pytestmark = [pytest.mark.fault, pytest.mark.usefixtures("workers")]
@@ -187,8 +189,7 @@ async def open_trial(directory: Path, **settings: str) -> AsyncIterator[Trial]:
         }
         for node in cluster.nodes:
             furnish(node, trial.accounts.submissions_port(node), shop.files(HOME))
-            with (node.directory / "smtpraft.toml").open("a") as file:
-                file.write(f'[dkim]\nkeys = [{{ domain = "{HOME}", selector = "s", key_file = "{key}" }}]\n')
+            configure(node, dkim={"keys": [{"domain": HOME, "selector": "s", "key_file": str(key)}]})
             cluster.launch(node, **settings)
             resource.prlimit(stage.pid_of(node.id), resource.RLIMIT_DATA, (MEMORY_BYTES_MAX, MEMORY_BYTES_MAX))
         await asyncio.gather(*map(cluster.wait_ready, cluster.nodes))

@@ -16,7 +16,7 @@ from smtpraft.demo.nodes import DemoNode
 from smtpraft.spool.types import id_of_number, number_of
 from tests.rig.cluster.commands import run
 from tests.rig.cluster.nodes import PATIENT, Stage, log_of
-from tests.rig.cluster.search import search, send
+from tests.rig.cluster.search import search, send_with_id
 from tests.rig.waiting import until
 
 pytestmark = [pytest.mark.fault, pytest.mark.timeout(300)]
@@ -40,7 +40,7 @@ async def wait_level(stage: Stage) -> None:
     for node in stage.cluster.nodes:
 
         async def is_found(node: DemoNode = node) -> bool:
-            await send(node, "probe@example.com", "probe@bench.invalid", f"<probe@{node.id}>")
+            await send_with_id(node, "probe@example.com", "probe@bench.invalid", f"<probe@{node.id}>")
             return bool(await search(stage, node, f"message_id=probe@{node.id}"))
 
         await until(is_found, f"a Message-ID from {node.id}")
@@ -62,7 +62,7 @@ async def test_the_story_of_a_message_outlives_the_node_that_took_it(directory: 
         await wait_level(stage)
 
         await stage.witness.close()
-        queued = (await send(first, "ann@example.org", "bob@example.net", "<order-1@example.org>")).split()[-1]
+        queued = (await send_with_id(first, "ann@example.org", "bob@example.net", "<order-1@example.org>")).split()[-1]
         await until(lambda: search(stage, third, "state=deferred"), "the first attempt")
         await until(lambda: "message_id='<order-1@example.org>'" in log_of(first), "the line of the reception")
         stage.kill(first)
@@ -101,8 +101,10 @@ async def test_the_story_of_a_message_outlives_the_node_that_took_it(directory: 
         strict = {"SMTP__LOCAL_DOMAINS": '["example.org"]'}
         cluster.launch(second, **strict, SMTP__HANDLERS=f'[{{use = "{directory}/picky.py:Picky"}}]')
         await cluster.wait_ready(second)
-        assert (await send(second, "eve@example.com", "carl@example.net", "<1@eve>", STRANGER)).startswith("5")
-        assert (await send(second, "eve@example.com", "ann@example.org", "<\x1b[2J@eve>", STRANGER)).startswith("554")
+        assert (await send_with_id(second, "eve@example.com", "carl@example.net", "<1@eve>", STRANGER)).startswith("5")
+        assert (await send_with_id(second, "eve@example.com", "ann@example.org", "<\x1b[2J@eve>", STRANGER)).startswith(
+            "554"
+        )
         await until(lambda: search(stage, third, "state=refused&recipient=ann@example.org"), "the refusal")
         refusals = await search(stage, third, "q=eve@example.com")
         assert [(each["state"], each["node"], each["rule"], each["recipients"]) for each in refusals] == [
@@ -126,7 +128,9 @@ async def test_queue_commands_act_on_a_filter(directory: Path) -> None:
             ("Eve@example.com", "bob@example.net"),
             ("", "c@d.example"),
         ]
-        ann, eve, null = [(await send(node, *each, f"<{at}@x>")).split()[-1] for at, each in enumerate(envelopes)]
+        ann, eve, null = [
+            (await send_with_id(node, *each, f"<{at}@x>")).split()[-1] for at, each in enumerate(envelopes)
+        ]
 
         async def states() -> dict[object, object]:
             return {message["id"]: message["state"] for message in await stage.cluster.queue(node)}

@@ -12,8 +12,9 @@ import pytest
 
 from smtpraft.demo.nodes import DemoNode
 from smtpraft.spool.machine import COMPILED
-from tests.rig.cluster.accounts import HOME, PASSWORD, Accounts, Line, open_accounts
+from tests.rig.cluster.accounts import HOME, Accounts, open_accounts
 from tests.rig.cluster.commands import typed
+from tests.rig.smtp_client import PASSWORD, Line
 from tests.rig.waiting import until
 
 pytestmark = [pytest.mark.fault, pytest.mark.timeout(180)]

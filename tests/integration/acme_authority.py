@@ -15,8 +15,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
-import trustme
-
+from tests.rig.certificates import Authority
 from tests.rig.servers.pebble import Pebble
 
 
@@ -96,9 +95,9 @@ def front_end(pebble: Pebble, folder: Path) -> Iterator[FrontEnd]:
 
         do_GET = do_HEAD = do_POST  # noqa: N815
 
-    root, context = trustme.CA(), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    root.issue_cert("127.0.0.1").configure_cert(context)
-    root.cert_pem.write_to_path(folder / "front-root.pem")
+    root, context = Authority(), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    root.issue("127.0.0.1").configure_cert(context)
+    root.write(folder / "front-root.pem")
     with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
         server.socket = context.wrap_socket(server.socket, server_side=True)
         front = FrontEnd(pebble, server.server_address[1], folder / "front-root.pem")

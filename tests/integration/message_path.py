@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import smtplib
 import socket
 import sys
 import tempfile
@@ -22,6 +21,7 @@ import smtpraft
 from smtpraft.client.api import ApiClient
 from smtpraft.demo.nodes import DemoCluster, DemoNode
 from tests.rig.servers.smtp_server import Sink
+from tests.rig.smtp_client import send
 from tests.rig.waiting import until
 
 PACKAGE: Final = Path(smtpraft.__file__).parent
@@ -60,11 +60,6 @@ def called(directory: Path, node: DemoNode) -> set[tuple[str, str]]:
     return {(Path(name).relative_to(PACKAGE).as_posix(), function) for name, function in functions}
 
 
-def send(node: DemoNode, text: str) -> None:
-    with smtplib.SMTP("127.0.0.1", node.smtp_port, timeout=20) as client:
-        client.sendmail("a@example.com", ["b@example.net"], f"Subject: {text}\r\n\r\n{text}\r\n")
-
-
 def queued(node: DemoNode) -> int:
     """Return how many messages the node has in its copy of the queue."""
     text = ApiClient([]).ask(f"127.0.0.1:{node.admin_port}", "GET", "/metrics").body.decode()
@@ -95,13 +90,13 @@ async def message_path() -> set[tuple[str, str]]:
                 leader = await cluster.leader()
                 witness = next(node for node in cluster.nodes if node is not leader)
                 for count in range(1, 4):  # what happens once at a start is no part of a message's way
-                    await asyncio.to_thread(send, leader, "first")
+                    await asyncio.to_thread(send, leader.smtp_port, message="Subject: first\r\n\r\nfirst\r\n")
                     await until_recorded(sink, count, witness)
                 await asyncio.sleep(SETTLED_S)
                 called(directory, leader)
                 await asyncio.sleep(IDLE_S)
                 idle = called(directory, leader)
-                await asyncio.to_thread(send, leader, "watched")
+                await asyncio.to_thread(send, leader.smtp_port, message="Subject: watched\r\n\r\nwatched\r\n")
                 await until_recorded(sink, 4, witness)
                 return called(directory, leader) - idle
             finally:

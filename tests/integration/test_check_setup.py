@@ -15,7 +15,6 @@ from pathlib import Path
 from typing import Final
 
 import pytest
-import trustme
 from aiohttp import web
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
@@ -25,6 +24,7 @@ from smtpraft.cli.checks.logins import login_findings
 from smtpraft.cli.checks.servers import route_findings
 from smtpraft.config import AuthSettings, Config, DeliverySettings, RouteSettings, SmtpSettings
 from smtpraft.dkim.keys import record_of
+from tests.rig.certificates import Authority
 from tests.rig.namespace import own_network
 from tests.rig.servers import dovecot
 from tests.rig.servers.dns_server import NameServer, Zone
@@ -86,8 +86,8 @@ class Site:
     def __init__(self, directory: Path, capsys: pytest.CaptureFixture[str]) -> None:
         self.directory = directory
         self.names = NameServer()
-        self.root = trustme.CA()
-        self._issuer = self.root.create_child_ca()
+        self.root = Authority()
+        self._issuer = Authority(self.root)
         self.capsys = capsys
         self.processes: dict[int, subprocess.Popen[bytes]] = {}
         self.publish()
@@ -103,7 +103,7 @@ class Site:
         (self.directory / name).write_bytes(content)
 
     def certificate(self, name: str, *, with_chain: bool = True) -> bytes:
-        issued = self._issuer.issue_cert(name, "mail.example.test")
+        issued = self._issuer.issue(name, "mail.example.test")
         return b"".join(blob.bytes() for blob in (issued.private_key_pem, *issued.cert_chain_pems[: 1 + with_chain]))
 
     def publish(self, old: str = "", new: str = "") -> None:
@@ -168,7 +168,7 @@ def test_each_planted_fault_is_named_with_its_remedy(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     site = Site(tmp_path, capsys)
-    site.root.cert_pem.write_to_path(tmp_path / "root.pem")
+    site.root.write(tmp_path / "root.pem")
     monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "root.pem"))
     with own_network([*(f"{NET}.{n}" for n in NUMBERS), OUTSIDE]), site.running():
         asyncio.run(plant_faults(site))
@@ -247,7 +247,7 @@ async def fault_of_the_policy(site: Site) -> None:
         )
 
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    site.root.issue_cert("mta-sts.example.test").configure_cert(context)
+    site.root.issue("mta-sts.example.test").configure_cert(context)
     site.publish("mx1 TXT", f'mx1 TXT "v=spf1 a -all"\nmta-sts A {OUTSIDE}\n_mta-sts TXT "v=STSv1; id=1"')
     async with await asyncio.get_running_loop().create_server(web.Server(policy), OUTSIDE, 443, ssl=context):
         await site.expect(2, ("CRITICAL dns TXT _mta-sts", "lacks mx2.example.test, mx3", "names mx9.example.test"))
@@ -259,7 +259,7 @@ async def faults_of_nodes(site: Site) -> None:
         await site.expect(1, ("WARNING certificate mx2", "lacks its chain", "fullchain.pem"))
     async with site.reloaded_with(2, "mx2.pem", site.certificate("www.example.test")):
         await site.expect(1, ("WARNING certificate mx2", "not for mx2.example.test", "get one that includes it"))
-    stranger = trustme.CA().create_child_ca().issue_cert("mx2.example.test", "mail.example.test")
+    stranger = Authority(Authority()).issue("mx2.example.test", "mail.example.test")
     async with site.reloaded_with(2, "mx2.pem", stranger.private_key_and_cert_chain_pem.bytes()):
         await site.expect(1, ("WARNING ports port 465 of mx2.example.test", "no authority that this machine trusts"))
     open_relay = (site.directory / "mx3.toml").read_bytes().replace(b"[tls]", b'relay_networks = "10.0.0.0/8"\n[tls]')

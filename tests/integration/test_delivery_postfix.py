@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import re
 import socket
 import tempfile
@@ -24,6 +23,7 @@ from smtpraft.delivery.tls.demand import Check, TlsDemand, Use
 from tests.integration.mailboxes import EXISTS, MISSING, known
 from tests.rig.certificates import Authority, tlsa
 from tests.rig.ports import PortBlock
+from tests.rig.programs import missing
 from tests.rig.servers.smtp_server import Sink
 
 pytestmark = pytest.mark.nodes
@@ -68,9 +68,7 @@ class Relay:
 @pytest.fixture(scope="module")
 def relay() -> Iterator[Relay]:
     if reason := why_not():
-        if os.environ.get("SMTPRAFT_REQUIRE_PROGRAMS"):
-            pytest.fail(reason)
-        pytest.skip(reason)
+        missing(reason)
     with tempfile.TemporaryDirectory(prefix="smtpraft-relay-") as directory, closing(PortBlock()) as block:
         Path(directory).chmod(0o755)  # Postfix has users of its own, who may not enter pytest's directories
         relay = Relay(Path(directory), block.ports)

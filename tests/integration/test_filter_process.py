@@ -57,9 +57,7 @@ async def greeted(server: ServerRig) -> Client:
 
 
 async def send(client: Client, fault: str = "none", body: bytes = b"text\r\n", to: bytes = b"c@d") -> bytes:
-    assert await client.ask(b"MAIL FROM:<a@b>", b"RCPT TO:<" + to + b">", b"DATA") == 354
-    await client.say(f"Received: x\r\nFault: {fault}\r\n\r\n".encode() + body + b".\r\n")
-    return await client.hear()
+    return await client.send(f"Received: x\r\nFault: {fault}\r\n\r\n".encode() + body, to=to)
 
 
 def last_pid(server: ServerRig) -> int:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import smtplib
 from pathlib import Path
 
 import pytest
@@ -12,6 +11,7 @@ from smtpraft.client.api import ApiClient
 from tests.rig.cluster.served import metrics_of, served
 from tests.rig.dkim import key_pair, verdicts
 from tests.rig.servers.smtp_server import OK, Sink
+from tests.rig.smtp_client import send
 from tests.rig.waiting import until
 
 pytestmark = pytest.mark.nodes
@@ -24,9 +24,7 @@ def knows_two(stage: str, said: str) -> str:
     return "550 5.1.1 unknown" if stage == "rcpt" and ANN not in said and BEN not in said else OK
 
 
-def send(port: int, sender: str, mail: bytes = b"Subject: hello\r\n\r\nhello\r\n") -> None:
-    with smtplib.SMTP("127.0.0.1", port, timeout=30) as client:
-        client.sendmail(sender, ["gone@far.example"], mail)
+GONE = "gone@far.example"
 
 
 async def test_a_bounce_reaches_aliases_tags_and_the_catch_all_and_is_signed(tmp_path: Path) -> None:
@@ -47,7 +45,7 @@ async def test_a_bounce_reaches_aliases_tags_and_the_catch_all_and_is_signed(tmp
                 alias = {"name": name, "targets": targets}
                 await asyncio.to_thread(ApiClient([]).ask, f"127.0.0.1:{admin}", "POST", "/v1/aliases/put", alias)
             for count, sender in enumerate(SENDERS, 1):
-                await asyncio.to_thread(send, port, sender)
+                await asyncio.to_thread(send, port, sender, GONE)
                 await store.wait(lambda count=count: len({mail.content for mail in store.received}) == count)  # type: ignore[misc]
     for sender, recipients in SENDERS.items():
         copies = [mail for mail in store.received if f"\r\nTo: <{sender}>".encode() in mail.content]
@@ -66,7 +64,7 @@ async def test_signed_mail_is_valid_at_a_server_without_8bitmime(tmp_path: Path)
     async with Sink(extensions=("PIPELINING",)) as old:
         with served(tmp_path, DKIM__KEYS=f"example.org=s1:{key_file}", DELIVERY__ROUTES=f"*={old.url}") as node:
             port, _ = await asyncio.to_thread(node.serving)
-            await asyncio.to_thread(send, port, ANN, mail)
+            await asyncio.to_thread(send, port, ANN, GONE, mail)
             [received] = await old.wait_received(1)
     assert received.content.isascii()
     assert verdicts(received.content, {b"s1._domainkey.example.org.": record}) == [True]
@@ -93,8 +91,8 @@ async def test_a_notification_that_fails_is_reported_to_the_postmaster_on_reques
         with served(tmp_path, **settings) as node:
             port, admin = await asyncio.to_thread(node.serving)
             await until(lambda: " level=" in node.log, lambda: node.log)
-            await asyncio.to_thread(send, port, "")
-            await asyncio.to_thread(send, port, "forged@far.example")
+            await asyncio.to_thread(send, port, "", GONE)
+            await asyncio.to_thread(send, port, "forged@far.example", GONE)
 
             async def has_ended() -> bool:
                 metrics = await asyncio.to_thread(metrics_of, admin)
@@ -109,5 +107,5 @@ async def test_a_notification_that_fails_is_reported_to_the_postmaster_on_reques
         assert (report.sender, report.recipients) == ("", [BEN])
         assert b"\r\nSubject: Undelivered Notification (double bounce)\r\n" in report.content
         assert b"\r\nFinal-Recipient: rfc822; forged@far.example\r\n" in report.content
-        assert b"\r\nSubject: hello\r\n" in report.content
+        assert b"\r\nSubject: x\r\n" in report.content
         assert verdicts(report.content, {b"s1._domainkey.example.org.": record})[0]  # the other is the attachment's

@@ -12,6 +12,7 @@ from smtpraft.client.api import ApiClient
 from tests.integration.mailboxes import knows_anna
 from tests.rig.cluster.served import Served, served
 from tests.rig.servers.smtp_server import Sink
+from tests.rig.smtp_client import send
 from tests.rig.waiting import until_blocking
 
 pytestmark = pytest.mark.nodes
@@ -19,13 +20,12 @@ pytestmark = pytest.mark.nodes
 ANNA, SHOP, STRANGER = "anna@example.org", "shop@example.org", "stranger@far.example"
 
 
-def send(port: int, sender: str, *recipients: str) -> dict[str, tuple[int, bytes]]:
-    """Return what was refused, and why."""
-    with smtplib.SMTP("127.0.0.1", port, timeout=30) as client:
-        try:
-            return client.sendmail(sender, recipients, "Subject: hello\r\n\r\nhello\r\n")
-        except smtplib.SMTPRecipientsRefused as error:
-            return error.recipients
+def refusals(port: int, sender: str, *recipients: str) -> dict[str, tuple[int, bytes]]:
+    """Send a message, and return the refused recipients with their replies."""
+    try:
+        return send(port, sender, recipients, "Subject: hello\r\n\r\nhello\r\n")
+    except smtplib.SMTPRecipientsRefused as error:
+        return error.recipients
 
 
 @pytest.mark.parametrize("how", [{}, {"SMTP__ENGINE": "aiosmtpd"}, {"SMTP__WORKERS": "1"}], ids=str)
@@ -75,11 +75,11 @@ def mail(node: Served, store: Sink, world: Sink) -> None:
     domain = {"name": "@example.net", "targets": ["@example.org"]}
     assert ApiClient([]).ask(f"127.0.0.1:{admin}", "POST", "/v1/aliases/add", domain).json() == domain
     unknown = "nobody@example.org", "nobody@example.net", "shop@elsewhere.example"
-    refused = send(port, STRANGER, SHOP, "anna@example.net", *unknown)
+    refused = refusals(port, STRANGER, SHOP, "anna@example.net", *unknown)
     assert {name: reply[0] for name, reply in refused.items()} == dict.fromkeys(unknown, 550)
     assert refused["nobody@example.org"][1].startswith(b"5.1.1")
     until_blocking(lambda: len(world.received) == 1 and len(store.received) == 1)
-    assert send(port, "", world.received[0].sender) == {}
+    assert refusals(port, "", world.received[0].sender) == {}
     with smtplib.SMTP("127.0.0.1", port, timeout=30) as verifier:
         verifier.ehlo("elsewhere.example")
         verifier.mail("probe@elsewhere.example")

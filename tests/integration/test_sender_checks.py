@@ -37,9 +37,7 @@ async def session(zone: Zone, **settings: Any) -> AsyncIterator[tuple[ServerRig,
 
 
 async def send(client: Client, message: bytes) -> bytes:
-    assert await client.ask(b"MAIL FROM:<news@shop.example>", b"RCPT TO:<ann@example.org>", b"DATA") == 354
-    await client.say(message + b".\r\n")
-    return await client.hear()
+    return await client.send(message, b"news@shop.example", b"ann@example.org")
 
 
 async def test_the_results_stand_above_our_received_line_and_reach_a_handler() -> None:

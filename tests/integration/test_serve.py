@@ -15,6 +15,7 @@ import pytest
 from smtpraft.client.api import ApiClient
 from tests.rig.cluster.served import metrics_of, refused, served
 from tests.rig.ports import refuses, refusing_port
+from tests.rig.smtp_client import send
 from tests.rig.waiting import until_blocking
 
 TEST_S_MAX = 60
@@ -33,8 +34,7 @@ def test_the_metrics_tell_what_a_node_has_done(tmp_path: Path) -> None:
         smtp_port, admin_port = node.serving()
         until_blocking(lambda: ApiClient([]).ask(f"127.0.0.1:{admin_port}", "GET", "/readyz").status == 200)
         before = metrics_of(admin_port)
-        with smtplib.SMTP("127.0.0.1", smtp_port) as client:
-            client.sendmail("a@example.org", ["b@example.net"], b"Subject: x\r\n\r\nhello\r\n")
+        send(smtp_port, "a@example.org", ["b@example.net"])
         until_blocking(lambda: metrics_of(admin_port)['smtpraft_queue_messages{state="deferred"}'] == 1)
         until_blocking(lambda: metrics_of(admin_port)["smtpraft_queue_oldest_age_seconds"] > 0)
         after = metrics_of(admin_port)
@@ -57,8 +57,7 @@ def test_without_a_file_one_node_takes_mail_into_a_maildir(tmp_path: Path) -> No
     with served(tmp_path) as node:
         smtp_port, admin_port = node.serving()
         until_blocking(lambda: ApiClient([]).ask(f"127.0.0.1:{admin_port}", "GET", "/readyz").status == 200)
-        with smtplib.SMTP("127.0.0.1", smtp_port, timeout=20) as client:
-            client.sendmail("a@example.org", ["b@example.org"], b"Subject: x\r\n\r\nhello\r\n")
+        send(smtp_port, "a@example.org", ["b@example.org"])
         mailbox = tmp_path / "smtpraft-data" / "mail" / "example.org" / "b" / "new"
         until_blocking(lambda: mailbox.is_dir() and list(mailbox.iterdir()))
         (message,) = mailbox.iterdir()
@@ -76,8 +75,7 @@ def test_a_message_that_waits_survives_a_restart(tmp_path: Path) -> None:
     nowhere = {"DELIVERY__ROUTES": "*=smtp://127.0.0.1:1"}
     with served(tmp_path, **nowhere) as node:
         smtp_port, _ = node.serving()
-        with smtplib.SMTP("127.0.0.1", smtp_port, timeout=20) as client:
-            client.sendmail("a@example.org", ["b@example.org"], b"Subject: x\r\n\r\nhello\r\n")
+        send(smtp_port, "a@example.org", ["b@example.org"])
         node.process.kill()
         node.ended()
     with served(tmp_path, **nowhere) as node:

@@ -7,7 +7,6 @@ import os
 import select
 import shutil
 import signal
-import smtplib
 import socket
 import subprocess
 import sys
@@ -17,6 +16,7 @@ from pathlib import Path
 import pytest
 
 from tests.rig.ports import PortBlock
+from tests.rig.smtp_client import send
 from tests.rig.waiting import LIMIT_S, until_blocking
 
 UNITS = Path(__file__).parents[2] / "deploy" / "systemd"
@@ -167,8 +167,7 @@ def test_a_socket_of_the_manager_takes_mail_and_outlives_the_node(manager: Manag
                 with running(manager.start(environ=environ, fds=(listener.fileno(),))) as node:
                     manager.wait("READY=1")
                     assert early.recv(100).startswith(b"220 ")
-                    with smtplib.SMTP("127.0.0.1", port, timeout=20) as client:
-                        client.sendmail("a@example.org", ["b@localhost"], b"Subject: x\r\n\r\nhello\r\n")
+                    send(port, "a@example.org", ["b@localhost"])
                     node.terminate()
                     assert node.wait(LIMIT_S) == 0
 

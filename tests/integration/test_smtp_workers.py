@@ -40,6 +40,7 @@ from smtpraft.runtime.frames import HEAD, frame
 from smtpraft.spool import commands
 from tests.rig.cluster.served import Served, metrics_of, refused, served
 from tests.rig.ports import PortBlock, refuses
+from tests.rig.smtp_client import send
 from tests.rig.waiting import LIMIT_S, until_blocking
 
 pytestmark = pytest.mark.nodes
@@ -388,8 +389,7 @@ def test_the_reference_engine_and_the_plain_loop_work_in_a_worker(tmp_path: Path
     settings = {"SMTP__ENGINE": "aiosmtpd", "NODE__LOOP": "asyncio", "LOG__FORMAT": "json", "PURE": "1"}
     with served(tmp_path, SMTP__WORKERS="1", SMTP__LISTEN=f"127.0.0.1:{port}", **settings) as node:
         until_blocking(lambda: "serving node=" in node.log)
-        with smtplib.SMTP("127.0.0.1", port, timeout=20) as client:
-            client.sendmail("a@example.org", ["b@example.org"], MESSAGE_TEXT)
+        send(port, "a@example.org", ["b@example.org"], MESSAGE_TEXT)
 
         def received() -> list[dict[str, object]]:
             return [record for line in node.log.splitlines() if (record := json.loads(line)).get("type") == "Reception"]
@@ -419,8 +419,7 @@ def test_sockets_of_the_service_manager_are_shared_by_the_workers(tmp_path: Path
         try:
             until_blocking(lambda: " serving " in (tmp_path / "log").read_text())
             for _ in range(4):
-                with smtplib.SMTP("127.0.0.1", port, timeout=20) as client:
-                    client.sendmail("a@example.org", ["b@example.org"], MESSAGE_TEXT)
+                send(port, "a@example.org", ["b@example.org"], MESSAGE_TEXT)
             key = f'smtpraft_messages_received_total{{listener="127.0.0.1:{port}"}}'
             until_blocking(lambda: metrics_of(admin_port).get(key) == 4)
             assert len(pids_of(admin_port)) == 2

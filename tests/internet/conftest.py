@@ -13,10 +13,12 @@ from pathlib import Path
 import pytest
 import uvloop
 
+from tests.rig import packages
 from tests.rig.namespace import own_network
+from tests.rig.programs import missing
 from tests.rig.servers.names import SILENT, Kind, name_service
 
-from . import exchangers, nodes, programs, rows, servers
+from . import exchangers, nodes, rows, servers
 from .policies import ADDRESS as POLICIES
 from .policies import policies
 from .rows import SENDERS
@@ -33,10 +35,8 @@ def pytest_asyncio_loop_factories(
 @pytest.fixture(scope="package")
 def internet() -> Iterator[Servers]:
     """Run all of it; the tests of this package are inside."""
-    if reason := programs.why_not():
-        if os.environ.get("SMTPRAFT_REQUIRE_PROGRAMS"):
-            pytest.fail(reason)
-        pytest.skip(reason)
+    if reason := packages.why_not():
+        missing(reason)
     addresses = [*nodes.ADDRESSES, *servers.ADDRESSES, *exchangers.ADDRESSES, SILENT, POLICIES]
     directory = Path(tempfile.mkdtemp(prefix="smtpraft-internet-"))
     directory.chmod(0o755)  # the servers have users of their own
@@ -46,7 +46,7 @@ def internet() -> Iterator[Servers]:
         with own_network(addresses), ExitStack() as stack:
             found = stack.enter_context(servers.servers(directory / "servers"))
             known = {row.domain: row.policy for row in rows.ROWS if row.policy}
-            certificate = found.authority.issue(*(f"mta-sts.{domain}" for domain in known))
+            certificate = found.authority.bundle(*(f"mta-sts.{domain}" for domain in known))
             stack.enter_context(policies(known, certificate))
             tlsa = {
                 "right": found.right.tlsa,

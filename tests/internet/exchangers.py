@@ -19,10 +19,10 @@ from pathlib import Path
 from typing import Final
 
 from smtpraft.demo.nodes import DemoNode
+from tests.rig.certificates import Bundle, Shop
 from tests.rig.cluster.nodes import Cluster
 from tests.rig.servers.names import asking
 
-from .certificates import Authority, Certificate
 from .signatures import SigningKey
 
 _PAGE: Final = Path(__file__).parents[2] / "docs" / "configuration.md"
@@ -45,10 +45,10 @@ _ADMIN_PORT: Final = 8025
 class Papers:
     """Certificates of the nodes and the key that signs mail, in files; and what DNS says of them."""
 
-    def __init__(self, authority: Authority, key: SigningKey) -> None:
+    def __init__(self, authority: Shop, key: SigningKey) -> None:
         self.authority = authority
         self.key = key
-        self.certificates = [authority.issue(f"mx{n}.{DOMAIN}", MAIL) for n in (1, 2, 3)]
+        self.certificates = [authority.bundle(f"mx{n}.{DOMAIN}", MAIL) for n in (1, 2, 3)]
 
     @property
     def records(self) -> str:
@@ -129,7 +129,7 @@ def exchangers(directory: Path, papers: Papers, **settings: str) -> Iterator[Exc
     cluster.check_logs()
 
 
-def _parted(certificate: Certificate, directory: Path) -> tuple[Path, Path]:
+def _parted(certificate: Bundle, directory: Path) -> tuple[Path, Path]:
     """Return files with the chain and with the key, as programs that fetch certificates write them."""
     key, mark, chain = certificate.file.read_text().partition("-----BEGIN CERTIFICATE")
     files = directory / "fullchain.pem", directory / "privkey.pem"

@@ -9,14 +9,14 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Final
 
-from .certificates import Certificate
+from tests.rig.certificates import Bundle
 
 ADDRESS: Final = "198.51.100.80"
 PATH: Final = "/.well-known/mta-sts.txt"
 
 
 @contextmanager
-def policies(texts: Mapping[str, str], certificate: Certificate) -> Iterator[list[str]]:
+def policies(texts: Mapping[str, str], certificate: Bundle) -> Iterator[list[str]]:
     """Serve `texts`, by domain; yield the domains that were asked for, in order."""
     asked: list[str] = []
 

@@ -31,9 +31,9 @@ from pathlib import Path
 from typing import Final
 
 from benches.system import exim, postfix
+from tests.rig.certificates import Shop
 from tests.rig.servers.names import asking
 
-from .certificates import Authority
 from .exchangers import Papers
 from .signatures import signing_keys
 
@@ -186,9 +186,9 @@ class Servers:
         """Their files are in `directory`, which is empty."""
         for name in ("known", "unknown", "postfix", "mail"):
             (directory / name).mkdir()
-        self.authority = Authority(directory / "known")
-        self.right = self.authority.issue("*.postfix.test", "*.exim.test")
-        self.stranger = Authority(directory / "unknown").issue("somebody.else.test")
+        self.authority = Shop(directory / "known")
+        self.right = self.authority.bundle("*.postfix.test", "*.exim.test")
+        self.stranger = Shop(directory / "unknown").bundle("somebody.else.test")
         self.signing_keys = signing_keys(directory)
         """Of demo.example."""
         self.papers = Papers(self.authority, self.signing_keys[0])

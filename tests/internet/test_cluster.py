@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import smtplib
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -15,6 +14,7 @@ import pytest
 from smtpraft.client.api import ApiClient
 from tests.rig.cluster.nodes import Cluster
 from tests.rig.servers.names import RESOLVER
+from tests.rig.smtp_client import send
 from tests.rig.waiting import until_blocking
 
 from .nodes import ADDRESSES, DOMAIN, nodes
@@ -37,8 +37,7 @@ def test_mail_for_another_node_is_returned_by_the_first(three: Cluster, internet
     first, second = three.nodes[:2]
     until_blocking(lambda: f"{second.id}.{DOMAIN}" in known_names(first.admin_port), three.log_tail)
     sender = f"around@{SENDERS}"
-    with smtplib.SMTP("127.0.0.1", first.smtp_port) as client:
-        client.sendmail(sender, [f"somebody@second.{DOMAIN}"], "Subject: around\r\n\r\nhello\r\n")
+    send(first.smtp_port, sender, [f"somebody@second.{DOMAIN}"], "Subject: around\r\n\r\nhello\r\n")
     until_blocking(lambda: internet.mail_for(sender), three.log_tail)
     (notice,) = internet.mail_for(sender)
     report = next(part for part in notice.message.walk() if part.get_content_type() == "message/delivery-status")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import smtplib
 from pathlib import Path
 
 import pytest
@@ -11,6 +10,7 @@ import pytest
 from smtpraft.cluster.base.level import LEVEL
 from tests.rig.cluster.nodes import Stage
 from tests.rig.servers.names import LIAR, RESOLVER
+from tests.rig.smtp_client import send
 from tests.rig.waiting import until
 
 from .nodes import equip
@@ -42,10 +42,10 @@ async def test_a_policy_outlives_its_node_though_its_record_is_hidden(
             return any(message["sender"] == f"{name}@{SENDERS}" and "deferred" in str(message) for message in queue)
 
         await until(risen, "the new cluster knows that no older release takes part")
-        await asyncio.to_thread(send, first.smtp_port, "before")
+        await asyncio.to_thread(send_as, first.smtp_port, "before")
         await until(lambda: waits("before"), "the first node holds mail back, as the policy says")
         stage.kill(first)
-        await asyncio.to_thread(send, second.smtp_port, "after")
+        await asyncio.to_thread(send_as, second.smtp_port, "after")
 
         async def tried() -> bool:
             return arrived(internet) or await waits("after")
@@ -54,9 +54,8 @@ async def test_a_policy_outlives_its_node_though_its_record_is_hidden(
         assert not arrived(internet)
 
 
-def send(port: int, name: str) -> None:
-    with smtplib.SMTP("127.0.0.1", port) as client:
-        client.sendmail(f"{name}@{SENDERS}", [f"{name}@{DOMAIN}"], "Subject: secret\r\n\r\nhello\r\n")
+def send_as(port: int, name: str) -> None:
+    send(port, f"{name}@{SENDERS}", [f"{name}@{DOMAIN}"], "Subject: secret\r\n\r\nhello\r\n")
 
 
 def arrived(servers: Servers) -> bool:

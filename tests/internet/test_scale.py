@@ -16,14 +16,16 @@ from typing import Final
 import pytest
 
 from smtpraft.bench.processes import cpu_seconds
+from tests.rig import packages
 from tests.rig.cluster.nodes import Cluster
 from tests.rig.cluster.scale import send, term
+from tests.rig.cluster.settings import configure
 from tests.rig.namespace import own_network
 from tests.rig.ports import PortBlock
 from tests.rig.servers.far_side import FarSide
 from tests.rig.servers.names import SILENT, Kind, name_service
 
-from . import nodes, programs
+from . import nodes
 
 SCALE: Final = float(os.environ.get("SMTPRAFT_SCALE", "1"))
 DOMAINS: Final = round(10_000 * SCALE)
@@ -41,7 +43,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.nodes, pytest.mark.privileged, pytes
 @pytest.fixture(scope="module")
 def many_domains(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
     """A network with a server for each domain, and DNS that leads there: dNUMBER.KIND.example."""
-    if reason := programs.why_not():
+    if reason := packages.why_not():
         pytest.skip(reason)
     lines = [
         f"route add local {NETWORK}.0.0/16 dev lo",
@@ -87,8 +89,7 @@ async def live_mail(directory: Path, *, behind_dead: bool) -> tuple[float, float
     cluster = Cluster(directory, block.ports, 3, settings)
     nodes.equip(cluster)
     for node in cluster.nodes:  # as an operator has it: `mx:` with its own schedule of retries
-        file = node.directory / "smtpraft.toml"
-        file.write_text(file.read_text().replace("retry_s = [1]\n", ""))
+        configure(node, delivery={"retry_s": None})
     servers = [kind if kind in ("live", "silent") else "refuses" for kind in KINDS]
     try:
         async with FarSide(servers, network=NETWORK, port=25) as far:

@@ -1,14 +1,10 @@
-"""The ACME server of Caddy (Debian's package `caddy`). Its code is that of step-ca, a common private authority.
-
-python -m tests.ops.caddy      installs it and pebble, as root on Debian; neither is started
-"""
+"""The ACME server of Caddy (Debian's package `caddy`). Its code is that of step-ca, a common private authority."""
 
 from __future__ import annotations
 
 import contextlib
 import json
 import os
-import shutil
 import socket
 import ssl
 import subprocess
@@ -17,7 +13,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from benches.system import debian
 from tests.rig.programs import needed
 from tests.rig.waiting import until_blocking
 
@@ -68,7 +63,3 @@ def _has_certificate(started: Caddy) -> bool:
         ssl.create_default_context(cafile=started.ca_file).wrap_socket(link, server_hostname="127.0.0.1").close()
         return True
     return False
-
-
-if __name__ == "__main__":
-    debian.install([name for name in ("caddy", "pebble") if shutil.which(name) is None])

@@ -19,8 +19,6 @@ from typing import Any, Final
 
 import yaml
 
-from benches.system import debian
-from tests.rig import debian_releases as releases
 from tests.rig.waiting import until_blocking
 
 from .machine import Machine
@@ -29,16 +27,6 @@ ROOT: Final = Path(__file__).parents[2]
 COMPOSE: Final = ROOT / "deploy/docker/domain/compose.yaml"
 MANIFESTS: Final = ROOT / "deploy/kubernetes/domain.yaml"
 HOST: Final = "/host"
-PROGRAMS: Final = {
-    **{name: name for name in ("rspamd", "unbound", "certbot")},
-    "/usr/lib/dovecot/imap": "dovecot-imapd",
-    "/usr/lib/dovecot/lmtp": "dovecot-lmtpd",
-    "nft": "nftables",
-    "setcap": "libcap2-bin",
-    "ip": "iproute2",
-    "strace": "strace",
-}
-"""What the tests on internet.py need, with the packages. `python -m tests.ops.containers` installs what is missing."""
 _WAIT_S: Final = 120.0
 _PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
@@ -283,8 +271,3 @@ def _pod_volume(made: Machine, volume: dict[str, Any], group: int | None, typed:
 
 def _empty_directory(made: Machine) -> str:
     return made.run("sh", "-ec", f"path=$(mktemp -d -p {HOST}); chmod 1777 $path; echo $path").stdout.strip()
-
-
-if __name__ == "__main__":
-    debian.install([name for program, name in PROGRAMS.items() if shutil.which(program) is None])
-    releases.install()

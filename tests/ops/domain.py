@@ -8,8 +8,6 @@
 
 The test's thread is in that network too, which no packet leaves. The commands differ from the page in two options:
 `setup` gets pebble's URL, and `user add` reads the password from stdin.
-
-python -m tests.ops.domain      installs the programs that are missing, as root on Debian; none of them is started
 """
 
 from __future__ import annotations
@@ -28,9 +26,9 @@ from email.message import Message
 from pathlib import Path
 from typing import Final
 
-from benches.system import debian
 from tests.manual import WITHOUT_THE_PACKAGE, to_type
 from tests.rig import debian_releases as releases
+from tests.rig import packages
 from tests.rig.namespace import own_network
 from tests.rig.programs import needed
 from tests.rig.servers.names import SILENT, Kind, name_service
@@ -49,13 +47,6 @@ USER: Final = "ann@example.org"
 PASSWORD: Final = "correct horse battery"
 WAIT_S: Final = 120.0
 
-_PROGRAMS: Final = {
-    **{name: name for name in ("pebble", "unbound", "postfix", "opendkim", "opendmarc")},
-    "knotd": "knot",
-    "dovecot": "dovecot-lmtpd",
-    "sshd": "openssh-server",
-    "ip": "iproute2",
-}
 _ELSEWHERE_ZONE: Final = f'@ MX 10 mx\n@ TXT "v=spf1 mx -all"\nmx A {ELSEWHERE}\n_dmarc TXT "v=DMARC1; p=reject"'
 _ELSEWHERE_FILES: Final = {
     "/etc/postfix/main.cf": f"""\
@@ -198,7 +189,7 @@ def commands_of_page() -> list[tuple[str, str]]:
 @contextmanager
 def domain(package: Path) -> Iterator[Domain]:
     """Boot the machines and follow the page, up to its last command: `smtpraft check setup` is left to the test."""
-    for program, name in _PROGRAMS.items():
+    for program, name in packages.DOMAIN.items():
         needed(program, name)
     own = [f"{RESOLVER}/24", f"{AUTHORITY}/24"]
     wire = ["link add name wire type bridge", *(f"addr add {each} dev wire" for each in own), "link set wire up"]
@@ -283,8 +274,3 @@ def _start_elsewhere(made: Machine) -> None:
 def _message(sender: str, recipient: str, subject: str) -> str:
     head = f"From: {sender}\nTo: {recipient}\nSubject: {subject}\nDate: Mon, 5 Jan 2026 12:00:00 +0000\n"
     return f"{head}Message-ID: <{subject.replace(' ', '.')}.{sender}>\n\nIt works.\n"
-
-
-if __name__ == "__main__":
-    debian.install([name for program, name in _PROGRAMS.items() if shutil.which(program) is None])
-    releases.install()

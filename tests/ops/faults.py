@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from typing import Final, NamedTuple
 
-import trustme
+from tests.rig.certificates import Authority
 
 from .domain import ELSEWHERE, Domain
 from .store import LMTP_SETTINGS
@@ -86,7 +86,7 @@ def _store_cuts_the_domain_off(made: Domain) -> Iterator[None]:
 
 
 def _certificate_without_chain(made: Domain) -> AbstractContextManager[None]:
-    issued, file = trustme.CA().create_child_ca().issue_cert("imap.example.org"), "/etc/smtpraft/keys/imap.pem"
+    issued, file = Authority(Authority()).issue("imap.example.org"), "/etc/smtpraft/keys/imap.pem"
     made.machines["mx2"].write(file, (issued.private_key_pem.bytes() + issued.cert_chain_pems[0].bytes()).decode())
     edit = rf'/^\[tls\]/a more = [{{ cert_file = "{file}" }}]'
     return _edited("mx2", edit, f"chmod 600 {file}", reloads=True)(made)

@@ -24,12 +24,12 @@ from typing import Final
 from aiosmtpd.controller import Controller
 from aiosmtpd.smtp import SMTP, Envelope, Session
 
+from tests.rig import packages
 from tests.rig.namespace import own_network
 from tests.rig.programs import needed
 from tests.rig.servers.pebble import Pebble
 from tests.rig.waiting import until_blocking
 
-from .containers import PROGRAMS
 from .machine import Machine, machine
 
 ELSEWHERE: Final = "203.0.113.25"
@@ -122,7 +122,7 @@ class Internet:
 
 @contextmanager
 def internet() -> Iterator[Internet]:
-    for program, name in PROGRAMS.items():
+    for program, name in packages.CONTAINERS.items():
         needed(program, name)
     addresses = [f"addr add {each}/24 dev wire" for each in (ELSEWHERE, RESOLVER, AUTHORITY, NEIGHBOUR)]
     with ExitStack() as stack:

@@ -15,18 +15,19 @@ from pathlib import Path
 from typing import Any, Final, TypeVar
 from urllib.request import Request, urlopen
 
-import trustme
-
 from smtpraft.demo.nodes import DemoNode
+from tests.rig.certificates import Authority
 from tests.rig.cluster import poisoned
 from tests.rig.cluster.nodes import Cluster
 from tests.rig.ports import PortBlock
 from tests.rig.servers.dns_table import Zone, serving
+from tests.rig.servers.smtp_server import OK, Rule, Sink
 from tests.rig.waiting import LIMIT_S
 
 READ_TOKEN: Final = "read-token-of-this-test"
 OPERATOR_TOKEN: Final = "operator-token-of-this-test"
 AGED_S: Final = 2
+SAVED: Final = "250 2.0.0 saved"
 POISON: Final = poisoned.MARK + b"\r\n" + b"a line that is too long " * 50 + b"\r\n"
 
 # In these nodes, mail is old after `AGED_S`, and the conversion of `POISON` fails.
@@ -73,36 +74,15 @@ local_domains = ["example.org"]
 _T = TypeVar("_T")
 
 
-class MailServer:
-    """Speaks SMTP and LMTP. Refuses recipients called `nobody`."""
+def replying(*, dot: str = SAVED, always: str = OK) -> Rule:
+    """Return a sink's rule: this reply to the final dot, or to everything. Recipients called `nobody` are refused."""
 
-    def __init__(self, port: int) -> None:
-        self.port = port
-        self.delivered: list[bytes] = []
-        self.greeting = "220 here"
-        self.reply = "250 2.0.0 saved"
-        """The reply to the final dot."""
+    def rule(stage: str, said: str) -> str:
+        if stage == "rcpt" and said.startswith("nobody"):
+            return always or "550 5.1.1 no such mailbox"
+        return always or (dot if stage == "dot" else OK)
 
-    async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        with contextlib.closing(writer), contextlib.suppress(ConnectionError, asyncio.IncompleteReadError):
-            reply = self.greeting
-            while True:
-                writer.write(f"{reply}\r\n".encode())
-                if reply.startswith(("221", "421")):
-                    return
-                line = await reader.readuntil(b"\r\n")
-                if not self.greeting.startswith("220"):
-                    reply = self.greeting
-                elif line.startswith(b"DATA"):
-                    writer.write(b"354 go on\r\n")
-                    content, reply = await reader.readuntil(b"\r\n.\r\n"), self.reply
-                    self.delivered += [content] * reply.startswith("250")
-                elif line.startswith(b"RCPT TO:<nobody"):
-                    reply = "550 5.1.1 no such mailbox"
-                elif line.startswith((b"EHLO", b"LHLO")):
-                    reply = "250-here\r\n250-8BITMIME\r\n250 SMTPUTF8"
-                else:
-                    reply = "221 bye" if line.startswith(b"QUIT") else "250 ok"
+    return rule
 
 
 class PageCluster:
@@ -112,12 +92,14 @@ class PageCluster:
         self.cluster = Cluster(directory, ports, 3, {})
         self.nodes = self.cluster.nodes
         store_port, relay_port, self.closed_port, self.spare_port = self.cluster.spare_ports[:4]
-        self.store, self.relay = MailServer(store_port), MailServer(relay_port)
+        extensions = ("8BITMIME", "SMTPUTF8")
+        self.store = Sink(replying(), lmtp=True, extensions=extensions, port=store_port)
+        self.relay = Sink(replying(), extensions=extensions, port=relay_port)
         self.zone = Zone({"example.org": {}})
         self.nameserver = ""
         self._directory = directory
         self._loop = loop
-        self._authority = trustme.CA()
+        self._authority = Authority()
         self._numbers = itertools.count(1)
 
     def call(self, work: Coroutine[Any, Any, _T]) -> _T:
@@ -152,10 +134,10 @@ class PageCluster:
 
     def write_certificate(self, node: DemoNode, hours_left: int = 60 * 24) -> None:
         end = dt.datetime.now(dt.UTC) + dt.timedelta(hours=hours_left)
-        issued = self._authority.issue_cert(f"{node.id}.example.org", not_before=end - dt.timedelta(90), not_after=end)
+        issued = self._authority.issue(f"{node.id}.example.org", not_before=end - dt.timedelta(90), not_after=end)
         path = node.directory / "certificate.pem"
         path.touch(0o600)
-        path.write_bytes(issued.private_key_and_cert_chain_pem.bytes() + self._authority.cert_pem.bytes())
+        path.write_bytes(issued.private_key_and_cert_chain_pem.bytes() + self._authority.pem)
 
     def ask(self, node: DemoNode, path: str, body: object = None) -> Any:
         """Return the JSON answer to a GET or, with a body, to a POST."""
@@ -193,7 +175,7 @@ def page_cluster(directory: Path) -> Iterator[PageCluster]:
     async def open_servers() -> None:
         rig.nameserver = await servers.enter_async_context(serving(rig.zone))
         for server in (rig.store, rig.relay):
-            await servers.enter_async_context(await asyncio.start_server(server.serve, "127.0.0.1", server.port))
+            await servers.enter_async_context(server)
 
     thread = threading.Thread(target=loop.run_forever, name="servers")
     thread.start()

@@ -10,7 +10,6 @@ import asyncio
 import contextlib
 import itertools
 import random
-import smtplib
 import sys
 import tempfile
 import time
@@ -19,6 +18,7 @@ from typing import Final
 
 from smtpraft.demo.nodes import DemoNode
 from tests.rig.cluster.nodes import Stage
+from tests.rig.smtp_client import send
 
 from .browser import browser
 
@@ -50,8 +50,7 @@ async def _send(stage: Stage) -> None:
 
 
 def _send_one(node: DemoNode, number: int) -> None:
-    with smtplib.SMTP("127.0.0.1", node.smtp_port, "client.example", timeout=10) as client:
-        client.sendmail("ann@example.org", ["bert@example.net"], f"Subject: {number}\r\n\r\n" + "A line.\r\n" * 500)
+    send(node.smtp_port, "ann@example.org", ["bert@example.net"], f"Subject: {number}\r\n\r\n" + "A line.\r\n" * 500)
 
 
 def _watch(directory: Path, node: DemoNode, leader: DemoNode) -> None:

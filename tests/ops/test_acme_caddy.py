@@ -20,8 +20,10 @@ from cryptography.hazmat.primitives.asymmetric import rsa
 
 from smtpraft.demo.nodes import DemoNode
 from tests.manual import blocks
+from tests.rig.certificates import Authority
 from tests.rig.cluster.acme import DOMAIN, SHARED_NAME, presented, trusting_client
 from tests.rig.cluster.nodes import Stage, log_of
+from tests.rig.cluster.settings import configure
 from tests.rig.namespace import own_network
 from tests.rig.waiting import until
 
@@ -47,22 +49,20 @@ class OneNode:
     stage: Stage
     authority: Caddy
     node: DemoNode
-    settings: str
 
-    def configure(self, *names: str, tls: str = "") -> None:
-        (self.node.directory / "smtpraft.toml").write_text(f"""{self.settings}
-[tls]
-{tls}
-
-[acme]
-enabled = true
-accept_terms = true
-contact = "postmaster@{DOMAIN}"
-names = {json.dumps([SHARED_NAME, *names])}
-directory = "{self.authority.directory}"
-ca_file = "{self.authority.ca_file}"
-listen = ["{ADDRESS}:80"]
-""")
+    def enable_acme(self, *names: str) -> None:
+        configure(
+            self.node,
+            acme={
+                "enabled": True,
+                "accept_terms": True,
+                "contact": f"postmaster@{DOMAIN}",
+                "names": [SHARED_NAME, *names],
+                "directory": str(self.authority.directory),
+                "ca_file": str(self.authority.ca_file),
+                "listen": [f"{ADDRESS}:80"],
+            },
+        )
 
     async def state(self, field: str) -> Any:
         return json.loads(await self.stage.cluster.ask(self.node, "/v1/certificates"))["nodes"][0]["acme"][field]
@@ -80,8 +80,8 @@ async def one_node(folder: Path, authority: Caddy, *names: str) -> AsyncIterator
     async with Stage(folder, count=1, start=False, forks=False) as stage:
         stage.cluster._environ["no_proxy"] = "*"
         [node] = stage.cluster.nodes
-        one = OneNode(stage, authority, node, (node.directory / "smtpraft.toml").read_text())
-        one.configure(*names)
+        one = OneNode(stage, authority, node)
+        one.enable_acme(*names)
         await stage.cluster.start()
         yield one
 
@@ -114,7 +114,7 @@ async def test_the_operator_reads_why_a_challenge_fails(tmp_path: Path, authorit
         done = await one.command("cert", "renew")
         assert (done.returncode != 0, problem in done.stderr) == (True, True), done.stderr
 
-        one.configure()
+        one.enable_acme()
         assert (await one.command("reload")).returncode == 0
         await until(lambda: one.state("issued"), lambda: log_of(one.node), 60)
         await presented(one.node.smtp_port, one.client())
@@ -132,8 +132,8 @@ async def test_both_ways_of_the_manual_let_a_client_connect_that_has_only_rsa(tm
             return ""
         return "RSA" if isinstance(key, rsa.RSAPublicKey) else "EC"
 
-    async def reload(tls: str) -> None:
-        one.configure(tls=tls)
+    async def reload(**tls: object) -> None:
+        configure(one.node, tls=tls)
         assert (done := await one.command("reload")).returncode == 0, done.stderr
 
     async with one_node(tmp_path, authority) as one:
@@ -141,18 +141,18 @@ async def test_both_ways_of_the_manual_let_a_client_connect_that_has_only_rsa(tm
         assert await shown(RSA_ONLY) == ""
         await until(lambda: "no shared cipher" in log_of(one.node), lambda: log_of(one.node))
 
-        own = trustme.CA().issue_cert(f"node-1.{DOMAIN}", SHARED_NAME, key_type=trustme.KeyType.RSA)
+        own = Authority().issue(f"node-1.{DOMAIN}", SHARED_NAME, kind=trustme.KeyType.RSA)
         (pair := tmp_path / "own.pem").touch(0o600)
         own.private_key_and_cert_chain_pem.write_to_path(pair)
-        await reload(f'more = [{{ cert_file = "{pair}", key_file = "{pair}" }}]')
+        await reload(more=[{"cert_file": str(pair), "key_file": str(pair)}])
         assert [await shown(RSA_ONLY), await shown(RSA_ONLY, None), await shown("DEFAULT")] == ["RSA", "RSA", "EC"]
 
         [block] = [each for each in blocks("certificates.md") if "genpkey" in each.text]
         await asyncio.to_thread(subprocess.run, ["sh", "-ec", block.text], cwd=tmp_path, check=True)
-        await reload(key := f'key_file = "{tmp_path}/tls-rsa.pem"')
+        await reload(more=None, key_file=f"{tmp_path}/tls-rsa.pem")
         await until(lambda: shown(RSA_ONLY), lambda: log_of(one.node), 60)
         assert isinstance((await presented(one.node.smtp_port, one.client())).public_key(), rsa.RSAPublicKey)
 
         assert await shown(WITHOUT_FORWARD_SECRECY) == ""
-        await reload(f'{key}\nmin_version = "1.0"')
+        await reload(min_version="1.0")
         assert await shown(WITHOUT_FORWARD_SECRECY) == "RSA"

@@ -9,7 +9,6 @@ import asyncio
 import json
 import os
 import re
-import smtplib
 from pathlib import Path
 
 import pytest
@@ -17,11 +16,11 @@ from cryptography.x509 import load_pem_x509_certificate
 
 from smtpraft.client.api import ApiClient
 from smtpraft.demo.nodes import DemoNode
-from tests.rig.cluster.accounts import Line
 from tests.rig.cluster.acme import acme_cluster, presented
 from tests.rig.cluster.nodes import Stage
 from tests.rig.cluster.previous import RELEASES, ROOT, launch_previous, unbuilt, wait_level
-from tests.rig.cluster.search import search, send
+from tests.rig.cluster.search import search, send_with_id
+from tests.rig.smtp_client import Line, send
 from tests.rig.waiting import LIMIT_S, until
 
 pytestmark = [pytest.mark.ops, pytest.mark.timeout(120)]
@@ -63,8 +62,7 @@ async def test_what_an_older_release_wrote_is_opened(
         if has_records:
             await until(lambda: (node.status() or {}).get("level") == RELEASES[commit], "the level has risen")
             assert ApiClient([]).ask(f"127.0.0.1:{node.admin_port}", "POST", "/v1/aliases/put", ALIAS).status == 200
-        with smtplib.SMTP("127.0.0.1", node.smtp_port, timeout=20) as client:
-            client.sendmail("a@x.example", ["b@y.example"], b"Subject: kept\r\n\r\nas it was\r\n")
+        send(node.smtp_port, "a@x.example", ["b@y.example"], b"Subject: kept\r\n\r\nas it was\r\n")
         await until(lambda: waits(stage, node), "the message is tried, and waits")
         await stop(node)
 
@@ -88,7 +86,7 @@ async def test_the_first_history_and_charts_are_read_and_continued(
         cluster, (node,) = stage.cluster, stage.cluster.nodes
 
         async def send_and_refuse(name: str) -> None:
-            assert (await send(node, "ann@example.net", f"{name}@example.org", f"<{name}@x>")).startswith("250")
+            assert (await send_with_id(node, "ann@example.net", f"{name}@example.org", f"<{name}@x>")).startswith("250")
             async with Line("127.0.7.1", node.smtp_port) as stranger:
                 await stranger.say("MAIL FROM:<eve@example.net>")
                 assert (await stranger.say(f"RCPT TO:<{name}@example.com>")).startswith("550")

@@ -20,12 +20,11 @@ from tests.rig.programs import needed, screenshots
 from tests.rig.waiting import until_blocking
 
 from .browser import Page, browser
-from .page_cluster import AGED_S, OPERATOR_TOKEN, POISON, READ_TOKEN, PageCluster, page_cluster, url_of
+from .page_cluster import AGED_S, OPERATOR_TOKEN, POISON, READ_TOKEN, PageCluster, page_cluster, replying, url_of
 
 pytestmark = [pytest.mark.ops, pytest.mark.nodes, pytest.mark.timeout(240)]
 
 HEALTHY: Final = "Healthy: mail is accepted and delivered"
-SAVED: Final = "250 2.0.0 saved"
 BUSY: Final = "451 4.2.1 the mailbox is locked"
 MARKUP: Final = "<img src=x onerror=window.hacked=1>"
 DESKTOP: Final = (1360, 900)
@@ -55,7 +54,7 @@ def page(tab: Page, rig: PageCluster) -> Iterator[Page]:
     tab.complaints.clear()
     yield tab
     for server in (rig.store, rig.relay):
-        server.greeting, server.reply = "220 here", SAVED
+        server.rule = replying()
     rig.ask(rig.nodes[0], "/v1/queue/delete", {"all": True})
     assert [text for text in tab.complaints if not re.search(r"status of 40[013]|net::ERR_", text)] == []
     assert tab.run("window.hacked") is None
@@ -85,10 +84,10 @@ def wait_step(rig: PageCluster, name: str, what: str) -> None:
 
 def deferred(rig: PageCluster) -> str:
     """Send a message that the mail store defers once; return its Message-ID."""
-    rig.store.reply = BUSY
+    rig.store.rule = replying(dot=BUSY)
     name = rig.send(rig.nodes[1], "bert@example.org")
     wait_step(rig, name, "deferred")
-    rig.store.reply = SAVED
+    rig.store.rule = replying()
     return name
 
 
@@ -182,7 +181,7 @@ def test_retry_delivers_a_deferred_message(page: Page, rig: PageCluster, picture
     in_three_looks(page, pictures / "story", whole=False)
     page.click("#message-actions button", "Retry now")
     page.wait_text("#message .pill", "delivered")
-    assert sum(name.encode() in content for content in rig.store.delivered) == 1
+    assert sum(name.encode() in mail.content for mail in rig.store.received) == 1
     assert page.text("#result-rows .pill") == "delivered"
     assert page.count("#message-actions button") == 0
 
@@ -280,7 +279,7 @@ def test_a_page_of_another_origin_cannot_delete(page: Page, rig: PageCluster) ->
 
 
 def test_markup_and_bidi_controls_of_strangers_stay_text(page: Page, rig: PageCluster, pictures: Path) -> None:
-    rig.store.reply = f"451 4.2.1 {MARKUP} \u202elater"
+    rig.store.rule = replying(dot=f"451 4.2.1 {MARKUP} \u202elater")
     rest = f"Subject: {MARKUP} \u2067x\r\n\r\nhello\r\n".encode()
     sender, name = f'"{MARKUP}"@evil.example', "<\u202e&lt;b&gt;'\"onclick=window.hacked=2@evil.example>"
     with pytest.raises(smtplib.SMTPRecipientsRefused):
@@ -389,7 +388,7 @@ def test_a_dead_mail_store_turns_the_headline(
     reason = f"{MARKUP} the volume of the mailboxes is not mounted, {'and then some more, ' * 15}the end"
     rig.send(rig.nodes[1], "bert@example.org")  # the node now knows that this mailbox exists
     until_blocking(lambda: not rig.ask(rig.nodes[1], "/v1/queue")["messages"])
-    rig.store.greeting = f"421 4.3.0 {reason}"
+    rig.store.rule = replying(always=f"421 4.3.0 {reason}")
     name = rig.send(rig.nodes[1], "bert@example.org")
     page.wait_text("#verdict.bad", "The mail store is down: 1 message waits")
     page.wait_text("#troubles", reason)
@@ -401,29 +400,29 @@ def test_a_dead_mail_store_turns_the_headline(
     assert main(["status", "--endpoints", f"127.0.0.1:{rig.nodes[2].admin_port}", *token]) == 0
     assert reason in capsys.readouterr().err
     in_three_looks(page, pictures / "store-down")
-    rig.store.greeting = "220 here"
+    rig.store.rule = replying()
     rig.ask(rig.nodes[0], "/v1/queue/flush", {"all": True})
     wait_step(rig, name, "delivered")
     page.wait_text("#verdict.good", HEALTHY)
 
 
 def test_a_dead_mail_store_turns_the_headline_although_no_mail_is_queued(page: Page, rig: PageCluster) -> None:
-    rig.store.greeting = "421 4.3.0 the user database is gone"
+    rig.store.rule = replying(always="421 4.3.0 the user database is gone")
     with smtplib.SMTP("127.0.0.1", rig.nodes[2].smtp_port, "a.example", source_address=("127.0.0.2", 0)) as stranger:
         stranger.ehlo()
         stranger.mail("ann@example.net")
         assert stranger.rcpt("never.seen@example.org")[0] == 450
     page.wait_text("#verdict.bad", "The mail store is down")
     page.wait_text("#troubles", "the user database is gone")
-    rig.store.greeting = "220 here"
+    rig.store.rule = replying()
     page.wait_text("#verdict.good", HEALTHY)
 
 
 def test_a_dead_relay_turns_the_headline(page: Page, rig: PageCluster) -> None:
-    rig.relay.greeting = "421 4.3.2 closed for repairs"
+    rig.relay.rule = replying(always="421 4.3.2 closed for repairs")
     name = rig.send(rig.nodes[2], "dora@example.net")
     page.wait_text("#verdict.bad", "The relay is down")
-    rig.relay.greeting = "220 here"
+    rig.relay.rule = replying()
     rig.ask(rig.nodes[0], "/v1/queue/flush", {"all": True})
     wait_step(rig, name, "delivered")
 
@@ -438,7 +437,7 @@ def test_a_queue_that_ages_turns_the_headline_but_one_dead_domain_does_not(
     until_blocking(lambda: rig.ask(first, "/v1/overview")["queue"]["oldest_age_s"] > AGED_S + 1.5)
     page.wait_text("#destination-rows", "down")
     assert page.text("#verdict") == HEALTHY
-    rig.store.reply = BUSY
+    rig.store.rule = replying(dot=BUSY)
     for _ in range(4):
         rig.send(second, "bert@example.org")
     page.wait_text("#verdict.warn", "The queue ages: 5 messages")

@@ -13,7 +13,7 @@ from smtpraft.demo.nodes import DemoNode
 from tests.rig.cluster.commands import run
 from tests.rig.cluster.nodes import PATIENT, Stage
 from tests.rig.cluster.previous import unbuilt
-from tests.rig.cluster.search import search, send
+from tests.rig.cluster.search import search, send_with_id
 from tests.rig.waiting import until
 
 pytestmark = [pytest.mark.ops, pytest.mark.nodes, pytest.mark.timeout(180)]
@@ -32,7 +32,10 @@ async def test_an_older_node_is_named_and_is_never_asked_to_ignore_a_filter(
             stage.cluster.launch(node)
         for node in (old, *new):
             await stage.cluster.wait_ready(node)
-        ids = [(await send(node, "ann@example.org", "bob@example.net", "<1@a>")).split()[-1] for node in (old, new[0])]
+        ids = [
+            (await send_with_id(node, "ann@example.org", "bob@example.net", "<1@a>")).split()[-1]
+            for node in (old, new[0])
+        ]
 
         async def are_deferred() -> bool:
             return len(await search(stage, new[1], "state=deferred")) == 2
@@ -63,7 +66,7 @@ async def test_a_node_that_knows_no_logins_or_clients_adds_no_wrong_results(
         stage.cluster.launch(new[1])
         for node in (old, *new):
             await stage.cluster.wait_ready(node)
-        message = (await send(old, '"eve"@example.com', "bob+x@demo.example", "<1@a>")).split()[-1]
+        message = (await send_with_id(old, '"eve"@example.com', "bob+x@demo.example", "<1@a>")).split()[-1]
 
         async def found(node: DemoNode, query: str) -> list[str]:
             return [result["id"] for result in await search(stage, node, f"{query}&state=delivered")]

@@ -4,16 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import json
-import smtplib
 from pathlib import Path
 
 import pytest
 
 from smtpraft.cli.entry import main
+from tests.rig.certificates import Shop
 from tests.rig.cluster.nodes import Stage
+from tests.rig.smtp_client import send
 from tests.rig.waiting import until
-
-from .openssl import certificate
 
 pytestmark = [pytest.mark.ops, pytest.mark.nodes, pytest.mark.timeout(180)]
 
@@ -33,8 +32,7 @@ async def test_a_message_is_followed_across_three_nodes_and_the_death_of_its_own
         for node in stage.cluster.nodes:
             await stage.cluster.wait_ready(node)
         owner, asked, _ = stage.cluster.nodes
-        with smtplib.SMTP("127.0.0.1", owner.smtp_port, timeout=20) as client:
-            client.sendmail("a@x.example", ["b@y.example"], b"Subject: x\r\n\r\nhello\r\n")
+        send(owner.smtp_port, "a@x.example", ["b@y.example"])
         page = json.loads(await stage.cluster.ask(asked, "/v1/queue"))
         (message,) = [str(found["id"]) for found in page["messages"]]
         at = ("--endpoints", f"127.0.0.1:{asked.admin_port}", "-w", "json")
@@ -64,8 +62,9 @@ async def test_a_message_is_followed_across_three_nodes_and_the_death_of_its_own
 
 
 async def test_a_certificate_that_ends_soon_is_told_of(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    await asyncio.to_thread(certificate, tmp_path, "ca")
-    await asyncio.to_thread(certificate, tmp_path, "node", "ca")  # for two days
+    authority = Shop(tmp_path)
+    authority.write(tmp_path / "ca.pem")
+    authority.admin_files("node")
     async with Stage(tmp_path, count=1, start=False) as stage:
         (node,) = stage.cluster.nodes
         files = {"CERT": "node.pem", "KEY": "node.key", "CLIENT_CA": "ca.pem"}

@@ -19,7 +19,7 @@ from smtpraft.cluster.base.level import LEVEL
 from smtpraft.demo.book import ID_FIELD, AttemptOutcome
 from smtpraft.demo.nodes import DemoNode
 from tests.rig.certificates import Shop
-from tests.rig.cluster.accounts import HOME, PASSWORD, POSTMASTER, TEAM, Accounts, Line, Person, furnish
+from tests.rig.cluster.accounts import HOME, POSTMASTER, TEAM, Accounts, Person, furnish
 from tests.rig.cluster.load import Load
 from tests.rig.cluster.membership import succeed, wipe
 from tests.rig.cluster.nodes import PATIENT, Cluster, Stage, log_of
@@ -35,7 +35,7 @@ from tests.rig.cluster.previous import (
     wait_level,
 )
 from tests.rig.cluster.tapped import Tapped, wait_encrypted
-from tests.rig.smtp_client import outcome_of
+from tests.rig.smtp_client import PASSWORD, Line, outcome_of
 from tests.rig.waiting import LIMIT_S, until
 
 # `func_only`: building the older release takes minutes on a busy machine, and is no part of a test.

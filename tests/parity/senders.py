@@ -21,7 +21,7 @@ from typing import ClassVar, Final
 from benches.system import postfix
 from smtpraft.client.api import ApiClient
 from tests.rig.cluster.nodes import Cluster
-from tests.rig.servers import dns_server as name_server
+from tests.rig.servers import dns_server
 from tests.rig.servers.far_side import resolving
 from tests.rig.waiting import until
 
@@ -129,7 +129,7 @@ class Postfix(Sender):
         timeouts = ["smtp_helo", "lmtp_lhlo", *(f"{kind}_{step}" for kind in ("smtp", "lmtp") for step in _TIMEOUTS)]
         main += "".join(f"{name}_timeout = {TIMEOUT_S}s\n" for name in timeouts)
         master = _MASTER.format(address=self.address, authority=authority)
-        launcher = resolving(name_server.ADDRESS, str(directory))
+        launcher = resolving(dns_server.ADDRESS, str(directory))
         self._instance = postfix.Instance(directory, main, master, (self.address, PORT), launcher)
         routed = [site for site in sites if site.situation.route in (Route.RELAY, Route.LMTP)]
         transports = [f"{site.domain} {site.situation.route}:[{site.relay_host}]:{PORT}" for site in routed]
@@ -191,7 +191,7 @@ class Node(Sender):
         self._cluster = Cluster(directory, range(7000, 7004), 1, {})  # the network is ours, and so are its ports
         node = self._node = self._cluster.nodes[0]
         super().__init__(node.directory / "log")
-        node.launcher = [*resolving(name_server.ADDRESS, str(directory)), "env", f"SSL_CERT_FILE={authority}"]
+        node.launcher = [*resolving(dns_server.ADDRESS, str(directory)), "env", f"SSL_CERT_FILE={authority}"]
         password = directory / "password"
         password.touch(0o600)
         password.write_text("secret\n")

@@ -19,13 +19,13 @@ from pathlib import Path
 from typing import Any, Final
 
 import pytest
-import trustme
 from aiosmtpd.smtp import SMTP, AuthResult, Envelope, LoginPassword, Session
 
 from benches.system import postfix
+from tests.rig.certificates import Authority
 from tests.rig.namespace import own_network
-from tests.rig.servers import dns_server as name_server
-from tests.rig.servers import dovecot
+from tests.rig.programs import missing
+from tests.rig.servers import dns_server, dovecot
 from tests.rig.servers.far_side import resolving
 from tests.rig.waiting import until
 
@@ -42,7 +42,7 @@ def test_the_same_mail_goes_to_the_same_places(name: str) -> None:
     has_tools = shutil.which("ip") and shutil.which("opendkim") and any(Path("/usr/lib").glob("*/sasl2/libplain.so*"))
     lacks = "" if has_tools else "needs iproute2, opendkim and libsasl2-modules"
     if reason := postfix.why_not() or dovecot.why_not() or lacks:
-        (pytest.fail if os.environ.get("SMTPRAFT_REQUIRE_PROGRAMS") else pytest.skip)(reason)
+        missing(reason)
     with (
         tempfile.TemporaryDirectory(prefix="smtpraft-move-") as directory,
         own_network([SERVER, OFFICE, GUEST, STRANGER]),
@@ -87,8 +87,8 @@ class World:
     def __init__(self, directory: Path, move: Move) -> None:
         self._directory, self._move = directory, move
         self._copies: list[tuple[str, bytes]] = []
-        self._certificate = trustme.CA().issue_cert("mail.example.org")
-        self._launcher = resolving(name_server.ADDRESS, str(directory))
+        self._certificate = Authority().issue("mail.example.org")
+        self._launcher = resolving(dns_server.ADDRESS, str(directory))
         (directory / "store").mkdir()
         self._store = dovecot.Dovecot(directory / "store", PASSWORDS, address=STORE, ports=(24, 12345))
 
@@ -129,11 +129,11 @@ class World:
 
     @contextlib.asynccontextmanager
     async def _far_side(self) -> AsyncIterator[None]:
-        names, tls = name_server.NameServer(), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        names, tls = dns_server.NameServer(), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         self._certificate.configure_cert(tls)
         records = [f"{name}.far.example. A {address}" for name, address in FAR_SERVERS.items()]
         zone = ";".join([*records, "far.example. MX 10 internet.far.example."])
-        names.add(name_server.Zone("far.example", zone, {}, lambda line: None))
+        names.add(dns_server.Zone("far.example", zone, {}, lambda line: None))
         async with contextlib.AsyncExitStack() as stack:
             await stack.enter_async_context(names.serving())
             if self._move is MOVES["domain"]:

@@ -5,7 +5,6 @@ A fixed sample runs with `make test-nodes`, and all situations with `make test-p
 
 from __future__ import annotations
 
-import os
 import random
 import shutil
 from collections.abc import Mapping
@@ -15,6 +14,7 @@ from typing import Final
 import pytest
 
 from benches.system import postfix
+from tests.rig.programs import missing
 
 from .deliberate import DELIBERATE
 from .fates import difference
@@ -35,7 +35,7 @@ def plays(request: pytest.FixtureRequest) -> Plays:
     """Play the situations of all selected tests together."""
     has_tools = shutil.which("ip") and any(Path("/usr/lib").glob("*/sasl2/libplain.so*"))
     if reason := postfix.why_not() or ("" if has_tools else "needs iproute2 and libsasl2-modules"):
-        (pytest.fail if os.environ.get("SMTPRAFT_REQUIRE_PROGRAMS") else pytest.skip)(reason)
+        missing(reason)
     selected = [item for item in request.session.items if isinstance(item, pytest.Function)]
     return play_all([SITUATIONS[item.callspec.id] for item in selected if item.function is test_same_fate])
 

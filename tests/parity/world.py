@@ -17,8 +17,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-import trustme
-
+from tests.rig.certificates import Authority
 from tests.rig.namespace import own_network
 from tests.rig.servers.dns_server import NameServer, Zone
 
@@ -101,12 +100,12 @@ class _World:
 
     def _certify(self, sites: Sequence[Site]) -> Path:
         """Give all sites one certificate, which is valid for the smart hosts. Return the file of its authority."""
-        authority, file = trustme.CA(), self._directory / "authority.pem"
-        authority.cert_pem.write_to_path(file)
+        authority, file = Authority(), self._directory / "authority.pem"
+        authority.write(file)
         file.chmod(0o644)
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         hosts = [site.relay_host for site in sites if site.needs_login]
-        authority.issue_cert("servers.test", *hosts).configure_cert(context)
+        authority.issue("servers.test", *hosts).configure_cert(context)
         for site in sites:
             site.tls = context
         return file

@@ -27,7 +27,7 @@ def root_of(release: int) -> Path:
     """Return the root directory of a release, with the packages of a mail store as Debian installs them."""
     root = _place(release)
     if not _is_complete(root):
-        missing(f"there is no Debian {release} in {CACHE}: python -m tests.ops.domain makes it")
+        missing(f"there is no Debian {release} in {CACHE}: `make ops-programs` makes it")
     return root
 
 
@@ -68,3 +68,7 @@ def _place(release: int) -> Path:
 def _is_complete(root: Path) -> bool:
     note = root / _COMPLETE
     return root == Path("/") or (note.exists() and note.read_text() == " ".join(_PACKAGES))
+
+
+if __name__ == "__main__":
+    install()

@@ -1,28 +1,119 @@
-"""One SMTP session, step by step, for what a well-behaved client does not do."""
+"""SMTP clients: `send` for an ordinary message, and sessions that a test drives step by step."""
 
 from __future__ import annotations
 
 import asyncio
+import base64
 import contextlib
 import smtplib
 import socket
+import ssl
 import struct
 import time
+from collections.abc import Sequence
 from typing import Final, Self
 
 from smtpraft.demo.book import ID_FIELD, AttemptOutcome
 from smtpraft.demo.nodes import DemoNode
 from tests.rig.cluster.journal import Journal
+from tests.rig.waiting import LIMIT_S
 
 REPLY_S: Final = 20.0  # a real client waits minutes: a session that makes a test wait so long hangs
 RECIPIENT: Final = "somebody@demo.example"
+PASSWORD: Final = "the right password"
+MESSAGE: Final = b"Subject: x\r\n\r\nhello\r\n"
 
 
-class RawClient:
-    """Entering connects and sends EHLO. Each message is recorded in the journal."""
+def send(
+    port: int,
+    sender: str = "a@example.org",
+    to: str | Sequence[str] = "b@example.net",
+    message: bytes | str = MESSAGE,
+    *,
+    host: str = "127.0.0.1",
+) -> dict[str, tuple[int, bytes]]:
+    """Send one message on a new connection, and return the refused recipients. Blocks.
+
+    Raises:
+        smtplib.SMTPException: the message or all of its recipients were refused.
+    """
+    with smtplib.SMTP(host, port, "client.example", LIMIT_S) as client:
+        return client.sendmail(sender, to, message)
+
+
+class Line:
+    """One SMTP session from an address of its own; `say` returns the last line of a reply, "" if the server left."""
+
+    reply_s = LIMIT_S
+
+    def __init__(self, host: str, port: int, tls: ssl.SSLContext | None = None, *, proxied: str = "") -> None:
+        """`proxied`: the client for whom a load balancer connects."""
+        self._where = port, tls
+        self._host = "127.0.9.1" if proxied else host
+        self._proxied = proxied
+
+    async def __aenter__(self) -> Self:
+        port, tls = self._where
+        async with asyncio.timeout(self.reply_s):
+            self.reader, self.writer = await asyncio.open_connection(
+                "127.0.0.1", port, local_addr=(self._host, 0), ssl=None if self._proxied else tls
+            )
+            if self._proxied:
+                self.writer.write(f"PROXY TCP4 {self._proxied} 127.0.0.1 999 {port}\r\n".encode())
+                if tls is not None:
+                    await self.writer.start_tls(tls)
+        self.heard: list[str] = []
+        """The lines of the last reply."""
+        greeting = await self.reply()
+        self.greeting = greeting
+        if greeting.startswith("2"):
+            await self.say("EHLO client.demo.example")
+        self.offers = {line[4:].partition(" ")[0] for line in self.heard[1:]}
+        """What the server knows, by its answer to EHLO."""
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        self.writer.close()
+
+    def write(self, data: bytes) -> None:
+        """Send `data`.
+
+        Raises:
+            ConnectionError: the server has left.
+        """
+        try:
+            self.writer.write(data)
+        except RuntimeError as error:  # uvloop's word for it
+            raise ConnectionResetError(str(error)) from None
+
+    async def say(self, line: str) -> str:
+        self.write(line.encode() + b"\r\n")
+        return await self.reply()
+
+    async def reply(self, timeout_s: float | None = None) -> str:
+        """Return the last line of the next reply, or "" if the connection ends first."""
+        self.heard.clear()
+        async with asyncio.timeout(timeout_s or self.reply_s):
+            try:
+                while True:
+                    line = await self.reader.readuntil(b"\r\n")
+                    self.heard.append(line.decode().rstrip())
+                    if line[3:4] != b"-":
+                        return self.heard[-1]
+            except (asyncio.IncompleteReadError, ConnectionError, ssl.SSLError):
+                return ""
+
+    async def log_in(self, name: str, password: str = PASSWORD) -> str:
+        return await self.say("AUTH PLAIN " + base64.b64encode(f"\0{name}\0{password}".encode()).decode())
+
+
+class RawClient(Line):
+    """A session that records each of its messages in the journal."""
+
+    reply_s = REPLY_S
 
     def __init__(self, node: DemoNode, journal: Journal) -> None:
-        self._node = node
+        super().__init__("127.0.0.1", node.smtp_port)
         self._journal = journal
         self._messages = 0
         self._number = journal.new_sender(node.id)
@@ -30,39 +121,10 @@ class RawClient:
         self.attempt = ""
         """The message under way, or the last one."""
 
-    async def __aenter__(self) -> Self:
-        self.reader, self.writer = await asyncio.open_connection("127.0.0.1", self._node.smtp_port)
-        await self.reply()
-        await self.say("EHLO client.demo.example")
-        return self
-
-    async def __aexit__(self, *_: object) -> None:
-        self.writer.close()
-
     def write(self, data: bytes) -> None:
         if self.writer.is_closing():  # uvloop would raise RuntimeError
             raise ConnectionResetError("the connection is closed")
         self.writer.write(data)
-
-    async def say(self, line: str) -> str:
-        """Send a command; return the last line of the reply."""
-        self.write(line.encode() + b"\r\n")
-        return await self.reply()
-
-    async def reply(self, timeout_s: float = REPLY_S) -> str:
-        """Return the last line of the next reply, "" if the connection ended instead.
-
-        Raises:
-            TimeoutError: neither happened: it hangs.
-        """
-        async with asyncio.timeout(timeout_s):
-            try:
-                while True:
-                    line = await self.reader.readuntil(b"\r\n")
-                    if line[3:4] != b"-":
-                        return line.decode().rstrip()
-            except (asyncio.IncompleteReadError, ConnectionError):
-                return ""
 
     async def begin(self, text: bytes = b"Subject: by hand\r\n\r\nhello\r\n") -> bytes:
         """Go as far as the 354; return the content, with its id. It is in the journal from now on."""
@@ -115,8 +177,3 @@ def outcome_of(reply: str) -> AttemptOutcome:
     if not reply:
         return AttemptOutcome.UNKNOWN
     return AttemptOutcome.ACKNOWLEDGED if reply.startswith("2") else AttemptOutcome.REFUSED
-
-
-def send(port: int) -> None:
-    with smtplib.SMTP("127.0.0.1", port, timeout=30) as client:
-        client.sendmail("a@example.org", ["b@example.net"], b"Subject: x\r\n\r\nhello\r\n")

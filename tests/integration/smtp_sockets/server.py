@@ -77,6 +77,12 @@ class Client:
         await self.greet()
         assert await self.ask(b"MAIL FROM:<a@b>", b"RCPT TO:<c@d>", b"DATA") == 354
 
+    async def send(self, content: bytes, sender: bytes = b"a@b", to: bytes = b"c@d") -> bytes:
+        """Send one message; return the reply to its final dot."""
+        assert await self.ask(b"MAIL FROM:<%b>" % sender, b"RCPT TO:<%b>" % to, b"DATA") == 354
+        await self.say(content + b".\r\n")
+        return await self.hear()
+
     def vanish(self, *, reset: bool) -> None:
         """Close, or reset as a machine that was switched off and on does."""
         if reset:

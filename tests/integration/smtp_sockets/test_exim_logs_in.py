@@ -7,8 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import os
-import smtplib
 import tempfile
 from contextlib import closing
 from pathlib import Path
@@ -25,6 +23,8 @@ from tests.rig.parts.records import (
     site,  # noqa: F401 -- a fixture
 )
 from tests.rig.ports import PortBlock
+from tests.rig.programs import missing
+from tests.rig.smtp_client import send
 from tests.rig.waiting import until
 
 from .server import StartServer
@@ -74,7 +74,7 @@ login:
 async def test_exim_logs_in_with_each_mechanism(start_server: StartServer, site: Site, tmp_path: Path) -> None:  # noqa: F811
     """With LOGIN it leaves out the domain. The recipient's local part selects the port."""
     if reason := exim.why_not():
-        (pytest.fail if os.environ.get("SMTPRAFT_REQUIRE_PROGRAMS") else pytest.skip)(reason)
+        missing(reason)
     await site.users.add(ANNA, PASSWORD)
     failed_logins = FailedLogins(site.bans, is_exempt=lambda client: True, now_s=lambda: 0.0)
     logins = ClusterLogins(site.records, site.hashing, failed_logins, default_domain=lambda: "example.org")
@@ -102,5 +102,4 @@ async def test_exim_logs_in_with_each_mechanism(start_server: StartServer, site:
 
 
 def submit(address: tuple[str, int], recipient: str) -> None:
-    with smtplib.SMTP(*address, "client.example") as client:
-        client.sendmail(ANNA, recipient, f"From: {ANNA}\r\n\r\nText\r\n")
+    send(address[1], ANNA, recipient, f"From: {ANNA}\r\n\r\nText\r\n", host=address[0])

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
-import smtplib
 import tempfile
 from contextlib import closing
 from pathlib import Path
@@ -21,6 +19,8 @@ from tests.rig.parts.records import (
     site,  # noqa: F401 -- a fixture
 )
 from tests.rig.ports import PortBlock
+from tests.rig.programs import missing
+from tests.rig.smtp_client import send
 from tests.rig.waiting import until
 
 from .server import StartServer
@@ -45,7 +45,7 @@ smtp_send_dummy_mail_auth = yes
 
 async def test_postfix_logs_in_with_each_mechanism(start_server: StartServer, site: Site, tmp_path: Path) -> None:  # noqa: F811
     if reason := why_not() or ("" if HAS_MODULES else "libsasl2-modules is not installed"):
-        (pytest.fail if os.environ.get("SMTPRAFT_REQUIRE_PROGRAMS") else pytest.skip)(reason)
+        missing(reason)
     await site.users.add(ANNA, PASSWORD)
     failed_logins = FailedLogins(site.bans, is_exempt=lambda client: True, now_s=lambda: 0.0)
     logins, people, shop = ClusterLogins(site.records, site.hashing, failed_logins), People(), Shop(tmp_path)
@@ -71,5 +71,4 @@ async def test_postfix_logs_in_with_each_mechanism(start_server: StartServer, si
 
 
 def submit(address: tuple[str, int]) -> None:
-    with smtplib.SMTP(*address, "client.example") as client:
-        client.sendmail(ANNA, "bert@example.net", f"From: {ANNA}\r\n\r\nText\r\n")
+    send(address[1], ANNA, "bert@example.net", f"From: {ANNA}\r\n\r\nText\r\n", host=address[0])

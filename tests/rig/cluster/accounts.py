@@ -10,10 +10,8 @@ Who is let in wrongly, or refused for good wrongly, is a line in `Accounts.wrong
 from __future__ import annotations
 
 import asyncio
-import base64
 import contextlib
 import itertools
-import ssl
 import time
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
@@ -26,15 +24,14 @@ from smtpraft.demo.book import ID_FIELD, AttemptOutcome
 from smtpraft.demo.nodes import DemoNode
 from tests.rig.certificates import Shop
 from tests.rig.cluster.nodes import Stage
-from tests.rig.smtp_client import outcome_of
+from tests.rig.cluster.settings import configure, route_table, settings_of
+from tests.rig.smtp_client import PASSWORD, Line, outcome_of
 from tests.rig.waiting import until
 
 HOME: Final = "people.example"
-PASSWORD: Final = "the right password"
 TARGETS: Final = ("one@demo.example", "two@demo.example")
 TEAM: Final = f"team@{HOME}"
 POSTMASTER: Final = "postmaster@demo.example"
-REPLY_S: Final = 30.0
 AGAIN_S: Final = 0.03  # a node that starts is to be met in its first moments
 
 
@@ -92,17 +89,19 @@ class Accounts:
 
 def furnish(node: DemoNode, port: int, files: CertificateSettings) -> None:
     """Give a node, which does not run, a certificate, `port` for people, and a domain."""
-    path = node.directory / "smtpraft.toml"
-    listen = f'listen = ["127.0.0.1:{node.smtp_port}"]'
-    text = path.read_text()
-    assert listen in text
-    text = text.replace('domain = "*"', 'domain = "demo.example"').replace(
-        listen,
-        f'listen = ["mx=127.0.0.1:{node.smtp_port}", "submissions=127.0.0.1:{port}"]\n'
-        f'local_domains = ["{HOME}"]\nrelay_networks = ["127.0.0.1/32"]\nproxy_protocol = ["127.0.9.0/24"]\n'
-        f'postmaster = "{POSTMASTER}"',
+    [route] = settings_of(node)["delivery"]["routes"]
+    configure(
+        node,
+        smtp={
+            "listen": [f"mx=127.0.0.1:{node.smtp_port}", f"submissions=127.0.0.1:{port}"],
+            "local_domains": [HOME],
+            "relay_networks": ["127.0.0.1/32"],
+            "proxy_protocol": ["127.0.9.0/24"],
+            "postmaster": POSTMASTER,
+        },
+        delivery={"routes": route_table({"demo.example": route["to"]})},
+        tls={"cert_file": files.cert_file, "key_file": files.key_file},
     )
-    path.write_text(f'{text}\n[tls]\ncert_file = "{files.cert_file}"\nkey_file = "{files.key_file}"\n')
 
 
 @contextlib.asynccontextmanager
@@ -119,69 +118,6 @@ async def open_accounts(directory: Path, *, people: int = 0, **settings: str) ->
         await asyncio.gather(*(accounts.add_user(first, name) for name in accounts.people))
         await accounts.add_alias(first, TEAM)
         yield accounts
-
-
-class Line:
-    """One SMTP session from an address of its own; `say` returns the last line of a reply, "" if the server left."""
-
-    def __init__(self, host: str, port: int, tls: ssl.SSLContext | None = None, *, proxied: str = "") -> None:
-        """`proxied`: the client for whom a load balancer connects."""
-        self._where = port, tls
-        self._host = "127.0.9.1" if proxied else host
-        self._proxied = proxied
-
-    async def __aenter__(self) -> Self:
-        port, tls = self._where
-        async with asyncio.timeout(REPLY_S):
-            self.reader, self.writer = await asyncio.open_connection(
-                "127.0.0.1", port, local_addr=(self._host, 0), ssl=None if self._proxied else tls
-            )
-            if self._proxied:
-                self.writer.write(f"PROXY TCP4 {self._proxied} 127.0.0.1 999 {port}\r\n".encode())
-                if tls is not None:
-                    await self.writer.start_tls(tls)
-        self.heard: list[str] = []
-        """The lines of the last reply."""
-        greeting = await self.reply()
-        self.greeting = greeting
-        if greeting.startswith("2"):
-            await self.say("EHLO client.demo.example")
-        self.offers = {line[4:].partition(" ")[0] for line in self.heard[1:]}
-        """What the server knows, by its answer to EHLO."""
-        return self
-
-    async def __aexit__(self, *_: object) -> None:
-        self.writer.close()
-
-    def write(self, data: bytes) -> None:
-        """Send `data`.
-
-        Raises:
-            ConnectionError: the server has left.
-        """
-        try:
-            self.writer.write(data)
-        except RuntimeError as error:  # uvloop's word for it
-            raise ConnectionResetError(str(error)) from None
-
-    async def say(self, line: str) -> str:
-        self.write(line.encode() + b"\r\n")
-        return await self.reply()
-
-    async def reply(self) -> str:
-        self.heard.clear()
-        async with asyncio.timeout(REPLY_S):
-            try:
-                while True:
-                    line = await self.reader.readuntil(b"\r\n")
-                    self.heard.append(line.decode().rstrip())
-                    if line[3:4] != b"-":
-                        return self.heard[-1]
-            except (asyncio.IncompleteReadError, ConnectionError, ssl.SSLError):
-                return ""
-
-    async def log_in(self, name: str, password: str = PASSWORD) -> str:
-        return await self.say("AUTH PLAIN " + base64.b64encode(f"\0{name}\0{password}".encode()).decode())
 
 
 class Person:

@@ -20,6 +20,7 @@ from cryptography import x509
 from smtpraft.acme.store import new_key
 from smtpraft.demo.nodes import DemoNode
 from tests.rig.cluster.nodes import PATIENT, Stage
+from tests.rig.cluster.settings import configure
 from tests.rig.servers.dns_server import NameServer, Zone
 from tests.rig.servers.pebble import Pebble
 
@@ -30,9 +31,9 @@ SHARED_NAME: Final = f"mail.{DOMAIN}"
 @contextlib.asynccontextmanager
 async def name_server() -> AsyncIterator[tuple[NameServer, str]]:
     """Yield a name server on a free port, and its address."""
-    udp, server = await asyncio.get_running_loop().create_datagram_endpoint(NameServer, ("127.0.0.1", 0))
-    with contextlib.closing(udp):
-        yield server, f"127.0.0.1:{udp.get_extra_info('sockname')[1]}"
+    server = NameServer()
+    async with server.serving(port=0) as address:
+        yield server, address
 
 
 @dataclass
@@ -119,19 +120,18 @@ async def acme_cluster(
 
 
 def _configure(cluster: AcmeCluster, node: DemoNode, http_port: int) -> None:
-    file = node.directory / "smtpraft.toml"
     implicit, starttls = (cluster.submission_port(node, implicit=implicit) for implicit in (True, False))
-    listen = f'listen = ["submissions=127.0.0.1:{implicit}", "submission=127.0.0.1:{starttls}", '
-    text = file.read_text().replace("[smtp]\nlisten = [", f"[smtp]\nworkers = {int(node.id == 'node-1')}\n{listen}")
-    file.write_text(f"""{text}
-[tls]
-key_file = "{cluster.key_file}"
-
-[acme]
-enabled = true
-accept_terms = true
-names = ["{SHARED_NAME}"]
-directory = "{cluster.pebble.directory}"
-ca_file = "{cluster.pebble.ca_file}"
-listen = ["{cluster.address(node)}:{http_port}"]
-""")
+    listen = [f"submissions=127.0.0.1:{implicit}", f"submission=127.0.0.1:{starttls}", f"127.0.0.1:{node.smtp_port}"]
+    configure(
+        node,
+        smtp={"workers": int(node.id == "node-1"), "listen": listen},
+        tls={"key_file": str(cluster.key_file)},
+        acme={
+            "enabled": True,
+            "accept_terms": True,
+            "names": [SHARED_NAME],
+            "directory": cluster.pebble.directory,
+            "ca_file": str(cluster.pebble.ca_file),
+            "listen": [f"{cluster.address(node)}:{http_port}"],
+        },
+    )

@@ -6,32 +6,34 @@ import asyncio
 import os
 import re
 import shlex
-import subprocess
 import sys
 from pathlib import Path
+from typing import NamedTuple
 
 import pytest
 
 from smtpraft.cli.entry import main
 from smtpraft.demo.nodes import DemoNode
+from tests.rig.waiting import LIMIT_S
 
 
-async def smtpraft(*arguments: str | Path) -> tuple[int, str, str]:
-    """Run a command; return its exit status, what it said and what it complained of."""
-    environ = {name: value for name, value in os.environ.items() if not name.startswith("SMTPRAFT_")}
-    process = await asyncio.to_thread(
-        subprocess.run,
-        [sys.executable, "-m", "smtpraft", *map(str, arguments)],
-        capture_output=True,
-        text=True,
-        timeout=60,
-        env=environ,
-    )
-    return process.returncode, process.stdout, process.stderr
+class Result(NamedTuple):
+    returncode: int
+    stdout: str
+    stderr: str
 
 
-def config_of(node: DemoNode) -> Path:
-    return node.directory / "smtpraft.toml"
+async def smtpraft(*arguments: str | Path) -> Result:
+    """Run a command as a process, in UTC and without settings from the environment."""
+    environ = {name: value for name, value in os.environ.items() if not name.startswith("SMTPRAFT_")} | {"TZ": "UTC"}
+    command, pipe = (sys.executable, "-m", "smtpraft", *map(str, arguments)), asyncio.subprocess.PIPE
+    process = await asyncio.create_subprocess_exec(*command, stdout=pipe, stderr=pipe, env=environ)
+    try:
+        output, errors = await asyncio.wait_for(process.communicate(), 2 * LIMIT_S)
+    finally:
+        if process.returncode is None:
+            process.kill()
+    return Result(await process.wait(), output.decode(), errors.decode())
 
 
 async def typed(capsys: pytest.CaptureFixture[str], *words: str) -> tuple[int, str, str]:
@@ -49,23 +51,10 @@ def words_of(example: str) -> list[str]:
     return words
 
 
-async def typed_at(port: int, *words: str) -> tuple[int, str, str]:
-    command = (sys.executable, "-m", "smtpraft", *words, "--endpoints", f"127.0.0.1:{port}")
-    pipe = asyncio.subprocess.PIPE
-    process = await asyncio.create_subprocess_exec(*command, stdout=pipe, stderr=pipe)
-    output, errors = await process.communicate()
-    assert process.returncode is not None
-    return process.returncode, output.decode(), errors.decode()
+async def run(node: DemoNode, *arguments: str) -> Result:
+    """Run a command against `node`."""
+    return await run_at(node.admin_port, *arguments)
 
 
-async def command(node: DemoNode, *words: str) -> subprocess.CompletedProcess[str]:
-    line = [sys.executable, "-m", "smtpraft", *words, "--endpoints", f"127.0.0.1:{node.admin_port}"]
-    return await asyncio.to_thread(subprocess.run, line, capture_output=True, text=True, check=False)
-
-
-async def run(node: DemoNode, *arguments: str) -> tuple[int | None, str, str]:
-    command = (sys.executable, "-m", "smtpraft", *arguments, "--endpoints", f"127.0.0.1:{node.admin_port}")
-    pipe = asyncio.subprocess.PIPE
-    process = await asyncio.create_subprocess_exec(*command, stdout=pipe, stderr=pipe, env=os.environ | {"TZ": "UTC"})
-    out, errors = await process.communicate()
-    return process.returncode, out.decode(), errors.decode()
+async def run_at(admin_port: int, *arguments: str) -> Result:
+    return await smtpraft(*arguments, "--endpoints", f"127.0.0.1:{admin_port}")

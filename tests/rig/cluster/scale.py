@@ -12,6 +12,7 @@ from typing import Final
 
 from smtpraft.bench.processes import cpu_seconds
 from tests.rig.cluster.nodes import Cluster
+from tests.rig.cluster.settings import configure, route_table
 from tests.rig.cluster.workers import pids
 from tests.rig.ports import PortBlock
 from tests.rig.servers.far_side import ID_FIELD, FarSide, resolving
@@ -25,12 +26,8 @@ async def cluster_for(directory: Path, far: FarSide) -> AsyncIterator[Cluster]:
     """Run three nodes with a route for each server of the far side, and the default schedule of retries."""
     block = PortBlock()
     cluster = Cluster(directory, block.ports, 3, {})
-    routes = ",\n".join(f'{{ domain = "{domain}", to = "{to}" }}' for domain, to in far.routes)
     for node in cluster.nodes:
-        path = node.directory / "smtpraft.toml"
-        text = path.read_text()
-        begin, end = text.index("routes = ["), text.index("[admin]")
-        path.write_text(f"{text[:begin]}routes = [\n{routes}\n]\n\n{text[end:]}")
+        configure(node, delivery={"routes": route_table(dict(far.routes)), "retry_s": None})
         node.launcher = resolving(far.resolver, str(node.directory))  # asks the far side's name server, and no other
     try:
         await cluster.start()

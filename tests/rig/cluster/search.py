@@ -11,7 +11,7 @@ from smtpraft.demo.nodes import DemoNode
 from tests.rig.cluster.nodes import Stage
 
 
-async def send(node: DemoNode, sender: str, recipient: str, message_id: str, host: str = "127.0.0.1") -> str:
+async def send_with_id(node: DemoNode, sender: str, recipient: str, message_id: str, host: str = "127.0.0.1") -> str:
     """Return the reply that ends the transaction."""
 
     def talk() -> str:

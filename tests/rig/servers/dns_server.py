@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 from collections.abc import AsyncIterator, Callable, Mapping
 from typing import Final, cast
 
@@ -93,37 +94,55 @@ class Zone:
         response.set_rcode(dns.rcode.SERVFAIL)
 
 
-class NameServer(asyncio.DatagramProtocol):
-    """Answers for the zones that were added. No other name exists."""
+class Listener(asyncio.DatagramProtocol):
+    """Serves DNS by UDP and TCP. `respond` gets a query, and True if it came by UDP; it returns b"" to stay silent."""
 
-    def __init__(self) -> None:
-        self._zones: dict[dns.name.Name, Zone] = {}
-        self._others = Zone(".", "", {}, lambda line: None)
-
-    def add(self, zone: Zone) -> None:
-        self._zones[zone.origin] = zone
+    def __init__(self, respond: Callable[[bytes, bool], bytes]) -> None:
+        self._respond = respond
 
     @contextlib.asynccontextmanager
-    async def serving(self) -> AsyncIterator[None]:
-        udp, _ = await asyncio.get_running_loop().create_datagram_endpoint(lambda: self, (ADDRESS, 53))
-        with contextlib.closing(udp), contextlib.closing(await asyncio.start_server(self._serve_tcp, ADDRESS, 53)):
-            yield
+    async def serving(self, host: str = ADDRESS, port: int = 53) -> AsyncIterator[str]:
+        """Yield the address as HOST:PORT. Port 0 takes one that is free for both protocols."""
+        while True:
+            with contextlib.closing(await asyncio.start_server(self._serve_tcp, host, port)) as tcp:
+                address = tcp.sockets[0].getsockname()
+                try:
+                    udp, _ = await asyncio.get_running_loop().create_datagram_endpoint(lambda: self, address)
+                except OSError as error:
+                    if port or error.errno != errno.EADDRINUSE:
+                        raise
+                    continue
+                with contextlib.closing(udp):
+                    yield f"{host}:{address[1]}"
+                return
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._udp = cast(asyncio.DatagramTransport, transport)
 
     def datagram_received(self, data: bytes, client: tuple[str, int]) -> None:
-        if response := self._respond(data, by_udp=True):
+        if response := self._respond(data, True):
             self._udp.sendto(response, client)
 
     async def _serve_tcp(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with contextlib.closing(writer), contextlib.suppress(EOFError, ConnectionError):
             while True:
                 query = await reader.readexactly(int.from_bytes(await reader.readexactly(2)))
-                if response := self._respond(query, by_udp=False):
+                if response := self._respond(query, False):
                     writer.write(len(response).to_bytes(2) + response)
 
-    def _respond(self, data: bytes, *, by_udp: bool) -> bytes:
+
+class NameServer(Listener):
+    """Answers for the zones that were added. No other name exists."""
+
+    def __init__(self) -> None:
+        super().__init__(self._look_up)
+        self._zones: dict[dns.name.Name, Zone] = {}
+        self._others = Zone(".", "", {}, lambda line: None)
+
+    def add(self, zone: Zone) -> None:
+        self._zones[zone.origin] = zone
+
+    def _look_up(self, data: bytes, by_udp: bool) -> bytes:
         query = dns.message.from_wire(data)
         domain = dns.name.Name(query.question[0].name.labels[-3:])
         return self._zones.get(domain, self._others).respond(query, by_udp=by_udp)

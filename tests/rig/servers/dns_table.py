@@ -1,16 +1,14 @@
-"""A name server for tests, on a free port of the loopback address."""
+"""DNS responses built byte by byte, so that they may be malformed, and a table that answers with them."""
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
-import errno
 import ipaddress
-import socket
 import struct
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 from smtpraft.dns import message
+from tests.rig.servers.dns_server import Listener
 
 ASKED_NAME = b"\xc0\x0c"
 PLAIN, AUTHENTIC, TRUNCATED, SERVFAIL = 0x8180, 0x81A0, 0x8380, 0x8182
@@ -31,35 +29,16 @@ def soa(zone: str, ttl_s: int = 600) -> bytes:
     return record("SOA", bytes(18) + ttl_s.to_bytes(4, "big"), message.wire_name(zone))
 
 
-@contextlib.asynccontextmanager
-async def serving(respond: Callable[[bytes], bytes | None]) -> AsyncIterator[str]:
-    """Run a name server on UDP and TCP; yield its address."""
+def serving(
+    respond: Callable[[bytes], bytes | None], host: str = "127.0.0.1", port: int = 0
+) -> contextlib.AbstractAsyncContextManager[str]:
+    """Run a name server, and yield its address. A response that is too long for UDP is truncated there."""
 
-    async def by_tcp(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        data = respond(await reader.readexactly(int.from_bytes(await reader.readexactly(2), "big"))) or b""
-        writer.write(len(data).to_bytes(2, "big") + data)
-        writer.close()
+    def fitted(question: bytes, by_udp: bool) -> bytes:
+        data = respond(question) or b""
+        return answer(question, [], TRUNCATED) if by_udp and len(data) > message.PAYLOAD_BYTES else data
 
-    def by_udp() -> None:
-        question, client = link.recvfrom(2000)
-        if (data := respond(question)) is not None:
-            link.sendto(data if len(data) <= message.PAYLOAD_BYTES else answer(question, [], TRUNCATED), client)
-
-    while True:
-        async with await asyncio.start_server(by_tcp, "127.0.0.1", 0) as server:
-            with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as link:
-                try:
-                    link.bind(server.sockets[0].getsockname())
-                except OSError as error:
-                    if error.errno != errno.EADDRINUSE:
-                        raise
-                    continue
-                asyncio.get_running_loop().add_reader(link, by_udp)
-                try:
-                    yield f"127.0.0.1:{link.getsockname()[1]}"
-                finally:
-                    asyncio.get_running_loop().remove_reader(link)
-                return
+    return Listener(fitted).serving(host, port)
 
 
 class Zone:

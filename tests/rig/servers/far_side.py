@@ -15,6 +15,7 @@ from collections.abc import Sequence
 from typing import Final, Self
 
 from smtpraft.demo.sink import SinkSession
+from tests.rig.servers.dns_table import NXDOMAIN, answer, serving
 
 KINDS: Final = ("live", "refuses", "silent", "nameless", "unresolved")
 """`nameless`: the resolver answers NXDOMAIN at once; `unresolved`: it never answers."""
@@ -38,7 +39,6 @@ class FarSide:
         self.connections = 0
         self.resolver = _RESOLVER
         """A name server that resolves no name, on port 53: see `resolving`."""
-        self.questions = 0
         self._stack = contextlib.AsyncExitStack()
 
     async def __aenter__(self) -> Self:
@@ -61,8 +61,7 @@ class FarSide:
                     self._stack.callback(server.close)
             self.routes.append((f"d{number}.example", f"smtp://{host}:{port or 25}"))
         if any(kind in ("nameless", "unresolved") for kind in self.kinds):
-            transport, _ = await loop.create_datagram_endpoint(lambda: _Resolver(self), (_RESOLVER, 53))
-            self._stack.callback(transport.close)
+            await self._stack.enter_async_context(serving(_resolve, _RESOLVER, 53))
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -81,21 +80,8 @@ class FarSide:
         self.last_arrival = time.monotonic()
 
 
-class _Resolver(asyncio.DatagramProtocol):
-    """RFC 1035: NXDOMAIN for `nameless…`, silence for `unresolved…`."""
-
-    def __init__(self, far: FarSide) -> None:
-        self._far = far
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = transport
-
-    def datagram_received(self, data: bytes, address: tuple[str, int]) -> None:
-        self._far.questions += 1
-        if b"nameless" in data:
-            end = data.index(b"\0", 12) + 5  # of the question; what follows is EDNS
-            head = data[:2] + b"\x81\x83\0\x01\0\0\0\0\0\0"
-            self._transport.sendto(head + data[12:end], address)
+def _resolve(question: bytes) -> bytes | None:
+    return answer(question, [], NXDOMAIN) if b"nameless" in question else None
 
 
 def resolving(resolver: str, directory: str) -> list[str]:

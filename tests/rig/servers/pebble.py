@@ -12,10 +12,9 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Self
 
-import pytest
-import trustme
-
 from smtpraft.runtime.ports import free_ports
+from tests.rig.certificates import Authority
+from tests.rig.programs import missing
 from tests.rig.waiting import until_blocking
 
 _LISTEN = "0A"  # a socket's state in /proc/net/tcp
@@ -43,7 +42,7 @@ class Pebble:
         """
         program = shutil.which("pebble")
         if program is None:
-            (pytest.fail if os.environ.get("SMTPRAFT_REQUIRE_PROGRAMS") else pytest.skip)("apt-get install pebble")
+            missing("apt-get install pebble")
         folder.mkdir(parents=True, exist_ok=True)
         self._ports = port, management_port = free_ports(2)
         self.directory = f"https://{host}:{port}/dir"
@@ -51,9 +50,9 @@ class Pebble:
         """Verifies pebble's own HTTPS server: the value of `acme.ca_file`."""
         self.root_url = f"https://{host}:{management_port}/roots/0"
         self.log = folder / "log"
-        https, pair = trustme.CA(), folder / "https.pem"
-        https.cert_pem.write_to_path(self.ca_file)
-        https.issue_cert(host).private_key_and_cert_chain_pem.write_to_path(pair)
+        https, pair = Authority(), folder / "https.pem"
+        https.write(self.ca_file)
+        https.issue(host).private_key_and_cert_chain_pem.write_to_path(pair)
         settings = {
             "listenAddress": f"{host}:{port}",
             "managementListenAddress": f"{host}:{management_port}",

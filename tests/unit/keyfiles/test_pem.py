@@ -8,7 +8,6 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-import trustme
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import (
@@ -27,11 +26,12 @@ from smtpraft.keyfiles.blocks import blocks_in
 from smtpraft.keyfiles.files import UnusableFile
 from smtpraft.keyfiles.pem import client_context, read_key_pair, read_private_key
 from smtpraft.tls.certificates import read_certificates
+from tests.rig.certificates import Authority
 
-_ROOT = trustme.CA()
-_MIDDLE = _ROOT.create_child_ca()
-_ISSUED = _MIDDLE.issue_cert("mx.example.org")
-ROOT, MIDDLE, OWN = _ROOT.cert_pem.bytes(), _MIDDLE.cert_pem.bytes(), _ISSUED.cert_chain_pems[0].bytes()
+_ROOT = Authority()
+_MIDDLE = Authority(_ROOT)
+_ISSUED = _MIDDLE.issue("mx.example.org")
+ROOT, MIDDLE, OWN = _ROOT.pem, _MIDDLE.pem, _ISSUED.cert_chain_pems[0].bytes()
 PRIVATE = load_pem_private_key(_ISSUED.private_key_pem.bytes(), None)
 KEY = PRIVATE.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
 LOCK = BestAvailableEncryption(b"secret")
@@ -86,7 +86,7 @@ def test_the_blocks_may_be_in_any_order(parts: tuple[bytes, ...], write: Write) 
 
 
 def test_a_key_file_adds_missing_issuers_but_not_its_old_certificate(write: Write) -> None:
-    old = _MIDDLE.issue_cert("mx.example.org").cert_chain_pems[0].bytes()
+    old = _MIDDLE.issue("mx.example.org").cert_chain_pems[0].bytes()
     assert read_key_pair(write(OWN), write(KEY + old + MIDDLE)).pem == KEY + OWN + MIDDLE
 
 
@@ -156,6 +156,6 @@ def test_a_missing_issuer_is_noticed(write: Write, monkeypatch: pytest.MonkeyPat
     monkeypatch.setenv("SSL_CERT_FILE", write(ROOT))
     monkeypatch.setenv("SSL_CERT_DIR", "/nonexistent")
     assert missing(KEY + OWN)
-    assert missing(KEY + OWN + _ROOT.create_child_ca().cert_pem.bytes())  # the issuer of an earlier certificate
+    assert missing(KEY + OWN + Authority(_ROOT).pem)  # the issuer of an earlier certificate
     assert not missing(KEY + OWN + MIDDLE)
-    assert not missing(_ROOT.issue_cert("mx.example.org").private_key_and_cert_chain_pem.bytes())
+    assert not missing(_ROOT.issue("mx.example.org").private_key_and_cert_chain_pem.bytes())

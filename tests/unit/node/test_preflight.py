@@ -8,10 +8,10 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-import trustme
 
 from smtpraft.config import DeliverySettings, RouteSettings
 from smtpraft.node.preflight import CLOCK_MIN, check_disk, clock_problem, clock_warning, measure_syncs_s, trust_warning
+from tests.rig.certificates import Authority
 
 
 def test_a_clock_before_the_release_is_refused() -> None:
@@ -77,7 +77,7 @@ def test_a_node_that_needs_trusted_roots_and_has_none_says_so(
     assert effect in warning
     assert "ca-certificates" in warning
     assert trust_warning(DeliverySettings(routes=[RouteSettings("*", "smtp://relay.example")])) is None
-    trustme.CA().cert_pem.write_to_path(tmp_path / "roots.pem")
+    Authority().write(tmp_path / "roots.pem")
     assert trust_warning(settings) is None
     (tmp_path / "roots.pem").rename(tmp_path / "0123abcd.0")
     assert trust_warning(settings) is None

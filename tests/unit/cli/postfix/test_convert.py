@@ -7,7 +7,6 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 import pytest
-import trustme
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
@@ -18,6 +17,7 @@ from smtpraft.cli.provision.folders import planned_config
 from smtpraft.cli.provision.plan import ClusterPlan
 from smtpraft.client.exits import CommandError
 from smtpraft.config import Config
+from tests.rig.certificates import Authority
 
 MAIN: Final = """\
 compatibility_level = 3.6
@@ -33,7 +33,7 @@ MASTER: Final = "".join(
 SMTP: Final = "smtp inet n - y - - smtpd\n"
 SUBMISSION: Final = f"{SMTP}submission inet n - y - - smtpd -o smtpd_sasl_auth_enable=yes\n"
 CERTIFICATE: Final = "smtpd_tls_cert_file = /etc/postfix/tls.pem\n"
-TLS: Final = trustme.CA().issue_cert("mx.example.org").private_key_and_cert_chain_pem.bytes().decode()
+TLS: Final = Authority().issue("mx.example.org").private_key_and_cert_chain_pem.bytes().decode()
 
 
 class Result(NamedTuple):
