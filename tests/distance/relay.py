@@ -1,4 +1,4 @@
-"""Long lines for real TCP: a process that carries IP packets late, and loses some.
+"""Emulates a wide-area link for real TCP: a process that delays IP packets, and drops some.
 
 Node N has the address 10.9.0.N, and the others dial it as 10.9.1.N, which is routed into a tun device. This process
 swaps the third octets of source and destination, which leaves all checksums right, and hands the packet back.

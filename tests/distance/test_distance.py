@@ -82,7 +82,7 @@ async def test_a_follower_answers_in_one_round_trip(builds, round_trip_ms, loss,
 
 
 @pytest.mark.parametrize(("round_trip_ms", "kills"), [(2, 50), (20, 10), (80, 50)])
-async def test_a_killed_leader_is_not_waited_for(builds, round_trip_ms, kills, is_benchmark):
+async def test_a_killed_leader_is_replaced_without_an_election_timeout(builds, round_trip_ms, kills, is_benchmark):
     medians_ms = {}
     for name, package in builds.items():
         async with running(package, round_trip_ms) as sites:
@@ -116,7 +116,7 @@ async def test_a_killed_leader_is_not_waited_for(builds, round_trip_ms, kills, i
 
 
 @pytest.mark.parametrize("round_trip_ms", [2, 20, 80])
-async def test_a_broken_link_silences_nobody_for_long(builds, round_trip_ms):
+async def test_a_broken_link_interrupts_service_only_briefly(builds, round_trip_ms):
     """The link to the leader drops all packets; then the new leader is cut off altogether."""
     async with running(builds["now"], round_trip_ms) as sites:
         stage, cluster = sites.stage, sites.cluster
@@ -160,7 +160,7 @@ async def test_an_idle_cluster_on_a_lossy_line_keeps_its_leader(builds):
         assert await sites.term() == term
 
 
-async def test_small_mail_passes_a_large_message_on_a_thin_line(builds, is_benchmark):
+async def test_small_mail_overtakes_a_large_message_on_a_slow_link(builds, is_benchmark):
     longest_s = {}
     for name, package in builds.items():
         async with running(package, 20) as sites:
@@ -180,7 +180,7 @@ async def test_small_mail_passes_a_large_message_on_a_thin_line(builds, is_bench
 
 
 @pytest.mark.parametrize("buffers", ["default", "16 MiB"])
-async def test_a_snapshot_fills_the_line(builds, buffers, is_benchmark):
+async def test_a_snapshot_saturates_the_link(builds, buffers, is_benchmark):
     if buffers != "default":
         enlarge_buffers()
     rates = {}

@@ -1,4 +1,4 @@
-"""Links between nodes that can be cut, with no reset and no end, as when a cable is pulled; or be long, or narrow."""
+"""Links between nodes that can be delayed, throttled, or cut silently, without a FIN or RST."""
 
 from __future__ import annotations
 

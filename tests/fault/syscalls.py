@@ -1,4 +1,4 @@
-"""What the nodes asked of the kernel, and in which order: one `strace` over all of them.
+"""Records the system calls of all nodes, in order, with one `strace`.
 
 One tracer sees the calls of all nodes, so its lines have one order, and it is the order of cause and effect: a call is
 written down before the kernel carries it out, its result before the program sees it. A reply that stands below the end

@@ -62,7 +62,7 @@ async def settle_people(node: DemoNode) -> list[tuple[object, ...]]:
 
 
 @pytest.mark.parametrize("count", [pytest.param(3, id="three"), pytest.param(1, id="one", marks=pytest.mark.slow)])
-async def test_a_backup_begins_a_new_cluster_and_its_queue_is_delivered(directory: Path, count: int) -> None:
+async def test_a_backup_is_restored_as_a_new_cluster_and_its_queue_is_delivered(directory: Path, count: int) -> None:
     """The old cluster is gone for good; whoever restores finds each message that it had acknowledged."""
     (directory / "old").mkdir()
     async with Stage(directory / "old") as stage:

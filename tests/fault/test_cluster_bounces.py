@@ -1,4 +1,4 @@
-"""Mail that nobody wants, while leaders die: its sender is told, and told once."""
+"""Undeliverable mail while leaders are killed: each sender gets exactly one bounce."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ class Notifications:
                 self._journal.bounced(attempt_id, recipient)
 
 
-async def test_a_sender_is_told_once_whatever_dies(directory: Path) -> None:
+async def test_a_sender_gets_one_bounce_whichever_node_dies(directory: Path) -> None:
     """Q8: the notification is born in the entry that records the failure; RFC 5321 §6.1."""
     async with Stage(directory) as stage:
         journal = stage.journal

@@ -1,4 +1,4 @@
-"""What an operator's commands say in an outage: what the node that is left knows, marked so."""
+"""Commands during an outage show the remaining node's local state, and mark it as such."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.rig.smtp_client import send
 pytestmark = [pytest.mark.fault, pytest.mark.timeout(120), pytest.mark.usefixtures("workers")]
 
 
-async def test_without_a_majority_reads_tell_what_one_node_knows(tmp_path: Path) -> None:
+async def test_without_a_majority_reads_return_the_local_state(tmp_path: Path) -> None:
     """`kv` tells it too, but its exit status keeps a script from building on it (promise 6)."""
     async with Stage(tmp_path) as stage:
         await stage.witness.close()

@@ -1,4 +1,4 @@
-"""The disk of a running node fails, hangs, or is the last thing it ever asked for: `strace` stands in for the disk."""
+"""A running node's disk fails or hangs, or the node dies at a system call. `strace` injects the faults."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ async def wait_end(node: DemoNode) -> int:
     return await asyncio.to_thread(node.process.wait, WAIT_S)
 
 
-async def test_a_sync_that_fails_ends_the_node_and_loses_nothing(directory: Path) -> None:
+async def test_a_failed_sync_stops_the_node_and_loses_nothing(directory: Path) -> None:
     """D4: after an error the kernel may have dropped the pages; to ask again would get a lie. Others take over."""
     async with Stage(directory, expected=(" ERROR ", "Traceback")) as stage:
         async with stage.load() as load:
@@ -59,7 +59,7 @@ async def test_a_sync_that_fails_ends_the_node_and_loses_nothing(directory: Path
 
 
 @pytest.mark.parametrize("who", ["leader", "follower"])
-async def test_a_log_that_is_refused_every_write_takes_no_mail_and_resumes_by_itself(
+async def test_a_node_whose_log_writes_fail_refuses_mail_and_recovers_by_itself(
     directory: Path, figures: Figures, who: str
 ) -> None:
     """A write that a read-only file system refuses as a whole is no failed sync: it is repeated until it is taken."""
@@ -115,7 +115,7 @@ async def test_a_leader_whose_disk_hangs_is_replaced(directory: Path, figures: F
         stage.journal.check_sessions()
 
 
-async def test_a_leader_whose_disk_crawls_is_replaced_and_stays_so(directory: Path, figures: Figures) -> None:
+async def test_a_leader_with_a_slow_disk_is_replaced_and_does_not_lead_again(directory: Path, figures: Figures) -> None:
     """Each sync is done, but late: whoever leads waits for it. It is named, and leads again when it keeps up."""
     async with Stage(directory) as stage:
         async with stage.load() as load:

@@ -1,4 +1,4 @@
-"""An election timeout that is too low for the network is spoken of, with one that would do (Raft §5.6)."""
+"""A node warns if its election timeout is too low for the network, and suggests a value (Raft §5.6)."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def said(node: DemoNode, pattern: re.Pattern[str], skip: int = 0) -> list[tuple[
     return [found.groups() for found in pattern.finditer(text)]
 
 
-async def test_a_network_too_slow_for_the_timeout_is_spoken_of_once(directory: Path, figures: Figures) -> None:
+async def test_a_network_too_slow_for_the_timeout_is_logged_once(directory: Path, figures: Figures) -> None:
     """Two nodes side by side and one far away, with a timeout that is too low; then with the one that is advised."""
     async with Stage(directory, start=False) as stage:
         cluster = stage.cluster

@@ -98,7 +98,7 @@ def contents(data: Path, among: str) -> dict[str, str]:
     }
 
 
-async def test_an_entry_of_a_newer_release_ends_a_node_for_good(directory: Path) -> None:
+async def test_an_entry_of_a_newer_release_stops_a_node_permanently(directory: Path) -> None:
     """It finds the entry while it runs; a service manager must not start it again and again."""
     async with Stage(directory, count=1, expected=(" ERROR ", "Traceback")) as stage:
         (node,) = stage.cluster.nodes
@@ -119,7 +119,7 @@ async def test_an_entry_of_a_newer_release_ends_a_node_for_good(directory: Path)
         assert f"is of kind {envelope.KINDS}, which this release does not know: upgrade this node" in log
 
 
-async def test_what_a_newer_release_wrote_is_refused_and_left_as_it_is(directory: Path) -> None:
+async def test_files_of_a_newer_release_are_refused_and_left_unchanged(directory: Path) -> None:
     async with Stage(directory, count=1, expected=(" ERROR ", " CRITICAL ")) as stage:
         (node,) = stage.cluster.nodes
         send(node.smtp_port, "a@x.example", ["b@y.example"])

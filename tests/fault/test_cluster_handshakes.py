@@ -22,9 +22,7 @@ pytestmark = [pytest.mark.fault, pytest.mark.timeout(180), pytest.mark.usefixtur
 MESSAGES = 600
 
 
-async def test_a_new_tls_connection_for_each_message_costs_no_leader_its_place(
-    directory: Path, figures: Figures
-) -> None:
+async def test_a_new_tls_connection_for_each_message_causes_no_election(directory: Path, figures: Figures) -> None:
     async with Stage(directory, start=False) as stage:
         cluster = stage.cluster
         port = cluster.spare_ports[0]

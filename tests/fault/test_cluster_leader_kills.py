@@ -107,7 +107,7 @@ def test_sessions_with_survivors_notice_nothing(rounds: Rounds) -> None:
 
 
 @pytest.mark.main_job
-def test_the_clients_of_the_killed_were_in_mid_flight(rounds: Rounds) -> None:
+def test_clients_of_the_killed_node_had_messages_in_flight(rounds: Rounds) -> None:
     """Otherwise these rounds would prove little."""
     open_at_the_kill = len(rounds.journal.of(AttemptOutcome.UNKNOWN)) + len(
         rounds.journal.of(AttemptOutcome.BROKEN_OFF)
@@ -124,7 +124,7 @@ def test_the_queue_drains_to_empty_and_all_nodes_agree(rounds: Rounds) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-def test_a_killed_leader_is_mostly_not_waited_for(directory: Path, figures: Figures) -> None:
+def test_a_killed_leader_is_mostly_replaced_without_an_election_timeout(directory: Path, figures: Figures) -> None:
     """Promise 2. One survivor may hear of the election first. `smtpraft bench --only failover` has the times."""
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         result = runner.run(kill_leaders(directory, ROUNDS_SLOW))
@@ -148,7 +148,7 @@ def test_the_same_holds_with_workers(directory: Path, figures: Figures) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-def test_five_nodes_bear_the_loss_of_two_at_once(directory: Path, figures: Figures) -> None:
+def test_five_nodes_survive_the_loss_of_two_at_once(directory: Path, figures: Figures) -> None:
     """The leader and another one, `ROUNDS` times."""
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         result = runner.run(kill_leaders(directory, ROUNDS, count=5))

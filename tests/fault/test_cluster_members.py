@@ -1,4 +1,4 @@
-"""Members come and go under load: nothing is lost, nobody at a node that stays is told no, and how long they waited."""
+"""Membership changes under load: no mail is lost, and the remaining nodes refuse none."""
 
 from __future__ import annotations
 
@@ -109,7 +109,7 @@ async def exit_status(node: DemoNode) -> int:
     return await asyncio.to_thread(node.process.wait, 20)
 
 
-async def test_what_is_unwise_is_declined_with_reasons(directory: Path) -> None:
+async def test_an_unsafe_membership_change_is_refused_with_reasons(directory: Path) -> None:
     async with Stage(directory, count=4, start=False) as stage:
         cluster = stage.cluster
         *founders, stranger = cluster.nodes

@@ -1,4 +1,4 @@
-"""A slow link carries each message once: what is repeated because it takes long only takes longer."""
+"""A slow link carries each message once: retransmitting it would only add to the delay."""
 
 from __future__ import annotations
 

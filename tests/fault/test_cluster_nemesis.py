@@ -1,4 +1,4 @@
-"""Faults of all kinds in random order, while mail flows and the log is cut short all the time.
+"""Faults of all kinds in random order, while mail flows and the log is compacted continuously.
 
 A failure prints its seed; `SMTPRAFT_SEED=n` runs that one again. Processes are not deterministic, so the same seed is
 the same faults and not the same history.

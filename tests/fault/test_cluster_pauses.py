@@ -1,4 +1,4 @@
-"""The leader stands still for longer than its lease (SIGSTOP) and wakes up in another world."""
+"""The leader is paused (SIGSTOP) for longer than its lease, and resumes after it has been replaced."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ async def is_declared_down(stage: Stage, node: DemoNode) -> bool:
     return all(status is not None and node.id not in status["nodes_up"] for _, status in statuses)
 
 
-async def test_a_leader_that_stood_still_under_load_lost_nothing_and_sends_nothing_of_others(
+async def test_a_leader_paused_under_load_loses_nothing_and_sends_no_mail_that_was_taken_over(
     directory: Path, figures: Figures
 ) -> None:
     """Promises 1, 2, 4 and 5: whatever it says when it wakes is true."""
@@ -107,7 +107,7 @@ async def test_the_queue_of_a_paused_node_is_delivered_by_the_others_and_never_b
         assert not stage.journal.repeats()
 
 
-async def test_a_node_that_stands_still_before_the_final_dot_never_sends_it(directory: Path) -> None:
+async def test_a_node_that_is_paused_before_the_final_dot_never_sends_it(directory: Path) -> None:
     """Q4: it waits for the 354 when it is stopped; the 354 comes, it wakes, and others have the message."""
     async with Stage(directory) as stage:
         witness = stage.witness

@@ -1,4 +1,4 @@
-"""People send and strangers knock while the leader dies: no 250 is lost, and nobody is let in who should not be."""
+"""Users and unauthorized clients send while the leader dies: no mail is lost, and no access is granted wrongly."""
 
 from __future__ import annotations
 
@@ -64,7 +64,9 @@ def check(accounts: Accounts, figures: Figures, name: str) -> None:
 
 
 @pytest.mark.usefixtures("workers")
-async def test_the_leader_is_killed_while_people_send_and_strangers_knock(directory: Path, figures: Figures) -> None:
+async def test_the_leader_is_killed_while_users_and_unauthorized_clients_send(
+    directory: Path, figures: Figures
+) -> None:
     async with open_accounts(
         directory, people=PEOPLE // 5
     ) as accounts:  # each has five programs: a new account costs 0.1 s
@@ -100,7 +102,7 @@ async def is_taken(accounts: Accounts, node: DemoNode, address: str) -> str:
 
 
 @pytest.mark.parametrize("workers", ["0", pytest.param("2", marks=pytest.mark.slow)])
-async def test_what_one_node_is_told_all_know_and_remember(directory: Path, workers: str) -> None:
+async def test_account_changes_reach_all_nodes_and_persist(directory: Path, workers: str) -> None:
     """A user, a password, an alias and a ban: at once, after their node is gone, and after all nodes were."""
     ann, sales = f"ann@{HOME}", f"sales@{HOME}"
     async with open_accounts(directory, SMTP__WORKERS=workers) as accounts:
@@ -177,7 +179,7 @@ async def test_changes_at_one_node_reach_an_open_session_in_a_worker_of_another(
 
 
 @pytest.mark.usefixtures("workers")
-async def test_a_node_that_is_left_alone_lets_nobody_in_and_refuses_nobody_for_good(directory: Path) -> None:
+async def test_a_node_without_a_majority_accepts_no_login_and_refuses_nothing_permanently(directory: Path) -> None:
     async with open_accounts(directory, people=1) as accounts:
         (ann,), (first, second, third) = accounts.people, accounts.stage.cluster.nodes
         assert await can_log_in(accounts, third, ann) == "2"

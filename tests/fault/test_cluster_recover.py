@@ -1,4 +1,4 @@
-"""A majority is lost for good: what one node has left begins a new cluster, and says what it cannot know."""
+"""After the permanent loss of a majority, one node's data starts a new cluster."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def as_one(node: DemoNode, directory: Path) -> DemoNode:
     return alone
 
 
-async def test_one_survivor_begins_a_new_cluster_and_says_what_is_lost(directory: Path) -> None:
+async def test_one_survivor_starts_a_new_cluster_and_reports_what_is_lost(directory: Path) -> None:
     """Never by itself, never with the old nodes, and the directory it is made from is not touched."""
     (directory / "old").mkdir()
     async with Stage(directory / "old") as stage:

@@ -1,4 +1,4 @@
-"""All nodes restarted one by one under load, as in an upgrade: nobody elsewhere is told no."""
+"""A rolling restart under load: the running nodes refuse no mail."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Disks that change what is at rest: one place in one node's data directory after the other, or the same on a majority.
+"""Corruption of data at rest: each part of one node's data directory in turn, or the same part on a majority.
 
 A node that is started on it heals, from its own log or the others, or refuses and says why. Nothing acknowledged is
 lost, nothing else is delivered, and no term gets two leaders.
@@ -241,7 +241,7 @@ async def test_a_node_whose_database_lost_the_copies_it_had_made_gets_them_again
         stage.journal.check_mail()
 
 
-async def test_a_node_whose_mark_of_an_install_is_damaged_gets_all_from_the_others(directory: Path) -> None:
+async def test_a_node_with_a_damaged_install_marker_recovers_from_the_others(directory: Path) -> None:
     async with Stage(directory, settings=SETTINGS, expected=(" ERROR ",)) as stage:
         await stage.witness.close()
         async with stage.load(messages=small_messages()) as load:

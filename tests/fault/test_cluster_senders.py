@@ -152,7 +152,7 @@ async def test_a_stopping_node_gives_its_messages_away_only_after_its_frozen_wor
 
 
 @pytest.mark.slow  # the pauses between the starts of the workers grow
-async def test_a_message_that_ends_every_worker_is_held_and_mail_flows_again(directory: Path) -> None:
+async def test_a_message_that_crashes_every_worker_is_held_and_mail_flows_again(directory: Path) -> None:
     async with lone_node(directory, KILLED, "poison message, held") as (stage, node):
         witness = stage.witness
         attempt = await send(stage, node, held_at=DATA)

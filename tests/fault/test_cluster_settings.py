@@ -72,7 +72,7 @@ async def listening(witness: Witness) -> AsyncIterator[str]:
         await witness.close()
 
 
-async def test_a_node_defers_the_domain_that_it_lacks_and_everyone_is_told(
+async def test_a_node_defers_the_domain_that_it_lacks_and_all_nodes_report_it(
     directory: Path, workers: int, capsys: pytest.CaptureFixture[str]
 ) -> None:
     async with Stage(directory, settings=PATIENT, start=False, expected=["not reloaded"]) as stage:

@@ -64,7 +64,7 @@ async def test_a_node_that_is_told_to_stop_hands_everything_over(
         )
 
 
-async def test_all_nodes_told_to_stop_at_once_end_well_and_lose_nothing(directory: Path, figures: Figures) -> None:
+async def test_all_nodes_stopped_at_once_exit_cleanly_and_lose_nothing(directory: Path, figures: Figures) -> None:
     async with Stage(directory) as stage:
         async with stage.load() as load:
             for _ in range(2):
@@ -84,7 +84,7 @@ async def test_all_nodes_told_to_stop_at_once_end_well_and_lose_nothing(director
         stage.journal.check_sessions()
 
 
-async def test_a_destination_that_does_not_answer_does_not_hold_up_the_end(directory: Path, figures: Figures) -> None:
+async def test_a_silent_destination_does_not_delay_shutdown(directory: Path, figures: Figures) -> None:
     """Deliveries wait for the reply to their final dot when the node is told to stop."""
     async with Stage(directory) as stage:
         leader = await stage.cluster.leader()

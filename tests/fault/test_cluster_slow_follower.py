@@ -1,4 +1,4 @@
-"""A follower that stands still costs its leader bounded memory, and holds up no mail; then it catches up."""
+"""A paused follower costs its leader bounded memory, delays no mail, and catches up afterwards."""
 
 from __future__ import annotations
 
@@ -77,9 +77,7 @@ async def applied(stage: Stage, node: DemoNode) -> int:
     return int(await stage.cluster.metric(node, "smtpraft_raft_last_applied_index"))
 
 
-async def test_a_follower_that_stands_still_costs_bounded_memory_and_holds_up_no_mail(
-    directory: Path, figures: Figures
-) -> None:
+async def test_a_paused_follower_costs_bounded_memory_and_delays_no_mail(directory: Path, figures: Figures) -> None:
     """cockroach#90314: 2 GiB for each slow follower, as only messages were counted and not their bytes."""
     async with Stage(directory, settings=SETTINGS) as stage:
         journal = stage.journal

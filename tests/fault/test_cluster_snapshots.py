@@ -1,4 +1,4 @@
-"""A member that was away until the log no longer reaches back to it: brought up under load, while everybody dies."""
+"""A member behind the compacted log catches up by snapshot, under load and while nodes are killed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A node serves nothing before it has its state, and no part of it is asked after its end."""
+"""A node serves nothing before it has its state, and calls no part that has stopped."""
 
 from __future__ import annotations
 

@@ -40,7 +40,7 @@ async def test_a_port_that_is_taken_is_named(directory: Path) -> None:
             assert "in use" in log.lower()
 
 
-async def test_a_directory_that_is_not_this_nodes_is_refused(directory: Path) -> None:
+async def test_another_nodes_data_directory_is_refused(directory: Path) -> None:
     """Another node's, another cluster's, another election's, or one that a running process has."""
     async with Stage(directory, expected=TROUBLE) as stage:
         cluster = stage.cluster
@@ -85,7 +85,7 @@ async def test_a_directory_of_lowest_id_is_refused_by_raft(directory: Path) -> N
         assert "was written with cluster.election = 'lowest-id'" in log
 
 
-async def test_a_node_with_another_secret_never_gets_in(directory: Path) -> None:
+async def test_a_node_with_another_secret_cannot_connect(directory: Path) -> None:
     """It says so on both sides; a new cluster waits for it, a living one does without; with the right one it joins."""
     async with Stage(directory, start=False, expected=("secret",)) as stage:
         cluster = stage.cluster
@@ -173,7 +173,7 @@ async def test_a_node_whose_log_was_damaged_heals_from_the_others(directory: Pat
         stage.journal.check_sessions()
 
 
-async def test_a_torn_tail_is_cut_and_said(directory: Path) -> None:
+async def test_a_torn_tail_is_truncated_and_logged(directory: Path) -> None:
     """D1: a header whose entries never reached the disk, behind all that was synced."""
     async with Stage(directory) as stage:
         cluster = stage.cluster
@@ -213,7 +213,7 @@ async def test_a_torn_tail_is_cut_and_said(directory: Path) -> None:
         stage.check_mail()
 
 
-async def test_an_emptied_directory_does_not_cost_what_the_others_have(directory: Path) -> None:
+async def test_a_wiped_data_directory_causes_no_loss_on_the_other_nodes(directory: Path) -> None:
     """R15, R9: one disk of three is lost, the two others are kept, and so must be every message.
 
     A dies with its disk intact, having accepted mail with B. B loses its disk and comes back with an empty one; C was

@@ -1,4 +1,4 @@
-"""Leadership moves under load, again and again: nothing is lost, nobody is told no, and how long they waited."""
+"""Repeated leadership transfers under load: no mail is lost or refused."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Nodes without room, and nodes whose file system stands still: on file systems of their own (`make test-faults`)."""
+"""Nodes on full and frozen file systems of their own (`make test-faults`)."""
 
 from __future__ import annotations
 
@@ -166,7 +166,7 @@ async def test_a_node_without_inodes_takes_no_mail(directory: Path, figures: Fig
 
 
 @pytest.mark.parametrize("who", ["follower", "leader"])
-async def test_a_node_whose_file_system_becomes_read_only_promises_nothing_more(
+async def test_a_node_whose_file_system_becomes_read_only_acknowledges_nothing_more(
     directory: Path, figures: Figures, who: str
 ) -> None:
     """A sync that fails ends the node. If it notices before it has anything to sync, it stays, and takes no mail.
@@ -245,7 +245,7 @@ async def stays_and_serves(stage: Stage, node: DemoNode) -> bool:
     return node.running
 
 
-async def test_a_leader_whose_file_system_stands_still_is_replaced(directory: Path, figures: Figures) -> None:
+async def test_a_leader_whose_file_system_is_frozen_is_replaced(directory: Path, figures: Figures) -> None:
     """L7, with a real file system: fsfreeze. The clients of the others notice nothing."""
     with Mounts() as mounts:
         async with Stage(directory, settings=SMALL, start=False) as stage:

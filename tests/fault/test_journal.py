@@ -83,7 +83,7 @@ def test_a_node_that_lives_is_excused_by_its_own_records_alone(scene, fault, rec
     assert scene.unexcused() == ["n"]
 
 
-def test_a_node_that_stood_still_may_end_one_message_that_had_its_354(scene):
+def test_a_paused_node_may_complete_one_message_that_had_its_354(scene):
     one, another = scene.invite("a"), scene.invite("a")
     scene.journal.outage("a", Fault.STANDS_STILL)
     scene.logs["a"] = 3 * LOST_LEASE
@@ -94,7 +94,7 @@ def test_a_node_that_stood_still_may_end_one_message_that_had_its_354(scene):
     assert scene.unexcused() == ["begun later", "another"]
 
 
-def test_a_trouble_is_excused_if_it_began_before_its_node_was_back(scene):
+def test_a_client_error_is_excused_if_it_began_before_its_node_was_back(scene):
     journal = scene.journal
     connected_at = time.monotonic()
     journal.trouble("a", OSError("before"), connected_at)

@@ -48,7 +48,7 @@ async def wait_level(stage: Stage) -> None:
 
 
 @pytest.mark.parametrize("worker_count", [0, 1])
-async def test_the_story_of_a_message_outlives_the_node_that_took_it(directory: Path, worker_count: int) -> None:
+async def test_the_history_of_a_message_outlives_the_node_that_accepted_it(directory: Path, worker_count: int) -> None:
     (directory / "picky.py").write_text(HANDLER)
     settings = {**PATIENT, "CLUSTER__LEASE_MS": "2500", "SMTP__WORKERS": str(worker_count)}
     settings["SMTP__RELAY_NETWORKS"] = '["127.0.0.1/32"]'

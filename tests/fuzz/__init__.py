@@ -1,1 +1,1 @@
-"""Both halves of what reads strangers' bytes, given the same bytes in different chunks, must find the same."""
+"""The compiled and plain parsers must agree on untrusted input, however it is chunked."""

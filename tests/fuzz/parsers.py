@@ -1,4 +1,4 @@
-"""Every parser of text that somebody else chose, with the tokens that mean something to it.
+"""Every parser of untrusted text, with its significant tokens.
 
 A new parser gets an entry here and a row in docs/limits.md.
 """

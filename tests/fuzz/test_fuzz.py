@@ -18,12 +18,12 @@ from .subjects import SUBJECTS, conversation, run
 
 
 @pytest.mark.parametrize("subject", SUBJECTS)
-def test_the_halves_find_the_same(subject: str) -> None:
+def test_the_compiled_and_plain_implementations_agree(subject: str) -> None:
     for _ in run(subject, 1, 1500):
         pass
 
 
-def test_the_inputs_reach_what_they_are_for() -> None:
+def test_the_inputs_cover_their_target_cases() -> None:
     """A fuzzer whose inputs all fail at the first octet finds nothing."""
     texts = [conversation(Random(number)) for number in range(300)]
     assert sum(b"\r\n..\r\n" in text for text in texts) > 10

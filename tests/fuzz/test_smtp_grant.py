@@ -1,4 +1,4 @@
-"""The mail that the front takes under a grant, and the end of a verdict when its grounds change."""
+"""Mail that the compiled front accepts under a grant, and the invalidation of cached verdicts."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ async def greeted(directory: Directory | None = None, **settings: object) -> Sid
 
 @pytest.mark.parametrize("submission", [False, True], ids=["relay", "user"])
 @pytest.mark.parametrize(("author", "is_signed"), [(b"a@keyless.example", False), (b"a@b", True)])
-async def test_only_mail_that_a_key_concerns_leaves_the_lane(submission: bool, author: bytes, is_signed: bool) -> None:
+async def test_only_mail_that_needs_signing_leaves_the_lane(submission: bool, author: bytes, is_signed: bool) -> None:
     side = await greeted(keys=[KEY], submission=submission)
     say(side, *message(author=author))
     assert len(side.proposals.lane) == (not is_signed)
@@ -53,7 +53,9 @@ async def test_the_front_and_the_session_agree_on_the_mail_of_a_user(hides: bool
         ("alias added", [250, 250, 354, 250, 250, 250], b"far@away.example"),
     ],
 )
-async def test_a_verdict_ends_with_its_grounds(change: str, replies: list[int], last_recipient: bytes | None) -> None:
+async def test_a_cached_verdict_is_dropped_when_its_inputs_change(
+    change: str, replies: list[int], last_recipient: bytes | None
+) -> None:
     """The change happens in the middle of the second message, after the front has accepted the first."""
     side = await greeted(Directory(CHANGES[change]), **USER)
     for packet in message():

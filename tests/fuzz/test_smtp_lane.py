@@ -43,7 +43,7 @@ def done_below(payload: bytes) -> int:
     return int(below)
 
 
-async def test_no_command_says_done_below_a_message_that_is_open_in_the_lane(side: Callable[..., Side]) -> None:
+async def test_no_commands_done_mark_passes_a_message_that_is_open_in_the_lane(side: Callable[..., Side]) -> None:
     """Every node would pass over that message, after its client was told that it is safe."""
     peer = side()
     say(peer, *WORDS, CONTENT)
@@ -56,7 +56,7 @@ async def test_no_command_says_done_below_a_message_that_is_open_in_the_lane(sid
     assert done_below(peer.proposals.take(3.0)[0]) == 2, "the first command is open still"
 
 
-async def test_no_message_in_the_lane_says_done_below_a_command_that_is_open(side: Callable[..., Side]) -> None:
+async def test_no_lane_messages_done_mark_passes_an_open_command(side: Callable[..., Side]) -> None:
     peer = side()
     peer.proposals.propose(b"command", lambda *_: None, 100.0, 5.0)
     [command] = peer.proposals.take(1.0)
@@ -84,7 +84,7 @@ async def test_a_commit_timeout_below_a_second_is_kept(side: Callable[..., Side]
     assert (len(peer.proposals), len(peer.proposals.lane)) == (1, 0)
 
 
-async def test_a_message_that_is_late_is_asked_after_and_not_repeated(side: Callable[..., Side]) -> None:
+async def test_a_late_message_is_queried_and_not_resent(side: Callable[..., Side]) -> None:
     peer = side()
     say(peer, *WORDS, CONTENT)
     now = lane_began(peer)
@@ -133,7 +133,7 @@ async def test_what_was_committed_before_the_end_of_the_session_is_answered(side
     assert QUEUED in peer.transport.said
 
 
-async def test_what_is_committed_unseen_is_answered_by_the_machine(side: Callable[..., Side]) -> None:
+async def test_a_commit_that_the_lane_missed_is_answered_by_the_state_machine(side: Callable[..., Side]) -> None:
     peer = side()
     say(peer, *WORDS, CONTENT)
     peer.proposals.take(1.0)
@@ -142,7 +142,7 @@ async def test_what_is_committed_unseen_is_answered_by_the_machine(side: Callabl
     assert peer.transport.said.endswith(QUEUED + b"000000001800\r\n")
 
 
-async def test_another_answer_of_the_machine_stops_the_node(side: Callable[..., Side]) -> None:
+async def test_an_unexpected_result_of_the_state_machine_stops_the_node(side: Callable[..., Side]) -> None:
     peer = side()
     say(peer, *WORDS, CONTENT)
     peer.commit(*peer.proposals.take(1.0))
@@ -167,7 +167,7 @@ async def test_the_lane_takes_no_more_than_the_node_may_hold(side: Callable[...,
     )
 
 
-async def test_a_node_that_stops_says_nothing_of_what_it_has_handed_out(side: Callable[..., Side]) -> None:
+async def test_a_stopping_node_sends_no_reply_for_messages_in_flight(side: Callable[..., Side]) -> None:
     peer = side()
     say(peer, *WORDS, CONTENT)
     peer.proposals.take(1.0)
@@ -265,7 +265,7 @@ async def test_mail_for_a_known_mailbox_takes_the_lane(side: Callable[..., Side]
 
 
 @pytest.mark.parametrize(("ready_cache_s", "reply"), [(0.0, b"451 "), (60.0, b"250 ")])
-async def test_a_yes_of_the_node_holds_for_as_long_as_the_server_was_told(side, ready_cache_s, reply) -> None:
+async def test_a_cached_recipient_verdict_lasts_for_its_given_lifetime(side, ready_cache_s, reply) -> None:
     answers = [False, False, True]
     peer = side(ready=answers.pop, ready_cache_s=ready_cache_s)
     for words in (*WORDS, CONTENT):
@@ -287,7 +287,7 @@ async def test_a_server_that_drains_waits_for_content_under_way(side: Callable[.
     assert QUEUED in peer.transport.said
 
 
-async def test_a_session_that_is_abandoned_sends_nothing_more(side: Callable[..., Side]) -> None:
+async def test_an_abandoned_session_sends_nothing_more(side: Callable[..., Side]) -> None:
     peer = side()
     say(peer, *WORDS, CONTENT)
     payloads = peer.proposals.take(1.0)

@@ -127,7 +127,7 @@ async def test_one_message_and_its_bytes(bench: Bench) -> None:
         assert (await bench.ask("GET", f"/v1/queue/{path}")).status == 404
 
 
-async def test_a_change_names_what_was_not_there(bench: Bench) -> None:
+async def test_a_change_reports_unknown_ids(bench: Bench) -> None:
     ids = [message_id(1), message_id(99), "zzz", message_id(1)]
     facts = (await bench.ask("POST", "/v1/queue/hold", {"ids": ids})).json()
     assert facts == {"action": "hold", "changed": 1, "unknown": [message_id(99), "zzz"]}
@@ -159,13 +159,13 @@ async def test_a_list_can_be_asked_for_few_recipients(bench: Bench) -> None:
 
 
 @pytest.mark.parametrize("body", [{}, {"ids": []}, {"ids": "x"}, {"ids": [1]}, {"all": "yes"}, [], "x"])
-async def test_a_vague_change_changes_nothing(bench: Bench, body: object) -> None:
+async def test_an_ambiguous_change_is_refused(bench: Bench, body: object) -> None:
     assert (await bench.ask("POST", "/v1/queue/delete", body)).status == 400
     assert bench.queue.calls == []
 
 
 @pytest.mark.parametrize(("charset", "body"), [("bogus", "{}"), ("utf-8", "[" * 200_000), ("utf-16", "{}")])
-async def test_what_is_no_json_is_400(bench: Bench, charset: str, body: str) -> None:
+async def test_invalid_json_is_400(bench: Bench, charset: str, body: str) -> None:
     form = f"Content-Type: application/json; charset={charset}\r\nContent-Length: {len(body)}\r\n\r\n{body}"
     assert (await bench.raw("POST /v1/queue/delete HTTP/1.1\r\nHost: 127.0.0.1\r\n" + form)).startswith("HTTP/1.1 400")
     assert bench.queue.calls == []
@@ -179,14 +179,14 @@ async def test_nothing_changes_by_get_and_nothing_large_is_read(bench: Bench) ->
 
 
 @pytest.mark.parametrize("failure", [NotReplicated("x"), OutcomeUnknown(), TimeoutError()])
-async def test_without_a_majority_the_answer_is_not_now(bench: Bench, failure: Exception) -> None:
+async def test_without_a_majority_requests_fail_temporarily(bench: Bench, failure: Exception) -> None:
     bench.queue.failure = failure
     assert (await bench.ask("GET", "/v1/queue")).status == 503
     assert (await bench.ask("GET", "/v1/queue?linearizable=0")).status == 200
     assert (await bench.ask("POST", "/v1/queue/flush", {"all": True})).status == 503
 
 
-async def test_a_page_in_a_browser_cannot_reach_in(bench: Bench) -> None:
+async def test_cross_site_browser_requests_are_refused(bench: Bench) -> None:
     """DNS rebinding gives a stranger's name as the host; a form cannot send JSON."""
     port = bench.admin.address[1]
     assert " 403 " in await bench.raw(f"GET /v1/status HTTP/1.1\r\nHost: evil.example:{port}\r\n\r\n")

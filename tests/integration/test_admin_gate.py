@@ -81,7 +81,7 @@ async def port(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pyte
             writer.transport.abort()
 
 
-async def test_nobody_can_hold_the_port(port: Port, tmp_path: Path) -> None:
+async def test_idle_clients_cannot_block_the_port(port: Port, tmp_path: Path) -> None:
     async with asyncio.timeout(LIMIT_S):
         events = await port.send(b"GET /v1/events HTTP/1.1\r\nHost: x\r\n" + BEARER + b"\r\n")
         assert b" 200 " in await events.readline()

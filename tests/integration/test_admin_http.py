@@ -35,7 +35,7 @@ async def test_head_answers_as_get_without_content(tmp_path: Path) -> None:
         writer.close()
 
 
-async def test_a_wrong_method_is_told_the_right_ones(tmp_path: Path) -> None:
+async def test_a_wrong_method_gets_the_list_of_allowed_ones(tmp_path: Path) -> None:
     """RFC 9110 §15.5.6."""
     async with daemon(tmp_path) as (_, session):
         for path, allowed in (("/v1/status", {"GET", "HEAD"}), ("/v1/queue/hold", {"POST", "GET", "HEAD"})):

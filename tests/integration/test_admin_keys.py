@@ -95,7 +95,7 @@ async def test_compare_and_set_from_the_command_line(rig: DeliveryRig, capsys: p
     assert capsys.readouterr().out == "b"
 
 
-async def test_a_key_that_is_not_there_is_67(rig: DeliveryRig, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_a_missing_key_exits_with_67(rig: DeliveryRig, capsys: pytest.CaptureFixture[str]) -> None:
     assert await rig.smtpraft("kv", "get", "nothing") == 67
     assert await rig.smtpraft("kv", "delete", "nothing") == 67
     assert capsys.readouterr().err == "smtpraft: 'nothing': no such key\n" * 2
@@ -158,7 +158,7 @@ async def test_a_bad_request_says_what_to_send(rig: DeliveryRig, method: str, pa
     assert await rig.keys.keys() == []
 
 
-async def test_a_conflict_is_told_to_programs(rig: DeliveryRig) -> None:
+async def test_a_conflict_is_reported_in_machine_readable_form(rig: DeliveryRig) -> None:
     status, written = await rig.ask("POST", "/v1/kv/k", {"value": "a", "revision": 0})
     assert status == 200
     status, answer = await rig.ask("POST", "/v1/kv/k", {"value": "b", "revision": 0})
@@ -168,7 +168,7 @@ async def test_a_conflict_is_told_to_programs(rig: DeliveryRig) -> None:
     assert (status, answer["code"], answer["revision"]) == (409, "conflict", written["revision"])
 
 
-async def test_what_changes_a_key_needs_a_token_or_json(rig: DeliveryRig, tmp_path: Path) -> None:
+async def test_writing_a_key_needs_a_token_or_json(rig: DeliveryRig, tmp_path: Path) -> None:
     """A web page in an operator's browser cannot send JSON to another origin without asking."""
     assert (await rig.ask("POST", "/v1/kv/k"))[0] == 415
     for method in ("PUT", "DELETE", "PATCH"):

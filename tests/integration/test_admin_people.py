@@ -1,4 +1,4 @@
-"""People, aliases and bans over HTTP and from the command line, on real nodes."""
+"""Users, aliases and bans over HTTP and from the command line, on real nodes."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ PASSWORD: Final = "correct horse battery"
 ANN: Final = "ann@example.org"
 
 
-async def test_what_is_wrong_with_a_change_is_said_with_the_status_that_programs_expect(tmp_path: Path) -> None:
+async def test_an_invalid_change_gets_its_reason_and_the_right_status(tmp_path: Path) -> None:
     async with daemon(tmp_path) as (_, session):
         status, facts = await ask(session, "/v1/users/add", {"name": " Ann@Example.org", "password": PASSWORD})
         assert (status, facts) == (200, {"name": ANN, "submission": {"server": "localhost", "ports": []}})
@@ -62,7 +62,7 @@ async def test_what_is_wrong_with_a_change_is_said_with_the_status_that_programs
         assert [user["name"] for user in facts["users"]] == [ANN]
 
 
-async def test_only_operators_see_people_and_nobody_sees_a_secret(
+async def test_only_operators_see_users_and_nobody_sees_a_secret(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.DEBUG)
@@ -117,7 +117,7 @@ async def test_an_older_release_in_the_cluster_is_named_before_anything_is_writt
         assert (status, "older release" in errors) == (Exit.TEMPFAIL, True)
 
 
-async def test_people_whom_dovecot_knows_are_not_added_here(tmp_path: Path) -> None:
+async def test_users_cannot_be_added_when_dovecot_has_the_accounts(tmp_path: Path) -> None:
     async with daemon(tmp_path, users="dovecot:/run/nothing") as (_, session):
         status, facts = await ask(session, "/v1/users/add", {"name": ANN, "password": PASSWORD})
         assert (status, "dovecot:/run/nothing" in facts["error"]) == (400, True)
@@ -172,7 +172,7 @@ async def test_operators_who_add_to_one_alias_at_once_lose_nothing(tmp_path: Pat
         assert sorted(page["aliases"][0]["targets"]) == targets
 
 
-async def test_aliases_of_another_server_are_taken_over_and_the_rest_is_named(
+async def test_aliases_are_imported_and_skipped_lines_are_reported(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     path = tmp_path / "aliases"
@@ -240,7 +240,7 @@ async def test_a_passwd_file_is_imported_and_the_rest_is_named(
 
 
 @pytest.mark.nodes
-async def test_what_is_typed_at_one_node_holds_at_the_others(
+async def test_a_change_at_one_node_applies_at_the_others(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with Stage(tmp_path, settings={"SMTP__LOCAL_DOMAINS": "example.org"}) as stage:

@@ -1,4 +1,4 @@
-"""The page, the overview, the events and a message's life, of one node in this process."""
+"""The status page, the overview, events and message traces of one node in this process."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ async def read_events(response: aiohttp.ClientResponse, until: str) -> list[tupl
     return found
 
 
-async def test_a_node_shows_its_page_its_overview_and_a_messages_life(tmp_path: Path) -> None:
+async def test_a_node_serves_its_page_its_overview_and_a_message_trace(tmp_path: Path) -> None:
     async with daemon(tmp_path) as (node, session):
         async with session.get("/") as answer:
             assert answer.status == 200
@@ -109,7 +109,7 @@ async def test_events_say_who_leads_also_if_the_election_was_over_before_they_be
         assert watch.leader_since is not None
 
 
-async def test_a_reader_that_is_too_slow_is_told_so_and_let_go(tmp_path: Path) -> None:
+async def test_a_slow_event_reader_is_notified_and_disconnected(tmp_path: Path) -> None:
     """It keeps nobody waiting, and its queue is bounded."""
     async with daemon(tmp_path) as (node, session), session.get("/v1/events?topics=queue") as stream:
         feed = node.monitoring.feed

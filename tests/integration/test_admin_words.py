@@ -1,4 +1,4 @@
-"""Every route that changes something, and every command, refuses words that it would otherwise ignore.
+"""Every command, and every route that changes something, refuses arguments that it would otherwise ignore.
 
 The cases are generated from the API description and from the parser, so a new route or command is covered too.
 """
@@ -128,7 +128,7 @@ async def state(session: aiohttp.ClientSession) -> dict[str, object]:
     return found | {name: status[name] for name in ("last_index", "term", "leader_id", "voters")}
 
 
-async def test_no_route_and_no_command_acts_on_words_that_it_does_not_understand(
+async def test_no_route_and_no_command_accepts_unknown_arguments(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     async with daemon(tmp_path) as (node, session):

@@ -1,4 +1,4 @@
-"""The log's node of the bench: a process of its own, and clients that leave when they like."""
+"""The benchmark's log node as a process, with clients that disconnect early."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def cluster(tmp_path: Path) -> Iterator[LogCluster]:
         cluster.end()
 
 
-def test_clients_that_leave_before_their_answer_harm_nobody(cluster: LogCluster) -> None:
+def test_clients_that_disconnect_early_do_not_affect_others(cluster: LogCluster) -> None:
     port = cluster.leader_port()
     with socket.create_connection(("127.0.0.1", port), timeout=20.0) as stays:
         for _ in range(50):

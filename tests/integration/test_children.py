@@ -1,4 +1,4 @@
-"""The manners of a node's child processes, tried on all five kinds."""
+"""The behaviour that all five kinds of a node's child processes share."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`smtpraft recover` and `snapshot restore`: a command that failed can be typed again as it stands."""
+"""`smtpraft recover` and `snapshot restore`: a failed command can be repeated unchanged."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.rig.cluster.daemon import daemon, endpoint
 from tests.rig.waiting import LIMIT_S
 
 
-async def test_a_restore_that_fails_leaves_nothing_and_is_typed_again(
+async def test_a_failed_restore_leaves_nothing_and_can_be_repeated(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """A file that may not grow is a disk without room."""
@@ -86,7 +86,7 @@ async def test_a_backup_has_all_that_was_acknowledged(tmp_path: Path) -> None:
                 assert copy.info.index >= index_of(message)
 
 
-def test_recover_looks_at_the_new_configuration_before_it_makes_anything(
+def test_recover_validates_the_new_configuration_before_it_writes_anything(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """Also when it only looks: what is wrong is known before the loss is accepted."""

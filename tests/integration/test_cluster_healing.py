@@ -125,7 +125,7 @@ async def test_a_node_heals_wherever_its_log_was_damaged(tmp_path: Path, seed: i
 
 
 @pytest.mark.nodes
-async def test_a_majority_that_lost_the_same_stops_loudly(
+async def test_a_majority_that_lost_the_same_entries_stops_with_an_error(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch, watched: Counter[Abstention]
 ) -> None:
     """Nobody can tell what was acknowledged, so nobody may say that it was nothing."""
@@ -203,7 +203,7 @@ async def test_a_log_that_ends_before_the_state_machine_was_damaged(tmp_path: Pa
 
 
 @pytest.mark.nodes
-async def test_a_disk_that_went_back_in_time_is_noted_before_the_node_ends(tmp_path: Path) -> None:
+async def test_a_rolled_back_disk_is_recorded_before_the_node_exits(tmp_path: Path) -> None:
     """Nothing on it tells, only the leader knows. Whoever leads later: the node has no vote until it is whole."""
     cluster = Cluster(tmp_path, 3, election_timeout_ms=1000, lease_ms=10_000)
     await cluster.start_all()
@@ -255,7 +255,7 @@ async def test_a_state_machine_that_was_lost_comes_back_as_a_snapshot(tmp_path: 
     await cluster.close()
 
 
-async def test_a_node_of_its_own_refuses_a_damaged_log(tmp_path: Path) -> None:
+async def test_a_single_node_refuses_a_damaged_log(tmp_path: Path) -> None:
     """There is nobody to get it from."""
     cluster = Cluster(tmp_path, 1)
     await cluster.start_all()

@@ -50,7 +50,7 @@ async def test_a_command_is_applied_by_every_node(cluster: Cluster) -> None:
         assert cluster.machines[node.id].get("colour") == "green"  # type: ignore[attr-defined]
 
 
-async def test_many_at_once_share_syncs(cluster: Cluster) -> None:
+async def test_concurrent_commands_share_syncs(cluster: Cluster) -> None:
     node = await cluster.leader()
     await node.replicate(b"warm=up")
     before = node.writer_stats.syncs
@@ -69,7 +69,7 @@ async def test_everything_is_there_after_a_restart(cluster: Cluster) -> None:
     assert await node.replicate(b"k=last") == "49"
 
 
-async def test_the_log_is_cut_and_the_cluster_goes_on(tmp_path: Path) -> None:
+async def test_the_log_is_compacted_and_the_cluster_continues(tmp_path: Path) -> None:
     cluster = SteadyCluster(tmp_path, 3, max_log_entries=200, snapshot_threshold=100)
     await cluster.start_all()
     node = next(iter(cluster.nodes.values()))
@@ -129,7 +129,7 @@ async def test_a_member_that_answers_pings_and_no_heartbeats_does_not_move_the_l
 
 
 @pytest.mark.nodes
-async def test_every_node_says_why_the_leader_before_was_lost(tmp_path: Path) -> None:
+async def test_every_node_reports_why_the_previous_leader_was_lost(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path, 3, election_timeout_ms=1000, lease_ms=10_000)
     await cluster.start_all()
     try:
@@ -149,7 +149,7 @@ async def test_every_node_says_why_the_leader_before_was_lost(tmp_path: Path) ->
 
 
 @pytest.mark.nodes
-async def test_a_minority_says_no_and_does_not_hang(tmp_path: Path) -> None:
+async def test_a_minority_refuses_and_does_not_hang(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path, 3)
     await cluster.start_all()
     first, second, third = list(cluster.nodes)
@@ -192,7 +192,7 @@ async def test_a_stopped_node_refuses(tmp_path: Path) -> None:
         await node.replicate(b"k=v")
 
 
-async def test_a_command_that_no_entry_holds_is_refused_by_size(cluster: Cluster) -> None:
+async def test_a_command_too_large_for_an_entry_is_refused(cluster: Cluster) -> None:
     node = next(iter(cluster.nodes.values()))
     with pytest.raises(ValueError, match="at most"):
         await node.replicate(b"x" * (2 * 1024 * 1024))
@@ -246,7 +246,7 @@ async def test_a_new_leader_that_was_declared_down_holds_no_lease_before_it_know
         await cluster.close()
 
 
-async def test_a_late_repeat_of_an_open_takes_nothing_over_from_the_session_before(tmp_path: Path) -> None:
+async def test_a_late_duplicate_open_inherits_nothing_from_the_previous_session(tmp_path: Path) -> None:
     """In one transaction: our command, the end of its session, and a new one, begun by a repeat of the first OPEN."""
     cluster = Cluster(tmp_path, 1)
     await cluster.start_all()
@@ -318,7 +318,7 @@ async def test_a_leader_that_cannot_read_its_log_for_a_follower_stops(tmp_path: 
         await cluster.close()
 
 
-async def test_who_waits_for_a_quorum_does_not_wait_for_a_stopped_node(tmp_path: Path) -> None:
+async def test_waiting_for_a_quorum_ends_when_the_node_stops(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path, 3)
     node = await cluster.start(NodeId("n1"))
     waiting = asyncio.create_task(node.wait_quorum(3600))
@@ -353,7 +353,7 @@ async def test_wait_changed_returns_for_a_lost_peer_but_not_for_new_entries(tmp_
         await cluster.close()
 
 
-async def test_what_waits_to_be_applied_is_bounded(tmp_path: Path) -> None:
+async def test_the_apply_backlog_is_bounded(tmp_path: Path) -> None:
     cluster = SteadyCluster(tmp_path, 3, max_apply_bytes=1024 * 1024, log_cache_bytes=64 * 1024)
     await cluster.start_all()
     gate = threading.Event()
@@ -383,7 +383,7 @@ async def test_what_waits_to_be_applied_is_bounded(tmp_path: Path) -> None:
         await cluster.close()
 
 
-async def test_a_machine_without_room_is_waited_for(tmp_path: Path) -> None:
+async def test_applying_waits_while_the_state_machines_disk_is_full(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path, 1)
     node = await cluster.start(NodeId("n1"))
     machine = cluster.machines[node.id]
@@ -423,7 +423,7 @@ async def test_a_machine_without_room_is_waited_for(tmp_path: Path) -> None:
 
 
 @pytest.mark.nodes
-async def test_a_cluster_of_a_release_without_incarnations_is_brought_up(
+async def test_a_cluster_of_a_release_without_incarnations_is_upgraded(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its nodes get incarnations; once all have one the leader writes them down, and from then on they count."""

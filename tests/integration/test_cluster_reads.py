@@ -55,7 +55,7 @@ async def test_reads_on_all_nodes_see_what_was_written_before(cluster: Cluster) 
         assert rounds(leader) - confirmed >= 81, "each asked after the one before was answered"
 
 
-async def test_what_is_asked_together_is_one_read_of_the_core(cluster: Cluster) -> None:
+async def test_concurrent_reads_share_one_read_of_the_core(cluster: Cluster) -> None:
     """A thousand readers of one turn share one context, and so one round."""
     leader = await cluster.leader()
     await leader.replicate(b"k=0")
@@ -81,7 +81,7 @@ async def test_a_leader_without_a_majority_answers_no_read(tmp_path: Path, lease
         await cluster.close()
 
 
-async def test_nobody_forgets_a_leader_whose_lease_is_read_from(cluster: Cluster) -> None:
+async def test_forget_leader_is_refused_with_lease_reads(cluster: Cluster) -> None:
     leader = await cluster.leader()
     follower = next(node for node in cluster.nodes.values() if node is not leader)
     if cluster.options["lease_reads"]:

@@ -1,4 +1,4 @@
-"""What those who stay know when a leader goes, and who takes over, and whose a lease is; whole nodes in one process."""
+"""Removal and replacement of members, hand-over and leases, on whole nodes in one process."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
 
 
 @pytest.mark.nodes
-async def test_who_stays_knows_that_the_leader_was_removed_though_nobody_leads_now(tmp_path: Path) -> None:
+async def test_remaining_members_learn_of_the_leaders_removal_without_a_new_leader(tmp_path: Path) -> None:
     """Nobody takes over from it, and its last heartbeat was before its removal was committed."""
     cluster = await founded(Cluster(tmp_path, 3))
     leader, others = await sole_candidate(cluster)

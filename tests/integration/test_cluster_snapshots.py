@@ -1,4 +1,4 @@
-"""A member that was away until the log no longer reaches back to it is sent a snapshot: whole nodes, real sockets."""
+"""A member behind the compacted log is sent a snapshot: whole nodes, real sockets."""
 
 from __future__ import annotations
 
@@ -85,7 +85,7 @@ async def test_a_member_that_was_away_catches_up_by_snapshot(cluster: Cluster, a
     assert sorted(path.name for path in (cluster.folder / "n3" / "snapshot").iterdir()) == []
 
 
-async def test_it_starts_again_from_what_was_installed(cluster: Cluster, absent: set[NodeId]) -> None:
+async def test_a_node_restarts_from_the_installed_snapshot(cluster: Cluster, absent: set[NodeId]) -> None:
     await left_behind(cluster, N2, absent)
     node = await cluster.start(N2)
     await until(lambda: installs(node) == 1 and node.applied_index == leader(cluster).applied_index)
@@ -143,7 +143,7 @@ async def test_a_copy_from_before_a_member_was_added_is_not_sent_to_it(cluster: 
     await until(lambda: installs(node) == 1 and node.applied_index == leader(cluster).applied_index)
 
 
-async def test_what_a_member_had_proposed_before_the_snapshot_is_unknown(
+async def test_proposals_from_before_a_snapshot_install_have_an_unknown_outcome(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, absent: set[NodeId]
 ) -> None:
     """It was applied, or never will be: a node that saw neither must not say one of the two."""

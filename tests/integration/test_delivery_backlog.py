@@ -1,4 +1,4 @@
-"""A node that comes up with a queue far longer than its memory: what it reads, and that nobody is forgotten."""
+"""A node starts with a queue far larger than its memory: it reads a bounded part, and misses no message."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ async def test_a_start_reads_no_more_than_memory_holds(rig: DeliveryRig, monkeyp
         assert rig.queue.found <= 100 + 100 + 50
 
 
-async def test_a_start_reads_of_what_waits_no_more_than_memory_holds(rig: DeliveryRig) -> None:
+async def test_a_start_reads_no_more_deferred_mail_than_memory_holds(rig: DeliveryRig) -> None:
     for number in range(2000):
         wait_until(rig, number, 3_600_000)
     last = rig.queue.accept(["last@example.org"], silent=True)
@@ -48,7 +48,7 @@ async def test_a_start_reads_of_what_waits_no_more_than_memory_holds(rig: Delive
         assert rig.queue.found <= 500 + 1
 
 
-async def test_who_stands_behind_a_long_queue_for_another_destination_is_found(
+async def test_mail_behind_a_long_queue_for_another_destination_is_found(
     rig: DeliveryRig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("smtpraft.delivery.schedule.SEARCH_MESSAGES", 50)
@@ -64,7 +64,7 @@ async def test_who_stands_behind_a_long_queue_for_another_destination_is_found(
         await quick.wait_received(3)
 
 
-async def test_what_waits_for_long_does_not_keep_what_is_due_out_of_memory(rig: DeliveryRig) -> None:
+async def test_deferred_mail_does_not_keep_due_mail_out_of_memory(rig: DeliveryRig) -> None:
     for number in range(200):
         wait_until(rig, number, 3_600_000)
     wait_until(rig, 200, 300)

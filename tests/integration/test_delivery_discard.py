@@ -23,7 +23,7 @@ async def begin(rig: DeliveryRig) -> None:
     rig.queue.outcomes.clear()
 
 
-async def test_usual_mail_ends_without_being_in_memory(rig: DeliveryRig) -> None:
+async def test_ordinary_mail_is_discarded_without_being_loaded(rig: DeliveryRig) -> None:
     async with rig.deliver(ROUTE) as delivery:
         await begin(rig)
         infos = rig.queue.commit([[A]] * 50)
@@ -36,7 +36,7 @@ async def test_usual_mail_ends_without_being_in_memory(rig: DeliveryRig) -> None
         assert delivery.metrics.stale_reports == 0
 
 
-async def test_unusual_mail_among_it_arrives_too(rig: DeliveryRig) -> None:
+async def test_mail_for_several_recipients_is_discarded_too(rig: DeliveryRig) -> None:
     async with rig.deliver(ROUTE):
         await begin(rig)
         rig.queue.commit([[A], [A, "b@example.org"], [A]])
@@ -44,7 +44,7 @@ async def test_unusual_mail_among_it_arrives_too(rig: DeliveryRig) -> None:
         assert sorted(len(outcome.results) for outcome in rig.queue.outcomes) == [1, 1, 2]
 
 
-async def test_no_more_is_uncommitted_than_of_other_mail(rig: DeliveryRig) -> None:
+async def test_uncommitted_results_have_the_usual_bound(rig: DeliveryRig) -> None:
     rig.queue.commit_s = 0.05
     async with rig.deliver(ROUTE) as delivery:
         await begin(rig)
@@ -54,7 +54,7 @@ async def test_no_more_is_uncommitted_than_of_other_mail(rig: DeliveryRig) -> No
         assert Counter(outcome.message for outcome in rig.queue.outcomes) == {info.id: 1 for info in infos}
 
 
-async def test_nothing_ends_without_a_lease(rig: DeliveryRig) -> None:
+async def test_nothing_is_discarded_without_a_lease(rig: DeliveryRig) -> None:
     async with rig.deliver(ROUTE):
         await begin(rig)
         rig.node.lease = False
@@ -78,7 +78,7 @@ async def test_a_message_that_was_elsewhere_meanwhile_is_reported_anew(rig: Deli
         assert [outcome.epoch for outcome in rig.queue.outcomes] == [info.epoch, info.epoch + 2]
 
 
-async def test_a_resync_reads_nothing_that_is_on_its_way_to_its_end(rig: DeliveryRig) -> None:
+async def test_a_resync_does_not_load_mail_that_is_being_discarded(rig: DeliveryRig) -> None:
     rig.queue.commit_s = 0.1
     async with rig.deliver(ROUTE):
         await begin(rig)
@@ -88,7 +88,7 @@ async def test_a_resync_reads_nothing_that_is_on_its_way_to_its_end(rig: Deliver
         assert len(rig.queue.outcomes) == 5
 
 
-async def test_the_short_way_reports_and_logs_what_a_worker_does(rig: DeliveryRig, caplog) -> None:
+async def test_discarding_at_commit_reports_and_logs_as_delivery_does(rig: DeliveryRig, caplog) -> None:
     caplog.set_level("INFO", "smtpraft.delivery.records")
     async with rig.deliver(ROUTE):
         rig.queue.accept([A])  # by a worker: the destination is not known yet

@@ -64,7 +64,7 @@ async def test_a_domain_without_mail_is_forgotten(rig: DeliveryRig, monkeypatch:
         await sink.wait_received(21)
 
 
-async def test_what_the_only_server_said_is_the_reason_though_another_is_named(rig: DeliveryRig) -> None:
+async def test_the_reason_is_the_reply_of_the_only_reachable_server(rig: DeliveryRig) -> None:
     """It has no room: another might have, but there is none. The domain is not down for that."""
     reply = "452 4.3.1 no room"
     async with (

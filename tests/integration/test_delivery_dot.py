@@ -1,4 +1,4 @@
-"""The final dot: it leaves only with the right to send, asked for right before, and never waits in this process."""
+"""The final dot leaves only with a permit that was checked just before, and is never buffered in this process."""
 
 from __future__ import annotations
 
@@ -138,7 +138,7 @@ async def test_no_byte_of_the_dot_waits_in_this_process(
 
 
 @pytest.mark.virtual_time
-async def test_room_for_the_dot_is_not_waited_for_without_end(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_waiting_for_buffer_space_for_the_dot_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     text = b"Subject: x\r\n\r\nline\r\n"
 
     def write_now(transport: asyncio.Transport, fd: int, data: bytes, deadline: float) -> int:
@@ -170,7 +170,7 @@ async def test_a_pause_while_the_body_is_written_stops_the_dot() -> None:
         assert not sink.received
 
 
-async def test_the_last_question_is_asked_when_nothing_waits_in_this_process() -> None:
+async def test_the_permit_is_checked_only_when_the_write_buffer_is_empty() -> None:
     """Else a pause between the question and the write of what waits would send the dot without asking."""
     content = [b"Subject: x\r\n\r\n", *[b"x" * 998 + b"\r\n"] * 40]
     waiting: list[int] = []
@@ -192,7 +192,7 @@ async def test_the_last_question_is_asked_when_nothing_waits_in_this_process() -
         connection.quit()
 
 
-async def test_what_is_written_is_in_the_kernel_before_the_loop_turns() -> None:
+async def test_written_bytes_reach_the_kernel_in_the_same_loop_iteration() -> None:
     """The dot follows the question at once: no loop may keep it for its next turn. This is what we rely on."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
         _, connection = await asyncio.get_running_loop().create_connection(
@@ -229,8 +229,8 @@ async def test_a_big_message_to_a_slow_reader_arrives() -> None:
     "check",
     [
         test_a_pause_while_the_body_is_written_stops_the_dot,
-        test_the_last_question_is_asked_when_nothing_waits_in_this_process,
-        test_what_is_written_is_in_the_kernel_before_the_loop_turns,
+        test_the_permit_is_checked_only_when_the_write_buffer_is_empty,
+        test_written_bytes_reach_the_kernel_in_the_same_loop_iteration,
         test_a_big_message_to_a_slow_reader_arrives,
         *(
             partial(test_the_dot_is_never_sent_once_the_right_to_send_is_gone, extensions, sort)
@@ -239,7 +239,7 @@ async def test_a_big_message_to_a_slow_reader_arrives() -> None:
         ),
     ],
 )
-def test_on_uvloop_too(check: Callable[[], Coroutine[None, None, None]]) -> None:
+def test_the_dot_rules_hold_on_uvloop(check: Callable[[], Coroutine[None, None, None]]) -> None:
     """It buffers what is written in its own way."""
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         runner.run(asyncio.wait_for(check(), LIMIT_S))

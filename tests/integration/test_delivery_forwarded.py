@@ -1,4 +1,4 @@
-"""Forwarded mail leaves from two senders: what goes elsewhere from an address of ours, the rest from the true one."""
+"""Forwarded recipients get the rewritten sender, and all others the original one."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ async def test_a_server_gets_a_transaction_for_each_sender(rig: DeliveryRig) -> 
     assert sorted(name for received in sink.received for name in received.recipients) == sorted(recipients)
 
 
-async def test_the_true_sender_hears_of_a_failure(rig: DeliveryRig) -> None:
+async def test_the_original_sender_gets_the_bounce(rig: DeliveryRig) -> None:
     def rule(stage: str, said: str) -> str:
         return "550 5.1.1 unknown" if (stage, said) == ("rcpt", "x@elsewhere.example") else OK
 
@@ -40,7 +40,7 @@ async def test_the_true_sender_hears_of_a_failure(rig: DeliveryRig) -> None:
         assert bounce_of(rig)["To"] == f"<{CARL}>"
 
 
-async def test_a_maildir_shows_the_sender_that_counts_for_it(rig: DeliveryRig, tmp_path: Path) -> None:
+async def test_a_maildir_copy_has_the_sender_of_its_recipient(rig: DeliveryRig, tmp_path: Path) -> None:
     async with rig.deliver():
         rig.queue.accept([ANNA, "x@elsewhere.example"], sender=CARL, forwarded=Forwarded(OURS, (1,)))
         await rig.queue.wait_empty()

@@ -69,7 +69,7 @@ async def attempt_two(rig: DeliveryRig, delivery: Delivery) -> None:
 
 @pytest.mark.parametrize("has_tls", [False, True], ids=["plain", "TLS"])
 @pytest.mark.parametrize("stage", ["", "connect", "rcpt", "dot"], ids="ends at {!r}".format)
-async def test_a_session_leaves_nothing(rig: DeliveryRig, has_tls: bool, stage: str) -> None:
+async def test_a_session_leaves_no_cycles(rig: DeliveryRig, has_tls: bool, stage: str) -> None:
     tls = context(Authority().issue("mx1")) if has_tls else None
     async with (
         Sink(lambda at, said: DISCONNECT if at == stage else OK, tls=tls) as sink,
@@ -80,7 +80,7 @@ async def test_a_session_leaves_nothing(rig: DeliveryRig, has_tls: bool, stage: 
         assert our_garbage() == set()
 
 
-async def test_a_forgotten_domain_leaves_nothing(rig: DeliveryRig, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_forgotten_domain_leaves_no_cycles(rig: DeliveryRig, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(queues, "FORGET_EVERY_S", 0.01)
     async with Sink() as sink, rig.deliver(("*", "mx:"), idle_timeout_s=0.01) as delivery:
         lead_to(delivery, sink)
@@ -89,7 +89,7 @@ async def test_a_forgotten_domain_leaves_nothing(rig: DeliveryRig, monkeypatch: 
         assert our_garbage() == set()
 
 
-async def test_a_failed_handshake_leaves_nothing(rig: DeliveryRig) -> None:
+async def test_a_failed_handshake_leaves_no_cycles(rig: DeliveryRig) -> None:
     async with (
         Sink(tls=context(Authority().issue("untrusted.example"))) as sink,
         rig.deliver(RouteSettings("*", sink.url, tls="required"), retry_s=[60.0]) as delivery,
@@ -98,7 +98,7 @@ async def test_a_failed_handshake_leaves_nothing(rig: DeliveryRig) -> None:
         assert our_garbage() == set()
 
 
-async def test_a_silent_server_leaves_nothing(rig: DeliveryRig) -> None:
+async def test_a_silent_server_leaves_no_cycles(rig: DeliveryRig) -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         url = f"smtp://127.0.0.1:{silent.getsockname()[1]}"
         async with rig.deliver(("*", url), retry_s=[60.0], command_timeout_s=0.01) as delivery:
@@ -106,7 +106,7 @@ async def test_a_silent_server_leaves_nothing(rig: DeliveryRig) -> None:
             assert our_garbage() == set()
 
 
-async def test_a_host_without_an_address_leaves_nothing(rig: DeliveryRig, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_host_without_an_address_leaves_no_cycles(rig: DeliveryRig, monkeypatch: pytest.MonkeyPatch) -> None:
     def no_such_name(*_: object, **__: object) -> None:
         raise socket.gaierror(socket.EAI_NONAME, "no such name")
 

@@ -66,7 +66,7 @@ async def test_a_trickle_of_bytes_does_not_extend_the_timeout() -> None:
     ],
     ids=["one reply", "one read", "many replies"],
 )
-async def test_too_much_of_an_answer_defers_the_mail(pieces: list[bytes], reason: str) -> None:
+async def test_an_oversized_reply_defers_the_mail(pieces: list[bytes], reason: str) -> None:
     async def flood(writer: asyncio.StreamWriter) -> None:
         for piece in pieces:
             writer.write(piece)

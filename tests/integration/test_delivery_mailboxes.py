@@ -1,4 +1,4 @@
-"""LMTP servers are asked who has a mailbox: one connection, one answer for all who ask, and none that is made up."""
+"""Recipient lookups at LMTP servers: one connection, shared results, and no guesses."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ async def test_a_store_that_never_answered_is_not_known_to_lack_smtputf8() -> No
 
 
 @pytest.mark.parametrize("extensions", [("PIPELINING", "ENHANCEDSTATUSCODES"), ()])
-async def test_many_ask_at_once_and_the_server_is_asked_once(extensions: tuple[str, ...]) -> None:
+async def test_concurrent_lookups_ask_the_server_once(extensions: tuple[str, ...]) -> None:
     async with Sink(knows_anna, lmtp=True, extensions=extensions) as sink, asking(sink.url) as found:
         assert await known(found, *([ANNA, NOBODY] * 50)) == [EXISTS, MISSING] * 50
         assert await known(found, NOBODY) == [MISSING]
@@ -79,13 +79,13 @@ async def test_many_ask_at_once_and_the_server_is_asked_once(extensions: tuple[s
         ("421 4.3.2 Going down", UNKNOWN),
     ],
 )
-async def test_only_a_clear_no_is_one(reply: str, answer: MailboxState) -> None:
+async def test_only_a_definite_refusal_means_that_a_mailbox_is_missing(reply: str, answer: MailboxState) -> None:
     """A refusal for another reason is about another message, perhaps: that is taken as ever."""
     async with Sink(lambda stage, said: reply if stage == "rcpt" else OK, lmtp=True) as sink, asking(sink.url) as found:
         assert await known(found, ANNA) == [answer]
 
 
-async def test_a_server_that_refuses_to_be_asked_refuses_nobody() -> None:
+async def test_a_server_that_refuses_the_lookup_rejects_no_recipient() -> None:
     async with (
         Sink(lambda stage, said: "550 5.7.1 no null sender" if stage == "mail" else OK, lmtp=True) as sink,
         asking(sink.url) as found,
@@ -93,7 +93,7 @@ async def test_a_server_that_refuses_to_be_asked_refuses_nobody() -> None:
         assert await known(found, ANNA, NOBODY) == [EXISTS, EXISTS]
 
 
-async def test_a_server_that_is_silent_or_away_says_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_silent_or_unreachable_server_leaves_the_mailbox_unknown(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(mailboxes, "ANSWER_S", 0.2)
     monkeypatch.setattr(mailboxes, "SILENT_S", 0.2)
     silent = True
@@ -141,7 +141,7 @@ def test_only_the_smtp_route_for_all_domains_is_a_relay() -> None:
     assert [found.route_kind(domain) for domain in domains] == ["smtp", "smtp", "relay"]
 
 
-async def test_a_domain_has_its_keeper() -> None:
+async def test_each_domain_has_the_kind_of_its_route() -> None:
     async with asking("lmtp+unix:///run/none") as found:
         assert [found.route_kind(domain) for domain in ("Example.org", "example.com", "example.net")] == [
             "lmtp",

@@ -1,4 +1,4 @@
-"""What a sender hears of his message: what he asked for, and a delay; and what the next server is asked to tell him."""
+"""Delivery status notifications (RFC 3461): those that a node sends, and requests that it passes on."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def refuses(code: str) -> Callable[[str, str], str]:
     return lambda stage, said: code if stage == "rcpt" else OK
 
 
-async def test_a_server_that_knows_dsn_is_asked_to_tell_the_sender(rig: DeliveryRig) -> None:
+async def test_dsn_parameters_are_passed_to_a_server_that_supports_them(rig: DeliveryRig) -> None:
     """RFC 3461 §5.2.1."""
     async with Sink(extensions=(*EXTENSIONS, "DSN")) as sink, rig.deliver(("*", sink.url)):
         rig.queue.accept([A, B], dsn=ASKED)
@@ -57,7 +57,7 @@ async def test_a_server_that_knows_dsn_is_asked_to_tell_the_sender(rig: Delivery
     assert rig.queue.bounces == []
 
 
-async def test_of_another_server_the_sender_hears_that_it_has_the_message(rig: DeliveryRig) -> None:
+async def test_a_server_without_dsn_causes_a_relayed_notification(rig: DeliveryRig) -> None:
     """RFC 3461 §5.2.2, RFC 3464 §2.3.3."""
     async with Sink() as sink, rig.deliver(("*", sink.url)):
         rig.queue.accept([A, B], dsn=ASKED)
@@ -83,7 +83,7 @@ async def test_the_dates_of_a_notification_are_wall_clock_time(rig: DeliveryRig)
     assert date_s >= accepted_s
 
 
-async def test_a_mailbox_of_ours_is_a_delivery(rig: DeliveryRig) -> None:
+async def test_a_local_mailbox_causes_a_delivered_notification(rig: DeliveryRig) -> None:
     async with rig.deliver():
         rig.queue.accept([A, B], dsn=ASKED)
         await rig.queue.wait_empty()
@@ -91,7 +91,7 @@ async def test_a_mailbox_of_ours_is_a_delivery(rig: DeliveryRig) -> None:
     assert [group["Action"] for group in told(bounce)[1]] == [None, "delivered"]
 
 
-async def test_nobody_hears_of_a_failure_that_he_did_not_want_to_know(rig: DeliveryRig) -> None:
+async def test_no_failure_is_notified_unless_notify_asks_for_it(rig: DeliveryRig) -> None:
     async with Sink(refuses("550 5.1.1 no")) as sink, rig.deliver(("*", sink.url)) as delivery:
         rig.queue.accept([A, B], b"Subject: x\r\n\r\nthe text\r\n", dsn=ASKED)
         rig.queue.accept([B], dsn=DsnRequest(recipients=(("NEVER", ""),)))
@@ -103,7 +103,7 @@ async def test_nobody_hears_of_a_failure_that_he_did_not_want_to_know(rig: Deliv
     assert b"the text" not in bounce  # RET=HDRS
 
 
-async def test_a_delay_is_told_once_to_those_who_want_to_know(rig: DeliveryRig) -> None:
+async def test_a_delay_is_notified_once_if_requested(rig: DeliveryRig) -> None:
     async with (
         Sink(refuses("451 4.7.1 later")) as sink,
         rig.deliver(("*", sink.url), retry_s=[0.1], expire_s=3600.0, delay_notice_s=0.3),
@@ -120,7 +120,7 @@ async def test_a_delay_is_told_once_to_those_who_want_to_know(rig: DeliveryRig) 
     assert recipient["Will-Retry-Until"]
 
 
-async def test_an_older_node_in_the_cluster_keeps_all_as_it_was(rig: DeliveryRig) -> None:
+async def test_an_older_node_in_the_cluster_disables_the_new_notifications(rig: DeliveryRig) -> None:
     rig.level = Feature.NOTICES - 1
     async with (
         Sink(refuses("451 4.7.1 later")) as sink,
@@ -132,7 +132,7 @@ async def test_an_older_node_in_the_cluster_keeps_all_as_it_was(rig: DeliveryRig
 
 
 @pytest.mark.nodes
-def test_a_real_node_takes_the_wish_and_fulfils_it(tmp_path: Path) -> None:
+def test_a_real_node_accepts_and_honours_dsn_parameters(tmp_path: Path) -> None:
     def reports() -> list[bytes]:
         mails = [path.read_bytes() for path in (tmp_path / "smtpraft-data/mail/example.net").rglob("new/*")]
         return [mail for mail in mails if b"multipart/report" in mail]

@@ -1,4 +1,4 @@
-"""Destinations that are dead, slow or crowded leave the others their workers and their memory."""
+"""Dead, slow or overloaded destinations do not use up the couriers and the memory of the others."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ async def test_a_server_that_drops_every_session_is_left_alone(rig: DeliveryRig)
 
 
 @pytest.mark.virtual_time
-async def test_a_flush_tries_at_once_what_waits_and_what_was_down(rig: DeliveryRig) -> None:
+async def test_a_flush_retries_deferred_mail_and_dead_destinations_at_once(rig: DeliveryRig) -> None:
     port = free_port()
     async with rig.deliver(("*", f"smtp://127.0.0.1:{port}"), retry_s=[3600.0]):
         info = rig.queue.accept([A])
@@ -128,7 +128,7 @@ async def test_deferred_mail_beyond_memory_comes_back_when_due(rig: DeliveryRig)
 
 
 @pytest.mark.virtual_time
-async def test_a_crowd_for_one_destination_leaves_room_for_another(rig: DeliveryRig) -> None:
+async def test_a_backlog_for_one_destination_leaves_room_for_another(rig: DeliveryRig) -> None:
     async with (
         Sink(lambda stage, said: HANG if stage == "mail" else OK) as slow,
         Sink() as quick,

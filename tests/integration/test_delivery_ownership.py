@@ -136,7 +136,7 @@ async def test_a_lost_lease_is_logged_with_each_message_that_may_arrive_twice(
 
 
 @pytest.mark.virtual_time
-async def test_a_report_that_did_not_count_makes_us_read_the_message_again(rig: DeliveryRig) -> None:
+async def test_a_rejected_report_causes_the_message_to_be_reloaded(rig: DeliveryRig) -> None:
     """Its epoch rose without our being told: what counts is what the queue says."""
     info: MessageInfo | None = None
 
@@ -210,7 +210,7 @@ async def test_the_dot_waits_for_a_majority(rig: DeliveryRig, comes_back: bool) 
         assert len(sink.sessions) == (1 if comes_back else 2)
 
 
-async def test_a_lease_lost_just_before_the_dot_keeps_the_dot(rig: DeliveryRig) -> None:
+async def test_a_lease_lost_just_before_the_dot_withholds_the_dot(rig: DeliveryRig) -> None:
     def rule(stage: str, said: str) -> str:
         if stage == "text" and not rig.queue.outcomes and len(sink.sessions) == 1:
             rig.node.lease = False

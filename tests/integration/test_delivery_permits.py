@@ -134,7 +134,7 @@ async def test_a_worker_that_ends_before_a_reply_loses_nothing(rig: DeliveryRig,
     assert len(rig.queue.outcomes) == len(RECIPIENTS)
 
 
-async def test_only_workers_that_end_in_a_row_hold_a_message(rig: DeliveryRig) -> None:
+async def test_only_consecutive_worker_crashes_hold_a_message(rig: DeliveryRig) -> None:
     """A message that a slow server defers for days is in flight whenever a worker ends for another reason."""
     rig.sandbox = Scripted()
     replies = iter([*[HANG, "451 4.2.0 later"] * WORKERS_LOST_MAX, OK])

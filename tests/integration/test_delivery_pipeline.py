@@ -1,4 +1,4 @@
-"""Usual mail over a kept connection: in one round trip each, and as exactly as without it when something is unusual."""
+"""Pipelining on a reused connection: one round trip for each message, with the same results as without it."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ async def test_a_connection_has_no_message_waiting_that_another_could_take(rig: 
 @pytest.mark.parametrize("at", [2, 3, 9])
 @pytest.mark.parametrize("stage", ["mail", "rcpt", "data", "dot"])
 @pytest.mark.parametrize("reply", ["451 4.2.0 later", "421 4.3.2 closing", DISCONNECT, "250-2.0.0 in\r\n250 two lines"])
-async def test_all_arrive_once_whatever_the_server_says_once(
+async def test_each_message_arrives_once_after_any_single_bad_reply(
     rig: DeliveryRig, stage: str, reply: str, at: int, tls: ssl.SSLContext | None
 ) -> None:
     if stage == "data" and reply.startswith("250"):
@@ -105,7 +105,7 @@ async def test_all_arrive_once_whatever_the_server_says_once(
 
 
 @pytest.mark.parametrize("stage", ["mail", "rcpt", "dot"])
-async def test_a_refusal_is_that_of_its_message(rig: DeliveryRig, stage: str) -> None:
+async def test_a_refusal_is_attributed_to_the_right_message(rig: DeliveryRig, stage: str) -> None:
     """The envelope behind a dot has its own replies."""
     recipients = accept(rig)
     async with (
@@ -177,7 +177,7 @@ async def test_no_dot_leaves_once_the_lease_is_gone(
 
 
 @pytest.mark.parametrize("left", [1, 2, 3, 4, 50, len(CONTENT), len(CONTENT) + 3])
-async def test_what_the_kernel_leaves_of_a_message_follows(
+async def test_a_partial_write_of_a_message_is_completed(
     rig: DeliveryRig, monkeypatch: pytest.MonkeyPatch, left: int
 ) -> None:
     """`left` bytes of a message and its dot find no room in the kernel, now and then."""
@@ -213,7 +213,7 @@ async def test_a_message_does_not_wait_behind_a_silent_server(
 
 
 @pytest.mark.parametrize("taken", [0, 20])
-async def test_what_the_kernel_leaves_of_a_record_follows(
+async def test_a_partial_write_of_a_tls_record_is_completed(
     rig: DeliveryRig, monkeypatch: pytest.MonkeyPatch, taken: int
 ) -> None:
     """A record holds a message, its dot and the next envelope: the kernel takes a part of every third."""
@@ -392,7 +392,7 @@ async def test_a_text_that_waits_in_a_buffer_does_not_carry_its_dot(
 
 
 @pytest.mark.usefixtures("narrow_socket")
-async def test_a_refusal_in_the_middle_of_a_text_is_that_of_its_message(
+async def test_a_refusal_during_the_content_is_attributed_to_the_right_message(
     rig: DeliveryRig, slow: list[Stage], tls: ssl.SSLContext | None
 ) -> None:
     async with (

@@ -40,7 +40,7 @@ pytestmark = [pytest.mark.virtual_time, pytest.mark.usefixtures("unhurried")]
         (when("hello", HANG), "timed out while waiting for the answer to EHLO"),
     ],
 )
-async def test_a_session_that_cannot_be_had_says_nothing_of_the_message(rule: Rule, text: str) -> None:
+async def test_a_failure_to_open_a_session_is_not_blamed_on_the_message(rule: Rule, text: str) -> None:
     async with Sink(rule) as sink:
         with pytest.raises(DestinationFailed) as failure:
             await send(sink, transaction(), IMPATIENT if "timed out" in text else TIMEOUTS)
@@ -117,7 +117,7 @@ async def test_a_slow_greeting_is_not_given_up_for_one_that_never_comes(monkeypa
         assert len(silent.sessions) == 1
 
 
-async def test_a_destination_whose_servers_all_fail_says_why_of_each(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_destination_whose_servers_all_fail_reports_each_reason(monkeypatch: pytest.MonkeyPatch) -> None:
     async with Sink(when("connect", "421 4.3.2 busy")) as one, Sink(when("hello", DISCONNECT)) as two:
         resolve(monkeypatch, one.port, two.port)
         with pytest.raises(DestinationFailed) as failure:

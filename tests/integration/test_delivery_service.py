@@ -26,7 +26,7 @@ async def test_a_message_is_delivered_once_and_leaves_the_queue(rig: DeliveryRig
         assert delivery.loaded == 0
 
 
-async def test_what_was_there_before_the_start_is_delivered(rig: DeliveryRig) -> None:
+async def test_mail_queued_before_the_start_is_delivered(rig: DeliveryRig) -> None:
     for _ in range(1200):
         rig.queue.accept([A], silent=True)
     async with Sink() as sink, rig.deliver(("*", sink.url)):
@@ -45,7 +45,7 @@ async def test_connections_are_kept_and_bounded(rig: DeliveryRig) -> None:
         assert all(session.commands.count("DATA") <= 10 for session in sink.sessions)
 
 
-async def test_an_idle_connection_is_closed_with_a_goodbye(rig: DeliveryRig) -> None:
+async def test_an_idle_connection_is_closed_with_quit(rig: DeliveryRig) -> None:
     async with Sink() as sink, rig.deliver(("*", sink.url), idle_timeout_s=0.1) as delivery:
         rig.queue.accept([A])
         await rig.queue.wait_empty()
@@ -150,7 +150,7 @@ async def test_a_retry_is_made_although_time_steps_back_before_a_worker_takes_it
         assert (len(sink.received), rig.queue.offset_ms) == (1, -500)
 
 
-async def test_only_who_failed_is_tried_again(rig: DeliveryRig) -> None:
+async def test_only_failed_recipients_are_retried(rig: DeliveryRig) -> None:
     async with Sink() as sink, rig.deliver(("*", sink.url)):
         sink.rule = lambda stage, said: "451 4.2.0 later" if said == "b@example.org" and not sink.received else OK
         rig.queue.accept([A, "b@example.org"])
@@ -171,7 +171,9 @@ async def test_a_permanent_failure_comes_back_as_a_notification(rig: DeliveryRig
     assert report_of(rig)["Status"] == "5.1.1"
 
 
-async def test_a_message_from_nobody_is_never_returned(rig: DeliveryRig, caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_message_with_a_null_sender_is_never_bounced(
+    rig: DeliveryRig, caplog: pytest.LogCaptureFixture
+) -> None:
     async with (
         Sink(lambda stage, said: "550 5.1.1 no" if stage == "rcpt" else OK) as sink,
         rig.deliver(("*", sink.url)) as delivery,
@@ -196,7 +198,7 @@ async def test_a_message_expires_after_a_last_attempt(rig: DeliveryRig) -> None:
     assert report_of(rig)["Diagnostic-Code"] == "smtp; 451 4.7.1 greylisted"
 
 
-async def test_a_message_is_not_given_up_for_time_that_did_not_pass(rig: DeliveryRig) -> None:
+async def test_a_clock_jump_does_not_expire_a_message(rig: DeliveryRig) -> None:
     """A clock jumped ahead by ten days, just after the message was taken."""
     info = rig.queue.accept([A], silent=True)
     rig.queue.offset_ms = rig.queue.jumped_ms = 864_000_000
@@ -208,7 +210,9 @@ async def test_a_message_is_not_given_up_for_time_that_did_not_pass(rig: Deliver
     assert not rig.queue.bounces
 
 
-async def test_a_domain_without_a_route_is_deferred_loudly(rig: DeliveryRig, caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_domain_without_a_route_is_deferred_and_logged(
+    rig: DeliveryRig, caplog: pytest.LogCaptureFixture
+) -> None:
     async with rig.deliver(("example.com", "discard:"), retry_s=[60.0]):
         info = rig.queue.accept(["a@unknown.example"])
         await rig.queue.wait(lambda: rig.queue.infos[info.id].recipients[0].attempts == 1)
@@ -258,7 +262,7 @@ async def test_a_maildir_names_the_address_that_the_sender_used(
         (lambda stage, said: "550 5.7.1 no" if stage == "dot" else OK, "Bounce", "command='end of data'"),
     ],
 )
-async def test_each_result_is_one_line(
+async def test_each_result_is_one_log_line(
     rig: DeliveryRig, caplog: pytest.LogCaptureFixture, rule: Callable[[str, str], str], kind: str, wanted: str
 ) -> None:
     caplog.set_level(logging.INFO, logger="smtpraft.delivery")

@@ -1,4 +1,4 @@
-"""What a server says of a session, or of itself, is no answer for the mail while another session is to be had."""
+"""A reply that concerns a session or a server does not count for the message while another session is available."""
 
 from __future__ import annotations
 
@@ -47,9 +47,7 @@ def after(count: int, stage: str, reply: str) -> Rule:
         ("dot", "421 4.3.2 closing"),
     ],
 )
-async def test_a_session_that_takes_no_more_costs_no_message_an_attempt(
-    rig: DeliveryRig, stage: str, reply: str
-) -> None:
+async def test_a_session_at_its_message_limit_costs_no_attempt(rig: DeliveryRig, stage: str, reply: str) -> None:
     async with (
         Sink(after(2, stage, reply)) as sink,
         rig.deliver(("*", sink.url), retry_s=[60.0], connections_per_route=1),
@@ -60,7 +58,7 @@ async def test_a_session_that_takes_no_more_costs_no_message_an_attempt(
         assert {rig.queue.ended[info.id].recipients[0].attempts for info in infos} == {1}
 
 
-async def test_nobody_is_taken_for_delivered_because_others_were(rig: DeliveryRig) -> None:
+async def test_no_recipient_counts_as_delivered_because_others_were(rig: DeliveryRig) -> None:
     """The server closes after each message; what follows the first hundred recipients goes over other connections."""
     recipients = [f"{number}@example.org" for number in range(250)]
     got: list[str] = []
@@ -100,7 +98,7 @@ async def test_nobody_is_taken_for_delivered_because_others_were(rig: DeliveryRi
         ("dot", "451 4.7.1 the filter is away"),
     ],
 )
-async def test_what_one_server_cannot_take_now_another_gets_at_once(
+async def test_mail_that_one_server_defers_goes_to_the_next_at_once(
     rig: DeliveryRig,
     stage: str,
     reply: str,
@@ -122,7 +120,7 @@ async def test_what_one_server_cannot_take_now_another_gets_at_once(
             assert len(bad.sessions) == 3  # after three in a row, messages begin with the other
 
 
-async def test_a_server_that_may_have_taken_a_message_is_believed_to_have_it(
+async def test_a_message_that_a_server_may_have_accepted_is_not_sent_to_the_next(
     rig: DeliveryRig,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

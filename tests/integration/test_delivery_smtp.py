@@ -76,7 +76,7 @@ async def test_the_null_sender_is_written_as_such() -> None:
     ],
 )
 @pytest.mark.virtual_time
-async def test_what_each_answer_means(
+async def test_each_reply_maps_to_its_result(
     extensions: tuple[str, ...], stage: str, reply: str, verdict: Verdict, status: str
 ) -> None:
     async with Sink(when(stage, reply), extensions=extensions) as sink:
@@ -140,7 +140,7 @@ async def test_a_connection_is_used_again_after_every_kind_of_refusal(extensions
         assert sink.sessions[0].commands[-1] == "QUIT"
 
 
-async def test_a_lone_dot_answers_a_354_that_nobody_is_left_for() -> None:
+async def test_a_lone_dot_answers_a_354_without_accepted_recipients() -> None:
     """RFC 2920 §3.1: the client that pipelined DATA must then send a dot, and no message."""
     got = bytearray()
 
@@ -276,7 +276,7 @@ async def test_utf8_headers_are_written_in_ascii_for_a_server_without_smtputf8()
 
 @pytest.mark.parametrize("stage", ["rcpt", "dot"])
 @pytest.mark.virtual_time
-async def test_each_reply_has_its_own_time(extensions: tuple[str, ...], stage: str) -> None:
+async def test_each_reply_has_its_own_timeout(extensions: tuple[str, ...], stage: str) -> None:
     """RFC 5321 §4.5.3.2, RFC 2033 §5: many slow answers take longer than the limit for one."""
     recipients = [f"{number}@example.org" for number in range(12)]
     slow = Timeouts(connect_s=5.0, command_s=1.0 if stage == "rcpt" else 0.5)
@@ -304,7 +304,7 @@ async def test_each_reply_has_its_own_time(extensions: tuple[str, ...], stage: s
         "<a@example.org>",
     ],
 )
-async def test_an_address_is_nothing_but_an_address_on_the_wire(address: str) -> None:
+async def test_an_address_cannot_inject_a_command(address: str) -> None:
     """GHSA-v3q9-hj7j-63hq in another client: CRLF in an address was a command."""
     async with Sink() as sink:
         answers = await send(sink, transaction([address, "good@example.org"], smtputf8=True))
@@ -346,7 +346,7 @@ async def test_no_bare_cr_lf_or_nul_leaves() -> None:
             assert len(sink.received) == 1
 
 
-async def test_an_idle_connection_tells_when_the_server_leaves() -> None:
+async def test_an_idle_connection_reports_when_the_server_closes_it() -> None:
     async with Sink() as sink:
         connection = await connected(sink)
         await connection.send(transaction())
@@ -365,7 +365,7 @@ async def test_a_recipient_that_a_confused_server_accepted_gets_no_empty_message
 
 
 async def silence_is_given_up(stage: str) -> None:
-    """A HANG of `test_what_each_answer_means`, on a loop without virtual time."""
+    """A HANG of `test_each_reply_maps_to_its_result`, on a loop without virtual time."""
     clock = Clock()
 
     def rule(at: str, said: str) -> str:
@@ -384,13 +384,13 @@ async def silence_is_given_up(stage: str) -> None:
     "check",
     [
         test_a_reply_that_comes_before_the_whole_message_is_the_answer,
-        test_an_idle_connection_tells_when_the_server_leaves,
+        test_an_idle_connection_reports_when_the_server_closes_it,
         test_no_bare_cr_lf_or_nul_leaves,
         partial(silence_is_given_up, "dot"),
-        partial(test_what_each_answer_means, EXTENSIONS, "dot", DISCONNECT, Verdict.DEFERRED, "4.4.2"),
+        partial(test_each_reply_maps_to_its_result, EXTENSIONS, "dot", DISCONNECT, Verdict.DEFERRED, "4.4.2"),
     ],
 )
-def test_on_uvloop_too(check: Callable[[], Coroutine[None, None, None]]) -> None:
+def test_the_client_works_on_uvloop(check: Callable[[], Coroutine[None, None, None]]) -> None:
     """It buffers what is written in its own way."""
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         runner.run(asyncio.wait_for(check(), LIMIT_S))

@@ -78,7 +78,7 @@ async def test_accepted_mail_reaches_the_sink_and_leaves_the_queue(rig: Delivery
 
 
 @pytest.mark.virtual_time
-async def test_a_failure_becomes_one_message_to_the_sender(rig: DeliveryRig) -> None:
+async def test_a_failure_becomes_one_bounce(rig: DeliveryRig) -> None:
     async with Sink() as sink, rig.deliver(sink.url):
         sink.rule = lambda stage, said: "550 5.1.1 no such user" if said == "bob@example.net" else OK
         message = await rig.client.accept(A_TO_B, [b"Subject: x\r\n\r\nhello\r\n"], deadline_s=HOUR_S)
@@ -92,7 +92,7 @@ async def test_a_failure_becomes_one_message_to_the_sender(rig: DeliveryRig) -> 
 
 
 @pytest.mark.virtual_time
-async def test_a_bounce_that_cannot_be_delivered_ends_there(rig: DeliveryRig) -> None:
+async def test_an_undeliverable_bounce_is_dropped(rig: DeliveryRig) -> None:
     async with (
         Sink(lambda stage, said: "550 5.1.1 nobody" if stage == "rcpt" else OK) as sink,
         rig.deliver(sink.url) as delivery,

@@ -1,4 +1,4 @@
-"""TLS to other servers: what each policy makes of each server, and that nothing is said where it is not met."""
+"""Outgoing TLS: each policy against each kind of server. No mail is sent if the policy is not met."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ MAIL = f"MAIL FROM:<b@example.net> SIZE={len(TEXT)}"
 
 
 @pytest.mark.parametrize("host", [NAME, "\\255" * 20 + ".example.org"])
-async def test_a_server_is_asked_for_the_name_that_dns_has_for_it(authority: Authority, host: str) -> None:
+async def test_sni_has_the_servers_dns_name(authority: Authority, host: str) -> None:
     """Without a policy too: some choose their certificate by it. What is no name for TLS is kept to ourselves."""
     asked: list[str | None] = []
     serving = context(authority.issue(NAME))
@@ -94,7 +94,7 @@ async def test_a_server_is_asked_for_the_name_that_dns_has_for_it(authority: Aut
     assert asked == [host if host == NAME else None]
 
 
-async def test_a_server_without_tls_hears_what_it_always_heard() -> None:
+async def test_a_server_without_tls_gets_a_plain_session() -> None:
     async with Sink() as sink:
         connection = await opened(sink)
         await connection.send(mail())
@@ -201,7 +201,7 @@ async def test_without_delivery_tls_no_server_is_asked_for_it(authority: Authori
 # --- DANE
 
 
-async def test_a_certificate_that_dns_publishes_needs_no_name_date_or_authority() -> None:
+async def test_dane_ee_needs_no_name_date_or_authority() -> None:
     """RFC 7672 §3.1.1."""
     certificate = Authority().issue("elsewhere.example", expired=True)
     async with Sink(tls=context(certificate)) as sink:
@@ -212,7 +212,7 @@ async def test_a_certificate_that_dns_publishes_needs_no_name_date_or_authority(
         connection.quit()
 
 
-async def test_an_authority_that_dns_publishes_vouches_for_a_name() -> None:
+async def test_dane_ta_checks_the_name() -> None:
     """RFC 7672 §3.1.2."""
     authority = Authority()
     async with Sink(tls=context(authority.issue(NAME), authority.pem)) as sink:
@@ -224,7 +224,7 @@ async def test_an_authority_that_dns_publishes_vouches_for_a_name() -> None:
         assert "TLS is required (dane), but its certificate is for elsewhere.example, not for mx.example.org" in text
 
 
-async def test_a_certificate_that_dns_does_not_publish_hears_nothing(authority: Authority) -> None:
+async def test_a_certificate_that_matches_no_tlsa_record_gets_no_mail(authority: Authority) -> None:
     """However good it is."""
     async with Sink(tls=context(authority.issue(NAME))) as sink:
         text = await refused(sink, by_dane(tlsa(authority.issue(NAME)), Authority().tlsa()))
@@ -232,7 +232,7 @@ async def test_a_certificate_that_dns_does_not_publish_hears_nothing(authority: 
         assert text.endswith("its certificate matches none of the TLSA records")
 
 
-async def test_records_that_nobody_can_check_ask_for_tls_all_the_same() -> None:
+async def test_unusable_tlsa_records_still_require_tls() -> None:
     """RFC 7672 §2.2."""
     demand = TlsDemand(Use.REQUIRED, source="dane")
     async with Sink(tls=context(Authority().issue("elsewhere.example"))) as sink:
@@ -255,7 +255,7 @@ async def test_a_certificate_from_a_known_authority_with_the_right_name_is_verif
         connection.quit()
 
 
-async def test_a_certificate_that_is_wrong_hears_nothing(authority: Authority) -> None:
+async def test_a_server_with_an_invalid_certificate_gets_no_mail(authority: Authority) -> None:
     for certificate, reason in (
         (authority.issue("elsewhere.example"), "its certificate is for elsewhere.example, not for mx.example.org"),
         (authority.issue(NAME, expired=True), "its certificate, or one that vouches for it, has expired"),
@@ -273,7 +273,7 @@ async def test_clear_text_is_never_spoken_where_tls_is_required(authority: Autho
             assert len(sink.sessions) == 1
 
 
-async def test_a_failure_is_counted_by_its_name(authority: Authority) -> None:
+async def test_a_tls_failure_is_counted_by_kind(authority: Authority) -> None:
     tls = TlsClient()
     async with Sink(tls=context(authority.issue(NAME))) as sink:
         (await opened(sink, BY_NAME, tls)).quit()
@@ -294,7 +294,7 @@ async def test_a_failure_is_counted_by_its_name(authority: Authority) -> None:
 @pytest.mark.parametrize("smtps", [True, False])
 @pytest.mark.parametrize("auth", ["LOGIN PLAIN", "LOGIN", "CRAM-MD5 LOGIN"])
 @pytest.mark.parametrize("password", ["secret", "Grüße " + "x" * 500])
-async def test_a_smart_host_lets_us_in(
+async def test_the_login_at_a_smart_host_succeeds(
     authority: Authority, tmp_path: Path, smtps: bool, auth: str, password: str
 ) -> None:
     file = tmp_path / "password"
@@ -348,7 +348,7 @@ async def test_a_wrong_password_is_tried_at_two_addresses_at_most(authority: Aut
 
 
 @pytest.mark.virtual_time
-async def test_a_port_without_tls_is_not_spoken_to(authority: Authority) -> None:
+async def test_implicit_tls_sends_nothing_to_a_plain_port(authority: Authority) -> None:
     """A wrong port in a route; the server may greet before our handshake, or after it has begun."""
     demand = TlsDemand(Use.REQUIRED, Check.NAMES, (NAME,), implicit=True, source="route")
     for delay_s in ({}, {"connect": 0.2}):
@@ -431,7 +431,7 @@ async def test_the_dot_is_not_sent_inside_tls_once_the_right_to_send_is_gone(aut
 
 
 @pytest.mark.parametrize("allowed", [True, False])
-async def test_what_the_kernel_leaves_of_the_last_record_is_asked_about_again(
+async def test_the_permit_is_checked_again_after_a_partial_write_of_the_last_record(
     authority: Authority, monkeypatch: pytest.MonkeyPatch, allowed: bool
 ) -> None:
     """It never waits in a queue, and without its last byte the server has nothing of it."""
@@ -462,7 +462,7 @@ async def test_what_the_kernel_leaves_of_the_last_record_is_asked_about_again(
 
 
 @pytest.mark.virtual_time
-async def test_silence_in_the_handshake_is_given_up(authority: Authority, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_silent_handshake_times_out(authority: Authority, monkeypatch: pytest.MonkeyPatch) -> None:
     """The sink says nothing after STARTTLS's answer."""
 
     async def nothing(*_: object) -> None:
@@ -483,12 +483,12 @@ async def test_silence_in_the_handshake_is_given_up(authority: Authority, monkey
     "check",
     [
         test_mail_goes_inside_tls_where_it_is_offered,
-        test_a_certificate_that_is_wrong_hears_nothing,
+        test_a_server_with_an_invalid_certificate_gets_no_mail,
         test_a_big_message_arrives_inside_tls_and_the_loop_goes_on,
         test_the_dot_is_not_sent_inside_tls_once_the_right_to_send_is_gone,
     ],
 )
-def test_on_uvloop_too(check: Callable[[Authority], Coroutine[None, None, None]], authority: Authority) -> None:
+def test_tls_works_on_uvloop(check: Callable[[Authority], Coroutine[None, None, None]], authority: Authority) -> None:
     """The product's loop; its transports are not asyncio's."""
     uvloop.run(asyncio.wait_for(check(authority), LIMIT_S))
 

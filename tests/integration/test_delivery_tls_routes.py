@@ -86,7 +86,7 @@ async def test_mail_goes_through_a_smart_host(
     assert "secret" not in caplog.text
 
 
-async def test_a_refused_password_is_said_with_its_route_and_loses_nothing(
+async def test_a_refused_password_is_logged_with_its_route_and_loses_nothing(
     authority: Authority, tmp_path: Path, password_file: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     """When the file has the right one, the mail leaves without a restart."""

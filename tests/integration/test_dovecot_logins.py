@@ -108,7 +108,7 @@ async def test_an_ok_with_nologin_or_proxy_is_no_login(
 
 
 @pytest.mark.parametrize("over", ["socket", "tcp"])
-async def test_dovecot_says_who_a_client_is(judge: AuthServer, ask: Ask, over: str) -> None:
+async def test_dovecot_authenticates_clients(judge: AuthServer, ask: Ask, over: str) -> None:
     judge.start()
     place = judge.socket if over == "socket" else Address("127.0.0.1", judge.port)
     logins, another = ask(place), ask(place)  # in one process, as in containers of one process number
@@ -143,7 +143,7 @@ async def test_dovecot_says_who_a_client_is(judge: AuthServer, ask: Ask, over: s
     assert "Error" not in judge.log()
 
 
-async def test_clients_are_told_to_come_again_while_dovecot_is_away(
+async def test_logins_fail_temporarily_while_dovecot_is_down(
     judge: AuthServer, ask: Ask, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(module, "WAIT_CONNECTED_S", 0.1)
@@ -167,9 +167,7 @@ async def test_clients_are_told_to_come_again_while_dovecot_is_away(
     assert not logins._failed_logins.failures
 
 
-async def test_a_dovecot_that_was_started_anew_is_asked(
-    judge: AuthServer, ask: Ask, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_restarted_dovecot_is_used_again(judge: AuthServer, ask: Ask, monkeypatch: pytest.MonkeyPatch) -> None:
     """Its old process serves old connections on, by its old settings."""
     monkeypatch.setattr(module, "RENEW_S", 0.2)
     judge.start()

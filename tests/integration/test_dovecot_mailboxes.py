@@ -33,7 +33,7 @@ def store() -> Iterator[Dovecot]:
             yield store
 
 
-async def test_dovecot_knows_its_people(store: Dovecot) -> None:
+async def test_dovecot_reports_which_mailboxes_exist(store: Dovecot) -> None:
     host, port = store.lmtp
     async with asking(f"lmtp://{host}:{port}") as found:
         people = (ANNA, NOBODY, "anna+lists@example.org", "ANNA@example.org")
@@ -46,7 +46,7 @@ async def test_dovecot_knows_its_people(store: Dovecot) -> None:
         assert await known(found, ANNA, NOBODY) == [UNKNOWN, UNKNOWN]
 
 
-async def test_whom_dovecot_knows_gets_mail_and_others_do_not(store: Dovecot, tmp_path: Path) -> None:
+async def test_only_users_of_dovecot_get_mail(store: Dovecot, tmp_path: Path) -> None:
     host, port = store.lmtp
     rig = DeliveryRig(tmp_path)
     async with rig.deliver(("*", f"lmtp://{host}:{port}")):
@@ -58,7 +58,7 @@ async def test_whom_dovecot_knows_gets_mail_and_others_do_not(store: Dovecot, tm
     assert store.mail(ANNA)[0].endswith(b"Subject: hello\n\nAnna\n")
 
 
-async def test_mail_for_known_people_is_taken_while_dovecot_is_down(store: Dovecot, records: Records) -> None:
+async def test_mail_for_known_users_is_accepted_while_dovecot_is_down(store: Dovecot, records: Records) -> None:
     host, port = store.lmtp
     smtp = SmtpSettings(hostname="mx.example.org", local_domains=["example.org"], recipients="known")
     async with asking(f"lmtp://{host}:{port}") as mailboxes:

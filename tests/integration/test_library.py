@@ -1,4 +1,4 @@
-"""What the page about the library shows is what runs."""
+"""The examples of the library's manual page run as shown."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def test_the_example_prints_what_the_page_says() -> None:
     assert all(f"`{line}`" in (DOCS / "library.md").read_text() for line in printed)
 
 
-async def test_a_callers_mistake_is_told_to_the_caller_and_stops_nobody(tmp_path: Path) -> None:
+async def test_a_callers_mistake_raises_an_error_and_stops_no_node(tmp_path: Path) -> None:
     class Picky(Names):
         def command(self, item):
             if item.data == b"bad":
@@ -104,13 +104,13 @@ async def test_a_callers_mistake_is_told_to_the_caller_and_stops_nobody(tmp_path
         ({"election": "vote"}, "election"),
     ],
 )
-def test_wrong_options_are_refused_where_they_are_written(wrong: dict[str, object], named: str) -> None:
+def test_invalid_options_are_refused_at_construction(wrong: dict[str, object], named: str) -> None:
     right = {"node_id": NodeId("n1"), "data_dir": "d", "cluster_id": bytes(16)}
     with pytest.raises((TypeError, ValueError), match=named):
         NodeOptions(**(right | wrong))
 
 
-async def test_a_machine_in_memory_is_whole_after_restarts_and_cuts_of_the_log(tmp_path: Path) -> None:
+async def test_a_memory_machine_survives_restarts_and_compaction(tmp_path: Path) -> None:
     """Some of it from its file, the rest from the log, which was cut meanwhile."""
     cluster_id = derive_cluster_id("test", [NodeId("n1")])
     said: list[str] = []

@@ -1,4 +1,4 @@
-"""People and bans on three real nodes: what one is told, all know, and also after it is gone."""
+"""Users and bans on three real nodes: a change at one node applies at all, and outlives that node."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ async def members(tmp_path: Path) -> AsyncIterator[list[Member]]:
     block.close()
 
 
-async def test_what_one_node_is_told_counts_on_all_at_once(members: list[Member]) -> None:
+async def test_a_change_at_one_node_applies_on_all_at_once(members: list[Member]) -> None:
     first, second, third = members
     await first.people.users.add(ANNA, "first password")
     for number in range(10):
@@ -125,7 +125,7 @@ async def test_own_networks_are_never_banned(members: list[Member]) -> None:
     assert not people.bans.holds(GUESSER)
 
 
-async def test_without_a_majority_clients_are_told_to_come_again(members: list[Member]) -> None:
+async def test_without_a_majority_logins_fail_temporarily(members: list[Member]) -> None:
     first, second, third = members
     await first.people.users.add(ANNA, "first password")
     assert await plain(first.logins, ANNA, "first password") == WELCOME

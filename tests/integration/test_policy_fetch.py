@@ -109,7 +109,7 @@ async def test_the_request_leaves_from_the_source_address_if_the_machine_has_it(
         (lambda: web.Response(text="hello"), "a line without a colon"),
     ],
 )
-async def test_anything_else_is_none(authority: Authority, answer: object, reason: str) -> None:
+async def test_any_other_response_yields_no_policy(authority: Authority, answer: object, reason: str) -> None:
     """A redirect too: who can redirect need not be the domain."""
     assert callable(answer)
     async with publishing(answer(), authority) as fetcher:
@@ -117,7 +117,7 @@ async def test_anything_else_is_none(authority: Authority, answer: object, reaso
             await fetcher.fetch("example.com")
 
 
-async def test_a_wrong_certificate_is_no_answer(authority: Authority) -> None:
+async def test_an_invalid_certificate_yields_no_policy(authority: Authority) -> None:
     for issuer, name in ((authority, "www.example.com"), (Authority(), NAME)):
         async with publishing(web.Response(text=TEXT), issuer, name) as fetcher:
             with pytest.raises(BadPolicy, match="certificate"):

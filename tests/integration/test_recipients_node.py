@@ -1,4 +1,4 @@
-"""A node, and mail for an alias that leads out of the house: what arrives, from whom, and what comes back."""
+"""Mail for an alias with an external target: what arrives, from which sender, and where its bounces go."""
 
 from __future__ import annotations
 

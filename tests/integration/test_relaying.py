@@ -1,4 +1,4 @@
-"""Who may have a node send mail elsewhere, at a node with listeners of all roles: every way to spell an address.
+"""Relay access at listeners of all roles, with every way to spell an address.
 
 A stranger's mail is sent to its end wherever RCPT takes it: what counts is where it arrives.
 """
@@ -112,7 +112,7 @@ def tried(client: smtplib.SMTP, path: str, sender: str = "mallory@far.example") 
         return client.getreply()[0], "dot"
 
 
-async def test_only_those_who_may_send_mail_elsewhere(tmp_path: Path) -> None:
+async def test_only_authorized_clients_may_relay(tmp_path: Path) -> None:
     shop = Shop(tmp_path)
     files = shop.files("localhost")
     async with Sink(knows_anna, lmtp=True) as store, Sink() as world:

@@ -27,7 +27,7 @@ async def send(sink):
     await asyncio.to_thread(send_kept, [SubmissionServer("127.0.0.1", sink.port)], "host.example")
 
 
-async def test_what_is_kept_is_sent_once_a_node_takes_mail(spool):
+async def test_spooled_mail_is_sent_once_a_node_accepts_mail(spool):
     assert keep(MAIL)
     assert keep(MAIL)
     assert {path.stat().st_mode & 0o777 for path in waiting()} == {0o600}
@@ -44,7 +44,7 @@ async def test_what_is_kept_is_sent_once_a_node_takes_mail(spool):
     assert not list(spool.iterdir())
 
 
-async def test_a_sender_hears_that_kept_mail_is_refused(spool):
+async def test_spooled_mail_that_is_refused_is_bounced(spool):
     keep(MAIL)
     async with Sink(lambda stage, said: "550 5.1.1 Nobody" if said == "a@x.example" else OK) as sink:
         await send(sink)
@@ -54,7 +54,7 @@ async def test_a_sender_hears_that_kept_mail_is_refused(spool):
     assert not list(spool.iterdir())
 
 
-async def test_what_can_go_neither_on_nor_back_is_put_aside_and_named(spool):
+async def test_mail_that_can_be_neither_sent_nor_bounced_is_set_aside_and_reported(spool):
     keep(Mail("", MAIL.recipients, MAIL.content))
     (spool / "0.mail").write_bytes(b"nonsense")
     (spool / "1.mail").symlink_to("/etc/passwd")

@@ -1,4 +1,4 @@
-"""`sendmail` asks several servers: whoever takes the message gets it, and nobody gets it twice without need."""
+"""`sendmail` tries several servers in turn, and avoids duplicates."""
 
 from __future__ import annotations
 
@@ -122,7 +122,7 @@ async def test_utf8_is_declared_for_addresses_and_not_for_text():
         assert extended.recipients == ["j\u00fcrgen@x.example"]
 
 
-async def test_reports_are_asked_for_where_they_are_known():
+async def test_dsn_is_requested_where_it_is_supported():
     reports = SubmissionReports("failure,delay", "hdrs", "a+b c")
     async with Sink(extensions=(*EXTENSIONS, "DSN")) as knows, Sink() as knows_not:
         await sent(MAIL, knows, reports=reports)
@@ -132,7 +132,7 @@ async def test_reports_are_asked_for_where_they_are_known():
         assert "RET" not in knows_not.received[0].mail_parameters
 
 
-async def test_a_program_that_speaks_smtp_gets_the_server_that_serves():
+async def test_smtp_on_stdin_is_passed_to_a_working_server():
     async with Sink(refusing("connect", "421 Stopping")) as first, Sink() as second:
         said = b"HELO x\nMAIL FROM:<a@x.example>\nRCPT TO:<b@x.example>\nDATA\nS: s\n\nx\n.\nQUIT\n"
         code, heard, _ = await spoken(said, first, second)
@@ -141,7 +141,7 @@ async def test_a_program_that_speaks_smtp_gets_the_server_that_serves():
         assert second.received[0].content == b"S: s\r\n\r\nx\r\n"
 
 
-async def test_a_program_hears_in_smtp_that_nobody_serves():
+async def test_smtp_on_stdin_gets_an_error_reply_if_no_server_works():
     async with Sink(refusing("connect", "554 No")) as refuses:
         code, heard, told = await spoken(b"", refuses)
         assert (code, heard[:4]) == (Exit.TEMPFAIL, b"421 ")

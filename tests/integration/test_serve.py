@@ -25,7 +25,7 @@ pytestmark = pytest.mark.nodes
 
 
 @pytest.mark.timeout(TEST_S_MAX)
-def test_the_metrics_tell_what_a_node_has_done(tmp_path: Path) -> None:
+def test_the_metrics_count_what_a_node_has_done(tmp_path: Path) -> None:
     """One message that cannot be delivered yet, counted where it passed."""
     with (
         refusing_port() as port,
@@ -110,7 +110,7 @@ def test_a_port_that_is_taken_is_named(tmp_path: Path) -> None:
             assert next(iter(settings.keys() - {"CLUSTER__PEERS"})).lower().replace("__", ".") in line
 
 
-def test_a_socket_takes_no_name_that_another_has(tmp_path: Path) -> None:
+def test_the_admin_socket_does_not_take_a_path_that_is_in_use(tmp_path: Path) -> None:
     """Of a living process, or of a file; that of a node that was killed is free."""
     shared = str(tmp_path / "shared.sock")
     first, second = tmp_path / "first", tmp_path / "second"
@@ -142,7 +142,7 @@ def test_the_directory_of_another_node_is_refused(tmp_path: Path) -> None:
     assert (status, "belongs to node 'node-1'" in line) == (78, True), line
 
 
-def test_a_configuration_that_cannot_be_used_is_78(tmp_path: Path) -> None:
+def test_an_invalid_configuration_exits_with_78(tmp_path: Path) -> None:
     assert refused(tmp_path, CLUSTER__SECRET_FILE="/nowhere")[0] == 78
     status, line = refused(tmp_path, SMTP__HOSTNAM="x")
     assert (status, "unknown setting `hostnam`" in line) == (78, True), line
@@ -154,7 +154,7 @@ def test_lowest_id_announces_at_every_start_that_it_is_unsafe(tmp_path: Path) ->
         assert re.search(r" WARNING .*unsafe under partitions", node.log)
 
 
-def test_pure_python_is_said_once_and_json_logs_are_json(tmp_path: Path) -> None:
+def test_pure_python_is_logged_once_and_json_logs_are_json(tmp_path: Path) -> None:
     with served(tmp_path, PURE="1", LOG__FORMAT="json", NODE__LOOP="asyncio") as node:
         until_blocking(lambda: " serving " in node.log.replace('"serving', " serving"))
         records = [json.loads(line) for line in node.log.splitlines()]
@@ -165,7 +165,7 @@ def test_pure_python_is_said_once_and_json_logs_are_json(tmp_path: Path) -> None
         assert node.ended() == 0
 
 
-def test_a_client_in_the_middle_of_its_message_is_answered_before_the_end(tmp_path: Path) -> None:
+def test_a_message_in_progress_is_answered_before_shutdown(tmp_path: Path) -> None:
     with served(tmp_path) as node:
         smtp_port, admin_port = node.serving()
         until_blocking(lambda: ApiClient([]).ask(f"127.0.0.1:{admin_port}", "GET", "/readyz").status == 200)
@@ -184,7 +184,7 @@ def test_a_client_in_the_middle_of_its_message_is_answered_before_the_end(tmp_pa
         assert node.ended() == 0
 
 
-def test_a_node_that_finds_nobody_to_join_stops_when_it_is_told(tmp_path: Path) -> None:
+def test_a_node_that_cannot_join_still_stops_on_a_signal(tmp_path: Path) -> None:
     """Ctrl-C: it has nothing to finish."""
     with served(tmp_path, CLUSTER__JOIN="127.0.0.1:1") as node:
         until_blocking(lambda: "waiting for a member to join" in node.log)

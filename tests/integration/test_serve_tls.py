@@ -1,4 +1,4 @@
-"""The certificates of `[tls]` in a node that runs, and what is said of files that cannot be used."""
+"""The certificates of `[tls]` in a running node, and the errors for unusable files."""
 
 from __future__ import annotations
 
@@ -45,7 +45,9 @@ def replace(files: CertificateSettings, by: CertificateSettings) -> None:
 
 @pytest.mark.parametrize("workers", ["0", "2"])
 @pytest.mark.nodes
-def test_mail_comes_by_both_ways_and_a_renewal_is_seen_by_all(tmp_path: Path, shop: Shop, workers: str) -> None:
+def test_starttls_and_implicit_tls_work_and_both_get_a_renewed_certificate(
+    tmp_path: Path, shop: Shop, workers: str
+) -> None:
     files = shop.files("localhost")
     listen = "127.0.0.1:0,submissions=127.0.0.1:0"
     with served(tmp_path, SMTP__LISTEN=listen, SMTP__WORKERS=workers, **settings_of(files)) as node:
@@ -189,7 +191,7 @@ def test_config_check_tries_the_files(tmp_path: Path, shop: Shop, capsys: pytest
     assert "the key belongs to another certificate" in capsys.readouterr().err
 
 
-def test_an_expired_certificate_is_used_and_told(shop: Shop) -> None:
+def test_an_expired_certificate_is_used_with_a_warning(shop: Shop) -> None:
     """Other servers do not look at the date, and mail that they bring is better than none."""
     certificates = shop.read(shop.files("a.example", expired=True), shop.files("b.example"))
     (doubt,) = doubts(certificates, time.time())

@@ -1,4 +1,4 @@
-"""`smtpraft serve` under a service manager: what it says and is given. The manager is a socket of the test."""
+"""`smtpraft serve` under a service manager: notifications and inherited sockets. The test plays the manager."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ def running(process: subprocess.Popen[bytes]) -> Iterator[subprocess.Popen[bytes
 
 
 @pytest.mark.nodes
-def test_the_life_of_a_service(manager: Manager, tmp_path: Path) -> None:
+def test_a_service_reports_start_reload_and_stop(manager: Manager, tmp_path: Path) -> None:
     """READY with open listeners, a watchdog that is fed, RELOADING and READY again, STOPPING, and exit 0."""
     with running(manager.start()) as node:
         manager.wait("READY=1")
@@ -141,7 +141,7 @@ def test_a_node_that_waits_for_others_is_ready(manager: Manager) -> None:
 
 
 @pytest.mark.nodes
-def test_a_stuck_loop_falls_silent(manager: Manager) -> None:
+def test_a_stuck_loop_stops_the_watchdog_pings(manager: Manager) -> None:
     """So that the manager restarts it: SIGSTOP stands for whatever holds a loop up."""
     with running(manager.start()) as node:
         manager.wait("READY=1")
@@ -173,7 +173,7 @@ def test_a_socket_of_the_manager_takes_mail_and_outlives_the_node(manager: Manag
 
 
 @pytest.mark.nodes
-def test_a_socket_that_is_no_listener_is_a_matter_of_configuration(manager: Manager) -> None:
+def test_an_inherited_socket_that_does_not_listen_is_a_configuration_error(manager: Manager) -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         environ = {"LISTEN_FDS": "1", "LISTEN_FDNAMES": "admin"}
         with running(manager.start(environ=environ, fds=(listener.fileno(),))) as node:

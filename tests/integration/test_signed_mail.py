@@ -1,4 +1,4 @@
-"""Mail that leaves a real node has valid signatures, by a judge who is not ours; keys are read again by SIGHUP."""
+"""An independent verifier accepts the signatures of a real node. SIGHUP reloads the keys."""
 
 from __future__ import annotations
 

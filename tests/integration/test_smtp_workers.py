@@ -521,7 +521,7 @@ def begin_message(client: smtplib.SMTP, content: bytes = MESSAGE_TEXT) -> None:
     client.send(content + b".\r\n")
 
 
-def test_nothing_is_said_of_what_was_handed_over_when_the_line_is_lost(start_worker: Any) -> None:
+def test_submitted_messages_get_no_reply_when_the_link_is_lost(start_worker: Any) -> None:
     """RFC 5321 §4.2.5: neither 250 nor 4yz would be true. Who has handed nothing over hears 421; the worker ends."""
     node = start_worker()
     handed_over, in_the_middle, idle = node.client(), node.client(), node.client()
@@ -576,7 +576,7 @@ def test_a_worker_whose_loop_is_stuck_ends_with_its_node(start_worker: Any) -> N
     assert node.process.wait(LIMIT_S) == 70
 
 
-def test_answers_go_to_the_messages_that_they_are_for(start_worker: Any) -> None:
+def test_answers_are_matched_to_their_messages(start_worker: Any) -> None:
     node = start_worker()
     clients = [node.client() for _ in range(4)]
     for client in clients:
@@ -596,7 +596,7 @@ def test_answers_go_to_the_messages_that_they_are_for(start_worker: Any) -> None
     until_blocking(lambda: node.log_path.read_text().count("Reception id=000000000R00") == 1)
 
 
-def test_a_full_disk_and_a_lost_majority_are_told_as_soon_as_the_node_knows(start_worker: Any) -> None:
+def test_a_full_disk_and_a_lost_majority_reach_the_clients_at_once(start_worker: Any) -> None:
     node = start_worker()
     client = node.client()
     assert client.mail("a@example.org")[0] == 250
@@ -630,7 +630,7 @@ def test_clients_wait_while_the_node_does_not_answer(start_worker: Any) -> None:
     assert last.sock.recv(3) == b"354"
 
 
-def test_a_line_that_speaks_nonsense_is_parted_with(start_worker: Any) -> None:
+def test_an_invalid_frame_closes_the_link(start_worker: Any) -> None:
     node = start_worker()
     node.line.sendall(frame(FrameKind.ANSWERS, encode([(99, 0, "000000000R00")])))
     assert node.process.wait(LIMIT_S) == 0

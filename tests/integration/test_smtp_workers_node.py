@@ -1,4 +1,4 @@
-"""The node's side of `smtp.workers`: the test plays the worker, with the line of a process that only hands it on."""
+"""The node's side of `smtp.workers`. The test plays the worker, through a process that only relays its link."""
 
 from __future__ import annotations
 
@@ -262,7 +262,7 @@ async def test_short_messages_pass_a_long_one_that_comes_in_parts(stage_of: Call
 
 
 @pytest.mark.parametrize("wrong", ["part of nothing", "end of nothing", "too much", "kind", "submission"])
-async def test_a_worker_that_speaks_nonsense_is_parted_with_and_another_started(
+async def test_a_worker_that_sends_an_invalid_frame_is_replaced(
     stage_of: Callable[..., Stage], wrong: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(workers, "END_S", 0.1)
@@ -293,7 +293,7 @@ async def test_a_worker_that_speaks_nonsense_is_parted_with_and_another_started(
     again.die()
 
 
-async def test_what_an_ended_worker_had_under_way_is_told_to_the_log(
+async def test_the_messages_in_flight_of_a_dead_worker_are_logged(
     stage_of: Callable[..., Stage], caplog: pytest.LogCaptureFixture
 ) -> None:
     """And its counters stay, and its connections go."""
@@ -328,7 +328,7 @@ async def test_a_worker_that_falls_silent_is_killed(
     worker.die()
 
 
-async def test_a_worker_that_is_not_read_from_is_not_silent(
+async def test_backpressure_is_not_mistaken_for_a_silent_worker(
     stage_of: Callable[..., Stage], caplog: pytest.LogCaptureFixture, still_clock: Callable[[Stage], Stage]
 ) -> None:
     """What it has under way may take longer than its silence may last: `commit_timeout_s` is up to five minutes."""
@@ -386,7 +386,7 @@ async def test_the_node_takes_the_mail_itself_if_no_worker_can_be_started(
         await draining
 
 
-async def test_a_node_that_stood_still_does_not_kill_its_workers(
+async def test_a_node_that_was_paused_does_not_kill_its_workers(
     stage_of: Callable[..., Stage], caplog: pytest.LogCaptureFixture, still_clock: Callable[[Stage], Stage]
 ) -> None:
     """As one that was stopped, or whose machine was: what they said meanwhile is not read yet."""
@@ -399,7 +399,7 @@ async def test_a_node_that_stood_still_does_not_kill_its_workers(
     assert "is silent" not in caplog.text
 
 
-async def test_state_is_told_when_it_changes(stage_of: Callable[..., Stage]) -> None:
+async def test_state_is_sent_when_it_changes(stage_of: Callable[..., Stage]) -> None:
     stage = stage_of()
     worker = await stage.begin()
     stage.state = NodeState(ready=False, full=True, term=4, log_level="debug", log_format="json")
@@ -415,7 +415,7 @@ async def test_workers_that_cannot_start_are_an_error_of_the_start(stage_of: Cal
             await starting
 
 
-async def test_an_address_is_bound_for_all_or_for_none(stage_of: Callable[..., Stage]) -> None:
+async def test_an_address_is_bound_for_all_workers_or_for_none(stage_of: Callable[..., Stage]) -> None:
     """Not even with SO_REUSEPORT of its own user."""
     with socket.socket() as other:
         other.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)

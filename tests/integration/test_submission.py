@@ -63,6 +63,6 @@ def test_a_program_sends_mail_as_it_did_with_sendmail(tmp_path: Path) -> None:
     assert smtpraft("sendmail", server, "b@local.example", text=TEXT).returncode == 75
 
 
-def test_sendmail_without_recipients_is_a_matter_of_usage() -> None:
+def test_sendmail_without_recipients_is_a_usage_error() -> None:
     assert smtpraft("sendmail", text=TEXT).returncode == os.EX_USAGE
     assert smtpraft("sendmail", "-bd", "-q30m").returncode == os.EX_USAGE

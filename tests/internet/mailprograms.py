@@ -1,4 +1,4 @@
-"""Programs that people and scripts send mail with, told of one server, one login and one message.
+"""Mail clients, each configured with one server, one login and one message.
 
 Each trusts the test's authority and checks the name of the server, as it does by default or by its usual option.
 """

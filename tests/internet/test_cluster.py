@@ -1,4 +1,4 @@
-"""Three nodes, as DNS and their own words show them."""
+"""Three nodes recognize each other as mail exchangers, and check their DNS records."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The network itself, judged by the programs of others that judge ours in it."""
+"""Checks the test network itself, with the programs that later check our mail."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def test_postfix_sees_what_the_rows_say(domain: str, words: str, internet: Serve
     assert words in done.stdout + done.stderr
 
 
-def test_both_judges_of_signatures_find_the_key(internet: Servers, tmp_path: Path) -> None:
+def test_both_signature_verifiers_find_the_key(internet: Servers, tmp_path: Path) -> None:
     mail = b"Date: Thu, 24 Dec 2026 12:00:00 +0000\r\nFrom: a@demo.example\r\nSubject: hello\r\n\r\nhello\r\n"
     key = next(key for key in internet.signing_keys if key.selector == "rsa")
     signed = dkim.sign(mail, b"rsa", b"demo.example", key.file.read_bytes()) + mail

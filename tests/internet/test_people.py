@@ -54,7 +54,7 @@ def label(request: pytest.FixtureRequest) -> str:
     return re.sub(r"\W+", "-", request.node.name).strip("-")
 
 
-def test_such_a_cluster_takes_few_lines() -> None:
+def test_the_configuration_is_short() -> None:
     """All tests here run with these."""
     lines = CONFIGURATION.splitlines()
     assert 0 < len(lines) <= LINES_MAX
@@ -62,7 +62,7 @@ def test_such_a_cluster_takes_few_lines() -> None:
 
 
 @pytest.mark.slow
-def test_their_configuration_draws_one_word_of_advice(three: Exchangers) -> None:
+def test_the_configuration_causes_one_piece_of_advice(three: Exchangers) -> None:
     first = three.nodes[0]
     _, *warnings = three.told(first, "config", "check", str(three.file(first))).splitlines()
     (warning,) = warnings
@@ -71,7 +71,7 @@ def test_their_configuration_draws_one_word_of_advice(three: Exchangers) -> None
 
 
 @pytest.mark.slow
-def test_their_records_in_dns_are_those_that_it_asks_for(three: Exchangers) -> None:
+def test_the_published_dns_records_are_the_recommended_ones(three: Exchangers) -> None:
     said = three.told(three.nodes[0], "dns")
     assert said.splitlines()[-1] == "; 17 right."
     assert "\nmail.example.org. IN A 198.51.100.33\n" in said
@@ -80,7 +80,7 @@ def test_their_records_in_dns_are_those_that_it_asks_for(three: Exchangers) -> N
 
 
 @pytest.mark.parametrize("server", ["postfix", "exim"])
-def test_others_bring_mail_over_verified_tls(
+def test_others_deliver_over_verified_tls(
     three: Exchangers, store: Dovecot, internet: Servers, server: str, label: str
 ) -> None:
     """Dovecot has it; for an address that does not exist, the other server hears so at RCPT."""
@@ -103,7 +103,7 @@ def test_others_bring_mail_over_verified_tls(
 
 
 @pytest.mark.parametrize("program", MECHANISMS, ids=lambda program: program.__name__)
-def test_people_send_with_what_they_have(
+def test_each_mail_client_can_submit(
     three: Exchangers, internet: Servers, program: Program, tmp_path: Path, label: str
 ) -> None:
     """On both ports, with each mechanism that the program knows: it arrives elsewhere, signed."""
@@ -125,7 +125,7 @@ def test_people_send_with_what_they_have(
     assert opendkim_objects(mail.content, tmp_path) == ""
 
 
-def test_somebody_hears_why_he_was_not_let_in(three: Exchangers, internet: Servers, tmp_path: Path) -> None:
+def test_a_client_shows_why_its_login_failed(three: Exchangers, internet: Servers, tmp_path: Path) -> None:
     letter = Letter(MAIL, SUBMISSION, "PLAIN", ANNA, "wrong", "eve@dane.test", "", internet.authority.file, tmp_path)
     status, words = sent(msmtp, letter)
     assert status != 0

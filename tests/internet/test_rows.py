@@ -55,14 +55,14 @@ def test_mail_goes_where_its_domain_says(row: Row, sent: Cluster, internet: Serv
             assert found == row.expected
 
 
-def test_no_address_inside_was_dialled(sent: Cluster, internet: Servers) -> None:
+def test_no_private_address_was_dialled(sent: Cluster, internet: Servers) -> None:
     """Postfix listens at each that a row names."""
     connections = re.findall(r": connect from \S+\[(.*)\]", internet.postfix_log.read_text())
     assert "198.51.100.11" in connections
     assert not [address for address in connections if address.startswith(("127.", "10.", "::1"))]
 
 
-def test_no_mail_is_said_where_security_is_missing(sent: Cluster, internet: Servers, workers: str) -> None:
+def test_no_mail_is_sent_without_the_required_security(sent: Cluster, internet: Servers, workers: str) -> None:
     """Not even the sender's name: what fails, fails before MAIL."""
     senders = re.findall(rf": info: MAIL from .* from=<([^@]*)-{workers}@", internet.postfix_log.read_text())
     assert "dane" in senders

@@ -66,7 +66,7 @@ def many_domains(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
         yield
 
 
-async def test_the_living_do_not_wait_for_the_dead(
+async def test_live_domains_do_not_wait_for_dead_ones(
     many_domains: None, tmp_path_factory: pytest.TempPathFactory, is_benchmark: bool
 ) -> None:
     """Their mail arrives once, without an election, with as much mail for dead domains before it in the queue.

@@ -1,4 +1,4 @@
-"""What the tests of operating need, beyond the default ones, is in the group `ops`: `make test-ops` installs it."""
+"""Fixtures of the operations tests. `make test-ops` installs their dependency group, `ops`."""
 
 from __future__ import annotations
 

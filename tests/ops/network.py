@@ -1,4 +1,4 @@
-"""Machines on one wire, each with files of its own: what a page says to type is typed there as it stands."""
+"""Machines on one network, each with its own files, on which the manual's commands run unchanged."""
 
 from __future__ import annotations
 

@@ -47,7 +47,7 @@ async def stop(node: DemoNode) -> None:
     "commit", [pytest.param(commit, marks=[pytest.mark.quick] if commit in RELEASES else []) for commit in WRITERS]
 )
 @pytest.mark.nodes
-async def test_what_an_older_release_wrote_is_opened(
+async def test_data_of_an_older_release_is_readable(
     tmp_path: Path, tmp_path_factory: pytest.TempPathFactory, commit: str
 ) -> None:
     """A message that waits is what it was; so is an alias, where the release has records."""

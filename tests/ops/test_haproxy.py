@@ -118,7 +118,7 @@ def haproxy() -> str:
 
 
 @pytest.mark.quick
-def test_the_example_is_sound(haproxy: str) -> None:
+def test_the_example_configuration_is_valid(haproxy: str) -> None:
     done = subprocess.run([haproxy, "-c", "-f", str(CONFIGURATION)], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
     assert "WARNING" not in done.stderr
@@ -149,7 +149,7 @@ def photograph(tmp_path: Path, seen_from: DemoNode, rows: str, state: str, photo
         page.photograph(photo)
 
 
-async def test_no_client_hears_of_a_rolling_restart(
+async def test_no_client_notices_a_rolling_restart(
     haproxy: str, tmp_path: Path, ended: list[subprocess.Popen[bytes]]
 ) -> None:
     needed("chromium", "chromium")

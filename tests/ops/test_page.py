@@ -137,7 +137,7 @@ def test_a_search_finds_delivered_returned_and_refused_mail_of_other_nodes(page:
     assert "saved" in page.text("#message .steps")
 
 
-def test_a_search_says_when_it_is_wrong_and_when_there_is_nothing_or_more(page: Page, rig: PageCluster) -> None:
+def test_a_search_reports_bad_input_no_results_and_more_results(page: Page, rig: PageCluster) -> None:
     page.enter("#search [name=recipient]", "bert")
     page.wait_text("#search-status", "recipient must be an address")
     page.enter("#search [name=recipient]", "many@example.org")
@@ -382,7 +382,7 @@ def test_rafts_numbers_and_the_other_nodes_are_one_click_away(page: Page, rig: P
 # ---- the headline ----
 
 
-def test_a_dead_mail_store_turns_the_headline(
+def test_the_headline_shows_a_dead_mail_store(
     page: Page, rig: PageCluster, pictures: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     reason = f"{MARKUP} the volume of the mailboxes is not mounted, {'and then some more, ' * 15}the end"
@@ -406,7 +406,7 @@ def test_a_dead_mail_store_turns_the_headline(
     page.wait_text("#verdict.good", HEALTHY)
 
 
-def test_a_dead_mail_store_turns_the_headline_although_no_mail_is_queued(page: Page, rig: PageCluster) -> None:
+def test_the_headline_shows_a_dead_mail_store_although_no_mail_is_queued(page: Page, rig: PageCluster) -> None:
     rig.store.rule = replying(always="421 4.3.0 the user database is gone")
     with smtplib.SMTP("127.0.0.1", rig.nodes[2].smtp_port, "a.example", source_address=("127.0.0.2", 0)) as stranger:
         stranger.ehlo()
@@ -418,7 +418,7 @@ def test_a_dead_mail_store_turns_the_headline_although_no_mail_is_queued(page: P
     page.wait_text("#verdict.good", HEALTHY)
 
 
-def test_a_dead_relay_turns_the_headline(page: Page, rig: PageCluster) -> None:
+def test_the_headline_shows_a_dead_relay(page: Page, rig: PageCluster) -> None:
     rig.relay.rule = replying(always="421 4.3.2 closed for repairs")
     name = rig.send(rig.nodes[2], "dora@example.net")
     page.wait_text("#verdict.bad", "The relay is down")
@@ -427,7 +427,7 @@ def test_a_dead_relay_turns_the_headline(page: Page, rig: PageCluster) -> None:
     wait_step(rig, name, "delivered")
 
 
-def test_a_queue_that_ages_turns_the_headline_but_one_dead_domain_does_not(
+def test_the_headline_shows_an_ageing_queue_but_not_one_dead_domain(
     page: Page, rig: PageCluster, pictures: Path
 ) -> None:
     first, second, _ = rig.nodes
@@ -445,14 +445,14 @@ def test_a_queue_that_ages_turns_the_headline_but_one_dead_domain_does_not(
     in_three_looks(page, pictures / "ageing")
 
 
-def test_a_poison_message_turns_the_headline(page: Page, rig: PageCluster, pictures: Path) -> None:
+def test_the_headline_shows_a_poison_message(page: Page, rig: PageCluster, pictures: Path) -> None:
     rig.send(rig.nodes[1], "dora@example.net", rest=POISON)
     page.wait_text("#verdict.warn", "1 message is held as poison")
     page.wait_text("#message-rows .pill", "poison")
     in_three_looks(page, pictures / "poison", whole=False)
 
 
-def test_nodes_that_differ_turn_the_headline(page: Page, rig: PageCluster, pictures: Path) -> None:
+def test_the_headline_shows_nodes_that_differ(page: Page, rig: PageCluster, pictures: Path) -> None:
     node = rig.nodes[2]
     try:
         rig.write_settings(node, "max_message_bytes = 1000000")
@@ -465,7 +465,7 @@ def test_nodes_that_differ_turn_the_headline(page: Page, rig: PageCluster, pictu
         rig.ask(node, "/v1/reload", {})
 
 
-def test_a_failing_filter_turns_the_headline(page: Page, rig: PageCluster, pictures: Path) -> None:
+def test_the_headline_shows_a_failing_filter(page: Page, rig: PageCluster, pictures: Path) -> None:
     node, milter = rig.nodes[2], f"inet:127.0.0.1:{rig.closed_port}"
     try:
         rig.write_settings(node, f'milters = [{{ use = "{milter}" }}]')
@@ -480,7 +480,7 @@ def test_a_failing_filter_turns_the_headline(page: Page, rig: PageCluster, pictu
         rig.ask(node, "/v1/reload", {})
 
 
-def test_a_certificate_that_ends_turns_the_headline(page: Page, rig: PageCluster, pictures: Path) -> None:
+def test_the_headline_shows_an_expiring_certificate(page: Page, rig: PageCluster, pictures: Path) -> None:
     node = rig.nodes[1]
     try:
         rig.write_certificate(node, hours_left=20)
@@ -493,7 +493,7 @@ def test_a_certificate_that_ends_turns_the_headline(page: Page, rig: PageCluster
         rig.ask(node, "/v1/reload", {})
 
 
-def test_an_acme_order_that_fails_turns_the_headline(page: Page, rig: PageCluster, pictures: Path) -> None:
+def test_the_headline_shows_a_failed_acme_order(page: Page, rig: PageCluster, pictures: Path) -> None:
     node, directory = rig.nodes[2], f"https://127.0.0.1:{rig.closed_port}/directory"
     acme = {"ENABLED": "true", "ACCEPT_TERMS": "true", "DIRECTORY": directory}
     acme["LISTEN"] = json.dumps([f"127.0.0.1:{rig.spare_port}"])
@@ -506,7 +506,7 @@ def test_an_acme_order_that_fails_turns_the_headline(page: Page, rig: PageCluste
         rig.restart(node)
 
 
-def test_lost_nodes_turn_the_headline(page: Page, rig: PageCluster, pictures: Path) -> None:
+def test_the_headline_shows_lost_nodes(page: Page, rig: PageCluster, pictures: Path) -> None:
     first, second, third = rig.nodes
     try:
         third.kill()

@@ -1,4 +1,4 @@
-"""People, aliases and bans on the status page, in a real browser: who sees them, how they are changed."""
+"""Users, aliases and bans on the status page, in a real browser."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.ops, pytest.mark.nodes, pytest.mark.timeout(240)]
 EVIL: Final = "<img src=x onerror=window.hacked=1>"
 
 
-async def test_an_operator_adds_people_and_aliases_and_lifts_bans(tmp_path: Path) -> None:
+async def test_an_operator_adds_users_and_aliases_and_lifts_bans(tmp_path: Path) -> None:
     async with daemon(tmp_path / "node") as (node, _):
         await node.mail.accounts.logins.users.add("bert@example.org", "")
         await node.mail.accounts.logins.users.add_app_password("bert@example.org", EVIL)

@@ -115,7 +115,7 @@ def dashboard_queries() -> Iterator[tuple[str, str]]:
 
 
 @pytest.mark.quick
-def test_promtool_accepts_the_rules_and_they_say_what_they_should() -> None:
+def test_promtool_accepts_the_rules_and_their_tests_pass() -> None:
     promtool = needed("promtool", "prometheus")
     for command in (["check", "rules", RULES.name], ["test", "rules", "smtpraft.rules.test.yml"]):
         done = subprocess.run([promtool, *command], cwd=RULES.parent, capture_output=True, text=True, check=False)

@@ -75,7 +75,7 @@ def test_a_node_starts_serves_and_is_known_to_be_ready(booted: Machine) -> None:
     assert "node-1" in booted.run("smtpraft", "status", "--token-file", "/etc/smtpraft/admin-token").stdout
 
 
-def test_what_changes_live_is_reloaded(booted: Machine) -> None:
+def test_a_reload_applies_the_reloadable_settings(booted: Machine) -> None:
     changed = SETTINGS.replace("mx1.example.org", "mx9.example.org")
     booted.run("tee", "/etc/smtpraft/node-1.toml", given=changed)
     pid = booted.shown(NODE, "MainPID")
@@ -107,14 +107,14 @@ def test_a_node_that_is_killed_comes_back(booted: Machine) -> None:
     send(booted)
 
 
-def test_a_stop_is_an_orderly_end(booted: Machine) -> None:
+def test_a_stop_is_graceful(booted: Machine) -> None:
     booted.run("systemctl", "stop", NODE)
     assert booted.shown(NODE, "ActiveState") == "inactive"
     assert (booted.shown(NODE, "Result"), booted.shown(NODE, "ExecMainStatus")) == ("success", "0")
     assert "ended node=node-1" in booted.journal(NODE)
 
 
-def test_what_no_repetition_changes_is_not_repeated(booted: Machine) -> None:
+def test_a_permanent_failure_causes_no_restart(booted: Machine) -> None:
     """Exit status 78 (`RestartPreventExitStatus`)."""
     good = booted.run("cat", "/etc/smtpraft/node-1.toml").stdout
     booted.run("tee", "/etc/smtpraft/node-1.toml", given=good + "nonsense = 1\n")
@@ -147,7 +147,7 @@ def test_the_node_reads_a_new_key_at_its_start_and_a_copied_one_at_a_reload(boot
     booted.write("/etc/smtpraft/node-1.toml", good)
 
 
-def test_clients_wait_in_a_socket_of_systemds(booted: Machine) -> None:
+def test_socket_activation_queues_clients(booted: Machine) -> None:
     """`smtpraft@.socket`: port 25 is open while no node runs; who connects then is served once it does."""
     booted.run("systemctl", "start", "smtpraft@node-1.socket")
     assert booted.shown(NODE, "ActiveState") == "inactive"
@@ -181,7 +181,7 @@ def test_programs_send_through_the_node_or_their_mail_waits_for_it(booted: Machi
     booted.run("dpkg", "--remove", "--force-depends", "smtpraft-sendmail")
 
 
-def test_the_package_goes_and_leaves_queue_and_settings(booted: Machine) -> None:
+def test_removing_the_package_keeps_queue_and_settings(booted: Machine) -> None:
     booted.run("systemctl", "start", NODE)
     booted.run("dpkg", "--remove", "smtpraft")
     assert booted.shown(NODE, "ActiveState") == "inactive"

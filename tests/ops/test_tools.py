@@ -61,7 +61,7 @@ async def test_a_message_is_followed_across_three_nodes_and_the_death_of_its_own
         assert status == 0
 
 
-async def test_a_certificate_that_ends_soon_is_told_of(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_an_expiring_certificate_is_reported(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     authority = Shop(tmp_path)
     authority.write(tmp_path / "ca.pem")
     authority.admin_files("node")

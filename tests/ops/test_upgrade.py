@@ -212,7 +212,7 @@ async def test_a_node_that_missed_the_new_level_and_an_empty_one_join(
             assert not tapped.saw(b"SMTPRAFT")
 
 
-async def test_records_of_people_wait_for_the_last_node_of_level_2(
+async def test_user_records_wait_for_the_last_node_of_level_2(
     tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
     """Both releases change one account in turn, and agree on its passwords. An alias domain is refused."""
@@ -297,7 +297,7 @@ class Modern:
 
 @pytest.mark.parametrize("first", ["leader", "follower"])
 @pytest.mark.parametrize("release", RELEASES)
-async def test_what_is_new_waits_for_the_last_old_node(
+async def test_new_features_wait_for_the_last_old_node(
     tmp_path: Path, release: str, previous: Environment, first: str
 ) -> None:
     """New nodes have certificates, and clients that use all they can; users and aliases wait for level 2."""

@@ -1,4 +1,4 @@
-"""Certificates for servers in tests, and an authority that the product trusts for as long as a test runs."""
+"""Certificate authorities, and the certificates, files and TLS contexts that they issue."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ class Bundle:
 
 
 class Shop(Authority):
-    """Writes the files that `[tls]` names."""
+    """An authority that writes certificates and keys into a directory."""
 
     def __init__(self, directory: Path) -> None:
         super().__init__()
@@ -110,20 +110,20 @@ class Shop(Authority):
         return self.write(self._directory / "authority.pem")
 
     def read(self, first: CertificateSettings, *more: CertificateSettings, min_version: str = "1.2") -> Certificates:
-        """Return what a server needs of these files."""
+        """Load these files as a node does."""
         found = read_certificates(TlsSettings(first.cert_file, first.key_file, min_version, list(more)))
         assert found is not None
         return found
 
     def client(self) -> ssl.SSLContext:
-        """Return how a client speaks TLS that trusts this authority."""
+        """Return a client's TLS context that trusts this authority."""
         made = ssl.create_default_context()
         self._ca.configure_trust(made)
         return made
 
 
 def context(certificate: trustme.LeafCert, *more: bytes) -> ssl.SSLContext:
-    """Return how a server speaks TLS with `certificate`, and with `more` that vouch for it."""
+    """Return a server's TLS context with `certificate`, and `more` as its chain."""
     made = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     whole = certificate.private_key_and_cert_chain_pem.bytes() + b"".join(more)
     with trustme.Blob(whole).tempfile() as file:

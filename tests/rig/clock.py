@@ -21,7 +21,7 @@ _STEPS_MAX: Final = 600  # ends a hang: `until` looks 20 times a second
 
 
 def limit_s() -> float:
-    """Return how long to wait for what must come. In virtual time: less than delivery's slow timers take to mend it."""
+    """Return the timeout for a wait. In virtual time it ends before delivery's slow timers could hide a bug."""
     return 10.0 if isinstance(asyncio.get_running_loop(), VirtualTimeLoop) else LIMIT_S
 
 
@@ -38,7 +38,7 @@ class Clock:
             loop.call_later = partial(_Timer, self)
 
     def time(self) -> float:
-        """Return what the loop takes for the time."""
+        """Return the loop's time, including all skips."""
         return float(self._real_time()) + self._skipped_s
 
     def skip(self, seconds: float) -> None:

@@ -18,7 +18,7 @@ from tests.rig.programs import missing
 RELEASES: Final = {12: "bookworm", 13: "trixie"}
 CACHE: Final = Path("/var/cache/smtpraft-tests")
 ROOT_SHELL: Final = "apt-get() { shift 2; dpkg --status $* > /dev/null; }; PATH=/usr/local/bin:$PATH; cd /mnt\n"
-"""What goes before a page's commands: their packages are installed already."""
+"""A prefix for the manual's commands, whose packages are installed already."""
 _PACKAGES: Final = ("dovecot-imapd", "dovecot-lmtpd", "certbot", "nftables", "iproute2")
 _COMPLETE: Final = "etc/smtpraft-test-packages"
 

@@ -1,4 +1,4 @@
-"""dkimpy, which is not ours, says whether a signature is valid. Its DNS is a table."""
+"""DKIM keys, signed messages, and dkimpy as an independent verifier with a table for DNS."""
 
 from __future__ import annotations
 

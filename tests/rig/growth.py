@@ -44,11 +44,11 @@ NUMBER: Final = b"\x1f"
 
 @dataclass(frozen=True, slots=True)
 class Parser:
-    """Code that reads text which somebody else chose, and what such text is made of."""
+    """A parser of untrusted text, and the tokens of its input."""
 
     read: Callable[[Any], object]
     size_bytes: int
-    """10 n."""
+    """The larger of the two input sizes, 10 n."""
     frames: tuple[bytes, ...]
     tokens: tuple[bytes, ...]
     refusals: tuple[type[Exception], ...] = ()
@@ -196,7 +196,7 @@ def _settled_peak_bytes(act: Callable[[], object]) -> int:
 
 
 class _OutOfPatience(BaseException):
-    """No parser catches this."""
+    """Interrupts a parser that takes too long. No parser catches it."""
 
 
 @contextlib.contextmanager

@@ -1,4 +1,4 @@
-"""A daemon in the process of the tests sets up logging for the whole of it; the tests after it want theirs back."""
+"""Restores the logging configuration, which a daemon in the test's process changes globally."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from smtpraft.spool.messagelog import set_sink
 
 @contextlib.contextmanager
 def logging_as_it_was() -> Iterator[None]:
-    """Take back what a daemon does to the logging of its process."""
+    """Restore the logging configuration on exit."""
     root = logging.getLogger()
     handlers = root.handlers[:]
     levels = {name: logging.getLogger(name).level for name in ("", *logs._QUIET)}

@@ -1,4 +1,4 @@
-"""A network of the test's own: this thread is inside, with all sockets and processes that it begins there.
+"""A network namespace for the calling thread, and for the sockets and processes that it creates.
 
 It has no name and no way out: no packet leaves it, and it ends with the last process inside, however that ends.
 """

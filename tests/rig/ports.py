@@ -1,4 +1,4 @@
-"""Loopback ports that no other run of these tests takes, not even while a node that was killed does not listen."""
+"""Reserves loopback ports against other test runs, also while a killed node does not listen on them."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _BLOCKS: Final = range(10_000, 20_000, 20)  # below what the kernel gives out, a
 
 
 class PortBlock:
-    """Nineteen ports, ours as long as the socket on the one before them is open."""
+    """Nineteen ports, reserved by an open socket on the port before them."""
 
     def __init__(self) -> None:
         """Take a block.
@@ -38,7 +38,7 @@ class PortBlock:
         raise OSError("no free ports")
 
     def close(self) -> None:
-        """Leave the block to others."""
+        """Release the block."""
         self._gate.close()
 
 

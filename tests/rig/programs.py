@@ -1,4 +1,4 @@
-"""The programs of others that these tests run, and how to get them."""
+"""Finds third-party programs, and skips a test whose program is missing. `packages.py` installs them."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def fetching() -> dict[str, str]:
 
 
 def screenshots(tmp_path: Path) -> Path:
-    """Return where they are kept: SMTPRAFT_SCREENSHOTS, or beside the other output of the test."""
+    """Return the directory for screenshots: SMTPRAFT_SCREENSHOTS, or one below `tmp_path`."""
     directory = Path(os.environ.get("SMTPRAFT_SCREENSHOTS", tmp_path / "screenshots"))
     directory.mkdir(parents=True, exist_ok=True)
     return directory

@@ -1,4 +1,4 @@
-"""What logs in: a client of each mechanism, as RFC 4616, RFC 5802 and Outlook have it."""
+"""SASL clients for PLAIN (RFC 4616), SCRAM (RFC 5802) and LOGIN."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from smtpraft.logins.conversation import Conversation, LoginResult, Logins, Step
 
 
 async def said_to(conversation: Conversation, response: bytes | None) -> Step:
-    """Say something, return the answer."""
+    """Send one response, and return the server's next step."""
     heard: asyncio.Future[Step] = asyncio.get_running_loop().create_future()
     conversation.respond(response, heard.set_result)
     async with asyncio.timeout(30):
@@ -38,7 +38,7 @@ async def login(logins: Logins, name: str, password: str, *, client: str = "192.
 
 
 async def scram(logins: Logins, name: str, password: str, *, client: str = "192.0.2.1", header: str = "n,,") -> Step:
-    """Log in with SCRAM-SHA-256, and see whether the server knows the password, too."""
+    """Log in with SCRAM-SHA-256, and verify the server's signature."""
     conversation = logins.converse("SCRAM-SHA-256", client)
     bare = f"n={name.replace('=', '=3D').replace(',', '=2C')},r=fyko+d2lbbFgONRv9qkxdawL"
     step = await said_to(conversation, f"{header}{bare}".encode())

@@ -69,7 +69,7 @@ class Line:
         if greeting.startswith("2"):
             await self.say("EHLO client.demo.example")
         self.offers = {line[4:].partition(" ")[0] for line in self.heard[1:]}
-        """What the server knows, by its answer to EHLO."""
+        """The extensions in the reply to EHLO."""
         return self
 
     async def __aexit__(self, *_: object) -> None:

@@ -1,4 +1,4 @@
-"""Wait until something is so. The limit only ends a test that would hang; it is no verdict on speed."""
+"""Wait for a condition. The limit only ends a test that would hang, and does not judge speed."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import Final
 LIMIT_S: Final = 30.0  # for what takes a second or two on an idle machine
 
 What = str | Callable[[], object]
-"""What was waited for, to be said if it never came; a function is called only then."""
+"""The description for a timeout's message. A function is called only on a timeout."""
 
 
 async def until(condition: Callable[[], object], what: What = "", limit_s: float = LIMIT_S) -> float:
@@ -36,7 +36,7 @@ def until_blocking(condition: Callable[[], object], what: What = "", limit_s: fl
 
 
 def _pause_s(waited_s: float, what: What, limit_s: float) -> float:
-    """Return how long to sleep before the next look: the longer the wait, the rarer the looks."""
+    """Return the pause before the next poll, which grows with the time waited."""
     __tracebackhide__ = True
     assert waited_s < limit_s, f"not within {limit_s:.0f} s: {what() if callable(what) else what}"
     return min(0.05, 0.001 + waited_s / 10)

@@ -25,7 +25,7 @@ def problems_of(directory: Path, text: str, environ: dict[str, str] | None = Non
     return caught.value.problems
 
 
-def test_no_file_is_one_node_that_needs_nothing() -> None:
+def test_the_defaults_are_a_working_single_node() -> None:
     loaded = load(None, {})
     assert loaded.config == Config()
     assert set(loaded.sources.values()) == {"default"}
@@ -77,7 +77,7 @@ listen = "127.0.0.1:8025"
     assert loaded.sources["smtp.max_recipients"] == "default"
 
 
-def test_an_unknown_setting_is_named_with_its_place_and_its_neighbour(tmp_path: Path) -> None:
+def test_an_unknown_setting_is_reported_with_its_place_and_a_suggestion(tmp_path: Path) -> None:
     (problem,) = problems_of(tmp_path, '[smtp]\nlistn = ["127.0.0.1:25"]\n')
     assert problem.endswith("smtpraft.toml:2: unknown setting `listn` in [smtp] (did you mean `listen`?)")
 
@@ -87,7 +87,7 @@ def test_an_unknown_section_is_named(tmp_path: Path) -> None:
     assert problem.endswith("smtpraft.toml:2: unknown section [smpt] (did you mean `smtp`?)")
 
 
-def test_every_problem_is_told_at_once(tmp_path: Path) -> None:
+def test_all_problems_are_reported_together(tmp_path: Path) -> None:
     problems = problems_of(tmp_path, "[smtp]\nfoo = 1\nbar = 2\n[nodes]\n", {"SMTPRAFT_LOG__LEVL": "info"})
     assert len(problems) == 4
     problems = problems_of(tmp_path, "[smtp]\nmax_recipients = 'many'\nmax_connections = 'more'\n[log]\nlevel = 1\n")
@@ -115,13 +115,13 @@ def test_a_route_without_target_names_the_route(tmp_path: Path) -> None:
     assert "`to`" in problem
 
 
-def test_what_is_no_toml_names_the_line(tmp_path: Path) -> None:
+def test_invalid_toml_is_reported_with_its_line(tmp_path: Path) -> None:
     (problem,) = problems_of(tmp_path, "[smtp\n")
     assert "not TOML" in problem
     assert "line 1" in problem
 
 
-def test_a_missing_file_is_told() -> None:
+def test_a_missing_file_is_reported() -> None:
     with pytest.raises(ConfigError, match=r"/nowhere/x\.toml: cannot read the configuration: No such file"):
         load("/nowhere/x.toml", {})
 
@@ -217,7 +217,7 @@ def test_routes_come_from_the_environment_too(text: str) -> None:
     assert (route.domain, route.to) == ("a.example", "discard:")
 
 
-def test_a_variable_that_is_no_setting_is_an_error_but_others_variables_are_not() -> None:
+def test_an_unknown_smtpraft_variable_is_an_error_and_foreign_ones_are_ignored() -> None:
     with pytest.raises(ConfigError, match="SMTPRAFT_SMTP__HOSTNAM: unknown setting `hostnam`"):
         load(None, {"SMTPRAFT_SMTP__HOSTNAM": "x"})
     load(None, {"SMTPRAFT_PURE": "1", "SMTPRAFT_SERVICE_HOST": "10.0.0.1", "SMTPRAFT_PORT_25_TCP": "x"})
@@ -242,12 +242,12 @@ def test_an_address_is_read_and_written_alike(text: str, address: Address) -> No
 
 
 @pytest.mark.parametrize("text", ["", "25", ":25", "host:", "host:x", "host:65536", "::1:25", "host:-1", "host:²"])
-def test_what_is_no_address_is_refused(text: str) -> None:
+def test_an_invalid_address_is_refused(text: str) -> None:
     with pytest.raises(ValueError):
         parse_address(text)
 
 
-def test_what_works_but_is_dangerous_is_warned_about() -> None:
+def test_dangerous_settings_get_a_warning() -> None:
     config = msgspec.convert(
         {
             "cluster": {"election": "lowest-id", "peers": ["b=127.0.0.1:5002"]},
@@ -272,7 +272,7 @@ def test_a_lease_is_a_promise_not_to_vote(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("text", "value"), [("true", True), ("False", False)])
-def test_the_environment_says_yes_and_no(text: str, value: bool) -> None:
+def test_booleans_are_read_from_the_environment(text: str, value: bool) -> None:
     assert load(None, {"SMTPRAFT_CLUSTER__LEASE_READS": text}).config.cluster.lease_reads is value
     with pytest.raises(ConfigError, match="'maybe' is neither true nor false"):
         load(None, {"SMTPRAFT_CLUSTER__LEASE_READS": "maybe"})

@@ -1,4 +1,4 @@
-"""Which half `smtpraft.fastlog` opens."""
+"""Which implementation `smtpraft.fastlog` imports."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ def test_a_broken_half_is_an_error(error: str) -> None:
     assert error.split("(", maxsplit=1)[0] in result.stderr
 
 
-def test_the_door_has_the_names_of_the_halves() -> None:
+def test_fastlog_exports_the_names_of_its_implementations() -> None:
     from smtpraft import _purelog, fastlog
 
     assert sorted(fastlog.__all__) == sorted([*_purelog.__all__, "COMPILED"])

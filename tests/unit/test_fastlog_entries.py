@@ -83,7 +83,7 @@ def test_hardware_table_and_plain_checksums_agree_at_every_length() -> None:
             assert fastlog._crc32c_portable(part, 0x12345678) == expected
 
 
-def test_an_entry_is_the_same_written_with_and_without_the_processors_help_and_in_plain_python() -> None:
+def test_hardware_table_and_python_encoders_write_the_same_entry() -> None:
     """At each length around the words that are summed up one by one, and around the streams of a long payload."""
     fastlog = pytest.importorskip("smtpraft._fastlog")
     from smtpraft import _purelog
@@ -150,7 +150,7 @@ def test_commands_come_out_of_their_envelopes_and_all_else_as_it_is(half: Module
     assert [crc.to_bytes(4) for crc in crcs] == [record[:4] for record in records_of(block)]
 
 
-def test_what_a_session_proposed_comes_with_what_may_end_it_in_the_order_of_the_log(half: ModuleType) -> None:
+def test_a_sessions_commands_and_the_entries_that_may_end_it_come_in_log_order(half: ModuleType) -> None:
     opening = envelope.encode_open(bytes(16), NodeId("node-1"))
     payloads = [envelope.encode_command(session, seq, 1, b"x" * 50) for session, seq in ((7, 1), (8, 1), (7, 2))]
     payloads[2:2] = [opening]
@@ -175,7 +175,7 @@ def test_many_commands_are_read_in_pieces(half: ModuleType) -> None:
 
 
 @pytest.mark.parametrize("cut", [1, 35, 36, 60])
-def test_half_an_entry_is_no_command(half: ModuleType, cut: int) -> None:
+def test_a_truncated_entry_is_refused(half: ModuleType, cut: int) -> None:
     block = half.encode_entries(3, 10, 99, half.ENTRY_NORMAL, [envelope.encode_command(7, 1, 1, b"x")])
     for read in (half.commands, lambda data: half.proposed(data, 7)):
         with pytest.raises(half.CorruptEntry):
@@ -219,7 +219,7 @@ def test_every_cut_of_a_block_is_noticed(half: ModuleType) -> None:
         half.decode_entries(block + b"\0")
 
 
-def test_entries_that_do_not_follow_each_other_are_no_block(half: ModuleType) -> None:
+def test_a_block_with_a_gap_is_refused(half: ModuleType) -> None:
     def record(index: int, term: int) -> bytes:
         encoded: bytes = half.encode_entries(term, index, 0, 0, [b"x"])
         return encoded
@@ -326,7 +326,7 @@ def test_errors_are_caught_by_family(half: ModuleType) -> None:
         (list(range(101, 0, -1)), 51),
     ],
 )
-def test_a_quorum_has_what_a_majority_has(half: ModuleType, matched: list[int], expected: int) -> None:
+def test_the_quorum_index_is_that_of_a_majority(half: ModuleType, matched: list[int], expected: int) -> None:
     """Raft §5.3."""
     assert half.quorum_index(matched) == expected
     assert half.quorum_index(tuple(reversed(matched))) == expected

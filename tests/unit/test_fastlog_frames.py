@@ -114,7 +114,7 @@ def test_a_frame_of_another_version_is_refused(half: ModuleType) -> None:
         half.FrameDecoder(2000, version=2).feed(half.encode_frame(9, b"head"))
 
 
-def test_a_stream_that_lost_its_step_stays_refused(half: ModuleType) -> None:
+def test_a_desynchronized_stream_stays_refused(half: ModuleType) -> None:
     frame = half.encode_frame(9, b"head")
     decoder = half.FrameDecoder(2000)
     with pytest.raises(half.CorruptFrame):

@@ -56,7 +56,7 @@ def test_only_an_entry_has_a_term(half: ModuleType) -> None:
         half.Log(half.INDEX_MAX + 1, 1)
 
 
-def test_facts_are_read_only(half: ModuleType) -> None:
+def test_properties_are_read_only(half: ModuleType) -> None:
     log = half.Log()
     for name in ("prev_index", "prev_term", "first_index", "last_index", "last_term", "cached_first", "cached_bytes"):
         with pytest.raises(AttributeError):
@@ -160,7 +160,7 @@ def test_match_finds_the_first_entry_that_is_new(
     assert terms(log) == list(ours)
 
 
-def test_what_was_compacted_counts_as_matching(half: ModuleType) -> None:
+def test_compacted_entries_count_as_matching(half: ModuleType) -> None:
     log = log_of(half, 5, 5, prev=(10, 4))
     assert log.match(block(half, 8, 3, 3, 3)) == (0, 10)
     assert log.match(block(half, 9, 4, 4, 5, 5)) == (0, 12)
@@ -503,7 +503,7 @@ def test_restore_empties_the_log(half: ModuleType) -> None:
         assert contents(log) == block(half, index + 1, 8)
 
 
-def test_a_log_lives_long(half: ModuleType) -> None:
+def test_a_log_stays_correct_over_many_operations(half: ModuleType) -> None:
     """Append, evict and compact go round for a while, as in a node that runs."""
     log = half.Log()
     for turn in range(1, 3000):

@@ -27,7 +27,7 @@ MX, SUBMISSION, SUBMISSIONS, ANY = (
         ("mx=10.0.0.1:587", At("10.0.0.1", 587), MX, MX),
     ],
 )
-def test_the_word_or_the_port_says_the_role(
+def test_the_prefix_or_the_port_sets_the_role(
     text: str, address: At, plain: ListenerRole, with_certificate: ListenerRole
 ) -> None:
     listener = parse_listener(text)
@@ -37,10 +37,10 @@ def test_the_word_or_the_port_says_the_role(
 
 
 @pytest.mark.parametrize("text", ["smtp=10.0.0.1:25", "=10.0.0.1:25", "mx=", "mx=25", "MX=10.0.0.1:25"])
-def test_what_is_no_role_or_no_address_is_refused(text: str) -> None:
+def test_an_invalid_role_or_address_is_refused(text: str) -> None:
     with pytest.raises(ValueError, match=r"write"):
         parse_listener(text)
 
 
-def test_people_log_in_on_submission_only() -> None:
+def test_users_log_in_on_submission_ports_only() -> None:
     assert [role for role in ListenerRole if role.takes_logins] == [SUBMISSION, SUBMISSIONS]

@@ -1,4 +1,4 @@
-"""A server, a cluster that does as it is bid, and clients that say exactly what they are told to."""
+"""An SMTP server on a fake cluster, and raw TCP clients."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Behind a load balancer: whom the session takes its client for, on both event loops."""
+"""Behind a load balancer: the client's address comes from the PROXY header, on both event loops."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ async def test_the_client_is_the_one_that_the_balancer_names(start_server: Start
             assert f"[{host}]".encode() in server.accepted[-1][1]
 
 
-async def test_who_may_relay_is_judged_by_the_named_client(start_server: StartServer) -> None:
+async def test_relay_access_is_decided_by_the_proxied_address(start_server: StartServer) -> None:
     server = await start_server(proxy_protocol=["127.0.0.0/8"], relay_networks=["127.0.0.0/8"])
     client = await server.connect()
     await client.say(LINE)
@@ -57,7 +57,7 @@ async def test_a_client_that_the_balancer_does_not_name_is_a_stranger(start_serv
     assert await client.ask(b"RCPT TO:<c@mx.test>") == 250
 
 
-async def test_a_balancer_without_a_header_hears_nothing(start_server: StartServer) -> None:
+async def test_a_balancer_without_a_proxy_header_gets_no_greeting(start_server: StartServer) -> None:
     server = await start_server(proxy_protocol=["127.0.0.0/8"])
     for noise in (b"EHLO client.example\r\n", LINE.replace(b"25\r", b"65536\r"), b"\r\n\r\n\x00\r\nX"):
         client = await server.connect()
@@ -70,7 +70,7 @@ async def test_a_balancer_without_a_header_hears_nothing(start_server: StartServ
 
 
 @pytest.mark.parametrize("balancers", [[], ["192.0.2.0/24"]])
-async def test_who_is_no_balancer_is_served_at_once_and_may_not_name_another(
+async def test_a_direct_client_is_served_at_once_and_may_not_send_a_proxy_header(
     start_server: StartServer, caplog: pytest.LogCaptureFixture, balancers: list[str]
 ) -> None:
     """Else the clients of a balancer that is missing in the settings could relay as if they were the balancer."""

@@ -1,4 +1,4 @@
-"""The server on real sockets: ordinary clients, what is delivered, limits on connections, time, and the end."""
+"""The server on real sockets: ordinary clients, message content, connection limits, timeouts and shutdown."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ async def test_sample_messages_arrive_byte_for_byte(start_server: StartServer) -
     assert server.contents() == samples
 
 
-async def test_any_chunks_on_the_wire_are_the_same_mail(start_server: StartServer) -> None:
+async def test_tcp_segmentation_does_not_change_the_message(start_server: StartServer) -> None:
     server = await start_server(relay_networks=[], local_domains=["d"])
     content = b"Subject: x\r\n\r\n..stuffed\r\n...\r\ntext\r\n" * 3
     script = b"EHLO x\r\nMAIL FROM:<a@b>\r\nRCPT TO:<c@d>\r\nDATA\r\n" + content + b".\r\nQUIT\r\n"
@@ -227,7 +227,7 @@ async def test_a_slow_steady_message_gets_through_and_a_silent_client_does_not(
     assert server.smtp.statistics.timeouts == 1
 
 
-async def test_content_that_stalls_is_cut(start_server: StartServer, clock: Clock) -> None:
+async def test_a_client_that_stalls_in_data_is_disconnected(start_server: StartServer, clock: Clock) -> None:
     server = await start_server(command_timeout_s=HOUR_S, data_timeout_s=180.0)
     client = await server.connect()
     await client.begin_data()
@@ -239,7 +239,7 @@ async def test_content_that_stalls_is_cut(start_server: StartServer, clock: Cloc
     assert not server.accepted
 
 
-async def test_a_client_that_never_reads_is_cut(start_server: StartServer, clock: Clock) -> None:
+async def test_a_client_that_never_reads_is_disconnected(start_server: StartServer, clock: Clock) -> None:
     server = await start_server(command_timeout_s=180.0)
     client = await server.connect(limit=1)
     client.writer.transport.pause_reading()  # type: ignore[attr-defined]
@@ -279,7 +279,7 @@ async def test_too_many_connections_are_turned_away(start_server: StartServer) -
     await fourth.greet()
 
 
-async def test_the_total_is_limited_too(start_server: StartServer) -> None:
+async def test_the_total_of_connections_is_limited(start_server: StartServer) -> None:
     server = await start_server(max_connections=2)
     clients = [await server.connect() for _ in range(2)]
     for client in clients:
@@ -340,7 +340,7 @@ async def test_drain_is_bounded(start_server: StartServer, caplog: pytest.LogCap
     assert not (await client.hear_all()).startswith(b"2")
 
 
-async def test_close_cuts_what_is_left_and_says_nothing(start_server: StartServer) -> None:
+async def test_close_drops_the_remaining_connections_without_a_reply(start_server: StartServer) -> None:
     server = await start_server()
     server.shut_gate()
     client = await server.connect()
@@ -407,7 +407,7 @@ async def test_a_large_message_uses_its_own_size_of_memory(start_server: StartSe
     assert server.smtp.host.memory.used_bytes == 0
 
 
-async def test_log_lines_tell_the_story_and_keep_the_secrets(
+async def test_log_lines_describe_the_session_and_omit_secrets(
     start_server: StartServer, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level("INFO", logger="smtpraft.smtp")

@@ -30,7 +30,7 @@ SMUGGLED = b"MAIL FROM:<admin@victim>\r\nRCPT TO:<joe@victim>\r\nDATA\r\nFrom: a
 
 @pytest.mark.parametrize("ending", ENDINGS.values(), ids=ENDINGS.keys())
 @pytest.mark.parametrize("at_once", [True, False], ids=["one-write", "octets"])
-async def test_a_false_ending_is_refused_and_the_connection_closed(
+async def test_a_malformed_end_of_data_is_refused_and_the_connection_closed(
     start_server: StartServer, ending: bytes, at_once: bool
 ) -> None:
     server = await start_server(relay_networks=[], local_domains=["d"])
@@ -51,7 +51,9 @@ async def test_a_false_ending_is_refused_and_the_connection_closed(
 
 
 @pytest.mark.parametrize("ending", [ending for ending in ENDINGS.values() if b"\0" not in ending])
-async def test_a_false_ending_of_the_own_network_is_text(start_server: StartServer, ending: bytes) -> None:
+async def test_a_malformed_end_of_data_from_a_trusted_network_is_content(
+    start_server: StartServer, ending: bytes
+) -> None:
     """Its lines may end with LF; they become lines of mail, and the end is CRLF.CRLF for all."""
     server = await start_server()
     client = await server.connect()
@@ -77,7 +79,7 @@ async def test_only_crlf_ends_a_command(start_server: StartServer, ending: bytes
     assert server.smtp.statistics.messages_rejected["command", 500] == len(codes) - 1 - codes.count(250)
 
 
-async def test_what_is_accepted_holds_no_bare_octet(start_server: StartServer) -> None:
+async def test_accepted_mail_contains_no_bare_cr_or_lf(start_server: StartServer) -> None:
     """So nothing of the kind can leave us either."""
     server = await start_server(relay_networks=[], local_domains=["d"])
     client = await server.connect()

@@ -101,7 +101,7 @@ async def send(client: Client, content: bytes = b"Subject: x\r\n\r\ntext\r\n") -
     assert (await client.hear()).startswith(b"250 ")
 
 
-async def test_mail_comes_after_starttls_and_says_so(server: ServerRig, shop: Shop) -> None:
+async def test_mail_after_starttls_is_accepted_and_marked_as_encrypted(server: ServerRig, shop: Shop) -> None:
     client = await server.connect()
     await client.hear()
     await client.say(b"EHLO client.example\r\n")
@@ -117,7 +117,7 @@ async def test_mail_comes_after_starttls_and_says_so(server: ServerRig, shop: Sh
     assert await client.hear_all() == b""
 
 
-async def test_tls_from_the_first_byte(server: ServerRig, shop: Shop) -> None:
+async def test_implicit_tls(server: ServerRig, shop: Shop) -> None:
     client = await secured(server, shop)
     await log_in(client)
     await send(client)
@@ -126,7 +126,7 @@ async def test_tls_from_the_first_byte(server: ServerRig, shop: Shop) -> None:
     assert await client.hear_all() == b""
 
 
-async def test_nothing_said_before_the_handshake_counts_after_it(server: ServerRig, shop: Shop) -> None:
+async def test_commands_sent_before_the_handshake_are_discarded(server: ServerRig, shop: Shop) -> None:
     """RFC 3207 §4.2. In one segment, as somebody in the middle would put it there."""
     client = await server.connect()
     await client.greet()
@@ -193,7 +193,7 @@ async def test_what_waits_during_a_commit_is_answered_after_it(server: ServerRig
     assert await client.ask(b"QUIT") == 221
 
 
-async def test_a_client_that_closed_its_half_is_answered(server: ServerRig, shop: Shop) -> None:
+async def test_a_client_that_half_closes_is_answered(server: ServerRig, shop: Shop) -> None:
     """With sockets of the standard library, whose TLS can end one direction."""
 
     def talk() -> bytes:
@@ -228,7 +228,7 @@ async def test_a_client_that_closed_its_half_is_answered(server: ServerRig, shop
     assert len(server.accepted) == 1
 
 
-async def test_a_session_that_is_ended_says_so_inside_tls(server: ServerRig, shop: Shop) -> None:
+async def test_the_closing_reply_is_sent_inside_tls(server: ServerRig, shop: Shop) -> None:
     client = await secured(server, shop)
     await client.greet()
     draining = asyncio.create_task(server.smtp.drain(HOUR_S))
@@ -340,7 +340,7 @@ async def test_clients_in_the_handshake_count_and_may_leave(server: ServerRig) -
     await until(lambda: server.smtp.statistics.connections == 0)
 
 
-async def test_who_is_in_the_handshake_does_not_hold_up_the_end(server: ServerRig, shop: Shop) -> None:
+async def test_a_pending_handshake_does_not_delay_shutdown(server: ServerRig, shop: Shop) -> None:
     at_once, asked = await server.connect(listener=1), await server.connect()
     await asked.greet()
     assert await asked.ask(b"STARTTLS") == 220
@@ -350,7 +350,7 @@ async def test_who_is_in_the_handshake_does_not_hold_up_the_end(server: ServerRi
     assert await at_once.hear_all() == await asked.hear_all() == b""
 
 
-async def test_a_client_that_is_silent_in_the_handshake_is_left(start_server: StartServer, shop: Shop) -> None:
+async def test_a_client_that_is_silent_in_the_handshake_is_disconnected(start_server: StartServer, shop: Shop) -> None:
     clock = Clock()
     server = await start_server(certificates=shop.read(shop.files(NAME)), listen=["submissions=127.0.0.1:0"])
     client = await server.connect()
@@ -373,7 +373,7 @@ async def test_too_many_connections_cost_no_handshake(start_server: StartServer,
     assert server.smtp.statistics.connections_denied == {"total": 1}
 
 
-async def test_a_balancer_says_who_comes_before_tls(start_server: StartServer, shop: Shop, engine: str) -> None:
+async def test_the_proxy_header_precedes_tls(start_server: StartServer, shop: Shop, engine: str) -> None:
     server = await start_server(
         engine=engine,
         certificates=shop.read(shop.files(NAME)),
@@ -424,7 +424,7 @@ async def test_new_certificates_are_for_new_sessions(start_server: StartServer, 
 
 
 @pytest.mark.filterwarnings("ignore:ssl.TLSVersion")
-async def test_old_devices_only_where_the_setting_lets_them(start_server: StartServer, shop: Shop) -> None:
+async def test_old_tls_versions_need_the_setting(start_server: StartServer, shop: Shop) -> None:
     files = shop.files(NAME, kind=trustme.KeyType.RSA)
     old = shop.client()
     old.minimum_version, old.maximum_version = ssl.TLSVersion.TLSv1, ssl.TLSVersion.TLSv1

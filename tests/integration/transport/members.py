@@ -1,4 +1,4 @@
-"""Nodes that talk over real sockets, and a peer that says whatever a test wants it to."""
+"""Transports on real sockets, and a peer that sends scripted bytes."""
 
 from __future__ import annotations
 

@@ -294,7 +294,7 @@ def test_the_key_is_never_in_a_file_in_the_clear(monkeypatch: pytest.MonkeyPatch
     assert content.count(b"PRIVATE KEY") == content.count(b"ENCRYPTED PRIVATE KEY") == 2
 
 
-def test_a_stranger_may_send_only_so_much(
+def test_input_before_authentication_is_limited(
     run: Run, ports: Iterator[list[int]], caplog: pytest.LogCaptureFixture
 ) -> None:
     async def test() -> None:

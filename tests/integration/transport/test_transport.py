@@ -86,7 +86,7 @@ def test_all_frames_of_one_read_come_at_once(run: Run, ports: Iterator[list[int]
     run(test())
 
 
-def test_heartbeats_pass_while_bulk_is_stuffed(run: Run, ports: Iterator[list[int]]) -> None:
+def test_heartbeats_pass_while_the_bulk_channel_is_congested(run: Run, ports: Iterator[list[int]]) -> None:
     async def test() -> None:
         async with cluster_of(ports) as cluster, listening(cluster.port(TWO)) as server:
             first = await cluster.start(ONE, Driver(), with_peers=(TWO,))
@@ -137,7 +137,7 @@ def test_a_stalled_reader_costs_no_more_than_the_bound(run: Run, ports: Iterator
     run(test())
 
 
-def test_to_send_to_nobody_is_refused(run: Run, ports: Iterator[list[int]]) -> None:
+def test_sending_to_an_unknown_peer_is_refused(run: Run, ports: Iterator[list[int]]) -> None:
     async def test() -> None:
         async with cluster_of(ports) as cluster:
             first = await cluster.start(ONE, Driver(), with_peers=(TWO,))
@@ -154,7 +154,7 @@ def test_to_send_to_nobody_is_refused(run: Run, ports: Iterator[list[int]]) -> N
     run(test())
 
 
-def test_a_frame_that_no_peer_would_take_is_not_sent(run: Run, ports: Iterator[list[int]]) -> None:
+def test_an_oversized_frame_is_not_sent(run: Run, ports: Iterator[list[int]]) -> None:
     async def test() -> None:
         async with cluster_of(ports) as cluster:
             first, _, second, two = await pair(cluster, max_frame_bytes=1000)
@@ -203,9 +203,7 @@ def test_a_restarted_peer_is_back_at_once(
     run(test())
 
 
-def test_what_was_sent_before_the_end_arrives(
-    run: Run, ports: Iterator[list[int]], monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_frames_sent_before_close_arrive(run: Run, ports: Iterator[list[int]], monkeypatch: pytest.MonkeyPatch) -> None:
     """A leader that stops says so last: TIMEOUT_NOW must not die with it."""
     monkeypatch.setattr(transport_module, "CLOSE_TIMEOUT_S", HOUR_S)
 
@@ -288,7 +286,7 @@ def test_resets_and_refusals_do_not_make_a_peer_dead_that_is_still_heard(run: Ru
     run(test())
 
 
-def test_a_peer_that_falls_silent_is_given_up_and_found_again(run: Run, ports: Iterator[list[int]]) -> None:
+def test_a_silent_peer_is_disconnected_and_reconnected(run: Run, ports: Iterator[list[int]]) -> None:
     async def test() -> None:
         async with cluster_of(ports) as cluster, child(cluster) as process:
             one, clock = Driver(), Clock()
@@ -357,7 +355,7 @@ async def answer_pings(peer: FakePeer) -> None:
                 await peer.send(fastlog.encode_frame(connection_module.FRAME_PONG, b""))
 
 
-def test_an_attempt_that_hangs_is_given_up_when_the_peer_calls(run: Run, ports: Iterator[list[int]]) -> None:
+def test_a_hanging_dial_is_cancelled_when_the_peer_connects(run: Run, ports: Iterator[list[int]]) -> None:
     """A healed partition: our SYN was lost, and the kernel would repeat it a second later."""
 
     async def test() -> None:
@@ -423,7 +421,7 @@ def test_a_name_is_looked_up_and_all_its_addresses_tried(run: Run, ports: Iterat
     run(test())
 
 
-def test_a_port_that_leads_back_to_oneself_is_no_peer(run: Run, ports: Iterator[list[int]]) -> None:
+def test_a_connection_to_oneself_is_not_a_peer(run: Run, ports: Iterator[list[int]]) -> None:
     """A node that lists its own address under another id."""
 
     async def test() -> None:

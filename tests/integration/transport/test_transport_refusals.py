@@ -1,4 +1,4 @@
-"""Who is not let in, or thrown out: strangers, liars, babblers, and the replaced."""
+"""Connections that are refused or closed: non-members, wrong secrets, garbage, and replaced members."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ from .members import (
         ({"node_id": THREE}, "is not among its peers"),
     ],
 )
-def test_who_does_not_belong_stays_out_and_both_logs_say_why(
+def test_a_non_member_is_refused_and_both_logs_say_why(
     run: Run, ports: Iterator[list[int]], caplog: pytest.LogCaptureFixture, options: dict[str, Any], reason: str
 ) -> None:
     async def test() -> None:
@@ -77,7 +77,9 @@ def test_who_does_not_belong_stays_out_and_both_logs_say_why(
         random.Random(1).randbytes(1 << 20),
     ],
 )
-def test_a_stranger_that_babbles_is_shown_the_door(run: Run, ports: Iterator[list[int]], babble: bytes) -> None:
+def test_an_unauthenticated_peer_that_sends_garbage_is_disconnected(
+    run: Run, ports: Iterator[list[int]], babble: bytes
+) -> None:
     async def test() -> None:
         async with cluster_of(ports) as cluster:
             first, one, _, _ = await pair(cluster)
@@ -97,7 +99,7 @@ def test_a_stranger_that_babbles_is_shown_the_door(run: Run, ports: Iterator[lis
     run(test())
 
 
-def test_a_stranger_that_says_nothing_is_not_waited_for(run: Run, ports: Iterator[list[int]]) -> None:
+def test_a_silent_unauthenticated_peer_times_out(run: Run, ports: Iterator[list[int]]) -> None:
     async def test() -> None:
         async with cluster_of(ports) as cluster:
             await cluster.start(ONE, Driver(), with_peers=(TWO,), handshake_timeout_s=0.1)
@@ -114,7 +116,7 @@ def test_a_stranger_that_says_nothing_is_not_waited_for(run: Run, ports: Iterato
     run(test())
 
 
-def test_a_crowd_of_silent_strangers_does_not_keep_a_node_out(
+def test_many_idle_connections_do_not_lock_a_node_out(
     run: Run, ports: Iterator[list[int]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def test() -> None:
@@ -155,7 +157,7 @@ def corrupt_frame() -> bytes:
         (fastlog.encode_frame(255, b""), b"out of place"),
     ],
 )
-def test_a_proven_peer_that_sends_garbage_loses_the_connection_and_nothing_else(
+def test_an_authenticated_peer_that_sends_garbage_loses_only_the_connection(
     run: Run, ports: Iterator[list[int]], data: bytes, reason: bytes
 ) -> None:
     async def test() -> None:
@@ -239,7 +241,7 @@ def test_a_new_connection_of_a_peer_replaces_the_old_one(
     assert "two processes" in caplog.text
 
 
-def test_a_peer_that_was_replaced_is_believed_by_who_is_behind(run: Run, ports: Iterator[list[int]]) -> None:
+def test_a_lagging_node_accepts_a_replaced_peer(run: Run, ports: Iterator[list[int]]) -> None:
     """Its log is longer, and this node could not get it otherwise: neither after an absence nor while it catches up."""
 
     async def test() -> None:
@@ -269,7 +271,7 @@ def test_a_peer_that_was_replaced_is_believed_by_who_is_behind(run: Run, ports: 
     run(test())
 
 
-def test_who_lost_its_disk_is_not_believed(run: Run, ports: Iterator[list[int]]) -> None:
+def test_a_peer_that_lost_its_disk_is_refused(run: Run, ports: Iterator[list[int]]) -> None:
     """It has no log that could tell it of us; nor is one that was removed let in again."""
 
     async def test() -> None:
@@ -302,7 +304,7 @@ def test_an_address_in_use_is_an_error_at_start(run: Run, ports: Iterator[list[i
     run(test())
 
 
-def test_nothing_is_heard_of_a_closed_transport(run: Run, ports: Iterator[list[int]]) -> None:
+def test_a_closed_transport_makes_no_callbacks(run: Run, ports: Iterator[list[int]]) -> None:
     async def test() -> None:
         async with cluster_of(ports) as cluster:
             first, one, _, _ = await pair(cluster)

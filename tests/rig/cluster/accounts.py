@@ -1,4 +1,4 @@
-"""A cluster that people log in to, and strangers knock at: accounts, aliases, and clients that judge each reply.
+"""A cluster with users and aliases, and authorized and unauthorized clients that check each reply.
 
     node         mx port: aliases of people.example, nothing else      submissions port: people with a password
     Person       logs in over TLS and sends; the journal has what was promised
@@ -44,16 +44,16 @@ class Accounts:
         self.tls = shop.client()
         self.tls.check_hostname = False
         self.known: set[str] = set()
-        """Users and aliases that are there: whoever asks now must not be refused for good."""
+        """Existing users and aliases: they must not be refused permanently."""
         self.gone: set[str] = set()
-        """Users and aliases that are there no more: whoever asks now must not be let in."""
+        """Deleted users and aliases: they must not be accepted."""
         self.wrongs: list[str] = []
         self.replies: Counter[str] = Counter()
-        """What strangers heard, by what they tried and the first digit; `-`: the connection ended."""
+        """Replies to unauthorized clients, by attempt and first digit; `-` if the connection ended."""
         self._ports = dict(zip((node.id for node in stage.cluster.nodes), stage.cluster.spare_ports, strict=False))
 
     def submissions_port(self, node: DemoNode) -> int:
-        """Return where people log in."""
+        """Return the node's submission port."""
         return self._ports[node.id]
 
     async def change(self, node: DemoNode, what: str, **body: object) -> None:
@@ -83,12 +83,12 @@ class Accounts:
         self.gone.add(name)
 
     def check(self) -> None:
-        """Fail if anybody was let in, or refused for good, who should not have been."""
+        """Fail if any client was wrongly accepted, or wrongly refused with a 5xx."""
         assert not self.wrongs, f"{len(self.wrongs)}\n  " + "\n  ".join(self.wrongs[:10])
 
 
 def furnish(node: DemoNode, port: int, files: CertificateSettings) -> None:
-    """Give a node, which does not run, a certificate, `port` for people, and a domain."""
+    """Configure a stopped node with a certificate, the submission port `port`, and a local domain."""
     [route] = settings_of(node)["delivery"]["routes"]
     configure(
         node,
@@ -121,7 +121,7 @@ async def open_accounts(directory: Path, *, people: int = 0, **settings: str) ->
 
 
 class Person:
-    """Sends through one node until told to stop, as a mail program does that tries again."""
+    """A user who sends through one node until stopped, and retries as a mail client does."""
 
     def __init__(self, accounts: Accounts, node: DemoNode, name: str, *, keeps: bool, pace_s: float) -> None:
         """`keeps`: one session for all messages, not one for each."""
@@ -177,7 +177,7 @@ class Person:
             self._journal.close(attempt, outcome, sent_at)
 
     def _check(self, what: str, reply: str) -> None:
-        """Go on if the server does; a node may say "later", and never "no".
+        """Continue on a positive reply. A 4xx is allowed, and a 5xx is not.
 
         Raises:
             EOFError: it does not.
@@ -189,7 +189,7 @@ class Person:
 
 
 class Stranger:
-    """Tries one thing after the other at one node."""
+    """An unauthorized client that tries logins and recipients at one node."""
 
     def __init__(self, accounts: Accounts, node: DemoNode, number: int, *, pace_s: float) -> None:
         self._accounts = accounts
@@ -257,7 +257,7 @@ class Stranger:
         return await self._one_of(self._accounts.gone, attempt)
 
     async def _one_of(self, names: set[str], attempt: Callable[[str], Awaitable[str]]) -> str | None:
-        """Ask for the newest of `names` that `attempt` is made for; None: what is true of it has changed meanwhile."""
+        """Try the newest of `names`; return None if it was added or deleted meanwhile."""
         wants_user = attempt == self._login
         fitting = [
             name for name in names if name.startswith("user") == wants_user and name.startswith(("user", "list"))
@@ -270,10 +270,10 @@ class Stranger:
 
 
 class Crowd:
-    """`async with Crowd(accounts) as crowd: …; await crowd.finish()`: all people send, and as many strangers knock."""
+    """Runs users and as many unauthorized clients, until `finish`."""
 
     def __init__(self, accounts: Accounts, size: int, *, pace_s: float, stranger_pace_s: float) -> None:
-        """`size` people, some with one account, and as many strangers."""
+        """Create `size` users, some of whom share an account, and as many unauthorized clients."""
         nodes = accounts.stage.cluster.nodes
         self.members: list[Person | Stranger] = []
         for number, name in zip(range(size), itertools.cycle(accounts.people)):
@@ -305,7 +305,7 @@ class Crowd:
         await until(enough_now, f"{more} more messages are acknowledged")
 
     async def finish(self) -> None:
-        """Begin nothing new; return when what is under way has its answers."""
+        """Stop sending, and wait for the outstanding replies."""
         for member in self.members:
             member.stops = True
         async with asyncio.timeout(60):

@@ -37,7 +37,7 @@ async def smtpraft(*arguments: str | Path) -> Result:
 
 
 async def typed(capsys: pytest.CaptureFixture[str], *words: str) -> tuple[int, str, str]:
-    """Return exit status, output and errors of a command line."""
+    """Run a command in this process; return its exit status, stdout and stderr."""
     capsys.readouterr()
     status = await asyncio.to_thread(main, words)
     output, errors = capsys.readouterr()

@@ -28,7 +28,7 @@ from tests.rig.logging_kept import logging_as_it_was
 async def daemon(
     directory: Path, token: bytes = b"", read_token_file: str = "", users: str = "cluster", **smtp: Any
 ) -> AsyncIterator[tuple[Daemon, aiohttp.ClientSession]]:
-    """Run one node, whose mail goes nowhere yet, and a client of its API."""
+    """Run one node whose relay is unreachable, and a client of its API."""
     config = Config(
         node=NodeSettings(data_dir=str(directory)),
         cluster=ClusterSettings(segment_bytes=1024 * 1024),

@@ -83,7 +83,7 @@ def _fork_on_request() -> None:
 
 
 def _hand_over(node: int, writing: int) -> NoReturn:
-    """End, so that the node becomes an orphan, which the test's process takes."""
+    """Exit, so that the test's process adopts the orphaned node."""
     os.write(writing, b"%d\n" % node)
     os._exit(0)
 

@@ -1,4 +1,4 @@
-"""What the clients were told and what arrived, with nodes and times: the evidence on which the cluster tests judge.
+"""Records each reply to a client and each delivery, with node and time, and checks the promises against them.
 
 Times are monotonic seconds of the test's process. A verdict rests on their order alone, never on a duration. Nodes are
 named by their ids.
@@ -32,7 +32,7 @@ _ATTEMPT_ID: Final = re.compile(rb"^" + ID_FIELD + rb"([^\r\n]*)", re.MULTILINE)
 
 @dataclass(frozen=True, slots=True)
 class Origin:
-    """Who brought a copy."""
+    """The node and process that delivered a copy."""
 
     node: str
     pid: int
@@ -56,7 +56,7 @@ class Copy:
 
 @dataclass(frozen=True, slots=True)
 class Repeat:
-    """A message that came again to somebody who had it."""
+    """A duplicate delivery to one recipient."""
 
     attempt: str
     first: Copy
@@ -84,7 +84,7 @@ class Trouble:
 
 
 class Fault(enum.Enum):
-    """What became of a node's process."""
+    """The kind of fault that hit a node's process."""
 
     ENDS = "ends"
     STANDS_STILL = "stands still"
@@ -94,7 +94,7 @@ class Fault(enum.Enum):
 
 @dataclass(slots=True)
 class Outage:
-    """From `since` to `until` this node was down, or was not yet ready again: trouble with it is no wonder."""
+    """The period in which a node was down or not ready. Its clients may fail during it."""
 
     node: str
     pid: int
@@ -105,20 +105,20 @@ class Outage:
 
 @dataclass(frozen=True, slots=True)
 class Causes:
-    """The repeats, by what excuses them."""
+    """The duplicates, grouped by their permitted cause."""
 
     by_outage: list[list[Repeat]]
-    """For each outage: what a process that ended had not recorded, or the one dot of a process that stood still."""
+    """For each outage: the unrecorded deliveries of a dead process, or the one final dot of a paused one."""
     by_own_record: list[Repeat]
     """The node that brought the first copy has logged a lost lease or reply, for at least so many messages."""
     unexcused: list[Repeat]
 
 
 class Journal(AttemptLog):
-    """The demo's book, and who, when and where."""
+    """The demo's log of attempts, with nodes and times."""
 
     def __init__(self, pid_of: Callable[[str], int], log_of: Callable[[str], str]) -> None:
-        """Both are asked with a node: for its newest process, and for all that it has logged."""
+        """Both callbacks take a node's id. They return its newest process id, and its log."""
         super().__init__()
         self.copies: defaultdict[str, list[Copy]] = defaultdict(list)
         self.answers: list[Answer] = []
@@ -128,7 +128,7 @@ class Journal(AttemptLog):
         self._pid_of = pid_of
         self._log_of = log_of
         self._brought: defaultdict[int, list[str]] = defaultdict(list)
-        """The attempts that each process has brought, in order."""
+        """The attempts that each process has delivered, in order."""
         self._nodes: dict[str, str] = {}
         self._next_sender = 0
 
@@ -143,11 +143,11 @@ class Journal(AttemptLog):
         return self._nodes[attempt_id.split("-")[1]]
 
     def trouble(self, node: str, error: Exception, began_at: float) -> None:
-        """Note what a client of `node` met."""
+        """Record an error of a client of `node`."""
         self.troubles.append(Trouble(began_at, time.monotonic(), node, f"{type(error).__name__}: {error}"))
 
     def outage(self, node: str, fault: Fault) -> Outage:
-        """A fault of a node begins now."""
+        """Record the start of a node's outage."""
         outage = Outage(node, self._pid_of(node), fault, time.monotonic())
         self.outages.append(outage)
         return outage
@@ -168,7 +168,7 @@ class Journal(AttemptLog):
         self.arrived(recipients, content)
 
     def bounced(self, attempt_id: str, recipient: str) -> None:
-        """The sender was told that this recipient did not get it: the promise of the 250 is kept that way too."""
+        """Record a bounce for this recipient, which also fulfils the 250."""
         attempt = self.attempts[attempt_id]
         was_resolved = attempt.delivered
         attempt.copies[recipient] += 1
@@ -207,7 +207,7 @@ class Journal(AttemptLog):
         return causes
 
     def _was_unrecorded(self, repeat: Repeat, outage: Outage) -> bool:
-        """True if the process that ended had brought this message, as one of the last that it brought.
+        """True if this message is among the last that the dead process delivered.
 
         A server of others may show the two copies in either order.
         """
@@ -224,7 +224,7 @@ class Journal(AttemptLog):
         return [len(excused) for excused in self.causes().by_outage]
 
     def unexcused_troubles(self) -> list[Trouble]:
-        """Return what clients of nodes met that were up."""
+        """Return the client errors at nodes that were up."""
         return [
             trouble
             for trouble in self.troubles
@@ -254,7 +254,7 @@ class Journal(AttemptLog):
         return [answer.attempt for answer in self.answers if answer.node == node]
 
     def check_mail(self) -> None:
-        """Fail unless all that was promised arrived unchanged, and nothing that was refused."""
+        """Fail unless all acknowledged mail arrived unchanged, and no refused mail did."""
         lost = [
             f"{attempt_id} at {self.node_of(attempt_id)} for {attempt.recipients}, arrived {dict(attempt.copies)}"
             for attempt_id, attempt in self.attempts.items()

@@ -33,7 +33,7 @@ def mixed_messages(seed: int) -> Iterator[bytes]:
 
 
 class _Steady(MessageSource):
-    """A supply that never runs dry, at one message per client and `PACE_S`."""
+    """An endless supply of messages, one for each client every `PACE_S`."""
 
     def __init__(self, messages: Iterator[bytes], pace_s: float) -> None:
         super().__init__(messages, 0)
@@ -46,7 +46,7 @@ class _Steady(MessageSource):
 
 
 class _Client(DemoClient):
-    """Stays with one node, and notes each trouble with the beginning of what failed."""
+    """A client of one node. Records each error with the start time of the failed operation."""
 
     def __init__(self, node: DemoNode, supply: MessageSource, journal: Journal) -> None:
         super().__init__(journal.new_sender(node.id), [node.smtp_port], supply, journal, self._note)
@@ -112,14 +112,14 @@ class Load:
             await asyncio.gather(*self._tasks)
 
     def _check(self) -> None:
-        """A client that died is a bug of the test: say so, and do not wait."""
+        """Raise the exception of a client that has crashed."""
         for task in self._tasks:
             if task.done() and not task.cancelled() and (error := task.exception()) is not None:
                 raise error
 
 
 def small_messages() -> Iterator[bytes]:
-    """Yield messages that cost nothing but the way through the log."""
+    """Yield minimal messages."""
     for number in itertools.count():
         yield b"Subject: %d\r\n\r\nshort\r\n" % number
 

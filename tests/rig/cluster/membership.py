@@ -1,4 +1,4 @@
-"""Clusters whose members come and go: some of the stage's nodes found one, others join it, by the real command line."""
+"""Bootstraps a cluster from some of the stage's nodes, and changes its members with the real commands."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ COMMAND_S: Final = 30.0
 
 
 async def found(stage: Stage, founders: Sequence[DemoNode]) -> None:
-    """Begin a cluster of these nodes only, and wait until each can commit, and its members can change."""
+    """Bootstrap a cluster of these nodes, and wait until it can commit and change its members."""
     for node in founders:
         peers = [f"{peer.id}=127.0.0.1:{peer.cluster_port}" for peer in founders if peer is not node]
         stage.cluster.launch(node, CLUSTER__PEERS=json.dumps(peers))
@@ -28,7 +28,7 @@ async def found(stage: Stage, founders: Sequence[DemoNode]) -> None:
 
 
 async def join(stage: Stage, node: DemoNode, seed: DemoNode) -> None:
-    """Start a node with an empty directory that is to join the cluster of `seed`; wait until it waits."""
+    """Start an empty node that joins the cluster of `seed`; return when it awaits admission."""
     launch_joining(stage.cluster, node, seed)
     await until(lambda: "waiting to be admitted" in log_of(node), f"{node.id} waits to be admitted")
     await until(lambda: " serving " in log_of(node), f"{node.id} serves its admin API")  # only after its workers listen
@@ -64,7 +64,7 @@ async def members(node: DemoNode) -> dict[str, Json]:
 
 
 async def add(stage: Stage, asked: DemoNode, *nodes: DemoNode) -> None:
-    """Admit nodes that wait for it; return when all have a vote and can commit."""
+    """Admit joining nodes; return when all are voters and can commit."""
     await succeed(asked, "member", "add", *(f"{node.id}=127.0.0.1:{node.cluster_port}" for node in nodes))
     await voting(asked, *nodes)
     for node in nodes:
@@ -82,6 +82,6 @@ async def voting(asked: DemoNode, *nodes: DemoNode) -> None:
 
 
 def wipe(node: DemoNode) -> None:
-    """Its disk is lost, with all that was on it."""
+    """Simulate the loss of the node's disk."""
     assert not node.running
     shutil.rmtree(node.directory / "data")

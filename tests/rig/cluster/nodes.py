@@ -1,4 +1,4 @@
-"""Three real nodes under a test: killed, stopped, restarted, asked; and what their logs must never say.
+"""A cluster of real nodes that a test can kill, pause, restart and query. Their logs are checked at the end.
 
 async with Stage(directory) as stage:
     async with stage.load() as load:
@@ -174,7 +174,7 @@ class Cluster(DemoCluster):
         return sum(log_of(node).count("role=pre-candidate") for node in nodes)
 
     def check_logs(self, expected: Iterable[str] = ()) -> None:
-        """Fail if a log speaks of a bug, or if two nodes led in one term (Raft §5.2)."""
+        """Fail if a log has an unexpected error, or if two nodes led in one term (Raft §5.2)."""
         leaders: defaultdict[int, set[str]] = defaultdict(set)
         for node in self.nodes:
             for line in _lines(node):
@@ -186,7 +186,7 @@ class Cluster(DemoCluster):
         assert not twice, f"two leaders in one term: {twice}"
 
     def log_tail(self) -> str:
-        """Return the ends of all logs, without the lines that every message brings."""
+        """Return the ends of all logs, without the per-message lines."""
         ends = []
         for node in self.nodes:
             lines = [line.rstrip() for line in _lines(node) if not _ROUTINE.search(line)]
@@ -280,7 +280,7 @@ class Stage:
         outage.until = time.monotonic()
 
     def pause(self, node: DemoNode) -> Outage:
-        """SIGSTOP: everything stands still, its sockets stay open, its clocks run on."""
+        """Pause a node with SIGSTOP. Its sockets stay open, and its clocks keep running."""
         outage = self.journal.outage(node.id, Fault.STANDS_STILL)
         self._signal(node, signal.SIGSTOP)
         os.waitid(os.P_PID, outage.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
@@ -345,7 +345,7 @@ class Stage:
             await asyncio.sleep(0.1)
 
     def check_mail(self) -> None:
-        """Fail unless all that was promised arrived unchanged, once, and nothing that was refused."""
+        """Fail unless all acknowledged mail arrived unchanged and once, and no refused mail did."""
         self.journal.check_mail()
         self.journal.check_repeats()
 

@@ -1,4 +1,4 @@
-"""The releases before this one, taken from the history: what a rolling upgrade comes from."""
+"""Earlier releases, taken from the git history, for tests of upgrades."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.rig.waiting import until
 ROOT: Final = Path(__file__).resolve().parents[3]
 
 RELEASES: Final = {"4d336be": 1, "d13857e": 2, "69cfb317": 3}
-"""Their commits, oldest first, each with the level that it knows."""
+"""Their commits, oldest first, each with the level that it supports."""
 FIRST: Final = "4d336be"
 
 
@@ -84,7 +84,7 @@ def launch_previous(node: DemoNode, previous: Environment, **settings: str) -> N
 
 
 async def levels(cluster: Cluster) -> set[object]:
-    """Return the levels at which the nodes work; None: a release that knows of none."""
+    """Return the nodes' levels; None stands for a release without levels."""
     return {status.get("level") for _, status in await cluster.statuses(cluster.running) if status is not None}
 
 

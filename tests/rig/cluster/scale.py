@@ -1,4 +1,4 @@
-"""Much mail through three nodes: what the scale tests share."""
+"""Sends large amounts of mail through three nodes, for the scale tests."""
 
 from __future__ import annotations
 
@@ -87,7 +87,7 @@ async def send(ports: Sequence[int], messages: Iterable[tuple[str, Sequence[str]
 
 @dataclass(frozen=True, slots=True)
 class Served:
-    """What became of mail for many destinations."""
+    """The measurements of one run."""
 
     seconds: float
     """From the first message's beginning to the last one's arrival."""

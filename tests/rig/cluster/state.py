@@ -1,4 +1,4 @@
-"""What a node's queue holds, row for row, as it stands on its disk: the same on all nodes at the same index.
+"""Reads and compares the rows of the nodes' queue databases, which must be equal at the same index.
 
 The digest that nodes compare says that they did the same; this says that it came to the same.
 """
@@ -51,7 +51,7 @@ def read_state(node: DemoNode) -> dict[str, Rows]:
 
 
 def at_one_index(states: Sequence[dict[str, Rows]]) -> bool:
-    """Can they be compared?"""
+    """True if all states have the same applied index."""
     return len({state["meta"][0][0] for state in states}) == 1
 
 

@@ -1,4 +1,4 @@
-"""A delivery between a queue and sinks, for tests that say what the queue holds and look at what arrives."""
+"""The real delivery service between a fake queue and sinks."""
 
 from __future__ import annotations
 

@@ -32,7 +32,7 @@ CONTENT = b"Received: from client.example ([192.0.2.1]) by mx\r\nSubject: hello\
 
 
 class FakeNode:
-    """Holds a lease while `lease` is true, and hears a majority while `contact` is; `asked` counts the questions."""
+    """A node whose `lease` and `contact` the test sets. `asked` counts the checks."""
 
     def __init__(self) -> None:
         self.on_change: Callable[[], None] = lambda: None
@@ -72,7 +72,7 @@ class FakeQueue:
         self.wall_ahead_ms = 0
         self.commit_s = commit_s
         self.in_memory = True
-        """Are the messages read without a wait?"""
+        """True if messages are read without waiting."""
         self.reports = 0
         self.reads = 0
         self.found = 0
@@ -104,7 +104,7 @@ class FakeQueue:
         self._callbacks.append(callback)
 
     def subscribe_committed(self, callback: Callable[[Sequence[MessageInfo]], None]) -> None:
-        """Only what is given to `commit` is told of before it is applied."""
+        """Subscribe to the messages given to `commit`, which are announced before they are applied."""
         self._committed_callbacks.append(callback)
 
     async def report(self, outcomes: Sequence[Outcome], committed: Callable[[int], object] | None = None) -> list[bool]:
@@ -243,7 +243,7 @@ class FakeQueue:
         self.tell(deleted=(info.id,))
 
     def flush(self) -> None:
-        """Everything deferred is due now."""
+        """Make all deferred messages due."""
         for message, info in self.infos.items():
             recipients = tuple(msgspec.structs.replace(r, next_attempt_ms=0) for r in info.recipients)
             self.infos[message] = msgspec.structs.replace(info, recipients=recipients)

@@ -8,7 +8,7 @@ from smtpraft.cluster import Command, MemoryMachine, NodeDown, NodeUp
 
 
 class Names(MemoryMachine):
-    """Names in the order in which they came, and which nodes work."""
+    """Keeps names in the order of their arrival, and the nodes that are up."""
 
     def __init__(self, path: str) -> None:
         super().__init__(path)

@@ -1,4 +1,4 @@
-"""People and addresses that a session asks about: known by heart, and answered at once or a turn later."""
+"""Fake logins and recipient lookups, answered from tables at once or one loop iteration later."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ WRONG = Step(LoginResult.WRONG)
 
 
 class Chat:
-    """PLAIN as it is, and LOGIN: two questions."""
+    """A SASL conversation for PLAIN or LOGIN."""
 
     def __init__(self, people: People, mechanism: str) -> None:
         self._people = people
@@ -47,7 +47,7 @@ class Chat:
 
 
 class People:
-    """`later`: nothing is known before the loop's next turn."""
+    """With `later`, each answer comes in the loop's next iteration."""
 
     mechanisms: tuple[str, ...] = ("PLAIN", "LOGIN")
     is_needed = True

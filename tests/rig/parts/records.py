@@ -21,7 +21,7 @@ from tests.rig.parts.spool import Bench, Single
 
 @dataclass
 class Site:
-    """One node of a cluster of one; its clock stands still."""
+    """A single-node cluster with a fixed clock."""
 
     bench: Bench
     client: SpoolClient
@@ -39,7 +39,7 @@ class Site:
         return self.now_ms
 
     def more_records(self) -> Records:
-        """As another node has them."""
+        """Return another node's view of the records."""
         return Records(Node(self.bench), self.bench.machine, self.client, level=lambda: self.level)
 
     def more_bans(self, records: Records) -> Bans:
@@ -47,7 +47,7 @@ class Site:
 
 
 class Node(Single):
-    """Its loop hears of changes before the answer, as a real one's does."""
+    """Notifies subscribers of a change before it returns the result, as a real node does."""
 
     async def replicate(
         self,

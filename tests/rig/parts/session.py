@@ -1,4 +1,4 @@
-"""A session against a transport that writes down what it is told, and a cluster that does as it is bid: no socket."""
+"""An SMTP session without a socket: on a recording transport and a fake cluster."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.rig.parts.people import People
 
 
 class FakeTransport(asyncio.Transport):
-    """Remembers what was written and asked; delivers nothing."""
+    """Records writes and calls, and sends nothing."""
 
     def __init__(self, peer: tuple[str, int]) -> None:
         super().__init__({"peername": peer, "sockname": ("192.0.2.25", 25)})
@@ -63,7 +63,7 @@ class Peer:
     """A client's end of a session, and the cluster behind it."""
 
     engine = "fast"
-    """Of the sessions; the fixture `engine` runs a test once for each."""
+    """The sessions' engine. The fixture `engine` runs a test once for each."""
 
     def __init__(
         self,
@@ -133,7 +133,7 @@ class Peer:
             self.gate.add_done_callback(commit)
 
     def hear(self, data: bytes) -> None:
-        """The transport has received `data`."""
+        """Feed `data` to the session."""
         while data:
             room = self.session.get_buffer(-1)
             part = data[: len(room)]
@@ -160,12 +160,12 @@ class Peer:
         return b"".join(self.transport.writes[heard:])
 
     async def wait_committing(self) -> None:
-        """Let the session come to the cluster's gate."""
+        """Run the session until it waits for the commit."""
         for _ in range(20):
             await asyncio.sleep(0)
 
     async def finish(self) -> None:
-        """The client hangs up."""
+        """Close the client's end."""
         if not self.transport.closed or not self.session.over:
             self.session.eof_received()
             await self.settle()

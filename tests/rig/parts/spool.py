@@ -55,7 +55,7 @@ class Journal:
         return item
 
     def raised(self) -> Raised:
-        """From here on the cluster uses all that this release knows."""
+        """Raise the cluster to this release's level."""
         self.level = LEVEL
         item = Raised(*self._facts(b""), self.level)
         self.items.append(item)
@@ -144,7 +144,7 @@ def replay(machine: SpoolMachine, items: Sequence[Item], sizes: Iterable[int] = 
 
 
 def tables(path: str) -> dict[str, list[tuple[object, ...]]]:
-    """Return what every node must have alike."""
+    """Return the tables that must be equal on all nodes."""
     connection = apsw.Connection(path, flags=apsw.SQLITE_OPEN_READONLY)
     names = [
         name for (name,) in connection.execute("SELECT name FROM sqlite_schema WHERE type = 'table' ORDER BY name")

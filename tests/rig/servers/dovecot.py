@@ -1,4 +1,4 @@
-"""Dovecot as the mail store of a domain: mail by LMTP for those who have a mailbox, and an answer to who may log in.
+"""A real Dovecot as a domain's mail store, with LMTP and authentication.
 
 with Dovecot(directory, {"anna@example.org": "secret"}) as store:
     store.lmtp                         ("127.0.0.1", port): lmtp:// of a route
@@ -68,7 +68,7 @@ def _program() -> str | None:
 
 
 class Dovecot:
-    """One with files of its own; the system's are not touched."""
+    """An instance with its own configuration and data."""
 
     def __init__(
         self,
@@ -98,7 +98,7 @@ class Dovecot:
         )
 
     def set_people(self, people: Mapping[str, str]) -> None:
-        """Have these people, and no others; it looks once a second."""
+        """Replace the users. Dovecot checks the file once a second."""
         lines = [f"{name}:{{PLAIN}}{password}::::::\n" for name, password in people.items()]
         (self._directory / "people").write_text("".join(lines))
 
@@ -159,7 +159,7 @@ class Dovecot:
         return [path.read_bytes() for path in sorted(found, key=lambda path: path.stat().st_mtime_ns)]
 
     def log(self) -> str:
-        """Return what it has said."""
+        """Return Dovecot's log."""
         file = self._directory / "log"
         return file.read_text() if file.exists() else ""
 

@@ -1,4 +1,4 @@
-"""The name service: knot has a signed root zone with all names, unbound checks the signatures for whoever asks.
+"""Real DNS with DNSSEC: knot serves a signed root zone with all names, and unbound validates it.
 
     names.resolver    127.0.0.1, port 53: believes the root's key, as a resolver on the machine of a mail server does
 
@@ -22,7 +22,7 @@ RESOLVER: Final = "127.0.0.1"
 LIAR: Final = "127.0.0.3"
 """A resolver that denies the names in `hidden`, and is honest otherwise."""
 SILENT: Final = "198.51.100.66"
-"""Takes every packet to port 53, and says nothing."""
+"""An address that drops all queries."""
 START_S: Final = 20.0
 
 _SOA: Final = "ns.test. hostmaster.test. 1 600 600 600 60"
@@ -80,11 +80,11 @@ class Kind(Enum):
     SIGNED = auto()
     """In the root zone: authentic."""
     UNSIGNED = auto()
-    """In a zone that the root does not vouch for: an answer, and not an authentic one."""
+    """In an unsigned zone: answered, but not authenticated."""
     FORGED = auto()
-    """In a zone whose signatures, which the root promises, are not there: SERVFAIL."""
+    """In a zone that has a DS record but no signatures: SERVFAIL."""
     SILENT = auto()
-    """On a name server that takes questions and answers none."""
+    """On a name server that never answers."""
 
 
 @contextmanager
@@ -128,13 +128,13 @@ def name_service(
 
 
 def asking(directory: Path, resolver: str = RESOLVER) -> list[str]:
-    """Return what to put before a command that is to ask this name service; `directory` keeps its resolv.conf."""
+    """Return a command prefix that selects this resolver. Its resolv.conf is written to `directory`."""
     return resolving(resolver, str(directory))
 
 
 @contextmanager
 def _running(directory: Path, command: list[str], address: str) -> Iterator[None]:
-    """Run a name server, which ends with us however we end."""
+    """Run a name server that exits with this process."""
     log = directory / f"{command[0]}-{address}.log"
     with log.open("wb") as file:
         process = subprocess.Popen(
@@ -152,7 +152,7 @@ def _running(directory: Path, command: list[str], address: str) -> Iterator[None
 
 
 def _answers(address: str) -> bool:
-    """True if the name server there knows the root's own key, and, being a resolver, believes it."""
+    """True if the server returns the root's key and, if it is a resolver, validates it."""
     question = bytes.fromhex("4711 0120 0001 0000 0000 0000 00 0030 0001")  # RD, AD; the root's DNSKEY
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as asked:
         asked.settimeout(0.5)

@@ -1,4 +1,4 @@
-"""Servers that mail goes to in tests: SMTP and LMTP sinks that answer as they are told and keep what they got."""
+"""Scripted SMTP and LMTP sinks that record what they receive."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from typing import Final, Self, cast
 from tests.rig.clock import limit_s
 
 OK: Final = ""
-"""The sink's own answer."""
+"""Give the default reply."""
 
 HANG: Final = "hang"
 DISCONNECT: Final = "disconnect"
@@ -82,7 +82,7 @@ class Sink:
         """While a test keeps it cleared, nothing is read after a 354."""
         self.reads_text.set()
         self.receive_bytes = receive_bytes
-        """How much the kernel may hold for us, 0: as it likes."""
+        """SO_RCVBUF, or 0 for the default."""
         self.tls = tls
         self.smtps = smtps
         self.passwords = passwords or {}
@@ -234,7 +234,7 @@ class _Conversation:
                 await self._write("500 5.5.2 what?")
 
     async def _log_in(self, way: str, initial: str = "") -> None:
-        """RFC 4954, as servers do it that know what they are doing."""
+        """Run AUTH PLAIN or LOGIN (RFC 4954)."""
         if way == "PLAIN":
             _, user, password = b64decode(initial or await self._ask("")).decode().split("\0")
         else:
@@ -280,7 +280,7 @@ class _Conversation:
         self._sink.changed()
 
     async def _answer(self, stage: str, said: str, reply: str, take: Callable[[], None] | None = None) -> bool:
-        """Say what the rule says, or `reply`; return whether that was friendly. `take` is called before it then."""
+        """Send the rule's reply, or else `reply`. If it is positive, call `take` first and return True."""
         if delay_s := self._sink.delay_s.get(stage, 0.0):
             await asyncio.sleep(delay_s)
         told = self._sink.rule(stage, said)

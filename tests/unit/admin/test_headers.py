@@ -26,7 +26,7 @@ from smtpraft.admin.headers import FIELDS_MAX, _decoded, readable_fields
         (b"Subject: =?utf-7?q?+2AA-?=", None),  # half a surrogate pair: whatever it is, it can be written as UTF-8
     ],
 )
-def test_a_field_is_shown_as_its_author_meant_it(field: bytes, shown: str | None) -> None:
+def test_a_header_field_is_decoded_for_display(field: bytes, shown: str | None) -> None:
     [[name, value]] = readable_fields(field + b"\r\n\r\n")
     assert name == "Subject"
     assert value.encode()

@@ -1,4 +1,4 @@
-"""The last minutes in small numbers: slots, their merging, quantiles of histograms."""
+"""Statistics of the last minutes: time slots, their merging, and quantiles of histograms."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def test_only_differences_count() -> None:
     assert (slot.accepted, slot.delivered, slot.failed, slot.acks, slot.syncs) == (3, 4, 0, {1: 3}, {0: 2})
 
 
-def test_slots_travel_and_are_laid_on_each_other() -> None:
+def test_slots_are_serialized_and_merged() -> None:
     slot = Slot(7, 3, 2, 1, {0: 2, 5: 1})
     other = Slot.unpacked(slot.packed())
     assert (other.number, other.accepted, other.acks) == (7, 3, {0: 2, 5: 1})
@@ -31,7 +31,7 @@ def test_slots_travel_and_are_laid_on_each_other() -> None:
     assert (other.accepted, other.delivered, other.failed, other.acks) == (6, 4, 2, {0: 4, 5: 2})
 
 
-def test_the_past_of_a_node_that_is_gone_stays_and_is_counted_once() -> None:
+def test_the_history_of_a_lost_node_is_kept_and_counted_once() -> None:
     """Reported repeatedly, by a node with a wrong clock, and after a restart within the same slot."""
     past, now = ClusterHistory(), History.slot_now()
     for _ in range(3):

@@ -81,7 +81,7 @@ def test_a_name_cannot_break_a_picture() -> None:
     ET.fromstring(svg.bars("<&>", "µs", {"<a&b>": {'"c"': 1.0}, "d": {"e": 2.0}}))  # noqa: S314
 
 
-def test_nothing_is_no_picture() -> None:
+def test_no_data_yields_no_picture() -> None:
     with pytest.raises(ValueError, match="no points"):
         svg.lines("t", "x", "y", {"a": []})
     with pytest.raises(ValueError, match="no bars"):

@@ -112,7 +112,7 @@ def test_a_session_for_each_message(half: ModuleType) -> None:
     assert 12 <= smtp.sessions <= 15  # those that find nothing left to send go
 
 
-def test_it_ends_by_time(half: ModuleType) -> None:
+def test_a_run_ends_at_its_time_limit(half: ModuleType) -> None:
     """The compiled half reads the clock in C: the server keeps each reply until the time is certainly over."""
     commands = [b"EHLO c\r\n", b"MAIL\r\n", b"RCPT\r\n", b"DATA\r\n", b"text\r\n.\r\n", b"QUIT\r\n"]
 
@@ -126,7 +126,7 @@ def test_it_ends_by_time(half: ModuleType) -> None:
     assert answered(Smtp(pause_s=0.05), seconds=LIMIT_S) == 12
 
 
-def test_of_a_run_that_ends_by_time_the_first_replies_and_the_late_ones_do_not_count(
+def test_a_timed_run_ignores_warm_up_and_late_replies(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     def run_load(protocol, ports, commands, sessions, messages, seconds, *rest):
@@ -139,17 +139,17 @@ def test_of_a_run_that_ends_by_time_the_first_replies_and_the_late_ones_do_not_c
     assert found.rate == pytest.approx(2 / 8.5)
 
 
-def test_a_refusal_ends_it(half: ModuleType) -> None:
+def test_a_refusal_fails_the_run(half: ModuleType) -> None:
     with server(Smtp(b"451 4.3.0 not now\r\n")) as port, pytest.raises(LoadFailed, match=r"451 4\.3\.0 not now"):
         load.send_mail([port], "bob@example.net", 2, 1024, messages=10)
 
 
-def test_a_broken_session_ends_it(half: ModuleType) -> None:
+def test_a_broken_session_fails_the_run(half: ModuleType) -> None:
     with server(lambda connection: connection.sendall(b"220 hello\r\n")) as port, pytest.raises(LoadFailed):
         load.send_mail([port], "bob@example.net", 2, 1024, messages=10)
 
 
-def test_silence_ends_it(half: ModuleType, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_silent_server_fails_the_run(half: ModuleType, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(load, "STUCK_S", 0.01)
     waiting = threading.Event()
 
@@ -163,7 +163,7 @@ def test_silence_ends_it(half: ModuleType, monkeypatch: pytest.MonkeyPatch) -> N
         waiting.set()
 
 
-def test_nobody_there_ends_it(half: ModuleType) -> None:
+def test_a_refused_connection_fails_the_run(half: ModuleType) -> None:
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
         with pytest.raises(LoadFailed):  # while it is bound, no other test gets this port
@@ -174,7 +174,9 @@ def test_nobody_there_ends_it(half: ModuleType) -> None:
     ("ports", "commands", "sessions", "messages"),
     [([], 6, 1, 1), ([1] * 65, 6, 1, 1), ([1], 6, 0, 1), ([1], 6, 10_001, 1), ([1], 6, 1, 0), ([1], 5, 1, 1)],
 )
-def test_a_plan_without_sense(half: ModuleType, ports: list[int], commands: int, sessions: int, messages: int) -> None:
+def test_an_invalid_plan_is_refused(
+    half: ModuleType, ports: list[int], commands: int, sessions: int, messages: int
+) -> None:
     with pytest.raises(ValueError):
         half.run_load(SMTP, ports, [b""] * commands, sessions, messages, 1.0, False, 0, 0, 1.0)
 
@@ -206,7 +208,7 @@ def test_each_session_writes_to_keys_of_its_own(half: ModuleType) -> None:
     assert len(keys) > KEYS
 
 
-def test_a_write_that_is_not_stored_ends_it(half: ModuleType) -> None:
+def test_a_write_that_is_not_stored_fails_the_run(half: ModuleType) -> None:
     with server(Framed(1)) as port, pytest.raises(LoadFailed, match="not stored"):
         load.write_log([port], 1, 256, messages=5)
 

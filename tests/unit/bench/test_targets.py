@@ -25,7 +25,7 @@ def test_ratios_are_taken_within_a_round() -> None:
     assert verdict.measured == "3.00 (2.00 to 4.00)"
 
 
-def test_sums_below_the_line() -> None:
+def test_a_denominator_may_be_a_sum() -> None:
     assert check_target(row(over=("b", "c")), Figures(values={"a": [10.0], "b": [1.0], "c": [4.0]})).value == 2.0
 
 
@@ -34,30 +34,30 @@ def test_other_rounds_are_compared_by_their_median() -> None:
 
 
 @pytest.mark.parametrize(("value", "word"), [(1.99, "FAIL"), (2.0, "PASS")])
-def test_at_least(value: float, word: str) -> None:
+def test_a_lower_bound_is_judged(value: float, word: str) -> None:
     assert check_target(row(over=()), Figures(values={"a": [value]})).word == word
 
 
 @pytest.mark.parametrize(
     ("value", "word", "stretched"), [(2.01, "FAIL", False), (2.0, "PASS", False), (1.0, "PASS", True)]
 )
-def test_at_most(value: float, word: str, stretched: bool) -> None:
+def test_an_upper_bound_is_judged(value: float, word: str, stretched: bool) -> None:
     verdict = check_target(row(over=(), least=None), Figures(values={"a": [value]}))
     assert (verdict.word, verdict.stretched) == (word, stretched)
 
 
-def test_the_tail() -> None:
+def test_tail_latency_is_judged() -> None:
     values = [float(number) for number in range(1, 201)]
     assert check_target(row(over=(), take="p99"), Figures(values={"a": values})).value == 198.0
     assert check_target(row(over=(), take="p99"), Figures(values={"a": [1.0, 5.0, 3.0]})).value == 5.0
 
 
-def test_what_is_missing_says_why() -> None:
+def test_a_missing_measurement_has_a_reason() -> None:
     verdict = check_target(row(), Figures(values={"a": [1.0]}, reasons={"b": "not installed"}))
     assert (verdict.word, verdict.value, verdict.measured) == ("-", None, "b: not installed")
 
 
-def test_every_row_of_the_package_is_a_row() -> None:
+def test_every_packaged_target_is_valid() -> None:
     found = rows()
     assert len(found) >= 20
     for each in found:
@@ -68,7 +68,7 @@ def test_every_row_of_the_package_is_a_row() -> None:
         assert (each.stretch >= limit) if least else (each.stretch <= limit), each.what
 
 
-def test_no_row_is_a_bare_time() -> None:
+def test_no_target_is_an_absolute_time() -> None:
     """What a machine takes for something is measured beside it; only what a user waits for once is in seconds."""
     bare = {each.what: each.unit for each in rows() if not each.over}
     assert set(bare.values()) == {" MB", " s", " %"}

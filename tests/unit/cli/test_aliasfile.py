@@ -1,4 +1,4 @@
-"""Alias files of other mail servers: what is taken over, and what is named as left out."""
+"""Alias files of other mail servers: what is imported, and what is reported as skipped."""
 
 from __future__ import annotations
 

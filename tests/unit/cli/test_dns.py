@@ -84,7 +84,7 @@ def needed(
     return {f"{record.type} {record.name}": record for record in asyncio.run(look())}
 
 
-def test_records_that_are_there_are_right() -> None:
+def test_correct_records_pass() -> None:
     found = needed({})
     assert {record.state for record in found.values()} == {RecordState.RIGHT}
     assert len(found) == 8
@@ -167,7 +167,7 @@ def test_records_that_are_there_are_right() -> None:
         ),
     ],
 )
-def test_what_is_not_right_is_named_with_what_to_do(
+def test_a_wrong_record_is_reported_with_its_remedy(
     name: str, published: Sequence[str], state: RecordState, value: str, advice: str
 ) -> None:
     record = needed({name: published})[name]
@@ -176,7 +176,7 @@ def test_what_is_not_right_is_named_with_what_to_do(
     assert advice in record.advice
 
 
-def test_an_address_needs_a_name_that_leads_back() -> None:
+def test_an_address_needs_forward_confirmed_reverse_dns() -> None:
     name = "PTR 2.100.51.198.in-addr.arpa"
     assert needed({"PTR 198.51.100.2": []})[name].state is RecordState.MISSING
     record = needed({"PTR 198.51.100.2": ["host2.provider.example"]})[name]
@@ -184,7 +184,7 @@ def test_an_address_needs_a_name_that_leads_back() -> None:
     assert "host2.provider.example" in record.advice
 
 
-def test_what_the_cluster_knows_stands_in_for_an_address_that_dns_lacks() -> None:
+def test_the_clusters_own_address_is_used_if_dns_lacks_one() -> None:
     hosts = (HOSTS[0], MailHost("mx2.example.org", ("b",), ("198.51.100.2",)))
     found = needed({"A mx2.example.org": []}, hosts)
     assert (found["A mx2.example.org"].state, found["A mx2.example.org"].values) == (
@@ -257,7 +257,7 @@ def test_spf_that_receivers_cannot_use_is_wrong(record: str) -> None:
         asyncio.run(unauthorized(zone, "sender.example", record, ["198.51.100.1"]))
 
 
-def test_a_text_stands_in_a_zone_file_as_dns_takes_it() -> None:
+def test_txt_data_is_written_in_zone_file_syntax() -> None:
     assert in_zone("example.org", "TXT", 'a "b" \\ é') == 'example.org. IN TXT "a \\"b\\" \\\\ \\195\\169"'
     assert in_zone("x", "TXT", "k" * 256) == f'x. IN TXT (\n    "{"k" * 255}"\n    "k"\n)'
 
@@ -296,13 +296,13 @@ def test_nodes_that_sign_with_other_keys_are_named() -> None:
     assert "reload it" in nodes_of(CONFIG, told(a="1", b="1", c="1"), "", {}).problems[0]
 
 
-def test_a_node_of_another_cluster_is_not_believed() -> None:
+def test_a_node_of_another_cluster_is_ignored() -> None:
     found = nodes_of(CONFIG, told(x="1"), "", {})
     assert "is of another cluster, with x" in found.doubts[0]
     assert found.nameless == ["b", "c"]
 
 
-def test_a_node_without_a_name_for_others_is_told_to_take_one() -> None:
+def test_a_node_without_a_public_name_is_told_to_set_one() -> None:
     found = nodes_of(Config(node=NodeSettings(id="a")), {}, "no node runs", {})
     assert (found.hosts, found.nameless) == ([], ["a"])
     assert "a calls itself localhost, which other mail servers refuse" in found.problems[0]

@@ -1,4 +1,4 @@
-"""What can be typed, and the exit statuses."""
+"""The command line and its exit statuses."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from smtpraft.node import compiled_parts
 @pytest.mark.parametrize(
     "argv", [[], ["sreve"], ["queue"], ["queue", "show"], ["demo", "--nodes", "2"], ["status", "-w", "xml"]]
 )
-def test_a_wrong_command_line_is_64(argv: list[str], capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_wrong_command_line_exits_with_64(argv: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as caught:
         main(argv)
     assert caught.value.code == 64
@@ -59,7 +59,7 @@ def test_version_says_which_implementation_runs(capsys: pytest.CaptureFixture[st
     assert facts["compiled"] is compiled_parts.complete(facts["compiled_parts"])
 
 
-def test_config_check_tells_every_problem_on_stderr(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_config_check_reports_every_problem_on_stderr(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     path = tmp_path / "x.toml"
     path.write_text("[smtp]\nfoo = 1\n[log]\nbar = 2\n")
     assert main(["config", "check", str(path)]) == 78
@@ -121,20 +121,20 @@ def test_what_config_show_prints_is_a_configuration(tmp_path: Path, capsys: pyte
     assert "retry_s = [1, 2.5]" in first
 
 
-def test_no_node_is_69(nobody: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_an_unreachable_node_exits_with_69(nobody: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["queue", "list", "--endpoints", nobody]) == 69
     assert "no node is running there" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("text", ["all", "../x", "0000?000"])
-def test_what_is_no_queue_id_never_reaches_a_node(nobody: str, text: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_an_invalid_queue_id_never_reaches_a_node(nobody: str, text: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["queue", "show", text, "--endpoints", nobody]) in (64, 69)
     assert main(["queue", "delete", "ALL", "x"]) == 64
     assert "ALL cannot be combined" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("text", ["0", "-1", "nan", "inf", "1e99", "soon"])
-def test_a_timeout_that_is_none_is_64(text: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_an_invalid_timeout_exits_with_64(text: str, capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as caught:
         main(["status", "--command-timeout", text])
     assert caught.value.code == 64
@@ -142,7 +142,7 @@ def test_a_timeout_that_is_none_is_64(text: str, capsys: pytest.CaptureFixture[s
 
 
 @pytest.mark.parametrize("content", [b"", b"two words of it", b"two\nlines", b"\xff" * 20])
-def test_what_is_no_token_is_refused_and_never_shown(
+def test_an_invalid_token_is_refused_and_never_shown(
     tmp_path: Path, content: bytes, capsys: pytest.CaptureFixture[str]
 ) -> None:
     path = tmp_path / "token"
@@ -154,7 +154,7 @@ def test_what_is_no_token_is_refused_and_never_shown(
     assert "lines" not in told
 
 
-def test_a_port_that_is_none_is_not_tried(capsys: pytest.CaptureFixture[str]) -> None:
+def test_an_invalid_port_is_not_tried(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["status", "--endpoints", "127.0.0.1:99999"]) == 69
     assert "99999 is not a valid port" in capsys.readouterr().err
 

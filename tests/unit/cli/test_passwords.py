@@ -48,7 +48,7 @@ def test_a_file_holds_the_password_however_it_was_saved(
         (b"secret\tone\n", "tab"),
     ],
 )
-def test_what_nobody_could_type_again_is_refused_and_not_repeated(content: bytes, cause: str, tmp_path: Path) -> None:
+def test_an_untypable_password_is_refused_and_not_echoed(content: bytes, cause: str, tmp_path: Path) -> None:
     (tmp_path / "file").write_bytes(content)
     with pytest.raises(CommandError, match=cause) as caught:
         new_password("ann@example.org", str(tmp_path / "file"))
@@ -56,7 +56,9 @@ def test_what_nobody_could_type_again_is_refused_and_not_repeated(content: bytes
     assert "secret" not in str(caught.value)
 
 
-def test_without_a_file_or_a_terminal_the_way_out_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_without_a_file_or_a_terminal_the_error_names_the_remedy(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(b"secret\n")))
     with pytest.raises(CommandError, match="--password-file"):
         new_password("ann@example.org", None)

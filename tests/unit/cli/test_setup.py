@@ -248,7 +248,7 @@ def test_a_script_on_a_terminal_gets_the_two_secrets_without_a_question(
     assert contents().keys() == {"secret", "admin-token"}
 
 
-def test_the_end_of_the_answers_writes_nothing(monkeypatch: pytest.MonkeyPatch, capsys: Capture) -> None:
+def test_end_of_input_writes_nothing(monkeypatch: pytest.MonkeyPatch, capsys: Capture) -> None:
     answering(monkeypatch, "203.0.113.1")
     assert main(["setup", *DOMAIN]) == 64
     assert list(Path().iterdir()) == []

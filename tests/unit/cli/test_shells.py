@@ -33,7 +33,7 @@ def test_the_manual_has_every_command_and_every_option() -> None:
 
 
 @pytest.mark.skipif(shutil.which("man") is None, reason="man is not here")
-def test_the_manual_is_sound_troff(tmp_path: Path) -> None:
+def test_the_man_page_is_valid_troff(tmp_path: Path) -> None:
     (tmp_path / "smtpraft.1").write_text(manual.page(PARSER))
     shown = subprocess.run(
         ["man", "-l", "--warnings", str(tmp_path / "smtpraft.1")], capture_output=True, text=True, check=True

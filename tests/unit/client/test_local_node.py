@@ -1,4 +1,4 @@
-"""Commands find the node of their own machine, and what is typed short is meant as everybody would."""
+"""Commands find the node of their own machine, and complete short addresses."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def listening(path: Path) -> Iterator[None]:
         yield
 
 
-def test_what_is_taken_for_a_default_is_one() -> None:
+def test_the_clients_defaults_equal_the_nodes() -> None:
     """They stand there twice, since a command that looks must start at once."""
     settings = msgspec.to_builtins(Config())
     for name, value in DEFAULTS.items():
@@ -106,7 +106,7 @@ def test_a_short_address_is_completed(typed: str, meant: str) -> None:
     assert endpoints_from(typed) == ([meant], "")
 
 
-def test_endpoints_that_were_named_count_most(machine: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_explicit_endpoints_take_precedence(machine: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = machine / "x.toml"
     path.write_text('[admin]\nlisten = "127.0.0.1:9025"\n')
     monkeypatch.setenv("SMTPRAFT_CONFIG", str(path))
@@ -116,7 +116,7 @@ def test_endpoints_that_were_named_count_most(machine: Path, monkeypatch: pytest
     assert endpoints_from(None, str(path)) == (["127.0.0.1:9025"], "")
 
 
-def test_a_token_that_is_not_for_this_user_is_told_only_where_one_is_needed(machine: Path) -> None:
+def test_an_unreadable_token_is_reported_only_if_one_is_needed(machine: Path) -> None:
     """Probes ask for none."""
     token, note = token_from(None, str(machine / "nowhere"))
     assert token == ""

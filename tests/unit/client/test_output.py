@@ -95,7 +95,7 @@ def test_lines_leave_in_order_and_all_of_them_before_the_end() -> None:
         assert lines.read().decode() == "".join(f"line {number}\n" for number in range(500))
 
 
-def test_a_reader_who_stalls_holds_nobody_up_and_is_told_of_his_loss(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_stalled_log_reader_blocks_nothing_and_dropped_lines_are_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(logs, "WAITING_BYTES_MAX", 300_000)
     reader, writer = os.pipe()
     handler = BackgroundHandler(writer)
@@ -110,7 +110,7 @@ def test_a_reader_who_stalls_holds_nobody_up_and_is_told_of_his_loss(monkeypatch
     assert len(text) < 1_500_000
 
 
-def test_json_obeys_nobody_and_keeps_the_value(capsys: pytest.CaptureFixture[str]) -> None:
+def test_json_escapes_control_characters_and_keeps_the_value(capsys: pytest.CaptureFixture[str]) -> None:
     """U+009B begins a terminal's command, U+202E turns the line around, a lone surrogate cannot be written at all."""
     value = {"subject": "\x9b2J \u202egnp.exe \x7f \udcff", "name": "Grüße 用户"}
     print_json(value)
@@ -131,7 +131,7 @@ def test_settings_that_are_shown_in_ascii_are_the_same_settings(tmp_path: Path) 
 
 @pytest.mark.parametrize("encoding", ["latin-1", "ascii"])
 @pytest.mark.parametrize("words", [["status", "--help"], ["completion", "fish"], ["manual"], ["queue", "list", "-h"]])
-def test_no_terminal_is_too_old_for_a_help_text(encoding: str, words: list[str]) -> None:
+def test_help_prints_in_any_terminal_encoding(encoding: str, words: list[str]) -> None:
     environ = os.environ | {"PYTHONIOENCODING": encoding, "PYTHONUTF8": "0"}
     ended = subprocess.run([sys.executable, "-m", "smtpraft", *words], env=environ, capture_output=True, check=False)
     assert (ended.returncode, ended.stderr) == (0, b"")

@@ -47,7 +47,7 @@ def test_commands_have_answers_and_other_entries_none(tmp_path: Path) -> None:
     assert (machine.names, machine.up) == (["a", "b"], [])
 
 
-def test_what_was_written_is_there_at_the_next_start_and_no_more(tmp_path: Path) -> None:
+def test_a_restart_restores_exactly_what_was_written(tmp_path: Path) -> None:
     """The rest is in the log, which is not cut behind what `checkpoint` said."""
     machine = Names(str(tmp_path / "state"))
     machine.open()
@@ -109,7 +109,7 @@ def test_a_command_that_fails_is_answered_and_changes_nothing(tmp_path: Path, wr
     assert (machine.names, machine.up) == (["a", "b", "c", "d"], [N1])
 
 
-def test_a_caller_gets_a_copy_of_what_can_change(tmp_path: Path) -> None:
+def test_a_caller_gets_a_copy_of_mutable_state(tmp_path: Path) -> None:
     machine = Picky(str(tmp_path / "state"))
     machine.open()
     (answer,) = machine.apply(items(1, ["a"]), b"")

@@ -1,4 +1,4 @@
-"""A machine that was suspended: what it believed before has run out, for its clock of passing time went on."""
+"""Leases expire during a machine's suspension, because their clock keeps running."""
 
 from __future__ import annotations
 

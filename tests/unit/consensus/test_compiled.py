@@ -60,7 +60,7 @@ def test_each_compiled_module_has_its_types_and_its_plain_twin() -> None:
     assert all((DIRECTORY / f"{name}.py").exists() for name in compiled)
 
 
-def test_a_message_knows_all_that_it_holds() -> None:
+def test_a_message_exposes_all_its_fields() -> None:
     """`FIELDS` is what comparing and showing look at."""
     values = {
         "type": MessageType.APP,

@@ -73,7 +73,7 @@ def test_a_follower_commits_no_earlier_term_by_counting():
     assert solo.core.commit_index == 0
 
 
-def test_what_a_leader_called_synced_ends_with_its_term():
+def test_a_leaders_synced_index_expires_with_its_term():
     solo = following()
     solo.receive(SYNCED, index=5)
     solo.append(2, [2], prev_term=1, term=2, sender=N3)

@@ -66,7 +66,7 @@ def test_the_own_vote_counts_when_it_is_on_disk() -> None:
     assert solo.role() is Role.LEADER
 
 
-def test_as_the_reference_others_votes_suffice() -> None:
+def test_in_reference_mode_the_votes_of_others_suffice() -> None:
     solo = Solo(pre_vote=False, as_reference=True)
     solo.core.campaign()
     solo.outputs()
@@ -111,7 +111,7 @@ def test_a_follower_campaigns_between_one_and_two_election_timeouts() -> None:
     assert seen == set(range(10, 20))
 
 
-def test_who_has_less_priority_waits_longer() -> None:
+def test_a_lower_priority_waits_longer() -> None:
     """So that the others ask for votes first; with half of it one to two and a half timeouts later at most."""
     waits = set()
     for _ in range(3):
@@ -193,7 +193,7 @@ def test_a_pre_candidate_forgets_its_leader() -> None:
     assert [answer.reject for answer in of_type(solo.store(), PRE_VOTE_RESP, N3)] == [False]
 
 
-def test_a_pre_candidate_counts_no_votes_of_before() -> None:
+def test_a_pre_candidate_ignores_earlier_votes() -> None:
     """canonical/raft#196."""
     solo = Solo()
     solo.core.campaign()
@@ -206,7 +206,7 @@ def test_a_pre_candidate_counts_no_votes_of_before() -> None:
     assert solo.role() is Role.PRE_CANDIDATE
 
 
-def test_who_hears_a_leader_ignores_candidates() -> None:
+def test_a_follower_with_a_live_leader_ignores_candidates() -> None:
     """Thesis §4.2.3: no answer at all, and no new term, within an election timeout of the last heartbeat."""
     solo = Solo()
     solo.receive(MessageType.HEARTBEAT, N2, term=1)
@@ -342,7 +342,7 @@ def test_a_node_with_the_name_of_a_lost_voter_does_not_campaign() -> None:
     assert solo.role() is Role.PRE_CANDIDATE
 
 
-def test_answers_to_candidates_tell_what_is_committed() -> None:
+def test_vote_responses_carry_the_commit_index() -> None:
     """The candidate may have the entry of a membership change, and not know that it is committed."""
     voter = Solo(terms=[1, 1, 2], hard_state=HardState(2, commit=3))
     voter.receive(PRE_VOTE, N2, term=3, index=2, log_term=1)
@@ -381,7 +381,7 @@ def test_a_leader_that_hears_no_majority_steps_down() -> None:
     assert (solo.core.role, solo.core.term, solo.core.leader_id) == (Role.FOLLOWER, 1, NO_NODE)
 
 
-def test_without_check_quorum_it_leads_on() -> None:
+def test_without_check_quorum_an_isolated_leader_stays() -> None:
     solo = Solo(check_quorum=False)
     solo.lead_committed()
     for _ in range(100):
@@ -436,7 +436,7 @@ def test_a_later_term_makes_a_follower_of_everybody() -> None:
     assert (solo.core.role, solo.core.term, solo.core.leader_id, solo.core.vote) == (Role.FOLLOWER, 2, N3, NO_NODE)
 
 
-def test_what_needs_a_term_is_refused_without_one() -> None:
+def test_a_message_that_needs_a_term_is_refused_without_one() -> None:
     solo = Solo()
     for kind in (VOTE, PRE_VOTE, MessageType.APP, MessageType.HEARTBEAT, MessageType.TIMEOUT_NOW):
         with pytest.raises(InvalidMessage):

@@ -87,7 +87,7 @@ def test_silence_counts_as_consent() -> None:
     assert solo.role() is Role.LEADER
 
 
-def test_who_has_a_newer_log_or_hears_a_leader_objects() -> None:
+def test_a_node_with_a_newer_log_or_a_live_leader_objects() -> None:
     for terms, heartbeat, sender, reject in (
         ([1], False, N2, True),  # n1 has the lower id, and as much.
         ([], False, N2, False),  # n2 has more.
@@ -147,7 +147,7 @@ def test_a_node_stops_rather_than_let_what_is_committed_be_replaced() -> None:
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_without_partitions_the_promises_hold(seed: int) -> None:
+def test_safety_holds_without_partitions(seed: int) -> None:
     """Crashes one at a time, nothing lost on the way."""
     cluster = lowest_id_cluster(3 + seed % 3, seed)
     for _ in range(6):

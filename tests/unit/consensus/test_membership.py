@@ -1,4 +1,4 @@
-"""Who votes and who listens, and how that changes (thesis §4)."""
+"""Voters, learners and membership changes (thesis §4)."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def change(*singles: tuple[ChangeType, NodeId], transition: Transition = Transit
 
 
 @given(CHANGES)
-def test_a_change_survives_its_bytes(original: ConfChangeV2) -> None:
+def test_a_change_round_trips(original: ConfChangeV2) -> None:
     assert decode_conf_change(ENTRY_CONF_CHANGE_V2, encode_conf_change(original)) == original
 
 
@@ -82,7 +82,7 @@ def test_the_simple_form_holds_one_operation() -> None:
         decode_conf_change(ENTRY_NORMAL, b"")
 
 
-def test_what_cannot_be_written_down_is_refused() -> None:
+def test_an_unencodable_change_is_refused() -> None:
     with pytest.raises(InvalidConfChange):
         encode_conf_change(change((ADD, NodeId("n" * 256))))
     with pytest.raises(InvalidConfChange):
@@ -163,7 +163,7 @@ def test_a_demoted_voter_is_a_learner_when_the_joint_membership_is_left() -> Non
 
 
 @given(st.lists(st.integers(0, 2**64 - 1), max_size=7), st.lists(st.integers(0, 2**64 - 1), max_size=7))
-def test_committed_is_what_both_majorities_have(incoming: list[int], outgoing: list[int]) -> None:
+def test_a_joint_commit_needs_both_majorities(incoming: list[int], outgoing: list[int]) -> None:
     """By the definition: the highest index that at least half, and one more, have reached."""
 
     def plain(matched: list[int]) -> int:
@@ -332,7 +332,7 @@ def test_learners_get_entries_and_do_not_count() -> None:
 # Handing over.
 
 
-def test_leadership_goes_to_who_has_everything() -> None:
+def test_leadership_is_transferred_to_an_up_to_date_follower() -> None:
     """Thesis §3.10: at once if it has, else when it has."""
     solo = Solo()
     solo.lead_committed()
@@ -351,7 +351,7 @@ def test_leadership_goes_to_who_has_everything() -> None:
     assert [message.to for message in of_type(solo.outputs(), MessageType.TIMEOUT_NOW)] == [N3]
 
 
-def test_who_takes_over_is_told_behind_all_that_it_lacks() -> None:
+def test_timeout_now_follows_the_entries_that_the_target_lacks() -> None:
     """It stores that with its own vote, in one sync; to wait for its answer first would be another."""
     solo = Solo()
     solo.lead_committed()
@@ -402,7 +402,7 @@ def test_a_leader_that_is_removed_while_it_writes_goes_on_as_a_follower() -> Non
     assert solo.core.stable_index == solo.log.last_index
 
 
-def test_followers_pass_the_wish_for_a_transfer_on() -> None:
+def test_followers_forward_a_transfer_request() -> None:
     """In the name of who shall lead."""
     solo = Solo()
     solo.core.transfer_leader(N3)

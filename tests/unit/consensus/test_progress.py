@@ -25,7 +25,7 @@ def new_progress(match_index: int, next_index: int, sent_commit: int = 0) -> Pro
         (10, 8, 12, True),
     ],
 )
-def test_a_commit_index_is_worth_an_append_if_it_is_news_and_of_use(
+def test_a_commit_index_is_sent_only_if_it_is_new_and_usable(
     next_index: int, sent_commit: int, commit: int, bumps: bool
 ) -> None:
     assert new_progress(0, next_index, sent_commit).can_bump_commit(commit) is bumps
@@ -48,7 +48,7 @@ def test_a_probe_never_goes_below_what_matches() -> None:
     assert progress.next_index == 7
 
 
-def test_what_was_told_of_the_commit_index_is_forgotten_with_what_was_sent() -> None:
+def test_the_sent_commit_index_is_reset_with_the_next_index() -> None:
     """It came with entries that did not arrive."""
     progress = new_progress(3, 10, sent_commit=8)
     progress.state = ProgressState.REPLICATE

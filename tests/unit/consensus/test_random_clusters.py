@@ -1,4 +1,4 @@
-"""Random bad days: whatever gets lost, late, cut or crashed, Raft's promises hold (Figure 3), and then life goes on."""
+"""Under random loss, delay, partitions and crashes, Raft's safety properties hold (Figure 3) and progress resumes."""
 
 from __future__ import annotations
 
@@ -136,27 +136,27 @@ class Day:
 
 
 @pytest.mark.parametrize("seed", range(0, SEEDS, 10))
-def test_the_promises_hold_on_bad_days(seed: int) -> None:
+def test_safety_holds_under_random_faults(seed: int) -> None:
     """Raft Figure 3: election safety, leader completeness, state machine safety; and commits are durable."""
     for each in range(seed, seed + 10):
         Day(each).live()
 
 
 @pytest.mark.parametrize("seed", range(1000, 1000 + SEEDS, 10))
-def test_the_promises_hold_while_members_come_and_go(seed: int) -> None:
+def test_safety_holds_during_membership_changes(seed: int) -> None:
     """Thesis §4.3: joint consensus, learners, removal of the leader."""
     for each in range(seed, seed + 10):
         Day(each, membership=True).live()
 
 
 @pytest.mark.parametrize("seed", range(2000, 2000 + SEEDS, 10))
-def test_the_promises_hold_while_disks_lose_what_was_synced(seed: int) -> None:
+def test_safety_holds_while_disks_lose_synced_data(seed: int) -> None:
     """A node abstains until it has got back what it lost from a leader elected without it; then it counts again."""
     for each in range(seed, seed + 10):
         Day(each, rot=True).live()
 
 
-def test_disks_that_lose_what_was_synced_break_the_promises_of_nodes_that_go_on() -> None:
+def test_safety_breaks_if_nodes_ignore_the_loss_of_synced_data() -> None:
     """The test above can fail: without the abstention what is committed gets lost, and there are two leaders a term."""
     broken = set()
     for seed in range(2000, 2000 + SEEDS):

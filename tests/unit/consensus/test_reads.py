@@ -127,7 +127,7 @@ def test_the_response_of_a_removed_voter_confirms_no_read() -> None:
     assert solo.read_states == []
 
 
-def test_a_removed_leader_is_not_the_only_voter_there_is() -> None:
+def test_a_removed_leader_does_not_read_as_a_single_voter() -> None:
     """It must ask the one that is left."""
     solo = Solo(voters=[N1, N2], step_down_on_removal=False)
     solo.lead_committed()
@@ -153,7 +153,7 @@ def test_followers_pass_reads_on_and_get_the_answer() -> None:
     assert solo.read_states == [ReadState(7, b"a")]
 
 
-def test_a_leader_answers_who_asked() -> None:
+def test_a_leader_answers_the_node_that_forwarded_a_read() -> None:
     solo = Solo()
     solo.lead_committed()
     solo.receive(MessageType.READ_INDEX, N3, term=0, context=b"a")
@@ -223,7 +223,7 @@ def test_without_a_lease_at_the_moment_of_the_read_a_round_is_made() -> None:
     assert solo.read_states == [ReadState(1, b"a"), ReadState(1, b"b")]
 
 
-def test_whoever_was_told_to_take_over_voids_the_lease() -> None:
+def test_timeout_now_voids_the_lease() -> None:
     """No promise holds a transfer up; and when the leader gives it up, the message may still be on its way."""
     solo = leased()
     solo.ack(1, N2)
@@ -257,7 +257,7 @@ def asked(solo: Solo, kind: MessageType, term: int, context: bytes = b"") -> lis
 
 
 @pytest.mark.parametrize("heard", [HEARTBEAT, MessageType.APP])
-def test_who_answered_a_leader_votes_for_nobody_until_its_lease_is_over(heard: MessageType) -> None:
+def test_a_follower_does_not_vote_until_its_leaders_lease_is_over(heard: MessageType) -> None:
     """Not even when it hears of a later term from a third node, which lets stickiness forget its leader."""
     solo = Solo(lease_reads=True)
     for _ in range(10):
@@ -281,7 +281,7 @@ def test_a_transfer_needs_no_end_of_the_lease() -> None:
     assert asked(solo, MessageType.VOTE, 2, b"CampaignTransfer") == [True]
 
 
-def test_a_node_that_has_just_started_may_have_promised_something() -> None:
+def test_a_restarted_node_assumes_a_running_lease() -> None:
     solo = Solo(lease_reads=True)
     assert asked(solo, MessageType.VOTE, 2) == []
     for _ in range(10):

@@ -77,7 +77,7 @@ def test_the_leader_may_commit_before_its_own_disk_is_done() -> None:
     assert ranges(solo.applies) == [(2, 2)]
 
 
-def test_a_new_leader_knows_of_nobody_but_itself() -> None:
+def test_a_new_leader_resets_the_progress_of_all_followers() -> None:
     solo = Solo(terms=[1, 1])
     solo.lead()
     assert [progress(solo, node)[1] for node in (N1, N2, N3)] == [3, 0, 0]
@@ -118,7 +118,7 @@ def test_the_commit_index_of_an_append_is_limited_by_what_it_proves() -> None:
     assert solo.core.commit_index == 1
 
 
-def test_a_commit_index_beyond_the_log_is_the_end_of_this_node() -> None:
+def test_a_commit_index_beyond_the_log_stops_the_node() -> None:
     """It had stored what it has no longer (etcd: tocommit is out of range): it must not vote under this name."""
     with pytest.raises(LogLost):
         Solo(terms=[1]).receive(HEARTBEAT, term=1, commit=2)
@@ -148,7 +148,7 @@ def test_an_acknowledgement_leaves_when_the_entries_are_on_disk() -> None:
     assert (answer.type, answer.index, answer.reject) == (APP_RESP, 2, False)
 
 
-def test_entries_that_contradict_are_replaced_from_the_first_on() -> None:
+def test_conflicting_entries_are_replaced_from_the_first_conflict() -> None:
     """Raft §5.3, Figure 7."""
     solo = Solo(terms=[1, 1, 2, 2, 2])
     solo.append(3, [1, 3], prev_term=1, term=3)
@@ -158,7 +158,7 @@ def test_entries_that_contradict_are_replaced_from_the_first_on() -> None:
     assert (solo.core.stable_index, solo.log.entries(3, 3)[0][4]) == (4, b"new")
 
 
-def test_an_append_that_comes_late_takes_nothing_back() -> None:
+def test_a_late_append_truncates_nothing() -> None:
     """Raft §5.3: only a contradiction cuts the log; what a later append brought may be acknowledged."""
     solo = Solo()
     solo.append(1, [1, 1, 1], prev_term=0, term=1)
@@ -310,7 +310,7 @@ def test_with_a_full_window_one_empty_append_goes_with_each_heartbeat_answer() -
     assert ranges(of_type(solo.outputs(), APP, N3)) == [(2, 3)]
 
 
-def test_one_append_holds_no_more_than_it_may() -> None:
+def test_an_append_respects_the_size_limit() -> None:
     solo = Solo(max_append_bytes=100, max_inflight_bytes=0)
     solo.lead_committed()
     solo.core.propose([b"x" * 10] * 5)
@@ -331,7 +331,7 @@ def test_stale_rejections_do_nothing() -> None:
     assert progress(solo) == (ProgressState.PROBE, 1, 2)
 
 
-def test_the_word_to_a_stale_leader_confirms_no_probe() -> None:
+def test_a_response_to_a_stale_leader_confirms_no_probe() -> None:
     """It leads again, in the term that it is told of: that answer, of index 0, says nothing of the member's log."""
     solo = Solo(terms=[1, 1, 1], hard_state=HardState(1))
     solo.lead()
@@ -376,7 +376,7 @@ def compacted(solo: Solo) -> Solo:
     return solo
 
 
-def test_a_snapshot_goes_to_who_needs_what_is_compacted_if_it_is_there() -> None:
+def test_a_follower_behind_the_compacted_log_gets_a_snapshot_if_it_is_active() -> None:
     """Not to a dead one: that would read the disk for nothing."""
     solo = compacted(Solo(terms=[1]))
     solo.core.raft.tracker.progress[N3].flow_paused = False
@@ -410,7 +410,7 @@ def test_after_a_snapshot_the_follower_is_probed_behind_it_or_from_its_match(ok:
     assert of_type(solo.settle(), APP, N3) == [], "its answer, or the next heartbeat's, starts the appends"
 
 
-def test_whoever_is_back_in_the_log_needs_no_snapshot() -> None:
+def test_a_follower_that_is_back_within_the_log_needs_no_snapshot() -> None:
     """Whatever index the snapshot on its way has."""
     solo = compacted(Solo(terms=[1]))
     solo.receive(MessageType.HEARTBEAT_RESP, N3)
@@ -468,7 +468,7 @@ def test_a_hundred_proposals_are_one_write_and_one_append_to_each_follower() -> 
     ]
 
 
-def test_as_the_reference_nothing_is_joined() -> None:
+def test_reference_mode_merges_no_messages() -> None:
     solo = Solo(as_reference=True)
     solo.lead_committed()
     solo.core.propose([b"x"])
@@ -533,7 +533,7 @@ def test_a_queued_append_does_not_outlive_a_compaction() -> None:
     assert len(of_type(solo.outputs(), SNAP)) == 1
 
 
-def test_as_the_reference_a_queued_append_keeps_its_entries() -> None:
+def test_in_reference_mode_a_queued_append_keeps_its_entries() -> None:
     """The reference copies entries into messages."""
     solo = Solo(terms=[1], as_reference=True)
     solo.lead_committed()
@@ -590,7 +590,7 @@ def test_stamps_come_from_the_driver() -> None:
 # The face.
 
 
-def test_answers_of_strangers_and_local_messages_are_refused() -> None:
+def test_responses_of_non_members_and_local_messages_are_refused() -> None:
     solo = Solo()
     solo.lead_committed()
     with pytest.raises(PeerNotFound):
@@ -600,14 +600,14 @@ def test_answers_of_strangers_and_local_messages_are_refused() -> None:
             solo.receive(kind, N2)
 
 
-def test_an_acknowledgement_of_what_the_leader_has_not_is_refused() -> None:
+def test_an_acknowledgement_beyond_the_leaders_log_is_refused() -> None:
     solo = Solo()
     solo.lead_committed()
     with pytest.raises(InvalidMessage):
         solo.ack(100, N2)
 
 
-def test_who_lost_its_log_does_not_start() -> None:
+def test_a_node_that_lost_its_log_does_not_start() -> None:
     """dragonboat#256, #354; etcd: tocommit is out of range."""
     with pytest.raises(LogLost):
         Solo(terms=[1], hard_state=HardState(1, commit=2))
@@ -615,7 +615,7 @@ def test_who_lost_its_log_does_not_start() -> None:
         Solo(terms=[1], applied=2)
 
 
-def test_what_was_applied_was_committed() -> None:
+def test_applied_entries_count_as_committed() -> None:
     """The commit index alone is not synced: the state machine may know better."""
     solo = Solo(terms=[1, 1, 1], hard_state=HardState(1, commit=1), applied=2)
     assert (solo.core.commit_index, solo.core.applied_index) == (2, 2)
@@ -640,7 +640,7 @@ def test_a_node_is_ready_only_when_there_is_something_to_do() -> None:
     assert (output.messages, output.must_sync, output.hard_state, output.soft_state) == ((), False, None, None)
 
 
-def test_members_are_fed_in_the_order_of_their_numbers() -> None:
+def test_appends_go_to_members_in_the_order_of_their_ids() -> None:
     ids = [NodeId(name) for name in ("n10", "n9", "n2", "n1")]
     core = Solo(voters=ids).core
     assert isinstance(core, RawNode)

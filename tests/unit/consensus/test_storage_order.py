@@ -108,7 +108,7 @@ def test_only_entries_on_this_disk_are_applied() -> None:
     assert [(work.entries.first, work.entries.last) for work in solo.applies] == [(1, 2)]
 
 
-def test_what_is_being_applied_is_bounded_in_bytes() -> None:
+def test_entries_being_applied_are_bounded_in_bytes() -> None:
     """A slow state machine does not pile up committed entries; one goes at least."""
     solo = Solo(max_apply_bytes=100)
     solo.append(1, [1] * 5, prev_term=0, term=1, commit=5)

@@ -85,7 +85,7 @@ def test_lines_end_by_the_rules_and_are_short() -> None:
     assert max(map(len, content.split(b"\r\n"))) <= 120
 
 
-def test_several_recipients_are_told_of_in_one_notification() -> None:
+def test_one_notification_covers_several_recipients() -> None:
     ours = failed("5.1.3", "address cannot be a path", "maildir")
     message = parsed(
         made(undelivered(), undelivered("b@example.org", ours), undelivered("c@example.org", expired=True))
@@ -98,14 +98,14 @@ def test_several_recipients_are_told_of_in_one_notification() -> None:
     assert third["Status"] == "4.4.7"
 
 
-def test_nobody_is_told_about_a_message_from_nobody() -> None:
+def test_a_null_sender_gets_no_notification() -> None:
     """RFC 5321 §6.1."""
     for sender in ("", "evil\r\nBcc: all@example.org"):
         returned = OriginalMessage("00000000000A", sender, 0, (ORIGINAL,))
         assert notification(returned, [undelivered()], hostname="mx", now_ms=0, token="abc") is None
 
 
-def test_what_a_server_says_cannot_break_the_report() -> None:
+def test_a_servers_reply_cannot_break_the_report() -> None:
     evil = Answer(
         Verdict.FAILED, 550, "5.0.0", "no\r\n\r\n--00000000000A.abc123\r\nX: \x00\x85\u2028\udcff ü", "RCPT TO"
     )
@@ -166,7 +166,7 @@ def test_eight_bit_text_comes_back_readable() -> None:
     assert original.get_content().splitlines() == ["the body", "Grüße"]
 
 
-def test_who_got_a_blind_copy_is_not_told_in_a_notification() -> None:
+def test_a_notification_does_not_reveal_bcc() -> None:
     assert b"hidden" not in made(undelivered(), content=(b"Received: x\r\nBcc: hidden@x\r\n\r\ntext\r\n",)).content
 
 
@@ -185,7 +185,7 @@ def test_a_report_about_a_utf8_address_fits_7_bits_too() -> None:
     assert b"Final-Recipient: rfc822; u@xn--bcher-kva.example\r\n" in what.content
 
 
-def test_only_who_has_no_ascii_address_is_told_in_utf8() -> None:
+def test_only_a_sender_without_an_ascii_address_is_notified_in_utf8() -> None:
     """RFC 6533."""
     content = ("Subject: Grüße\r\n\r\nx\r\n".encode(),)
     assert made(undelivered(), sender="u@bücher.example", content=content).content.isascii()
@@ -219,7 +219,7 @@ def test_a_thousand_recipients_make_less_than_a_log_entry() -> None:
     assert len(made(*recipients).content) < 1024 * 1024
 
 
-def test_a_person_is_told_of_the_first_hundred() -> None:
+def test_the_readable_part_lists_the_first_hundred_recipients() -> None:
     text = parts(parsed(made(*(undelivered(f"a{number}@example.org") for number in range(150)))))[0].get_content()
     assert "<a99@example.org>" in text
     assert "<a100@example.org>" not in text

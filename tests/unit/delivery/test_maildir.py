@@ -1,4 +1,4 @@
-"""Maildir delivery: what is in the file, what is synced, and what happens when the disk says no."""
+"""Maildir delivery: file content, sync order, and disk errors."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def test_names_are_unique_and_tell_the_message_and_the_node(tmp_path: Path) -> N
     assert all("I00000000000A.node_1_x" in name and ":" not in name for name in names)
 
 
-def test_threads_do_not_meet(tmp_path: Path) -> None:
+def test_concurrent_deliveries_do_not_collide(tmp_path: Path) -> None:
     writer = MaildirWriter("n")
     threads = [
         threading.Thread(target=writer.deliver, args=([deposit(tmp_path / str(i % 2)) for _ in range(20)],))
@@ -90,7 +90,7 @@ def test_threads_do_not_meet(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("still_allowed", [True, False])
-def test_a_thread_that_stood_still_after_its_check_checks_again(tmp_path: Path, still_allowed: bool) -> None:
+def test_a_thread_that_was_paused_after_its_check_checks_again(tmp_path: Path, still_allowed: bool) -> None:
     checks = 0
 
     def may_send() -> bool:
@@ -144,7 +144,7 @@ def test_everything_is_synced_in_order(tmp_path: Path, monkeypatch: pytest.Monke
         ("mkdir", errno.EROFS, "4.3.0"),
     ],
 )
-def test_a_disk_that_says_no_defers_and_leaves_nothing(
+def test_a_disk_error_defers_and_leaves_no_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: str, error: int, status: str
 ) -> None:
     if call != "mkdir":
@@ -177,7 +177,7 @@ def test_a_directory_that_cannot_be_synced_is_no_delivery(tmp_path: Path, monkey
     assert answer.verdict is Verdict.DEFERRED
 
 
-def test_without_the_right_to_go_on_nothing_appears(tmp_path: Path) -> None:
+def test_without_a_permit_no_file_appears(tmp_path: Path) -> None:
     allowed = iter([True, False])
     answers = MaildirWriter("n").deliver([deposit(tmp_path, may_send=lambda: next(allowed)) for _ in range(2)])
     assert answers[0] is not None
@@ -186,7 +186,7 @@ def test_without_the_right_to_go_on_nothing_appears(tmp_path: Path) -> None:
     assert not list((tmp_path / "tmp").iterdir())
 
 
-def test_an_address_that_would_be_a_header_is_refused(tmp_path: Path) -> None:
+def test_an_address_that_would_inject_a_header_is_refused(tmp_path: Path) -> None:
     (answer,) = MaildirWriter("n").deliver([deposit(tmp_path, recipient="a\nBcc: x@example.org")])
     assert answer is not None
     assert answer.verdict is Verdict.FAILED

@@ -1,4 +1,4 @@
-"""Who has no `mx:` route writes to nobody on the internet: not even DNS is asked, nor loaded."""
+"""Without an `mx:` route a node sends nothing to the internet, and loads no DNS code."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Results on their way to the cluster: how many may be uncommitted, and who hears what became of them."""
+"""Delivery results on their way to the log: the bound on uncommitted ones, and their callbacks."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ async def desk() -> AsyncIterator[Desk]:
     await asyncio.gather(desk.running, return_exceptions=True)
 
 
-async def test_room_comes_with_the_commit_and_not_with_the_answer(desk: Desk) -> None:
+async def test_capacity_is_freed_at_commit_not_at_apply(desk: Desk) -> None:
     desk.put(1, UNREPORTED_MAX)
     assert desk.outbox.full
     await desk.reported(1)
@@ -95,7 +95,7 @@ async def test_the_next_report_goes_once_the_one_before_is_committed(desk: Desk)
     assert len(desk.answered) == 5 + GATHER_COUNT
 
 
-async def test_a_node_that_stops_ends_it(desk: Desk) -> None:
+async def test_the_outbox_ends_when_the_node_stops(desk: Desk) -> None:
     desk.put(1, GATHER_COUNT)
     await desk.reported(1)
     desk.cluster.reports[0][2].set_exception(Stopped())
@@ -104,7 +104,7 @@ async def test_a_node_that_stops_ends_it(desk: Desk) -> None:
     assert desk.outbox.unreported == GATHER_COUNT
 
 
-async def test_a_bug_is_not_taken_for_that(desk: Desk) -> None:
+async def test_a_bug_is_not_mistaken_for_a_stopping_node(desk: Desk) -> None:
     desk.put(1, GATHER_COUNT)
     await desk.reported(1)
     desk.cluster.reports[0][2].set_exception(ValueError("too large"))

@@ -38,7 +38,7 @@ def test_bounces_come_last_but_not_never() -> None:
     assert places.index(True) == 9
 
 
-def test_what_must_leave_memory_is_the_newest_of_who_has_most() -> None:
+def test_eviction_takes_the_newest_message_of_the_largest_sender() -> None:
     ready = Ready()
     ready.extend([job(number, "shop") for number in range(1, 9)])
     ready.extend([job(9, "anna"), job(10, "anna"), job(11, "ben")])
@@ -48,7 +48,7 @@ def test_what_must_leave_memory_is_the_newest_of_who_has_most() -> None:
     assert sorted(names([ready.popleft() for _ in range(5)])) == ["anna", "anna", "ben", "shop", "shop"]
 
 
-def test_what_is_put_back_first_is_taken_first() -> None:
+def test_a_message_put_back_at_the_front_is_taken_first() -> None:
     ready = Ready()
     ready.extend([job(1, "a"), job(2, "a"), job(3, "b")])
     first = ready.popleft()

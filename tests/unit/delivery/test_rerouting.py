@@ -133,7 +133,7 @@ class ReloadingWorld(World):
 
 
 @pytest.mark.parametrize("seed", range(25))
-def test_no_history_with_reloads_makes_it_send_twice_or_forget(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_sequence_with_reloads_duplicates_or_loses_a_message(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(schedule_module, "REGROUP_AT_ONCE", 3)
     world = ReloadingWorld(seed)
     steady = [world.take, world.finish, world.hear, world.reread, world.read, world.pass_time, world.answer_late]

@@ -47,7 +47,7 @@ def test_a_schedule_of_zeros_is_no_busy_loop() -> None:
         schedule()
 
 
-def test_one_worker_finds_out_whether_anybody_is_there() -> None:
+def test_one_courier_probes_an_unknown_destination() -> None:
     dead = queue()
     assert dead.slots_allowed(0) == 1
     dead.connected()
@@ -78,7 +78,7 @@ def test_a_wrong_password_gets_the_longest_pause_at_once() -> None:
     assert not relay.is_down(60)
 
 
-def test_what_waits_is_kept_for_a_servers_restart() -> None:
+def test_waiting_mail_is_kept_during_a_servers_restart() -> None:
     dead = queue()
     dead.session_failed(REFUSED, 0)
     assert not dead.should_defer(KEEP_WAITING_S - 1)

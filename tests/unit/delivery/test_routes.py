@@ -50,7 +50,7 @@ def test_a_url_names_a_destination(url: str, destination: Destination) -> None:
     assert parse_destination(str(destination)) == destination
 
 
-def test_a_route_says_what_its_server_must_prove() -> None:
+def test_a_route_sets_its_tls_requirements() -> None:
     """Who wants a login must have the name that the route says, inside TLS; elsewhere TLS is only welcome."""
     login = Login("me@example.net", "/relay.pass")
     for url, who, use, proof, implicit in (
@@ -187,7 +187,7 @@ def test_destinations_are_listed_once_in_order() -> None:
         [("*.example.org", "discard:")],
     ],
 )
-def test_a_table_that_cannot_be_meant_is_refused(table: list[tuple[str, str]]) -> None:
+def test_an_invalid_route_table_is_refused(table: list[tuple[str, str]]) -> None:
     with pytest.raises(ConfigError):
         routes(*table)
 
@@ -240,7 +240,7 @@ def test_path_pieces_are_safe_and_distinct(one: str, other: str) -> None:
 
 
 @pytest.mark.parametrize("text", ["", "x" * 201, "ü" * 70, "\udc80"])
-def test_what_cannot_be_a_path_piece_is_an_error(text: str) -> None:
+def test_an_invalid_path_component_is_an_error(text: str) -> None:
     with pytest.raises(BadAddress):
         path_piece(text)
 

@@ -50,7 +50,7 @@ def test_a_message_for_two_destinations_is_two_jobs() -> None:
     assert take(plan) is None
 
 
-def test_what_is_deferred_waits_for_its_time() -> None:
+def test_a_deferred_message_waits_until_it_is_due() -> None:
     plan = schedule()
     plan.load(message(1, due_ms=500, attempts=1), 0)
     assert take(plan) is None
@@ -76,7 +76,7 @@ def test_a_reported_message_waits_until_its_result_shows() -> None:
     assert take(plan) is not None
 
 
-def test_a_result_that_did_not_count_is_cleared_up_by_reading() -> None:
+def test_a_rejected_result_causes_a_reload() -> None:
     plan = schedule()
     plan.change(Changes(1, accepted=(message(1),)), 0)
     job = take(plan)
@@ -139,7 +139,7 @@ def test_an_attempt_is_not_current_once_the_epoch_is_another() -> None:
     assert is_current(again)
 
 
-def test_what_was_not_read_again_after_a_resync_is_not_ours() -> None:
+def test_a_message_not_reloaded_after_a_resync_is_dropped() -> None:
     plan = schedule()
     plan.change(Changes(1, accepted=(message(1), message(2), message(3))), 0)
     busy = take(plan)
@@ -189,7 +189,7 @@ def test_waiting_mail_gives_way_to_mail_that_is_due() -> None:
     assert search.after < (1000, number_of(message_id(1)))
 
 
-def test_what_waits_beyond_memory_is_found_in_its_time() -> None:
+def test_deferred_mail_beyond_memory_is_loaded_when_due() -> None:
     plan = schedule(loaded_max=8)
     waiting = [message(i, due_ms=1000 * i, attempts=1) for i in range(1, 21)]
     for info in waiting:
@@ -222,7 +222,7 @@ def test_the_longest_queue_gives_way_to_others() -> None:
     assert one.loaded + plan.backlog.count(one) == 40
 
 
-def test_a_destination_gets_what_is_noted_for_it_in_order() -> None:
+def test_a_destination_gets_its_evicted_messages_in_order() -> None:
     plan = schedule(loaded_max=16)
     infos = {number_of(message_id(i)): message(i, "a@one.example") for i in range(1, 41)}
     for info in infos.values():
@@ -322,7 +322,7 @@ def test_a_message_that_moved_away_while_it_was_read_again_stays_away() -> None:
 
 
 @pytest.mark.parametrize("seed", range(200))
-def test_no_history_makes_it_send_twice_or_forget(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_sequence_of_events_duplicates_or_loses_a_message(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Invariant: while a result of ours is on its way, its recipient is not tried; in the end nothing is left."""
     world = World(seed)
     monkeypatch.setattr(schedule_module, "SEARCH_MESSAGES", world.random.choice([2, 5, 256]))
@@ -366,7 +366,7 @@ def test_no_history_makes_it_send_twice_or_forget(seed: int, monkeypatch: pytest
     assert all(queue.loaded == 0 for queue in world.plan.queues.values())
 
 
-def test_what_is_foreseen_is_taken_once_and_ends_with_its_end() -> None:
+def test_a_message_announced_at_commit_is_taken_once_and_then_forgotten() -> None:
     plan = schedule()
     plan.load_committed([message(1)], 0)
     job = take(plan)
@@ -379,7 +379,7 @@ def test_what_is_foreseen_is_taken_once_and_ends_with_its_end() -> None:
     assert plan.loaded == 0
 
 
-def test_what_is_foreseen_and_then_told_is_taken_once() -> None:
+def test_a_message_announced_at_commit_and_at_apply_is_taken_once() -> None:
     plan = schedule()
     plan.load_committed([message(1)], 0)
     job = take(plan)
@@ -394,7 +394,7 @@ def test_what_is_foreseen_and_then_told_is_taken_once() -> None:
     assert len(plan) == 0
 
 
-def test_what_is_foreseen_and_held_before_it_was_taken_is_not_taken() -> None:
+def test_a_message_announced_at_commit_and_then_held_is_not_taken() -> None:
     plan = schedule()
     plan.load_committed([message(1)], 0)
     plan.change(Changes(7, held=(message_id(1),)), 0)

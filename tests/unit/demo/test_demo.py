@@ -56,7 +56,7 @@ def test_arriving_before_the_reply_counts_too() -> None:
     assert (book.lost, book.undelivered) == (0, 0)
 
 
-def test_a_refused_message_that_arrives_is_told() -> None:
+def test_a_refused_message_that_arrives_is_reported() -> None:
     book = book_with("1", AttemptOutcome.REFUSED)
     book.arrived(["a"], content_of("1"))
     assert book.refused_but_delivered == 1
@@ -69,7 +69,7 @@ def test_an_unknown_outcome_may_go_either_way() -> None:
     assert (book.lost, book.refused_but_delivered) == (0, 0)
 
 
-def test_a_changed_byte_is_damage_and_a_foreign_message_is_strange() -> None:
+def test_changed_and_unknown_messages_are_reported() -> None:
     book = book_with("1", AttemptOutcome.ACKNOWLEDGED)
     book.arrived(["a"], content_of("1")[:-3] + b"\r\n")
     book.arrived(["a"], b"X-Other: 1\r\n" + content_of("1"))

@@ -79,7 +79,7 @@ def test_every_address_counts(value: str) -> None:
     ],
     ids=lambda value: ascii(value[:50]),
 )
-def test_what_parsers_could_read_differently_is_unclear(value: str) -> None:
+def test_an_ambiguous_from_field_is_unclear(value: str) -> None:
     with pytest.raises(UnclearAuthor):
         read(value)
 

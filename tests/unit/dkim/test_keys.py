@@ -101,7 +101,7 @@ def test_a_new_key_signs_mail_that_its_record_verifies(
     assert verdicts(b"".join(message), {f"{name}.".encode(): "".join(strings).encode()}) == [True]
 
 
-def test_a_file_that_is_there_stays_as_it_is(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_an_existing_key_file_is_not_overwritten(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     path = tmp_path / "key.pem"
     path.write_text("mine")
     assert main(["dkim", "new", "example.org", "--out", str(path)]) == 78
@@ -135,7 +135,7 @@ def test_no_second_key_is_made_under_the_name_of_another(
     assert [(path, path.read_text()) for path in tmp_path.rglob("*.pem")] == [(old, "mine")]
 
 
-def test_programs_read_the_same_as_people(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_json_and_text_output_agree(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["dkim", "new", "example.org", "--out", str(tmp_path / "key.pem"), "-w", "json"]) == 0
     made = json.loads(capsys.readouterr().out)
     assert made["name"] == "s1._domainkey.example.org"

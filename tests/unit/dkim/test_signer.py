@@ -1,4 +1,4 @@
-"""Whose mail is signed, with what, and that a judge who is not ours finds the signatures valid."""
+"""Which mail is signed with which keys. Independent verifiers check the signatures."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def sent(mail: bytes, signer: Signer, *, cut: int = 0) -> bytes:
 
 @pytest.mark.parametrize("kind", ["rsa", "ed25519"])
 @pytest.mark.parametrize("cut", [0, 1, 7, 100])
-def test_a_judge_finds_the_signature_valid(kind: str, cut: int) -> None:
+def test_dkimpy_verifies_the_signature(kind: str, cut: int) -> None:
     key, zone = made("example.org", "s1", kind)
     message = sent(MAIL, signer_of([key]), cut=cut)
     assert message.startswith(TRACE + b"DKIM-Signature: v=1; a=" + kind.encode())
@@ -70,7 +70,7 @@ def test_damaged_mail_fails() -> None:
         assert verdicts(b"%b\r\n%b: x@y.example\r\n\r\n%b" % (header, name, text), zone) == [False], name
 
 
-def test_what_servers_on_the_way_do_keeps_the_signature_valid() -> None:
+def test_usual_changes_in_transit_keep_the_signature_valid() -> None:
     key, zone = made("example.org", "s1")
     message = sent(MAIL, signer_of([key]))
     changed = b"Received: by another\r\nX-Spam: no\r\n" + message.replace(
@@ -131,11 +131,11 @@ def test_without_exactly_one_author_nothing_is_signed(mail: bytes) -> None:
         ("\\", ""),
     ],
 )
-def test_the_author_is_found_as_readers_find_him(value: str, domain: str) -> None:
+def test_the_author_is_parsed_as_mail_clients_do(value: str, domain: str) -> None:
     assert domain_of(value) == domain
 
 
-def test_what_delivery_would_change_is_changed_before_it_is_signed() -> None:
+def test_a_message_is_normalized_before_it_is_signed() -> None:
     """A line of 5000 characters cannot be sent (RFC 5321 §4.5.3.1.6), and nobody is to see `Bcc:`."""
     key, zone = made("example.org", "s1")
     mail = (
@@ -165,7 +165,7 @@ def test_the_example_of_rfc_8463_has_the_signatures_that_it_publishes(
     assert b64encode(sign(load(pem), data)) == value
 
 
-def test_random_mail_is_signed_so_that_a_judge_agrees() -> None:
+def test_dkimpy_verifies_random_signed_mail() -> None:
     chance = random.Random(6376)
     key, zone = made("example.org", "s1", "ed25519")
     signer = signer_of([key])

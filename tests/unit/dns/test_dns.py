@@ -51,7 +51,7 @@ def test_an_answer_means_what_dnspython_reads(type: str) -> None:
     )
 
 
-def test_a_denial_says_how_long_it_counts() -> None:
+def test_a_negative_answer_has_a_ttl() -> None:
     query = dns.message.from_wire(message.question(7, "example.org", "MX"))
     response = dns.message.make_response(query)
     response.set_rcode(dns.rcode.NXDOMAIN)
@@ -60,7 +60,7 @@ def test_a_denial_says_how_long_it_counts() -> None:
     assert message.read(response.to_wire(), 7, "example.org", "MX") == (3, False, "example.org", (), 60, True)
 
 
-def test_what_is_no_whole_answer_to_the_question_is_odd() -> None:
+def test_an_incomplete_or_mismatched_answer_is_rejected() -> None:
     query = dns.message.from_wire(message.question(7, "example.org", "A"))
     found = dns.rrset.from_text("example.org.", 300, "IN", "A", "192.0.2.1")
     whole = answer_to(query, found)

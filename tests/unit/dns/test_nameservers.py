@@ -196,7 +196,7 @@ async def test_the_target_of_a_bare_cname_is_queried(
     assert not found.secure, "the CNAME is not signed"
 
 
-async def test_a_ring_of_bare_cnames_is_a_failure() -> None:
+async def test_a_loop_of_bare_cnames_is_a_failure() -> None:
     def respond(question: bytes) -> bytes:
         return answer(question, [record("CNAME", message.wire_name("pong.org" if b"ping" in question else "ping.org"))])
 

@@ -1,4 +1,4 @@
-"""Nodes in one process that apply one log, each with a real queue and a real history."""
+"""Fixtures of the history's tests."""
 
 from __future__ import annotations
 

@@ -113,7 +113,7 @@ def test_an_ed25519_key_may_be_its_seed_with_or_without_the_public_key(write: Wr
         read_private_key(write(b64encode(seed + seed)))
 
 
-def test_what_is_no_usable_key_is_named(write: Write) -> None:
+def test_an_unusable_key_is_reported(write: Write) -> None:
     for data, cause in (
         (PRIVATE.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, LOCK), "encrypted with a password"),
         (PRIVATE.private_bytes(Encoding.DER, PrivateFormat.PKCS8, LOCK), "encrypted with a password"),

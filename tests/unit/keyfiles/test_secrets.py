@@ -36,7 +36,7 @@ def test_a_token_and_a_password_are_the_same_however_they_were_saved(form: str, 
 
 
 @pytest.mark.parametrize("form", SAVED)
-def test_the_cluster_secret_keeps_every_byte_and_doubts_what_an_editor_added(form: str, tmp_path: Path) -> None:
+def test_the_cluster_secret_keeps_every_byte_and_warns_of_editor_artifacts(form: str, tmp_path: Path) -> None:
     """Nodes of earlier releases read the same file, and must derive the same keys."""
     data = SAVED[form](HEX)
     (tmp_path / "secret").write_bytes(data)
@@ -47,7 +47,7 @@ def test_the_cluster_secret_keeps_every_byte_and_doubts_what_an_editor_added(for
 
 
 @pytest.mark.parametrize("data", [b" \x80\x00" + HEX.encode() + b" ", f"{HEX}\n{HEX}".encode()])
-def test_random_bytes_and_wrapped_base64_are_a_cluster_secret_without_doubt(data: bytes, tmp_path: Path) -> None:
+def test_random_bytes_and_wrapped_base64_cause_no_warning(data: bytes, tmp_path: Path) -> None:
     (tmp_path / "secret").write_bytes(data)
     assert read_shared_secret(str(tmp_path / "secret")) == Secret(data)
 
@@ -81,7 +81,7 @@ def test_a_line_that_may_be_a_password_is_kept_as_it_is(line: bytes, doubt: str)
     ],
     ids=range(6),
 )
-def test_what_is_no_password_is_refused_and_not_quoted(data: bytes, cause: str) -> None:
+def test_an_invalid_password_is_refused_and_not_quoted(data: bytes, cause: str) -> None:
     with pytest.raises(UnusableFile, match=cause) as caught:
         parse_password(data, "file")
     assert "hunter2" not in str(caught.value)

@@ -30,7 +30,7 @@ async def settled() -> None:
         ("fe80::1%eth0", "fe80::/64"),
     ],
 )
-def test_a_customer_is_banned_and_not_one_of_his_addresses(client: str, network: str) -> None:
+def test_a_ban_covers_the_clients_network(client: str, network: str) -> None:
     assert network_of(client) == network
 
 
@@ -53,7 +53,7 @@ async def test_a_ban_holds_at_once_here_and_then_on_all_nodes(site: Site) -> Non
     assert not other.list()
 
 
-async def test_who_comes_back_is_banned_for_twice_as_long(site: Site) -> None:
+async def test_a_repeated_ban_lasts_twice_as_long(site: Site) -> None:
     lengths = []
     for _ in range(7):
         site.bans.begin(GUESSER, 10)

@@ -1,4 +1,4 @@
-"""Who is let in, by each mechanism, and for how long."""
+"""Logins by each mechanism, their caching, and bans."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def node(site: Site, clock: Clock) -> ClusterLogins:
     return ClusterLogins(records, site.hashing, guesses)
 
 
-async def test_all_mechanisms_know_a_user_and_each_of_his_passwords(site: Site, logins: ClusterLogins) -> None:
+async def test_all_mechanisms_accept_each_password_of_a_user(site: Site, logins: ClusterLogins) -> None:
     await site.users.add(ANNA, PASSWORD)
     app = await site.users.add_app_password(ANNA, "phone")
     for password in (PASSWORD, app):
@@ -83,7 +83,7 @@ async def test_all_mechanisms_know_a_user_and_each_of_his_passwords(site: Site, 
     assert await said_to(conversation, f"\0{ANNA}\0{PASSWORD}".encode("latin-1")) == WELCOME
 
 
-async def test_nobody_else_is_let_in(site: Site, logins: ClusterLogins) -> None:
+async def test_wrong_credentials_are_refused(site: Site, logins: ClusterLogins) -> None:
     await site.users.add(ANNA, PASSWORD)
     await site.users.add("bert@example.org", "")
     site.spared.add("192.0.2.1")
@@ -127,7 +127,9 @@ async def test_an_unknown_user_looks_like_a_known_one(site: Site, clock: Clock) 
     assert len(set.union(*salts.values())) == 3
 
 
-async def test_a_right_password_is_judged_once_and_ends_with_its_account(site: Site, logins: ClusterLogins) -> None:
+async def test_a_correct_password_is_hashed_once_and_cached_until_the_account_changes(
+    site: Site, logins: ClusterLogins
+) -> None:
     await site.users.add(ANNA, PASSWORD)
     judged = []
     with patch.object(cluster, "matches", lambda *given: judged.append(given) or passwords.matches(*given)):
@@ -144,7 +146,7 @@ async def test_a_right_password_is_judged_once_and_ends_with_its_account(site: S
     assert "another" not in repr(vars(logins))
 
 
-async def test_who_cannot_be_sure_says_so(site: Site, logins: ClusterLogins) -> None:
+async def test_an_uncertain_login_fails_temporarily(site: Site, logins: ClusterLogins) -> None:
     """Without a majority a password may be an old one."""
     await site.users.add(ANNA, PASSWORD)
 
@@ -181,7 +183,7 @@ async def test_ten_failures_a_minute_or_fifty_a_day_are_a_ban(site: Site, logins
     assert await plain(other, ANNA, PASSWORD, client=GUESSER) == WELCOME
 
 
-async def test_guesses_at_the_same_time_are_no_more_than_one_after_the_other(site: Site, logins: ClusterLogins) -> None:
+async def test_parallel_guesses_have_the_same_limit_as_serial_ones(site: Site, logins: ClusterLogins) -> None:
     judged = []
     with patch.object(cluster, "matches", lambda *given: judged.append(given) or False):
         steps = await asyncio.gather(
@@ -192,14 +194,14 @@ async def test_guesses_at_the_same_time_are_no_more_than_one_after_the_other(sit
     assert A_MINUTE + 1 <= len(judged) <= A_MINUTE + 2
 
 
-async def test_whoever_is_spared_may_fail_as_often_as_he_likes(site: Site, logins: ClusterLogins) -> None:
+async def test_an_exempt_client_is_never_banned(site: Site, logins: ClusterLogins) -> None:
     site.spared.add(GUESSER)
     for _ in range(A_MINUTE + 1):
         await scram(logins, ANNA, "wrong", client=GUESSER)
     assert not site.bans.list()
 
 
-async def test_a_client_that_leaves_is_waited_for_by_nobody(logins: ClusterLogins) -> None:
+async def test_the_login_of_a_client_that_leaves_is_cancelled(logins: ClusterLogins) -> None:
     for mechanism in logins.mechanisms:
         conversation = logins.converse(mechanism, "192.0.2.1")
         conversation.end()

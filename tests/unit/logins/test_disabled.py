@@ -34,7 +34,7 @@ async def test_a_session_from_before_stays_revoked_after_enable(site: Site) -> N
     await node.close()
 
 
-async def test_it_waits_until_no_node_would_ignore_it(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_disabling_waits_until_all_nodes_support_it(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(recordclient, "RISE_S", 0.0)
     site.level = Feature.DISABLED_LOGINS - 1
     node = NodeLogins(Config(), site.records, now_ms=site.clock)

@@ -155,7 +155,7 @@ async def test_an_unknown_name_costs_the_same_hash_and_never_logs_in(
     assert checked == [SSHA]
 
 
-async def test_stand_ins_are_spread_over_the_accounts_and_the_same_on_all_nodes(site: Site) -> None:
+async def test_decoy_hashes_are_spread_over_the_accounts_and_the_same_on_all_nodes(site: Site) -> None:
     for name, text in ((ANNA, SSHA), ("bert@example.org", SHA512)):
         await site.users.add_imported(name, text)
     accounts, names = ImportedAccounts(site.records), site.records.keys(Space.USERS)

@@ -1,4 +1,4 @@
-"""What is on disks is read for as long as there are disks."""
+"""Stored user and ban records stay readable."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ NOW_MS = 1_800_000_000_000
 
 
 @pytest.mark.parametrize("password", ["correct horse", "abcd-efgh-ijkm-nopq-rstu-vwxy-zabc"])
-async def test_who_was_added_by_this_release_logs_in_for_ever(site: Site, password: str) -> None:
+async def test_a_stored_user_of_this_release_can_log_in(site: Site, password: str) -> None:
     await site.records.write(Space.USERS, "anna@example.org", GOLDEN["user"])
     await site.records.write(Space.USERS, "bert@example.org", GOLDEN["user-without-password"])
     assert site.users.list() == [

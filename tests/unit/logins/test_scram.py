@@ -59,7 +59,7 @@ def test_channel_binding_extensions_and_nonsense_are_refused(message: bytes) -> 
     ("before", "after"),
     [(b"c=biws", b"c=eSws"), (b"c=biws", b"c=?"), (b"r=r", b"r=s"), (b",p=", b",q="), (b"p=d", b"p=\xff")],
 )
-def test_the_last_message_belongs_to_the_first(before: bytes, after: bytes) -> None:
+def test_the_final_message_must_match_the_first(before: bytes, after: bytes) -> None:
     """RFC 5802 §5.1: somebody between the two would else take away the channel binding."""
     exchange = Exchange(FIRST, NONCE)
     exchange.challenge(SALT, 4096)
@@ -89,10 +89,10 @@ def test_no_bytes_break_an_exchange(said: bytes, start: bytes) -> None:
         ("a\u0308\U0001f600", "a\u0308\U0001f600"),
     ],
 )
-def test_a_password_has_one_form(typed: str, form: str) -> None:
+def test_saslprep_normalizes_a_password(typed: str, form: str) -> None:
     assert prepared(typed) == form
 
 
 @given(st.text(max_size=20))
-def test_a_form_is_its_own(text: str) -> None:
+def test_saslprep_is_idempotent(text: str) -> None:
     assert prepared(prepared(text)) == prepared(text)

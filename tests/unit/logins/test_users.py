@@ -1,4 +1,4 @@
-"""What operators do to people, and what is kept of their passwords."""
+"""Management of users, and the storage of their passwords."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ async def test_no_error_repeats_a_password_that_is_refused(site: Site, password:
     assert not site.users.list()
 
 
-async def test_nothing_shows_what_is_kept(site: Site) -> None:
+async def test_stored_hashes_are_never_shown(site: Site) -> None:
     await site.users.add(ANNA, PASSWORD)
     app = await site.users.add_app_password(ANNA, "phone")
     kept = account(site)
@@ -82,7 +82,7 @@ async def test_each_device_has_a_password_of_its_own(site: Site) -> None:
     assert site.users.list() == [Person(ANNA, False, [AppPassword("printer", site.now_ms)], site.now_ms)]
 
 
-async def test_of_what_two_operators_change_at_once_nothing_is_lost(site: Site) -> None:
+async def test_concurrent_changes_are_all_kept(site: Site) -> None:
     other = Users(site.more_records(), site.hashing, now_ms=site.clock)
     other._records.start()
     await site.users.add(ANNA, PASSWORD)
@@ -96,7 +96,7 @@ async def test_of_what_two_operators_change_at_once_nothing_is_lost(site: Site) 
     assert matches("another password", kept.password)
 
 
-async def test_of_two_who_add_the_same_user_one_is_told(site: Site) -> None:
+async def test_one_of_two_concurrent_adds_of_a_user_fails(site: Site) -> None:
     other = Users(site.more_records(), site.hashing, now_ms=site.clock)
     answers = await asyncio.gather(
         site.users.add(ANNA, PASSWORD), other.add(ANNA, "another password"), return_exceptions=True
@@ -108,7 +108,7 @@ async def test_of_two_who_add_the_same_user_one_is_told(site: Site) -> None:
     assert matches(PASSWORD if answers[0] is None else "another password", kept)
 
 
-async def test_there_are_bounds(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_app_passwords_are_limited_in_number(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "APP_PASSWORDS_MAX", 1)
     await site.users.add(ANNA, "")
     await site.users.add_app_password(ANNA, "one")

@@ -41,7 +41,7 @@ def test_all_ways_to_write_a_domain_have_one_form(names: tuple[str, ...]) -> Non
     assert len({canonical_domain(name) for name in names}) == 1
 
 
-def test_other_domains_stay_others() -> None:
+def test_different_domains_stay_different() -> None:
     forms = {canonical_domain(names[0]) for names in SAME_DOMAIN}
     assert len(forms) == len(SAME_DOMAIN)
     assert canonical_domain("bucher.example") not in forms
@@ -63,7 +63,7 @@ def test_an_address_served_here_has_one_form(written: str, form: str) -> None:
 
 
 @given(st.text(max_size=30))
-def test_the_form_of_a_domain_is_its_own(domain: str) -> None:
+def test_domain_normalization_is_idempotent(domain: str) -> None:
     """And no text is an error: the next server may refuse it, our comparison may not."""
     form = canonical_domain(domain)
     if form.isascii() and not form.endswith("."):
@@ -130,7 +130,7 @@ def test_megabytes_in_an_address_are_neither_converted_nor_cached() -> None:
         ("jürgen@bücher.example", "jürgen@bücher.example"),
     ],
 )
-def test_what_old_programs_write_becomes_an_address(written: str, meant: str) -> None:
+def test_legacy_address_syntax_is_repaired(written: str, meant: str) -> None:
     assert repaired(written) == meant
     parse_path(f"<{complete(meant, 'host.example')}>")
 
@@ -139,7 +139,7 @@ def test_what_old_programs_write_becomes_an_address(written: str, meant: str) ->
     "written",
     ["", "<>", " ", "@", "a@", "@b", "a@b@c", "a@b,c@d", "a;b@c", "a<b@c", 'a"b@c', "a\nb@c", "a\0@c", "(x)a@c"],
 )
-def test_what_names_nobody_or_several_is_refused(written: str) -> None:
+def test_text_with_no_address_or_several_is_refused(written: str) -> None:
     with pytest.raises(ValueError, match="no"):
         repaired(written)
 

@@ -43,11 +43,11 @@ def test_a_native_installation_lacks_nothing(lacking: str) -> None:
 
 
 @pytest.mark.parametrize("lacking", sorted(ALL))
-def test_one_for_all_pythons_lacks_what_it_never_has(lacking: str) -> None:
+def test_an_abi3_installation_does_not_miss_the_parts_that_it_never_has(lacking: str) -> None:
     assert compiled_parts.complete(ALL | {lacking: False}, abi3=True) is (lacking not in compiled_parts.IN_ABI3)
 
 
-def test_words() -> None:
+def test_the_summary_names_the_compiled_parts() -> None:
     assert compiled_parts.words({"a": True, "b": True}) == "yes"
     assert compiled_parts.words({"a": False, "b": False}) == "no"
     assert compiled_parts.words({"a": True, "b": False, "c": True}) == "a, c but not b"

@@ -1,4 +1,4 @@
-"""What people write into a configuration: taken where it can only mean one thing, else named, all of it at once."""
+"""Mistakes in a configuration: unambiguous ones are accepted, and all others are reported together."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def given(directory: Path, text: str, environ: dict[str, str] | None = None) -> 
         ("smtp.relay_networks", '"10.0.0.0/8, ::1/128"', ["10.0.0.0/8", "::1/128"]),
     ],
 )
-def test_what_can_mean_only_one_thing_is_taken(tmp_path: Path, name: str, written: str, value: object) -> None:
+def test_an_unambiguous_value_is_accepted(tmp_path: Path, name: str, written: str, value: object) -> None:
     """In a file and in the environment alike."""
     section, _, key = name.partition(".")
     loaded, problems, _ = given(tmp_path, f"[{section}]\n{key} = {written}\n")
@@ -51,7 +51,7 @@ def test_what_can_mean_only_one_thing_is_taken(tmp_path: Path, name: str, writte
     assert getattr(getattr(config, section), key) == value
 
 
-def test_every_kind_of_mistake_is_told_in_one_go(tmp_path: Path) -> None:
+def test_all_mistakes_are_reported_together(tmp_path: Path) -> None:
     """What is no TOML, wrong values, unknown names and broken rules: nobody edits a file six times."""
     text = """\
 id = "x"
@@ -97,7 +97,7 @@ retry_s = [60, "soon"]
         ('id = "a"\nid = "b"', "is there twice"),
     ],
 )
-def test_what_is_no_toml_comes_with_what_would_be(tmp_path: Path, line: str, said: str) -> None:
+def test_invalid_toml_is_reported_with_a_correction(tmp_path: Path, line: str, said: str) -> None:
     _, problems, _ = given(tmp_path, f"[node]\n{line}\n")
     assert said in problems
 
@@ -127,9 +127,7 @@ def test_variables_of_others_and_of_our_own_commands_are_no_mistake() -> None:
 
 
 @pytest.mark.parametrize("name", ["~/mail", "$HOME/mail", "${HOME}/mail", "%S/smtpraft", " /srv/mail", '"/srv/mail"'])
-def test_a_path_that_nobody_expands_makes_no_directory_of_that_name(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
-) -> None:
+def test_an_unexpanded_path_creates_no_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str) -> None:
     """A directory that has this very name is in use, and stays so."""
     monkeypatch.chdir(tmp_path)
     _, problems, _ = given(tmp_path, f"[node]\ndata_dir = '{name}'\n")
@@ -149,7 +147,7 @@ def test_an_empty_file_is_no_silent_cluster_of_one(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("content", [b"\xef\xbb\xbf" + b"5" * 64, b"5" * 64 + b" \n", "5".encode("utf-16") * 32])
-def test_a_secret_with_bytes_that_nobody_sees_is_named(tmp_path: Path, content: bytes) -> None:
+def test_a_secret_with_invisible_bytes_is_reported(tmp_path: Path, content: bytes) -> None:
     """They count: a node whose file lacks them is refused."""
     secret = tmp_path / "secret"
     secret.write_bytes(content)
@@ -205,13 +203,13 @@ PEERS = 'peers = ["b=127.0.0.1:5002", "c=127.0.0.1:5003"]\n'
         ('[delivery]\nexpire_s = 30\nroutes = "*=smtp://h"\n', "no message is tried twice"),
     ],
 )
-def test_a_configuration_that_passes_and_loses_its_purpose_is_told(tmp_path: Path, text: str, said: str) -> None:
+def test_a_valid_but_useless_configuration_gets_a_warning(tmp_path: Path, text: str, said: str) -> None:
     _, problems, warnings = given(tmp_path, text)
     assert problems == ""
     assert said in warnings
 
 
-def test_a_port_in_the_place_of_a_host_is_no_address_of_the_last_century(tmp_path: Path) -> None:
+def test_a_bare_port_is_not_read_as_a_numeric_ip_address(tmp_path: Path) -> None:
     _, problems, _ = given(tmp_path, '[smtp]\nlisten = "25:25"\n[delivery]\nroutes = "*=smtp://2600"\n')
     assert "write smtp://127.0.0.1:2600" in problems
     assert "25 is not a host" in problems
@@ -227,7 +225,7 @@ def test_a_route_with_lists_is_read_from_the_file_and_from_the_environment(tmp_p
         assert said in given(tmp_path, f"[delivery]\nroutes = {routes}\n".replace('"smtp://b"', second))[1]
 
 
-def test_a_sound_configuration_has_nothing_to_say(tmp_path: Path) -> None:
+def test_a_good_configuration_gets_no_warning(tmp_path: Path) -> None:
     """Else nobody reads it."""
     token = tmp_path / "token"
     token.write_text("5" * 64)

@@ -104,7 +104,7 @@ def test_a_single_line_is_written_without_another_to_push_it():
         os.close(writing)
 
 
-def test_lines_that_nobody_reads_in_time_are_counted_not_kept(monkeypatch):
+def test_lines_beyond_the_buffer_are_dropped_and_counted(monkeypatch):
     monkeypatch.setattr(logs, "WAITING_BYTES_MAX", 300_000)
     reading, writing = os.pipe()
     handler = BackgroundHandler(writing)

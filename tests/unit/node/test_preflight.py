@@ -23,7 +23,7 @@ def test_a_clock_before_the_release_is_refused() -> None:
     assert clock_problem(CLOCK_MIN + 1) is None
 
 
-def test_a_clock_behind_the_log_is_spoken_of_and_no_reason_to_stay_down(tmp_path: Path) -> None:
+def test_a_clock_behind_the_log_is_only_a_warning(tmp_path: Path) -> None:
     """It may have been ahead when the log was written, and be right now."""
     (tmp_path / "wal").mkdir()
     segment = tmp_path / "wal" / "00000001"
@@ -51,14 +51,14 @@ def test_syncs_are_measured_and_nothing_is_left_behind(tmp_path: Path, monkeypat
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_disk_that_is_too_slow_for_the_timeout_is_refused_with_one_that_would_do() -> None:
+def test_a_disk_too_slow_for_the_timeout_is_refused_with_a_suggested_timeout() -> None:
     refusal, _ = check_disk([0.2] * 5, 150)
     assert refusal is not None
     assert "set 2000 on all nodes" in refusal
     assert check_disk([0.2] * 5, 2000) == (None, None)
 
 
-def test_a_disk_that_is_slow_at_times_is_only_spoken_of() -> None:
+def test_an_occasionally_slow_disk_is_only_a_warning() -> None:
     refusal, warning = check_disk([0.001, 0.001, 0.02, 0.3, 0.9], 150)
     assert refusal is None
     assert warning is not None

@@ -1,4 +1,4 @@
-"""What is said to a service manager, and what is taken from it."""
+"""Notifications to a service manager, and sockets inherited from it."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def listening(address: str) -> socket.socket:
 
 
 @pytest.mark.parametrize("abstract", [False, True])
-def test_each_state_has_its_words(tmp_path: Path, abstract: bool) -> None:
+def test_each_state_has_its_notification(tmp_path: Path, abstract: bool) -> None:
     """sd_notify(3); an `@` stands for the zero byte of an abstract address."""
     name = f"smtpraft-test-{os.getpid()}" if abstract else str(tmp_path / "notify")
     with listening(f"\0{name}" if abstract else name) as listener:
@@ -52,7 +52,7 @@ def test_each_state_has_its_words(tmp_path: Path, abstract: bool) -> None:
         manager.close()
 
 
-def test_without_a_manager_nothing_is_said() -> None:
+def test_without_a_manager_nothing_is_sent() -> None:
     manager = ServiceManager({"WATCHDOG_USEC": "3000000"})
     assert (manager.listens, manager.watchdog_interval_s) == (False, 0)
     manager.ready()
@@ -66,7 +66,7 @@ def test_the_watchdog_of_another_process_is_not_ours(tmp_path: Path) -> None:
     manager.close()
 
 
-def test_a_manager_that_has_gone_is_not_spoken_to_again(tmp_path: Path) -> None:
+def test_a_manager_that_has_gone_is_not_notified_again(tmp_path: Path) -> None:
     manager = ServiceManager({"NOTIFY_SOCKET": str(tmp_path / "nobody")})
     manager.ready()
     assert not manager.listens
@@ -92,7 +92,7 @@ def test_sockets_for_another_process_are_left_alone() -> None:
     assert inherited_sockets({}) == []
 
 
-def test_what_is_no_listener_for_smtp_is_refused_with_advice(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_an_unsuitable_socket_is_refused_with_advice(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     def refusal(fd: int, name: str = "") -> str:
         monkeypatch.setattr(module, "FIRST_FD", fd)
         with pytest.raises(ConfigError) as caught:

@@ -1,4 +1,4 @@
-"""Aliases: what an operator writes, all nodes read; what could never work is refused in words that help."""
+"""Aliases are replicated, and invalid ones are refused with a reason."""
 
 from __future__ import annotations
 
@@ -46,14 +46,14 @@ async def test_an_alias_is_written_read_and_deleted(records: Records) -> None:
         ("x" * 320 + "@example.org", ["anna@example.org"], "longer than"),
     ],
 )
-async def test_what_can_never_work_is_refused(records: Records, name: str, targets: list[str], why: str) -> None:
+async def test_an_invalid_alias_is_refused(records: Records, name: str, targets: list[str], why: str) -> None:
     aliases = Aliases(records, serves=lambda domain: domain != "example.com")
     with pytest.raises(AliasError, match=why):
         await aliases.put(name, targets)
     assert aliases.list() == []
 
 
-async def test_who_deletes_what_is_not_there_is_told(records: Records) -> None:
+async def test_deleting_a_missing_alias_is_an_error(records: Records) -> None:
     with pytest.raises(AliasError, match="no alias sales@"):
         await Aliases(records).delete("sales@example.org")
 

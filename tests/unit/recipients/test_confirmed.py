@@ -1,4 +1,4 @@
-"""An address book on a node whose records may be old: nobody is refused for good by what it does not know yet."""
+"""A node whose records may be stale refuses no recipient permanently."""
 
 from __future__ import annotations
 
@@ -107,7 +107,7 @@ async def test_no_refusal_is_permanent_while_the_settings_of_this_node_may_be_th
     assert await site.may_send_as(ANNA, "anna@served-elsewhere.example") is None
 
 
-async def test_a_node_that_has_just_started_knows_all_or_says_nothing(site: Site) -> None:
+async def test_a_node_that_has_just_started_defers_until_it_has_caught_up(site: Site) -> None:
     await site.aliases.put(SALES, [ANNA])
     site.start()
     assert site.book.is_needed
@@ -133,7 +133,7 @@ async def test_an_alias_that_another_node_took_a_moment_ago_is_found(site: Site)
     assert await site.may_send_as(BERT, "newer@example.org") is True
 
 
-async def test_a_node_that_is_cut_off_refuses_nobody_for_good(site: Site) -> None:
+async def test_a_partitioned_node_refuses_nobody_permanently(site: Site) -> None:
     await site.aliases.put(SALES, [ANNA])
     assert await site.find(SALES) == RecipientAnswer(addresses=(ANNA,))
     site.node.is_cut_off = True
@@ -142,7 +142,7 @@ async def test_a_node_that_is_cut_off_refuses_nobody_for_good(site: Site) -> Non
     assert await site.may_send_as(ANNA, BERT) is None
 
 
-async def test_strangers_share_their_rounds(site: Site) -> None:
+async def test_lookups_of_unknown_recipients_share_their_reads(site: Site) -> None:
     await site.aliases.put(SALES, [ANNA])
     await site.find(SALES)
     before = site.node.rounds
@@ -151,7 +151,7 @@ async def test_strangers_share_their_rounds(site: Site) -> None:
     assert site.node.rounds <= before + 2
 
 
-async def test_who_waits_when_the_node_stops_is_to_come_again(site: Site) -> None:
+async def test_a_pending_lookup_is_deferred_when_the_node_stops(site: Site) -> None:
     asked = asyncio.create_task(site.find(SALES))
     await asyncio.sleep(0)
     site.book.close()

@@ -48,7 +48,7 @@ def test_an_alias_reaches_everybody_once(aliases: dict[str, list[str]], found: l
         ({"all": ["a", "b"], "a": [f"a{n}" for n in range(600)], "b": [f"b{n}" for n in range(401)]}, "1000"),
     ],
 )
-def test_what_leads_nowhere_or_everywhere_is_refused(aliases: dict[str, list[str]], why: str) -> None:
+def test_an_empty_or_oversized_expansion_is_refused(aliases: dict[str, list[str]], why: str) -> None:
     with pytest.raises(ExpansionError, match=why):
         reached("all", aliases)
 
@@ -61,7 +61,7 @@ NAMES = st.sampled_from("abcdef")
 
 
 @given(st.dictionaries(NAMES, st.lists(NAMES, min_size=1, max_size=4), max_size=6))
-def test_whatever_leads_where_it_ends(aliases: dict[str, list[str]]) -> None:
+def test_every_expansion_terminates(aliases: dict[str, list[str]]) -> None:
     """Those found are no aliases, or name themselves; each is led to, and none twice."""
     for name in aliases:
         try:

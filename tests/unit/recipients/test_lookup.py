@@ -1,4 +1,4 @@
-"""Whom mail is for, row by row: what an operator has written, what the store says, what the client hears."""
+"""Recipient lookup: the verdict for each combination of users, aliases and the mail store's reply."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.unit.recipients.book import NOW, STRANGER, BookRig, Store
 
 
 @pytest.mark.parametrize("kept", ["lmtp", "maildir", "smtp", "relay", "discard", ""])
-def test_where_nothing_is_known_everybody_exists(records: Records, kept: str) -> None:
+def test_without_accounts_every_recipient_is_accepted(records: Records, kept: str) -> None:
     """As in the first release: no store is asked."""
     rig = BookRig(records, Store(kept, None))
     for address in ("anybody@example.org", "Any+body@mx.example.org", "postmaster@example.org"):
@@ -29,7 +29,7 @@ def test_where_nothing_is_known_everybody_exists(records: Records, kept: str) ->
     assert rig.store.asked == []
 
 
-async def test_a_store_is_asked_once_somebody_is_known(records: Records) -> None:
+async def test_the_store_is_asked_once_an_account_exists(records: Records) -> None:
     rig = BookRig(records, Store("lmtp", ("anna@example.org", "bert@example.org")))
     assert rig.reached("carl@example.org") == ("carl@example.org",)
     await rig.alias("sales@example.org", "anna@example.org", "bert+sales@example.org")
@@ -42,7 +42,7 @@ async def test_a_store_is_asked_once_somebody_is_known(records: Records) -> None
 
 
 @pytest.mark.parametrize(("setting", "reply"), [("known", "550 5.1.1"), ("any", ("carl@example.org",))])
-def test_the_setting_decides(records: Records, setting: str, reply: str | tuple[str, ...]) -> None:
+def test_the_recipients_setting_selects_the_check(records: Records, setting: str, reply: str | tuple[str, ...]) -> None:
     assert BookRig(records, Store("lmtp"), recipients=setting).reached("carl@example.org") == reply
 
 
@@ -79,7 +79,7 @@ async def test_a_tag_of_a_target_is_for_a_store_that_reads_it(records: Records) 
     assert rig.reached("sales@example.org") == ("anna@example.org", "carl+s@example.com")
 
 
-async def test_mail_that_could_only_wait_here_waits_outside(records: Records) -> None:
+async def test_mail_without_a_route_is_deferred_at_rcpt(records: Records) -> None:
     """A forgotten route is no reason to return mail, nor to keep a stranger's for a forged sender."""
     rig = BookRig(records, Store(""))
     assert rig.reached("carl@example.com") == ("carl@example.com",)
@@ -104,7 +104,7 @@ async def test_a_login_for_a_printer_hides_nobody_behind_another_server(records:
     assert rig.reached("carl@example.org") == ("carl@example.org",)
 
 
-async def test_a_catch_all_takes_what_is_nobody_elses(records: Records) -> None:
+async def test_a_catch_all_takes_unknown_recipients(records: Records) -> None:
     rig = BookRig(records, Store("lmtp", ("anna@example.org", "bert@example.org")), recipients="any")
     await rig.alias("@example.org", "anna@example.org")
     await rig.alias("sales@example.org", "bert@example.org")
@@ -173,7 +173,7 @@ async def test_the_first_domain_with_a_route_has_the_postmaster(records: Records
         assert rig.reached(address) == ("anna@example.org",)
 
 
-async def test_an_alias_that_leads_nowhere_is_the_operators_to_mend(records: Records) -> None:
+async def test_an_alias_without_a_valid_target_is_a_configuration_error(records: Records) -> None:
     rig = BookRig(records, Store(known=("b@example.org",)))
     await rig.alias("a@example.org", "b@example.org")
     assert rig.reached("a@example.org") == ("b@example.org",)
@@ -184,7 +184,7 @@ async def test_an_alias_that_leads_nowhere_is_the_operators_to_mend(records: Rec
     assert rig.reached("a@example.org") == "451 4.3.5"
 
 
-async def test_mail_that_leaves_has_a_sender_of_ours_and_its_notifications_come_back(records: Records) -> None:
+async def test_forwarded_mail_gets_an_srs_sender_and_its_bounces_return(records: Records) -> None:
     rig = BookRig(records, Store("lmtp", ("anna@example.org",)))
     await rig.alias("shop@example.com", "anna@example.org", "shop@elsewhere.example")
     await rig.alias("team@example.com", "anna@example.org")
@@ -209,7 +209,7 @@ async def test_mail_that_leaves_has_a_sender_of_ours_and_its_notifications_come_
     assert late[0].refusal[:9] == "550 5.1.1"
 
 
-async def test_mail_leaves_as_it_is_only_while_an_older_release_takes_part(
+async def test_the_sender_is_not_rewritten_while_an_older_release_is_a_member(
     records: Records, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Without a majority there can be no key for now, and the sender is to come again."""
@@ -230,7 +230,7 @@ async def test_mail_leaves_as_it_is_only_while_an_older_release_takes_part(
     assert (await found()).sender.startswith("SRS0=")
 
 
-async def test_who_may_send_as_whom(records: Records) -> None:
+async def test_sender_addresses_are_checked_against_the_login(records: Records) -> None:
     rig = BookRig(records, Store("lmtp", ("dora@example.com",)))
     await rig.user("anna@example.org", "bert@example.org")
     await rig.alias("sales@example.org", "team@example.org", "x@far.example")
@@ -295,7 +295,7 @@ async def test_settings_are_followed(records: Records) -> None:
     assert rig.reached("carl@example.com") == "550 5.1.1"
 
 
-def test_an_envelope_names_those_who_are_elsewhere() -> None:
+def test_an_envelope_marks_forwarded_recipients() -> None:
     here = {"example.org"}.__contains__
     people = ["anna@example.org", "x@far.example", "bert@example.org", "y@far.example"]
     assert forwarded("SRS0=…@example.org", people, here) == Forwarded("SRS0=…@example.org", (1, 3))
@@ -303,7 +303,7 @@ def test_an_envelope_names_those_who_are_elsewhere() -> None:
     assert forwarded("SRS0=…@example.org", people[:1], here) is None
 
 
-async def test_nodes_that_need_the_key_at_once_have_the_same(records: Records) -> None:
+async def test_nodes_that_create_the_srs_key_concurrently_get_the_same_one(records: Records) -> None:
     keys = [ClusterKey(records) for _ in range(3)]
     found = [asyncio.get_running_loop().create_future() for _ in keys]
     for key, future in zip(keys, found, strict=True):

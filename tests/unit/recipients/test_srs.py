@@ -1,4 +1,4 @@
-"""Senders of forwarded mail: what we write leads back, also by way of others, and nobody else can write it."""
+"""SRS addresses lead back to the sender, also through other forwarders, and cannot be forged."""
 
 from __future__ import annotations
 
@@ -48,13 +48,13 @@ def test_a_long_sender_is_rewritten_while_the_address_fits_a_path(length: int) -
     assert back(written) == sender
 
 
-def test_it_looks_like_what_others_write() -> None:
+def test_the_address_has_the_standard_srs_form() -> None:
     written = rewritten("anna@far.example", "example.org", KEY, NOW)
     assert written.startswith("SRS0=")
     assert written.endswith("=far.example=anna@example.org")
 
 
-def test_what_was_rewritten_already_leads_to_its_forwarder() -> None:
+def test_an_srs_address_is_rewritten_to_its_first_forwarder() -> None:
     """And from the third on, straight back to the first: addresses grow no longer."""
     first = rewritten("anna@far.example", "one.example", OTHER_KEY, NOW)
     second = rewritten(first, "two.example", KEY, NOW)
@@ -66,14 +66,14 @@ def test_what_was_rewritten_already_leads_to_its_forwarder() -> None:
     assert back(first, OTHER_KEY) == "anna@far.example"
 
 
-def test_what_others_rewrote_comes_back_as_they_wrote_it() -> None:
+def test_a_foreign_srs_address_is_restored_unchanged() -> None:
     for sender in ("SRS0=xyz=AB=far.example=anna@one.example", "SRS0+xyz=AB=far.example=anna@one.example"):
         assert back(rewritten(sender, "example.org", KEY, NOW)) == sender
     again = rewritten("SRS1=xyz=one.example==abc=AB=far.example=anna@two.example", "example.org", KEY, NOW)
     assert back(again) == "SRS0=abc=AB=far.example=anna@one.example"
 
 
-def test_nobody_else_can_write_one() -> None:
+def test_a_forged_srs_address_is_refused() -> None:
     written = rewritten("anna@far.example", "example.org", KEY, NOW)
     assert back(written, OTHER_KEY) is None
     assert back(written.replace("anna", "bert")) is None
@@ -88,7 +88,7 @@ def test_nobody_else_can_write_one() -> None:
             assert original(changed, KEY, NOW) is None
 
 
-def test_it_ends_after_three_weeks_on_all_nodes() -> None:
+def test_an_srs_address_expires_after_three_weeks_on_all_nodes() -> None:
     written = rewritten("anna@far.example", "example.org", KEY, NOW)
     assert back(written, now_ms=NOW - DAY_MS) == "anna@far.example"  # a node whose midnight comes later
     assert back(written, now_ms=NOW + VALID_DAYS * DAY_MS) == "anna@far.example"
@@ -108,10 +108,10 @@ def test_it_ends_after_three_weeks_on_all_nodes() -> None:
         "root",
     ],
 )
-def test_what_has_no_such_form_stays(sender: str) -> None:
+def test_a_sender_that_cannot_be_rewritten_is_unchanged(sender: str) -> None:
     assert rewritten(sender, "example.org", KEY, NOW) == sender
 
 
 @given(st.text(max_size=70))
-def test_other_addresses_are_none_of_ours(local_part: str) -> None:
+def test_ordinary_addresses_are_not_taken_for_srs(local_part: str) -> None:
     assert original(local_part, KEY, NOW) is None

@@ -1,4 +1,4 @@
-"""Writing to a socket at once: order, what the kernel does not take, and connections that are over."""
+"""Direct writes to a socket: order, partial writes, and closed connections."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ async def received(sock: socket.socket, size: int) -> bytes:
 
 
 @pytest.mark.parametrize("loop", LOOPS)
-def test_it_leaves_at_once(loop: str) -> None:
+def test_data_is_sent_at_once(loop: str) -> None:
     async def test() -> None:
         async with pair() as (transport, other):
             fd = sockets.descriptor(transport)
@@ -60,7 +60,7 @@ def test_it_leaves_at_once(loop: str) -> None:
 
 
 @pytest.mark.parametrize("loop", LOOPS)
-def test_what_the_kernel_does_not_take_follows_in_order(loop: str) -> None:
+def test_the_rest_of_a_partial_write_follows_in_order(loop: str) -> None:
     async def test() -> None:
         async with pair() as (transport, other):
             fd = sockets.descriptor(transport)
@@ -98,7 +98,7 @@ def test_nothing_is_written_to_the_descriptor_of_a_transport_that_closes(loop: s
 
 
 @pytest.mark.parametrize("loop", LOOPS)
-def test_a_broken_connection_is_the_transports_to_find_out(loop: str) -> None:
+def test_a_write_error_is_left_to_the_transport(loop: str) -> None:
     async def test() -> None:
         lost: asyncio.Future[Exception | None] = asyncio.get_running_loop().create_future()
 

@@ -1,4 +1,4 @@
-"""The judge of histories says yes to what some order explains, and no to everything else."""
+"""The linearizability checker accepts exactly the histories that some sequential order explains."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ def test_of_two_comparisons_with_one_revision_one_wins() -> None:
     assert not linearizable(first, op(Put(b"b", 5, expected=5, written=False), 2, 3)), "refused without a reason"
 
 
-def test_what_nobody_knows_may_come_late_or_never() -> None:
+def test_an_operation_with_an_unknown_outcome_may_apply_late_or_never() -> None:
     first, unknown = op(Put(b"a", 5), 0, 1), op(Put(b"x", None), 2, None)
     never, came = op(Get(b"a", 5), 3, 4), op(Get(b"x", 8), 5, 6)
     assert linearizable(first, unknown, never)
@@ -100,7 +100,7 @@ def test_keys_are_checked_apart_and_the_bad_one_is_named() -> None:
     assert "Get(value=None, revision=0)" in str(violation)
 
 
-def test_a_return_before_the_call_is_no_history() -> None:
+def test_a_return_before_its_call_is_invalid() -> None:
     with pytest.raises(ValueError, match="before it was called"):
         check(MODEL, [op(Put(b"a", 5), 2, 1)])
 

@@ -90,13 +90,13 @@ def test_a_path_is_read(text: str, address: str) -> None:
 
 
 @pytest.mark.parametrize("text", BAD)
-def test_what_is_no_path_is_refused(text: str) -> None:
+def test_an_invalid_path_is_refused(text: str) -> None:
     with pytest.raises(AddressError):
         parse_path(text)
 
 
 @given(st.text(alphabet='<>@.,:;"\\[]ab1-_ \t\r\n\0ü\u2028', max_size=40))
-def test_nothing_else_comes_out_and_no_control_character_passes(text: str) -> None:
+def test_any_input_is_parsed_or_refused_and_no_control_character_passes(text: str) -> None:
     try:
         path, rest = parse_path(text)
     except AddressError:
@@ -119,7 +119,7 @@ def test_nothing_else_comes_out_and_no_control_character_passes(text: str) -> No
         ("<", "@", ""),
     ],
 )
-def test_no_text_takes_long(start: str, unit: str, end: str) -> None:
+def test_no_input_is_slow_to_parse(start: str, unit: str, end: str) -> None:
     """A regular expression that goes back over all that it has read would take hours."""
     with pytest.raises(AddressError):
         parse_path(start + unit * 1_000_000 + end)

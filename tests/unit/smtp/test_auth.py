@@ -20,7 +20,7 @@ def people(request: pytest.FixtureRequest) -> People:
     return People(request.param)
 
 
-async def test_who_has_logged_in_sends_to_anybody(people: People, caplog: pytest.LogCaptureFixture) -> None:
+async def test_an_authenticated_client_may_relay(people: People, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
     peer = await met(people)
     assert codes(await peer.say(FROM_ANN)) == [530]
@@ -40,7 +40,7 @@ async def test_who_has_logged_in_sends_to_anybody(people: People, caplog: pytest
     await peer.finish()
 
 
-async def test_a_login_in_questions_and_answers(people: People) -> None:
+async def test_a_login_with_challenges_and_responses(people: People) -> None:
     """Lower case, and answers that would be commands; the next command may come with the last of them."""
     peer = await met(people)
     assert await peer.say(b"auth login\r\n") == b"334 " + b64(b"Username:") + b"\r\n"
@@ -71,7 +71,7 @@ async def test_the_answers_may_come_in_any_pieces(people: People) -> None:
         (b"AUTH LOGIN\r\n" + b64(ANN.encode()) + b"\nNOOP\r\n", [334, 501, 250]),
     ],
 )
-async def test_what_is_no_login_gets_a_reason_and_another_try(people: People, said: bytes, answers: list[int]) -> None:
+async def test_a_malformed_auth_gets_a_reason_and_another_try(people: People, said: bytes, answers: list[int]) -> None:
     peer = await met(people)
     assert codes(await peer.say(said)) == answers
     assert codes(await peer.say(PLAIN)) == [235]
@@ -94,7 +94,7 @@ async def test_guessing_ends_the_session(people: People) -> None:
     await peer.finish()
 
 
-async def test_nobody_can_be_asked(people: People) -> None:
+async def test_auth_fails_temporarily_without_a_backend(people: People) -> None:
     peer = await met(people)
     people.unavailable = True
     assert codes(await peer.say(PLAIN)) == [454]
@@ -103,7 +103,7 @@ async def test_nobody_can_be_asked(people: People) -> None:
     await peer.finish()
 
 
-async def test_passwords_are_not_taken_in_clear_text_nor_where_mail_comes_in(people: People) -> None:
+async def test_auth_is_refused_in_clear_text_and_on_the_mx_port(people: People) -> None:
     peer = await met(people)
     peer.session.session.tls = ""
     assert b"AUTH" not in await peer.say(b"EHLO client.test\r\n")
@@ -122,7 +122,7 @@ async def test_a_client_that_leaves_in_the_middle_ends_the_conversation(people: 
     assert people.ended == 1
 
 
-async def test_people_send_as_themselves(people: People, caplog: pytest.LogCaptureFixture) -> None:
+async def test_users_may_send_only_as_themselves(people: People, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level("INFO", "smtpraft.smtp")
     peer = await met(people)
     await peer.say(PLAIN)
@@ -143,7 +143,7 @@ async def test_a_sender_address_that_nobody_can_look_up_now_is_not_refused_for_g
     await peer.finish()
 
 
-async def test_what_every_message_has_is_added_for_people(people: People) -> None:
+async def test_missing_header_fields_are_added_for_users(people: People) -> None:
     """Where it is missing (RFC 6409 §8)."""
     peer = await met(people)
     await peer.say(PLAIN)

@@ -93,7 +93,7 @@ async def test_a_message_that_is_too_large_is_refused_once_and_its_other_chunks_
 
 
 @pytest.mark.parametrize("argument", [b"", b"x", b"-1", b"10 FIRST", b"1" * 19])
-async def test_a_length_that_nobody_can_read_ends_the_session(argument: bytes) -> None:
+async def test_an_invalid_chunk_length_ends_the_session(argument: bytes) -> None:
     peer = await begun()
     assert codes(await peer.say(b"BDAT " + argument + b"\r\n" + MAIL)) == [501]
     assert peer.session.over
@@ -142,7 +142,7 @@ async def test_memory_is_given_back_where_a_message_is_not_finished() -> None:
     ends=st.lists(st.sampled_from([b"\r\n", b"\n"]), min_size=5, max_size=5),
     cuts=st.lists(st.integers(0, 30), max_size=4),
 )
-def test_however_it_is_cut_the_text_is_the_same(lines: list[bytes], ends: list[bytes], cuts: list[int]) -> None:
+def test_chunk_boundaries_do_not_change_the_content(lines: list[bytes], ends: list[bytes], cuts: list[int]) -> None:
     text = b"".join(line + end for line, end in zip(lines, ends, strict=False))
 
     def taken(places: list[int]) -> bytes:

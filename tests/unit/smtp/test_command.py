@@ -115,7 +115,7 @@ def test_an_endless_line_is_answered_once_and_not_kept(scan: ModuleType) -> None
     assert len(lines.take_rest()) == 0
 
 
-def test_what_follows_data_is_not_lost(scan: ModuleType) -> None:
+def test_bytes_behind_data_are_not_lost(scan: ModuleType) -> None:
     lines = scan.CommandLines()
     lines.feed(b"DATA\r\nSubject: x\r\n\r\n.\r\nQUIT\r\n")
     assert lines.next_command() == (b"DATA", "", 4)
@@ -211,7 +211,7 @@ def offered() -> bool:
     return True
 
 
-def test_what_notifications_a_sender_wants_is_read() -> None:
+def test_dsn_parameters_are_parsed() -> None:
     """RFC 3461 §4: the values keep their case, but for the words of the standard."""
     mail = parse_mail("FROM:<a@b> ret=hdrs envid=QQ+2B314", takes_dsn=offered)
     assert (mail.returned, mail.envelope_id) == ("HDRS", "QQ+2B314")
@@ -232,7 +232,7 @@ def test_what_notifications_a_sender_wants_is_read() -> None:
         *("ENVID=", "ENVID=a+", f"ENVID={'a' * 101}", "ENVID=ü", "RET", "RET=ALL", "RET=FULL RET=FULL"),
     ],
 )
-def test_a_wish_that_means_nothing_is_refused(argument: str) -> None:
+def test_an_invalid_dsn_parameter_is_refused(argument: str) -> None:
     def read() -> None:
         if argument[:3] in ("ENV", "RET"):
             parse_mail(f"FROM:<a@b> {argument}", takes_dsn=offered)
@@ -244,7 +244,7 @@ def test_a_wish_that_means_nothing_is_refused(argument: str) -> None:
     assert refused.value.reply.startswith("501 5.5.4 ")
 
 
-def test_what_is_not_offered_is_not_recognized() -> None:
+def test_a_parameter_that_is_not_offered_is_refused() -> None:
     with pytest.raises(CommandRefused, match="555"):
         parse_mail("FROM:<a@b> RET=FULL")
     with pytest.raises(CommandRefused, match="555"):

@@ -118,7 +118,7 @@ def test_only_crlf_dot_crlf_ends_a_message_with_other_lines(scan: ModuleType, da
 
 
 @pytest.mark.parametrize("ending", FALSE_ENDINGS)
-def test_a_false_ending_refuses_the_message(scan: ModuleType, ending: bytes) -> None:
+def test_a_malformed_end_of_data_refuses_the_message(scan: ModuleType, ending: bytes) -> None:
     data = b"Subject: x\r\n\r\nfirst" + ending + b"MAIL FROM:<smuggled@x>\r\nRCPT TO:<y@z>\r\nDATA\r\n\r\n.\r\n"
     for chunks in ([data], [data[place : place + 1] for place in range(len(data))]):
         assert read(scan, chunks)[0] == "bare"
@@ -182,7 +182,7 @@ def test_memory_is_bounded_by_the_limit_however_the_message_comes(scan: ModuleTy
     assert reader.size_bytes > size_max_bytes * 0.9
 
 
-def test_forgotten_content_is_read_to_its_end(scan: ModuleType) -> None:
+def test_discarded_content_is_read_to_its_end(scan: ModuleType) -> None:
     reader = scan.ContentReader(1000)
     assert not reader.feed(b"hello\r\n")
     reader.forget()

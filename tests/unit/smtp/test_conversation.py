@@ -182,7 +182,7 @@ def test_any_chunking_is_the_same_conversation(steps: list[bytes], opened: bool,
         max_size=30,
     )
 )
-def test_no_bytes_make_it_stumble(steps: list[bytes]) -> None:
+def test_arbitrary_bytes_do_not_crash_a_session(steps: list[bytes]) -> None:
     """Whatever is said, no exception is logged and every reply is well formed."""
     errors: list[logging.LogRecord] = []
 

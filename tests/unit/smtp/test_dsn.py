@@ -37,7 +37,7 @@ async def test_in_a_cluster_with_an_older_node_nothing_is_offered() -> None:
     await peer.finish()
 
 
-async def test_a_stranger_cannot_have_us_write_to_others() -> None:
+async def test_a_stranger_cannot_request_notifications() -> None:
     """Success would be told to whatever sender he names."""
     peer = Peer(takes_dsn=True, host="192.0.2.1", local_domains=["example.org"])
     assert b"DSN" not in await peer.say(b"EHLO c\r\n")

@@ -1,4 +1,4 @@
-"""Limits of a session: sizes and numbers, bad manners, time, and the end of the service."""
+"""Limits of a session: sizes, counts, errors, timeouts, and draining."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ async def test_too_many_recipients_draw_452_and_the_rest_is_delivered() -> None:
     await peer.finish()
 
 
-async def test_a_loop_is_cut() -> None:
+async def test_a_mail_loop_is_refused() -> None:
     """RFC 5321 §6.3."""
     peer = Peer(max_received_headers=3)
     for received, code in ((3, 250), (4, 554)):
@@ -75,7 +75,7 @@ async def test_a_loop_is_cut() -> None:
     await peer.finish()
 
 
-async def test_a_stranger_may_only_send_here() -> None:
+async def test_a_stranger_may_not_relay() -> None:
     peer = Peer(host="192.0.2.9", local_domains=["Local.example"])
     output = await peer.say(
         b"EHLO c\r\n" + MAIL + b"RCPT TO:<a@else.where>\r\nRCPT TO:<a@local.EXAMPLE>\r\nRCPT TO:<a@mx.test>\r\n"
@@ -150,7 +150,7 @@ async def test_a_session_without_memory_waits_and_does_not_read() -> None:
     await peer.finish()
 
 
-async def test_a_large_message_that_stands_still_makes_room_for_others() -> None:
+async def test_a_stalled_large_message_yields_its_memory() -> None:
     peer = Peer(max_inflight_bytes=8 << 20, max_message_bytes=8 << 20)
     await peer.say(b"EHLO c\r\n" + MAIL + RCPT + b"DATA\r\n")
     await peer.say(b"x" * (5 << 20))
@@ -179,7 +179,7 @@ async def test_errors_are_counted_and_end_the_session() -> None:
     await peer.finish()
 
 
-async def test_accepted_mail_wipes_the_slate() -> None:
+async def test_accepted_mail_resets_the_error_count() -> None:
     peer = Peer()
     await peer.say(b"EHLO c\r\n")
     for _ in range(3):
@@ -188,13 +188,13 @@ async def test_accepted_mail_wipes_the_slate() -> None:
     await peer.finish()
 
 
-async def test_chatter_without_mail_ends_the_session() -> None:
+async def test_too_many_commands_without_mail_end_the_session() -> None:
     peer = Peer()
     assert codes(await peer.say(b"NOOP\r\n" * (JUNK_COMMANDS_MAX + 5)))[-2:] == [250, 421]
     await peer.finish()
 
 
-async def test_refused_mail_without_end_ends_the_session() -> None:
+async def test_too_many_refused_messages_end_the_session() -> None:
     peer = Peer(ready=False)
     await peer.say(b"EHLO c\r\n")
     assert codes(await peer.say(MAIL * (JUNK_COMMANDS_MAX + 5)))[-2:] == [451, 421]
@@ -223,7 +223,7 @@ async def test_guessing_recipients_ends_the_session() -> None:
     await peer.finish()
 
 
-async def test_a_web_client_is_sent_away_before_it_can_send_mail() -> None:
+async def test_an_http_client_is_disconnected_before_it_can_send_mail() -> None:
     peer = Peer()
     request = b"POST / HTTP/1.1\r\nHost: mx\r\n\r\nEHLO x\r\n" + MAIL + RCPT + b"DATA\r\nspam\r\n.\r\n"
     assert codes(await peer.say(request)) == [554]
@@ -268,7 +268,7 @@ async def test_a_bare_octet_in_content_ends_the_session() -> None:
 # Time. The server looks at every session now and then; here we do.
 
 
-async def test_a_silent_client_is_told_and_left() -> None:
+async def test_a_silent_client_times_out() -> None:
     peer = Peer(command_timeout_s=300.0)
     await peer.say(b"EHLO c\r\n")
     now = peer.loop.time()
@@ -282,7 +282,7 @@ async def test_a_silent_client_is_told_and_left() -> None:
     await peer.finish()
 
 
-async def test_silence_is_shorter_when_places_run_out() -> None:
+async def test_the_idle_timeout_is_shorter_near_the_connection_limit() -> None:
     peer = Peer()
     await peer.say(b"EHLO c\r\n")
     peer.session.check_time(peer.loop.time() + STRESS_TIMEOUT_S + 1, True)
@@ -347,7 +347,7 @@ async def test_a_message_that_stalls_or_drips_is_cut(monkeypatch: pytest.MonkeyP
         await peer.finish()
 
 
-async def test_the_commit_has_its_own_time_and_the_clients_are_not_counted() -> None:
+async def test_waiting_for_the_commit_does_not_count_against_the_clients_timeout() -> None:
     peer = Peer(command_timeout_s=1.0, data_timeout_s=1.0, commit_timeout_s=10.0)
     await peer.say(b"EHLO c\r\n" + MAIL + RCPT + b"DATA\r\n")
     peer.gate = peer.loop.create_future()

@@ -1,4 +1,4 @@
-"""The budget of all sessions together: small mail flows, what has begun is finished, who stands still gives way."""
+"""The memory budget of all sessions: small mail flows, begun messages finish, and stalled ones yield."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def lent(budget: MemoryBudget, size_bytes: int) -> Loan:
     return loan
 
 
-async def test_it_lends_what_there_is() -> None:
+async def test_memory_is_granted_up_to_the_budget() -> None:
     budget = MemoryBudget(100)
     first, second = lent(budget, 60), Loan()
     assert not budget.try_take(second, 41)
@@ -39,7 +39,7 @@ async def test_large_messages_leave_room_for_small_ones() -> None:
     assert all(budget.try_take(loan, SMALL_BYTES) for loan in small)
 
 
-async def test_who_says_that_it_will_send_much_counts_as_large_before_it_does() -> None:
+async def test_a_large_declared_size_counts_as_large_at_once() -> None:
     budget = MemoryBudget(64 * MIB)
     others = [lent(budget, 16 * MIB) for _ in range(3)]
     newcomer = Loan()
@@ -53,7 +53,7 @@ async def test_who_says_that_it_will_send_much_counts_as_large_before_it_does() 
     st.lists(st.integers(1, 50 * MIB), min_size=1, max_size=30),
     st.randoms(use_true_random=False),
 )
-def test_what_has_begun_can_be_finished(sizes: list[int], random: object) -> None:
+def test_a_begun_message_can_always_finish(sizes: list[int], random: object) -> None:
     """Whatever the sizes and the order, and within the budget and one message."""
     budget = MemoryBudget(64 * MIB)
     missing = {Loan(): size for size in sizes}
@@ -109,7 +109,7 @@ def test_messages_that_have_begun_come_first() -> None:
     assert granted == ["begun", "new"]
 
 
-async def test_who_holds_much_and_stands_still_gives_way_when_others_wait() -> None:
+async def test_a_stalled_large_message_yields_when_others_wait() -> None:
     budget = MemoryBudget(64 * MIB)
     idle, small = lent(budget, 40 * MIB), lent(budget, SMALL_BYTES)
     seconds = [float(second) for second in range(int(IDLE_S_MIN) + 2)]
@@ -121,7 +121,7 @@ async def test_who_holds_much_and_stands_still_gives_way_when_others_wait() -> N
     assert not budget.should_evict(idle, seconds[-1]), "it has grown"
 
 
-async def test_a_pause_of_the_server_itself_is_nobodys_fault() -> None:
+async def test_a_pause_of_the_server_does_not_count_as_a_stall() -> None:
     budget = MemoryBudget(64 * MIB)
     loan = lent(budget, 40 * MIB)
     budget.request(Loan(), 60 * MIB, lambda: None)

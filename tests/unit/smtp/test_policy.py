@@ -1,4 +1,4 @@
-"""Who may send to whom, how clients are told apart, what is counted, and the line that says where mail came from."""
+"""Relay access, client networks, counters, and the `Received:` line."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def test_only_listed_networks_may_relay(host: str, may_relay: bool) -> None:
         "far.example\uff01victim",
     ],
 )
-def test_a_local_part_that_names_a_route_is_known(local_part: str) -> None:
+def test_a_source_routed_local_part_is_recognized(local_part: str) -> None:
     assert names_route(local_part)
 
 
@@ -154,7 +154,7 @@ def test_the_received_line() -> None:
 
 
 @pytest.mark.parametrize("helo", ["x (evil", "a;b", "ü", "a\tb", "<a@b>", "User's PC", '"', "\\"])
-def test_a_name_that_is_none_stays_in_its_place(helo: str) -> None:
+def test_an_invalid_helo_name_cannot_break_the_received_line(helo: str) -> None:
     claimed = line(helo=helo).split(b" ")[2]
     assert b"?" in claimed
     assert claimed.isascii()

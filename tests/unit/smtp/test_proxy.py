@@ -49,14 +49,14 @@ def test_a_line_is_read_to_its_last_byte(
     assert read(line + rest, step_max) == ((str(address), port), rest)
 
 
-def test_the_shortest_line_wants_nothing_of_what_follows() -> None:
+def test_the_shortest_line_consumes_no_later_byte() -> None:
     """An SMTP client waits for the greeting: a gate that waits for a sixteenth byte would wait for ever."""
     assert read(b"PROXY UNKNOWN\r\n") == (UNKNOWN, b"")
     assert read(b"PROXY UNKNOWN ffff::1 ffff::1 1 2\r\nEHLO") == (UNKNOWN, b"EHLO")
     assert read(b"PROXY UNKNOWN \xff\x00\r\nEHLO") == (UNKNOWN, b"EHLO")
 
 
-def test_a_balancer_may_speak_for_itself() -> None:
+def test_a_balancer_may_connect_on_its_own_behalf() -> None:
     assert read(v2(0, 0, b"") + b"QUIT\r\n") == (None, b"QUIT\r\n")
     assert read(v2(0, 0x11, bytes(12)))[0] is None
     assert read(v2(0, 0xFF, bytes(12)))[0] is None, "the family is ignored"
@@ -99,7 +99,7 @@ def test_a_header_may_be_as_long_as_its_length_can_say() -> None:
         V2_SIGNATURE[:-1] + b"\r" + bytes(20),
     ],
 )
-def test_what_is_no_header_is_refused(data: bytes) -> None:
+def test_an_invalid_header_is_refused(data: bytes) -> None:
     with pytest.raises(ProxyError):
         read(data)
 

@@ -156,7 +156,7 @@ async def test_a_client_that_takes_no_replies_is_not_read_from() -> None:
     await peer.finish()
 
 
-async def test_what_is_handed_over() -> None:
+async def test_envelope_and_content_are_submitted() -> None:
     peer = Peer()
     await peer.say(b"EHLO client.example\r\nMAIL FROM:<Ann@Example.org> BODY=8BITMIME\r\n")
     await peer.say(
@@ -293,7 +293,7 @@ async def test_content_without_its_dot_is_never_handed_over() -> None:
         assert peer.server.host.memory.used_bytes == 0
 
 
-async def test_a_client_that_closes_its_half_still_hears_the_answers() -> None:
+async def test_a_client_that_half_closes_still_gets_its_replies() -> None:
     peer = Peer()
     await peer.settle()
     peer.hear(b"EHLO c\r\n" + MAIL + RCPT + b"DATA\r\nx: y\r\n\r\n.\r\nNOOP\r\n")

@@ -93,7 +93,7 @@ async def test_new_keys_are_for_new_sessions() -> None:
     await peer.finish()
 
 
-async def test_signing_is_for_a_thread_and_replies_stay_in_order() -> None:
+async def test_signing_runs_in_a_thread_and_replies_stay_in_order() -> None:
     signer = Slow()
     peer = Peer(keys=[KEY], signer_of=lambda keys: signer)
     peer.hear(b"EHLO c\r\n" + MAIL + TO + TEXT)

@@ -60,7 +60,7 @@ def test_frames_are_whole_wherever_they_are_cut(frames: list[tuple[FrameKind, by
 
 
 @pytest.mark.parametrize("length", [0, FRAME_BYTES_MAX + 1, 2**32 - 1])
-def test_a_length_that_no_frame_has_is_refused_before_there_is_room_for_it(length: int) -> None:
+def test_an_invalid_frame_length_is_refused_before_allocation(length: int) -> None:
     with pytest.raises(FrameError):
         read_in_pieces(HEAD.pack(length, FrameKind.SUBMIT), iter([5]))
 
@@ -166,7 +166,7 @@ def test_a_message_encoded_elsewhere_is_proposed_as_it_is() -> None:
 
 
 @given(st.one_of(st.binary(max_size=40), st.just(commands.encode_chunk(1, 0, [b"x"]))))
-def test_what_is_no_such_message_is_never_proposed(command: bytes) -> None:
+def test_an_invalid_encoded_message_is_never_proposed(command: bytes) -> None:
     node, message, error = submitted(command)
     assert (node.proposed, message, type(error)) == ([], None, NotReplicated)
 
@@ -179,7 +179,7 @@ def test_a_message_whose_parts_are_elsewhere_is_never_proposed() -> None:
 
 
 @given(st.lists(st.tuples(st.integers(0, 3), st.one_of(st.integers(-1, 5), st.integers(2**64, 2**65))), max_size=60))
-def test_the_census_counts_every_client_at_least_as_often_as_it_is_there(arrivals: list[tuple[int, int]]) -> None:
+def test_shared_connection_counts_never_undercount(arrivals: list[tuple[int, int]]) -> None:
     node = ConnectionCounts.create(4)
     workers = [ConnectionCounts(node.fd, 4, node.key, number) for number in range(4)]
     os.close(node.fd)

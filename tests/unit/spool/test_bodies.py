@@ -114,7 +114,7 @@ def test_an_upload_ends_with_its_node(bench: Bench) -> None:
     assert chunk_rows(bench) == 0
 
 
-def test_an_upload_that_nobody_ended_ends_in_time(bench: Bench) -> None:
+def test_an_abandoned_upload_expires(bench: Bench) -> None:
     chunk(bench, 7, 0, b"one")
     bench.journal.stamp = START_MS + 20 * 60 * 1000
     chunk(bench, 8, 0, b"one")
@@ -158,7 +158,7 @@ def test_an_upload_may_come_and_go_in_one_batch(bench: Bench) -> None:
 # Copies
 
 
-def test_compaction_copies_what_lives_and_nothing_else(bench: Bench, tmp_path: Path) -> None:
+def test_compaction_copies_only_live_bodies(bench: Bench, tmp_path: Path) -> None:
     gone, stays, later = (bench.accept(body=b"body %d" % number) for number in range(3))
     bench.outcome(gone, delivered(bench.there(gone).recipients[0]))
     bench.machine.before_compaction(index_of(stays))
@@ -290,5 +290,5 @@ def test_an_entry_shorter_than_its_body_is_a_bug(bench: Bench) -> None:
         bench.machine.before_compaction(1)
 
 
-def test_what_was_never_copied_is_not_there(bench: Bench) -> None:
+def test_a_body_that_was_never_copied_is_missing(bench: Bench) -> None:
     assert bench.machine.reader.bodies([BodyPart(5 << 12, 0, 1)]) == {}

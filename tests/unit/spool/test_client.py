@@ -1,4 +1,4 @@
-"""The queue as the rest of the house uses it."""
+"""The queue's client: accepting, reporting, reading, and operators' changes."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ def full_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize(("bytes_per_s", "round_trip_s"), [(1.25e6, 0.02), (12.5e6, 0.08), (125e6, 0.001)])
-def test_chunks_fill_the_line_and_leave_no_long_queue(bytes_per_s: float, round_trip_s: float) -> None:
+def test_chunks_saturate_the_link_without_a_long_queue(bytes_per_s: float, round_trip_s: float) -> None:
     size, now, free_at, sent, under_way, waits = uploads.ChunkSize(), 0.0, 0.0, 0, [], []
     while sent < 50e6:
         if len(under_way) == uploads.UPLOAD_WINDOW:
@@ -232,7 +232,7 @@ async def test_a_refused_command_is_not_replicated(
         await client.accept(ENVELOPE, [b""], deadline_s=5)
 
 
-async def test_what_the_node_says_of_an_acceptance_is_passed_on(client: SpoolClient, node: Single) -> None:
+async def test_the_nodes_error_on_acceptance_is_passed_on(client: SpoolClient, node: Single) -> None:
     node.refuse = 1
     with pytest.raises(NotReplicated):
         await client.accept(ENVELOPE, [b"x"], deadline_s=5)
@@ -397,7 +397,9 @@ async def test_operators_act_on_some_or_all(client: SpoolClient, bench: Bench, m
         await client.hold(["nonsense"])  # type: ignore[list-item]
 
 
-async def test_all_means_what_is_there_now(client: SpoolClient, node: Single, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_all_means_the_messages_that_are_queued_now(
+    client: SpoolClient, node: Single, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Under a stream of new mail, deleting all must end, and must not touch what came afterwards."""
     monkeypatch.setattr(bulk, "PIECE_MESSAGES", 1)
     for _ in range(3):
@@ -529,7 +531,7 @@ async def test_messages_can_be_asked_for_by_number(client: SpoolClient, bench: B
     assert await client.numbered(asked) == [bench.there(messages[0]), bench.there(messages[2])]
 
 
-async def test_subscribers_hear_of_each_batch_once_on_the_loop(client: SpoolClient, bench: Bench) -> None:
+async def test_subscribers_get_each_batch_once_on_the_loop(client: SpoolClient, bench: Bench) -> None:
     heard: list[Changes] = []
     client.subscribe(heard.append)
     message = await client.accept(TWO, [b"x"], deadline_s=5)
@@ -583,7 +585,7 @@ async def test_the_next_report_goes_while_the_one_before_waits_for_its_answer(
     assert told == [1, 1]
 
 
-async def test_of_a_report_in_several_commands_each_part_is_told(
+async def test_each_command_of_a_split_report_gets_its_callback(
     client: SpoolClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(reports, "OUTCOMES_MAX", 3)
@@ -594,7 +596,7 @@ async def test_of_a_report_in_several_commands_each_part_is_told(
     assert told == [3, 3, 2]
 
 
-async def test_a_message_is_told_of_at_its_commit_as_the_machine_will_show_it(
+async def test_a_message_is_announced_at_commit_as_it_will_be_stored(
     client: SpoolClient, bench: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     told: list[MessageInfo] = []
@@ -627,7 +629,7 @@ async def test_a_lone_message_is_announced_at_once_and_a_stream_in_batches(clien
         batches.clear()
 
 
-async def test_a_message_is_told_of_before_what_became_of_it(client: SpoolClient) -> None:
+async def test_a_message_is_announced_before_its_later_changes(client: SpoolClient) -> None:
     """Told of after it has left the queue, it would be delivered once more."""
     told: list[object] = []
     client.subscribe_committed(lambda infos: told.extend(info.id for info in infos))
@@ -638,7 +640,7 @@ async def test_a_message_is_told_of_before_what_became_of_it(client: SpoolClient
     assert told == [message, "accepted", "accepted", message]
 
 
-async def test_a_message_in_parts_is_told_of_by_the_machine_alone(
+async def test_a_message_in_parts_is_announced_only_at_apply(
     client: SpoolClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     told: list[MessageInfo] = []
@@ -660,7 +662,7 @@ async def test_closing_ends_a_report_that_has_just_begun(client: SpoolClient) ->
             await asyncio.wait_for(report, 5)
 
 
-async def test_a_closed_client_tells_of_nothing_more(client: SpoolClient) -> None:
+async def test_a_closed_client_announces_nothing(client: SpoolClient) -> None:
     told: list[MessageInfo] = []
     client.subscribe_committed(told.extend)
     await client.accept(ENVELOPE, [b"body"], deadline_s=5)

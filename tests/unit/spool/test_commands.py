@@ -72,7 +72,7 @@ def golden_commands() -> dict[str, bytes]:
     }
 
 
-def test_the_bytes_stay_what_they_are() -> None:
+def test_the_encoding_is_stable() -> None:
     lines = [line for path in GOLDEN for line in path.read_text().splitlines()]
     golden = dict(line.split() for line in lines if not line.startswith("#"))
     assert {name: data.hex() for name, data in golden_commands().items()} == golden
@@ -89,7 +89,7 @@ def test_a_command_says_where_its_body_is() -> None:
     assert data[offset:] == b"Subject: x\r\n\r\nbody\r\n"
 
 
-def test_every_command_comes_back_as_it_was() -> None:
+def test_every_command_round_trips() -> None:
     decoded = {name: commands.decode(data) for name, data in golden_commands().items()}
     assert not any(isinstance(command, Refusal) for command in decoded.values())
     outcomes = decoded["outcomes"]
@@ -101,7 +101,7 @@ def test_every_command_comes_back_as_it_was() -> None:
     assert released[1] == OperatorHeader(None, 1, 2, 3)
 
 
-def test_what_a_header_lacks_at_its_end_is_not_asked_for() -> None:
+def test_missing_trailing_header_fields_are_optional() -> None:
     """Version 3 may grow until it is released, and nodes that know less of it write less."""
     header = msgspec.msgpack.encode(["a@example.org", ["b@example.org"], 0, "", "", "", 0, 0, 0, ["FULL", "", []]])
     decoded = commands.decode(b"\x01\x03" + len(header).to_bytes(4, "big") + header)
@@ -126,18 +126,18 @@ def test_one_wrong_byte_breaks_nothing(name: str, place: int, value: int) -> Non
 
 
 @pytest.mark.parametrize("data", [b"", b"\x01", b"\x01\x01\x00\x00\x00\x05abc", b"\x01\x00\x00\x00\x00\x00"])
-def test_what_is_no_command_is_refused(bench: Bench, data: bytes) -> None:
+def test_an_invalid_command_is_refused(bench: Bench, data: bytes) -> None:
     assert bench.do(data) is Refusal.MALFORMED
     assert bench.queue() == []
 
 
 @pytest.mark.parametrize("data", [b"\x01\x05", b"\x01\x02", b"\x0c\x05", b"\x20\x04", b"\x63\x01"])
-def test_a_command_of_a_newer_release_is_not_guessed_at(data: bytes) -> None:
+def test_a_command_of_a_newer_release_is_refused(data: bytes) -> None:
     with pytest.raises(NewerCommand):
         commands.decode(data + b"\x00\x00\x00\x00")
 
 
-def test_what_cannot_be_said_is_not_proposed() -> None:
+def test_an_unencodable_command_is_not_proposed() -> None:
     with pytest.raises(ValueError, match="needs a recipient"):
         commands.encode_accept(Envelope("a@example.org", ()), [b""])
     with pytest.raises(ValueError, match="surrogates"):

@@ -127,7 +127,7 @@ def write_history(directory: Path, steps: list[tuple[str, NodeId, int, int]]) ->
 
 @settings(max_examples=30)
 @given(st.lists(STEP, min_size=15, max_size=80), st.lists(st.integers(1, 30), max_size=20), st.integers(0, 6))
-def test_batches_and_memory_do_not_show(
+def test_batch_and_cache_sizes_do_not_affect_the_state(
     steps: list[tuple[str, NodeId, int, int]], sizes: list[int], cached: int
 ) -> None:
     """S1. The reference took every item alone; the others in batches, remembering little, on another node."""
@@ -297,7 +297,7 @@ def test_a_file_of_a_newer_format_is_refused(tmp_path: Path) -> None:
         SpoolMachine(path, A).open()
 
 
-def test_a_file_that_is_no_spool_is_refused(tmp_path: Path) -> None:
+def test_a_file_that_is_not_a_spool_is_refused(tmp_path: Path) -> None:
     path = str(tmp_path / "spool.db")
     connection = apsw.Connection(path)
     connection.execute("CREATE TABLE recipes (name)")

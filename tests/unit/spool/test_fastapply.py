@@ -1,4 +1,4 @@
-"""The compiled ledger and the queue make the same of the same log: digest, tables, answers, and what delivery hears.
+"""The compiled ledger and the plain queue agree on any log: digest, tables, results, and changes for delivery.
 
 Each history is written as nodes would write it that look at what the queue holds. One machine applies it by the queue
 alone, entry by entry; two others in the same random transactions, with and without a ledger.
@@ -222,7 +222,7 @@ def facts(result: ApplyResult) -> tuple[object, ...]:
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_both_ways_make_the_same_of_a_log(tmp_path: Path, seed: int) -> None:
+def test_both_implementations_apply_a_log_alike(tmp_path: Path, seed: int) -> None:
     writer = Writer(str(tmp_path / "alone.db"), seed)
     writer.write(60)
     for name in (A, B):
@@ -251,7 +251,7 @@ def test_both_ways_make_the_same_of_a_log(tmp_path: Path, seed: int) -> None:
     writer.member.machine.close()
 
 
-def test_usual_mail_that_leaves_at_once_is_no_message_of_the_queue(
+def test_mail_that_is_delivered_at_once_is_never_stored_in_the_queue(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """That is what the ledger is for: if it declined too early, all would be right, and slow."""
@@ -303,7 +303,7 @@ def _full(*_: object) -> None:
     raise apsw.FullError("on purpose")
 
 
-def test_what_a_run_was_read_from_may_be_garbage_with_it(tmp_path: Path) -> None:
+def test_a_run_and_its_source_can_be_garbage_collected_together(tmp_path: Path) -> None:
     """A failed transaction's traceback holds views, runs and itself."""
     node = Node(str(tmp_path / "compiled.db"), A, compiled=True)
     writer = Writer(str(tmp_path / "alone.db"), 1)
@@ -370,7 +370,7 @@ def test_under_load_mail_waits_longer_for_its_transaction_but_within_bounds(tmp_
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_damaged_headers_are_to_both_the_same(tmp_path: Path, seed: int) -> None:
+def test_both_implementations_treat_damaged_headers_alike(tmp_path: Path, seed: int) -> None:
     """No release writes them; a node that made something else of one would be found out, and stop."""
     chance = random.Random(seed)
     payloads = [envelope.encode_open(bytes(16), A)]

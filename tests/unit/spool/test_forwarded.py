@@ -17,7 +17,7 @@ from tests.rig.parts.spool import TWO, B, Bench, replay, tables
 FORWARDED = msgspec.structs.replace(TWO, forwarded=Forwarded("SRS0=M=D=example.org=alice@example.com", (1,)))
 
 
-def test_recipients_elsewhere_have_a_sender_of_their_own(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_forwarded_recipients_have_their_own_sender(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(queue, "CACHED_RECIPIENTS_MAX", 0)  # each batch reads the message anew
     path = str(tmp_path / "queue.db")
     bench = Bench(path)
@@ -35,7 +35,7 @@ def test_recipients_elsewhere_have_a_sender_of_their_own(tmp_path: Path, monkeyp
     assert apsw.Connection(path).execute("SELECT count(*) FROM extras").fetchall() == [(0,)]
 
 
-def test_the_true_sender_hears_of_failures(bench: Bench) -> None:
+def test_the_original_sender_gets_the_bounce(bench: Bench) -> None:
     message = bench.accept(FORWARDED)
     info = bench.there(message)
     assert bench.outcome(message, failed(info.recipients[1], "550 no"), bounce=b"Subject: failed\r\n\r\n")
@@ -43,7 +43,7 @@ def test_the_true_sender_hears_of_failures(bench: Bench) -> None:
     assert [recipient.address for recipient in notification.recipients] == ["alice@example.org"]
 
 
-def test_a_snapshot_and_a_node_that_comes_later_have_it_too(bench: Bench, tmp_path: Path) -> None:
+def test_the_forwarding_sender_survives_a_snapshot_and_a_replay(bench: Bench, tmp_path: Path) -> None:
     message = bench.accept(FORWARDED)
     bench.accept(TWO)
     copy = str(tmp_path / "copy.db")
@@ -62,7 +62,7 @@ def test_a_snapshot_and_a_node_that_comes_later_have_it_too(bench: Bench, tmp_pa
         machine.close()
 
 
-def test_what_the_first_release_wrote_is_as_it_was(bench: Bench) -> None:
+def test_commands_of_the_first_release_are_unchanged(bench: Bench) -> None:
     """Mail without anything new is a command that its nodes can read."""
     assert encode_accept(TWO, [b""])[:2] == b"\x01\x01"
     assert encode_accept(FORWARDED, [b""])[:2] == b"\x01\x03"

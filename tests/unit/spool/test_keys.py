@@ -82,7 +82,7 @@ async def test_keys_are_listed_in_the_order_of_their_bytes(keys: KeyValues) -> N
 @pytest.mark.parametrize(
     "key", ["", "x" * (KEY_BYTES_MAX + 1), "ä" * (KEY_BYTES_MAX // 2 + 1), "a\nb", "\x00", "\x7f", "\udcff"]
 )
-async def test_what_is_no_key_is_refused_before_it_is_proposed(keys: KeyValues, bench: Bench, key: str) -> None:
+async def test_an_invalid_key_is_refused_before_it_is_proposed(keys: KeyValues, bench: Bench, key: str) -> None:
     with pytest.raises(ValueError, match="a key"):
         await keys.put(key, b"")
     with pytest.raises(ValueError, match="a key"):
@@ -102,7 +102,7 @@ async def test_limits_hold_to_the_byte(keys: KeyValues) -> None:
         await keys.put("k", b"", expected=-1)
 
 
-async def test_a_full_map_takes_no_more_but_lets_go(
+async def test_a_full_map_refuses_puts_but_allows_deletes(
     keys: KeyValues, bench: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(queue, "KEYS_MAX", 3)
@@ -120,7 +120,7 @@ async def test_a_full_map_takes_no_more_but_lets_go(
     assert (bench.machine.counts()["keys"], bench.machine.counts()["key_bytes"]) == (3, 100)
 
 
-def test_what_nobody_should_have_proposed_is_refused_alike(bench: Bench) -> None:
+def test_an_invalid_command_is_refused_on_all_nodes(bench: Bench) -> None:
     """The proposer checks; but the log may hold anything."""
     for data in (
         encode_key(KEY_PUT, "", None, b""),
@@ -213,7 +213,7 @@ def test_the_digest_tells_what_a_command_did(tmp_path: Path) -> None:
     assert digests[0] != digests[1]
 
 
-def test_a_file_of_format_1_is_brought_up(tmp_path: Path) -> None:
+def test_a_file_of_format_1_is_upgraded(tmp_path: Path) -> None:
     path = str(tmp_path / "spool.db")
     bench = Bench(path)
     message = bench.accept()

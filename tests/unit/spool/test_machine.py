@@ -72,7 +72,7 @@ def test_addresses_may_hold_any_letters(bench: Bench) -> None:
     assert tuple(recipient.address for recipient in info.recipients) == envelope.recipients
 
 
-def test_a_message_for_nobody_is_refused(bench: Bench) -> None:
+def test_a_message_without_recipients_is_refused(bench: Bench) -> None:
     data = commands._encode(commands.ACCEPT, commands.AcceptHeader("a@example.org", [], 0, "", "", ""))
     assert bench.do(data) is Refusal.NO_RECIPIENTS
     assert bench.queue() == []
@@ -87,7 +87,7 @@ def test_an_empty_message_has_an_empty_part(bench: Bench) -> None:
 # Outcomes
 
 
-def test_a_delivered_message_leaves_the_queue_and_the_history_tells(bench: Bench) -> None:
+def test_a_delivered_message_moves_from_the_queue_to_the_history(bench: Bench) -> None:
     message = bench.accept()
     assert bench.outcome(message, delivered(first(bench, message), "250 2.0.0 Ok"))
     assert bench.get(message) is None
@@ -197,7 +197,7 @@ def test_a_delivery_carries_no_bounce(bench: Bench) -> None:
     assert bench.queue() == []
 
 
-def test_a_result_from_who_does_not_own_the_message_changes_nothing(bench: Bench) -> None:
+def test_a_result_from_a_node_that_is_not_the_owner_changes_nothing(bench: Bench) -> None:
     message = bench.accept(node=A)
     assert not bench.outcome(message, failed(first(bench, message), "550"), bounce=BOUNCE, node=B)
     assert [info.id for info in bench.queue()] == [message]
@@ -331,7 +331,7 @@ def test_a_flushed_message_may_be_tried_now(bench: Bench) -> None:
     assert operate(bench, commands.FLUSH, message) == (0, 0)
 
 
-def test_a_deleted_message_is_gone_and_nobody_is_told(bench: Bench) -> None:
+def test_a_deleted_message_causes_no_bounce(bench: Bench) -> None:
     message = bench.accept()
     recipient = first(bench, message)
     assert operate(bench, commands.DELETE, message) == (1, 0)
@@ -385,7 +385,7 @@ def test_messages_keep_their_owner_while_nobody_can_take_them(bench: Bench) -> N
     assert (bench.there(message).owner, bench.there(message).epoch) == (A, 2)
 
 
-def test_the_next_node_up_takes_what_nobody_could_take(bench: Bench) -> None:
+def test_the_next_node_up_takes_orphaned_messages(bench: Bench) -> None:
     """L3: or a message would wait for a node that never comes back."""
     bench.up(A)
     message = bench.accept()
@@ -433,7 +433,7 @@ def test_delivery_is_told_all_it_needs(bench: Bench, told: list[Changes]) -> Non
     assert told == []
 
 
-def test_delivery_is_told_what_moves(bench: Bench, told: list[Changes]) -> None:
+def test_delivery_is_notified_of_ownership_changes(bench: Bench, told: list[Changes]) -> None:
     theirs, ours = bench.accept(node=B), bench.accept(node=A)
     told.clear()
     bench.down(B, A, C)
@@ -442,7 +442,7 @@ def test_delivery_is_told_what_moves(bench: Bench, told: list[Changes]) -> None:
     assert told.pop() == Changes(4, moved_away=(theirs, ours))
 
 
-def test_what_moves_away_and_comes_back_in_one_batch_is_delivered(bench: Bench, told: list[Changes]) -> None:
+def test_a_message_that_moves_away_and_back_in_one_batch_is_delivered(bench: Bench, told: list[Changes]) -> None:
     message = bench.accept(node=A)
     gone = bench.accept(node=A)
     told.clear()
@@ -454,7 +454,7 @@ def test_what_moves_away_and_comes_back_in_one_batch_is_delivered(bench: Bench, 
     assert told.pop() == Changes(5, moved_here=(bench.there(back),), moved_away=(other,))
 
 
-def test_what_others_own_is_not_told(bench: Bench, told: list[Changes]) -> None:
+def test_delivery_is_not_notified_of_other_nodes_messages(bench: Bench, told: list[Changes]) -> None:
     message = bench.accept(node=B)
     operate(bench, commands.HOLD, message)
     bench.outcome(message, delivered(first(bench, message)), node=B)
@@ -462,7 +462,7 @@ def test_what_others_own_is_not_told(bench: Bench, told: list[Changes]) -> None:
     assert told == []
 
 
-def test_too_much_to_tell_is_read_again(bench: Bench, told: list[Changes], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_too_many_changes_cause_a_resync(bench: Bench, told: list[Changes], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("smtpraft.spool.changes.CHANGES_MAX", 2)
     monkeypatch.setattr("smtpraft.spool.queue.CHANGES_MAX", 2)
     messages = [bench.accept(node=B) for _ in range(3)]
@@ -475,7 +475,7 @@ def test_too_much_to_tell_is_read_again(bench: Bench, told: list[Changes], monke
     assert told.pop() == Changes(6, resync=True)
 
 
-def test_a_message_that_came_and_went_in_one_batch_is_told_as_done(bench: Bench, told: list[Changes]) -> None:
+def test_a_message_that_came_and_went_in_one_batch_is_reported_as_done(bench: Bench, told: list[Changes]) -> None:
     journal = bench.journal
     accept = commands.encode_accept(ENVELOPE, [b"x"])
     done = commands.encode_outcomes(
@@ -541,7 +541,7 @@ def test_the_history_keeps_the_last_ones(bench: Bench, monkeypatch: pytest.Monke
     assert known == [False, False, True, True, True]
 
 
-def test_the_history_of_a_crowd_tells_failures_first(bench: Bench) -> None:
+def test_the_history_of_many_recipients_lists_failures_first(bench: Bench) -> None:
     message = bench.accept(Envelope("a@example.org", tuple(f"r{n}@example.net" for n in range(50))))
     recipients = bench.there(message).recipients
     results = [delivered(recipient) for recipient in recipients[:45]] + [failed(r, "550") for r in recipients[45:]]
@@ -563,7 +563,7 @@ def test_pages_are_in_order_and_complete(bench: Bench, monkeypatch: pytest.Monke
     assert after == number_of(messages[5])
 
 
-def test_what_cannot_be_delivered_now_is_passed_over_in_pieces(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_undeliverable_messages_are_skipped_in_batches(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     """A queue may be full of mail on hold, or that waits: to read all that at a start would cost a core for minutes."""
     monkeypatch.setattr("smtpraft.spool.database.reader.LOOK_MESSAGES", 4)
     messages = [bench.accept(node=B if number == 1 else A) for number in range(10)]
@@ -579,7 +579,7 @@ def test_what_cannot_be_delivered_now_is_passed_over_in_pieces(bench: Bench, mon
     assert pages == [[messages[0]], messages[4:8], messages[8:10], []]
 
 
-def test_what_is_due_is_complete_and_soonest_first(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_due_messages_are_complete_and_soonest_first(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     """Also when many are due at the same millisecond, as after an outage of their destination."""
     monkeypatch.setattr("smtpraft.spool.database.reader.PAGE_MESSAGES", 3)
     messages = [bench.accept() for _ in range(11)]

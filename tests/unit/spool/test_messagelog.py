@@ -65,13 +65,13 @@ def test_as_json_every_fact_is_a_field(shape: Shape) -> None:
     assert facts[shape.keys[-1]] == 7
 
 
-def test_an_id_that_is_none_of_ours_has_no_index() -> None:
+def test_a_foreign_id_has_no_index() -> None:
     assert MessageEvent(DEAD_LETTER, ("ID1", 1, 2)).index == 0
 
 
 @pytest.mark.parametrize("form", [TextFormatter(), JsonFormatter()], ids=lambda form: type(form).__name__)
 @pytest.mark.parametrize("shape", SHAPES, ids=lambda shape: str(shape.kind))
-def test_the_short_way_writes_the_same_line(shape: Shape, form: TextFormatter | JsonFormatter) -> None:
+def test_the_fast_path_writes_the_same_line(shape: Shape, form: TextFormatter | JsonFormatter) -> None:
     form.node_and_term = lambda: NodeAndTerm("node-3", 5)
     event = event_of(shape)
     usual = record(event)
@@ -79,7 +79,7 @@ def test_the_short_way_writes_the_same_line(shape: Shape, form: TextFormatter | 
     assert line == form.format(usual)
 
 
-def test_an_event_takes_the_short_way_in_its_turn(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_fast_path_keeps_the_order_of_events(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     log = logging.getLogger("smtpraft.smtp.handler")
     with (tmp_path / "log").open("wb") as file:
         handler = BackgroundHandler(file.fileno())
@@ -102,7 +102,7 @@ def test_an_event_takes_the_short_way_in_its_turn(tmp_path: Path, monkeypatch: p
     assert event.endswith(" node=- term=0 index=42")
 
 
-def test_who_else_listens_gets_a_record(caplog: pytest.LogCaptureFixture) -> None:
+def test_other_log_handlers_get_a_record(caplog: pytest.LogCaptureFixture) -> None:
     """The short way is that of a single handler: another one must not miss what it would be told."""
     caplog.set_level(logging.INFO)
     taken: list[MessageEvent] = []
@@ -115,7 +115,7 @@ def test_who_else_listens_gets_a_record(caplog: pytest.LogCaptureFixture) -> Non
     assert caplog.messages[0].startswith(f"Reception id={message_id(42)} ")
 
 
-def test_events_that_nobody_reads_in_time_are_counted_not_kept() -> None:
+def test_events_beyond_the_buffer_are_dropped_and_counted() -> None:
     reading, writing = os.pipe()
     try:
         handler = BackgroundHandler(writing)

@@ -1,4 +1,4 @@
-"""What notifications a sender asked for, and those that tell of no failure: from level 2 of the cluster on."""
+"""Stored DSN requests, and notifications of success and delay, from cluster level 2 on."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def late(bench: Bench, message: MessageId, *, warns: bool = True) -> bool:
     return bench.report(Outcome(message, info.epoch, results, NOTICE, warns=warns))[0]
 
 
-def test_what_the_sender_asked_for_is_kept_with_the_message(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_dsn_requests_are_stored_with_the_message(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(queue, "CACHED_RECIPIENTS_MAX", 0)
     path = str(tmp_path / "queue.db")
     bench = Bench(path)
@@ -64,7 +64,7 @@ def test_a_damaged_or_lost_request_is_found(tmp_path: Path) -> None:
             bench.get(message)
 
 
-def test_a_delivery_is_told_from_level_2_on(bench: Bench) -> None:
+def test_a_delivery_is_notified_from_level_2_on(bench: Bench) -> None:
     for expected in (0, 1):
         message = bench.accept(ENVELOPE)
         assert bench.outcome(message, delivered(bench.there(message).recipients[0]), bounce=NOTICE)
@@ -72,7 +72,7 @@ def test_a_delivery_is_told_from_level_2_on(bench: Bench) -> None:
         bench.raise_level()
 
 
-def test_a_delay_is_told_once(bench: Bench) -> None:
+def test_a_delay_is_notified_once(bench: Bench) -> None:
     message = bench.accept(TWO)
     assert late(bench, message)
     assert (told(bench), bench.there(message).warned) == (0, False)
@@ -84,7 +84,7 @@ def test_a_delay_is_told_once(bench: Bench) -> None:
     assert told(bench) == 2
 
 
-def test_nobody_is_told_of_a_message_from_nobody(bench: Bench) -> None:
+def test_a_null_sender_gets_no_notification(bench: Bench) -> None:
     """RFC 5321 §6.1."""
     bench.raise_level()
     message = bench.accept(NULL_SENDER)

@@ -75,7 +75,7 @@ def image(tmp_path: Path, vfs: PowerVFS, number: int, dice: random.Random | None
     return left
 
 
-def test_what_a_checkpoint_vouches_for_survives_a_power_loss(vfs: PowerVFS, tmp_path: Path) -> None:
+def test_a_checkpoint_survives_a_power_loss(vfs: PowerVFS, tmp_path: Path) -> None:
     """The log may be cut at the index that `checkpoint` returned: everything up to it must come back from the disk."""
     dice = random.Random(8812)
     bench = Bench(str(tmp_path / "spool.db"))
@@ -204,7 +204,7 @@ def test_without_room_for_the_copies_the_log_is_not_cut(bench: Bench) -> None:
     assert sorted(number >> 12 for number in copies) == [1, 2, 3, 4]
 
 
-def test_without_room_nothing_more_is_vouched_for(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_full_disk_stops_checkpoints(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     def full() -> None:
         raise apsw.FullError("on purpose")
 

@@ -69,7 +69,7 @@ async def test_delivery_gets_a_held_message_only_when_it_is_released(client: Spo
     assert b"".join(await client.body(held)).startswith(BODY)
 
 
-def test_it_stays_held_with_its_reason_after_a_takeover_and_a_restart(bench: Bench) -> None:
+def test_a_message_stays_held_with_its_reason_after_a_takeover_and_a_restart(bench: Bench) -> None:
     dsn = DsnRequest("HDRS", "", (("NEVER", ""), ("", "")))
     message = bench.do(commands.encode_accept(replace(HELD, dsn=dsn), [BODY]))
     bench.up(B)

@@ -36,7 +36,7 @@ async def settled(records: Records) -> None:
         await records._reading
 
 
-async def test_a_record_is_there_for_all_who_come_later(client: SpoolClient, bench: Bench) -> None:
+async def test_a_record_is_visible_to_later_readers(client: SpoolClient, bench: Bench) -> None:
     records = Records(Single(bench), bench.machine, client, level=lambda: Feature.RECORDS)
     told: list[Space] = []
     records.subscribe(told.append)
@@ -61,7 +61,7 @@ async def test_nothing_is_written_while_an_older_release_takes_part(client: Spoo
     assert not bench.journal.items
 
 
-async def test_of_two_who_change_the_same_record_one_is_told(client: SpoolClient, bench: Bench) -> None:
+async def test_one_of_two_concurrent_changes_of_a_record_fails(client: SpoolClient, bench: Bench) -> None:
     records = Records(Single(bench), bench.machine, client, level=lambda: Feature.RECORDS)
     await records.write(Space.USERS, "anna", b"1", expected=0)
     with pytest.raises(KeyConflict):
@@ -81,7 +81,7 @@ async def test_of_two_who_change_the_same_record_one_is_told(client: SpoolClient
     await records.write(Space.USERS, "anna", b"4", expected=0)
 
 
-async def test_who_catches_up_waits_for_what_is_being_read(client: SpoolClient, bench: Bench) -> None:
+async def test_catching_up_waits_for_a_running_read(client: SpoolClient, bench: Bench) -> None:
     bench.do(encode_record(Space.USERS, "anna", b"1"))
     records = Records(Single(bench), bench.machine, client, level=lambda: Feature.RECORDS)
     records.start()
@@ -90,7 +90,7 @@ async def test_who_catches_up_waits_for_what_is_being_read(client: SpoolClient, 
     assert records.revision(Space.USERS, "anna") == 1
 
 
-async def test_a_full_space_of_what_operators_entered_refuses(
+async def test_a_full_space_of_operator_records_refuses_more(
     client: SpoolClient, bench: Bench, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setattr(table, "KEPT_RECORDS_MAX", 2)
@@ -110,7 +110,7 @@ async def test_a_full_space_of_what_operators_entered_refuses(
     other.close()
 
 
-def test_the_oldest_record_gives_way(bench: Bench, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_the_oldest_record_is_evicted(bench: Bench, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(table, "RECORDS_MAX", 3)
     for key in ("a", "b", "c", "a", "d"):
         bench.do(encode_record(Space.POLICIES, key, key.encode()))
@@ -124,13 +124,13 @@ def test_the_oldest_record_gives_way(bench: Bench, monkeypatch: pytest.MonkeyPat
     other.close()
 
 
-def test_what_is_no_record_is_refused(bench: Bench) -> None:
+def test_an_invalid_record_is_refused(bench: Bench) -> None:
     assert bench.do(encode_record(Space.POLICIES, "", b"")) is Refusal.MALFORMED
     assert bench.do(encode_record(Space.POLICIES, "k" * 1025, b"")) is Refusal.MALFORMED
     assert bench.do(encode_record(Space.POLICIES, "k", bytes(64 * 1024 + 1))) is Refusal.MALFORMED
 
 
-def test_a_record_that_the_disk_changed_is_found(bench: Bench) -> None:
+def test_a_corrupt_record_is_detected(bench: Bench) -> None:
     bench.do(encode_record(Space.POLICIES, "k", b"value"))
     connection = apsw.Connection(bench.machine.reader._path)
     connection.execute("UPDATE records SET value = x'00'")

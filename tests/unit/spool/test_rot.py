@@ -1,4 +1,4 @@
-"""The queue's database on a disk that changes what is at rest: what comes out is what was written, or nothing does."""
+"""Corruption of the queue's database is detected: a read never returns altered data."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ def damage(data: bytearray, random: Random) -> None:
 
 
 @pytest.mark.parametrize("how", ["closed", "killed", "moved"])
-def test_what_is_read_is_what_was_written_or_nothing(tmp_path: Path, how: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_read_never_returns_corrupt_data(tmp_path: Path, how: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Random places, without the check of small files at a start. What the log has more is applied again."""
     monkeypatch.setattr("smtpraft.spool.database.store.CHECK_BYTES_MAX", 0)
     bench, told = left(tmp_path, how)
@@ -168,7 +168,7 @@ def test_a_snapshot_is_not_made_of_a_damaged_database(tmp_path: Path) -> None:
     bench.machine.close()
 
 
-def test_a_row_that_is_gone_is_missed(tmp_path: Path) -> None:
+def test_a_lost_row_is_detected(tmp_path: Path) -> None:
     bench = Bench(str(tmp_path / "queue.db"))
     fill(bench)
     bench.machine._store._cursor.execute("DELETE FROM messages WHERE id = (SELECT max(id) FROM messages)")
@@ -177,7 +177,7 @@ def test_a_row_that_is_gone_is_missed(tmp_path: Path) -> None:
     bench.machine.close()
 
 
-def test_a_message_that_moved_is_what_was_written(tmp_path: Path) -> None:
+def test_a_message_that_changed_owner_still_verifies(tmp_path: Path) -> None:
     """One statement gives all messages of a node to others, sums and all."""
     bench = Bench(str(tmp_path / "queue.db"))
     for node in (A, B):

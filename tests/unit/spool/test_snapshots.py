@@ -141,7 +141,7 @@ def test_a_reader_that_is_slow_to_wait_does_not_miss_that_the_file_is_open(
     assert not stuck
 
 
-def test_an_old_log_of_sqlite_is_not_taken_for_the_new_ones(bench: Bench, tmp_path: Path) -> None:
+def test_an_old_sqlite_wal_is_not_applied_to_the_installed_database(bench: Bench, tmp_path: Path) -> None:
     """A process that was killed leaves its -wal file behind."""
     bench.accept(body=b"hello")
     path = tmp_path / "copy"

@@ -21,7 +21,7 @@ ORDINAL = st.integers(0, ORDINAL_MAX)
 
 
 @given(INDEX, ORDINAL)
-def test_an_id_says_where_it_comes_from(index: int, ordinal: int) -> None:
+def test_an_id_encodes_its_log_position(index: int, ordinal: int) -> None:
     message = message_id(index, ordinal)
     assert len(message) == 12
     assert index_of(message) == index
@@ -33,7 +33,7 @@ def test_ids_sort_as_text_in_the_order_of_the_log(index: int, ordinal: int, inde
     assert (message_id(index, ordinal) < message_id(index_2, ordinal_2)) == ((index, ordinal) < (index_2, ordinal_2))
 
 
-def test_an_id_looks_like_this() -> None:
+def test_the_format_of_an_id_is_stable() -> None:
     assert message_id(1) == "000000000400"
     assert message_id(123_456_789, 5) == "0000EPYD2M05"
     assert message_id(INDEX_MAX, ORDINAL_MAX) == "ZZZZZZZZZZZZ"
@@ -48,18 +48,18 @@ def test_there_are_no_ids_out_of_bounds(index: int, ordinal: int) -> None:
 @pytest.mark.parametrize(
     "text", ["", "0", "0" * 12, "0000000004U0", "00000000040", "0000000004000", "00000000040é", "00000000040a"]
 )
-def test_what_is_no_id_is_said_to_be_none(text: str) -> None:
+def test_an_invalid_id_is_refused(text: str) -> None:
     with pytest.raises(ValueError, match="is not a message id"):
         number_of(text)
 
 
 @pytest.mark.parametrize("text", ["+00000004000", " 00000004000", "0000_0004000", "00000000400\n", "00000000400\udc80"])
-def test_what_python_would_read_as_a_number_is_no_id(text):
+def test_python_number_syntax_is_refused_in_an_id(text):
     with pytest.raises(ValueError, match="is not a message id"):
         number_of(text)
 
 
-def test_people_may_write_an_id_carelessly() -> None:
+def test_ids_are_parsed_leniently() -> None:
     assert parse_message_id(" 0000epyd2m05\n") == "0000EPYD2M05"
     assert parse_message_id("ooooepyd2mo5") == "0000EPYD2M05"
     assert parse_message_id("iL0000000000") == MessageId("110000000000")

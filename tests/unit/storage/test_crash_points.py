@@ -324,7 +324,7 @@ def test_an_error_anywhere_loses_nothing_acknowledged(name: str, code: int) -> N
 
 
 @given(st.integers(0, 2**32))
-def test_many_lives(seed: int) -> None:
+def test_repeated_crashes_and_restarts_lose_nothing(seed: int) -> None:
     """Random writes, truncations, compactions and power cuts, also right after a recovery, life after life."""
     draw = random.Random(seed)
     life = Life(SimulatedDisk(seed))

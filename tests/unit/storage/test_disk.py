@@ -48,7 +48,7 @@ def test_a_file_is_what_was_written_to_it(place: tuple[Disk, str]) -> None:
     again.close()
 
 
-def test_names_can_be_changed(place: tuple[Disk, str]) -> None:
+def test_files_can_be_renamed(place: tuple[Disk, str]) -> None:
     disk, directory = place
     for name in ("b", "a"):
         disk.create(f"{directory}/{name}").close()
@@ -95,7 +95,7 @@ def test_random_numbers_differ(place: tuple[Disk, str]) -> None:
     assert len({disk.random_u64() for _ in range(10)}) == 10
 
 
-def test_a_log_works_on_it(place: tuple[Disk, str]) -> None:
+def test_a_log_works_on_each_disk(place: tuple[Disk, str]) -> None:
     disk, directory = place
     log = Log()
     wal, _ = Wal.open(disk, directory, cluster_id=bytes(16), node_id="n", log=log, segment_bytes=65536)
@@ -120,7 +120,7 @@ def test_a_write_of_very_many_pieces_is_whole(tmp_path: Path) -> None:
     file.close()
 
 
-def test_a_write_or_read_cut_short_goes_on(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_short_write_or_read_is_continued(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     pwritev, pwrite, pread = os.pwritev, os.pwrite, os.pread
     monkeypatch.setattr(os, "pwritev", lambda fd, buffers, offset: pwritev(fd, [b"".join(buffers)[:3]], offset))
     monkeypatch.setattr(os, "pwrite", lambda fd, data, offset: pwrite(fd, data[:2], offset))
@@ -169,7 +169,7 @@ def simulated() -> SimulatedDisk:
     return disk
 
 
-def test_what_is_not_synced_may_be_lost_in_any_part() -> None:
+def test_any_part_of_unsynced_data_may_be_lost() -> None:
     disk = simulated()
     file = disk.open("/d/a")
     file.pwritev([b"B" * 1024], 0)
@@ -200,7 +200,7 @@ def test_a_name_that_is_not_synced_may_be_the_old_or_the_new() -> None:
     assert outcomes(disk, PowerLoss.SECTORS, "/d/a") == {b"absent"}
 
 
-def test_a_failed_sync_forgets_and_the_next_one_lies() -> None:
+def test_a_failed_sync_drops_the_data_and_the_next_one_succeeds() -> None:
     disk = simulated()
     file = disk.open("/d/a")
     file.pwritev([b"B" * 1024], 0)
@@ -219,7 +219,7 @@ def test_a_failed_sync_forgets_and_the_next_one_lies() -> None:
     assert file.pread(1, 0) == b"A"
 
 
-def test_a_disk_has_room_for_so_much() -> None:
+def test_a_disk_has_a_capacity() -> None:
     disk = simulated()
     disk.capacity_bytes = 1500
     file = disk.open("/d/a")

@@ -235,7 +235,7 @@ async def test_a_disk_that_finishes_one_thing_after_another_does_not_hang(tmp_pa
         assert made.writer.write_age_s() == 0
 
 
-async def test_what_comes_in_meanwhile_goes_out_together_and_all_of_it_is_there(tmp_path: Path) -> None:
+async def test_writes_during_a_sync_are_batched_and_complete(tmp_path: Path) -> None:
     async with bench(tmp_path) as made:
         go_on = threading.Event()
         made.job(go_on.wait)
@@ -415,7 +415,7 @@ async def test_an_acknowledgement_leaves_when_its_entry_is_synced(tmp_path: Path
         leader.socket.close()
 
 
-async def test_what_is_acknowledged_wakes_nobody_if_it_may_wait(tmp_path: Path) -> None:
+async def test_an_acknowledged_write_does_not_wake_the_loop_needlessly(tmp_path: Path) -> None:
     async with bench(tmp_path / "log") as made:
         leader = Leader(made.writer)
         told: list[bool] = []

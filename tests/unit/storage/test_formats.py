@@ -91,33 +91,33 @@ def test_segment_headers_are_the_golden_ones(line: list[str]) -> None:
 
 
 @given(BATCHES)
-def test_a_batch_header_survives_the_way_there_and_back(header: BatchHeader) -> None:
+def test_a_batch_header_round_trips(header: BatchHeader) -> None:
     encoded, crc = encode_header(header)
     assert len(encoded) == BATCH_HEADER_BYTES
     assert decode_header(encoded) == header._replace(crc=crc)
 
 
 @given(SEGMENTS)
-def test_a_segment_header_survives_the_way_there_and_back(header: SegmentHeader) -> None:
+def test_a_segment_header_round_trips(header: SegmentHeader) -> None:
     assert decode_segment_header(encode_segment_header(header)) == header
 
 
 @given(BATCHES, st.integers(0, BATCH_HEADER_BYTES * 8 - 1))
-def test_one_wrong_bit_and_a_batch_header_is_none(header: BatchHeader, bit: int) -> None:
+def test_a_batch_header_with_a_flipped_bit_is_rejected(header: BatchHeader, bit: int) -> None:
     encoded = bytearray(encode_header(header)[0])
     encoded[bit // 8] ^= 1 << bit % 8
     assert decode_header(encoded) is None
 
 
 @given(SEGMENTS, st.integers(0, SEGMENT_HEADER_BYTES * 8 - 1))
-def test_one_wrong_bit_and_a_segment_header_is_none(header: SegmentHeader, bit: int) -> None:
+def test_a_segment_header_with_a_flipped_bit_is_rejected(header: SegmentHeader, bit: int) -> None:
     encoded = bytearray(encode_segment_header(header))
     encoded[bit // 8] ^= 1 << bit % 8
     assert decode_segment_header(bytes(encoded)) is None
 
 
 @given(st.binary(max_size=300))
-def test_noise_is_no_header(noise: bytes) -> None:
+def test_random_bytes_are_rejected_as_a_header(noise: bytes) -> None:
     assert decode_header(noise) is None
     assert decode_segment_header(noise) is None
 
@@ -129,7 +129,7 @@ def test_a_newer_segment_is_told_from_a_damaged_one() -> None:
     assert found.version == 2
 
 
-def test_what_does_not_fit_is_refused() -> None:
+def test_fields_out_of_range_are_refused() -> None:
     header = BatchHeader(1, 1, 0, 0, 0, 1, 0, 0, 0, HardState(1, "n" * 65))
     with pytest.raises(ValueError, match="longer than 64"):
         encode_header(header)

@@ -1,4 +1,4 @@
-"""Damage anywhere in a node's log: noticed or harmless, and what is left is what the log once was, in a new term."""
+"""Damage anywhere in the log is detected or harmless. Healing leaves an earlier state of the log, in a new term."""
 
 from __future__ import annotations
 
@@ -239,7 +239,7 @@ def test_a_damaged_log_is_refused_unchanged_where_nobody_could_help() -> None:
     assert past.disk.open_files == 0
 
 
-def test_what_is_put_aside_stays_until_the_lost_is_back() -> None:
+def test_damaged_files_are_kept_until_the_lost_entries_are_back() -> None:
     past = damaged()
     segments = len(files(past.disk)) - 1
     wal, recovery = open_wal(past.disk)
@@ -259,7 +259,7 @@ def test_what_is_put_aside_stays_until_the_lost_is_back() -> None:
 
 
 @pytest.mark.parametrize("unreadable", [False, True])
-def test_a_last_batch_that_was_synced_is_missed_whoever_killed_the_process(unreadable: bool) -> None:
+def test_the_loss_of_a_synced_last_batch_is_detected_after_a_kill(unreadable: bool) -> None:
     """Nothing in the log vouches for it yet, and it may have been acknowledged."""
     past = live(1)
     wal, _ = open_wal(past.disk)
@@ -304,7 +304,7 @@ def test_a_note_of_a_loss_outlives_what_was_under_way() -> None:
     assert recovery.hard_state == HardState(7, "", 1)
 
 
-def test_a_vote_that_a_torn_tail_took_along_still_counts() -> None:
+def test_a_vote_lost_in_a_torn_tail_still_counts() -> None:
     """Raft Figure 2: the answer may have left."""
     past = live(1)
     wal, _ = open_wal(past.disk)
@@ -317,14 +317,14 @@ def test_a_vote_that_a_torn_tail_took_along_still_counts() -> None:
     assert not recovery.abstain_term
 
 
-def test_a_slot_of_promises_comes_back_as_it_was_written() -> None:
+def test_a_promise_slot_round_trips() -> None:
     promise = Promise(7, "node-2", 5, 3, 100, 6, 4, 33, 9)
     slot = encode_promise(promise)
     assert decode_promise(slot) == promise
     assert decode_promise(slot[:20] + b"?" + slot[21:]) is None
 
 
-def test_one_bad_slot_of_promises_takes_nothing_along() -> None:
+def test_one_bad_promise_slot_loses_nothing() -> None:
     disk = SimulatedDisk()
     disk.make_directory("/data")
     Promises.open(disk, "/data").write(Promise(3, "n2"))
@@ -386,7 +386,7 @@ def test_a_vote_that_a_power_cut_left_to_the_promises_alone_is_in_the_log_too_af
     assert recovery.hard_state == HardState(2, "n2", 0)
 
 
-def test_a_slot_of_promises_that_is_behind_is_made_good_at_the_next_start() -> None:
+def test_a_stale_promise_slot_is_repaired_at_the_next_start() -> None:
     disk = SimulatedDisk()
     wal, _ = open_wal(disk)
     wal.write([], 0, 0, HardState(2, "n3", 0))

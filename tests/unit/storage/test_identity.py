@@ -76,14 +76,14 @@ def test_a_directory_belongs_to_whoever_used_it_first(tmp_path: Path) -> None:
         ({"election": "lowest-id"}, "cluster.election = 'raft', the setting is now 'lowest-id'"),
     ],
 )
-def test_another_one_is_refused_and_told_what_to_do(tmp_path: Path, change: dict[str, str], says: str) -> None:
+def test_another_node_is_refused_with_a_remedy(tmp_path: Path, change: dict[str, str], says: str) -> None:
     take(tmp_path).close()
     with pytest.raises(IdentityMismatch, match=says):
         take(tmp_path, **change)  # type: ignore[arg-type]
     take(tmp_path).close()
 
 
-def test_what_was_written_without_votes_is_no_raft_log(tmp_path: Path) -> None:
+def test_a_log_written_without_votes_is_refused_by_raft(tmp_path: Path) -> None:
     take(tmp_path, election="lowest-id").close()
     with pytest.raises(IdentityMismatch, match="'lowest-id', the setting is now 'raft'"):
         take(tmp_path)
@@ -108,7 +108,7 @@ def test_a_log_without_an_owner_is_refused(tmp_path: Path) -> None:
         take(tmp_path)
 
 
-def test_two_at_once_are_refused(tmp_path: Path) -> None:
+def test_a_second_process_is_refused(tmp_path: Path) -> None:
     first = take(tmp_path)
     with pytest.raises(DirectoryInUse, match=f"process {os.getpid()}"):
         take(tmp_path)
@@ -117,7 +117,7 @@ def test_two_at_once_are_refused(tmp_path: Path) -> None:
     take(tmp_path).close()
 
 
-def test_a_process_that_dies_gives_the_directory_back(tmp_path: Path) -> None:
+def test_a_process_that_dies_releases_the_lock(tmp_path: Path) -> None:
     program = (
         "import sys, os, signal; from smtpraft.storage import Identity\n"
         f"Identity.open({str(tmp_path)!r}, cluster_id={CLUSTER!r}, node_id='node-1', election='raft')\n"
@@ -133,7 +133,7 @@ def test_a_process_that_dies_gives_the_directory_back(tmp_path: Path) -> None:
     take(tmp_path).close()
 
 
-def test_a_power_cut_leaves_it_whole_or_absent() -> None:
+def test_a_power_cut_leaves_the_identity_whole_or_absent() -> None:
     number = 0
     while True:
         number += 1
@@ -174,7 +174,7 @@ def begin_log(directory: Path) -> None:
     (directory / "wal" / segment_name(1, 1)).touch()
 
 
-def test_what_a_node_takes_part_as_survives_a_restart(tmp_path: Path) -> None:
+def test_a_nodes_member_identity_survives_a_restart(tmp_path: Path) -> None:
     identity = take(tmp_path)
     assert identity.facts.standing is Standing.FRESH
     begin_log(tmp_path)
@@ -187,7 +187,7 @@ def test_what_a_node_takes_part_as_survives_a_restart(tmp_path: Path) -> None:
     assert again.facts.founders["node-2"] == 1 << 33
 
 
-def test_a_log_that_is_gone_is_not_begun_anew(tmp_path: Path) -> None:
+def test_a_missing_log_is_not_recreated(tmp_path: Path) -> None:
     """R15: identity.json is left in a directory whose log was deleted; the node would vote anew on its promises."""
     identity = take(tmp_path)
     begin_log(tmp_path)
@@ -217,7 +217,7 @@ def test_a_directory_of_a_release_without_incarnations_gets_one(tmp_path: Path) 
         assert first.facts.standing is (Standing.UPGRADED if has_log else Standing.FRESH)
 
 
-def test_once_begun_the_name_of_the_cluster_counts_and_its_id_stays(tmp_path: Path) -> None:
+def test_after_bootstrap_the_cluster_name_is_checked_and_its_id_is_fixed(tmp_path: Path) -> None:
     """The id is made of the first list of peers, which may have changed since in the configuration."""
 
     def named(name: str, cluster_id: bytes) -> Identity:

@@ -52,7 +52,7 @@ def damage(path: Path) -> None:
     path.write_bytes(data)
 
 
-def test_a_sound_log_is_called_so(tmp_path: Path) -> None:
+def test_an_intact_log_is_reported_as_intact(tmp_path: Path) -> None:
     stopped(tmp_path)
     verdict = verify(str(tmp_path))
     assert verdict.damage is None

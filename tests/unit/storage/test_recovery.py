@@ -109,7 +109,7 @@ def test_an_old_batch_never_continues_a_new_one() -> None:
     assert open_wal(disk.crash(PowerLoss.NOTHING))[1].last_index == 2
 
 
-def test_a_compaction_whose_word_was_torn_away_did_not_happen() -> None:
+def test_a_compaction_whose_record_is_torn_did_not_happen() -> None:
     """Its mark lies behind a torn batch: to act on it and then cut it would leave a log without its beginning."""
     disk = SimulatedDisk()
     wal, _ = open_wal(disk)
@@ -277,7 +277,7 @@ def test_a_segment_under_another_name_is_refused() -> None:
         open_wal(disk)
 
 
-def test_segments_that_vanished_altogether_are_missed() -> None:
+def test_the_loss_of_all_segments_is_detected() -> None:
     disk = written(10)
     wal, _ = open_wal(disk)
     wal.prepare_spares()

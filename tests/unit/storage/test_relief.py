@@ -1,4 +1,4 @@
-"""What a full disk gets back, and what is left when file descriptors are not."""
+"""Space that a full disk gets back, and reserved file descriptors."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def test_a_log_that_is_closed_does_not_wait_for_a_spare_in_the_making(tmp_path: 
     assert not list(tmp_path.iterdir())
 
 
-def test_a_database_gives_back_what_its_mail_has_left_behind(tmp_path: Path) -> None:
+def test_the_database_releases_the_space_of_removed_mail(tmp_path: Path) -> None:
     """While others read it, too."""
     path = tmp_path / "queue.db"
     store = Store(str(path))

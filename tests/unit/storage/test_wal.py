@@ -59,7 +59,7 @@ def fail(kind: str, code: int, path: str = "") -> Callable[[DiskOperation], None
 # -------------------------------------------------------------------------------------------------- writing and reading
 
 
-def test_what_was_written_is_there_after_a_power_loss() -> None:
+def test_written_entries_survive_a_power_loss() -> None:
     disk, log = SimulatedDisk(), Log()
     wal, recovery = open_wal(disk, log)
     assert recovery == Recovery(HardState(), 1, 0, 1, 0, 0, "")
@@ -151,7 +151,7 @@ def test_any_range_can_be_read_across_batches_segments_and_truncations() -> None
             assert wal.read(lo, hi, log) == b"".join(log.spans(lo, hi))
 
 
-def test_what_is_not_there_cannot_be_read() -> None:
+def test_a_read_outside_the_log_is_refused() -> None:
     log = Log()
     wal, _ = open_wal(SimulatedDisk(), log)
     append(wal, log, b"a")
@@ -325,7 +325,7 @@ def test_a_segment_is_not_recycled_while_it_is_read() -> None:
 
 
 @pytest.mark.parametrize("kind", ["write", "sync"])
-def test_a_failed_write_or_sync_is_the_end(kind: str) -> None:
+def test_a_failed_write_or_sync_is_fatal(kind: str) -> None:
     """PostgreSQL's fsync lesson: the second sync says yes, and the data is gone."""
     disk, log = SimulatedDisk(), Log()
     wal, _ = open_wal(disk, log)
@@ -362,7 +362,7 @@ def test_recovery_after_a_failed_sync_does_not_trust_what_the_kernel_still_shows
 
 
 @pytest.mark.parametrize("kind", ["sync directory", "rename", "sync", "write"])
-def test_a_failed_roll_is_the_end(kind: str) -> None:
+def test_a_failed_roll_is_fatal(kind: str) -> None:
     disk, log = SimulatedDisk(), Log()
     wal, _ = open_wal(disk, log)
     prepare(wal)
@@ -464,7 +464,7 @@ def test_a_closed_log_does_nothing_more() -> None:
 
 
 @pytest.mark.parametrize(("node_id", "cluster_id"), [("node-2", CLUSTER), ("node-1", bytes(16))])
-def test_the_log_of_another_is_refused(node_id: str, cluster_id: bytes) -> None:
+def test_another_nodes_log_is_refused(node_id: str, cluster_id: bytes) -> None:
     disk = SimulatedDisk()
     open_wal(disk)[0].close()
     with pytest.raises(WalForeign, match="node 'node-1' of cluster 3031"):

@@ -96,7 +96,7 @@ def no_timers(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("smtpraft.storage.writer.FULL_RETRY_S", 0.001)
 
 
-def test_what_is_submitted_during_a_sync_goes_out_together() -> None:
+def test_submissions_during_a_sync_form_one_batch() -> None:
     bench = Bench()
     bench.go_on.clear()
     bench.submit(b"first")
@@ -124,7 +124,7 @@ def test_nothing_is_synced_when_nobody_asks() -> None:
     assert "sync" not in bench.operations
 
 
-def test_one_that_asks_is_enough_for_all_before_it() -> None:
+def test_one_sync_request_covers_all_earlier_writes() -> None:
     bench = Bench()
     bench.go_on.clear()
     bench.submit(b"a")
@@ -194,7 +194,7 @@ def test_an_idle_writer_vouches_for_the_last_batch_once(monkeypatch: pytest.Monk
     assert bench.recovered().last_index == 2
 
 
-def test_the_age_of_the_oldest_tells_of_a_disk_that_hangs() -> None:
+def test_the_age_of_the_oldest_write_reveals_a_hanging_disk() -> None:
     bench = Bench()
     assert bench.writer.write_age_s() == 0.0
     bench.go_on.clear()
@@ -258,7 +258,7 @@ def test_after_a_failure_nothing_is_answered_any_more() -> None:
     assert bench.writer.write_age_s() == 1
 
 
-def test_a_submission_that_makes_no_sense_fails_the_writer() -> None:
+def test_an_invalid_submission_fails_the_writer() -> None:
     bench = Bench()
     bench.submit(hard_state=HardState(1, "", 5))
     bench.wait(lambda: bool(bench.failures))
@@ -299,7 +299,7 @@ def test_closing_writes_what_was_submitted_and_takes_nothing_more() -> None:
         bench.submit(b"b")
 
 
-async def test_it_answers_on_the_loop() -> None:
+async def test_callbacks_run_on_the_loop() -> None:
     loop = asyncio.get_running_loop()
     disk, submitted = SimulatedDisk(), threading.Event()
     wal, _ = Wal.open(

@@ -42,7 +42,7 @@ def node(name: str, *certificates: dict[str, Any], answers: bool = True, problem
         ([node("a"), node("b")], CheckLevel.UNKNOWN, "tls.cert_file is not set"),
     ],
 )
-def test_what_the_nodes_show_is_judged(nodes: list[dict[str, Any]], level: CheckLevel, said: str) -> None:
+def test_the_presented_certificates_are_checked(nodes: list[dict[str, Any]], level: CheckLevel, said: str) -> None:
     found, text, _ = check_smtp_certificates(nodes, NOW, LIMITS)
     assert (found, said in text) == (level, True), text
 

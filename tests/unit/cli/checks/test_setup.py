@@ -88,7 +88,7 @@ async def test_a_relay_is_tried_with_its_login(tmp_path: Path, monkeypatch: pyte
     assert not relay.received
 
 
-async def test_a_server_that_has_a_stand_in_is_only_a_warning(nobody: str) -> None:
+async def test_a_failed_server_with_a_fallback_is_only_a_warning(nobody: str) -> None:
     async with Sink(lmtp=True) as store:
         config = Config(delivery=DeliverySettings([RouteSettings("*", [f"lmtp://{nobody}", store.url])]))
         assert [finding.level for finding in await route_findings(config)] == [CheckLevel.WARNING, CheckLevel.OK]

@@ -53,7 +53,7 @@ def test_separators_may_be_too_many_or_others(text, wanted):
         "=?utf-8?Q?evil=40x.example=2C?=",
     ],
 )
-def test_a_name_is_no_address_whatever_is_in_it(name):
+def test_a_display_name_is_never_taken_for_an_address(name):
     found, unreadable = read_list(f"{name} <a@x.example>, b@x.example")
     assert ([each.address for each in found], unreadable) == (["a@x.example", "b@x.example"], [])
 
@@ -95,7 +95,7 @@ def test_every_form_of_an_address_is_known(text, wanted):
         "a@x.example>, <b@x.example",
     ],
 )
-def test_a_bracket_or_quote_that_is_missing_takes_nobody_away(broken):
+def test_a_missing_bracket_or_quote_loses_no_recipient(broken):
     assert addresses(broken) == ["a@x.example", "b@x.example"]
 
 
@@ -119,13 +119,13 @@ def test_a_bracket_or_quote_that_is_missing_takes_nobody_away(broken):
         '"Joe"',
     ],
 )
-def test_what_is_no_address_is_told_and_the_others_are_read(piece):
+def test_an_invalid_address_is_reported_and_the_others_are_parsed(piece):
     found, unreadable = read_list(f"b@x.example, {piece}, c@x.example")
     assert [each.address for each in found] == ["b@x.example", "c@x.example"]
     assert unreadable == [piece]
 
 
-def test_places_are_those_of_the_addresses():
+def test_spans_point_at_the_addresses():
     text = "root, Joe <joe>, ann (Ann), <@relay.example:bob>"
     assert [text[found.start : found.end] for found in read_list(text)[0]] == ["root", "joe", "ann", "bob"]
 

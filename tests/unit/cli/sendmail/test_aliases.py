@@ -1,4 +1,4 @@
-"""/etc/aliases names the people who read the mail of this machine's names."""
+"""/etc/aliases maps this machine's local names to recipients."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ broken
 """
 
 
-def test_names_lead_to_the_people_who_read_their_mail(tmp_path):
+def test_local_names_resolve_to_their_targets(tmp_path):
     path = tmp_path / "aliases"
     path.write_bytes(ALIASES)
     aliases = read_aliases(path)
@@ -40,7 +40,7 @@ def test_a_machine_need_not_have_aliases(tmp_path):
     assert read_aliases(tmp_path / "none") == {}
 
 
-def test_the_header_goes_on_naming_whom_the_program_wrote_to():
+def test_aliases_do_not_rewrite_the_header():
     author = Author("cron@host.example", "host.example", aliases={"root": ["ann@example.org", "bob"]})
     mail, _ = compose(b"To: root\n\nx\n", author, (), from_header=True)
     assert mail.recipients == ("ann@example.org", "bob@host.example")

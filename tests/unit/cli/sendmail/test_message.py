@@ -33,7 +33,7 @@ def test_recipients_come_from_the_header_and_bcc_stays_secret():
     assert composed(text, "f@x.example").recipients == ("f@x.example",)
 
 
-def test_what_the_header_lacks_is_added_and_what_it_has_is_kept():
+def test_missing_header_fields_are_added_and_others_are_kept():
     message = header(composed(b"Subject: s\n\nx\n", "a@x.example", name="Me, Myself"))
     assert email.utils.parseaddr(message["From"]) == ("Me, Myself", "me@example.org")
     assert email.utils.parsedate_to_datetime(message["Date"]).year > 2000
@@ -43,7 +43,7 @@ def test_what_the_header_lacks_is_added_and_what_it_has_is_kept():
 
 
 @pytest.mark.parametrize("name", ["J\u00fcrgen", "\u6771\u4eac" * 40, 'J. "Q" O\\x', "a\r\nBcc: b@x.example"])
-def test_any_name_becomes_a_header_that_says_it(name):
+def test_any_display_name_is_encoded_correctly(name):
     value = header(composed(b"Subject: s\n\n", "a@x.example", name=name))["From"]
     shown, address = email.utils.parseaddr(str(email.header.make_header(email.header.decode_header(value))))
     assert address == "me@example.org"
@@ -74,7 +74,7 @@ def test_names_without_a_domain_get_the_one_of_the_host():
         b"From a Thu Jan  1 00:00 1970\n\xef\xbb\xbf",
     ],
 )
-def test_the_line_of_an_mbox_is_no_part_of_the_message(first):
+def test_an_mbox_from_line_is_removed(first):
     content = composed(first + b"From: x@y.example\nDate: d\nMessage-ID: <m>\n\nx\n", "a@x.example").content
     assert content == b"From: x@y.example\r\nDate: d\r\nMessage-ID: <m>\r\n\r\nx\r\n"
 
@@ -112,7 +112,7 @@ x
 """
 
 
-def test_a_message_that_is_resent_goes_to_whom_it_is_resent():
+def test_a_resent_message_goes_to_its_resent_recipients():
     """RFC 5322 §3.6.6: the latest block counts, and the first recipients have the message."""
     mail = composed(RESENT, from_header=True)
     assert mail.recipients == ("new@x.example", "secret@x.example")
@@ -125,7 +125,7 @@ def test_a_message_that_is_resent_goes_to_whom_it_is_resent():
     assert message.get_all("Resent-From") == ["joe@x.example", "ann@x.example"]
 
 
-def test_a_program_may_write_a_field_for_each_person():
+def test_recipient_fields_may_be_repeated():
     text = b"Resent-From: joe@x.example\nResent-To: a@x.example\nResent-To: b@x.example\n"
     old = b"Resent-From: ann@x.example\nResent-To: old@x.example\nTo: old@x.example\n\nx\n"
     assert composed(text + old, from_header=True).recipients == ("a@x.example", "b@x.example")
@@ -173,7 +173,7 @@ def test_a_lone_dot_may_be_the_first_line_or_the_last(text, left):
 
 
 @pytest.mark.parametrize("sender", ["<>", "", "< >"])
-def test_the_null_sender_is_said_in_several_ways(sender):
+def test_the_null_sender_has_several_spellings(sender):
     assert composed(b"S: s\n\n", "a@x.example", sender=sender).sender == ""
 
 
@@ -191,7 +191,7 @@ def test_one_argument_may_be_a_list():
 
 
 @pytest.mark.parametrize("newline", [b"\n", b"\r\n", b"\r", b"\r\r\n", b"\n\r"])
-def test_every_line_ends_as_smtp_wants_it(newline):
+def test_every_line_ends_with_crlf(newline):
     content = composed(b"A: b" + newline * 2 + b"x" + newline + b"y", "a@x.example").content
     assert content.endswith(b"A: b\r\n\r\nx\r\ny\r\n")
 
@@ -221,13 +221,13 @@ def test_output_with_a_nul_arrives_whole(fields):
         (b"S: s\n\nx\n", ("a@x.example", "Joe Doe"), Exit.DATA),
     ],
 )
-def test_what_cannot_be_sent_is_refused(text, recipients, status):
+def test_an_unsendable_message_is_refused(text, recipients, status):
     with pytest.raises(CommandError) as caught:
         composed(text, *recipients)
     assert caught.value.status == status
 
 
-def test_who_cannot_be_read_in_the_header_is_told():
+def test_an_unparsable_recipient_in_the_header_is_reported():
     author = Author("joe@host.example", "host.example")
     mail, unreadable = compose(b"To: a@x.example, Joe Doe\n\n", author, (), from_header=True)
     assert (mail.recipients, unreadable) == (("a@x.example",), ["Joe Doe"])

@@ -54,7 +54,7 @@ def asked(line):
         ("-i --servers a:1 x", {"servers": "a:1", "recipients": ["x"]}),
     ],
 )
-def test_what_programs_type_is_understood(line, wanted):
+def test_traditional_command_lines_are_parsed(line, wanted):
     request, default = asked(line), Request()
     changed = {name: value for name, value in vars(request).items() if value != getattr(default, name)}
     assert changed == {"ignore_dots": True, **wanted}
@@ -87,20 +87,20 @@ def test_every_mode_has_its_letter(line, mode):
     assert asked(line).mode == mode
 
 
-def test_dots_end_a_message_unless_it_is_said_otherwise():
+def test_a_lone_dot_ends_a_message_by_default():
     assert not asked("-t -oem -odb x").ignore_dots
     assert not asked("-oi0 -OIgnoreDots=False x").ignore_dots
 
 
 @pytest.mark.parametrize("option", [option for option in OPTIONS if "ignored" in option.help], ids=str)
-def test_what_means_nothing_here_costs_no_recipient(option):
+def test_an_ignored_option_consumes_no_recipient(option):
     for letter in option.letters:
         line = f"-i -{letter} x a@x.example" if option.value and not option.attached else f"-i -{letter} a@x.example"
         assert asked(line).recipients == ["a@x.example"], letter
 
 
 @pytest.mark.parametrize("line", ["-k x", "-tk x", "-f", "-t -i -F", "--froom=x", "-bt", "-bz", "-qG x", "--servers"])
-def test_what_nobody_knows_is_a_matter_of_usage_and_named(line):
+def test_an_unknown_option_is_a_usage_error(line):
     with pytest.raises(CommandError) as caught:
         asked(line)
     assert caught.value.status == Exit.USAGE

@@ -1,4 +1,4 @@
-"""`listen` and `peers` as an operator may write them, and the texts he gets when he errs."""
+"""The syntax of `listen` and `peers`, and its error messages."""
 
 from __future__ import annotations
 
@@ -128,7 +128,7 @@ def test_loopback_is_this_machine(host: str) -> None:
     "host",
     ["0.0.0.0", "::", "10.0.0.1", "node-2", "localhost.example.org", "fe80::1%lo", "128.0.0.1"],  # noqa: S104 - text
 )
-def test_whatever_may_be_elsewhere_is_no_loopback(host: str) -> None:
+def test_a_possibly_remote_address_is_not_loopback(host: str) -> None:
     assert not is_loopback(host)
 
 
@@ -142,11 +142,11 @@ def test_only_one_address_is_fit_to_be_a_source() -> None:
 
 
 @pytest.mark.parametrize("text", ["mx1.example.org:5001", "192.0.2.7:5001", "[2001:db8::7]:5001"])
-def test_what_is_advertised_can_be_dialled(text: str) -> None:
+def test_an_advertised_address_can_be_dialled(text: str) -> None:
     assert format_address(*parse_advertise(text)) == text
 
 
 @pytest.mark.parametrize("text", ["0.0.0.0:5001", "[::]:5001", "mx1.example.org:0"])
-def test_what_nobody_can_dial_is_not_advertised(text: str) -> None:
+def test_an_undialable_address_is_not_advertised(text: str) -> None:
     with pytest.raises(ConfigError, match=r"cluster\.advertise"):
         parse_advertise(text)

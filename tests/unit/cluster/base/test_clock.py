@@ -74,7 +74,7 @@ def test_an_old_entry_does_not_set_the_clock_back(machine):
     assert clock.now_ms() == NOON
 
 
-def test_a_jump_of_the_stamps_makes_nothing_older_that_was_there_before(machine):
+def test_a_jump_of_the_timestamps_does_not_age_earlier_entries(machine):
     """A leader of the release before trusts its wall clock."""
     clock = machine.clock()
     clock.heard(NOON)
@@ -99,7 +99,7 @@ def test_a_leader_catches_up_with_its_wall_clock_by_a_thousandth(machine):
     assert clock.now_ms() == pytest.approx(NOON + 60_000 + 60 + 100, abs=1), "and never waits for it"
 
 
-def test_a_restart_of_the_process_costs_no_time_and_believes_no_wall_clock(machine):
+def test_a_restart_loses_no_time_and_ignores_the_wall_clock(machine):
     first = machine.keeper()
     first.lead()
     first.save()
@@ -110,7 +110,7 @@ def test_a_restart_of_the_process_costs_no_time_and_believes_no_wall_clock(machi
     assert second.jumped_since(0) == 0
 
 
-def test_a_damaged_file_is_no_more_than_a_missing_one(machine):
+def test_a_damaged_file_counts_as_missing(machine):
     keeper = machine.keeper()
     keeper.lead()
     keeper.save()
@@ -164,7 +164,7 @@ async def test_the_distance_to_the_wall_clock_does_not_include_an_outage(tmp_pat
     assert keeper.wall_ahead_ms() == 0
 
 
-async def test_after_an_outage_of_all_the_time_counts_that_a_majority_of_clocks_agrees_on(tmp_path):
+async def test_a_full_outage_lasts_as_long_as_a_majority_of_clocks_says(tmp_path):
     machines = three(tmp_path, 0, 0, 0)
     for machine in machines:
         machine.restart(3 * DAY, "second")
@@ -174,7 +174,7 @@ async def test_after_an_outage_of_all_the_time_counts_that_a_majority_of_clocks_
     assert keepers[0].jumped_since(NOON) == 3 * DAY, "nobody tried that mail meanwhile"
 
 
-async def test_who_was_there_meanwhile_knows_better_than_any_wall_clock(tmp_path):
+async def test_a_node_that_stayed_up_overrides_all_wall_clocks(tmp_path):
     machines = three(tmp_path, 0, 0, 0)
     machines[0].restart(60_000, "second")
     machines[0].ahead_ms = 10 * DAY
@@ -193,7 +193,7 @@ async def test_without_a_majority_no_wall_clock_counts(tmp_path):
     assert await agree(keepers[0], [], voters=3) == NOON
 
 
-async def test_a_word_of_the_new_leader_is_no_proof_for_it(tmp_path):
+async def test_a_message_of_the_new_leader_does_not_confirm_its_time(tmp_path):
     """What the others hear in its term is its own guess."""
     machines = three(tmp_path, 0, 0, 0)
     for machine in machines:

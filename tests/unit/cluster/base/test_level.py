@@ -1,4 +1,4 @@
-"""The level of a cluster: it rises at one entry, when all members know more, and a node that knows less stops there."""
+"""The cluster's level rises at one entry once all members support it. An older node stops at that entry."""
 
 from __future__ import annotations
 
@@ -61,12 +61,12 @@ class Log:
         return self.sessions.members.known.level
 
 
-def test_a_nonce_says_what_its_node_knows_and_a_random_one_nothing() -> None:
+def test_a_nonce_carries_the_supported_level_and_a_random_one_none() -> None:
     assert announced_by(mark(Level(7, 65535)) + bytes(6)) == Level(7, 65535)
     assert announced_by(Random(0).randbytes(16)) == FIRST
 
 
-def test_it_rises_at_the_entry_when_all_members_know_more() -> None:
+def test_the_level_rises_when_all_members_support_it() -> None:
     log = Log()
     session = log.up(A, NOW)
     log.up(B, NOW)
@@ -84,7 +84,7 @@ def test_it_rises_at_the_entry_when_all_members_know_more() -> None:
     assert type(log.put(RAISE)) is Skipped  # a repeat
 
 
-def test_an_old_node_that_comes_between_keeps_it_where_it_is() -> None:
+def test_an_old_node_that_returns_in_between_keeps_the_level_down() -> None:
     """The leader looked, and wrote; but the log had something to say before that."""
     log = Log()
     for node in (A, B, C):
@@ -96,7 +96,7 @@ def test_an_old_node_that_comes_between_keeps_it_where_it_is() -> None:
     assert isinstance(log.put(RAISE), Raised)
 
 
-def test_a_member_that_is_not_there_may_come_back_as_anything() -> None:
+def test_an_absent_member_keeps_the_level_down() -> None:
     log = Log()
     sessions = {node: log.up(node, NOW) for node in (A, B, C)}
     assert isinstance(log.put(envelope.encode_down(sessions[C], [A, B])), NodeDown)
@@ -115,7 +115,7 @@ def test_a_learner_counts_too() -> None:
     assert isinstance(log.put(RAISE), Raised)
 
 
-def test_it_does_not_fall_when_members_know_less() -> None:
+def test_the_level_never_falls() -> None:
     log = Log()
     for node in (A, B, C):
         log.up(node, NOW)
@@ -126,7 +126,7 @@ def test_it_does_not_fall_when_members_know_less() -> None:
     assert log.level == NOW
 
 
-def test_it_is_kept_over_restarts_and_snapshots_and_in_the_first_release_too() -> None:
+def test_the_level_survives_restarts_snapshots_and_the_first_release() -> None:
     """What the first release stores, and hands on, is enough to know what each node knows."""
     log = Log()
     for node in (A, B, C):
@@ -145,7 +145,7 @@ def test_it_is_kept_over_restarts_and_snapshots_and_in_the_first_release_too() -
 
 
 @pytest.mark.parametrize("newer", [Level(LEVEL + 1, LEVEL), Level(LEVEL, LEVEL + 1)])
-def test_a_node_that_knows_less_stops_at_that_entry_and_at_that_state(newer: Level) -> None:
+def test_an_older_node_stops_at_a_newer_entry_or_state(newer: Level) -> None:
     """It was away while the others were upgraded."""
     here, elsewhere = Log(), Log(known=NEXT)
     for node in (A, B, C):
@@ -158,7 +158,7 @@ def test_a_node_that_knows_less_stops_at_that_entry_and_at_that_state(newer: Lev
         Sessions.decode(elsewhere.sessions.encode(), NOW)
 
 
-def test_what_members_know_is_told_once_each_time_it_changes() -> None:
+def test_each_change_of_the_supported_levels_is_reported_once() -> None:
     log = Log()
     log.sessions.changes.clear()
     for node in (A, B, C):

@@ -1,4 +1,4 @@
-"""What is answered at the commit, and what is left to the machine."""
+"""Which commands are answered at commit, and which only after they are applied."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ async def desk() -> Desk:
     return Desk()
 
 
-async def test_a_committed_command_is_answered_before_the_machine_has_worked(desk: Desk) -> None:
+async def test_a_committed_command_is_answered_before_it_is_applied(desk: Desk) -> None:
     future, payload = desk.submit()
     desk.commit(b"", payload)
     assert future.result() == "id-11"
@@ -56,13 +56,13 @@ async def test_a_committed_command_is_answered_before_the_machine_has_worked(des
     assert desk.proposals.pending_bytes == 0
 
 
-async def test_a_second_copy_answers_nobody(desk: Desk) -> None:
+async def test_a_duplicate_is_not_answered(desk: Desk) -> None:
     future, payload = desk.submit()
     desk.commit(payload, payload)
     assert future.result() == "id-10"
 
 
-async def test_what_nobody_foresees_waits_for_the_machine(desk: Desk) -> None:
+async def test_a_command_without_a_predicted_result_waits_until_it_is_applied(desk: Desk) -> None:
     future, payload = desk.submit(foreseen=False)
     desk.commit(payload)
     assert not future.done()
@@ -70,7 +70,7 @@ async def test_what_nobody_foresees_waits_for_the_machine(desk: Desk) -> None:
     assert future.result() == "by the machine"
 
 
-async def test_a_machine_that_answers_otherwise_stops_the_node(desk: Desk) -> None:
+async def test_a_result_that_differs_from_the_prediction_stops_the_node(desk: Desk) -> None:
     _, payload = desk.submit()
     desk.commit(payload)
     with pytest.raises(Fatal, match="id-10"):
@@ -84,7 +84,7 @@ def proposed(desk: Desk, errors: list[Exception | None]) -> bytes:
     return payload
 
 
-async def test_what_is_called_committed_is_neither_repeated_nor_withdrawn_however_long_the_machine_takes(
+async def test_a_committed_command_is_neither_resent_nor_withdrawn_while_it_waits_to_be_applied(
     desk: Desk,
 ) -> None:
     errors: list[Exception | None] = []
@@ -101,13 +101,13 @@ async def test_what_is_called_committed_is_neither_repeated_nor_withdrawn_howeve
     assert (errors, len(desk.proposals)) == ([None], 1)
 
 
-async def test_what_is_called_committed_and_not_applied_stops_the_node(desk: Desk) -> None:
+async def test_a_committed_command_that_is_never_applied_stops_the_node(desk: Desk) -> None:
     desk.commit(proposed(desk, []))
     with pytest.raises(Fatal, match="called committed, but not applied at 10"):
         desk.replies.applied(10)
 
 
-async def test_of_what_is_called_committed_a_snapshot_does_not_tell_the_answer(desk: Desk) -> None:
+async def test_a_snapshot_gives_no_result_for_a_committed_command(desk: Desk) -> None:
     errors: list[Exception | None] = []
     desk.commit(proposed(desk, errors))
     desk.proposals.overtaken(SESSION, 2, ())
@@ -209,7 +209,7 @@ async def test_entries_that_are_no_commands_are_passed_over(desk: Desk) -> None:
     assert not future.done()
 
 
-async def test_who_is_content_with_the_commit_hears_of_it_and_is_answered_by_the_machine(desk: Desk) -> None:
+async def test_the_commit_callback_precedes_the_result(desk: Desk) -> None:
     told: list[str] = []
     answers: list[object] = []
     desk.proposals.propose(
@@ -230,7 +230,7 @@ async def test_a_command_withdrawn_before_it_was_committed_is_not_said_to_be_com
     assert told == []
 
 
-async def test_only_those_wait_for_the_machine_whom_nobody_else_answers(desk: Desk) -> None:
+async def test_only_commands_not_answered_at_commit_wait_for_apply(desk: Desk) -> None:
     proposals = desk.proposals
 
     def waiting() -> bool:
@@ -251,7 +251,7 @@ async def test_only_those_wait_for_the_machine_whom_nobody_else_answers(desk: De
     assert not waiting()
 
 
-async def test_once_a_withdrawal_is_committed_its_giver_waits_for_the_machine(desk: Desk) -> None:
+async def test_a_committed_withdrawal_waits_for_apply(desk: Desk) -> None:
     proposals = desk.proposals
     desk.submit()
     desk.commit(envelope.encode_cancel(SESSION, 1))
@@ -260,7 +260,7 @@ async def test_once_a_withdrawal_is_committed_its_giver_waits_for_the_machine(de
     assert (before, proposals.waiting) == (True, False)
 
 
-async def test_what_is_not_seen_is_left_to_the_machine(desk: Desk) -> None:
+async def test_unseen_entries_are_answered_at_apply(desk: Desk) -> None:
     states = [desk.replies.blind]
     desk.replies.unseen(12)
     states.append(desk.replies.blind)
@@ -288,7 +288,7 @@ def patient(desk: Desk) -> None:
     desk.proposals.propose(b"patient", lambda *_: None, 1e9, 5.0, committed=lambda: None)
 
 
-async def test_what_is_in_no_hurry_goes_with_what_comes_next(desk: Desk) -> None:
+async def test_a_lazy_command_leaves_with_the_next_one(desk: Desk) -> None:
     patient(desk)
     assert desk.proposals.has_some
     assert not desk.proposals.has_work(100.0)
@@ -298,12 +298,12 @@ async def test_what_is_in_no_hurry_goes_with_what_comes_next(desk: Desk) -> None
     assert len(desk.proposals.take(100.001)) == 2
 
 
-async def test_what_is_in_no_hurry_goes_with_what_others_propose(desk: Desk) -> None:
+async def test_a_lazy_command_leaves_with_other_nodes_proposals(desk: Desk) -> None:
     patient(desk)
     assert len(desk.proposals.take(100.0, in_company=True)) == 1
 
 
-async def test_what_is_in_no_hurry_goes_alone_in_the_end(desk: Desk) -> None:
+async def test_a_lazy_command_finally_leaves_alone(desk: Desk) -> None:
     patient(desk)
     assert desk.proposals.take(100.0) == []
     turns: list[str] = []
@@ -317,14 +317,14 @@ async def test_what_is_in_no_hurry_goes_alone_in_the_end(desk: Desk) -> None:
     assert desk.proposals.take(100.0) == []  # each waits anew
 
 
-async def test_what_is_repeated_waits_for_nothing(desk: Desk) -> None:
+async def test_a_resent_command_is_not_delayed(desk: Desk) -> None:
     patient(desk)
     desk.proposals.take(100.0, in_company=True)
     desk.proposals.retry_all()
     assert len(desk.proposals.take(100.0)) == 1
 
 
-async def test_each_commit_is_looked_at_once_and_what_is_not_in_memory_is_left_to_the_machine(desk: Desk) -> None:
+async def test_each_commit_is_scanned_once_and_evicted_entries_are_left_to_apply(desk: Desk) -> None:
     entries = fastlog.Log()
     entries.restore(9, 1)
     desk.replies.begin_at(9)

@@ -1,4 +1,4 @@
-"""What gathers for the leader, above all while leadership moves."""
+"""Batching and forwarding of proposals to the leader, also during a transfer."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def bench() -> Bench:
     return Bench()
 
 
-def test_what_is_forwarded_while_leadership_moves_is_proposed_if_nobody_takes_over(bench: Bench) -> None:
+def test_proposals_held_during_a_transfer_are_appended_if_it_fails(bench: Bench) -> None:
     bench.core.transfer_in_progress = True
     bench.forward(b"a")
     bench.forward(b"b")
@@ -76,7 +76,7 @@ def test_what_is_forwarded_while_leadership_moves_is_proposed_if_nobody_takes_ov
     assert not bench.proposing.has_some
 
 
-def test_what_is_forwarded_while_leadership_moves_is_its_senders_to_repeat_once_it_has_moved(bench: Bench) -> None:
+def test_proposals_held_during_a_transfer_are_left_to_their_senders_if_it_succeeds(bench: Bench) -> None:
     bench.core.transfer_in_progress = True
     bench.forward(b"a")
     bench.core.transfer_in_progress = False
@@ -87,7 +87,7 @@ def test_what_is_forwarded_while_leadership_moves_is_its_senders_to_repeat_once_
     assert bench.proposed == [[b"b"]]
 
 
-def test_what_is_held_meanwhile_is_bounded(bench: Bench) -> None:
+def test_held_proposals_are_bounded(bench: Bench) -> None:
     """What does not fit is dropped, and what comes after it too: so its sender notices (see `proposals`)."""
     bench.core.transfer_in_progress = True
     for payload in (b"first", bytes(HELD_BYTES_MAX), b"too many"):
@@ -99,7 +99,7 @@ def test_what_is_held_meanwhile_is_bounded(bench: Bench) -> None:
     assert bench.proposed[1] == [b"after"]
 
 
-def test_what_a_busy_leader_cannot_take_waits_in_order_and_is_proposed_once(bench: Bench) -> None:
+def test_proposals_for_a_busy_leader_wait_in_order_and_are_appended_once(bench: Bench) -> None:
     bench.proposals.session_opened(5, bench.proposals.nonce)
 
     def submit(command: bytes) -> None:
@@ -151,7 +151,7 @@ def under_way(bench: Bench) -> Bench:
     return bench
 
 
-def test_what_comes_while_a_batch_is_under_way_is_the_next_batch(under_way: Bench) -> None:
+def test_proposals_during_a_batch_form_the_next_batch(under_way: Bench) -> None:
     proposing = under_way.proposing
     under_way.forward(b"b")
     under_way.forward(b"c")

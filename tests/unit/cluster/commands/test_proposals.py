@@ -1,4 +1,4 @@
-"""Proposals: repeated until they are seen applied, withdrawn when late, honest about what nobody can know."""
+"""Proposals are resent until they are applied, and withdrawn when late. Otherwise their outcome is unknown."""
 
 from __future__ import annotations
 
@@ -102,9 +102,7 @@ def test_a_slow_commit_repeats_nothing(proposals: Proposals, loop: asyncio.Abstr
     assert not proposals.has_some
 
 
-def test_what_was_dropped_on_the_way_is_repeated_and_nothing_else(
-    proposals: Proposals, loop: asyncio.AbstractEventLoop
-) -> None:
+def test_only_dropped_proposals_are_resent(proposals: Proposals, loop: asyncio.AbstractEventLoop) -> None:
     open_session(proposals, 5)
     for command in (b"a", b"b", b"c"):
         proposals.submit(command, loop, 10.0, 5.0)
@@ -120,7 +118,7 @@ def test_what_was_dropped_on_the_way_is_repeated_and_nothing_else(
     assert not later.done()
 
 
-def test_much_is_asked_after_before_it_is_repeated_to_a_new_leader(loop: asyncio.AbstractEventLoop) -> None:
+def test_a_large_backlog_is_queried_before_it_is_resent_to_a_new_leader(loop: asyncio.AbstractEventLoop) -> None:
     """It may be in that one's log; and a leader that takes in everything twice is soon none."""
     proposals = Proposals(ME, max_pending_bytes=1 << 30)
     proposals.open_wanted()
@@ -137,7 +135,7 @@ def test_much_is_asked_after_before_it_is_repeated_to_a_new_leader(loop: asyncio
     assert commands(proposals.take(0.3)) == [(2, b"b")]
 
 
-def test_what_never_left_is_withdrawn_at_once(proposals: Proposals, loop: asyncio.AbstractEventLoop) -> None:
+def test_an_unsent_proposal_is_withdrawn_at_once(proposals: Proposals, loop: asyncio.AbstractEventLoop) -> None:
     open_session(proposals, 5)
     future = proposals.submit(b"a", loop, 2.0, 5.0)
     proposals.sweep(2.0)
@@ -146,7 +144,7 @@ def test_what_never_left_is_withdrawn_at_once(proposals: Proposals, loop: asynci
     assert commands(proposals.take(2.1)) == []
 
 
-def test_what_left_is_withdrawn_through_the_log(proposals: Proposals, loop: asyncio.AbstractEventLoop) -> None:
+def test_a_sent_proposal_is_withdrawn_through_the_log(proposals: Proposals, loop: asyncio.AbstractEventLoop) -> None:
     open_session(proposals, 5)
     future = proposals.submit(b"a", loop, 2.0, 5.0)
     proposals.take(0.1)
@@ -211,7 +209,7 @@ def test_a_down_is_proposed_until_its_session_is_gone(proposals: Proposals) -> N
     assert proposals.take(9.0, 4) == []
 
 
-def test_a_deposed_leader_never_hands_its_verdict_on(proposals: Proposals) -> None:
+def test_a_deposed_leader_never_forwards_its_down_proposal(proposals: Proposals) -> None:
     """Who is down is for the leader of the term to say: its successor may have granted that lease meanwhile."""
     open_session(proposals, 5)
     proposals.propose_down(3, envelope.encode_down(3, [ME]), leading_term=4)
@@ -226,7 +224,7 @@ def test_a_node_ends_its_own_session_through_whoever_leads(proposals: Proposals)
     assert proposals.take(1.0) == [down]
 
 
-def test_too_many_bytes_are_refused_and_said_so(proposals: Proposals, loop: asyncio.AbstractEventLoop) -> None:
+def test_proposals_beyond_the_byte_limit_are_refused(proposals: Proposals, loop: asyncio.AbstractEventLoop) -> None:
     proposals.submit(b"a" * 900, loop, 10.0, 5.0)
     with pytest.raises(NotReplicated, match="900 bytes"):
         proposals.submit(b"b" * 200, loop, 10.0, 5.0)

@@ -1,4 +1,4 @@
-"""How a cluster begins: by all of its nodes, once; never by one that has lost its disk."""
+"""Bootstrap needs all nodes and happens once. A node that lost its disk never causes another."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def talk(rounds: int, *sides: tuple[NodeId, Founding]) -> None:
                     founding.hear(node, word)
 
 
-def test_a_cluster_begins_once_all_have_seen_all() -> None:
+def test_bootstrap_needs_contact_between_all_nodes() -> None:
     sides = [(node, fresh(node, number)) for number, node in enumerate(NODES, start=101)]
     talk(1, *sides)
     assert not any(founding.founders for _, founding in sides)  # seen, but not known that the others see the same
@@ -45,14 +45,14 @@ def test_a_cluster_begins_once_all_have_seen_all() -> None:
     assert all(founding.founders == {A: 101, B: 102, C: 103} for _, founding in sides)
 
 
-def test_two_of_three_begin_nothing_and_name_the_third() -> None:
+def test_two_of_three_do_not_bootstrap_and_name_the_third() -> None:
     one, two = fresh(A, 1), fresh(B, 2)
     talk(10, (A, one), (B, two))
     assert not one.founders
     assert C in one.missing
 
 
-def test_one_that_was_late_takes_its_place() -> None:
+def test_a_late_founder_joins() -> None:
     """A crash between the founding of the others and its own; it has promised nothing yet."""
     sides = [(A, fresh(A, 1)), (B, fresh(B, 2)), (C, fresh(C, 3))]
     talk(2, *sides[:2], (C, Founding(C, 3, NODES, {})))
@@ -63,7 +63,7 @@ def test_one_that_was_late_takes_its_place() -> None:
     assert late.founders == founders
 
 
-def test_one_that_lost_its_disk_does_not() -> None:
+def test_a_founder_that_lost_its_disk_does_not_rejoin() -> None:
     founders = {A: 1, B: 2, C: 3}
     one, two, again = Founding(A, 1, NODES, founders), Founding(B, 2, NODES, founders), fresh(C, 4)
     assert not one.hear(C, said(again))
@@ -72,7 +72,7 @@ def test_one_that_lost_its_disk_does_not() -> None:
     assert one.founders == two.founders == founders
 
 
-def test_one_founder_and_one_that_lost_its_disk_do_not_make_a_third_begin() -> None:
+def test_a_founder_and_a_wiped_node_do_not_bootstrap_a_third() -> None:
     """The others' majority may be gone, but one of them is there: it might hold what was acknowledged."""
     one = Founding(A, 1, NODES, {A: 1, B: 2, C: 3})
     two, three = fresh(B, 20), fresh(C, 30)
@@ -82,7 +82,7 @@ def test_one_founder_and_one_that_lost_its_disk_do_not_make_a_third_begin() -> N
 
 
 @pytest.mark.parametrize("head", [b"", b"\x93\x01\xc3", b"\x93\x01\xc3\x93", b"\x94\x01\xc3\x80\x00"])
-def test_what_is_no_word_is_refused(head: bytes) -> None:
+def test_a_malformed_bootstrap_message_is_refused(head: bytes) -> None:
     with pytest.raises(CorruptFrame):
         fresh(A, 1).hear(B, head)
 

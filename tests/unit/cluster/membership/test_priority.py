@@ -27,7 +27,7 @@ class Leader:
         return self.priority
 
 
-async def test_who_is_preferred_asks_once_it_has_been_well_for_long_enough() -> None:
+async def test_a_preferred_follower_asks_once_it_has_been_healthy_for_long_enough() -> None:
     leader = Leader(100)
     preference = LeaderPriority(N1, 100, leader.ask)
     assert not preference.due(0.0, N2, well=True)
@@ -40,7 +40,7 @@ async def test_who_is_preferred_asks_once_it_has_been_well_for_long_enough() -> 
     assert preference.due(1e9 + STEADY_S, N3, well=True)
 
 
-async def test_who_is_refused_asks_again_later() -> None:
+async def test_a_refused_follower_asks_again_later() -> None:
     leader = Leader(10)
     leader.refuses = True
     preference = LeaderPriority(N1, 100, leader.ask)
@@ -54,13 +54,13 @@ async def test_who_is_refused_asks_again_later() -> None:
 @pytest.mark.parametrize(
     ("leader", "well", "priority"), [(N1, True, 100), (NO_NODE, True, 100), (N2, False, 100), (N2, True, 0)]
 )
-def test_who_leads_or_knows_no_leader_or_is_not_well_does_not_ask(leader: NodeId, well: bool, priority: int) -> None:
+def test_a_leader_and_a_leaderless_or_unhealthy_node_do_not_ask(leader: NodeId, well: bool, priority: int) -> None:
     preference = LeaderPriority(N1, priority, Leader(1).ask)
     assert not preference.due(0.0, leader, well=well)
     assert not preference.due(1e9, leader, well=well)
 
 
-def test_to_be_unwell_begins_the_wait_anew() -> None:
+def test_becoming_unhealthy_restarts_the_wait() -> None:
     preference = LeaderPriority(N1, 100, Leader(1).ask)
     preference.due(0.0, N2, well=True)
     assert not preference.due(STEADY_S, N2, well=False)

@@ -200,7 +200,7 @@ def test_there_is_one_ping_under_way_at_most() -> None:
     assert [frame[0] for frame in frames] == [FRAME_PING]
 
 
-def test_without_a_pong_it_is_dead_after_the_limit() -> None:
+def test_a_connection_without_a_pong_is_dead_after_the_limit() -> None:
     loop = Loop()
     dialler, _ = connect(loop)
     watch(loop, dialler, seconds=LIMIT_S - 0.5, each=dialler.wire.drain)
@@ -223,7 +223,7 @@ def test_bulk_in_front_of_the_ping_counts_while_it_moves() -> None:
     assert is_dead(dialler)
 
 
-def test_bulk_that_something_on_the_way_holds_has_time_while_the_peer_answers_elsewhere() -> None:
+def test_delayed_bulk_gets_time_while_the_peer_answers_on_another_channel() -> None:
     """A tunnel takes megabytes at once, and needs long to bring them over a slow link: the ping comes behind them."""
     loop = Loop()
     dialler, _ = connect(loop)
@@ -253,7 +253,7 @@ def test_frames_sent_after_the_ping_prove_nothing() -> None:
     assert is_dead(dialler)
 
 
-def test_our_own_sleep_is_not_the_peers_silence() -> None:
+def test_a_local_pause_does_not_count_as_the_peers_silence() -> None:
     loop = Loop()
     dialler, acceptor = connect(loop)
     loop.now += 3600
@@ -299,7 +299,7 @@ def test_a_flood_of_bulk_leaves_the_rest_of_a_loops_round_to_others() -> None:
         loop.next_round()
 
 
-def test_a_pong_that_nobody_asked_for_is_garbage() -> None:
+def test_an_unsolicited_pong_is_a_protocol_error() -> None:
     loop = Loop()
     dialler, _ = connect(loop)
     dialler.connection.data_received(fastlog.encode_frame(FRAME_PONG, b""))

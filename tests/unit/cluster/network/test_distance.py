@@ -1,4 +1,4 @@
-"""When a peer is too far away for the election timeout, and what is said of it."""
+"""The warning about a peer that is too far away for the election timeout."""
 
 from __future__ import annotations
 
@@ -44,13 +44,13 @@ def test_a_tenth_of_the_timeout_is_near_enough() -> None:
     assert is_far([FAR_S] * ROUND_TRIPS_KEPT, 800) is False
 
 
-def test_nothing_is_said_before_there_are_enough_samples() -> None:
+def test_there_is_no_warning_before_enough_samples() -> None:
     assert is_far([FAR_S] * (ROUND_TRIPS_KEPT - 1), TIMEOUT_MS) is None
     assert is_far([], TIMEOUT_MS) is None
 
 
 @pytest.mark.parametrize("quick", range(1, ROUND_TRIPS_KEPT))
-def test_a_busy_machine_is_no_far_network(quick: int) -> None:
+def test_a_busy_machine_is_not_mistaken_for_a_slow_network(quick: int) -> None:
     """One quick answer shows how far it is; half of them show that it is usual."""
     samples = [FAR_S] * (ROUND_TRIPS_KEPT - quick) + [NEAR_S] * quick
     assert is_far(samples, TIMEOUT_MS) is (False if quick > ROUND_TRIPS_KEPT / 2 else None)
@@ -63,7 +63,7 @@ def test_the_timeout_that_is_advised_is_near_enough_for_what_was_measured() -> N
         assert is_far([round_trip_ms / 1000] * ROUND_TRIPS_KEPT, advised_timeout_ms(round_trip_ms)) is False
 
 
-def test_it_is_said_once_for_each_peer_until_it_is_well_again(caplog: pytest.LogCaptureFixture) -> None:
+def test_each_peer_causes_one_warning_until_it_recovers(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
     network = Network(n2=NEAR_S, n3=FAR_S)
     network.sweep(5)
@@ -86,7 +86,7 @@ def test_it_is_said_once_for_each_peer_until_it_is_well_again(caplog: pytest.Log
     assert {message.partition(" peer=")[2].split()[0] for message in caplog.messages[2:]} == {"node-2", "node-3"}
 
 
-def test_a_member_that_is_gone_is_forgotten_and_told_of_anew_if_it_comes_back(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_removed_member_is_forgotten_and_warned_about_again_if_it_returns(caplog: pytest.LogCaptureFixture) -> None:
     network = Network(n2=FAR_S)
     network.sweep(2)
     gone = network.round_trips_s.pop(TWO)

@@ -1,4 +1,4 @@
-"""The first bytes between two nodes: who gets in, who does not, and what a liar can do."""
+"""The handshake between two nodes: authentication, versions, and tampering."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ def test_two_nodes_of_a_cluster_agree_on_who_they_are(secret: bytes | None, chan
     assert (inn.peer, inn.incarnation, inn.version, inn.channel, inn.rest) == ("node-1", 11, 1, channel, b"")
 
 
-def test_it_works_byte_by_byte() -> None:
+def test_the_handshake_works_byte_by_byte() -> None:
     dialler, acceptor = dial(), accept()
     to_acceptor = dialler.start()
     while acceptor.established is None:
@@ -81,7 +81,7 @@ def test_it_works_byte_by_byte() -> None:
     assert dialler.established is not None
 
 
-def test_what_follows_the_handshake_in_one_read_is_not_lost() -> None:
+def test_bytes_behind_the_handshake_are_not_lost() -> None:
     dialler, acceptor = dial(), accept()
     challenge = acceptor.receive(dialler.start())
     accepted = acceptor.receive(dialler.receive(challenge) + b"first frame")
@@ -106,7 +106,7 @@ def test_what_follows_the_handshake_in_one_read_is_not_lost() -> None:
         (dial(), accept(replace(TWO, version_min=2, version_max=2)), Reason.VERSION, "2 to 2, node-1 speaks 1 to 1"),
     ],
 )
-def test_who_does_not_belong_is_refused_and_both_learn_why(
+def test_a_non_member_is_refused_and_both_sides_learn_why(
     dialler: Dialler, acceptor: Acceptor, reason: Reason, words: str
 ) -> None:
     refusal = refused(dialler, acceptor)
@@ -138,7 +138,7 @@ def test_an_unknown_channel_is_refused() -> None:
     assert caught.value.reason is Reason.CHANNEL
 
 
-def test_a_dialler_does_not_take_another_nodes_word_for_it() -> None:
+def test_a_dialler_refuses_an_answer_from_the_wrong_node() -> None:
     """An acceptor that is not the one dialled is refused by the dialler too, even if it let the hello pass."""
     dialler = dial(peer="node-2")
     acceptor = accept(replace(TWO, node=NodeId("node-3")), "node-1")
@@ -164,7 +164,7 @@ def test_an_acceptor_that_does_not_know_the_secret_is_found_out() -> None:
     assert dialler.established is None
 
 
-def test_a_nodes_own_proof_sent_back_proves_nothing() -> None:
+def test_a_reflected_proof_is_refused() -> None:
     """A reflection: the attacker connects to node-1 while node-1 dials him, and lets node-1 answer itself."""
     dialler = dial()
     own_acceptor = accept(ONE, "node-2")
@@ -180,7 +180,7 @@ def test_a_nodes_own_proof_sent_back_proves_nothing() -> None:
         dialler.receive(proof[:8] + bytes([HandshakeKind.ACCEPT]) + proof[9:])
 
 
-def test_a_recorded_handshake_is_worth_nothing_later() -> None:
+def test_a_replayed_handshake_is_refused() -> None:
     dialler, acceptor = dial(), accept()
     hello = dialler.start()
     proof = dialler.receive(acceptor.receive(hello))
@@ -234,7 +234,7 @@ def test_every_changed_bit_ends_in_a_refusal() -> None:
 
 
 @given(data=st.binary(max_size=700), prefix=st.integers(0, 3))
-def test_garbage_is_refused_or_waited_for_but_never_believed(data: bytes, prefix: int) -> None:
+def test_garbage_is_never_accepted(data: bytes, prefix: int) -> None:
     magic = [b"", b"SMTPRAFT", b"SMTPRAFT\x01\x00\x60", dial().start()[:60]][prefix]
     acceptor, dialler = accept(), dial()
     for end in (acceptor, dialler):
@@ -269,7 +269,7 @@ def test_a_message_out_of_turn_is_refused() -> None:
 
 
 @pytest.mark.parametrize("ours", ["dialler", "acceptor"])
-def test_who_speaks_too_old_a_version_for_the_cluster_is_told_to_upgrade(ours: str) -> None:
+def test_a_peer_with_too_old_a_version_is_told_to_upgrade(ours: str) -> None:
     """In words that the first release prints: those of the refusal, whichever side it is on."""
     new = {"version_max": 3, "version_needed": 2}
     dialler = dial(replace(ONE, **new) if ours == "dialler" else ONE)
@@ -315,7 +315,7 @@ def test_the_secret_is_in_no_text() -> None:
     "change",
     [{"cluster_id": b"short"}, {"incarnation": -1}, {"incarnation": 1 << 64}, {"version_min": 2}, {"version_min": 0}],
 )
-def test_an_identity_that_does_not_fit_is_no_identity(change: dict[str, object]) -> None:
+def test_an_invalid_identity_is_refused(change: dict[str, object]) -> None:
     with pytest.raises(ValueError):
         replace(ONE, **change)  # type: ignore[arg-type]
 

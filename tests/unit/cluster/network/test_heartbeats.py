@@ -1,4 +1,4 @@
-"""What rides on heartbeats: whose clock comes back to whom."""
+"""The timestamps in heartbeats and their responses."""
 
 from __future__ import annotations
 

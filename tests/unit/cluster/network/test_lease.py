@@ -19,7 +19,7 @@ def granter(since: float = 0.0) -> LeaseGranter:
     return LeaseGranter(LEASE_S, WINDOW_S, since)
 
 
-def test_the_holder_counts_from_when_it_asked() -> None:
+def test_a_lease_counts_from_its_request() -> None:
     holder = HeldLease(LEASE_S)
     nonce = holder.ask(10.0)
     holder.granted(nonce, session=7)
@@ -27,14 +27,14 @@ def test_the_holder_counts_from_when_it_asked() -> None:
     assert holder.remaining_s(12.0, 7) == 0.0
 
 
-def test_a_lease_of_another_session_is_worth_nothing() -> None:
+def test_a_lease_of_another_session_is_invalid() -> None:
     holder = HeldLease(LEASE_S)
     holder.granted(holder.ask(10.0), session=7)
     assert holder.remaining_s(10.5, 8) == 0.0
     assert holder.remaining_s(10.5, 0) == 0.0
 
 
-def test_a_grant_to_an_unknown_question_is_ignored() -> None:
+def test_a_grant_for_an_unknown_request_is_ignored() -> None:
     holder = HeldLease(LEASE_S)
     holder.granted(99, session=7)
     assert holder.remaining_s(0.0, 7) == 0.0
@@ -47,7 +47,7 @@ def test_a_grant_to_the_process_before_is_ignored() -> None:
     assert holder.remaining_s(11.0, 7) == 0.0
 
 
-def test_a_late_grant_for_an_old_question_shortens_nothing() -> None:
+def test_a_late_grant_for_an_old_request_shortens_nothing() -> None:
     holder = HeldLease(LEASE_S)
     first, second = holder.ask(10.0), holder.ask(11.0)
     holder.granted(second, session=7)
@@ -55,7 +55,7 @@ def test_a_late_grant_for_an_old_question_shortens_nothing() -> None:
     assert holder.remaining_s(11.0, 7) == LEASE_S
 
 
-def test_giving_up_forgets_the_questions_under_way() -> None:
+def test_giving_up_forgets_pending_requests() -> None:
     holder = HeldLease(LEASE_S)
     nonce = holder.ask(10.0)
     holder.give_up()
@@ -63,7 +63,7 @@ def test_giving_up_forgets_the_questions_under_way() -> None:
     assert holder.remaining_s(10.0, 7) == 0.0
 
 
-def test_no_grant_without_a_question_a_session_or_fresh_contact_with_a_majority() -> None:
+def test_no_grant_without_a_request_a_session_or_fresh_contact_with_a_majority() -> None:
     leader = granter()
     assert leader.grant(OTHER, 7, 10.0, contact_at=10.0) == 0
     leader.asked(OTHER, 1)
@@ -93,7 +93,7 @@ def test_a_node_going_down_gets_no_grant_until_it_has_a_new_session() -> None:
 
 
 @pytest.mark.parametrize("seed", range(200))
-def test_whoever_is_declared_down_holds_no_lease(seed: int) -> None:
+def test_a_node_that_is_declared_down_holds_no_lease(seed: int) -> None:
     """faults.md Q3 in small: random delays, losses, pauses and clock rates within the drift that the design allows."""
     rng = random.Random(seed)
     rate = 1 + rng.uniform(-0.04, 0.04)  # the holder's clock against the granter's

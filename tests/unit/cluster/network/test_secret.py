@@ -48,7 +48,7 @@ def test_anywhere_else_a_secret_is_required(listen: tuple[str, int], peers: list
     check_secret_policy(SECRET, listen, peers)
 
 
-def test_a_short_secret_is_none() -> None:
+def test_a_short_secret_is_refused() -> None:
     with pytest.raises(ConfigError, match="at least 16"):
         check_secret_policy(SECRET[1:], ("127.0.0.1", 5001), [])
 

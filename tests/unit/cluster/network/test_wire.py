@@ -1,4 +1,4 @@
-"""Messages as frames: what goes in comes out, and nothing else gets in."""
+"""Raft messages as frames: round trips, and the rejection of invalid frames."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ def test_the_bytes_of_version_2_stay_what_they_are() -> None:
 
 
 @given(U64, U64, U64, U64, U64, st.booleans(), st.binary(max_size=64))
-def test_every_number_that_fits_travels(
+def test_every_number_in_range_round_trips(
     term: int, log_term: int, index: int, commit: int, hint: int, reject: bool, context: bytes
 ) -> None:
     for message in (
@@ -114,7 +114,7 @@ def test_every_number_that_fits_travels(
 
 
 @given(st.lists(st.tuples(st.integers(0, 2), st.binary(max_size=300)), max_size=40), U64)
-def test_proposals_travel_whole(payloads: list[tuple[int, bytes]], term: int) -> None:
+def test_proposals_round_trip(payloads: list[tuple[int, bytes]], term: int) -> None:
     message = Message(MessageType.PROP, term=term, payloads=tuple(payloads))
     assert decode(encode(message)) == replace(message, sender=PEER, to=ME)
 
@@ -135,7 +135,7 @@ def test_entries_travel_as_they_are_in_the_log() -> None:
     "type",
     [kind for kind in MessageType if kind.name not in {message.type.name for message in (*EXAMPLES.values(), SYNCED)}],
 )
-def test_what_does_not_travel_is_not_encoded(type: MessageType) -> None:
+def test_local_messages_are_not_encoded(type: MessageType) -> None:
     """Local messages, heartbeats (fastlog's) and snapshots (a connection of their own)."""
     with pytest.raises(ValueError, match=type.name):
         wire.encode_message(Message(type))
@@ -219,7 +219,7 @@ def test_damaged_proposals_are_refused(damage: Callable[[bytes, bytes], tuple[by
 
 @pytest.mark.parametrize("name", ["READ_INDEX_FORWARDED", "TRANSFER_LEADER"])
 @pytest.mark.parametrize("id", [b"<appn>", b"node 3", b"node-\xb3", b"no\nde3"])
-def test_an_origin_that_is_no_node_id_is_refused(name: str, id: bytes) -> None:
+def test_an_invalid_origin_is_refused(name: str, id: bytes) -> None:
     kind, head, _ = encode(EXAMPLES[name])
     assert len(id) == len(THIRD)
     with pytest.raises(CorruptFrame, match="node id"):

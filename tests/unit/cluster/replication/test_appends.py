@@ -1,4 +1,4 @@
-"""What a turn wants written goes to the disk in pieces that a busy disk finishes in a moment."""
+"""Large appends are split into writes that a busy disk finishes quickly."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ def test_pieces_are_as_small_as_is_asked_for() -> None:
     assert [(write.first_index, write.last_index) for write in disk.writes] == [(1, 2), (3, 3), (4, 5)]
 
 
-def test_what_is_short_or_one_entry_stays_as_it_is() -> None:
+def test_a_short_write_or_a_single_entry_is_not_split() -> None:
     log = Log()
     log.append(1, 0, ENTRY_NORMAL, [b"a" * 1000] * 100)
     log.append(1, 0, ENTRY_NORMAL, [b"b" * (PIECE_BYTES_MAX - 100)])

@@ -105,7 +105,7 @@ def test_with_a_majority_nothing_is_lost_and_nothing_done(tmp_path: Path) -> Non
     assert not (tmp_path / "file").exists()
 
 
-def test_a_directory_that_is_none_is_named_and_passed_over(tmp_path: Path) -> None:
+def test_an_invalid_data_directory_is_reported_and_skipped(tmp_path: Path) -> None:
     good = node_directory(tmp_path, "n1", COMMON, commit=3)
     (tmp_path / "empty").mkdir()
     salvage = salvaged(tmp_path, str(tmp_path / "empty"), good)

@@ -1,4 +1,4 @@
-"""Snapshots on their way: the bytes, what a broken transfer leaves, and an install that is cut off at any point."""
+"""Snapshot transfer: the encoding, interrupted transfers, and an install that is interrupted at any point."""
 
 from __future__ import annotations
 
@@ -57,18 +57,18 @@ def described(state: bytes = STATE, index: int = 100, term: int = 3) -> Snapshot
 
 
 @given(st.binary(min_size=16, max_size=16), st.integers(0, 2**64 - 1), st.sampled_from(HaveState))
-def test_answers_survive_the_journey(id: bytes, offset: int, state: HaveState) -> None:
+def test_responses_round_trip(id: bytes, offset: int, state: HaveState) -> None:
     kind, head = encode_have(Have(id, offset, state))
     assert (kind, decode_have(head, b"")) == (FRAME_SNAPSHOT_HAVE, Have(id, offset, state))
 
 
 @given(st.binary(min_size=16, max_size=16), st.integers(0, 2**64 - 1), st.binary(min_size=1, max_size=100))
-def test_chunks_survive_the_journey(id: bytes, offset: int, data: bytes) -> None:
+def test_chunks_round_trip(id: bytes, offset: int, data: bytes) -> None:
     kind, head = encode_chunk(id, offset, crc32c(data))
     assert (kind, decode_chunk(head, data)) == (FRAME_SNAPSHOT_CHUNK, Chunk(id, offset, crc32c(data), data))
 
 
-def test_descriptions_survive_the_journey_and_a_file() -> None:
+def test_descriptions_round_trip_through_a_frame_and_a_file() -> None:
     info = described()
     kind, head, tail = encode_begin(7, info)
     assert (kind, decode_begin(head, tail)) == (FRAME_SNAPSHOT_BEGIN, (7, info))
@@ -77,7 +77,7 @@ def test_descriptions_survive_the_journey_and_a_file() -> None:
 
 
 @given(st.binary(max_size=200))
-def test_garbage_is_no_frame(data: bytes) -> None:
+def test_garbage_is_refused(data: bytes) -> None:
     for decode in (decode_begin, decode_chunk, decode_have):
         with pytest.raises(CorruptFrame):
             decode(data[:10], data[10:])
@@ -97,14 +97,14 @@ def test_garbage_is_no_frame(data: bytes) -> None:
         (b"{", b"{{"),
     ],
 )
-def test_a_description_that_cannot_be_is_refused(old: bytes, new: bytes) -> None:
+def test_an_invalid_description_is_refused(old: bytes, new: bytes) -> None:
     text = encode_info(described())
     assert old in text
     with pytest.raises(ValueError, match=r"snapshot|cannot be|chunks|format 0"):
         decode_info(text.replace(old, new))
 
 
-def test_a_description_of_a_newer_release_is_not_guessed_at() -> None:
+def test_a_description_of_a_newer_release_is_refused() -> None:
     with pytest.raises(NewerFormat, match="upgrade this node"):
         decode_info(encode_info(described()).replace(b'"format":1', b'"format":2'))
 
@@ -139,7 +139,7 @@ def received(files: SnapshotFiles, info: SnapshotInfo, state: bytes = STATE) -> 
     files.finish(part)
 
 
-def test_a_transfer_goes_on_where_it_was_broken_off() -> None:
+def test_an_interrupted_transfer_resumes() -> None:
     disk = SimulatedDisk()
     files = opened(disk)
     part = files.begin(described())
@@ -156,7 +156,7 @@ def test_a_transfer_goes_on_where_it_was_broken_off() -> None:
     assert disk.open_files == 0
 
 
-def test_of_another_copy_nothing_is_taken_over() -> None:
+def test_chunks_of_another_snapshot_are_not_reused() -> None:
     disk = SimulatedDisk()
     files = opened(disk)
     part = files.begin(described())
@@ -167,7 +167,7 @@ def test_of_another_copy_nothing_is_taken_over() -> None:
 
 
 @pytest.mark.parametrize("outcome", [PowerLoss.NOTHING, PowerLoss.SECTORS, PowerLoss.TORN])
-def test_after_a_power_cut_only_what_is_sound_is_kept(outcome: PowerLoss) -> None:
+def test_only_intact_chunks_survive_a_power_cut(outcome: PowerLoss) -> None:
     """And the whole is right in the end, whatever the disk has made of the parts."""
     for seed in range(30):
         disk = SimulatedDisk()
@@ -194,7 +194,7 @@ def test_a_damaged_chunk_is_refused_and_the_transfer_can_go_on() -> None:
     received(files, described())
 
 
-def test_a_whole_that_is_not_what_was_announced_is_thrown_away() -> None:
+def test_a_snapshot_that_differs_from_its_description_is_discarded() -> None:
     """Each chunk was sound, the sum of them is not: a sender with a broken disk."""
     files = opened(SimulatedDisk())
     with pytest.raises(SnapshotBroken):
@@ -342,7 +342,7 @@ def test_an_install_that_is_cut_off_anywhere_is_old_or_new_after_the_start(outco
     assert seen == {0, 100}
 
 
-def test_a_mark_that_the_disk_has_changed_is_no_mark() -> None:
+def test_a_corrupt_install_marker_is_ignored() -> None:
     """Every bit of it: a digit that is another would be a term, a vote or an index that nobody gave."""
     path = "/data/snapshot/install.json"
     disk = SimulatedDisk()

@@ -133,7 +133,7 @@ async def test_an_answer_that_the_machine_never_gives_stops_the_node(
         member.apply()
 
 
-def test_what_nobody_waits_for_is_applied_when_it_is_old_or_much_or_somebody_does(tmp_path: Path) -> None:
+def test_lazy_entries_are_applied_by_age_by_size_or_on_demand(tmp_path: Path) -> None:
     """Whoever works in the thread's place is called when the thread would be woken, and at no other time."""
     results: list[ApplyResult] = []
     summons: list[str] = []
@@ -197,7 +197,7 @@ class Full(Indexes):
 
 
 @pytest.mark.parametrize("error", [NoRoom("full"), Fatal("broken")])
-def test_who_waits_for_a_job_hears_that_the_thread_has_ended(tmp_path: Path, error: Exception) -> None:
+def test_a_waiting_caller_learns_that_the_thread_has_ended(tmp_path: Path, error: Exception) -> None:
     """The log's writer waits for the install of a snapshot; if it did so for ever, the node would never stop."""
     machine = Full(str(tmp_path / "state"), error)
     applier = Applier(
@@ -218,7 +218,7 @@ def test_who_waits_for_a_job_hears_that_the_thread_has_ended(tmp_path: Path, err
     assert isinstance(applier.run(lambda: None).exception(timeout=10), Stopped)
 
 
-def test_what_may_wait_gathers_also_right_after_a_transaction(tmp_path: Path) -> None:
+def test_lazy_entries_are_batched_also_right_after_a_transaction(tmp_path: Path) -> None:
     applied, idle = [], threading.Semaphore(0)
 
     def submit(index: int, urgent: bool) -> None:

@@ -1,4 +1,4 @@
-"""When a node whose disk lost something counts again: what it lost is on the disk, not only in memory."""
+"""A node that lost data votes again only when that data is back on its disk."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def test_a_snapshot_heals_when_it_is_on_the_disk() -> None:
     assert len(done) == 1
 
 
-def test_a_machine_without_the_copies_it_had_made_is_no_more_whole_than_one_that_is_behind() -> None:
+def test_a_state_machine_that_lost_its_copies_counts_as_incomplete() -> None:
     """As far as before, but for what it copied before the log forgot it: alone, nobody has that."""
     entries = Log()
     entries.restore(560, 5)

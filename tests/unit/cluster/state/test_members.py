@@ -79,7 +79,7 @@ def test_a_directory_that_was_removed_does_not_come_back() -> None:
     assert change(members, 10, (ChangeType.ADD_LEARNER, C), added=(member(C, 203),))
 
 
-def test_several_change_jointly_and_who_leaves_is_a_member_until_then() -> None:
+def test_a_leaving_member_stays_until_the_joint_change_ends() -> None:
     members = founded()
     changes = ((ChangeType.ADD_NODE, D), (ChangeType.REMOVE_NODE, A))
     assert change(members, 8, *changes, added=(member(D, 104),))
@@ -101,27 +101,27 @@ def test_an_address_can_change_alone() -> None:
 
 
 @pytest.mark.parametrize(("kind", "payload"), [(ENTRY_CONF_CHANGE_V2, b"\x02\x00\x00\x00"), (3, b"")])
-def test_what_a_newer_release_writes_stops_a_node(kind: int, payload: bytes) -> None:
+def test_an_entry_of_a_newer_release_stops_a_node(kind: int, payload: bytes) -> None:
     """To pass it over would be to count other votes than the others."""
     with pytest.raises(NewerFormat, match="upgrade this node"):
         founded().change(8, kind, payload)
 
 
 @pytest.mark.parametrize("payload", [b"\x01", b"\x01\x00\x00\x01\x09\x01x", b"\x00garbage"])
-def test_what_no_release_writes_is_skipped(payload: bytes) -> None:
+def test_an_invalid_entry_is_skipped(payload: bytes) -> None:
     members = founded()
     assert members.change(8, ENTRY_CONF_CHANGE_V2, payload) is None
     assert members.conf_state == ConfState(voters=(A, B, C))
 
 
 @given(st.binary(max_size=60))
-def test_no_bytes_of_a_founding_break_anything(data: bytes) -> None:
+def test_arbitrary_bytes_in_a_bootstrap_entry_break_nothing(data: bytes) -> None:
     sessions = Sessions()
     sessions.admit(1, 1, 1, 1, bytes((envelope.FOUND,)) + data)
     assert Sessions.decode(sessions.encode()).members.conf_state == sessions.members.conf_state
 
 
-def test_they_are_kept_with_the_sessions() -> None:
+def test_members_are_stored_with_the_sessions() -> None:
     sessions = Sessions()
     assert Sessions.decode(sessions.encode()).members.founded is False
     sessions.admit(7, 1, 1, 1, encode_found(FOUNDERS))
@@ -137,5 +137,5 @@ def test_they_are_kept_with_the_sessions() -> None:
     assert again.encode() == sessions.encode()
 
 
-def test_the_bytes_of_a_founding_stay_what_they_are() -> None:
+def test_the_encoding_of_a_bootstrap_entry_is_stable() -> None:
     assert encode_found([member(A, 101)]).hex() == "049195a66e6f64652d3165a831302e302e302e31cd1389c3"

@@ -56,7 +56,7 @@ def test_commands_may_commit_out_of_order_and_each_counts_once() -> None:
         assert isinstance(log.put(envelope.encode_command(session, seq, 1, b"again")), Skipped)
 
 
-def test_what_lies_below_done_below_is_over_even_if_it_was_never_seen() -> None:
+def test_a_command_below_done_below_is_ignored_even_if_it_is_new() -> None:
     log = FakeLog()
     session = log.open(A)
     assert isinstance(log.put(envelope.encode_command(session, 5, 5, b"e")), Command)

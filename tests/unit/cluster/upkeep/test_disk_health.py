@@ -1,4 +1,4 @@
-"""Whether a disk is fit: full, slow, quick again; and what follows from that for who leads."""
+"""Detection of full and slow disks, and its effect on leadership."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ def bench(tmp_path: Path) -> Bench:
     return Bench(tmp_path)
 
 
-def test_one_long_write_is_an_accident(bench: Bench) -> None:
+def test_one_slow_write_is_tolerated(bench: Bench) -> None:
     bench.writes(0.001, 0.2, 0.001, 0.2, 0.2)
     assert bench.judge() is DiskState.OK
     assert bench.handed_to == []
@@ -99,7 +99,7 @@ def test_a_leader_whose_disk_crawls_hands_over_and_does_not_come_back_until_it_k
     assert not bench.core.barred
 
 
-def test_it_hands_over_to_nobody_whose_disk_is_as_bad(bench: Bench) -> None:
+def test_a_leader_does_not_hand_over_to_an_equally_slow_disk(bench: Bench) -> None:
     bench.beats.disk_lag_ms = {N2: 80, N3: 90}
     bench.writes(0.1, 0.1, 0.1)
     bench.judge()
@@ -178,14 +178,14 @@ def test_a_node_without_room_says_so_and_hands_over_to_one_that_has_some(bench: 
     assert QUICK_FOR_S > 0
 
 
-def test_what_a_look_at_a_file_system_means() -> None:
+def test_file_system_statistics_map_to_a_disk_state() -> None:
     assert Room(100, 1000, read_only=False).short_of(100) == ""
     assert "99 bytes are free, 100" in Room(99, 1000, read_only=False).short_of(100)
     assert "inodes" in Room(100, 3, read_only=False).short_of(100)
     assert "read-only" in Room(100, 1000, read_only=True).short_of(100)
 
 
-def test_the_ballast_goes_when_nothing_is_left_and_comes_back(tmp_path: Path) -> None:
+def test_the_ballast_is_deleted_on_a_full_disk_and_recreated_later(tmp_path: Path) -> None:
     ballast = Ballast(str(tmp_path))
     path = tmp_path / BALLAST_FILE
     plenty = Room(10 * BALLAST_BYTES, 1000, read_only=False)

@@ -1,4 +1,4 @@
-"""What leaves of a message: fields that nobody is to see, long lines, 8-bit text and UTF-8 headers for old servers.
+"""Conversion of outgoing mail: hidden fields, long lines, 8-bit text and UTF-8 headers for old servers.
 
 Results are read back with the standard library, which must find in them what it found in the message.
 """
@@ -71,7 +71,7 @@ def sent(message: bytes, *, eight_bit: bool = True, smtputf8: bool = False, decl
 # --- Fields that nobody is to see
 
 
-def test_usual_mail_leaves_as_it_came() -> None:
+def test_ordinary_mail_is_unchanged() -> None:
     content = [TRACE + text("Subject: x", "To: b@example.net", "", "Bcc: in the text", "." * 998)]
     mail = MailText(content)
     assert mail.blocks is content
@@ -92,7 +92,7 @@ def test_fields_that_no_recipient_is_to_see_are_dropped(name: str, colon: str) -
     assert sent(before + text("Bccx: y", "X-Bcc: z") + after) == before + text("Bccx: y", "X-Bcc: z") + after
 
 
-def test_they_are_dropped_however_the_message_is_cut() -> None:
+def test_hidden_fields_are_dropped_at_any_block_boundary() -> None:
     whole = TRACE + text(
         "To: b@example.net", "Bcc: hidden@example.com,", " other@example.com", "Subject: x", "", "Bcc: y"
     )
@@ -136,7 +136,7 @@ ROWS = st.sampled_from(["Subject: x", "Bcc: a", " folded", "no field", "", "", "
 
 @given(st.booleans(), st.lists(ROWS, max_size=12), st.booleans())
 @example(True, ["Subject: x", "no field", "Subject: x", ""], True)
-def test_what_suits_all_servers_is_what_nothing_need_be_done_to(traced: bool, rows: list[str], ended: bool) -> None:
+def test_mail_suits_all_servers_exactly_if_it_needs_no_conversion(traced: bool, rows: list[str], ended: bool) -> None:
     whole = (TRACE if traced else b"") + text(*rows)
     content = [whole if ended else whole[:-2]]
     if suits_all(content):
@@ -273,7 +273,7 @@ def test_text_without_mime_leaves_as_it_is() -> None:
     assert sent(message, eight_bit=False) == message
 
 
-def test_what_a_signature_covers_is_not_touched() -> None:
+def test_signed_parts_are_not_converted() -> None:
     """RFC 1847 §2.1."""
     covered = text("Content-Type: text/plain; charset=utf-8", "Content-Transfer-Encoding: 8bit", "", GRUESSE)
     signature = text("Content-Type: application/pgp-signature", "", "iQEzBAEB")
@@ -355,7 +355,7 @@ def test_large_text_is_converted_in_pieces() -> None:
     st.binary(max_size=400),
     st.sampled_from(["text/plain", "application/x", "message/rfc822", "multipart/x; boundary=b"]),
 )
-def test_whatever_comes_fits_and_says_the_same(body: bytes, kind: str) -> None:
+def test_any_message_is_converted_to_fit_and_keeps_its_content(body: bytes, kind: str) -> None:
     body = body.replace(b"\r", b"").replace(b"\0", b"").replace(b"\n", b"\r\n")
     message = TRACE + text(f"Content-Type: {kind}", "", body * 4)
     assert b"".join(fitted(message, ContentLimits())) == message or longest(message) > 998

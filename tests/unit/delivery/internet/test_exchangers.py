@@ -1,4 +1,4 @@
-"""Where a domain's mail goes, by what DNS says. That real answers lead there too, tests/internet shows."""
+"""The choice of a domain's mail exchangers. tests/internet repeats it with real DNS."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def test_without_an_mx_record_the_domain_is_the_host() -> None:
 
 
 @pytest.mark.parametrize(("domain", "host"), [("[192.0.2.1]", "192.0.2.1"), ("[IPv6:2001:db8::1]", "2001:db8::1")])
-def test_an_address_in_the_place_of_a_domain_is_the_host(domain: str, host: str) -> None:
+def test_an_address_literal_is_its_own_host(domain: str, host: str) -> None:
     dns = OneAnswer(Kind.NO_NAME)
     found = asyncio.run(plan(dns, domain, is_us=lambda name: False, rng=random.Random(1)))
     assert found.hosts == (Exchanger(0, host),)
@@ -74,7 +74,7 @@ def test_an_address_in_the_place_of_a_domain_is_the_host(domain: str, host: str)
         (Kind.FOUND, (Exchanger(1, "us"),), "5.4.6"),
     ],
 )
-def test_what_dns_rules_out_is_told_to_the_sender(kind: Kind, records: tuple[Exchanger, ...], status: str) -> None:
+def test_a_permanent_dns_failure_causes_a_bounce(kind: Kind, records: tuple[Exchanger, ...], status: str) -> None:
     with pytest.raises(Undeliverable) as raised:
         planned(kind, *records, ours="us")
     assert raised.value.answer.status == status
@@ -91,7 +91,7 @@ async def test_no_such_name_for_mx_counts_only_if_signed_or_if_there_is_no_addre
         await plan(dns, "example.org", is_us=lambda name: False, rng=random.Random(1))
 
 
-def test_a_failure_of_dns_is_no_answer() -> None:
+def test_a_dns_failure_is_temporary() -> None:
     with pytest.raises(DestinationFailed) as raised:
         planned(Kind.FAILED)
     assert raised.value.answer.status == "4.4.3"
@@ -128,7 +128,7 @@ def test_hosts_that_are_no_better_than_we_are_not_tried() -> None:
         "2002:7f00:1::",
     ],
 )
-def test_addresses_inside_are_reserved(address: str) -> None:
+def test_private_addresses_are_reserved(address: str) -> None:
     assert is_reserved(address)
 
 
@@ -145,7 +145,7 @@ def test_addresses_inside_are_reserved(address: str) -> None:
         "64:ff9b::101:101",
     ],
 )
-def test_addresses_of_the_internet_are_not(address: str) -> None:
+def test_public_addresses_are_not_reserved(address: str) -> None:
     assert not is_reserved(address)
 
 
@@ -180,5 +180,5 @@ def test_name_servers_are_addresses() -> None:
 
 
 @pytest.mark.parametrize("name", ["", ".", "a..b", "x" * 64 + ".org", "ü.org", ".".join(["a" * 60] * 5)])
-def test_what_no_domain_can_be_called_is_not_asked_for(name: str) -> None:
+def test_an_invalid_domain_is_not_queried(name: str) -> None:
     assert absolute(name) is None

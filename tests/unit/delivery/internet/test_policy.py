@@ -45,20 +45,20 @@ def test_a_policy_is_read_as_its_standard_shows_it() -> None:
         TEXT + "a line without a colon\r\n",
     ],
 )
-def test_what_is_no_policy_does_not_count(text: str) -> None:
+def test_an_invalid_policy_is_ignored(text: str) -> None:
     with pytest.raises(BadPolicy):
         parse_policy(text)
 
 
 @given(st.text())
-def test_any_text_is_a_policy_or_none(text: str) -> None:
+def test_the_policy_parser_never_raises(text: str) -> None:
     for whole in (text, TEXT + text):
         with contextlib.suppress(BadPolicy):
             parse_policy(whole)
     policy_id([text, "v=STSv1;" + text])
 
 
-def test_a_star_stands_for_one_label() -> None:
+def test_a_wildcard_matches_one_label() -> None:
     """§4.1."""
     policy = parse_policy(TEXT)
     allowed = {"MAIL.example.com.", "a.example.net", "backup"}
@@ -146,7 +146,7 @@ async def test_a_policy_is_fetched_once_for_all_who_ask() -> None:
 
 
 @pytest.mark.parametrize("kind", [Kind.NO_NAME, Kind.NO_DATA, Kind.FAILED])
-async def test_who_hides_the_record_does_not_do_away_with_a_known_policy(kind: Kind) -> None:
+async def test_a_missing_txt_record_does_not_remove_a_cached_policy(kind: Kind) -> None:
     """§5.1: until it has expired."""
     world = World()
     known = await world.ask()
@@ -187,7 +187,7 @@ async def settled() -> None:
         await asyncio.sleep(0)
 
 
-async def test_what_one_node_knows_protects_the_mail_of_all() -> None:
+async def test_a_policy_that_one_node_fetched_applies_on_all() -> None:
     """Also when that node is gone, DNS says nothing and the web server is down."""
     first = World()
     known = await first.ask()
@@ -202,7 +202,7 @@ async def test_what_one_node_knows_protects_the_mail_of_all() -> None:
     assert await second.ask() is None
 
 
-async def test_the_cluster_hears_of_a_policy_when_it_changes_or_is_half_over() -> None:
+async def test_a_policy_is_replicated_when_it_changes_or_is_half_expired() -> None:
     """One entry of the log for each, and not for each day."""
     world = World()
     for day in range(7):
@@ -219,7 +219,7 @@ async def test_the_cluster_hears_of_a_policy_when_it_changes_or_is_half_over() -
     assert await other.ask() is None
 
 
-async def test_a_policy_counts_here_if_the_cluster_cannot_be_told() -> None:
+async def test_a_policy_applies_locally_if_replication_fails() -> None:
     world = World()
     world.reachable = False
     assert await world.ask() == world.policy
@@ -228,7 +228,7 @@ async def test_a_policy_counts_here_if_the_cluster_cannot_be_told() -> None:
     assert world.fetched == 1
 
 
-async def test_a_record_that_cannot_be_read_is_none() -> None:
+async def test_an_unreadable_record_is_ignored() -> None:
     world = World({DOMAIN: b"\x93what"})
     assert await world.ask() == world.policy
 

@@ -34,7 +34,7 @@ async def test_the_cluster_shares_a_limit() -> None:
     ]
 
 
-async def test_who_waits_longest_is_called_first_and_nobody_overtakes_him() -> None:
+async def test_waiters_are_served_in_order() -> None:
     site = Site(one_node, first=1, most=1)
     site.enter("a")
     called: list[str] = []
@@ -52,7 +52,7 @@ async def test_who_waits_longest_is_called_first_and_nobody_overtakes_him() -> N
     assert called == ["b", "c"]
 
 
-async def test_who_does_not_come_when_called_gives_up_his_place(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_waiter_that_does_not_respond_loses_its_place(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sites, "RESERVED_S", 0.0)
     site = Site(one_node, first=1, most=1)
     site.enter("a")

@@ -85,7 +85,7 @@ async def test_a_signed_alias_into_an_unsigned_zone_keeps_its_own_records() -> N
     assert zones.asked_for_keys == [HOST]
 
 
-async def test_so_does_a_domain_without_mx_records() -> None:
+async def test_a_domain_without_mx_records_keeps_its_own_tlsa_records() -> None:
     assert await Zones({DOMAIN: "hoster.plain"}, {DOMAIN: (KEY,)}, mx="").demand() == by_dane(DOMAIN)
 
 

@@ -50,7 +50,7 @@ def test_dots_are_stuffed_wherever_the_blocks_are_cut(lines: list[bytes], ended:
 
 
 @given(NASTY, st.lists(st.integers(0, 80), max_size=6))
-def test_what_ends_no_line_by_the_rules_never_leaves(parts: list[bytes], at: list[int]) -> None:
+def test_bare_line_ends_are_never_sent(parts: list[bytes], at: list[int]) -> None:
     data = b"".join(parts)
     text = sent(cut(data, at))
     assert text == naive(data)
@@ -67,7 +67,7 @@ def test_a_receiver_reads_back_the_same_message(parts: list[bytes]) -> None:
     assert received == re.sub(rb"(?m)^\.", b"", naive(b"".join(parts)).replace(b"\r\n", b"\n")).replace(b"\n", b"\r\n")
 
 
-def test_replacing_is_told() -> None:
+def test_replacements_are_reported() -> None:
     stuffer = DotStuffer()
     stuffer.block(b"fine\r\n")
     assert not stuffer.replaced
@@ -100,7 +100,7 @@ def test_replies_are_read_wherever_they_are_cut(at: list[int]) -> None:
         b"250-x\r\n" * (REPLY_BYTES_MAX // 5 + 1),
     ],
 )
-def test_what_is_no_reply_is_refused(data: bytes) -> None:
+def test_a_malformed_reply_is_refused(data: bytes) -> None:
     with pytest.raises(MalformedReply):
         ReplyParser().feed(data)
 
@@ -119,7 +119,7 @@ def test_the_old_form_of_auth_counts_unless_there_is_the_standard_one(offer: str
 
 
 @given(st.lists(st.integers(0, 9000), max_size=5))
-def test_a_long_reply_is_a_reply(at: list[int]) -> None:
+def test_a_long_reply_is_accepted(at: list[int]) -> None:
     """Were it an error, a message that the server has taken would be sent again and again."""
     parser = ReplyParser()
     data = b"250 2.0.0 " + b"x" * 8000 + b"\r\n354\tgo on\r\n"

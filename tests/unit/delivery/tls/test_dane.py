@@ -142,7 +142,7 @@ def test_a_name_in_a_certificate_is_text(root: Party) -> None:
     assert error.value.text == f"its certificate is for evil??Subject: x?[2J, not for {NAME}"
 
 
-def test_who_is_no_authority_vouches_for_nobody(root: Party) -> None:
+def test_a_certificate_that_is_not_a_ca_cannot_issue(root: Party) -> None:
     """A server's certificate under the published authority signs another: that one does not count."""
     server = Party("server", root, ca=False, names=["customer.example"])
     forged = Party("forged", server, ca=False, names=[NAME])
@@ -157,7 +157,7 @@ def test_an_authority_with_the_right_name_and_another_key_vouches_for_nobody(lea
     assert failure([root.tlsa(2)], leaf, impostor, root) == OTHER
 
 
-def test_what_is_no_certificate_matches_nothing(leaf: Party) -> None:
+def test_an_invalid_certificate_matches_nothing(leaf: Party) -> None:
     for data in (b"", b"\x30", b"\x30\x03abc", leaf.der[:200], b"\x30\x84\xff\xff\xff\xff"):
         with pytest.raises(TlsFailed):
             dane.check([leaf.tlsa(3), leaf.tlsa(2)], [data], [NAME], NOW)

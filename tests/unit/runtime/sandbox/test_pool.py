@@ -100,14 +100,14 @@ async def test_idle_processes_that_are_killed_are_replaced(sandbox, count) -> No
     assert not set(before) & set(await family(sandbox))
 
 
-async def test_a_child_that_stands_still_is_replaced(sandbox, tmp_path, monkeypatch, caplog) -> None:
+async def test_a_stalled_child_is_replaced(sandbox, tmp_path, monkeypatch, caplog) -> None:
     await family(sandbox)
     monkeypatch.setattr(pool, "CALL_S", 0.05)
     assert await sandbox.run(steps.stops_once, tmp_path / "stopped", ()) == [b"done"]
     assert "its step runs again in another" in caplog.text
 
 
-async def test_a_fork_server_that_stands_still_is_replaced(forks, monkeypatch, caplog) -> None:
+async def test_a_stalled_fork_server_is_replaced(forks, monkeypatch, caplog) -> None:
     first = ProcessSandbox(forks)
     idle, server = await family(first)
     os.kill(server, signal.SIGSTOP)
