@@ -13,6 +13,7 @@ HOME: Final = "home.test"
 FAR: Final = "far.test"
 FAR_HOSTS: Final = tuple(f"d{number}" for number in range(100))
 """Subdomains of `FAR`. They are many, so that the nodes have questions while the name server is away."""
+BLOCKLIST: Final = "list.test"
 PASSWORD: Final = "correct horse battery"
 ALIASES: Final = {
     f"team@{HOME}": (f"box-team-1@{HOME}", f"later-team-2@{HOME}"),

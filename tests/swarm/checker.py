@@ -9,7 +9,11 @@ from typing import Final
 from .ledger import Copy, Ledger, Outage, Sent
 
 UNREPORTED_S: Final = 10.0
-"""A copy counts as unreported for this long. A node reports within milliseconds, or after an election."""
+"""A copy counts as unreported for this long at most. A node reports within milliseconds, or after an election."""
+OVERTAKEN_S: Final = 2.0
+"""It counts as reported once its node has committed a message that was sent this much later."""
+GAP_S: Final = 2.0
+"""The precision of a gap in the history: its ends are translated from cluster time."""
 RECOVERY_S: Final = 10.0
 """After an outage a node may defer mail for this long, while it connects and catches up."""
 MEMORY_BYTES_MAX: Final = 512 << 20  # of one process: the log's cache and the messages in flight fit in half of it
@@ -53,8 +57,9 @@ def failover_error(ledger: Ledger) -> Iterator[str]:
     """Promise 2: the cluster's state is no reason for an undisturbed node with a majority to fail a session."""
     for sent in ledger.sent:
         if sent.is_cut or any(" 4.3.0 " in reply for reply in sent.objections):
-            disturbed = {each.node for each in _outages(ledger, sent.began_s - RECOVERY_S, sent.ended_s)}
-            if sent.node not in disturbed and 2 * len(disturbed) < len(ledger.nodes):
+            outages = _outages(ledger, sent.began_s - RECOVERY_S, sent.ended_s)
+            absent = {each.node for each in outages if each.kind != "child"}
+            if all(each.node != sent.node for each in outages) and 2 * len(absent) < len(ledger.nodes):
                 yield f"{sent.node} failed {sent.message_id}: {sent.objections or 'the connection ended'}"
 
 
@@ -108,6 +113,8 @@ def unfiltered(ledger: Ledger) -> Iterator[str]:
     for sent, copy in _pairs(ledger):
         if sorted(copy.filters) != sorted(ledger.filters):
             yield f"{sent.message_id} reached {copy.mailbox} through {copy.filters}"
+        if copy.sender_checks != (not sent.is_user):
+            yield f"{sent.message_id} reached {copy.mailbox} with {copy.sender_checks} results of sender checks"
 
 
 def wrongly_signed(ledger: Ledger) -> Iterator[str]:
@@ -131,11 +138,14 @@ def not_healed(ledger: Ledger) -> Iterator[str]:
 
 
 def fate_unknown(ledger: Ledger) -> Iterator[str]:
-    """The search gives each message's end, or says that its history has a gap."""
+    """The search gives each message's end, or says that its history has a gap within the message's life."""
+    last_s = {copy.about or copy.message_id: copy.at_s for copy in sorted(ledger.copies, key=lambda each: each.at_s)}
     for sent in _committed(ledger):
         if fate := ledger.fates.get(sent.message_id):
             expected = "returned" if sent.to_return else "delivered"
-            if fate.state != expected and not (fate.admits_gap and fate.state in ("", "unknown")):
+            began_s, ended_s = sent.began_s - GAP_S, last_s.get(sent.message_id, sent.ended_s) + UNREPORTED_S
+            has_gap = any(since_s <= ended_s and began_s <= until_s for since_s, until_s in fate.gaps_s)
+            if fate.state != expected and not (has_gap and fate.state in ("", "unknown")):
                 yield f"{sent.message_id} was {expected}, and the search says {fate.state or 'nothing'}"
         elif not ledger.is_soak:  # which searches for a sample
             yield f"no answer for {sent.message_id}"
@@ -167,6 +177,9 @@ def leaked(ledger: Ledger) -> Iterator[str]:
             yield f"{after.node} has {after.descriptors} descriptors at rest, and had {before.descriptors}"
         if after.threads > before.threads:
             yield f"{after.node} has {after.threads} threads at rest, and had {before.threads}"
+        for pid in before.memory_bytes.keys() - after.memory_bytes.keys():
+            if before.kinds.get(pid) != "sandbox":  # those come and go with the load
+                yield f"process {pid} of {after.node} has ended, which would hide a leak"
         count = after.message_count - before.message_count
         for pid in before.memory_bytes.keys() & after.memory_bytes.keys():
             if (gain := after.memory_bytes[pid] - before.memory_bytes[pid]) > GROWTH_BYTES_MAX * max(count, 10_000):
@@ -175,7 +188,7 @@ def leaked(ledger: Ledger) -> Iterator[str]:
 
 def idle(ledger: Ledger) -> Iterator[str]:
     """A run without mail proves nothing."""
-    if sum(sent.is_acknowledged for sent in ledger.sent) <= len(ledger.nodes):
+    if sum(sent.is_acknowledged and sent.began_s < ledger.healed_s for sent in ledger.sent) <= len(ledger.nodes):
         yield "no mail was acknowledged before healing"
 
 
@@ -214,7 +227,17 @@ def _announcers(ledger: Ledger, message_id: str) -> list[str]:
 def _may_be_unreported(ledger: Ledger, copy: Copy, last_s: float) -> bool:
     """True if the copy's node was killed or cut off soon after it, and before the last copy arrived."""
     outages = _outages(ledger, copy.at_s, min(copy.at_s + UNREPORTED_S, last_s))
-    return copy.at_s < last_s and any(each.node == copy.node and each.kind in _LOSES_REPORTS for each in outages)
+    own = [each for each in outages if each.node == copy.node]
+    losses_s = [each.began_s for each in own if each.kind in _LOSES_REPORTS]
+    if copy.at_s >= last_s or not losses_s:
+        return False
+    is_overtaken = any(
+        sent.node == copy.node
+        and sent.is_acknowledged
+        and copy.at_s + OVERTAKEN_S < sent.data_s < sent.ended_s < min(losses_s)
+        for sent in ledger.sent
+    )
+    return not is_overtaken or any(each.kind == "child" for each in own)  # a frozen worker keeps its reports
 
 
 def _outages(ledger: Ledger, began_s: float, ended_s: float) -> list[Outage]:

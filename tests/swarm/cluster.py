@@ -20,7 +20,7 @@ from tests.manual import ROOT
 from tests.rig.certificates import Shop
 
 from . import network
-from .addresses import HOME
+from .addresses import BLOCKLIST, HOME
 from .far_side import LMTP_PORT, MILTER_PORT
 from .ledger import Ledger, Outage, Usage
 from .plan import Plan
@@ -28,6 +28,10 @@ from .plan import Plan
 LIMIT_S: Final = 90.0  # only ends a run that would hang
 _PROGRAM: Final = str(Path(sys.executable).with_name("smtpraft"))
 _ENVIRONMENT: Final = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin"}
+_CRASH: Final = re.compile(
+    r"Traceback \(most recent call last\)|Fatal Python error|Exception ignored|Task was destroyed"
+    r"|was never (awaited|retrieved)|please report it"
+)
 
 
 class Node:
@@ -71,18 +75,20 @@ class Node:
                     found.append(pid)
         return found
 
-    def children(self) -> dict[str, list[int]]:
-        """Return the node's other processes by their kind: the module that they run, or "sandbox" for its forks."""
+    def kinds(self) -> dict[int, str]:
+        """Return what each process is: "node", "fork server", "sandbox", or the module that it runs."""
         main = self._process
-        found: dict[str, list[int]] = {}
-        for pid in self.processes():
+        found = {}
+        for pid in self.processes() if main else ():
             with contextlib.suppress(OSError):
                 words = Path(f"/proc/{pid}/cmdline").read_text()
-                if "\0serve\0" in words:
-                    if main is not None and pid != main.pid:
-                        found.setdefault("sandbox", []).append(pid)
-                elif module := re.search(r"\bsmtpraft(\.\w+)+", words):
-                    found.setdefault(module[0], []).append(pid)
+                parent = int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[1])
+                if main and pid == main.pid:
+                    found[pid] = "node"
+                elif "\0serve\0" in words or ".sandbox\0" in words:
+                    found[pid] = "fork server" if main and parent == main.pid else "sandbox"
+                elif module := re.search(r"\0-m\0smtpraft\.([\w.]+)", words):
+                    found[pid] = module[1]
         return found
 
     def usage(self) -> Usage:
@@ -92,7 +98,7 @@ class Node:
                 memory[pid] = int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * os.sysconf("SC_PAGESIZE")
                 descriptors += len(list(Path(f"/proc/{pid}/fd").iterdir()))
                 threads += len(list(Path(f"/proc/{pid}/task").iterdir()))
-        return Usage(self.name, len(self._ledger.sent), memory, descriptors, threads)
+        return Usage(self.name, self._ledger.acknowledged_count, memory, descriptors, threads, self.kinds())
 
     def get(self, path: str, timeout_s: float = 10) -> Any:
         """Return the API's answer, or None if there is no good one."""
@@ -108,8 +114,8 @@ class Node:
         """Enter tracebacks and announced repeats in the ledger."""
         with self.log.open(errors="replace") as log:
             for number, line in enumerate(log, 1):
-                if "Traceback (most recent call last)" in line:
-                    self._ledger.tracebacks.append(f"a traceback at {self.log}:{number}")
+                if _CRASH.search(line):
+                    self._ledger.tracebacks.append(f"{self.log}:{number}: {line[:200].strip()}")
                 if found := re.search(r" id=(\w+): .*may arrive twice", line):
                     self._ledger.announced_repeats.append((self.name, found[1]))
 
@@ -149,7 +155,7 @@ class Cluster:
             timeout=LIMIT_S,
             check=False,
         )
-        if "Traceback (most recent call last)" in done.stderr:
+        if _CRASH.search(done.stderr):
             self._ledger.tracebacks.append(f"smtpraft {' '.join(words)}: {done.stderr}")
         return done
 
@@ -172,6 +178,8 @@ class Cluster:
             "smtp.workers": plan.workers,
             "smtp.greylist_s": plan.greylist_s,
             "smtp.user_recipients_per_hour": 100_000_000,  # counted, and never reached
+            "smtp.client_recipients_per_hour": 100_000_000,
+            "smtp.blocklists": f'["{BLOCKLIST}"]',
             "smtp.max_connections": 1000,  # the operator edits this line
             "delivery.nameservers": f'["{network.SERVICES}"]',
             "delivery.private_destinations": "true",

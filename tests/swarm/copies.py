@@ -28,6 +28,7 @@ def read(content: bytes, sender: str, node: str, at_s: float, signing_record: st
     fields = BytesHeaderParser().parsebytes(head)
     copy = Copy(message_id_of(head), "", node, at_s, sender, digest_of(content))
     copy.filters = tuple(each.strip() for each in fields.get_all("X-Filtered", ()))
+    copy.sender_checks = sum("spf=" in each for each in fields.get_all("Authentication-Results", ()))
     if signatures := fields.get_all("DKIM-Signature", ()):
         is_ours = len(signatures) == 1 and f"d={HOME};" in signatures[0]
         is_valid = is_ours and dkim.verify(content, dnsfunc=lambda name, timeout=0: signing_record.encode())

@@ -8,22 +8,22 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import queue
 import ssl
 import threading
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Final
 
-from aiosmtpd.lmtp import LMTP
-from aiosmtpd.smtp import SMTP
+import uvloop
 
 from tests.rig.servers.dns_server import NameServer, Zone
 
 from . import copies, milter
-from .addresses import FAR, FAR_HOSTS, HOME, kind_of
+from .addresses import BLOCKLIST, FAR, FAR_HOSTS
 from .ledger import Ledger
-from .network import EXCHANGER, SERVICES, node_at
+from .mail_server import MailServer
+from .network import EXCHANGER, SERVICES
 
 LMTP_PORT: Final = 24
 MILTER_PORT: Final = 11332
@@ -35,21 +35,20 @@ class FarSide:
     def __init__(self, ledger: Ledger, tls: ssl.SSLContext, signing_record: str) -> None:
         self._ledger = ledger
         self._signing_record = signing_record
-        self._loop = loop = asyncio.new_event_loop()
-        self._reader = ThreadPoolExecutor(1, "copies")
+        self._loop = loop = uvloop.new_event_loop()
+        self._arrived: queue.Queue[tuple[bytes, str, list[str], str, float]] = queue.Queue()
         self._open: dict[str, asyncio.Server | asyncio.BaseTransport] = {}
         self._milter_sessions: set[asyncio.StreamWriter] = set()
-        store = _Mailboxes(self._take, lambda: "store" in self._open, is_lmtp=True)
-        exchanger = _Mailboxes(self._take, lambda: "exchanger" in self._open, is_lmtp=False)
+        store = MailServer(self._take, lambda: "store" in self._open, None)
+        exchanger = MailServer(self._take, lambda: "exchanger" in self._open, tls)
         self._openers: dict[str, Callable[[], Awaitable[asyncio.Server | asyncio.BaseTransport]]] = {
-            "store": lambda: loop.create_server(lambda: LMTP(store, hostname="store"), SERVICES, LMTP_PORT),
-            "exchanger": lambda: loop.create_server(
-                lambda: SMTP(exchanger, hostname=f"mx.{FAR}", tls_context=tls), EXCHANGER, 25
-            ),
+            "store": lambda: asyncio.start_server(store.serve, SERVICES, LMTP_PORT),
+            "exchanger": lambda: asyncio.start_server(exchanger.serve, EXCHANGER, 25),
             "milter": lambda: asyncio.start_server(self._serve_milter, SERVICES, MILTER_PORT),
             "dns": self._open_name_server,
         }
         threading.Thread(target=loop.run_forever, name="far side", daemon=True).start()
+        threading.Thread(target=self._record, name="copies", daemon=True).start()
         for service in self._openers:
             self._run(self._start(service))
 
@@ -63,7 +62,7 @@ class FarSide:
 
     def wait_recorded(self) -> None:
         """Return when all copies that have arrived are in the ledger."""
-        self._reader.submit(lambda: None).result()
+        self._arrived.join()
 
     def _run(self, work: Coroutine[Any, Any, None]) -> None:
         asyncio.run_coroutine_threadsafe(work, self._loop).result()
@@ -89,54 +88,21 @@ class FarSide:
         far = [f"mx A {EXCHANGER}", '@ TXT "v=spf1 ip4:198.18.0.0/16 -all"']
         far += [f"{host} MX 10 mx.{FAR}." for host in ("@", *FAR_HOSTS)]
         server.add(Zone(FAR, ";".join(far), {}, lambda line: None))
+        server.add(Zone(BLOCKLIST, "2.0.0.127 A 127.0.0.2", {}, lambda line: None))  # RFC 5782 §5: the test entry
         return (await self._loop.create_datagram_endpoint(lambda: server, (SERVICES, 53)))[0]
 
     def _take(self, content: bytes, sender: str, mailboxes: list[str], node: str) -> None:
-        at_s = time.monotonic()
+        self._arrived.put((content, sender, mailboxes, node, time.monotonic()))
 
-        def record() -> None:
+    def _record(self) -> None:
+        while True:
+            if self._arrived.empty():
+                time.sleep(0.2)  # copies cost less in batches
+            content, sender, mailboxes, node, at_s = self._arrived.get()
             try:
                 copy = copies.read(content, sender, node, at_s, self._signing_record)
-            except Exception as error:  # an executor would keep it to itself
+            except Exception as error:
                 self._ledger.failures.append(f"a message for {mailboxes} is unreadable: {error!r}")
             else:
                 self._ledger.copies.extend([dataclasses.replace(copy, mailbox=each) for each in mailboxes])
-
-        self._reader.submit(record)
-
-
-class _Mailboxes:
-    """An aiosmtpd handler that treats each mailbox as `addresses.py` says."""
-
-    def __init__(
-        self, take: Callable[[bytes, str, list[str], str], None], is_there: Callable[[], bool], *, is_lmtp: bool
-    ) -> None:
-        self._take = take
-        self._is_there = is_there
-        self._is_lmtp = is_lmtp
-        self._deferred: set[tuple[str, str]] = set()
-
-    async def handle_RCPT(self, server: Any, session: Any, envelope: Any, address: str, options: Any) -> str:  # noqa: N802
-        if not self._is_there():
-            return "421 4.3.2 Shutting down"
-        if kind_of(address) not in ("box", "later", "full", "postmaster") or address.endswith(HOME) != self._is_lmtp:
-            return "550 5.1.1 No such mailbox"
-        envelope.rcpt_tos.append(address)
-        return "250 2.1.5 Ok"
-
-    async def handle_DATA(self, server: Any, session: Any, envelope: Any) -> str:  # noqa: N802
-        message_id = copies.message_id_of(envelope.content)
-        replies = [self._reply(message_id, mailbox) for mailbox in envelope.rcpt_tos]
-        if not self._is_lmtp:
-            replies = [max(replies)] * len(replies)
-        if taken := [each for each, reply in zip(envelope.rcpt_tos, replies, strict=True) if reply.startswith("250")]:
-            self._take(envelope.content, envelope.mail_from, taken, node_at(session.peer[0]))
-        return "\r\n".join(replies) if self._is_lmtp else replies[0]
-
-    def _reply(self, message_id: str, mailbox: str) -> str:
-        if kind_of(mailbox) == "full":
-            return "552 5.2.2 Mailbox full"
-        if kind_of(mailbox) == "later" and (message_id, mailbox) not in self._deferred:
-            self._deferred.add((message_id, mailbox))
-            return "451 4.2.0 Try again later"
-        return "250 2.0.0 Stored"
+            self._arrived.task_done()

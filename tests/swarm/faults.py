@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import contextlib
-import itertools
 import os
+import random
 import signal
 import threading
 import time
+from collections import Counter
 from collections.abc import Iterator, Sequence
 
 from tests.rig.waiting import until_blocking
@@ -25,7 +26,7 @@ class Faults:
         """Held by whoever cuts links, or needs all of them."""
         self._cluster = cluster
         self._far_side = far_side
-        self._child_turns = itertools.count()
+        self._child_hits: Counter[tuple[str, str]] = Counter()
 
     def inflict(self, step: Step) -> str:
         """Return what was hit, or "" if there was nothing to hit."""
@@ -51,24 +52,24 @@ class Faults:
         return nodes[first:] + nodes[:first]
 
     def _hit_node(self, step: Step) -> str:
-        node = self._ordered(step)[0]
+        nodes = self._ordered(step)
+        count = {"kill all": len(nodes), "kill minority": len(nodes) // 2}.get(step.action, 1)
         if step.action.startswith("freeze"):
-            with node.outage("frozen"), _frozen(node.processes()):
+            with nodes[0].outage("frozen"), _frozen(nodes[0].processes()):
                 time.sleep(step.length_s)
         else:
-            with node.outage("killed"):
-                node.end(signal.SIGKILL)
-                time.sleep(step.length_s)
-                node.start()
-                until_blocking(lambda: node.get("/livez"), f"{node.name} starts after a kill", LIMIT_S)
-        return node.name
+            _kill(nodes[:count], step.length_s)
+        return " ".join(node.name for node in nodes[:count])
 
     def _hit_child(self, step: Step) -> str:
+        """Hit a child of the kind that this action has hit least."""
         node = self._ordered(step)[0]
-        if not (children := node.children()):
+        children = [(pid, kind) for pid, kind in node.kinds().items() if kind != "node"]
+        if not children:
             return ""
-        kind = sorted(children)[next(self._child_turns) % len(children)]
-        pid = children[kind][step.pick // 16 % len(children[kind])]
+        random.Random(step.pick).shuffle(children)
+        pid, kind = min(children, key=lambda child: self._child_hits[step.action, child[1]])
+        self._child_hits[step.action, kind] += 1
         with node.outage("child"):
             if step.action.startswith("freeze"):
                 with _frozen([pid]):
@@ -94,6 +95,17 @@ class Faults:
             for outage in outages:
                 outage.certain_s = (began_s, time.monotonic())
         return " | ".join(" ".join(node.name for node in side) for side in (these, those))
+
+
+def _kill(nodes: Sequence[Node], length_s: float) -> None:
+    with contextlib.ExitStack() as stack:
+        for node in nodes:
+            stack.enter_context(node.outage("killed"))
+            node.end(signal.SIGKILL)
+        time.sleep(length_s)
+        for node in nodes:
+            node.start()
+        until_blocking(lambda: all(x.get("/livez") for x in nodes) or time.sleep(0.2), "killed nodes start", LIMIT_S)
 
 
 @contextlib.contextmanager

@@ -6,6 +6,7 @@ Times are seconds of the monotonic clock. Several threads append to the lists, a
 from __future__ import annotations
 
 import math
+import time
 from dataclasses import dataclass, field
 
 
@@ -21,7 +22,7 @@ class Sent:
     """Of the body."""
     began_s: float
     data_s: float = math.inf
-    """Before the client sent DATA."""
+    """Before the client sent the content."""
     ended_s: float = math.inf
     reply: str = ""
     """To the message. Empty if the client did not get that far, or the connection ended."""
@@ -58,6 +59,8 @@ class Copy:
     about: str = ""
     """In a notification, the Message-ID of the returned message."""
     returned: tuple[str, ...] = ()
+    sender_checks: int = 0
+    """The number of header fields that report them."""
 
 
 @dataclass(slots=True)
@@ -80,7 +83,8 @@ class Fate:
     state: str
     """Empty if it finds nothing."""
     queue_id: str = ""
-    admits_gap: bool = False
+    gaps_s: tuple[tuple[float, float], ...] = ()
+    """The times for which it says that no node has the history."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,11 +93,13 @@ class Usage:
 
     node: str
     message_count: int
-    """Transactions so far, in the whole cluster."""
+    """Acknowledged so far, in the whole cluster."""
     memory_bytes: dict[int, int]
     """Resident, by process id."""
     descriptors: int
     threads: int
+    kinds: dict[int, str] = field(default_factory=dict)
+    """By process id."""
 
 
 @dataclass(slots=True)
@@ -118,3 +124,7 @@ class Ledger:
     serving: list[str] = field(default_factory=list)
     """The nodes that were ready and took mail after healing."""
     left_in_queue: list[str] = field(default_factory=list)
+    healed_s: float = math.inf
+    acknowledged_count: int = 0
+    wall_offset_s: float = field(default_factory=lambda: time.time() - time.monotonic())
+    """Added to a time of the ledger, gives that of the nodes' logs."""

@@ -8,10 +8,13 @@ import itertools
 import random
 import smtplib
 import ssl
+import threading
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Final, TypeVar
+
+from tests.waiting import LIMIT_S, until_blocking
 
 from .addresses import FAR, FAR_HOSTS, HOME, PASSWORD, kind_of
 from .copies import digest_of
@@ -23,7 +26,9 @@ _T = TypeVar("_T")
 _SIZES_BYTES: Final = {1_000: 60, 4_000: 20, 30_000: 12, 300_000: 5, 2_000_000: 2, 10_000_000: 1}  # with weights
 _RECIPIENT_COUNTS: Final = {1: 60, 2: 20, 5: 16, 60: 4}
 _SOAK_BYTES: Final = 4_000
-_PAUSE_S: Final = 0.7  # of one client between its messages, on average
+_SESSION_LENGTHS: Final = {1: 70, 2: 20, 6: 10}  # in messages
+_SOAK_SESSION_LENGTHS: Final = {1: 50, 10: 30, 200: 20}  # or else password hashes would take most of the time
+_PAUSE_S: Final = 1.5  # of one client between its sessions, on average
 _TRIES: Final = 4
 _RETRY_S: Final = 0.6  # the third try passes the greylist
 _TIMEOUT_S: Final = 90.0
@@ -31,12 +36,16 @@ _TIMEOUT_S: Final = 90.0
 
 @dataclass(frozen=True, slots=True)
 class Letter:
-    sender: str
     author: str
-    port: int
-    client: str
     recipients: Sequence[str]
     body: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class Caller:
+    sender: str
+    port: int
+    address: str
     has_tls: bool = True
 
     @property
@@ -53,56 +62,77 @@ class Mail:
         self._machines = machines
         self._tls = tls
         self._numbers = itertools.count(1)
+        self._counting = threading.Lock()
 
     def run_client(self, chance: random.Random, is_over: Callable[[], bool]) -> None:
         """Send to any node, and try another after a failure."""
         while not is_over():
-            letter = self._compose(chance)
+            caller = self._caller(chance)
+            length = _weighted(chance, _SOAK_SESSION_LENGTHS if self._ledger.is_soak else _SESSION_LENGTHS)
+            letters = [self._compose(chance, caller) for _ in range(length)]
             for machine in chance.choices(self._machines, k=_TRIES):
-                if is_over() or self.send(letter, machine).is_acknowledged:
+                if is_over() or not (letters := self._send(caller, letters, machine)):
                     break
                 time.sleep(_RETRY_S)
             if not self._ledger.is_soak:
                 time.sleep(chance.uniform(0, 2 * _PAUSE_S))
 
-    def probe(self, machine: Machine) -> bool:
-        """True if the node takes a user's message."""
-        user, recipients = self.users[0], [f"box-probe@{HOME}", f"box-probe@{FAR}"]
-        return self.send(Letter(user, user, 587, client_address(0), recipients, b"Hello\r\n"), machine).is_acknowledged
+    def wait_taken(self, machine: Machine, who: str, limit_s: float = LIMIT_S) -> None:
+        """Return when the node has taken a message from a user, and one from a stranger."""
+        until_blocking(lambda: self._probe(machine) or time.sleep(1), f"{who} takes mail", limit_s)
 
-    def send(self, letter: Letter, machine: Machine) -> Sent:
-        message_id = f"<{next(self._numbers)}@swarm.test>"
-        head = f"From: {letter.author}\r\nTo: list:;\r\nSubject: swarm\r\nMessage-ID: {message_id}\r\n\r\n"
-        content = head.encode() + letter.body
-        sent = Sent(message_id, machine.name, letter.sender, letter.is_user, digest_of(content), time.monotonic())
-        self._ledger.sent.append(sent)
-        try:
-            with contextlib.closing(self._connect(letter, machine)) as client:
-                self._transact(client, letter, content, sent)
+    def _probe(self, machine: Machine) -> bool:
+        for sender, port, domain in ((self.users[0], 587, FAR), (f"box-probe@{FAR}", 25, HOME)):
+            letter = Letter(sender, [f"box-probe@{domain}"], b"Hello\r\n")
+            if self._send(Caller(sender, port, client_address(0)), [letter], machine):
+                return False
+        return True
+
+    def _send(self, caller: Caller, letters: list[Letter], machine: Machine) -> list[Letter]:
+        """Send the letters in one session, until one fails. Return that one and the rest."""
+        with contextlib.ExitStack() as stack:
+            client = None
+            for place, letter in enumerate(letters):
+                message_id = f"<{next(self._numbers)}@swarm.test>"
+                head = f"From: {letter.author}\r\nTo: list:;\r\nSubject: swarm\r\nMessage-ID: {message_id}\r\n\r\n"
+                content = head.encode() + letter.body
+                sent = Sent(
+                    message_id, machine.name, caller.sender, caller.is_user, digest_of(content), time.monotonic()
+                )
+                self._ledger.sent.append(sent)
+                try:
+                    if client is None:
+                        client = stack.enter_context(contextlib.closing(self._connect(caller, machine)))
+                        stack.callback(_quit, client)
+                        self._greet(client, caller)
+                    self._transact(client, letter, content, sent)
+                except smtplib.SMTPResponseException as error:
+                    sent.objections.append(_text(error.smtp_code, error.smtp_error))
+                except OSError:
+                    sent.is_cut = True
                 sent.ended_s = time.monotonic()
-                with contextlib.suppress(OSError):
-                    client.quit()
-        except smtplib.SMTPResponseException as error:
-            sent.objections.append(_text(error.smtp_code, error.smtp_error))
-        except OSError:
-            sent.is_cut = True
-        sent.ended_s = min(sent.ended_s, time.monotonic())
-        return sent
+                if sent.is_acknowledged:
+                    with self._counting:
+                        self._ledger.acknowledged_count += 1
+                elif sent.is_cut or sent.objections:
+                    return letters[place:]
+        return []
 
-    def _compose(self, chance: random.Random) -> Letter:
-        is_user, is_soak = chance.random() < 0.5, self._ledger.is_soak
+    def _caller(self, chance: random.Random) -> Caller:
+        address = client_address(chance.randrange(16))
+        if chance.random() < 0.5:
+            return Caller(_pick(chance, self.users), chance.choice((587, 465)), address)
+        return Caller(f"box-{chance.randrange(20)}@{FAR}", 25, address, has_tls=chance.random() < 0.8)
+
+    def _compose(self, chance: random.Random, caller: Caller) -> Letter:
+        is_user, is_soak = caller.is_user, self._ledger.is_soak
         count = 1 if is_soak else _weighted(chance, _RECIPIENT_COUNTS)
         recipients = list(dict.fromkeys(self._recipient(chance, is_user=is_user) for _ in range(count)))
         size_bytes = _SOAK_BYTES if is_soak else _weighted(chance, _SIZES_BYTES)
         text = base64.encodebytes(chance.randbytes(size_bytes * 57 // 78)).replace(b"\n", b"\r\n")
         body = b".a line with a dot\r\n.\r\n" + text
-        client = client_address(chance.randrange(16))
-        if is_user:
-            user = _pick(chance, self.users)
-            return Letter(user, user, chance.choice((587, 465)), client, recipients, body)
-        sender = f"box-{chance.randrange(20)}@{FAR}"
-        author = self.users[0] if chance.random() < 0.1 else sender  # a forgery must not get our signature
-        return Letter(sender, author, 25, client, recipients, body, has_tls=chance.random() < 0.8)
+        is_forged = not is_user and chance.random() < 0.1  # a forgery must not get our signature
+        return Letter(self.users[0] if is_forged else caller.sender, recipients, body)
 
     def _recipient(self, chance: random.Random, *, is_user: bool) -> str:
         if chance.random() < 0.15:
@@ -113,32 +143,42 @@ class Mail:
             kind, domain = _weighted(chance, {"box": 16, "later": 2, "gone": 1, "full": 1}), HOME
         return f"{kind}-{chance.randrange(100)}@{domain}"
 
-    def _connect(self, letter: Letter, machine: Machine) -> smtplib.SMTP:
-        name, source = f"client.{FAR}", (letter.client, 0)
-        if letter.port == 465:
+    def _connect(self, caller: Caller, machine: Machine) -> smtplib.SMTP:
+        name, source = f"client.{FAR}", (caller.address, 0)
+        if caller.port == 465:
             return smtplib.SMTP_SSL(
                 machine.public, 465, name, timeout=_TIMEOUT_S, source_address=source, context=self._tls
             )
-        return smtplib.SMTP(machine.public, letter.port, name, _TIMEOUT_S, source)
+        return smtplib.SMTP(machine.public, caller.port, name, _TIMEOUT_S, source)
 
-    def _transact(self, client: smtplib.SMTP, letter: Letter, content: bytes, sent: Sent) -> None:
+    def _greet(self, client: smtplib.SMTP, caller: Caller) -> None:
         _expect(client.ehlo())
-        if letter.has_tls and letter.port != 465:
+        if caller.has_tls and caller.port != 465:
             client.starttls(context=self._tls)
             _expect(client.ehlo())
-        if letter.is_user:
-            client.auth("PLAIN", lambda challenge=None: f"\0{letter.sender}\0{PASSWORD}")
-        _expect(client.mail(letter.sender))
-        for recipient in letter.recipients:
-            self._name_recipient(client, recipient, sent)
-        if sent.to_deliver or sent.to_return:
-            sent.data_s = time.monotonic()
-            sent.reply = _text(*client.data(content))
-            if not sent.is_acknowledged:
-                sent.objections.append(sent.reply)
+        if caller.is_user:
+            client.auth("PLAIN", lambda challenge=None: f"\0{caller.sender}\0{PASSWORD}")
 
-    def _name_recipient(self, client: smtplib.SMTP, recipient: str, sent: Sent) -> None:
-        code, text = client.rcpt(recipient)
+    def _transact(self, client: smtplib.SMTP, letter: Letter, content: bytes, sent: Sent) -> None:
+        """Send the commands in one group (RFC 2920), and then the content."""
+        commands = [f"MAIL FROM:<{sent.sender}>", *(f"RCPT TO:<{each}>" for each in letter.recipients), "DATA", ""]
+        client.send("\r\n".join(commands))
+        _expect(client.getreply())
+        for recipient in letter.recipients:
+            self._read_verdict(client, recipient, sent)
+        reply = client.getreply()
+        if not sent.to_deliver and not sent.to_return:
+            _expect(client.rset())
+            return
+        _expect(reply, 354)
+        sent.data_s = time.monotonic()
+        client.send(content.replace(b"\n.", b"\n..") + b".\r\n")
+        sent.reply = _text(*client.getreply())
+        if not sent.is_acknowledged:
+            sent.objections.append(sent.reply)
+
+    def _read_verdict(self, client: smtplib.SMTP, recipient: str, sent: Sent) -> None:
+        code, text = client.getreply()
         is_local = recipient.endswith(f"@{HOME}")
         is_valid = kind_of(recipient) != "gone" if is_local else sent.is_user
         if code == 421:
@@ -153,8 +193,13 @@ class Mail:
             sent.objections.append(f"{_text(code, text)} (RCPT {recipient})")
 
 
-def _expect(reply: tuple[int, bytes]) -> None:
-    if reply[0] != 250:
+def _quit(client: smtplib.SMTP) -> None:
+    with contextlib.suppress(OSError):
+        client.quit()
+
+
+def _expect(reply: tuple[int, bytes], code: int = 250) -> None:
+    if reply[0] != code:
         raise smtplib.SMTPResponseException(*reply)
 
 

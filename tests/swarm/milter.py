@@ -21,4 +21,6 @@ _REPLIES: Final = {
 async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
     with contextlib.closing(writer), contextlib.suppress(EOFError, ConnectionError):
         while (command := (await reader.readexactly(int.from_bytes(await reader.readexactly(4))))[:1]) != b"Q":
+            if writer.is_closing():
+                return
             writer.write(b"".join(len(each).to_bytes(4) + each for each in _REPLIES.get(command, (_CONTINUE,))))

@@ -84,15 +84,18 @@ class Operator:
 
     def _replace(self, node: Node) -> str:
         """The runbook "Replace a node", after the node has died with its disk."""
-        with self._faults.processes, self._faults.links, node.outage("killed"):
+        with self._faults.processes, self._faults.links:
             self._type("check", "quorum")
-            node.end(signal.SIGKILL)
-            shutil.rmtree(node.data)
-            node.start()
-            self._type("member", "replace", node.name)
-            is_voter = re.compile(rf"{node.name}\b.*voter").search
-            self._type("member", "list", is_done=lambda status, output: bool(is_voter(output)))
-            self._type("check", "quorum")
+            with node.outage("killed"):
+                node.end(signal.SIGKILL)
+                shutil.rmtree(node.data)
+                node.start()
+                self._type("member", "replace", node.name)
+                is_voter = re.compile(rf"{node.name}\b.*voter").search
+                self._type("member", "list", is_done=lambda status, output: bool(is_voter(output)))
+                self._type("check", "quorum")
+            # At once: the next restart would repair a node that takes no mail.
+            self._mail.wait_taken(node.machine, f"the replaced {node.name}", LIMIT_S)
         return node.name
 
     def _add_user(self, name: str) -> None:

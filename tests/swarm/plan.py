@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Final
 
 LANES: Final = {
-    "nodes": ("kill", "freeze", "kill leader", "freeze leader"),
+    "nodes": ("kill minority", "freeze", "kill leader", "freeze leader", "kill all"),
     "children": ("kill child", "freeze child"),
     "network": ("isolate", "isolate leader", "split", "cut one link", "cut one way"),
     "services": ("store away", "dns away", "milter away", "exchanger away"),
@@ -21,7 +21,7 @@ LANES: Final = {
 }
 """The lanes run side by side. Each takes its actions in turn, so that a short run has as many kinds as possible."""
 
-_PAUSES_S: Final = {"nodes": (4, 12), "network": (5, 14), "operator": (0.5, 3), "maintenance": (10, 25)}
+_PAUSES_S: Final = {"nodes": (4, 24), "network": (5, 20), "operator": (0.5, 6), "maintenance": (10, 50)}
 _PAUSE_S: Final = (2, 8)
 _LENGTH_S: Final = (0.5, 6)  # on both sides of the election timeout and of the lease
 

@@ -7,7 +7,6 @@ nodes' logs.
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import json
 import logging
 import random
@@ -22,8 +21,10 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from tests.rig.certificates import context
-from tests.rig.waiting import until_blocking
+import msgspec
+
+from tests.integration.certificates import context
+from tests.waiting import until_blocking
 
 from .addresses import FAR
 from .checker import violations
@@ -36,7 +37,8 @@ from .operations import Operator
 from .plan import LANES, Plan, Step
 
 _CLIENT_COUNT: Final = 12  # enough that some go on while others wait for a node that is cut off
-_PROGRESS_S: Final = 10
+_SOAK_CLIENT_COUNT: Final = 48  # so that batches form
+_PROGRESS_S: Final = 30
 _SOAK_SEARCHES: Final = 500
 _REST_S: Final = 15  # idle connections to the far side are closed after 5 s
 
@@ -67,11 +69,12 @@ class Run:
                 self._soak()
             else:
                 self._swarm()
+            self.ledger.healed_s = time.monotonic()
             self._say("healed")
             for node in nodes:
                 with self._noting(node.name):
                     self._wait_ready(node)
-                    until_blocking(partial(self._probe, node), "a ready node takes mail")
+                    self._mail.wait_taken(node.machine, "a ready node")
                     self.ledger.serving.append(node.name)
             self._drain()
             self.ledger.rest_after = self._at_rest()
@@ -93,16 +96,18 @@ class Run:
     def _soak(self) -> None:
         """The first half is the warm-up, in which caches and pools fill."""
         count = self._plan.soak_count
-        self._load("first half", lambda: len(self.ledger.sent) >= count // 2, {})
+        self._load("first half", lambda: self.ledger.acknowledged_count >= count // 2, {})
         self._drain()
         self.ledger.rest_before = self._at_rest()
-        self._load("second half", lambda: len(self.ledger.sent) >= count, {})
+        self._load("second half", lambda: self.ledger.acknowledged_count >= count, {})
 
     def _load(self, name: str, is_enough: Callable[[], bool], lanes: dict[str, Callable[[], None]]) -> None:
         """Run the clients and `lanes` until `is_enough`, and until each has finished what it began."""
         self._over.clear()
         jobs = dict(lanes)
-        for client in (f"{name} client {number}" for number in range(_CLIENT_COUNT)):
+        for client in (
+            f"{name} client {number}" for number in range(_SOAK_CLIENT_COUNT if self.ledger.is_soak else _CLIENT_COUNT)
+        ):
             jobs[client] = partial(
                 self._mail.run_client, random.Random(f"{self._plan.seed} {client}"), self._over.is_set
             )
@@ -113,8 +118,8 @@ class Run:
         while not is_enough() and not self.ledger.failures:
             time.sleep(1)
             seconds += 1
-            if not self.ledger.is_soak or seconds % _PROGRESS_S == 0:
-                self.ledger.usage += [node.usage() for node in self._cluster.nodes]
+            if seconds % (_PROGRESS_S if self.ledger.is_soak else 2) == 0:
+                self.ledger.usage += self._measure()
             if seconds % _PROGRESS_S == 0:
                 self._say(self._progress())
         self._over.set()
@@ -136,9 +141,6 @@ class Run:
     def _wait_ready(self, node: Node) -> None:
         until_blocking(lambda: node.get("/readyz") or time.sleep(0.2), f"{node.name} is ready", LIMIT_S)
 
-    def _probe(self, node: Node) -> bool:
-        return self._mail.probe(node.machine) or bool(time.sleep(1))
-
     def _drain(self) -> None:
         """Wait until the queue is empty, or has not changed for a long time."""
         left, changed_s = ["no node lists the queue"], time.monotonic()
@@ -155,7 +157,15 @@ class Run:
     def _at_rest(self) -> list[Usage]:
         if self.ledger.is_soak:
             time.sleep(_REST_S)
-        return [node.usage() for node in self._cluster.nodes]
+            self._say("at rest")
+        return self._measure()
+
+    def _measure(self) -> list[Usage]:
+        found = [node.usage() for node in self._cluster.nodes]
+        for each in found if self.ledger.is_soak else ():
+            memory = ", ".join(f"{each.kinds.get(pid)} {size / 2**20:.1f}" for pid, size in each.memory_bytes.items())
+            self._say(f"{each.node}: {each.descriptors} descriptors, {each.threads} threads, MiB: {memory}")
+        return found
 
     def _search(self) -> None:
         """Ask the nodes in turn about each message and notification; in a soak, about a sample."""
@@ -172,7 +182,9 @@ class Run:
         if answer is None or answer["unanswered"]:
             return False
         found = answer["results"][0] if answer["results"] else {}
-        self.ledger.fates[message_id] = Fate(found.get("state", ""), found.get("id") or "", bool(answer["gaps"]))
+        offset_s = self.ledger.wall_offset_s
+        gaps_s = tuple((gap["since"] - offset_s, gap["until"] - offset_s) for gap in answer["gaps"])
+        self.ledger.fates[message_id] = Fate(found.get("state", ""), found.get("id") or "", gaps_s)
         return True
 
     @contextlib.contextmanager
@@ -193,15 +205,16 @@ class Run:
         return f"{len(sent)} tried, {acknowledged} acknowledged, {len(copies)} copies, {notifications=}, {repeats=}"
 
     def _say(self, text: str) -> None:
-        sys.stdout.write(f"seed {self._plan.seed} {time.monotonic() - self._began_s:6.1f} s  {text}\n")
+        sys.stdout.write(
+            f"{time.strftime('%T')} seed {self._plan.seed} {time.monotonic() - self._began_s:6.1f} s  {text}\n"
+        )
         sys.stdout.flush()
 
 
 def main(directory: Path) -> None:
-    logging.getLogger("mail.log").setLevel(logging.CRITICAL)  # aiosmtpd reports each connection that a fault ends
     run = Run(Plan(**json.loads((directory / "plan.json").read_text())), directory)
     run.run()
-    (directory / "ledger.json").write_text(json.dumps(dataclasses.asdict(run.ledger), indent=1))
+    (directory / "ledger.json").write_bytes(msgspec.json.encode(run.ledger))
     (directory / "violations.json").write_text(json.dumps(violations(run.ledger), indent=1))
 
 

@@ -30,6 +30,7 @@ def sound() -> Ledger:
         ledger.sent.append(sent)
         signature = "valid" if is_user else "none"
         ledger.copies.append(Copy(name, "bob@far", "mx1", 102, "ann@home", "body", ("milter",), signature))
+        ledger.copies[-1].sender_checks = int(not is_user)
         ledger.fates[name] = Fate("returned" if returned else "delivered", f"Q{number}")
     ledger.copies.append(Copy("<n>", "ann@home", "mx1", 103, "<>", "", (), "valid", "<3>", ("gone@far",)))
     ledger.rest_before.append(Usage("mx1", 10_000, {7: 80 << 20}, 50, 9))
@@ -84,7 +85,7 @@ CASES: Final[dict[str, list[list[Change]]]] = {
         [edit("sent", USERS, reply="", is_cut=True), outage("killed", "mx1", 100.7, 110), one_more],
         [edit("sent", USERS, is_cut=True), outage("killed", "mx2", 99, 110), outage("frozen", "mx3", 99, 110)],
         [outage("minority", "mx1", 100.7, 110)],
-        [fate(Fate("unknown", admits_gap=True))],
+        [fate(Fate("unknown", gaps_s=((101, 103),)))],
         [again(NOTIFICATION), add("announced_repeats", ("mx1", "Q9"))],
     ],
     "failed": [[add("tracebacks", "mx1.log:7")], [add("failures", "mx1 ended by itself")]],
@@ -94,6 +95,7 @@ CASES: Final[dict[str, list[list[Change]]]] = {
     "damaged": [[edit("copies", USERS, digest="other")]],
     "stray": [[again(USERS, mailbox="eve@far")], [edit("copies", NOTIFICATION, mailbox="eve@far")]],
     "failover_error": [
+        [edit("sent", USERS, is_cut=True), outage("killed", "mx2", 99, 110), outage("child", "mx3", 99, 110)],
         [edit("sent", USERS, is_cut=True)],
         [edit("sent", USERS, objections=["451 4.3.0 No leader"]), outage("killed", "mx2", 99, 110)],
     ],
@@ -101,6 +103,7 @@ CASES: Final[dict[str, list[list[Change]]]] = {
     "repeated": [
         [again(USERS)],
         [again(NOTIFICATION)],
+        [again(USERS), edit("sent", STRANGERS, data_s=105, ended_s=106), outage("killed", "mx1", 107, 110)],
         [again(NOTIFICATION), add("announced_repeats", ("mx1", "Q3"))],
         [again(USERS), outage("stopped", "mx1", 103, 110)],
         [again(USERS), outage("child", "mx1", 103, 110)],
@@ -117,7 +120,11 @@ CASES: Final[dict[str, list[list[Change]]]] = {
         [again(NOTIFICATION, message_id="<m>")],
         [edit("copies", NOTIFICATION, returned=("gone@far", "bob@far"))],
     ],
-    "unfiltered": [[edit("copies", USERS, filters=())], [edit("copies", USERS, filters=("milter", "milter"))]],
+    "unfiltered": [
+        [edit("copies", STRANGERS, sender_checks=0)],
+        [edit("copies", USERS, filters=())],
+        [edit("copies", USERS, filters=("milter", "milter"))],
+    ],
     "wrongly_signed": [
         [edit("copies", USERS, signature="none")],
         [edit("copies", USERS, signature="invalid")],
@@ -131,7 +138,8 @@ CASES: Final[dict[str, list[list[Change]]]] = {
     "fate_unknown": [
         [fate(Fate(""))],
         [fate(Fate("unknown"))],
-        [fate(Fate("returned", admits_gap=True))],
+        [fate(Fate("unknown", gaps_s=((50, 60), (150, 160))))],
+        [fate(Fate("returned", gaps_s=((101, 103),)))],
         [lambda ledger: ledger.fates.clear()],
     ],
     "unbounded": [
@@ -140,6 +148,7 @@ CASES: Final[dict[str, list[list[Change]]]] = {
         [add("usage", Usage("mx2", 1, dict.fromkeys(range(100), 1), 50, 9))],
     ],
     "leaked": [
+        [soak, edit("rest_after", 0, memory_bytes={8: 80 << 20})],
         [soak, edit("rest_after", 0, memory_bytes={7: 82 << 20})],
         [soak, edit("rest_after", 0, descriptors=51)],
         [soak, edit("rest_after", 0, threads=10)],

@@ -1,0 +1,135 @@
+"""The far side's SMTP and LMTP server. It treats each mailbox as `addresses.py` says.
+
+Unlike aiosmtpd it offers PIPELINING, as Postfix and Dovecot do, and it does no work for each line of a message.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import ssl
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Final
+
+from .addresses import FAR, HOME, kind_of
+from .copies import message_id_of
+from .network import node_at
+
+_END: Final = b"\r\n.\r\n"
+_READ_BYTES: Final = 1 << 20
+
+
+@dataclass(frozen=True, slots=True)
+class MailServer:
+    take: Callable[[bytes, str, list[str], str], None]
+    """Called with content, sender, mailboxes and node, before the reply."""
+    is_there: Callable[[], bool]
+    tls: ssl.SSLContext | None
+    """None for the store, which speaks LMTP."""
+    deferred: set[tuple[str, str]] = field(default_factory=set)
+
+    async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with contextlib.closing(writer), contextlib.suppress(EOFError, OSError):
+            if peer := writer.get_extra_info("peername"):
+                await self._talk(_Connection(reader, writer), node_at(peer[0]))
+
+    async def _talk(self, connection: _Connection, node: str) -> None:
+        say, tls = connection.replies.append, self.tls
+        sender: str | None = None
+        mailboxes: list[str] = []
+        say(f"220 mx.{FAR}")
+        while True:
+            line = (await connection.read_until(b"\r\n")).decode()
+            address = line.partition("<")[2].partition(">")[0]
+            match line.partition(" ")[0].upper():
+                case "EHLO" | "LHLO":
+                    say(f"250-mx.{FAR}\r\n250-PIPELINING\r\n" + "250-STARTTLS\r\n" * bool(tls) + "250 8BITMIME")
+                case "STARTTLS" if tls:
+                    say("220 2.0.0 Ready")
+                    await connection.start_tls(tls)
+                    tls = None
+                case "MAIL" if sender is None:
+                    sender = address
+                    say("250 2.1.0 Ok")
+                case "RCPT" if not self.is_there():
+                    return await connection.end("421 4.3.2 Shutting down")
+                case "RCPT" if not self._has(address):
+                    say("550 5.1.1 No such mailbox")
+                case "RCPT" if sender is not None:
+                    mailboxes.append(address)
+                    say("250 2.1.5 Ok")
+                case "DATA" if sender is not None and mailboxes:
+                    say("354 Go on")
+                    content = (await connection.read_until(_END)).replace(b"\r\n.", b"\r\n") + b"\r\n"
+                    say(self._store(content, sender, mailboxes, node))
+                    sender, mailboxes = None, []
+                case "RSET":
+                    sender, mailboxes = None, []
+                    say("250 2.0.0 Ok")
+                case "NOOP":
+                    say("250 2.0.0 Ok")
+                case "QUIT":
+                    return await connection.end("221 2.0.0 Bye")
+                case _:
+                    say("503 5.5.1 Bad sequence of commands")
+
+    def _has(self, address: str) -> bool:
+        is_here = address.endswith(HOME) == (self.tls is None)
+        return is_here and kind_of(address) in ("box", "later", "full", "postmaster")
+
+    def _store(self, content: bytes, sender: str, mailboxes: list[str], node: str) -> str:
+        replies = [self._reply(content, mailbox) for mailbox in mailboxes]
+        if self.tls:
+            replies = [max(replies)] * len(replies)
+        if taken := [each for each, reply in zip(mailboxes, replies, strict=True) if reply.startswith("250")]:
+            self.take(content, sender, taken, node)
+        return replies[0] if self.tls else "\r\n".join(replies)
+
+    def _reply(self, content: bytes, mailbox: str) -> str:
+        if kind_of(mailbox) == "full":
+            return "552 5.2.2 Mailbox full"
+        if kind_of(mailbox) == "later" and (key := (message_id_of(content), mailbox)) not in self.deferred:
+            self.deferred.add(key)
+            return "451 4.2.0 Try again later"
+        return "250 2.0.0 Stored"
+
+
+class _Connection:
+    """Sends `replies` when the input is used up (RFC 2920 §3.2)."""
+
+    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self.replies: list[str] = []
+        self._reader, self._writer = reader, writer
+        self._input = bytearray()
+
+    async def read_until(self, end: bytes) -> bytes:
+        """Return the input before `end`. Raises EOFError."""
+        start = 0
+        while (place := self._input.find(end, start)) < 0:
+            self._flush()
+            start = max(0, len(self._input) - len(end))
+            if not (more := await self._reader.read(_READ_BYTES)):
+                raise EOFError
+            self._input += more
+        found = bytes(self._input[:place])
+        del self._input[: place + len(end)]
+        return found
+
+    async def start_tls(self, tls: ssl.SSLContext) -> None:
+        self._flush()
+        await self._writer.start_tls(tls)
+
+    async def end(self, reply: str) -> None:
+        """Wait for the client to close: a close with unread input could destroy replies that are on their way."""
+        self.replies.append(reply)
+        self._flush()
+        while await self._reader.read(_READ_BYTES):
+            pass
+
+    def _flush(self) -> None:
+        if self._writer.is_closing():
+            raise EOFError
+        if self.replies:
+            self._writer.write("\r\n".join([*self.replies, ""]).encode())
+            self.replies.clear()
