@@ -27,7 +27,9 @@ _SIZES_BYTES: Final = {1_000: 60, 4_000: 20, 30_000: 12, 300_000: 5, 2_000_000: 
 _RECIPIENT_COUNTS: Final = {1: 60, 2: 20, 5: 16, 60: 4}
 _SOAK_BYTES: Final = 4_000
 _SESSION_LENGTHS: Final = {1: 70, 2: 20, 6: 10}  # in messages
-_SOAK_SESSION_LENGTHS: Final = {1: 50, 10: 30, 200: 20}  # or else password hashes would take most of the time
+_SOAK_SESSION_LENGTHS: Final = {1: 40, 10: 30, 200: 30}  # or else password hashes would take most of the time
+_SOAK_USER_SHARE: Final = 0.25
+_SOAK_PLAIN_SHARE: Final = 0.8  # goes to a local mailbox that takes it; the rest has the swarm's mix of recipients
 _PAUSE_S: Final = 1.5  # of one client between its sessions, on average
 _TRIES: Final = 4
 _RETRY_S: Final = 0.6  # the third try passes the greylist
@@ -120,7 +122,7 @@ class Mail:
 
     def _caller(self, chance: random.Random) -> Caller:
         address = client_address(chance.randrange(16))
-        if chance.random() < 0.5:
+        if chance.random() < (_SOAK_USER_SHARE if self._ledger.is_soak else 0.5):
             return Caller(_pick(chance, self.users), chance.choice((587, 465)), address)
         return Caller(f"box-{chance.randrange(20)}@{FAR}", 25, address, has_tls=chance.random() < 0.8)
 
@@ -135,6 +137,8 @@ class Mail:
         return Letter(self.users[0] if is_forged else caller.sender, recipients, body)
 
     def _recipient(self, chance: random.Random, *, is_user: bool) -> str:
+        if self._ledger.is_soak and chance.random() < _SOAK_PLAIN_SHARE:
+            return f"box-{chance.randrange(100)}@{HOME}"
         if chance.random() < 0.15:
             return _pick(chance, list(self.aliases))
         if chance.random() < (0.6 if is_user else 0.03):

@@ -37,7 +37,7 @@ from .operations import Operator
 from .plan import LANES, Plan, Step
 
 _CLIENT_COUNT: Final = 12  # enough that some go on while others wait for a node that is cut off
-_SOAK_CLIENT_COUNT: Final = 48  # so that batches form
+_SOAK_CLIENT_COUNT: Final = 72  # so that batches form
 _PROGRESS_S: Final = 30
 _SOAK_SEARCHES: Final = 500
 _REST_S: Final = 15  # idle connections to the far side are closed after 5 s
