@@ -10,6 +10,7 @@ import re
 import signal
 import subprocess
 import sys
+import threading
 import time
 import urllib.request
 from collections.abc import Iterator
@@ -17,7 +18,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from tests.manual import ROOT
-from tests.rig.certificates import Shop
+from tests.waiting import until_blocking
 
 from . import network
 from .addresses import BLOCKLIST, HOME
@@ -44,27 +45,53 @@ class Node:
         self.log = directory / f"{self.name}.log"
         self._ledger = ledger
         self._process: subprocess.Popen[bytes] | None = None
+        self._managing = threading.RLock()
+        self.has_lost_worker = False
+        """A fault has killed a worker since the node's start."""
         text = self.config.read_text().replace("/etc/smtpraft", str(self.config.parent))
         self.config.write_text(text.replace("/var/lib/smtpraft", str(self.data.parent)))
 
     def start(self) -> None:
         command = [*self.machine.enter, _PROGRAM, "serve", "--config", str(self.config)]
-        with self.log.open("ab") as log:
+        with self._managing, self.log.open("ab") as log:
+            self.has_lost_worker = False
             self._process = subprocess.Popen(
                 command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=_ENVIRONMENT, start_new_session=True
             )
+            threading.Thread(target=self._supervise, args=(self._process,), daemon=True).start()
 
     def end(self, how: signal.Signals) -> None:
         """Signal the main process alone, and wait for it. Its children have to end by themselves."""
-        process, self._process = self._process, None
+        if how == signal.SIGTERM:
+            self.wait_alive()
+        with self._managing:
+            process, self._process = self._process, None
         assert process is not None
-        if process.poll() is not None:
-            self._ledger.failures.append(f"{self.name} ended by itself with status {process.returncode}")
-            return
         process.send_signal(how)
         status = process.wait(LIMIT_S)
-        if how == signal.SIGTERM and status != 0:
-            self._ledger.failures.append(f"{self.name} stopped with status {status}")
+        if status != (0 if how == signal.SIGTERM else -how) and not self._is_spoiled_start(status):
+            self._ledger.failures.append(f"{self.name} ended with status {status} at {how.name}")
+
+    def wait_alive(self) -> None:
+        until_blocking(lambda: self.get("/livez") or time.sleep(0.3), f"{self.name} answers", LIMIT_S)
+
+    def _supervise(self, process: subprocess.Popen[bytes]) -> None:
+        """Start the node again if it ends by itself, as its unit does."""
+        status = process.wait()
+        with self._managing:
+            if process is not self._process:
+                return
+            if not self._is_spoiled_start(status):
+                self._ledger.failures.append(f"{self.name} ended by itself with status {status}")
+            time.sleep(1)
+            self.start()
+        with self.outage("stopped"):
+            self.wait_alive()
+
+    def _is_spoiled_start(self, status: int) -> bool:
+        """True if the node gave up its start because a fault killed a worker before all were listening."""
+        is_possible = self.has_lost_worker and status == os.EX_UNAVAILABLE
+        return is_possible and self.log.read_bytes().endswith(b"ended at its start: signal 9\n")
 
     def processes(self) -> list[int]:
         """Return all that run on the machine, orphans too."""

@@ -11,9 +11,7 @@ import time
 from collections import Counter
 from collections.abc import Iterator, Sequence
 
-from tests.rig.waiting import until_blocking
-
-from .cluster import LIMIT_S, Cluster, Node
+from .cluster import Cluster, Node
 from .far_side import FarSide
 from .plan import Step
 
@@ -75,6 +73,7 @@ class Faults:
                 with _frozen([pid]):
                     time.sleep(step.length_s)
             else:
+                node.has_lost_worker |= kind == "node.worker"
                 _signal([pid], signal.SIGKILL)
         return f"{kind} of {node.name}"
 
@@ -105,7 +104,8 @@ def _kill(nodes: Sequence[Node], length_s: float) -> None:
         time.sleep(length_s)
         for node in nodes:
             node.start()
-        until_blocking(lambda: all(x.get("/livez") for x in nodes) or time.sleep(0.2), "killed nodes start", LIMIT_S)
+        for node in nodes:
+            node.wait_alive()
 
 
 @contextlib.contextmanager

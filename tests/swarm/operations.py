@@ -79,6 +79,7 @@ class Operator:
             with self._faults.processes, each.outage("stopped"):
                 each.end(signal.SIGTERM)
                 each.start()
+                each.wait_alive()
                 self._type("check", "quorum")
         return "all nodes"
 
