@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from tests.manual import ROOT
-from tests.waiting import until_blocking
+from tests.rig.waiting import until_blocking
 
 from . import network
 from .addresses import BLOCKLIST, HOME

@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Final, TypeVar
 
-from tests.waiting import LIMIT_S, until_blocking
+from tests.rig.waiting import LIMIT_S, until_blocking
 
 from .addresses import FAR, FAR_HOSTS, HOME, PASSWORD, kind_of
 from .copies import digest_of

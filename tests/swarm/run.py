@@ -23,8 +23,8 @@ from typing import Final
 
 import msgspec
 
-from tests.integration.certificates import context
-from tests.waiting import until_blocking
+from tests.rig.certificates import context
+from tests.rig.waiting import until_blocking
 
 from .addresses import FAR
 from .checker import violations
