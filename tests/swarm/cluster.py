@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from tests.manual import ROOT
+from tests.rig.certificates import Shop
 from tests.rig.waiting import until_blocking
 
 from . import network
@@ -122,7 +123,8 @@ class Node:
         memory, descriptors, threads = {}, 0, 0
         for pid in self.processes():
             with contextlib.suppress(OSError):
-                memory[pid] = int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * os.sysconf("SC_PAGESIZE")
+                _, resident, shared, *_ = map(int, Path(f"/proc/{pid}/statm").read_text().split())
+                memory[pid] = (resident - shared) * os.sysconf("SC_PAGESIZE")
                 descriptors += len(list(Path(f"/proc/{pid}/fd").iterdir()))
                 threads += len(list(Path(f"/proc/{pid}/task").iterdir()))
         return Usage(self.name, self._ledger.acknowledged_count, memory, descriptors, threads, self.kinds())

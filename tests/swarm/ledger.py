@@ -95,7 +95,7 @@ class Usage:
     message_count: int
     """Acknowledged so far, in the whole cluster."""
     memory_bytes: dict[int, int]
-    """Resident, by process id."""
+    """Resident and anonymous, by process id. The kernel evicts pages of files at will, which could hide a leak."""
     descriptors: int
     threads: int
     kinds: dict[int, str] = field(default_factory=dict)

@@ -12,6 +12,8 @@ import signal
 import time
 from collections.abc import Callable, Sequence
 
+from tests.rig.waiting import until_blocking
+
 from .addresses import ALIASES, FAR, HOME, PASSWORD
 from .cluster import LIMIT_S, Cluster, Node
 from .faults import Faults
@@ -60,6 +62,12 @@ class Operator:
 
     def _search(self, node: Node) -> str:
         self._type("trace", HOME, at=node, is_done=lambda status, output: status in (0, 67))  # 67: nothing is found
+        return node.name
+
+    def _page(self, node: Node) -> str:
+        """Ask what the status page asks. The check of DNS starts a child process."""
+        for path in ("/v1/overview", "/v1/troubles", "/v1/charts", "/v1/domains?check=1", "/metrics"):
+            until_blocking(lambda path=path: node.get(path) or time.sleep(0.5), f"{node.name} answers {path}", LIMIT_S)
         return node.name
 
     def _backup(self, node: Node) -> str:

@@ -16,7 +16,7 @@ LANES: Final = {
     "children": ("kill child", "freeze child"),
     "network": ("isolate", "isolate leader", "split", "cut one link", "cut one way"),
     "services": ("store away", "dns away", "milter away", "exchanger away"),
-    "operator": ("accounts", "reload", "queue", "search", "backup", "hand over"),
+    "operator": ("accounts", "reload", "queue", "search", "backup", "hand over", "page"),
     "maintenance": ("replace", "rolling restart"),
 }
 """The lanes run side by side. Each takes its actions in turn, so that a short run has as many kinds as possible."""
