@@ -165,7 +165,7 @@ class Resolver:
         if task is None:  # concurrent callers share one question, which outlives a cancelled caller
             if len(self._asking) >= self._pending_max:
                 return Found(Kind.FAILED, name=name, reason="too many lookups are waiting")
-            task = self._asking[key] = loop.create_task(self._answer(key, self._question(*key, read)))
+            task = self._asking[key] = self._tasks.start(self._answer(key, self._question(*key, read)), "dns-lookup")
         return await asyncio.shield(task)
 
     async def _answer(

@@ -33,6 +33,7 @@ from smtpraft.cluster.network.rpc import Declined, Requests
 from smtpraft.consensus import RawNode, Role
 from smtpraft.consensus.config import ELECTION_RAFT
 from smtpraft.errors import NotReplicated, OutcomeUnknown
+from smtpraft.runtime.tasks import Tasks
 from smtpraft.types import NodeId, node_order
 
 log = logging.getLogger(__name__)
@@ -133,6 +134,7 @@ class Placement:
         self._surveys: deque[Survey] = deque(maxlen=SURVEYS)
         self._spaced: deque[Survey] = deque(maxlen=SURVEYS)
         """Surveys at least `SURVEY_EVERY_S` apart. Urgent ones are too close to tell distance from a busy moment."""
+        self._tasks = Tasks(log, vital=True)
         self._task: asyncio.Task[Survey] | None = None
         self._surveyed: list[NodeId] = []
         """The members that have answered heartbeats during all of `_surveys`."""
@@ -158,7 +160,7 @@ class Placement:
         every_s = SURVEY_EVERY_S if len(heard) == peer_count else URGENT_EVERY_S
         if self._task is None and heard and peer_count > 1 and now - self._surveyed_at >= every_s:
             self._surveyed_at = now
-            self._task = asyncio.get_running_loop().create_task(self._survey(heard), name="placement-survey")
+            self._task = self._tasks.start(self._survey(heard), "placement-survey")
 
     def close(self) -> None:
         """Discard all surveys, and cancel the one in progress."""

@@ -7,8 +7,7 @@ cdef class Acknowledging:
     cdef public object _in_a_hurry
     cdef public object _transport
     cdef readonly object _writer
-    cdef public object _on_failure
-    cdef public object _task
+    cdef public object _tasks
     cdef public object _wanted
     cdef readonly object _line
     cdef readonly Connection _connection

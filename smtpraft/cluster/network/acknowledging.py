@@ -25,6 +25,7 @@ from smtpraft.cluster.network import wire
 from smtpraft.cluster.network.connection import Connection
 from smtpraft.cluster.network.handshake import Channel, Established
 from smtpraft.consensus.messages import Message, MessageType
+from smtpraft.runtime.tasks import Tasks
 from smtpraft.storage import WalWriter
 from smtpraft.storage.fastwriter import CompiledWalWriter
 from smtpraft.types import NO_NODE, NodeId
@@ -58,8 +59,7 @@ class Acknowledging:
         self._in_a_hurry = in_a_hurry
         self._transport = transport
         self._writer = writer if isinstance(writer, CompiledWalWriter) and compiled.FAST_PATH else None
-        self._on_failure = on_failure
-        self._task: asyncio.Task[None] | None = None
+        self._tasks = Tasks(log, vital=True, on_failure=lambda _, error: on_failure(error))
         self._wanted = NO_NODE
         self._line = 0
         self._connection: Connection | None = None
@@ -73,14 +73,11 @@ class Acknowledging:
         self.close()
         self._wanted = leader
         if leader != NO_NODE:
-            self._task = asyncio.get_running_loop().create_task(self._keep(leader), name=f"acknowledge-{leader}")
-            self._task.add_done_callback(self._ended)
+            self._tasks.start(self._keep(leader), f"acknowledge {leader}")
 
     def close(self) -> None:
         """Take the connection back from the writer, and close it."""
-        if self._task is not None:
-            self._task.cancel()
-            self._task = None
+        self._tasks.cancel()
         self._wanted = NO_NODE
         self._take_back(self._line)
 
@@ -151,7 +148,3 @@ class Acknowledging:
         if self._writer is not None and self.leader != NO_NODE and line == self._line:
             self.leader, self._connection = NO_NODE, None
             self._writer.lend(-1)
-
-    def _ended(self, task: asyncio.Task[None]) -> None:
-        if not task.cancelled() and (error := task.exception()) is not None:
-            self._on_failure(error)

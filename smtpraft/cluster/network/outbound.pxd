@@ -11,8 +11,7 @@ cdef class Outbound:
     cdef public object _is_current
     cdef public object _may_wait
     cdef public object _unreachable
-    cdef public object _on_failure
-    cdef public set _tasks
+    cdef public object _tasks
     cdef readonly dict waiting
     cdef readonly dict held
     cdef readonly dict awaited

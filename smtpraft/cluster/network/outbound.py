@@ -8,6 +8,7 @@ its result is discarded, because the range may hold other entries by then.
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections import deque
 from collections.abc import Callable, Sequence
 from concurrent.futures import Executor
@@ -18,7 +19,10 @@ from smtpraft.cluster.network import wire
 from smtpraft.cluster.network.handshake import Established
 from smtpraft.consensus.messages import Message, MessageType
 from smtpraft.errors import Stopped
+from smtpraft.runtime.tasks import Tasks
 from smtpraft.types import NodeId
+
+logger = logging.getLogger(__name__)  # `log` is the Raft log here
 
 APP, TIMEOUT_NOW = MessageType.APP, MessageType.TIMEOUT_NOW
 
@@ -78,8 +82,7 @@ class Outbound:
         self._is_current = is_current
         self._may_wait = may_wait
         self._unreachable = unreachable
-        self._on_failure = on_failure
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = Tasks(logger, vital=True, on_failure=lambda _, error: on_failure(error))
         # State by peer. It is public because the fast path sends new entries itself.
         self.waiting: dict[NodeId, deque[Message]] = {}
         """The messages that wait behind a disk read."""
@@ -143,8 +146,7 @@ class Outbound:
 
     def close(self) -> None:
         """Cancel the disk reads for peers."""
-        for task in self._tasks:
-            task.cancel()
+        self._tasks.cancel()
 
     def _send_small(self, message: Message) -> None:
         kind, head, spans = wire.encode_message(message)
@@ -158,9 +160,7 @@ class Outbound:
     # Disk reads for peers: each runs on a thread, and a task waits for it.
 
     def _read_for(self, peer: NodeId) -> None:
-        task = asyncio.get_running_loop().create_task(self._drain(peer), name=f"read-for-{peer}")
-        self._tasks.add(task)
-        task.add_done_callback(self._drained)
+        self._tasks.start(self._drain(peer), f"read-for {peer}")
 
     async def _drain(self, peer: NodeId) -> None:
         """Send the queued messages for `peer` in order, reading from disk the entries that are not in memory."""
@@ -171,6 +171,8 @@ class Outbound:
                 self._was_read(message, *await loop.run_in_executor(self._reader, self._read, first, last))
         except (fastlog.Compacted, fastlog.Unavailable):
             self._unreachable(peer)  # the core probes again, from where the log now begins
+        except Stopped:
+            pass
         finally:
             del self.waiting[peer]
 
@@ -208,11 +210,6 @@ class Outbound:
     def _read(self, first: int, last: int) -> tuple[bytes, int]:
         block = self._read_entries(first, last)
         return block, fastlog.block_range(block)[3]
-
-    def _drained(self, task: asyncio.Task[None]) -> None:
-        self._tasks.discard(task)
-        if not task.cancelled() and (error := task.exception()) is not None and not isinstance(error, Stopped):
-            self._on_failure(error)
 
     def _send_append(self, message: Message, spans: Sequence[bytes | memoryview]) -> None:
         self.commit_said[message.to] = message.commit

@@ -42,6 +42,7 @@ from smtpraft.cluster.network.switchboard import Switchboard
 from smtpraft.cluster.network.unproven import Unproven
 from smtpraft.config import ConfigError
 from smtpraft.fastlog import encode_frame
+from smtpraft.runtime.tasks import Tasks
 from smtpraft.types import NodeId
 
 __all__ = ["Peer", "PeerStats", "Receiver", "Transport"]
@@ -83,7 +84,7 @@ class Transport(Switchboard):
         bind_source: bool | None = None,
         silence_limit_s: float = SILENCE_LIMIT_S,
         handshake_timeout_s: float = HANDSHAKE_TIMEOUT_S,
-        on_failure: Callable[[Exception], None] | None = None,
+        on_failure: Callable[[BaseException], None] | None = None,
         jitter: random.Random | None = None,
     ) -> None:
         super().__init__({peer.id: PeerLink(peer) for peer in peers}, receiver)
@@ -104,6 +105,7 @@ class Transport(Switchboard):
         self._silence_limit_s = silence_limit_s
         self._handshake_timeout_s = handshake_timeout_s
         self._on_failure = on_failure
+        self._tasks = Tasks(log, vital=True, on_failure=lambda _, error: self.failed(error))
         self._jitter = jitter if jitter is not None else random.Random()
         # Dial from the listening address, so that a firewall can identify a node by its source address.
         explicit = is_explicit(listen[0])
@@ -150,10 +152,7 @@ class Transport(Switchboard):
             self._watch_timer.cancel()
         if self._server is not None:
             self._server.close()
-        tasks = [task for link in self.links.values() for task in link.tasks]
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await self._tasks.close()
         connections = [connection for link in self.links.values() for connection in link.outgoing.values()]
         for connection in connections:
             connection.finish()
@@ -260,11 +259,8 @@ class Transport(Switchboard):
 
     def _begin_to_dial(self, link: PeerLink) -> None:
         for channel in KEPT_CHANNELS:
-            task = self._loop.create_task(
-                self._keep_connected(link, channel), name=f"dial-{link.peer.id}-{channel.name.lower()}"
-            )
-            task.add_done_callback(self._task_done)
-            link.tasks.append(task)
+            name = f"dial {link.peer.id} {channel.name.lower()}"
+            link.tasks.append(self._tasks.start(self._keep_connected(link, channel), name))
 
     # --- channels and counters -----------------------------------------------------------------------------------
 
@@ -540,7 +536,7 @@ class Transport(Switchboard):
         if not self._stopping and self.on_removed is not None:
             self.on_removed(index)
 
-    def failed(self, error: Exception) -> None:
+    def failed(self, error: BaseException) -> None:
         """Report an unexpected exception in a connection. The node must stop."""
         log.error("transport failed", exc_info=error)
         if self._on_failure is not None:
@@ -553,12 +549,6 @@ class Transport(Switchboard):
         key = (connection.host, refusal.reason)
         if self._quiet.may_log(key, self._loop.time()):
             log.warning("connection refused address=%s reason=%r", connection.address, connection.failure)
-
-    def _task_done(self, task: asyncio.Task[None]) -> None:
-        if not task.cancelled() and (error := task.exception()) is not None:
-            if not isinstance(error, Exception):
-                raise error
-            self.failed(error)
 
     # --- liveness ------------------------------------------------------------------------------------------------
 

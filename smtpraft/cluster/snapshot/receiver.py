@@ -27,6 +27,7 @@ from smtpraft.cluster.snapshot.format import (
     decode_chunk,
 )
 from smtpraft.fastlog import CorruptFrame
+from smtpraft.runtime.tasks import Tasks
 from smtpraft.types import NodeId
 
 log = logging.getLogger("smtpraft.cluster.snapshot_receiver")
@@ -60,20 +61,18 @@ class SnapshotReceiver:
         self._answer = answer
         self._wanted = wanted
         self._complete = complete
-        self._on_failure = on_failure
+        self._tasks = Tasks(log, vital=True, on_failure=lambda _, error: on_failure(error))
         self._queue: asyncio.Queue[tuple[NodeId, int, SnapshotInfo | Chunk]] = asyncio.Queue()
         self._queued_bytes = 0
         self._part: Part | None = None
         self._term = 0
-        self._task: asyncio.Task[None] | None = None
         self.received_bytes = 0
         self.times = Durations(SNAPSHOT_BUCKETS_S)
         self._began = 0.0
 
     def start(self) -> None:
         """Start the task that processes received frames."""
-        self._task = asyncio.get_running_loop().create_task(self._run(), name="snapshot-receive")
-        self._task.add_done_callback(self._ended)
+        self._tasks.start(self._run(), "snapshot-receive")
 
     def progress(self) -> tuple[int, int] | None:
         """Return (bytes received, total bytes) of the current transfer, or None if there is none."""
@@ -82,10 +81,7 @@ class SnapshotReceiver:
 
     async def close(self) -> None:
         """Stop receiving. The chunks received so far stay on disk for the next start."""
-        if self._task is not None:
-            self._task.cancel()
-            with contextlib.suppress(asyncio.CancelledError, Exception):
-                await self._task
+        await self._tasks.close()
         if self._part is not None:
             self._writer.submit(self._part.close)  # runs after the write in progress
             self._part = None
@@ -181,7 +177,3 @@ class SnapshotReceiver:
 
     def _refuse(self, peer: NodeId, id: str | bytes) -> None:
         self._answer(peer, Have(bytes.fromhex(id) if isinstance(id, str) else id, 0, HaveState.REFUSED))
-
-    def _ended(self, task: asyncio.Task[None]) -> None:
-        if not task.cancelled() and (error := task.exception()) is not None:
-            self._on_failure(error)

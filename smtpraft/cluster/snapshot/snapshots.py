@@ -50,6 +50,7 @@ from smtpraft.cluster.state.sessions import Sessions
 from smtpraft.consensus import ConfState, Message, MessageType, RawNode, Role
 from smtpraft.consensus.messages import SnapshotMeta
 from smtpraft.errors import Fatal, SmtpRaftError
+from smtpraft.runtime.tasks import Tasks
 from smtpraft.storage import HardState, Wal, WalWriter
 from smtpraft.types import NodeId
 
@@ -191,7 +192,6 @@ class Snapshots:
         self._options = options
         self._guard = driver.guard
         self._step = driver.step
-        self._on_failure = driver.fail
         self._core: RawNode
         self._transport: Transport
         self._clock, self._wall, self._random_bytes = runtime.now, runtime.wall, runtime.random_bytes
@@ -200,7 +200,7 @@ class Snapshots:
         self._making = asyncio.Lock()
         self._freezes = 0
         self._copy: Copy | None = None
-        self._task: asyncio.Task[None] | None = None
+        self._making = Tasks(log, vital=True, on_failure=lambda _, error: driver.fail(error))
         self._make_at = 0.0
         self._ready: SnapshotInfo | None = None
         self.sender = SnapshotSender(
@@ -217,7 +217,7 @@ class Snapshots:
             answer=self._answer,
             wanted=self._wanted,
             complete=lambda peer, term, info: self._guard(lambda: self._offer_to_core(peer, term, info)),
-            on_failure=self._on_failure,
+            on_failure=driver.fail,
             clock=self._clock,
         )
         self.installed_count = 0
@@ -231,8 +231,7 @@ class Snapshots:
 
     async def close(self) -> None:
         """Cancel transfers and the making of a snapshot. A partially received snapshot stays on disk."""
-        if self._task is not None:
-            self._task.cancel()
+        self._making.cancel()
         await self.sender.close()
         await self.receiver.close()
         # Wait for a copy in progress: it takes little time compared to a restart, and cannot be interrupted safely.
@@ -274,8 +273,8 @@ class Snapshots:
             info = copy.info
             copy.used_at = self._clock()
             return SnapshotMeta(info.index, info.term, info.conf_state, bytes.fromhex(info.id))
-        if self._task is None and self._clock() >= self._make_at:
-            self._task = asyncio.get_running_loop().create_task(self._renew(), name="snapshot-make")
+        if not self._making.running and self._clock() >= self._make_at:
+            self._making.start(self._renew(), "snapshot-make")
         return None
 
     def _has_all_members(self, copy: Copy) -> bool:
@@ -314,10 +313,6 @@ class Snapshots:
         except SnapshotUnavailable as error:
             self._make_at = self._clock() + MAKE_AGAIN_S
             log.warning("no snapshot made reason=%r", str(error))
-        except Exception as error:
-            self._on_failure(error)
-        finally:
-            self._task = None
 
     # ---- making -----------------------------------------------------------------------------------------------------
 
