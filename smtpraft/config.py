@@ -176,7 +176,7 @@ class SmtpSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     hostname: Annotated[str, RELOADABLE] = "localhost"
     """Name of this server in its greeting, in `Received:` lines, and in EHLO when it delivers."""
     engine: Annotated[str, one_of(*ENGINES)] = ENGINE_FAST
-    """`"aiosmtpd"` turns the fast path off and passes commands through aiosmtpd's hooks. The replies are the same."""
+    """`"aiosmtpd"` turns the fast path off. The replies are the same. For aiosmtpd's handlers, see `handlers`."""
     workers: Annotated[int, between(0, 64)] = 0
     """Processes that speak SMTP for the node ([Workers](running.md#workers)). 0: the node does it itself."""
     # RFC 5321 §4.5.3.1.7: at least 64 KiB.

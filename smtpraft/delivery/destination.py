@@ -89,17 +89,17 @@ class DestinationQueue:
         self.rehearsing = 0
         """The number of jobs that wait for their message's rehearsal. At `REHEARSING_MAX`, no more are taken."""
         self.slots = 0
-        """The number of running workers."""
+        """The number of running couriers."""
         self.connections = 0
         """The number of open sessions that got past EHLO."""
         self.detours = 0
-        """The number of workers that have left a working server, to offer one message to another."""
+        """The number of couriers that have left a working server, to offer one message to another."""
         self.overdue_mark = 0
         """Until `ready.popped` reaches this, the jobs in `ready` have waited long enough to get new connections."""
         self._probe_s = probe_s = min(max(probe_s, PROBE_S_MIN), PROBE_S_MAX)
         self.evidence = Evidence(lambda: min(probe_s, probe_s_min()))  # `self` there would be a reference cycle
         self.idle: list[Callable[[], None]] = []
-        """One callback per idle worker with an open connection; calling it wakes the worker."""
+        """One callback per idle courier with an open connection; calling it wakes the courier."""
         self.outage: Outage | None = None
         self.suspended = False
         """True if an operator has suspended the destination, so that no attempt begins."""
@@ -119,7 +119,7 @@ class DestinationQueue:
 
     @property
     def is_idle(self) -> bool:
-        """True if the destination has no jobs in memory, no workers and no connections."""
+        """True if the destination has no jobs in memory, no couriers and no connections."""
         return not self.loaded and not self.slots and not self.connections
 
     def is_down(self, now: float) -> bool:
@@ -127,9 +127,9 @@ class DestinationQueue:
         return self.outage is not None and now < self.outage.retry_at
 
     def slots_allowed(self, now: float) -> int:
-        """Return how many workers may run now.
+        """Return how many couriers may run now.
 
-        Until a session is open only one worker runs, so that a dead host costs one connection attempt. Workers on a
+        Until a session is open only one courier runs, so that a dead host costs one connection attempt. Workers on a
         detour do not count, because the other server may be dead and must not hold up the rest of the mail.
         """
         if self.blocked:
@@ -465,7 +465,7 @@ class ByteBudget:
 class MessageMemory:
     """One destination's share of the memory for messages in flight.
 
-    Small messages never wait: the number of workers bounds them. Large ones share a budget, of which one destination
+    Small messages never wait: the number of couriers bounds them. Large ones share a budget, of which one destination
     gets at most half, so that a destination that hangs during large messages cannot block the others.
     """
 

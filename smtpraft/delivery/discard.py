@@ -1,7 +1,7 @@
-"""The fast path for `discard:` routes: reports messages as delivered when they commit, without a job or a worker.
+"""The fast path for `discard:` routes: reports messages as delivered when they commit, without a job or a courier.
 
 Messages with several recipients or DSN parameters, or over the limit on uncommitted results, go through `Schedule` and
-`DiscardWorker`.
+`DiscardCourier`.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Starts and wakes the workers of destinations that have mail due, as far as the limits allow.
+"""Starts and wakes the couriers of destinations that have mail due, as far as the limits allow.
 
 No attempt begins without the node lease, contact with a majority, and room for one more uncommitted result.
 """
@@ -11,37 +11,37 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
+from smtpraft.delivery.couriers import MAILDIR_THREADS, DiscardCourier, MaildirCourier, UnroutedCourier, WorkSource
 from smtpraft.delivery.destination import REHEARSING_MAX, DestinationQueue
 from smtpraft.delivery.interfaces import LeaseHolder
 from smtpraft.delivery.maildir import MaildirWriter
 from smtpraft.delivery.outcomes import UNREPORTED_MAX
 from smtpraft.delivery.reporter import Reporter
 from smtpraft.delivery.routes import RouteKind
+from smtpraft.delivery.smtp.courier import SmtpCourier
 from smtpraft.delivery.smtp.growth import ConnectionGrowth
 from smtpraft.delivery.smtp.network import Network
 from smtpraft.delivery.smtp.session import Timeouts
-from smtpraft.delivery.smtp.worker import SmtpWorker
-from smtpraft.delivery.workers import MAILDIR_THREADS, DiscardWorker, MaildirWorker, UnroutedWorker, WorkSource
 from smtpraft.runtime.tasks import Tasks
 
 log = logging.getLogger("smtpraft.delivery.delivery")
 
 LEASE_MARGIN_S: Final = 0.1  # no attempt begins this close to the end of the lease
 LEASE_POLL_S: Final = 0.05
-WORKERS_MAX: Final = 4000
-"""Concurrent workers for all destinations. An unresponsive destination ties one up, with a connection, for minutes."""
-RESERVED_SHARE: Final = 4  # 1/4 of the workers is reserved for destinations that have an open session
-BEGUN_AT_ONCE: Final = 8  # workers started per `BEGIN_PAUSE_S`
+COURIERS_MAX: Final = 4000
+"""Concurrent couriers for all destinations. An unresponsive destination ties one up, with a connection, for minutes."""
+RESERVED_SHARE: Final = 4  # 1/4 of the couriers is reserved for destinations that have an open session
+BEGUN_AT_ONCE: Final = 8  # couriers started per `BEGIN_PAUSE_S`
 BEGIN_PAUSE_S: Final = 0.01
 
 
 class Dispatcher:
-    """Owns a node's worker tasks, and decides when an attempt may begin."""
+    """Owns a node's courier tasks, and decides when an attempt may begin."""
 
     def __init__(
         self, source: WorkSource, node: LeaseHolder, reporter: Reporter, tasks: Tasks, network: Network | None = None
     ) -> None:
-        self._smtp_worker = SmtpWorker if network is None else network.smtp_worker
+        self._smtp_courier = SmtpCourier if network is None else network.smtp_courier
         self._source = source
         self._node = node
         self._reporter = reporter
@@ -54,17 +54,17 @@ class Dispatcher:
         self._paced: dict[DestinationQueue, asyncio.TimerHandle] = {}
         self._lease_timer: asyncio.TimerHandle | None = None
         self._growth = ConnectionGrowth(self.kick)
-        self._sessions: set[SmtpWorker] = set()
-        self.workers: set[asyncio.Task[None]] = set()
+        self._sessions: set[SmtpCourier] = set()
+        self.couriers: set[asyncio.Task[None]] = set()
         self.turns = Turns(self._begin)
 
     def start(self) -> None:
-        """Prepare to run workers on the running loop."""
+        """Prepare to run couriers on the running loop."""
         self._loop = asyncio.get_running_loop()
         self._threads = ThreadPoolExecutor(MAILDIR_THREADS, thread_name_prefix="maildir")
 
     def stop(self) -> None:
-        """Cancel the timers that would start workers."""
+        """Cancel the timers that would start couriers."""
         for timer in (self._lease_timer, *self._paced.values()):
             if timer is not None:
                 timer.cancel()
@@ -72,22 +72,22 @@ class Dispatcher:
         self.turns.close()
 
     def hang_up(self) -> None:
-        """Drop all connections to servers; see `SmtpWorker.hang_up`."""
+        """Drop all connections to servers; see `SmtpCourier.hang_up`."""
         for session in list(self._sessions):
             session.hang_up()
 
-    async def wait_workers(self, timeout_s: float) -> None:
-        """Wait up to `timeout_s` until the workers have ended."""
-        if self.workers:
-            await asyncio.wait(self.workers, timeout=timeout_s)
+    async def wait_couriers(self, timeout_s: float) -> None:
+        """Wait up to `timeout_s` until the couriers have ended."""
+        if self.couriers:
+            await asyncio.wait(self.couriers, timeout=timeout_s)
 
     def close(self) -> None:
-        """Release the Maildir threads. Call it after the workers have ended."""
+        """Release the Maildir threads. Call it after the couriers have ended."""
         if self._threads is not None:
             self._threads.shutdown(wait=False)
 
     def kick(self, queue: DestinationQueue) -> None:
-        """Start or wake workers for `queue` when its turn comes, if it has jobs due."""
+        """Start or wake couriers for `queue` when its turn comes, if it has jobs due."""
         if queue.ready and not self._source.draining and not queue.suspended:
             self.turns.ask(queue)
 
@@ -122,7 +122,7 @@ class Dispatcher:
             self.kick(queue)
 
     def _begin(self, queue: DestinationQueue) -> int | None:
-        """Start or wake the workers that `queue` needs. Return how many started, or None if no attempt may begin."""
+        """Start or wake the couriers that `queue` needs. Return how many started, or None if no attempt may begin."""
         now = self._loop.time()
         due = len(queue.ready)
         if (
@@ -139,47 +139,47 @@ class Dispatcher:
         while due and queue.idle:
             queue.idle.pop()()  # wake the most recently used one, so that the others can time out
             due -= 1
-        due = self._growth.workers_wanted(queue, due)
+        due = self._growth.couriers_wanted(queue, due)
         begun = 0
         while due and queue.slots < queue.slots_allowed(now):
-            if not self._has_worker(queue):
+            if not self._has_courier(queue):
                 self._crowded_out[queue] = None
                 break
             queue.slots += 1
             due -= 1
             begun += 1
-            task = self._tasks.start(self._run_worker(queue), f"delivery {queue.destination}")
-            self.workers.add(task)
-            task.add_done_callback(self._on_worker_done)
+            task = self._tasks.start(self._run_courier(queue), f"delivery {queue.destination}")
+            self.couriers.add(task)
+            task.add_done_callback(self._on_courier_done)
         return begun
 
-    def _has_worker(self, queue: DestinationQueue) -> bool:
-        """True if `queue` may start another worker. Without an open session it cannot use the reserved share."""
-        limit = WORKERS_MAX if queue.connections else WORKERS_MAX - WORKERS_MAX // RESERVED_SHARE
-        return len(self.workers) < limit
+    def _has_courier(self, queue: DestinationQueue) -> bool:
+        """True if `queue` may start another courier. Without an open session it cannot use the reserved share."""
+        limit = COURIERS_MAX if queue.connections else COURIERS_MAX - COURIERS_MAX // RESERVED_SHARE
+        return len(self.couriers) < limit
 
-    async def _run_worker(self, queue: DestinationQueue) -> None:
+    async def _run_courier(self, queue: DestinationQueue) -> None:
         try:
             match queue.destination.transport:
                 case RouteKind.SMTP | RouteKind.LMTP:
-                    self._sessions.add(session := self._smtp_worker(self._source, queue, self._timeouts))
+                    self._sessions.add(session := self._smtp_courier(self._source, queue, self._timeouts))
                     try:
                         await session.run()
                     finally:
                         self._sessions.remove(session)
                 case RouteKind.MAILDIR:
                     assert self._threads is not None
-                    await MaildirWorker(self._source, queue, self._maildir, self._threads).run()
+                    await MaildirCourier(self._source, queue, self._maildir, self._threads).run()
                 case RouteKind.DISCARD:
-                    await DiscardWorker(self._source, queue).run()
+                    await DiscardCourier(self._source, queue).run()
                 case RouteKind.NONE:
-                    await UnroutedWorker(self._source, queue).run()
+                    await UnroutedCourier(self._source, queue).run()
         finally:
             queue.slots -= 1
-        self.kick(queue)  # a job may have become due while this worker was exiting
+        self.kick(queue)  # a job may have become due while this courier was exiting
 
-    def _on_worker_done(self, task: asyncio.Task[None]) -> None:
-        self.workers.discard(task)
+    def _on_courier_done(self, task: asyncio.Task[None]) -> None:
+        self.couriers.discard(task)
         if self._crowded_out:
             queue = next(iter(self._crowded_out))
             del self._crowded_out[queue]
@@ -195,14 +195,14 @@ class Dispatcher:
 
 
 class Turns:
-    """Lets destinations start their workers in FIFO order, a few at a time.
+    """Lets destinations start their couriers in FIFO order, a few at a time.
 
     A thousand destinations may become due at once, after a pause or because they failed together. Each connection takes
     up to a millisecond of the event loop, so starts are spread out to leave time for heartbeats and SMTP sessions.
     """
 
     def __init__(self, begin: Callable[[DestinationQueue], int | None]) -> None:
-        """`begin` starts a destination's workers and returns their number, or None if no attempt may begin now."""
+        """`begin` starts a destination's couriers and returns their number, or None if no attempt may begin now."""
         self._begin = begin
         self._waiting: dict[DestinationQueue, None] = {}
         self._timer: asyncio.TimerHandle | None = None

@@ -7,10 +7,10 @@ import logging
 from collections.abc import Callable
 from typing import Final
 
+from smtpraft.delivery.couriers import WorkSource
 from smtpraft.delivery.destination import DestinationQueue, Job
 from smtpraft.delivery.outcomes import Outbox
 from smtpraft.delivery.schedule import Schedule
-from smtpraft.delivery.workers import WorkSource
 
 log = logging.getLogger("smtpraft.delivery.delivery")
 

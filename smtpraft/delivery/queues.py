@@ -13,6 +13,7 @@ from typing import Final
 
 from smtpraft.config import DeliverySettings
 from smtpraft.delivery.addresses import canonical_domain
+from smtpraft.delivery.couriers import MAILDIR_THREADS
 from smtpraft.delivery.destination import ALL_BYTES_MAX, PROBE_S_MIN, ByteBudget, DestinationQueue
 from smtpraft.delivery.interfaces import RecordStore
 from smtpraft.delivery.internet.sites import CONNECTIONS_INITIAL, CONNECTIONS_MAX, Sites
@@ -23,7 +24,6 @@ from smtpraft.delivery.smtp.client import SmtpConnection
 from smtpraft.delivery.smtp.network import Network
 from smtpraft.delivery.smtp.servers import OpenSession, ServerSet, servers_of
 from smtpraft.delivery.smtp.source import SourceAddresses
-from smtpraft.delivery.workers import MAILDIR_THREADS
 from smtpraft.spool.records import Space
 
 MESSAGES_PER_CONNECTION: Final = 100  # the default for `mx:`; large providers end a session after this many
@@ -108,7 +108,7 @@ class DestinationQueues:
             self._forget_timer.cancel()
 
     async def close(self) -> None:
-        """Stop the background work of `mx:` routes. Call it after the workers have ended."""
+        """Stop the background work of `mx:` routes. Call it after the couriers have ended."""
         if self._domains is not None:
             await self._domains.close()
 

@@ -1,6 +1,6 @@
 """Concludes attempts: turns their answers into outcomes, adds any notification, and reports them to the cluster.
 
-A worker does not wait for either step. Each notification has a task of its own, which looks up its recipients, writes
+A courier does not wait for either step. Each notification has a task of its own, which looks up its recipients, writes
 it in the sandbox and signs it. It is then proposed in the same command as the results that it reports.
 
 A delivery that is not recorded may be repeated, so it waits neither for the rest of its attempt nor for a notification
@@ -18,12 +18,12 @@ from typing import Final
 from msgspec.structs import replace
 
 from smtpraft.delivery.attempt import NO_HOST, Answer, RemoteHost, Verdict
+from smtpraft.delivery.couriers import Answered, WorkSource
 from smtpraft.delivery.destination import Job
 from smtpraft.delivery.interfaces import FindRecipients, MailQueue, QueueSigner
 from smtpraft.delivery.outcomes import UNREPORTED_MAX, Concluder, Notice, Outbox, asks_for_notice, notification
 from smtpraft.delivery.routes import RouteKind
 from smtpraft.delivery.schedule import Schedule
-from smtpraft.delivery.workers import Answered, WorkSource
 from smtpraft.runtime.sandbox import StepFailed
 from smtpraft.spool.reports import fits_one_command
 from smtpraft.spool.types import MessageId, MessageNotFound, Outcome, RecipientState, Result

@@ -24,7 +24,7 @@ a function that answers this for one address. A plain address is ASCII and has n
 
 @dataclass(slots=True)
 class Grant:
-    """The terms within which the session would accept a message. Shared by clients with equal rights and filters."""
+    """The terms within which the session would accept a message. Shared by clients with equal rights and checks."""
 
     size_bytes_max: int
     recipients_max: int

@@ -1,11 +1,11 @@
-"""The decisions behind an SMTP session: which filters apply, where a recipient's mail goes, and the submission.
+"""The decisions behind an SMTP session: which checks apply, where a recipient's mail goes, and the submission.
 
 The reply to the final dot is a promise (RFC 5321 §4.2.5): after a 2yz the message is on the disks of a majority, and
 after a 4yz or 5yz it is never delivered. If neither can be promised, the connection is closed without a reply. The
 client then tries again: a duplicate is better than a loss. The one exception is a message that an operator's filter
 discards: its 250 has no queue id.
 
-Add no check here: the fast path does not call `MailHandler.commit`. A check is a `Filter` in `checks`.
+Add no check here: the fast path does not call `MailHandler.commit`. A check is an `SmtpCheck` in `checks`.
 """
 
 from __future__ import annotations
@@ -16,18 +16,17 @@ from functools import partial
 from time import monotonic
 from typing import TYPE_CHECKING, Final, Protocol
 
-from smtpraft.config import ENGINE_AIOSMTPD, SmtpSettings, configured_filters
+from smtpraft.config import SmtpSettings, configured_filters
 from smtpraft.errors import NotReplicated, OutcomeUnknown, Stopped
 from smtpraft.features import Feature
 from smtpraft.history.refusals import RECIPIENTS_MAX, RefusedMail, encode_refusal
 from smtpraft.mail.benchdomain import BENCH_ADDRESS, DISCARDED, LEVEL_TOO_LOW
 from smtpraft.recipients.result import RecipientAnswer, forwarded
-from smtpraft.smtp.checks import FILTERS, FULL
+from smtpraft.smtp.checks.builtin import CHECKS, FULL
+from smtpraft.smtp.checks.chain import INTERNAL_ERROR, CheckChain
 from smtpraft.smtp.command import NO_DSN, original_recipient
 from smtpraft.smtp.completion import Completion, completion_of, inserted
-from smtpraft.smtp.filters import INTERNAL_ERROR, FilterChain
 from smtpraft.smtp.grant import DomainVerdict, Grant
-from smtpraft.smtp.hooks import HookFilter
 from smtpraft.smtp.policy import ACCEPTED_ELSEWHERE, RelayPolicy, Rights, Terms, client_address
 from smtpraft.smtp.services import Services
 from smtpraft.smtp.signing import Signing
@@ -138,26 +137,25 @@ class MailHandler:
         self._recipients = services.people.recipients
         self._statistics = statistics
         self._signing = signing
-        kinds = [*FILTERS, HookFilter] if settings.engine == ENGINE_AIOSMTPD else FILTERS
-        self._filters = [kind(settings, services, signing) for kind in kinds]
-        self._chains: dict[tuple[object, ...], FilterChain] = {}
+        self._checks = [kind(settings, services, signing) for kind in CHECKS]
+        self._chains: dict[tuple[object, ...], CheckChain] = {}
         self.next_trace = next_trace
         self._dates = DateLine()
         if filter_process is not None:
             from smtpraft.smtp.external.stage import ExternalFilters
 
-            self._filters.append(ExternalFilters(settings, services, statistics, filter_process, self))
+            self._checks.append(ExternalFilters(settings, services, statistics, filter_process, self))
 
     # The client.
 
-    def chain_for(self, client: Client) -> FilterChain:
-        """Return the checks that apply to a client. Clients with the same rights and filters share one chain."""
-        filters = [each for each in self._filters if each.applies_to(client)]
+    def chain_for(self, client: Client) -> CheckChain:
+        """Return the checks that apply to a client. Clients with the same rights and checks share one chain."""
+        checks = [each for each in self._checks if each.applies_to(client)]
         may_send = client.user != "" or not client.needs_login
-        key = (client.rights, may_send, *filters)
+        key = (client.rights, may_send, *checks)
         chain = self._chains.get(key)
         if chain is None:
-            chain = self._chains[key] = FilterChain(filters, self._grant(client.rights) if may_send else None)
+            chain = self._chains[key] = CheckChain(checks, self._grant(client.rights) if may_send else None)
         return chain
 
     def _grant(self, rights: Rights) -> Grant:
@@ -321,7 +319,7 @@ class MailHandler:
         if envelope.is_discarded:
             envelope.message_id = message_id_of(envelope.content_blocks)
             envelope.drop_content()
-            self.record_refusal(client, envelope, "data", _DISCARDED, self._filters[-1].rule(client))
+            self.record_refusal(client, envelope, "data", _DISCARDED, self._checks[-1].rule(client))
             session.answer_message(envelope, _DISCARDED)
             return
         signing = self._signing and self._signer_for(client, envelope)

@@ -57,5 +57,3 @@ class Services:
     """Wall-clock time, for `Received:` lines and signatures."""
     instance: str = ""
     """The prefix of the transaction ids in `Received:` lines; random if empty."""
-    hooks: object = None
-    """The aiosmtpd handler that `smtp.engine = "aiosmtpd"` calls; if None, `hooks.DefaultHooks`."""

@@ -1,7 +1,7 @@
 """The SMTP session: the commands, their order and their replies (RFC 5321 §4).
 
 Each command is a plain method. A command that must wait (for a lookup, a check, memory or a commit) suspends the
-session and continues in a callback; `state` lists the states. The session calls the checks (`filters`) at connect,
+session and continues in a callback; `state` lists the states. The session calls the checks at connect,
 EHLO, MAIL, RCPT and the final dot.
 
 An exception in a command is logged and answered with 451, because a 500 would make the sender bounce good mail. Once
@@ -26,7 +26,16 @@ from smtpraft.logins.conversation import Conversation, LoginResult, Step
 from smtpraft.mail.benchdomain import BENCH_ADDRESS
 from smtpraft.mail.mailbox import canonical_domain
 from smtpraft.recipients.result import RecipientAnswer
-from smtpraft.smtp.checks import FULL
+from smtpraft.smtp.checks.builtin import FULL
+from smtpraft.smtp.checks.chain import (
+    EXTERNAL_MESSAGE_S,
+    INTERNAL_ERROR,
+    PASS,
+    Check,
+    CheckChain,
+    PendingVerdict,
+    run_checks,
+)
 from smtpraft.smtp.chunks import Chunks
 from smtpraft.smtp.command import (
     COMMAND_BYTES_MAX,
@@ -40,15 +49,6 @@ from smtpraft.smtp.command import (
     without_own_literal,
 )
 from smtpraft.smtp.connection import ClientConnection
-from smtpraft.smtp.filters import (
-    EXTERNAL_MESSAGE_S,
-    INTERNAL_ERROR,
-    PASS,
-    Check,
-    FilterChain,
-    PendingVerdict,
-    run_checks,
-)
 from smtpraft.smtp.handler import TOO_MANY_RECIPIENTS
 from smtpraft.smtp.host import SessionHost
 from smtpraft.smtp.scan import ContentReader
@@ -109,7 +109,7 @@ class SmtpSession(ClientConnection):
     """One session, from the greeting to QUIT. Transports connect to its subclass `SessionProtocol`."""
 
     _methods = dict[bytes, Callable[..., Any]]()  # noqa: RUF012 -- each subclass sets it to `command_methods`
-    _chain: FilterChain
+    _chain: CheckChain
 
     def __init__(self, host: SessionHost, loop: asyncio.AbstractEventLoop) -> None:
         ClientConnection.__init__(self, host, loop)

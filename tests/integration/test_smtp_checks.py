@@ -20,14 +20,14 @@ CLIENTS = {stage: f"127.0.0.{number}" for number, stage in enumerate(STAGES, 11)
 """For each stage, the address of the client that a check refuses at that stage."""
 
 REFUSE_EVERYTHING = f"""
-from smtpraft.smtp import checks, filters
+from smtpraft.smtp.checks import builtin, chain
 
 for stage, address in {CLIENTS}.items():
     methods = {{
         "applies_to": lambda self, client, address=address: client.client_host == address,
         stage: lambda self, *arguments: "550 5.7.1 Refused by the test",
     }}
-    checks.FILTERS.append(type("Refuse", (filters.Filter,), methods))
+    builtin.CHECKS.append(type("Refuse", (chain.SmtpCheck,), methods))
 """
 
 TEXT = b"Subject: x\r\n\r\ntext\r\n"

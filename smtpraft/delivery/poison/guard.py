@@ -23,11 +23,11 @@ import logging
 from collections.abc import Callable, Coroutine
 from typing import Final
 
+from smtpraft.delivery.couriers import WorkSource
 from smtpraft.delivery.destination import Item, Job
 from smtpraft.delivery.interfaces import MailQueue
 from smtpraft.delivery.poison.rehearsal import rehearsal
 from smtpraft.delivery.routes import RouteKind
-from smtpraft.delivery.workers import WorkSource
 from smtpraft.errors import NotReplicated, OutcomeUnknown, Stopped
 from smtpraft.features import Feature
 from smtpraft.runtime.sandbox import Sandbox, StepFailed

@@ -29,8 +29,8 @@ class ConnectionGrowth:
         self._kick = kick
         self._timers: dict[DestinationQueue, asyncio.TimerHandle] = {}
 
-    def workers_wanted(self, queue: DestinationQueue, due: int) -> int:
-        """Return how many workers to start for `due` jobs that no idle worker takes."""
+    def couriers_wanted(self, queue: DestinationQueue, due: int) -> int:
+        """Return how many couriers to start for `due` jobs that no idle courier takes."""
         if not due or not queue.destination.mx or not queue.connections or queue.slots <= queue.detours:
             return due
         ready = queue.ready

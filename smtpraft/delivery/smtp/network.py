@@ -9,11 +9,11 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Protocol
 
+from smtpraft.delivery.couriers import WorkSource
 from smtpraft.delivery.destination import DestinationQueue
+from smtpraft.delivery.smtp.courier import SmtpCourier
 from smtpraft.delivery.smtp.servers import OpenSession
 from smtpraft.delivery.smtp.session import Timeouts
-from smtpraft.delivery.smtp.worker import SmtpWorker
-from smtpraft.delivery.workers import WorkSource
 from smtpraft.spool.types import MessageId
 
 if TYPE_CHECKING:  # loaded only for `mx:` routes
@@ -29,8 +29,8 @@ class Network(Protocol):
     def open_session(self) -> OpenSession:
         """Opens a session in another process."""
 
-    def smtp_worker(self, source: WorkSource, queue: DestinationQueue, timeouts: Timeouts) -> SmtpWorker:
-        """Return a worker that delivers over the sessions of `open_session`."""
+    def smtp_courier(self, source: WorkSource, queue: DestinationQueue, timeouts: Timeouts) -> SmtpCourier:
+        """Return a courier that delivers over the sessions of `open_session`."""
 
     def revoke(self, message: MessageId) -> None:
         """Forbid the final dot of all running attempts for `message`, with effect before this call returns."""

@@ -7,7 +7,7 @@ RFC 2920 §3.1 lets the next envelope follow a final dot. That is done when at l
 connections; otherwise another connection can take the next message sooner.
 
 The fast path handles messages of up to 256 KiB that are in memory and need no conversion, and positive replies.
-Anything else continues in the coroutines of `worker` and `client`, from the stage that it has reached and with its
+Anything else continues in the coroutines of `courier` and `client`, from the stage that it has reached and with its
 replies still unread.
 
 As in `client`, the lease is checked right before the write that holds the final dot; inside TLS that write is one
@@ -25,6 +25,7 @@ from typing import Final, Protocol
 from smtpraft.config import DeliverySettings
 from smtpraft.delivery.attempt import END_OF_DATA, OutgoingMail, RemoteHost, answer_of
 from smtpraft.delivery.content.text import MailText, is_quick_to_examine
+from smtpraft.delivery.couriers import Answered
 from smtpraft.delivery.destination import SMALL_BYTES, DestinationQueue, Job
 from smtpraft.delivery.smtp.client import (
     FINAL_DOT,
@@ -35,7 +36,6 @@ from smtpraft.delivery.smtp.client import (
     SmtpConnection,
     Stage,
 )
-from smtpraft.delivery.workers import Answered
 from smtpraft.spool.types import MessageInfo
 from smtpraft.tls.layer import RECORD_BYTES_MAX
 
@@ -143,7 +143,7 @@ class Pipeline:
         try:
             while not self._over.done() and self._go_on():
                 pass
-        except Exception as error:  # raised from `run`, so that it ends the worker
+        except Exception as error:  # raised from `run`, so that it ends the courier
             if not self._over.done():
                 self._over.set_exception(error)
 

@@ -19,9 +19,9 @@ from smtpraft.filters.frames import FILTER_FAILED, DataStep, FilterEvent, MailCh
 from smtpraft.filters.interface import ClientFacts
 from smtpraft.mail.mailbox import canonical_domain, split
 from smtpraft.recipients.result import RecipientAnswer
+from smtpraft.smtp.checks.chain import EXTERNAL_COMMAND_S, EXTERNAL_MESSAGE_S, PASS, STAGE_S, SmtpCheck, Verdict
 from smtpraft.smtp.command import NO_DSN, AddressError, MailArguments, parse_path
 from smtpraft.smtp.external.process import FilterLink, FilterProcess, ProcessLost
-from smtpraft.smtp.filters import EXTERNAL_COMMAND_S, EXTERNAL_MESSAGE_S, PASS, STAGE_S, Filter, Verdict
 from smtpraft.smtp.services import Services
 from smtpraft.smtp.state import ENVELOPE_BYTES_MAX, Client, Transaction, stored_bytes
 from smtpraft.smtp.statistics import SmtpStatistics
@@ -91,7 +91,7 @@ class _Conversation:
 _Command = Callable[[_Conversation], MailStep | RcptStep | DataStep]
 
 
-class ExternalFilters(Filter):
+class ExternalFilters(SmtpCheck):
     """All filters of the filter process, as one check."""
 
     is_external = True

@@ -1,7 +1,7 @@
 """The class that aiosmtpd's tests get as `aiosmtpd.smtp.SMTP`: our session and server, with the test's handler.
 
-The handler's hooks are called by `HookFilter`. The engine "aiosmtpd" installs that filter itself; for the default
-engine it is added as any other check would be. There is no cluster: a message that passes the hooks is committed.
+The handler's hooks are called by `HookCheck`, which is added as any other check would be. There is no cluster:
+a message that passes the hooks is committed.
 """
 
 from __future__ import annotations
@@ -14,12 +14,14 @@ from typing import Any
 from aiosmtpd.smtp import Envelope
 
 from smtpraft.config import ENGINE_AIOSMTPD, SmtpSettings
-from smtpraft.smtp import Services, SmtpServer, checks
+from smtpraft.smtp import SmtpServer
 from smtpraft.smtp.admission import OpenSession
+from smtpraft.smtp.checks import builtin
 from smtpraft.smtp.fastpath import Front, FrontProtocol
-from smtpraft.smtp.hooks import HookFilter
 from smtpraft.smtp.session import SessionProtocol, command_methods
 from smtpraft.spool.types import MessageId
+
+from .hooks import HookCheck, HookedServices
 
 SIZE_BYTES_MAX = 2**25  # aiosmtpd: DATA_SIZE_DEFAULT
 SWEEP_S = 0.05
@@ -50,7 +52,9 @@ class Server(SmtpServer):
     """A server without listeners, for one session."""
 
     def __init__(self, settings: SmtpSettings, handler: Any) -> None:
-        services = Services(submit=lambda mail: mail.done(MessageId("ID"), None), ready=lambda: True, hooks=handler)
+        services = HookedServices(
+            submit=lambda mail: mail.done(MessageId("ID"), None), ready=lambda: True, handler=handler
+        )
         super().__init__(settings, services)
 
     def abandon(self) -> None:
@@ -70,8 +74,7 @@ def engine_class(engine: str) -> type:
     """Return the stand-in for aiosmtpd's `SMTP` under a value of `smtp.engine`. Tests can subclass it."""
     has_front = engine != ENGINE_AIOSMTPD and Front is not None
     base: Any = FrontProtocol if has_front else SessionProtocol
-    if engine != ENGINE_AIOSMTPD:
-        checks.FILTERS.append(HookFilter)
+    builtin.CHECKS.append(HookCheck)
 
     class SMTP(base):  # type: ignore[misc]
         def __init__(

@@ -14,8 +14,8 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
+from smtpraft.delivery.couriers import MAILDIR_THREADS
 from smtpraft.delivery.outcomes import UNREPORTED_MAX
-from smtpraft.delivery.workers import MAILDIR_THREADS
 from smtpraft.demo.book import ID_FIELD, AttemptLog, AttemptOutcome
 
 CONNECTIONS_PER_ROUTE: Final = 8  # the default of delivery.connections_per_route

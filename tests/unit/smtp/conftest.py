@@ -15,18 +15,14 @@ from tests.rig.parts.halves import plain_modules
 from tests.rig.parts.session import Peer
 
 PLAIN = f"{ENGINE_FAST}, plain"
-NO_FRONT = f"{ENGINE_FAST}, without its front"
 
 
-@pytest.fixture(params=[*ENGINES, *([PLAIN] if COMPILED else []), *([NO_FRONT] if server.Front is not None else [])])
+@pytest.fixture(params=[*ENGINES, *([PLAIN] if COMPILED else [])])
 def engine(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
-    """Select the session for every `Peer` of the test: each engine, and the default one uncompiled and frontless."""
+    """Select the session for every `Peer` of the test: with the front, without it, and uncompiled."""
     name = str(request.param)
-    if name in (PLAIN, NO_FRONT):
-        monkeypatch.setattr(server, "Front", None)
-    if name == NO_FRONT:
-        name = ENGINE_FAST
     if name == PLAIN:
+        monkeypatch.setattr(server, "Front", None)
         name = ENGINE_FAST
         monkeypatch.setattr(server, "SessionProtocol", plain_modules()["session"].SessionProtocol)
     monkeypatch.setattr(Peer, "engine", name)

@@ -13,8 +13,9 @@ import pytest
 
 from smtpraft.errors import NotReplicated, OutcomeUnknown
 from smtpraft.recipients.result import RecipientAnswer
-from smtpraft.smtp import SmtpServer, checks
-from smtpraft.smtp.filters import PASS, Filter
+from smtpraft.smtp import SmtpServer
+from smtpraft.smtp.checks import builtin
+from smtpraft.smtp.checks.chain import PASS, SmtpCheck
 from smtpraft.smtp.state import Client, Transaction
 from tests.rig.parts.people import ANN, PASSWORD, People
 from tests.rig.parts.session import Peer, codes
@@ -151,11 +152,11 @@ async def test_only_recipients_whose_mail_may_have_been_accepted_stay_counted(
 async def test_a_recipient_that_a_later_check_refuses_does_not_count(
     members: Members, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    class OnlyThree(Filter):
+    class OnlyThree(SmtpCheck):
         def rcpt(self, client: Client, envelope: Transaction, address: str) -> str:
             return PASS if address == "3@mx.test" else "550 5.7.1 no"
 
-    monkeypatch.setattr("smtpraft.smtp.handler.FILTERS", [*checks.FILTERS, OnlyThree])
+    monkeypatch.setattr("smtpraft.smtp.handler.CHECKS", [*builtin.CHECKS, OnlyThree])
     peer = await connect(members, client_recipients_per_hour=2)
     assert await offer(peer, 5) == [550, 550, 550, 250, 550]
     await peer.say(DATA)

@@ -2,7 +2,7 @@
 
     node                                                  worker
     Schedule, limits, outages, blame, sites, caches
-    `sessions`   SmtpWorker, on stand-ins of sessions     `service`   SmtpConnection, TLS, conversion, DNS queries
+    `sessions`   SmtpCourier, on stand-ins of sessions     `service`   SmtpConnection, TLS, conversion, DNS queries
                  │                                        `fastpath`  Pipeline
     `links`      └──────────────── `calls` ───────────────┘
     `permits`    the lease and the messages that may be completed, in shared memory

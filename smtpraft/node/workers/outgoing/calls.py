@@ -110,7 +110,7 @@ class Fetch(_Frame, frozen=True):
 
 
 class ConnectionFacts(msgspec.Struct, array_like=True, frozen=True):
-    """The attributes of a `SmtpConnection` that `SmtpWorker` decides by."""
+    """The attributes of a `SmtpConnection` that `SmtpCourier` decides by."""
 
     usable: bool
     allows_fast_path: bool

@@ -8,11 +8,11 @@ from functools import partial
 
 from smtpraft.config import DeliverySettings
 from smtpraft.delivery.attempt import NO_HOST, RemoteHost
+from smtpraft.delivery.couriers import Answered
 from smtpraft.delivery.destination import DestinationQueue, Item, Job
 from smtpraft.delivery.routes import NO_ROUTE
 from smtpraft.delivery.smtp.client import SmtpConnection
 from smtpraft.delivery.smtp.pipeline import PATIENCE_S, Pipeline
-from smtpraft.delivery.workers import Answered
 from smtpraft.node.workers.outgoing import calls
 from smtpraft.node.workers.outgoing.permits import PermitReader
 from smtpraft.spool.types import MessageInfo

@@ -16,19 +16,19 @@ import msgspec
 
 from smtpraft.config import DeliverySettings
 from smtpraft.delivery.attempt import CONNECT_STATUS, DestinationFailed, deferred
+from smtpraft.delivery.couriers import WorkSource
 from smtpraft.delivery.destination import DestinationQueue
 from smtpraft.delivery.smtp.client import SmtpConnection
+from smtpraft.delivery.smtp.courier import SmtpCourier
 from smtpraft.delivery.smtp.login import Login
 from smtpraft.delivery.smtp.session import Server, Timeouts
 from smtpraft.delivery.smtp.source import SourceAddresses
-from smtpraft.delivery.smtp.worker import SmtpWorker
 from smtpraft.delivery.tls.client import TlsClient
 from smtpraft.delivery.tls.demand import TlsDemand
-from smtpraft.delivery.workers import WorkSource
 from smtpraft.node.workers.outgoing import calls
 from smtpraft.node.workers.outgoing.links import LookupFailed, OutgoingLink, WorkerLost
 from smtpraft.node.workers.outgoing.permits import Permits
-from smtpraft.node.workers.outgoing.sessions import RemoteConnection, RemoteSmtpWorker
+from smtpraft.node.workers.outgoing.sessions import RemoteConnection, RemoteSmtpCourier
 
 if TYPE_CHECKING:  # loaded only for `mx:` routes
     from smtpraft.delivery.internet.policy import Policy
@@ -100,9 +100,9 @@ class WorkerNetwork:
 
     # --- For delivery
 
-    def smtp_worker(self, source: WorkSource, queue: DestinationQueue, timeouts: Timeouts) -> SmtpWorker:
-        """As `Network.smtp_worker`."""
-        return RemoteSmtpWorker(source, queue, timeouts, self._alone)
+    def smtp_courier(self, source: WorkSource, queue: DestinationQueue, timeouts: Timeouts) -> SmtpCourier:
+        """As `Network.smtp_courier`."""
+        return RemoteSmtpCourier(source, queue, timeouts, self._alone)
 
     async def open_session(
         self,

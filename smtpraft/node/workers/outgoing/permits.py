@@ -20,11 +20,11 @@ from typing import Final
 
 from smtpraft.cluster.base.clock import passed_s
 from smtpraft.delivery import laststep
-from smtpraft.delivery.dispatcher import WORKERS_MAX
+from smtpraft.delivery.dispatcher import COURIERS_MAX
 
 OFFERED_MAX: Final = 3
 """Messages per connection: one at its final dot, the next one's envelope behind it, and one on its way there."""
-PLACES: Final = WORKERS_MAX * OFFERED_MAX
+PLACES: Final = COURIERS_MAX * OFFERED_MAX
 RENEW_S: Final = 0.02  # well below the heartbeat interval, with which the deadlines move
 
 _LEASE: Final = 0

@@ -1,4 +1,4 @@
-"""The node's stand-ins for sessions in a worker, and the `SmtpWorker` that delivers over them.
+"""The node's stand-ins for sessions in a worker, and the `SmtpCourier` that delivers over them.
 
 The node reads no message text here, and no reply: it gets each recipient's `Answer`. If the worker ends, its jobs go
 back to the schedule without a result, and their messages become suspect (`delivery.poison.guard`).
@@ -16,12 +16,12 @@ import msgspec
 
 from smtpraft.delivery.attempt import Answer, OutgoingMail, RemoteHost
 from smtpraft.delivery.content.text import MailText
+from smtpraft.delivery.couriers import Answered, WorkSource
 from smtpraft.delivery.destination import DestinationQueue, Job
 from smtpraft.delivery.smtp.client import SmtpConnection, Stage
+from smtpraft.delivery.smtp.courier import SmtpCourier
 from smtpraft.delivery.smtp.pipeline import Attempt, is_simple
 from smtpraft.delivery.smtp.session import Server, Timeouts
-from smtpraft.delivery.smtp.worker import SmtpWorker
-from smtpraft.delivery.workers import Answered, WorkSource
 from smtpraft.node.workers.outgoing import calls
 from smtpraft.node.workers.outgoing.links import Event, OutgoingLink, WorkerLost
 from smtpraft.node.workers.outgoing.permits import OFFERED_MAX, Permits
@@ -50,7 +50,7 @@ class UnreadText(MailText):
 
 
 class RemoteConnection(SmtpConnection):
-    """A session in a worker, as far as `SmtpWorker` and the server sets use it."""
+    """A session in a worker, as far as `SmtpCourier` and the server sets use it."""
 
     def __init__(self, link: OutgoingLink, permits: Permits, server: Server, *, lmtp: bool, timeouts: Timeouts) -> None:
         super().__init__(server, lmtp=lmtp, timeouts=timeouts)
@@ -255,8 +255,8 @@ class RemotePipeline:
         return attempt
 
 
-class RemoteSmtpWorker(SmtpWorker):
-    """An `SmtpWorker` whose connections are `RemoteConnection`s. All of a node's share the lock `alone`."""
+class RemoteSmtpCourier(SmtpCourier):
+    """An `SmtpCourier` whose connections are `RemoteConnection`s. All of a node's share the lock `alone`."""
 
     def __init__(self, source: WorkSource, queue: DestinationQueue, timeouts: Timeouts, alone: asyncio.Lock) -> None:
         super().__init__(source, queue, timeouts)

@@ -1,11 +1,9 @@
-"""`smtp.engine = "aiosmtpd"`: a filter that passes HELO, EHLO, MAIL, RCPT and DATA to an aiosmtpd handler's hooks.
+"""A check that passes HELO, EHLO, MAIL, RCPT and DATA to an aiosmtpd handler's hooks.
 
 The hooks run in the session's process, after the other checks. A 4yz or 5yz from a hook is the client's reply. A 2yz
 only means that the hook does not object: the session writes its own 250, for a message after the commit. Each hook
 gets a copy of the envelope, so changes to it have no effect.
 """
-
-# ruff: noqa: N802, N815 -- the names of the hooks are aiosmtpd's
 
 from __future__ import annotations
 
@@ -13,35 +11,34 @@ import asyncio
 import logging
 import types
 from collections.abc import Coroutine, Generator
-from functools import cached_property, partial
+from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 from aiosmtpd.smtp import Envelope
 
+from smtpraft.smtp import Services
+from smtpraft.smtp.checks.chain import INTERNAL_ERROR, PASS, SmtpCheck, Verdict
 from smtpraft.smtp.command import MailArguments
-from smtpraft.smtp.filters import INTERNAL_ERROR, PASS, Filter, Verdict
 from smtpraft.smtp.state import Client, Transaction
 
 log = logging.getLogger("smtpraft.smtp.session")
 
 
-class DefaultHooks:
-    """An aiosmtpd handler that accepts everything that the session's own checks have accepted."""
-
-    async def handle_HELO(self, server: object, session: Client, envelope: Envelope, *arguments: object) -> str:
-        """Accept the command."""
-        return "250 OK"
-
-    handle_EHLO = handle_MAIL = handle_RCPT = handle_DATA = handle_HELO
+@dataclass(frozen=True, kw_only=True)
+class HookedServices(Services):
+    handler: object
 
 
-class HookFilter(Filter):
-    """Calls the hooks of `Services.hooks`. It is also their `server` argument."""
+class HookCheck(SmtpCheck):
+    """Calls the hooks of `HookedServices.handler`. It is also their `server` argument."""
 
-    @cached_property
+    services: HookedServices
+
+    @property
     def event_handler(self) -> object:
         """The aiosmtpd handler."""
-        return DefaultHooks() if self.services.hooks is None else self.services.hooks
+        return self.services.handler
 
     def hello(self, client: Client, name: str, is_extended: bool) -> Verdict:
         if is_extended:

@@ -1,4 +1,4 @@
-"""The filter stage: verdicts, waiting checks, faulty checks, and aiosmtpd's hooks."""
+"""The session's checks: verdicts, waiting checks and faulty checks."""
 
 from __future__ import annotations
 
@@ -8,8 +8,9 @@ from typing import Any
 
 import pytest
 
-from smtpraft.smtp import checks, handler
-from smtpraft.smtp.filters import PASS, STAGE_S, Filter
+from smtpraft.smtp import handler
+from smtpraft.smtp.checks import builtin
+from smtpraft.smtp.checks.chain import PASS, STAGE_S, SmtpCheck
 from tests.rig.parts.session import MAIL, RCPT, Peer, codes
 
 pytestmark = [pytest.mark.usefixtures("engine"), pytest.mark.virtual_time]
@@ -26,9 +27,9 @@ AddCheck = Callable[..., None]
 @pytest.fixture
 def add_check(monkeypatch: pytest.MonkeyPatch) -> AddCheck:
     """Append a filter with the given methods to those of every new server."""
-    filters = list(checks.FILTERS)
-    monkeypatch.setattr(handler, "FILTERS", filters)
-    return lambda **methods: filters.append(type("Added", (Filter,), methods))
+    filters = list(builtin.CHECKS)
+    monkeypatch.setattr(handler, "CHECKS", filters)
+    return lambda **methods: filters.append(type("Added", (SmtpCheck,), methods))
 
 
 async def send(peer: Peer, packets: tuple[bytes, ...] = PACKETS) -> list[int]:
@@ -131,7 +132,7 @@ async def test_a_server_that_closes_during_a_check_commits_nothing(add_check: Ad
 async def test_a_recipient_is_checked_after_the_relay_check_and_before_it_is_added(add_check: AddCheck) -> None:
     seen = []
 
-    def rcpt(self: Filter, client: Any, envelope: Any, address: str) -> str:
+    def rcpt(self: SmtpCheck, client: Any, envelope: Any, address: str) -> str:
         seen.append((address, list(envelope.rcpt_tos)))
         return "550 5.7.1 No" if address == "no@d" else PASS
 
@@ -148,38 +149,3 @@ async def test_a_filter_leaves_other_clients_alone(add_check: AddCheck) -> None:
     trusted, stranger = Peer(), Peer(host="192.0.2.1")
     assert await send(trusted) == ACCEPTED
     assert (await send(stranger))[POSITION["mail"]] == 550
-
-
-class Hooks:
-    """An aiosmtpd handler that records its calls, waits in each, and refuses one recipient."""
-
-    def __init__(self) -> None:
-        self.calls: list[tuple[str, object]] = []
-
-    def __getattr__(self, name: str) -> Any:
-        async def hook(server: object, session: object, envelope: Any, *arguments: object) -> str:
-            await asyncio.sleep(1)
-            self.calls.append((name, arguments[0] if arguments else envelope.content))
-            return "550 5.1.1 No" if "no@d" in arguments else "250 OK"
-
-        return hook
-
-
-async def test_the_engine_aiosmtpd_calls_the_hooks_and_the_default_engine_does_not(engine: str) -> None:
-    hooks = Hooks()
-    peer = Peer(hooks=hooks)
-    await send(peer, (b"HELO b\r\n", *PACKETS[:3], b"RCPT TO:<no@d>\r\n", *PACKETS[3:]))
-    assert peer.output.endswith(b"250 2.0.0 Ok: queued as ID1\r\n")
-    if engine == "aiosmtpd":
-        assert peer.accepted[0][0].recipients == ("c@d",)
-        assert hooks.calls == [
-            ("handle_HELO", "b"),
-            ("handle_EHLO", "c"),
-            ("handle_MAIL", "a@b"),
-            ("handle_RCPT", "c@d"),
-            ("handle_RCPT", "no@d"),
-            ("handle_DATA", b"Subject: x\r\n\r\ntext\r\n"),
-        ]
-    else:
-        assert not hooks.calls
-    await peer.finish()

@@ -1,4 +1,4 @@
-"""The worker for SMTP and LMTP destinations, which delivers messages over one connection at a time.
+"""The courier for SMTP and LMTP destinations, which delivers messages over one connection at a time.
 
 On an open connection, `pipeline` is the fast path. The coroutines here send the first message, and all that the fast
 path declines.
@@ -23,6 +23,7 @@ from smtpraft.delivery.attempt import (
     Verdict,
 )
 from smtpraft.delivery.content.text import MailText, examined
+from smtpraft.delivery.couriers import INTERNAL_ERROR, Answered, WorkSource
 from smtpraft.delivery.destination import DestinationQueue, FailureEffect
 from smtpraft.delivery.internet.sites import SiteFull
 from smtpraft.delivery.schedule import Job
@@ -30,16 +31,15 @@ from smtpraft.delivery.smtp.blame import Course, Failure
 from smtpraft.delivery.smtp.client import RECIPIENTS_PER_TRANSACTION, SmtpConnection, Stage
 from smtpraft.delivery.smtp.pipeline import Attempt, Pipeline
 from smtpraft.delivery.smtp.session import Server, Timeouts
-from smtpraft.delivery.workers import INTERNAL_ERROR, Answered, WorkSource
 from smtpraft.runtime.sandbox import StepFailed
 from smtpraft.spool.types import DsnRequest, MessageInfo, MessageNotFound, Recipient
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("smtpraft.delivery.smtp.worker")
 
 TOO_MANY_SESSIONS: Final = 432  # Microsoft 365 accepts the connection, and says this to its messages
 
 
-class SmtpWorker:
+class SmtpCourier:
     """Delivers the due messages of one destination, over one connection at a time."""
 
     def __init__(self, source: WorkSource, queue: DestinationQueue, timeouts: Timeouts) -> None:
@@ -336,7 +336,7 @@ class SmtpWorker:
         self._source.metrics.connections_opened += 1
         self._source.metrics.connections += 1
         self._queue.connected()
-        self._source.kick(self._queue)  # the server is up, so more workers may start
+        self._source.kick(self._queue)  # the server is up, so more couriers may start
         return connection
 
     def _leave(self, *, politely: bool = True) -> None:

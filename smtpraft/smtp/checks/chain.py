@@ -1,7 +1,7 @@
-"""The filter stage of an SMTP session: the interface of a check, and the code that runs checks.
+"""The interface of an SMTP session's checks, and the code that runs them.
 
     connect ── EHLO ── MAIL ── RCPT ── final dot ──▶ Received: ──▶ DKIM signature ──▶ log ──▶ 250
-    connect    hello   mail    rcpt    message       (the methods of `Filter`)
+    connect    hello   mail    rcpt    message       (the methods of `SmtpCheck`)
 
 A check returns a verdict: `PASS`, or the 4yz or 5yz reply that refuses the command. It may also return an awaitable
 of a verdict. The checks of a stage run in order until one refuses. A check that raises, returns anything else, or
@@ -26,7 +26,7 @@ from smtpraft.smtp.services import Services
 from smtpraft.smtp.signing import Signing
 from smtpraft.smtp.state import Client, Transaction
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("smtpraft.smtp.filters")
 
 STAGE_S: Final = 30.0  # for all checks of one command; the session waits longer (`LOOKUP_S`, `OVERDUE_COMMIT_S`)
 EXTERNAL_COMMAND_S: Final = (
@@ -45,11 +45,11 @@ _WORD_START: Final = re.compile(r"(?<=[a-z])(?=[A-Z])")
 _T = TypeVar("_T")
 
 Verdict = str | Awaitable[str]
-Check = Callable[..., Verdict]
+StageMethod = Callable[..., Verdict]
 
 
-class Filter:
-    """Base class of SMTP checks. A subclass overrides the stages that it needs, and is listed in `checks.FILTERS`.
+class SmtpCheck:
+    """Base class of SMTP checks. A subclass overrides the stages that it needs, and is listed in `builtin.CHECKS`.
 
     One instance serves all sessions of a process. A reload creates a new one for new sessions.
     """
@@ -63,17 +63,17 @@ class Filter:
         self.signing = signing
 
     def applies_to(self, client: Client) -> bool:
-        """True if this filter checks the client. Called when the client connects, and again after its login."""
+        """True if this check applies to the client. Called when the client connects, and again after its login."""
         return True
 
     def rule(self, client: Client) -> str:
-        """Return the name under which the history shows this filter's refusal: `hop-limit` for `HopLimit`."""
+        """Return the name under which the history shows this check's refusal: `hop-limit` for `HopLimit`."""
         return _WORD_START.sub("-", type(self).__name__).lower()
 
     def allows_fast_path(self, grant: Grant) -> bool:
-        """True if this filter passes everything within `grant`, which it may narrow first.
+        """True if this check passes everything within `grant`, which it may narrow first.
 
-        The fast path calls no stage of a filter, so by default a client to which one applies does not use it.
+        The fast path calls no stage of a check, so by default a client to which one applies does not use it.
         """
         return False
 
@@ -98,29 +98,29 @@ class Filter:
         return PASS
 
 
-class FilterChain:
+class CheckChain:
     """The checks that apply to a client, by stage, and the fast path's grant for that client, if it has one."""
 
     __slots__ = ("connect", "grant", "hello", "is_external", "mail", "message", "rcpt")
 
-    def __init__(self, filters: Sequence[Filter], grant: Grant | None) -> None:
-        def checks(stage: str) -> tuple[Check, ...]:
-            default = getattr(Filter, stage)
-            return tuple(getattr(each, stage) for each in filters if getattr(type(each), stage) is not default)
+    def __init__(self, checks: Sequence[SmtpCheck], grant: Grant | None) -> None:
+        def methods(stage: str) -> tuple[StageMethod, ...]:
+            default = getattr(SmtpCheck, stage)
+            return tuple(getattr(each, stage) for each in checks if getattr(type(each), stage) is not default)
 
-        self.connect = checks("connect")
-        self.hello = checks("hello")
-        self.mail = checks("mail")
-        self.rcpt = checks("rcpt")
-        self.message = checks("message")
-        self.is_external = any(each.is_external for each in filters)
-        self.grant = grant if grant is not None and all(each.allows_fast_path(grant) for each in filters) else None
+        self.connect = methods("connect")
+        self.hello = methods("hello")
+        self.mail = methods("mail")
+        self.rcpt = methods("rcpt")
+        self.message = methods("message")
+        self.is_external = any(each.is_external for each in checks)
+        self.grant = grant if grant is not None and all(each.allows_fast_path(grant) for each in checks) else None
 
 
-def run_checks(checks: tuple[Check, ...], arguments: tuple[Any, ...]) -> str | PendingVerdict:
+def run_checks(checks: tuple[StageMethod, ...], arguments: tuple[Any, ...]) -> str | PendingVerdict:
     """Run the checks of one stage. Return the first refusal, `PASS`, or a `PendingVerdict` if a check must wait.
 
-    `arguments` are those of the stage's method in `Filter`; the client comes first.
+    `arguments` are those of the stage's method in `SmtpCheck`; the client comes first.
     """
     for check in checks:
         try:
@@ -142,7 +142,9 @@ def run_checks(checks: tuple[Check, ...], arguments: tuple[Any, ...]) -> str | P
 class PendingVerdict:
     """A stage whose current check is waiting. Runs the remaining checks, and enforces the stage's time limit."""
 
-    def __init__(self, checks: tuple[Check, ...], arguments: tuple[Any, ...], future: asyncio.Future[str]) -> None:
+    def __init__(
+        self, checks: tuple[StageMethod, ...], arguments: tuple[Any, ...], future: asyncio.Future[str]
+    ) -> None:
         """`future` is the result of the first of `checks`."""
         self._checks = checks
         self._arguments = arguments
@@ -218,14 +220,14 @@ def _validated(verdict: object) -> str:
     return verdict
 
 
-def _failed(check: Check, client: Client, error: BaseException) -> str:
+def _failed(check: StageMethod, client: Client, error: BaseException) -> str:
     log.error("check failed check=%s client=%s", check.__qualname__, client.client_host, exc_info=error)
     return _refused(check, client, INTERNAL_ERROR)
 
 
-def _refused(check: Check, client: Client, refusal: str) -> str:
-    """Note which filter `check` belongs to, and return `refusal`."""
+def _refused(check: StageMethod, client: Client, refusal: str) -> str:
+    """Note which `SmtpCheck` the method `check` belongs to, and return `refusal`."""
     owner = getattr(check, "__self__", None)
-    if isinstance(owner, Filter):
+    if isinstance(owner, SmtpCheck):
         client.refused_by = owner.rule(client)
     return refusal

@@ -1,8 +1,8 @@
-"""The delivery workers for Maildir, `discard:` and unrouted mail, and their interface to `Delivery`.
+"""The couriers for Maildir, `discard:` and unrouted mail, and their interface to `Delivery`.
 
-A worker is a task that takes the due jobs of one destination. The SMTP and LMTP worker is in `smtp.worker`.
+A courier is a task that takes the due jobs of one destination. The SMTP and LMTP courier is in `smtp.courier`.
 
-A worker runs while there is work, and a little longer if it has an open connection. It never waits for the cluster: it
+A courier runs while there is work, and a little longer if it has an open connection. It never waits for the cluster: it
 passes its result to `WorkSource.conclude` and takes the next job. `WorkSource.take` returns None if nothing is due, the
 lease is missing, too many results are unreported, or the destination is down.
 """
@@ -28,7 +28,7 @@ from smtpraft.delivery.tls.client import TlsClient
 from smtpraft.runtime.sandbox import Sandbox, StepFailed
 from smtpraft.spool.types import MessageInfo, MessageNotFound, Recipient
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("smtpraft.delivery.workers")
 
 MAILDIR_THREADS: Final = 4
 BATCH_MESSAGES_MAX: Final = 16  # Maildir messages per directory sync
@@ -42,7 +42,7 @@ Answered = list[tuple[Recipient, Answer]]
 
 
 class WorkSource(Protocol):
-    """The interface through which workers take jobs and return results. `Delivery` implements it."""
+    """The interface through which couriers take jobs and return results. `Delivery` implements it."""
 
     settings: DeliverySettings
     hostname: str
@@ -101,10 +101,10 @@ class WorkSource(Protocol):
         """Record that a transaction ended normally."""
 
     def kick(self, queue: DestinationQueue) -> None:
-        """Start or wake workers, if there is work for them."""
+        """Start or wake couriers, if there is work for them."""
 
 
-class MaildirWorker:
+class MaildirCourier:
     """Delivers to Maildirs in batches, using one thread at a time."""
 
     def __init__(self, source: WorkSource, queue: DestinationQueue, writer: MaildirWriter, threads: Executor) -> None:
@@ -138,7 +138,7 @@ class MaildirWorker:
         return jobs
 
     async def _work(self, jobs: list[Job]) -> None:
-        # Reserve the whole batch at once: workers that each hold a part and wait for more would deadlock.
+        # Reserve the whole batch at once: couriers that each hold a part and wait for more would deadlock.
         size_bytes = sum(job.item.info.size_bytes for job in jobs)
         await self._memory.acquire(size_bytes)
         try:
@@ -196,7 +196,7 @@ class MaildirWorker:
             self._source.session_worked(self._queue)
 
 
-class DiscardWorker:
+class DiscardCourier:
     """Reports mail for `discard:` as delivered."""
 
     def __init__(self, source: WorkSource, queue: DestinationQueue) -> None:
@@ -214,7 +214,7 @@ class DiscardWorker:
             await asyncio.sleep(0)
 
 
-class UnroutedWorker:
+class UnroutedCourier:
     """Defers mail that matches no route, and logs an error for the operator."""
 
     def __init__(self, source: WorkSource, queue: DestinationQueue) -> None:

@@ -11,18 +11,18 @@ from typing import Final
 from smtpraft.limits.interface import OVER_LIMIT, Limits
 from smtpraft.logins.bans import network_of
 from smtpraft.mail.mailbox import canonical_address
-from smtpraft.smtp.filters import INTERNAL_ERROR, PASS, Filter, Verdict, after_lookup
+from smtpraft.smtp.checks.chain import INTERNAL_ERROR, PASS, SmtpCheck, Verdict, after_lookup
 from smtpraft.smtp.policy import client_address
 from smtpraft.smtp.state import Client, Transaction
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("smtpraft.smtp.limits")
 
 GREYLISTED: Final = "451 4.7.1 Error: greylisted, try again later"
 TOO_MANY_OF_USER: Final = "451 4.7.1 Error: this account has reached its limit of recipients per hour, try again later"
 TOO_MANY_OF_CLIENT: Final = "451 4.7.1 Error: too many recipients from your address in the last hour, try again later"
 
 
-class Greylist(Filter):
+class Greylist(SmtpCheck):
     """Defers a stranger's recipient until a client from the same network has retried after `smtp.greylist_s`."""
 
     def applies_to(self, client: Client) -> bool:
@@ -45,7 +45,7 @@ class Greylist(Filter):
         return after_lookup(partial(_limits_of(self).may_pass, *triplet, self.settings.greylist_s), verdict)
 
 
-class RecipientLimit(Filter):
+class RecipientLimit(SmtpCheck):
     """Defers a recipient if the login, or the stranger's address, has had its recipients for this hour."""
 
     def applies_to(self, client: Client) -> bool:
@@ -129,7 +129,7 @@ def _greylist_network(client: Client) -> str:
     return network if ":" in network else network.rpartition(".")[0]
 
 
-def _limits_of(check: Filter) -> Limits:
+def _limits_of(check: SmtpCheck) -> Limits:
     limits = check.services.people.limits
     assert limits is not None, "a server with a greylist or a limit belongs to a node"
     return limits

@@ -1,22 +1,22 @@
-"""The checks that every SMTP server runs. To add one, subclass `Filter` and list it in `FILTERS`."""
+"""The checks that every SMTP server runs. To add one, subclass `SmtpCheck` and list it in `CHECKS`."""
 
 from __future__ import annotations
 
 from functools import partial
 from typing import Final
 
-from smtpraft.smtp.authors import AuthorCheck
+from smtpraft.smtp.checks.authors import AuthorCheck
+from smtpraft.smtp.checks.chain import PASS, SmtpCheck, Verdict, after_lookup, is_true_at_once
+from smtpraft.smtp.checks.limits import Greylist, RecipientLimit
 from smtpraft.smtp.command import MailArguments
-from smtpraft.smtp.filters import PASS, Filter, Verdict, after_lookup, is_true_at_once
 from smtpraft.smtp.grant import Grant
-from smtpraft.smtp.limits import Greylist, RecipientLimit
 from smtpraft.smtp.state import Client, Transaction
 from smtpraft.smtp.trace import count_received
 
 FULL: Final = "452 4.3.1 Error: insufficient system storage, try again later"  # RFC 5321 §4.2.3
 
 
-class HopLimit(Filter):
+class HopLimit(SmtpCheck):
     """Refuses a message with too many `Received:` lines, the sign of a mail loop (RFC 5321 §6.3)."""
 
     def message(self, client: Client, envelope: Transaction) -> Verdict:
@@ -29,7 +29,7 @@ class HopLimit(Filter):
         return True
 
 
-class DiskSpace(Filter):
+class DiskSpace(SmtpCheck):
     """Defers a message if the disk has filled up since MAIL."""
 
     def message(self, client: Client, envelope: Transaction) -> Verdict:
@@ -39,7 +39,7 @@ class DiskSpace(Filter):
         return True  # it proposes a message only while `Services.full` is false
 
 
-class LoginCheck(Filter):
+class LoginCheck(SmtpCheck):
     """Ends the session of a user whose login was revoked. Checked again at the final dot, which may be hours later."""
 
     def applies_to(self, client: Client) -> bool:
@@ -68,7 +68,7 @@ class LoginCheck(Filter):
         return PASS if is_valid else f"421 4.7.0 {self.settings.hostname} Error: the login was revoked, log in again"
 
 
-class SenderCheck(Filter):
+class SenderCheck(SmtpCheck):
     """Refuses a reverse-path that the authenticated user may not send as."""
 
     def applies_to(self, client: Client) -> bool:
@@ -95,7 +95,7 @@ class SenderCheck(Filter):
         return PASS if is_allowed else "553 5.7.1 Error: this sender address belongs to somebody else"
 
 
-FILTERS: Final[list[type[Filter]]] = [
+CHECKS: Final[list[type[SmtpCheck]]] = [
     HopLimit,
     DiskSpace,
     LoginCheck,

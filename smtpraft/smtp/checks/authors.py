@@ -15,19 +15,19 @@ from smtpraft.config import SmtpSettings
 from smtpraft.dkim.addresses import UnclearAuthor, authors_of
 from smtpraft.mail.header import section_of
 from smtpraft.recipients.result import Recipients
-from smtpraft.smtp.filters import PASS, Filter, Verdict, after_lookup
+from smtpraft.smtp.checks.chain import PASS, SmtpCheck, Verdict, after_lookup
 from smtpraft.smtp.grant import Grant
 from smtpraft.smtp.services import Services
 from smtpraft.smtp.signing import Signing
 from smtpraft.smtp.state import Client, Transaction
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("smtpraft.smtp.authors")
 
 WARN_AGAIN_S: Final = 600.0
 WARNED_USERS_MAX: Final = 100  # within WARN_AGAIN_S
 
 
-class AuthorCheck(Filter):
+class AuthorCheck(SmtpCheck):
     """Allows a user's message to be signed, or else lets it leave unsigned or refuses it (`smtp.foreign_from`)."""
 
     def __init__(self, settings: SmtpSettings, services: Services, signing: Signing | None) -> None:
