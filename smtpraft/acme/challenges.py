@@ -23,6 +23,7 @@ from smtpraft.cluster.base.queries import Members, Query
 from smtpraft.cluster.network.rpc import Declined
 from smtpraft.config import ACME_NAMES_MAX
 from smtpraft.errors import SmtpRaftError
+from smtpraft.runtime.cache import put_bounded
 from smtpraft.types import NodeId
 
 TOKENS_MAX: Final = 1000
@@ -71,8 +72,5 @@ class Challenges:
             found = _AUTHORIZATION.fullmatch(authorization)
             if found is None:
                 raise Declined("not a key authorization")
-            self._by_token.pop(found[1], None)
-            self._by_token[found[1]] = authorization, self._clock() + ORDER_S
-            if len(self._by_token) > TOKENS_MAX:
-                del self._by_token[next(iter(self._by_token))]
+            put_bounded(self._by_token, found[1], (authorization, self._clock() + ORDER_S), TOKENS_MAX)
         return self._is_listening()

@@ -17,7 +17,7 @@ from collections.abc import Callable, Sequence
 from typing import Final, cast
 
 from smtpraft.acme.challenges import TOKEN
-from smtpraft.config import parse_address
+from smtpraft.runtime.addresses import parse_address
 
 HTTP_PORT: Final = 80
 HEAD_BYTES_MAX: Final = 8 * 1024

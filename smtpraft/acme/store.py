@@ -10,12 +10,10 @@ A key is made once and never replaced, because a TLSA record may name it. Every 
 
 from __future__ import annotations
 
-import contextlib
 import datetime as dt
 import hashlib
 import logging
 import os
-import tempfile
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -30,7 +28,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from smtpraft.config import Config, ConfigError
 from smtpraft.keyfiles.files import MissingFile, UnusableFile, read_file
 from smtpraft.keyfiles.pem import read_authorities, read_private_key
-from smtpraft.storage.disk import RealDisk
+from smtpraft.runtime.files import create_file, replace_file, sync_directory
 from smtpraft.tls.certificates import ServerCertificate, parse_certificate
 
 log = logging.getLogger(__name__)
@@ -184,21 +182,11 @@ class AcmeStore:
 
     def _write(self, name: str, content: bytes, *, replace: bool) -> None:
         self._folder.mkdir(mode=0o700, exist_ok=True)
-        descriptor, temporary = tempfile.mkstemp(prefix=f".{name}.", dir=self._folder)
-        try:
-            with open(descriptor, "wb") as file:
-                file.write(content)
-                file.flush()
-                os.fsync(descriptor)
-            if replace:
-                os.replace(temporary, self._folder / name)
-            else:
-                with contextlib.suppress(FileExistsError):  # the data directory is not locked yet
-                    os.link(temporary, self._folder / name)
-        finally:
-            Path(temporary).unlink(missing_ok=True)
-        for folder in (self._folder, self._folder.parent):
-            RealDisk().sync_directory(str(folder))
+        if replace:
+            replace_file(self._folder / name, content, sync=True)
+        else:
+            create_file(self._folder / name, content)  # the data directory is not locked yet
+        sync_directory(self._folder.parent)
 
 
 def new_key() -> bytes:

@@ -26,9 +26,10 @@ from aiohttp import web
 
 from smtpraft.admin.answers import ApiError
 from smtpraft.admin.routes import AccessRole
-from smtpraft.config import AdminSettings, ConfigError, parse_address
+from smtpraft.config import AdminSettings, ConfigError
 from smtpraft.keyfiles.files import UnusableFile
 from smtpraft.keyfiles.pem import read_key_pair, trust
+from smtpraft.runtime.addresses import parse_address
 
 
 def server_context(settings: AdminSettings) -> ssl.SSLContext | None:

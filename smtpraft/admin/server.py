@@ -34,9 +34,10 @@ from smtpraft.admin.status import ProbeHandlers, StatusHandlers, StatusNode
 from smtpraft.admin.token import read_token as read_token_file
 from smtpraft.admin.tracing.search import SearchHandlers
 from smtpraft.admin.views import DifferenceView, JsonObject
-from smtpraft.config import AdminSettings, ConfigError, parse_address
+from smtpraft.config import AdminSettings, ConfigError
 from smtpraft.errors import NotReplicated, OutcomeUnknown, SmtpRaftError, Stopped
 from smtpraft.history.search import MailSearch
+from smtpraft.runtime.addresses import parse_address
 from smtpraft.runtime.metering import metered
 from smtpraft.runtime.turns import LoopBudget
 from smtpraft.spool.client import SpoolClient

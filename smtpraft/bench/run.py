@@ -24,6 +24,7 @@ from smtpraft.client.exits import CommandError, Exit
 from smtpraft.client.output import print_json, print_rows
 from smtpraft.errors import SmtpRaftError
 from smtpraft.fastlog import COMPILED
+from smtpraft.runtime.addresses import host_and_port
 
 Suite = Callable[[BenchPlan], None]
 
@@ -224,10 +225,13 @@ def _ports(target: str | None) -> list[int]:
     """
     ports = []
     for text in target.split(",") if target else []:
-        host, _, port = text.rpartition(":")
-        if host not in ("127.0.0.1", "localhost") or not port.isdecimal() or not 0 < int(port) < 65536:
+        try:
+            host, port = host_and_port(text)
+        except ValueError:
+            host, port = "", 0
+        if host not in ("127.0.0.1", "localhost"):
             raise CommandError(Exit.USAGE, f"--target {text!r}: give 127.0.0.1:PORT of SMTP on this machine")
-        ports.append(int(port))
+        ports.append(port)
     return ports
 
 

@@ -15,9 +15,9 @@ from dataclasses import dataclass, field
 from typing import Final, cast
 
 from smtpraft.bench.suite import BenchFailed
-from smtpraft.cluster.base.addresses import format_address
 from smtpraft.features import Feature
 from smtpraft.mail.benchdomain import BENCH_ADDRESS, BENCH_DOMAIN, DISCARDED, LEVEL_TOO_LOW
+from smtpraft.runtime.addresses import format_address
 
 REPLIES_BYTES_MAX: Final = 64 * 1024  # for all replies to one write
 REPLY_SHOWN_CHARS: Final = 200

@@ -37,7 +37,6 @@ from smtpraft.cli.sendmail.aliases import OWN_FILE
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.client.local_node import ETC
 from smtpraft.client.output import print_json, printable
-from smtpraft.cluster.base.addresses import is_loopback
 from smtpraft.config import LETS_ENCRYPT, Config
 from smtpraft.delivery.internet.reserved import is_reserved
 from smtpraft.delivery.routes import parse_destination
@@ -45,6 +44,7 @@ from smtpraft.dkim.keys import DkimKey
 from smtpraft.mail.mailbox import canonical_domain
 from smtpraft.node.settings.values import shown
 from smtpraft.node.signing import public_records
+from smtpraft.runtime.addresses import is_loopback
 
 DIRECTORY: Final = "smtpraft-setup"
 ZONE_FILE: Final = "dns.zone"

@@ -25,6 +25,7 @@ from typing import Final
 
 from smtpraft.cluster.base.machine import Applied, Command, Item, NodeDown, NodeUp, NoRoom
 from smtpraft.errors import CommandFailed, Fatal
+from smtpraft.runtime.files import sync_directory
 from smtpraft.types import NodeId
 
 log = logging.getLogger(__name__)
@@ -273,8 +274,4 @@ def _decode(path: str, content: bytes) -> tuple[Applied, bytes]:
 
 def _put_in_place(new: str, path: str) -> None:
     os.replace(new, path)
-    folder = os.open(os.path.dirname(os.path.abspath(path)), os.O_RDONLY)
-    try:
-        os.fsync(folder)  # the rename is durable only once the directory is synced
-    finally:
-        os.close(folder)
+    sync_directory(os.path.dirname(os.path.abspath(path)))

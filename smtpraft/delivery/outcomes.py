@@ -12,6 +12,8 @@ The delivery log has one line per attempt and recipient:
 The field names are those of KumoMTA's log. Untrusted text is quoted, and no line holds a message body.
 """
 
+# ruff: noqa: RUF009 -- the declarations of the counters return `dataclasses.field`
+
 from __future__ import annotations
 
 import asyncio
@@ -19,7 +21,7 @@ import logging
 import random
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from itertools import repeat
 from typing import Final, NamedTuple
 
@@ -35,6 +37,7 @@ from smtpraft.delivery.tls.demand import PLAIN_TEXT, PROOFS
 from smtpraft.errors import Stopped
 from smtpraft.features import Feature
 from smtpraft.mail.benchdomain import is_bench_address
+from smtpraft.runtime.counters import counter, gauge, histograms, labelled
 from smtpraft.runtime.histogram import Histogram
 from smtpraft.spool import types as spool
 from smtpraft.spool.messagelog import (
@@ -518,26 +521,29 @@ class Outbox:
 class DeliveryMetrics:
     """Delivery counters of this node since the process started."""
 
-    recipients: dict[str, int] = field(default_factory=lambda: dict.fromkeys(RESULTS, 0))
-    """`smtpraft_deliveries_total{result}`: recipients by the result of an attempt."""
-    security: dict[str, int] = field(default_factory=lambda: dict.fromkeys((PLAIN_TEXT, *PROOFS.values()), 0))
-    """`smtpraft_delivery_security_total{security}`: recipients that servers accepted, by TLS level."""
-    tls: dict[str, int] = field(default_factory=dict)
-    """`smtpraft_delivery_tls_total{result}`: `TlsClient.results`."""
-    duration_s: dict[str, Histogram] = field(default_factory=dict)
-    """`smtpraft_delivery_duration_seconds{transport}`: an attempt, from taking the message to the last answer."""
-    bounces: int = 0
-    """The number of notifications proposed."""
-    dead_letters: int = 0
-    """Failed recipients whose sender could not be notified, because the message was from <>."""
-    abandoned: int = 0
-    """Attempts stopped before the last step because this node lost its lease or the message."""
-    stale_reports: int = 0
-    """Outcomes that did not count because this node no longer owned the message."""
+    recipients: dict[str, int] = labelled(
+        "deliveries", "Recipients by the result of an attempt.", "result", keys=RESULTS
+    )
+    security: dict[str, int] = labelled(
+        "delivery_security",
+        "Recipients delivered, by TLS verification.",
+        "security",
+        keys=(PLAIN_TEXT, *PROOFS.values()),
+    )
+    tls: dict[str, int] = labelled("delivery_tls", "Outgoing sessions that tried TLS, by result.", "result")
+    """`TlsClient.results`."""
+    duration_s: dict[str, Histogram] = histograms(
+        "delivery_duration_seconds", "Time of a delivery attempt.", "transport"
+    )
+    """From taking the message to the last answer."""
+    bounces: int = counter("delivery_bounces", "Bounces sent to senders.")
+    dead_letters: int = counter("delivery_dead_letters", "Failed messages without a sender to notify.")
+    abandoned: int = counter("delivery_abandoned", "Attempts given up: no contact with a majority.")
+    """Also those stopped before the last step because this node lost the message."""
+    stale_reports: int = counter("delivery_stale_reports", "Delivery results that came too late to count.")
+    connections: int = gauge("delivery_connections", "Open connections to destinations.")
     connections_opened: int = 0
-    connections_failed: int = 0
-    connections: int = 0
-    """The number of open connections."""
+    connections_failed: int = counter("delivery_connections_failed", "Connections that failed.")
 
     def observe(self, transport: str, seconds: float, times: int = 1) -> None:
         """Count `times` attempts that took `seconds` each."""

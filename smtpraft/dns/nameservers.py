@@ -22,8 +22,8 @@ from typing import Final
 import dns.rcode
 import dns.resolver
 
-from smtpraft.cluster.base.addresses import is_loopback
 from smtpraft.dns import message
+from smtpraft.runtime.addresses import is_loopback
 
 LIFETIME_S: Final = 10.0  # the timeout of a query, across all servers and rounds
 PATIENCE_S: Final = (1.0, 2.0, 4.0)  # the UDP timeout in each round

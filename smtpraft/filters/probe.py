@@ -20,7 +20,7 @@ MILTER_AT_RELOAD_S: Final = 2.0  # a milter that is down must not delay the relo
 
 
 def probe_filters(config: Config) -> tuple[list[str], list[str]]:
-    """Return the problems and the warnings. Entries with invalid settings are left to `config.find_problems`."""
+    """Return the problems and the warnings. Entries with invalid settings are left to `find_problems`."""
     with contextlib.redirect_stdout(sys.stderr):  # a handler's output must not mix with the command's
         return asyncio.run(_probe_all(catalog_of(config.smtp, config.delivery.nameservers)))
 

@@ -8,15 +8,29 @@ from __future__ import annotations
 import contextlib
 import secrets
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import cached_property
 from typing import TYPE_CHECKING
 
 from smtpraft.cluster.node import Node
 from smtpraft.config import SmtpSettings
 from smtpraft.limits.interface import OVER_LIMIT
+from smtpraft.runtime.counters import labelled
 
 if TYPE_CHECKING:
     from smtpraft.limits.shared import SharedLimits
+
+
+@dataclass(slots=True)
+class LimitCounts:
+    """The counts since this node started."""
+
+    deferred: dict[str, int] = labelled(  # noqa: RUF009 -- it returns `dataclasses.field`
+        "smtp_recipients_deferred",
+        "Recipients deferred by `greylist`, `user_limit` or `client_limit`.",
+        "filter",
+        keys=("greylist", "user_limit", "client_limit"),
+    )
 
 
 class NodeLimits:
@@ -29,8 +43,7 @@ class NodeLimits:
         self._on_failure = on_failure
         self._is_sharing = False
         self._cleanup = contextlib.AsyncExitStack()
-        self.deferred = dict.fromkeys(("greylist", "user_limit", "client_limit"), 0)
-        """The recipients that this node has refused since its start, by filter."""
+        self.counts = LimitCounts()
 
     def configure(self, settings: SmtpSettings) -> None:
         """Start sharing the tables with the other members, if `settings` need them. The node must have started."""
@@ -53,7 +66,7 @@ class NodeLimits:
         """See `Limits.may_pass`."""
 
         def counted(may_pass: bool) -> None:
-            self.deferred["greylist"] += not may_pass
+            self.counts.deferred["greylist"] += not may_pass
             done(may_pass)
 
         self._shared.may_pass(network, sender, recipient, delay_s, counted)
@@ -62,7 +75,7 @@ class NodeLimits:
         """See `Limits.take_recipient`."""
 
         def counted(period: int) -> None:
-            self.deferred["user_limit" if is_login else "client_limit"] += period == OVER_LIMIT
+            self.counts.deferred["user_limit" if is_login else "client_limit"] += period == OVER_LIMIT
             done(period)
 
         self._shared.take_recipient(is_login, name, limit, counted)

@@ -15,6 +15,7 @@ from typing import Final
 import msgspec
 
 from smtpraft.errors import SmtpRaftError, Stopped
+from smtpraft.runtime.cache import put_bounded
 from smtpraft.runtime.tasks import Tasks
 from smtpraft.spool.keyvalues import KeyConflict
 from smtpraft.spool.recordclient import Records
@@ -152,9 +153,7 @@ class Bans:
         ban = _Stored(now_ms + length_ms, now_ms, failures, times)
         log.warning("banned network=%s failures=%d times=%d length_s=%d", network, failures, times, length_ms // 1000)
         self._uncommitted = {key: each for key, each in self._uncommitted.items() if each.until_ms > now_ms}
-        self._uncommitted[network] = ban
-        if len(self._uncommitted) > UNCOMMITTED_MAX:
-            del self._uncommitted[next(iter(self._uncommitted))]
+        put_bounded(self._uncommitted, network, ban, UNCOMMITTED_MAX)
         self._notify()
         self._tasks.start(self._commit(network, ban), "ban")
 

@@ -53,6 +53,7 @@ from smtpraft.logins.users import (
     with_own_hash,
 )
 from smtpraft.mail.mailbox import canonical_address
+from smtpraft.runtime.cache import put_bounded
 from smtpraft.runtime.tasks import Tasks
 from smtpraft.spool.recordclient import Records
 from smtpraft.spool.records import Space
@@ -176,15 +177,10 @@ class ClusterLogins:
                     return self._refused(client, typed, BANNED)
                 right = await self._hashing.work(self._verification(name, password, kept))
         if kept is None or not right:
-            self._rejected[revision, proof] = None
-            if len(self._rejected) > REMEMBERED_MAX:
-                del self._rejected[next(iter(self._rejected))]
+            put_bounded(self._rejected, (revision, proof), None, REMEMBERED_MAX)
             self._failed_logins.failed(client, proof)
             return self._refused(client, typed, WRONG_PASSWORD if account is not None else UNKNOWN)
-        self._verified.pop(name, None)
-        self._verified[name] = revision, proof
-        if len(self._verified) > REMEMBERED_MAX:
-            del self._verified[next(iter(self._verified))]
+        put_bounded(self._verified, name, (revision, proof), REMEMBERED_MAX)
         return await welcome(kept)
 
     def _verification(self, name: str, password: str, kept: Hash | ImportedHash | None) -> Callable[[], bool]:

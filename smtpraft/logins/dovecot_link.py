@@ -22,8 +22,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final, NamedTuple, TypeAlias
 
-from smtpraft.config import Address
 from smtpraft.errors import SmtpRaftError
+from smtpraft.runtime.addresses import Address
 
 Place: TypeAlias = Address | str
 """Where Dovecot listens: a TCP address, or the path of a Unix socket."""

@@ -14,6 +14,7 @@ from collections.abc import Callable
 from typing import Final
 
 from smtpraft.logins.bans import Bans, network_of
+from smtpraft.runtime.cache import put_bounded
 
 A_MINUTE: Final = 10
 A_DAY: Final = 50
@@ -61,6 +62,4 @@ class FailedLogins:
             if not self.refuses(client):  # a concurrent attempt may have started the ban
                 self._bans.begin(client, len(times))
             return
-        self._failures[network] = times, guesses
-        if len(self._failures) > NETWORKS_MAX:
-            del self._failures[next(iter(self._failures))]
+        put_bounded(self._failures, network, (times, guesses), NETWORKS_MAX)

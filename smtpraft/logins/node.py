@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from smtpraft.cluster.base.clock import passed_s
-from smtpraft.config import Config, ConfigError, parse_address
+from smtpraft.config import Config, ConfigError
 from smtpraft.logins.bans import Bans
 from smtpraft.logins.cluster import ClusterLogins
 from smtpraft.logins.conversation import Logins
@@ -20,6 +20,7 @@ from smtpraft.logins.hashing import Hashing
 from smtpraft.logins.passwords import NoArgon2, check_argon2
 from smtpraft.logins.users import Users
 from smtpraft.mail.mailbox import canonical_domain
+from smtpraft.runtime.addresses import parse_address
 from smtpraft.spool.recordclient import Records
 
 log = logging.getLogger(__name__)

@@ -15,6 +15,7 @@ from typing import Final
 from smtpraft.cluster import NodeStatus
 from smtpraft.cluster.node import Node
 from smtpraft.node.logs import NodeAndTerm
+from smtpraft.runtime.addresses import host_of
 
 STATUS_SAMPLE_S: Final = 1.0
 QUORUM_GRACE_S: Final = 3.0  # several election timeouts: clients wait for a failover, but not for a lost majority
@@ -58,7 +59,7 @@ class ClusterView:
 
     def member_hosts(self) -> list[str]:
         """Return the host part of each member's cluster address."""
-        return [str(member["address"]).rpartition(":")[0].strip("[]") for member in self._node.members()]
+        return [host_of(str(member["address"])) for member in self._node.members()]
 
     async def watch_quorum(self) -> None:
         """Sample the quorum and the term ten times a second, until cancelled."""

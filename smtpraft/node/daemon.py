@@ -49,11 +49,10 @@ from smtpraft.node.certificates import ServerCertificates
 from smtpraft.node.mail import MailService, Surroundings
 from smtpraft.node.metrics import (
     certificate_metrics,
+    declared_metrics,
     delivery_metrics,
     lane_view,
-    limit_metrics,
     node_metrics,
-    smtp_metrics,
     worker_metrics,
 )
 from smtpraft.node.monitoring.monitoring import Monitoring
@@ -405,8 +404,8 @@ class Daemon:
         yield from readiness_metrics(self.mail.readiness.failed())
         yield from node_metrics(self.node)
         yield from queue_metrics(self.client.counts(), QUEUE_STATES)
-        yield from smtp_metrics(self.mail.smtp.statistics)
-        yield from limit_metrics(self.mail.limits.deferred)
+        yield from declared_metrics(self.mail.smtp.statistics)
+        yield from declared_metrics(self.mail.limits.counts)
         yield from certificate_metrics(self._certificates.current, self._certificates.problem, time.time())
         yield from self._certificates.acme_metrics()
         yield from worker_metrics(self.mail.smtp.view() if isinstance(self.mail.smtp, SmtpWorkers) else [])

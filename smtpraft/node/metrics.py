@@ -6,7 +6,7 @@ import math
 from collections.abc import Iterable, Mapping, Sequence
 
 from prometheus_client import Metric
-from prometheus_client.core import CounterMetricFamily, HistogramMetricFamily
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
 from prometheus_client.utils import floatToGoString
 
 from smtpraft.admin.metrics import counter, gauge, labelled
@@ -14,7 +14,8 @@ from smtpraft.cluster.base.durations import COMMIT_BUCKETS_S, Durations
 from smtpraft.cluster.node import Node
 from smtpraft.delivery.destination import DestinationQueue
 from smtpraft.delivery.outcomes import DeliveryMetrics
-from smtpraft.runtime.histogram import Histogram
+from smtpraft.limits.node import LimitCounts
+from smtpraft.runtime.counters import exported
 from smtpraft.smtp.statistics import SmtpStatistics
 from smtpraft.storage.stats import BATCH_BUCKETS, SYNC_BUCKETS_S, WalStats
 from smtpraft.tls.certificates import Certificates
@@ -112,17 +113,20 @@ def lane_view(statistics: SmtpStatistics) -> dict[str, int]:
     return {"received": statistics.messages_received, "in_lane": statistics.messages_in_lane}
 
 
-def smtp_metrics(statistics: SmtpStatistics) -> Iterable[Metric]:
-    """Yield the metrics that the fields of `SmtpStatistics` declare."""
-    for metric, value in statistics.metrics():
-        if isinstance(value, Histogram):
-            yield histogram(metric.name, metric.help, value.bounds, value.counts, value.sum)
-        elif isinstance(value, int):
-            yield (gauge if metric.is_gauge else counter)(metric.name, metric.help, value)
+def declared_metrics(counts: SmtpStatistics | DeliveryMetrics | LimitCounts) -> Iterable[Metric]:
+    """Yield the metrics that the fields of `counts` declare."""
+    for metric, samples in exported(counts):
+        name = f"smtpraft_{metric.name}"
+        if metric.kind == "histogram":
+            spread = HistogramMetricFamily(name, metric.help, labels=metric.labels)
+            for labels, value in samples.items():
+                spread.add_metric(labels, _buckets(value.bounds, value.counts), value.sum)
+            yield spread
         else:
-            family = CounterMetricFamily(f"smtpraft_{metric.name}", metric.help, labels=metric.labels)
-            for key, count in value.items():
-                family.add_metric([str(label) for label in key] if isinstance(key, tuple) else [key], count)
+            kind = GaugeMetricFamily if metric.kind == "gauge" else CounterMetricFamily
+            family = kind(name, metric.help, labels=metric.labels)
+            for labels, value in samples.items():
+                family.add_metric(labels, value)
             yield family
 
 
@@ -135,12 +139,6 @@ def certificate_metrics(certificates: Certificates | None, problem: str, now: fl
     yield gauge("certificate_failed", "1 if the files of [tls] cannot be used; the log says why.", float(problem != ""))
 
 
-def limit_metrics(deferred: Mapping[str, int]) -> Iterable[Metric]:
-    """Yield the refusals of the greylist and the recipient limits."""
-    text = "Recipients deferred by `greylist`, `user_limit` or `client_limit`."
-    yield labelled("smtp_recipients_deferred", text, "filter", dict(deferred), counts=True)
-
-
 def worker_metrics(rows: Sequence[Mapping[str, object]]) -> Iterable[Metric]:
     """Yield the metrics of the SMTP worker processes, from the rows of `SmtpWorkers.view`."""
     listening = sum(row["state"] == "listens" for row in rows)
@@ -151,23 +149,6 @@ def worker_metrics(rows: Sequence[Mapping[str, object]]) -> Iterable[Metric]:
 
 def delivery_metrics(metrics: DeliveryMetrics, destinations: Sequence[DestinationQueue]) -> Iterable[Metric]:
     """Yield the metrics of this node's deliveries."""
-    results = {result: float(count) for result, count in metrics.recipients.items()}
-    yield labelled("deliveries", "Recipients by the result of an attempt.", "result", results, counts=True)
-    reached = {security: float(count) for security, count in metrics.security.items()}
-    yield labelled("delivery_security", "Recipients delivered, by TLS verification.", "security", reached, counts=True)
-    sessions = {result: float(count) for result, count in metrics.tls.items()}
-    yield labelled("delivery_tls", "Outgoing sessions that tried TLS, by result.", "result", sessions, counts=True)
-    durations = HistogramMetricFamily(
-        "smtpraft_delivery_duration_seconds", "Time of a delivery attempt.", labels=["transport"]
-    )
-    for transport, times in metrics.duration_s.items():
-        durations.add_metric([transport], _buckets(times.bounds, times.counts), times.sum)
-    yield durations
+    yield from declared_metrics(metrics)
     down = sum(queue.outage is not None for queue in destinations)
     yield gauge("delivery_destinations_down", "Destinations that take no connection now.", down)
-    yield counter("delivery_bounces", "Bounces sent to senders.", metrics.bounces)
-    yield counter("delivery_dead_letters", "Failed messages without a sender to notify.", metrics.dead_letters)
-    yield counter("delivery_abandoned", "Attempts given up: no contact with a majority.", metrics.abandoned)
-    yield counter("delivery_stale_reports", "Delivery results that came too late to count.", metrics.stale_reports)
-    yield gauge("delivery_connections", "Open connections to destinations.", metrics.connections)
-    yield counter("delivery_connections_failed", "Connections that failed.", metrics.connections_failed)

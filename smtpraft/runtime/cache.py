@@ -1,4 +1,4 @@
-"""An LRU cache that is bounded in bytes, not in entries, because its keys and values are untrusted."""
+"""Bounds on tables that others can fill: in entries if those are small, and in bytes if strangers choose their size."""
 
 from __future__ import annotations
 
@@ -7,6 +7,14 @@ from typing import Generic, TypeVar
 
 Key = TypeVar("Key")
 Value = TypeVar("Value")
+
+
+def put_bounded(table: dict[Key, Value], key: Key, value: Value, count_max: int) -> None:
+    """Store `value` as the newest entry of `table`, and drop the oldest entries beyond `count_max`."""
+    table.pop(key, None)
+    table[key] = value
+    while len(table) > count_max:
+        del table[next(iter(table))]
 
 
 class ByteCache(Generic[Key, Value]):

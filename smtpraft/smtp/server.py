@@ -24,8 +24,9 @@ from typing import Final
 from smtpraft.cluster.commands.lane import COMPILED as LANE_COMPILED
 from smtpraft.cluster.commands.lane import Lane
 from smtpraft.cluster.commands.proposals import ASK_AFTER_S
-from smtpraft.config import ENGINE_AIOSMTPD, Address, ListenerRole, SmtpSettings, parse_listener
+from smtpraft.config import ENGINE_AIOSMTPD, ListenerRole, SmtpSettings, parse_listener
 from smtpraft.dkim.keys import DkimKey
+from smtpraft.runtime.addresses import Address
 from smtpraft.runtime.tasks import Tasks
 from smtpraft.smtp.admission import Counts, LocalCounts
 from smtpraft.smtp.fastpath import Front, FrontProtocol

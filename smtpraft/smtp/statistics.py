@@ -1,7 +1,6 @@
 """The counters of an SMTP server. Each is declared once, here, together with the metric that exports it.
 
-The values are plain integers, `Counter`s and `Histogram`s, which are cheap to update. Workers' reports, their sum in
-the node and the Prometheus metrics are all derived from the fields of `SmtpStatistics`.
+Workers' reports, their sum in the node and the Prometheus metrics are all derived from the fields of `SmtpStatistics`.
 """
 
 # ruff: noqa: RUF009 -- the helpers return `dataclasses.field`
@@ -9,88 +8,55 @@ the node and the Prometheus metrics are all derived from the fields of `SmtpStat
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, field, fields
-from typing import Any, Final, NamedTuple, Self
+from collections.abc import Sequence
+from dataclasses import dataclass, fields
+from typing import Any, Final, Self
 
+from smtpraft.runtime.counters import counter, gauge, histogram, is_state, labelled, state
 from smtpraft.runtime.histogram import Histogram
 
 ACK_SECONDS_BOUNDS: Final = tuple(0.0001 * 2**power for power in range(18))  # 0.1 ms to 13 s
 MESSAGE_BYTES_BOUNDS: Final = tuple(float(1024 * 4**power) for power in range(9))  # 1 KiB to 64 MiB
-
-Value = int | Counter[Any] | Histogram
-
-
-class Exported(NamedTuple):
-    """The Prometheus metric of a field."""
-
-    name: str
-    """Without the prefix `smtpraft_` and the suffix `_total`."""
-    help: str
-    labels: tuple[str, ...] = ()
-    is_gauge: bool = False
-
-
-def _counter(name: str, text: str) -> Any:
-    return field(default=0, metadata={"metric": Exported(name, text)})
-
-
-def _gauge(name: str, text: str) -> Any:
-    return field(default=0, metadata={"metric": Exported(name, text, is_gauge=True), "is_state": True})
-
-
-def _state(factory: Callable[[], Value]) -> Any:
-    """Declare a value without a metric that describes the present, and so ends with its worker."""
-    return field(default_factory=factory, metadata={"is_state": True})
-
-
-def _labelled(name: str, text: str, *labels: str) -> Any:
-    """Declare a `Counter`. Its key is the label's value, or a tuple of values if there are several labels."""
-    return field(default_factory=Counter, metadata={"metric": Exported(name, text, labels)})
-
-
-def _histogram(name: str, text: str, bounds: Sequence[float]) -> Any:
-    return field(default_factory=lambda: Histogram(bounds), metadata={"metric": Exported(name, text)})
 
 
 @dataclass(slots=True)
 class SmtpStatistics:
     """The counts since the server started. A field without a metric is used only by the status and by tests."""
 
-    connections: int = _gauge("smtp_connections", "Open connections.")
+    connections: int = gauge("smtp_connections", "Open connections.")
     connections_total: int = 0
-    connections_by_listener: Counter[str] = _labelled("smtp_connections", "Connections since the start.", "listener")
-    connections_denied: Counter[str] = _labelled("smtp_connections_denied", "Connections refused.", "reason")
+    connections_by_listener: Counter[str] = labelled("smtp_connections", "Connections since the start.", "listener")
+    connections_denied: Counter[str] = labelled("smtp_connections_denied", "Connections refused.", "reason")
     """The reasons are `total`, `client` (too many from one address), `draining` and `banned`."""
     messages_received: int = 0
-    received_by_listener: Counter[str] = _labelled("messages_received", "Messages answered with 250.", "listener")
-    messages_in_lane: int = _counter("messages_in_lane", "Messages received on the compiled fast path.")
-    recipients_received: int = _counter("recipients_received", "Recipients of messages answered with 250.")
-    messages_signed: int = _counter("messages_signed", "Messages signed (DKIM).")
-    signing_failures: int = _counter("signing_failures", "Messages left unsigned because of an error; see the log.")
-    logins: int = _counter("smtp_logins", "Sessions with a successful login.")
-    clients_gone: int = _counter("smtp_clients_gone", "Messages queued whose client left before the 250.")
-    bytes_received: int = _counter("messages_received_bytes", "Bytes of messages answered with 250.")
-    messages_rejected: Counter[tuple[str, int]] = _labelled(
+    received_by_listener: Counter[str] = labelled("messages_received", "Messages answered with 250.", "listener")
+    messages_in_lane: int = counter("messages_in_lane", "Messages received on the compiled fast path.")
+    recipients_received: int = counter("recipients_received", "Recipients of messages answered with 250.")
+    messages_signed: int = counter("messages_signed", "Messages signed (DKIM).")
+    signing_failures: int = counter("signing_failures", "Messages left unsigned because of an error; see the log.")
+    logins: int = counter("smtp_logins", "Sessions with a successful login.")
+    clients_gone: int = counter("smtp_clients_gone", "Messages queued whose client left before the 250.")
+    bytes_received: int = counter("messages_received_bytes", "Bytes of messages answered with 250.")
+    messages_rejected: Counter[tuple[str, int]] = labelled(
         "messages_rejected", "Refused connections, commands and messages.", "stage", "code"
     )
     """The stages are `connect`, `command`, `auth`, `mail`, `rcpt` and `data`."""
-    filter_verdicts: Counter[tuple[str, str, str]] = _labelled(
+    filter_verdicts: Counter[tuple[str, str, str]] = labelled(
         "filter_verdicts", "Verdicts of milters, handlers and sender checks.", "filter", "step", "verdict"
     )
-    filter_processes: int = _counter("filter_processes_started", "Filter processes started.")
-    filters_tried: int = _state(int)
+    filter_processes: int = counter("filter_processes_started", "Filter processes started.")
+    filters_tried: int = state(int)
     """Above 0 once `broken_filters` is known."""
-    broken_filters: Counter[tuple[str, str]] = _state(Counter)
+    broken_filters: Counter[tuple[str, str]] = state(Counter)
     """The name of each filter that mail must pass and that does not work now, with the reason."""
-    outcomes_unknown: int = _counter("smtp_outcomes_unknown", "Connections closed: a message's outcome was unknown.")
-    tls_sessions: Counter[str] = _labelled("smtp_tls_sessions", "Completed TLS handshakes of clients.", "version")
-    tls_failures: int = _counter("smtp_tls_failures", "TLS handshakes of clients that failed.")
-    timeouts: int = _counter("smtp_timeouts", "Connections closed because the client was silent.")
-    ack_seconds: Histogram = _histogram(
+    outcomes_unknown: int = counter("smtp_outcomes_unknown", "Connections closed: a message's outcome was unknown.")
+    tls_sessions: Counter[str] = labelled("smtp_tls_sessions", "Completed TLS handshakes of clients.", "version")
+    tls_failures: int = counter("smtp_tls_failures", "TLS handshakes of clients that failed.")
+    timeouts: int = counter("smtp_timeouts", "Connections closed because the client was silent.")
+    ack_seconds: Histogram = histogram(
         "smtp_ack_duration_seconds", "Time from the final dot to the reply, of accepted messages.", ACK_SECONDS_BOUNDS
     )
-    message_bytes: Histogram = _histogram("message_size_bytes", "Sizes of messages.", MESSAGE_BYTES_BOUNDS)
+    message_bytes: Histogram = histogram("message_size_bytes", "Sizes of messages.", MESSAGE_BYTES_BOUNDS)
 
     @classmethod
     def for_listeners(cls, names: Sequence[str]) -> Self:
@@ -100,16 +66,10 @@ class SmtpStatistics:
             statistics.connections_by_listener[name] = statistics.received_by_listener[name] = 0
         return statistics
 
-    def metrics(self) -> Iterator[tuple[Exported, Value]]:
-        """Yield the metric and the value of each exported field."""
-        for each in fields(self):
-            if "metric" in each.metadata:
-                yield each.metadata["metric"], getattr(self, each.name)
-
     def add(self, other: SmtpStatistics, *, ended: bool = False) -> None:
         """Add a worker's counts to these. If the worker has `ended`, what describes the present is left out."""
         for each in fields(self):
-            if ended and "is_state" in each.metadata:
+            if ended and is_state(each):
                 continue
             ours, theirs = getattr(self, each.name), getattr(other, each.name)
             if isinstance(ours, Histogram):

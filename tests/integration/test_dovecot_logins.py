@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from smtpraft.config import Address
 from smtpraft.logins import dovecot_servers as module
 from smtpraft.logins.conversation import LoginResult, Step
 from smtpraft.logins.dovecot import DovecotLogins
+from smtpraft.runtime.addresses import Address
 from tests.integration.dovecot_auth import (
     AuthServer,
     auth_server,

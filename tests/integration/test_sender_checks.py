@@ -10,10 +10,11 @@ from typing import Any
 
 import pytest
 
-from smtpraft.config import Config, FilterSettings, SmtpSettings, find_problems
+from smtpraft.config import Config, FilterSettings, SmtpSettings
 from smtpraft.filters.catalog import catalog_of
 from smtpraft.filters.interface import ClientFacts, FilteredMail
 from smtpraft.mail import header
+from smtpraft.node.settings.rules import find_problems
 from tests.integration.smtp_sockets.server import Client, ServerRig
 from tests.rig.dkim import key_of, message_of, policy
 from tests.rig.servers.dns_table import Zone, serving

@@ -9,8 +9,10 @@ import msgspec
 import pytest
 
 from smtpraft.cluster.base.settings import NodeOptions
-from smtpraft.config import Address, ClusterSettings, Config, ConfigError, find_problems, find_warnings, parse_address
+from smtpraft.config import ClusterSettings, Config, ConfigError
 from smtpraft.node.settings.loading import load, node_options
+from smtpraft.node.settings.rules import find_problems, find_warnings
+from smtpraft.runtime.addresses import Address, parse_address
 
 
 def write(directory: Path, text: str) -> str:

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import os
 import time
 from collections.abc import Callable, Iterable, Sequence
 from itertools import zip_longest
@@ -24,6 +23,7 @@ from smtpraft.admin.events.history import Sample, quantile_ms
 from smtpraft.admin.routes import AccessRole, Handlers, get
 from smtpraft.admin.views import choices, doc
 from smtpraft.cluster.base.queries import Members, Query
+from smtpraft.runtime.files import replace_file
 
 log = logging.getLogger("smtpraft.admin.server")
 
@@ -184,10 +184,8 @@ class Charts(Handlers):
             await asyncio.shield(self._saving)
 
     def _write(self, content: bytes) -> None:
-        temporary = self._path.with_suffix(".new")
         try:
-            temporary.write_bytes(content)
-            os.replace(temporary, self._path)
+            replace_file(self._path, content, sync=False)
         except OSError as error:
             log.info("the charts were not saved path=%r reason=%r", str(self._path), error.strerror)
 

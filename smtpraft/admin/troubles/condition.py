@@ -6,8 +6,8 @@ from typing import Final, Literal
 
 from msgspec import Struct
 
-from smtpraft.cluster.base.addresses import is_loopback
 from smtpraft.cluster.base.queries import NoArguments, Query
+from smtpraft.runtime.addresses import host_of, is_loopback
 
 # With these limits, an answer fits in 12 KiB: release 0.2.0 cannot fetch a longer one.
 OUTAGES_MAX: Final = 4
@@ -63,7 +63,7 @@ class NodeCondition(Struct, kw_only=True):
         """Return the URL of the member's status page, or None if it listens only on another machine's loopback."""
         if not self.admin_port:
             return None
-        host, reached_at = self.admin_host, cluster_address.rpartition(":")[0].strip("[]")
+        host, reached_at = self.admin_host, host_of(cluster_address)
         if host in _WILDCARDS:
             host = self.hostname if self.admin_tls and "." in self.hostname else reached_at  # a certificate has names
         elif is_loopback(host) and not is_loopback(reached_at):

@@ -17,7 +17,7 @@ from smtpraft.admin.troubles.findings import CheckFinding, critical, ok, unknown
 from smtpraft.cli.dns.needed import MailHost
 from smtpraft.cli.dns.survey import DnsSurvey
 from smtpraft.client.local_node import dialled
-from smtpraft.config import LETS_ENCRYPT, PORT_ROLES, Address, Config, ListenerRole, parse_address, parse_listener
+from smtpraft.config import LETS_ENCRYPT, PORT_ROLES, Config, ListenerRole, parse_listener
 from smtpraft.delivery.attempt import DestinationFailed
 from smtpraft.delivery.routes import SMTP_PORT
 from smtpraft.delivery.smtp.session import STARTTLS, OutgoingSession, Server, Timeouts, reason
@@ -25,6 +25,7 @@ from smtpraft.delivery.smtp.source import is_local
 from smtpraft.delivery.tls.client import TlsClient
 from smtpraft.delivery.tls.demand import PLAIN, Check, TlsDemand, Use
 from smtpraft.mail.mailbox import canonical_domain
+from smtpraft.runtime.addresses import Address, parse_address
 
 TIMEOUTS: Final = Timeouts(connect_s=5.0, command_s=8.0)
 HTTP_PORT: Final = 80  # RFC 8555 §8.3: an authority asks no other port

@@ -14,7 +14,6 @@ from smtpraft.cli.dns.policy import check_policy
 from smtpraft.cli.dns.record import DnsRecord
 from smtpraft.cli.dns.sources import source_notes, source_problems
 from smtpraft.client.exits import CommandError, Exit
-from smtpraft.cluster.base.addresses import is_loopback
 from smtpraft.config import Config, ConfigError, parse_listener
 from smtpraft.delivery.internet.policy import Policy
 from smtpraft.delivery.routes import MX, RouteKind, Routes
@@ -24,6 +23,7 @@ from smtpraft.dns.resolver import Resolver
 from smtpraft.mail.mailbox import canonical_domain
 from smtpraft.node.settings.advice import is_public_hostname
 from smtpraft.node.signing import public_records
+from smtpraft.runtime.addresses import is_loopback
 from smtpraft.tls.certificate import client_facing_name
 
 

@@ -8,7 +8,8 @@ import msgspec
 
 from smtpraft.cli.postfix.parameters import Parameters
 from smtpraft.cli.provision.plan import ClusterPlan
-from smtpraft.config import Config, find_problems
+from smtpraft.config import Config
+from smtpraft.node.settings.rules import find_problems
 
 _NUMBERS: Final = (  # parameter, its default unit if it is a time, setting
     ("message_size_limit", "", "smtp.max_message_bytes"),

@@ -15,7 +15,8 @@ from smtpraft.cli.postfix.networks import LOOPBACK, Network, common, take_networ
 from smtpraft.cli.postfix.parameters import Parameters, Service, port_number
 from smtpraft.cli.postfix.restrictions import ClientKind, Restrictions
 from smtpraft.cli.provision.plan import ClusterPlan
-from smtpraft.config import PORT_ROLES, Address, ListenerRole
+from smtpraft.config import PORT_ROLES, ListenerRole
+from smtpraft.runtime.addresses import Address
 
 SOCKET_ADVICE: Final = (
     "only Postfix can open this socket, and only on the old machine; give Dovecot an inet_listener that the nodes "

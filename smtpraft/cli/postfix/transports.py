@@ -18,8 +18,9 @@ from smtpraft.cli.postfix.report import problem_of
 from smtpraft.cli.postfix.syntax import words
 from smtpraft.cli.postfix.tables import LookupTable, MapEntry, take_tables
 from smtpraft.cli.provision.plan import ClusterPlan
-from smtpraft.config import Address, ConfigError, RouteSettings
+from smtpraft.config import ConfigError, RouteSettings
 from smtpraft.delivery.routes import Routes
+from smtpraft.runtime.addresses import Address
 
 UNSET_HOST: Final = "set-this-route.invalid"
 UNSET_RELAY: Final = f"smtp://{UNSET_HOST}"

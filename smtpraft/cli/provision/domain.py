@@ -8,7 +8,8 @@ from typing import Final
 from smtpraft.acme.store import new_key
 from smtpraft.cli.provision.keys import new_dkim_key
 from smtpraft.cli.provision.plan import ClusterPlan, PlannedNode
-from smtpraft.config import Address, RouteSettings
+from smtpraft.config import RouteSettings
+from smtpraft.runtime.addresses import Address
 
 TERMS: Final = "https://letsencrypt.org/repository/"
 SELECTOR: Final = "s1"

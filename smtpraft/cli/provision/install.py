@@ -23,10 +23,11 @@ from smtpraft.cli.provision.plan import KEYS
 from smtpraft.cli.sendmail.aliases import OWN_FILE
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.client.local_node import ETC
-from smtpraft.config import Address, Config, ConfigError, parse_address, parse_listener
+from smtpraft.config import Config, ConfigError, parse_listener
 from smtpraft.delivery.internet.reserved import ip_address_in
 from smtpraft.delivery.smtp.source import is_local
 from smtpraft.node.settings.loading import load
+from smtpraft.runtime.addresses import Address, parse_address
 
 UNITS: Final = Path(__file__).with_name("systemd")
 UNIT_FILES: Final = ("smtpraft@.service", "smtpraft@.socket", "smtpraft@.service.d/keys.conf")

@@ -12,7 +12,8 @@ from smtpraft.cli.provision.keys import SECRET_FILES
 from smtpraft.cli.provision.plan import ClusterPlan, PlannedNode
 from smtpraft.client.local_node import ETC, PORT_DEFAULT
 from smtpraft.client.output import printable
-from smtpraft.config import SECTIONS, SETTINGS, Address
+from smtpraft.config import SECTIONS, SETTINGS
+from smtpraft.runtime.addresses import Address
 
 CLUSTER_PORT: Final = 5001
 _WIDTH: Final = 118

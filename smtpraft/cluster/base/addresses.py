@@ -16,13 +16,13 @@ from dataclasses import dataclass
 from typing import Final
 
 from smtpraft.config import ConfigError
+from smtpraft.runtime.addresses import format_address, host_and_port, is_loopback
 from smtpraft.types import NodeId, parse_node_id
 
 _HOST_NAME: Final = re.compile(
     r"(?=.{1,253}\.?$)[A-Za-z0-9_]([A-Za-z0-9_-]{0,62})(\.[A-Za-z0-9_]([A-Za-z0-9_-]{0,62}))*\.?"
 )
 _LOOKS_LIKE_IPV4: Final = re.compile(r"[0-9.]+")
-_PORT: Final = re.compile(r"[0-9]{1,5}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,21 +102,6 @@ def parse_advertise(address: str) -> tuple[str, int]:
     return host, port
 
 
-def format_address(host: str, port: int) -> str:
-    """Return `host:port`, with brackets around an IPv6 address."""
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
-
-
-def is_loopback(host: str) -> bool:
-    """True if `host` is a loopback address or `localhost`. Other names are not resolved, and count as remote."""
-    if host.rstrip(".").lower() == "localhost":
-        return True
-    try:
-        return ipaddress.ip_address(host.partition("%")[0]).is_loopback
-    except ValueError:
-        return False
-
-
 def source_for(source: str | None, family: int, host: str) -> tuple[str, int] | None:
     """Return the local address to bind for dialling `host` from `source`, or None to let the kernel choose."""
     if source is None or (":" in source) != (family == socket.AF_INET6):
@@ -140,30 +125,21 @@ def split_address(address: str, where: str) -> tuple[str, int]:
     Raises:
         ConfigError: the address is not valid.
     """
+    try:
+        host, port = host_and_port(address)
+    except ValueError as error:
+        raise ConfigError(f"{where}: {error}") from None
     if address.startswith("["):
-        host, bracket, port_text = address[1:].partition("]")
-        if not bracket or not port_text.startswith(":"):
-            raise ConfigError(f"{where}: an IPv6 address is written [ADDRESS]:PORT")
-        port_text = port_text[1:]
         try:
             ipaddress.IPv6Address(host)
         except ValueError:
             raise ConfigError(f"{where}: {host!r} is no IPv6 address") from None
     else:
-        host, colon, port_text = address.rpartition(":")
-        if not colon:
-            raise ConfigError(f"{where}: no port; write HOST:PORT")
-        if ":" in host:
-            raise ConfigError(f"{where}: an IPv6 address is written in brackets: [ADDRESS]:PORT")
         _check_host(host, where)
-    if not _PORT.fullmatch(port_text) or not 1 <= int(port_text) <= 65535:
-        raise ConfigError(f"{where}: port {port_text!r} is not a number from 1 to 65535")
-    return host, int(port_text)
+    return host, port
 
 
 def _check_host(host: str, where: str) -> None:
-    if not host:
-        raise ConfigError(f"{where}: no host; write HOST:PORT (0.0.0.0 or [::] listens on every address)")
     if _LOOKS_LIKE_IPV4.fullmatch(host):
         try:
             ipaddress.IPv4Address(host)

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import os
 import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
@@ -22,6 +21,7 @@ import msgspec
 from smtpraft.cluster.base.clock import Jump, StampClock, passed_s
 from smtpraft.cluster.base.queries import Answers, NoArguments, Query
 from smtpraft.errors import Stopped
+from smtpraft.runtime.files import replace_file
 from smtpraft.runtime.tasks import Tasks
 
 log = logging.getLogger("smtpraft.cluster.timekeeping")
@@ -193,9 +193,7 @@ class Timekeeper(StampClock):
             return
         cluster_ms, passed_ms, wall_ms = self.now_ms(), int(self._passed() * 1000), int(self._wall() * 1000)
         note = msgspec.json.encode(_Note(cluster_ms, self._boot, passed_ms, wall_ms, self.jumps))
-        new = self._path.with_suffix(".new")
         try:
-            new.write_bytes(note)
-            os.replace(new, self._path)
+            replace_file(self._path, note, sync=False)
         except OSError as error:
             log.debug("cannot save the clock file file=%s reason=%r", self._path, error.strerror)

@@ -32,7 +32,6 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Final, Protocol, cast
 
-from smtpraft.cluster.base.addresses import format_address
 from smtpraft.cluster.network.handshake import (
     HANDSHAKE_TIMEOUT_S,
     Acceptor,
@@ -46,6 +45,7 @@ from smtpraft.cluster.network.tls import KEY_BYTES_MAX, TlsKey, TlsStream, descr
 from smtpraft.cluster.network.wire import FRAME_TRANSPORT_FIRST
 from smtpraft.fastlog import FRAME_HEADER_BYTES, CorruptEntry, CorruptFrame, FrameDecoder, encode_frame
 from smtpraft.runtime import sockets
+from smtpraft.runtime.addresses import format_address
 from smtpraft.types import NodeId
 
 log = logging.getLogger("smtpraft.cluster.connection")

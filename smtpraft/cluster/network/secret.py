@@ -9,10 +9,11 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from smtpraft.cluster.base.addresses import Peer, format_address, is_loopback
+from smtpraft.cluster.base.addresses import Peer
 from smtpraft.config import ConfigError
 from smtpraft.keyfiles.files import UnreadableFile, UnusableFile
 from smtpraft.keyfiles.secrets import read_shared_secret
+from smtpraft.runtime.addresses import format_address, is_loopback
 
 log = logging.getLogger("smtpraft.cluster.secret")
 

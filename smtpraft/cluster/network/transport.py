@@ -24,7 +24,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Final, cast
 
-from smtpraft.cluster.base.addresses import Peer, format_address, is_explicit, parse_peer, source_for
+from smtpraft.cluster.base.addresses import Peer, is_explicit, parse_peer, source_for
 from smtpraft.cluster.network import tls
 from smtpraft.cluster.network.connection import CONTROL_BUFFER_BYTES_MAX, FRAME_REMOVED, Connection
 from smtpraft.cluster.network.handshake import (
@@ -42,6 +42,7 @@ from smtpraft.cluster.network.switchboard import Switchboard
 from smtpraft.cluster.network.unproven import Unproven
 from smtpraft.config import ConfigError
 from smtpraft.fastlog import encode_frame
+from smtpraft.runtime.addresses import format_address
 from smtpraft.runtime.tasks import Tasks
 from smtpraft.types import NodeId
 

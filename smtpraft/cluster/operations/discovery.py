@@ -9,12 +9,12 @@ from dataclasses import replace
 from typing import Final
 
 from smtpraft._version import __version__
-from smtpraft.cluster.base.addresses import format_address
 from smtpraft.cluster.base.clock import passed_s
 from smtpraft.cluster.base.settings import NodeOptions
 from smtpraft.cluster.network.handshake import NodeIdentity as Introduction
 from smtpraft.cluster.operations.identify import NoAnswer, NodeAnswer, ask
 from smtpraft.errors import SmtpRaftError
+from smtpraft.runtime.addresses import format_address
 from smtpraft.storage import RealDisk, Standing, read_facts
 
 log = logging.getLogger("smtpraft.cluster.joining")

@@ -14,12 +14,12 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from smtpraft._version import __version__
-from smtpraft.cluster.base.addresses import format_address
 from smtpraft.cluster.network import tls
 from smtpraft.cluster.network.handshake import HANDSHAKE_TIMEOUT_S, Asker, HandshakeRefused, NodeIdentity, Reason
 from smtpraft.cluster.state.members import Row, rows_of
 from smtpraft.errors import SmtpRaftError
 from smtpraft.fastlog import CorruptFrame, FrameDecoder, encode_frame
+from smtpraft.runtime.addresses import format_address
 
 if TYPE_CHECKING:
     from smtpraft.cluster.replication.driver import Driver

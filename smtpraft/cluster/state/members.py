@@ -21,7 +21,7 @@ from typing import Final
 import msgspec
 
 from smtpraft.cluster.base import envelope
-from smtpraft.cluster.base.addresses import Peer, format_address
+from smtpraft.cluster.base.addresses import Peer
 from smtpraft.cluster.base.level import FIRST, UPGRADE, Level
 from smtpraft.consensus import (
     ChangeType,
@@ -33,6 +33,7 @@ from smtpraft.consensus import (
     decode_conf_change,
 )
 from smtpraft.errors import NewerFormat
+from smtpraft.runtime.addresses import format_address
 from smtpraft.types import NodeId, node_order, parse_node_id
 
 log = logging.getLogger("smtpraft.cluster.members")

@@ -20,6 +20,7 @@ from typing import Final, NamedTuple
 
 from smtpraft.delivery.attempt import END_OF_DATA, MAIL, RCPT, Answer, Concern, Verdict, as_deferral
 from smtpraft.delivery.smtp.session import Server
+from smtpraft.runtime.cache import put_bounded
 from smtpraft.spool.types import Recipient
 
 MESSAGES_IN_A_ROW: Final = 3
@@ -265,9 +266,7 @@ class Evidence:
 
     def add_unanswered(self, failure: Failure) -> None:
         """Record that a retry's final dot got no reply. The next attempt for that message begins at another server."""
-        if len(self._unanswered) >= UNANSWERED_MAX:
-            del self._unanswered[next(iter(self._unanswered))]
-        self._unanswered[failure.message_id] = failure
+        put_bounded(self._unanswered, failure.message_id, failure, UNANSWERED_MAX)
 
     def pop_unanswered(self, message_id: str) -> Failure | None:
         """Return and forget what `add_unanswered` has recorded for a message."""

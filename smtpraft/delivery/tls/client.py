@@ -22,6 +22,7 @@ from smtpraft.delivery.tls.demand import PLAIN, Check, TlsDemand, Use
 from smtpraft.delivery.tls.failure import RESULTS, failure_of, other_name
 from smtpraft.delivery.tls.layer import ClientLayer, Resumable
 from smtpraft.delivery.tls.resumption import SessionCache
+from smtpraft.runtime.cache import put_bounded
 from smtpraft.tls.certificate import is_for
 from smtpraft.tls.layer import OLD_CIPHERS, shared_buffer
 
@@ -62,10 +63,7 @@ class TlsClient:
 
     def failed(self, peer: str) -> None:
         """Record that TLS with `peer` is broken while plain text works. TLS is not tried there for an hour."""
-        self.failed_at.pop(peer, None)
-        while len(self.failed_at) >= FAILED_MAX:
-            del self.failed_at[next(iter(self.failed_at))]
-        self.failed_at[peer] = self._clock()
+        put_bounded(self.failed_at, peer, self._clock(), FAILED_MAX)
 
     def forget_failure(self, peer: str) -> None:
         """Try TLS with `peer` again in the next session, because it may insist on TLS."""

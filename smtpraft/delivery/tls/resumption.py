@@ -16,6 +16,7 @@ from typing import Final, NamedTuple
 
 from smtpraft.delivery.tls.demand import TlsDemand
 from smtpraft.delivery.tls.layer import ClientLayer, Resumable
+from smtpraft.runtime.cache import put_bounded
 
 KEPT_S: Final = 3600.0  # as Postfix: smtp_tls_session_cache_timeout
 SESSIONS_MAX: Final = 1000  # about 15 KB each
@@ -67,10 +68,7 @@ class SessionCache:
         self._store(peer, demand, None, KEPT_S)
 
     def _store(self, peer: str, demand: TlsDemand, resumable: Resumable | None, kept_s: float) -> None:
-        self._entries.pop((peer, demand), None)
-        if len(self._entries) >= SESSIONS_MAX:
-            del self._entries[next(iter(self._entries))]
-        self._entries[peer, demand] = _Entry(resumable, self._clock() + kept_s)
+        put_bounded(self._entries, (peer, demand), _Entry(resumable, self._clock() + kept_s), SESSIONS_MAX)
 
 
 def _session_of(layer: ClientLayer) -> ssl.SSLSession | None:

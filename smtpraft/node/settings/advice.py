@@ -13,12 +13,13 @@ from collections.abc import Iterable, Iterator
 from typing import Final
 
 from smtpraft.client.local_node import dialled
-from smtpraft.cluster.base.addresses import is_loopback, parse_advertise, parse_listen, parse_peers
-from smtpraft.config import Address, Config, parse_address, parse_listener
+from smtpraft.cluster.base.addresses import parse_advertise, parse_listen, parse_peers
+from smtpraft.config import Config, parse_listener
 from smtpraft.delivery.routes import MX, Destination, RouteKind, Routes
 from smtpraft.keyfiles.files import UnusableFile
 from smtpraft.keyfiles.secrets import read_password, read_shared_secret
 from smtpraft.mail.mailbox import canonical_domain
+from smtpraft.runtime.addresses import Address, is_loopback, parse_address
 from smtpraft.types import NodeId
 
 VARIABLES: Final = frozenset(

@@ -26,22 +26,14 @@ from smtpraft.client.local_node import unit_variables
 from smtpraft.cluster.base.addresses import Peer, parse_advertise, parse_listen, parse_peer, parse_peers
 from smtpraft.cluster.base.settings import NodeOptions, derive_cluster_id
 from smtpraft.cluster.network.secret import check_secret_policy, read_secret
-from smtpraft.config import (
-    SECTIONS,
-    SETTINGS,
-    Address,
-    Config,
-    ConfigError,
-    DkimKeySettings,
-    find_problems,
-    find_warnings,
-    parse_listener,
-)
+from smtpraft.config import SECTIONS, SETTINGS, Config, ConfigError, DkimKeySettings, parse_listener
 from smtpraft.delivery.routes import Routes
 from smtpraft.logins.node import parse_users
 from smtpraft.mail.mailbox import canonical_domain
 from smtpraft.node.settings import advice
+from smtpraft.node.settings.rules import find_problems, find_warnings
 from smtpraft.node.settings.values import Mistakes, shown, value_of
+from smtpraft.runtime.addresses import Address
 from smtpraft.smtp.command import AddressError, parse_path
 from smtpraft.types import NodeId, parse_node_id
 

@@ -16,7 +16,7 @@ from typing import Final, Generic, TypeVar
 
 import msgspec
 
-from smtpraft.config import SETTINGS, Config, ConfigError, find_warnings, key_files
+from smtpraft.config import SETTINGS, Config, ConfigError
 from smtpraft.delivery.queues import load_libraries
 from smtpraft.delivery.routes import Routes, routes_of
 from smtpraft.dkim.keys import DkimKey, read_keys
@@ -26,6 +26,7 @@ from smtpraft.node import preflight
 from smtpraft.node.settings import advice
 from smtpraft.node.settings.comparison.profile import Packed, profile_of
 from smtpraft.node.settings.loading import broken_rules, read_secrets
+from smtpraft.node.settings.rules import find_warnings, key_files
 from smtpraft.node.signing import public_records
 
 log = logging.getLogger("smtpraft.cli.reload")

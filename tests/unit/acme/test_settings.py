@@ -12,7 +12,8 @@ from msgspec import structs
 
 from smtpraft.acme.messages import QUOTED_BYTES_MAX, quoted
 from smtpraft.acme.store import AcmeStore, file_problems, key_hash
-from smtpraft.config import AcmeSettings, Config, ConfigError, NodeSettings, SmtpSettings, TlsSettings, find_problems
+from smtpraft.config import AcmeSettings, Config, ConfigError, NodeSettings, SmtpSettings, TlsSettings
+from smtpraft.node.settings.rules import find_problems
 
 
 def config_with(**changes: Any) -> Config:

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from smtpraft.config import Address, AuthSettings, Config, SmtpSettings
+from smtpraft.config import AuthSettings, Config, SmtpSettings
 from smtpraft.logins import users
 from smtpraft.logins.conversation import LoginResult
 from smtpraft.logins.failed_logins import A_MINUTE
 from smtpraft.logins.node import NodeLogins, parse_users
 from smtpraft.node.settings.loading import examine, load
+from smtpraft.runtime.addresses import Address
 from tests.rig.parts.records import Site
 from tests.rig.sasl_client import login, plain, scram
 

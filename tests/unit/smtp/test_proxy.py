@@ -9,7 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smtpraft.config import Config, SmtpSettings, find_problems
+from smtpraft.config import Config, SmtpSettings
+from smtpraft.node.settings.rules import find_problems
 from smtpraft.smtp.proxy import UNKNOWN, V2_SIGNATURE, ProxyError, ProxyHeader
 
 

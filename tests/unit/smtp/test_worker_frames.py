@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from smtpraft.errors import NotReplicated, OutcomeUnknown, Stopped
-from smtpraft.node.metrics import smtp_metrics
+from smtpraft.node.metrics import declared_metrics
 from smtpraft.node.workers.connection_counts import ConnectionCounts
 from smtpraft.node.workers.frames import (
     CommitOutcome,
@@ -111,7 +111,7 @@ def test_every_statistic_reaches_the_nodes_metrics_from_a_worker() -> None:
             setattr(worker, each.name, 3)
     node.add(decode_report(encode(worker.to_report())))
     assert node.to_report() == worker.to_report()
-    families = list(smtp_metrics(node))
+    families = list(declared_metrics(node))
     assert [family.name for family in families] == [f"smtpraft_{metric.name}" for metric, _ in worker.metrics()]
     assert all(any(sample.value == 3 for sample in family.samples) for family in families)
 

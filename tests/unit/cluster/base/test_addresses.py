@@ -4,17 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from smtpraft.cluster.base.addresses import (
-    Peer,
-    format_address,
-    is_explicit,
-    is_loopback,
-    parse_advertise,
-    parse_listen,
-    parse_peer,
-    parse_peers,
-)
+from smtpraft.cluster.base.addresses import Peer, is_explicit, parse_advertise, parse_listen, parse_peer, parse_peers
 from smtpraft.config import ConfigError
+from smtpraft.runtime.addresses import format_address, is_loopback
 from smtpraft.types import NodeId
 
 ME = NodeId("node-1")
