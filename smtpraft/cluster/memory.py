@@ -194,7 +194,7 @@ class MemoryMachine(ABC):
         self._interval = POINT_INTERVAL << (size_bytes // POINT_BYTES).bit_length()
         if size_bytes > COMPARED_BYTES_MAX:
             self._compares = False
-            log.info("the state is compared with other nodes' no more size_bytes=%d", size_bytes)
+            log.info("the state is no longer compared with other nodes size_bytes=%d", size_bytes)
 
     def checkpoint(self) -> int:
         """Write the state file if it is out of date; return the last durable index."""

@@ -238,7 +238,7 @@ class Reporter:
     def _on_answered(self, job: Job | None, outcome: Outcome, counted: bool) -> None:
         if not counted:
             self._metrics.stale_reports += 1
-            log.info("result did not count id=%s epoch=%d", outcome.message, outcome.epoch)
+            log.info("late delivery result ignored id=%s epoch=%d", outcome.message, outcome.epoch)
         if self._schedule.answered(job, outcome, counted):
             self._reread(outcome.message)
 

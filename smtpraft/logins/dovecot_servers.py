@@ -164,7 +164,7 @@ class DovecotServers:
             self._set_link(server, None)
             if ended != logged:
                 effect = "others check logins" if any(each.link for each in self._servers) else "nobody can log in"
-                log.warning("dovecot away: %s place=%s reason=%r", effect, server.place, ended)
+                log.warning("dovecot unavailable: %s place=%s reason=%r", effect, server.place, ended)
             logged = ended
             await asyncio.sleep(RETRY_S)
 

@@ -134,6 +134,7 @@ class Daemon:
 
     async def _run(self) -> int:
         loop = asyncio.get_running_loop()
+        loop.set_exception_handler(self._supervisor.on_loop_error)
         self._shutdown.handle_signals(self._on_stop_signal)
         loop.add_signal_handler(signal.SIGHUP, self._request_reload)
         self._build()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Final, NoReturn
+from typing import Any, Final, NoReturn
 
 KINDS_MAX: Final = 10
 
@@ -29,6 +29,12 @@ class NodeSupervisor:
         """Add the kind of `task` to `failed_tasks`, until the node restarts."""
         if len(self._kinds) < KINDS_MAX:
             self._kinds.add(task.partition(" ")[0])
+
+    def on_loop_error(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+        """Log an error that reached the event loop. A callback counts as a task: a timer may not be set again."""
+        loop.default_exception_handler(context)
+        if "handle" in context:
+            self.carry_on("callback", context["exception"])
 
     def failed_tasks(self) -> list[str]:
         """Return the kinds of the tasks that have failed without stopping the node."""

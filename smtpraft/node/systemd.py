@@ -105,7 +105,7 @@ class ServiceManager:
         except BlockingIOError:
             pass  # the socket buffer is full: drop this notification
         except OSError as error:
-            log.warning("the service manager does not listen address=%r error=%s", self._address, error.strerror)
+            log.warning("cannot notify the service manager address=%r error=%s", self._address, error.strerror)
             self.close()
 
 

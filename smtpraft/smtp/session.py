@@ -31,9 +31,9 @@ from smtpraft.smtp.checks.chain import (
     EXTERNAL_MESSAGE_S,
     INTERNAL_ERROR,
     PASS,
-    Check,
     CheckChain,
     PendingVerdict,
+    StageMethod,
     run_checks,
 )
 from smtpraft.smtp.chunks import Chunks
@@ -195,7 +195,7 @@ class SmtpSession(ClientConnection):
             self._refuse("command", INTERNAL_ERROR)
 
     def _check(
-        self, verb: bytes, checks: tuple[Check, ...], arguments: tuple[Any, ...], go_on: Callable[[str], None]
+        self, verb: bytes, checks: tuple[StageMethod, ...], arguments: tuple[Any, ...], go_on: Callable[[str], None]
     ) -> None:
         """Run the checks of a command, and call `go_on` with their verdict. The session is suspended meanwhile."""
         verdict = run_checks(checks, arguments)

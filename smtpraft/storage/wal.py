@@ -493,7 +493,7 @@ class Wal:
                 self._write((), 0, 0, self._hard_state, reserve_bytes=0)
             except WalFull as error:  # The previous compaction's mark used up the reserve.
                 self._floor = floor
-                log.warning("compaction put off error=%s", error)
+                log.warning("compaction postponed error=%s", error)
                 return self._index.first_index
             self._sync()
             self._marked = self._number

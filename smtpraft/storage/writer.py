@@ -194,7 +194,7 @@ class WalWriter:
                 write()
             except WalFull as error:
                 if not self.waiting_for_room:
-                    log.warning("write-ahead log waits for room error=%s", error)
+                    log.warning("write-ahead log paused: disk full error=%s", error)
                 self.waiting_for_room = True
                 self.read_only = isinstance(error, WalReadOnly)
                 if self._closing.wait(FULL_RETRY_S):

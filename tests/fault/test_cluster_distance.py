@@ -25,7 +25,7 @@ ROUND_TRIP_MS: Final = 2000 * ONE_WAY_S
 _FAR: Final = re.compile(
     r"answers too late .*peer=(\S+) round_trip_ms=([0-9.]+) .*election_timeout_ms to (\d+) or more"
 )
-_NEAR: Final = re.compile(r"answers soon enough again peer=(\S+) ")
+_NEAR: Final = re.compile(r"answers in time again peer=(\S+) ")
 
 
 def said(node: DemoNode, pattern: re.Pattern[str], skip: int = 0) -> list[tuple[str, ...]]:

@@ -120,7 +120,7 @@ async def test_mail_waits_until_the_machine_has_the_address(
         subprocess.run(add, check=True)  # noqa: ASYNC221 - only this thread is in the namespace
         await rig.queue.wait_empty()
     assert clients == [source]
-    assert "server does not serve" not in caplog.text
+    assert "server unavailable" not in caplog.text
 
 
 @pytest.mark.usefixtures("network")

@@ -350,7 +350,7 @@ class PeopleHandlers(Handlers):
         with _api_errors():
             self._check_accounts_are_here()
             await self._users.change_password(body.name, body.password)
-        log.info("user has another password name=%r", body.name)
+        log.info("password changed name=%r", body.name)
         return ChangedUserView(body.name, warnings=self._login_warnings(body.name))
 
     @post("/v1/users/delete", errors=(404, 409))

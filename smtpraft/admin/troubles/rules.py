@@ -322,7 +322,7 @@ def _tasks(facts: ClusterFacts) -> Iterator[TroubleView]:
                 _WARNING,
                 f"A background task of {node} has failed: {', '.join(condition.failed_tasks)}",
                 ["The node still accepts and delivers mail."],
-                f"Report it as a bug, with the lines `task failed` of the node's log. Then restart {node}.",
+                f"Report it as a bug, with the traceback from the node's log. Then restart {node}.",
             )
 
 

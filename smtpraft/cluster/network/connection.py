@@ -389,7 +389,7 @@ class Connection:
             if frames:
                 self._take(frames)
         except (CorruptFrame, CorruptEntry) as error:
-            log.warning("closing a connection that carries garbage %s reason=%s", self._facts(), error)
+            log.warning("closing a connection after invalid data %s reason=%s", self._facts(), error)
             self.abort(f"garbage: {error}")
         except Exception as error:
             self.abort(f"internal error: {error!r}")
@@ -401,7 +401,7 @@ class Connection:
             return self._tls.decrypt(records)
         except ssl.SSLError as error:
             reason = describe_error(error)
-            log.warning("closing a connection that carries garbage %s reason=%s", self._facts(), reason)
+            log.warning("closing a connection after invalid data %s reason=%s", self._facts(), reason)
             self.abort(f"garbage: {reason}", tell=False)  # nothing can be encrypted any more
             return b""
 

@@ -77,7 +77,7 @@ class Distances:
         else:
             self._far.discard(peer)
             log.warning(
-                "peer answers soon enough again peer=%s round_trip_ms=%.1f election_timeout_ms=%d",
+                "peer answers in time again peer=%s round_trip_ms=%.1f election_timeout_ms=%d",
                 peer,
                 usual_ms,
                 self._election_timeout_ms,

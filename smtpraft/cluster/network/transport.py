@@ -423,7 +423,7 @@ class Transport(Switchboard):
             self._unproven.discard(connection)
             if who.removed_index:
                 if self._quiet.may_log((who.peer, "removed"), self._loop.time()):
-                    log.warning("told that it is no member any more peer=%s address=%s", who.peer, connection.address)
+                    log.warning("refused a node that was removed peer=%s address=%s", who.peer, connection.address)
                 words = encode_frame(FRAME_REMOVED, who.removed_index.to_bytes(8, "big"))
             else:
                 words = self.describe() if self.describe is not None else b""

@@ -200,7 +200,7 @@ class Snapshots:
         self._making = asyncio.Lock()
         self._freezes = 0
         self._copy: Copy | None = None
-        self._making = Tasks(log, vital=True, on_failure=lambda _, error: driver.fail(error))
+        self._renewing = Tasks(log, vital=True, on_failure=lambda _, error: driver.fail(error))
         self._make_at = 0.0
         self._ready: SnapshotInfo | None = None
         self.sender = SnapshotSender(
@@ -231,7 +231,7 @@ class Snapshots:
 
     async def close(self) -> None:
         """Cancel transfers and the making of a snapshot. A partially received snapshot stays on disk."""
-        self._making.cancel()
+        self._renewing.cancel()
         await self.sender.close()
         await self.receiver.close()
         # Wait for a copy in progress: it takes little time compared to a restart, and cannot be interrupted safely.
@@ -273,8 +273,8 @@ class Snapshots:
             info = copy.info
             copy.used_at = self._clock()
             return SnapshotMeta(info.index, info.term, info.conf_state, bytes.fromhex(info.id))
-        if not self._making.running and self._clock() >= self._make_at:
-            self._making.start(self._renew(), "snapshot-make")
+        if not self._renewing.running and self._clock() >= self._make_at:
+            self._renewing.start(self._renew(), "snapshot-make")
         return None
 
     def _has_all_members(self, copy: Copy) -> bool:

@@ -377,7 +377,7 @@ class Applier:
                 answers = self._machine.apply(cast(list[Item], items), notes)  # has runs only if `read_run` made them
             except NoRoom as error:
                 if not waiting:
-                    log.warning("applying waits for room index=%d error=%s", items[0].index, error)
+                    log.warning("applying paused: disk full index=%d error=%s", items[0].index, error)
                 waiting = self.waiting_for_room = True
                 with self._lock:
                     if self._wake.wait_for(lambda: self._closing, NO_ROOM_RETRY_S):

@@ -45,7 +45,7 @@ def note_loss(error: BaseException, wal: Wal, term: int) -> None:
             case WalCorrupt():
                 wal.vouch()
     except (SmtpRaftError, OSError) as reason:
-        log.error("could not note a loss reason=%r", str(reason))
+        log.error("cannot record the loss of log entries reason=%r", str(reason))
 
 
 def open_machine(applier: Applier, entries: Log, *, alone: bool) -> dict[NodeId, int]:

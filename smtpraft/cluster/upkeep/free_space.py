@@ -70,4 +70,4 @@ class SpaceReclaimer:
             if full:
                 self._wal.forget_damaged()
         except OSError as error:
-            log.warning("could not give room back error=%s", error)
+            log.warning("cannot free disk space error=%s", error)

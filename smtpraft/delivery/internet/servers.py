@@ -233,7 +233,7 @@ class DomainServers:
                     continue
                 demand = IF_OFFERED if found.is_literal else await self._demand(found, host.host, answers)
             except DestinationFailed as error:
-                log.info("host is left out domain=%s reason=%r", self._domain, error.answer.text)
+                log.info("mail server skipped domain=%s reason=%r", self._domain, error.answer.text)
                 refusals.append(error)
                 continue
             for address in open_to_us:

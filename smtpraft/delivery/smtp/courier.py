@@ -275,7 +275,7 @@ class SmtpCourier:
         is available, the earlier answers stand, and that says nothing about the destination.
         """
         queue = self._queue
-        log.info("server does not serve destination=%s reason=%r", queue.destination, course.postponed[0][1].text)
+        log.info("server unavailable destination=%s reason=%r", queue.destination, course.postponed[0][1].text)
         peer = course.postponed[0][1].peer or self._peer
         course.leave(last)
         self._leave()

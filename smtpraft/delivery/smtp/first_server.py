@@ -98,7 +98,7 @@ async def first_session(
                     refusals += {error.answer}.difference(refusals)  # our own fault, and the same for each server
                     continue
                 failures.add(candidate.server, has_refused=error.answer.concern is not Concern.SITE)
-                log.info("server does not serve destination=%s reason=%r", destination, error.answer.text)
+                log.info("server unavailable destination=%s reason=%r", destination, error.answer.text)
                 refusals.append(error.answer)
                 if sum(refusal.concern is Concern.SITE for refusal in refusals) >= LOGINS_REFUSED_MAX:
                     there_is_more = False

@@ -274,7 +274,7 @@ class _Server:
 
     def _mark_unavailable(self, reason: str, pause_s: float) -> None:
         if not self._is_silent:
-            log.warning("mailboxes cannot be asked for server=%s reason=%r", self._destination, reason)
+            log.warning("cannot look up mailboxes server=%s reason=%r", self._destination, reason)
         self._is_silent = True
         self._last_failure = reason, self._loop.time()
         self._silent_until = self._loop.time() + pause_s
@@ -289,7 +289,7 @@ class _Server:
                 try:
                     answered(state)
                 except Exception:
-                    log.exception("an answer was not taken address=%r", address)
+                    log.exception("error after a mailbox lookup address=%r", address)
 
     def _leave_if_idle(self, connection: SmtpConnection, messages: int) -> None:
         if self._task is None and self._connection is connection and connection.messages == messages:

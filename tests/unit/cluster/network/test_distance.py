@@ -80,7 +80,7 @@ def test_each_peer_causes_one_warning_until_it_recovers(caplog: pytest.LogCaptur
 
     network.round_trips_s[THREE] = [FAR_S] * 3 + [NEAR_S] * 5
     network.sweep(5)
-    assert [message.partition(" peer=")[0] for message in caplog.messages[1:]] == ["peer answers soon enough again"]
+    assert [message.partition(" peer=")[0] for message in caplog.messages[1:]] == ["peer answers in time again"]
     network.round_trips_s[TWO] = network.round_trips_s[THREE] = [FAR_S] * 8
     network.sweep(5)
     assert {message.partition(" peer=")[2].split()[0] for message in caplog.messages[2:]} == {"node-2", "node-3"}
