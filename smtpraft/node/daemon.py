@@ -61,7 +61,7 @@ from smtpraft.node.settings.loading import node_options
 from smtpraft.node.settings.reload import Prepared, Reloads, prepare
 from smtpraft.node.shutdown import Shutdown
 from smtpraft.node.signing import DeliverySigner, public_records, signer_of
-from smtpraft.node.supervisor import NodeSupervisor
+from smtpraft.node.supervisor import NodeSupervisor, PartDied
 from smtpraft.node.systemd import ServiceManager
 from smtpraft.node.workers.frames import NodeState
 from smtpraft.node.workers.outgoing.network import WorkerNetwork
@@ -151,7 +151,8 @@ class Daemon:
                     raise
         except BaseExceptionGroup as group:
             error = group.exceptions[0]
-            log.error("ended node=%s reason=%s: %s", self.config.node.id, type(error).__name__, error)
+            bug = None if isinstance(error, PartDied | SmtpRaftError) else error  # those are logged where they arise
+            log.error("ended node=%s reason=%s: %s", self.config.node.id, type(error).__name__, error, exc_info=bug)
             return _status_after(group)
         log.info("ended node=%s", self.config.node.id)
         return Exit.OK

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import re
+from pathlib import Path
 
 import pytest
 
+import smtpraft
 from smtpraft.node.supervisor import KINDS_MAX, NodeSupervisor, PartDied
 from smtpraft.runtime.tasks import Tasks, supervise
 
@@ -63,3 +66,26 @@ async def test_closing_waits_for_the_tasks_and_reports_no_cancellation(caplog):
     await asyncio.sleep(0)
     await tasks.close()
     assert (cleaned, failures, caplog.records) == ([True], [], [])
+
+
+def test_a_task_that_no_tasks_object_starts_has_a_reader_for_its_result():
+    """A new entry belongs here only if the task's creator awaits it, or passes its exception on."""
+    package = Path(smtpraft.__file__).parent
+    bare = re.compile(r"(?:asyncio|loop|loop\(\))\.(?:create_task|ensure_future)\(")
+    found = {
+        str(name): count
+        for path in package.rglob("*.py")
+        if (name := path.relative_to(package)).parts[0] not in ("bench", "cli", "demo", "simulator")
+        and (count := len(bare.findall(path.read_text())))
+    }
+    assert found == {
+        "runtime/tasks.py": 1,
+        "delivery/smtp/first_server.py": 1,
+        "filters/senders/blocklists.py": 1,
+        "filters/senders/checks.py": 1,
+        "node/daemon.py": 1,
+        "node/settings/reload.py": 1,
+        "smtp/checks/chain.py": 1,
+        "spool/client.py": 1,
+        "spool/uploads.py": 1,
+    }
