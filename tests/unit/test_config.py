@@ -140,7 +140,7 @@ def test_a_missing_file_is_reported() -> None:
         ('[cluster]\npeers = ["a=127.0.0.1:1", "a=127.0.0.1:2"]\n', "listed twice"),
         ('[cluster]\npeers = ["b=10.0.0.1:5000"]\n', "secret_file is required"),
         ('[node]\nid = "a b"\n', "no node id"),
-        ('[smtp]\nlisten = ["25"]\n', "write host:port"),
+        ('[smtp]\nlisten = ["25"]\n', "write HOST:PORT"),
         ("[smtp]\nlisten = []\n", "must name at least one address"),
         ('[smtp]\nrelay_networks = ["10.0.0.1/8"]\n', "has host bits set"),
         (

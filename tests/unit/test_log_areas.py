@@ -117,7 +117,6 @@ RELEASED: Final = frozenset(
         "smtp.proxy",
         "smtp.rules",
         "smtp.server",
-        "smtp.session",
         "smtp.signing",
         "smtp.worker",
         "smtp.worker_link",

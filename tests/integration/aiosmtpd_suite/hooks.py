@@ -22,7 +22,7 @@ from smtpraft.smtp.checks.chain import INTERNAL_ERROR, PASS, SmtpCheck, Verdict
 from smtpraft.smtp.command import MailArguments
 from smtpraft.smtp.state import Client, Transaction
 
-log = logging.getLogger("smtpraft.smtp.session")
+log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, kw_only=True)

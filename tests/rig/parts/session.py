@@ -75,7 +75,6 @@ class Peer:
         takes_dsn: bool = False,
         people: People | None = None,
         submission: bool = False,
-        hooks: object = None,
         **settings: Any,
     ) -> None:
         self.settings = SmtpSettings(hostname="mx.test", engine=self.engine, **settings)
@@ -95,7 +94,6 @@ class Peer:
                 signer_of=signer_of,
                 level=lambda: Feature.NOTICES if takes_dsn else 1,
                 people=services.People(people, people),
-                hooks=hooks,
             ),
             keys=keys,
         )
