@@ -150,7 +150,9 @@ class Daemon:
                     self._shutdown.arm_deadline(_status_after(reason))
                     raise
         except BaseExceptionGroup as group:
-            error = group.exceptions[0]
+            error: BaseException = group
+            while isinstance(error, BaseExceptionGroup):
+                error = error.exceptions[0]
             bug = None if isinstance(error, PartDied | SmtpRaftError) else error  # those are logged where they arise
             log.error("ended node=%s reason=%s: %s", self.config.node.id, type(error).__name__, error, exc_info=bug)
             return _status_after(group)
