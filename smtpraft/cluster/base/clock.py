@@ -52,7 +52,9 @@ class StampClock:
         self.jumps: list[Jump] = []
 
     def now_ms(self) -> int:
-        """Return the current cluster time. A leader uses it as the stamp of new entries."""
+        """Return the current cluster time, or 0 if it is not `known`. A leader uses it as the stamp of new entries."""
+        if not self._stamp_ms:
+            return 0  # The first leader appends an entry before `lead`. Any other stamp would pass for a time in 1970.
         return self._stamp_ms + int((self._passed() - self._at_s) * 1000)
 
     @property

@@ -203,3 +203,13 @@ async def test_a_message_of_the_new_leader_does_not_confirm_its_time(tmp_path):
         keeper.leader_changed()
         keeper.joined()
     assert await agree(keepers[0], keepers[1:]) == NOON + DAY
+
+
+def test_the_successor_of_a_first_leader_that_died_at_once_starts_at_its_wall_clock() -> None:
+    """The first leader's empty entry is stamped before it reads its wall clock, and may be all that it leaves."""
+    uptime_s = 0.0
+    first, successor = (StampClock(lambda: 1_700_000_000.0, lambda: uptime_s) for _ in range(2))
+    uptime_s = 0.5
+    successor.heard(first.now_ms())
+    successor.lead()
+    assert successor.now_ms() == 1_700_000_000_000
