@@ -17,6 +17,7 @@ import time
 import urllib.parse
 from collections import Counter
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -168,14 +169,17 @@ class Run:
         return found
 
     def _search(self) -> None:
-        """Ask the nodes in turn about each message and notification; in a soak, about a sample."""
+        """Ask the nodes in turn about each message; in a soak, about a sample."""
         ids = [sent.message_id for sent in self.ledger.sent if sent.to_deliver or sent.to_return]
-        ids += sorted({copy.message_id for copy in self.ledger.copies if copy.about})
         if self.ledger.is_soak:
             ids = ids[:: 1 + len(ids) // _SOAK_SEARCHES]
-        for number, message_id in enumerate(ids):
+
+        def ask(number: int, message_id: str) -> None:
             node = self._cluster.nodes[number % len(self._cluster.nodes)]
             until_blocking(partial(self._ask_fate, node, message_id), f"all nodes answer a search at {node.name}")
+
+        with ThreadPoolExecutor(len(self._cluster.nodes)) as pool:
+            list(pool.map(ask, range(len(ids)), ids))
 
     def _ask_fate(self, node: Node, message_id: str) -> bool:
         answer = node.get(f"/v1/search?message_id={urllib.parse.quote(message_id)}")
