@@ -4,14 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import Annotated
+from typing import Annotated, Final
 
 from msgspec import Struct
 
 from smtpraft.admin.answers import ApiError
-from smtpraft.admin.routes import ALL_NODES_S, AccessRole, Handlers, get, post
+from smtpraft.admin.routes import AccessRole, Handlers, get, post
 from smtpraft.admin.views import DifferenceView, choices, doc
 from smtpraft.config import ConfigError
+
+RELOAD_S: Final = 74.0  # above the minute in which filters may load, and below the wait of `smtpraft reload`
 
 
 class ReloadView(Struct):
@@ -55,7 +57,7 @@ class SettingsHandlers(Handlers):
         """List the mail settings in which the members differ."""
         return self.comparison()
 
-    @post("/v1/reload", errors=(409,), timeout_s=ALL_NODES_S)
+    @post("/v1/reload", errors=(409,), timeout_s=RELOAD_S)
     async def reload_settings(self) -> ReloadView:
         """Reload this node's settings, as SIGHUP does.
 

@@ -66,8 +66,9 @@ async def _probe(each: ConfiguredFilter, timeout_s: float) -> tuple[list[str], l
 async def _try(each: ConfiguredFilter, timeout_s: float) -> tuple[str, list[str]]:
     """Return why a filter does not work, or "" if it does, and its warnings."""
     try:
+        instance = each.instance()  # imports its code, which is slow on a busy machine and no fault of a milter
         async with asyncio.timeout(timeout_s):
-            return "", await each.instance().probe()
+            return "", await instance.probe()
     except TimeoutError:
         return f"it did not answer within {timeout_s:g} s", []
     except FilterFailed as error:

@@ -44,7 +44,7 @@ def remote(parser: ArgumentParser, timeout_s: float = _TIMEOUT_S) -> None:
         metavar="S",
         type=seconds,
         default=timeout_s,
-        help=f"request timeout in seconds ({_TIMEOUT_S:g}; up to 30 for commands that take longer)",
+        help=f"request timeout in seconds ({_TIMEOUT_S:g}; up to 75 for commands that take longer)",
     )
 
 

@@ -81,7 +81,7 @@ def reload(commands: Commands) -> None:
         "reload",
         "cli.reload:reload",
         "make running nodes read their settings again",
-        slow_remote(15.0),
+        slow_remote(75.0),
         details="Each node has its own file, so run this on each machine, or name all nodes with --endpoints. It "
         "prints what changed and what needs a restart. A node whose file is wrong keeps its old settings.",
         examples=["smtpraft reload"],
