@@ -76,6 +76,11 @@ class Node:
     def wait_alive(self) -> None:
         until_blocking(lambda: self.get("/livez") or time.sleep(0.3), f"{self.name} answers", LIMIT_S)
 
+    def up_since_s(self) -> float:
+        """Return when its last restart was over; infinity during one."""
+        own = [each for each in self._ledger.outages if each.node == self.name]
+        return max((each.ended_s for each in own if each.kind in ("killed", "stopped")), default=0.0)
+
     def _supervise(self, process: subprocess.Popen[bytes]) -> None:
         """Start the node again if it ends by itself, as its unit does."""
         status = process.wait()

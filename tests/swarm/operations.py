@@ -12,8 +12,6 @@ import signal
 import time
 from collections.abc import Callable, Sequence
 
-from tests.rig.waiting import until_blocking
-
 from .addresses import ALIASES, FAR, HOME, PASSWORD
 from .cluster import LIMIT_S, Cluster, Node
 from .faults import Faults
@@ -67,7 +65,10 @@ class Operator:
     def _page(self, node: Node) -> str:
         """Ask what the status page asks. The check of DNS starts a child process."""
         for path in ("/v1/overview", "/v1/troubles", "/v1/charts", "/v1/domains?check=1", "/metrics"):
-            until_blocking(lambda path=path: node.get(path) or time.sleep(0.5), f"{node.name} answers {path}", LIMIT_S)
+            began_s = time.monotonic()
+            while not node.get(path):
+                assert _has_time(began_s, node), f"{node.name} does not answer {path}"
+                time.sleep(0.5)
         return node.name
 
     def _backup(self, node: Node) -> str:
@@ -123,7 +124,7 @@ class Operator:
         stdin: str = "",
         is_done: Callable[[int, str], bool] = lambda status, output: status == 0,
     ) -> None:
-        deadline_s = time.monotonic() + LIMIT_S
+        began_s = time.monotonic()
         while True:
             done = self._cluster.command(*words, at=at, stdin=stdin)
             output = done.stdout + done.stderr
@@ -131,5 +132,10 @@ class Operator:
                 return
             failure = f"`smtpraft {' '.join(words)}` ends with {done.returncode}: {output[-500:]}"
             assert done.returncode != 64, failure  # a wrong command stays wrong
-            assert time.monotonic() < deadline_s, failure
+            assert _has_time(began_s, at), failure
             time.sleep(0.5)
+
+
+def _has_time(began_s: float, node: Node | None) -> bool:
+    """True if a request may be repeated. The limit of one for a certain node begins anew when that has restarted."""
+    return time.monotonic() < max(began_s, node.up_since_s() if node else 0.0) + LIMIT_S
