@@ -22,11 +22,11 @@ def message_id_of(content: bytes) -> str:
     return found[1].decode() if found else ""
 
 
-def read(content: bytes, sender: str, node: str, at_s: float, signing_record: str) -> Copy:
-    """Return the copy, without its mailbox."""
+def read(content: bytes, sender: str, node: str, signing_record: str) -> Copy:
+    """Return the copy, without its mailbox and time."""
     head, _, body = content.partition(b"\r\n\r\n")
     fields = BytesHeaderParser().parsebytes(head)
-    copy = Copy(message_id_of(head), "", node, at_s, sender, digest_of(content))
+    copy = Copy(message_id_of(head), "", node, 0.0, sender, digest_of(content))
     copy.filters = tuple(each.strip() for each in fields.get_all("X-Filtered", ()))
     copy.sender_checks = sum("spf=" in each for each in fields.get_all("Authentication-Results", ()))
     if signatures := fields.get_all("DKIM-Signature", ()):

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import functools
 import queue
 import ssl
 import threading
@@ -95,14 +96,15 @@ class FarSide:
         self._arrived.put((content, sender, mailboxes, node, time.monotonic()))
 
     def _record(self) -> None:
+        read = functools.lru_cache(32)(copies.read)  # a message arrives once for each domain, and may have 10 MB
         while True:
             if self._arrived.empty():
                 time.sleep(0.2)  # copies cost less in batches
             content, sender, mailboxes, node, at_s = self._arrived.get()
             try:
-                copy = copies.read(content, sender, node, at_s, self._signing_record)
+                copy = read(content, sender, node, self._signing_record)
             except Exception as error:
                 self._ledger.failures.append(f"a message for {mailboxes} is unreadable: {error!r}")
             else:
-                self._ledger.copies.extend([dataclasses.replace(copy, mailbox=each) for each in mailboxes])
+                self._ledger.copies.extend([dataclasses.replace(copy, mailbox=each, at_s=at_s) for each in mailboxes])
             self._arrived.task_done()
