@@ -10,6 +10,12 @@ import time
 
 from smtpraft.runtime.sandbox import ForkServer, ProcessSandbox
 
+IMPORTER = os.getpid()
+
+
+def importer(_, __):
+    return [b"%d" % IMPORTER]
+
 
 def upper(tail, blocks):
     return [*(block.upper() for block in blocks), tail]

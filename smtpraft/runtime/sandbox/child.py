@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import contextlib
 import gc
+import importlib
 import itertools
 import math
 import os
@@ -214,5 +215,15 @@ def _write_reply(stream: BufferedIOBase, failure: bytes, result: Sequence[bytes]
 
 
 def main(arguments: Sequence[str]) -> int:
-    """Be the fork server in a new interpreter. Only its children yield to the node, and it kills them at its end."""
-    return run_as_child(serve_forks, arguments, yields=False, ends_itself=True)
+    """Be the fork server in a new interpreter. Only its children yield to the node, and it kills them at its end.
+
+    All arguments but the last are modules to import for the children.
+    """
+
+    def serve(control: socket.socket) -> NoReturn:
+        for module in arguments[:-1]:
+            with contextlib.suppress(Exception):  # the child that needs it reports the error
+                importlib.import_module(module)
+        serve_forks(control)
+
+    return run_as_child(serve, arguments, yields=False, ends_itself=True)

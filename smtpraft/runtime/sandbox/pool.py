@@ -87,6 +87,8 @@ class ForkServer:
     def __init__(self) -> None:
         self._process: Child | _Copy | None = None
         self._killed: list[Child | _Copy] = []
+        self.step_modules: set[str] = set()
+        """A new interpreter imports these once. Otherwise each child would, at a hundred times the cost of a step."""
 
     @property
     def is_started(self) -> bool:
@@ -127,7 +129,7 @@ class ForkServer:
         socket.send_fds(self._spawn(), [b"."], descriptors, socket.MSG_DONTWAIT)
 
     def _spawn(self) -> socket.socket:
-        self._process = Child(command_of("smtpraft.runtime.sandbox"), own_group=False)
+        self._process = Child([*command_of("smtpraft.runtime.sandbox"), *sorted(self.step_modules)], own_group=False)
         return self._process.line
 
     def close(self) -> None:
@@ -188,6 +190,7 @@ class ProcessSandbox:
         self._replacements = 0
 
     async def run(self, step: Step[_T], argument: _T, blocks: Sequence[bytes]) -> list[bytes]:
+        self._server.step_modules.add(step.__module__)
         request = [pickle.dumps((step, argument)), *blocks]
         while True:
             try:

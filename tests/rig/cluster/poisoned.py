@@ -42,7 +42,7 @@ def pass_on(launcher: list[str]) -> None:
     start = Child.__init__
 
     def launched(self, command, **options) -> None:
-        start(self, [*launcher, *command] if command[-1] in (worker.__name__, SANDBOX) else command, **options)
+        start(self, [*launcher, *command] if {worker.__name__, SANDBOX} & {*command} else command, **options)
 
     Child.__init__ = launched
 

@@ -45,6 +45,11 @@ async def family(sandbox) -> list[int]:
     return [int(pid) for pid in b"".join(await sandbox.run(steps.family, None, ())).split()]
 
 
+async def test_a_new_fork_server_imports_the_steps_once_for_all_its_children(sandbox):
+    _, server = await family(sandbox)
+    assert await sandbox.run(steps.importer, None, ()) == [b"%d" % server]
+
+
 @pytest.mark.parametrize("sizes", [(), (0,), (5, 0, 7), (3 * child.MIB + 1, 2, child.MIB)])
 async def test_bytes_come_back_whole_in_bounded_blocks(sandbox, sizes) -> None:
     blocks = [bytes([97 + place]) * size for place, size in enumerate(sizes)]
