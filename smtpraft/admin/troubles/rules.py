@@ -115,6 +115,10 @@ def _majority(facts: ClusterFacts) -> Iterator[TroubleView]:
             "has lost its disk."
         )
         yield TroubleView("majority", _CRITICAL, "This node waits for its cluster: no mail is accepted", [], remedy)
+    elif up > voters // 2 and "quorum" in facts.conditions.get(node, NodeCondition()).not_ready:
+        details = [f"{node} reaches a majority, but no leader that has one.", *_unanswered(facts)]
+        remedy = "If this stays, check the network between all nodes, and see `smtpraft events`."
+        yield TroubleView("majority", _CRITICAL, f"No leader: {node} accepts no mail", details, remedy)
     elif up > voters // 2:
         details = [f"{node} reaches a majority, but knows no leader yet."]
         remedy = "An election normally takes less than a second. If this stays, see `smtpraft events`."

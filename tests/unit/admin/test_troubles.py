@@ -71,6 +71,14 @@ def test_the_most_serious_trouble_is_the_headline(facts: dict[str, Any], level: 
     assert all(trouble.remedy for trouble in view.troubles)
 
 
+def test_a_node_that_is_without_a_leader_for_longer_than_an_election_is_critical() -> None:
+    facts = {"has_quorum": False, "node_id": "a", "missing": ["c"], "addresses": {"c": "10.0.0.3:5001"}}
+    (trouble,) = judged(**facts, conditions={"a": NodeCondition(not_ready=["quorum"]), "b": NodeCondition()}).troubles
+    assert (trouble.level, trouble.title) == ("critical", "No leader: a accepts no mail")
+    assert "c does not answer at 10.0.0.3:5001." in trouble.details
+    assert judged(**facts, conditions={"a": NodeCondition(), "b": NodeCondition()}).level == "warning"
+
+
 def test_a_clock_that_is_far_off_is_one_trouble() -> None:
     (trouble,) = judged(conditions=clocks(0, -600), clocks={"a": 0, "b": -600}).troubles
     assert trouble.title.endswith("behind the cluster's time")
