@@ -50,8 +50,8 @@ class NodeCondition(Struct, kw_only=True):
     filters: list[FilterFailure] = []
     not_ready: list[str] = []
     """The checks of `/readyz` that fail."""
-    wall_ahead_s: int = 0
-    """How far the machine's clock is ahead of cluster time."""
+    wall_ahead_s: int | None = None
+    """How far the machine's clock is ahead of cluster time. Release 0.2.0 does not say."""
     history_problem: str = ""
     failed_tasks: list[str] = []
     """The kinds of the background tasks that have failed, and that the node carries on without."""

@@ -186,8 +186,9 @@ def _readiness(facts: ClusterFacts) -> Iterator[TroubleView]:
 
 
 def _clocks(facts: ClusterFacts) -> Iterator[TroubleView]:
-    apart = {node: each.wall_ahead_s for node, each in facts.conditions.items() if abs(each.wall_ahead_s) >= CLOCK_S}
-    if apart and (len(apart) < len(facts.conditions) or len({ahead_s > 0 for ahead_s in apart.values()}) > 1):
+    known = {node: each.wall_ahead_s for node, each in facts.conditions.items() if each.wall_ahead_s is not None}
+    apart = {node: ahead_s for node, ahead_s in known.items() if abs(ahead_s) >= CLOCK_S}
+    if apart and (len(apart) < len(known) or len({ahead_s > 0 for ahead_s in apart.values()}) > 1):
         for node, ahead_s in apart.items():
             title = f"The clock of {node} is {_distance(ahead_s)} the cluster's time"
             details = ["If its clock is wrong, so are the times that it shows, takes and writes into mail."]
