@@ -36,7 +36,7 @@ _SUPERVISOR: Final[ContextVar[Supervisor | None]] = ContextVar("supervisor", def
 
 
 @contextlib.contextmanager
-def supervise(supervisor: Supervisor) -> Iterator[None]:
+def supervise(supervisor: Supervisor | None) -> Iterator[None]:
     """Give `supervisor` the failures of each `Tasks` that is created in this block, or in a task or callback of it."""
     token = _SUPERVISOR.set(supervisor)
     try:
@@ -54,7 +54,8 @@ class Tasks:
         `on_failure` takes the place of the supervisor, for a part that has its own way to stop.
         """
         self._log = log
-        if on_failure is None and (supervisor := _SUPERVISOR.get()) is not None:
+        self._supervisor = supervisor = _SUPERVISOR.get()
+        if on_failure is None and supervisor is not None:
             on_failure = supervisor.stop if vital else supervisor.carry_on
         self._on_failure = on_failure
         self.running: dict[asyncio.Task[Any], None] = {}
@@ -62,7 +63,8 @@ class Tasks:
 
     def start(self, work: Coroutine[Any, Any, _T], name: str) -> asyncio.Task[_T]:
         """Run `work` as a task. The first word of `name` is its kind; an id or a destination may follow."""
-        task = asyncio.get_running_loop().create_task(work, name=name)
+        with supervise(self._supervisor):  # a callback that a thread has scheduled has none to pass on
+            task = asyncio.get_running_loop().create_task(work, name=name)
         self.running[task] = None
         task.add_done_callback(self._on_done)
         return task

@@ -51,6 +51,21 @@ async def test_a_part_that_a_task_creates_later_has_the_same_supervisor():
     assert supervisor.failed_tasks() == ["late"]
 
 
+async def test_a_task_that_is_started_at_the_request_of_a_thread_passes_the_supervisor_on():
+    """The apply thread announces mail, a courier starts, and creates the watchdog of its server."""
+    loop, ended = asyncio.get_running_loop(), asyncio.Event()
+
+    async def create_part():
+        await asyncio.wait([Tasks(log, vital=False).start(fail(), "late")])
+        ended.set()
+
+    with supervise(supervisor := NodeSupervisor()):
+        tasks = Tasks(log, vital=True)
+        await loop.run_in_executor(None, loop.call_soon_threadsafe, tasks.start, create_part(), "courier")
+        await ended.wait()
+    assert supervisor.failed_tasks() == ["late"]
+
+
 async def test_closing_waits_for_the_tasks_and_reports_no_cancellation(caplog):
     failures, cleaned = [], []
 
