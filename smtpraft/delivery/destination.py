@@ -129,7 +129,7 @@ class DestinationQueue:
     def slots_allowed(self, now: float) -> int:
         """Return how many couriers may run now.
 
-        Until a session is open only one courier runs, so that a dead host costs one connection attempt. Workers on a
+        Until a session is open only one courier runs, so that a dead host costs one connection attempt. Couriers on a
         detour do not count, because the other server may be dead and must not hold up the rest of the mail.
         """
         if self.blocked:

@@ -17,7 +17,7 @@ A worker numbers its messages. Each SUBMIT and each END is answered once, in any
 entry is sent as the finished command, so the node encodes nothing. A longer one is sent in parts, and short messages
 may pass between them.
 
-CALL and CONTENT belong to a second link, for delivery (`node.outgoing.calls`).
+CALL and CONTENT belong to a second link, for delivery (`outgoing.calls`).
 
 Both ends must run the same release, which RELEASE names (`runtime.child`).
 """
