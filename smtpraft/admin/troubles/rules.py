@@ -326,7 +326,7 @@ def _tasks(facts: ClusterFacts) -> Iterator[TroubleView]:
                 "task",
                 _WARNING,
                 f"A background task of {node} has failed: {', '.join(condition.failed_tasks)}",
-                ["The node still accepts and delivers mail."],
+                ["The node goes on without it, so the task's feature may not work there. Accepted mail is safe."],
                 f"Report it as a bug, with the traceback from the node's log. Then restart {node}.",
             )
 

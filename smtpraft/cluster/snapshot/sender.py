@@ -102,6 +102,7 @@ class SnapshotSender:
         pace: SendingRate,
         report: Callable[[NodeId, bool], None],
         is_current: Callable[[int], bool],
+        on_failure: Callable[[BaseException], None],
         clock: Callable[[], float] = passed_s,
     ) -> None:
         self._clock = clock
@@ -110,7 +111,7 @@ class SnapshotSender:
         self._pace = pace
         self._report = report
         self._is_current = is_current
-        self._tasks = Tasks(log, vital=True)
+        self._tasks = Tasks(log, vital=True, on_failure=lambda _, error: on_failure(error))
         self._transfers: dict[NodeId, _Transfer] = {}
         self._failures: dict[NodeId, int] = {}
         self.sent_bytes = 0

@@ -209,6 +209,7 @@ class Snapshots:
             pace=SendingRate(options.snapshot_bytes_per_s, self._clock),
             report=lambda peer, ok: self._guard(lambda: self._core.report_snapshot(peer, ok)),
             is_current=lambda term: self._core.term == term and self._core.role is Role.LEADER,
+            on_failure=driver.fail,
             clock=self._clock,
         )
         self.receiver = SnapshotReceiver(
