@@ -442,7 +442,7 @@ async def test_the_route_that_renews_says_how_the_order_has_ended(
         await route()
 
     scene.lifetime_s = 36_500 * DAY_S  # `shown` reads the real clock
-    monkeypatch.setattr(process, "run_order", lambda _, *arguments: scene._order(*arguments))
+    monkeypatch.setattr(process, "run_order", scene._order)
     monkeypatch.setattr(process, "ask_window", lambda _, request: scene._ask_window(request))
     shown.prepare_acme(scene.config, members)
     async with asyncio.TaskGroup() as tasks:

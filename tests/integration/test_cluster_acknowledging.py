@@ -85,8 +85,9 @@ async def test_nothing_commits_while_the_followers_disks_hang_and_their_connecti
     for node in others:
         await wait_connected(node, leader)
     await leader.replicate(b"before=1")
+    # A follower's session, and then the level, may be appended after that command.
+    await until(lambda: all(node._driver.durable_index == leader._driver.entries.last_index for node in others))
     last = leader._driver.entries.last_index
-    await until(lambda: all(node._driver.durable_index == last for node in others))
     connections = [node._driver.transport.links[leader.id].outgoing[Channel.ACKNOWLEDGEMENT] for node in others]
     await until(lambda: not any(connection._ping_end for connection in connections))
     held, writes = threading.Event(), []
