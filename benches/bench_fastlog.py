@@ -27,7 +27,8 @@ def half(request: pytest.FixtureRequest) -> ModuleType:
 
 
 def payloads(size: int, count: int = BATCH) -> list[bytes]:
-    return [bytes((number + position) & 0xFF for position in range(size)) for number in range(count)]
+    pattern = bytes(range(256)) * ((size + count) // 256 + 1)
+    return [pattern[number : number + size] for number in range(count)]
 
 
 def grouped(benchmark: BenchmarkFixture, question: str) -> BenchmarkFixture:

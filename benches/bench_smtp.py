@@ -48,7 +48,6 @@ def loop() -> Iterator[asyncio.AbstractEventLoop]:
     loop.run_until_complete(asyncio.sleep(0.01))  # finish leftover sessions now, not in a later collection
     loop.close()
     gc.collect()
-    gc.unfreeze()
 
 
 def grouped(benchmark: BenchmarkFixture, question: str) -> BenchmarkFixture:

@@ -203,7 +203,7 @@ def bench_deferring(benchmark: BenchmarkFixture, tmp_path: Path) -> None:
 
 def bench_taking_over_100_000_messages(benchmark: BenchmarkFixture, tmp_path: Path) -> None:
     log = Log(tmp_path)
-    for _ in range(100):
+    for _ in range(100 if benchmark.enabled else 2):  # the untimed run only shows that the benchmark works
         log.machine.apply(log.accepted(1000), NOTES)
     owners = [A, B]
 

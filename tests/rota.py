@@ -11,6 +11,7 @@ import re
 import subprocess
 import sys
 import tomllib
+from functools import cache
 from pathlib import Path
 from typing import Final
 
@@ -55,7 +56,12 @@ def read() -> Rota:
 
 def matches(pattern: str, test_id: str) -> bool:
     """True if the id starts with `pattern`, in which `*` stands for anything."""
-    return re.match(".*".join(map(re.escape, pattern.split("*"))), test_id) is not None
+    return _compiled(pattern).match(test_id) is not None
+
+
+@cache
+def _compiled(pattern: str) -> re.Pattern[str]:
+    return re.compile(".*".join(map(re.escape, pattern.split("*"))))
 
 
 def commands(chosen: Slice) -> list[list[str]]:

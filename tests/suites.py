@@ -10,9 +10,9 @@ These two, `make test-faults` and `make test-swarm` are the fixed part of CI. Th
 from __future__ import annotations
 
 import os
-import sys
+import subprocess
 from collections.abc import Callable, Generator, Mapping, Sequence
-from typing import Final
+from typing import Any, Final
 
 import pytest
 
@@ -50,7 +50,7 @@ LONGEST_FIRST: Final = (
 COLLECTED: Final = pytest.StashKey[Mapping[str, frozenset[str]]]()
 """The id and the marks of each collected test, whether it is selected or not."""
 
-_started: list[str] = []  # audit hooks are the interpreter's, and so is what they see
+_started: list[str] = []
 
 
 def suite_of(marks: frozenset[str]) -> str | None:
@@ -75,8 +75,18 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--measure", action="store_true", help="a benchmark: also judge times (make bench-scale)")
 
 
-def pytest_configure() -> None:
-    sys.addaudithook(_note_start)
+def pytest_configure(config: pytest.Config) -> None:
+    """Note each server that is started. An audit hook would also run at every call of `id` and `open`."""
+    start = subprocess.Popen.__init__
+
+    def noting(self: subprocess.Popen[Any], args: Any, *more: Any, **options: Any) -> None:
+        if isinstance(args, list | tuple) and is_server(args):
+            _started.append(" ".join(map(str, args)))
+        start(self, args, *more, **options)
+
+    patch = pytest.MonkeyPatch()
+    patch.setattr(subprocess.Popen, "__init__", noting)
+    config.add_cleanup(patch.undo)
 
 
 @pytest.fixture(scope="session")
@@ -118,11 +128,6 @@ def pytest_runtest_teardown(item: pytest.Item) -> Generator[None]:
     started, _started[:] = list(_started), []
     if started and not item.get_closest_marker("nodes"):
         pytest.fail(f"this test starts `{started[0]}`: give it the mark `nodes`", pytrace=False)
-
-
-def _note_start(event: str, arguments: tuple[object, ...]) -> None:
-    if event == "subprocess.Popen" and isinstance(arguments[1], list | tuple) and is_server(arguments[1]):
-        _started.append(" ".join(map(str, arguments[1])))
 
 
 def is_server(command: Sequence[object]) -> bool:

@@ -42,10 +42,12 @@ class Rounds:
         return self.journal.kills
 
 
-async def kill_leaders(directory: Path, rounds: int, *, count: int = 3, workers: int = 0) -> Rounds:
+async def kill_leaders(
+    directory: Path, rounds: int, *, count: int = 3, workers: int = 0, forks: bool = False
+) -> Rounds:
     """Kill the leader, and of five nodes another one with it, under load, `rounds` times; each time they come back."""
     source = random.Random(20)
-    async with Stage(directory, count=count, settings={"SMTP__WORKERS": str(workers)}, forks=False) as stage:
+    async with Stage(directory, count=count, settings={"SMTP__WORKERS": str(workers)}, forks=forks) as stage:
         journal = stage.journal
         async with stage.load(clients_per_node=15 // count) as load:
             for _ in range(rounds):
@@ -69,9 +71,9 @@ async def kill_leaders(directory: Path, rounds: int, *, count: int = 3, workers:
 
 @pytest.fixture(scope="module")
 def rounds(module_directory: Path, figures: Figures) -> Rounds:
-    """Twenty rounds, once for all tests here."""
+    """Twenty rounds, once for all tests here. The slow tests restart each node in a new interpreter."""
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-        result = runner.run(kill_leaders(module_directory, ROUNDS))
+        result = runner.run(kill_leaders(module_directory, ROUNDS, forks=True))
     note(figures, result, "leader killed")
     return result
 

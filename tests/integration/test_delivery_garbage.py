@@ -31,9 +31,9 @@ pytestmark = [
 def no_collections() -> Iterator[None]:
     """Turn off automatic collections, and hide the objects of earlier tests."""
     gc.disable()
+    gc.collect()
     gc.freeze()
     yield
-    gc.unfreeze()
     gc.enable()
 
 

@@ -12,6 +12,7 @@ from hypothesis import given, settings
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
 from smtpraft import _purelog
+from tests.rig import long_forms
 
 _fastlog = pytest.importorskip("smtpraft._fastlog")
 
@@ -342,7 +343,7 @@ class LogsAgree(RuleBasedStateMachine):
 
 
 TestLogsAgree = LogsAgree.TestCase
-TestLogsAgree.settings = settings(max_examples=60, stateful_step_count=40)
+TestLogsAgree.settings = settings(max_examples=long_forms.examples(60), stateful_step_count=40)
 
 
 @given(

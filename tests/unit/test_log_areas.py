@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import ast
+import re
 from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
@@ -161,13 +161,9 @@ def find_areas() -> Iterator[tuple[str, str]]:
     for path in PACKAGE.rglob("*.py"):
         name = ".".join(path.relative_to(PACKAGE).with_suffix("").parts)
         text = path.read_text()
-        if "getLogger" not in text:
-            continue
-        for node in ast.walk(ast.parse(text)):
-            match node:
-                case ast.Call(func=ast.Attribute(attr="getLogger"), args=[ast.Name(id="__name__")]):
-                    # Under `python -m`, the module's `__name__` is "__main__".
-                    yield name, "__main__" if 'if __name__ == "__main__":' in text else name
-                case ast.Call(func=ast.Attribute(attr="getLogger"), args=[ast.Constant(value=str(logger))]):
-                    if logger != "smtpraft":  # the parent of all, which only sets their level
-                        yield name, logger.removeprefix("smtpraft.")
+        if "getLogger(__name__)" in text:
+            # Under `python -m`, the module's `__name__` is "__main__".
+            yield name, "__main__" if 'if __name__ == "__main__":' in text else name
+        for logger in re.findall(r'getLogger\(\s*"([^"]*)"', text):
+            if logger != "smtpraft":  # the parent of all, which only sets their level
+                yield name, logger.removeprefix("smtpraft.")

@@ -38,7 +38,7 @@ def test_main_job(): start()
 
 @pytest.fixture(scope="module")
 def reports(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
-    """What pytest says of `TESTS`, by suite. In a process of its own, for an audit hook cannot be taken away."""
+    """What pytest says of `TESTS`, by suite."""
     directory = tmp_path_factory.mktemp("suites")
     (directory / "pytest.ini").write_text(SETTINGS)
     (directory / "test_some.py").write_text(TESTS)

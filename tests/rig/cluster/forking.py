@@ -37,9 +37,8 @@ class Forked(subprocess.Popen[bytes]):
         )
         super().__init__(["smtpraft", *arguments])
 
-    def _execute_child(self, command: list[str], *_: object) -> None:
+    def _execute_child(self, *_: object) -> None:
         """Take the place of the one method of `Popen` that starts a process."""
-        sys.audit("subprocess.Popen", command[0], command, None, None)
         _LIBC.prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)  # for this moment only: other orphans are not ours to bury
         try:
             print(json.dumps(self._request), file=self._parent.stdin, flush=True)

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import pytest
-
 from smtpraft.consensus import LogConflict, LogLost
 from smtpraft.types import NodeId
+from tests.rig import long_forms
 
 from .cluster import Cluster, Server, Violation
 
@@ -135,21 +134,21 @@ class Day:
             assert server.applied == leader.applied, f"{node} has {server.applied} of {leader.applied}"
 
 
-@pytest.mark.parametrize("seed", range(0, SEEDS, 10))
+@long_forms.seeds(range(0, SEEDS, 10), short=3)
 def test_safety_holds_under_random_faults(seed: int) -> None:
     """Raft Figure 3: election safety, leader completeness, state machine safety; and commits are durable."""
     for each in range(seed, seed + 10):
         Day(each).live()
 
 
-@pytest.mark.parametrize("seed", range(1000, 1000 + SEEDS, 10))
+@long_forms.seeds(range(1000, 1000 + SEEDS, 10), short=3)
 def test_safety_holds_during_membership_changes(seed: int) -> None:
     """Thesis §4.3: joint consensus, learners, removal of the leader."""
     for each in range(seed, seed + 10):
         Day(each, membership=True).live()
 
 
-@pytest.mark.parametrize("seed", range(2000, 2000 + SEEDS, 10))
+@long_forms.seeds(range(2000, 2000 + SEEDS, 10), short=3)
 def test_safety_holds_while_disks_lose_synced_data(seed: int) -> None:
     """A node abstains until it has got back what it lost from a leader elected without it; then it counts again."""
     for each in range(seed, seed + 10):
@@ -158,14 +157,16 @@ def test_safety_holds_while_disks_lose_synced_data(seed: int) -> None:
 
 def test_safety_breaks_if_nodes_ignore_the_loss_of_synced_data() -> None:
     """The test above can fail: without the abstention what is committed gets lost, and there are two leaders a term."""
-    broken = set()
+    unseen = {"Election Safety", "Leader Completeness"}
     for seed in range(2000, 2000 + SEEDS):
         day = Day(seed, rot=True)
         day.cluster.careless = True
         try:
             day.live()
         except Violation as error:
-            broken.add(str(error).partition(":")[0])
+            unseen.discard(str(error).partition(":")[0])
+            if not unseen:
+                break
         except (LogLost, LogConflict, AssertionError, KeyError, ValueError):
             pass  # A node found out, or nobody leads any more.
-    assert {"Election Safety", "Leader Completeness"} <= broken
+    assert not unseen

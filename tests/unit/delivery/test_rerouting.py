@@ -13,6 +13,7 @@ from smtpraft.delivery.destination import DestinationQueue
 from smtpraft.delivery.routes import NO_ROUTE, MemberRoutes, Routes
 from smtpraft.delivery.schedule import Job, Schedule
 from smtpraft.spool.types import Changes, MessageId, message_id
+from tests.rig import long_forms
 
 from .schedules import ME, OTHER, World, message, schedule, take
 
@@ -132,7 +133,7 @@ class ReloadingWorld(World):
         assert max(running.values(), default=1) == 1, "one recipient is in two attempts"
 
 
-@pytest.mark.parametrize("seed", range(25))
+@long_forms.seeds(range(25), short=10)
 def test_no_sequence_with_reloads_duplicates_or_loses_a_message(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(schedule_module, "REGROUP_AT_ONCE", 3)
     world = ReloadingWorld(seed)

@@ -11,6 +11,7 @@ from smtpraft.delivery.destination import DestinationQueue
 from smtpraft.delivery.routes import Routes
 from smtpraft.delivery.schedule import Schedule
 from smtpraft.spool.types import Changes, number_of
+from tests.rig import long_forms
 
 from .schedules import ME, answer, message, outcome
 
@@ -66,9 +67,10 @@ def lines_run(work: Callable[[], None]) -> int:
     return count
 
 
-def test_a_message_costs_no_more_for_a_thousand_destinations_in_a_full_memory() -> None:
+@long_forms.sizes("count", short=500, long=1500)
+def test_a_message_costs_no_more_for_many_destinations_in_a_full_memory(count: int) -> None:
     """One look at all destinations for each message would be several times as much."""
-    assert cost(1500, 4500, 1500) < 2 * cost(15, 4500, 1500)
+    assert cost(count, 3 * count, count) < 2 * cost(15, 3 * count, count)
 
 
 def test_a_message_costs_no_more_in_a_queue_ten_times_as_long() -> None:

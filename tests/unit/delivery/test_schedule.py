@@ -20,6 +20,7 @@ from smtpraft.spool.types import (
     message_id,
     number_of,
 )
+from tests.rig import long_forms
 from tests.unit.delivery.schedules import ME, OTHER, World, answer, found_by, message, outcome, schedule, take
 
 
@@ -321,7 +322,7 @@ def test_a_message_that_moved_away_while_it_was_read_again_stays_away() -> None:
     assert len(plan) == 0
 
 
-@pytest.mark.parametrize("seed", range(200))
+@long_forms.seeds(range(200), short=50)
 def test_no_sequence_of_events_duplicates_or_loses_a_message(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Invariant: while a result of ours is on its way, its recipient is not tried; in the end nothing is left."""
     world = World(seed)

@@ -14,6 +14,7 @@ from smtpraft.node import logs
 from smtpraft.node.logs import BackgroundHandler, JsonFormatter, NodeAndTerm, TextFormatter
 from smtpraft.spool.messagelog import DEAD_LETTER, DELIVERY, RECEPTION, USER_RECEPTION, MessageEvent
 from smtpraft.spool.types import INDEX_MAX, RecipientState, message_id
+from tests.rig import long_forms
 
 pytestmark = pytest.mark.skipif(not logs.COMPILED, reason="the fast path is disabled or not built")
 
@@ -54,7 +55,7 @@ def both(form, created, event):
 
 
 @pytest.mark.parametrize("form", [TextFormatter, JsonFormatter])
-@settings(derandomize=True, max_examples=100)
+@settings(derandomize=True, max_examples=long_forms.examples(100))
 @given(created=st.floats(0, 4e9), event=events(odd=False))
 def test_a_usual_event_is_the_same_line(form, created, event):
     compiled, plain = both(form, created, event)
@@ -62,7 +63,7 @@ def test_a_usual_event_is_the_same_line(form, created, event):
 
 
 @pytest.mark.parametrize("form", [TextFormatter, JsonFormatter])
-@settings(derandomize=True, max_examples=200)
+@settings(derandomize=True, max_examples=long_forms.examples(200))
 @given(event=events(odd=True))
 def test_any_other_event_is_the_same_line_or_declined(form, event):
     compiled, plain = both(form, 1.7e9, event)

@@ -20,6 +20,7 @@ from smtpraft.simulator.checkers.linearizability import (
     Undecided,
     check,
 )
+from tests.rig import long_forms
 
 MODEL = KeyValueModel()
 Op = Operation[KeyValueCall]
@@ -178,17 +179,18 @@ def test_the_search_agrees_with_trying_every_order() -> None:
     assert min(found.values()) > 100, found
 
 
-def test_ten_thousand_operations_take_no_time_and_one_wrong_answer_is_found() -> None:
+@long_forms.sizes("count", short=2000, long=10_000)
+def test_one_wrong_answer_is_found_in_a_long_history(count: int) -> None:
     """What right histories look like; and a read that is older than one before it, in the middle of all."""
-    rng = random.Random(7)
-    assert check(MODEL, _random_history(rng, 10_000, lost_share=0)) is None
-    history = [op(Put(b"%d" % n, n + 1), 2.0 * n, 2.0 * n + 1) for n in range(10_000)]
-    history += [op(Get(b"%d" % n, n + 1), 2.0 * n + 1.2, 2.0 * n + 1.6) for n in range(10_000)]
+    rng, middle = random.Random(7), count // 2
+    assert check(MODEL, _random_history(rng, count, lost_share=0)) is None
+    history = [op(Put(b"%d" % n, n + 1), 2.0 * n, 2.0 * n + 1) for n in range(count)]
+    history += [op(Get(b"%d" % n, n + 1), 2.0 * n + 1.2, 2.0 * n + 1.6) for n in range(count)]
     assert check(MODEL, history) is None
-    history[15_000] = op(Get(b"4998", 4999), 10_001.2, 10_001.6)
+    history[count + middle] = op(Get(b"%d" % (middle - 2), middle - 1), count + 1.2, count + 1.6)
     violation = check(MODEL, history)
     assert violation is not None
-    assert violation.stuck == history[15_000]
+    assert violation.stuck == history[count + middle]
 
 
 def test_a_search_that_is_too_long_says_so() -> None:

@@ -10,6 +10,7 @@ from hypothesis import given, seed, settings
 from hypothesis import strategies as st
 
 from smtpraft.smtp.chunks import Chunks
+from tests.rig import long_forms
 from tests.rig.parts.session import MAIL, RCPT, Peer, codes
 
 pytestmark = pytest.mark.usefixtures("engine")
@@ -136,7 +137,7 @@ async def test_memory_is_given_back_where_a_message_is_not_finished() -> None:
 
 
 @seed(3030)
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=long_forms.examples(300), deadline=None)
 @given(
     lines=st.lists(st.text("ab.\r", max_size=4).map(str.encode), max_size=5),
     ends=st.lists(st.sampled_from([b"\r\n", b"\n"]), min_size=5, max_size=5),

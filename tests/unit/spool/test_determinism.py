@@ -31,6 +31,7 @@ from smtpraft.spool.types import (
     number_of,
 )
 from smtpraft.types import NodeId
+from tests.rig import long_forms
 from tests.rig.parts.spool import NULL_SENDER, TWO, A, B, Bench, C, outcomes_command, recounted, replay, tables
 
 NODES = (A, B, C)
@@ -125,7 +126,7 @@ def write_history(directory: Path, steps: list[tuple[str, NodeId, int, int]]) ->
     return bench
 
 
-@settings(max_examples=30)
+@settings(max_examples=long_forms.examples(30))
 @given(st.lists(STEP, min_size=15, max_size=80), st.lists(st.integers(1, 30), max_size=20), st.integers(0, 6))
 def test_batch_and_cache_sizes_do_not_affect_the_state(
     steps: list[tuple[str, NodeId, int, int]], sizes: list[int], cached: int
@@ -147,7 +148,7 @@ def test_batch_and_cache_sizes_do_not_affect_the_state(
         assert tables(str(directory / "other.db")) == {**reference, "meta": reference["meta"]}
 
 
-@settings(max_examples=30)
+@settings(max_examples=long_forms.examples(30))
 @given(st.lists(STEP, min_size=15, max_size=80), st.data())
 def test_a_node_that_was_killed_replays_to_the_same_state(
     steps: list[tuple[str, NodeId, int, int]], data: st.DataObject

@@ -41,6 +41,7 @@ from smtpraft.spool.types import (
 )
 from smtpraft.spool.types import Result as Attempt
 from smtpraft.types import NodeId
+from tests.rig import long_forms
 from tests.rig.parts.spool import START_MS, A, B, C, outcomes_command, tables
 
 pytestmark = pytest.mark.skipif(not spool_machine.COMPILED, reason="the fast path is disabled or not built")
@@ -221,7 +222,7 @@ def facts(result: ApplyResult) -> tuple[object, ...]:
     return (result.first, result.last, result.stamp, result.mine, result.cancelled, result.open_sessions, result.digest)
 
 
-@pytest.mark.parametrize("seed", range(12))
+@long_forms.seeds(range(12), short=4)
 def test_both_implementations_apply_a_log_alike(tmp_path: Path, seed: int) -> None:
     writer = Writer(str(tmp_path / "alone.db"), seed)
     writer.write(60)

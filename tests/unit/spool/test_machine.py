@@ -27,6 +27,7 @@ from smtpraft.spool.types import (
     number_of,
 )
 from smtpraft.types import NodeId
+from tests.rig import long_forms
 from tests.rig.parts.spool import ENVELOPE, NULL_SENDER, START_MS, TWO, A, B, Bench, C, recounted
 
 BOUNCE = b"Subject: it came back\r\n\r\nsorry\r\n"
@@ -604,20 +605,22 @@ def test_queries_use_their_indexes(bench: Bench) -> None:
     assert "messages_due" in plan[0]
 
 
-def test_a_queue_of_a_hundred_thousand_is_listed_in_pages(bench: Bench) -> None:
+@long_forms.sizes("batches", short=4, long=10)
+def test_a_queue_larger_than_the_cache_is_listed_in_pages(bench: Bench, batches: int) -> None:
     data = commands.encode_accept(ENVELOPE, [b"x"])
-    for _ in range(10):
+    for _ in range(batches):
         items: list[Item] = [bench.journal.command(data, NodeId("abc"[n % 3])) for n in range(10_000)]
         bench.machine.apply(items, b"")
     after, count = 0, 0
     while page := bench.machine.reader.page(after, 20_000):
         assert number_of(page[0].id) > after
         after, count = number_of(page[-1].id), count + len(page)
-    assert count == 100_000
-    assert bench.machine.counts()["messages"] == 100_000
+    assert count == batches * 10_000
+    assert bench.machine.counts()["messages"] == batches * 10_000
     assert len(bench.machine._queue._messages) <= 20_000, "memory does not grow with the queue"
     bench.down(C, A, B)
-    assert bench.machine.owners() == {A: 33_340 + 16_665, B: 33_330 + 16_665}
+    share = batches * 3333 // 2
+    assert bench.machine.owners() == {A: batches * 3334 + share, B: batches * 3333 + share}
 
 
 def test_a_fresh_machine_has_applied_nothing(tmp_path: Path) -> None:

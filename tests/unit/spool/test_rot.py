@@ -16,6 +16,7 @@ from smtpraft.spool.database.scrub import START, Place
 from smtpraft.spool.errors import SpoolDamaged, SpoolUnusable
 from smtpraft.spool.machine import SpoolMachine
 from smtpraft.spool.types import BodyPart, Envelope, RecipientState, number_of
+from tests.rig import long_forms
 from tests.rig.parts.spool import A, B, Bench, replay
 
 PLACES = 80
@@ -81,14 +82,17 @@ def damage(data: bytearray, random: Random) -> None:
 
 
 @pytest.mark.parametrize("how", ["closed", "killed", "moved"])
-def test_a_read_never_returns_corrupt_data(tmp_path: Path, how: str, monkeypatch: pytest.MonkeyPatch) -> None:
+@long_forms.sizes("places", short=PLACES // 2, long=PLACES)
+def test_a_read_never_returns_corrupt_data(
+    tmp_path: Path, how: str, monkeypatch: pytest.MonkeyPatch, places: int
+) -> None:
     """Random places, without the check of small files at a start. What the log has more is applied again."""
     monkeypatch.setattr("smtpraft.spool.database.store.CHECK_BYTES_MAX", 0)
     bench, told = left(tmp_path, how)
     files = {file.name: file.read_bytes() for file in sorted((tmp_path / "image").iterdir())}
     path = tmp_path / "rot" / "queue.db"
     found = passed = 0
-    for seed in range(PLACES):
+    for seed in range(places):
         random = Random(seed)
         shutil.rmtree(path.parent, ignore_errors=True)
         path.parent.mkdir()
@@ -111,7 +115,7 @@ def test_a_read_never_returns_corrupt_data(tmp_path: Path, how: str, monkeypatch
         finally:
             machine.close()
     # Behind a kill, SQLite cuts its log where it is damaged, and the cluster's log brings back the rest.
-    assert how != "closed" or found > PLACES // 4, (found, passed)
+    assert how != "closed" or found > places // 4, (found, passed)
 
 
 def test_a_damaged_database_is_put_aside_and_built_anew(tmp_path: Path) -> None:

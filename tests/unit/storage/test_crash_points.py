@@ -13,6 +13,7 @@ import random
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import lru_cache
 
 import pytest
 from hypothesis import given
@@ -21,10 +22,12 @@ from hypothesis import strategies as st
 from smtpraft.fastlog import ENTRY_NORMAL, Log, encode_entries
 from smtpraft.storage import HardState, Wal, WalCorrupt, WalFailed, WalFull
 from smtpraft.storage.simdisk import DiskOperation, PowerCut, PowerLoss, SimulatedDisk
+from tests.rig import long_forms
 
 CLUSTER = b"0123456789abcdef"
 SEGMENT_BYTES = 64 * 1024
 DIRECTORY = "/wal"
+STRIDE = 5  # of the short forms; odd, so that it meets writes and syncs in turn
 NO_HARD_STATE = HardState()
 
 
@@ -59,7 +62,7 @@ class Life:
         term = before.hard_state.term + 1  # a new one each time, so that no two states are alike
         first = len(kept) + 1
         records = [
-            encode_entries(term, first + number, 7, ENTRY_NORMAL, [random.Random(term).randbytes(size)])
+            encode_entries(term, first + number, 7, ENTRY_NORMAL, [payload(term, size)])
             for number, size in enumerate(sizes)
         ]
         entries = (*kept, *records)
@@ -94,6 +97,11 @@ class Life:
     def after(self, disk: SimulatedDisk, number: int) -> Life:
         """Return the life that begins on `disk` with what was recovered there."""
         return Life(disk, self.states[: number + 1], number, self.compacted_to)
+
+
+@lru_cache(maxsize=256)
+def payload(term: int, size: int) -> bytes:
+    return random.Random(term).randbytes(size)
 
 
 def open_log(disk: SimulatedDisk, log: Log) -> tuple[Wal, HardState]:
@@ -208,9 +216,9 @@ def operations_of(script: Callable[[Life], None]) -> int:
     return life.disk.operations
 
 
-def lives(script: Callable[[Life], None]) -> Iterator[Life]:
-    """Yield the script cut before its first operation, before its second, and so on, and once whole."""
-    for number in range(1, operations_of(script) + 2):
+def lives(script: Callable[[Life], None], stride: int = 1) -> Iterator[Life]:
+    """Yield the script run whole, and then cut before every `stride`th operation."""
+    for number in range(operations_of(script) + 1, 0, -stride):
         life = Life(SimulatedDisk(1))
         life.disk.hook = cut_before(number)
         with suppress(PowerCut):
@@ -244,8 +252,9 @@ def check_recovered(life: Life, disks: Iterable[SimulatedDisk]) -> None:
 
 
 @pytest.mark.parametrize("name", SCRIPTS)
-def test_a_power_cut_inside_recovery_changes_nothing(name: str) -> None:
-    for life in lives(SCRIPTS[name]):
+@long_forms.sizes("stride", short=STRIDE, long=1)
+def test_a_power_cut_inside_recovery_changes_nothing(name: str, stride: int) -> None:
+    for life in lives(SCRIPTS[name], stride):
         for image in images(life.disk, 1):
             log = Log()
             untouched = image.copy()
@@ -269,9 +278,10 @@ def test_a_power_cut_inside_recovery_changes_nothing(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", SCRIPTS)
-def test_a_log_that_goes_on_after_a_power_cut_can_be_cut_again(name: str) -> None:
+@long_forms.sizes("stride", short=STRIDE, long=1)
+def test_a_log_that_goes_on_after_a_power_cut_can_be_cut_again(name: str, stride: int) -> None:
     """The second life writes the same sizes over what was lost, so that old batches fit behind new ones, then rolls."""
-    for life in lives(SCRIPTS[name]):
+    for life in lives(SCRIPTS[name], stride):
         for image in [*images(life.disk, 2)][2:]:
             log = Log()
             wal, hard_state = open_log(image, log)
@@ -288,9 +298,10 @@ def test_a_log_that_goes_on_after_a_power_cut_can_be_cut_again(name: str) -> Non
 
 
 @pytest.mark.parametrize("name", SCRIPTS)
-def test_what_a_killed_process_left_in_memory_is_durable_once_it_is_recovered(name: str) -> None:
+@long_forms.sizes("stride", short=STRIDE, long=1)
+def test_what_a_killed_process_left_in_memory_is_durable_once_it_is_recovered(name: str, stride: int) -> None:
     """kill -9, a new process that acknowledges what it finds, and then the power fails."""
-    for life in lives(SCRIPTS[name]):
+    for life in lives(SCRIPTS[name], stride):
         log = Log()
         wal, hard_state = open_log(life.disk, log)
         number = life.check(log, hard_state)
@@ -305,9 +316,10 @@ def test_what_a_killed_process_left_in_memory_is_durable_once_it_is_recovered(na
 
 @pytest.mark.parametrize("code", [errno.EIO, errno.ENOSPC])
 @pytest.mark.parametrize("name", SCRIPTS)
-def test_an_error_anywhere_loses_nothing_acknowledged(name: str, code: int) -> None:
+@long_forms.sizes("stride", short=STRIDE, long=1)
+def test_an_error_anywhere_loses_nothing_acknowledged(name: str, code: int, stride: int) -> None:
     """One operation fails, once; the process ends; whatever it had answered is there, for it and after a power cut."""
-    for number in range(1, operations_of(SCRIPTS[name]) + 1):
+    for number in range(1, operations_of(SCRIPTS[name]) + 1, stride):
         life = Life(SimulatedDisk(1))
         life.disk.hook = fail_at(number, code)
         with suppress(OSError, WalFailed, WalFull):

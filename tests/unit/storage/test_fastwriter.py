@@ -24,6 +24,7 @@ from smtpraft.storage import HardState, RealDisk, Wal, WalCorrupt, WalFailed, Wa
 from smtpraft.storage.fastwriter import COMPILED, CompiledWalWriter
 from smtpraft.storage.hard_state_copy import BEHIND_MAX, SLOT_BYTES, decode_promise
 from smtpraft.storage.wal import BATCH_HEADER_BYTES
+from tests.rig import long_forms
 from tests.rig.waiting import until
 
 CLUSTER = b"0123456789abcdef"
@@ -159,7 +160,7 @@ async def live(made: Bench, seed: int) -> None:
         await made.settle()
 
 
-@pytest.mark.parametrize("seed", range(12))
+@long_forms.seeds(range(12), short=4)
 async def test_both_writers_leave_the_same_bytes(tmp_path: Path, seed: int) -> None:
     found = {}
     for name in ("compiled", "plain"):

@@ -14,6 +14,7 @@ from smtpraft.storage.hard_state_copy import BEHIND_MAX, SLOT_BYTES, Promise, Pr
 from smtpraft.storage.healing import DAMAGED_SUFFIX
 from smtpraft.storage.segments.spares import LOST_SUFFIX
 from smtpraft.storage.simdisk import DiskOperation, PowerCut, PowerLoss, SimulatedDisk
+from tests.rig import long_forms
 
 CLUSTER = b"0123456789abcdef"
 SEGMENT_BYTES = 64 * 1024
@@ -165,7 +166,7 @@ def check(past: Past, log: Log, recovery: Recovery) -> str:
     return "healed"
 
 
-@pytest.mark.parametrize("seed", range(0, PLACES, 50))
+@long_forms.seeds(range(0, PLACES, 50), short=3)
 def test_damage_anywhere_is_harmless_or_noticed(seed: int) -> None:
     """One place in one file: nothing is taken for granted that is gone, and no term is voted in twice."""
     seen: dict[str, int] = {}

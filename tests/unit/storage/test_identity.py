@@ -17,6 +17,7 @@ from smtpraft.storage import DirectoryInUse, Identity, IdentityMismatch, Standin
 from smtpraft.storage.identity import Facts, claim_directory
 from smtpraft.storage.segments.segment import segment_name
 from smtpraft.storage.simdisk import PowerCut, PowerLoss, SimulatedDisk
+from tests.rig import long_forms
 
 CLUSTER = b"0123456789abcdef"
 WANTED = Facts(CLUSTER, "node-1", "raft")
@@ -26,7 +27,8 @@ def take(directory: Path, *, node_id: str = "node-1", cluster_id: bytes = CLUSTE
     return Identity.open(str(directory), cluster_id=cluster_id, node_id=node_id, election=election)
 
 
-def test_no_flipped_bit_makes_it_another_directory(tmp_path: Path) -> None:
+@long_forms.sizes("stride", short=7, long=1)
+def test_no_flipped_bit_makes_it_another_directory(tmp_path: Path, stride: int) -> None:
     """Another incarnation, another standing, another founder: whoever believed it would vote as somebody else."""
     first = take(tmp_path)
     first.record(Standing.FOUNDER, {"node-1": first.facts.incarnation, "node-2": 1 << 40})
@@ -36,7 +38,7 @@ def test_no_flipped_bit_makes_it_another_directory(tmp_path: Path) -> None:
     data = path.read_bytes()
     (tmp_path / "wal").mkdir()
     (tmp_path / "wal" / segment_name(1, 1)).touch()
-    for bit in range(len(data) * 8):
+    for bit in range(0, len(data) * 8, stride):
         changed = bytearray(data)
         changed[bit // 8] ^= 1 << bit % 8
         path.write_bytes(changed)

@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 from smtpraft.cluster.membership.bootstrap import FRAME_FOUNDING, Founding
 from smtpraft.fastlog import CorruptFrame, FrameDecoder
 from smtpraft.types import NodeId
+from tests.rig import long_forms
 
 NODES = tuple(NodeId(f"node-{number}") for number in (1, 2, 3))
 A, B, C = NODES
@@ -134,7 +135,7 @@ class World:
                 yield founders
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=long_forms.examples(300), deadline=None)
 @given(seed=st.integers(0, 1 << 32))
 def test_whatever_the_network_does_a_cluster_begins_once_if_one_disk_is_lost(seed: int) -> None:
     """R15: restarts anywhere, messages of any age, and one disk lost at any moment: there are never two clusters."""

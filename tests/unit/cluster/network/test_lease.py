@@ -8,6 +8,7 @@ import pytest
 
 from smtpraft.cluster.network.lease import HeldLease, LeaseGranter
 from smtpraft.types import NodeId
+from tests.rig import long_forms
 
 ME = NodeId("node-1")
 OTHER = NodeId("node-2")
@@ -92,7 +93,7 @@ def test_a_node_going_down_gets_no_grant_until_it_has_a_new_session() -> None:
     assert OTHER in leader.live([ME, OTHER], ME, 100.2)
 
 
-@pytest.mark.parametrize("seed", range(200))
+@long_forms.seeds(range(200), short=50)
 def test_a_node_that_is_declared_down_holds_no_lease(seed: int) -> None:
     """faults.md Q3 in small: random delays, losses, pauses and clock rates within the drift that the design allows."""
     rng = random.Random(seed)

@@ -39,6 +39,7 @@ from smtpraft.fastlog import ENTRY_NORMAL, CorruptFrame, Log, crc32c
 from smtpraft.storage import HardState, Wal, WalFull
 from smtpraft.storage.simdisk import DiskOperation, PowerCut, PowerLoss, SimulatedDisk
 from smtpraft.types import NodeId
+from tests.rig import long_forms
 
 CLUSTER = b"0123456789abcdef"
 CHUNK = 4096
@@ -309,7 +310,8 @@ NEW = (STATE, 100, 100, HardState(4, "n3", 100))
 
 
 @pytest.mark.parametrize("outcome", [PowerLoss.NOTHING, PowerLoss.ALL, PowerLoss.SECTORS, PowerLoss.TORN])
-def test_an_install_that_is_cut_off_anywhere_is_old_or_new_after_the_start(outcome: PowerLoss) -> None:
+@long_forms.sizes("stride", short=3, long=1)
+def test_an_install_that_is_cut_off_anywhere_is_old_or_new_after_the_start(outcome: PowerLoss, stride: int) -> None:
     """At each operation in turn; and the start after it is cut off at each of its own."""
     seen = set()
     for number in range(1, 200):
@@ -325,7 +327,7 @@ def test_an_install_that_is_cut_off_anywhere_is_old_or_new_after_the_start(outco
         else:
             assert start(disk.crash(PowerLoss.NOTHING)) == NEW
             break
-        for again in range(1, 60):
+        for again in range(1 + number % stride, 60, stride):
             after = disk.crash(outcome, seed=number)
             after.hook = cut_at(again)
             try:

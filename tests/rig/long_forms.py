@@ -1,0 +1,31 @@
+"""Parameters for a test with two sizes: `make test` runs the short form, and the rota the long one."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+import pytest
+from hypothesis import settings
+
+
+def sizes(name: str, *, short: object, long: object) -> pytest.MarkDecorator:
+    """Parametrize the argument `name` with a value for each form."""
+    return pytest.mark.parametrize(
+        name, [pytest.param(short, id="short"), pytest.param(long, id="long_form", marks=pytest.mark.slow)]
+    )
+
+
+def seeds(values: Iterable[int], *, short: int) -> pytest.MarkDecorator:
+    """Parametrize the argument `seed`. The first `short` values are the short form."""
+    return pytest.mark.parametrize(
+        "seed",
+        [
+            seed if number < short else pytest.param(seed, id=f"{seed}-long_form", marks=pytest.mark.slow)
+            for number, seed in enumerate(values)
+        ],
+    )
+
+
+def examples(long: int) -> int:
+    """Return `max_examples` for a test that draws `long` examples in the profile "long", where others draw 100."""
+    return min(settings().max_examples, 100) * long // 100
