@@ -6,7 +6,6 @@ The tables are created when a setting first needs them, and then stay: open sess
 from __future__ import annotations
 
 import contextlib
-import secrets
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import cached_property
@@ -36,8 +35,11 @@ class LimitCounts:
 class NodeLimits:
     """The `Limits` of a node's sessions and workers."""
 
-    def __init__(self, node: Node, now_ms: Callable[[], int], on_failure: Callable[[BaseException], None]) -> None:
-        """`now_ms` returns cluster time."""
+    def __init__(
+        self, node: Node, now_ms: Callable[[], int], on_failure: Callable[[BaseException], None], *, run: int
+    ) -> None:
+        """`now_ms` returns cluster time. `run` is a random u32 that names this process."""
+        self._run = run
         self._node = node
         self._now_ms = now_ms
         self._on_failure = on_failure
@@ -91,7 +93,7 @@ class NodeLimits:
         options = self._node.options
         return SharedLimits(
             self._node.id,
-            run=secrets.randbits(32),
+            run=self._run,
             secret=options.secret or options.cluster_id,
             now_ms=self._now_ms,
             members=self._node,

@@ -119,7 +119,7 @@ class SharedLimits:
             self._feeds[member] = feed
             self._sending[member] = self._tasks.start(feed.run(), f"limits {member}")
             self._sending[member].add_done_callback(lambda _: self._resume())
-        for member in self._feeds.keys() - others:
+        for member in sorted(self._feeds.keys() - others):
             del self._feeds[member]
             self._sending.pop(member).cancel()
 

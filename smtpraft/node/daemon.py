@@ -228,6 +228,9 @@ class Daemon:
             )
             certificates = NodeCertificates(self.node, self._certificates.facts, self._certificates.renew)
             self._signer = DeliverySigner(self._keys, self._sandbox, hostname=config.smtp.hostname)
+            if config.smtp.workers:
+                permits = Permits(self.node.lease_expires_in_s, self.node.contact_expires_in_s)
+                self._network = WorkerNetwork(config.delivery, permits, self._serve_outgoing)
             around = Surroundings(
                 data_dir=self._data_dir,
                 random=random.Random(secrets.randbits(64)),
@@ -236,6 +239,7 @@ class Daemon:
                 smtp=self._build_smtp,
                 delivery=self._build_delivery,
                 on_failure=partial(self._supervisor.stop, "limits"),
+                network=self._network,
                 client_facing_name=self._certificates.client_facing_name,
                 is_draining=lambda: self.admin.draining,
                 on_status=self._on_status,
@@ -289,18 +293,16 @@ class Daemon:
         is_us = OwnAddresses(
             self.config.smtp, names=self.identities.names, addresses=lambda: self.mail.view.member_hosts()
         )
-        return Delivery(*arguments, **options, is_us=is_us, signer=self._signer, network=self._network)
+        return Delivery(*arguments, **options, is_us=is_us, signer=self._signer)
 
     def _build_smtp(self, services: Services) -> SmtpServer | SmtpWorkers:
         """Return the SMTP server: in this process, or a pool of worker processes if `smtp.workers` is set."""
         settings = self.config.smtp
         services = dataclasses.replace(services, record_refusal=self.history.keeper.add_refusal, signer_of=signer_of)
         certificates = self._certificates.current
-        if not settings.workers:
+        if self._network is None:
             return SmtpServer(settings, services, keys=self._keys, certificates=certificates, sockets=self._sockets)
         logs.share_stderr()
-        permits = Permits(self.node.lease_expires_in_s, self.node.contact_expires_in_s)
-        self._network = WorkerNetwork(self.config.delivery, permits, self._serve_outgoing)
         command, environ = worker.command()
         parts = NodeParts(
             node=self.config.node.id,
@@ -352,9 +354,6 @@ class Daemon:
         logs.configure(logs.level_now(), config.log.format, self.mail.view.get_log_prefix)
         parts.callback(self._sandbox.close)
         await self.mail.start(parts)
-        if self._network is not None:
-            self.node.on_early_expiry(self._network.publish_deadlines)
-            parts.push_async_callback(self._network.close)  # before `_stop_node` gives this node's messages away
         async with _start_errors("smtp.listen", ", ".join(config.smtp.listen)):
             await self.mail.listen()
         self.monitoring.start()
@@ -445,8 +444,7 @@ class Daemon:
         try:
             shown = self._certificates.current
             prepared = await self._prepare_reload()
-            # First, so that no member refuses a new domain once this node accepts it.
-            await self.mail.comparison.exchange.publish(prepared.profile)
+            await self.mail.announce(prepared)
             result = self._apply_reload(prepared, has_new_certificates=shown != self._certificates.current)
         except ConfigError as error:
             for problem in error.problems:

@@ -1,6 +1,6 @@
 """Assembles the mail service of one node: accounts, limits, the comparison of settings, SMTP, readiness and delivery.
 
-The daemon adds signals, systemd, certificates, workers, the history and the admin port.
+The daemon adds signals, systemd, certificates, workers, the history and the admin port. The simulator adds faults.
 
     load  →  the Raft node starts  →  start  →  listen  →  allow_delivery
 """
@@ -31,6 +31,7 @@ from smtpraft.node.notices import NoticeRecipients
 from smtpraft.node.settings.comparison.comparison import Comparison
 from smtpraft.node.settings.comparison.profile import Profile, profile_of
 from smtpraft.node.settings.reload import Prepared
+from smtpraft.node.workers.outgoing.network import WorkerNetwork
 from smtpraft.node.workers.pool import SmtpWorkers
 from smtpraft.runtime.sandbox import Sandbox
 from smtpraft.runtime.tasks import Tasks
@@ -60,9 +61,11 @@ class Surroundings(Generic[_Server]):
     smtp: Callable[[Services], _Server]
     """Builds the SMTP server. It may add to the services."""
     delivery: Callable[..., Delivery]
-    """Builds delivery from the arguments of `Delivery`, to which it may add. Called after `smtp`."""
+    """Builds delivery from the arguments of `Delivery`, to which it may add."""
     on_failure: Callable[[BaseException], None]
     """Stops the node."""
+    network: WorkerNetwork | None = None
+    """Runs delivery's sessions in workers."""
     client_facing_name: Callable[[str], str] = lambda hostname: hostname
     is_draining: Callable[[], bool] = lambda: False
     on_status: Callable[[NodeStatus], None] = lambda status: None
@@ -103,7 +106,7 @@ class MailService(Generic[_Server]):
         self._lease = _LeaseHolder(node)
         self.view = view = ClusterView(node)
         self.records = Records(node, machine, client, level=view.level)
-        self.limits = NodeLimits(node, client.now_ms, around.on_failure)
+        self.limits = NodeLimits(node, client.now_ms, around.on_failure, run=around.random.getrandbits(32))
         self.accounts = Accounts(
             config,
             self.records,
@@ -150,6 +153,7 @@ class MailService(Generic[_Server]):
             sandbox=around.sandbox,
             find_recipients=NoticeRecipients(recipients, self.accounts.book, level=view.level).find,
             on_store_refusal=self.accounts.book.recheck,
+            network=around.network,
             flush=client.flush,
         )
         self.own_routes = self.delivery.routes
@@ -183,6 +187,9 @@ class MailService(Generic[_Server]):
         self._tasks.start(self.view.watch_status(self._on_status), "status")
         self._tasks.start(self.comparison.exchange.watch(), "settings-watch")
         parts.push_async_callback(self.smtp.close)
+        if (network := self._around.network) is not None:
+            self._node.on_early_expiry(network.publish_deadlines)
+            parts.push_async_callback(network.close)  # before the node stops, and gives its messages away
 
     async def listen(self) -> None:
         """Accept SMTP clients.
@@ -208,6 +215,10 @@ class MailService(Generic[_Server]):
             return self._config.delivery.quarantine_expire_s if self._knows_members and not differs else 0
 
         await expire_quarantine(self._client, expire_s)
+
+    async def announce(self, prepared: Prepared) -> None:
+        """Send new settings to the other members. Await it before `reload`, so that none refuses a new domain."""
+        await self.comparison.exchange.publish(prepared.profile)
 
     def reload(self, prepared: Prepared) -> None:
         """Apply new settings to all parts but the SMTP server, which also needs keys and certificates."""

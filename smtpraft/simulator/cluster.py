@@ -5,7 +5,8 @@ from __future__ import annotations
 import struct
 import zlib
 from collections import Counter, deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from random import Random
 from typing import Final
 
@@ -26,7 +27,7 @@ from smtpraft.simulator.mail.poison import PoisonBug
 from smtpraft.simulator.network import Frame, Network
 from smtpraft.simulator.plan import Plan
 from smtpraft.simulator.records import Committed
-from smtpraft.simulator.timeline import Timeline
+from smtpraft.simulator.timeline import MS, Timeline
 from smtpraft.simulator.violation import Violation
 from smtpraft.smtp import SmtpStatistics
 from smtpraft.spool.machine import SpoolMachine
@@ -49,6 +50,8 @@ class Cluster:
         self.cluster_id = self.random.randbytes(16)
         self.timeline = Timeline()
         self.loops: list[VirtualLoop] = []
+        self.cleanup = ExitStack()
+        """Closes real resources at the end of the run."""
         self.network = Network(self.timeline, self.random, plan, self.arrive)
         self.internet = VirtualInternet(self.timeline, lambda: 1000)
         self.hosts: dict[NodeId, Host] = {}
@@ -87,7 +90,30 @@ class Cluster:
         for name in () if plan.has("wipe") else names:
             self.hosts[name].found(self.founders)
 
+    # Letting time pass.
+
+    def wait(self, duration_us: int, stop: Callable[[], bool] | None = None) -> bool:
+        """Run for `duration_us`, or until `stop` returns True after an event. Return True if `stop` ended it."""
+        return self.timeline.run_until(self.timeline.now + duration_us, stop=stop)
+
+    def poll(self, duration_us: int, condition: Callable[[], bool], *, every_us: int = 100 * MS) -> bool:
+        """Like `wait`, for a condition that may hold already, and costs too much to check after each event."""
+        for _ in range(duration_us // every_us):
+            if condition():
+                return True
+            self.wait(every_us)
+        return condition()
+
     # Membership.
+
+    def is_whole(self) -> bool:
+        """True if all machines are running voters, and there are at least three."""
+        up = {host.id for host in self.hosts.values() if host.process is not None and not host.has_new_directory}
+        return len(up) >= 3 and up == set(self.members().voters) == set(self.hosts)
+
+    def serving(self, hosts: Sequence[Host]) -> list[Host]:
+        """Return those of `hosts` that are running members, and reach a majority."""
+        return [host for host in hosts if host.process and self.is_member(host) and host.process.node.has_quorum()]
 
     def members(self) -> ConfState:
         """Return the newest membership that any node has applied."""

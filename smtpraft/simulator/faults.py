@@ -10,7 +10,7 @@ from smtpraft.cluster.state.members import encode_context
 from smtpraft.consensus import LEAVE_JOINT, ChangeSingle, ChangeType, ConfChangeV2, Role, Transition
 from smtpraft.simulator.cluster import Cluster
 from smtpraft.simulator.host import Host
-from smtpraft.simulator.plan import FAULTS, MODIFIERS
+from smtpraft.simulator.plan import FAULTS, MODIFIERS, WITH_MAIL
 from smtpraft.simulator.process import Process
 from smtpraft.simulator.timeline import MS, S
 from smtpraft.simulator.workload import Workload
@@ -19,13 +19,14 @@ from smtpraft.types import NodeId
 AIMED: Final = frozenset({"crash-persist", "crash-send", "crash-apply", "crash-recovery", "crash-cut", "crash-install"})
 STANDING: Final = frozenset(
     {"delay", "loss", "repeat", "reorder", "slow", "drift", "snapshot", "crawl", "late-mail", "again", "mail"}
-) | {"drills", "exile", "slow-copy", "poison"}
+) | {"drills", "exile", "slow-copy", "poison", "half-replaced", *WITH_MAIL}
 """Faults that are conditions of a whole run rather than events."""
 
 MUTE_US_MAX: Final = 4 * S
 MUTE_POLL_US: Final = 10 * MS
 MUTE_WRITES: Final = 6
 """The number of writes after a mute; about one in six takes the fast path."""
+OVERSLEEP_US: Final = 2500 * MS  # longer than a lease
 REPLACE_POLL_US: Final = 500 * MS
 
 
@@ -46,6 +47,7 @@ class Faults:
             "crash": self._crash,
             "crash-all": self._crash_all,
             "pause": self._pause,
+            "oversleep": self._oversleep,
             "stall": self._stall,
             "full": self._full,
             "eio": self._eio,
@@ -59,6 +61,7 @@ class Faults:
             "usurp": self._usurp,
             "stranded": self._strand,
             "outrun": self._outrun,
+            "overtake": self._overtake,
             "lag": self._lag,
             "wipe": _Wipes(world).wipe,
             "rot": self._rot,
@@ -259,6 +262,25 @@ class Faults:
             host.paused_until = self.world.timeline.now + duration
             self.world.fault(host.id, "pause", f"{duration // MS} ms")
 
+    def _oversleep(self) -> None:
+        """Pause a leader until all its leases have expired. It then handles all that has arrived in a single turn.
+
+        So it decides as a leader, and has learnt of its successor by the time that it acts on those decisions.
+        """
+        world, host = self.world, self._pick_node()
+        if host is None or host.process is None or not host.process.leads:
+            return
+        if any(other.paused_until >= world.timeline.now for other in world.hosts.values()):
+            return
+        loop = host.process.loop
+
+        def end_pass() -> None:
+            loop.is_held = False
+
+        host.paused_until, loop.is_held = world.timeline.now + OVERSLEEP_US, True
+        loop.after_us(OVERSLEEP_US + 1, end_pass)
+        world.fault(host.id, "oversleep")
+
     def _jump(self) -> None:
         host = self._pick_node()
         if host is not None:
@@ -418,6 +440,27 @@ class Faults:
         world.timeline.after(late * 6, self._end_link_delay)
         world.fault(other.id, "outrun", f"{late // MS} ms late at {leader.id}")
 
+    def _overtake(self) -> None:
+        """Have a follower's log overtake the snapshot that it is slowly receiving.
+
+        Its appends are held back, and its replies are late, until the leader has compacted its log and offered a
+        snapshot. Then the appends arrive, and replication goes on.
+        """
+        world, leader = self.world, self._pick_node()
+        others = [host for host in self._up() if host is not leader]
+        if leader is None or leader.process is None or not leader.process.leads or not others:
+            return
+        network, timeline, other = world.network, world.timeline, self.random.choice(others)
+        if network.late_link is not None:
+            return
+        network.hold_appends((leader.id, other.id), 1800 * MS)
+        network.late_link, network.late_link_us = (other.id, leader.id), 400 * MS
+        timeline.after(800 * MS, self.workload.rest_until, timeline.now + 1800 * MS)
+        timeline.after(1000 * MS, self._report_unreachable, leader, other.id)
+        timeline.after(1000 * MS, setattr, network, "late_link_us", 0)
+        timeline.after(4 * S, self._end_link_delay)
+        world.fault(other.id, "overtake")
+
     def _report_unreachable(self, leader: Host, peer: NodeId) -> None:
         if leader.process is not None and not self.world.calm:
             leader.process.unreachable(peer)
@@ -542,7 +585,7 @@ class Faults:
         hosts = list(world.hosts.values())
         random.shuffle(hosts)
         core = hosts[: len(hosts) // 2 + 1 + random.randrange(len(hosts) - len(hosts) // 2)]
-        if world.plan.faults & {"membership", "wipe", "drills", "poison"}:
+        if world.plan.faults & {"membership", "wipe", "drills", "poison", "settings", "readiness"}:
             core = hosts  # The membership may be changing right now, and a drill injects one more fault.
         if world.plan.has("damage") or world.plan.has("rot"):
             core = [host for host in hosts if not host.refused]  # A node that lost data cannot vote yet.
@@ -641,6 +684,20 @@ class _Wipes:
             return
         host.wipe()
         world.timeline.after(world.random.randrange(2 * REPLACE_POLL_US), self._replace, host)
+        if world.plan.has("half-replaced"):
+            self._interrupt(host)
+
+    def _interrupt(self, host: Host) -> None:
+        """Cut a wiped node off once it has the beginning of the log, in which its lost directory is still a voter."""
+        world = self._world
+        if world.calm or not host.has_new_directory:
+            return
+        if host.process is None or host.process.core.commit_index <= world.plan.nodes:
+            world.timeline.after(1 * MS, self._interrupt, host)
+            return
+        world.network.separate([host.id], list(world.hosts))
+        world.timeline.after(2 * S, world.network.heal_node, host.id)
+        world.fault(host.id, "half-replaced")
 
     def _leader(self) -> Process | None:
         leaders = [

@@ -8,6 +8,7 @@ import errno
 import os
 from asyncio import _set_running_loop as set_running_loop
 from collections.abc import Callable, Iterator, Mapping
+from pathlib import Path
 from typing import Final, cast
 
 from smtpraft.cluster.base.machine import StateMachine
@@ -18,6 +19,7 @@ from smtpraft.consensus import ConfState, LogLost
 from smtpraft.consensus.config import ELECTION_RAFT
 from smtpraft.errors import Fatal, Removed
 from smtpraft.fastlog import Log
+from smtpraft.node.settings.comparison import exchange
 from smtpraft.simulator.checkers.facts import Mirror
 from smtpraft.simulator.checkers.specification_node import SpecifiedNode
 from smtpraft.simulator.internet import VirtualInternet
@@ -63,6 +65,8 @@ class Host:
         """A real directory, for the few files that are not on the simulated disk."""
         os.mkdir(self.directory)
         self.spool = SpoolFile(f"{self.directory}/spool")
+        self.domains: list[str] = []
+        """The local domains that the operator has added to this node's configuration."""
         self.mirror = Mirror()
         self.process: Process | None = None
         self.conf_state = conf_state
@@ -483,6 +487,7 @@ class Host:
         old = self.mirror
         self.format_disk()
         self.spool.wipe()
+        Path(self.directory, exchange.FILE_NAME).unlink(missing_ok=True)
         self.mirror = Mirror(lost={**old.lost, **old.durable}, lost_base=max(old.base, old.lost_base))
         self.read_identity()
         self.conf_state = ConfState()

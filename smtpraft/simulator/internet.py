@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import os
+from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any, Final, Protocol, cast
 
@@ -18,6 +19,8 @@ from smtpraft.simulator.timeline import Timeline
 Address = tuple[str, int]
 PIECE_BYTES: Final = 16 * 1024
 """The maximum number of bytes that one read delivers."""
+PAIR_US: Final = 100
+"""The delay between two processes of one machine."""
 
 
 class Party:
@@ -73,6 +76,8 @@ class VirtualConnection(asyncio.Transport):
         """True once the party has closed, or has been notified that the node has."""
         self._heard_until = 0
         """The time at which the last data sent to the node arrives."""
+        self._on_the_way: deque[tuple[Callable[..., object], tuple[object, ...]]] = deque()
+        """What the node will get, in order. A pause of its process may reorder the timeline's events."""
         self._reading = True
         self._unread: list[tuple[bytes | None, Callable[[], object] | None]] = []
         """Data that arrived while reading was paused, each with its `was_read` callback. None as data means EOF."""
@@ -190,7 +195,12 @@ class VirtualConnection(asyncio.Transport):
 
     def _to_node(self, pause_us: int, act: Callable[..., object], *arguments: object) -> None:
         at = self._heard_until = max(self._timeline.now + pause_us + self._delay_us, self._heard_until)
-        self._timeline.after(at - self._timeline.now, self._loop.enter, act, *arguments)
+        self._on_the_way.append((act, arguments))
+        self._timeline.after(at - self._timeline.now, self._loop.enter, self._next_arrives)
+
+    def _next_arrives(self) -> None:
+        act, arguments = self._on_the_way.popleft()
+        act(*arguments)
 
     def _broken(self) -> None:
         if not self._closing:
@@ -210,6 +220,24 @@ class VirtualConnection(asyncio.Transport):
         """Close the connection because the node's process has died."""
         self._closing = True
         self._timeline.after(self._delay_us, self._leave)
+
+
+class _OtherEnd(Party):
+    """Passes what one end of a socket pair writes to `line`, the other end."""
+
+    def received(self, data: bytes, sender_state: object) -> None:
+        self.line.send(data)
+
+    def closed(self) -> None:
+        self.line.close_gracefully()
+
+
+def socket_pair(timeline: Timeline, one: Loop, other: Loop) -> tuple[VirtualConnection, VirtualConnection]:
+    """Return the two ends of a connection between the processes of `one` and `other`."""
+    to_one, to_other = _OtherEnd(), _OtherEnd()
+    to_one.line = VirtualConnection(timeline, one, to_other, ("", 0), PAIR_US // 2)
+    to_other.line = VirtualConnection(timeline, other, to_one, ("", 0), PAIR_US // 2)
+    return to_one.line, to_other.line
 
 
 class VirtualListener:

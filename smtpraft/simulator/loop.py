@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 from asyncio import _set_running_loop as set_running_loop
 from collections import deque
-from collections.abc import Callable, Coroutine, Generator
+from collections.abc import Callable, Coroutine, Generator, Iterator
 from concurrent.futures import Executor, Future
 from typing import Any, ParamSpec, Protocol, TypeVar, cast
 
@@ -91,6 +91,9 @@ class VirtualLoop:
         """This loop, cast to the type that asyncio expects."""
         self.deferred = False
         """True if ready callbacks wait for the next event, so that more input can accumulate first."""
+        self.is_held = False
+        """True while ready callbacks wait for all further events, as in one long pass of a real loop."""
+        self._has_latency = True
 
     def after_us(self, delay_us: int, act: Callable[..., object], *arguments: object) -> None:
         """Run `act` on this loop after `delay_us`, if the process is still alive then."""
@@ -107,9 +110,20 @@ class VirtualLoop:
 
     def work(self) -> None:
         """Run the ready callbacks, including those that they schedule."""
+        if self.is_held:
+            return
         ready = self._ready
         while ready:
             ready.popleft().run()
+
+    @contextlib.contextmanager
+    def without_latency(self) -> Iterator[None]:
+        """Run the jobs of threads at once inside the block."""
+        self._has_latency = False
+        try:
+            yield
+        finally:
+            self._has_latency = True
 
     def abandon(self) -> None:
         """Drop all callbacks and close all connections, because the process has died."""
@@ -168,6 +182,10 @@ class VirtualLoop:
             raise error
 
     def run_in_executor(self, executor: Executor | None, func: Callable[..., T], *args: Any) -> asyncio.Future[T]:
+        if not self._has_latency:
+            done = self.create_future()
+            done.set_result(func(*args))
+            return done
         if not isinstance(executor, Threads):  # a real thread pool: replace it, because no real thread may run here
             threads = self._threads.get(executor)
             if threads is None:
@@ -184,6 +202,13 @@ class VirtualLoop:
         self, protocol_factory: Callable[[], asyncio.BaseProtocol], host: str, port: int, **_: Any
     ) -> tuple[VirtualConnection, asyncio.BaseProtocol]:
         return await self._host.internet.connect(self, protocol_factory, (host, port))
+
+    async def create_unix_connection(
+        self, protocol_factory: Callable[[], asyncio.BaseProtocol], *, sock: VirtualConnection
+    ) -> tuple[VirtualConnection, asyncio.BaseProtocol]:
+        protocol = protocol_factory()
+        sock.begin(protocol)
+        return sock, protocol
 
     def is_running(self) -> bool:
         return True

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable
 from random import Random
 from typing import Final, NamedTuple
 
+from smtpraft.cluster.network.rpc import FRAME_ASK
 from smtpraft.cluster.network.wire import FRAME_APP, FRAME_PROP
 from smtpraft.fastlog import FRAME_HEARTBEAT
 from smtpraft.simulator.plan import Plan
@@ -58,6 +59,9 @@ class Network:
         self.late_link_us = 0
         """The extra delay of frames on `late_link`."""
         self._late_mail = plan.has("late-mail")
+        self._held: dict[tuple[NodeId, NodeId], list[Frame]] = {}
+        self.loses_queries = ""
+        """If set, the node whose queries to other members are lost, as are theirs to it."""
         self.sent = self.lost = self.repeated = 0
         self.version = 0
         """Incremented whenever connectivity may have changed."""
@@ -74,6 +78,12 @@ class Network:
             # behind.
             self.lost += 1
             return self._random.random() < 0.5
+        if self.loses_queries and frame.kind == FRAME_ASK and self.loses_queries in link:
+            self.lost += 1
+            return True
+        if self._held and frame.kind == FRAME_APP and link in self._held:
+            self._held[link].append(frame)
+            return True
         chance = self._random.random
         if self.loss_ppm and chance() * MILLION < self.loss_ppm:
             self.lost += 1
@@ -107,6 +117,16 @@ class Network:
             self.lost += 1
             return
         self._arrive(link[0], link[1], frame)
+
+    def hold_appends(self, link: tuple[NodeId, NodeId], duration_us: int) -> None:
+        """Keep the appends on `link` back for `duration_us`, as their own connection may. Other frames pass them."""
+
+        def release() -> None:
+            for frame in self._held.pop(link, ()):
+                self._deliver(link, frame)
+
+        self._held.setdefault(link, [])
+        self._timeline.after(duration_us, release)
 
     def connected(self, one: NodeId, other: NodeId) -> bool:
         """True if the link carries frames both ways."""

@@ -65,7 +65,7 @@ def _random_request(number: int, known: KnownState, random: Random) -> RandomReq
     draw = random.random()
     if known.has_mail and draw < 0.95:
         return _key(number, known, random)
-    if draw < 0.35 or (draw >= 0.65 and not known.messages):
+    if draw < 0.35 or (draw >= 0.65 and not (known.messages or known.has_mail)):
         return RandomRequest(_accept(number, random), foreseen=id_of_entry)
     if draw < 0.65:
         return _key(number, known, random)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Awaitable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, ExitStack
 from random import Random
 from typing import Any, Protocol
 
@@ -76,6 +76,7 @@ class Cluster(Protocol):
     lane_used: Counter[str]
     smtp_statistics: list[SmtpStatistics]
     directory: str
+    cleanup: ExitStack
     loops: list[VirtualLoop]
     founders: dict[NodeId, Member]
 
@@ -100,6 +101,7 @@ class Host(facts.Machine, Protocol):
     directory: str
     vouched: tuple[str, int]
     received: tuple[str, int]
+    domains: list[str]
     replaced: bool
     has_lost_its_file: bool
 
@@ -113,6 +115,7 @@ class Host(facts.Machine, Protocol):
     def monotonic_s(self) -> float: ...
     def wall_s(self) -> float: ...
     def start_id(self) -> str: ...
+    def timeline_us(self, seconds: float) -> int: ...
     def disk_latency_us(self) -> int: ...
     def apply_latency_us(self) -> int: ...
     def read_latency_us(self) -> int: ...

@@ -5,7 +5,7 @@ and a cluster that never commits proves nothing. Of seven runs, four use a dange
 else, one uses one to three kinds, and two use a random subset.
 
 Odd seeds instead cycle through the `TARGETED` plans. Each aims at one narrow race, with parameters that make it
-frequent.
+frequent. Seeds that end in 2 cycle through `FURTHER_TARGETED`.
 """
 
 from __future__ import annotations
@@ -59,6 +59,14 @@ LATE: Final = (
     "slow-copy",
     "mute",
     "poison",
+    "settings",
+    "greylist",
+    "readiness",
+    "workers",
+    "backlog",
+    "oversleep",
+    "half-replaced",
+    "overtake",
 )
 """Kinds drawn from a separate random stream, so that they do not affect the runs that lack them."""
 
@@ -113,6 +121,10 @@ MAIL_SHARE: Final = 0.5
 
 POISON_SHARE: Final = 0.25
 """The share of runs with mail that end with a poison message."""
+
+WITH_MAIL: Final = ("settings", "greylist", "readiness", "workers", "backlog")
+"""Kinds that imply `mail`. An untargeted run with mail has each with the probability `WITH_MAIL_SHARE`."""
+WITH_MAIL_SHARE: Final = 0.2
 
 Choices = Mapping[str, tuple[int, ...]]
 
@@ -199,6 +211,35 @@ TARGETED: Final[tuple[tuple[str, Choices], ...]] = (
 )
 """The faults of each targeted plan, and the choices for its parameters. The rarest races are listed twice."""
 
+_LITTLE_MAIL: Final[Choices] = {"nodes": (3,), "mail_every_us": (1_000_000,), "write_every_us": (200_000,)}
+_UNCUT: Final[Choices] = {"keep_entries": (1000,), "compact_every": (1000,)}
+_MUCH_MAIL: Final[Choices] = {
+    **_LITTLE_MAIL,
+    **_UNCUT,
+    "rounds": (1,),
+    "mail_every_us": (200_000,),
+    "apply_us": (20_000,),
+    "append_bytes": (4_000,),
+    "inflight_messages": (16,),
+    "lazy_ppm": (0,),
+}
+"""A node that was cut off catches up at once, and gets a new lease while its old attempts are still open."""
+
+FURTHER_TARGETED: Final[tuple[tuple[str, Choices], ...]] = (
+    ("settings crash partition", {**_LITTLE_MAIL, "rounds": (2,)}),
+    ("workers", _MUCH_MAIL),
+    ("greylist readiness partition", {**_LITTLE_MAIL, "rounds": (1,)}),
+    ("oversleep", {**_USURPED, **_BUSY, **_WAKING, "lazy_ppm": (0,), "rounds": (1,)}),
+    ("exile backlog", _MUCH_MAIL),
+    (
+        "wipe half-replaced",
+        {**_UNCUT, "nodes": (3,), "rounds": (1,), "append_bytes": (200,), "inflight_messages": (1,)},
+    ),
+    ("snapshot overtake", {"nodes": (3,), **_OUTRUN, "rounds": (1,), "inflight_messages": (256,)}),
+    ("backlog", {**_MUCH_MAIL, "mail_every_us": (60_000,), "cache_bytes": (1_000_000,)}),
+)
+"""As `TARGETED`. A new row there would give most odd seeds another plan, the pinned ones too."""
+
 MUTED: Final = frozenset({"pause", "forgetful"})
 """Every second targeted run with these faults uses the fault `mute` instead."""
 
@@ -279,7 +320,12 @@ class Plan:
             drawn = frozenset(kinds.split())
             if kinds in MUTED and seed // 2 // len(TARGETED) % 2:
                 drawn = frozenset({"mute"})
+        elif only is None and seed % 10 == 2:
+            kinds, targeted = FURTHER_TARGETED[seed // 10 % len(FURTHER_TARGETED)]
+            drawn = frozenset(kinds.split())
         faults = drawn if only is None else only
+        if not faults.isdisjoint(WITH_MAIL):
+            faults |= {"mail"}
         # Some runs use the product's default tick; most use coarser ones, which simulate faster.
         tick_ms, election_ticks, heartbeat_ticks = draw.choice(
             ((10, 15, 5), (25, 6, 2), *[(50, 5, 2)] * 4, *[(50, 8, 2)] * 2, *[(100, 5, 1)] * 4)
@@ -321,8 +367,9 @@ class Plan:
             wanted["lease_reads"] = wanted["lease_reads"] == 1
         if nodes is not None:
             wanted.pop("nodes", None)
-        if only is None and not seed % 2 and mail.random() < MAIL_SHARE:
-            wanted["faults"] = faults | ({"mail", "poison"} if mail.random() < POISON_SHARE else {"mail"})
+        if only is None and not targeted and mail.random() < MAIL_SHARE:
+            faults |= {"mail", "poison"} if mail.random() < POISON_SHARE else {"mail"}
+            wanted["faults"] = faults.union(kind for kind in WITH_MAIL if mail.random() < WITH_MAIL_SHARE)
         if isinstance(rounds := wanted.get("rounds"), int):
             wanted["rounds"] = min(rounds, max(1, seconds // 5))
         return replace(plan, **wanted)  # type: ignore[arg-type]

@@ -6,15 +6,16 @@ at which it may crash. It does not reimplement any of the driver's logic.
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from math import inf
-from random import Random
 from typing import Final, cast
 
 from smtpraft import fastlog
+from smtpraft.admin.troubles.readiness import Readiness
 from smtpraft.cluster.base import envelope
 from smtpraft.cluster.base.settings import NodeOptions
 from smtpraft.cluster.membership.roster import Roster
@@ -170,9 +171,12 @@ class Process(Driver):
         self.appends = Appends(self.core, self.log, piece_bytes_max=plan.piece_bytes)
         self.roster: Roster = self.membership.roster
         node.attach(self, MembershipChanges(self, host.ask))
-        self.mail = self._mail_side() if world.mail_checker is not None else None
-        if self.mail is not None:
-            world.smtp_statistics.append(self.mail.statistics)
+        self.mail = MailSide(host, loop, node, self.proposals, self.machine, self.fail) if plan.has("mail") else None
+        if self.mail is None:
+            self.readiness = Readiness(node=node, has_majority=node.has_quorum, clock=host.monotonic_s)
+        else:
+            self.readiness = self.mail.service.readiness
+            world.smtp_statistics.append(self.mail.service.smtp.statistics)
         loop.sender_state = self._introduce
         self.seen_commit, self.seen_term = self.core.commit_index, self.core.term
         host.members_are(self.applier.members.index, self.core.conf_state, self.roster.members)
@@ -183,7 +187,7 @@ class Process(Driver):
         if self._round_has_written:
             self._round_has_written = False
             cast(SpecifiedNode, self.core).moved_by_round()
-        if self._puts_off:
+        if self._puts_off or self.loop.is_held:
             self.want_turn()
         else:
             super().flush()
@@ -309,30 +313,17 @@ class Process(Driver):
 
     def begin(self) -> None:
         """Start the driver and the node's mail components."""
-        self.loop.create_task(self._begin(), name="start")
-
-    def _mail_side(self) -> MailSide:
-        host = self.host
-        return MailSide(
-            self.node,
-            self.proposals,
-            self.machine,
-            host.number,
-            directory=host.directory,
-            random=Random(f"mail {self.plan.seed} {self.loop.number}"),
-            wall=host.wall_s,
-            patient=self.plan.has("exile"),
-            bug=self.world.poison,
-            on_failure=self.fail,
-        )
+        self.loop.create_task(self._begin(), name="start").add_done_callback(asyncio.Task.result)
 
     async def _begin(self) -> None:
+        if self.mail is not None:
+            await self.mail.load()
         await self.start()
         self.loop.call_later(self.options.tick_ms / 1000, self._watch)
         if self.fast_path is not None:
             self.fast_path = DirectRound(self.host, self, self._storing, self._written)
         if self.mail is not None:
-            await self.mail.start()
+            await self.mail.run()
 
     def _introduce(self) -> MailOrigin:
         return MailOrigin(
@@ -359,6 +350,8 @@ class Process(Driver):
             if self._puts_off:
                 self._puts_off = False
                 self._wait_for_more()
+            elif self.loop.is_held and self.core.role is Role.LEADER:
+                self.look()
 
     def deferred(self) -> None:
         """Randomly defer the turn until the next event, as a real loop does when several events arrive together."""
@@ -428,6 +421,8 @@ def _runtime(host: Host, loop: VirtualLoop) -> Runtime:
     """Return the `Runtime` through which a node uses its simulated host."""
 
     def pool(count: int, name: str) -> Threads:
+        if name == "smtpraft-snapshot-in" and host.world.plan.has("overtake"):
+            return Threads(loop, count, lambda: host.read_latency_us() + (0 if host.world.calm else SLOW_COPY_US))
         if name != "smtpraft-snapshot-out":
             return Threads(loop, count, host.read_latency_us)
         return Threads(loop, count, host.apply_latency_us, SLOW_COPY_US if host.world.plan.has("slow-copy") else 0)

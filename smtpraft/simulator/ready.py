@@ -1,48 +1,88 @@
-"""Checks the readiness of the healed nodes, once faults have ended.
+"""Checks what nodes say of their readiness, once faults have ended. `mail.reloads` has one more rule.
 
-L13  A member that reaches a majority is ready.
-M10  A node that says that it is ready takes a message.
+L13  A member that reaches a majority is ready. It stays ready while a killed leader is replaced.
+L15  A node that has started is not ready before it has a session.
+M10  A node that says that it is ready takes a message, also if it has long been cut off or has a full disk.
 """
 
 from __future__ import annotations
 
+from asyncio import _set_running_loop as set_running_loop
 from collections.abc import Sequence
 from random import Random
 from typing import Final
 
-from smtpraft.admin.troubles.readiness import Readiness
+from smtpraft.node.cluster_view import QUORUM_GRACE_S
 from smtpraft.simulator.cluster import Cluster
 from smtpraft.simulator.host import Host
 from smtpraft.simulator.mail.traffic import MailTraffic
-from smtpraft.simulator.timeline import S
+from smtpraft.simulator.timeline import MS, S
 from smtpraft.simulator.violation import Violation
 
 WAIT_S: Final = 20
+CUT_OFF_US: Final = int((QUORUM_GRACE_S + 2) * S)  # a node notices within 2 s that it has no majority
+FULL_US: Final = 2 * S  # it looks at its free space more often
 
 
-def check_ready(world: Cluster, healed: Sequence[Host], traffic: MailTraffic | None) -> None:
-    """Check L13 and, with `traffic`, M10.
+def wait_ready(world: Cluster, hosts: Sequence[Host]) -> None:
+    """Wait until all `hosts` are ready.
+
+    Raises:
+        Violation: L13.
+    """
+    if not world.poll(WAIT_S * S, lambda: not any(map(_failed, hosts))):
+        unready = {host.id: _failed(host) for host in hosts}
+        raise Violation("L13", f"after {WAIT_S} s these checks of readiness fail: {unready}")
+
+
+def check_ready(world: Cluster, hosts: Sequence[Host], traffic: MailTraffic) -> None:
+    """Send a message to each of `hosts` that is ready.
+
+    Raises:
+        Violation: M10.
+    """
+    random = Random(f"ready {world.plan.seed}")
+    sent = [traffic.send_one(host, random) for host in hosts if not _failed(host)]
+    world.wait(WAIT_S * S, lambda: all(message.answer for message in sent))
+    for message in sent:
+        if message.outcome != "taken":
+            raise Violation("M10", f"{message.node} says that it is ready, and answers {message.answer!r}")
+
+
+def drill_readiness(world: Cluster, traffic: MailTraffic) -> None:
+    """In a healthy cluster, kill the leader and restart it, cut it off, and fill its disk.
 
     Raises:
         Violation: a rule does not hold.
     """
-    nodes = {
-        host: Readiness(node=host.process.node, has_majority=host.process.node.has_quorum, clock=host.monotonic_s)
-        for host in healed
-        if host.process is not None
-    }
+    hosts = list(world.hosts.values())
+    victim, *others = sorted(hosts, key=lambda host: host.process is None or not host.process.leads)
+    victim.crash("crash", power=False, back_us=2 * S)
+    if world.poll(2 * S, lambda: any(map(_failed, others)), every_us=5 * MS):
+        raise Violation("L13", f"during an election these checks of readiness fail: {list(map(_failed, others))}")
+    world.wait(WAIT_S * S, lambda: not _failed(victim))
+    if victim.process is not None and not victim.process.proposals.session and not _failed(victim):
+        raise Violation("L15", f"{victim.id} is ready without a session")
+    wait_ready(world, hosts)
 
-    def unready() -> dict[str, tuple[str, ...]]:
-        return {host.id: failed for host, each in nodes.items() if (failed := each.failed()) and "quorum" not in failed}
+    world.network.separate([victim.id], list(world.hosts))
+    world.fault(victim.id, "readiness", "cut off")
+    world.wait(CUT_OFF_US)
+    check_ready(world, hosts, traffic)
+    world.network.heal()
+    world.wait(2 * S)  # until it has learnt that its session has ended
+    wait_ready(world, hosts)
 
-    timeline = world.timeline
-    if unready() and not timeline.run_until(timeline.now + WAIT_S * S, stop=lambda: not unready()):
-        raise Violation("L13", f"after {WAIT_S} s these checks of readiness fail: {unready()}")
-    if traffic is None:
-        return
-    random = Random(f"ready {world.plan.seed}")
-    sent = [traffic.send_one(host, random) for host, each in nodes.items() if not each.failed()]
-    timeline.run_until(timeline.now + WAIT_S * S, stop=lambda: all(message.answer for message in sent))
-    for message in sent:
-        if message.outcome != "taken":
-            raise Violation("M10", f"{message.node} says that it is ready, and answers {message.answer!r}")
+    victim.disk.capacity_bytes = 0
+    world.fault(victim.id, "readiness", "full")
+    world.wait(FULL_US)
+    check_ready(world, hosts, traffic)
+    victim.make_room()
+    wait_ready(world, hosts)
+
+
+def _failed(host: Host) -> tuple[str, ...]:
+    if host.process is None:
+        return ("running",)
+    set_running_loop(host.process.loop.as_asyncio)  # readiness reads its clock
+    return host.process.readiness.failed()

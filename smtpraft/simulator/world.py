@@ -14,10 +14,12 @@ from smtpraft.simulator.cluster import Cluster
 from smtpraft.simulator.drills import Drills
 from smtpraft.simulator.faults import Faults
 from smtpraft.simulator.host import Host
+from smtpraft.simulator.mail.greylist import Greylisting
 from smtpraft.simulator.mail.poison_drill import PoisonDrill
+from smtpraft.simulator.mail.reloads import DomainChanges
 from smtpraft.simulator.mail.traffic import MailTraffic
 from smtpraft.simulator.plan import Plan
-from smtpraft.simulator.ready import check_ready
+from smtpraft.simulator.ready import check_ready, drill_readiness, wait_ready
 from smtpraft.simulator.restore import restore_cluster
 from smtpraft.simulator.timeline import S
 from smtpraft.simulator.violation import Violation
@@ -39,6 +41,12 @@ class World(Cluster):
         self.hand_overs = 0
         """The number of leadership transfers requested in recovery phases."""
         self.traffic = MailTraffic(self, self.mail_checker) if self.mail_checker is not None else None
+        self._exchanges: list[Greylisting | DomainChanges] = []
+        """The users and checkers of what nodes exchange outside the log."""
+        if plan.has("greylist"):
+            self._exchanges.append(Greylisting(self))
+        if plan.has("settings") and self.traffic is not None:
+            self._exchanges.append(DomainChanges(self, self.traffic))
         self.workload = Workload(self)
         self.faults = Faults(self, self.workload)
 
@@ -60,17 +68,28 @@ class World(Cluster):
             self.workload.start()
             if self.traffic is not None:
                 self.traffic.start()
+            for exchange in self._exchanges:
+                exchange.start()
             self.timeline.run_until(self.timeline.now + self.plan.seconds * S // self.plan.rounds)
             core = self._converge()
-            check_ready(self, core, None)
+            wait_ready(self, self.serving(core))
+            for exchange in self._exchanges:
+                exchange.check(core)
             for host in core:
                 if host.process is not None:
                     self.reference.compare(host.id, host.process.machine, host.applied)
+        if len(core) == len(self.hosts) and self.is_whole() and self.traffic is not None:
+            for exchange in self._exchanges:
+                exchange.drill()
+            if self.plan.has("readiness"):
+                drill_readiness(self, self.traffic)
+            self._deliver(self.traffic)
         if self.plan.has("drills"):
             Drills(self, self.workload).run()
         if self.plan.has("poison") and self.traffic is not None:
             PoisonDrill(self, self.traffic).run()
         if self.traffic is not None:
+            wait_ready(self, self.serving(core))
             check_ready(self, core, self.traffic)
             self._deliver(self.traffic)
             self._wait_agreed(core)
@@ -109,6 +128,7 @@ class World(Cluster):
         for loop in self.loops:
             loop.forget()
         set_running_loop(None)
+        self.cleanup.close()
         self.reference.close()
 
     def _converge(self) -> list[Host]:

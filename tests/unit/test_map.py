@@ -34,7 +34,7 @@ MAY_IMPORT: Final = {
         *LIBRARY,
     },
     "client": {"keyfiles"},
-    "simulator": {"smtp", "delivery", "admin", "spool", "version", *LIBRARY},
+    "simulator": {"node", "limits", "smtp", "delivery", "admin", "spool", "version", *LIBRARY},
     "smtp": {"filters", "history", "limits", "logins", "recipients", "tls", "dkim", "spool", "version", *LIBRARY},
     "delivery": {"tls", "dns", "spool", "version", *LIBRARY},
     "filters": {"dkim", "dns", "version", *LIBRARY},

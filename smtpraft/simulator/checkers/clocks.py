@@ -9,7 +9,7 @@ from smtpraft.simulator.violation import Violation
 from smtpraft.types import NodeId
 
 KNOWN_MS: Final = 10**12
-"""Timestamps below this value come from the first leader, before it has read its wall clock."""
+"""Less than any wall clock of a run shows."""
 
 
 class Clocks:
@@ -22,9 +22,11 @@ class Clocks:
         self.ended_sessions: set[int] = set()
 
     def stamped(self, index: int, stamp_ms: int, now_us: int) -> None:
-        """Check T1: cluster time advances no faster than simulated time, whatever the wall clocks show."""
-        if stamp_ms < KNOWN_MS:
+        """Check T1: cluster time begins at a wall clock, and then advances no faster than simulated time."""
+        if not stamp_ms:  # from a leader that has not read its wall clock yet
             return
+        if stamp_ms < KNOWN_MS:
+            raise Violation("T1", f"entry {index} is stamped {stamp_ms}, which comes from no wall clock")
         if not self._first_stamp_ms:
             self._first_stamp_ms = stamp_ms
         ahead_ms = stamp_ms - self._first_stamp_ms - now_us * 21 // 20_000

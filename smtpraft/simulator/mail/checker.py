@@ -6,6 +6,8 @@ M4  It arrives twice only if the sending node died, lost its session, or got no 
 M5  A message answered with 4yz or 5yz, or never finished, is not delivered.
 M6  A message arrives with its sender, recipients and content unchanged, except for one added `Received:` field.
 M8  The id in a 250 names a committed entry, and that entry holds this message.
+W1  A worker sends a final dot only while its node lives and has a lease. A message arrives twice as M4 allows, or if
+    the worker that sent it died.
 
 The checker sees the replies that clients got and the mail that destinations received. It also knows the log, the
 process and cluster session behind each delivery, and when these ended.
@@ -37,6 +39,8 @@ class MailOrigin(NamedTuple):
     """0 if the node has lost its session."""
     leased: bool = True
     commit_index: int = 0
+    worker: int | None = None
+    """The worker process that wrote the data, if it was not the node's own."""
 
 
 @dataclass(slots=True)
@@ -143,6 +147,8 @@ class MailChecker:
 
     def begun(self, speaker: MailOrigin, recipient: str) -> None:
         """Record a node's RCPT, and check that no other node is delivering to that recipient (M4)."""
+        if speaker.worker is not None:
+            return  # A worker that stood still may send an old envelope: only its final dot needs a permit.
         before = self._working.get(recipient)
         if before is not None and not self._has_ended(before, speaker):
             raise Violation("M4", f"{speaker} and {before} both deliver the message to {recipient}")
@@ -163,6 +169,10 @@ class MailChecker:
         """Record and check that a destination accepted the message for `recipient`."""
         arrival = Arrival(speaker, self._now())
         message = self._message_of(recipient)
+        if speaker.worker is not None and not speaker.leased:
+            raise Violation(
+                "W1", f"a worker completes message {message.number}; {speaker.node} is dead or has no lease"
+            )
         if not speaker.session:
             raise Violation("M4", f"{speaker.node} sends message {message.number} without a session")
         if message.outcome == "refused" or not message.finished:
@@ -203,7 +213,7 @@ class MailChecker:
     # Reports from nodes.
 
     def died(self, process: int) -> None:
-        """Record that a node's process has ended."""
+        """Record that the process of a node or of a worker has ended."""
         self._died[process] = self._now()
 
     def joined(self, node: str, session: int) -> None:
@@ -228,7 +238,7 @@ class MailChecker:
         """Check all duplicates. `recorded` maps each recipient to the sessions that logged it as delivered.
 
         Raises:
-            Violation: M4.
+            Violation: M4, W1.
         """
         for recipient, arrivals in [*self.arrivals.items(), *self._notifications.items()]:
             for number, again in enumerate(arrivals[1:], 1):
@@ -236,9 +246,11 @@ class MailChecker:
                     self._check_duplicate(recipient, before, again, recorded.get(recipient, set()))
 
     def _check_duplicate(self, recipient: str, before: Arrival, again: Arrival, recorded: set[int]) -> None:
-        one = before.speaker
+        one, rule = before.speaker, "M4" if again.speaker.worker is None else "W1"
+        if one.worker is not None and self._died.get(one.worker, NEVER) <= again.at:
+            return
         if before.was_read and one.session in recorded:
-            raise Violation("M4", f"{recipient} gets a duplicate from {again.speaker}; {one} had recorded its own")
+            raise Violation(rule, f"{recipient} gets a duplicate from {again.speaker}; {one} had recorded its own")
         died, left = self._died.get(one.process, NEVER), self._left.get(one.session, NEVER)
         if before.was_read and min(died, left) > again.at:
-            raise Violation("M4", f"{recipient} gets a duplicate from {again.speaker} while {one} is alive")
+            raise Violation(rule, f"{recipient} gets a duplicate from {again.speaker} while {one} is alive")

@@ -187,7 +187,10 @@ class PlainClient(MailClient):
         message = self.message
         envelope = f"MAIL FROM:<{message.sender}>\r\nRCPT TO:<{message.recipients[0]}>\r\nDATA\r\n"
         yield Send(b"EHLO client.example\r\n", 1)
-        yield Send(envelope.encode(), 3)
+        replies = yield Send(envelope.encode(), 3)
+        if refusals := [reply for reply in replies if reply[0] in "45"]:
+            self._checker.answered(message, "refused", refusals[0])
+            return
         message.finished = True
         (reply,) = yield Send(message.content + b".\r\n", 1)
         self._checker.answered(message, "taken" if reply.startswith("2") else "refused", reply, self._commit_index)

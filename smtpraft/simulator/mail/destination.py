@@ -30,7 +30,7 @@ class RemoteServer:
         random: Random,
         checker: MailChecker,
         calm: Callable[[], bool],
-        hold_up: Callable[[str], int],
+        hold_up: Callable[[MailOrigin], int],
         *,
         pipelining: bool,
     ) -> None:
@@ -109,7 +109,7 @@ class _Session(Party):
             case b"DATA":
                 if not self._recipients:
                     self._send(b"554 5.5.1 nobody is to have it\r\n")
-                elif self._answer(b"354 go on\r\n", 0.02, self._destination.hold_up(self._speaker.node)):
+                elif self._answer(b"354 go on\r\n", 0.02, self._destination.hold_up(self._speaker)):
                     self._in_content = True
             case b"RSET":
                 self._recipients.clear()

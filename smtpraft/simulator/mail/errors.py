@@ -8,7 +8,7 @@ from typing import Final, Self
 
 from smtpraft.simulator.violation import Violation
 
-AREAS: Final = ("smtpraft.smtp", "smtpraft.delivery", "smtpraft.spool")
+AREAS: Final = tuple(f"smtpraft.{area}" for area in ("smtp", "delivery", "spool", "node", "limits", "recipients"))
 
 
 class CaughtErrors(logging.Handler):

@@ -1,57 +1,34 @@
-"""The mail side of one simulated node: the real SMTP server, queue and delivery, put together as in `node.daemon`."""
+"""The mail side of one simulated node: the product's `MailService`, in simulated surroundings."""
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
 from random import Random
-from typing import Final
-
-from msgspec.structs import replace
+from typing import Any
 
 from smtpraft.cluster.commands.proposals import Proposals
 from smtpraft.cluster.node import Node
-from smtpraft.config import DeliverySettings, RouteSettings, SmtpSettings
+from smtpraft.config import Config
 from smtpraft.delivery import Delivery
 from smtpraft.delivery.destination import DestinationQueue
 from smtpraft.delivery.schedule import Job
-from smtpraft.simulator.mail.client import DOMAINS
+from smtpraft.node.mail import MailService, Surroundings
+from smtpraft.node.settings.reload import Reloads, prepare
+from smtpraft.runtime.tasks import supervise
+from smtpraft.simulator.loop import VirtualLoop
 from smtpraft.simulator.mail.poison import PoisonBug, VirtualSandbox
+from smtpraft.simulator.mail.settings import config_of
+from smtpraft.simulator.mail.workers import VirtualWorkers
+from smtpraft.simulator.parts import Host
 from smtpraft.simulator.violation import Violation
 from smtpraft.smtp import Services, SmtpServer
 from smtpraft.spool import SpoolClient
 from smtpraft.spool.client import Submission
 from smtpraft.spool.machine import SpoolMachine
-
-PORT: Final = 25
-DESTINATIONS: Final = {domain: (f"192.0.2.{number}", PORT) for number, domain in enumerate(DOMAINS, 1)}
-"""The address of each domain's mail server."""
-DELIVERY: Final = DeliverySettings(
-    routes=[RouteSettings(domain, f"smtp://{host}:{port}") for domain, (host, port) in DESTINATIONS.items()],
-    retry_s=[0.3, 1.0, 2.0],
-    connect_timeout_s=1.0,
-    command_timeout_s=1.0,
-    idle_timeout_s=1.0,
-    messages_per_connection=5,
-    tls="off",
-)
-"""The delivery settings of a simulated node, with short timeouts because a run is short."""
-PATIENT: Final = replace(DELIVERY, command_timeout_s=8.0, idle_timeout_s=8.0)
-"""Longer timeouts, so that a reply can arrive after the node has lost its lease and got another."""
-
-
-def smtp_address(number: int) -> tuple[str, int]:
-    """Return the SMTP address of the node with this number."""
-    return f"10.0.0.{number + 1}", PORT
-
-
-class _LeaseHolder:
-    """The part of `Node` that delivery uses."""
-
-    def __init__(self, node: Node) -> None:
-        self.node_id = node.id
-        self.lease_valid = node.lease_valid
-        self.in_contact = node.in_contact
 
 
 class _CheckedDelivery(Delivery):
@@ -70,55 +47,85 @@ class _CheckedDelivery(Delivery):
 
 
 class MailSide:
-    """A simulated node's SMTP server, queue client and delivery. Call `start` after the cluster node has started."""
+    """Does for a simulated node what `node.daemon` does for a real one. It is the `Supervisor` of its tasks."""
 
     def __init__(
         self,
+        host: Host,
+        loop: VirtualLoop,
         node: Node,
         proposals: Proposals,
         machine: SpoolMachine,
-        number: int,
-        *,
-        directory: str,
-        random: Random,
-        wall: Callable[[], float],
-        patient: bool,
-        bug: PoisonBug,
         on_failure: Callable[[BaseException], None],
     ) -> None:
+        self._host = host
+        self._loop = loop
         self._proposals = proposals
-        self._client = SpoolClient(node, machine, random_bits=random.getrandbits, level=lambda: node.status().level)
-        self._smtp = SmtpServer(
-            SmtpSettings(
-                listen=["{}:{}".format(*smtp_address(number))],
-                hostname=f"{node.id}.example",
-                commit_timeout_s=2.0,
-                command_timeout_s=10.0,
-                data_timeout_s=5.0,
-            ),
-            Services(
-                submit=self._submit,
-                ready=lambda: True,  # Even without a majority: the commit decides whether a message is accepted.
-                full=lambda: node.short_of_room,
-                level=lambda: node.status().level,
-                clock=wall,
-                instance=node.id,
-            ),
+        self._on_failure = on_failure
+        plan = host.world.plan
+        random = Random(f"mail {plan.seed} {loop.number}")
+        self._client = SpoolClient(node, machine, random_bits=random.getrandbits, level=lambda: node.level)
+        self._parts = contextlib.AsyncExitStack()  # never left: a simulated node ends by a crash
+        self.config = self._read_config()
+        self.reloads: Reloads[None] = Reloads()
+        self.workers = VirtualWorkers(host, loop, node, self.config.delivery) if plan.has("workers") else None
+        around = Surroundings(
+            data_dir=Path(host.directory),
+            random=random,
+            clock=host.monotonic_s,
+            sandbox=VirtualSandbox(host.world.poison),
+            smtp=self._build_smtp,
+            delivery=self._build_delivery,
+            on_failure=on_failure,
+            network=None if self.workers is None else self.workers.network,
         )
-        self._smtp.use_lane(node.lane, self._client)
-        self.statistics = self._smtp.statistics
-        self._delivery = _CheckedDelivery(
-            PATIENT if patient else DELIVERY,
-            client=self._client,
-            node=_LeaseHolder(node),
-            hostname=f"{node.id}.example",
-            data_dir=directory,
-            rng=random,
-            on_failure=lambda _, error: on_failure(error),
-            sandbox=VirtualSandbox(bug),
-            level=lambda: node.status().level,
+        with supervise(self):
+            self.service = MailService(self.config, node, machine, self._client, around)
+
+    async def load(self) -> None:
+        """Do what comes before the driver's start. It takes no time, because the driver is reachable already."""
+        with self._loop.without_latency():
+            await self.service.load()
+
+    async def run(self) -> None:
+        """Start the service after the driver, and then carry out `reloads` for ever."""
+        await self.service.start(self._parts)
+        if self.workers is not None:
+            await self.workers.start()
+        await self.service.listen()
+        self.service.allow_delivery()
+        await self.reloads.serve(self._reload)
+
+    def stop(self, task: str, error: BaseException) -> None:
+        """Report a failed task. It is a bug, whether it is vital or not."""
+        self._on_failure(error)
+
+    carry_on = stop
+
+    def _read_config(self) -> Config:
+        host = self._host
+        return config_of(host.world.plan, host.id, host.number, host.domains)
+
+    async def _reload(self) -> None:
+        service, data_dir = self.service, Path(self._host.directory)
+        prepared = await asyncio.to_thread(
+            prepare, self.config, self._read_config(), keys=(), routes=service.own_routes, data_dir=data_dir
         )
-        self._delivery.bug = bug
+        await service.announce(prepared)
+        self.config = prepared.change.merged
+        service.smtp.configure(self.config.smtp)
+        service.reload(prepared)
+
+    def _build_smtp(self, services: Services) -> SmtpServer:
+        # The fast path ages its cache by the real clock.
+        host = self._host
+        services = replace(services, submit=self._submit, ready_cache_s=0.0, clock=host.wall_s, instance=host.id)
+        return SmtpServer(self.config.smtp, services)
+
+    def _build_delivery(self, *arguments: Any, **options: Any) -> Delivery:
+        delivery = _CheckedDelivery(*arguments, **options)
+        delivery.bug = self._host.world.poison
+        return delivery
 
     def _submit(self, mail: Submission) -> None:
         """Propose a message that the compiled fast path did not take.
@@ -130,9 +137,3 @@ class MailSide:
         ordered = self._proposals._ordered_in_lane
         self._client.submit(mail)
         self._proposals._ordered_in_lane &= ordered
-
-    async def start(self) -> None:
-        """Start delivery and the SMTP server."""
-        self._client.attach(asyncio.get_running_loop())
-        await self._delivery.start()
-        await self._smtp.start()

@@ -37,8 +37,7 @@ class PoisonDrill:
     def run(self) -> None:
         """Run the scenario, provided that all machines are running voters and there are at least three."""
         world, bug = self._world, self._world.poison
-        up = {host.id for host in world.hosts.values() if host.process is not None and not host.has_new_directory}
-        if len(up) < 3 or up != set(world.members().voters) or len(up) != len(world.hosts):
+        if not world.is_whole():
             return
         bug.freezes, bug.strike = self._random.random() < 0.5, self._strike
         self._traffic.start()

@@ -20,7 +20,7 @@ CONTACT_S = 3600.0
 def table() -> Iterator[Permits]:
     table = Permits(lambda: LEASE_S, lambda: CONTACT_S)
     yield table
-    os.close(table.fd)
+    table.close()
 
 
 async def test_a_revocation_ends_the_attempts_of_one_message_at_once(table: Permits) -> None:
@@ -40,23 +40,25 @@ async def test_an_old_ticket_does_not_gain_from_a_new_one_in_its_place(table: Pe
     assert (reader.may_send(old), reader.may_send(new)) == (False, True)
 
 
-async def test_the_deadlines_run_out_without_the_node(table: Permits, monkeypatch: pytest.MonkeyPatch) -> None:
-    reader = PermitReader(table.fd, os.getpid())
-    monkeypatch.setattr(permits, "passed_s", lambda: 0.0)
+async def test_the_deadlines_run_out_without_the_node() -> None:
+    times = [0.0]
+    table = Permits(lambda: LEASE_S, lambda: CONTACT_S, clock=lambda: times[-1])
+    reader = PermitReader(table.fd, os.getpid(), clock=lambda: times[-1])
     ticket = table.issue("a", valid=True)
     seen = []
     for now in (0.0, CONTACT_S, LEASE_S - laststep.VALID_S / 2):
-        monkeypatch.setattr(permits, "passed_s", lambda now=now: now)
+        times.append(now)
         seen.append((reader.may_send(ticket), reader.in_contact()))
+    table.close()
     assert seen == [(True, True), (True, False), (False, False)]
 
 
-async def test_a_worker_whose_node_has_ended_may_send_nothing(table: Permits, monkeypatch: pytest.MonkeyPatch) -> None:
-    node_pid = os.getppid()
-    reader = PermitReader(table.fd, node_pid)
+async def test_a_worker_whose_node_has_ended_may_send_nothing(table: Permits) -> None:
+    parent = os.getppid()
+    reader = PermitReader(table.fd, parent, getppid=lambda: parent)
     ticket = table.issue("a", valid=True)
     assert reader.may_send(ticket)
-    monkeypatch.setattr(os, "getppid", lambda: node_pid + 1)
+    parent += 1
     assert not reader.may_send(ticket)
 
 

@@ -131,7 +131,7 @@ class ProfileExchange:
     async def publish(self, own: Packed) -> None:
         """Replace this node's profile. On return, the reachable members have it, unless they were too slow."""
         if self._set_own(own):
-            await asyncio.gather(*map(self._exchange, self.reachable))
+            await asyncio.gather(*map(self._exchange, sorted(self.reachable)))
             self._changed()
 
     def observe(self, status: NodeStatus) -> None:
@@ -141,7 +141,7 @@ class ProfileExchange:
         before = (self.members, self.reachable, self.is_complete)
         self.members = frozenset({self._node.id, *(peer.id for peer in status.peers)})
         self.reachable = frozenset(peer.id for peer in status.peers if peer.reachable)
-        for lost in before[1] - self.reachable:
+        for lost in sorted(before[1] - self.reachable):
             self._theirs.pop(lost, None)
             self._asked.pop(lost, None)
             if (task := self._syncing.pop(lost, None)) is not None:
@@ -187,7 +187,7 @@ class ProfileExchange:
     def _changed(self) -> None:
         if not self._is_running:
             return
-        for peer in self.reachable - self._syncing.keys():
+        for peer in sorted(self.reachable - self._syncing.keys()):
             if not self._agrees(peer):
                 self._syncing[peer] = self._tasks.start(self._sync(peer), f"settings {peer}")
         if not self._is_saved and self._saving is None and len(self.members) > 1:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import os
 import socket
+import zlib
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Final, TypeVar
 
@@ -183,6 +184,6 @@ class WorkerNetwork:
         """Return a link. A server stays with the worker that can resume its TLS session, unless others are freer."""
         while not self._links:
             await self._has_links.wait()
-        preferred = self._links[hash(subject) % len(self._links)]
+        preferred = self._links[zlib.crc32(ascii(subject).encode()) % len(self._links)]  # `hash` differs by process
         freest = min(self._links, key=lambda link: len(link.sessions))
         return preferred if len(preferred.sessions) <= len(freest.sessions) + 1 else freest

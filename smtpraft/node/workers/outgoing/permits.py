@@ -36,7 +36,14 @@ _TABLE_BYTES: Final = _DEADLINES_BYTES + 8 * PLACES
 class Permits:
     """The node's side of the table. The workers must inherit `fd`."""
 
-    def __init__(self, lease_expires_in_s: Callable[[], float], contact_expires_in_s: Callable[[], float]) -> None:
+    def __init__(
+        self,
+        lease_expires_in_s: Callable[[], float],
+        contact_expires_in_s: Callable[[], float],
+        *,
+        clock: Callable[[], float] = passed_s,
+    ) -> None:
+        self._clock = clock
         self._lease_expires_in_s = lease_expires_in_s
         self._contact_expires_in_s = contact_expires_in_s
         self.fd = os.memfd_create("smtpraft-permits")
@@ -79,7 +86,7 @@ class Permits:
     def publish(self) -> None:
         """Write the node's current deadlines into the table."""
         if not self._is_ended:
-            now = passed_s()  # first, so that a pause in between makes the deadlines earlier
+            now = self._clock()  # first, so that a pause in between makes the deadlines earlier
             self._deadlines[_LEASE] = now + self._lease_expires_in_s()
             self._deadlines[_CONTACT] = now + self._contact_expires_in_s()
 
@@ -88,9 +95,15 @@ class Permits:
         if not self._is_ended:
             self._is_ended = True
             self._deadlines[_LEASE] = 0.0
-            self._quiet_at = laststep.deadline()
-        while (left_s := self._quiet_at - passed_s()) > 0:  # noqa: ASYNC110 - the loop's clock is another one
+            self._quiet_at = self._clock() + laststep.VALID_S
+        while (left_s := self._quiet_at - self._clock()) > 0:  # noqa: ASYNC110 - the loop's clock is another one
             await asyncio.sleep(left_s)
+
+    def close(self) -> None:
+        """Unmap the table and close `fd`, for a process that outlives its node."""
+        self._deadlines.release()
+        self._tickets.release()
+        os.close(self.fd)
 
     def _renew(self) -> None:
         """Publish the deadlines, and keep doing so while attempts are running."""
@@ -104,7 +117,11 @@ class Permits:
 class PermitReader:
     """A worker's side of the table."""
 
-    def __init__(self, fd: int, node_pid: int) -> None:
+    def __init__(
+        self, fd: int, node_pid: int, *, clock: Callable[[], float] = passed_s, getppid: Callable[[], int] = os.getppid
+    ) -> None:
+        self._clock = clock
+        self._getppid = getppid
         table = memoryview(mmap.mmap(fd, _TABLE_BYTES, access=mmap.ACCESS_READ))
         self._deadlines = table[:_DEADLINES_BYTES].cast("d")
         self._tickets = table[_DEADLINES_BYTES:].cast("Q")
@@ -114,11 +131,16 @@ class PermitReader:
         """True if the node lives, and holds the lease and the ticket's message: see `Delivery.may_send`."""
         return (
             self._tickets[ticket % PLACES] == ticket
-            and self._deadlines[_LEASE] - passed_s() > laststep.VALID_S
+            and self._deadlines[_LEASE] - self._clock() > laststep.VALID_S
             # A node that is restarted takes its messages back without waiting for the old lease.
-            and (self._parent_pid is None or self._parent_pid == os.getppid())
+            and (self._parent_pid is None or self._parent_pid == self._getppid())
         )
 
     def in_contact(self) -> bool:
         """True if the node reaches a majority, so that a result could be recorded now."""
-        return passed_s() < self._deadlines[_CONTACT]
+        return self._clock() < self._deadlines[_CONTACT]
+
+    def close(self) -> None:
+        """Unmap the table."""
+        self._deadlines.release()
+        self._tickets.release()

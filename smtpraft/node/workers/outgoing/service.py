@@ -48,9 +48,17 @@ class _Session:
 class OutgoingService(Link):
     """Serves the calls of one node."""
 
-    def __init__(self, permits_fd: int, sandbox: Sandbox, sign_again: SignAgain) -> None:
+    def __init__(
+        self,
+        permits_fd: int,
+        sandbox: Sandbox,
+        sign_again: SignAgain,
+        *,
+        read_permits: Callable[[int, int], PermitReader] = PermitReader,
+    ) -> None:
         super().__init__(asyncio.get_running_loop())
         self._permits_fd = permits_fd
+        self._read_permits = read_permits
         self._sandbox = sandbox
         self._sign_again = sign_again
         self._sessions: dict[int, _Session] = {}
@@ -95,7 +103,7 @@ class OutgoingService(Link):
                 self._timeouts = Timeouts(call.settings.connect_timeout_s, call.settings.command_timeout_s)
                 self._source = SourceAddresses(call.settings.source_address)
                 self._tls = TlsClient(offered=call.settings.tls != "off")
-                self._permits = PermitReader(self._permits_fd, call.node_pid)
+                self._permits = self._read_permits(self._permits_fd, call.node_pid)
 
     def link_lost(self) -> None:
         for number in list(self._sessions):
