@@ -29,7 +29,7 @@ PINNED: Final[tuple[tuple[RunSpec, str], ...]] = (
     ),
     (
         RunSpec(16, seconds=20, only=frozenset(_HUNG.split())),
-        "a leader whose disk hung stopped at the memory of a member that was removed: KeyError",
+        "a leader whose disk hung stopped when it looked up a removed member: KeyError",
     ),
     (
         RunSpec(9, seconds=20, only=frozenset({"bridge", "power"})),
@@ -53,7 +53,7 @@ PINNED: Final[tuple[tuple[RunSpec, str], ...]] = (
     ),
     (
         RunSpec(139704698, seconds=20),
-        "a copy that was committed unseen counted, after a later one had been answered",
+        "an earlier copy of a command, committed unnoticed, took effect after the reply for a later copy",
     ),
     (
         RunSpec(822115440, seconds=10),
@@ -61,7 +61,7 @@ PINNED: Final[tuple[tuple[RunSpec, str], ...]] = (
     ),
     (
         RunSpec(249, seconds=10, only=frozenset({"crash", "crash-persist", "power", "rot"})),
-        "a term that a loss of power had left to the promises alone was forgotten with their file",
+        "after a power loss only the copy of the hard state had the term, which was lost with that file",
     ),
     (
         RunSpec(1904, seconds=10, only=frozenset({"crash", "isolate-leader", "wipe"})),
@@ -77,7 +77,7 @@ PINNED: Final[tuple[tuple[RunSpec, str], ...]] = (
     ),
     (
         RunSpec(9, seconds=10, only=frozenset({"repeat", "reorder", "slow", "one-way", "stall"})),
-        "a bug of the simulator: a slow disk was still slow to read from when all was to be well again",
+        "a bug of the simulator: a slow disk was still slow to read from in the recovery phase",
     ),
     (
         RunSpec(15, seconds=10, only=frozenset({"crash", "crash-persist", "power", "snapshot"})),
@@ -89,11 +89,11 @@ PINNED: Final[tuple[tuple[RunSpec, str], ...]] = (
     ),
     (
         RunSpec(15, seconds=10, only=frozenset(_TORN.split())),
-        "a bug of the simulator: it let a disk lose what nothing vouched for yet, as if that were no torn tail",
+        "a bug of the simulator: it expected damage to the last batch to be told from a torn tail",
     ),
     (
         RunSpec(206, seconds=5),
-        "a bug of the simulator: a node that listens for nobody admitted another one, and never spoke to it",
+        "a bug of the simulator: a node without a cluster port admitted a peer, and never sent to it",
     ),
     (
         RunSpec(70, seconds=10),
@@ -115,7 +115,7 @@ PINNED: Final[tuple[tuple[RunSpec, str], ...]] = (
         RunSpec(496410134, seconds=10),
         "a node stopped when its log was cut while a kept connection read a message from it: Compacted",
     ),
-    (RunSpec(348), "a retry that was ready lay there for ever after the queue's time had stepped back"),
+    (RunSpec(348), "a due retry never began after the queue's time had stepped back"),
     (RunSpec(1791), "a bug of the simulator: it did not expect four survivors to split the vote"),
     (
         RunSpec(773338476, seconds=20),

@@ -13,14 +13,22 @@ from smtpraft.spool.uploads import Uploads
 
 
 def history(order: RunSpec) -> tuple[object, ...]:
-    _, day = run_spec(order)
-    assert not day.failed, f"{day.rule}: {day.text}\nagain: {order.replay()}"
-    return day.digest, day.events, day.commits, day.messages, day.repeats
+    _, result = run_spec(order)
+    assert not result.failed, f"{result.rule}: {result.text}\nagain: {order.replay()}"
+    return result.digest, result.events, result.commits, result.messages, result.repeats
 
 
 @pytest.mark.skipif(server.Front is None, reason="the lane is switched off, or not compiled")
-@pytest.mark.parametrize("faults", ["crash power", "isolate-leader transfer", "pause exile"])
-def test_a_seed_is_the_same_history_with_and_without_the_front(faults: str, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(
+    "faults",
+    [
+        "isolate-leader transfer",
+        *(pytest.param(each, marks=pytest.mark.slow) for each in ("crash power", "pause exile")),
+    ],
+)
+def test_a_seed_has_the_same_history_with_and_without_the_smtp_fast_path(
+    faults: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The fast path replies at commit, or hands the message to the Python session when the leader changes."""
     order = RunSpec(2, nodes=3, only=frozenset({"mail", *faults.split()}))
     statistics = []
@@ -40,17 +48,18 @@ def test_a_seed_is_the_same_history_with_and_without_the_front(faults: str, monk
     assert history(order) == with_front
 
 
-def test_long_letters_travel_in_parts(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_mail_without_faults_takes_the_fast_path_and_chunks_in_the_formats_of_level_3(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Clients still disconnect and destinations still refuse. The checker must read the recorded deliveries."""
     monkeypatch.setattr(Uploads, "accept", accept := counted(Uploads.accept))
-    history(RunSpec(5, nodes=3, seconds=12, only=frozenset({"mail"})))  # some 80 messages; one in 15 is long
-    assert accept.calls
-
-
-def test_mail_is_proposed_in_the_versions_of_level_3(monkeypatch: pytest.MonkeyPatch) -> None:
-    """And the checker reads them: it needs the recorded deliveries to judge a duplicate."""
     monkeypatch.setattr(MailTraffic, "check_all", check_all := counted(MailTraffic.check_all))
     monkeypatch.setattr(MailChecker, "check", check := counted(MailChecker.check))
-    history(RunSpec(2, nodes=3, seconds=3, only=frozenset({"mail"})))
+    _, result = run_spec(RunSpec(5, nodes=3, seconds=12, only=frozenset({"mail"})))
+    assert not result.failed, f"{result.rule}: {result.text}"
+    assert result.messages > 50
+    assert accept.calls, "one message in 15 is long"
+    assert set(result.lane) == (set() if server.Front is None else {"front", "lane", "round", "ledger"})
     headers = [commands.decode(command.data)[1] for _, command in check_all.arguments[1]]
     accepted = [header for header in headers if isinstance(header, commands.FullAcceptHeader)]
     reported = [header for header in headers if isinstance(header, commands.FullOutcomesHeader)]

@@ -22,7 +22,7 @@ def confirms(process: Process, index: int, term: int) -> None:
     process.world.invariants.sent(process, message)
 
 
-def test_an_answer_of_an_earlier_term_is_true_if_it_was_then(tmp_path: Path) -> None:
+def test_a_late_acknowledgement_is_checked_against_the_log_of_its_own_term(tmp_path: Path) -> None:
     """Behind a slow disk the reply leaves after its entries were replaced, as if the network had delayed it."""
     world = World(Plan.draw(1, nodes=3, only=frozenset()), str(tmp_path))
     host = world.hosts[NodeId("n1")]

@@ -34,7 +34,7 @@ def hold_back_requests_for_votes(world, monkeypatch, to):
     return lambda: [send(*request) for request in held]
 
 
-def test_a_silent_leader_is_called_silent_after_the_shortest_timeout_too(calm):
+def test_a_silent_leader_is_reported_as_silent_after_the_shortest_timeout_too(calm):
     """The first tick after a heartbeat comes at any time, so 15 ticks of 10 ms can be over after 140 ms."""
     silences_ms = []
     for seed in SEEDS:
@@ -45,6 +45,8 @@ def test_a_silent_leader_is_called_silent_after_the_shortest_timeout_too(calm):
             said = re.fullmatch(rf"{leader.id} was silent for (\d+) ms", reason(host))
             assert said, f"seed {seed}: {reason(host)}"
             silences_ms.append(int(said[1]))
+        if min(silences_ms) < 150:
+            break
     assert min(silences_ms) < 150
 
 
@@ -58,7 +60,7 @@ def test_the_first_frame_of_a_successor_does_not_hide_the_silence_of_the_leader_
     assert reason(late).startswith(f"{leader.id} was silent for ")
 
 
-def test_a_killed_leader_is_called_gone(calm):
+def test_a_killed_leader_is_reported_as_gone(calm):
     world, leader, followers = calm()
     leader.paused_until = world.timeline.now + 30 * MS
     run(world, 15 * MS)  # Its last frames arrive before its connection resets.
@@ -69,7 +71,7 @@ def test_a_killed_leader_is_called_gone(calm):
     assert {reason(host) for host in followers} == {f"{leader.id} closed its connections and refuses new ones"}
 
 
-def test_a_hand_over_is_named_when_its_request_for_a_vote_comes_after_the_first_append(calm, monkeypatch):
+def test_a_hand_over_is_reported_when_its_request_for_a_vote_comes_after_the_first_append(calm, monkeypatch):
     """They travel on two connections, and the successor does not wait for this node's vote."""
     world, leader, (successor, third) = calm()
     release = hold_back_requests_for_votes(world, monkeypatch, third)
@@ -96,7 +98,7 @@ def test_a_leader_that_slept_through_an_election_says_that_it_was_replaced(calm)
     assert reason(leader) == f"{leader.id} was replaced: another node began a later term"
 
 
-def test_a_leader_that_a_node_was_told_to_forget_is_not_called_replaced(calm):
+def test_a_leader_that_a_node_was_told_to_forget_is_not_reported_as_replaced(calm):
     world, leader, (follower, _) = calm()
     follower.run(follower.process, follower.process.forget_leader)
     run(world, 100 * MS)

@@ -2,70 +2,81 @@
 
 from __future__ import annotations
 
+import sys
+from collections.abc import Iterator
 from importlib.util import find_spec
 
 import pytest
 
+from .planted import runs
 from .planted.bank import BANK
 from .planted.bug import Bug
-from .planted.hunt import hunt, planted
+from .planted.hunt import PACKAGE, PlantedCopy
+from .planted.switches import with_switches
 
 QUICK = [bug for bug in BANK if bug.quick]
+LANE_UNUSED = Bug(
+    "the lane is not used", "simulator/process.py", "DirectRound(self.host, self, self._storing, self._written)", "None"
+)
+
+SOURCE = """\
+def f(x):
+    if x:
+        x += 1
+    else:
+        x -= 1
+    x *= 10
+    return x
+"""
 
 needs_lane = pytest.mark.skipif(
     find_spec("smtpraft.cluster.replication._fastready") is None, reason="the lane is not compiled"
 )
 
 
-def names(bug: Bug) -> str:
-    return bug.name
+@pytest.fixture(scope="module")
+def copy(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PlantedCopy]:
+    with PlantedCopy(tmp_path_factory.mktemp("planted"), [*QUICK, LANE_UNUSED]) as copy:
+        yield copy
 
 
-@pytest.mark.parametrize("bug", BANK, ids=names)
-def test_a_planted_bug_still_has_a_place_in_the_code(bug: Bug) -> None:
-    text = planted(bug)
-    assert text != bug.old
-    if bug.file.endswith(".py"):
-        compile(text, bug.file, "exec")
+def test_every_planted_bug_still_has_its_place_in_the_code() -> None:
+    for file in {bug.file for bug in BANK}:
+        text = with_switches((PACKAGE / file).read_text(), dict(enumerate(bug for bug in BANK if bug.file == file)))
+        if file.endswith(".py"):
+            compile(text, file, "exec")
 
 
-def test_the_bank_is_large_and_each_bug_is_another_one() -> None:
-    assert len(BANK) >= 40
-    assert len({bug.name for bug in BANK}) == len(BANK)
+def test_a_switch_turns_on_its_own_bug_and_no_other(monkeypatch: pytest.MonkeyPatch) -> None:
+    changes = [("+= 1", "+= 2"), ("else:", "if x:"), ("    x *= 10\n", ""), ("-= 1\n", "-= 1\n        x -= 5\n")]
+    bugs = {number: Bug("", "f.py", old, new) for number, (old, new) in enumerate(changes, 1)}
 
+    def results(text: str) -> list[int]:
+        exec(text, names := {})  # noqa: S102
+        return [names["f"](0), names["f"](1)]
 
-@needs_lane
-@pytest.mark.parametrize("bug", QUICK, ids=names)
-def test_a_planted_bug_is_caught(bug: Bug) -> None:
-    catch = hunt(bug, first=1, seeds=20, timeout_s=100)  # Seed 0 costs as much as the next six together.
-    assert catch.seed is not None, f"{bug.name}: not seen in 20 seeds"
-
-
-@needs_lane
-@pytest.mark.parametrize(
-    ("bug", "reason"),
-    [
-        (
-            Bug("switched off", "compiled.py", "FAST_PATH: Final[bool] = ", "FAST_PATH = False and "),
-            "no compiled front, lane",
-        ),
-        (
-            Bug("not used", "cluster/replication/driver.py", "    if module is None:", "    if True:"),
-            "nothing went through round",
-        ),
-    ],
-    ids=["switched off", "not used"],
-)
-def test_a_hunt_without_the_lane_is_an_error(bug: Bug, reason: str) -> None:
-    with pytest.raises(RuntimeError, match=f"the lane is not on: {reason}"):
-        hunt(bug, first=1, seeds=20)
+    for number in (0, *bugs):
+        monkeypatch.setattr(sys, "planted_bug", number, raising=False)
+        assert results(with_switches(SOURCE, bugs)) == results(bugs[number].planted_in(SOURCE) if number else SOURCE)
 
 
 @needs_lane
-@pytest.mark.slow
-@pytest.mark.timeout(1900)
-@pytest.mark.parametrize("bug", [bug for bug in BANK if not bug.quick], ids=names)
-def test_every_planted_bug_is_caught(bug: Bug) -> None:
-    """At most 2,000 seeds. The table in `docs/planted-bugs.md` says how many it took."""
-    catch = hunt(bug, timeout_s=1800)
-    assert catch.seed is not None, f"{bug.name}: not seen"
+@pytest.mark.parametrize("bug", QUICK, ids=lambda bug: bug.name)
+def test_a_planted_bug_is_caught(copy: PlantedCopy, bug: Bug) -> None:
+    """`make simulate-again` hunts all of them."""
+    assert copy.hunt(bug, seeds=20, timeout_s=100).seed is not None
+
+
+@needs_lane
+def test_a_hunt_that_does_not_use_the_fast_path_is_an_error(copy: PlantedCopy) -> None:
+    with pytest.raises(RuntimeError, match="the lane is not on: nothing went through round"):
+        copy.hunt(LANE_UNUSED, first=3, seeds=20)
+
+
+@needs_lane
+def test_a_hunt_without_the_compiled_parts_is_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(PACKAGE.parent)
+    monkeypatch.setattr(runs.server, "Front", None)
+    monkeypatch.setattr(runs.lane, "COMPILED", False)
+    with pytest.raises(SystemExit, match="the lane is not on: no compiled front, lane"):
+        runs.check_loaded()

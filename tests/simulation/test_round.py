@@ -28,23 +28,23 @@ pytestmark = pytest.mark.skipif(
 )
 
 
-def facts(day: RunResult) -> tuple[object, ...]:
+def facts(result: RunResult) -> tuple[object, ...]:
     """Return a run's comparable facts. `digest` covers each node's term and indexes after every turn."""
-    return day.digest, day.events, day.commits, day.acknowledged, day.reads, day.rule, day.text
+    return result.digest, result.events, result.commits, result.acknowledged, result.reads, result.rule, result.text
 
 
 @cache
 def facts_without_the_round(plan: Plan) -> tuple[object, ...]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(driver, "load_fast_path", lambda node: None)
-        day = run_one(plan)
-    assert not day.lane["round"]
-    return facts(day)
+        result = run_one(plan)
+    assert not result.lane["round"]
+    return facts(result)
 
 
-@pytest.mark.parametrize("first", [2, 1000])
+@pytest.mark.parametrize("first", [2, pytest.param(1000, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("is_direct", [False, True], ids=["by the driver", "by itself"])
-def test_a_seed_is_the_same_history_with_and_without_the_round(
+def test_a_seed_has_the_same_history_with_and_without_the_compiled_ready_handler(
     is_direct: bool, first: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Holds whether the compiled handler stores and sends through the driver, or by itself."""
@@ -59,8 +59,8 @@ def test_a_seed_is_the_same_history_with_and_without_the_round(
     monkeypatch.setattr(process, "DirectRound", counted)
     for seed in range(first, first + SEEDS):
         plan = replace(Plan.draw(seed, seconds=SECONDS), piece_bytes=WRITE_BYTES_MAX)  # It declines longer writes.
-        day = run_one(plan)
-        assert facts(day) == facts_without_the_round(plan), f"seed {seed}"
-        assert not day.failed, f"seed {seed}: {day.text}"
+        result = run_one(plan)
+        assert facts(result) == facts_without_the_round(plan), f"seed {seed}"
+        assert not result.failed, f"seed {seed}: {result.text}"
     taken, left = (sum(getattr(each, name) for each in made) for name in ("fast_turns", "slow_turns"))
-    assert taken > left / 4, "hardly any turn was usual, so nothing was compared"
+    assert taken > left / 4, "hardly any turn took the fast path, so nothing was compared"

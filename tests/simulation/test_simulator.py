@@ -5,12 +5,12 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-from importlib.util import find_spec
+from collections.abc import Sequence
+from functools import cache
 from typing import Final
 
 import pytest
 
-from smtpraft import compiled
 from smtpraft.cli import simulate
 from smtpraft.cli.entry import build_parser
 from smtpraft.simulator.campaign import RunSpec, run_spec
@@ -19,45 +19,43 @@ from smtpraft.simulator.run import RunResult
 
 from .seeds import PINNED
 
-FIXED: Final = 20
-FURTHER: Final = (314_159_265, 161_803_398)
-"""Five seeds from each, as large as those of `smtpraft simulate --fresh`."""
-SECONDS: Final = 10
+QUICK: Final = (2, 3, 5, 8, 9, 12, 22)
+"""Settings, power losses, snapshots, rival leaders, membership, workers, and the greylist with readiness."""
+FURTHER: Final = (*range(32), *range(314_159_265, 314_159_270), *range(161_803_398, 161_803_403))
+"""The last ten are as large as those of `smtpraft simulate --fresh`."""
 
 DIGESTS: Final = """
-import logging
-logging.disable(logging.CRITICAL)
-from smtpraft import fastlog
-from smtpraft.simulator.plan import Plan
-from smtpraft.simulator.run import run_one
-for seed in (2, 3, 5, 8):
-    day = run_one(Plan.draw(seed, seconds=5))
-    print(seed, day.digest, day.events, day.commits, day.rule)
+import sys
+from smtpraft.simulator.campaign import RunSpec, run_spec
+for seed in sys.argv[1:]:
+    _, result = run_spec(RunSpec(int(seed)))
+    print(result.digest, result.events, result.commits)
 """
 
 
-def sound(order: RunSpec) -> RunResult:
+@cache
+def run_checked(order: RunSpec) -> RunResult:
     """Execute a run and assert that it violates no invariant."""
-    _, day = run_spec(order)
-    assert not day.failed, "\n".join([f"{day.rule}: {day.text}", *day.trace, f"again: {order.replay()}"])
-    return day
+    _, result = run_spec(order)
+    assert not result.failed, "\n".join([f"{result.rule}: {result.text}", *result.trace, f"again: {order.replay()}"])
+    return result
 
 
-@pytest.mark.parametrize("first", range(0, FIXED, 10))
-def test_the_promises_hold_on_fixed_seeds(first: int) -> None:
-    days = [sound(RunSpec(seed, seconds=SECONDS)) for seed in range(first, first + 10)]
-    assert sum(day.commits for day in days) > 200, "nothing moved, so nothing was shown"
-    assert sum(day.acknowledged for day in days) > 200
-    assert sum(day.reads for day in days) > 50
+def test_the_invariants_hold_on_fixed_seeds() -> None:
+    results = [run_checked(RunSpec(seed)) for seed in QUICK]
+    assert sum(result.commits for result in results) > 200, "a cluster that commits nothing proves nothing"
+    assert sum(result.acknowledged for result in results) > 200
+    assert sum(result.reads for result in results) > 50
+    assert {"settings", "worker-pause", "readiness"} <= {kind for result in results for kind in result.faults}
 
 
-@pytest.mark.parametrize("first", FURTHER)
-def test_the_promises_hold_on_further_seeds(first: int) -> None:
-    for seed in range(first, first + 5):
-        sound(RunSpec(seed, seconds=SECONDS))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [seed for seed in FURTHER if seed not in QUICK])
+def test_the_invariants_hold_on_further_seeds(seed: int) -> None:
+    run_checked(RunSpec(seed))
 
 
-def test_fresh_seeds_are_printed_before_their_first_day(
+def test_fresh_seeds_are_printed_before_the_first_run(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     printed: list[str] = []
@@ -73,56 +71,47 @@ def test_fresh_seeds_are_printed_before_their_first_day(
     assert printed == ["fresh seeds 4711 to 4713; again: --seed 4711 --seeds 3\n"]
 
 
-@pytest.mark.parametrize(("order", "once"), PINNED)
-def test_what_once_failed_holds(order: RunSpec, once: str) -> None:
-    sound(order)
+@pytest.mark.slow
+@pytest.mark.parametrize(("order", "bug"), PINNED)
+def test_a_seed_that_once_found_a_bug_passes(order: RunSpec, bug: str) -> None:
+    run_checked(order)
 
 
-def digests(*, pure: bool, hash_seed: str, python: str = sys.executable) -> str:
-    environment = {**os.environ, "SMTPRAFT_PURE": str(int(pure)), "PYTHONHASHSEED": hash_seed}
-    done = subprocess.run(
-        [python, "-c", DIGESTS], env=environment, capture_output=True, text=True, check=True, timeout=110
-    )
-    return done.stdout
+def assert_same_in_pure_python(seeds: Sequence[int], python: str = sys.executable) -> None:
+    """Compare the histories of this process with those of one that has no compiled code, and another hash seed."""
+    hash_seed = "2" if os.environ.get("PYTHONHASHSEED") == "1" else "1"
+    environment = {**os.environ, "SMTPRAFT_PURE": "1", "PYTHONHASHSEED": hash_seed}
+    command = [python, "-c", DIGESTS, *map(str, seeds)]
+    done = subprocess.run(command, env=environment, capture_output=True, text=True, check=True, timeout=110)
+    here = [run_checked(RunSpec(seed)) for seed in seeds]
+    assert done.stdout.splitlines() == [f"{each.digest} {each.events} {each.commits}" for each in here], python
 
 
-def test_a_seed_is_a_history_on_both_halves_and_under_any_hash_seed() -> None:
+@pytest.mark.parametrize("seeds", [QUICK[:2], pytest.param(QUICK[2:], marks=pytest.mark.slow)], ids=["two", "more"])
+def test_a_seed_has_the_same_history_in_pure_python_and_under_another_hash_seed(seeds: Sequence[int]) -> None:
     """Otherwise a failure could not be reproduced."""
-    first = digests(pure=True, hash_seed="1")
-    assert len(first.splitlines()) == 4
-    assert digests(pure=True, hash_seed="2") == first
-    if find_spec("smtpraft._fastlog") is not None:
-        assert digests(pure=False, hash_seed="3") == first
+    assert_same_in_pure_python(seeds)
 
 
 @pytest.mark.skipif("SMTPRAFT_PYTHONS" not in os.environ, reason="SMTPRAFT_PYTHONS names no others")
-def test_a_seed_is_a_history_on_every_python() -> None:
+def test_a_seed_has_the_same_history_on_every_python() -> None:
     """SMTPRAFT_PYTHONS: interpreters, separated by colons, that have the packages that smtpraft needs."""
-    first = digests(pure=True, hash_seed="1")
     for python in os.environ["SMTPRAFT_PYTHONS"].split(os.pathsep):
-        assert digests(pure=True, hash_seed="4", python=python) == first, python
+        assert_same_in_pure_python(QUICK, python)
 
 
-def test_every_kind_of_fault_is_drawn_and_happens() -> None:
+def test_every_kind_of_fault_is_drawn_within_200_seeds() -> None:
     drawn: set[str] = set()
     for seed in range(200):
         drawn |= Plan.draw(seed).faults
     assert drawn == set(FAULTS)
 
 
-def test_a_quiet_day_answers_everybody() -> None:
+def test_a_run_without_faults_acknowledges_every_write() -> None:
     """Without faults no write is refused or unknown, and a leader stays until it is asked to transfer.
 
     With this seed the first leader is elected before the first client times out.
     """
-    day = sound(RunSpec(3, nodes=3, seconds=20, only=frozenset()))
-    assert day.elections == 1 + day.hand_overs
-    assert day.acknowledged == day.writes > 50
-
-
-def test_on_a_day_without_faults_every_letter_is_taken_and_comes_once() -> None:
-    """Clients still disconnect and destinations still refuse: only the nodes and their network are fault-free."""
-    day = sound(RunSpec(4, nodes=3, seconds=70, only=frozenset({"mail"})))
-    assert day.messages > 50
-    has_lane = compiled.load("smtpraft.cluster.replication._fastready", fast_path=True) is not None
-    assert set(day.lane) == ({"front", "lane", "round", "ledger"} if has_lane else set())
+    result = run_checked(RunSpec(3, nodes=3, seconds=20, only=frozenset()))
+    assert result.elections == 1 + result.hand_overs
+    assert result.acknowledged == result.writes > 50

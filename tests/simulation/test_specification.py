@@ -1,4 +1,4 @@
-"""Each action of the specification explains its own steps, and refuses wrong ones."""
+"""Each action of the specification accepts valid steps, and rejects invalid ones."""
 
 from __future__ import annotations
 
@@ -9,7 +9,6 @@ from typing import Final
 import pytest
 
 from smtpraft.consensus import ConfState, EntryRange, Membership, Message, MessageType, Role, SnapshotMeta
-from smtpraft.simulator.campaign import RunSpec, run_spec
 from smtpraft.simulator.checkers import specification
 from smtpraft.simulator.checkers.specification import ADDITIONS, AppendResult, State, Unexplained
 from smtpraft.types import NO_NODE, NodeId
@@ -27,7 +26,7 @@ VOTE, VOTE_RESP, PRE_VOTE, PRE_VOTE_RESP = (
 THREE: Final = Membership(frozenset({N1, N2, N3}), learners=frozenset({N4}))
 JOINT: Final = Membership(frozenset({N1}), frozenset({N1, N2, N3}))
 TERMS: Final = [0, 1, 1, 2, 2, 5]
-"""Of a log of five entries, its beginning included."""
+"""The terms of a log of five entries, by index from 0."""
 AT: Final = State(5, NO_NODE, FOLLOWER, 2, 5, 5)
 LEADS: Final = State(5, N1, LEADER, 2, 5, 5)
 
@@ -65,7 +64,7 @@ def test_timeout_begins_the_next_term_with_the_own_vote() -> None:
     refuses("a leader", specification.timeout, LEADS, candidate, N1)
 
 
-def test_who_leads_has_the_votes_of_a_quorum() -> None:
+def test_a_new_leader_has_the_votes_of_a_quorum() -> None:
     candidate = moved(LEADS, role=CANDIDATE)
     specification.become_leader(candidate, LEADS, THREE, {N1: True, N2: True, N3: False})
     refuses("no quorum", specification.become_leader, candidate, LEADS, THREE, {N1: True, N2: False})
@@ -93,7 +92,7 @@ def test_a_leader_commits_what_a_quorum_has_of_its_own_term() -> None:
     refuses("only a leader", advance, AT, moved(AT, commit_index=5), THREE, {N1: 5, N2: 5}, term_at)
 
 
-def test_a_candidate_tells_its_term_and_the_end_of_its_log() -> None:
+def test_a_vote_request_has_the_term_and_last_entry_of_the_candidate() -> None:
     candidate = moved(LEADS, role=CANDIDATE)
     specification.request_vote(candidate, Message(VOTE, N2, N1, 5, log_term=5, index=5))
     refuses(
@@ -118,13 +117,13 @@ def test_a_leader_sends_entries_of_its_log() -> None:
     refuses("only a leader", specification.append_entries, AT, says(3, 2, 4, 5), 0, term_at)
 
 
-def test_a_later_term_ends_this_one_and_its_vote() -> None:
+def test_a_higher_term_resets_role_and_vote() -> None:
     later = Message(APP_RESP, N1, N2, 6)
     assert specification.update_term(LEADS, later) == State(6, NO_NODE, FOLLOWER, 2, 5, 5)
     refuses("not a later one", specification.update_term, LEADS, Message(APP_RESP, N1, N2, 5))
 
 
-def test_one_vote_a_term_and_for_no_older_log() -> None:
+def test_a_node_votes_once_per_term_and_never_for_an_older_log() -> None:
     """Raft §5.2, §5.4.1."""
     handle = specification.handle_request_vote_request
     asks = Message(VOTE, N1, N2, 5, log_term=5, index=5)
@@ -150,7 +149,7 @@ def test_a_vote_counts_in_its_own_term() -> None:
     )
 
 
-def test_a_log_is_cut_only_where_an_entry_contradicts_it() -> None:
+def test_a_log_is_truncated_only_at_a_conflicting_entry() -> None:
     """Raft §5.3."""
     message = Message(APP, N1, N2, 5, log_term=1, index=2)
     assert specification.take(AT, message, [(3, 2), (4, 2)], term_at) == AppendResult(4, 5, 5)
@@ -173,7 +172,7 @@ def test_a_follower_takes_the_entries_of_its_leader() -> None:
     refuses("two leaders", handle, LEADS, after, message, taken)
 
 
-def test_a_leader_notes_what_the_answer_says() -> None:
+def test_the_match_index_follows_the_append_response() -> None:
     handle = specification.handle_append_entries_response
     handle(LEADS, Message(APP_RESP, N1, N2, 5, index=4), 3, 4)
     handle(LEADS, Message(APP_RESP, N1, N2, 5, index=2), 3, 3)
@@ -182,7 +181,7 @@ def test_a_leader_notes_what_the_answer_says() -> None:
     refuses("another term", handle, LEADS, Message(APP_RESP, N1, N2, 4, index=4), 3, 4)
 
 
-def test_what_is_stale_or_lost_changes_nothing() -> None:
+def test_a_stale_or_dropped_message_changes_nothing() -> None:
     stale = Message(APP_RESP, N1, N2, 4, index=4)
     specification.drop_stale_response(AT, AT, stale)
     refuses("changes something", specification.drop_stale_response, AT, moved(AT, commit_index=4), stale)
@@ -199,7 +198,7 @@ def test_a_pre_vote_changes_nothing() -> None:
     refuses("an older log", specification.answer_pre_vote, AT, AT, older, yes)
 
 
-def test_learners_neither_stand_nor_count() -> None:
+def test_a_learner_neither_campaigns_nor_counts_for_a_quorum() -> None:
     specification.may_campaign(THREE, N1)
     refuses("not a voter", specification.may_campaign, THREE, N4)
     assert not specification.is_quorum(THREE, [N1, N4])
@@ -212,26 +211,26 @@ def test_joint_members_need_both_majorities() -> None:
     assert not specification.is_quorum(JOINT, [N2, N3])
 
 
-def test_a_promise_to_a_leader_is_kept() -> None:
+def test_a_follower_ignores_vote_requests_during_a_read_lease() -> None:
     asks = Message(VOTE, N1, N2, 6, log_term=5, index=5)
     specification.promise(AT, AT, asks, None)
     refuses("lease is valid", specification.promise, AT, AT, asks, Message(VOTE_RESP, N2, N1, 6))
     refuses("lease is valid", specification.promise, AT, moved(AT, term=6), asks, None)
 
 
-def test_a_leader_without_a_majority_gives_up() -> None:
+def test_a_leader_without_a_majority_steps_down() -> None:
     specification.step_down(LEADS, moved(LEADS, role=FOLLOWER))
     refuses("more changes", specification.step_down, LEADS, moved(LEADS, role=FOLLOWER, vote=NO_NODE))
     specification.check_quorum(100, {N1: 100, N2: 70, N3: 0}, THREE, 10)
     refuses("without recent contact", specification.check_quorum, 100, {N1: 100, N2: 60, N3: 0}, THREE, 10)
 
 
-def test_leadership_goes_to_voters() -> None:
+def test_leadership_is_transferred_only_to_a_voter() -> None:
     specification.hand_over(LEADS, Message(MessageType.TIMEOUT_NOW, N2, N1, 5), THREE)
     refuses("not a voter", specification.hand_over, LEADS, Message(MessageType.TIMEOUT_NOW, N4, N1, 5), THREE)
 
 
-def test_a_heartbeat_tells_of_what_its_receiver_has() -> None:
+def test_the_commit_index_of_a_heartbeat_is_at_most_the_match_index() -> None:
     message = Message(HEARTBEAT, N2, N1, 5, commit=2)
     specification.heartbeat(LEADS, message, 2)
     refuses("above the match index", specification.heartbeat, LEADS, message, 1)
@@ -239,7 +238,7 @@ def test_a_heartbeat_tells_of_what_its_receiver_has() -> None:
     refuses("more changes", specification.handle_heartbeat, AT, moved(AT, commit_index=3), message)
 
 
-def test_a_voter_tells_what_is_committed() -> None:
+def test_a_candidate_learns_the_commit_index_from_a_vote_response() -> None:
     candidate = moved(LEADS, role=CANDIDATE)
     learn = specification.learn_committed
     tells = Message(VOTE_RESP, N1, N2, 5, context=bytes(7) + b"\x04" + bytes(7) + b"\x02")
@@ -249,7 +248,7 @@ def test_a_voter_tells_what_is_committed() -> None:
     refuses("another entry", learn, candidate, moved(candidate, commit_index=4), other, term_at)
 
 
-def test_a_snapshot_replaces_what_has_less() -> None:
+def test_a_snapshot_is_restored_only_above_the_commit_index() -> None:
     handle = specification.handle_snapshot
     snapshot = SnapshotMeta(9, 5, ConfState())
     handle(AT, State(5, NO_NODE, FOLLOWER, 9, 9, 5), snapshot, term_at)
@@ -266,7 +265,7 @@ def test_a_snapshot_replaces_what_has_less() -> None:
     refuses("does not end with", handle, AT, State(5, NO_NODE, FOLLOWER, 9, 10, 5), snapshot, term_at)
 
 
-def test_an_answer_confirms_no_more_than_was_sent() -> None:
+def test_an_append_response_acknowledges_no_more_than_was_sent() -> None:
     message = Message(APP, N1, N2, 5, log_term=1, index=2)
     confirm = specification.confirm
     confirm(AT, message, AppendResult(4, 5, 5), Message(APP_RESP, N2, N1, 5, index=4), 0)
@@ -285,9 +284,3 @@ def test_votes_and_acknowledgements_wait_for_the_disk() -> None:
 def test_each_addition_has_a_reason_and_a_predicate() -> None:
     assert len({addition.name for addition in ADDITIONS}) == len(ADDITIONS)
     assert all(addition.reason and addition.predicates for addition in ADDITIONS)
-
-
-@pytest.mark.parametrize("seed", [1, 7, 8, 19, 21, 26, 31])
-def test_every_step_of_a_bad_day_is_explained(seed: int) -> None:
-    _, day = run_spec(RunSpec(seed, seconds=5))
-    assert not day.failed, "\n".join([f"{day.rule}: {day.text}", *day.trace])

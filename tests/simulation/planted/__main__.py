@@ -4,8 +4,8 @@ With `--results FILE`, each result is saved as a line and a later run resumes fr
 bug; this suits a shared machine. Results from another version of the simulator are ignored, because its seeds had other
 histories. `--table` only writes the page from the file.
 
-`--again` takes minutes instead of an hour: it tries each bug on the seed that the page names, and hunts from seed 0 on
-only if that seed no longer catches it.
+`--again` tries each bug on the seed that the page names, and hunts from seed 1 on only if that seed no longer catches
+it. Each seed that has caught a bug also runs without one, and must pass then.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ import argparse
 import hashlib
 import json
 import re
+import tempfile
 import textwrap
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -23,7 +24,7 @@ from typing import Final
 
 from .bank import BANK
 from .bug import Bug
-from .hunt import PACKAGE, SECONDS, SEEDS, Catch, hunt
+from .hunt import PACKAGE, SECONDS, SEEDS, Catch, PlantedCopy
 
 PAGE: Final = Path(__file__).parents[3] / "docs" / "planted-bugs.md"
 _BEGIN, _END = "<!-- planted bugs: begin -->", "<!-- planted bugs: end -->"
@@ -39,7 +40,7 @@ def fingerprint() -> str:
 
 def table(caught: Sequence[tuple[Bug, Catch]]) -> str:
     """Return the page's table of the caught bugs."""
-    seeds = [catch.seed + 1 for _, catch in caught if catch.seed is not None]
+    seeds = [catch.seed for _, catch in caught if catch.seed is not None]
     headline = f"{len(seeds)} of {len(caught)} planted bugs were caught with the lane on"
     if seeds:
         headline += f": {sum(seed <= 20 for seed in seeds)} within 20 seeds, {sum(seed <= 200 for seed in seeds)}"
@@ -50,10 +51,10 @@ def table(caught: Sequence[tuple[Bug, Catch]]) -> str:
         headline += f" {len(away)} got away so far, hunted for {_range(away)} seeds."
     if new := left.count(0):
         headline += f" {new} were not hunted yet."
-    lines = [textwrap.fill(headline, 120), "", "| Planted bug | In | Caught within | Seen as |", "|---|---|---:|---|"]
+    lines = [textwrap.fill(headline, 120), "", "| Planted bug | In | Seed | Seen as |", "|---|---|---:|---|"]
     for bug, catch in caught:
         missed = f"not in {catch.seeds} | " if catch.seeds else "not hunted | "
-        here = missed if catch.seed is None else f"{catch.seed + 1} | {catch.rule}"
+        here = missed if catch.seed is None else f"{catch.seed} | {catch.rule}"
         lines.append(f"| {bug.name} | `{bug.file}` | {here} |")
     return "\n".join(lines)
 
@@ -63,10 +64,10 @@ def _range(counts: Sequence[int]) -> str:
     return f"{least}" if least == most else f"{least} to {most}"
 
 
-def _seeds_on_page() -> dict[str, int]:
+def seeds_on_page() -> dict[str, int]:
     """Return the seed that caught each bug of the page's table."""
     rows = re.findall(r"^\| (.+) \| `\S+` \| (\d+) \|", PAGE.read_text(), re.MULTILINE)
-    return {name: int(count) - 1 for name, count in rows}
+    return {name: int(count) for name, count in rows}
 
 
 def _known(path: Path | None) -> dict[str, Catch]:
@@ -103,22 +104,34 @@ def main() -> int:
     arguments = parser.parse_args()
     bugs = [bug for bug in BANK if not arguments.names or any(name in bug.name for name in arguments.names)]
     known = _known(arguments.results)
-    on_page = _seeds_on_page() if arguments.again else {}
+    on_page = seeds_on_page() if arguments.again else {}
 
     def go_on(bug: Bug) -> Catch:
         before = known.get(bug.name, Catch(None))
         if arguments.table or before.seed is not None or before.seeds >= arguments.seeds:
             return before
-        catch = hunt(bug, first=on_page[bug.name], seeds=1) if bug.name in on_page else before
+        catch = copy.hunt(bug, first=on_page[bug.name], seeds=1) if bug.name in on_page else before
         if catch.seed is None:
-            catch = hunt(bug, first=before.seeds, seeds=arguments.seeds - before.seeds, timeout_s=arguments.slice)
+            catch = copy.hunt(
+                bug, first=before.seeds + 1, seeds=arguments.seeds - before.seeds, timeout_s=arguments.slice
+            )
         _keep(arguments.results, bug, catch)
         text = catch.text.splitlines()[0] if catch.text else ""
         print(f"{catch.seed!s:>5} of {catch.seeds}  {catch.took_s:6.1f} s  {bug.name}: {catch.rule} {text}", flush=True)
         return catch
 
-    with ThreadPoolExecutor(arguments.jobs) as pool:
+    with (
+        tempfile.TemporaryDirectory(prefix="smtpraft-planted-") as directory,
+        ThreadPoolExecutor(arguments.jobs) as pool,
+        PlantedCopy(Path(directory), [] if arguments.table else bugs, jobs=arguments.jobs) as copy,
+    ):
         caught = list(zip(bugs, pool.map(go_on, bugs), strict=True))
+        seeds = [] if arguments.table else sorted({catch.seed for _, catch in caught} - {None})
+        failed = [each for each in pool.map(lambda seed: copy.hunt(None, first=seed, seeds=1), seeds) if each.rule]
+    for catch in failed:
+        print(f"seed {catch.seed} fails without a planted bug: {catch.rule} {catch.text}")
+    if failed:
+        return 1
     if not arguments.names:
         page = PAGE.read_text()
         pattern = re.compile(re.escape(_BEGIN) + ".*" + re.escape(_END), re.DOTALL)

@@ -1,4 +1,4 @@
-"""The bugs: each a line of the real code, and what stands there in its place.
+"""The bugs: each is a piece of the real code, and its replacement.
 
 A patch that no longer applies is a failing test: then the code has changed, and the bug must be planted anew where it
 would stand today.
@@ -11,6 +11,7 @@ from typing import Final
 from .bank_cluster import CLUSTER
 from .bank_distance import DISTANCE
 from .bank_lane import LANE
+from .bank_service import SERVICE
 from .bug import Bug
 
 BANK: Final = (
@@ -120,7 +121,6 @@ BANK: Final = (
         "consensus/leader.py",
         "    raft.acknowledge(raft.id, raft.raftlog.last_index)\n",
         "    raft.tracker.progress[raft.id].update(raft.log.last_index)\n    maybe_commit(raft)\n",
-        quick=True,
     ),
     Bug(
         "one less than a majority commits",
@@ -133,7 +133,6 @@ BANK: Final = (
         "consensus/follower.py",
         "    raft.acknowledge(message.sender, last)\n",
         "    raft.send(Message(APP_RESP, message.sender, index=last))\n",
-        quick=True,
     ),
     Bug(
         "what is there already is taken for what was sent",
@@ -165,7 +164,6 @@ BANK: Final = (
         "    new, last = log.match(block)\n    if not new:\n        return last\n",
         "    new, last = log.match(block)\n    new = max(first, raft.raftlog.commit_index + 1)\n"
         "    if new > last:\n        return last\n",
-        quick=True,
     ),
     Bug(
         "refusal taken for success",
@@ -208,7 +206,7 @@ BANK: Final = (
         "                if not self.config.as_reference:\n                    continue\n",
         "                if not self.config.as_reference:\n                    kept.append(message)\n"
         "                    continue\n",
-        needs="pause delay",
+        needs="oversleep",
     ),
     Bug(
         "leader without a quorum leads on",
@@ -346,11 +344,11 @@ BANK: Final = (
         needs="membership",
     ),
     Bug(
-        "who lost its disk stands for election under its old name",
+        "a node that lost its disk campaigns under its old name",
         "consensus/raft.py",
         "        return not self.barred and not self.abstains and not self.stranger",
         "        return not self.barred and not self.abstains",
-        needs="wipe",
+        needs="half-replaced",
     ),
     # What is stored in which order.
     Bug(
@@ -573,7 +571,7 @@ BANK: Final = (
         "consensus/follower.py",
         "    if snapshot.index <= raftlog.commit_index:\n        return False\n    state",
         "    state",
-        needs="outrun",
+        needs="overtake",
     ),
     Bug(
         "an install is taken for complete before the log begins behind it",
@@ -585,4 +583,5 @@ BANK: Final = (
     *CLUSTER,
     *DISTANCE,
     *LANE,
+    *SERVICE,
 )

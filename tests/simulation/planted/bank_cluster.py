@@ -62,9 +62,15 @@ CLUSTER: Final = (
         "cluster/commands/proposals.py",
         "            if now >= down.retry_at and down.term in (0, leading_term):",
         "            if now >= down.retry_at:",
-        needs="lag",
+        needs="oversleep",
     ),
     # Cluster time.
+    Bug(
+        "the first entry is stamped with its leader's uptime",
+        "cluster/base/clock.py",
+        "if not self._stamp_ms:",
+        "if False:",
+    ),
     Bug(
         "a new leader stamps by its wall clock",
         "cluster/base/clock.py",

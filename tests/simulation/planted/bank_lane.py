@@ -1,4 +1,4 @@
-"""Bugs on the path of usual mail: the compiled front, lane, round and ledger, and the pipeline of deliveries."""
+"""Bugs on the fast path: the compiled front, lane, round and ledger, and the pipeline of deliveries."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from .bug import Bug
 
 _FRONT: Final = "smtp/fastpath/_front.pyx"
 _CONTENT: Final = "smtp/fastpath/_content.pxi"
-_LETTERS: Final = "smtp/fastpath/_payload.pxi"
+_PAYLOAD: Final = "smtp/fastpath/_payload.pxi"
 _LANE: Final = "cluster/commands/lane.py"
 _ROUND: Final = "cluster/replication/_fastready.pyx"
 _LEDGER: Final = "spool/_fastapply.pyx"
@@ -24,28 +24,28 @@ LANE: Final = (
         needs="mail",
     ),
     Bug(
-        "the 250 names the entry before the letter's",
-        _LETTERS,
+        "the 250 names the entry before the message's",
+        _PAYLOAD,
         "        self._index = index\n",
         "        self._index = index\n        write_id(reply + 24, index - 1)\n",
         needs="mail",
     ),
     Bug(
-        "a letter keeps the recipients of the one before it",
+        "a message keeps the recipients of the one before it",
         _FRONT,
         "        self._recipients = []\n",
         "        self._recipients = list(self._recipients or ())\n",
         needs="mail",
     ),
     Bug(
-        "a letter keeps the sender of the one before it",
+        "a message keeps the sender of the one before it",
         _FRONT,
         "        self._sender = line[11 : 10 + path - 1]\n",
         "        if self._sender is None:\n            self._sender = line[11 : 10 + path - 1]\n",
         needs="mail",
     ),
     Bug(
-        "a client that hangs up has ended its letter",
+        "a client that hangs up has ended its message",
         _FRONT,
         '        if self._stage != IDLE:\n            self._fall_back(b"")\n        return',
         "        if self._stage == CONTENT and self._text.size() and self._text.line:\n            self._hand_over()\n"
@@ -53,7 +53,7 @@ LANE: Final = (
         needs="mail",
     ),
     Bug(
-        "a letter that the lane declines loses its content",
+        "a message that the lane declines loses its content",
         _FRONT,
         "        if not front._lane.propose(message):\n",
         "        text.drop()\n        if not front._lane.propose(message):\n",
@@ -82,7 +82,7 @@ LANE: Final = (
     ),
     Bug(
         "delivery from the commit on skips the first octet of the body",
-        _LETTERS,
+        _PAYLOAD,
         "BodyPart(self._index << fmt.ORDINAL_BITS, self._body_offset, self._body_bytes)",
         "BodyPart(self._index << fmt.ORDINAL_BITS, self._body_offset + 1, self._body_bytes - 1)",
         needs="mail",
@@ -130,7 +130,6 @@ LANE: Final = (
         "        self.appends.begin(entries.last)\n",
         "        if answers and answers[0].to != self.core.id:\n            self.driver.send(answers.pop(0))\n"
         "        self.appends.begin(entries.last)\n",
-        quick=True,
     ),
     Bug("the fast turn writes without a sync", _ROUND, "state, True, write, None,", "state, False, write, None,"),
     Bug(
@@ -217,13 +216,13 @@ LANE: Final = (
         "        if behind is not None and behind.envelope:\n"
         "            attempt.job, behind.job = behind.job, attempt.job\n"
         "        assert attempt.content is not None\n",
-        needs="mail",
+        needs="backlog",
     ),
     Bug(
         "the pipeline sends the text of the message behind",
         _PIPELINE,
         'b"".join((attempt.text, FINAL_DOT))',
         'b"".join((*(behind and behind.blocks or [attempt.text]), FINAL_DOT))',
-        needs="mail",
+        needs="backlog",
     ),
 )

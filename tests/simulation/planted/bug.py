@@ -7,13 +7,23 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class Bug:
-    """One planted bug. `old` stands exactly once in `file` (below `smtpraft/`)."""
+    """One planted bug. `old` stands exactly once in `file` (below `smtpraft/`), inside a function."""
 
     name: str
     file: str
     old: str
     new: str
     quick: bool = False
-    """Compiled and caught within a few seconds: hunted in every run of the tests."""
+    """Needs no compiler, and is caught within a second or two: hunted in every run of the tests."""
     needs: str = ""
-    """The kinds of faults, or `mail`, that the bug needs in order to show. The hunt skips runs that lack one."""
+    """The kinds of faults, or `mail`, with which the bug shows soonest. The hunt skips runs that lack one."""
+
+    def planted_in(self, text: str) -> str:
+        """Return the text of `file` with this bug in it.
+
+        Raises:
+            ValueError: the code has changed, and `old` is not in exactly one place.
+        """
+        if text.count(self.old) != 1:
+            raise ValueError(f"{self.name!r} stands {text.count(self.old)} times in {self.file}: plant it anew")
+        return text.replace(self.old, self.new)

@@ -1,6 +1,6 @@
-"""Recompile one module of a copy of the package, so that the copy runs a planted bug with the fast path on.
+"""Recompile one module of a copy of the package, so that the copy runs planted bugs with the fast path on.
 
-The compiled modules call each other in C, so none of them can be replaced by its source. Only the module with the bug
+The compiled modules call each other in C, so none of them can be replaced by its source. Only a module with bugs
 is compiled, without optimisation. The result is kept in `build/planted/`, under a hash of all that it was made of.
 """
 
@@ -89,7 +89,8 @@ def _core_directives() -> dict[str, object]:
 
 def _key(tree: Path, source: Path, commands: list[list[str]]) -> str:
     digest = hashlib.sha256(repr((version("Cython"), sys.version, commands[0][1:], commands[1])).encode())
-    shared = sorted(path for suffix in ("pxd", "pxi", "h") for path in (tree / "smtpraft").rglob(f"*.{suffix}"))
-    for path in (tree / source, *shared):
+    shared = sorted(path for suffix in ("pxd", "h") for path in (tree / "smtpraft").rglob(f"*.{suffix}"))
+    included = sorted((tree / source).parent.glob("*.pxi"))
+    for path in (tree / source, *included, *shared):
         digest.update(hashlib.sha256(path.read_bytes()).digest())
     return digest.hexdigest()[:24]

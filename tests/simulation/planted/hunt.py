@@ -1,4 +1,4 @@
-"""Plant one bug into a copy of the package, and execute runs there, with the fast path on, until one exposes it."""
+"""Plant bugs into a copy of the package, and execute runs there, with the fast path on, until one exposes a bug."""
 
 from __future__ import annotations
 
@@ -8,22 +8,22 @@ import shutil
 import signal
 import subprocess
 import sys
-import tempfile
+import zlib
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
-from time import monotonic
-from typing import Final
+from queue import SimpleQueue
+from typing import Final, Self
 
 from .bug import Bug
 from .building import build, source_of_module
+from .switches import with_switches
 
 PACKAGE: Final = Path(__file__).parents[3] / "smtpraft"
 SEEDS: Final = 2000
 SECONDS: Final = 10
-DAY_S: Final = 60
-"""CPU seconds; more than any run needs, even on a slow machine."""
-CROWD: Final = 100
-"""The factor by which wall-clock time may exceed CPU time on a busy machine."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,54 +34,61 @@ class Catch:
     rule: str = ""
     text: str = ""
     took_s: float = 0.0
+    """CPU seconds."""
     seeds: int = 0
-    """The number of runs executed, from seed 0 on."""
+    """The number of runs executed, from seed 1 on."""
 
 
-def planted(bug: Bug) -> str:
-    """Return the text of the file with the bug in it.
+class PlantedCopy:
+    """A copy of the package in `directory` that has all of `bugs`. While entered, `jobs` threads may hunt in it."""
 
-    Raises:
-        ValueError: the code has changed, and the patch does not apply, or not in one place only.
-    """
-    text = (PACKAGE / bug.file).read_text()
-    if text.count(bug.old) != 1:
-        raise ValueError(f"{bug.name!r} stands {text.count(bug.old)} times in {bug.file}: plant it anew")
-    return text.replace(bug.old, bug.new)
+    def __init__(self, directory: Path, bugs: Sequence[Bug], *, jobs: int = 1) -> None:
+        """Raises ValueError if a bug has no place in the code, and RuntimeError if one does not compile."""
+        self._directory = directory
+        self._jobs = jobs
+        self._numbers = {bug: zlib.crc32(bug.name.encode()) >> 2 for bug in bugs}  # stable, for the cache of builds
+        assert len({0, *self._numbers.values()}) > len(bugs), "two bugs have one number"
+        self._idle: SimpleQueue[subprocess.Popen[str]] = SimpleQueue()
+        copy = shutil.copytree(PACKAGE, directory / "smtpraft", ignore=shutil.ignore_patterns("*.c"))
+        files = {bug.file for bug in bugs}
+        for file in files:
+            here = {number: bug for bug, number in self._numbers.items() if bug.file == file}
+            (copy / file).write_text(with_switches((copy / file).read_text(), here))
+        sources = {source_of_module(f"smtpraft/{file}") for file in files} - {None}
+        with ThreadPoolExecutor(jobs) as pool:
+            list(pool.map(partial(build, directory), sorted(sources)))
 
+    def __enter__(self) -> Self:
+        command = [sys.executable, "-P", str(Path(__file__).with_name("runs.py"))]
+        environment = {**os.environ, "PYTHONPATH": str(self._directory), "SMTPRAFT_PURE": "0", "SMTPRAFT_LANE": "1"}
+        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+        self._processes = [
+            subprocess.Popen(command, env=environment, cwd=self._directory, process_group=0, **pipes)
+            for _ in range(self._jobs)
+        ]
+        for process in self._processes:
+            self._idle.put(process)
+        return self
 
-def hunt(bug: Bug, *, first: int = 0, seeds: int = SEEDS, seconds: int = SECONDS, timeout_s: float = 1200.0) -> Catch:
-    """Execute runs with the bug until one exposes it, or `timeout_s` of CPU time is used.
+    def __exit__(self, *_: object) -> None:
+        for process in self._processes:
+            os.killpg(process.pid, signal.SIGKILL)  # with its child, if a hunt was interrupted
+            process.communicate()
 
-    Raises:
-        RuntimeError: the bug does not compile, or the copy does not use the fast path.
-    """
-    begun = monotonic()
-    with tempfile.TemporaryDirectory(prefix="smtpraft-planted-") as directory:
-        copy = Path(directory) / "smtpraft"
-        shutil.copytree(PACKAGE, copy, ignore=shutil.ignore_patterns("*.c"))
-        (copy / bug.file).write_text(planted(bug))
-        if (source := source_of_module(f"smtpraft/{bug.file}")) is not None:
-            build(Path(directory), source)
-        environment = {**os.environ, "PYTHONPATH": directory, "SMTPRAFT_PURE": "0", "SMTPRAFT_LANE": "1"}
-        limits = [str(first), str(seeds), str(seconds), str(timeout_s), str(DAY_S)]
-        command = [sys.executable, "-P", str(Path(__file__).with_name("days.py")), *limits, bug.needs]
+    def hunt(self, bug: Bug | None, *, first: int = 1, seeds: int = SEEDS, timeout_s: float = 1200.0) -> Catch:
+        """Execute runs with `bug` alone, or with none, until one fails or `timeout_s` of CPU time is used.
+
+        Raises:
+            RuntimeError: the copy does not run, or does not use the fast path.
+        """
+        which = {"number": self._numbers[bug], "needs": bug.needs} if bug else {"number": 0, "needs": ""}
+        request = {**which, "first": first, "count": seeds, "seconds": SECONDS, "cpu_s": timeout_s}
+        process = self._idle.get()
         try:
-            done = subprocess.run(
-                command,
-                env=environment,
-                cwd=directory,
-                capture_output=True,
-                text=True,
-                timeout=(timeout_s + DAY_S) * CROWD,
-                check=False,
-            )
-        except subprocess.TimeoutExpired:
-            return Catch(None, "TIME", "the machine had no time for it", monotonic() - begun, first)
-    took_s = monotonic() - begun
-    if done.returncode == -signal.SIGXCPU:
-        return Catch(None, "TIME", f"a day took more than {DAY_S} s", took_s, first)
-    if done.returncode != 0:
-        raise RuntimeError(f"{bug.name!r} was not hunted: {done.stderr[-2000:]}")
-    found = json.loads(done.stdout.splitlines()[-1])
-    return Catch(found.get("seed"), found.get("rule", ""), found.get("text", ""), took_s, found["seeds"])
+            print(json.dumps(request), file=process.stdin, flush=True)
+            found = json.loads(process.stdout.readline() or '{"error": "the process has ended"}')
+        finally:
+            self._idle.put(process)
+        if "error" in found:
+            raise RuntimeError(f"{bug} was not hunted: {found['error']}")
+        return Catch(**found)
