@@ -16,8 +16,9 @@ import smtplib
 import socket
 import ssl
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
+from http.client import HTTPConnection
 from pathlib import Path
 from typing import Final
 
@@ -55,14 +56,22 @@ class Domain:
     has_firewall: bool = True
 
     def wait_ready(self) -> None:
-        """Wait until Ann can log in everywhere, with verified certificates, and rspamd lets her begin a message."""
+        """Wait until Ann can log in everywhere, with verified certificates, and each node says that it is ready.
+
+        No mail is tried before that: while rspamd starts it would be deferred, and `check setup` would say so.
+        """
 
         def is_ready(node: str) -> bool:
-            with self.submission(node) as client:
-                return client.mail(ANN)[0] == 250
+            private = node.replace("203.0.113.", "10.0.0.")
+            with closing(HTTPConnection(private, 8025, WAIT_S)) as probe, self.submission(node):
+                probe.request("GET", "/readyz")
+                return probe.getresponse().status == 200
 
         self.internet.until(lambda: self.inbox() is not None)
         self.internet.until(lambda: all(map(is_ready, self.nodes)))
+        for node in self.nodes:
+            with self.submission(node) as client:
+                assert client.mail(ANN)[0] == 250
 
     def mail_user(self, *arguments: str, given: str = "", check: bool = True) -> str:
         """Run `mail-user` on the store; return what it printed."""
