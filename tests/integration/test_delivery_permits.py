@@ -8,9 +8,7 @@ from collections.abc import Callable
 
 import pytest
 
-from smtpraft.cluster.base.clock import passed_s
 from smtpraft.delivery.poison.guard import WORKERS_LOST_MAX
-from smtpraft.node.workers.outgoing import permits
 from tests.integration.failing_sandbox import EIGHT_BIT, Scripted
 from tests.integration.transactions import WITHOUT_PIPELINING
 from tests.rig.certificates import Authority, context
@@ -69,11 +67,11 @@ def arrived(sink: Sink) -> list[str]:
 @pytest.mark.parametrize("cause", ["lease expires", "lease ends early", "contact ends early"])
 @pytest.mark.parametrize(("kind", "stage", "number"), MOMENTS)
 async def test_no_dot_leaves_without_lease_and_contact(
-    rig: DeliveryRig, monkeypatch: pytest.MonkeyPatch, kind: str, stage: str, number: int, cause: str
+    rig: DeliveryRig, kind: str, stage: str, number: int, cause: str
 ) -> None:
     def lose() -> None:
         if cause == "lease expires":  # the node does not write to the table: only the clock moves
-            monkeypatch.setattr(permits, "passed_s", lambda: passed_s() + LEASE_S)
+            rig.permits_ahead_s = LEASE_S
             vars(rig.node)["lease"] = False
         elif cause == "lease ends early":
             rig.node.lease = False

@@ -22,6 +22,7 @@ from smtpraft.config import (
 from smtpraft.node.daemon import Daemon
 from smtpraft.node.systemd import ServiceManager
 from tests.rig.logging_kept import logging_as_it_was
+from tests.rig.waiting import until
 
 
 @contextlib.asynccontextmanager
@@ -43,6 +44,7 @@ async def daemon(
         parts.enter_context(logging_as_it_was())
         await node._start(parts)
         assert await node.node.wait_quorum(20)
+        await until(lambda: node.node.status().applied_index, "the founding is applied")
         host, port = node.admin.address
         async with aiohttp.ClientSession(f"http://{host}:{port}") as session:
             yield node, session

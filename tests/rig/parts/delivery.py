@@ -10,14 +10,16 @@ import socket
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from email.message import Message
+from functools import partial
 from pathlib import Path
 
+from smtpraft.cluster.base.clock import passed_s
 from smtpraft.cluster.base.level import LEVEL
 from smtpraft.config import DeliverySettings, RouteSettings
 from smtpraft.delivery import Delivery
 from smtpraft.delivery.interfaces import FindRecipients, QueueSigner
 from smtpraft.node.workers.outgoing.network import WorkerNetwork
-from smtpraft.node.workers.outgoing.permits import Permits
+from smtpraft.node.workers.outgoing.permits import PermitReader, Permits
 from smtpraft.node.workers.outgoing.service import OutgoingService
 from smtpraft.runtime.sandbox import InProcess, Sandbox
 from smtpraft.spool.types import MessageInfo, Recipient
@@ -37,6 +39,8 @@ class DeliveryRig:
         self.signer: QueueSigner | None = None
         self.has_worker = False
         """True to send through the code that a node with `smtp.workers` uses."""
+        self.permits_ahead_s = 0.0
+        """Added to the clock by which the permits are written and read."""
         self.queue = FakeQueue()
         self.node = FakeNode()
         self.failures: list[BaseException] = []
@@ -88,11 +92,16 @@ class DeliveryRig:
         async def sign_again(original: Sequence[bytes], converted: Sequence[bytes]) -> Sequence[bytes]:
             return converted if self.signer is None else await self.signer.signed_again(original, converted)
 
+        def clock() -> float:
+            return passed_s() + self.permits_ahead_s
+
         async def serve(line: socket.socket, permits_fd: int) -> None:
-            self._service = OutgoingService(permits_fd, self.sandbox or InProcess(), sign_again)
+            self._service = OutgoingService(
+                permits_fd, self.sandbox or InProcess(), sign_again, read_permits=partial(PermitReader, clock=clock)
+            )
             await asyncio.get_running_loop().create_unix_connection(lambda: self._service, sock=line)
 
-        self._permits = Permits(lambda: LEASE_S * self.node.lease, lambda: LEASE_S * self.node.contact)
+        self._permits = Permits(lambda: LEASE_S * self.node.lease, lambda: LEASE_S * self.node.contact, clock=clock)
         self.node.on_change = self._permits.publish
         self._network = WorkerNetwork(settings, self._permits, serve)
         await self._network.take_over()

@@ -23,6 +23,7 @@ from smtpraft.node.workers.frames import (
     encode,
     error_of,
 )
+from smtpraft.runtime.counters import exported
 from smtpraft.runtime.frames import FRAME_BYTES_MAX, HEAD, READ_BYTES, FrameError, FrameReader, frame
 from smtpraft.runtime.histogram import Histogram
 from smtpraft.smtp.statistics import SmtpStatistics
@@ -112,7 +113,7 @@ def test_every_statistic_reaches_the_nodes_metrics_from_a_worker() -> None:
     node.add(decode_report(encode(worker.to_report())))
     assert node.to_report() == worker.to_report()
     families = list(declared_metrics(node))
-    assert [family.name for family in families] == [f"smtpraft_{metric.name}" for metric, _ in worker.metrics()]
+    assert [family.name for family in families] == [f"smtpraft_{metric.name}" for metric, _ in exported(worker)]
     assert all(any(sample.value == 3 for sample in family.samples) for family in families)
 
 

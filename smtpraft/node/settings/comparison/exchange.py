@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import os
 from collections import defaultdict
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -29,6 +28,7 @@ from smtpraft.cluster.network.rpc import Declined
 from smtpraft.errors import SmtpRaftError
 from smtpraft.node.settings.comparison.profile import Packed, Profile, unpack
 from smtpraft.node.settings.comparison.queries import PROFILE, STAMPS, ProfileRequest, Stamp, Stamps, serve_profiles
+from smtpraft.runtime.files import replace_file
 from smtpraft.runtime.tasks import Tasks
 from smtpraft.types import NodeId
 
@@ -301,9 +301,4 @@ def _read(path: Path) -> tuple[dict[NodeId, Stamp], dict[str, Packed]]:
 
 
 def _write(path: Path, saved: _Saved) -> None:
-    new = path.with_suffix(".new")
-    with open(os.open(new, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
-        file.write(msgspec.msgpack.encode(saved))
-        file.flush()
-        os.fsync(file.fileno())
-    new.replace(path)
+    replace_file(path, msgspec.msgpack.encode(saved), sync=True)
