@@ -91,7 +91,7 @@ class Node:
                 self._ledger.failures.append(f"{self.name} ended by itself with status {status}")
             time.sleep(1)
             self.start()
-        with self.outage("stopped"):
+        with self.outage("stopped"), contextlib.suppress(AssertionError):  # `not_healed` reports a node that stays away
             self.wait_alive()
 
     def _is_spoiled_start(self, status: int) -> bool:
