@@ -371,6 +371,7 @@ async def test_the_node_takes_the_mail_itself_if_no_worker_can_be_started(
         (await stage.meet()).die()
     await until(lambda: stage.workers.is_listening)
     assert "the node serves its clients" in caplog.text
+    assert stage.workers.statistics.connections == 0  # readiness reads them all the time, so they must not go stale
     reader, writer = await asyncio.open_connection(host, port)
     writer.write(b"EHLO c\r\nMAIL FROM:<a@b>\r\nRCPT TO:<c@d>\r\nDATA\r\nx\r\n.\r\n")
     await stage.submissions(1)

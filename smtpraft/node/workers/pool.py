@@ -302,7 +302,7 @@ class SmtpWorkers:
     @property
     def statistics(self) -> SmtpStatistics:
         """The sum of the counts of all workers, including exited ones. It is up to a quarter of a second old."""
-        if self._merged is None:
+        if self._merged is None or any(slot.server for slot in self._slots):  # a server in this process sends no report
             names = [name for name, _ in self._sockets] or self.settings.listen
             self._merged = merged = SmtpStatistics.for_listeners(names)
             for slot in self._slots:
