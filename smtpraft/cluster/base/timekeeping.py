@@ -146,6 +146,11 @@ class Timekeeper(StampClock):
         if not (fresh or self._was_there):
             self._tasks.start(self._inquire(majority), "cluster-time")
 
+    def steer(self) -> None:
+        """See `StampClock.steer`. A first leader's sweep may come before `begin`, and must not start the clock."""
+        if self.known:
+            super().steer()
+
     def follow(self) -> None:
         """Stop asking the members, because this node is no longer the leader or is stopping."""
         self._tasks.cancel()

@@ -213,3 +213,12 @@ def test_the_successor_of_a_first_leader_that_died_at_once_starts_at_its_wall_cl
     successor.heard(first.now_ms())
     successor.lead()
     assert successor.now_ms() == 1_700_000_000_000
+
+
+def test_a_sweep_before_the_first_leader_has_begun_does_not_start_the_clock(tmp_path) -> None:
+    uptime_s = 0.0
+    clock = Timekeeper(str(tmp_path), 0, wall=lambda: 1_700_000_000.0, passed=lambda: uptime_s)
+    uptime_s = 4.0
+    clock.steer()
+    clock.begin(lambda: 1)
+    assert clock.now_ms() == 1_700_000_000_000
