@@ -154,6 +154,11 @@ class MailChecker:
             raise Violation("M4", f"{speaker} and {before} both deliver the message to {recipient}")
         self._working[recipient] = speaker
 
+    def completed(self, speaker: MailOrigin, recipient: str) -> None:
+        """Check that a final dot is no forbidden duplicate, whatever the destination will answer."""
+        for before in self.arrivals.get(recipient, ()):
+            self._check_duplicate(recipient, before, Arrival(speaker, self._now()), set())
+
     def refused(self, recipient: str) -> None:
         """Record that a destination permanently refused a recipient, at RCPT or at the final dot."""
         self._refused.add(recipient)

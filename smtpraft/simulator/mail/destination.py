@@ -133,6 +133,8 @@ class _Session(Party):
 
     def _take(self, content: bytes) -> None:
         """Handle a complete message: randomly accept or refuse it, and randomly lose the reply."""
+        for recipient in self._recipients:
+            self._checker.completed(self._speaker, recipient)
         draw = 1.0 if self._destination.calm() else self._random.random()
         if draw < 0.03:
             self._send(DEFERRED)

@@ -34,7 +34,7 @@ class MailTraffic:
         self._going = False
         self._exiles_us = itertools.cycle((2800 * MS, 5 * S))  # at the `354`, the node has a new lease, or none
         self._frozen_until = 0
-        self._fates = itertools.cycle(("is cut off", "dies", "stands still"))
+        self._fates = itertools.cycle(("dies", "is cut off", "stands still"))
         for number, address in enumerate(DESTINATIONS.values()):
             destination = RemoteServer(
                 self._random, self.checker, lambda: world.calm, self._hold_up, pipelining=number > 0
@@ -53,7 +53,7 @@ class MailTraffic:
         world, node = self._world, NodeId(speaker.node)
         if world.calm:
             return 0
-        if speaker.worker is not None and self._random.random() < 0.1:
+        if speaker.worker is not None and self._random.random() < 0.3:
             self._strike_worker(world.hosts[node], speaker.worker)
             return 0
         if world.plan.has("pause") and self._random.random() < 0.02:
@@ -88,9 +88,9 @@ class MailTraffic:
             case "stands still":
                 worker.paused_until, host.paused_until = now + 2500 * MS, now + 3 * S
             case _:
-                worker.paused_until = now + 6 * S  # the node has a new lease by then
+                worker.paused_until = now + 5 * S  # the node has a new lease by then
                 world.network.separate([host.id], list(world.hosts))
-                world.timeline.after(4 * S, self._recall, host.id)
+                world.timeline.after(3500 * MS, self._recall, host.id)
         self._frozen_until = worker.paused_until
         world.fault(host.id, "worker-pause", f"the node {fate}")
 

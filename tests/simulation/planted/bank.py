@@ -214,6 +214,7 @@ BANK: Final = (
         "    elif raft.quorum_missed or raft.as_reference:\n        raft.become_follower(raft.term, NO_NODE)\n"
         "        return False\n",
         "",
+        needs="isolate-leader",
     ),
     Bug(
         "a transfer that fails holds proposals up for ever",
@@ -221,6 +222,7 @@ BANK: Final = (
         "        # Abort a leadership transfer that has not finished within an election timeout.\n"
         "        raft.transferee = NO_NODE\n",
         "",
+        needs="transfer",
     ),
     Bug(
         "heartbeats do not calm a follower",
@@ -423,7 +425,7 @@ BANK: Final = (
         "storage/recovery.py",
         "    segment.file.pwritev([bytes(torn_bytes)], segment.end_offset)\n",
         "",
-        needs="power",
+        needs="power torn",
     ),
     Bug(
         "the directory is not synced after a rename",
@@ -437,7 +439,7 @@ BANK: Final = (
         "storage/segments/segment.py",
         "        file.pwritev([encode_segment_header(header)], 0)\n        file.sync()\n",
         "        file.pwritev([encode_segment_header(header)], 0)\n",
-        needs="power",
+        needs="power crash-persist",
     ),
     Bug(
         "segments are recycled before it is written down which still count",

@@ -185,6 +185,7 @@ CLUSTER: Final = (
         "cluster/upkeep/housekeeping.py",
         "forget=core.compact",
         "forget=entries.compact",
+        needs="snapshot",
     ),
     Bug(
         "a snapshot lacks a member that was added since",
@@ -227,6 +228,7 @@ CLUSTER: Final = (
         "cluster/upkeep/disk_health.py",
         "            self._hand_over_at = now + self._timeout_s\n            self._hand_over()\n",
         "            self._hand_over_at = now + self._timeout_s\n",
+        needs="stall",
     ),
     # Long messages.
     Bug(
