@@ -19,7 +19,7 @@ from smtpraft.types import NodeId
 AIMED: Final = frozenset({"crash-persist", "crash-send", "crash-apply", "crash-recovery", "crash-cut", "crash-install"})
 STANDING: Final = frozenset(
     {"delay", "loss", "repeat", "reorder", "slow", "drift", "snapshot", "crawl", "late-mail", "again", "mail"}
-) | {"drills", "exile", "slow-copy", "poison", "half-replaced", *WITH_MAIL}
+) | {"drills", "exile", "slow-copy", "poison", "half-replaced", "lost-commit", *WITH_MAIL}
 """Faults that are conditions of a whole run rather than events."""
 
 MUTE_US_MAX: Final = 4 * S

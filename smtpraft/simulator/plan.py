@@ -67,6 +67,7 @@ LATE: Final = (
     "oversleep",
     "half-replaced",
     "overtake",
+    "lost-commit",
 )
 """Kinds drawn from a separate random stream, so that they do not affect the runs that lack them."""
 
@@ -237,6 +238,13 @@ FURTHER_TARGETED: Final[tuple[tuple[str, Choices], ...]] = (
     ),
     ("snapshot overtake", {"nodes": (3,), **_OUTRUN, "rounds": (1,), "inflight_messages": (256,)}),
     ("backlog", {**_MUCH_MAIL, "mail_every_us": (60_000,), "cache_bytes": (1_000_000,)}),
+    ("slow usurp transfer", {"nodes": (5,), "rounds": (1,), "read_every_us": (20_000,), **_BUSY}),
+    ("mute mail", {**_MUCH_MAIL, "mail_every_us": (60_000,), "fault_every_us": (200_000,)}),
+    ("lost-commit mail", {**_MUCH_MAIL, "mail_every_us": (60_000,)}),
+    (
+        "membership",
+        {"nodes": (3,), "rounds": (1,), "fault_every_us": (500_000,), "apply_us": (2_000,), **_FAR, **_BUSY},
+    ),
 )
 """As `TARGETED`. A new row there would give most odd seeds another plan, the pinned ones too."""
 

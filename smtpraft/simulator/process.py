@@ -53,6 +53,7 @@ from smtpraft.simulator.network import Frame
 from smtpraft.simulator.parts import Host
 from smtpraft.simulator.transport import VirtualTransport
 from smtpraft.simulator.violation import Violation
+from smtpraft.spool import commands
 from smtpraft.storage.disk_space import Room
 from smtpraft.storage.identity import check_identity
 from smtpraft.types import NodeId
@@ -223,10 +224,24 @@ class Process(Driver):
             for entry in records.committed(spans):
                 if entry.kind == fastlog.ENTRY_NORMAL and entry.payload[:1] == bytes((envelope.DOWN,)):
                     self.world.leases.ends(entry.mark.term, envelope.decode_down(entry.payload)[0])
+                elif entry.kind == fastlog.ENTRY_NORMAL and self.plan.has("lost-commit"):
+                    self._hide_commit(entry.payload)
         if self.plan.has("membership"):
             for index in records.changes(spans):
                 judge.change_handed_out(self, index)
         self.look()
+
+    def _hide_commit(self, payload: bytes) -> None:
+        """If `payload` completes a follower's long message, drop all frames to that follower until the faults end."""
+        world = self.world
+        if world.calm or world.network.cut or payload[:1] != bytes((envelope.COMMAND,)):
+            return
+        match commands.decode(payload[envelope.COMMAND_HEADER_BYTES :]):
+            case (_, commands.AcceptHeader() as header, *_) if header.chunk_bytes:
+                for node, session in self.heartbeats.sessions.items():
+                    if node != self.id and session == envelope.unpack_command(payload)[1]:
+                        world.network.separate(list(world.hosts), [node], both_ways=False)
+                        world.fault(node, "lost-commit")
 
     def _written(self, done: Callable[[], None]) -> None:
         """Complete a write of the fast path. `done` may advance the commit index, and ends with `flush`."""
@@ -277,6 +292,8 @@ class Process(Driver):
         role, core = self.leadership.role, self.core
         if core.role is not role:
             self.world.note(self.id, "role", f"{role.value} to {core.role.value} in term {core.term}")
+        if core.role is Role.LEADER and not self.clock.known:
+            self.world.clocks.started(core.applied_index, int(self.host.wall_s() * 1000))
         super()._role_changed()
         if core.role is Role.LEADER and role is not Role.LEADER:
             self.world.led(self.id)

@@ -9,6 +9,7 @@ from importlib.util import find_spec
 import pytest
 
 from .planted import runs
+from .planted.__main__ import seeds_on_page
 from .planted.bank import BANK
 from .planted.bug import Bug
 from .planted.hunt import PACKAGE, PlantedCopy
@@ -45,6 +46,10 @@ def test_every_planted_bug_still_has_its_place_in_the_code() -> None:
         text = with_switches((PACKAGE / file).read_text(), dict(enumerate(bug for bug in BANK if bug.file == file)))
         if file.endswith(".py"):
             compile(text, file, "exec")
+
+
+def test_the_page_lists_each_bug_once_and_as_caught() -> None:
+    assert list(seeds_on_page()) == [bug.name for bug in BANK]
 
 
 def test_a_switch_turns_on_its_own_bug_and_no_other(monkeypatch: pytest.MonkeyPatch) -> None:

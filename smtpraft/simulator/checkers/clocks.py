@@ -18,8 +18,13 @@ class Clocks:
     def __init__(self, plan: Plan) -> None:
         self._outages = plan.has("wall-jump") and plan.has("power")
         """True if cluster time may jump: after a total outage it follows the wall clocks, which may be wrong here."""
-        self._first_stamp_ms = 0
+        self._first_stamp_ms = self._first_index = 0
         self.ended_sessions: set[int] = set()
+
+    def started(self, applied_index: int, wall_ms: int) -> None:
+        """Record a leader that starts cluster time. Each may that has applied no stamp yet; the latest start counts."""
+        if not self._first_index or applied_index < self._first_index:
+            self._first_stamp_ms = max(self._first_stamp_ms, wall_ms)
 
     def stamped(self, index: int, stamp_ms: int, now_us: int) -> None:
         """Check T1: cluster time begins at a wall clock, and then advances no faster than simulated time."""
@@ -27,8 +32,7 @@ class Clocks:
             return
         if stamp_ms < KNOWN_MS:
             raise Violation("T1", f"entry {index} is stamped {stamp_ms}, which comes from no wall clock")
-        if not self._first_stamp_ms:
-            self._first_stamp_ms = stamp_ms
+        self._first_index = self._first_index or index
         ahead_ms = stamp_ms - self._first_stamp_ms - now_us * 21 // 20_000
         if ahead_ms > 1000 and not self._outages:
             raise Violation("T1", f"entry {index} is stamped {ahead_ms} ms ahead of its time")

@@ -256,6 +256,7 @@ BANK: Final = (
         "consensus/leader.py",
         "    if raft.log.term(raft.raftlog.commit_index) != raft.term:",
         "    if False:",
+        needs="slow",
     ),
     Bug(
         "any answer to a heartbeat confirms all reads",

@@ -243,7 +243,7 @@ CLUSTER: Final = (
         "spool/queue.py",
         "            if not complete or sum(part.length for part in chunks) != header.chunk_bytes:\n",
         "            if False:\n",
-        needs="mail",
+        needs="pause mail",
     ),
     Bug(
         "a long message is refused while its envelope may commit",
@@ -253,7 +253,7 @@ CLUSTER: Final = (
         "            return await self._replicate(command, deadline_s)\n"
         "        except OutcomeUnknown:\n"
         '            raise NotReplicated("late") from None\n',
-        needs="mail",
+        needs="lost-commit",
     ),
     # Delivery and its reports.
     Bug(
