@@ -20,7 +20,7 @@ export PIP_ROOT_USER_ACTION := ignore
 unexport PYTHONDONTWRITEBYTECODE
 
 CHECKS := lint site demo test test-nodes test-faults test-swarm test-slow test-internet test-parity test-ops test-distance \
-	test-scale test-swarm-long simulate fuzz wheels deb
+	test-scale test-swarm-long test-soak simulate fuzz wheels deb
 GROUPS := test interface bench peers lint ops release site
 # On uvloop the signal of pytest-timeout ends no test: faulthandler ends its process, and prints where it hung.
 BY_FILE := --dist loadfile --no-loadscope-reorder -o faulthandler_timeout=400 -o faulthandler_exit_on_timeout=true
@@ -76,6 +76,10 @@ test-swarm: .venv/.test
 # An hour of it, over twelve seeds.
 test-swarm-long: .venv/.test
 	@$(BIN)/python -m tests.swarm $(or $(strip $(ARGS)),--seed 1 --seeds 12 --seconds 300)
+
+# 200,000 messages through one cluster with everything on: memory, descriptors and threads must not grow.
+test-soak: .venv/.test
+	@$(BIN)/python -m tests.swarm $(or $(strip $(ARGS)),--soak 200000)
 
 # Beside real nodes: Prometheus, Chromium, HAProxy, the releases before, checkers of others. As root on Debian it installs
 # what is missing; elsewhere a test whose program is missing is left out, and says so. Screenshots: .screenshots
