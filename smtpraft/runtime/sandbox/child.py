@@ -65,9 +65,15 @@ def serve_forks(control: socket.socket) -> NoReturn:
         events.register(control, select.POLLIN)
         events.register(wakeup[0], select.POLLIN)
         while True:
-            if wakeup[0] in dict(events.poll()):
+            ready = dict(events.poll())
+            for pid, status in children.items():
+                if status in ready:  # the node has hung up; a stopped child would never notice
+                    events.unregister(status)
+                    os.kill(pid, signal.SIGKILL)
+            if wakeup[0] in ready:
                 os.read(wakeup[0], 4096)
-                _reap(children)
+                _reap(children, events)
+            if control.fileno() not in ready:
                 continue
             message, descriptors, _, _ = socket.recv_fds(control, 1, 2)
             if not message:
@@ -75,7 +81,7 @@ def serve_forks(control: socket.socket) -> NoReturn:
             if len(descriptors) == 2:
                 with contextlib.suppress(OSError):  # fork failed: the node sees both sockets close, and asks again
                     children[_fork_child(descriptors[0], control)] = descriptors[1]
-                    del descriptors[1]
+                    events.register(descriptors.pop(), 0)  # poll always reports a hang-up
             for descriptor in descriptors:
                 os.close(descriptor)
     except Exception:
@@ -96,13 +102,15 @@ def _detach(kept: int) -> None:
     os.closerange(max(3, kept + 1), min(os.sysconf("SC_OPEN_MAX"), DESCRIPTORS_MAX))
 
 
-def _reap(children: dict[int, int]) -> None:
+def _reap(children: dict[int, int], events: select.poll) -> None:
     """Report the exit status of each child that has ended."""
     while children:
         pid, status = os.waitpid(-1, os.WNOHANG)
         if not pid:
             return
         descriptor = children.pop(pid)
+        with contextlib.suppress(KeyError):
+            events.unregister(descriptor)
         with contextlib.suppress(OSError):  # the node is not interested any more
             os.write(descriptor, b"%d" % os.waitstatus_to_exitcode(status))
         os.close(descriptor)

@@ -319,7 +319,7 @@ class _Child:
         return int.from_bytes(await self._reader.readexactly(LENGTH.size))
 
     def close(self) -> None:
-        """Disconnect. The child exits when it notices, at the latest when its step has used up its time."""
+        """Disconnect. The fork server then kills the child."""
         self._writer.transport.abort()
         self._status.close()
 

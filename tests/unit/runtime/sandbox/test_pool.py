@@ -105,11 +105,12 @@ async def test_idle_processes_that_are_killed_are_replaced(sandbox, count) -> No
     assert not set(before) & set(await family(sandbox))
 
 
-async def test_a_stalled_child_is_replaced(sandbox, tmp_path, monkeypatch, caplog) -> None:
-    await family(sandbox)
+async def test_a_stalled_child_is_replaced_and_killed(sandbox, tmp_path, monkeypatch, caplog) -> None:
+    stalled, _ = await family(sandbox)
     monkeypatch.setattr(pool, "CALL_S", 0.05)
     assert await sandbox.run(steps.stops_once, tmp_path / "stopped", ()) == [b"done"]
     assert "its step runs again in another" in caplog.text
+    await until(lambda: not is_running(stalled))
 
 
 async def test_a_stalled_fork_server_is_replaced(forks, monkeypatch, caplog) -> None:
