@@ -473,7 +473,7 @@ def test_the_headline_shows_a_failing_filter(page: Page, rig: PageCluster, pictu
         with pytest.raises(smtplib.SMTPException):
             rig.send(node, "dora@example.net")
         page.wait_text("#verdict.bad", "A filter fails: mail is refused for now")
-        assert f"{milter} failed 1 time on node-3" in page.text("#troubles")
+        page.wait_text("#troubles", f"{milter} failed 1 time on node-3")  # the probe can raise the headline first
         in_three_looks(page, pictures / "filter", whole=False)
     finally:
         rig.write_settings(node)
