@@ -8,7 +8,8 @@ from typing import Final
 
 from smtpraft.cluster.base.machine import NoRoom, StateDamaged
 from smtpraft.errors import Fatal, NewerFormat
-from smtpraft.spool.database.files import MARK_SUFFIX, remove_mark, remove_sides, sync_directory
+from smtpraft.runtime.files import sync_directory
+from smtpraft.spool.database.files import MARK_SUFFIX, remove_mark, remove_sides
 
 ASIDE_SUFFIX: Final = ".damaged"
 

@@ -16,7 +16,7 @@ from smtpraft.client.exits import CommandError, Exit
 from smtpraft.client.output import print_json, print_rows
 from smtpraft.cluster.snapshot.backup import BadSnapshotFile, check_file
 from smtpraft.cluster.snapshot.format import SnapshotInfo
-from smtpraft.spool.database.files import sync_directory
+from smtpraft.runtime.files import sync_directory
 
 if TYPE_CHECKING:
     from smtpraft.cluster.base.settings import NodeOptions

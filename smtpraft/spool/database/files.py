@@ -6,6 +6,8 @@ import contextlib
 import os
 from typing import Final
 
+from smtpraft.runtime.files import sync_directory
+
 SIDE_FILES: Final = ("-wal", "-shm", "-journal")
 MARK_SUFFIX: Final = "-damaged"
 """The suffix of the file that marks the database as damaged. The file contains the reason."""
@@ -32,12 +34,3 @@ def remove_sides(path: str) -> None:
     for suffix in SIDE_FILES:
         with contextlib.suppress(FileNotFoundError):
             os.unlink(path + suffix)
-
-
-def sync_directory(path: str) -> None:
-    """Sync a directory, so that its entries survive a power loss."""
-    directory = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(directory)
-    finally:
-        os.close(directory)

@@ -17,7 +17,8 @@ from typing import Final
 import apsw
 
 from smtpraft.fastlog import Compacted
-from smtpraft.spool.database.files import remove_mark, remove_sides, sync_directory
+from smtpraft.runtime.files import sync_directory
+from smtpraft.spool.database.files import remove_mark, remove_sides
 from smtpraft.spool.database.scrub import check_all
 from smtpraft.spool.database.store import CorruptRow, Meta, Store
 from smtpraft.spool.errors import SpoolFull

@@ -21,9 +21,10 @@ from typing import Final, cast
 import apsw
 import msgspec
 
+from smtpraft.runtime.files import sync_directory
 from smtpraft.spool.commands import FLAG_EXTRAS, STATE_NUMBERS, STATES
 from smtpraft.spool.database.checkpointer import move_pages
-from smtpraft.spool.database.files import noted_damage, sync_directory
+from smtpraft.spool.database.files import noted_damage
 from smtpraft.spool.database.sums import body_sum, message_sum, owner_sum, row_sum
 from smtpraft.spool.errors import SpoolDamaged, SpoolNewer, SpoolUnusable
 from smtpraft.spool.message import QueuedMessage
