@@ -45,3 +45,5 @@ class Feature:
     """A login may be disabled. Its mail is then accepted as held."""
     QUARANTINE_ENDS: Final = 4
     """A quarantine may expire, and does not return if a released message is held again."""
+    SERVICE: Final = 4
+    """The cluster stores the service's settings, sealed secrets, DKIM keys, invitations and the state of backups."""

@@ -8,6 +8,11 @@
     SECRETS     name -> key                          signing and encryption keys that all nodes share
     GRANTS      user -> addresses and @domains       further sender addresses of a user; deleted with the user
     DISABLED    login -> a byte, or nothing          a byte: its mail is accepted as held; nothing: enabled again
+    DOCUMENT    name -> state                        which revision of the service's settings is active
+    SEALED      name -> sealed secret                passwords that the document names, and the wrapped sealing key
+    DKIM        name -> state and sealed key         the DKIM keys of a cluster that has a document
+    INVITATIONS id -> invitation                     who may join the cluster
+    BACKUPS     name -> state                        the last backup; whether a restored cluster may deliver
 
 When full, SUSPENDED, POLICIES and BANS evict their oldest record; the other spaces refuse new records. Remote domains
 choose the size of their policies, so POLICIES is also limited in bytes.
@@ -58,9 +63,14 @@ class Space(enum.IntEnum):
     SECRETS = 6
     GRANTS = 7
     DISABLED = 8
+    DOCUMENT = 9
+    SEALED = 10
+    DKIM = 11
+    INVITATIONS = 12
+    BACKUPS = 13
 
 
-_KEPT: Final = frozenset({Space.USERS, Space.ALIASES, Space.SECRETS, Space.GRANTS, Space.DISABLED})
+_KEPT: Final = frozenset(Space) - {Space.SUSPENDED, Space.POLICIES, Space.BANS}
 
 
 class SpaceFull(SmtpRaftError):

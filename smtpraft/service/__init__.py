@@ -1,0 +1,1 @@
+"""What makes the nodes one service: the document of settings, sealed secrets, DKIM keys and invitations."""
