@@ -65,6 +65,10 @@ RELOADABLE: Final = msgspec.Meta(extra={"reloadable": True})
 SHARED: Final = msgspec.Meta(extra={"shared": True})
 """The annotation of a setting that must be equal on all nodes. They send it to each other, and report a difference."""
 
+SERVICE: Final = msgspec.Meta(extra={"service": True})
+"""The annotation of a setting of the service. If the cluster has a document, only that sets it, and without a restart.
+All other settings are the node's own."""
+
 
 class NodeSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """`[node]`: this node's name and data directory."""
@@ -94,6 +98,9 @@ class ClusterSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     join: list[str] = []
     """`listen` addresses of nodes of a running cluster. A node with an empty data directory then waits until `smtpraft
     member add` admits it. Same as `serve --join`."""
+    found: bool = True
+    """`false`: with an empty data directory, this node never founds a cluster, but waits to be admitted to one.
+    `smtpraft init`, `join` and `restore` write that."""
     secret_file: str = ""
     """File with the secret that all nodes share, at least 16 bytes. Required unless all addresses are loopback ones.
     The secret is never sent."""
@@ -178,18 +185,18 @@ class SmtpSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     workers: Annotated[int, between(0, 64)] = 0
     """Processes that speak SMTP for the node ([Workers](running.md#workers)). 0: the node does it itself."""
     # RFC 5321 §4.5.3.1.7: at least 64 KiB.
-    max_message_bytes: Annotated[int, between(64 * 1024, 1 << 31), RELOADABLE, SHARED] = 52_428_800
+    max_message_bytes: Annotated[int, between(64 * 1024, 1 << 31), RELOADABLE, SHARED, SERVICE] = 52_428_800
     """Larger messages are refused (552)."""
     # RFC 5321 §4.5.3.1.8: at least 100. At the maximum, the envelope must still fit one log entry.
-    max_recipients: Annotated[int, between(100, 3000), RELOADABLE, SHARED] = 1000
+    max_recipients: Annotated[int, between(100, 3000), RELOADABLE, SHARED, SERVICE] = 1000
     """Recipients of one message. Further ones get 452, and the client sends them a copy of their own."""
     max_connections: Annotated[int, between(1, 1_000_000), RELOADABLE] = 1000
     """Connections at the same time. Further ones get 421."""
     max_connections_per_client: Annotated[int, between(1, 1_000_000), RELOADABLE] = 200
     """Connections at the same time from one IPv4 address, or one IPv6 /64."""
-    max_received_headers: Annotated[int, between(10, 10_000), RELOADABLE, SHARED] = 100  # RFC 5321 §6.3
+    max_received_headers: Annotated[int, between(10, 10_000), RELOADABLE, SHARED, SERVICE] = 100  # RFC 5321 §6.3
     """A message with more `Received:` lines is taken for a loop and refused (554)."""
-    relay_networks: Annotated[list[str], RELOADABLE, SHARED] = msgspec.field(
+    relay_networks: Annotated[list[str], RELOADABLE, SHARED, SERVICE] = msgspec.field(
         default_factory=lambda: ["127.0.0.0/8", "::1/128"]
     )
     """Clients that may send to any domain without a login, also with [faulty
@@ -201,46 +208,46 @@ class SmtpSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     proxy_listeners: Annotated[list[str], RELOADABLE] = []
     """The entries of `listen` to which `proxy_protocol` applies. Empty: all of them. See [Behind a load
     balancer](running.md#behind-a-load-balancer)."""
-    local_domains: Annotated[list[str], RELOADABLE, SHARED] = []
+    local_domains: Annotated[list[str], RELOADABLE, SHARED, SERVICE] = []
     """Domains to which every client may send. `delivery.routes` says where their mail goes."""
-    recipients: Annotated[str, one_of("auto", "known", "any"), RELOADABLE, SHARED] = "auto"
+    recipients: Annotated[str, one_of("auto", "known", "any"), RELOADABLE, SHARED, SERVICE] = "auto"
     """Whether unknown addresses in `local_domains` are refused with 550 ([Recipients](#recipients))."""
-    postmaster: Annotated[str, RELOADABLE, SHARED] = ""
+    postmaster: Annotated[str, RELOADABLE, SHARED, SERVICE] = ""
     """Address that gets mail for `postmaster` without a domain or at the node's IP address, and for `postmaster` and
     `abuse` of a domain that has none. Empty: `postmaster@` and `hostname`; if that has no route, the first of
     `local_domains` that has one."""
-    foreign_from: Annotated[str, one_of("unsigned", "refuse"), RELOADABLE, SHARED] = "unsigned"
+    foreign_from: Annotated[str, one_of("unsigned", "refuse"), RELOADABLE, SHARED, SERVICE] = "unsigned"
     """What happens to mail of a user who [may not send as](people.md#who-may-send-as-whom) its `From:`: it leaves
     without a DKIM signature, or is refused with `550`, even if the domain has no key. Does not concern
     `relay_networks`."""
-    hide_client_address: Annotated[bool, RELOADABLE, SHARED] = False
+    hide_client_address: Annotated[bool, RELOADABLE, SHARED, SERVICE] = False
     """`true`: the `Received:` line of a logged-in user's mail has neither the client's IP address nor its EHLO name.
     The log and the queue keep both."""
-    blocklists: Annotated[list[str], RELOADABLE, SHARED] = []
+    blocklists: Annotated[list[str], RELOADABLE, SHARED, SERVICE] = []
     """Zones of [DNS block lists](filters.md#block-lists). A stranger whose address is on one gets 554."""
-    sender_checks: Annotated[bool, RELOADABLE, SHARED] = False
+    sender_checks: Annotated[bool, RELOADABLE, SHARED, SERVICE] = False
     """`true`: [SPF, DKIM and DMARC](filters.md#spf-dkim-and-dmarc) of strangers' mail are checked, and reported in an
     `Authentication-Results:` field. No mail is refused for them."""
-    authserv_id: Annotated[str, RELOADABLE, SHARED] = ""
+    authserv_id: Annotated[str, RELOADABLE, SHARED, SERVICE] = ""
     """The name at the start of that field; strangers' fields with this name are removed. Use the same on all nodes.
     Empty: the first of `local_domains`, or else `hostname`."""
-    milters: Annotated[list[FilterSettings], RELOADABLE, SHARED] = []
+    milters: Annotated[list[FilterSettings], RELOADABLE, SHARED, SERVICE] = []
     """[Milters](filters.md#milters), such as rspamd: `"host:port"`, `"unix:/path"`, or a
     [table](filters.md#options-of-a-filter)."""
-    handlers: Annotated[list[FilterSettings], RELOADABLE, SHARED] = []
+    handlers: Annotated[list[FilterSettings], RELOADABLE, SHARED, SERVICE] = []
     """[aiosmtpd handlers](filters.md#handlers) that check mail: `"package.module:Class"`, `"/path/file.py:Class"`, or a
     [table](filters.md#options-of-a-filter)."""
     filter_timeout_s: Annotated[float, between(0.1, 240), RELOADABLE] = 30.0
     """Time for one step of one filter. After that it [has failed](filters.md#when-a-filter-fails)."""
     # The maximum leaves a sender's retries most of the day for which a first try is kept.
-    greylist_s: Annotated[float, between(0, 3600), RELOADABLE, SHARED] = 0.0
+    greylist_s: Annotated[float, between(0, 3600), RELOADABLE, SHARED, SERVICE] = 0.0
     """A stranger from a new network gets 451 until it tries again after this time, at any node
     ([Greylist](filters.md#greylist)). 60 is a good value. 0: no greylist."""
-    user_recipients_per_hour: Annotated[int, between(0, 100_000_000), RELOADABLE, SHARED] = 0
+    user_recipients_per_hour: Annotated[int, between(0, 100_000_000), RELOADABLE, SHARED, SERVICE] = 0
     """Recipients of one login in an hour, [over all nodes](filters.md#limits). Further ones get 451. 0: no limit."""
-    client_recipients_per_hour: Annotated[int, between(0, 100_000_000), RELOADABLE, SHARED] = 0
+    client_recipients_per_hour: Annotated[int, between(0, 100_000_000), RELOADABLE, SHARED, SERVICE] = 0
     """The same for a stranger's IPv4 address, or its IPv6 /64."""
-    unlimited_users: Annotated[list[str], RELOADABLE, SHARED] = []
+    unlimited_users: Annotated[list[str], RELOADABLE, SHARED, SERVICE] = []
     """Logins to which `user_recipients_per_hour` does not apply, as whole addresses."""
     command_timeout_s: Annotated[float, between(1, 86_400), RELOADABLE] = 300.0  # RFC 5321 §4.5.3.2.7
     """A client that sends no command for this long is disconnected."""
@@ -303,10 +310,10 @@ class AcmeSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class AuthSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """`[auth]`: logins."""
 
-    users: Annotated[str | list[str], SHARED] = "cluster"
+    users: Annotated[str | list[str], SHARED, SERVICE] = "cluster"
     """Where logins are checked: in the cluster's own accounts, by a Dovecot server, or by the first of a list of
     Dovecot servers that works."""
-    default_domain: Annotated[str, RELOADABLE, SHARED] = ""
+    default_domain: Annotated[str, RELOADABLE, SHARED, SERVICE] = ""
     """The domain of a [login name that has none](people.md#logins-without-the-domain): `ann` logs in as
     `ann@example.org`."""
 
@@ -324,6 +331,7 @@ class RouteSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     sender: str = ""  # restricts the route to one envelope sender, or to the senders of one domain
     tls: str = "auto"  # or "required", or "unchecked"
     tls_fingerprints: list[str] = []  # SHA-256 of the server's certificate or public key
+    password_secret: str = ""  # in the cluster's document, for `password_file`: the name given to `secret set`
 
     @property
     def urls(self) -> list[str]:
@@ -345,34 +353,36 @@ class LimitSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class DeliverySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """`[delivery]`: delivering mail."""
 
-    routes: Annotated[list[RouteSettings], RELOADABLE, SHARED] = []
+    routes: Annotated[list[RouteSettings], RELOADABLE, SHARED, SERVICE] = []
     """Where mail goes ([Routes](#routes)). Empty: into Maildirs in the data directory, `mail/DOMAIN/LOCAL_PART`."""
-    retry_s: list[float] = msgspec.field(default_factory=lambda: [60.0, 300.0, 900.0, 1800.0, 3600.0])
+    retry_s: Annotated[list[float], SERVICE] = msgspec.field(
+        default_factory=lambda: [60.0, 300.0, 900.0, 1800.0, 3600.0]
+    )
     """Waits after the first, second, … failed attempt. The last one repeats."""
-    retry_jitter_percent: Annotated[int, between(0, 100)] = 10
+    retry_jitter_percent: Annotated[int, between(0, 100), SERVICE] = 10
     """Each wait is varied by up to this much, so that messages do not all come back at once."""
-    expire_s: Annotated[float, between(1, 31_536_000), SHARED] = 432_000.0
+    expire_s: Annotated[float, between(1, 31_536_000), SHARED, SERVICE] = 432_000.0
     """A message that could not be delivered for this long is returned to its sender."""
-    delay_notice_s: Annotated[float, between(0, 31_536_000), SHARED] = 14_400.0
+    delay_notice_s: Annotated[float, between(0, 31_536_000), SHARED, SERVICE] = 14_400.0
     """The sender gets one notice when a message has waited this long ([Notifications](queue.md#notifications)). 0:
     never."""
-    quarantine_expire_s: Annotated[float, between(0, 315_360_000), RELOADABLE, SHARED] = 0.0
+    quarantine_expire_s: Annotated[float, between(0, 315_360_000), RELOADABLE, SHARED, SERVICE] = 0.0
     """A message that a filter has [quarantined](queue.md#quarantine) is deleted after this time, without a
     notification. 0: never."""
-    double_bounces: Annotated[str, one_of("drop", "postmaster"), SHARED] = "drop"
+    double_bounces: Annotated[str, one_of("drop", "postmaster"), SHARED, SERVICE] = "drop"
     """`"postmaster"`: a notification that cannot be delivered is reported to `smtp.postmaster` ([Double
     bounces](queue.md#double-bounces)). It is logged either way."""
-    connections_per_route: Annotated[int, between(1, 10_000)] = 8
+    connections_per_route: Annotated[int, between(1, 10_000), SERVICE] = 8
     """Connections to one destination at the same time."""
-    messages_per_connection: Annotated[int, between(1, 1_000_000)] = 1000
+    messages_per_connection: Annotated[int, between(1, 1_000_000), SERVICE] = 1000
     """A connection is replaced after this many messages."""
-    connect_timeout_s: Annotated[float, between(0.1, 3600)] = 30.0
+    connect_timeout_s: Annotated[float, between(0.1, 3600), SERVICE] = 30.0
     """Time for a destination to accept a connection."""
-    command_timeout_s: Annotated[float, between(0.1, 3600)] = 300.0
+    command_timeout_s: Annotated[float, between(0.1, 3600), SERVICE] = 300.0
     """Time for a destination to answer a command, or the final dot."""
-    tls: Annotated[str, one_of("auto", "off"), SHARED] = "auto"
+    tls: Annotated[str, one_of("auto", "off"), SHARED, SERVICE] = "auto"
     """TLS with servers that offer it; `"off"`: only where a route [requires it](#tls-and-login-at-a-mail-server)."""
-    idle_timeout_s: Annotated[float, between(0, 3600)] = 5.0
+    idle_timeout_s: Annotated[float, between(0, 3600), SERVICE] = 5.0
     """A connection without work is closed after this long."""
     nameservers: list[str] = []
     """For `mx:` routes: addresses of the name servers to ask, as in `["127.0.0.1", "10.0.0.53:5353"]`. Empty: those of
@@ -385,10 +395,10 @@ class DeliverySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     source_address: list[str] = []
     """This machine's address that SMTP connections leave from, or a list of one IPv4 and one IPv6 address ([Source
     address](internet.md#source-address)). Empty: the kernel chooses."""
-    private_destinations: Annotated[bool, SHARED] = False
+    private_destinations: Annotated[bool, SHARED, SERVICE] = False
     """Let `mx:` routes lead to private and loopback addresses too. With `false` such mail stays in the queue: anybody
     can point an MX record into your network."""
-    limits: Annotated[list[LimitSettings], RELOADABLE, SHARED] = []
+    limits: Annotated[list[LimitSettings], RELOADABLE, SHARED, SERVICE] = []
     """Limits on connections and messages per minute for relays and the domains of `mx:` routes ([Limits](#limits))."""
 
 
@@ -403,7 +413,7 @@ class DkimKeySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class DkimSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """`[dkim]`: signing mail."""
 
-    keys: Annotated[list[DkimKeySettings], RELOADABLE, SHARED] = []
+    keys: Annotated[list[DkimKeySettings], RELOADABLE, SHARED, SERVICE] = []
     """Keys that sign outgoing mail."""
 
 
@@ -489,6 +499,7 @@ class Setting:
     choices: tuple[str, ...]
     reloadable: bool
     shared: bool
+    service: bool
 
     def value_in(self, config: Config) -> object:
         """Return the value that this setting has in `config`."""
@@ -504,12 +515,22 @@ def _declared_settings() -> Iterator[Setting]:
             schema = {word: value for meta in annotations for word, value in (meta.extra_json_schema or {}).items()}
             bounds = (schema["minimum"], schema["maximum"]) if "minimum" in schema else None
             choices = tuple(schema.get("enum", ()))
-            yield Setting(section, key, kind, bounds, choices, RELOADABLE in annotations, SHARED in annotations)
+            marks = (RELOADABLE in annotations, SHARED in annotations, SERVICE in annotations)
+            yield Setting(section, key, kind, bounds, choices, *marks)
 
 
 SECTIONS: Final[dict[str, type[msgspec.Struct]]] = {field.name: field.type for field in msgspec.structs.fields(Config)}
 SETTINGS: Final = {f"{setting.section}.{setting.key}": setting for setting in _declared_settings()}
 """All settings by their full names, such as `smtp.listen`, in the order of declaration."""
+
+
+def with_service(own: Config, service: Config) -> Config:
+    """Return the node's own settings of `own` with the service's settings of `service`."""
+    values: dict[str, dict[str, object]] = {section: {} for section in SECTIONS}
+    for setting in SETTINGS.values():
+        if setting.service:
+            values[setting.section][setting.key] = setting.value_in(service)
+    return Config(**{name: msgspec.structs.replace(getattr(own, name), **values[name]) for name in SECTIONS})
 
 
 # ---- addresses ----

@@ -29,6 +29,12 @@ def read_document(path: str) -> tuple[str, dict[str, Any], list[str]]:
     except UnicodeDecodeError as error:
         line = error.object[: error.start].count(b"\n") + 1
         return "", {}, [f"{path}:{line}: not UTF-8: save the file in that encoding ({error.reason})"]
+    return parse_document(text, path)
+
+
+def parse_document(text: str, path: str) -> tuple[str, dict[str, Any], list[str]]:
+    """Like `read_document`, for a text. `path` is its name in the errors."""
+    text = text.removeprefix("\ufeff")
     if "\n" not in text:
         text = text.replace("\r", "\n")  # classic Mac OS line endings, which some editors still write
     lines = text.replace("\r\n", "\n").split("\n")
@@ -45,6 +51,12 @@ def read_document(path: str) -> tuple[str, dict[str, Any], list[str]]:
             if not _stands_alone(wrong) or len(problems) >= MISTAKES_MAX:
                 return text, {}, problems  # further errors would only be consequences of this one
             lines[number - 1] = ""
+        except (RecursionError, ValueError):
+            return (
+                text,
+                {},
+                [*problems, f"{path}: not TOML: its brackets are nested too deeply, or a number is too long"],
+            )
 
 
 def _decoded(content: bytes) -> str:

@@ -20,13 +20,13 @@ from typing import Final
 import msgspec
 
 from smtpraft.admin.token import read_token
-from smtpraft.client.document import read_document
+from smtpraft.client.document import parse_document, read_document
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.client.local_node import unit_variables
 from smtpraft.cluster.base.addresses import Peer, parse_advertise, parse_listen, parse_peer, parse_peers
 from smtpraft.cluster.base.settings import NodeOptions, derive_cluster_id
 from smtpraft.cluster.network.secret import check_secret_policy, read_secret
-from smtpraft.config import SECTIONS, SETTINGS, Config, ConfigError, DkimKeySettings, parse_listener
+from smtpraft.config import SECTIONS, SETTINGS, Config, ConfigError, DkimKeySettings, parse_listener, with_service
 from smtpraft.delivery.routes import Routes
 from smtpraft.logins.node import parse_users
 from smtpraft.mail.mailbox import canonical_domain
@@ -40,6 +40,7 @@ from smtpraft.types import NodeId, parse_node_id
 ENVIRONMENT_PREFIX: Final = "SMTPRAFT_"
 ENVIRONMENT_FILE: Final = "SMTPRAFT_CONFIG"
 UNIT: Final = "smtpraft@.service"
+DOCUMENT: Final = "document"
 JOIN_VARIABLE: Final = "SMTPRAFT_CLUSTER__JOIN"
 
 
@@ -91,6 +92,41 @@ def examine(
     if not problems:  # warnings about substituted defaults would be misleading
         given.warnings += [*find_warnings(config), *advice.advise(config)]
     return Loaded(config, path, given.sources, tuple(given.warnings)), problems
+
+
+def with_document(own: Config, text: str, name: str = DOCUMENT) -> Config:
+    """Return the node's own settings of `own` with the service's settings of the document `text`.
+
+    A service setting that `text` lacks has its default, whatever `own` says. No file is read.
+
+    Raises:
+        ConfigError: the document is invalid, or conflicts with `own`. Each problem begins with `name:LINE`.
+    """
+    given = _RawSettings()
+    text, document, problems = parse_document(text, name)
+    given.problems += problems
+    given.read_table(name, text, document)
+    written = msgspec.convert(given.tree, Config)
+    config = with_service(own, written)
+    rules = [*_misplaced(written, given.sources), *(rule for rule in broken_rules(config) if not given.blames(rule))]
+    if problems := given.problems + [_with_source(rule, given.sources) for rule in rules]:
+        raise ConfigError(*problems)
+    return config
+
+
+def _misplaced(written: Config, sources: Mapping[str, str]) -> Iterator[str]:
+    """Yield an error for each setting that a document must not have."""
+    for name, source in sources.items():
+        if source != "default" and not SETTINGS[name].service:
+            yield f"{name} is each node's own setting: write it in the node's file"
+    if written.dkim.keys:
+        yield "dkim.keys: the cluster stores the keys apart from the document; use `smtpraft dkim`"
+    for route in written.delivery.routes:
+        if route.password_file:
+            yield (
+                f"delivery.routes: route for {route.domain!r}: a document has no password_file; store the password "
+                'with `smtpraft secret set NAME`, and write password_secret = "NAME"'
+            )
 
 
 def broken_rules(config: Config) -> list[str]:
@@ -164,6 +200,10 @@ class _RawSettings:
             self.warnings.append(
                 f"{path} sets nothing: with defaults alone this is a cluster of one node, in ./smtpraft-data"
             )
+        self.read_table(path, text, document)
+
+    def read_table(self, path: str, text: str, document: Mapping[str, object]) -> None:
+        """Add the settings from `document`, which was parsed from `text`."""
         for section, content in document.items():
             where = f"{path}{_line_of(text, section, None)}"
             if section not in SECTIONS:
