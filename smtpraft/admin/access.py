@@ -2,7 +2,8 @@
 
     none      the probes, the status page and the API description
     read      requests that change nothing and reveal neither mail content nor users
-    operate   everything
+    operate   everything but the following
+    machine   requests that reach a secret, or a file or code on a node's machine: only through the Unix socket
 
 Each route declares the role that it requires. A client gets its role from a bearer token, from a client certificate
 (`admin.tls_client_ca_file`), or by connecting to the Unix socket, which only the node's user can open. A wrong token is
@@ -20,7 +21,7 @@ import ipaddress
 import socket
 import ssl
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, Final
 
 from aiohttp import web
 
@@ -30,6 +31,8 @@ from smtpraft.config import AdminSettings, ConfigError
 from smtpraft.keyfiles.files import UnusableFile
 from smtpraft.keyfiles.pem import read_key_pair, trust
 from smtpraft.runtime.addresses import parse_address
+
+NEEDS_SOCKET: Final = "needs the node's Unix socket: run the command on a node, as root or as the node's user"
 
 
 def server_context(settings: AdminSettings) -> ssl.SSLContext | None:
@@ -83,14 +86,16 @@ class Access:
         """
         if need is AccessRole.NOBODY:
             return
-        if _is_unix(request):
+        if is_local(request):
             if (self._token or self._read_token) and "Authorization" in request.headers:
                 # No token is needed here, but a client that sends one should learn whether it is valid.
                 self._check_role(request, AccessRole.READ)
         elif self.open_to_this_machine:
             _check_host(request)
         else:
-            self._check_role(request, need)
+            self._check_role(request, min(need, AccessRole.OPERATE))
+        if need is AccessRole.MACHINE and not is_local(request):
+            raise ApiError(403, f"this request {NEEDS_SOCKET}")
         if request.method not in ("GET", "HEAD") and request.content_type != "application/json":
             raise ApiError(415, "send application/json")
 
@@ -130,7 +135,8 @@ def names_of(certificate: Mapping[str, Any]) -> set[str]:
     return names | {value for kind, value in certificate.get("subjectAltName", ()) if kind == "DNS"}
 
 
-def _is_unix(request: web.Request) -> bool:
+def is_local(request: web.Request) -> bool:
+    """True if the request came through the node's Unix socket. A loopback address does not count."""
     transport = request.transport
     own = transport.get_extra_info("socket") if transport is not None else None
     return own is not None and own.family == socket.AF_UNIX

@@ -48,6 +48,8 @@ class AccessRole(enum.IntEnum):
     NOBODY = 0
     READ = 1
     OPERATE = 2
+    MACHINE = 3
+    """Granted only by the node's Unix socket, never by a token or a certificate."""
 
 
 @dataclass(frozen=True)
@@ -94,9 +96,12 @@ def get(path: str, role: AccessRole, **options: Unpack[EndpointOptions]) -> Call
     return _declare("GET", path, role, options)
 
 
-def post(path: str, **options: Unpack[EndpointOptions]) -> Callable[[_Method], _Method]:
-    """Declare a handler of POST, which always requires the role `OPERATE`."""
-    return _declare("POST", path, AccessRole.OPERATE, options)
+def post(
+    path: str, role: AccessRole = AccessRole.OPERATE, **options: Unpack[EndpointOptions]
+) -> Callable[[_Method], _Method]:
+    """Declare a handler of POST, which requires at least the role `OPERATE`."""
+    assert role >= AccessRole.OPERATE
+    return _declare("POST", path, role, options)
 
 
 def _declare(method: str, path: str, role: AccessRole, options: EndpointOptions) -> Callable[[_Method], _Method]:

@@ -1,0 +1,1 @@
+"""The routes of the service: its document, secrets, DKIM keys, invitations and backups."""
