@@ -21,7 +21,7 @@ import copy
 import os
 import re
 import sys
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum
 from functools import cached_property
@@ -153,7 +153,8 @@ def parse_destination(url: str, login: Login | None = None) -> Destination:
     if parts.query or parts.fragment or parts.username or parts.password:
         raise ConfigError(f"route to {url!r}: no user, password, query or fragment belongs there")
     if login is not None and parts.scheme not in ("smtp", "smtps"):
-        raise ConfigError(f"route to {url!r}: user and password_file belong to smtp:// and smtps:// only")
+        password = "password_secret" if login.secret else "password_file"
+        raise ConfigError(f"route to {url!r}: user and {password} belong to smtp:// and smtps:// only")
     match parts.scheme:
         case "smtp" | "smtps" | "lmtp":
             smtps = parts.scheme == "smtps"
@@ -185,11 +186,11 @@ def parse_destination(url: str, login: Login | None = None) -> Destination:
             raise ConfigError(f"route to {url!r}: it begins with none of {_SCHEMES}")
 
 
-def _destination(route: RouteSettings) -> Destination:
+def _destination(route: RouteSettings, secrets: Mapping[str, bytes] | None = None) -> Destination:
     """Parse a route's servers, with its login and its TLS settings."""
     if any(_NEXT_URL.search(url) for url in route.urls):
         raise ConfigError(f'route to {route.to!r}: write several servers as a list, as in ["smtp://a", "smtp://b"]')
-    login = _login(route)
+    login = _login(route, secrets or {})
     servers = [parse_destination(url, login) for url in route.urls]
     if not servers:
         raise ConfigError(f"route for {route.domain!r}: `to` is an empty list; name a server, as in smtp://10.0.0.9:25")
@@ -236,15 +237,21 @@ def _tls(route: RouteSettings) -> tuple[Check | None, tuple[bytes, ...]]:
     return Check.PINNED, tuple(pinned)
 
 
-def _login(route: RouteSettings) -> Login | None:
-    if not route.user and not route.password_file:
+def _login(route: RouteSettings, secrets: Mapping[str, bytes]) -> Login | None:
+    password = route.password_file or route.password_secret
+    if not route.user and not password:
         return None
-    if not route.user or not route.password_file:
+    if route.password_file and route.password_secret:
+        raise ConfigError(f"route to {route.to!r}: password_file contradicts password_secret; remove one of them")
+    if not route.user or not password:
         missing = "password_file" if route.user else "user"
-        raise ConfigError(f"route to {route.to!r}: {missing} is missing; a login needs user and password_file")
+        raise ConfigError(
+            f"route to {route.to!r}: {missing} is missing; a login needs user and password_file "
+            "(password_secret in the cluster's document)"
+        )
     if any(ord(character) < 0x20 or character == "\x7f" for character in route.user):
         raise ConfigError(f"route to {route.to!r}: user {route.user!r} holds a control character")
-    return Login(route.user, route.password_file)
+    return Login(route.user, route.password_file, route.password_secret, secrets.get(route.password_secret, b""))
 
 
 def _canonical_host(host: str) -> str:
@@ -346,6 +353,7 @@ class Routes:
         *,
         default: Destination | None = None,
         local_domains: Iterable[str] = (),
+        secrets: Mapping[str, bytes] | None = None,
     ) -> None:
         """`default` takes all mail if there are no routes. Mail for `local_domains` is never routed by `mx:`."""
         self._local = frozenset(map(canonical_domain, local_domains))
@@ -360,13 +368,13 @@ class Routes:
         self.has_gaps = False
         """True if `must_wait` may be true for some address."""
         for route in settings:
-            self._add(route)
+            self._add(route, secrets)
         if not settings and default is not None:
             self._rows.append(_Row(0, default))
             self._general.add("*", self._rows[0])
 
-    def _add(self, route: RouteSettings) -> None:
-        row = _Row(len(self._rows), _destination(route))
+    def _add(self, route: RouteSettings, secrets: Mapping[str, bytes] | None) -> None:
+        row = _Row(len(self._rows), _destination(route, secrets))
         table, what = self._general, f"route for {route.domain!r}"
         covering = [table]  # the tables that apply to all of this route's senders
         if route.sender:
@@ -520,14 +528,27 @@ class Routes:
         return None if domain in self._local or not domain else replace(MX, host=domain)
 
 
-def routes_of(settings: DeliverySettings, data_dir: str, local_domains: Iterable[str]) -> Routes:
+def routes_of(
+    settings: DeliverySettings,
+    data_dir: str,
+    local_domains: Iterable[str],
+    *,
+    secrets: Mapping[str, bytes] | None = None,
+) -> Routes:
     """Return a node's routes. Without any in `settings`, all mail goes to Maildirs in `data_dir`.
+
+    `secrets` has the passwords that routes name. If one is missing, the mail of its route waits.
 
     Raises:
         ConfigError: a route is invalid or unreachable.
     """
     mailboxes = os.path.join(os.path.abspath(data_dir), "mail", "{domain}", "{local_part}")
-    return Routes(settings.routes, default=Destination(RouteKind.MAILDIR, path=mailboxes), local_domains=local_domains)
+    return Routes(
+        settings.routes,
+        default=Destination(RouteKind.MAILDIR, path=mailboxes),
+        local_domains=local_domains,
+        secrets=secrets,
+    )
 
 
 def described(route: RouteSettings) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from base64 import b64encode
 from collections.abc import Collection, Sequence
 from typing import TYPE_CHECKING, Final, TypeAlias
@@ -58,7 +59,7 @@ def read_keys(settings: Sequence[DkimKeySettings], known: Collection[DkimKey] = 
     for setting in settings:
         try:
             key = DkimKey(canonical_domain(setting.domain), setting.selector, _read(setting.key_file))
-            if key not in known and (warning := _try(key.pem)):
+            if key not in known and (warning := check_key(key.pem)):
                 warnings.append(f"dkim.keys: {setting.key_file} {warning}")
         except UnusableKey as error:
             problems.append(f"dkim.keys: {setting.key_file} {error}")
@@ -67,6 +68,23 @@ def read_keys(settings: Sequence[DkimKeySettings], known: Collection[DkimKey] = 
     if problems:
         raise ConfigError(*problems)
     return keys, warnings
+
+
+def generate(ed25519: bool = False) -> bytes:
+    """Return a new private key in PEM. RSA takes up to a second, without the interpreter lock."""
+    from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+    from cryptography.hazmat.primitives.asymmetric.rsa import generate_private_key
+    from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
+
+    key = Ed25519PrivateKey.generate() if ed25519 else generate_private_key(65_537, RSA_BITS)
+    return key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
+
+
+def selector_problem(selector: str) -> str:
+    """Return why `selector` is not a selector, or ""."""
+    if re.fullmatch(r"[A-Za-z0-9_-]+(\.[A-Za-z0-9_-]+)*", selector):
+        return ""
+    return f"{selector!r} is not a selector: write letters, digits and hyphens, as in s1"
 
 
 def load(pem: bytes) -> PrivateKey:
@@ -86,7 +104,7 @@ def load(pem: bytes) -> PrivateKey:
             "install it with `pip install cryptography`"
         ) from None
     try:
-        # RSA key validation takes as long as a hundred signatures. The test signature in `_try` proves as much.
+        # RSA key validation takes as long as a hundred signatures. The test signature in `check_key` proves as much.
         key = load_pem_private_key(pem, None, unsafe_skip_rsa_key_validation=True)
     except (TypeError, ValueError, UnsupportedAlgorithm):
         raise UnusableKey(
@@ -134,7 +152,7 @@ def _read(path: str) -> bytes:
     raise UnusableKey(advice)
 
 
-def _try(pem: bytes) -> str:
+def check_key(pem: bytes) -> str:
     """Check a key, and return a warning about it or "".
 
     Raises:

@@ -16,7 +16,7 @@ import re
 from base64 import b64encode
 from collections import Counter
 from collections.abc import Callable, Sequence
-from typing import Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from smtpraft.dkim.addresses import UnclearAuthor, authors_of
 from smtpraft.dkim.author import author_domain
@@ -25,6 +25,9 @@ from smtpraft.dkim.keys import DkimKey, load, sign
 from smtpraft.mail.header import body_of, leading_fields, section_of
 from smtpraft.mail.header import fields as fields_of
 from smtpraft.mail.mailbox import DOMAIN_CHARS_MAX, canonical_domain, split
+
+if TYPE_CHECKING:
+    from smtpraft.dkim.keys import PrivateKey
 
 OVERSIGNED: Final = (b"from", b"subject", b"date", b"to", b"cc")
 """Oversigned fields: listed once more than they occur, so that adding one breaks the signature (RFC 6376 §8.15)."""
@@ -68,22 +71,34 @@ class Signer:
         """`delivered_form` converts a message to the form in which it is delivered; a later change would break
         signatures.
 
-        Raises:
-            UnusableKey: a key is unusable. Keys from `read_keys` never are.
+        The keys must have passed `check_key`. Each is parsed at its first use: thousands would hold up the loop.
         """
         self._delivered_form = delivered_form
-        self._keys: dict[str, list[KeyName]] = {}
-        self._private = {}
+        self._keys: dict[str, list[DkimKey]] = {}
+        self._parsed: dict[str, dict[KeyName, PrivateKey]] = {}
         for key in keys:
-            private = load(key.pem)
-            name = KeyName("rsa-sha256" if hasattr(private, "key_size") else "ed25519-sha256", key.domain, key.selector)
-            self._keys.setdefault(key.domain, []).append(name)
-            self._private[name] = private
+            self._keys.setdefault(key.domain, []).append(key)
+        if keys:
+            self._private(keys[0].domain)  # imports the library now, and not for the first message
+
+    @property
+    def has_keys(self) -> bool:
+        """True if there is any key."""
+        return bool(self._keys)
 
     @property
     def key_names(self) -> list[KeyName]:
-        """The names of all keys."""
-        return list(self._private)
+        """The names of all keys. The first call parses them all."""
+        return [name for domain in self._keys for name in self._private(domain)]
+
+    def _private(self, domain: str) -> dict[KeyName, PrivateKey]:
+        if domain not in self._parsed:
+            loaded = [(key.selector, load(key.pem)) for key in self._keys[domain]]
+            self._parsed[domain] = {
+                KeyName("rsa-sha256" if hasattr(private, "key_size") else "ed25519-sha256", domain, selector): private
+                for selector, private in loaded
+            }
+        return self._parsed[domain]
 
     def has_key_for(self, blocks: Sequence[bytes]) -> bool:
         """True if there is a key for the author's domain. Takes some microseconds."""
@@ -110,7 +125,7 @@ class Signer:
 
     def completed(self, draft: Draft) -> bytes:
         """Return the `DKIM-Signature:` field, with its line end. The same draft always gives the same bytes."""
-        value = b64encode(sign(self._private[draft.key], draft.data))
+        value = b64encode(sign(self._private(draft.key.domain)[draft.key], draft.data))
         rows = [value[start : start + _LINE_CHARS] for start in range(0, len(value), _LINE_CHARS)]
         return draft.field + b"\r\n\t".join(rows) + b"\r\n"
 
@@ -119,8 +134,8 @@ class Signer:
         if len(domain) > DOMAIN_CHARS_MAX:
             return []
         while domain:
-            if keys := self._keys.get(domain):
-                return keys
+            if domain in self._keys:
+                return list(self._private(domain))
             domain = domain.partition(".")[2]
         return []
 

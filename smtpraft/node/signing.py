@@ -37,7 +37,7 @@ def public_records(keys: Sequence[DkimKey]) -> dict[str, str]:
     return {key.name: _record(key.pem) for key in keys}
 
 
-@lru_cache(maxsize=1024)
+@lru_cache(maxsize=16_384)
 def _record(pem: bytes) -> str:
     return record_of(load(pem))
 
@@ -89,10 +89,11 @@ class DeliverySigner:
         The old signature is the proof that the message was entitled to one, on whichever node accepted it.
         """
         signer = self._signer
-        if not signer.key_names:
+        if not signer.has_keys:
             return converted
         try:
-            reply = await self._sandbox.run(claimed_signatures, signer.key_names, original)
+            names = await asyncio.get_running_loop().run_in_executor(self._thread, lambda: signer.key_names)
+            reply = await self._sandbox.run(claimed_signatures, names, original)
             claims = msgpack.decode(b"".join(reply), type=list[tuple[bytes, Draft]])
             expected = await self._completed(signer, [draft for _, draft in claims])
             ours = [

@@ -1,6 +1,7 @@
 """Logs in at a smart host with AUTH PLAIN (RFC 4616) or LOGIN, whichever it offers. Used only inside TLS.
 
-The password is read from its file for each login, so a change takes effect at once and it does not stay in memory.
+A password in a file is read for each login, so a change takes effect at once and it does not stay in memory. One that
+the cluster stores is part of the destination, so a change closes the old connections and retries the waiting mail.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ log = logging.getLogger(__name__)
 AUTH: Final = "AUTH"
 REFUSED_STATUS: Final = "4.7.8"  # RFC 4954 §6 has 5.7.8, but our configuration is at fault, not the mail
 LINE_BYTES_MAX: Final = 512  # RFC 4954 §4: the limit of a command with its initial response
+QUOTED_BYTES_MIN: Final = 8  # a shorter password may be a word of the reply, and masking that would reveal it
 
 
 class Login(NamedTuple):
@@ -27,6 +29,24 @@ class Login(NamedTuple):
 
     user: str
     password_file: str
+    secret: str = ""
+    """The name of the cluster's secret, in place of `password_file`."""
+    password: bytes = b""
+    """The value of `secret`; empty if it is unknown."""
+
+    def __repr__(self) -> str:
+        """Omit the password, so that it never reaches a log."""
+        return f"Login({self.user!r}, {self.password_file or self.secret!r})"
+
+    def read(self) -> bytes:
+        """Return the password. Call it on a thread.
+
+        Raises:
+            ConfigError: there is none.
+        """
+        if self.secret and not self.password:
+            raise ConfigError(f"the secret {self.secret!r} is missing; run `smtpraft secret set {self.secret}`")
+        return self.password or read_password(self.password_file)
 
 
 def read_password(path: str) -> bytes:
@@ -52,8 +72,8 @@ async def log_in(
         DestinationFailed: the login failed. The message never contains the password.
     """
     user = login.user.encode()
+    token = b64encode(b"\0" + user + b"\0" + password)
     if "PLAIN" in offered:
-        token = b64encode(b"\0" + user + b"\0" + password)
         whole = b"AUTH PLAIN " + token + b"\r\n"
         lines = [whole] if len(whole) <= LINE_BYTES_MAX else [b"AUTH PLAIN\r\n", token + b"\r\n"]
     elif "LOGIN" in offered:
@@ -67,6 +87,10 @@ async def log_in(
         if reply is None:
             raise DestinationFailed(gone(f"{peer}: no answer to our login", AUTH))
         if not (reply.is_positive if number == len(lines) else reply.is_intermediate):
-            text = f"{peer} refused the login of {login.user!r}: {reply.code} {reply.text}"[:TEXT_CHARS_MAX]
+            said = reply.text
+            for sent in (token, b64encode(password), password):  # some servers quote the line that they refuse
+                if len(sent) >= QUOTED_BYTES_MIN:
+                    said = said.replace(sent.decode("utf-8", "replace"), "(password)")
+            text = f"{peer} refused the login of {login.user!r}: {reply.code} {said}"[:TEXT_CHARS_MAX]
             concern = Concern.SITE if reply.code >= 500 else Concern.SESSION
             raise DestinationFailed(Answer(Verdict.DEFERRED, reply.code, REFUSED_STATUS, text, AUTH, concern))
