@@ -12,7 +12,7 @@ from typing import Final
 from smtpraft.cli.provision.plan import KEYS
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.client.local_node import ETC
-from smtpraft.dkim.keys import RSA_BITS, record_of
+from smtpraft.dkim.keys import generate, load, record_of
 
 KEY_GROUP: Final = "smtpraft-keys"
 """The group through which a node under `smtpraft@.service` reads key files (`smtpraft@.service.d/keys.conf`)."""
@@ -28,13 +28,10 @@ def new_secret() -> bytes:
 def new_dkim_key(*, ed25519: bool = False) -> tuple[bytes, str]:
     """Return a new private key in PEM, and the text of its DNS record."""
     try:
-        from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
-        from cryptography.hazmat.primitives.asymmetric.rsa import generate_private_key
-        from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
+        pem = generate(ed25519)
     except ModuleNotFoundError as error:
         raise CommandError(Exit.UNAVAILABLE, f"{error}: pip install cryptography") from None
-    key = Ed25519PrivateKey.generate() if ed25519 else generate_private_key(65_537, RSA_BITS)
-    return key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()), record_of(key)
+    return pem, record_of(load(pem))
 
 
 def write_private(path: Path, content: bytes) -> None:

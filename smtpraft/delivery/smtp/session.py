@@ -36,7 +36,7 @@ from smtpraft.delivery.attempt import (
     gone,
 )
 from smtpraft.delivery.internet.sites import SiteSlots
-from smtpraft.delivery.smtp.login import AUTH, REFUSED_STATUS, Login, log_in, read_password
+from smtpraft.delivery.smtp.login import AUTH, REFUSED_STATUS, Login, log_in
 from smtpraft.delivery.smtp.source import ANY_SOURCE, SourceAddresses
 from smtpraft.delivery.tls.client import SUCCESS, TlsClient
 from smtpraft.delivery.tls.demand import PLAIN, PLAIN_TEXT, PROOFS, TlsDemand, Use
@@ -506,7 +506,7 @@ async def _password(login: Login | None) -> bytes:
     if login is None:
         return b""
     try:
-        return await asyncio.get_running_loop().run_in_executor(None, read_password, login.password_file)
+        return await asyncio.get_running_loop().run_in_executor(None, login.read)
     except ConfigError as error:
         raise DestinationFailed(deferred(REFUSED_STATUS, f"cannot log in: {error}", AUTH)) from None
 

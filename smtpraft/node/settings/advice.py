@@ -174,7 +174,7 @@ def _routes(config: Config) -> Iterator[str]:
             )
         elif back := _leads_back(config, destination):
             yield f"delivery.routes: {destination} is {back}: mail would loop"
-        if destination.login is not None:
+        if destination.login is not None and destination.login.password_file:
             yield from _password(destination.login.password_file, destination)
     days = delivery.expire_s / 86_400
     kept = f"kept for {days:g} day{'s' if days != 1 else ''}, and returned"
