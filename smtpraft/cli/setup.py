@@ -19,20 +19,24 @@ from typing import Final, TypeVar
 
 from smtpraft.cli.dns.needed import MailHost
 from smtpraft.cli.dns.planned import planned_records
-from smtpraft.cli.dns.record import DnsRecord, in_zone
+from smtpraft.cli.dns.record import DnsRecord
 from smtpraft.cli.provision.domain import add_acme, plan_domain
 from smtpraft.cli.provision.folders import planned_config, write_folders
 from smtpraft.cli.provision.install import install
 from smtpraft.cli.provision.keys import SECRET_FILES, new_secret, write_private
 from smtpraft.cli.provision.options import (
     check_nodes,
+    domain_of,
+    given_settings,
     parse_domain,
     parse_mailbox,
     parse_node,
-    parse_setting,
     parse_store,
+    parsed,
+    spelled,
 )
 from smtpraft.cli.provision.plan import ClusterPlan, PlannedNode
+from smtpraft.cli.provision.records import zone_text
 from smtpraft.cli.sendmail.aliases import OWN_FILE
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.client.local_node import ETC
@@ -75,7 +79,7 @@ def setup(arguments: Namespace) -> int:
             return _make_secrets(Path(arguments.directory or ETC), arguments.write_out)
     if "=" in (arguments.directory or ""):  # the second value in `--node a=… b=…` is parsed as DIR
         raise CommandError(Exit.USAGE, f"{arguments.directory!r} lacks its option: write --node or --set before each")
-    settings = _settings(arguments)
+    settings = given_settings(arguments.set)
     if arguments.from_postfix is not None:
         _refuse_beside("from_postfix", _DOMAIN_OPTIONS, arguments)
         if arguments.nat and not arguments.node:
@@ -132,14 +136,6 @@ def _install(folder: Path, style: str) -> int:
 # ---- options and questions ----
 
 
-def _settings(arguments: Namespace) -> dict[str, object]:
-    settings: dict[str, object] = {}
-    for name, value in _parsed("set", parse_setting, arguments.set):
-        if settings.setdefault(name, value) != value:
-            raise CommandError(Exit.USAGE, f"--set gives {name} two values: give one, or one list with commas")
-    return settings
-
-
 def _refuse_overridden(arguments: Namespace, plan: ClusterPlan, settings: Mapping[str, object]) -> None:
     """Raise CommandError if a `--set` would undo another option. It may extend a list."""
     planned = {"acme.directory": LETS_ENCRYPT} | plan.settings
@@ -149,19 +145,19 @@ def _refuse_overridden(arguments: Namespace, plan: ClusterPlan, settings: Mappin
             given = settings.get(name, wanted)
             is_extended = isinstance(wanted, list) and isinstance(given, list) and set(wanted) <= set(given)
             if given != wanted and not is_extended:
-                raise CommandError(Exit.USAGE, f"--set {name} contradicts {_spelled(option)}: leave one out")
+                raise CommandError(Exit.USAGE, f"--set {name} contradicts {spelled(option)}: leave one out")
 
 
 def _domain_plan(arguments: Namespace, *, has_certificate: bool) -> ClusterPlan:
     missing = [f"--{name}" for name in ("domain", "node", "mailboxes") if not getattr(arguments, name)]
     if missing and not _may_ask(arguments):
         raise CommandError(Exit.USAGE, f"{' and '.join(missing)} must be given too; `smtpraft setup --help` shows how")
-    domains = _parsed("domain", parse_domain, arguments.domain) or _ask("Mail domain", parse_domain)
+    domains = parsed("domain", parse_domain, arguments.domain) or _ask("Mail domain", parse_domain)
     nodes = _given_nodes(arguments, domains[0]) or _ask_nodes(domains[0], is_behind_nat=arguments.nat)
-    mailboxes = _parsed("mailboxes", parse_store, arguments.mailboxes)
+    mailboxes = parsed("mailboxes", parse_store, arguments.mailboxes)
     mailboxes = mailboxes or _ask("Mail store, such as Dovecot at lmtp://10.0.0.9:24", parse_store)
     plan = plan_domain(list(dict.fromkeys(domains)), nodes, mailboxes)
-    postmaster = _parsed("postmaster", parse_mailbox, [arguments.postmaster] if arguments.postmaster else [])
+    postmaster = parsed("postmaster", parse_mailbox, [arguments.postmaster] if arguments.postmaster else [])
     if missing and not postmaster:
         postmaster = _ask(f"Who reads mail for postmaster (postmaster@{domains[0]})", parse_mailbox, is_optional=True)
     if postmaster:
@@ -170,7 +166,7 @@ def _domain_plan(arguments: Namespace, *, has_certificate: bool) -> ClusterPlan:
     if has_certificate:
         _refuse_beside("set tls.cert_file", ("acme", "client_name"), arguments)
     else:
-        (name,) = _parsed("client_name", parse_domain, [arguments.client_name or f"mail.{domains[0]}"])
+        (name,) = parsed("client_name", parse_domain, [arguments.client_name or f"mail.{domains[0]}"])
         if name in stores or (len(nodes) > 1 and name in (node.hostname for node in nodes)):
             message = f"{name} is one machine, so it cannot be the name of all nodes in mail programs"
             raise CommandError(Exit.USAGE, f"{message}: choose another, as in --client-name smtp.{domains[0]}")
@@ -186,16 +182,14 @@ def _domain_plan(arguments: Namespace, *, has_certificate: bool) -> ClusterPlan:
 def _postfix_plan(arguments: Namespace) -> ClusterPlan:
     from smtpraft.cli.postfix.convert import plan_from_postfix
 
-    plan = plan_from_postfix(Path(arguments.from_postfix), _parsed("mailboxes", parse_store, arguments.mailboxes))
-    hostname = plan.nodes[0].hostname
-    domain = hostname.partition(".")[2] if hostname.count(".") > 1 else hostname
-    plan.nodes = _given_nodes(arguments, domain) or plan.nodes
+    plan = plan_from_postfix(Path(arguments.from_postfix), parsed("mailboxes", parse_store, arguments.mailboxes))
+    plan.nodes = _given_nodes(arguments, domain_of(plan.nodes[0].hostname)) or plan.nodes
     return plan
 
 
 def _given_nodes(arguments: Namespace, domain: str) -> list[PlannedNode]:
-    nodes = _parsed("node", partial(parse_node, domain=domain, is_behind_nat=arguments.nat), arguments.node)
-    _parsed("node", lambda _: check_nodes(nodes), [""])
+    nodes = parsed("node", partial(parse_node, domain=domain, is_behind_nat=arguments.nat), arguments.node)
+    parsed("node", lambda _: check_nodes(nodes), [""])
     return nodes
 
 
@@ -238,25 +232,13 @@ def _is_in_script() -> bool:
     return os.getpgrp() != os.getpid()
 
 
-def _parsed(option: str, parse: Callable[[str], _Value], texts: Sequence[str] | None) -> list[_Value]:
-    try:
-        return [parse(text) for text in texts or ()]
-    except ValueError as error:
-        raise CommandError(Exit.USAGE, f"{_spelled(option)}: {error}") from None
-
-
 def _refuse_beside(option: str, others: Sequence[str], arguments: Namespace) -> None:
-    if given := [_spelled(name) for name in others if _is_given(arguments, name)]:
-        raise CommandError(Exit.USAGE, f"{_spelled(option)} does not go with {', '.join(given)}")
+    if given := [spelled(name) for name in others if _is_given(arguments, name)]:
+        raise CommandError(Exit.USAGE, f"{spelled(option)} does not go with {', '.join(given)}")
 
 
 def _is_given(arguments: Namespace, name: str) -> bool:
     return getattr(arguments, name) not in (None, False)
-
-
-def _spelled(name: str) -> str:
-    """Return an attribute of the parsed arguments as the operator types it."""
-    return "DIR" if name == "directory" else f"--{name if ' ' in name else name.replace('_', '-')}"
 
 
 # ---- output ----
@@ -267,7 +249,7 @@ def _write(plan: ClusterPlan, directory: Path, style: str) -> int:
     config = planned_config(plan, plan.nodes[0])
     records = _records(plan, config)
     if records:
-        plan.attachments[ZONE_FILE] = _zone(records).encode()
+        plan.attachments[ZONE_FILE] = zone_text(records).encode()
     write_folders(plan, directory)
     notes = [*plan.report, *_warnings(plan)]
     commands = [command.replace("{directory}", shlex.quote(str(directory))) for command in plan.commands]
@@ -298,12 +280,6 @@ def _records(plan: ClusterPlan, config: Config) -> list[DnsRecord]:
     return planned_records(config, hosts, public_records(keys))
 
 
-def _zone(records: Sequence[DnsRecord]) -> str:
-    """Return the records for the operator's own zones, as the lines of a zone file."""
-    own = [record for record in records if record.type != "PTR"]
-    return "".join(f"{in_zone(record.name, record.type, value)}\n" for record in own for value in record.values)
-
-
 def _warnings(plan: ClusterPlan) -> Iterator[str]:
     if private := [address for node in plan.nodes for address in node.public if is_reserved(address)]:
         yield f"Warning: the internet cannot reach {', '.join(private)}. A node's first address must be its public one."
@@ -320,7 +296,10 @@ def _steps(
             "; If the domain has mail already, keep its MX, SPF and DMARC records for now.",
             "; On a running node, `smtpraft dns` says how to change them.",
         ]
-        yield f"Publish these DNS records (also in {directory / ZONE_FILE}):", [*advice, *_zone(records).splitlines()]
+        yield (
+            f"Publish these DNS records (also in {directory / ZONE_FILE}):",
+            [*advice, *zone_text(records).splitlines()],
+        )
     if any(record.type == "PTR" for record in records):
         pointers = [f"    {address}  {node.hostname}" for node in plan.nodes for address in node.public]
         yield "At the provider of the addresses, set their reverse DNS (PTR):", pointers

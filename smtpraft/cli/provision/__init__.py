@@ -1,4 +1,4 @@
-"""The parts of `smtpraft setup`: a plan of the cluster, a folder for each node, and its installation on a machine.
+"""The parts of `setup`, `init`, `join` and `restore`: a plan, a node's folder, and its installation on a machine.
 
 plan       describes the nodes and their settings
 options    parses options and answers: domains, nodes, mail stores, settings
@@ -7,5 +7,9 @@ keys       generates keys, and writes private files
 text       formats a node's configuration file
 folders    writes a folder for each node
 install    copies a folder to /etc/smtpraft, and starts the node
+moving     rewrites a node's settings for another name and address
+machine    the steps that make this machine a node, with systemd or without
+child      the node that runs during a command with --no-install
+records    the DNS records to publish
 systemd/   the units; a link to deploy/systemd, so that a wheel has them
 """

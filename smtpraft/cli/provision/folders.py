@@ -37,8 +37,7 @@ def write_folders(plan: ClusterPlan, directory: Path) -> None:
     shared = {name: new_secret() for name in SECRET_FILES}
     shared |= {f"{KEYS}/{name}": content for name, content in plan.key_files.items()}
     if plan.root_alias:
-        comment = "# Read by `smtpraft sendmail`, for names that /etc/aliases lacks."
-        shared[OWN_FILE] = f"{comment}\nroot: {plan.root_alias}\n".encode(errors="surrogateescape")
+        shared[OWN_FILE] = aliases_file(plan.root_alias)
     for node in plan.nodes:
         planned_config(plan, node)
         own = {f"{node.id}.toml": configuration_text(plan, node).encode()}
@@ -51,14 +50,25 @@ def write_folders(plan: ClusterPlan, directory: Path) -> None:
             (directory / node.id / OWN_FILE).chmod(0o644)
 
 
+def aliases_file(root_alias: str) -> bytes:
+    """Return the content of the file that sends the mail for root to `root_alias`."""
+    comment = "# Read by `smtpraft sendmail`, for names that /etc/aliases lacks."
+    return f"{comment}\nroot: {root_alias}\n".encode(errors="surrogateescape")
+
+
 def planned_config(plan: ClusterPlan, node: PlannedNode) -> Config:
     """Return the configuration that `node` would load from its file.
 
     Raises:
         CommandError: the node would refuse it.
     """
+    return config_of(configuration_text(plan, node))
+
+
+def config_of(text: str) -> Config:
+    """Like `planned_config`, for the text of a file."""
     with tempfile.NamedTemporaryFile(suffix=".toml") as file:
-        file.write(configuration_text(plan, node).encode(errors="surrogateescape"))
+        file.write(text.encode(errors="surrogateescape"))
         file.flush()
         try:
             return load(file.name, {}).config

@@ -13,7 +13,7 @@ import socket
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -31,10 +31,15 @@ from smtpraft.runtime.addresses import Address, parse_address
 
 UNITS: Final = Path(__file__).with_name("systemd")
 UNIT_FILES: Final = ("smtpraft@.service", "smtpraft@.socket", "smtpraft@.service.d/keys.conf")
+BACKUP_UNITS: Final = ("smtpraft-backup.service", "smtpraft-backup.timer")
 UNIT_PROGRAM: Final = "/opt/smtpraft/bin/smtpraft"
 """The path of the program in the units as they are shipped."""
 _UNIT_FOLDERS: Final = tuple(Path(root, "systemd/system") for root in ("/etc", "/lib", "/usr/lib"))
 _HIDDEN: Final = ("/home", "/root", "/run/user", "/tmp", "/var/tmp")  # noqa: S108  # ProtectHome=, PrivateTmp=
+_OTHER_MACHINE: Final = (
+    "install this folder on the machine that has it. If a gateway (NAT) has the public addresses, make new folders "
+    "with --nat"
+)
 _JOURNAL_LINES: Final = 10
 _LOOSE_KEYS: Final = "dkim-*.pem"  # beside the configuration, which may name them: `dkim new` leaves a link there
 
@@ -52,23 +57,43 @@ def install(folder: Path) -> Config:
         config = load(str(file), {}).config
     except ConfigError as error:
         raise CommandError(Exit.CONFIG, *error.problems) from None
-    if not Path("/run/systemd/system").is_dir():
+    if not has_systemd():
         raise CommandError(
             Exit.UNAVAILABLE,
             f"systemd does not run here: copy the content of {folder} to {ETC}, and run `smtpraft serve --config "
             f"{ETC / file.name}`",
         )
     unit = f"smtpraft@{file.stem}"
-    problems = [*_address_problems(config), *_conflicts(files)]
-    if not problems and _run("systemctl", "is-active", unit, f"{unit}.socket", check=False).returncode != 0:
-        problems += _port_problems(config)
+    problems = [*address_problems(config, _OTHER_MACHINE), *conflicts(files)]
+    if not problems and not is_active(unit):
+        problems += port_problems(config)
     if problems:
         raise CommandError(Exit.CONFIG, *problems, "nothing was changed")
-    _copy(files | _missing_units())
+    enable(unit, ETC / file.name, files | missing_units())
+    return config
+
+
+def has_systemd() -> bool:
+    """True if systemd runs this machine."""
+    return Path("/run/systemd/system").is_dir()
+
+
+def is_active(unit: str) -> bool:
+    """True if the node's unit, or its socket, has the node's ports."""
+    return _run("systemctl", "is-active", unit, f"{unit}.socket", check=False).returncode == 0
+
+
+def enable(unit: str, file: Path, files: dict[Path, bytes]) -> None:
+    """Create `files`, then enable and start the unit that reads `file`. Raises CommandError."""
+    _copy(files)
     _run("systemctl", "daemon-reload")
     _run("systemctl", "enable", unit)
-    _start(unit, ETC / file.name)
-    return config
+    _start(unit, file)
+
+
+def stop(unit: str) -> None:
+    """Stop the unit if it runs."""
+    _run("systemctl", "stop", unit, check=False)
 
 
 def _read_folder(folder: Path) -> tuple[Path, dict[Path, bytes]]:
@@ -88,25 +113,23 @@ def _read_folder(folder: Path) -> tuple[Path, dict[Path, bytes]]:
         raise CommandError(Exit.CONFIG, f"{error.filename}: {error.strerror}; copy the whole folder again") from None
 
 
-def _address_problems(config: Config) -> Iterator[str]:
+def address_problems(config: Config, advice: str) -> Iterator[str]:
     """Yield an error if this machine lacks an address that the node needs."""
     for host in (parse_address(config.cluster.listen).host, *config.delivery.source_address):
         address = ip_address_in(host)
         if address is not None and not address.is_unspecified and not is_local(host):
-            yield (
-                f"this machine does not have {host}, an address of {config.node.id}: install this folder on the "
-                "machine that has it. If a gateway (NAT) has the public addresses, make new folders with --nat"
-            )
+            yield f"this machine does not have {host}, an address of {config.node.id}: {advice}"
             return
 
 
-def _conflicts(files: dict[Path, bytes]) -> Iterator[str]:
+def conflicts(files: dict[Path, bytes]) -> Iterator[str]:
+    """Yield an error for each of `files` that would replace another."""
     for path, content in files.items():
         if os.path.lexists(path) and not (path.is_file() and path.read_bytes() == content):
             yield f"{path} exists with other content: move it away if no node uses it"
 
 
-def _port_problems(config: Config) -> Iterator[str]:
+def port_problems(config: Config) -> Iterator[str]:
     """Yield an error for each port on which another program listens."""
     listeners = [parse_listener(text).address for text in (*config.smtp.listen, config.admin.listen)]
     for port in dict.fromkeys(each.port for each in (*listeners, parse_address(config.cluster.listen)) if _taken(each)):
@@ -123,9 +146,9 @@ def _taken(address: Address) -> bool:
     return False
 
 
-def _missing_units() -> dict[Path, bytes]:
+def missing_units(names: Sequence[str] = UNIT_FILES) -> dict[Path, bytes]:
     """Return the unit files that this machine lacks, by path. The Debian package has installed all of them."""
-    missing = [name for name in UNIT_FILES if not any((folder / name).exists() for folder in _UNIT_FOLDERS)]
+    missing = [name for name in names if not any((folder / name).exists() for folder in _UNIT_FOLDERS)]
     texts = {name: (UNITS / name).read_text("utf-8") for name in missing}
     return {
         _UNIT_FOLDERS[0] / name: (text.replace(UNIT_PROGRAM, _program()) if UNIT_PROGRAM in text else text).encode()

@@ -1,6 +1,6 @@
 """Parses what the operator gives `smtpraft setup`, as an option or as an answer. No I/O.
 
-Each function raises ValueError with a message that says what to write instead.
+Each parser raises ValueError with a message that says what to write instead. `parsed` makes a CommandError of it.
 """
 
 from __future__ import annotations
@@ -9,10 +9,11 @@ import difflib
 import ipaddress
 import re
 from collections import Counter
-from collections.abc import Sequence
-from typing import Final
+from collections.abc import Callable, Sequence
+from typing import Final, TypeVar
 
 from smtpraft.cli.provision.plan import PlannedNode
+from smtpraft.client.exits import CommandError, Exit
 from smtpraft.config import SETTINGS
 from smtpraft.delivery.internet.reserved import is_reserved
 from smtpraft.delivery.routes import RouteKind, parse_destination
@@ -23,6 +24,30 @@ from smtpraft.node.settings.values import value_of
 _LABEL: Final = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")  # RFC 1123 §2.1
 _NODE_FORM: Final = "write NAME=PUBLIC or NAME=PUBLIC,PRIVATE, as in mx1=203.0.113.1,10.0.0.1"
 _PER_NODE: Final = ("node.id", "cluster.listen", "cluster.advertise", "cluster.peers", "smtp.hostname")
+
+_Value = TypeVar("_Value")
+
+
+def parsed(option: str, parse: Callable[[str], _Value], texts: Sequence[str] | None) -> list[_Value]:
+    """Return the values of an option, or raise CommandError."""
+    try:
+        return [parse(text) for text in texts or ()]
+    except ValueError as error:
+        raise CommandError(Exit.USAGE, f"{spelled(option)}: {error}") from None
+
+
+def spelled(name: str) -> str:
+    """Return an attribute of the parsed arguments as the operator types it."""
+    return "DIR" if name == "directory" else f"--{name if ' ' in name else name.replace('_', '-')}"
+
+
+def given_settings(texts: Sequence[str] | None) -> dict[str, object]:
+    """Return the settings of `--set`, or raise CommandError."""
+    settings: dict[str, object] = {}
+    for name, value in parsed("set", parse_setting, texts):
+        if settings.setdefault(name, value) != value:
+            raise CommandError(Exit.USAGE, f"--set gives {name} two values: give one, or one list with commas")
+    return settings
 
 
 def parse_domain(text: str) -> str:
@@ -57,6 +82,11 @@ def parse_node(text: str, domain: str, *, is_behind_nat: bool = False) -> Planne
         raise ValueError(f"{text!r}: {private[0]} is not a private address; {_NODE_FORM}")
     public = tuple(sorted([first, *second], key=lambda address: ":" in address))
     return PlannedNode(hostname.partition(".")[0], hostname, public, "".join(private), is_behind_nat)
+
+
+def domain_of(hostname: str) -> str:
+    """Return the domain in which the other nodes of the host `hostname` are likely to be."""
+    return hostname.partition(".")[2] if hostname.count(".") > 1 else hostname
 
 
 def _parse_address(text: str) -> str:

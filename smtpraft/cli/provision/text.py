@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import textwrap
+from collections.abc import Mapping, Sequence
 from typing import Final
-
-import msgspec
 
 from smtpraft.cli.configuration import as_toml
 from smtpraft.cli.provision.keys import SECRET_FILES
@@ -14,12 +13,14 @@ from smtpraft.client.local_node import ETC, PORT_DEFAULT
 from smtpraft.client.output import printable
 from smtpraft.config import SECTIONS, SETTINGS
 from smtpraft.runtime.addresses import Address
+from smtpraft.service.bundle import plain
 
 CLUSTER_PORT: Final = 5001
 _WIDTH: Final = 118
 _COMMENTS: Final = {
     "cluster.listen": "Open this port to the other nodes only. Their connections are encrypted.",
     "cluster.peers": "Read at the first start. Later, `smtpraft member` changes the members.",
+    "cluster.found": "If its data directory is lost, this node waits, and does not begin a second cluster.",
     "smtp.local_domains": "Everybody may send to these domains. Each needs a route in [delivery].",
     "delivery.routes": "The first route that matches is used. `mx:` delivers to the servers that DNS names.",
     "delivery.inet": 'SPF and PTR records cover the IPv4 address only. With records for IPv6 too, set "any".',
@@ -30,11 +31,16 @@ _COMMENTS: Final = {
 
 def configuration_text(plan: ClusterPlan, node: PlannedNode) -> str:
     """Return the content of `node`'s configuration file."""
-    settings, comments = _settings(plan, node), _COMMENTS | plan.comments
-    lines = [
+    head = [
         f"# Node {node.id}. To see all settings: smtpraft config show --effective {ETC / node.id}.toml",
         "# Change mail settings on all nodes alike, and run `smtpraft reload` on each.",
     ]
+    return settings_text(head, planned_settings(plan, node), plan.comments)
+
+
+def settings_text(head: Sequence[str], settings: Mapping[str, object], comments: Mapping[str, str]) -> str:
+    """Return a file with the lines `head` and then `settings`. `comments` add to the usual ones, or replace them."""
+    lines, comments = list(head), {**_COMMENTS, **comments}
     assert settings.keys() <= SETTINGS.keys(), settings.keys() - SETTINGS.keys()
     for section in SECTIONS:
         names = [name for name in SETTINGS if name in settings and name.startswith(f"{section}.")]
@@ -46,7 +52,7 @@ def configuration_text(plan: ClusterPlan, node: PlannedNode) -> str:
     return "\n".join(lines) + "\n"
 
 
-def _settings(plan: ClusterPlan, node: PlannedNode) -> dict[str, object]:
+def planned_settings(plan: ClusterPlan, node: PlannedNode) -> dict[str, object]:
     """Return the settings of `node` by name. Those that the unit sets are included, for a start without the unit."""
     settings: dict[str, object] = {
         "node.id": node.id,
@@ -61,16 +67,21 @@ def _settings(plan: ClusterPlan, node: PlannedNode) -> dict[str, object]:
         "admin.listen": str(Address(node.private or "127.0.0.1", PORT_DEFAULT)),
     }
     if len(plan.nodes) > 1 or node.private:
-        settings["cluster.listen"] = str(_cluster_address(node))
+        settings |= cluster_addresses(node)
         settings["cluster.peers"] = [f"{each.id}={_cluster_address(each)}" for each in plan.nodes if each != node]
-        if not node.private and node.public[0] not in node.own_public:
-            settings["cluster.advertise"] = settings["cluster.listen"]
-            settings["cluster.listen"] = f"0.0.0.0:{CLUSTER_PORT}"
     if node.public and any("mx:" in route.urls for route in plan.routes):
         settings["delivery.source_address"] = list(node.own_public)
         if len(node.public) == 1:
             settings["delivery.inet"] = "ipv6" if ":" in node.public[0] else "ipv4"
     return {name: value for name, value in settings.items() if value != []} | plan.settings
+
+
+def cluster_addresses(node: PlannedNode, port: int = CLUSTER_PORT) -> dict[str, object]:
+    """Return the settings by which the other nodes reach `node`."""
+    address = str(Address(_cluster_address(node).host, port))
+    if node.private or node.public[0] in node.own_public:
+        return {"cluster.listen": address}
+    return {"cluster.listen": f"0.0.0.0:{port}", "cluster.advertise": address}
 
 
 def _cluster_address(node: PlannedNode) -> Address:
@@ -81,19 +92,8 @@ def _assignment(key: str, value: object) -> str:
     """Return `key = value`. Tables and long lists get a line for each element."""
     if not isinstance(value, list | tuple):
         return f"{key} = {as_toml(value)}"
-    items = [_without_defaults(item) for item in value]
+    items = [plain(item) for item in value]
     line = f"{key} = {as_toml(items)}"
     if len(line) <= _WIDTH and not any(isinstance(item, dict) for item in items):
         return line
     return "\n".join([f"{key} = [", *(f"  {as_toml(item)}," for item in items), "]"])
-
-
-def _without_defaults(item: object) -> object:
-    """Return a struct as a dict of the fields that differ from their defaults, and any other value as it is."""
-    if not isinstance(item, msgspec.Struct):
-        return item
-    return {
-        field.name: getattr(item, field.name)
-        for field in msgspec.structs.fields(item)
-        if getattr(item, field.name) not in (field.default, [])
-    }

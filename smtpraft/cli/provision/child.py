@@ -1,0 +1,18 @@
+"""Runs a node for a command with `--no-install`. The node stops when its stdin closes, so it never outlives it."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import select
+import signal
+import sys
+
+from smtpraft.cli.entry import main
+
+if __name__ == "__main__":
+    fcntl.fcntl(0, fcntl.F_SETOWN, os.getpid())
+    fcntl.fcntl(0, fcntl.F_SETSIG, signal.SIGTERM)
+    fcntl.fcntl(0, fcntl.F_SETFL, os.O_ASYNC)
+    is_closed, _, _ = select.select([0], [], [], 0)
+    sys.exit(0 if is_closed else main(["serve", sys.argv[1]]))

@@ -1,0 +1,40 @@
+"""Formats the DNS records that the operator publishes for new nodes."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+from smtpraft.cli.dns.needed import MailHost
+from smtpraft.cli.dns.planned import planned_records
+from smtpraft.cli.dns.record import DnsRecord, in_zone
+from smtpraft.cli.provision.plan import PlannedNode
+from smtpraft.client.output import escape_lines
+from smtpraft.config import Config
+
+
+def print_records(config: Config, node: PlannedNode, keys: Mapping[str, str] | None = None) -> None:
+    """Print the records that name `node` or its addresses. `config` has the service's settings too.
+
+    With `keys`, the DKIM records by DNS name, the domains are new: print all their records.
+    """
+    records = planned_records(config, [MailHost(node.hostname, (node.id,), node.public)], keys or {})
+    if keys is None:
+        records = [record for record in records if record.type != "TXT" or record.name == node.hostname]
+        head = "Add these DNS records. `smtpraft dns` checks them, and says whether an SPF record must change."
+    else:
+        head = (
+            "Publish these DNS records. If the domain has mail already, keep its MX, SPF and DMARC records for now:\n"
+            "`smtpraft dns` says how to change them."
+        )
+    print(escape_lines(f"{head}\n\n{zone_text(records)}"))
+    if any(record.type == "PTR" for record in records):
+        print(f"At the provider of {' and '.join(node.public)}, set the reverse DNS (PTR) to {node.hostname}.")
+    if config.acme.enabled:
+        print("The node gets its certificate once DNS has these records; `smtpraft cert renew` tries at once.")
+    print()
+
+
+def zone_text(records: Sequence[DnsRecord]) -> str:
+    """Return the records for the operator's own zones, as the lines of a zone file."""
+    own = [record for record in records if record.type != "PTR"]
+    return "".join(f"{in_zone(record.name, record.type, value)}\n" for record in own for value in record.values)
