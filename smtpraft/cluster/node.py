@@ -27,6 +27,7 @@ from smtpraft.cluster.base.status import NodeStatus, PeerStatus
 from smtpraft.cluster.commands.lane import Lane
 from smtpraft.cluster.commands.proposals import GIVE_UP_AFTER_S, PATIENCE_S, Committed, Done, settle
 from smtpraft.cluster.memory import MemoryMachine
+from smtpraft.cluster.network.guests import GuestHandler
 from smtpraft.cluster.network.heartbeats import Heartbeats
 from smtpraft.cluster.network.link import PeerStats
 from smtpraft.cluster.network.member_facts import MemberFacts
@@ -453,6 +454,7 @@ class Node:
 
         The operations are `add` (`members`: a list of "ID=HOST:PORT"; `learner`: never promote), `promote`, `remove`,
         `replace` (`node`, `address`) and `list`. `force` overrides the safety checks; see `operations/changes.py`.
+        With `paired`, a node of `add` or `replace` does not become the second voter, but waits for a third node.
 
         Raises:
             Declined: the leader refused; the message gives the reason.
@@ -588,6 +590,7 @@ class Node:
             level=self.level,
             level_waits_for=driver.membership.leader_duties.known.waits_for,
             has_session=driver.proposals.session != 0,
+            may_found=driver.options.found,
         )
 
     @contextmanager
@@ -674,6 +677,20 @@ class Node:
     async def ask_all(self, query: Query[Request, Answer], request: Request) -> Answers[Answer]:
         """See `Members.ask_all`."""
         return await self.member_facts.ask_all(query, request)
+
+    def ticket_key(self, ticket: bytes) -> bytes:
+        """Return the key with which a guest gets an answer from any member. `ticket` is 16 bytes, and may be public.
+
+        Raises:
+            SmtpRaftError: the cluster has no secret.
+        """
+        if self.options.secret is None:
+            raise SmtpRaftError("this cluster has no secret: set cluster.secret_file")
+        return self._driver.transport.identity.ticket_key(ticket)
+
+    def serve_guests(self, handler: GuestHandler) -> None:
+        """Have `handler` answer the guests on the nodes' port (`network/guests.py`). Call it after `start`."""
+        self._driver.transport.guests.handler = handler
 
     def _requests(self) -> Requests:
         self._check_running()

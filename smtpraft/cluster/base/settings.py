@@ -87,6 +87,7 @@ class NodeOptions:
     advertise: tuple[str, int] | None = None
     """The address at which peers reach this node. If None, they use `listen` or the address that they connected to."""
     tls: str = _DEFAULTS.tls
+    found: bool = _DEFAULTS.found
 
     def __post_init__(self) -> None:
         """Validate the options.
@@ -128,6 +129,11 @@ class NodeOptions:
     def has_company(self) -> bool:
         """True if `peers` or `join` names other nodes."""
         return bool(self.peers or self.join)
+
+    @property
+    def awaits_admission(self) -> bool:
+        """True if the node, with an empty data directory, takes part in no founding, and waits to be admitted."""
+        return bool(self.join) or not self.found
 
     @property
     def requires_tls(self) -> bool:

@@ -43,7 +43,15 @@ def first_members(options: NodeOptions, facts: Facts, members: Members) -> tuple
     configured[options.node_id] = Member(options.node_id, facts.incarnation, host, port)
     if facts.standing in (Standing.FOUNDER, Standing.UPGRADED, Standing.RESTORED):
         return ConfState(voters=tuple(sorted(configured, key=node_order))), configured
-    return ConfState(), {} if options.join else configured
+    return ConfState(), {} if options.awaits_admission else configured
+
+
+def readmission(node: NodeId) -> str:
+    """Return the advice for a node that has an empty data directory, and may not found a cluster."""
+    return (
+        f"if this node has lost its disk, run smtpraft member invite --replace {node} on a member, and here the "
+        "command that it prints; if no member is left, use smtpraft restore"
+    )
 
 
 class Admission:
@@ -85,15 +93,15 @@ class Admission:
         return self._founding.founders
 
     def start(self) -> None:
-        """Found a single-node cluster, if this node is fresh and has no peers."""
-        if not self.taking_part and not self._options.peers and not self._options.join:
+        """Found a single-node cluster, if this node is fresh, has no peers, and may found one."""
+        if not self.taking_part and not self._options.peers and not self._options.awaits_admission:
             self._founding.found_alone()
             self._found()
 
     def tick(self) -> None:
         """Called on each tick while the node is fresh: resend the founding message, and log what is missing."""
         now = self._clock()
-        if now >= self._resend_at and not self._options.join:
+        if now >= self._resend_at and not self._options.awaits_admission:
             self._resend_at = now + RESEND_INTERVAL_S
             self._tell(*self._addresses)
         if now >= self._log_at:
@@ -106,7 +114,7 @@ class Admission:
         Raises:
             CorruptFrame: the message cannot be decoded.
         """
-        if self._options.join:
+        if self._options.awaits_admission:
             return
         answer = self._founding.hear(peer, head)
         if self._founding.founders and not self.taking_part:
@@ -132,6 +140,10 @@ class Admission:
 
     def waits_for(self) -> str:
         """Return a log line that says what this node is waiting for, and what the operator can do."""
+        if not self._options.found:
+            return "waiting to be admitted: this data directory is new, and cluster.found is false; " + readmission(
+                self._options.node_id
+            )
         if self._options.join:
             at = self._transport.address or "HOST:PORT"
             return (

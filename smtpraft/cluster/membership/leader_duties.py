@@ -35,6 +35,9 @@ class LeaderDuties:
     A learner has caught up when all of the following have held for `STEADY_S`. Its disk has what the leader's log had
     one election timeout ago, so waiting for it delays a commit no more than an election would (cf. thesis §4.2.1). It
     lags by few entries and bytes. Its disk does not hang.
+
+    Two voters stop when either of them fails, so they are less available than one. A `paired` learner therefore never
+    becomes the second voter: it waits for another learner, and one joint change promotes both.
     """
 
     def __init__(
@@ -104,6 +107,10 @@ class LeaderDuties:
             reason = f"it has kept up for less than {STEADY_S:g} s"
         return reason
 
+    def needs_partner(self, node: NodeId) -> bool:
+        """True if the learner `node` is not promoted by itself."""
+        return self._roster.members[node].paired and len(self._core.conf_state.voters) == 1
+
     def lags(self, node: NodeId, now: float) -> str:
         """Return why `node` is too far behind to be promoted or to take over as leader, or "" if it is not."""
         row = self._core.progress(node)
@@ -138,19 +145,22 @@ class LeaderDuties:
         return all(who is not None and who.version >= common.cluster for who in others)
 
     def _promote(self, now: float) -> None:
-        """Promote the learner that has been caught up for the longest."""
+        """Promote the learner that has been caught up for the longest, and the next one if either needs a partner."""
         due = [
             node
             for node, since in self._steady_since.items()
             if now - since >= STEADY_S and self._roster.members[node].promote
         ]
-        if not due:
+        due.sort(key=lambda node: self._steady_since[node])
+        count = 2 if any(map(self.needs_partner, due[:2])) else 1
+        if len(due) < count:
             return
-        node = min(due, key=lambda node: self._steady_since[node])
         self._propose_at = now + RETRY_S
-        log.info("promoting learner=%s match_index=%d", node, self._core.status().progress[node].match_index)
+        for node in due[:count]:
+            log.info("promoting learner=%s match_index=%d", node, self._core.status().progress[node].match_index)
         with contextlib.suppress(ProposalDropped):
-            self._core.propose_conf_change(ConfChangeV2((ChangeSingle(ChangeType.ADD_NODE, node),)))
+            changes = tuple(ChangeSingle(ChangeType.ADD_NODE, node) for node in due[:count])
+            self._core.propose_conf_change(ConfChangeV2(changes))
 
     def _found(self) -> None:
         """Propose the FOUND entry with the first members, once the data directory of each is known."""

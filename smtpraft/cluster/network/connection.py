@@ -6,7 +6,7 @@ frames belong to the connection itself (head only, big endian):
     240 PING    nothing           from the dialler, one at a time
     241 PONG    nothing           the response
     242 CLOSE   text (UTF-8)      from either side, before it closes the connection while its process keeps running
-    243 ANSWER  see `identify.py` to a dialler that asked for this node's identity; the connection is then closed
+    243 ANSWER  see `identify.py` to a guest, or a dialler that asked who this is; the connection is then closed
     244 REMOVED index u64         to a dialler that this entry removed from the cluster; the connection is then closed
 
 With TLS (`tls.py`) the handshake and all frames are encrypted, and `fd` is -1 so that nothing can bypass TLS.
@@ -53,6 +53,7 @@ log = logging.getLogger("smtpraft.cluster.connection")
 FRAME_PING: Final = 240
 FRAME_PONG: Final = 241
 FRAME_CLOSE: Final = 242
+FRAME_ANSWER: Final = 243
 FRAME_REMOVED: Final = 244
 
 CONTROL_FRAME_BYTES_MAX: Final = 16 * 1024
@@ -313,6 +314,18 @@ class Connection:
         if not self.failure:
             self.failure = failure
             self._close_after(self._for_wire(last_words))
+
+    def stop_reading(self, failure: str) -> None:
+        """Take no further input, and stay open for `send_last`. The caller must call `give_up` in the end."""
+        self.failure = failure
+        if self._transport is not None:
+            self._transport.pause_reading()
+
+    def send_last(self, frame: bytes) -> None:
+        """After `stop_reading`: send one frame of any size, and close."""
+        if self._transport is not None and not self._transport.is_closing():
+            self._transport.write(self._for_wire(frame))
+            self._transport.close()
 
     def finish(self) -> None:
         """Send the buffered data, then close. The caller waits for `closed` with a timeout, then calls `give_up`."""

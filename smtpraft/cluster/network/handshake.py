@@ -12,6 +12,10 @@ differs from the recorded one. A `wanted directory` of 0 accepts any.
 Channel 255 asks for the acceptor's identity and cluster. A dialler that knows the secret gets them in one frame (see
 `identify.py`).
 
+Channel 254 is for a *guest* (`guests.py`), from version 4 on and only inside TLS. Its HELLO has a *ticket* in the place
+of the cluster id, and a request after the node ids. Both proofs use the ticket's key in the place of the secret. Every
+member derives that key from the secret and the cluster id, so it is stored nowhere, and is void in any other cluster.
+
 - The secret is never sent. Each proof covers both nonces and all earlier messages, so it cannot be replayed, and no
   version, channel or id can be altered in transit. The labels differ by direction, so a node's proof cannot be
   reflected back to it.
@@ -51,6 +55,12 @@ TLS_VERSION_MIN: Final = 3
 ASK: Final = 255
 """A channel number with which the dialler only asks for the acceptor's identity."""
 
+GUEST: Final = 254
+"""A channel number with which the dialler proves the key of a ticket, and makes one request."""
+GUEST_VERSION_MIN: Final = 4
+TICKET_BYTES: Final = 16
+TICKET_KEY_BYTES: Final = 16
+
 HANDSHAKE_TIMEOUT_S: Final = 5.0  # two round trips; a slower peer could not take part in an election anyway
 
 _MAGIC: Final = b"SMTPRAFT"
@@ -67,6 +77,7 @@ _REFUSAL_TEXT_BYTES_MAX: Final = 240
 
 _DIALLER_LABEL: Final = b"smtpraft handshake 1: the dialler knows the secret\0"
 _ACCEPTOR_LABEL: Final = b"smtpraft handshake 1: the acceptor knows the secret\0"
+_TICKET_LABEL: Final = b"smtpraft handshake 4: the key of a ticket\0"
 _BINDING_LABEL: Final = b"tls-server-end-point:"
 
 _REPLACE: Final = "bring that one back, or run smtpraft member replace {}"
@@ -164,6 +175,23 @@ class NodeIdentity:
     def auth(self) -> int:
         return _AUTH_NONE if self.secret is None else _AUTH_HMAC
 
+    def ticket_key(self, ticket: bytes) -> bytes:
+        """Return the key that a guest with `ticket` must prove. It reveals nothing of the secret."""
+        assert self.secret is not None
+        assert len(ticket) == TICKET_BYTES
+        return _prove(self.secret, _TICKET_LABEL, self.cluster_id, ticket)[:TICKET_KEY_BYTES]
+
+
+@dataclass(frozen=True, slots=True)
+class Visit:
+    """The request of a guest that has proven the key of `ticket`. `name` is what the guest calls itself."""
+
+    ticket: bytes
+    name: NodeId
+    request: bytes
+    binding: bytes
+    """Identifies the acceptor's certificate. A signature that covers it is of no use to a relay."""
+
 
 @dataclass(frozen=True, slots=True)
 class Established:
@@ -185,11 +213,13 @@ class Established:
     dialled: str = ""
     """Acceptor only: the address at which the peer reached this node."""
     asks: bool = False
-    """Acceptor only: True if the peer only asks for this node's identity."""
+    """Acceptor only: True if the peer only asks for this node's identity, or is a guest."""
     removed_index: int = 0
     """Acceptor only: the index of the entry that removed the peer from the cluster, or 0. The peer is only told so."""
     encrypted: bool = False
     """True if the connection is inside TLS."""
+    visit: Visit | None = None
+    """Acceptor only: set if the peer is a guest. It has not proven the secret."""
 
 
 class Dialler:
@@ -276,7 +306,7 @@ class Dialler:
                 self._peer,
                 self._incarnation,
                 self._version,
-                Channel(self._channel) if self._channel != ASK else Channel.CONTROL,
+                Channel(self._channel) if self._channel not in (ASK, GUEST) else Channel.CONTROL,
                 self._buffer,
                 self._directory,
                 self._takes_part,
@@ -329,6 +359,25 @@ class Asker(Dialler):
         self._peer = node
 
 
+class Guest(Dialler):
+    """A dialler that proves `key`, the key of `ticket`, to any member. It must run inside TLS.
+
+    `request` takes `Visit.binding`, and returns at most 300 bytes. They are sent before the acceptor has proven
+    anything, so they must hold no secret.
+    """
+
+    def __init__(self, name: NodeId, ticket: bytes, key: bytes, request: Callable[[bytes], bytes]) -> None:
+        super().__init__(NodeIdentity(name, ticket, 0, key, GUEST_VERSION_MIN, requires_tls=True), name, GUEST)
+        self._request = request
+
+    def bind(self, certificate_hash: bytes) -> None:
+        super().bind(certificate_hash)
+        self._hello = _message(HandshakeKind.HELLO, self._hello[_HEADER.size :] + self._request(self._binding))
+
+    def _check_node(self, node: NodeId) -> None:
+        self._peer = node
+
+
 class Acceptor:
     """The side that was dialled and will receive.
 
@@ -364,6 +413,7 @@ class Acceptor:
         self._wanted = 0
         self._addresses = ("", "")
         self._asks = False
+        self._visit: Visit | None = None
         self._removed_index = 0
         self._binding = b""
 
@@ -403,9 +453,12 @@ class Acceptor:
             return b""
         assert self.claimed is not None
         transcript = (self._binding, self._hello, self._challenge)
-        expected = _prove(self._identity.secret, _DIALLER_LABEL, *transcript)
+        key = self._identity.secret if self._visit is None else self._identity.ticket_key(self._visit.ticket)
+        expected = _prove(key, _DIALLER_LABEL, *transcript)
         if not hmac.compare_digest(proof[_HEADER.size :], expected):
             relay = ", or a relay between them ends TLS" if self._binding else ""
+            if self._visit is not None:
+                raise refusal(Reason.SECRET, f"the cluster of {self._identity.node} did not invite this guest{relay}")
             raise refusal(Reason.SECRET, f"{self.claimed} and {self._identity.node} do not have the same secret{relay}")
         self.established = Established(
             self.claimed,
@@ -420,9 +473,10 @@ class Acceptor:
             asks=self._asks,
             removed_index=self._removed_index,
             encrypted=bool(self._binding),
+            visit=self._visit,
         )
         self._buffer = b""
-        return _message(HandshakeKind.ACCEPT, _prove(self._identity.secret, _ACCEPTOR_LABEL, *transcript, proof))
+        return _message(HandshakeKind.ACCEPT, _prove(key, _ACCEPTOR_LABEL, *transcript, proof))
 
     def _check_hello(self, message: bytes) -> None:
         own = self._identity
@@ -444,7 +498,11 @@ class Acceptor:
         _check_encryption(own, version, node, encrypted=bool(self._binding))
         self._incarnation = incarnation
         self._version = version
-        if channel == ASK:
+        if channel == GUEST:
+            if not self._binding:
+                raise refusal(Reason.TLS_REQUIRED, f"{own.node} answers guests only inside TLS")
+            self._visit = Visit(cluster_id, node, body[end:], self._binding)
+        if channel in (ASK, GUEST):
             _check_level(own, version, node)
             self._asks = True
             return

@@ -27,6 +27,7 @@ from typing import Final, cast
 from smtpraft.cluster.base.addresses import Peer, is_explicit, parse_peer, source_for
 from smtpraft.cluster.network import tls
 from smtpraft.cluster.network.connection import CONTROL_BUFFER_BYTES_MAX, FRAME_REMOVED, Connection
+from smtpraft.cluster.network.guests import Guests
 from smtpraft.cluster.network.handshake import (
     HANDSHAKE_TIMEOUT_S,
     KEPT_CHANNELS,
@@ -114,6 +115,7 @@ class Transport(Switchboard):
         assert len(self.links) == len(peers)
         assert node_id not in self.links
         self._unproven = Unproven()
+        self.guests = Guests()
         self._tls_key: tls.TlsKey | None = None
         self.removed: Mapping[tuple[NodeId, int], int] = {}
         """Maps the (node, data directory) of former members to the index of their removal, which they are sent."""
@@ -154,6 +156,7 @@ class Transport(Switchboard):
         if self._server is not None:
             self._server.close()
         await self._tasks.close()
+        await self.guests.close()
         connections = [connection for link in self.links.values() for connection in link.outgoing.values()]
         for connection in connections:
             connection.finish()
@@ -418,6 +421,10 @@ class Transport(Switchboard):
         needed = self._identity.version_needed
         if who.version < needed and not who.removed_index:  # the level rose during the handshake
             connection.abort(too_old(who.peer, who.version, needed))
+            return False
+        if who.visit is not None:
+            self._unproven.discard(connection)
+            self.guests.take(connection, who.visit)
             return False
         if who.asks or who.removed_index:
             self._unproven.discard(connection)

@@ -26,7 +26,7 @@ from smtpraft.cluster.network.handshake import NodeIdentity, Reason
 from smtpraft.cluster.network.rpc import Arguments, Declined
 from smtpraft.cluster.operations.handover import MAY_STILL, hand_over, hand_over_on_request
 from smtpraft.cluster.operations.identify import NoAnswer, NodeAnswer, ask
-from smtpraft.cluster.state.members import Member, encode_context
+from smtpraft.cluster.state.members import PAIRED_LEVEL_MIN, Member, encode_context
 from smtpraft.cluster.upkeep.disk_health import DiskState
 from smtpraft.config import ConfigError
 from smtpraft.consensus import ChangeSingle, ChangeType, ConfChangeV2, ProposalDropped, Role
@@ -44,6 +44,7 @@ ASK_S: Final = 3.0
 CARRY_OUT_S: Final = CHANGE_S - 1.0  # the leader responds before the node that has asked it gives up
 COMMIT_S_MIN: Final = 1.0  # a change is not proposed with less time left
 CONTACTS_S_MAX: Final = 2.0  # a voter that is down costs all of this
+NO_PARTNER: Final = "it votes once a third node has caught up"
 
 Ask = Callable[[NodeIdentity, str, int, float], Awaitable[NodeAnswer]]
 
@@ -119,6 +120,9 @@ class MembershipChanges:
         if self._driver.core.role is not Role.LEADER:
             raise Declined(f"{self._driver.id} does not lead any more; try again")
         force = arguments.get("force") is True
+        paired = arguments.get("paired") is True
+        if paired and self._driver.membership.leader_duties.known.level.cluster < PAIRED_LEVEL_MIN:
+            raise Declined("a node of an older release takes part in the cluster: upgrade it first")
         deadline = self._driver.now() + CARRY_OUT_S
         match operation:
             case "list":
@@ -132,7 +136,7 @@ class MembershipChanges:
                 return await self._prefer(arguments)
             case "add":
                 promote = arguments.get("learner") is not True
-                return await self._changing(lambda: self._add(_texts(arguments), promote, deadline))
+                return await self._changing(lambda: self._add(_texts(arguments), promote, paired, deadline))
             case "promote":
                 return await self._changing(lambda: self._promote(self._node(arguments), force, deadline))
             case "remove":
@@ -140,7 +144,7 @@ class MembershipChanges:
             case "replace":
                 node, address = self._node(arguments), arguments.get("address")
                 address = address if isinstance(address, str) else ""
-                return await self._changing(lambda: self._replace(node, address, force, deadline))
+                return await self._changing(lambda: self._replace(node, address, force, paired, deadline))
         raise Declined(f"{operation!r} is not an operation of this release")
 
     async def seek(self) -> None:
@@ -179,10 +183,14 @@ class MembershipChanges:
                     "match_index": row.match_index if row else None,
                     "lag": driver.entries.last_index - row.match_index if row else None,
                     "state": row.state.value if row else None,
-                    "waits_for": driver.membership.leader_duties.waits_for(node) if node in state.learners else None,
+                    "waits_for": self._waits_for(node) if node in state.learners else None,
                 }
             )
         return rows
+
+    def _waits_for(self, learner: NodeId) -> str:
+        duties = self._driver.membership.leader_duties
+        return duties.waits_for(learner) or (NO_PARTNER if duties.needs_partner(learner) else "")
 
     async def _prefer(self, arguments: Arguments) -> object:
         driver, now = self._driver, self._driver.now()
@@ -196,8 +204,8 @@ class MembershipChanges:
         log.info("handing over to a preferred node to=%s priority=%s own=%d", node, arguments.get("priority"), own)
         return await hand_over(driver, chosen)
 
-    async def _add(self, wanted: Sequence[str], promote: bool, deadline: float) -> list[str]:
-        members = [await self._check_candidate(text, promote) for text in wanted]
+    async def _add(self, wanted: Sequence[str], promote: bool, paired: bool, deadline: float) -> list[str]:
+        members = [await self._check_candidate(text, promote, paired) for text in wanted]
         if len({member.id for member in members}) < len(members):
             raise Declined("the same node twice")
         new = [member for member in members if member.id not in self._driver.membership.roster.members]
@@ -268,12 +276,12 @@ class MembershipChanges:
         )
         return node
 
-    async def _replace(self, node: NodeId, address: str, force: bool, deadline: float) -> str:
+    async def _replace(self, node: NodeId, address: str, force: bool, paired: bool, deadline: float) -> str:
         """Remove the member `node`, whose data directory is lost, and add its new directory as a learner."""
         if node == self._driver.id:
             raise Declined(f"{node} leads, with the data directory that the cluster knows: nothing to replace")
         old = self._driver.membership.roster.members[node]
-        new = await self._check_candidate(f"{node}={address or old.address}", True, replaces=True)
+        new = await self._check_candidate(f"{node}={address or old.address}", True, paired, replaces=True)
         if new.incarnation == old.incarnation:
             raise Declined(f"{node} at {new.address} has the data directory that the cluster knows: nothing to replace")
         if self._is_reachable(node) and not force:
@@ -302,7 +310,7 @@ class MembershipChanges:
             )
         return NodeId(node)
 
-    async def _check_candidate(self, text: str, promote: bool, *, replaces: bool = False) -> Member:
+    async def _check_candidate(self, text: str, promote: bool, paired: bool, *, replaces: bool = False) -> Member:
         """Query the node that `text` (ID=HOST:PORT) names, check that it may be added, and return it as a member."""
         driver = self._driver
         try:
@@ -328,7 +336,7 @@ class MembershipChanges:
                 f"{driver.options.cluster_name!r} {driver.options.cluster_id.hex()}: start it with `join`, and with "
                 "the same cluster.name"
             )
-        member = Member(peer.id, answer.incarnation, peer.host, peer.port, promote)
+        member = Member(peer.id, answer.incarnation, peer.host, peer.port, promote, promote and paired)
         known = driver.membership.roster.members.get(peer.id)
         if known is not None and not replaces:
             if known.incarnation != answer.incarnation:

@@ -3,19 +3,26 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import secrets
+import shutil
 from dataclasses import replace
+from pathlib import Path
 from typing import Final
 
+from smtpraft import fastlog
 from smtpraft._version import __version__
 from smtpraft.cluster.base.clock import passed_s
 from smtpraft.cluster.base.settings import NodeOptions
+from smtpraft.cluster.membership.admission import readmission
 from smtpraft.cluster.network.handshake import NodeIdentity as Introduction
 from smtpraft.cluster.operations.identify import NoAnswer, NodeAnswer, ask
 from smtpraft.errors import SmtpRaftError
 from smtpraft.runtime.addresses import format_address
-from smtpraft.storage import RealDisk, Standing, read_facts
+from smtpraft.storage import Identity, RealDisk, Standing, Wal, read_facts
+from smtpraft.storage.hard_state_copy import PROMISES_FILE
+from smtpraft.storage.identity import IDENTITY_FILE, LOG_DIRECTORY, check_identity
 
 log = logging.getLogger("smtpraft.cluster.joining")
 
@@ -48,7 +55,40 @@ async def with_cluster(options: NodeOptions) -> NodeOptions:
     log.info("joining cluster=%s asked=%s release=%s", answer.cluster_id.hex(), answer.node, answer.release)
     if answer.release != __version__:
         log.warning("the release here is %s, %s has %s", __version__, answer.node, answer.release)
+    if facts is not None and facts.cluster_id != answer.cluster_id and not options.found:
+        await asyncio.to_thread(_disown, replace(options, cluster_id=facts.cluster_id))
     return replace(options, cluster_id=answer.cluster_id)
+
+
+def _disown(options: NodeOptions) -> None:
+    """Remove the identity and the empty log that a node wrote while it waited without knowing its cluster's id.
+
+    The identity goes last, so that the next start completes this after a crash.
+
+    Raises:
+        SmtpRaftError: the directory is in use, is another node's, or has log entries. Nothing was removed.
+    """
+    directory, disk, entries = Path(options.data_dir), RealDisk(), fastlog.Log()
+    cluster_id, node_id = options.cluster_id, options.node_id
+    identity = Identity.open(str(directory), cluster_id=cluster_id, node_id=node_id, election=options.election)
+    with contextlib.closing(identity):
+        if identity.facts.standing is not Standing.FRESH:
+            return
+        wal, _ = Wal.open(
+            disk,
+            str(directory / LOG_DIRECTORY),
+            cluster_id=cluster_id,
+            node_id=node_id,
+            log=entries,
+            segment_bytes=options.segment_bytes,
+            background=False,
+        )
+        wal.close()
+        check_identity(identity.facts, entries, str(directory))
+        (directory / PROMISES_FILE).unlink(missing_ok=True)
+        shutil.rmtree(directory / LOG_DIRECTORY)
+        disk.sync_directory(str(directory))
+        (directory / IDENTITY_FILE).unlink()
 
 
 async def _first_answer(options: NodeOptions) -> NodeAnswer:
@@ -69,6 +109,8 @@ async def _first_answer(options: NodeOptions) -> NodeAnswer:
             if answer.members:
                 return answer
             reasons.append(f"{answer.node} at {format_address(host, port)} has no members yet")
+        if not options.found:
+            reasons.append(readmission(options.node_id))
         now = passed_s()
         if now - started > JOIN_S:
             raise CannotJoin(f"cluster.join: nobody to join: {'; '.join(reasons)}")

@@ -8,7 +8,8 @@ A member is a node id *and* the incarnation of its data directory. A node that h
 its old directory is removed and the new one added.
 
 In the log, the added members are a list of `(node, incarnation, host, port, promote)` as MessagePack. This is the
-context of a membership entry, and follows the first byte of a FOUND entry.
+context of a membership entry, and follows the first byte of a FOUND entry. `promote` is a boolean, or from level 4 on
+the number 2, for `Member.paired`.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, Literal
 
 import msgspec
 
@@ -42,7 +43,10 @@ REMOVED_KEPT: Final = 64
 NO_DIRECTORY: Final = 1
 """An incarnation that matches no directory, for a member that lost its disk before incarnations existed."""
 
-Row = tuple[str, int, str, int, bool]
+PAIRED_LEVEL_MIN: Final = 4
+_PAIRED: Final = 2
+
+Row = tuple[str, int, str, int, bool | Literal[2]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,6 +59,8 @@ class Member:
     port: int
     promote: bool = True
     """True if, as a learner, it is promoted automatically once it has caught up."""
+    paired: bool = False
+    """True if, beside a single voter, it is promoted only together with another learner."""
 
     @property
     def peer(self) -> Peer:
@@ -253,7 +259,10 @@ def encode_context(members: Iterable[Member]) -> bytes:
 
 def rows_of(members: Iterable[Member]) -> list[Row]:
     """Return `members` as tuples, for serialisation."""
-    return [(member.id, member.incarnation, member.host, member.port, member.promote) for member in members]
+    return [
+        (member.id, member.incarnation, member.host, member.port, _PAIRED if member.paired else member.promote)
+        for member in members
+    ]
 
 
 def _decode_rows(data: bytes) -> Sequence[Row]:
@@ -269,4 +278,4 @@ def _member(row: Row) -> Member:
     node, incarnation, host, port, promote = row
     if not 0 <= incarnation < 1 << 63 or not 0 < port < 1 << 16:
         raise ValueError(f"not a member: {row}")
-    return Member(parse_node_id(node), incarnation, host, port, promote)
+    return Member(parse_node_id(node), incarnation, host, port, bool(promote), promote == _PAIRED)
