@@ -24,12 +24,15 @@ an offset into the command, and applying a command does not parse it.
                     revision it must be at (nil: any)
     HOLD_POISON     id, the epoch of its owner, the reason         -
     EXPIRE_QUARANTINE   ids; deletes those that are quarantined    -
+    DRAFT           nothing                                        a packed text of the service's document
+    ACTIVATE        draft, the newest revision, author, summary    -
+    ABANDON         draft                                          -
 
 The proposer enforces the limits. Applying checks only for what would break the state machine: a malformed command is
 refused, identically on every node. A command from a newer release (an unknown op, or a higher version) stops the node
 until it is upgraded.
 
-KEY_PUT and KEY_DELETE have version 2, RECORD has 3, HOLD_POISON has 4, EXPIRE_QUARANTINE has 5, and all others 1.
+KEY_PUT and KEY_DELETE have version 2, RECORD has 3, HOLD_POISON has 4, those after it have 5, and all others 1.
 ACCEPT also exists in version 3, for a message whose sender asked for notifications or that an alias forwards. ACCEPT
 and OUTCOMES also exist in version 4, which has all fields, and which a cluster at level 3 uses for all mail.
 A new command gets the version of the next release, and is proposed only once the cluster has reached that release's
@@ -75,6 +78,9 @@ KEY_DELETE: Final = 10
 RECORD: Final = 11
 HOLD_POISON: Final = 12
 EXPIRE_QUARANTINE: Final = 13
+DRAFT: Final = 14
+ACTIVATE: Final = 15
+ABANDON: Final = 16
 OPERATOR_OPS: Final = (HOLD, RELEASE, DELETE, FLUSH)
 OF_NAMED_MESSAGES: Final = frozenset(
     bytes((op,)) for op in (ACCEPT, CHUNK, FORGET_UPLOAD, OUTCOMES, KEY_PUT, KEY_DELETE)
@@ -220,6 +226,22 @@ class PoisonHeader(msgspec.Struct, array_like=True, frozen=True, gc=False):
     reason: Annotated[str, msgspec.Meta(max_length=REASON_CHARS_MAX)]
 
 
+class DraftHeader(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    pass
+
+
+class ActivateHeader(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    draft: _I63
+    expected: _I63
+    author: Annotated[str, msgspec.Meta(max_length=REASON_CHARS_MAX)]
+    summary: Annotated[str, msgspec.Meta(max_length=REASON_CHARS_MAX)]
+
+
+class AbandonHeader(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    draft: _I63
+
+
+RevisionHeader = DraftHeader | ActivateHeader | AbandonHeader
 Header = (
     AcceptHeader
     | ChunkHeader
@@ -230,6 +252,7 @@ Header = (
     | KeyHeader
     | RecordHeader
     | PoisonHeader
+    | RevisionHeader
 )
 
 _encode_header: Final = msgspec.msgpack.Encoder().encode
@@ -247,6 +270,9 @@ _decoders: Final[dict[int, msgspec.msgpack.Decoder[Header]]] = {
     RECORD: msgspec.msgpack.Decoder(RecordHeader),
     HOLD_POISON: msgspec.msgpack.Decoder(PoisonHeader),
     EXPIRE_QUARANTINE: msgspec.msgpack.Decoder(OperatorHeader),
+    DRAFT: msgspec.msgpack.Decoder(DraftHeader),
+    ACTIVATE: msgspec.msgpack.Decoder(ActivateHeader),
+    ABANDON: msgspec.msgpack.Decoder(AbandonHeader),
 }
 _VERSIONS: Final = dict.fromkeys(_decoders, 1) | {
     KEY_PUT: 2,
@@ -254,6 +280,9 @@ _VERSIONS: Final = dict.fromkeys(_decoders, 1) | {
     RECORD: 3,
     HOLD_POISON: 4,
     EXPIRE_QUARANTINE: 5,
+    DRAFT: 5,
+    ACTIVATE: 5,
+    ABANDON: 5,
 }
 _MORE_VERSION: Final = 3
 _FULL_VERSION: Final = 4
@@ -461,6 +490,23 @@ def encode_key(op: int, key: str, expected: int | None, value: bytes) -> bytes:
 def encode_record(space: int, key: str, value: bytes | None, expected: int | None = None) -> bytes:
     """Return the command that writes a record, or deletes it if `value` is None; see `encode_key` for `expected`."""
     return _encode(RECORD, RecordHeader(space, key, value is not None, expected), (value or b"",))
+
+
+def encode_draft(packed: bytes) -> bytes:
+    """Return a DRAFT command. `database/revisions.py` describes it, and the next two."""
+    return _encode(DRAFT, DraftHeader(), (packed,))
+
+
+def encode_activate(draft: int, expected: int, author: str, summary: str) -> bytes:
+    return _encode(ACTIVATE, ActivateHeader(draft, expected, _one_line(author), _one_line(summary)))
+
+
+def encode_abandon(draft: int) -> bytes:
+    return _encode(ABANDON, AbandonHeader(draft))
+
+
+def _one_line(text: str) -> str:
+    return "".join(character if character.isprintable() else " " for character in text[:REASON_CHARS_MAX])
 
 
 def message_flags(flags: int) -> int:

@@ -39,8 +39,11 @@ from smtpraft.spool.commands import (
     PREFIX_BYTES,
     RELEASE,
     STATE_NUMBERS,
+    AbandonHeader,
     AcceptHeader,
+    ActivateHeader,
     ChunkHeader,
+    DraftHeader,
     ForgetHeader,
     FullOutcomeHeader,
     FullOutcomesHeader,
@@ -54,6 +57,7 @@ from smtpraft.spool.commands import (
     ResultHeader,
 )
 from smtpraft.spool.counters import Counters
+from smtpraft.spool.database.revisions import change_revisions
 from smtpraft.spool.database.store import HISTORY_MESSAGES, HistoryRow, Store, recipient_row
 from smtpraft.spool.journal import EXPIRED, JournalRecord
 from smtpraft.spool.keyvalues import ABSENT, KEYS_MAX, MAP_BYTES_MAX, VALUE_BYTES_MAX, KeyResult, key_problem
@@ -152,6 +156,10 @@ class Queue:
                 if header.space == Space.DISABLED:
                     self.disabled_logins = disabled_logins(self._store.cursor())
                 return result, effect
+            case DraftHeader() | ActivateHeader() | AbandonHeader():
+                number, changed, effect = change_revisions(self._store.cursor(), item, header, body_offset, self.now_ms)
+                self._changes.records += changed
+                return number, effect
 
     def _accept(self, item: Command, header: AcceptHeader, body_offset: int) -> tuple[object, bytes]:
         if not header.recipients:

@@ -135,11 +135,7 @@ class Records:
         check_record(key, value or b"")
         check_revision(expected)
         level = max(level, Feature.GRANTS if space is Space.GRANTS else Feature.RECORDS)
-        until = asyncio.get_running_loop().time() + RISE_S
-        while self._level() < level and asyncio.get_running_loop().time() < until:  # noqa: ASYNC110 - rare, and short
-            await asyncio.sleep(0.05)
-        if self._level() < level:
-            raise LevelTooLow("a node of an older release takes part in the cluster: upgrade it first")
+        await self.wait_level(level)
         answer = await self._node.replicate(encode_record(space, key, value, expected), deadline_s=deadline_s)
         if answer is Refusal.SPACE_FULL:
             raise SpaceFull(space)
@@ -149,6 +145,14 @@ class Records:
         if not answer.done:
             assert expected is not None, "only a comparison can fail"
             raise KeyConflict(key, expected, answer.revision)
+
+    async def wait_level(self, level: int) -> None:
+        """Wait until the cluster has reached `level`. Raises LevelTooLow if that takes more than a moment."""
+        until = asyncio.get_running_loop().time() + RISE_S
+        while self._level() < level and asyncio.get_running_loop().time() < until:  # noqa: ASYNC110 - rare, and short
+            await asyncio.sleep(0.05)
+        if self._level() < level:
+            raise LevelTooLow("a node of an older release takes part in the cluster: upgrade it first")
 
     def _on_changes(self, changes: Changes) -> None:
         if changes.resync:

@@ -127,11 +127,18 @@ def change_record(
             (space,),
         ).fetchall()
         changed.append(Record(space, cast(str, oldest), None, ABSENT))
-    columns = (space, key, value, item.index)
-    cursor.execute("INSERT OR REPLACE INTO records VALUES (?, ?, ?, ?, ?)", (*columns, row_sum(columns)))
+    put_record(cursor, space, key, value, item.index)
     if space == Space.POLICIES and item.level >= Feature.POLICIES_BOUND:
         changed += _evict_policies(cursor, key)
     return KeyResult(True, item.index), changed, _EFFECT.pack(1, item.index, len(changed))
+
+
+def put_record(cursor: apsw.Cursor, space: int, key: str, value: bytes, revision: int) -> Record:
+    """Write a record without any check, and return the change."""
+    columns = (int(space), key, value, revision)
+    cursor.execute(_TABLE)
+    cursor.execute("INSERT OR REPLACE INTO records VALUES (?, ?, ?, ?, ?)", (*columns, row_sum(columns)))
+    return Record(*columns)
 
 
 def _delete(cursor: apsw.Cursor, space: Space, key: str) -> list[Record]:

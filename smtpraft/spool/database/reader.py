@@ -18,6 +18,7 @@ import apsw
 import msgspec
 
 from smtpraft.runtime.threads import started_pool
+from smtpraft.spool.database.revisions import Revision, read_next_text, read_revisions
 from smtpraft.spool.database.scrub import Place, check_piece
 from smtpraft.spool.database.store import DAMAGE, CorruptRow, read_bodies, read_messages
 from smtpraft.spool.database.sums import row_sum
@@ -359,6 +360,19 @@ class Reader:
         """Return all rows of the `records` table."""
         assert self._connection is not None, "the reader is open"
         return [record for _, record in read_records(self._connection.cursor())]
+
+    @_verified
+    def revisions(self) -> list[Revision]:
+        """Return the revisions of the service's document, the newest first."""
+        assert self._connection is not None, "the reader is open"
+        return read_revisions(self._connection.cursor())
+
+    @_verified
+    def packed_text(self, draft: int) -> bytes | None:
+        """Return the text of a draft of the document, or of the revision that it has become; None if it is gone."""
+        assert self._connection is not None, "the reader is open"
+        found = read_next_text(self._connection.cursor(), draft - 1)
+        return found[1] if found is not None and found[0] == draft else None
 
     @_verified
     def keys(self, prefix: str, after: str, limit: int) -> list[KeyInfo]:

@@ -16,6 +16,7 @@ import apsw
 import msgspec
 
 from smtpraft.spool.counters import decode_counters
+from smtpraft.spool.database.revisions import read_next_text, read_revisions
 from smtpraft.spool.database.store import CorruptRow, each_body, read_messages
 from smtpraft.spool.database.sums import row_sum
 from smtpraft.spool.errors import SpoolDamaged
@@ -72,7 +73,11 @@ def check_piece(cursor: apsw.Cursor, place: Place) -> tuple[Place | None, int]:
         case "records":
             records = read_records(cursor, cast(int, after), PIECE_ROWS)
             size_bytes = sum(ROW_BYTES + len(record.value or b"") for _, record in records)
-            return (table, records[-1][0]) if records else ("meta", 0), size_bytes
+            return (table, records[-1][0]) if records else ("revisions", 0), size_bytes
+        case "revisions":
+            if (text := read_next_text(cursor, cast(int, after))) is not None:
+                return (table, text[0]), ROW_BYTES + len(text[1])
+            return ("meta", 0), ROW_BYTES * len(read_revisions(cursor))
         case _:
             _check_counts(cursor)
             return None, 0
