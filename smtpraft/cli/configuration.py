@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import sys
 from argparse import Namespace
@@ -15,6 +14,7 @@ from smtpraft.client.exits import CommandError, Exit
 from smtpraft.client.output import print_json, print_rows, printable
 from smtpraft.config import configured_filters
 from smtpraft.node.settings.loading import load_or_fail
+from smtpraft.service.editing import as_toml as as_toml
 
 
 def check(arguments: Namespace) -> int:
@@ -119,14 +119,3 @@ def _print_toml(rows: list[tuple[str, str, object, str]], *, with_source: bool) 
             current = section
         line = f"{key} = {as_toml(value)}"
         print(f"{line:<44}  # {source}" if with_source else line)
-
-
-def as_toml(value: object) -> str:
-    """Return a setting's value in TOML."""
-    if isinstance(value, dict):
-        return "{ " + ", ".join(f"{key} = {as_toml(item)}" for key, item in value.items()) + " }"
-    if isinstance(value, list):
-        return "[" + ", ".join(map(as_toml, value)) + "]"
-    if isinstance(value, float) and value.is_integer():
-        return str(int(value))
-    return json.dumps(value, ensure_ascii=False)

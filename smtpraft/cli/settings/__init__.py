@@ -1,0 +1,11 @@
+"""The commands for the cluster's document: `smtpraft config` and `smtpraft domain`.
+
+commands   `config set`, `unset`, `add`, `remove`, `apply`, `history` and `undo`
+editor     `config edit`
+adoption   `config adopt`, `export` and `detach`: from the nodes' files to the document, and back
+domains    `smtpraft domain`
+child      edits the document for a node that adds or removes a domain
+edits      what each of these changes in the text
+effective  the settings that hold for a local node, for commands that check or show them
+remote     the requests, and what to print about their results
+"""

@@ -1,0 +1,134 @@
+"""Reads and changes the cluster's document through the admin API, and prints the result of a change."""
+
+from __future__ import annotations
+
+import contextlib
+import difflib
+import getpass
+import os
+import socket
+import sys
+import threading
+from collections.abc import Iterator
+from dataclasses import replace
+from typing import Any, Final
+
+from smtpraft.client.api import ApiClient, HttpResponse, warn_stale
+from smtpraft.client.exits import CommandError, Exit
+from smtpraft.client.output import print_json, printable
+
+Answer = dict[str, Any]
+
+CHANGE_S: Final = 190.0  # above the node's own limit for a change
+_PATIENCE_S: Final = 2.0
+_FROM_FILES: Final = "edit the file of each node, and run `smtpraft reload` there"
+
+
+class Conflict(CommandError):
+    """Another change came first, and this one was not made."""
+
+
+def read(client: ApiClient, path: str = "/v1/config") -> Answer:
+    """Return the answer to a GET. Without a majority it is one node's, with a warning. Raises CommandError."""
+    answer, is_stale = client.read(path)
+    if is_stale:
+        warn_stale(answer)
+    return _content(answer)
+
+
+def active_document(client: ApiClient) -> Answer:
+    """Return the active revision with its text. Raises CommandError, also if there is none."""
+    document = read(client)
+    if not document["adopted"]:
+        raise not_adopted()
+    return document
+
+
+def not_adopted() -> CommandError:
+    """Return the error for a cluster without a document."""
+    return CommandError(
+        Exit.CONFIG,
+        "this cluster has no document: each node runs from its own file",
+        f"run `smtpraft config adopt` once, on any node; or {_FROM_FILES}",
+    )
+
+
+def change(client: ApiClient, path: str, **body: Any) -> Answer:
+    """Send a change in the name of this user, and return its result.
+
+    Raises:
+        Conflict: another change came first.
+        CommandError: CONFIG if it is refused, with a line for each reason.
+    """
+    patient = replace(client, timeout_s=max(client.timeout_s, CHANGE_S))
+    with _progress("waiting for the nodes to check the change and to use it"):
+        return _content(patient.request_once("POST", path, {"author": author(), **body}))
+
+
+def author() -> str:
+    """Return `user@machine`, for the history. Under sudo, the user is the one who called it."""
+    try:
+        user = os.environ.get("SUDO_USER") or getpass.getuser()
+    except (KeyError, OSError):  # a container's user may have no name
+        user = str(os.getuid())
+    return printable(f"{user}@{socket.gethostname().partition('.')[0]}")
+
+
+def print_result(result: Answer, style: str, *, is_dry_run: bool = False) -> None:
+    """Print what a change has done."""
+    changed = ", ".join(result["changed"]) or "no setting, only the text"
+    if style == "json":
+        print_json(result)
+    elif result["unchanged"]:
+        print(f"unchanged: revision {result['revision']}")
+    else:
+        print(f"dry run; would change: {changed}" if is_dry_run else f"revision {result['revision']}: {changed}")
+    print_warnings(result)
+
+
+def print_warnings(result: Answer) -> None:
+    """Print the warnings of a change, and the nodes that do not have it."""
+    for warning in result["warnings"]:
+        note(f"warning: {warning}")
+    if behind := result["behind"]:
+        note(f"not in use yet on {', '.join(behind)}, where no mail is taken until it is; see `smtpraft status`")
+
+
+def print_diff(before: str, after: str, before_name: str, after_name: str) -> None:
+    """Print the lines that differ, as `diff -u` does."""
+    for line in difflib.unified_diff(before.splitlines(), after.splitlines(), before_name, after_name, lineterm=""):
+        print(printable(line.expandtabs()))
+
+
+def note(text: str) -> None:
+    """Print a remark on stderr."""
+    print(f"smtpraft: {printable(text)}", file=sys.stderr)
+
+
+def _content(answer: HttpResponse) -> Answer:
+    if answer.status == 200:
+        return answer.json()
+    if answer.status == 404 and answer.error() == "not found":
+        raise CommandError(
+            Exit.UNAVAILABLE,
+            f"{answer.endpoint} runs an older release, which has no document",
+            f"upgrade all nodes, and run `smtpraft config adopt`; until then, {_FROM_FILES}",
+        )
+    if answer.status == 404:
+        raise CommandError(Exit.NO_SUCH, answer.error())
+    if answer.status == 422:
+        raise CommandError(Exit.CONFIG, *answer.error().splitlines(), "nothing was changed")
+    if answer.code() == "conflict":
+        raise Conflict(Exit.TEMPFAIL, answer.error())
+    raise not_adopted() if answer.code() == "not-adopted" else answer.failure()
+
+
+@contextlib.contextmanager
+def _progress(text: str) -> Iterator[None]:
+    """Print `text` if the block takes long."""
+    timer = threading.Timer(_PATIENCE_S, note, [text])
+    timer.start()
+    try:
+        yield
+    finally:
+        timer.cancel()
