@@ -25,6 +25,7 @@ TAGS: Final = {
     "cluster": "Membership and leadership.",
     "kv": "The replicated key-value map.",
     "people": "Users, aliases and bans.",
+    "service": "What the nodes share: settings, secrets, DKIM keys, invitations and backups.",
     "page": "The status page and this description.",
 }
 _ERRORS: Final = {
@@ -36,6 +37,7 @@ _ERRORS: Final = {
     409: ("Conflict", "The request was declined; the text says why."),
     413: ("TooLarge", "The request body is larger than 1 MiB."),
     415: ("UnsupportedMediaType", "The request body must be application/json."),
+    422: ("Refused", "The settings cannot be used, and nothing was changed. Each line of the text is one reason."),
     503: ("Unavailable", "No majority, or the node stops. After `outcome-unknown`, the change may have happened."),
 }
 _INFO: Final = {
@@ -44,7 +46,8 @@ _INFO: Final = {
     "summary": "The admin API of a node.",
     "description": (
         "Send a request to any node: it is forwarded to the leader if necessary. GET changes nothing. `x-role` is the "
-        "role that an operation requires: `read` or `operate`, which includes `read`. A POST is refused with "
+        "role that an operation requires: `read`, `operate` or `machine`. Each includes those before it, and only "
+        "the node's Unix socket grants `machine`. A POST is refused with "
         "400, and changes nothing, if a field is unknown or given twice, if its fields contradict each other, or if "
         "its URL has a parameter that the operation does not list."
     ),
