@@ -8,7 +8,7 @@ from typing import Final
 
 from smtpraft.client.api import ApiClient, HttpResponse, Json, warn_stale
 from smtpraft.client.exits import CommandError, Exit
-from smtpraft.client.output import print_json, print_rows
+from smtpraft.client.output import print_json, print_rows, printable
 
 _HEADERS: Final = ("NODE", "ROLE", "LEADER", "ADDRESS", "REACHABLE", "LAG", "STATE", "INCARNATION")
 _IN_DNS: Final = (
@@ -53,6 +53,7 @@ def change(client: ApiClient, arguments: Namespace) -> int:
         if operation == "replace" and arguments.address:
             _check_addresses([f"{arguments.node}={arguments.address}"])
             body["address"] = arguments.address
+    in_dns = _dns_advice(client, arguments.node) if operation == "remove" and arguments.write_out != "json" else ""
     facts = _facts(client.request_once("POST", f"/v1/members/{operation}", body))
     if arguments.write_out == "json":
         print_json(facts)
@@ -71,9 +72,18 @@ def change(client: ApiClient, arguments: Namespace) -> int:
         case "promote":
             what = f"Promoted {names} to voter"
         case _:
-            what = f"Removed {names}; it stops by itself if it runs\n{_IN_DNS}"
+            what = f"Removed {names}; it stops by itself if it runs\n{in_dns}"
     print(what)
     return Exit.OK
+
+
+def _dns_advice(client: ApiClient, node: str) -> str:
+    """Return what to take out of DNS once `node` is removed."""
+    from smtpraft.cli.members.records import fetch_records  # slow to import
+
+    lines = [f"  {printable(line)}" for line in fetch_records(client, node)]
+    heading = "Take these out of DNS before you give its machine back; `smtpraft dns` then shows what is left:"
+    return "\n".join([heading, *lines]) if lines else _IN_DNS
 
 
 def _check_addresses(entries: list[str]) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from argparse import ArgumentTypeError
 
 from smtpraft.cli.parser.declaration import Commands
+from smtpraft.cli.parser.joining import invitations
 from smtpraft.cli.parser.options import named, output, positive, remote, seconds, slow_remote
 
 
@@ -12,7 +13,7 @@ def member(commands: Commands) -> None:
     """Declare `member` and its actions."""
     actions = commands.group(
         "member",
-        "list, add, replace and remove the nodes of the cluster",
+        "list, invite, replace and remove the nodes of the cluster",
         "A voter counts towards the majority. A learner only receives copies, until it has caught up.",
     )
     actions.add(
@@ -23,6 +24,7 @@ def member(commands: Commands) -> None:
         details="A node that waits to join is not a member yet: `smtpraft status` on its machine shows it.",
         examples=["smtpraft member list"],
     )
+    invitations(actions)
     add = actions.add(
         "add",
         "cli.member:change",
@@ -45,7 +47,11 @@ def member(commands: Commands) -> None:
             "remove a node permanently",
             "The node stops, and cannot return with that data directory. To restart a node, do not remove it.",
         ),
-        ("promote", "promote a learner to voter now", "This is needed only after `member add --learner`."),
+        (
+            "promote",
+            "promote a learner to voter now",
+            "This is needed only after `member add --learner`, or to have two voters.",
+        ),
     ):
         action = actions.add(
             operation,

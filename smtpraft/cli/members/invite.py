@@ -1,0 +1,92 @@
+"""`smtpraft member invite`, `member invitations` and `member withdraw`."""
+
+from __future__ import annotations
+
+import shlex
+import time
+from argparse import Namespace
+from typing import Any
+
+from smtpraft.client.api import ApiClient, HttpResponse
+from smtpraft.client.exits import CommandError, Exit
+from smtpraft.client.output import print_json, print_rows
+
+
+def invite(client: ApiClient, arguments: Namespace) -> int:
+    """Make an invitation, and print the `join` command for it."""
+    replaces = arguments.replace or ""
+    made = _create(client, replaces=replaces, seconds=arguments.seconds)
+    if arguments.write_out == "json":
+        print_json(made)
+    elif replaces:
+        _print_commands(
+            f"On the machine that takes the place of {replaces}, run this with its address", [made], replaces
+        )
+    else:
+        _print_commands("On the new machine, install the package, and run this with its name and address", [made])
+    return Exit.OK
+
+
+def print_invitations(client: ApiClient, count: int) -> None:
+    """Make `count` invitations at a node's Unix socket, and print their `join` commands. Raises CommandError."""
+    made = [_create(client) for _ in range(count)]
+    _print_commands(
+        "On each further machine, install the package, and run one of these with its name and address", made
+    )
+
+
+def list_invitations(client: ApiClient, arguments: Namespace) -> int:
+    """Print the invitations that have not expired."""
+    rows = _facts(client.request("GET", "/v1/invitations"))["invitations"]
+    if arguments.write_out == "json":
+        print_json(rows)
+    elif not rows:
+        print("There is no invitation: `smtpraft member invite` makes one")
+    else:
+        cells = [
+            (row["id"], _expiry(row), *(row[name] or "-" for name in ("replaces", "used_by", "used_from")))
+            for row in rows
+        ]
+        print_rows(("ID", "EXPIRES", "REPLACES", "USED BY", "FROM"), cells, arguments.write_out)
+    return Exit.OK
+
+
+def withdraw(client: ApiClient, arguments: Namespace) -> int:
+    """Withdraw an invitation. Of a whole invitation, only the id is sent."""
+    name = arguments.id.strip().partition(".")[0].lower()
+    row = _facts(client.request_once("POST", "/v1/invitations/withdraw", {"id": name}))
+    if arguments.write_out == "json":
+        print_json(row)
+        return Exit.OK
+    print(f"Withdrew invitation {row['id']}")
+    if row["used_by"]:
+        print(
+            f"{row['used_by']} at {row['used_from']} had used it, and has the cluster's secret and the admin token.\n"
+            "If that machine is not yours, remove its node, and change these two, the keys and the passwords."
+        )
+    return Exit.OK
+
+
+def _create(client: ApiClient, **body: object) -> dict[str, Any]:
+    return _facts(client.request_once("POST", "/v1/invitations", body))
+
+
+def _print_commands(heading: str, made: list[dict[str, Any]], name: str = "NAME") -> None:
+    print(f"{heading}:\n")
+    for each in made:
+        print(f"  smtpraft join {shlex.quote(each['invitation'])} --node {name}=ADDRESS")
+    print(
+        f"\nAn invitation admits one machine, until {_expiry(made[0])}. Keep it secret: it leads to all keys and mail."
+    )
+
+
+def _expiry(row: dict[str, Any]) -> str:
+    return time.strftime("%H:%M:%S %Z", time.localtime(row["expires_ms"] / 1000))
+
+
+def _facts(answer: HttpResponse) -> dict[str, Any]:
+    if answer.status == 409:
+        raise CommandError(Exit.FAILED, answer.error())
+    if answer.status != 200:
+        raise answer.failure()
+    return answer.json()

@@ -1,0 +1,58 @@
+"""Lists the DNS records that name a member, for `smtpraft member remove`. It asks the nodes, and not DNS."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, Final
+
+from smtpraft.cli.dns.needed import PREFERENCE
+from smtpraft.cli.dns.nodes import fetch_identities
+from smtpraft.cli.dns.record import in_zone
+from smtpraft.client.api import ApiClient
+from smtpraft.client.exits import CommandError
+from smtpraft.cluster.base.addresses import parse_listen
+from smtpraft.delivery.internet.reserved import ip_address_in, is_reserved
+from smtpraft.node.settings.advice import is_public_hostname
+
+_DOMAINS_SHOWN: Final = 20
+
+
+def fetch_records(client: ApiClient, node: str) -> list[str]:
+    """Return `records_of` the member `node`, or nothing if the cluster does not answer. Call it before the removal."""
+    try:
+        members = fetch_identities(client)[0].get("nodes", [])
+        listed: dict[str, Any] = client.request("GET", "/v1/domains").json() if members else {}
+    except CommandError:
+        return []
+    return list(records_of(node, members, [row["name"] for row in listed.get("domains", [])]))
+
+
+def records_of(node: str, members: Sequence[Mapping[str, Any]], domains: Sequence[str]) -> Iterator[str]:
+    """Yield zone file lines for what only `node` needs. `members` are the rows of `/v1/identities`."""
+    own = next((row for row in members if row["id"] == node), None)
+    if own is None or not is_public_hostname(name := own["hostname"] or ""):
+        return
+    others = [row for row in members if row is not own]
+    known = _addresses(own)
+    alone = sorted(known.difference(*map(_addresses, others)))
+    is_shared = any(row["hostname"] == name for row in others)
+    if not is_shared:
+        public = list(filter(is_public_hostname, domains))
+        yield from (in_zone(domain, "MX", f"{PREFERENCE} {name}.") for domain in public[:_DOMAINS_SHOWN])
+        if len(public) > _DOMAINS_SHOWN:
+            yield "; and the same MX record of each further domain"
+    for address in alone if is_shared else sorted(known):
+        yield in_zone(name, "AAAA" if ":" in address else "A", address)
+    if not known:
+        yield f"; the A and AAAA records of {name} for that machine"
+    if alone or not known:
+        terms = " ".join(f"ip{6 if ':' in address else 4}:{address}" for address in alone)
+        yield f"; {terms or 'its address'} in each SPF record"
+        yield "; its address under the name for mail programs, and its PTR record"
+
+
+def _addresses(row: Mapping[str, Any]) -> set[str]:
+    """Return the public addresses of a member. One that is down does not report those from which it sends."""
+    hosts = [source["address"] for source in row.get("sources") or ()]
+    hosts += [parse_listen(row["address"])[0]] if row["address"] else []
+    return {host for host in hosts if ip_address_in(host) is not None and not is_reserved(host)}
