@@ -8,6 +8,7 @@ cert     no SMTP or HTTPS certificate expires soon; every node presents the newe
 
 from __future__ import annotations
 
+import contextlib
 import socket
 import ssl
 import time
@@ -25,10 +26,13 @@ Perf = dict[str, tuple[float, str]]
 Finding = tuple[CheckLevel, str, Perf]
 
 CERT_TIMEOUT_S: Final = 5.0
+_POLL_S: Final = 0.25
 
 
 def check(client: ApiClient, arguments: Namespace) -> int:
     """Run one check, print its result, and return its level as the exit status."""
+    if arguments.what == "quorum" and arguments.wait:
+        _wait_for_all(client, arguments.wait)
     try:
         if arguments.what == "cert":
             level, text, perf = _cert(client, arguments)
@@ -47,6 +51,17 @@ def check(client: ApiClient, arguments: Namespace) -> int:
             f"SMTPRAFT {arguments.what.upper()} {level.name}: {printable(text)}" + (f" | {figures}" if figures else "")
         )
     return int(level)
+
+
+def _wait_for_all(client: ApiClient, limit_s: float) -> None:
+    """Return once the cluster has a majority and all members answer, or after `limit_s`."""
+    until = time.monotonic() + limit_s
+    while time.monotonic() < until:
+        with contextlib.suppress(CommandError):
+            view = _overview(client)
+            if _majority(view)[0] is not CheckLevel.CRITICAL and all(node["state"] == "up" for node in view["nodes"]):
+                return
+        time.sleep(_POLL_S)
 
 
 def _overview(client: ApiClient) -> dict[str, Any]:

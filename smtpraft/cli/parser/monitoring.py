@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from smtpraft.cli.parser.declaration import Commands, Parser
-from smtpraft.cli.parser.options import positive, remote, slow_remote
+from smtpraft.cli.parser.options import positive, remote, seconds, slow_remote
 
 _PLUGIN_STATUS: Final = "The exit status is that of a Nagios plugin: 0 OK, 1 warning, 2 critical, 3 unknown."
 
@@ -49,7 +49,9 @@ def check(commands: Commands) -> None:
         makes_own_client=True,  # a file that cannot be read is one of its findings
     ).add_argument("--to", metavar="DOMAIN", help="also try whether this domain, or an address, would get mail")
 
-    _add_plugin(checks, "quorum", "check that the cluster has a majority and all members are up", "")
+    _add_plugin(checks, "quorum", "check that the cluster has a majority and all members are up", "").add_argument(
+        "--wait", metavar="S", type=seconds, help="first wait up to S seconds for that, as after a restart"
+    )
 
     add = _add_plugin(
         checks, "disk", "check free space and sync latency on every node", "--warning-free 25"
