@@ -1,0 +1,57 @@
+"""What the cluster records about backups: the last one, and whether it was restored and may not deliver yet.
+
+A restored cluster has the queue of the old one. While both run, both would deliver it. So `restore` puts a record into
+the state before any node runs: every node that has a restored message has that record too, until it is deleted.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec import Struct, msgpack
+
+from smtpraft.features import Feature
+from smtpraft.spool.commands import encode_record
+from smtpraft.spool.recordclient import Records
+from smtpraft.spool.records import Space
+
+_LAST: Final = "last"
+_RESTORED: Final = "restored"
+
+
+class LastBackup(Struct, frozen=True):
+    """The newest backup that was written and verified. `time_ms` is cluster time."""
+
+    time_ms: int
+    node: str
+    size_bytes: int
+
+
+def last_backup(records: Records) -> LastBackup | None:
+    """Return the newest backup, or None if there was none."""
+    value = records.of(Space.BACKUPS).get(_LAST)
+    return None if value is None else msgpack.decode(value, type=LastBackup)
+
+
+async def record_backup(records: Records, backup: LastBackup) -> None:
+    """Record a backup. Raises the errors of `Records.write`."""
+    await records.write(Space.BACKUPS, _LAST, msgpack.encode(backup), level=Feature.SERVICE)
+
+
+def restored_command() -> bytes:
+    """Return the command of the queue that makes `awaits_old_cluster` true."""
+    return encode_record(Space.BACKUPS, _RESTORED, b"\1", None)
+
+
+def awaits_old_cluster(records: Records) -> bool:
+    """True if the cluster was restored, and no operator has said yet that the old one is off."""
+    return _RESTORED in records.of(Space.BACKUPS)
+
+
+async def finish_restore(records: Records) -> bool:
+    """Let a restored cluster deliver. Return False if it was not waiting. Raises the errors of `Records.write`."""
+    await records.catch_up()
+    if not awaits_old_cluster(records):
+        return False
+    await records.write(Space.BACKUPS, _RESTORED, None, level=Feature.SERVICE)
+    return True
