@@ -13,6 +13,7 @@ from typing import Any, Final
 from smtpraft.keyfiles.files import wide_encoding
 
 MISTAKES_MAX: Final = 50
+_HINTED_CHARS_MAX: Final = 1000  # matching takes more than linear time
 _AT: Final = re.compile(r" \(at (?:line (\d+), column \d+|end of document)\)$")
 _STATEMENT: Final = re.compile(r"""\s*([\w."'-]+)\s*([=:]?)\s*(.*?)\s*$""")
 
@@ -77,7 +78,7 @@ def _hint(error: str, line: str) -> str:
         return ': write straight quotes, "like this"'
     if "\u00a0" in line:
         return ": the line has a no-break space (U+00A0); replace it with a space"
-    parts = _STATEMENT.match(line)
+    parts = _STATEMENT.match(line) if len(line) <= _HINTED_CHARS_MAX else None
     if parts is None or not parts[3]:
         return ""
     key, sign, value = parts[1], parts[2], parts[3]

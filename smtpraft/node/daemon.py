@@ -32,10 +32,12 @@ from smtpraft.admin.identities import Identities
 from smtpraft.admin.loglevel import LogLevel
 from smtpraft.admin.metrics import build_info, history_metrics, queue_metrics, raft_metrics, readiness_metrics
 from smtpraft.admin.server import Admin
+from smtpraft.admin.service.document import DocumentHandlers
 from smtpraft.admin.settings import ReloadView, SettingsHandlers
 from smtpraft.admin.views import QUEUE_STATES
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.cluster import NodeStatus
+from smtpraft.cluster.base.clock import passed_s
 from smtpraft.cluster.node import Node
 from smtpraft.cluster.operations.discovery import CannotJoin
 from smtpraft.config import Config, ConfigError, configured_filters
@@ -46,6 +48,8 @@ from smtpraft.errors import Fatal, NewerFormat, Removed, SmtpRaftError, Stopped
 from smtpraft.history.node import NodeHistory
 from smtpraft.node import compiled_parts, garbage, logs, preflight, worker
 from smtpraft.node.certificates import ServerCertificates
+from smtpraft.node.document.files import remember_adopted, with_placeholders
+from smtpraft.node.document.host import DocumentHost
 from smtpraft.node.mail import MailService, Surroundings
 from smtpraft.node.metrics import (
     certificate_metrics,
@@ -57,8 +61,8 @@ from smtpraft.node.metrics import (
 )
 from smtpraft.node.monitoring.monitoring import Monitoring
 from smtpraft.node.own_addresses import OwnAddresses
-from smtpraft.node.settings.loading import node_options
-from smtpraft.node.settings.reload import Prepared, Reloads, prepare
+from smtpraft.node.settings.loading import Loaded, node_options
+from smtpraft.node.settings.reload import Prepared, Reloads
 from smtpraft.node.shutdown import Shutdown
 from smtpraft.node.signing import DeliverySigner, public_records, signer_of
 from smtpraft.node.supervisor import NodeSupervisor, PartDied
@@ -72,6 +76,7 @@ from smtpraft.runtime.sandbox import ForkServer, ProcessSandbox
 from smtpraft.runtime.tasks import Tasks, supervise
 from smtpraft.smtp import Services, SmtpServer
 from smtpraft.spool.client import SpoolClient
+from smtpraft.spool.database.revisions import Revision
 from smtpraft.spool.keyclient import KeyValues
 from smtpraft.spool.machine import SpoolMachine
 from smtpraft.storage.errors import DirectoryInUse, IdentityMismatch
@@ -104,10 +109,23 @@ class Daemon:
         keys: Sequence[DkimKey] = (),
         certificates: Certificates | None = None,
         forks: ForkServer | None = None,
-        reread: Callable[[], Config] | None = None,
+        loaded: Loaded | None = None,
+        reread: Callable[[], Loaded] | None = None,
+        was_adopted: bool = False,
     ) -> None:
-        """`sockets` are SMTP listeners inherited from systemd. `reread` loads the configuration again for a reload."""
-        self.config = config
+        """`sockets` are SMTP listeners inherited from systemd. `reread` loads the configuration again for a reload.
+
+        `loaded` has the sources of `config`. With `was_adopted`, its service settings are not used.
+        """
+        self.config = with_placeholders(config) if was_adopted else config
+        self._document_host = DocumentHost(
+            was_adopted=was_adopted,
+            remember=lambda is_adopted: remember_adopted(self._data_dir, is_adopted),
+            file=loaded,
+            read_file=reread,
+            try_filters=_try_filters,
+            on_revision=self._publish_revision,
+        )
         self._manager = manager
         self._sockets = sockets
         self._keys = list(keys)
@@ -234,7 +252,7 @@ class Daemon:
             around = Surroundings(
                 data_dir=self._data_dir,
                 random=random.Random(secrets.randbits(64)),
-                clock=time.monotonic,
+                clock=passed_s,
                 sandbox=self._sandbox,
                 smtp=self._build_smtp,
                 delivery=self._build_delivery,
@@ -243,6 +261,9 @@ class Daemon:
                 client_facing_name=self._certificates.client_facing_name,
                 is_draining=lambda: self.admin.draining,
                 on_status=self._on_status,
+                secret=self._secret,
+                document=self._document_host,
+                apply=self._apply,
             )
             self.mail = MailService(config, self.node, self.machine, self.client, around)
             self.monitoring = Monitoring(
@@ -278,6 +299,7 @@ class Daemon:
                     *certificates.routes(),
                     *self.mail.accounts.routes(),
                     *SettingsHandlers(self._wait_reloaded, self.mail.comparison.view).routes(),
+                    *DocumentHandlers(self.mail.document, self.client.to_wall_ms).routes(),
                 ],
                 search=self.history.search,
                 serves=self.mail.accounts.book.serves,
@@ -401,6 +423,11 @@ class Daemon:
         queued = self.client.counts()["messages"]
         self._manager.status(f"{leader}, term {status.term}, {queued} messages queued")
 
+    def _publish_revision(self, revision: Revision) -> None:
+        """The role `read` sees events, so author and summary stay in the history."""
+        text = f"the settings have changed to revision {revision.number}"
+        self.monitoring.feed.publish("cluster", "config", text, revision=revision.number)
+
     def _metrics(self) -> Iterable[Metric]:
         yield build_info(compiled_parts.complete(compiled_parts.parts()), self.config.node.loop)
         yield from raft_metrics(self.node.status())
@@ -414,6 +441,7 @@ class Daemon:
         yield from worker_metrics(self.mail.smtp.view() if isinstance(self.mail.smtp, SmtpWorkers) else [])
         yield from delivery_metrics(self.mail.delivery.metrics, self.mail.delivery.destinations)
         yield from self.mail.comparison.metrics()
+        yield from self.mail.follower.metrics()
         yield from history_metrics(self.history.keeper)
         yield from self.monitoring.metrics()
 
@@ -442,10 +470,12 @@ class Daemon:
     async def _reload(self) -> ReloadView | Exception:
         """Read and check everything first, then reconfigure all parts within one pass of the event loop."""
         try:
-            shown = self._certificates.current
-            prepared = await self._prepare_reload()
-            await self.mail.announce(prepared)
-            result = self._apply_reload(prepared, has_new_certificates=shown != self._certificates.current)
+            async with self.mail.follower.reloading():
+                shown = self._certificates.current
+                prepared = await self.mail.preparation.for_reload()
+                await self._certificates.reread(prepared.change.merged)  # last, because it installs them
+                await self.mail.announce(prepared)
+                self._apply_reload(prepared, has_new_certificates=shown != self._certificates.current)
         except ConfigError as error:
             for problem in error.problems:
                 log.error("not reloaded: %s", problem)
@@ -456,6 +486,8 @@ class Daemon:
             log.exception("reload failed")
             self._reloaded()
             return error
+        warnings = [*prepared.warnings, *self.mail.follower.warnings()]
+        result = ReloadView(list(prepared.change.live), list(prepared.change.waiting), warnings)
         log.info("reloaded changed=%s", ",".join(result.changed) or "nothing")
         for warning in result.warnings:
             log.warning("%s", warning)
@@ -464,41 +496,24 @@ class Daemon:
         self._reloaded()
         return result
 
-    async def _prepare_reload(self) -> Prepared:
-        """Do the steps of a reload that may fail.
-
-        Raises:
-            ConfigError: the configuration, or a file or handler that it names, is invalid. Nothing has changed.
-        """
-        assert self._reread is not None
-        wanted = await asyncio.to_thread(self._reread)
-        prepared = await asyncio.to_thread(
-            prepare, self.config, wanted, keys=self._keys, routes=self.mail.own_routes, data_dir=self._data_dir
-        )
+    def _apply_reload(self, prepared: Prepared, *, has_new_certificates: bool) -> None:
         config = prepared.change.merged
-        if configured_filters(config.smtp):
-            from smtpraft.smtp.external.process import try_filters
+        has_filters = bool(configured_filters(config.smtp))  # a handler's code may have changed
+        self._apply(prepared, renews_smtp=has_new_certificates or has_filters)
+        logs.configure(config.log.level, config.log.format, self.mail.view.get_log_prefix)
+        assert prepared.token is not None
+        self.admin.set_token(prepared.token)
 
-            prepared.warnings.extend(await try_filters(config.smtp, config.delivery.nameservers))
-        self.mail.delivery.prepare(prepared.routes)
-        await self._certificates.reread(config)  # last, because it installs them
-        return prepared
-
-    def _apply_reload(self, prepared: Prepared, *, has_new_certificates: bool) -> ReloadView:
+    def _apply(self, prepared: Prepared, *, renews_smtp: bool = False) -> None:
+        """Give the parts for mail new settings, from a reload or from the cluster's document."""
         self.config = config = prepared.change.merged
-        changed = list(prepared.change.live)
         if prepared.keys != self._keys:
             self._keys = prepared.keys
             self._signer.use_keys(prepared.keys)
-            changed += {"dkim.keys"}.difference(changed)  # a key file changed, although the setting did not
-        is_changed = has_new_certificates or any(name.startswith(("smtp.", "dkim.")) for name in changed)
-        if is_changed or configured_filters(config.smtp):  # a handler's code may have changed
+        if renews_smtp or any(name.startswith(("smtp.", "dkim.")) for name in prepared.change.live):
             self._configure_smtp()
         self._signer.use_hostname(config.smtp.hostname)
         self.mail.reload(prepared)
-        logs.configure(config.log.level, config.log.format, self.mail.view.get_log_prefix)
-        self.admin.set_token(prepared.token)
-        return ReloadView(changed, list(prepared.change.waiting), prepared.warnings)
 
     def _reloaded(self) -> None:
         # `systemctl reload` waits for the last reload.
@@ -546,6 +561,14 @@ class Daemon:
                 await self.node.stop()
         except TimeoutError:
             log.warning("the node did not stop within %.0f s", NODE_STOP_S)
+
+
+async def _try_filters(config: Config) -> list[str]:
+    if not configured_filters(config.smtp):
+        return []
+    from smtpraft.smtp.external.process import try_filters
+
+    return await try_filters(config.smtp, config.delivery.nameservers)
 
 
 @contextlib.asynccontextmanager

@@ -11,7 +11,7 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from random import Random
 from typing import Final, Generic, TypeVar
@@ -23,18 +23,28 @@ from smtpraft.cluster.replication.driver import JUDGE_S
 from smtpraft.config import Config, configured_filters
 from smtpraft.delivery.delivery import Delivery
 from smtpraft.delivery.routes import MemberRoutes
-from smtpraft.dkim.keys import DkimKey
+from smtpraft.dkim.keys import DkimKey, generate
 from smtpraft.limits.node import NodeLimits
 from smtpraft.node.accounts import Accounts
 from smtpraft.node.cluster_view import ClusterView
+from smtpraft.node.document.changes import ClusterDocument
+from smtpraft.node.document.follower import DocumentFollower
+from smtpraft.node.document.host import DocumentHost
+from smtpraft.node.document.preparation import Preparation
+from smtpraft.node.document.trials import DraftTrials
+from smtpraft.node.gate import MailGate
 from smtpraft.node.notices import NoticeRecipients
 from smtpraft.node.settings.comparison.comparison import Comparison
-from smtpraft.node.settings.comparison.profile import Profile, profile_of
+from smtpraft.node.settings.comparison.profile import Profile, own_profile_of, profile_of
 from smtpraft.node.settings.reload import Prepared
 from smtpraft.node.workers.outgoing.network import WorkerNetwork
 from smtpraft.node.workers.pool import SmtpWorkers
 from smtpraft.runtime.sandbox import Sandbox
 from smtpraft.runtime.tasks import Tasks
+from smtpraft.service.keys import DkimKeys
+from smtpraft.service.revisions import Revisions
+from smtpraft.service.secrets import Secrets
+from smtpraft.service.vault import Vault
 from smtpraft.smtp import Services, SmtpServer
 from smtpraft.smtp.policy import MemberDomains
 from smtpraft.spool.client import SpoolClient
@@ -70,6 +80,13 @@ class Surroundings(Generic[_Server]):
     is_draining: Callable[[], bool] = lambda: False
     on_status: Callable[[NodeStatus], None] = lambda status: None
     """Called about once a second."""
+    secret: bytes | None = field(default=None, repr=False)
+    """The cluster's secret. Without one, the cluster cannot have a document."""
+    vault: Callable[[Records, bytes | None], Vault] = Vault
+    new_key: Callable[[bool], bytes] = generate
+    document: DocumentHost = field(default_factory=DocumentHost)
+    apply: Callable[[Prepared], None] | None = None
+    """Takes the place of `smtp.configure` and `reload` for a revision, if the process has more to change."""
 
 
 class _LeaseHolder:
@@ -104,6 +121,7 @@ class MailService(Generic[_Server]):
         self._knows_members = False
         self._may_deliver = False
         self._lease = _LeaseHolder(node)
+        self.gate = MailGate()
         self.view = view = ClusterView(node)
         self.records = Records(node, machine, client, level=view.level)
         self.limits = NodeLimits(node, client.now_ms, around.on_failure, run=around.random.getrandbits(32))
@@ -158,16 +176,62 @@ class MailService(Generic[_Server]):
         )
         self.own_routes = self.delivery.routes
         """The routes of this node's settings, without those that it has learnt from other members."""
+        self.vault = around.vault(self.records, around.secret)
+        self.secrets = Secrets(self.records, self.vault)
+        self.dkim_keys = DkimKeys(self.records, self.vault, client, new_key=around.new_key)
+        self._build_document(Revisions(node, machine.reader, self.records))
+
+    def _build_document(self, revisions: Revisions) -> None:
+        node, around = self._node, self._around
+        self.preparation = Preparation(
+            self._config, self.delivery, revisions, self.secrets, self.dkim_keys, around.document, around.data_dir
+        )
+        self.follower = DocumentFollower(
+            node,
+            self.records,
+            revisions,
+            self.preparation,
+            self.gate,
+            around.document,
+            has_secret=around.secret is not None,
+            clock=around.clock,
+            apply=self._apply_revision,
+        )
+        self.document = ClusterDocument(
+            node=node,
+            client=self._client,
+            records=self.records,
+            revisions=revisions,
+            vault=self.vault,
+            secrets=self.secrets,
+            follower=self.follower,
+            preparation=self.preparation,
+            comparison=self.comparison,
+            has_secret=around.secret is not None,
+            clock=around.clock,
+        )
+        self._trials = DraftTrials(
+            node,
+            self.follower,
+            self.preparation,
+            active_settings=self.document.settings,
+            wait_configured=lambda: asyncio.sleep(0),
+        )
 
     async def load(self, keys: Sequence[DkimKey] = ()) -> None:
         """Do what must come before the node's start. `keys` are compared with those of the other members."""
-        own = await asyncio.to_thread(profile_of, self._config, self.own_routes, keys)
+        self.preparation.keys = list(keys)
+        if self._around.document.was_adopted:
+            own = own_profile_of(self._config)
+        else:
+            own = await asyncio.to_thread(profile_of, self._config, self.own_routes, keys)
         self._profile = own.profile
         await self.comparison.exchange.load(own)
         self._client.attach(asyncio.get_running_loop())
 
     async def start(self, parts: contextlib.AsyncExitStack) -> None:
         """Start all parts but the SMTP listeners. Leaving `parts` closes them all, in the reverse order."""
+        self.follower.set_gate()
         if isinstance(self.smtp, SmtpServer):
             self.smtp.use_lane(self._node.lane, self._client)
         parts.push_async_callback(self._client.close)
@@ -190,6 +254,8 @@ class MailService(Generic[_Server]):
         if (network := self._around.network) is not None:
             self._node.on_early_expiry(network.publish_deadlines)
             parts.push_async_callback(network.close)  # before the node stops, and gives its messages away
+        parts.push_async_callback(self._trials.close)
+        parts.push_async_callback(self.follower.close)
 
     async def listen(self) -> None:
         """Accept SMTP clients.
@@ -200,6 +266,7 @@ class MailService(Generic[_Server]):
         """
         self.view.begin_grace_period()
         await self.smtp.start()
+        self.follower.start()
 
     def allow_delivery(self) -> None:
         """Let delivery begin once the members' routes are known. Call it last: a failed start awaits no delivery."""
@@ -212,7 +279,8 @@ class MailService(Generic[_Server]):
         def expire_s() -> float:
             """Return 0, for never, unless the members agree: a slip in one file must not delete mail."""
             differs = any(each.setting == "delivery.quarantine_expire_s" for each in self.comparison.differences)
-            return self._config.delivery.quarantine_expire_s if self._knows_members and not differs else 0
+            is_agreed = self._knows_members and not differs and self.gate.is_open
+            return self._config.delivery.quarantine_expire_s if is_agreed else 0
 
         await expire_quarantine(self._client, expire_s)
 
@@ -223,6 +291,7 @@ class MailService(Generic[_Server]):
     def reload(self, prepared: Prepared) -> None:
         """Apply new settings to all parts but the SMTP server, which also needs keys and certificates."""
         self._config = config = prepared.change.merged
+        self.preparation.note_applied(prepared)
         self.delivery.use_hostname(config.smtp.hostname)
         self._profile = prepared.profile.profile
         if not ROUTING_SETTINGS.isdisjoint(prepared.change.live):
@@ -231,6 +300,17 @@ class MailService(Generic[_Server]):
             self._configure_delivery()
         self.accounts.reload(config, self.own_routes, prepared.moved_domains)
         self.limits.configure(config.smtp)
+
+    def _apply_revision(self, prepared: Prepared) -> None:
+        if self._around.apply is None:
+            self.smtp.configure(prepared.change.merged.smtp, prepared.keys)
+            self.reload(prepared)
+        else:
+            self._around.apply(prepared)
+        has_document = prepared.passwords is not None
+        self.gate.use_document(has_document)
+        self.comparison.use_document(has_document)
+        self._tasks.start(self.announce(prepared), "settings-announce")
 
     def _on_status(self, status: NodeStatus) -> None:
         self.comparison.exchange.observe(status)

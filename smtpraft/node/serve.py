@@ -11,18 +11,20 @@ import resource
 import sys
 import time
 from argparse import Namespace
+from dataclasses import replace
 from typing import Final
 
 from msgspec import structs
 
 from smtpraft._version import __version__
 from smtpraft.client.exits import CommandError, Exit
-from smtpraft.config import Config, ConfigError
+from smtpraft.config import SETTINGS, Config, ConfigError
 from smtpraft.dkim.keys import read_keys
 from smtpraft.node import compiled_parts, confinement, logs, preflight
 from smtpraft.node.daemon import Daemon
+from smtpraft.node.document.files import was_adopted
 from smtpraft.node.loops import loop_factory
-from smtpraft.node.settings.loading import JOIN_VARIABLE, load, load_or_fail, read_secrets
+from smtpraft.node.settings.loading import JOIN_VARIABLE, Loaded, load, load_or_fail, read_secrets
 from smtpraft.node.systemd import ServiceManager, inherited_sockets
 from smtpraft.runtime.sandbox import ForkServer
 from smtpraft.runtime.threads import started_pool
@@ -56,9 +58,13 @@ def serve(arguments: Namespace) -> int:
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     manager = ServiceManager()
     _raise_open_files()
+    has_document = was_adopted(loaded.config.node.data_dir)
+    if has_document or not loaded.config.cluster.found:  # `join` and `restore` write a file without the service
+        of_service = tuple(name for name, setting in SETTINGS.items() if setting.service)
+        loaded = replace(loaded, warnings=tuple(each for each in loaded.warnings if not each.startswith(of_service)))
     try:
         secret, token = read_secrets(loaded.config)
-        keys, warnings = read_keys(loaded.config.dkim.keys)
+        keys, warnings = read_keys([] if has_document else loaded.config.dkim.keys)
         certificates = read_certificates(loaded.config.tls)
         factory = loop_factory(loaded.config.node.loop)
         sockets = inherited_sockets()
@@ -104,7 +110,9 @@ def serve(arguments: Namespace) -> int:
                     keys=keys,
                     certificates=certificates,
                     forks=forks,
-                    reread=lambda: _limit_connections(load(path, os.environ | override).config),
+                    loaded=loaded,
+                    reread=lambda: _reread(path, override),
+                    was_adopted=has_document,
                 ).run()
             )
     except CommandError as error:
@@ -114,6 +122,11 @@ def serve(arguments: Namespace) -> int:
     except Exception:
         log.exception("ended by a bug; please report it")
         return Exit.SOFTWARE
+
+
+def _reread(path: str | None, override: dict[str, str]) -> Loaded:
+    loaded = load(path, os.environ | override)
+    return replace(loaded, config=_limit_connections(loaded.config))
 
 
 def _limit_connections(config: Config) -> Config:

@@ -79,12 +79,16 @@ class Document(Protocol):
     """
 
     @property
+    def active(self) -> Revision | None:
+        """The active revision, as far as this node has applied the log."""
+
+    @property
     def is_adopted(self) -> bool:
         """True if the cluster has a document, as far as this node has applied the log."""
 
     @property
     def revision(self) -> int:
-        """The active revision, as far as this node has applied the log; 0 without a document."""
+        """The number of `active`; 0 without a document."""
 
     def state(self) -> DocumentState:
         """Return the state of this node."""

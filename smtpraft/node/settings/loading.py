@@ -20,10 +20,11 @@ from typing import Final
 import msgspec
 
 from smtpraft.admin.token import read_token
-from smtpraft.client.document import parse_document, read_document
+from smtpraft.client.document import MISTAKES_MAX, parse_document, read_document
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.client.local_node import unit_variables
 from smtpraft.cluster.base.addresses import Peer, parse_advertise, parse_listen, parse_peer, parse_peers
+from smtpraft.cluster.base.level import LEVEL
 from smtpraft.cluster.base.settings import NodeOptions, derive_cluster_id
 from smtpraft.cluster.network.secret import check_secret_policy, read_secret
 from smtpraft.config import SECTIONS, SETTINGS, Config, ConfigError, DkimKeySettings, parse_listener, with_service
@@ -42,6 +43,7 @@ ENVIRONMENT_FILE: Final = "SMTPRAFT_CONFIG"
 UNIT: Final = "smtpraft@.service"
 DOCUMENT: Final = "document"
 JOIN_VARIABLE: Final = "SMTPRAFT_CLUSTER__JOIN"
+_PROBLEMS_MAX: Final = 200  # each costs a search for its line
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,42 +88,57 @@ def examine(
     given.read_environment(environ)
     given.warnings += advice.stray_variables(environ, SETTINGS)
     config = msgspec.convert(given.tree, Config)
-    problems = given.problems + [
-        _with_source(rule, given.sources) for rule in broken_rules(config) if not given.blames(rule)
-    ]
+    rules = [*broken_rules(config), *_password_secrets(config)]
+    problems = given.problems + [_with_source(rule, given.sources) for rule in rules if not given.blames(rule)]
     if not problems:  # warnings about substituted defaults would be misleading
         given.warnings += [*find_warnings(config), *advice.advise(config)]
     return Loaded(config, path, given.sources, tuple(given.warnings)), problems
 
 
-def with_document(own: Config, text: str, name: str = DOCUMENT) -> Config:
+def with_document(own: Config, text: str, name: str = DOCUMENT, *, level: int = LEVEL) -> Config:
     """Return the node's own settings of `own` with the service's settings of the document `text`.
 
-    A service setting that `text` lacks has its default, whatever `own` says. No file is read.
+    A service setting that `text` lacks has its default, whatever `own` says. No file is touched. `level` is the
+    cluster's.
 
     Raises:
         ConfigError: the document is invalid, or conflicts with `own`. Each problem begins with `name:LINE`.
     """
-    given = _RawSettings()
+    given = _RawDocument(level)
     text, document, problems = parse_document(text, name)
     given.problems += problems
     given.read_table(name, text, document)
-    written = msgspec.convert(given.tree, Config)
-    config = with_service(own, written)
-    rules = [*_misplaced(written, given.sources), *(rule for rule in broken_rules(config) if not given.blames(rule))]
-    if problems := given.problems + [_with_source(rule, given.sources) for rule in rules]:
+    config = with_service(own, msgspec.convert(given.tree, Config))
+    rules = [*_password_files(config), *broken_rules(config)][:MISTAKES_MAX]
+    located = [_at_value(_with_source(rule, given.sources), name, text) for rule in rules if not given.blames(rule)]
+    if problems := given.problems + located:
         raise ConfigError(*problems)
     return config
 
 
-def _misplaced(written: Config, sources: Mapping[str, str]) -> Iterator[str]:
-    """Yield an error for each setting that a document must not have."""
-    for name, source in sources.items():
-        if source != "default" and not SETTINGS[name].service:
-            yield f"{name} is each node's own setting: write it in the node's file"
-    if written.dkim.keys:
-        yield "dkim.keys: the cluster stores the keys apart from the document; use `smtpraft dkim`"
-    for route in written.delivery.routes:
+def _at_value(problem: str, name: str, text: str) -> str:
+    """Move a problem from its setting's first line to that of the value which it quotes: lists may be long."""
+    found = re.match(rf"{re.escape(name)}:(\d+)(: [^']*'([^']+)'.*)", problem, re.DOTALL)
+    if found is not None:
+        first, written = int(found[1]), (f'"{found[3]}"', f"'{found[3]}'")
+        lines = enumerate(text.split("\n")[first - 1 :], first)
+        numbers = [number for number, line in lines if written[0] in line or written[1] in line]
+        if len(numbers) == 1:
+            return f"{name}:{numbers[0]}{found[2]}"
+    return problem
+
+
+def _password_secrets(config: Config) -> Iterator[str]:
+    for route in config.delivery.routes:
+        if route.password_secret:
+            yield (
+                f"delivery.routes: route for {route.domain!r}: password_secret belongs in the cluster's document; in a "
+                "node's file, write password_file"
+            )
+
+
+def _password_files(config: Config) -> Iterator[str]:
+    for route in config.delivery.routes:
         if route.password_file:
             yield (
                 f"delivery.routes: route for {route.domain!r}: a document has no password_file; store the password "
@@ -205,6 +222,8 @@ class _RawSettings:
     def read_table(self, path: str, text: str, document: Mapping[str, object]) -> None:
         """Add the settings from `document`, which was parsed from `text`."""
         for section, content in document.items():
+            if len(self.problems) > _PROBLEMS_MAX:
+                return
             where = f"{path}{_line_of(text, section, None)}"
             if section not in SECTIONS:
                 self.problems.append(f"{where}: {_unknown_section(section, content)}")
@@ -212,6 +231,8 @@ class _RawSettings:
                 self.problems.append(f"{where}: {section} must be a section: write [{section}] on a line of its own")
             else:
                 for key, value in content.items():
+                    if len(self.problems) > _PROBLEMS_MAX:
+                        return
                     where = f"{path}{_line_of(text, section, key)}"
                     if f"{section}.{key}" in SETTINGS:
                         self._set(f"{section}.{key}", value, where)
@@ -257,7 +278,7 @@ class _RawSettings:
                 return
             self._wrong.discard(name)
             value = error.rest  # validate the remaining elements
-        except ValueError as error:
+        except (ValueError, OverflowError) as error:
             self._reject(name, str(error), where)
             return
         if problem := _character_problem(value, is_path=name in advice.PATHS):
@@ -283,6 +304,24 @@ class _RawSettings:
     def blames(self, text: str) -> bool:
         """True if the error `text` mentions a setting whose value was unreadable and was replaced by the default."""
         return any(re.search(rf"\b{re.escape(name.partition('.')[2])}\b", text) for name in self._wrong)
+
+
+class _RawDocument(_RawSettings):
+    """Takes only the settings that a document may have. The others are not looked at: their checks touch files."""
+
+    def __init__(self, level: int) -> None:
+        super().__init__()
+        self._level = level
+
+    def _set(self, name: str, given: object, where: str) -> None:
+        if not SETTINGS[name].service:
+            self.problems.append(f"{where}: {name} is each node's own setting: write it in the node's file")
+        elif name == "dkim.keys":
+            self._reject(name, "the cluster stores the keys apart from the document; use `smtpraft dkim`", where)
+        elif SETTINGS[name].service_level > self._level:
+            self._reject(name, "a member runs a release that does not know it; finish the upgrade first", where)
+        else:
+            super()._set(name, given, where)
 
 
 def _character_problem(value: object, *, is_path: bool) -> str:
@@ -462,6 +501,10 @@ def _line_of(text: str, section: str, key: str | None) -> str:
     """Return `:LINE` for a section or one of its keys, or "" if this simple search does not find it."""
     current = None
     for number, line in enumerate(text.splitlines(), start=1):
+        if "[" not in line and (section if key is None else key) not in line:
+            continue
+        if line.lstrip().startswith(f"[[{section}." if key is None else f"[[{section}.{key}]]"):
+            return f":{number}"
         if header := re.match(r"\s*\[\s*([\w-]+)\s*]", line):
             current = header[1]
             if key is None and current == section:

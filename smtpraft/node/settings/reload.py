@@ -9,14 +9,14 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-from collections.abc import Awaitable, Callable, Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final, Generic, TypeVar
 
 import msgspec
 
-from smtpraft.config import SETTINGS, Config, ConfigError
+from smtpraft.config import SETTINGS, Config, ConfigError, with_service
 from smtpraft.delivery.queues import load_libraries
 from smtpraft.delivery.routes import Routes, routes_of
 from smtpraft.dkim.keys import DkimKey, read_keys
@@ -24,7 +24,7 @@ from smtpraft.dkim.record import key_fault
 from smtpraft.errors import Stopped
 from smtpraft.node import preflight
 from smtpraft.node.settings import advice
-from smtpraft.node.settings.comparison.profile import Packed, profile_of
+from smtpraft.node.settings.comparison.profile import Packed, own_profile_of, profile_of
 from smtpraft.node.settings.loading import broken_rules, read_secrets
 from smtpraft.node.settings.rules import find_warnings, key_files
 from smtpraft.node.signing import public_records
@@ -49,8 +49,8 @@ class Change:
     merged: Config
 
 
-def compare(running: Config, wanted: Config) -> Change:
-    """Return how `wanted` differs from `running`."""
+def compare(running: Config, wanted: Config, *, is_service_live: bool = False) -> Change:
+    """Return how `wanted` differs from `running`. With `is_service_live`, no service setting needs a restart."""
     before: dict[str, dict[str, object]] = msgspec.to_builtins(running)
     after: dict[str, dict[str, object]] = msgspec.to_builtins(wanted)
     changed = [
@@ -59,7 +59,7 @@ def compare(running: Config, wanted: Config) -> Change:
         for key, value in settings.items()
         if before[section][key] != value
     ]
-    live = tuple(name for name in changed if SETTINGS[name].reloadable)
+    live = tuple(name for name in changed if SETTINGS[name].reloadable or (is_service_live and SETTINGS[name].service))
     for name in live:
         section, _, key = name.partition(".")
         before[section][key] = after[section][key]
@@ -71,42 +71,96 @@ class Prepared:
     """The checked input of a reload. Applying it cannot fail."""
 
     change: Change
-    token: bytes
+    token: bytes | None
+    """None if it was not read again."""
     keys: list[DkimKey]
     routes: Routes
     moved_domains: list[str]
     """The local domains that get another mail store."""
     profile: Packed
     warnings: list[str]
+    passwords: Mapping[str, bytes] | None
+    """The cluster's passwords if the service's settings are those of its document, else None."""
 
 
-def prepare(running: Config, wanted: Config, *, keys: Sequence[DkimKey], routes: Routes, data_dir: Path) -> Prepared:
+def prepare(
+    running: Config,
+    wanted: Config,
+    *,
+    keys: Sequence[DkimKey],
+    routes: Routes,
+    data_dir: Path,
+    passwords: Mapping[str, bytes] | None = None,
+) -> Prepared:
     """Read the files and build the tables for a reload to `wanted`. Call it on a thread.
 
-    `keys` and `routes` are those in use.
+    `keys`, `routes` and `passwords` are those in use. Under a document, only the node's own settings change.
 
     Raises:
         ConfigError: a file is invalid, or a new value conflicts with a setting that keeps its old one.
     """
-    change = compare(running, wanted)
+    has_document = passwords is not None
+    change = compare(running, with_service(wanted, running) if has_document else wanted)
     config = change.merged
-    if change.waiting and (conflicts := broken_rules(config)):
+    if (change.waiting or has_document) and (conflicts := broken_rules(config)):
         remedy = f"only a restart changes {', '.join(change.waiting)}, which the other changes need: restart the node"
-        raise ConfigError(*conflicts, remedy)
+        raise ConfigError(*conflicts, remedy if change.waiting else "the file conflicts with the cluster's document")
     _, token = read_secrets(config)
-    new_keys, warnings = read_keys(config.dkim.keys, known=keys)
-    new_routes = routes_of(config.delivery, str(data_dir), [*config.smtp.local_domains, config.smtp.hostname])
-    load_libraries(new_routes)
+    new_keys, warnings = (list(keys), []) if has_document else read_keys(config.dkim.keys, known=keys)
+    prepared = _with_tables(change, new_keys, passwords, keys, routes, data_dir)
     if change.live:
-        known = set(_warnings(running))
-        warnings += [warning for warning in _warnings(config) if warning not in known]
-        if not config.smtp.relay_networks and not advice.sendmail_warning(running):
-            warnings += filter(None, [advice.sendmail_warning(config)])  # `advise` takes an empty list as intended
-    if added := [key for key in new_keys if key not in keys]:
+        warnings += new_warnings(running, config)
+    known = set(keys)
+    if added := [key for key in new_keys if key not in known]:
         warnings += asyncio.run(_key_warnings(added, config.delivery.nameservers))
-    warnings += _credential_warnings(config)
-    profile = profile_of(config, new_routes, new_keys)
-    return Prepared(change, token, new_keys, new_routes, new_routes.moved_since(routes), profile, warnings)
+    return replace(prepared, token=token, warnings=[*warnings, *_credential_warnings(config)])
+
+
+def prepare_service(
+    running: Config,
+    service: Config,
+    new_keys: list[DkimKey],
+    passwords: Mapping[str, bytes] | None,
+    *,
+    keys: Sequence[DkimKey],
+    routes: Routes,
+    data_dir: Path,
+) -> Prepared:
+    """Like `prepare`, for the checked service settings of `service`. It reads no file."""
+    change = compare(running, with_service(running, service), is_service_live=True)
+    return _with_tables(change, new_keys, passwords, keys, routes, data_dir)
+
+
+def _with_tables(
+    change: Change,
+    keys: list[DkimKey],
+    passwords: Mapping[str, bytes] | None,
+    old_keys: Sequence[DkimKey],
+    old_routes: Routes,
+    data_dir: Path,
+) -> Prepared:
+    config = change.merged
+    domains = [*config.smtp.local_domains, config.smtp.hostname]
+    routes = routes_of(config.delivery, str(data_dir), domains, secrets=passwords)
+    load_libraries(routes)
+    public_records(keys)  # fills its cache, which the loop reads
+    live = list(change.live)  # a password or a key may change although its setting does not
+    if passwords is not None and routes.destinations != old_routes.destinations:
+        live.append("delivery.routes")
+    if keys != list(old_keys):
+        live.append("dkim.keys")
+    change = replace(change, live=tuple(dict.fromkeys(live)))
+    profile = profile_of(config, routes, keys) if passwords is None else own_profile_of(config)
+    return Prepared(change, None, keys, routes, routes.moved_since(old_routes), profile, [], passwords)
+
+
+def new_warnings(running: Config, config: Config) -> list[str]:
+    """Return the warnings about `config` that do not apply to `running`. Call it on a thread."""
+    known = set(_warnings(running))
+    warnings = [warning for warning in _warnings(config) if warning not in known]
+    if not config.smtp.relay_networks and not advice.sendmail_warning(running):
+        warnings += filter(None, [advice.sendmail_warning(config)])  # `advise` takes an empty list as intended
+    return warnings
 
 
 def _warnings(config: Config) -> list[str]:

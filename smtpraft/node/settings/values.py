@@ -19,6 +19,7 @@ from smtpraft.config import SETTINGS, CertificateSettings, DkimKeySettings, Filt
 SIZES: Final = {"": 1, "k": 1 << 10, "m": 1 << 20, "g": 1 << 30, "t": 1 << 40}
 SECONDS: Final = {"ms": 0.001, "s": 1.0, "m": 60.0, "min": 60.0, "h": 3600.0, "d": 86_400.0, "w": 604_800.0}
 _NUMBER: Final = re.compile(r"([+-]?(?:[0-9][0-9_]*\.?[0-9]*|\.[0-9]+)(?:e[+-]?[0-9]+)?)\s*([a-z%]*)", re.IGNORECASE)
+_NUMBER_CHARS_MAX: Final = 100  # matching takes more than linear time
 _SIZE_UNIT: Final = re.compile(r"([kmgt]?)(?:i?b)?")
 
 
@@ -114,7 +115,7 @@ def _number(name: str, given: object, *, whole: bool) -> float:
 
 def _parse_quantity(name: str, text: str) -> float | None:
     """Parse a number with an optional unit. Return None if `text` is not one, or its unit does not fit the setting."""
-    found = _NUMBER.fullmatch(text)
+    found = _NUMBER.fullmatch(text) if len(text) <= _NUMBER_CHARS_MAX else None
     if found is None:
         return None
     digits, unit = found[1].replace("_", ""), found[2].lower()

@@ -33,8 +33,15 @@ class Comparison:
         self._on_change = on_change
         self._others: list[Profile] = []  # the distinct profiles of the other members
         self._is_complete: bool | None = None
+        self._has_document = False
         self.exchange = ProfileExchange(node, data_dir, self._compare)
         self.differences: list[DifferenceView] = []
+
+    def use_document(self, has_document: bool) -> None:
+        """Say whether the service's settings come from the cluster's document. If so, only the others are compared."""
+        if has_document != self._has_document:
+            self._has_document = has_document
+            self._compare()
 
     def member_domains(self) -> MemberDomains:
         """Return the local domains of the other members, and their terms."""
@@ -51,7 +58,7 @@ class Comparison:
             if profile != own:
                 missing = set(profile.domains).difference(own.domains)
                 domains |= missing
-                if profile.settings.get(ROUTES) != own.settings[ROUTES]:
+                if profile.settings.get(ROUTES) != own.settings.get(ROUTES):
                     routed_otherwise |= missing
                     patterns |= set(profile.patterns).difference(own.patterns)
         return MemberRoutes(frozenset(domains), frozenset(routed_otherwise), frozenset(patterns))
@@ -80,6 +87,8 @@ class Comparison:
     def _compare(self) -> None:
         exchange = self.exchange
         profiles = exchange.profiles
+        if self._has_document:
+            profiles = {node: profile.without_service() for node, profile in profiles.items()}
         self._report(differences(profiles, down=exchange.members - exchange.reachable - {self._me}))
         others = list({id(profile): profile for node, profile in sorted(profiles.items()) if node != self._me}.values())
         if others != self._others or exchange.is_complete != self._is_complete:

@@ -28,6 +28,7 @@ from smtpraft.smtp.policy import Terms
 BYTES_MAX: Final = 64 * 1024 * 1024  # unpacked; 100,000 domains with a route and a key each take 15 MB
 DOMAINS: Final = "smtp.local_domains"
 ROUTES: Final = "delivery.routes"
+_OWN: Final = [name for name, setting in SETTINGS.items() if setting.shared and not setting.service]
 
 Value = str | list[str]
 
@@ -39,6 +40,10 @@ class Profile(msgspec.Struct, frozen=True):
     """By name. A list is sorted unless its order has an effect."""
     patterns: list[str] = []
     """`Routes.patterns`, sorted."""
+
+    def without_service(self) -> Profile:
+        """Return what counts of this profile under a document. A member that is down may have sent it before."""
+        return Profile({name: self.settings[name] for name in _OWN if name in self.settings})
 
     @property
     def domains(self) -> Sequence[str]:
@@ -93,7 +98,15 @@ def profile_of(config: Config, routes: Routes, keys: Sequence[DkimKey]) -> Packe
         for name, setting in SETTINGS.items()
         if setting.shared
     }
-    profile = Profile(settings, sorted(routes.patterns))
+    return _pack(Profile(settings, sorted(routes.patterns)))
+
+
+def own_profile_of(config: Config) -> Packed:
+    """Return the profile of a node under a document, which has nothing of the service to compare."""
+    return _pack(Profile({name: _plain(SETTINGS[name].value_in(config)) for name in _OWN}))
+
+
+def _pack(profile: Profile) -> Packed:
     encoded = msgspec.msgpack.encode(profile)
     return Packed(profile, hashlib.sha256(encoded).hexdigest(), zlib.compress(encoded))
 

@@ -1,0 +1,50 @@
+"""Finds the domains that a revision would drop although they have accounts or waiting mail."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from typing import Final
+
+from smtpraft.config import Config
+from smtpraft.mail.mailbox import canonical_domain
+from smtpraft.spool.client import SpoolClient
+from smtpraft.spool.recordclient import Records
+from smtpraft.spool.records import Space
+from smtpraft.spool.selection import MailQuery
+from smtpraft.spool.types import NUMBER_END
+
+NAMED_MAX: Final = 10  # each domain costs a scan of the queue
+
+
+async def dropped_in_use(before: Config, after: Config, records: Records, client: SpoolClient) -> list[str]:
+    """Return a refusal for each of the first such domains."""
+    dropped = await asyncio.to_thread(lambda: sorted(_domains(before) - _domains(after)))
+    if not dropped:
+        return []
+    users = records.keys(Space.USERS)
+    accounts = await asyncio.to_thread(lambda: Counter(user.rpartition("@")[2] for user in users))
+    refusals = []
+    for domain in dropped:
+        count = accounts[domain]
+        has = [f"{count} account{'s' if count > 1 else ''}"] if count else []
+        if await _has_mail(client, domain):
+            has.append("waiting mail")
+        if has:
+            refusals.append(f"smtp.local_domains: {domain} has {' and '.join(has)}; --force drops it all the same")
+        if len(refusals) == NAMED_MAX:
+            break
+    return refusals
+
+
+def _domains(config: Config) -> set[str]:
+    return {canonical_domain(domain) for domain in config.smtp.local_domains}
+
+
+async def _has_mail(client: SpoolClient, domain: str) -> bool:
+    after = 0
+    while True:
+        part = await client.select(MailQuery(recipient=f"@{domain}"), after, NUMBER_END, 1, is_search=False)
+        if part.messages or part.last_scanned is None:
+            return bool(part.messages)
+        after = part.last_scanned[1]

@@ -1,0 +1,78 @@
+"""A node's own files beside the cluster's document: where they differ from it, and whether the start needs them.
+
+The empty file `adopted` in the data directory says that the node ran under a document when it last knew. It only spares
+the start the key files and handlers that the node's file may still name. The log alone decides which settings apply.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+from msgspec import structs
+
+from smtpraft.config import SETTINGS, Config, RouteSettings, SmtpSettings, with_service
+from smtpraft.node.settings.loading import Loaded
+from smtpraft.runtime.files import replace_file
+
+log = logging.getLogger(__name__)
+
+MARK_FILE: Final = "adopted"
+KEYS: Final = "dkim.keys"
+
+
+def was_adopted(data_dir: str | Path) -> bool:
+    """True if the node of this directory ran under a document when it last knew."""
+    return os.path.exists(Path(data_dir, MARK_FILE))
+
+
+def remember_adopted(data_dir: Path, is_adopted: bool) -> None:
+    """Set what `was_adopted` returns. A failure is only logged."""
+    try:
+        if not is_adopted:
+            (data_dir / MARK_FILE).unlink(missing_ok=True)
+        elif not was_adopted(data_dir):
+            replace_file(data_dir / MARK_FILE, b"", sync=True)
+    except OSError as error:
+        log.warning("cannot write %s: %s", data_dir / MARK_FILE, error.strerror or error)
+
+
+def with_placeholders(own: Config) -> Config:
+    """Return `own` with service settings that name no file. The parts are built from them, behind a closed gate."""
+    return with_service(own, Config(smtp=SmtpSettings(max_message_bytes=own.smtp.max_message_bytes)))
+
+
+def ignored_settings(file: Loaded, document: Config) -> list[str]:
+    """Return the service settings that a node's file or environment sets to another value than `document` has."""
+    return [name for name in differing(file.config, document) if file.sources.get(name, "default") != "default"]
+
+
+def differing(file: Config, document: Config) -> list[str]:
+    """Return the service settings that have different values. Keys and passwords are not compared."""
+    return [
+        name
+        for name, setting in SETTINGS.items()
+        if setting.service and name != KEYS and _comparable(name, file) != _comparable(name, document)
+    ]
+
+
+def logins(file: Config, document: Config) -> Iterator[tuple[RouteSettings, str]]:
+    """Yield each route of `file` that has a login, with the secret that the same route of `document` names."""
+    secrets = {(route.domain, route.sender): route.password_secret for route in document.delivery.routes}
+    for route in file.delivery.routes:
+        if route.user and (name := secrets.get((route.domain, route.sender))):
+            yield route, name
+
+
+def _comparable(name: str, config: Config) -> object:
+    value = SETTINGS[name].value_in(config)
+    if name == "delivery.routes":
+        routes = config.delivery.routes
+        return [structs.replace(route, to=route.urls, password_file="", password_secret="") for route in routes]
+    if name in ("smtp.relay_networks", "smtp.blocklists", "smtp.unlimited_users"):  # their order has no effect
+        assert isinstance(value, list)
+        return set(value)
+    return value

@@ -1,0 +1,171 @@
+"""Does all that may fail before a node takes other settings: for a draft, a revision, a reload or a return to files.
+
+Its coroutines raise ConfigError if the node cannot use the settings, and have no effect on mail.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Mapping
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from smtpraft.config import Config, ConfigError
+from smtpraft.delivery.delivery import Delivery
+from smtpraft.dkim.keys import DkimKey
+from smtpraft.errors import SmtpRaftError
+from smtpraft.mail.mailbox import canonical_domain
+from smtpraft.node.document.files import KEYS, differing, ignored_settings, logins
+from smtpraft.node.document.host import DocumentHost
+from smtpraft.node.settings.loading import Loaded, broken_rules, with_document
+from smtpraft.node.settings.reload import Prepared, prepare, prepare_service
+from smtpraft.node.signing import public_records
+from smtpraft.service.keys import DkimKeys
+from smtpraft.service.revisions import Revisions
+from smtpraft.service.secrets import Secrets
+
+log = logging.getLogger(__name__)
+
+READY_MAX: Final = 2  # of two changes at once, either may win
+REASONS_MAX: Final = 20
+REASON_CHARS_MAX: Final = 1000
+
+
+class Preparation:
+    """Knows what one node runs, and prepares changes of that."""
+
+    def __init__(
+        self,
+        config: Config,
+        delivery: Delivery,
+        revisions: Revisions,
+        secrets: Secrets,
+        stored_keys: DkimKeys,
+        host: DocumentHost,
+        data_dir: Path,
+    ) -> None:
+        self._delivery = delivery
+        self._revisions = revisions
+        self._secrets = secrets
+        self._stored_keys = stored_keys
+        self._host = host
+        self._data_dir = data_dir
+        self._file = host.file or Loaded(config, None, {}, ())
+        self._routes = delivery.routes
+        self._passwords: Mapping[str, bytes] | None = {} if host.was_adopted else None
+        self._ready: dict[int, Prepared] = {}  # by draft, so that mail hardly pauses when one is activated
+        self.config = config
+        self.keys: list[DkimKey] = []
+
+    def note_applied(self, prepared: Prepared) -> None:
+        """Record what the node runs from now on."""
+        self.config, self.keys = prepared.change.merged, prepared.keys
+        self._routes, self._passwords = prepared.routes, prepared.passwords
+        self._ready = {}
+
+    async def from_draft(self, draft: int) -> Prepared:
+        """Prepare a draft, or the revision that it has become, with the stored keys and passwords."""
+        ready = self._ready  # if other settings are applied meanwhile, the result is dropped with it
+        keys, passwords = await self._stored()
+        prepared = ready.get(draft)
+        if prepared is None or (prepared.keys, prepared.passwords) != (keys, passwords):
+            config = await asyncio.to_thread(with_document, self.config, await self._revisions.text(draft))
+            prepared = ready[draft] = await self._try_parts(await self._prepare(config, keys, passwords))
+            if len(ready) > READY_MAX:
+                del ready[min(ready)]
+        return prepared
+
+    async def with_new_secrets(self) -> Prepared:
+        """Prepare the running settings with the stored keys and passwords."""
+        return await self._prepare(self.config, *await self._stored())
+
+    async def from_files(self) -> Prepared:
+        """Prepare the service settings and keys of the node's file, as it is now."""
+        config = await self._read_file()
+        prepared = await self._prepare(config, await asyncio.to_thread(self._host.read_keys, config), None)
+        if conflicts := await asyncio.to_thread(broken_rules, prepared.change.merged):
+            raise ConfigError(*conflicts, "the file also has other settings than the node runs: restart the node")
+        return await self._try_parts(prepared)
+
+    async def for_reload(self) -> Prepared:
+        """Prepare the node's file. Under a document, the service's settings stay as they are."""
+        wanted = await self._read_file()
+        work = partial(prepare, keys=self.keys, routes=self._routes, data_dir=self._data_dir, passwords=self._passwords)
+        return await self._try_parts(await asyncio.to_thread(work, self.config, wanted))
+
+    async def ignored(self) -> list[str]:
+        """Return the service settings that the node's file, as it was last read, has in vain."""
+        file, config, keys = self._file, self.config, self.keys
+
+        def find() -> list[str]:
+            named = {(canonical_domain(key.domain), key.selector) for key in file.config.dkim.keys}
+            has_other_keys = named and named != {(key.domain, key.selector) for key in keys}
+            return ignored_settings(file, config) + ([KEYS] if has_other_keys else [])
+
+        return await asyncio.to_thread(find)
+
+    async def differences(self, file: Config, file_keys: list[DkimKey], document: Config) -> list[str]:
+        """Name all in which a node's files differ from `document` with the stored keys and passwords."""
+        keys, passwords = await self._stored()
+
+        def find() -> list[str]:
+            names = differing(file, document)
+            if public_records(file_keys) != public_records(keys):
+                names.append(KEYS)
+            for route, secret in logins(file, document):
+                if not route.password_file or self._host.read_password(route.password_file) != passwords.get(secret):
+                    names.append(f"the password of the route for {route.domain!r}")
+            return names
+
+        return await asyncio.to_thread(find)
+
+    async def store_secrets(self, document: Config) -> None:
+        """Store the running keys, and the passwords of the running routes under the names that `document` has."""
+
+        def read() -> dict[str, bytes]:
+            found: dict[str, bytes] = {}
+            for route, name in logins(self.config, document):
+                password = self._host.read_password(route.password_file)
+                if found.setdefault(name, password) != password:
+                    raise ConfigError(f"delivery.routes: the secret {name!r} would be two passwords; use two names")
+            return found
+
+        for name, password in (await asyncio.to_thread(read)).items():
+            await self._secrets.set(name, password)
+        await self._stored_keys.adopt(self.keys)
+
+    async def _read_file(self) -> Config:
+        if self._host.read_file is not None:
+            self._file = await asyncio.to_thread(self._host.read_file)
+        return self._file.config
+
+    async def _stored(self) -> tuple[list[DkimKey], dict[str, bytes]]:
+        return await self._stored_keys.signing(), await self._secrets.load()
+
+    async def _prepare(self, service: Config, keys: list[DkimKey], passwords: Mapping[str, bytes] | None) -> Prepared:
+        work = partial(prepare_service, keys=self.keys, routes=self._routes, data_dir=self._data_dir)
+        return await asyncio.to_thread(work, self.config, service, keys, passwords)
+
+    async def _try_parts(self, prepared: Prepared) -> Prepared:
+        prepared.warnings.extend(await self._host.try_filters(prepared.change.merged))
+        self._delivery.prepare(prepared.routes)
+        return prepared
+
+
+def reasons_of(error: Exception) -> list[str]:
+    """Return the lines that say why settings were not prepared. An unexpected error is also logged."""
+    if isinstance(error, ConfigError):
+        return shortened(list(error.problems))
+    if isinstance(error, SmtpRaftError):
+        return shortened([str(error)])
+    log.error("settings not prepared", exc_info=error)
+    return [f"an unexpected {type(error).__name__}; see the node's log"]
+
+
+def shortened(lines: list[str]) -> list[str]:
+    """Return as much of `lines` as an operator reads, and a query's answer holds."""
+    half = REASON_CHARS_MAX // 2  # the rule follows the value that breaks it
+    cut = [line if len(line) <= 2 * half else f"{line[:half]}…{line[-half:]}" for line in lines[:REASONS_MAX]]
+    return cut if len(lines) <= REASONS_MAX else [*cut, f"and {len(lines) - REASONS_MAX} more"]

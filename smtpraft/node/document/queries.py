@@ -1,0 +1,65 @@
+"""The queries with which the node that makes a change asks the members.
+
+config-state    {} → DocumentState
+config-try      {draft, purpose} → TrialResult     could you use this draft?
+config-in-use   {} → Standing                      do you use all that is committed?
+
+Loading filters may take a minute, but a silent member must not cost that long. So a member that is still at work
+answers BUSY, and is asked again.
+"""
+
+from __future__ import annotations
+
+import enum
+from typing import Final
+
+from msgspec import Struct
+
+from smtpraft.cluster.base.queries import NoArguments, Query
+from smtpraft.service.document import DocumentState
+
+STEP_S: Final = 2.0  # a member takes this long at most to catch up, and as long again before it answers BUSY
+BUSY_MAX_S: Final = 70.0
+
+
+class Standing(enum.Enum):
+    """How far a member has come with a draft or a revision."""
+
+    DONE = "done"
+    FAILED = "failed"
+    BUSY = "busy"
+    ABSENT = "absent"
+    """It does not answer, or cannot catch up with the log."""
+
+
+class DraftPurpose(enum.Enum):
+    """What the activation of a draft would do."""
+
+    ADOPT = "adopt"
+    CHANGE = "change"
+    DETACH = "detach"
+
+
+class TrialRequest(Struct, frozen=True):
+    """Asks a member to prepare a draft from its own copy."""
+
+    draft: int
+    purpose: DraftPurpose
+
+
+class TrialResult(Struct, frozen=True):
+    """What a member says to a draft."""
+
+    standing: Standing
+    reasons: list[str] = []
+    """Why it has FAILED."""
+    warnings: list[str] = []
+    differences: list[str] = []
+    """For ADOPT and DETACH: all in which its files differ from the document."""
+    has_problem: bool = False
+    """True if it cannot use the active revision either."""
+
+
+STATE: Final = Query("config-state", NoArguments, DocumentState, timeout_s=1.0)
+TRY: Final = Query("config-try", TrialRequest, TrialResult, timeout_s=2 * STEP_S + 1, answer_bytes_max=512 * 1024)
+IN_USE: Final = Query("config-in-use", NoArguments, Standing, timeout_s=2 * STEP_S + 1)
