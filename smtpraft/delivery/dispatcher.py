@@ -47,7 +47,6 @@ class Dispatcher:
         self._reporter = reporter
         self._outbox = reporter.outbox
         self._tasks = tasks
-        self._timeouts = Timeouts(source.settings.connect_timeout_s, source.settings.command_timeout_s)
         self._maildir = MaildirWriter(node.node_id)
         self._threads: ThreadPoolExecutor | None = None
         self._crowded_out: dict[DestinationQueue, None] = {}
@@ -57,6 +56,8 @@ class Dispatcher:
         self._sessions: set[SmtpCourier] = set()
         self.couriers: set[asyncio.Task[None]] = set()
         self.turns = Turns(self._begin)
+        self.gate: Callable[[], bool] | None = None
+        """See `Delivery.use_gate`."""
 
     def start(self) -> None:
         """Prepare to run couriers on the running loop."""
@@ -93,7 +94,7 @@ class Dispatcher:
 
     def may_begin_any(self) -> bool:
         """True if an attempt may begin now. If not, the destinations in `turns` are woken when that changes."""
-        if self.room_for_results() <= 0:
+        if self.room_for_results() <= 0 or (self.gate is not None and not self.gate()):
             return False
         if not (self._node.lease_valid(LEASE_MARGIN_S) and self._node.in_contact()):
             if self._lease_timer is None:
@@ -162,7 +163,9 @@ class Dispatcher:
         try:
             match queue.destination.transport:
                 case RouteKind.SMTP | RouteKind.LMTP:
-                    self._sessions.add(session := self._smtp_courier(self._source, queue, self._timeouts))
+                    settings = self._source.settings
+                    timeouts = Timeouts(settings.connect_timeout_s, settings.command_timeout_s)
+                    self._sessions.add(session := self._smtp_courier(self._source, queue, timeouts))
                     try:
                         await session.run()
                     finally:

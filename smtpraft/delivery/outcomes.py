@@ -131,14 +131,18 @@ class Concluder:
         """
         self._node = node
         self.hostname = hostname
-        self._retry = retry
-        self._domains_retry = domains_retry or retry
         self._metrics = metrics
         self._rng = rng
         self._jumped_since = jumped_since
         self._to_wall_ms = to_wall_ms
-        self._delay_notice_ms = round(delay_notice_s * 1000)
         self._level = level
+        self.configure(retry, domains_retry or retry, delay_notice_s)
+
+    def configure(self, retry: RetrySchedule, domains_retry: RetrySchedule, delay_notice_s: float) -> None:
+        """Use new times for the attempts that end from now on."""
+        self._retry = retry
+        self._domains_retry = domains_retry
+        self._delay_notice_ms = round(delay_notice_s * 1000)
 
     def needs_content(self, info: MessageInfo, now_ms: int) -> bool:
         """True if deferring this message now would notify its sender, of its expiry or of a delay."""

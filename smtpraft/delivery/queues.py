@@ -9,6 +9,7 @@ import asyncio
 import random
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
+from operator import attrgetter
 from typing import Final
 
 from smtpraft.config import DeliverySettings
@@ -37,6 +38,16 @@ PROBES_PER_S: Final = 50
 """The approximate rate of probes for all destinations that are down, so that they cannot starve the others."""
 FORGET_EVERY_S: Final = 60.0
 _DEFAULTS: Final = DeliverySettings()
+_built_into_queues: Final = attrgetter(
+    "connections_per_route",
+    "messages_per_connection",
+    "connect_timeout_s",
+    "command_timeout_s",
+    "tls",
+    "private_destinations",
+    "retry_s",
+)
+"""The settings that a queue or its open connections keep. If one changes, all mail moves to new queues."""
 
 
 class DestinationQueues:
@@ -68,9 +79,11 @@ class DestinationQueues:
         self._relay_paces: dict[str, Pace] = {}
         self._domains: Domains | None = None
         self._make_domains = partial(
-            Domains, settings, is_us=is_us, rng=rng, now_ms=now_ms, nodes=nodes, records=records, network=network
+            Domains, is_us=is_us, rng=rng, now_ms=now_ms, nodes=nodes, records=records, network=network
         )
         self.prepare(routes)
+        self.replaced: list[DestinationQueue] = []
+        """Queues of earlier settings that may still have couriers. They get no more jobs."""
         self._removed: set[DestinationQueue] = set()
         self._forget_timer: asyncio.TimerHandle | None = None
         self._idle_domains: set[DestinationQueue] = set()
@@ -85,10 +98,13 @@ class DestinationQueues:
     def prepare(self, routes: Routes) -> None:
         """Create what `routes` need. It has no effect on mail, so a reload may still be refused afterwards."""
         if self._domains is None and routes.has_mx:
-            self._domains = self._make_domains()
+            self._domains = self._make_domains(self._settings)
 
     def configure(self, settings: DeliverySettings, routes: Routes) -> None:
-        """Apply new limits, and routes that have been passed to `prepare`."""
+        """Apply new settings, and routes that have been passed to `prepare`. Call it with `Schedule.reroute`."""
+        before, self._settings = self._settings, settings
+        if _built_into_queues(settings) != _built_into_queues(before):
+            self._replace_queues()
         self.routes = routes
         self._limits = Limits(settings.limits, self._nodes)
         self._relay_paces.clear()
@@ -101,6 +117,15 @@ class DestinationQueues:
                 self._removed.add(queue)
         if self._forget_timer is None:
             self._forget_timer = self._loop.call_later(FORGET_EVERY_S, self._forget_domains)
+
+    def _replace_queues(self) -> None:
+        queues = self._schedule.queues
+        for queue in queues.values():
+            queue.outage = None
+        self.replaced = [queue for queue in (*self.replaced, *queues.values()) if queue.slots]
+        queues.clear()
+        if self._domains is not None:
+            self._domains.configure(self._settings)
 
     def stop(self) -> None:
         """Stop dropping queues."""
@@ -194,13 +219,18 @@ class Domains:
         from smtpraft.delivery.internet.servers import DomainServers, internet_of
 
         sites = Sites(nodes, *connections(settings))
-        internet = internet_of(
+        self._nodes = nodes
+        self._internet = internet = internet_of(
             settings, is_us=is_us, rng=rng, now_ms=now_ms, sites=sites, records=records, network=network
         )
-        self.servers: Callable[[str], ServerSet] = lambda domain: DomainServers(domain, internet)
+        self.servers: Callable[[str], ServerSet] = lambda domain: DomainServers(domain, self._internet)
         """Returns the servers of a domain."""
         self.close = internet.close
         """Stops the background renewal of policies."""
+
+    def configure(self, settings: DeliverySettings) -> None:
+        """Use new settings for the queues that are made from now on."""
+        self._internet = self._internet.renewed(settings, Sites(self._nodes, *connections(settings)))
 
 
 def load_libraries(routes: Routes) -> None:

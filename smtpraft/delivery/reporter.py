@@ -68,7 +68,6 @@ class Reporter:
         self._on_store_refusal = on_store_refusal
         self._find_recipients = find_recipients
         self._signer = signer
-        self._double_bounces = source.settings.double_bounces == "postmaster"
         self._slow_weight = 0
         self._notices: dict[asyncio.Task[None], tuple[Job, Outcome]] = {}
         self._is_closed = False
@@ -116,7 +115,7 @@ class Reporter:
                 peer=peer,
                 content=content,
                 now_ms=self._client.now_ms(),
-                double_bounces=self._double_bounces,
+                double_bounces=self._source.settings.double_bounces == "postmaster",
                 reported=job.reported,
             )
         except Exception:

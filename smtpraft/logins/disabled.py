@@ -72,22 +72,22 @@ class EnabledOnly:
     """Implements `conversation.Logins` as `backend` does, but refuses the disabled logins."""
 
     def __init__(self, backend: Logins, disabled: DisabledLogins) -> None:
-        self._backend = backend
+        self.backend = backend
         self._disabled = disabled
 
     @property
     def mechanisms(self) -> tuple[str, ...]:
         """The mechanisms of the backend."""
-        return self._backend.mechanisms
+        return self.backend.mechanisms
 
     def converse(self, mechanism: str, client: str) -> Conversation:
         """Start an authentication exchange; see `conversation.Logins`."""
-        return _CheckedConversation(self._backend.converse(mechanism, client), partial(self._checked, client))
+        return _CheckedConversation(self.backend.converse(mechanism, client), partial(self._checked, client))
 
     def is_valid(self, user: str, credential: bytes, found: Callable[[bool | None], None]) -> None:
         """Check that the user was not disabled since the login, and then ask the backend."""
         if credential[:_REVISION_BYTES] == self._disabled.revision(user):
-            self._backend.is_valid(user, credential[_REVISION_BYTES:], found)
+            self.backend.is_valid(user, credential[_REVISION_BYTES:], found)
         else:
             found(False)
 

@@ -7,6 +7,7 @@ final, and only a refusal counts as a failed login.
 
 from __future__ import annotations
 
+import asyncio
 import base64
 import binascii
 import logging
@@ -78,6 +79,14 @@ class DovecotLogins:
         """Connect to the servers, and reconnect whenever a connection ends."""
         self._servers.start()
 
+    async def retire(self) -> None:
+        """Let the exchanges in progress end, and then `close`."""
+        try:
+            if self._tasks.running:
+                await asyncio.wait(self._tasks.running)  # each ends with its SMTP session at the latest
+        finally:
+            await self.close()
+
     async def close(self) -> None:
         """Cancel the exchanges in progress and close the connections."""
         await self._tasks.close()
@@ -90,8 +99,8 @@ class DovecotLogins:
         )
 
     def is_valid(self, user: str, credential: bytes, found: Callable[[bool | None], None]) -> None:
-        """Report every earlier login as valid: Dovecot does not announce changes, and we keep no password to retry."""
-        found(True)
+        """Report every login at Dovecot as valid: it does not announce changes, and we keep no password to retry."""
+        found(not credential)  # only the cluster's own accounts have one
 
     async def _converse(self, mechanism: str, client: str, response: bytes | None, ask: Ask) -> Step:
         if self._failed_logins.refuses(client):

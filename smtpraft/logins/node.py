@@ -11,7 +11,6 @@ from smtpraft.cluster.base.clock import passed_s
 from smtpraft.config import Config, ConfigError
 from smtpraft.logins.bans import Bans
 from smtpraft.logins.cluster import ClusterLogins
-from smtpraft.logins.conversation import Logins
 from smtpraft.logins.disabled import DisabledLogins, EnabledOnly
 from smtpraft.logins.dovecot import DovecotLogins
 from smtpraft.logins.dovecot_link import Place
@@ -21,6 +20,7 @@ from smtpraft.logins.passwords import NoArgon2, check_argon2
 from smtpraft.logins.users import Users
 from smtpraft.mail.mailbox import canonical_domain
 from smtpraft.runtime.addresses import parse_address
+from smtpraft.runtime.tasks import Tasks
 from smtpraft.spool.recordclient import Records
 
 log = logging.getLogger(__name__)
@@ -39,41 +39,56 @@ class NodeLogins:
         Raises:
             ConfigError: `auth.users` is invalid.
         """
-        self.reload(config)
         self._hashing = Hashing()
         self.users = Users(records, self._hashing, now_ms=now_ms, serves=self._serves)
         self.bans = Bans(records, now_ms=now_ms, is_exempt=self._is_exempt)
-        failed_logins = FailedLogins(self.bans, is_exempt=self._is_exempt, now_s=passed_s)
-        places = parse_users(config.auth.users)
-        self.elsewhere = ", ".join(f"{_DOVECOT}{place}" for place in places)
+        self._failed_logins = failed_logins = FailedLogins(self.bans, is_exempt=self._is_exempt, now_s=passed_s)
+        self.elsewhere = ""
         """The Dovecot servers that keep the accounts, for messages; empty if the cluster keeps them."""
-        self._dovecot = (
-            DovecotLogins(places, failed_logins, home=lambda: self._home, default_domain=lambda: self._default_domain)
-            if places
-            else None
-        )
+        self._dovecot: DovecotLogins | None = None
+        self._has_started = False
+        self._retiring = Tasks(log, vital=False)
         self._cluster = ClusterLogins(
             records, self._hashing, failed_logins, default_domain=lambda: self._default_domain
         )
         self.disabled = DisabledLogins(records)
-        self.logins: Logins = EnabledOnly(self._dovecot or self._cluster, self.disabled)
-        if not places and config.has_certificate:  # without a certificate nobody can log in
+        self.logins = EnabledOnly(self._cluster, self.disabled)
+        self.reload(config)
+        if not self.elsewhere and config.has_certificate:  # without a certificate nobody can log in
             try:
                 check_argon2()
             except NoArgon2 as error:  # not fatal: mail from other servers, and app passwords, still work
                 log.error("%s", error)
 
     def reload(self, config: Config) -> None:
-        """Apply new settings. A change of `auth.users` needs a restart."""
+        """Apply new settings. Users log in again if their accounts move between the cluster and Dovecot."""
         smtp = config.smtp
         self._networks = [ipaddress.ip_network(text) for text in (*smtp.relay_networks, *smtp.proxy_protocol)]
         domains = (*smtp.local_domains, smtp.hostname)
         self._default_domain = canonical_domain(config.auth.default_domain)
         self._home = self._default_domain or domains[0]
         self._domains = frozenset(map(canonical_domain, domains))
+        places = parse_users(config.auth.users)
+        elsewhere = ", ".join(f"{_DOVECOT}{place}" for place in places)
+        if elsewhere != self.elsewhere:
+            self.elsewhere = elsewhere
+            self._use_backend(places)
+
+    def _use_backend(self, places: Sequence[Place]) -> None:
+        old, self._dovecot = self._dovecot, None
+        if places:
+            self._dovecot = DovecotLogins(
+                places, self._failed_logins, home=lambda: self._home, default_domain=lambda: self._default_domain
+            )
+        self.logins.backend = self._dovecot or self._cluster
+        if self._has_started:
+            self.start()
+            if old is not None:
+                self._retiring.start(old.retire(), "dovecot-retire")
 
     def start(self) -> None:
         """Connect to Dovecot, if it is the configured backend."""
+        self._has_started = True
         if self._dovecot is not None:
             self._dovecot.start()
 
@@ -81,6 +96,7 @@ class NodeLogins:
         """Cancel the logins in progress and the pending commits of bans."""
         if self._dovecot is not None:
             await self._dovecot.close()
+        await self._retiring.close()
         await self._cluster.close()
         self.bans.close()
         self._hashing.close()

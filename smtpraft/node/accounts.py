@@ -117,6 +117,7 @@ class Accounts:
         """Apply new settings. `routes` are those of `config`; for `moved_domains`, see `AddressBook.reload`."""
         self._config = config
         self.mailboxes.configure(routes, hostname=config.smtp.hostname)
+        self.mailboxes.use_settings(config.delivery)
         self.logins.reload(config)
         self.book.reload(config, moved_domains)
 

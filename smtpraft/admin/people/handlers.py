@@ -305,7 +305,7 @@ class PeopleHandlers(Handlers):
         self._users = logins.users
         self._disabled = logins.disabled
         self._bans = logins.bans
-        self._elsewhere = logins.elsewhere
+        self._logins = logins
         self._book = book
         self._aliases = book.aliases
         self._grants = book.grants
@@ -364,11 +364,13 @@ class PeopleHandlers(Handlers):
                 if not self._grants.of(name):
                     raise
                 await self._grants.revoke_all(name)  # of a Dovecot user, the cluster stores only grants
-            stays_disabled = name in self._disabled and (bool(self._elsewhere) or await self._has_queued_mail(name))
+            stays_disabled = name in self._disabled and (
+                bool(self._logins.elsewhere) or await self._has_queued_mail(name)
+            )
             if name in self._disabled and not stays_disabled:
                 await self._disabled.enable(name)  # a later account of this name is somebody else
         log.info("user deleted name=%r", name)
-        if self._elsewhere:
+        if self._logins.elsewhere:
             return DeletedUserView(name, only_grants=True)
         warnings = await self._effects.of_deletion(name)
         if stays_disabled:
@@ -401,7 +403,7 @@ class PeopleHandlers(Handlers):
             text = f"{name} is disabled, but some of the waiting mail may not be held: repeat the command ({error})"
             raise ApiError(503, text, "outcome-unknown") from None
         view = DisabledUserView(name, held, await self._catch_up_all())
-        if self._elsewhere:
+        if self._logins.elsewhere:
             view.warnings = [f"Dovecot was not asked if {name} exists, and still serves its mail: lock it there too"]
         return view
 
@@ -472,11 +474,13 @@ class PeopleHandlers(Handlers):
 
     def _lacks_account(self, name: str) -> bool:
         """True if `name` has no account. Always False with Dovecot, whose accounts the cluster does not know."""
-        return not self._elsewhere and self._users.get(name) is None
+        return not self._logins.elsewhere and self._users.get(name) is None
 
     def _check_accounts_are_here(self) -> None:
-        if self._elsewhere:
-            raise UserError(f"auth.users asks {self._elsewhere} who may log in: change people and passwords there")
+        if self._logins.elsewhere:
+            raise UserError(
+                f"auth.users asks {self._logins.elsewhere} who may log in: change people and passwords there"
+            )
 
     # ---- aliases ----------------------------------------------------------------------------------------------------
 

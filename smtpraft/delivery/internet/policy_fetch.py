@@ -49,6 +49,10 @@ class PolicyFetcher:
         self._context: ssl.SSLContext | None = None
         self._context_until = 0.0
 
+    def allow_private(self, is_allowed: bool) -> None:
+        """Apply a new value of `delivery.private_destinations`."""
+        self._resolver.private_destinations = is_allowed
+
     async def fetch(self, domain: str) -> Policy:
         """Return the policy that `domain` publishes.
 
@@ -125,7 +129,7 @@ class _Resolver(AbstractResolver):
 
     def __init__(self, dns: Dns, *, private_destinations: bool) -> None:
         self._dns = dns
-        self._private_destinations = private_destinations
+        self.private_destinations = private_destinations
 
     async def resolve(
         self, host: str, port: int = 0, family: socket.AddressFamily = socket.AF_UNSPEC
@@ -137,7 +141,7 @@ class _Resolver(AbstractResolver):
         """
         answers = await asyncio.gather(*(self._dns.addresses(host, ipv6=ipv6) for ipv6 in (False, True)))
         found = [address for answer in answers for address in answer.records[:ADDRESSES_MAX]]
-        allowed = [address for address in found if self._private_destinations or not is_reserved(address)]
+        allowed = [address for address in found if self.private_destinations or not is_reserved(address)]
         if not allowed:
             raise OSError(errno.EHOSTUNREACH, f"{host} has {'only private addresses' if found else 'no address'}")
         return [

@@ -20,7 +20,7 @@ import logging
 import random
 import socket
 from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Coroutine, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Final
 
 from smtpraft.config import DeliverySettings
@@ -81,6 +81,13 @@ class Internet:
     """Stops the renewal of policies."""
     source: SourceAddresses = ANY_SOURCE
     open_session: OpenSession = SmtpConnection.open
+    fetcher: PolicyFetcher | None = None
+
+    def renewed(self, settings: DeliverySettings, sites: Sites) -> Internet:
+        """Return the `Internet` for new settings. It shares the caches of DNS answers and policies with this one."""
+        if self.fetcher is not None:
+            self.fetcher.allow_private(settings.private_destinations)
+        return replace(self, private_destinations=settings.private_destinations, sites=sites)
 
 
 def internet_of(
@@ -108,6 +115,7 @@ def internet_of(
         families=FAMILIES[settings.inet],
         sites=sites,
         close=policies.close,
+        fetcher=fetcher,
         source=source,
         open_session=SmtpConnection.open if network is None else network.open_session,
     )

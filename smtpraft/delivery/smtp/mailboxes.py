@@ -85,6 +85,12 @@ class Mailboxes:
         for server in self._servers.values():
             server.hostname = self._hostname
 
+    def use_settings(self, settings: DeliverySettings) -> None:
+        """Use new timeouts and TLS for new connections."""
+        self._settings = settings
+        for server in self._servers.values():
+            server.use_settings(settings)
+
     def route_kind(self, domain: str) -> str:
         """Return the kind of a domain's route: `lmtp`, `maildir`, `smtp`, `mx`, `discard`, or "" if it has no route.
 
@@ -159,11 +165,9 @@ class _Server:
         self.hostname = hostname
         self.lacks_smtputf8 = False
         """True if the server that greeted last did not offer SMTPUTF8."""
-        self._idle_s = settings.idle_timeout_s
-        self._timeouts = Timeouts(min(settings.connect_timeout_s, ANSWER_S), settings.command_timeout_s)
         self._rules = _rules(destination.transport)
         self._servers = servers_of(destination, SourceAddresses(settings.source_address), self._rules.silence_s)
-        self._tls = TlsClient(offered=settings.tls != "off")
+        self._tls = TlsClient()
         self._waiting: dict[str, list[Answered]] = {}
         self._tasks = Tasks(log, vital=False)
         self._task: asyncio.Task[None] | None = None
@@ -172,6 +176,12 @@ class _Server:
         self._last_failure = ("", 0.0)  # its reason and time
         self._silent_until = self._no_other_until = 0.0
         self._loop = asyncio.get_running_loop()
+        self.use_settings(settings)
+
+    def use_settings(self, settings: DeliverySettings) -> None:
+        self._idle_s = settings.idle_timeout_s
+        self._timeouts = Timeouts(min(settings.connect_timeout_s, ANSWER_S), settings.command_timeout_s)
+        self._tls.offered = settings.tls != "off"
 
     def ask(self, address: str, answered: Answered) -> None:
         others = self._waiting.get(address)

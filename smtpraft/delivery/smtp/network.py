@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Protocol
 
+from smtpraft.config import DeliverySettings
 from smtpraft.delivery.couriers import WorkSource
 from smtpraft.delivery.destination import DestinationQueue
 from smtpraft.delivery.smtp.courier import SmtpCourier
@@ -28,6 +29,9 @@ class Network(Protocol):
     @property
     def open_session(self) -> OpenSession:
         """Opens a session in another process."""
+
+    def configure(self, settings: DeliverySettings) -> None:
+        """Use `settings` for the sessions and requests that begin after this call."""
 
     def smtp_courier(self, source: WorkSource, queue: DestinationQueue, timeouts: Timeouts) -> SmtpCourier:
         """Return a courier that delivers over the sessions of `open_session`."""

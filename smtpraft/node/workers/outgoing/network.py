@@ -101,6 +101,12 @@ class WorkerNetwork:
 
     # --- For delivery
 
+    def configure(self, settings: DeliverySettings) -> None:
+        """As `Network.configure`."""
+        self._setup = msgspec.structs.replace(self._setup, settings=msgspec.structs.replace(settings, routes=[]))
+        for link in self._links:
+            link.tell(self._setup)
+
     def smtp_courier(self, source: WorkSource, queue: DestinationQueue, timeouts: Timeouts) -> SmtpCourier:
         """As `Network.smtp_courier`."""
         return RemoteSmtpCourier(source, queue, timeouts, self._alone)

@@ -67,6 +67,7 @@ class OutgoingService(Link):
         self._tls_reported: Counter[str] = Counter()
         self._parsing = asyncio.Lock()
         self._ended = asyncio.Event()
+        self._is_set_up = False
 
     async def wait_ended(self) -> None:
         """Wait until the link has ended, and all work with it."""
@@ -99,11 +100,18 @@ class OutgoingService(Link):
             case calls.Fetch():
                 self._start(self._answer(call.number, partial(self._fetch, call)))
             case calls.Setup():
-                self._setup = call
-                self._timeouts = Timeouts(call.settings.connect_timeout_s, call.settings.command_timeout_s)
-                self._source = SourceAddresses(call.settings.source_address)
-                self._tls = TlsClient(offered=call.settings.tls != "off")
-                self._permits = self._read_permits(self._permits_fd, call.node_pid)
+                self._set_up(call)
+
+    def _set_up(self, call: calls.Setup) -> None:
+        """Use these settings for new sessions. `Setup` is the first call, and is repeated when they change."""
+        if not self._is_set_up:
+            self._is_set_up = True
+            self._source = SourceAddresses(call.settings.source_address)
+            self._tls = TlsClient()
+            self._permits = self._read_permits(self._permits_fd, call.node_pid)
+        self._setup = call
+        self._timeouts = Timeouts(call.settings.connect_timeout_s, call.settings.command_timeout_s)
+        self._tls.offered = call.settings.tls != "off"
 
     def link_lost(self) -> None:
         for number in list(self._sessions):
@@ -233,6 +241,7 @@ class OutgoingService(Link):
     async def _fetch(self, call: calls.Fetch) -> object:
         from smtpraft.delivery.internet.policy import BadPolicy
 
+        self._fetcher.allow_private(self._setup.settings.private_destinations)
         try:
             return await self._fetcher.fetch(call.domain)
         except BadPolicy as error:
@@ -245,7 +254,7 @@ class OutgoingService(Link):
 
         settings = self._setup.settings
         resolver = Resolver(settings.nameservers, dnssec=settings.dnssec)
-        return PolicyFetcher(resolver, private_destinations=settings.private_destinations, source=self._source)
+        return PolicyFetcher(resolver, source=self._source)
 
 
 def _printable(text: str) -> str:
