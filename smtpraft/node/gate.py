@@ -3,71 +3,98 @@
     OPEN  ── close ──▶  PAUSED  ── after PAUSE_S ──▶  CLOSED
 
 An ordinary change closes the gate for a moment, so a closing begins as a pause: clients wait, and the node stays ready.
-No delivery begins in either state.
+No delivery begins in either state. `smtp.gate` has the effect on sessions, and `service.handover` gives mail away.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import math
+import time
 from collections.abc import Callable
-from typing import Final
 
-from smtpraft.smtp.gate import GateState
+from msgspec.structs import replace
+
+from smtpraft.smtp.gate import PAUSE_S, GateState, GateView
 
 log = logging.getLogger(__name__)
 
-PAUSE_S: Final = 5.0  # clients wait five minutes for the reply to MAIL (RFC 5321 §4.5.3.2.2), libraries often 10 s
-
 
 class MailGate:
-    """The gate of one node. It is open at first. Call its methods on the loop; repeating a call has no effect."""
+    """The gate of one node. It is open at first. Repeating a call has no effect."""
 
-    def __init__(self, on_change: Callable[[], None] = lambda: None) -> None:
-        self.state = GateState.OPEN
+    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
+        self.view = GateView()
         self.reason = ""
-        """Why the gate is not open. It may name files, so it is for operators only."""
+        """Why the gate was closed. It may name files, so it is for operators only."""
         self.gives_mail_away = False
-        self.has_document = False
-        self._on_change = on_change
+        self.has_opened = True
+        """False from a closing before `start` until `open`: no mail has passed under the node's present settings."""
+        self._clock = clock
+        self._subscribers: list[Callable[[], None]] = []
+        self._has_started = False
         self._timer: asyncio.TimerHandle | None = None
 
     @property
     def is_open(self) -> bool:
         """True if the node may accept and deliver mail."""
-        return self.state is GateState.OPEN
+        return self.view.is_open(self._clock())
+
+    @property
+    def lacks_document(self) -> bool:
+        """True if the cluster's document keeps the gate closed, for longer than a pause."""
+        return self.view.state is GateState.CLOSED and (self.view.has_document or self.gives_mail_away)
+
+    def subscribe(self, changed: Callable[[], None]) -> None:
+        """Call `changed` now, and after each change."""
+        self._subscribers.append(changed)
+        changed()
+
+    def start(self) -> None:
+        """Let the time of a pause run. Call it when clients can connect."""
+        self._has_started = True
+        self._use(self.view)
 
     def close(self, reason: str, *, gives_mail_away: bool = False) -> None:
-        """Stop mail. With `gives_mail_away` there is no pause, and other nodes deliver this node's mail until `open`."""
+        """Stop mail. With `gives_mail_away` there is no pause, and others deliver this node's mail until `open`."""
         self.reason = reason
+        self.has_opened &= self._has_started
         if gives_mail_away and not self.gives_mail_away:
             self.gives_mail_away = True
             self._end_pause()
-        elif self.is_open:
-            self._timer = asyncio.get_running_loop().call_later(PAUSE_S, self._end_pause)
-            self._enter(GateState.PAUSED)
+        elif self.view.state is GateState.OPEN:
+            self._use(replace(self.view, state=GateState.PAUSED))
 
     def open(self) -> None:
         """Let mail pass. Apply the new settings first."""
-        if self.state is GateState.CLOSED:
+        if self.lacks_document:
             log.info("mail resumed")
-        if not self.is_open:
-            self.reason, self.gives_mail_away = "", False
-            self._enter(GateState.OPEN)
+        if self.view.state is not GateState.OPEN:
+            self.reason, self.gives_mail_away, self.has_opened = "", False, True
+            self._use(replace(self.view, state=GateState.OPEN))
 
     def use_document(self, has_document: bool) -> None:
         """Say whether the settings come from the cluster's document. If so, open sessions follow each change."""
-        if has_document != self.has_document:
-            self.has_document = has_document
-            self._on_change()
+        if has_document != self.view.has_document:
+            valid_until = self.view.valid_until if has_document else math.inf
+            self._use(GateView(self.view.state, has_document, valid_until))
+
+    def valid_for(self, seconds: float) -> None:
+        """Under a document, pause mail after `seconds` unless this is called again, even if the node stands still."""
+        self._use(replace(self.view, valid_until=self._clock() + seconds))
 
     def _end_pause(self) -> None:
-        log.warning("mail stopped gives_mail_away=%s reason=%r", str(self.gives_mail_away).lower(), self.reason)
-        self._enter(GateState.CLOSED)
+        self._use(replace(self.view, state=GateState.CLOSED))
+        if self.lacks_document:
+            log.warning("mail stopped gives_mail_away=%s reason=%r", str(self.gives_mail_away).lower(), self.reason)
 
-    def _enter(self, state: GateState) -> None:
-        if state is not GateState.PAUSED and self._timer is not None:
+    def _use(self, view: GateView) -> None:
+        self.view = view
+        if view.state is not GateState.PAUSED and self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        self.state = state
-        self._on_change()
+        elif view.state is GateState.PAUSED and self._timer is None and self._has_started:
+            self._timer = asyncio.get_running_loop().call_later(PAUSE_S, self._end_pause)
+        for changed in self._subscribers:
+            changed()

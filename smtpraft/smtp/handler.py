@@ -24,8 +24,10 @@ from smtpraft.mail.benchdomain import BENCH_ADDRESS, DISCARDED, LEVEL_TOO_LOW
 from smtpraft.recipients.result import RecipientAnswer, forwarded
 from smtpraft.smtp.checks.builtin import CHECKS, FULL
 from smtpraft.smtp.checks.chain import INTERNAL_ERROR, CheckChain
+from smtpraft.smtp.checks.gate import GateCheck
 from smtpraft.smtp.command import NO_DSN, original_recipient
 from smtpraft.smtp.completion import Completion, completion_of, inserted
+from smtpraft.smtp.gate import NOT_CURRENT, SUPERSEDED, GateState, SessionGate
 from smtpraft.smtp.grant import DomainVerdict, Grant
 from smtpraft.smtp.policy import ACCEPTED_ELSEWHERE, RelayPolicy, Rights, Terms, client_address
 from smtpraft.smtp.services import Services
@@ -112,7 +114,10 @@ class Reception(Submission):
 
 
 class MailHandler:
-    """The policy of one server under one set of settings. A session keeps the handler with which it started."""
+    """The policy of one server under one set of settings.
+
+    A session keeps the handler with which it started. Under a document, it takes the newest for each transaction.
+    """
 
     def __init__(
         self,
@@ -121,6 +126,7 @@ class MailHandler:
         statistics: SmtpStatistics,
         signing: Signing | None,
         next_trace: Callable[[], str],
+        gate: SessionGate,
         filter_process: FilterProcess | None = None,
     ) -> None:
         """`next_trace` returns a new transaction id."""
@@ -141,12 +147,41 @@ class MailHandler:
         self._chains: dict[tuple[object, ...], CheckChain] = {}
         self.next_trace = next_trace
         self._dates = DateLine()
+        self._gate = gate
+        self.gate_check = GateCheck(settings, services, gate)
+        self.is_superseded = False
+        """True if sessions must take the server's newest handler for their next transaction."""
+        self.is_gated = False
+        """True if sessions must look at the gate and at `is_superseded`."""
+        self.is_stale = False
+        """True if this handler's grants must not begin or commit a message."""
         if filter_process is not None:
             from smtpraft.smtp.external.stage import ExternalFilters
 
             self._checks.append(ExternalFilters(settings, services, statistics, filter_process, self))
 
+    # The gate.
+
+    def follow_gate(self, newest: MailHandler) -> None:
+        """Apply a change of the gate, or of the server's newest handler, whose keys then sign the open transactions."""
+        view = self._gate.view
+        self.is_superseded |= view.is_in_use and newest is not self
+        self.is_gated = self.is_superseded or view.is_in_use
+        self.is_stale = self.is_superseded or view.state is not GateState.OPEN
+        if self.is_superseded:
+            self._signing = newest._signing
+            for check in self._checks:
+                check.signing = newest._signing
+
     # The client.
+
+    def take_over(self, client: Client) -> None:
+        """Give a client of an older handler the rights that it has now, and end its session with the old filters."""
+        client.end_filtering()
+        if client.user:
+            client.rights = self.policy.rights_of_users
+        elif not client.needs_login:
+            client.rights = self.policy.rights_of(client_address(client.client_host.removeprefix("IPv6:")))
 
     def chain_for(self, client: Client) -> CheckChain:
         """Return the checks that apply to a client. Clients with the same rights and checks share one chain."""
@@ -175,7 +210,12 @@ class MailHandler:
                 chain.grant.domains.clear()
 
     def refusal_in_cluster(self, client: Client, reply: str, rule: str, size_bytes: int = 0) -> str:
-        """Return the refusal `reply`, or a deferral in its place if the settings of another node allow the mail."""
+        """Return the refusal `reply`, or a deferral in its place if other or newer settings may allow the mail."""
+        if self.is_gated and reply.startswith("5"):
+            if not self._gate.is_open:
+                return NOT_CURRENT
+            if self.is_superseded:
+                return SUPERSEDED
         if not reply.startswith("5") or rule in self._filters_for_all:
             return reply
         is_stranger = not (client.rights.relay or client.needs_login)
@@ -189,6 +229,8 @@ class MailHandler:
             return FULL
         if not self._services.ready():
             return "451 4.3.0 Error: this node reaches no leader that has a majority, try again later"
+        if self.is_gated and not self._gate.is_open:
+            return NOT_CURRENT
         return ""
 
     def keeps_details(self) -> bool:

@@ -13,6 +13,7 @@ from smtpraft.config import ListenerRole, SmtpSettings, configured_filters, pars
 from smtpraft.dkim.keys import DkimKey
 from smtpraft.runtime.turns import LoopBudget
 from smtpraft.smtp.admission import ConnectionAdmission, Counts, OpenSession
+from smtpraft.smtp.gate import GateView, SessionGate
 from smtpraft.smtp.handler import MailHandler
 from smtpraft.smtp.memory import MemoryBudget
 from smtpraft.smtp.policy import STRANGER, ClusterDomains, MemberDomains, Terms, client_address
@@ -46,6 +47,9 @@ class SessionHost:
         self.buffer = memoryview(bytearray(BUFFER_BYTES))
         """All sessions receive their commands here. Each must consume its input before it returns to the loop."""
         self.draining = False
+        self.gate = SessionGate(services.monotonic)
+        self.front: Any = None
+        """The fast path's state under the newest settings, if the server has a fast path."""
         self.activity = asyncio.Event()
         """Set by each connection, and by whatever changes `statistics` without one. See `wait_activity`."""
         self.tls: TlsServer | None = None
@@ -79,6 +83,15 @@ class SessionHost:
         self._domains.members = members
         self._follow_cluster()
 
+    def use_gate(self, view: GateView) -> None:
+        """Apply a change of the node's gate, also in open sessions."""
+        self.gate.use(view)
+        self._follow_gate()
+
+    def _follow_gate(self) -> None:
+        for handler in self._handlers:
+            handler.follow_gate(self.handler)
+
     def _follow_cluster(self) -> None:
         self._domains.use_terms(Terms.of(self.settings) | self._domains.members.terms)
         self._ehlo_replies: dict[tuple[bool, bool], bytes] = {}
@@ -87,10 +100,17 @@ class SessionHost:
 
     def _renew_handler(self) -> None:
         self.handler = MailHandler(
-            self.settings, self.services, self.statistics, self._signing, self._next_trace, self._filter_process
+            self.settings,
+            self.services,
+            self.statistics,
+            self._signing,
+            self._next_trace,
+            self.gate,
+            self._filter_process,
         )
         self.handler.policy.join(self._domains)
         self._handlers.add(self.handler)
+        self._follow_gate()
 
     def start_filters(self) -> None:
         """Start the filter process, if the settings need one, so that the first message does not wait for it."""
@@ -161,6 +181,8 @@ class SessionHost:
                 lines.append("DSN")
             reply = "".join(f"250-{line}\r\n" for line in lines).encode() + b"250 HELP\r\n"
             self._ehlo_replies[is_secure, takes_dsn] = reply
+        if self.handler.is_gated and not self.gate.is_open:
+            return reply.replace(b"-SIZE %d" % self._domains.terms.max_message_bytes, b"-SIZE")  # RFC 1870 §4
         return reply
 
     def tls_layer(self, session: OpenSession) -> ServerLayer | None:

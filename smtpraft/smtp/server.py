@@ -30,6 +30,7 @@ from smtpraft.runtime.addresses import Address
 from smtpraft.runtime.tasks import Tasks
 from smtpraft.smtp.admission import Counts, LocalCounts
 from smtpraft.smtp.fastpath import Front, FrontProtocol
+from smtpraft.smtp.gate import GateView
 from smtpraft.smtp.host import SessionHost
 from smtpraft.smtp.policy import MemberDomains, client_address
 from smtpraft.smtp.proxy import Peer, ProxyGate
@@ -80,7 +81,7 @@ class SmtpServer:
     def configure(
         self, settings: SmtpSettings, keys: Sequence[DkimKey] = (), certificates: Certificates | None = None
     ) -> None:
-        """Apply new settings to new sessions. Open sessions keep the settings with which they started.
+        """Apply new settings to new sessions. Open sessions keep theirs, unless the node has a document.
 
         `listen` and `max_inflight_bytes` change only at a restart.
         """
@@ -90,6 +91,14 @@ class SmtpServer:
         self._renew_front()
         if self.is_listening and not self.host.draining:
             self.host.start_filters()
+
+    async def wait_configured(self) -> bool:
+        """Return True: in one process, `configure` takes effect at once. See `SmtpWorkers.wait_configured`."""
+        return True
+
+    def use_gate(self, view: GateView) -> None:
+        """Let mail pass, wait or be deferred, as the node's gate says."""
+        self.host.use_gate(view)
 
     def use_member_domains(self, domains: MemberDomains) -> None:
         """Defer the mail that only the domains or terms of other members allow."""
@@ -145,9 +154,9 @@ class SmtpServer:
 
     def session(self, loop: asyncio.AbstractEventLoop) -> SessionProtocol | FrontProtocol:
         """Return a new session, for a transport to connect to."""
-        if self._front is None:
+        if self.host.front is None:
             return SessionProtocol(self.host, loop)
-        return FrontProtocol(self.host, loop, self._front)
+        return FrontProtocol(self.host, loop, self.host.front)
 
     async def drain(self, timeout_s: float) -> None:
         """Stop listening, close idle sessions, and wait up to `timeout_s` for the messages in progress."""
@@ -176,7 +185,7 @@ class SmtpServer:
         settings = self.host.settings
         # The lane notices a late commit only after `ASK_AFTER_S`, so it cannot enforce a shorter deadline.
         is_usable = settings.engine != ENGINE_AIOSMTPD and settings.commit_timeout_s >= ASK_AFTER_S
-        self._front = Front(self.host, self._lane, self._queue) if Front is not None and is_usable else None
+        self.host.front = Front(self.host, self._lane, self._queue) if Front is not None and is_usable else None
 
     def _accept(self, listener: str) -> asyncio.BaseProtocol:
         """Return the protocol for a new connection to `listener`."""

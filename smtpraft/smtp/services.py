@@ -55,5 +55,7 @@ class Services:
     """Builds the DKIM signer for a set of keys."""
     clock: Callable[[], float] = time.time
     """Wall-clock time, for `Received:` lines and signatures."""
+    monotonic: Callable[[], float] = time.monotonic
+    """The clock of `GateView.valid_until`."""
     instance: str = ""
     """The prefix of the transaction ids in `Received:` lines; random if empty."""

@@ -218,6 +218,26 @@ class SmtpSession(ClientConnection):
             self._conversation.end()
             self._conversation = None
 
+    # The gate.
+
+    def _waits_at_gate(self, verb: bytes, again: Callable[[], None]) -> bool:
+        """True if the command must wait; `again` then repeats it. Otherwise take the newest settings, if it is time."""
+        gate = self._host.gate
+        if gate.is_paused:
+            self._ask(gate.wait, lambda _: again(), verb)
+            return True
+        if self._handler.is_superseded and self.envelope.mail_from is None:
+            self._take_newest_settings()
+        return False
+
+    def _take_newest_settings(self) -> None:
+        host = self._host
+        host.handler.take_over(self.session)
+        self._chain = host.handler.chain_for(self.session)
+        self._handler, self._settings, self.hostname = host.handler, host.settings, host.settings.hostname
+        if self._chain.is_external and self.transport is not None:
+            self.session.local = self.transport.get_extra_info("sockname")
+
     # Refusals.
 
     def _refuse(
@@ -332,6 +352,8 @@ class SmtpSession(ClientConnection):
         # RFC 5321 §4.1.4: mail must not be refused because the name does not verify. RFC 6531 §3.7.1: A-labels only.
         if not name or not name.isascii() or not name.isprintable():
             raise CommandRefused(f"501 5.5.4 Syntax: {verb.decode()} hostname")
+        if self._handler.is_gated and self._waits_at_gate(verb, partial(self._hello, verb, name, is_extended)):
+            return
         self._count_junk()
         if checks := self._chain.hello:
             go_on = partial(self._hello_checked, name, is_extended)
@@ -370,6 +392,8 @@ class SmtpSession(ClientConnection):
             raise CommandRefused("503 5.5.1 Error: send EHLO or HELO first")
         if self.envelope.mail_from is not None:
             raise CommandRefused("503 5.5.1 Error: nested MAIL command")
+        if self._handler.is_gated and self._waits_at_gate(b"MAIL", partial(self.smtp_MAIL, argument)):
+            return
         if client.needs_login and not client.user:
             raise self._invalid("mail", _LOG_IN_FIRST, "login", argument)
         try:
@@ -643,7 +667,10 @@ class SmtpSession(ClientConnection):
         self._start_wait(self._commit_limit_s(envelope))
         self._dot_at = monotonic()
         self._enter(SUBMITTING)
-        verdict = run_checks(self._chain.message, (self.session, envelope))
+        checks = self._chain.message
+        if self._handler.is_gated:
+            checks = (self._handler.gate_check.message, *checks)
+        verdict = run_checks(checks, (self.session, envelope))
         if isinstance(verdict, str):
             self._submit(envelope, verdict)
         else:
@@ -825,8 +852,10 @@ class SmtpSession(ClientConnection):
         mechanism, *initial = argument.split() or [""]
         if not mechanism or len(initial) > 1:
             raise CommandRefused("501 5.5.4 Syntax: AUTH mechanism [initial response]")
+        if self._handler.is_gated and self._waits_at_gate(b"AUTH", partial(self.smtp_AUTH, argument)):
+            return
         offered = logins.mechanisms
-        if not offered:
+        if not offered or not self._host.gate.is_open:
             self._refuse("auth", "454 4.7.0 Error: nobody can log in now, try again later")
             return
         if mechanism.upper() not in offered:
@@ -851,7 +880,7 @@ class SmtpSession(ClientConnection):
             self._log_in(step)
         elif step.outcome is LoginResult.MALFORMED:
             raise CommandRefused("501 5.5.2 Error: that is no answer of this mechanism")
-        elif step.outcome is LoginResult.UNAVAILABLE:
+        elif step.outcome is LoginResult.UNAVAILABLE or not self._host.gate.is_open or self._handler.is_superseded:
             self._refuse("auth", "454 4.7.0 Error: temporary authentication failure, try again later")
         else:
             self._failed_logins += 1

@@ -36,6 +36,10 @@ CHECKS: Final = {
         "it does not know the other members' settings yet",
         "It asks a majority for them after each start. If this stays, check the network between the nodes.",
     ),
+    "document": ReadyCheck(
+        "it does not use the newest revision of the cluster's settings",
+        "`smtpraft status` and the node's log say why. Correct that, or run `smtpraft config undo`.",
+    ),
     "listening": ReadyCheck("no SMTP worker is listening", "The node starts its workers again. Its log has the cause."),
     "filters": ReadyCheck(
         "a filter that mail must pass does not work, or has not started yet", "The node's log names the filter."
@@ -43,7 +47,7 @@ CHECKS: Final = {
 }
 """By the name that `/readyz?exclude=` takes."""
 
-_NEED_QUORUM: Final = frozenset({"session", "level", "settings"})
+_NEED_QUORUM: Final = frozenset({"session", "level", "settings", "document"})
 
 
 class ReadyNode(Protocol):
@@ -62,6 +66,7 @@ class Readiness:
     clock: Callable[[], float]
     is_draining: Callable[[], bool] = lambda: False
     knows_settings: Callable[[], bool] = lambda: True
+    lacks_document: Callable[[], bool] = lambda: False
     is_listening: Callable[[], bool] = lambda: True
     filters_work: Callable[[], bool] = lambda: True
     _session_since: float | None = None
@@ -80,6 +85,8 @@ class Readiness:
             "listening": self.is_listening(),
             "filters": self.filters_work(),
         }
+        if self.lacks_document():
+            results["document"] = False
         return {name: good for name, good in results.items() if results["quorum"] or name not in _NEED_QUORUM}
 
     def failed(self) -> tuple[str, ...]:

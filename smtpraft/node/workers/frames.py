@@ -12,6 +12,9 @@ layout is shown.
     DRAIN     seconds, a float                       REQUEST   see `rpc`
     RESPONSE  see `rpc`                              REPORT    statistics; also the worker's heartbeat
     DOMAINS   `MemberDomains`, whenever it changes   REFUSED   an encoded `RefusedMail`, for the history
+    GATE      `GateView`, whenever it changes        SYNC      number u64: all frames before that SYNC are handled
+    SYNC      number u64
+    PART      the beginning of a long SETTINGS
 
 A worker numbers its messages. Each SUBMIT and each END is answered once, in any order. A message that fits in one log
 entry is sent as the finished command, so the node encodes nothing. A longer one is sent in parts, and short messages
@@ -38,6 +41,7 @@ from smtpraft.dkim.keys import DkimKey
 from smtpraft.errors import NotReplicated, OutcomeUnknown, Stopped
 from smtpraft.runtime.child import RELEASE_FRAME
 from smtpraft.runtime.frames import FrameError, frame
+from smtpraft.smtp.gate import GateView
 from smtpraft.smtp.policy import MemberDomains, Terms
 from smtpraft.smtp.statistics import SmtpStatistics
 from smtpraft.spool.types import Envelope
@@ -59,6 +63,8 @@ class FrameKind(enum.IntEnum):
     DRAIN = 5
     RELEASE = RELEASE_FRAME
     RESPONSE = 7
+    GATE = 8
+    SYNC = 9
     DOMAINS = 15
     READY = 16
     SUBMIT = 17
@@ -132,11 +138,12 @@ class Begin(msgspec.Struct, array_like=True, frozen=True):
     outgoing: tuple[int, int] | None = None
     """The file descriptors of the link for delivery and of its permits, if the worker delivers."""
     member_domains: MemberDomains = msgspec.field(default_factory=MemberDomains)
+    gate: GateView = msgspec.field(default_factory=GateView)
 
 
 _STRUCTS: Final = (NodeState, SmtpSettings, DkimKey, ServerCertificate, Certificates, Configuration, Begin, Envelope)
 _FIELDS: Final = [
-    *(each.__struct_fields__ for each in (*_STRUCTS, MemberDomains, Terms)),
+    *(each.__struct_fields__ for each in (*_STRUCTS, MemberDomains, Terms, GateView)),
     [each.name for each in dataclasses.fields(SmtpStatistics)],
 ]
 RELEASE: Final = f"{__version__}-{zlib.crc32(repr(_FIELDS).encode()):08x}"
@@ -149,6 +156,7 @@ decode_begin: Final = msgspec.msgpack.Decoder(Begin).decode
 decode_state: Final = msgspec.msgpack.Decoder(NodeState).decode
 decode_settings: Final = msgspec.msgpack.Decoder(Configuration).decode
 decode_domains: Final = msgspec.msgpack.Decoder(MemberDomains).decode
+decode_gate: Final = msgspec.msgpack.Decoder(GateView).decode
 decode_answers: Final = msgspec.msgpack.Decoder(list[AnswerRow]).decode
 decode_envelope: Final = msgspec.msgpack.Decoder(Envelope).decode
 decode_drain: Final = msgspec.msgpack.Decoder(float).decode
@@ -177,6 +185,13 @@ def error_of(outcome: int, text: str) -> Exception:
             return Stopped(text)
         case _:
             return OutcomeUnknown(text)
+
+
+def settings_frames(configuration: Configuration) -> bytes:
+    """Return the frames of a reload. Thousands of DKIM keys do not fit in one."""
+    body = encode(configuration)
+    *parts, last = (body[at : at + PART_BYTES] for at in range(0, len(body), PART_BYTES))
+    return b"".join([*(frame(FrameKind.PART, part) for part in parts), frame(FrameKind.SETTINGS, last)])
 
 
 def report_frame(statistics: SmtpStatistics) -> bytes:

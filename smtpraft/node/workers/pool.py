@@ -45,6 +45,7 @@ from smtpraft.node.workers.frames import (
     decode_envelope,
     decode_report,
     encode,
+    settings_frames,
 )
 from smtpraft.node.workers.listeners import Listeners, close_listeners, open_listeners
 from smtpraft.node.workers.rpc import Responder
@@ -54,6 +55,7 @@ from smtpraft.runtime.child import OTHER_RELEASE, Child
 from smtpraft.runtime.frames import FrameError, frame
 from smtpraft.runtime.link import Link
 from smtpraft.runtime.tasks import Tasks
+from smtpraft.smtp.gate import GateView
 from smtpraft.smtp.policy import MemberDomains
 from smtpraft.smtp.server import SmtpServer, listener_name
 from smtpraft.smtp.services import Services
@@ -67,6 +69,7 @@ log = logging.getLogger("smtpraft.smtp.workers")
 START_S: Final = 30.0  # for all workers to listen; they normally need less than a second
 END_S: Final = 2.0  # a worker that has not exited this long after its link closed is killed
 SILENT_S: Final = 30.0  # a worker reports every few seconds, so after this long its loop is stuck
+CONFIGURE_S: Final = 5.0  # for all workers to confirm new settings
 RESTART_DELAY_S_MIN: Final = 0.1
 RESTART_DELAY_S_MAX: Final = 5.0
 FAILURES_MAX: Final = 3  # consecutive starts in which the worker never listened
@@ -184,6 +187,8 @@ class _LinkToWorker(Link):
                 self.report = decode_report(body)
                 self.reported_at = monotonic()
                 self._workers.report_received()
+            case FrameKind.SYNC:
+                self.calls.answer(NUMBER.unpack_from(body)[0], True)
             case FrameKind.READY:
                 self.reported_at = monotonic()
                 self.ready.set_result(None)
@@ -195,6 +200,12 @@ class _LinkToWorker(Link):
         self._responder.close()
         self._uploads.clear()  # none of these was submitted
         self.gone.set_result(None)
+
+    async def wait_handled(self) -> None:
+        """Wait until the worker has handled all frames sent so far, or has ended."""
+        number = self.calls.new_number()
+        self.send(frame(FrameKind.SYNC, NUMBER.pack(number)))
+        await self.calls.wait(number)
 
     def exited_unnoticed(self) -> bool:
         """True if the process has exited while reading from its link is paused, so that no EOF was seen."""
@@ -282,6 +293,7 @@ class SmtpWorkers:
         self._keys = list(keys)
         self._certificates = certificates
         self._member_domains = MemberDomains()
+        self._gate = GateView()
         self._sockets: Listeners = [(listener_name(listening), listening) for listening in sockets]
         self._slots: list[_Slot] = []
         self._supervisors = Tasks(log, vital=True, on_failure=lambda _, error: parts.on_failure(error))
@@ -392,9 +404,29 @@ class SmtpWorkers:
         self._keys = list(keys)
         self._certificates = certificates
         self._set_bounds()
-        self._send_to_all(frame(FrameKind.SETTINGS, encode(Configuration(settings, self._keys, certificates))))
+        self._send_to_all(settings_frames(Configuration(settings, self._keys, certificates)))
         for server in self._servers_here():
             server.configure(share(settings, settings.workers), self._keys, certificates)
+
+    async def wait_configured(self) -> bool:
+        """Wait until all workers use the newest settings and gate. Return False if one does not say so in time."""
+        try:
+            async with asyncio.timeout(CONFIGURE_S):
+                for slot in self._slots:
+                    if slot.link is not None:
+                        await slot.link.wait_handled()
+        except TimeoutError:
+            return False
+        return True
+
+    def use_gate(self, view: GateView) -> None:
+        """Call `SmtpServer.use_gate` in all workers, after the settings that were sent before."""
+        self._gate = view
+        if self._slots:
+            self._send_state()  # the clients that have waited must not meet an older state
+        self._send_to_all(frame(FrameKind.GATE, encode(view)))
+        for server in self._servers_here():
+            server.use_gate(view)
 
     def use_member_domains(self, domains: MemberDomains) -> None:
         """Call `SmtpServer.use_member_domains` in all workers."""
@@ -540,8 +572,9 @@ class SmtpWorkers:
             counts=ConnectionCounts(counts.fd, settings.workers, counts.key, slot.number),
         )
         server.use_member_domains(self._member_domains)
+        server.use_gate(self._gate)
+        slot.server = server  # before the await, so that it misses no change
         await server.start()
-        slot.server = server
         slot.listens = True
         if self.parts.outgoing is not None:
             await self.parts.outgoing.take_over()
@@ -584,6 +617,7 @@ class SmtpWorkers:
             nameservers=self.services.nameservers,
             outgoing=outgoing_fds,
             member_domains=self._member_domains,
+            gate=self._gate,
         )
         link.send(frame(FrameKind.BEGIN, encode(begin)))
         return link

@@ -34,6 +34,7 @@ from smtpraft.node.workers.frames import (
     decode_answers,
     decode_domains,
     decode_drain,
+    decode_gate,
     decode_settings,
     decode_state,
     encode,
@@ -45,6 +46,7 @@ from smtpraft.node.workers.verdicts import Generation, VerdictCache
 from smtpraft.runtime.frames import HEAD, FrameError, frame
 from smtpraft.runtime.link import Link
 from smtpraft.runtime.tasks import Tasks
+from smtpraft.smtp.gate import GateView
 from smtpraft.smtp.policy import MemberDomains
 from smtpraft.smtp.server import SmtpServer
 from smtpraft.smtp.services import People, Services
@@ -74,12 +76,15 @@ class LinkToNode(Link):
         on_drain: Callable[[float], None],
         on_lost: Callable[[], None],
         on_domains: Callable[[MemberDomains], None] = lambda domains: None,
+        on_gate: Callable[[GateView], None] = lambda view: None,
     ) -> None:
         super().__init__(loop)
         self.state = state
         self._on_state = on_state
         self._on_settings = on_settings
         self._on_domains = on_domains
+        self._on_gate = on_gate
+        self._settings_parts: list[bytes] = []
         self._on_drain = on_drain
         self._on_lost = on_lost
         self.people = NodePeople(self, lambda: self.state, verdicts)
@@ -143,8 +148,15 @@ class LinkToNode(Link):
             case FrameKind.STATE:
                 self.state = decode_state(body)
                 self._on_state(self.state)
+            case FrameKind.PART:
+                self._settings_parts.append(bytes(body))
             case FrameKind.SETTINGS:
-                self._on_settings(decode_settings(body))
+                parts, self._settings_parts = self._settings_parts, []
+                self._on_settings(decode_settings(b"".join([*parts, body])))
+            case FrameKind.GATE:
+                self._on_gate(decode_gate(body))
+            case FrameKind.SYNC:
+                self.send(frame(FrameKind.SYNC, bytes(body)))
             case FrameKind.DOMAINS:
                 self._on_domains(decode_domains(body))
             case FrameKind.DRAIN:
@@ -228,6 +240,7 @@ class Worker:
             on_drain=self._end,
             on_lost=self._lost,
             on_domains=lambda domains: self._server.use_member_domains(domains),
+            on_gate=lambda view: self._server.use_gate(view),
         )
         listeners = [(name, socket.socket(fileno=fd)) for name, fd in begin.listeners]
         people = People(link.people, link.people, link.people.is_banned, limits=link.people)
@@ -250,6 +263,7 @@ class Worker:
             counts=ConnectionCounts(begin.connection_counts, begin.workers, begin.connection_counts_key, begin.number),
         )
         server.use_member_domains(begin.member_domains)
+        server.use_gate(begin.gate)
         if self._deliverer is not None:
             await self._deliverer.start()
         await loop.create_unix_connection(lambda: link, sock=self._socket)

@@ -259,6 +259,12 @@ cdef class FrontSession(SmtpSession):
             self._waiting_since = since
         SmtpSession.check_time(self, now, stressed)
 
+    def _take_newest_settings(self):
+        SmtpSession._take_newest_settings(self)
+        self._knows_client = False
+        if self._host.front is not None:  # otherwise the old front stays stale, and Python takes all mail
+            self._front = self._host.front
+
     # Falling back to Python.
 
     cdef int _fall_back(self, bytes data) except -1:
@@ -330,8 +336,9 @@ cdef class FrontSession(SmtpSession):
         self._hello(b"EHLO", (<const char *>at)[5 : count - 2].decode("ascii"), True)
         self._knows_client = False
         self._has_errors = True
-        self._flush()
-        self._wait_for_command()
+        if self._state is COMMAND:  # otherwise it waits at the gate
+            self._flush()
+            self._wait_for_command()
         return True
 
     cdef Py_ssize_t _commands(self, const uint8_t *at, Py_ssize_t count) except -1:
@@ -398,7 +405,7 @@ cdef class FrontSession(SmtpSession):
             return False
         if not (self._knows_client or self._load_grant()) or self._declared_bytes > self._size_max:
             return False
-        if not front.accepts_mail(self.loop.time()):
+        if front._handler.is_stale or not front.accepts_mail(self.loop.time()):
             return False
         if self._sender_checks and not self._passes(self._sender_checks, line[11 : 10 + path - 1].decode("ascii")):
             return False
@@ -542,7 +549,7 @@ cdef class FrontSession(SmtpSession):
     cdef int _hand_over(self) except -1:
         """Propose the complete message in the lane, or let Python check and submit it."""
         cdef Front front = self._front
-        cdef bint needs_python = front._lane is None or not self._may_commit
+        cdef bint needs_python = front._lane is None or not self._may_commit or front._handler.is_stale
         cdef HeaderFacts header = scan_header(self._text.at(self._text.start), self._text.size())
         front.update_date()
         self._stage = IDLE

@@ -98,7 +98,7 @@ def engine_class(engine: str) -> type:
             )
             self.server = Server(settings, Decoding(handler) if decode_data else handler)
             SERVERS.append(self.server)
-            front = (self.server._front,) if has_front else ()
+            front = (self.server.host.front,) if has_front else ()
             super().__init__(self.server.host, loop or asyncio.get_running_loop(), *front)
             self.event_handler = handler
 
