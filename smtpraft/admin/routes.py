@@ -73,6 +73,8 @@ class Endpoint:
     """None for a handler that streams, or that limits each of its steps itself."""
     tag: str = ""
     """The route's group in the API description, if not that of its class."""
+    body_bytes_max: int | None = None
+    """The limit of the request's body, if not that of the server."""
 
     @cached_property
     def types(self) -> dict[str, Any]:
@@ -89,6 +91,7 @@ class EndpointOptions(TypedDict, total=False):
     headers: Mapping[str, str]
     timeout_s: float | None
     tag: str
+    body_bytes_max: int
 
 
 def get(path: str, role: AccessRole, **options: Unpack[EndpointOptions]) -> Callable[[_Method], _Method]:
@@ -142,7 +145,9 @@ class Route:
         parts: dict[str, object] = {"request": request}
         parts["query"] = parse_query(request, types.get("query", EmptyRequest), is_change=is_change)
         if is_change:
-            parts["body"] = await parse_body(request, types.get("body", EmptyRequest))
+            limit = self.endpoint.body_bytes_max
+            source = request if limit is None else request.clone(client_max_size=limit)
+            parts["body"] = await parse_body(source, types.get("body", EmptyRequest))
         arguments = {name: part for name, part in parts.items() if name in types}
         result = await self.endpoint.function(self.handlers, **arguments)
         return json_response(result, headers=self.endpoint.headers) if isinstance(result, Struct) else result
