@@ -1,10 +1,12 @@
 """`smtpraft report`: collects the status of every endpoint and of this machine in one archive for a bug report.
 
     report-TIME/endpoint-N/status.json, overview.json, members.json, metrics.txt, readyz.txt, events.txt, error.txt
+    report-TIME/endpoint-N/document.json, if the cluster has a document
     report-TIME/machine.json
 
 The archive holds no mail, mail address, login, token or key. Fields that quote another server, an operator or a setting
 are left out whole (`_QUOTING`). In all other text, each word with an @ is left out, such as the login in a relay's URL.
+The document comes without its comments, the keys in block lists' names, the `args` of handlers and the routes' logins.
 """
 
 from __future__ import annotations
@@ -20,13 +22,16 @@ from argparse import Namespace
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
-from typing import Final
+from typing import Final, cast
 
 from smtpraft._version import __version__
 from smtpraft.client.api import ApiClient, EndpointError, HttpResponse, JsonValue
+from smtpraft.client.document import parse_document
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.client.output import print_json
+from smtpraft.config import SETTINGS, shown_zone
 from smtpraft.node import compiled_parts
+from smtpraft.node.settings.values import value_of
 
 _ROUTES: Final = {
     "status.json": "/v1/status",
@@ -39,6 +44,7 @@ EVENTS_S: Final = 1.5
 _LEFT_OUT: Final = "(left out)"
 _QUOTING: Final = frozenset(
     {("destinations", "down"), ("destinations", "suspended"), ("troubles", "details"), ("settings_differences", "text")}
+    | {("smtp.handlers", "args"), ("delivery.routes", "user"), ("nodes", "problem")}
 )
 """Each is the name of a list, and a field of its entries."""
 _LOGIN_IN_URL: Final = re.compile(r"(?<=://)[^@\s]{1,300}@")  # it may have characters that end a word
@@ -90,6 +96,7 @@ def _facts(client: ApiClient, endpoint: str, refusals: list[CommandError]) -> It
         if name == "status.json":
             refusals.append(answer.failure())
         yield f"{name}.error", _public_text(f"HTTP {answer.status}: {answer.error()}\n")
+    yield from _document(client, endpoint)
     single = replace(client, endpoints=[endpoint], timeout_s=EVENTS_S)
     lines = []
     try:
@@ -99,6 +106,36 @@ def _facts(client: ApiClient, endpoint: str, refusals: list[CommandError]) -> It
     except CommandError:
         pass  # no further event arrived within EVENTS_S
     yield "events.txt", "".join(f"{line}\n" for line in lines)
+
+
+def _document(client: ApiClient, endpoint: str) -> Iterator[tuple[str, str]]:
+    """Yield the file of the cluster's document, or of why it cannot be read. A cluster may have none."""
+    try:
+        answer = client.ask(endpoint, "GET", "/v1/config?linearizable=0")
+        if answer.status not in (200, 401, 404):  # `status.json.error` says 401; an older release answers 404
+            raise answer.failure()
+        found = answer.json() if answer.status == 200 else {}
+    except (EndpointError, CommandError) as error:
+        yield "document.json.error", _public_text(f"{error}\n")
+        return
+    if found.get("adopted"):
+        facts = {name: found.get(name) for name in ("revision", "time", "nodes")}
+        facts["settings"] = dict(_settings(str(found.get("text"))))
+        yield "document.json", json.dumps(_public(facts), indent=1)
+
+
+def _settings(text: str) -> Iterator[tuple[str, JsonValue]]:
+    """Yield a document's settings, read as a node reads them: a list may be written in several ways."""
+    for section, table in parse_document(text, "document")[1].items():
+        for key, given in table.items() if isinstance(table, dict) else ():
+            name = f"{section}.{key}"
+            try:
+                value = value_of(name, given, SETTINGS[name].kind)
+            except (KeyError, ValueError):
+                value = _LEFT_OUT  # of a later release
+            if name == "smtp.blocklists" and isinstance(value, list):
+                value = [zone if zone == shown_zone(zone) else f"{_LEFT_OUT}.{shown_zone(zone)}" for zone in value]
+            yield name, cast(JsonValue, value)
 
 
 def _public_body(name: str, answer: HttpResponse) -> str:

@@ -21,6 +21,14 @@ def new_password(name: str, file: str | None) -> str:
     Raises:
         CommandError: the password is missing or could not be typed in a mail client. The message never quotes it.
     """
+    password = given_password(name, file)
+    if looks_like_hash(password):  # checked here too, because a node of an older release would take it
+        raise CommandError(Exit.DATA, IS_A_HASH)
+    return password
+
+
+def given_password(name: str, file: str | None) -> str:
+    """Like `new_password`, for one that another server has issued, and that may look like a hash."""
     password = _prompt(name) if file is None else _read(file)
     if not password:
         raise CommandError(Exit.DATA, "the password is empty")
@@ -28,8 +36,6 @@ def new_password(name: str, file: str | None) -> str:
         raise CommandError(Exit.DATA, "the password has a non-printable character, such as a tab")
     if password != password.strip():
         raise CommandError(Exit.DATA, "the password begins or ends with a space, which mail programs strip: remove it")
-    if looks_like_hash(password):  # checked here too, because a node of an older release would take it
-        raise CommandError(Exit.DATA, IS_A_HASH)
     return password
 
 

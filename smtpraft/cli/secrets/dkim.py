@@ -1,0 +1,137 @@
+"""`smtpraft dkim list`, `rotate`, `withdraw` and `import`: the keys that the cluster stores."""
+
+from __future__ import annotations
+
+import sys
+import time
+from argparse import Namespace
+from base64 import b64encode
+from typing import Any
+
+from smtpraft.cli.dns.record import in_zone
+from smtpraft.cli.secrets.requests import on_socket, result_of, say
+from smtpraft.client.api import ApiClient, Json
+from smtpraft.client.exits import CommandError, Exit
+from smtpraft.client.output import print_json, print_rows
+from smtpraft.config import ConfigError, DkimKeySettings
+from smtpraft.dkim.keys import read_keys
+from smtpraft.node.settings.values import SECONDS, value_of
+
+_Key = dict[str, Any]
+
+
+def list_keys(client: ApiClient, arguments: Namespace) -> int:
+    """Print each key's state, and what is left to do."""
+    answer, is_stale = client.read("/v1/dkim", {"domain": arguments.domain} if arguments.domain else None)
+    result = result_of(answer)
+    if is_stale:
+        print("smtpraft: no majority answers; this list may be out of date", file=sys.stderr)
+    if not result["adopted"]:
+        raise CommandError(Exit.FAILED, "this cluster has its keys in its nodes' files; `smtpraft dns` lists them")
+    if arguments.write_out == "json":
+        print_json(result)
+    else:
+        rows = [
+            (key["domain"], key["selector"], key["state"], _when(key["since"]), _note(key)) for key in result["keys"]
+        ]
+        print_rows(("DOMAIN", "SELECTOR", "STATE", "SINCE", "NOTE"), rows, arguments.write_out)
+    return Exit.OK
+
+
+def rotate(client: ApiClient, arguments: Namespace) -> int:
+    """Make a domain's next key, or show the rotation that is under way."""
+    body: dict[str, Any] = {"domain": arguments.domain, "now": arguments.now}
+    if arguments.wait is not None:
+        try:
+            body["wait_s"] = value_of("wait_s", arguments.wait, float)
+        except ValueError as error:
+            raise CommandError(Exit.USAGE, f"--wait: {error}") from None
+    result = result_of(client.request_once("POST", "/v1/dkim/rotate", body))
+    keys = result["keys"]
+    if arguments.now:
+        return say(arguments, result, *_signs_now(keys))
+    domain, waiting = keys[0]["domain"], _having(keys, "next")
+    if missing := [key for key in waiting if key["signs_at"] is None]:
+        lines = [f"Publish in the zone of {domain}:", *_records(missing)]
+        lines.append(f"The cluster begins to sign with the new key by itself, {_condition(missing[0])}.")
+    else:
+        lines = [f"{key['name']}: {_note(key)}." for key in waiting]
+    if signing := _names(_having(keys, "signing")):
+        lines.append(f"Until then it signs with {signing}.")
+        lines.append(f"`smtpraft dkim list {domain}` shows the progress, and when the old record may go.")
+    else:
+        lines.append(f"Until then {domain} has no key that signs. `smtpraft dkim list {domain}` shows the progress.")
+    return say(arguments, result, *lines)
+
+
+def withdraw(client: ApiClient, arguments: Namespace) -> int:
+    """Stop signing with a key at once."""
+    body: Json = {"domain": arguments.domain, "selector": arguments.selector}
+    result = result_of(client.request("POST", "/v1/dkim/withdraw", body))
+    keys, domain = result["keys"], result["keys"][0]["domain"]
+    lines = []
+    if withdrawn := _names([key for key in keys if key["withdrawn"]]):
+        lines.append(f"Withdrawn. Remove from DNS now, because a key is valid while its record is there: {withdrawn}")
+    if signing := _names(_having(keys, "signing")):
+        lines.append(f"Mail is signed with {signing}.")
+    else:
+        lines.append(f"{domain} has no key that signs. For a new one, run `smtpraft dkim rotate {domain} --now`.")
+    return say(arguments, result, *lines)
+
+
+def import_key(client: ApiClient, arguments: Namespace) -> int:
+    """Store the private key of a file in the cluster, and sign with it."""
+    client = on_socket(client)
+    try:
+        (key,), warnings = read_keys([DkimKeySettings(arguments.domain, arguments.selector, arguments.file)])
+    except ConfigError as error:
+        raise CommandError(Exit.DATA, str(error).removeprefix("dkim.keys: ")) from None
+    for warning in warnings:
+        print(f"smtpraft: {warning.removeprefix('dkim.keys: ')}", file=sys.stderr)
+    body: Json = {"domain": key.domain, "selector": key.selector, "pem": b64encode(key.pem).decode()}
+    result = result_of(client.request("POST", "/v1/dkim/import", body))
+    return say(arguments, result, *_signs_now(result["keys"]), f"No node needs {arguments.file}.")
+
+
+def _signs_now(keys: list[_Key]) -> list[str]:
+    signing = _having(keys, "signing")
+    return [
+        f"Mail is now signed with {_names(signing)}. Receivers need in the zone of {keys[0]['domain']}:",
+        *_records(signing),
+        *(f"{key['name']}: {_note(key)}." for key in _having(keys, "retired") if not key["removable"]),
+    ]
+
+
+def _note(key: _Key) -> str:
+    if key["state"] == "next":
+        if key["signs_at"] is None:
+            return f"publish its record (`smtpraft dns {key['domain']}`); it signs {_condition(key)}"
+        return f"DNS shows its record; it signs from {_when(key['signs_at'])}"
+    if key["withdrawn"]:
+        return "withdrawn; its record must not be in DNS"
+    if key["state"] == "retired":
+        return "its record may go" + ("" if key["removable"] else f" after {_when(key['remove_after'])}")
+    return ""
+
+
+def _condition(key: _Key) -> str:
+    if not (wait_s := key["wait_s"]):
+        return "as soon as DNS shows the record"
+    unit = next((unit for unit in ("d", "h", "min") if wait_s % SECONDS[unit] == 0), "s")
+    return f"once DNS has shown the record for {wait_s / SECONDS[unit]:g} {unit}"
+
+
+def _having(keys: list[_Key], state: str) -> list[_Key]:
+    return [key for key in keys if key["state"] == state]
+
+
+def _names(keys: list[_Key]) -> str:
+    return ", ".join(key["name"] for key in keys)
+
+
+def _records(keys: list[_Key]) -> list[str]:
+    return ["", *(in_zone(key["name"], "TXT", key["record"]) for key in keys), ""]
+
+
+def _when(seconds: float) -> str:
+    return time.strftime("%Y-%m-%d %H:%M", time.localtime(seconds))

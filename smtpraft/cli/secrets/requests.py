@@ -1,0 +1,52 @@
+"""The requests and the output that `secret` and `dkim` have in common."""
+
+from __future__ import annotations
+
+import sys
+from argparse import Namespace
+from dataclasses import replace
+from typing import Any
+
+from smtpraft.client.api import ApiClient, HttpResponse, Json
+from smtpraft.client.exits import CommandError, Exit
+from smtpraft.client.output import escape_lines, print_json, printable
+
+
+def on_socket(client: ApiClient) -> ApiClient:
+    """Return `client` with only its Unix sockets: a node would refuse a secret only after it has crossed the network.
+
+    Raises:
+        CommandError: it has none.
+    """
+    sockets = [endpoint for endpoint in client.endpoints if endpoint.startswith("unix:")]
+    if not sockets:
+        raise CommandError(
+            Exit.CONFIG,
+            "this command needs a node's Unix socket, and the admin token does not replace that",
+            "run it as root and without --endpoints, on a machine whose node is running; "
+            "add --config FILE if the node's file is not in /etc/smtpraft",
+        )
+    return replace(client, endpoints=sockets)
+
+
+def result_of(answer: HttpResponse) -> dict[str, Any]:
+    """Return the JSON of a success, and warn of members that lag.
+
+    Raises:
+        CommandError: the node has refused the request.
+    """
+    if answer.status != 200:
+        raise CommandError(Exit.FAILED, answer.error()) if answer.status == 409 else answer.failure()
+    result: dict[str, Any] = answer.json()
+    if behind := printable(", ".join(result.get("behind", ()))):
+        print(f"smtpraft: not in use yet on {behind}; such a node takes no mail until it is", file=sys.stderr)
+    return result
+
+
+def say(arguments: Namespace, result: Json, *lines: str) -> int:
+    """Print `lines`, or `result` if JSON was asked for. Return the status of a success."""
+    if arguments.write_out == "json":
+        print_json(result)
+    else:
+        print(escape_lines("\n".join(lines).rstrip()))
+    return Exit.OK

@@ -1,0 +1,83 @@
+"""`smtpraft secret`: the passwords of relays, and a change of the cluster's secret. No value is taken from argv."""
+
+from __future__ import annotations
+
+import sys
+from argparse import Namespace
+from base64 import b64encode
+
+from smtpraft.cli.people.passwords import given_password
+from smtpraft.cli.secrets.requests import on_socket, result_of, say
+from smtpraft.client.api import ApiClient, Json
+from smtpraft.client.exits import CommandError, Exit
+from smtpraft.client.output import print_json, print_rows, printable
+
+
+def set_secret(client: ApiClient, arguments: Namespace) -> int:
+    """Store a password from a file, a pipe or the terminal."""
+    client, name, file = on_socket(client), arguments.name, arguments.password_file
+    result_of(client.request("GET", "/v1/secrets"))  # a refusal comes before the prompt
+    if file is None and sys.stdin is not None and not sys.stdin.isatty():
+        file = "-"
+    body: Json = {"name": name, "password": b64encode(given_password(name, file).encode()).decode()}
+    result = result_of(client.request("POST", "/v1/secrets/set", body))
+    if routes := printable(", ".join(result["routes"])):
+        return say(arguments, result, f"The secret {name} is stored, and in use for mail to {routes}.")
+    return say(
+        arguments,
+        result,
+        f"The secret {name} is stored. No route uses it yet; name it in one with `smtpraft config edit`:\n\n"
+        f'  {{ domain = "*", to = "smtps://relay.example.net", user = "me", password_secret = "{name}" }}',
+    )
+
+
+def list_secrets(client: ApiClient, arguments: Namespace) -> int:
+    """Print the names of the secrets, and the routes that use them."""
+    result = result_of(on_socket(client).request("GET", "/v1/secrets"))
+    if arguments.write_out == "json":
+        print_json(result)
+    else:
+        rows = [(secret["name"], ", ".join(secret["routes"]) or "-") for secret in result["secrets"]]
+        print_rows(("NAME", "ROUTES"), rows, arguments.write_out)
+    return Exit.OK
+
+
+def delete_secret(client: ApiClient, arguments: Namespace) -> int:
+    """Delete a secret that is not in use."""
+    result = result_of(on_socket(client).request_once("POST", "/v1/secrets/delete", {"name": arguments.name}))
+    return say(arguments, result, f"The secret {arguments.name} is deleted.")
+
+
+def rekey(client: ApiClient, arguments: Namespace) -> int:
+    """Begin or finish a change of the cluster's secret."""
+    if arguments.finish == (arguments.file is not None):
+        raise CommandError(Exit.USAGE, "name either the file with the new secret, or --finish")
+    client = on_socket(client)
+    if arguments.finish:
+        result = result_of(client.request("POST", "/v1/secrets/rekey/finish", {}))
+        text = (
+            "Only the new secret opens the keys and passwords now. Make a new backup: `smtpraft backup FILE`.\n"
+            "If the old secret has leaked, also rotate the DKIM keys and change the relays' passwords."
+        )
+        return say(arguments, result, text if result["changed"] else "No change of the secret is under way.")
+    body: Json = {"secret": b64encode(_cluster_secret(arguments.file)).decode()}
+    result = result_of(client.request("POST", "/v1/secrets/rekey", body))
+    steps = (
+        "Once every node runs with this node's secret, run `smtpraft secret rekey --finish`."
+        if result["uses_new_secret"]
+        else f"1. On every machine, copy {arguments.file} over cluster.secret_file (usually /etc/smtpraft/secret).\n"
+        "2. Restart the nodes one right after the other. Senders are told to wait until a majority has restarted.\n"
+        "3. Run `smtpraft secret rekey --finish`."
+    )
+    return say(arguments, result, f"Both secrets open the keys and passwords now.\n{steps}")
+
+
+def _cluster_secret(path: str) -> bytes:
+    """Return the secret in a file, exactly as a node will read it."""
+    from smtpraft.cluster.network.secret import read_secret
+    from smtpraft.config import ConfigError
+
+    try:
+        return read_secret(path)
+    except ConfigError as error:
+        raise CommandError(Exit.DATA, str(error).removeprefix("cluster.secret_file: ")) from None
