@@ -56,11 +56,11 @@ async def with_cluster(options: NodeOptions) -> NodeOptions:
     if answer.release != __version__:
         log.warning("the release here is %s, %s has %s", __version__, answer.node, answer.release)
     if facts is not None and facts.cluster_id != answer.cluster_id and not options.found:
-        await asyncio.to_thread(_disown, replace(options, cluster_id=facts.cluster_id))
+        await asyncio.to_thread(disown, replace(options, cluster_id=facts.cluster_id))
     return replace(options, cluster_id=answer.cluster_id)
 
 
-def _disown(options: NodeOptions) -> None:
+def disown(options: NodeOptions) -> None:
     """Remove the identity and the empty log that a node wrote while it waited without knowing its cluster's id.
 
     The identity goes last, so that the next start completes this after a crash.
