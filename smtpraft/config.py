@@ -311,7 +311,7 @@ class AcmeSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class AuthSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """`[auth]`: logins."""
 
-    users: Annotated[str | list[str], SHARED, SERVICE] = "cluster"
+    users: Annotated[str | list[str], RELOADABLE, SHARED, SERVICE] = "cluster"
     """Where logins are checked: in the cluster's own accounts, by a Dovecot server, or by the first of a list of
     Dovecot servers that works."""
     default_domain: Annotated[str, RELOADABLE, SHARED, SERVICE] = ""
@@ -356,34 +356,34 @@ class DeliverySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     routes: Annotated[list[RouteSettings], RELOADABLE, SHARED, SERVICE] = []
     """Where mail goes ([Routes](#routes)). Empty: into Maildirs in the data directory, `mail/DOMAIN/LOCAL_PART`."""
-    retry_s: Annotated[list[float], SERVICE] = msgspec.field(
+    retry_s: Annotated[list[float], RELOADABLE, SERVICE] = msgspec.field(
         default_factory=lambda: [60.0, 300.0, 900.0, 1800.0, 3600.0]
     )
     """Waits after the first, second, … failed attempt. The last one repeats."""
-    retry_jitter_percent: Annotated[int, between(0, 100), SERVICE] = 10
+    retry_jitter_percent: Annotated[int, between(0, 100), RELOADABLE, SERVICE] = 10
     """Each wait is varied by up to this much, so that messages do not all come back at once."""
-    expire_s: Annotated[float, between(1, 31_536_000), SHARED, SERVICE] = 432_000.0
+    expire_s: Annotated[float, between(1, 31_536_000), RELOADABLE, SHARED, SERVICE] = 432_000.0
     """A message that could not be delivered for this long is returned to its sender."""
-    delay_notice_s: Annotated[float, between(0, 31_536_000), SHARED, SERVICE] = 14_400.0
+    delay_notice_s: Annotated[float, between(0, 31_536_000), RELOADABLE, SHARED, SERVICE] = 14_400.0
     """The sender gets one notice when a message has waited this long ([Notifications](queue.md#notifications)). 0:
     never."""
     quarantine_expire_s: Annotated[float, between(0, 315_360_000), RELOADABLE, SHARED, SERVICE] = 0.0
     """A message that a filter has [quarantined](queue.md#quarantine) is deleted after this time, without a
     notification. 0: never."""
-    double_bounces: Annotated[str, one_of("drop", "postmaster"), SHARED, SERVICE] = "drop"
+    double_bounces: Annotated[str, one_of("drop", "postmaster"), RELOADABLE, SHARED, SERVICE] = "drop"
     """`"postmaster"`: a notification that cannot be delivered is reported to `smtp.postmaster` ([Double
     bounces](queue.md#double-bounces)). It is logged either way."""
-    connections_per_route: Annotated[int, between(1, 10_000), SERVICE] = 8
+    connections_per_route: Annotated[int, between(1, 10_000), RELOADABLE, SERVICE] = 8
     """Connections to one destination at the same time."""
-    messages_per_connection: Annotated[int, between(1, 1_000_000), SERVICE] = 1000
+    messages_per_connection: Annotated[int, between(1, 1_000_000), RELOADABLE, SERVICE] = 1000
     """A connection is replaced after this many messages."""
-    connect_timeout_s: Annotated[float, between(0.1, 3600), SERVICE] = 30.0
+    connect_timeout_s: Annotated[float, between(0.1, 3600), RELOADABLE, SERVICE] = 30.0
     """Time for a destination to accept a connection."""
-    command_timeout_s: Annotated[float, between(0.1, 3600), SERVICE] = 300.0
+    command_timeout_s: Annotated[float, between(0.1, 3600), RELOADABLE, SERVICE] = 300.0
     """Time for a destination to answer a command, or the final dot."""
-    tls: Annotated[str, one_of("auto", "off"), SHARED, SERVICE] = "auto"
+    tls: Annotated[str, one_of("auto", "off"), RELOADABLE, SHARED, SERVICE] = "auto"
     """TLS with servers that offer it; `"off"`: only where a route [requires it](#tls-and-login-at-a-mail-server)."""
-    idle_timeout_s: Annotated[float, between(0, 3600), SERVICE] = 5.0
+    idle_timeout_s: Annotated[float, between(0, 3600), RELOADABLE, SERVICE] = 5.0
     """A connection without work is closed after this long."""
     nameservers: list[str] = []
     """For `mx:` routes: addresses of the name servers to ask, as in `["127.0.0.1", "10.0.0.53:5353"]`. Empty: those of
@@ -396,7 +396,7 @@ class DeliverySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     source_address: list[str] = []
     """This machine's address that SMTP connections leave from, or a list of one IPv4 and one IPv6 address ([Source
     address](internet.md#source-address)). Empty: the kernel chooses."""
-    private_destinations: Annotated[bool, SHARED, SERVICE] = False
+    private_destinations: Annotated[bool, RELOADABLE, SHARED, SERVICE] = False
     """Let `mx:` routes lead to private and loopback addresses too. With `false` such mail stays in the queue: anybody
     can point an MX record into your network."""
     limits: Annotated[list[LimitSettings], RELOADABLE, SHARED, SERVICE] = []

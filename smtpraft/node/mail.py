@@ -41,6 +41,7 @@ from smtpraft.node.workers.outgoing.network import WorkerNetwork
 from smtpraft.node.workers.pool import SmtpWorkers
 from smtpraft.runtime.sandbox import Sandbox
 from smtpraft.runtime.tasks import Tasks
+from smtpraft.service.handover import Handover
 from smtpraft.service.keys import DkimKeys
 from smtpraft.service.revisions import Revisions
 from smtpraft.service.secrets import Secrets
@@ -54,7 +55,7 @@ from smtpraft.spool.recordclient import Records
 
 log = logging.getLogger(__name__)
 
-ROUTING_SETTINGS: Final = frozenset({"delivery.routes", "delivery.limits", "smtp.local_domains", "smtp.hostname"})
+DELIVERY_PREFIXES: Final = ("delivery.", "smtp.local_domains", "smtp.hostname")
 
 _Server = TypeVar("_Server", bound=SmtpServer | SmtpWorkers)
 
@@ -121,7 +122,7 @@ class MailService(Generic[_Server]):
         self._knows_members = False
         self._may_deliver = False
         self._lease = _LeaseHolder(node)
-        self.gate = MailGate()
+        self.gate = MailGate(around.clock)
         self.view = view = ClusterView(node)
         self.records = Records(node, machine, client, level=view.level)
         self.limits = NodeLimits(node, client.now_ms, around.on_failure, run=around.random.getrandbits(32))
@@ -144,6 +145,7 @@ class MailService(Generic[_Server]):
                 level=view.level,
                 nameservers=tuple(config.delivery.nameservers),
                 people=self.accounts.people,
+                monotonic=around.clock,
             )
         )
         self.readiness = Readiness(
@@ -151,7 +153,8 @@ class MailService(Generic[_Server]):
             has_majority=view.is_ready_for_balancer,
             clock=around.clock,
             is_draining=around.is_draining,
-            knows_settings=lambda: self._knows_members,
+            knows_settings=lambda: self._knows_members and (self.gate.has_opened or self.gate.lacks_document),
+            lacks_document=lambda: self.gate.lacks_document,
             is_listening=lambda: self.smtp.is_listening,
             filters_work=self._filters_work,
         )
@@ -176,6 +179,13 @@ class MailService(Generic[_Server]):
         )
         self.own_routes = self.delivery.routes
         """The routes of this node's settings, without those that it has learnt from other members."""
+        self._handover = Handover(
+            self.records,
+            client,
+            nodes_up=lambda: node.status().nodes_up,
+            is_delivering=self.delivery.is_delivering,
+            on_change=self._gate_delivery,
+        )
         self.vault = around.vault(self.records, around.secret)
         self.secrets = Secrets(self.records, self.vault)
         self.dkim_keys = DkimKeys(self.records, self.vault, client, new_key=around.new_key)
@@ -215,7 +225,7 @@ class MailService(Generic[_Server]):
             self.follower,
             self.preparation,
             active_settings=self.document.settings,
-            wait_configured=lambda: asyncio.sleep(0),
+            wait_configured=self.smtp.wait_configured,
         )
 
     async def load(self, keys: Sequence[DkimKey] = ()) -> None:
@@ -243,6 +253,8 @@ class MailService(Generic[_Server]):
         parts.push_async_callback(self.limits.close)
         parts.push_async_callback(self.delivery.close)
         await self.delivery.start()
+        parts.push_async_callback(self._handover.close)
+        self.gate.subscribe(self._follow_gate)
         parts.push_async_callback(self.comparison.exchange.close)
         self.comparison.exchange.start()
         # Sessions rely on these from the first worker's start to the end of the drain.
@@ -266,6 +278,7 @@ class MailService(Generic[_Server]):
         """
         self.view.begin_grace_period()
         await self.smtp.start()
+        self.gate.start()
         self.follower.start()
 
     def allow_delivery(self) -> None:
@@ -294,7 +307,7 @@ class MailService(Generic[_Server]):
         self.preparation.note_applied(prepared)
         self.delivery.use_hostname(config.smtp.hostname)
         self._profile = prepared.profile.profile
-        if not ROUTING_SETTINGS.isdisjoint(prepared.change.live):
+        if any(name.startswith(DELIVERY_PREFIXES) for name in prepared.change.live):
             self.own_routes = prepared.routes
             self._member_routes = self.comparison.member_routes(self._profile)
             self._configure_delivery()
@@ -317,6 +330,18 @@ class MailService(Generic[_Server]):
         self.readiness.observe()
         self._around.on_status(status)
 
+    def _follow_gate(self) -> None:
+        gate = self.gate
+        self.smtp.use_gate(gate.view)
+        self._handover.want(gate.gives_mail_away or (False if gate.is_open else None))
+        self._gate_delivery()
+
+    def _gate_delivery(self) -> None:
+        if self._handover.forbids_delivery:
+            self.delivery.use_gate(lambda: False)
+        else:
+            self.delivery.use_gate((lambda: self.gate.is_open) if self.gate.view.is_in_use else None)
+
     def _filters_work(self) -> bool:
         if all(entry.is_optional for _, entry in configured_filters(self._config.smtp)):
             return True
@@ -338,4 +363,5 @@ class MailService(Generic[_Server]):
             self._lease.allow_attempts()
 
     def _configure_delivery(self) -> None:
-        self.delivery.configure(self._config.delivery, self.own_routes.with_members(self._member_routes))
+        routes = self.own_routes.with_members(self._member_routes)
+        self.delivery.configure(self._config.delivery, routes, is_first=not self.gate.has_opened)

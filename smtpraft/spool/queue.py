@@ -62,7 +62,7 @@ from smtpraft.spool.database.store import HISTORY_MESSAGES, HistoryRow, Store, r
 from smtpraft.spool.journal import EXPIRED, JournalRecord
 from smtpraft.spool.keyvalues import ABSENT, KEYS_MAX, MAP_BYTES_MAX, VALUE_BYTES_MAX, KeyResult, key_problem
 from smtpraft.spool.message import HELD_AS_POISON, QueuedMessage
-from smtpraft.spool.records import Space, change_record, disabled_logins
+from smtpraft.spool.records import Space, change_record, disabled_logins, marked_keys
 from smtpraft.spool.types import (
     ORDINAL_BITS,
     Changes,
@@ -110,6 +110,7 @@ class Queue:
         self._store = store
         self._node = node
         self._nodes = store.nodes()
+        self._unfit = marked_keys(store.cursor(), Space.UNFIT)  # see `service.handover`
         self._messages: dict[int, QueuedMessage] = {}
         self._cached_recipients = 0
         # Changes that `write` has yet to store:
@@ -155,6 +156,10 @@ class Queue:
                 self._changes.records += changed
                 if header.space == Space.DISABLED:
                     self.disabled_logins = disabled_logins(self._store.cursor())
+                elif header.space == Space.UNFIT and item.level >= Feature.SERVICE:
+                    self._unfit = marked_keys(self._store.cursor(), Space.UNFIT)
+                    up = sorted(node for node, (_, is_up) in self._nodes.items() if is_up)
+                    effect += _COUNT.pack(self._move_stranded(up, item.index))
                 return result, effect
             case DraftHeader() | ActivateHeader() | AbandonHeader():
                 number, changed, effect = change_revisions(self._store.cursor(), item, header, body_offset, self.now_ms)
@@ -475,19 +480,24 @@ class Queue:
         """Mark a node as up, drop its unfinished uploads, and give it the messages whose owners are down."""
         self._set_node(item.node, item.index, up=True)
         self._store.forget_uploads("node = ?", (item.node,))
+        return None, _COUNT.pack(self._move_stranded((item.node,), item.index))
+
+    def _move_stranded(self, up: Sequence[NodeId], epoch: int) -> int:
+        """Give the messages of owners that are down or unfit to those of `up` that are fit. Return their number."""
+        live = tuple(node for node in up if node not in self._unfit)
         moved = 0
-        for owner in sorted(self.counters.owners):
-            # This owner went down while no other node was up to take over.
-            if not self._nodes.get(NodeId(owner), (0, True))[1]:
-                moved += self._move(NodeId(owner), (item.node,), item.index)
-        return None, _COUNT.pack(moved)
+        for owner in sorted(self.counters.owners) if live else ():
+            # An owner that is down has messages if no other node could take over at the time.
+            if owner in self._unfit or not self._nodes.get(NodeId(owner), (0, True))[1]:
+                moved += self._move(NodeId(owner), live, epoch)
+        return moved
 
     def node_down(self, item: NodeDown) -> tuple[object, bytes]:
         """Distribute a node's messages round-robin among the live nodes. With no live node, they keep their owner."""
         incarnation = self._nodes.get(item.node, (0, False))[0]
         self._set_node(item.node, incarnation, up=False)
         self._store.forget_uploads("node = ?", (item.node,))
-        live = tuple(node for node in item.live if node != item.node)
+        live = tuple(node for node in item.live if node != item.node and node not in self._unfit)
         moved = self._move(item.node, live, item.index) if live else 0
         return None, _COUNT.pack(moved)
 

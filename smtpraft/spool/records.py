@@ -13,6 +13,7 @@
     DKIM        name -> state and sealed key         the DKIM keys of a cluster that has a document
     INVITATIONS id -> invitation                     who may join the cluster
     BACKUPS     name -> state                        the last backup; whether a restored cluster may deliver
+    UNFIT       node -> a byte, or nothing           a byte: the node runs, but its mail goes to the others
 
 When full, SUSPENDED, POLICIES and BANS evict their oldest record; the other spaces refuse new records. Remote domains
 choose the size of their policies, so POLICIES is also limited in bytes.
@@ -68,6 +69,7 @@ class Space(enum.IntEnum):
     DKIM = 11
     INVITATIONS = 12
     BACKUPS = 13
+    UNFIT = 14
 
 
 _KEPT: Final = frozenset(Space) - {Space.SUSPENDED, Space.POLICIES, Space.BANS}
@@ -179,9 +181,14 @@ def _count(cursor: apsw.Cursor, space: int) -> int:
 
 def disabled_logins(cursor: apsw.Cursor) -> frozenset[str]:
     """Return the logins that are disabled now."""
+    return marked_keys(cursor, Space.DISABLED)
+
+
+def marked_keys(cursor: apsw.Cursor, space: Space) -> frozenset[str]:
+    """Return the keys of a space whose values are not empty."""
     if not _has_table(cursor):
         return frozenset()
-    rows = cursor.execute("SELECT key FROM records WHERE space = ? AND length(value) > 0", (Space.DISABLED,))
+    rows = cursor.execute("SELECT key FROM records WHERE space = ? AND length(value) > 0", (space,))
     return frozenset(cast(str, key) for (key,) in rows)
 
 
