@@ -17,7 +17,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
 from smtpraft._version import __version__
-from smtpraft.cli.parser import cluster, mail, monitoring, people, reference, running, trials
+from smtpraft.cli.parser import cluster, mail, monitoring, people, reference, running, secrets, trials
 from smtpraft.cli.parser.declaration import Commands, Parser
 
 __all__ = ["build_parser"]
@@ -30,7 +30,8 @@ _TASKS: Final[Mapping[str, Sequence[Callable[[Commands], None]]]] = {
         running.config,
         running.dns,
         running.cert,
-        running.dkim,
+        secrets.dkim,
+        secrets.secret,
     ),
     "Find and manage mail": (mail.trace, mail.queue, mail.where, mail.sendmail),
     "Users and addresses": (people.user, people.alias, people.ban),

@@ -140,23 +140,3 @@ def cert(commands: Commands) -> None:
         "same. Let's Encrypt issues five certificates a week for the same names.",
         examples=["smtpraft cert renew"],
     )
-
-
-def dkim(commands: Commands) -> None:
-    """Declare `dkim` and its action."""
-    add = (
-        commands.group("dkim", "create the keys that sign mail")
-        .add(
-            "new",
-            "cli.dkim:new",
-            "create a key; print its DNS record and its setting",
-            output,
-            details="Publish the record, copy the key to every node, add the setting there, and reload.",
-            examples=["smtpraft dkim new example.org", "smtpraft dkim new example.org --selector s2"],
-        )
-        .add_argument
-    )
-    add("domain", metavar="DOMAIN", help="the domain to sign for, including its subdomains")
-    add("--selector", metavar="S", help="the key's name in DNS (s1; ed1 for Ed25519)")
-    add("--ed25519", action="store_true", help="create an Ed25519 key, to use in addition to an RSA key")
-    add("--out", metavar="FILE", help="a new file for the key (/etc/smtpraft/keys/dkim-DOMAIN-S.pem)")
