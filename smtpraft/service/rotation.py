@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Final
 from smtpraft.config import DeliverySettings
 from smtpraft.dkim.record import key_fault
 from smtpraft.errors import SmtpRaftError
+from smtpraft.runtime.tasks import Tasks
 from smtpraft.service.keys import ClusterClock, DkimKeys, KeyState, StoredKey
 from smtpraft.spool.recordclient import Records
 from smtpraft.spool.records import Space
@@ -29,8 +30,11 @@ PAUSE_S_MIN: Final = 1.0
 PAUSE_S_MAX: Final = 60.0
 LOOKUPS_MAX: Final = 16  # at the same time
 
+NewResolver = Callable[[DeliverySettings], "Dns"]
 
-def _new_resolver(settings: DeliverySettings) -> Dns:
+
+def new_resolver(settings: DeliverySettings) -> Dns:
+    """Return a resolver that asks the node's name servers."""
     from smtpraft.dns.resolver import Resolver
 
     return Resolver(settings.nameservers, logs_failures=False)
@@ -47,7 +51,7 @@ class Rotation:
         *,
         is_in_charge: Callable[[], bool],
         settings: Callable[[], DeliverySettings],
-        resolver: Callable[[DeliverySettings], Dns] = _new_resolver,
+        resolver: NewResolver = new_resolver,
     ) -> None:
         """`is_in_charge` is true on the leader of a cluster that has a document."""
         self._keys = keys
@@ -55,10 +59,19 @@ class Rotation:
         self._is_in_charge = is_in_charge
         self._settings = settings
         self._resolver = resolver
+        self._tasks = Tasks(log, vital=False)  # mail flows without it
         self._changed = asyncio.Event()
         self.not_signing: list[StoredKey] = []
         """The next and the retired keys, for a reader that cannot wait. It may be some seconds old."""
         records.subscribe(lambda space: self._changed.set() if space is Space.DKIM else None)
+
+    def start(self) -> None:
+        """Begin `run` in the background."""
+        self._tasks.start(self.run(), "dkim-rotation")
+
+    async def close(self) -> None:
+        """End it."""
+        await self._tasks.close()
 
     async def run(self) -> None:
         """Watch the next keys, until cancelled. The pauses grow with the age of the newest."""
