@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import sys
 from argparse import Namespace
 from pathlib import Path
 
@@ -16,6 +17,7 @@ from smtpraft.client.exits import CommandError, Exit
 from smtpraft.client.output import print_json
 from smtpraft.config import DkimKeySettings
 from smtpraft.mail.mailbox import canonical_domain
+from smtpraft.node.document.files import was_adopted
 from smtpraft.node.settings.loading import key_name_problems
 
 
@@ -43,6 +45,12 @@ def new(arguments: Namespace) -> int:
     readers = f"this user and the group {KEY_GROUP}" if share_with_unit(path) else "this user"
     name = f"{selector}._domainkey.{domain}"
     keys = as_toml([{"domain": domain, "selector": selector, "key_file": setting.key_file}])
+    if _has_document():
+        print(
+            "smtpraft: this machine's cluster stores its keys, and ignores dkim.keys. Publish the record, then run "
+            f"only `smtpraft dkim import {domain} {path} --selector {selector}`; or use `smtpraft dkim rotate`",
+            file=sys.stderr,
+        )
     if arguments.write_out == "json":
         print_json({"key_file": setting.key_file, "name": name, "type": "TXT", "value": record, "keys": keys})
         return Exit.OK
@@ -57,6 +65,13 @@ def new(arguments: Namespace) -> int:
     print(f"[dkim]\nkeys = {keys}\n")
     print("4. Run `smtpraft reload` on each machine.")
     return Exit.OK
+
+
+def _has_document() -> bool:
+    """True if a node of this machine runs under a document."""
+    with contextlib.suppress(CommandError):
+        return any(was_adopted(node.setting("node.data_dir")) for node in local_node.local_nodes(None, os.environ))
+    return False
 
 
 def _write_with_link(path: Path, pem: bytes) -> None:
