@@ -7,12 +7,14 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import os
 import time
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from typing import Annotated, Final, Protocol
 
 import msgspec
+from aiohttp import web
 from msgspec import UNSET, Struct, UnsetType
 from msgspec.structs import replace
 
@@ -22,8 +24,9 @@ from smtpraft.admin.events.history import SLOT_S, SLOTS, ClusterHistory, History
 from smtpraft.admin.events.watch import Moment, Watch, epoch_of
 from smtpraft.admin.routes import AccessRole, Handlers, get
 from smtpraft.admin.troubles.ageing import AgedMail
-from smtpraft.admin.troubles.condition import CONDITION, NodeCondition, cut
+from smtpraft.admin.troubles.condition import CONDITION, NodeCondition, abridged
 from smtpraft.admin.troubles.rules import ClusterFacts, TroublesView, judge
+from smtpraft.admin.troubles.service import ServiceFacts
 from smtpraft.admin.views import QUEUE_STATES, DifferenceView, DiskStateName, Time, doc
 from smtpraft.cluster.base.queries import NO_ARGUMENTS, Members, NoArguments, Query
 from smtpraft.cluster.base.status import NodeStatus
@@ -78,6 +81,9 @@ class NodeFacts(Struct, kw_only=True):
     connections: Annotated[int, doc("Open SMTP connections.")]
     owned: Annotated[int, doc("Messages that it has to deliver.")]
     clock: Annotated[float, doc("Its clock when it answered, in seconds since 1970.")] | UnsetType = UNSET
+    lease_ms: Annotated[int, doc("The time left of its lease.")] | UnsetType = UNSET
+    messages: Annotated[int, doc("Messages in its copy of the queue.")] | UnsetType = UNSET
+    compiled: Annotated[bool, doc("True if it uses the compiled implementations.")] | UnsetType = UNSET
 
 
 class NodeReport(NodeFacts, kw_only=True):
@@ -96,7 +102,7 @@ class NodeReport(NodeFacts, kw_only=True):
 
 def _shorter(report: NodeReport) -> Iterator[NodeReport]:
     """Yield ever shorter reports: cut the reasons, then drop old slots, then the least busy destinations."""
-    rows = [(name, count, links, _cut_reason(why)) for name, count, links, why in report.destinations]
+    rows = [(name, count, links, abridged(why, SHORT_TEXT_BYTES)) for name, count, links, why in report.destinations]
     yield (report := replace(report, destinations=rows))
     while len(report.slots) > 2 * RECENT_SLOTS:
         yield (report := replace(report, slots=report.slots[len(report.slots) // 2 :]))
@@ -104,11 +110,6 @@ def _shorter(report: NodeReport) -> Iterator[NodeReport]:
         names = {row[0] for row in rows}
         next_tries = {name: at for name, at in report.next_tries.items() if name in names}
         yield replace(report, destinations=rows, next_tries=next_tries)
-
-
-def _cut_reason(text: str) -> str:
-    start = cut(text, SHORT_TEXT_BYTES)
-    return text if start == text else f"{start}…"
 
 
 FACTS: Final = Query("facts", NoArguments, NodeReport, timeout_s=ASK_S, shorter=_shorter)
@@ -123,6 +124,7 @@ class UpMemberView(NodeFacts, kw_only=True, tag_field="state", tag="up"):
     unsynced: Annotated[int, doc("Committed entries that are not on its disk.")]
     round_trip_ms: Annotated[float | None, doc("Measured by the leader.")]
     page: Annotated[str | None, doc("The URL of its status page; null for this node, or if none is known to work.")]
+    revision: Annotated[int, doc("The revision of the document that it has applied last, if any.")] | UnsetType = UNSET
 
 
 class UnreachableMemberView(Struct, tag_field="state", tag="unreachable"):
@@ -213,6 +215,8 @@ class OverviewView(Struct):
     history: HistoryView
     settings_differences: Annotated[list[DifferenceView], doc("The mail settings in which the members differ.")]
     health: TroublesView
+    revision: Annotated[int | None, doc("The active revision of the document; null if the cluster has none.")]
+    last_backup: Annotated[float | None, doc("The time of the last `smtpraft backup`; null if there was none.")]
 
 
 class Overview(Handlers):
@@ -237,6 +241,9 @@ class Overview(Handlers):
         ack_bounds: Sequence[float],
         sync_bounds: Sequence[float],
         data_dir: str,
+        compiled: bool,
+        service: Callable[[], ServiceFacts],
+        may_operate: Callable[[web.Request], bool],
     ) -> None:
         self._node = node
         self._watch = watch
@@ -252,11 +259,14 @@ class Overview(Handlers):
         self._ack_bounds = ack_bounds
         self._sync_bounds = sync_bounds
         self._data_dir = data_dir
+        self._compiled = compiled
+        self._service = service
+        self._may_operate = may_operate
         self._started = Moment()
         self._disk_space = (0, 0)  # free and total bytes
         self._disk_space_at = -DISK_SPACE_S
         self.draining = False
-        self._last: OverviewView | None = None
+        self._last: tuple[OverviewView, OverviewView] | None = None
         self._last_at = -FRESH_S
         self._one_at_a_time = asyncio.Lock()
         self._cluster_history = ClusterHistory()
@@ -295,6 +305,9 @@ class Overview(Handlers):
             connections=self._connections(),
             owned=self._counts().get("owned", 0),
             clock=round(time.time(), 3),
+            lease_ms=status.lease_expires_in_ms,
+            messages=self._counts().get("messages", 0),
+            compiled=self._compiled,
             round_trips={peer.id: peer.round_trip_ms for peer in status.peers if peer.round_trip_ms is not None},
             destinations=[(name[:TEXT_MAX], count, links, _shortened(why)) for name, count, links, why in waiting],
             next_tries={name: round(at, 1) for name, at in self._next_tries().items()},
@@ -315,16 +328,16 @@ class Overview(Handlers):
     # ---- all members ------------------------------------------------------------------------------------------------
 
     @get("/v1/overview", AccessRole.READ)
-    async def get_overview(self) -> OverviewView:
+    async def get_overview(self, request: web.Request) -> OverviewView:
         """Get the state of all members, at most a second old."""
-        return await self.current()
+        return await self.current(request)
 
     @get("/v1/troubles", AccessRole.READ)
-    async def get_troubles(self) -> TroublesView:
+    async def get_troubles(self, request: web.Request) -> TroublesView:
         """List what needs an operator, on any member, each with its remedy."""
-        return (await self.current()).health
+        return (await self.current(request)).health
 
-    async def current(self, *, fresh: bool = False) -> OverviewView:
+    async def current(self, request: web.Request, *, fresh: bool = False) -> OverviewView:
         """Return an overview that is at most a second old or, with `fresh`, was completed after this call began."""
         asked_at = time.monotonic()
         async with self._one_at_a_time:
@@ -332,13 +345,15 @@ class Overview(Handlers):
             if self._last is None or is_stale:
                 self._last = await self._make()
                 self._last_at = time.monotonic()
-            return self._last
+            for_reader, for_operator = self._last
+            return for_operator if self._may_operate(request) else for_reader
 
     async def keep(self) -> None:
         """Collect the members' recent history, so that it is known if a member is lost."""
         self._merge((await self._node.ask_all(FACTS, NO_ARGUMENTS)).by_node)
 
-    async def _make(self) -> OverviewView:
+    async def _make(self) -> tuple[OverviewView, OverviewView]:
+        """Return the overview for the role `read`, and that for an operator."""
         answers, told, certificates, (age_s, aged) = await asyncio.gather(
             self._node.ask_all(FACTS, NO_ARGUMENTS),
             self._node.ask_all(CONDITION, NO_ARGUMENTS),
@@ -371,8 +386,9 @@ class Overview(Handlers):
             suspended=self._suspended(),
             poison=counts.get("poison", 0),
             aged=aged,
+            service=self._service(),
         )
-        return OverviewView(
+        view = OverviewView(
             time=round(now, 3),
             node_id=status.node_id,
             version=__version__,
@@ -402,7 +418,10 @@ class Overview(Handlers):
             history=self._curves(self._cluster_history.total()),
             settings_differences=list(self._differences()),
             health=judge(judged),
+            revision=judged.service.revision or None,
+            last_backup=judged.service.last_backup,
         )
+        return view, replace(view, health=judge(dataclasses.replace(judged, is_for_operator=True)))
 
     def _member_view(
         self,
@@ -426,6 +445,7 @@ class Overview(Handlers):
             unsynced=max(0, commit - facts.durable_index),
             round_trip_ms=round_trip_ms,
             page=told.page_url(address) if told and address else None,
+            revision=told.revision if told and told.revision else UNSET,
         )
 
     async def _ages(self) -> tuple[float | None, AgedMail]:

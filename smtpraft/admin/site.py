@@ -43,7 +43,10 @@ _SAFE: Final = {
 _FILES: Final = {
     "index.html": ("index.html",),
     "page.css": ("page.css",),
-    "page.js": ("elements.js", "requests.js", "charts.js", "mail.js", "domains.js", "nodes.js", "page.js"),
+    "page.js": (
+        *("elements.js", "requests.js", "charts.js", "mail.js", "domains.js", "nodes.js"),
+        *("settings.js", "events.js", "page.js"),
+    ),
     "people.js": ("people.js",),
 }
 """The files in `page/` that are joined into each served file."""
@@ -195,7 +198,7 @@ class StatusPages(Handlers):
         )
         try:
             await response.prepare(request)
-            await self._stream(response, listener, "overview" in topics)
+            await self._stream(request, response, listener, "overview" in topics)
         except (ConnectionError, TimeoutError):
             if request.transport is not None:
                 request.transport.abort()
@@ -203,7 +206,9 @@ class StatusPages(Handlers):
             self._feed.remove(listener)
         return response
 
-    async def _stream(self, response: web.StreamResponse, listener: EventListener, overview: bool) -> None:
+    async def _stream(
+        self, request: web.Request, response: web.StreamResponse, listener: EventListener, overview: bool
+    ) -> None:
         loop = asyncio.get_running_loop()
         await self._write(response, ": smtpraft\nretry: 1000\n\n")
         ping_at = loop.time() + PING_S
@@ -212,7 +217,7 @@ class StatusPages(Handlers):
         while not listener.closed:
             now = loop.time()
             if now >= overview_at or (overview and changed):
-                view = await self._overview.current(fresh=changed)
+                view = await self._overview.current(request, fresh=changed)
                 await self._write(response, _sse("overview", view))
                 overview_at = loop.time() + OVERVIEW_S
                 ping_at = loop.time() + PING_S

@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 import time
 from argparse import Namespace
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Final
 
@@ -17,10 +17,12 @@ from smtpraft.client.output import print_json, print_rows, printable
 _HEADERS: Final = (
     "ENDPOINT", "NODE", "VERSION", "ROLE", "LEADER", "TERM", "LAST", "COMMIT", "APPLIED", "LEASE", "QUEUE", "COMPILED",
 )  # fmt: skip
+_OPTIONAL_HEADERS: Final = ("LANE", "WORKERS", "ENCRYPTED", "REVISION")
+"""Each is shown if a row has a value for it."""
 
 
 def status(client: ApiClient, arguments: Namespace) -> int:
-    """Print one line per endpoint; with `--cluster`, also one for each member that is not among the endpoints."""
+    """Print a line for each endpoint and for each other member; then, on stderr, the headline and the troubles."""
     client.check_files()
     found: list[tuple[str, Json]] = []
     failures: list[CommandError] = []
@@ -32,27 +34,44 @@ def status(client: ApiClient, arguments: Namespace) -> int:
                 failures.append(outcome)
             else:
                 found.append((endpoint, outcome))
-    unseen = _unseen(found) if arguments.cluster else []
     if arguments.write_out == "json":
         print_json(
             [{"endpoint": endpoint, "status": facts} for endpoint, facts in found]
-            + [{"endpoint": None, "status": facts} for facts in unseen]
+            + [{"endpoint": None, "status": facts} for facts in (_unseen(found) if arguments.cluster else ())]
         )
     elif found:
-        rows = [_row(endpoint, facts) for endpoint, facts in found] + [_row("-", facts) for facts in unseen]
-        headers: tuple[str, ...] = _HEADERS
-        for place, header in ((-3, "LANE"), (-2, "WORKERS"), (-1, "ENCRYPTED")):
-            if any(row[place] != "-" for row in rows):
-                headers += (header,)
-            else:
-                rows = [row[:place] + row[place:][1:] for row in rows]
-        print_rows(headers, rows, arguments.write_out)
+        judged = _overviews(client, found)
+        print_rows(*_table(found, judged[0][1]), arguments.write_out)
         _print_level_notice([facts for _, facts in found])
-        for line in _trouble_lines(client, found):
+        for line in _trouble_lines(found, judged):
             print(printable(line), file=sys.stderr)
     for failure in failures:
         print(f"smtpraft: {printable(str(failure))}", file=sys.stderr)
     return max((failure.status for failure in failures), default=Exit.OK)
+
+
+def _table(found: list[tuple[str, Json]], overview: Mapping[str, Any]) -> tuple[list[str], list[list[object]]]:
+    """Return the headers and the rows. Scripts read them: the endpoints come first, and a new column goes last."""
+    members = {member["id"]: member for member in overview.get("nodes", ())}
+    listed = found + [("-", facts | _as_status(members.get(facts["node_id"]), overview)) for facts in _unseen(found)]
+    rows = [
+        [*_row(endpoint, facts), members.get(facts.get("node_id"), {}).get("revision", "-")]
+        for endpoint, facts in listed
+    ]
+    headers = (*_HEADERS, *_OPTIONAL_HEADERS)
+    places = [at for at, name in enumerate(headers) if name in _HEADERS or any(row[at] != "-" for row in rows)]
+    return [headers[at] for at in places], [[row[at] for at in places] for row in rows]
+
+
+def _as_status(member: Mapping[str, Any] | None, overview: Mapping[str, Any]) -> Json:
+    """Return a member of the overview in the form of `/v1/status`."""
+    if member is None:
+        return {}
+    if member["state"] != "up":
+        return {"role": member["state"]}
+    lease = {"held": member["lease"], "expires_ms": member["lease_ms"]} if "lease_ms" in member else None
+    queue = {"all": member["messages"]} if "messages" in member else None
+    return {**member, "lease": lease, "queue": queue, "voters": overview["cluster"]["voters"]}
 
 
 def _print_level_notice(found: list[Json]) -> None:
@@ -67,29 +86,36 @@ def _print_level_notice(found: list[Json]) -> None:
             return
 
 
-def _trouble_lines(client: ApiClient, found: list[tuple[str, Json]]) -> Iterator[str]:
-    """Yield the troubles of the cluster as one node judges them, and why any other node has no majority."""
+def _overviews(client: ApiClient, found: list[tuple[str, Json]]) -> list[tuple[Json, dict[str, Any]]]:
+    """Return the status and the overview of one node, with a majority if any has; then of each other without one."""
     first = next((pair for pair in found if pair[1].get("has_quorum")), found[0])
     asked = [first, *(pair for pair in found if pair is not first and not pair[1].get("has_quorum"))]
     with ThreadPoolExecutor(max_workers=8) as pool:
-        views = list(pool.map(lambda pair: _troubles_of(client, pair[0]), asked))
-    for pair, view in zip(asked, views, strict=True):
-        kinds: Sequence[str] | None = None if pair is first else ("majority",)
+        return list(pool.map(lambda pair: (pair[1], _overview_of(client, pair[0])), asked))
+
+
+def _trouble_lines(found: list[tuple[str, Json]], judged: list[tuple[Json, dict[str, Any]]]) -> Iterator[str]:
+    """Yield the troubles of the cluster as the first node judges them, and why any other node has no majority."""
+    for place, (facts, overview) in enumerate(judged):
+        view = overview.get("health", {})
+        kinds: Sequence[str] | None = ("majority",) if place else None
         if older_nodes.is_older(view):
-            notices = [older_nodes.membership_notice(pair[1])]
-            notices += older_nodes.cluster_notices([facts for _, facts in found]) if pair is first else []
+            notices = [older_nodes.membership_notice(facts)]
+            notices += [] if place else older_nodes.cluster_notices([each for _, each in found])
             yield from (f"smtpraft: {notice}" for notice in notices if notice)
-            kinds = older_nodes.MAIL_TROUBLES if pair is first else ()
-        for trouble in view.get("troubles", ()):
+            kinds = () if place else older_nodes.MAIL_TROUBLES
+        elif len(judged) == 1 and not view["troubles"]:  # otherwise the first title is the headline
+            yield f"smtpraft: {view['headline']}"
+        for trouble in (*view.get("troubles", ()), *view.get("notices", ())):
             if kinds is None or trouble["kind"] in kinds:
                 yield f"smtpraft: {trouble['title']}"
                 yield from (f"  {line}" for line in (*trouble["details"], trouble["remedy"]))
 
 
-def _troubles_of(client: ApiClient, endpoint: str) -> dict[str, Any]:
-    """Return the answer of `/v1/troubles`, or {}."""
+def _overview_of(client: ApiClient, endpoint: str) -> dict[str, Any]:
+    """Return the answer of `/v1/overview`, or {}."""
     try:
-        answer = client.ask(endpoint, "GET", "/v1/troubles")
+        answer = client.ask(endpoint, "GET", "/v1/overview")
         return dict(answer.json()) if answer.status == 200 else {}
     except (EndpointError, CommandError):
         return {}

@@ -130,6 +130,11 @@ def original_recipients(header: FullAcceptHeader) -> list[str]:
 # Reading
 
 
+def acceptances(block: StoredBlock) -> list[tuple[int, FullAcceptHeader]]:
+    """Return the time and the header of each message that `block` accepts, oldest first."""
+    return [(each.at_ms, _decode_accept(each.header)) for each in _decode_block(block.data) if each.op == ACCEPT]
+
+
 def find_accepted(archive: Archive, scan: Scan) -> tuple[list[Position], Position | None]:
     """Return the messages that `scan` asks for; see `scan_blocks`. Some of them may be in another state."""
     wanted, bounds = scan.wanted, scan.bounds("")

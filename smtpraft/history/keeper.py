@@ -28,6 +28,7 @@ from smtpraft.history.accepted import append_journal, find_accepted, is_of_anoth
 from smtpraft.history.archive import NUMBER_MAX, Archive, Span
 from smtpraft.history.refusals import RefusedMail, append_refusals, deleted_until_ms, find_refusals
 from smtpraft.history.scanning import RECORD_BYTES, Position, Scan
+from smtpraft.history.senders import TopSenders, top_senders
 from smtpraft.history.story import Story
 from smtpraft.spool.journal import JournalBatch
 from smtpraft.spool.selection import MailQuery
@@ -189,6 +190,10 @@ class HistoryKeeper:
     def stories(self, numbers: Sequence[int], wanted: MailQuery | None = None) -> Future[NodeStories]:
         """Collect the stories of the messages with these numbers; see `read_stories`."""
         return self._submit(lambda: self._stories(numbers, wanted)) if self.is_on else _finished(NodeStories())
+
+    def senders(self, period_ms: int) -> Future[TopSenders]:
+        """Count who has sent most in the last `period_ms`."""
+        return self._submit(lambda: top_senders(self._accepted, self._now_ms() - min(period_ms, self._keep_ms)))
 
     def _submit(self, query: Callable[[], _T]) -> Future[_T]:
         future: Future[_T] = Future()

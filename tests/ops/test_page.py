@@ -98,6 +98,12 @@ def open_story(page: Page, text: str) -> None:
     page.wait("document.querySelector('#message[open] .steps li') !== null")
 
 
+def use_remedy(page: Page, label: str) -> None:
+    page.click("#troubles button", label)
+    page.click("#change-do")
+    page.wait("!document.getElementById('change').open")
+
+
 def in_three_looks(page: Page, path: Path, *, whole: bool = True) -> None:
     """Photograph the page light, dark and on a phone, where nothing may need sideways scrolling."""
     backgrounds = set()
@@ -197,6 +203,41 @@ def test_hold_and_release_work_on_a_phone(page: Page, rig: PageCluster) -> None:
     page.wait_text("#message-status", "Released.")
     wait_step(rig, name, "released")
     assert found(rig, name)["state"] != "held"
+
+
+def test_held_mail_does_not_wait_and_the_change_shows_with_its_author(page: Page, rig: PageCluster) -> None:
+    message = found(rig, deferred(rig))["id"]
+    page.wait_text("#message-rows", message)
+    rig.ask(rig.nodes[2], "/v1/queue/hold", {"ids": [message]})
+    page.wait_text("#held:not([hidden])", message)
+    page.wait_text("#message-rows", "No mail is waiting.")
+    page.wait_text("#tiles", "Waiting0and 1 held")
+    page.wait_text("#destination-rows", "Nothing waits.")
+    page.wait_text("#events", "1 message heldby an operator at 127.0.0.1, on node-3")
+
+
+def test_who_sends_most_leads_to_their_mail(page: Page, rig: PageCluster) -> None:
+    recipients = [f"list{number}@example.org" for number in range(60)]
+    with smtplib.SMTP("127.0.0.1", rig.nodes[2].smtp_port, "a.example", source_address=("127.0.0.3", 0)) as client:
+        client.sendmail(f'<"{MARKUP}"@bulk.example>', recipients, b"Message-ID: <bulk@page.example>\r\n\r\n")
+    wait_step(rig, "<bulk@page.example>", "done")
+    load(page, rig, OPERATOR_TOKEN)
+    page.wait_text("#sender-rows tr:first-child td", f'127.0.0.3 no login\n"{MARKUP}"@bulk.example\n1\n60')
+    page.click("#sender-rows button")
+    page.wait_text("#search-status", "1 result")
+
+
+def test_only_an_operator_sees_remedies_changes_and_senders(page: Page, rig: PageCluster) -> None:
+    rig.ask(rig.nodes[1], "/v1/destinations/suspend", {"destination": "direct.example"})
+    load(page, rig, READ_TOKEN)
+    page.wait_text("#verdict", "suspended")
+    page.click("#operate")
+    assert "/etc/smtpraft/admin-token" in page.text("#login")
+    assert page.count("#troubles button, #events [data-kind=change], #sender-rows tr") == 0
+    page.enter("#token", OPERATOR_TOKEN)
+    page.wait_text("#events", "Delivery to direct.example suspended")
+    use_remedy(page, "Resume")
+    page.wait_text("#verdict", HEALTHY)
 
 
 def test_delete_asks_first(page: Page, rig: PageCluster) -> None:
@@ -399,11 +440,14 @@ def test_the_headline_shows_a_dead_mail_store(
     token = ["--token-file", str(rig.cluster.directory / "read")]
     assert main(["status", "--endpoints", f"127.0.0.1:{rig.nodes[2].admin_port}", *token]) == 0
     assert reason in capsys.readouterr().err
+    page.wait_text(".hero + #waiting", "bert@example.org")
+    page.wait_text("#events [data-kind=outage]", f"421 4.3.0 {MARKUP}")
     in_three_looks(page, pictures / "store-down")
     rig.store.rule = replying()
-    rig.ask(rig.nodes[0], "/v1/queue/flush", {"all": True})
+    use_remedy(page, "Retry now")
     wait_step(rig, name, "delivered")
     page.wait_text("#verdict.good", HEALTHY)
+    assert page.count(".hero + #search") == 1
 
 
 def test_the_headline_shows_a_dead_mail_store_although_no_mail_is_queued(page: Page, rig: PageCluster) -> None:
@@ -414,6 +458,8 @@ def test_the_headline_shows_a_dead_mail_store_although_no_mail_is_queued(page: P
         assert stranger.rcpt("never.seen@example.org")[0] == 450
     page.wait_text("#verdict.bad", "The mail store is down")
     page.wait_text("#troubles", "the user database is gone")
+    open_story(page, "never.seen@example.org")
+    assert page.text("#result-rows .pill.warn") == page.text("#message .steps .warn") == "told to retry"
     rig.store.rule = replying()
     page.wait_text("#verdict.good", HEALTHY)
 
@@ -448,8 +494,10 @@ def test_the_headline_shows_an_ageing_queue_but_not_one_dead_domain(
 def test_the_headline_shows_a_poison_message(page: Page, rig: PageCluster, pictures: Path) -> None:
     rig.send(rig.nodes[1], "dora@example.net", rest=POISON)
     page.wait_text("#verdict.warn", "1 message is held as poison")
-    page.wait_text("#message-rows .pill", "poison")
+    page.wait_text("#held-rows .pill", "poison")
     in_three_looks(page, pictures / "poison", whole=False)
+    use_remedy(page, "Release")
+    page.wait_text("#events", "1 message released")
 
 
 def test_the_headline_shows_nodes_that_differ(page: Page, rig: PageCluster, pictures: Path) -> None:
@@ -511,7 +559,10 @@ def test_the_headline_shows_lost_nodes(page: Page, rig: PageCluster, pictures: P
     try:
         third.kill()
         page.wait_text("#verdict.warn", "Mail is accepted, but node-3 is missing")
-        page.wait_text("#events", "node-1 cannot reach node-3")
+        page.wait_text("#raft-events", "node-1 cannot reach node-3")
+        assert "cannot reach" not in page.run("document.body.innerText")
+        page.click("#raft-log summary")
+        assert "cannot reach" in page.run("document.body.innerText")
         page.enter("#search-text", "example.org")
         page.wait_text("#search-notes", "No answer from node-3")
         first.kill()

@@ -27,12 +27,12 @@ function takeLiveChart(history) {
 function drawTiles({ queue }) {
   const tile = (name, value, note) => el("div", { class: "tile" }, el("p", {}, name), el("strong", {}, value), el("p", {}, note));
   const total = (name) => (charts.hour ? whole(sum(charts.hour[name])) : "–");
-  const waiting = queue.queued + queue.deferred, held = queue.held ? `; ${whole(queue.held)} held, not counted` : "";
+  const waiting = queue.queued + queue.deferred;
   redraw("tiles", [
-    tile("Accepted, last hour", total("accepted"), `messages; ${total("refused")} refused`),
+    tile("Accepted, last hour", total("accepted"), `messages; ${total("refused")} refused, for now or for good`),
     tile("Delivered, last hour", total("delivered"), `recipients; ${total("returned")} returned`),
-    tile("In the queue", whole(waiting + queue.held), `${bytes(queue.bytes)}, ${counted(queue.recipients, "recipient", "recipients")}`),
-    tile("Oldest message", waiting ? span(queue.oldest_age_s) : "–", (waiting ? `${whole(queue.deferred)} deferred` : "nothing waits") + held),
+    tile("Waiting", whole(waiting), `${queue.held ? `and ${whole(queue.held)} held; ` : ""}${bytes(queue.bytes)} in the queue`),
+    tile("Longest wait", waiting ? span(queue.oldest_age_s) : "–", waiting ? `${whole(queue.deferred)} deferred` : "nothing waits"),
   ]);
 }
 function drawCharts() {

@@ -46,5 +46,22 @@ function checkDomains() {
   loadDomains(true);
   loadCertificates();
 }
+function addDomain() {
+  const plain = { autocomplete: "off", autocapitalize: "off", spellcheck: "false" };
+  askToChange({
+    title: "Add a domain", note: "All nodes then accept mail for it, and sign its mail with a new DKIM key.", button: "Add the domain",
+    fields: [
+      { name: "name", label: "Domain", placeholder: "example.org", required: "", ...plain },
+      { name: "store", label: "Its mail store, if not that of the other domains", placeholder: "lmtp://10.0.0.9:24", ...plain },
+    ],
+    run: ({ name, store }) => talk("/v1/domains/add", { name: name.trim(), ...(store.trim() ? { mailboxes: store.trim().split(/\s+/) } : {}), author: AUTHOR }),
+    done: (answer) => [
+      el("p", {}, `${answer.name} ${answer.unchanged ? "was there already" : "is added"}: its mail goes to ${answer.destination}. Publish the records that are not right yet.`), ...remarksOf(answer),
+      el("ul", { class: "domain" }, ...(answer.dns?.records || []).map(recordRow)), ...(answer.dns?.problems || []).map((text) => el("p", { class: "wrong" }, ...withCode(text))),
+    ],
+    after: checkDomains,
+  });
+}
+$("add-domain").addEventListener("click", addDomain);
 $("domains").addEventListener("toggle", () => { if ($("domains").open) checkDomains(); });
 $("dns-check").addEventListener("click", checkDomains);

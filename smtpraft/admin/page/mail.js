@@ -1,12 +1,17 @@
-// The search, the list of waiting messages, and the dialog with a message's story and its actions.
+// The search, the lists of waiting and held messages and of senders, and the dialog with a message's story and its actions.
 
 const QUEUE_EVERY_MS = 3000;
-const STATE_TONES = { delivered: "good", deferred: "warn", waiting: "warn", held: "lead", returned: "bad", refused: "bad", poison: "bad", quarantined: "bad" };
-const STEP_TONES = { delivered: "good", deferred: "warn", failed: "bad", expired: "bad", refused: "bad" };
+const SENDERS_EVERY_MS = 30000;
+const FOR_NOW = "told to retry";
+const STATE_TONES = { [FOR_NOW]: "warn", delivered: "good", deferred: "warn", waiting: "warn", held: "lead", returned: "bad", refused: "bad", poison: "bad", quarantined: "bad" };
+const STEP_TONES = { [FOR_NOW]: "warn", delivered: "good", deferred: "warn", failed: "bad", expired: "bad", refused: "bad" };
 let search = null;  // the search that is shown: its query, results and last answer
 let story = null;  // the dialog's content: the queue id, the result, the header fields
 
 const statePill = (state) => pill(STATE_TONES[state] || "", state);
+// After a 4yz reply the sender keeps its message, and tries again.
+const stepName = (step) => (step.what === "refused" && step.reply?.startsWith("4") ? FOR_NOW : step.what);
+const resultPill = (result) => statePill(result.id ? result.state : stepName(result.steps[0]));
 const senderOf = (mail) => isolated(mail.sender || "<>");
 const withMore = (first, count) => [isolated(first ?? "–"), count > 1 ? ` +${count - 1}` : ""];
 const isQueued = (result) => ["waiting", "held"].includes(result.state);
@@ -47,20 +52,58 @@ function drawResults() {
     const name = `${moment(result.time)}: ${result.id || "a refusal"}, from ${result.sender || "<>"}`;
     return el("tr", {},
       cell("", {}, button({ class: "link", "aria-label": name }, moment(result.time), () => openStory(search.results[place].id, search.results[place]))),
-      cell("State", {}, statePill(result.state)), cell("From", { class: "clip" }, senderOf(result)),
+      cell("State", {}, resultPill(result)), cell("From", { class: "clip" }, senderOf(result)),
       cell("To", { class: "clip" }, ...withMore(result.recipients[0], result.recipient_count)), cell("Last reply", { class: "long" }, isolated(reply)));
   }));
 }
 
 // ---- the oldest messages ----
-async function loadWaiting() {
-  const answer = await talk("/v1/queue?linearizable=0&limit=12&recipients=1");
-  if (!answer.ok) return;
+const oldest = { waiting: { rows: "message-rows", turn: 0 }, held: { rows: "held-rows", turn: 0 } };
+
+// A filter may read the whole queue, so it is used only for mail that the overview has counted.
+async function loadOldest(state) {
+  if (!last) return;
+  const list = oldest[state], turn = ++list.turn, count = state === "held" ? last.queue.held : waitingIn(last);
+  const answer = count ? await talk(`/v1/queue?linearizable=0&limit=${Math.min(12, count)}&recipients=1&state=${state}`) : { ok: true, messages: [] };
+  if (answer.ok && turn === list.turn) { list.answer = answer; drawOldest(state); }
+}
+const waitingIn = ({ queue }) => queue.queued + queue.deferred;
+
+function drawOldest(state) {
+  const { answer, rows: id } = oldest[state];
   const rows = answer.messages.map((message) => el("tr", {},
     cell("", {}, button({ class: "id" }, message.id, () => openStory(message.id))), cell("State", {}, statePill(message.held_as in STATE_TONES ? message.held_as : message.state)),
     cell("From", { class: "clip" }, senderOf(message)), cell("To", { class: "clip" }, ...withMore(message.recipients[0].address, message.recipient_count)),
     cell("Last reply", { class: "long" }, isolated(message.last_reply || "–")), cell("Age", { class: "num" }, span((last ? last.time : Date.now() / 1000) - message.arrival_time))));
-  redraw("message-rows", rows.length ? rows : [emptyRow(6, "The queue is empty.")]);
+  redraw(id, rows.length ? rows : [emptyRow(6, answer.next ? `The queue is long: search for the state “${state}”.` : `No mail is ${state}.`)]);
+}
+// Held mail changes rarely, and may lie at the end of a long queue: it is read again when its count changes.
+let heldKey = "";
+async function loadQueue() {
+  const key = `${last?.queue.held} ${Math.floor(last?.time / 60)}`, isStale = key !== heldKey;
+  heldKey = key;
+  if (oldest.held.answer) drawOldest("held");
+  await Promise.all([loadOldest("waiting"), isStale && loadOldest("held")]);
+}
+
+// ---- who sends most ----
+async function loadSenders() {
+  const answer = mayOperate && await talk("/v1/senders");
+  $("senders").hidden = !(answer && mayOperate);
+  if ($("senders").hidden) { fill("sender-rows", []); return; }
+  setText($("senders-note"), answer.ok ? `Of ${counted(answer.messages, "message", "messages")} since ${moment(answer.since)}` : "");
+  const rows = (answer.senders || []).map((one) => el("tr", {},
+    cell("", { class: "long" }, el("span", {}, button({ class: "link", title: "Find its mail" }, isolated(one.user || one.client), () => findMailOf(one)), " ", el("small", {}, one.user ? `last from ${one.client}` : "no login"))),
+    cell("Last sender", { class: "clip" }, senderOf(one)), cell("Messages", { class: "num" }, whole(one.messages)), cell("Recipients", { class: "num" }, whole(one.recipients))));
+  redraw("sender-rows", rows.length ? rows : [emptyRow(4, answer.ok ? "Nobody has sent mail." : errorOf(answer))]);
+}
+function findMailOf({ user, client }) {
+  const form = $("search-form"), field = form.elements[user ? "user" : "client"];
+  form.reset();
+  field.value = user || client;
+  form.elements.since.value = "3600";
+  field.focus();
+  startSearch();
 }
 
 // ---- one message ----
@@ -95,7 +138,7 @@ function drawStory() {
   const more = result.recipient_count - result.recipients.length;
   redraw("message-body", [
     pairs([
-      ["State", statePill(result.state)], ["State and story of", foreign(result.about)], ["Refused by", foreign(result.rule)],
+      ["State", resultPill(result)], ["State and story of", foreign(result.about)], ["Refused by", foreign(result.rule)],
       ["Subject", foreign(headers?.find(([name]) => name.toLowerCase() === "subject")?.[1])], ["From", senderOf(result)],
       ["To", result.recipients.length && el("ul", {}, ...result.recipients.map((one) => el("li", {}, isolated(one))), more > 0 ? el("li", {}, `and ${whole(more)} more`) : null)],
       ["Message-ID", foreign(result.message_id)], ["Client", foreign([result.client, result.helo && `(${result.helo})`].filter(Boolean).join(" "))],
@@ -103,7 +146,7 @@ function drawStory() {
     ]),
     el("h3", {}, "Its story"),
     el("ol", { class: "steps" }, ...result.steps.map((step) => el("li", {},
-      el("span", { class: "soft" }, step.time ? moment(step.time) : ""), el("b", { class: STEP_TONES[step.what] }, step.what),
+      el("span", { class: "soft" }, step.time ? moment(step.time) : ""), el("b", { class: STEP_TONES[stepName(step)] }, stepName(step)),
       el("span", {}, step.node ? `${step.node}: ` : "", isolated(step.text))))),
   ]);
   redraw("message-actions", mayOperate && isQueued(result) ? actionsOf(result) : []);
@@ -129,7 +172,7 @@ function askToDelete(id) {
 function afterAction(answer, done) {
   setText($("message-status"), !answer.ok ? errorOf(answer) : answer.changed ? done : "Nothing changed: its state is another by now.");
   loadStory();
-  loadWaiting();
+  loadQueue();
 }
 $("search-form").addEventListener("submit", (event) => { event.preventDefault(); startSearch(); });
 $("search-more").addEventListener("click", continueSearch);

@@ -1,6 +1,4 @@
-// The nodes, their Raft numbers, the queue by destination, and the events.
-
-const EVENTS_SHOWN = 60;
+// The nodes, their Raft numbers, and the queue by destination.
 
 const nodeLink = (node) => (/^https?:\/\//.test(node.page || "") ? el("a", { href: node.page }, node.id) : null);
 
@@ -10,7 +8,12 @@ function role(node) {
   const kind = { leader: "lead", follower: "", learner: "" }[node.role];
   return pill(kind ?? "warn", node.draining ? "stopping" : node.role);
 }
+function revisionOf(node, view) {
+  if (node.state !== "up") return "–";
+  return node.revision >= view.revision ? node.revision : pill("warn", `${node.revision || "none"}, not ${view.revision}`);
+}
 function drawNodes(view) {
+  $("revision-column").hidden = !view.revision;
   redraw("node-rows", view.nodes.map((node) => {
     const up = node.state === "up", number = (value) => (up ? whole(value) : "–");
     const name = el("span", {}, el("b", {}, nodeLink(node) || node.id), el("small", {}, node.id === view.node_id ? " this node" : ` ${node.address || ""}`));
@@ -18,8 +21,9 @@ function drawNodes(view) {
     const disk = !up ? "–" : node.disk !== "ok" ? pill("bad", node.disk) : node.size_bytes ? `${Math.round(100 * node.free_bytes / node.size_bytes)} % free` : "ok";
     const time = !up ? (node.since ? `lost ${span(view.time - node.since)} ago` : "–") : node.abstains ? pill("warn", "healing") : !node.lease ? pill("warn", "no lease") : span(node.uptime_s);
     return el("tr", { class: up ? null : "down", "data-node": node.id, "data-state": node.state },
-      cell("", {}, name), cell("Role", {}, role(node)), cell("Disk", {}, disk), cell("Clients", { class: "num" }, number(node.connections)),
-      cell("To deliver", { class: "num" }, number(node.owned)), cell("Up for", { class: "num" }, time));
+      cell("", {}, name), cell("Role", {}, role(node)), cell("Version", {}, node.version || "–"), view.revision ? cell("Revision", {}, revisionOf(node, view)) : null,
+      cell("Disk", {}, disk), cell("Clients", { class: "num" }, number(node.connections)),
+      cell("Its messages", { class: "num" }, number(node.owned)), cell("Up for", { class: "num" }, time));
   }));
 }
 function drawRaft({ cluster, nodes, totals }) {
@@ -29,7 +33,7 @@ function drawRaft({ cluster, nodes, totals }) {
     const numbers = [
       ["Term", whole(node.term)], ["Commit", whole(node.commit_index)], ["Behind", whole(node.lag)],
       ["Round trip", node.round_trip_ms === null ? "–" : `${ms(node.round_trip_ms)} ms`],
-      ["Sync", node.sync_p50_ms === null ? "–" : `${ms(node.sync_p50_ms)} / ${ms(node.sync_p99_ms)} ms`], ["Version", node.version],
+      ["Sync", node.sync_p50_ms === null ? "–" : `${ms(node.sync_p50_ms)} / ${ms(node.sync_p99_ms)} ms`],
     ];
     return el("tr", {}, cell("", {}, el("b", {}, node.id)), ...numbers.map(([label, value]) => cell(label, { class: "num" }, value)));
   }));
@@ -54,10 +58,4 @@ function destinationRow({ name, down, suspended, next_try: nextTry, waiting, con
   const state = suspended ? pill("warn", "suspended") : down ? pill("bad", "down") : null;
   const reason = state && el("div", { class: "soft" }, isolated(suspended || down), !suspended && nextTry ? `; next try ${clock(nextTry)}` : "");
   return el("tr", {}, cell("", { class: "long" }, el("div", {}, isolated(name), " ", state), reason), cell("Waiting", { class: "num" }, whole(waiting)), cell("Connections", { class: "num" }, whole(connections)));
-}
-function drawEvent(event) {
-  const tones = { "leader": "lead", "leader-lost": "bad", "peer-lost": "bad", "taken-over": "bad", "peer-up": "good", "delivers": "good" };
-  const tone = event.kind === "quorum" ? (event.quorum ? "good" : "bad") : tones[event.kind] || null;
-  $("events").prepend(el("li", { "data-kind": event.kind }, el("time", { datetime: new Date(event.time * 1000).toISOString() }, clock(event.time)), el("span", { class: tone }, event.text)));
-  while ($("events").children.length > EVENTS_SHOWN) $("events").lastChild.remove();
 }

@@ -3,7 +3,8 @@
 const RETRY_MS = 700;
 const SILENCE_MS = 4000;
 const NO_ANSWER = "this node does not answer";
-const TONES = { ok: "good", warning: "warn", critical: "bad" };
+const TONES = { ok: "good", warning: "warn", critical: "bad", notice: "note" };
+const MAIL_WAITS = ["store", "relay", "ageing", "restored"];  // the kinds of trouble that put the waiting mail first
 
 let last = null;  // the latest overview
 let lastEvent = 0;
@@ -15,19 +16,44 @@ function drawHeadline(tone, text) {
   setText($("verdict"), text);
   document.title = tone === "good" ? "smtpraft" : `⚠ ${$("verdict").textContent} · smtpraft`;
 }
-function drawHealth({ health, cluster, nodes, time }) {
+function drawHealth({ health, cluster, nodes, time, revision, last_backup: lastBackup }) {
   drawHeadline(TONES[health.level], health.headline);
   const answering = nodes.length === 1 ? "One node, alone" : cluster.up === nodes.length ? `All ${nodes.length} nodes answer` : `${cluster.up} of ${nodes.length} nodes answer`;
   const leader = cluster.leader_id ? [el("b", {}, cluster.leader_id), cluster.leader_since ? ` has led for ${span(time - cluster.leader_since).replaceAll(" ", "\u00a0")}` : " leads"] : ["there is no leader"];
-  redraw("leads", [el("span", {}, answering, "; ", ...leader, ".")]);
-  redraw("troubles", health.troubles.map((trouble, place) => el("li", { class: TONES[trouble.level], "data-kind": trouble.kind },
-    place ? el("h2", {}, trouble.title) : null,  // the first title is the headline
-    ...trouble.details.map((line) => el("p", {}, isolated(line))), el("p", { class: "remedy" }, ...withCode(trouble.remedy)))));
+  const backup = lastBackup ? [` The last backup is ${span(time - lastBackup).replaceAll(" ", "\u00a0")} old.`] : revision ? withCode(" There is no backup yet: `smtpraft backup FILE` makes one.") : [];
+  redraw("leads", [el("span", {}, answering, "; ", ...leader, ".", ...backup)]);
+  redraw("troubles", health.troubles.map((trouble, place) => troubleItem(trouble, place > 0)));  // the first title is the headline
+  redraw("notices", health.notices.map((notice) => troubleItem(notice, true)));
+}
+function troubleItem({ level, kind, title, details, remedy, actions }, hasTitle) {
+  // With its request in an attribute, a button is replaced when that changes.
+  const buttons = (mayOperate ? actions : []).map((action) => button({ class: "act", "data-request": JSON.stringify(action.body) }, action.label, () => askToRemedy(action)));
+  return el("li", { class: TONES[level], "data-kind": kind }, hasTitle ? el("h2", {}, title) : null, ...details.map((line) => el("p", {}, isolated(line))),
+    el("p", { class: "remedy" }, ...withCode(remedy)), buttons.length ? el("div", { class: "remedies" }, ...buttons) : null);
+}
+function askToRemedy({ label, effect, path, body }) {
+  askToChange({
+    title: `${label}?`, note: effect, button: label, run: () => talk(path, path.startsWith("/v1/config") ? { ...body, author: AUTHOR } : body),
+    done: (answer) => {
+      const left = [answer.problem, answer.needs_restart?.length && `A restart is needed for ${answer.needs_restart.join(", ")}.`].filter(Boolean);
+      const remarks = [...left.map((text) => el("p", {}, isolated(text))), ...remarksOf(answer)];
+      return remarks.length ? remarks : null;
+    },
+  });
+}
+function placeWaiting(view) {
+  const isFirst = waitingIn(view) && view.health.troubles.some((trouble) => MAIL_WAITS.includes(trouble.kind));
+  const next = $(isFirst ? "search" : "held");
+  if ($("waiting").nextElementSibling !== next) next.before($("waiting"));
+  $("held").hidden = !view.queue.held;
 }
 function draw(view) {
-  // The list of waiting messages is polled: it must not say "empty" under a count that is not 0, or the reverse.
-  if (last && !last.queue.recipients !== !view.queue.recipients) loadWaiting();
+  // The lists of messages are polled: none must say "no mail" under a count that is not 0, or the reverse.
+  const isStale = !last || !waitingIn(last) !== !waitingIn(view) || !last.queue.held !== !view.queue.held;
   last = view;
+  if (isStale) loadQueue();
+  followRevision();
+  placeWaiting(view);
   setText($("me"), view.node_id);
   setText($("version"), `smtpraft ${view.version}`);
   takeLiveChart(view.history);
@@ -46,12 +72,13 @@ function live(on, text) {
   const links = (last ? last.nodes : []).map(nodeLink).filter(Boolean);
   redraw("leads", links.length ? [el("span", {}, "Ask another node:", ...links.flatMap((link) => [" ", link]))] : []);
   redraw("troubles", []);
+  redraw("notices", []);
 }
 function received(name, data, id) {
   receivedAt = Date.now();
   if (id) lastEvent = Number(id);
   if (name === "overview") { draw(data); live(true, "live"); }
-  else if (name === "cluster") drawEvent(data);
+  else if (name === "cluster") takeRaftEvent(data);
 }
 async function listen() {
   const controller = new AbortController();
@@ -64,12 +91,12 @@ async function listen() {
     receivedAt = Date.now();
     learnRole();
     loadCharts();
-    loadWaiting();
     const reader = answer.body.pipeThrough(new TextDecoderStream()).getReader();
     let text = "";
     for (;;) {
       const { value, done } = await reader.read();
       if (done) break;
+      if (sent !== token && last?.health.troubles.some((trouble) => trouble.kind === "document")) { controller.abort(); return 1; }  // its reason depends on the role
       text += value;
       const blocks = text.split("\n\n");
       text = blocks.pop();
@@ -103,5 +130,7 @@ $("login").addEventListener("cancel", (event) => { if (!running) event.preventDe
 $("operate").addEventListener("click", login);
 run();
 repeat(loadCharts, CHARTS_EVERY_MS);
-repeat(loadWaiting, QUEUE_EVERY_MS);
+repeat(loadQueue, QUEUE_EVERY_MS);
+repeat(loadEvents, EVENTS_EVERY_MS);
+repeat(loadSenders, SENDERS_EVERY_MS);
 repeat(() => $("message").open && story.result && isQueued(story.result) && loadStory(), QUEUE_EVERY_MS);

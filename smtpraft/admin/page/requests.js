@@ -20,6 +20,14 @@ async function learnRole() {
   const answer = await talk("/v1/operator");
   if (answer.status) mayOperate = answer.ok;
   $("operate").hidden = answer.status !== 403;
+  followRole();
+  if (answer.status !== 401) loadEvents();
+}
+// Fetches what only an operator may see, or takes it off the page.
+function followRole() {
+  if (!mayOperate) fetchedEvents = fetchedEvents.filter((event) => event.kind !== "change");
+  followRevision();
+  loadSenders();
 }
 
 // ---- the token ----
@@ -32,6 +40,7 @@ function unauthorized(sent) {
   token = "";
   mayOperate = false;
   sessionStorage.removeItem("smtpraft-token");
+  followRole();
   login();
 }
 // Calls `accepted` once the node has accepted the token in the dialog. A wrong token leaves the previous one in use.
@@ -58,7 +67,7 @@ let submit = null;
 
 // Opens the dialog. `run(values)` returns a result of `talk`; `done(answer)` returns what to show next, or nothing to close.
 // `after()` is called once the change is made.
-function askToChange({ title, note, fields = [], button, run, done = () => null, after }) {
+function askToChange({ title, note, fields = [], button, run, done = () => null, after = () => null }) {
   $("change-title").textContent = visible(title);
   $("change-note").textContent = visible(note || "");
   $("change-error").textContent = "";
@@ -71,10 +80,14 @@ function askToChange({ title, note, fields = [], button, run, done = () => null,
   $("change-do").textContent = button;
   $("change-do").hidden = false;
   $("change-cancel").textContent = "Cancel";
-  submit = async () => {
+  $("change-do").disabled = false;
+  const mine = submit = async () => {
     const values = Object.fromEntries(new FormData($("change-form")));
     $("change-do").disabled = true;
+    $("change-do").textContent = "Working…";
     const answer = await run(values);
+    if (mine !== submit) return;  // the dialog is about another change by now
+    $("change-do").textContent = button;
     $("change-do").disabled = false;
     if (!answer.ok) { $("change-error").textContent = visible(errorOf(answer)); return; }
     const result = done(answer);
@@ -87,6 +100,7 @@ function askToChange({ title, note, fields = [], button, run, done = () => null,
       $("change-cancel").focus();
     } else closeChange();
     after();
+    loadEvents();
   };
   $("change").showModal();
 }

@@ -58,6 +58,11 @@ class NodeCondition(Struct, kw_only=True):
     admin_host: str = ""
     admin_port: int = 0
     admin_tls: bool = False
+    revision: int = 0
+    """The revision of the document that it has applied last. A cluster with a document has no node of 0.2.0."""
+    document_problem: str = ""
+    """Why it cannot use the active revision. This may quote the document."""
+    ignored_settings: list[str] = []
 
     def page_url(self, cluster_address: str) -> str | None:
         """Return the URL of the member's status page, or None if it listens only on another machine's loopback."""
@@ -72,6 +77,12 @@ class NodeCondition(Struct, kw_only=True):
 
 
 CONDITION: Final = Query("condition", NoArguments, NodeCondition, timeout_s=0.7)
+
+
+def abridged(text: str, size_bytes: int) -> str:
+    """Like `cut`, with an ellipsis if something is left out."""
+    start = cut(text, size_bytes)
+    return text if start == text else f"{start}…"
 
 
 def cut(text: str, size_bytes: int) -> str:

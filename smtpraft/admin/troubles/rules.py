@@ -17,18 +17,23 @@ from smtpraft.admin.troubles.certificates import ExpiryLimits, certificate_fault
 from smtpraft.admin.troubles.condition import FilterFailure, NodeCondition, ServerOutage
 from smtpraft.admin.troubles.findings import CheckLevel, worst_level
 from smtpraft.admin.troubles.readiness import CHECKS
+from smtpraft.admin.troubles.service import ServiceFacts
 from smtpraft.admin.views import DifferenceView, choices, doc
 
 KINDS: Final = (
-    *("majority", "store", "relay", "filter", "ready", "ageing", "poison", "certificate"),
-    *("settings", "suspended", "disk", "node", "clock", "history", "task"),
+    *("majority", "restored", "document", "store", "relay", "filter", "ready", "ageing", "poison", "certificate"),
+    *("settings", "suspended", "disk", "node", "copies", "clock", "history", "task", "dkim", "secret"),
 )
 """In the order in which troubles of one level are listed."""
 FILTER_WINDOW_S: Final = 300
 SUSPENSIONS_MAX: Final = 5
+KEYS_MAX: Final = 5
+KEY_PATIENCE_S: Final = 86_400  # publishing a record is a step of each rotation, and no fault at first
+OLD_RECORD_S: Final = 7 * 86_400  # no node looks whether the record is gone
 CLOCK_S: Final = 300
 CLOCKS_APART_S: Final = 5.0  # well above the second that collecting the answers may take
 
+_NOTICE: Final = "notice"
 _WARNING: Final = "warning"
 _CRITICAL: Final = "critical"
 _OUTAGES: Final = {
@@ -41,16 +46,30 @@ _OUTAGES: Final = {
     ),
 }
 """The state and the remedy, by `ServerOutage.cause`."""
+_LOGIN_WITH_DOCUMENT: Final = "Correct the route's `user`, or its password with `smtpraft secret set`."
+
+
+class ActionView(Struct, frozen=True):
+    """A remedy that is one request: a POST to the node that judged. The status page has a button for it."""
+
+    label: str
+    effect: Annotated[str, doc("What it does, to be confirmed first.")]
+    path: str
+    body: dict[str, Any]
+
+
+_RETRY: Final = ActionView("Retry now", "All deferred mail is tried again now.", "/v1/queue/flush", {"all": True})
 
 
 class TroubleView(Struct):
     """Something that needs an operator."""
 
     kind: Annotated[str, choices(*KINDS)]
-    level: Annotated[str, choices(_WARNING, _CRITICAL), doc("critical: it stops some mail, or is about to.")]
+    level: Annotated[str, choices(_NOTICE, _WARNING, _CRITICAL), doc("critical: it stops some mail, or is about to.")]
     title: str
     details: Annotated[list[str], doc("Lines for people. They may quote the replies of other servers.")]
     remedy: Annotated[str, doc("What to do. Commands and settings stand between backticks.")]
+    actions: list[ActionView] = []
 
 
 class TroublesView(Struct):
@@ -60,6 +79,7 @@ class TroublesView(Struct):
     headline: Annotated[str, doc("The title of the first trouble, or a line that says that there is none.")]
     troubles: list[TroubleView]
     node_id: Annotated[str, doc("The node that judged them.")]
+    notices: Annotated[list[TroubleView], doc("Steps that are left of a task. They do not change `level`.")] = []
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -88,15 +108,20 @@ class ClusterFacts:
     """The reason, by destination."""
     poison: int = 0
     aged: AgedMail = field(default_factory=AgedMail)
+    service: ServiceFacts = field(default_factory=ServiceFacts)
+    is_for_operator: bool = False
+    """True if the troubles may quote the document, which the role `read` must not see."""
 
 
 def judge(facts: ClusterFacts) -> TroublesView:
     """Return the troubles: the critical ones first, and within a level those of mail before those of nodes."""
-    troubles = [trouble for rule in RULES for trouble in rule(facts)]
-    troubles.sort(key=lambda trouble: (trouble.level != _CRITICAL, KINDS.index(trouble.kind)))
+    found = [trouble for rule in RULES for trouble in rule(facts)]
+    found.sort(key=lambda trouble: (trouble.level != _CRITICAL, KINDS.index(trouble.kind)))
+    troubles = [each for each in found if each.level != _NOTICE]
+    notices = [each for each in found if each.level == _NOTICE]
     if not troubles:
-        return TroublesView("ok", "Healthy: mail is accepted and delivered", [], facts.node_id)
-    return TroublesView(troubles[0].level, troubles[0].title, troubles, facts.node_id)
+        return TroublesView("ok", "Healthy: mail is accepted and delivered", [], facts.node_id, notices)
+    return TroublesView(troubles[0].level, troubles[0].title, troubles, facts.node_id, notices)
 
 
 def _majority(facts: ClusterFacts) -> Iterator[TroubleView]:
@@ -114,6 +139,12 @@ def _majority(facts: ClusterFacts) -> Iterator[TroubleView]:
             else f"{node} waits to join; on a member, run `smtpraft member add {node}=HOST:PORT`, or {replace} if it "
             "has lost its disk."
         )
+        if facts.service.grows_by_invitation:
+            remedy = (
+                f"{node} has an empty data directory. If `smtpraft join` was interrupted, run it again. If {node} has "
+                f"lost its disk, run `smtpraft member invite --replace {node}` on a member, and the command that it "
+                "prints here."
+            )
         yield TroubleView("majority", _CRITICAL, "This node waits for its cluster: no mail is accepted", [], remedy)
     elif up > voters // 2 and "quorum" in facts.conditions.get(node, NodeCondition()).not_ready:
         details = [f"{node} reaches a majority, but no leader that has one.", *_unanswered(facts)]
@@ -140,6 +171,8 @@ def _outages(facts: ClusterFacts) -> Iterator[TroubleView]:
     for (kind, name, cause), seen in servers.items():
         what = "mail store" if kind == "store" else "relay"
         state, remedy = _OUTAGES.get(cause, _OUTAGES[""])
+        if cause == "login" and facts.service.revision:
+            remedy = _LOGIN_WITH_DOCUMENT
         waiting = sum(outage.waiting for outage in seen.values())
         yield TroubleView(
             kind,
@@ -147,6 +180,7 @@ def _outages(facts: ClusterFacts) -> Iterator[TroubleView]:
             f"The {what} {state}" + (f": {_count(waiting, 'message waits', 'messages wait')}" if waiting else ""),
             _reasons(name, {node: outage.reason for node, outage in seen.items()}),
             f"{remedy.format(what)} No mail is lost meanwhile; `smtpraft queue flush` then sends what waits.",
+            [_RETRY] if waiting else [],
         )
 
 
@@ -179,6 +213,7 @@ def _readiness(facts: ClusterFacts) -> Iterator[TroubleView]:
     for node, condition in facts.conditions.items():
         reported = {"filters"} if any(each.problem for each in condition.filters) else set()
         reported |= {"room", "not-draining", *(() if facts.has_quorum and node not in facts.abstaining else ["quorum"])}
+        reported |= {"document"} if condition.document_problem else set()
         for name in condition.not_ready:
             if name in CHECKS and name not in reported:
                 reason, remedy = CHECKS[name]
@@ -230,23 +265,31 @@ def _queue(facts: ClusterFacts) -> Iterator[TroubleView]:
             f"The queue ages: {facts.aged.messages} messages have waited for over an hour",
             [f"The most frequent reply: {facts.aged.reply}"] if facts.aged.reply else [],
             "See why with `smtpraft queue list`. Once that is repaired, run `smtpraft queue flush`.",
+            [_RETRY],
         )
     if facts.poison:
+        effect = "All poison messages are tried again. One that still fails is held again."
         yield TroubleView(
             "poison",
             _WARNING,
             f"{_count(facts.poison, 'message is', 'messages are')} held as poison",
             ["Processing such a message fails. It does not expire, and its sender is not notified."],
             "See why with `smtpraft queue list --state poison`, and report it as a bug. Then release or delete it.",
+            [ActionView("Release", effect, "/v1/queue/release", {"filter": {"state": "poison"}})],
         )
     if facts.suspended:
         shown = list(facts.suspended.items())[:SUSPENSIONS_MAX]
+        effect = "All nodes deliver to it again."
         yield TroubleView(
             "suspended",
             _WARNING,
             f"Delivery to {_count(len(facts.suspended), 'destination', 'destinations')} is suspended",
             [f"{name}: {why}" for name, why in shown],
             "To deliver again, run `smtpraft queue resume DESTINATION`.",
+            [
+                ActionView(f"Resume {name}", effect, "/v1/destinations/resume", {"destination": name})
+                for name, _ in shown
+            ],
         )
 
 
@@ -255,12 +298,15 @@ def _certificates(facts: ClusterFacts) -> Iterator[TroubleView]:
     faults = certificate_faults(facts.certificates, hostnames, facts.now, ExpiryLimits())
     findings = [finding for found in faults.values() for finding in found]
     if findings:
+        failed = [node["id"] for node in facts.certificates if node["acme"] and node["acme"]["problem"]]
+        order = ActionView("Order again", f"{facts.node_id} orders its certificate now.", "/v1/certificates/renew", {})
         yield TroubleView(
             "certificate",
             _CRITICAL if worst_level(findings) is CheckLevel.CRITICAL else _WARNING,
             _certificate_title(facts),
             [finding.text for finding in findings],
             "Afterwards, `smtpraft check cert` checks the certificates of all nodes.",
+            [order] if facts.node_id in failed else [],
         )
 
 
@@ -290,7 +336,100 @@ def _settings(facts: ClusterFacts) -> Iterator[TroubleView]:
             "The nodes have different settings",
             [difference.text for difference in facts.differences],
             "Make these settings equal in the nodes' files, then run `smtpraft reload` there.",
+            [_reload(facts.node_id)],
         )
+    if ignored := {node: each.ignored_settings for node, each in facts.conditions.items() if each.ignored_settings}:
+        yield TroubleView(
+            "settings",
+            _WARNING,
+            f"Settings in the {'file' if len(ignored) == 1 else 'files'} of {', '.join(ignored)} have no effect",
+            [f"{node} differs from the cluster's document in {', '.join(names)}." for node, names in ignored.items()],
+            "To change them for all nodes, run `smtpraft config edit`. `smtpraft config adopt --trim` on that machine "
+            "removes them from its file; if you remove them yourself, run `smtpraft reload` there.",
+            [_reload(facts.node_id)] if facts.node_id in ignored else [],
+        )
+
+
+def _document(facts: ClusterFacts) -> Iterator[TroubleView]:
+    problems = {node: each.document_problem for node, each in facts.conditions.items() if each.document_problem}
+    if not problems:
+        return
+    revision = facts.service.revision
+    effect = f"All nodes go back to the settings before revision {revision}."
+    undo = ActionView("Undo the last change", effect, "/v1/config/undo", {"expected": revision})
+    yield TroubleView(
+        "document",
+        _CRITICAL,
+        f"{', '.join(problems)} cannot use the settings, and {'takes' if len(problems) == 1 else 'take'} no mail",
+        _reasons(f"Revision {revision}" if revision else "Its file", problems)
+        if facts.is_for_operator
+        else ["Only operators see the reason."],
+        "Repair that on the node's machine, and run `smtpraft reload` there; or run `smtpraft config undo`. Such a "
+        "node still votes, and leaves its mail to the nodes that can use the settings.",
+        [*([_reload(facts.node_id)] if facts.node_id in problems else []), *([undo] if revision > 1 else [])],
+    )
+
+
+def _restored(facts: ClusterFacts) -> Iterator[TroubleView]:
+    if facts.service.awaits_old_cluster:
+        effect = "Delivery begins. If the old cluster still runs, the mail of the backup arrives twice."
+        yield TroubleView(
+            "restored",
+            _CRITICAL,
+            "The restored cluster delivers no mail yet",
+            ["If the old cluster still ran, both would deliver the mail that was in the backup."],
+            "Make sure that all machines of the old cluster are off, then run `smtpraft restore --old-cluster-is-off`.",
+            [ActionView("The old cluster is off", effect, "/v1/restore/finish", {})],
+        )
+
+
+def _copies(facts: ClusterFacts) -> Iterator[TroubleView]:
+    voters = len(facts.voters)
+    if facts.service.grows_by_invitation and 0 < voters < 3:
+        risk = f"If the disk of {facts.voters[0]} fails, accepted mail may be lost."
+        learners = [node for node in facts.conditions if node not in facts.voters]
+        yield TroubleView(
+            "copies",
+            _WARNING,
+            f"Mail has fewer copies than it should: only {_count(voters, 'node votes', 'nodes vote')}",
+            [
+                risk if voters == 1 else "If either node fails, no mail is accepted.",
+                *(f"{node} has joined, and votes once three nodes have caught up." for node in learners),
+            ],
+            "Three nodes survive the loss of one. Run `smtpraft member invite`, and the command that it prints on a "
+            "new machine.",
+        )
+
+
+def _keys(facts: ClusterFacts) -> Iterator[TroubleView]:
+    service, now = facts.service, facts.now
+    if unseen := [key for key in service.next_keys if key.signs_at is None]:
+        yield TroubleView(
+            "dkim",
+            _WARNING if now - min(key.since for key in unseen) > KEY_PATIENCE_S else _NOTICE,
+            f"{_count(len(unseen), 'new DKIM key waits', 'new DKIM keys wait')} for DNS",
+            [f"DNS does not show the key at {key.name}." for key in unseen[:KEYS_MAX]],
+            "Publish the record that `smtpraft dns` prints. Until then, mail is signed as before.",
+        )
+    if seen := [(key.name, key.signs_at - now) for key in service.next_keys if key.signs_at is not None]:
+        yield TroubleView(
+            "dkim",
+            _NOTICE,
+            f"{_count(len(seen), 'new DKIM key is', 'new DKIM keys are')} published",
+            [f"{name} begins to sign in about {_span(max(60, round(left_s)))}." for name, left_s in seen[:KEYS_MAX]],
+            "Nothing is to be done. Keep the old record for now.",
+        )
+    if old := [key for key in service.retired_keys if 0 <= now - key.needed_until < OLD_RECORD_S]:
+        yield TroubleView(
+            "dkim",
+            _NOTICE,
+            f"{_count(len(old), 'old DKIM record', 'old DKIM records')} may go",
+            [f"No mail needs {key.name} any more." for key in old[:KEYS_MAX]],
+            "Remove it from DNS, unless you have. This notice ends after a week.",
+        )
+    if service.has_two_secrets:
+        remedy = "Once all nodes run with the new secret, run `smtpraft secret rekey --finish`."
+        yield TroubleView("secret", _NOTICE, "The old cluster secret still opens keys and passwords", [], remedy)
 
 
 def _disks(facts: ClusterFacts) -> Iterator[TroubleView]:
@@ -333,8 +472,12 @@ def _tasks(facts: ClusterFacts) -> Iterator[TroubleView]:
 
 RULES: Final[list[Callable[[ClusterFacts], Iterator[TroubleView]]]] = [
     *(_majority, _outages, _filters, _readiness, _queue, _certificates),
-    *(_settings, _disks, _nodes, _clocks, _tasks),
+    *(_settings, _document, _restored, _copies, _keys, _disks, _nodes, _clocks, _tasks),
 ]
+
+
+def _reload(node: str) -> ActionView:
+    return ActionView(f"Reload {node}", f"{node} reads its files again. Other nodes do not.", "/v1/reload", {})
 
 
 def _unanswered(facts: ClusterFacts) -> list[str]:
@@ -359,11 +502,14 @@ def _reasons(name: str, by_node: Mapping[str, str]) -> list[str]:
 
 def _distance(ahead_s: int) -> str:
     """Return words such as "2 hours behind"."""
-    minutes = round(abs(ahead_s) / 60)
-    span = f"{minutes} minutes" if minutes < 100 else f"{round(minutes / 60)} hours"
-    if abs(ahead_s) < 120:
-        span = f"{abs(ahead_s)} s"
-    return f"{span} {'ahead of' if ahead_s > 0 else 'behind'}"
+    return f"{_span(abs(ahead_s))} {'ahead of' if ahead_s > 0 else 'behind'}"
+
+
+def _span(seconds: int) -> str:
+    if seconds < 120:
+        return f"{seconds} s"
+    minutes = round(seconds / 60)
+    return f"{minutes} minutes" if minutes < 100 else f"{round(minutes / 60)} hours"
 
 
 def _count(number: int, one: str, several: str) -> str:

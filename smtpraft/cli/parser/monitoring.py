@@ -17,10 +17,10 @@ def status(commands: Commands) -> None:
         "cli.status:status",
         "show the state of the nodes",
         remote,
-        details="It prints a line for each node that it asks, and exits with 0 if all of them answer. To test whether "
-        "they can accept mail, use `smtpraft health`.",
-        examples=["smtpraft status --cluster"],
-    ).add_argument("--cluster", action="store_true", help="also show the other members, as these nodes see them")
+        details="It prints a line for each member, and the cluster's troubles on stderr. It exits with 0 if the nodes "
+        "that it asks answer. To test whether they can accept mail, use `smtpraft health`.",
+        examples=["smtpraft status"],
+    ).add_argument("--cluster", action="store_true", help="with -w json: also list the members that were not asked")
 
 
 def health(commands: Commands) -> None:

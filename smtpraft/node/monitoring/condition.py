@@ -30,6 +30,7 @@ from smtpraft.delivery.routes import NO_ROUTE, Destination, RouteKind, Routes
 from smtpraft.delivery.smtp.login import REFUSED_STATUS
 from smtpraft.delivery.smtp.mailboxes import Mailboxes
 from smtpraft.delivery.smtp.session import STARTTLS
+from smtpraft.service.document import DocumentState
 
 DESTINATIONS_MAX: Final = 1000  # the busiest
 LOOKUP_WINDOW_S: Final = 300.0  # how long a failed lookup of a recipient counts, unless a later one succeeds
@@ -74,6 +75,8 @@ class OwnCondition:
         wall_ahead_ms: Callable[[], int],
         admin_address: Callable[[], tuple[str, int]],
         failed_tasks: Callable[[], Sequence[str]] = tuple,
+        document: Callable[[], DocumentState],
+        on_outages: Callable[[Sequence[ServerOutage]], None],
     ) -> None:
         self._config = config
         self._delivery = delivery
@@ -85,12 +88,15 @@ class OwnCondition:
         self._wall_ahead_ms = wall_ahead_ms
         self._admin_address = admin_address
         self._failed_tasks = failed_tasks
+        self._document = document
+        self._on_outages = on_outages
         self._stores: tuple[Routes, dict[Destination, str]] | None = None
         self.filters = FilterFailures()
 
     async def report(self, _: NoArguments) -> NodeCondition:
         """Answer `CONDITION`."""
-        config = self._config()
+        self._probe_stores()
+        config, document = self._config(), self._document()
         host, port = self._admin_address()
         failed, broken = self.filters.recent(time.monotonic()), self._broken_filters()
         filters = [
@@ -105,7 +111,7 @@ class OwnCondition:
         ]
         return NodeCondition(
             hostname=config.smtp.hostname,
-            outages=sorted(self._outages(), key=lambda outage: -outage.waiting)[:OUTAGES_MAX],
+            outages=sorted(self.observe_outages(), key=lambda outage: -outage.waiting)[:OUTAGES_MAX],
             filters=sorted(filters, key=lambda each: not each.problem)[:FILTERS_MAX],
             not_ready=list(self._not_ready()),
             wall_ahead_s=self._wall_ahead_ms() // 1000,
@@ -114,7 +120,16 @@ class OwnCondition:
             admin_host=host,
             admin_port=port,
             admin_tls=bool(config.admin.tls_cert_file),
+            revision=document.revision,
+            document_problem=cut(document.problem, REASON_BYTES_MAX),
+            ignored_settings=document.ignored,
         )
+
+    def observe_outages(self) -> list[ServerOutage]:
+        """Return the mail stores and relays that are down, and pass them to `on_outages`."""
+        outages = list(self._outages())
+        self._on_outages(outages)
+        return outages
 
     def domains(self) -> Iterator[DomainView]:
         """Yield the local domains."""
@@ -139,14 +154,16 @@ class OwnCondition:
                 yield ServerOutage(kind, cut(name, NAME_BYTES_MAX), reason, waiting, cause)
 
     def _failed_lookups(self) -> dict[Destination, str]:
-        """Return the stores that could not be asked for a recipient, and why. Ask them again, to see them return."""
+        """Return the stores that could not be asked for a recipient, and why."""
         failed = self._mailboxes.unavailable(LOOKUP_WINDOW_S)
-        failed = {store: reason for store, reason in failed.items() if store in self._postmasters()}
-        if failed and time.monotonic() - self._probed_at >= PROBE_S:
-            self._probed_at = time.monotonic()
-            for store in failed:
+        return {store: reason for store, reason in failed.items() if store in self._postmasters()}
+
+    def _probe_stores(self) -> None:
+        """Ask those stores again, to see them return."""
+        if time.monotonic() - self._probed_at >= PROBE_S:
+            for store in self._failed_lookups():
+                self._probed_at = time.monotonic()
                 self._mailboxes.ask(self._postmasters()[store], lambda _: None)
-        return failed
 
     def _postmasters(self) -> dict[Destination, str]:
         """Return the destinations of the local domains, each with an address that is routed there."""

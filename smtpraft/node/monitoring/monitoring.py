@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Final
 
 import msgspec
+from aiohttp import web
 from prometheus_client import Metric
 
 from smtpraft.admin import overview
@@ -18,6 +19,7 @@ from smtpraft.admin.certificates import ASK_S, member_certificates
 from smtpraft.admin.destinations import DestinationHandlers
 from smtpraft.admin.domains import DnsCheckView, DomainHandlers
 from smtpraft.admin.events import charts
+from smtpraft.admin.events.activity import ACTIVITY, Activity
 from smtpraft.admin.events.feed import Feed
 from smtpraft.admin.events.history import SAMPLE_S, History, Sample
 from smtpraft.admin.events.watch import Watch
@@ -26,8 +28,10 @@ from smtpraft.admin.overview import Destination, Overview
 from smtpraft.admin.routes import Route
 from smtpraft.admin.site import StatusPages
 from smtpraft.admin.tracing import trace
+from smtpraft.admin.tracing.senders import SenderHandlers
 from smtpraft.admin.troubles import condition
 from smtpraft.admin.troubles.ageing import QueueAgeing
+from smtpraft.admin.troubles.service import ServiceFacts
 from smtpraft.admin.views import DifferenceView
 from smtpraft.cluster.node import Node
 from smtpraft.config import Config
@@ -35,10 +39,12 @@ from smtpraft.delivery.delivery import Delivery
 from smtpraft.delivery.smtp.mailboxes import Mailboxes
 from smtpraft.errors import SmtpRaftError, Stopped
 from smtpraft.history.node import NodeHistory
+from smtpraft.node import compiled_parts
 from smtpraft.node.monitoring.condition import OwnCondition
 from smtpraft.node.monitoring.dnscheck import DnsCheckRequest, check_dns, failed_check
 from smtpraft.node.workers.pool import SmtpWorkers
 from smtpraft.runtime.tasks import Tasks
+from smtpraft.service.document import DocumentState
 from smtpraft.smtp import SmtpServer
 from smtpraft.smtp.statistics import ACK_SECONDS_BOUNDS
 from smtpraft.spool.client import SpoolClient
@@ -71,6 +77,9 @@ class Monitoring:
         not_ready: Callable[[], Sequence[str]],
         admin_address: Callable[[], tuple[str, int]],
         failed_tasks: Callable[[], Sequence[str]] = tuple,
+        service: Callable[[], ServiceFacts] = ServiceFacts,
+        document: Callable[[], DocumentState] = DocumentState,
+        may_operate: Callable[[web.Request], bool] = lambda request: False,
     ) -> None:
         self._node = node
         self._smtp = smtp
@@ -82,6 +91,7 @@ class Monitoring:
         self._is_started = False
         self._has_charts = False  # until the saved charts are loaded, they must not be overwritten
         self.feed = Feed()
+        self.activity = Activity(node, node.id)
         self._watch = Watch(self.feed, node.status, node.wait_changed, client.to_wall_ms)
         self._history = History(self._sample)
         self._charts = charts.Charts(node, node.id, Path(data_dir), self._sample(), ACK_SECONDS_BOUNDS)
@@ -95,6 +105,8 @@ class Monitoring:
             wall_ahead_ms=client.wall_ahead_ms,
             admin_address=admin_address,
             failed_tasks=failed_tasks,
+            document=document,
+            on_outages=self.activity.observe_outages,
         )
         self._ageing = QueueAgeing(client, self._condition.is_ours)
         self._domains = DomainHandlers(self._condition.domains, self._check_dns)
@@ -113,6 +125,9 @@ class Monitoring:
             ack_bounds=ACK_SECONDS_BOUNDS,
             sync_bounds=SYNC_BUCKETS_S,
             data_dir=data_dir,
+            service=service,
+            may_operate=may_operate,
+            compiled=compiled_parts.complete(compiled_parts.parts()),
         )
         self._tracing = trace.Tracing(node, client, history.search)
         self._site = StatusPages(self.feed, self._overview, client)
@@ -124,6 +139,8 @@ class Monitoring:
             *self._domains.routes(),
             *self._tracing.routes(),
             *destinations.routes(),
+            *self.activity.routes(),
+            *SenderHandlers(history.keeper, client.to_wall_ms).routes(),
         ]
 
     def start(self) -> None:
@@ -133,6 +150,7 @@ class Monitoring:
         self._node.serve(trace.WHERE, self._tracing.here)
         self._node.serve(charts.CHARTS, self._charts.own)
         self._node.serve(condition.CONDITION, self._condition.report)
+        self._node.serve(ACTIVITY, self.activity.own)
         self._is_started = True
         self._tasks.start(self._watch.run(), "observing-watch")
         self._tasks.start(self._record_history(), "observing-history")
@@ -164,12 +182,14 @@ class Monitoring:
         self._has_charts = True
         while True:
             await asyncio.sleep(SAMPLE_S)
-            self._charts.add(self._history.take_sample())
+            self._charts.add(sample := self._history.take_sample())
+            self.activity.observe_counts(sample)
             self._condition.filters.observe(self._smtp.statistics.filter_verdicts, time.monotonic())
 
     async def _keep(self) -> None:
         while True:
             await asyncio.sleep(KEEP_S)
+            self._condition.observe_outages()
             with contextlib.suppress(Stopped):
                 await asyncio.gather(self._overview.keep(), self._charts.keep())
 

@@ -12,9 +12,11 @@ from smtpraft.admin.troubles.ageing import AgedMail, OldMessage, aged_mail
 from smtpraft.admin.troubles.condition import FilterFailure, NodeCondition, ServerOutage, cut
 from smtpraft.admin.troubles.readiness import CHECKS
 from smtpraft.admin.troubles.rules import FILTER_WINDOW_S, ClusterFacts, TroublesView, judge
+from smtpraft.admin.troubles.service import NextKey, RetiredKey, ServiceFacts
 from smtpraft.node.monitoring.condition import FilterFailures
 
 DAY_S = 86_400
+INVITED = ServiceFacts(grows_by_invitation=True)
 STORE = NodeCondition(outages=[ServerOutage("store", "lmtp://store:24", "connection refused", 2)])
 BROKEN_FILTER = NodeCondition(filters=[FilterFailure("f", 0, False, "cannot connect")], not_ready=["filters"])
 
@@ -62,6 +64,13 @@ def certificates(days_left: float, **acme: Any) -> list[dict[str, Any]]:
         ),
         ({"now": 100, "clocks": {"a": 100, "b": 40}}, "warning", "The clock of b is 60 s behind the others"),
         ({"abstaining": ["b"]}, "warning", "b does not vote"),
+        ({"voters": ["a"]}, "ok", "Healthy"),
+        ({"service": INVITED}, "ok", "Healthy"),
+        ({"voters": ["a"], "service": INVITED}, "warning", "Mail has fewer copies"),
+        ({"voters": ["a", "b"], "service": INVITED}, "warning", "Mail has fewer copies"),
+        ({"service": ServiceFacts(awaits_old_cluster=True)}, "critical", "The restored cluster delivers no mail"),
+        ({"conditions": {"b": NodeCondition(ignored_settings=["x"])}}, "warning", "Settings in the file of b have no"),
+        ({"service": ServiceFacts(next_keys=[NextKey("s2", -2 * DAY_S, None)])}, "warning", "1 new DKIM key waits"),
     ],
 )
 def test_the_most_serious_trouble_is_the_headline(facts: dict[str, Any], level: str, headline: str) -> None:
@@ -101,6 +110,31 @@ def test_a_relay_that_refuses_the_login_is_not_called_down() -> None:
     (trouble,) = judged(conditions={"a": NodeCondition(outages=[outage])}).troubles
     assert trouble.title == "The relay refuses our login: 1 message waits"
     assert "`password_file`" in trouble.remedy
+
+
+def test_only_an_operator_learns_why_a_node_cannot_use_the_document() -> None:
+    broken = NodeCondition(document_problem="key123.dq.example is wrong", not_ready=["document"])
+    facts = {"conditions": {"b": broken}, "service": ServiceFacts(revision=7)}
+    assert b"key123" not in msgspec.json.encode(judged(**facts))
+    (trouble,) = judged(**facts, is_for_operator=True).troubles
+    assert trouble.details == ["Revision 7, from b: key123.dq.example is wrong"]
+    assert [(action.path, action.body) for action in trouble.actions] == [("/v1/config/undo", {"expected": 7})]
+
+
+def test_the_steps_of_a_rotation_are_notices_and_leave_the_cluster_healthy() -> None:
+    retired = [RetiredKey("needed", 1), RetiredKey("free", -1), RetiredKey("long-ago", -8 * DAY_S)]
+    view = judged(service=ServiceFacts(next_keys=[NextKey("a", 0, None), NextKey("b", 0, 1800)], retired_keys=retired))
+    assert (view.level, view.troubles) == ("ok", [])
+    assert [notice.details for notice in view.notices] == [
+        ["DNS does not show the key at a."],
+        ["b begins to sign in about 30 minutes."],
+        ["No mail needs free any more."],
+    ]
+
+
+def test_an_invited_node_without_its_disk_names_the_way_back() -> None:
+    (trouble,) = judged(voters=[], has_quorum=False, node_id="a", service=INVITED).troubles
+    assert "`smtpraft member invite --replace a`" in trouble.remedy
 
 
 def test_a_broken_filter_is_one_trouble_with_its_reason() -> None:

@@ -15,7 +15,8 @@ def test_status_explains_a_node_that_reports_no_troubles_from_its_row(nobody: st
         "settings_differences": [{"setting": "x", "text": "x differs"}],
     }
     advice = "`smtpraft queue list` shows why, `smtpraft queue release ID` tries again"
-    assert list(status._trouble_lines(ApiClient([nobody]), [(nobody, facts)])) == [
+    found = [(nobody, facts)]
+    assert list(status._trouble_lines(found, status._overviews(ApiClient([nobody]), found))) == [
         "smtpraft: a has no majority, and accepts no mail: it needs 2 of 2 voters, and cannot reach b",
         f"smtpraft: messages held as poison: 2; {advice}",
         "smtpraft: x differs",

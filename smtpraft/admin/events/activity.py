@@ -1,0 +1,121 @@
+"""What has happened to mail, and what operators have changed: the last events of each member, collected on request.
+
+A node keeps its own in memory. Changes name users, so they have a route of their own, with the role `operate`.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from collections.abc import Callable, Iterable
+from typing import Annotated, Final
+
+from aiohttp import web
+from msgspec import Struct
+
+from smtpraft.admin.events.changes import author_of, describe_change
+from smtpraft.admin.events.history import Sample
+from smtpraft.admin.routes import AccessRole, Handlers, get
+from smtpraft.admin.troubles.condition import ServerOutage, abridged
+from smtpraft.admin.views import Time, choices, doc
+from smtpraft.cluster.base.queries import Members, Query
+
+KEPT_MAX: Final = 50  # of mail, and again of changes
+TEXT_BYTES_MAX: Final = 250
+TALLY_S: Final = 600.0
+BURST_S: Final = 1.0  # an import makes one request for each line
+
+
+class ActivityView(Struct):
+    """Something that has happened."""
+
+    time: Time
+    node: str
+    kind: Annotated[str, choices("outage", "outage-over", "deferred", "returned", "change")]
+    text: Annotated[str, doc("A description for people. It may quote the reply of another server.")]
+    count: Annotated[int, doc("How many of its kind it stands for; `time` is that of the first.")] = 1
+    author: Annotated[str, doc("For a change: who asked for it, as far as the connection shows.")] = ""
+
+
+class ActivitiesView(Struct):
+    """The last events of the members that answer, since each has started."""
+
+    events: Annotated[list[ActivityView], doc(f"Up to {KEPT_MAX}, newest first.")]
+
+
+class ActivityRequest(Struct):
+    """Asks for the changes, or else for the events of mail."""
+
+    changes: bool
+
+
+ACTIVITY: Final = Query("activity", ActivityRequest, ActivitiesView, timeout_s=0.7)
+
+
+class Activity(Handlers):
+    """Records this node's events, and lists those of all members."""
+
+    tag = "look"
+
+    def __init__(self, members: Members, node_id: str, clock: Callable[[], float] = time.time) -> None:
+        self._members = members
+        self._node_id = node_id
+        self._clock = clock
+        self._mail: deque[ActivityView] = deque(maxlen=KEPT_MAX)
+        self._changes: deque[ActivityView] = deque(maxlen=KEPT_MAX)
+        self._totals = {"deferred": 0, "returned": 0}
+        self._outages: set[str] = set()
+        self._last_change = ("", 0.0)  # its path and time
+
+    @get("/v1/activity", AccessRole.READ)
+    async def get_activity(self) -> ActivitiesView:
+        """List the last events of mail: outages of mail stores and relays, and deferred and returned mail."""
+        return await self._collect(ActivityRequest(changes=False))
+
+    @get("/v1/changes", AccessRole.OPERATE)
+    async def get_changes(self) -> ActivitiesView:
+        """List the last changes that operators made to mail, people and members. Settings have their own history."""
+        return await self._collect(ActivityRequest(changes=True))
+
+    async def own(self, request: ActivityRequest) -> ActivitiesView:
+        """Answer `ACTIVITY`."""
+        return ActivitiesView(list(reversed(self._changes if request.changes else self._mail)))
+
+    async def _collect(self, request: ActivityRequest) -> ActivitiesView:
+        answers = await self._members.ask_all(ACTIVITY, request)
+        events = [event for answer in answers.by_node.values() for event in answer.events]
+        return ActivitiesView(sorted(events, key=lambda event: -event.time)[:KEPT_MAX])
+
+    def observe_counts(self, sample: Sample) -> None:
+        """Record the recipients that were deferred or returned since the previous call: one event in `TALLY_S`."""
+        for kind, total in (("deferred", sample.deferred), ("returned", sample.returned)):
+            more, self._totals[kind] = total - self._totals[kind], total
+            if more > 0:
+                event = next((event for event in reversed(self._mail) if event.kind == kind), None)
+                if event is None or not 0 <= self._clock() - event.time < TALLY_S:
+                    self._mail.append(event := self._event(kind, "", count=0))
+                event.count += more
+                event.text = f"{'1 delivery was' if event.count == 1 else f'{event.count} deliveries were'} {kind}"
+
+    def observe_outages(self, outages: Iterable[ServerOutage]) -> None:
+        """Record the outages that have begun or ended since the previous call."""
+        reasons = {outage.name: outage.reason for outage in outages}
+        for name in sorted(reasons.keys() - self._outages):
+            self._mail.append(self._event("outage", f"{name} takes no mail: {reasons[name]}"))
+        for name in sorted(self._outages - reasons.keys()):
+            self._mail.append(self._event("outage-over", f"{name} no longer holds up mail"))
+        self._outages = set(reasons)
+
+    def observe_change(self, request: web.Request, body: object, result: object) -> None:
+        """Record a POST that has succeeded. A run of the same request by the same author is one event."""
+        if not (text := describe_change(request.path, body, result)):
+            return
+        event = self._event("change", text, author=abridged(author_of(request), TEXT_BYTES_MAX))
+        (path, at), self._last_change = self._last_change, (request.path, event.time)
+        if path == request.path and 0 <= event.time - at < BURST_S and self._changes[-1].author == event.author:
+            self._changes[-1].count += 1
+        else:
+            self._changes.append(event)
+
+    def _event(self, kind: str, text: str, *, count: int = 1, author: str = "") -> ActivityView:
+        return ActivityView(self._clock(), self._node_id, kind, abridged(text, TEXT_BYTES_MAX), count, author)

@@ -1,0 +1,39 @@
+// The events of mail and of changes, from all nodes; and this node's events of Raft, from its stream.
+
+const EVENTS_SHOWN = 60;
+const EVENTS_EVERY_MS = 5000;
+const EVENT_TONES = {
+  "outage": "bad", "outage-over": "good", "deferred": "warn", "returned": "bad", "revision": "lead",
+  "leader": "lead", "leader-lost": "bad", "peer-lost": "bad", "taken-over": "bad", "peer-up": "good", "delivers": "good",
+};
+const AFFECT_MAIL = ["taken-over", "members", "disk"];  // events of Raft that are listed with those of mail too
+let fetchedEvents = [];
+let streamedEvents = [];
+let eventsTurn = 0;
+
+function eventRow({ kind, time, text, quorum }, note) {
+  const tone = kind === "quorum" ? (quorum ? "good" : "bad") : EVENT_TONES[kind];
+  return el("li", { "data-kind": kind }, el("time", { datetime: new Date(time * 1000).toISOString() }, moment(time)),
+    el("div", {}, el("span", { class: tone }, isolated(text)), note ? el("p", { class: "soft" }, isolated(note)) : null));
+}
+function drawEvents() {
+  const rows = [...fetchedEvents, ...streamedEvents, ...revisionEvents()].sort((one, other) => other.time - one.time).slice(0, EVENTS_SHOWN).map((event) => {
+    const more = event.kind === "change" && event.count > 1 && `and ${whole(event.count - 1)} more like it`;
+    return eventRow(event, [more, event.author && `by ${event.author}`, event.node && `on ${event.node}`].filter(Boolean).join(", "));
+  });
+  redraw("events", rows);
+  $("no-events").hidden = rows.length > 0;
+}
+async function loadEvents() {
+  const mine = ++eventsTurn, answers = await Promise.all([talk("/v1/activity"), ...(mayOperate ? [talk("/v1/changes")] : [])]);
+  if (mine !== eventsTurn || !answers[0].ok) return;
+  fetchedEvents = answers.flatMap((answer) => answer.events || []);
+  drawEvents();
+}
+function takeRaftEvent(event) {
+  $("raft-events").prepend(eventRow(event));
+  while ($("raft-events").children.length > EVENTS_SHOWN) $("raft-events").lastChild.remove();
+  if (!AFFECT_MAIL.includes(event.kind)) return;
+  streamedEvents = [{ ...event, node: null }, ...streamedEvents].slice(0, EVENTS_SHOWN);
+  drawEvents();
+}

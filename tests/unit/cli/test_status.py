@@ -1,0 +1,32 @@
+"""The table of `smtpraft status` has every member, and its released columns keep their places."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from smtpraft.cli import status
+from smtpraft.client.api import Json
+
+RELEASED = "ENDPOINT NODE VERSION ROLE LEADER TERM LAST COMMIT APPLIED LEASE QUEUE COMPILED ENCRYPTED"
+ASKED: Json = {"node_id": "b", "peers": {"a": {"reachable": True, "encrypted": True}, "c": {"reachable": False}}}
+OTHER = {"id": "a", "state": "up", "version": "0.3.0", "role": "leader", "leader_id": "a", "term": 2, "lease": True}
+
+
+def lines(*members: dict[str, Any]) -> list[str]:
+    headers, rows = status._table([("here:1", ASKED)], {"nodes": members, "cluster": {"voters": ["a", "b", "c"]}})
+    return [" ".join(map(str, row)) for row in (headers, *rows)]
+
+
+def test_the_other_members_follow_the_endpoint_and_the_revision_comes_last() -> None:
+    current = OTHER | {"lease_ms": 900, "messages": 5, "compiled": True, "revision": 7}
+    assert lines(current, OTHER | {"id": "b", "revision": 6}, {"id": "c", "state": "unreachable"}) == [
+        f"{RELEASED} REVISION",
+        "here:1 b - - - - - - - - - - yes 6",
+        "- a 0.3.0 leader a 2 - - - 900ms 5 yes - 7",
+        "- c - unreachable - - - - - - - - - -",
+    ]
+
+
+def test_an_older_member_and_a_missing_overview_leave_gaps() -> None:
+    assert lines(OTHER)[::2] == [RELEASED, "- a 0.3.0 leader a 2 - - - - - - -"]
+    assert lines()[2] == "- a - reachable - - - - - - - - -"
