@@ -11,11 +11,11 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-import time
 from collections.abc import Callable
 
 from msgspec.structs import replace
 
+from smtpraft.cluster.base.clock import passed_s
 from smtpraft.smtp.gate import PAUSE_S, GateState, GateView
 
 log = logging.getLogger(__name__)
@@ -24,7 +24,7 @@ log = logging.getLogger(__name__)
 class MailGate:
     """The gate of one node. It is open at first. Repeating a call has no effect."""
 
-    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, clock: Callable[[], float] = passed_s) -> None:
         self.view = GateView()
         self.reason = ""
         """Why the gate was closed. It may name files, so it is for operators only."""

@@ -6,6 +6,7 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from smtpraft.cluster.base.clock import passed_s
 from smtpraft.limits.interface import Limits
 from smtpraft.logins.conversation import Logins
 from smtpraft.recipients.result import Recipients
@@ -55,7 +56,7 @@ class Services:
     """Builds the DKIM signer for a set of keys."""
     clock: Callable[[], float] = time.time
     """Wall-clock time, for `Received:` lines and signatures."""
-    monotonic: Callable[[], float] = time.monotonic
+    monotonic: Callable[[], float] = passed_s
     """The clock of `GateView.valid_until`."""
     instance: str = ""
     """The prefix of the transaction ids in `Received:` lines; random if empty."""
