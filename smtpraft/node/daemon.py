@@ -31,8 +31,11 @@ from smtpraft.admin.certificates import NodeCertificates
 from smtpraft.admin.identities import Identities
 from smtpraft.admin.loglevel import LogLevel
 from smtpraft.admin.metrics import build_info, history_metrics, queue_metrics, raft_metrics, readiness_metrics
+from smtpraft.admin.routes import Route
 from smtpraft.admin.server import Admin
+from smtpraft.admin.service.dkim import DkimHandlers
 from smtpraft.admin.service.document import DocumentHandlers
+from smtpraft.admin.service.secrets import SecretHandlers
 from smtpraft.admin.settings import ReloadView, SettingsHandlers
 from smtpraft.admin.views import QUEUE_STATES
 from smtpraft.client.exits import CommandError, Exit
@@ -297,6 +300,7 @@ class Daemon:
                     *self.monitoring.routes,
                     *self.identities.routes(),
                     *certificates.routes(),
+                    *self._secret_routes(),
                     *self.mail.accounts.routes(),
                     *SettingsHandlers(self._wait_reloaded, self.mail.comparison.view).routes(),
                     *DocumentHandlers(self.mail.document, self.client.to_wall_ms).routes(),
@@ -310,6 +314,13 @@ class Daemon:
             )
         except ConfigError as error:
             raise CommandError(Exit.CONFIG, *error.problems) from None
+
+    def _secret_routes(self) -> list[Route]:
+        document, records, keys = self.mail.document, self.mail.records, self.mail.dkim_keys
+        return [
+            *SecretHandlers(document, records, self.mail.vault, self.mail.secrets, keys).routes(),
+            *DkimHandlers(document, records, keys, self.client, lambda: self.config.delivery).routes(),
+        ]
 
     def _build_delivery(self, *arguments: Any, **options: Any) -> Delivery:
         is_us = OwnAddresses(

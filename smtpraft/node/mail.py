@@ -44,6 +44,7 @@ from smtpraft.runtime.tasks import Tasks
 from smtpraft.service.handover import Handover
 from smtpraft.service.keys import DkimKeys
 from smtpraft.service.revisions import Revisions
+from smtpraft.service.rotation import NewResolver, Rotation, new_resolver
 from smtpraft.service.secrets import Secrets
 from smtpraft.service.vault import Vault
 from smtpraft.smtp import Services, SmtpServer
@@ -85,6 +86,8 @@ class Surroundings(Generic[_Server]):
     """The cluster's secret. Without one, the cluster cannot have a document."""
     vault: Callable[[Records, bytes | None], Vault] = Vault
     new_key: Callable[[bool], bytes] = generate
+    resolver: NewResolver = new_resolver
+    """For the records of next DKIM keys."""
     document: DocumentHost = field(default_factory=DocumentHost)
     apply: Callable[[Prepared], None] | None = None
     """Takes the place of `smtp.configure` and `reload` for a revision, if the process has more to change."""
@@ -189,6 +192,14 @@ class MailService(Generic[_Server]):
         self.vault = around.vault(self.records, around.secret)
         self.secrets = Secrets(self.records, self.vault)
         self.dkim_keys = DkimKeys(self.records, self.vault, client, new_key=around.new_key)
+        self.rotation = Rotation(
+            self.dkim_keys,
+            self.records,
+            client,
+            is_in_charge=lambda: node.is_leader and self.document.is_adopted,
+            settings=lambda: self._config.delivery,
+            resolver=around.resolver,
+        )
         self._build_document(Revisions(node, machine.reader, self.records))
 
     def _build_document(self, revisions: Revisions) -> None:
@@ -247,6 +258,8 @@ class MailService(Generic[_Server]):
         parts.push_async_callback(self._client.close)
         self.records.start()
         parts.callback(self.records.close)
+        self.rotation.start()
+        parts.push_async_callback(self.rotation.close)
         self.accounts.start()
         parts.push_async_callback(self.accounts.close)
         self.limits.configure(self._config.smtp)
