@@ -35,6 +35,7 @@ from smtpraft.admin.routes import Route
 from smtpraft.admin.server import Admin
 from smtpraft.admin.service.dkim import DkimHandlers
 from smtpraft.admin.service.document import DocumentHandlers
+from smtpraft.admin.service.invitations import InvitationHandlers
 from smtpraft.admin.service.secrets import SecretHandlers
 from smtpraft.admin.settings import ReloadView, SettingsHandlers
 from smtpraft.admin.views import QUEUE_STATES
@@ -77,6 +78,9 @@ from smtpraft.node.workers.outgoing.service import OutgoingService
 from smtpraft.node.workers.pool import NodeParts, SmtpWorkers, WorkersFailed
 from smtpraft.runtime.sandbox import ForkServer, ProcessSandbox
 from smtpraft.runtime.tasks import Tasks, supervise
+from smtpraft.service.bundle import read_bundle
+from smtpraft.service.invitations import Invitations
+from smtpraft.service.reception import Reception
 from smtpraft.smtp import Services, SmtpServer
 from smtpraft.spool.client import SpoolClient
 from smtpraft.spool.database.revisions import Revision
@@ -284,6 +288,10 @@ class Daemon:
                 not_ready=self.mail.readiness.failed,
                 admin_address=lambda: self.admin.address if self._serving else ("", 0),
             )
+            invitations = Invitations(self.node, self.mail.records, self.client.now_ms)
+            self._reception = Reception(
+                self.node, invitations, self.mail.document, lambda: read_bundle(self.config, self._secret)
+            )
             self.admin = Admin(
                 config.admin,
                 self.node,
@@ -299,6 +307,7 @@ class Daemon:
                 routes=[
                     *self.monitoring.routes,
                     *self.identities.routes(),
+                    *InvitationHandlers(invitations, self.mail.document, self.client.to_wall_ms).routes(),
                     *certificates.routes(),
                     *self._secret_routes(),
                     *self.mail.accounts.routes(),
@@ -362,7 +371,7 @@ class Daemon:
         warning = preflight.clock_warning(self._data_dir, time.time())
         if warning is not None:
             log.warning("%s", warning)
-        if not (self.config.cluster.peers or self.config.cluster.join):
+        if not (self._options.peers or self._options.awaits_admission):
             return  # a single node holds no elections
         try:
             took_s = await asyncio.to_thread(preflight.measure_syncs_s, self._data_dir)
@@ -389,6 +398,7 @@ class Daemon:
         await self.mail.start(parts)
         async with _start_errors("smtp.listen", ", ".join(config.smtp.listen)):
             await self.mail.listen()
+        self.node.serve_guests(self._reception.answer)
         self.monitoring.start()
         parts.push_async_callback(self.admin.stop)
         parts.push_async_callback(self.monitoring.close)

@@ -22,6 +22,8 @@ DESTINATION: Final = {"destination": "smtp://127.0.0.1:1"}
 MAKING: Final = (
     ("/v1/queue/flush", {"all": True, "piece": True}, 200),
     ("/v1/queue/hold", {"all": True}, 200),
+    ("/v1/invitations", {}, 403),
+    ("/v1/invitations/withdraw", {"id": "0123456789abcdef"}, 404),
     ("/v1/kv/{key}", {"value": "blue"}, 200),
     ("/v1/kv/{key}", {"value": "green", "revision": 0}, 409),
     ("/v1/users/add", ANN | {"password": "correct horse battery"}, 200),

@@ -17,13 +17,14 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
 from smtpraft._version import __version__
-from smtpraft.cli.parser import cluster, mail, monitoring, people, reference, running, secrets, trials
+from smtpraft.cli.parser import cluster, joining, mail, monitoring, people, reference, running, secrets, trials
 from smtpraft.cli.parser.declaration import Commands, Parser
 
 __all__ = ["build_parser"]
 
 _TASKS: Final[Mapping[str, Sequence[Callable[[Commands], None]]]] = {
     "Set up and run": (
+        joining.join,
         running.setup,
         running.serve,
         running.reload,
