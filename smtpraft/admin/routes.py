@@ -39,6 +39,9 @@ ALL_NODES_S: Final = 14.0  # for requests that involve all nodes: below the fift
 JSON: Final = "application/json"
 TEXT: Final = {"text/plain": str}
 
+ChangeObserver = Callable[[web.Request, object, object], None]
+"""Called with the request, its parsed body and the handler's result, after a POST has succeeded."""
+
 _Method = TypeVar("_Method", bound=Callable[..., Awaitable[Struct | web.StreamResponse]])
 
 
@@ -137,6 +140,7 @@ class Route:
 
     endpoint: Endpoint
     handlers: Handlers
+    on_change: ChangeObserver | None = None
 
     async def handle(self, request: web.Request) -> web.StreamResponse:
         """Parse the request, call the handler and encode its result."""
@@ -150,4 +154,6 @@ class Route:
             parts["body"] = await parse_body(source, types.get("body", EmptyRequest))
         arguments = {name: part for name, part in parts.items() if name in types}
         result = await self.endpoint.function(self.handlers, **arguments)
+        if is_change and self.on_change is not None:
+            self.on_change(request, parts["body"], result)
         return json_response(result, headers=self.endpoint.headers) if isinstance(result, Struct) else result

@@ -28,7 +28,7 @@ from smtpraft.admin.keys import KeyHandlers
 from smtpraft.admin.loglevel import LogLevel
 from smtpraft.admin.members import MemberHandlers, MemberNode
 from smtpraft.admin.queue import QueueHandlers
-from smtpraft.admin.routes import ANSWER_S, AccessRole, Endpoint, Route
+from smtpraft.admin.routes import ANSWER_S, AccessRole, ChangeObserver, Endpoint, Route
 from smtpraft.admin.site import DescriptionHandlers
 from smtpraft.admin.status import ProbeHandlers, StatusHandlers, StatusNode
 from smtpraft.admin.token import read_token as read_token_file
@@ -90,6 +90,7 @@ class Admin:
         data_dir: str = "",
         log_level: LogLevel | None = None,
         differences: Callable[[], Sequence[DifferenceView]] = list,
+        on_change: ChangeObserver | None = None,
     ) -> None:
         address = parse_address(settings.listen)
         read_token = read_token_file(settings.read_token_file, "read_token_file") if settings.read_token_file else b""
@@ -125,6 +126,7 @@ class Admin:
             *routes,
             *(log_level.routes() if log_level is not None else ()),
         ]
+        self._routes = [Route(route.endpoint, route.handlers, on_change) for route in self._routes]
         self._routes += DescriptionHandlers(self._routes).routes()
         self._endpoints: dict[Handler, Endpoint] = {route.handle: route.endpoint for route in self._routes}
         self._non_http = _NonHttpFilter()
@@ -201,6 +203,14 @@ class Admin:
         assert self._runner is not None
         resources = self._runner.app.router.resources()
         return [(r.method, res.get_info().get("path") or res.get_info()["formatter"]) for res in resources for r in res]
+
+    def may_operate(self, request: web.Request) -> bool:
+        """True if the client of `request` has the role `operate`."""
+        try:
+            self._access.check(request, AccessRole.OPERATE)
+        except ApiError:
+            return False
+        return True
 
     def set_token(self, token: bytes) -> None:
         """Replace the operator token. Ignored if that would turn the token on or off."""

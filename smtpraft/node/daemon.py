@@ -287,6 +287,7 @@ class Daemon:
                 failed_tasks=self._supervisor.failed_tasks,
                 not_ready=self.mail.readiness.failed,
                 admin_address=lambda: self.admin.address if self._serving else ("", 0),
+                may_operate=lambda request: self.admin.may_operate(request),
             )
             invitations = Invitations(self.node, self.mail.records, self.client.now_ms)
             self._reception = Reception(
@@ -314,6 +315,7 @@ class Daemon:
                     *SettingsHandlers(self._wait_reloaded, self.mail.comparison.view).routes(),
                     *DocumentHandlers(self.mail.document, self.client.to_wall_ms).routes(),
                 ],
+                on_change=self.monitoring.activity.observe_change,
                 search=self.history.search,
                 serves=self.mail.accounts.book.serves,
                 token=self._token,

@@ -16,10 +16,11 @@ from smtpraft.admin.views import DifferenceView
 from smtpraft.cli.older_nodes import MAIL_TROUBLES, is_older
 
 _TOPICS: Final = {
-    **dict.fromkeys(("store", "relay", "ageing", "poison", "suspended"), "delivery"),
+    **dict.fromkeys(("store", "relay", "ageing", "poison", "suspended", "restored"), "delivery"),
     "filter": "filters",
     "certificate": "certificate",
     "settings": "settings",
+    "document": "settings",
     "clock": "clocks",
 }
 """By the kind of a trouble. Any other kind, also one of a newer release, belongs to `cluster`."""
