@@ -28,7 +28,7 @@ from smtpraft.cluster.network.handshake import (
 from smtpraft.cluster.network.transport import Transport
 from smtpraft.cluster.operations.identify import NoAnswer, NodeAnswer, ask, encode_answer
 from tests.rig.clock import HOUR_S, Clock
-from tests.rig.servers.tap import Streams, Tap
+from tests.rig.servers.tap import Relay, Tap
 from tests.rig.waiting import until
 
 from .members import CLUSTER, FAKE, ONE, THREE, TWO, TYPE, Cluster, Driver, FakePeer, Run, cluster_of, pair
@@ -36,17 +36,6 @@ from .members import CLUSTER, FAKE, ONE, THREE, TWO, TYPE, Cluster, Driver, Fake
 TEXT = b"for nobody else's eyes"
 ANSWER = NodeAnswer(TWO, CLUSTER, TEXT.decode(), 1, True, "0")
 OLD = replace(FAKE, version_max=2)
-
-
-class Relay(Tap):
-    """Ends TLS with a certificate of its own, and passes the text on in a second TLS connection."""
-
-    async def listen(self) -> asyncio.Server:
-        context = tls.TlsKey(required=True)._context
-        return await asyncio.start_server(self.accepted, "127.0.0.1", self.port, ssl=context)
-
-    async def connect(self) -> Streams:
-        return await asyncio.open_connection("127.0.0.1", self.target, ssl=tls._dialling_context(True))
 
 
 class Stripper(Tap):

@@ -6,15 +6,18 @@ import asyncio
 import contextlib
 from typing import Self
 
+from smtpraft.cluster.network import tls
+
 Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 
 class Tap:
     """Forwards `port` to `target`, both on loopback. Subclasses interfere."""
 
-    def __init__(self, port: int, target: int) -> None:
+    def __init__(self, port: int, target: int, target_host: str = "127.0.0.1") -> None:
         self.port = port
         self.target = target
+        self.target_host = target_host
         self.streams: list[bytearray] = []
         """One for each direction of each connection."""
         self._tasks: set[asyncio.Task[None]] = set()
@@ -43,7 +46,7 @@ class Tap:
         return await asyncio.start_server(self.accepted, "127.0.0.1", self.port)
 
     async def connect(self) -> Streams:
-        return await asyncio.open_connection("127.0.0.1", self.target)
+        return await asyncio.open_connection(self.target_host, self.target)
 
     def alter(self, data: bytes, back: asyncio.StreamWriter) -> bytes:
         """Return what is passed on in place of `data`; `back` leads to its sender."""
@@ -66,3 +69,14 @@ class Tap:
                 stream += data
                 to.write(self.alter(data, back))
                 await to.drain()
+
+
+class Relay(Tap):
+    """Ends TLS with a certificate of its own, and passes the text on in a second TLS connection."""
+
+    async def listen(self) -> asyncio.Server:
+        context = tls.TlsKey(required=True)._context
+        return await asyncio.start_server(self.accepted, "127.0.0.1", self.port, ssl=context)
+
+    async def connect(self) -> Streams:
+        return await asyncio.open_connection(self.target_host, self.target, ssl=tls._dialling_context(True))

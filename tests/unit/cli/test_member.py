@@ -7,6 +7,7 @@ import json
 import pytest
 
 from smtpraft.cli import main
+from smtpraft.cli.members.records import records_of
 from smtpraft.client.api import ApiClient, HttpResponse
 from smtpraft.client.exits import Exit
 
@@ -37,3 +38,26 @@ def test_only_a_refusal_that_may_pass_is_temporary(
     monkeypatch.setattr(ApiClient, "ask", lambda *_: refusal)
     assert main(["member", "remove", "mx4", "--endpoints", nobody]) == status
     assert ("--force" in capsys.readouterr().err) == ("force" in reason)
+
+
+def member(name: str, hostname: str | None, *sources: str) -> dict[str, object]:
+    return {"id": name, "hostname": hostname, "address": "10.0.0.1:5001", "sources": [{"address": x} for x in sources]}
+
+
+def test_the_records_of_a_removed_member_are_listed() -> None:
+    members = [member("mx1", "mx1.example.org", "8.0.0.1"), member("mx2", "mx2.example.org", "8.0.0.2")]
+    assert list(records_of("mx2", members, ["example.org", "localhost"]))[:3] == [
+        "example.org. IN MX 10 mx2.example.org.",
+        "mx2.example.org. IN A 8.0.0.2",
+        "; ip4:8.0.0.2 in each SPF record",
+    ]
+    assert not list(records_of("mx2", [member("mx2", None)], ["example.org"]))
+
+
+def test_a_record_that_another_member_needs_is_not_listed() -> None:
+    def listed(hostname: str, source: str) -> str:
+        members = [member("mx1", "mx1.example.org", "8.0.0.1"), member("mx2", hostname, source)]
+        return "\n".join(records_of("mx2", members, ["example.org"]))
+
+    assert listed("mx1.example.org", "8.0.0.2").startswith("mx1.example.org. IN A 8.0.0.2\n")
+    assert "SPF" not in listed("mx2.example.org", "8.0.0.1")
