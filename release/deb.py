@@ -4,7 +4,8 @@ smtpraft, a node:
 
     /usr/bin/smtpraft                          Debian's python3, isolated, with what follows
     /usr/lib/smtpraft/                         smtpraft and all it needs: Debian has these too old, or not at all
-    /lib/systemd/system/smtpraft@.service      with .socket and a drop-in; nothing starts before `setup --install`
+    /lib/systemd/system/smtpraft@.service      with .socket and a drop-in; nothing starts before `init` or `join`
+    /lib/systemd/system/smtpraft-backup.timer  with its service; not enabled
     /usr/share/doc/smtpraft/examples/          what `deploy/` has, a node's configuration included
     /etc/smtpraft/                             empty: configuration, secret, admin-token and keys/ are the operator's
     the group smtpraft-keys                    may read the node's keys
@@ -38,7 +39,10 @@ from typing import Final
 from release.wheels import DIST, ROOT, TOOLS, Wrong, run
 
 DEBIAN_PYTHON: Final = "/usr/bin/python3"
-UNITS: Final = ("smtpraft@.service", "smtpraft@.socket", "smtpraft@.service.d/keys.conf")
+UNITS: Final = (
+    *("smtpraft@.service", "smtpraft@.socket", "smtpraft@.service.d/keys.conf"),
+    *("smtpraft-backup.service", "smtpraft-backup.timer"),
+)
 NOT_NEEDED: Final = ("bin", "apsw/sqlite_extra_binaries", "aiosmtpd/docs", "aiosmtpd/tests", "aiosmtpd/qa")
 PROGRAM: Final = """\
 #!/usr/bin/python3 -I
@@ -130,7 +134,7 @@ PRERM: Final = """\
 set -e
 if [ "$1" = remove ]; then
     if [ -d /run/systemd/system ]; then
-        systemctl stop 'smtpraft@*.socket' 'smtpraft@*.service' || true
+        systemctl stop smtpraft-backup.timer 'smtpraft@*.socket' 'smtpraft@*.service' || true
     fi
 fi
 py3clean -p smtpraft || true

@@ -79,6 +79,11 @@ def setup(arguments: Namespace) -> int:
             return _make_secrets(Path(arguments.directory or ETC), arguments.write_out)
     if "=" in (arguments.directory or ""):  # the second value in `--node a=… b=…` is parsed as DIR
         raise CommandError(Exit.USAGE, f"{arguments.directory!r} lacks its option: write --node or --set before each")
+    return _write(plan_of(arguments), Path(arguments.directory or DIRECTORY), arguments.write_out)
+
+
+def plan_of(arguments: Namespace, *, is_init: bool = False) -> ClusterPlan:
+    """Return the plan that the options describe, or raise CommandError. With `is_init`, more nodes will join."""
     settings = given_settings(arguments.set)
     if arguments.from_postfix is not None:
         _refuse_beside("from_postfix", _DOMAIN_OPTIONS, arguments)
@@ -86,13 +91,13 @@ def setup(arguments: Namespace) -> int:
             raise CommandError(Exit.USAGE, "--nat is about the addresses of --node, and none is given")
         plan = _postfix_plan(arguments)
     else:
-        plan = _domain_plan(arguments, has_certificate="tls.cert_file" in settings)
+        plan = _domain_plan(arguments, settings, is_init=is_init)
         _refuse_overridden(arguments, plan, settings)
         plan.root_alias = str(settings.get("smtp.postmaster") or plan.settings["smtp.postmaster"])
         plan.report.append(f"Mail for root, as from cron, goes to {plan.root_alias}: see the file `{OWN_FILE}`.")
     plan.settings |= settings
     plan.comments |= dict.fromkeys(settings, "")
-    return _write(plan, Path(arguments.directory or DIRECTORY), arguments.write_out)
+    return plan
 
 
 def _make_secrets(directory: Path, style: str) -> int:
@@ -148,12 +153,16 @@ def _refuse_overridden(arguments: Namespace, plan: ClusterPlan, settings: Mappin
                 raise CommandError(Exit.USAGE, f"--set {name} contradicts {spelled(option)}: leave one out")
 
 
-def _domain_plan(arguments: Namespace, *, has_certificate: bool) -> ClusterPlan:
+def _domain_plan(arguments: Namespace, settings: Mapping[str, object], *, is_init: bool) -> ClusterPlan:
     missing = [f"--{name}" for name in ("domain", "node", "mailboxes") if not getattr(arguments, name)]
     if missing and not _may_ask(arguments):
-        raise CommandError(Exit.USAGE, f"{' and '.join(missing)} must be given too; `smtpraft setup --help` shows how")
+        command = "init" if is_init else "setup"
+        raise CommandError(
+            Exit.USAGE, f"{' and '.join(missing)} must be given too; `smtpraft {command} --help` shows how"
+        )
     domains = parsed("domain", parse_domain, arguments.domain) or _ask("Mail domain", parse_domain)
-    nodes = _given_nodes(arguments, domains[0]) or _ask_nodes(domains[0], is_behind_nat=arguments.nat)
+    nodes = _given_nodes(arguments, domains[0]) or _ask_nodes(domains[0], is_behind_nat=arguments.nat, is_one=is_init)
+    are_several = is_init or len(nodes) > 1
     mailboxes = parsed("mailboxes", parse_store, arguments.mailboxes)
     mailboxes = mailboxes or _ask("Mail store, such as Dovecot at lmtp://10.0.0.9:24", parse_store)
     plan = plan_domain(list(dict.fromkeys(domains)), nodes, mailboxes)
@@ -163,15 +172,17 @@ def _domain_plan(arguments: Namespace, *, has_certificate: bool) -> ClusterPlan:
     if postmaster:
         plan.settings["smtp.postmaster"] = postmaster[0]
     stores = [parse_destination(url).host for url in mailboxes]
-    if has_certificate:
+    if "tls.cert_file" in settings:
         _refuse_beside("set tls.cert_file", ("acme", "client_name"), arguments)
+    elif is_init and settings.get("acme.enabled") is False:
+        _refuse_beside("set acme.enabled=false", ("acme", "client_name"), arguments)
     else:
         (name,) = parsed("client_name", parse_domain, [arguments.client_name or f"mail.{domains[0]}"])
-        if name in stores or (len(nodes) > 1 and name in (node.hostname for node in nodes)):
+        if name in stores or (are_several and name in (node.hostname for node in nodes)):
             message = f"{name} is one machine, so it cannot be the name of all nodes in mail programs"
             raise CommandError(Exit.USAGE, f"{message}: choose another, as in --client-name smtp.{domains[0]}")
         add_acme(plan, name, None if arguments.acme == "letsencrypt" else arguments.acme)
-    if len(nodes) > 1 and any(not host or is_loopback(host) for host in stores):
+    if are_several and any(not host or is_loopback(host) for host in stores):
         plan.report.append(
             "Warning: each node delivers to the mail store on its own machine. Unless these stores share their mail, "
             "every mailbox is scattered over the machines."
@@ -193,9 +204,9 @@ def _given_nodes(arguments: Namespace, domain: str) -> list[PlannedNode]:
     return nodes
 
 
-def _ask_nodes(domain: str, *, is_behind_nat: bool) -> list[PlannedNode]:
-    print("Enter each machine's public IP address and, after a comma, its private one if it has one.")
-    print("Three nodes survive the loss of one. An empty line ends the list.")
+def _ask_nodes(domain: str, *, is_behind_nat: bool, is_one: bool) -> list[PlannedNode]:
+    which = "this" if is_one else "each"
+    print(f"Enter {which} machine's public IP address and, after a comma, its private one if it has one.")
     nodes: list[PlannedNode] = []
 
     def next_node(text: str) -> PlannedNode:
@@ -203,6 +214,9 @@ def _ask_nodes(domain: str, *, is_behind_nat: bool) -> list[PlannedNode]:
         check_nodes([*nodes, node])
         return node
 
+    if is_one:
+        return _ask(f"mx1.{domain}", next_node)
+    print("Three nodes survive the loss of one. An empty line ends the list.")
     while answer := _ask(f"mx{len(nodes) + 1}.{domain}", next_node, is_optional=bool(nodes)):
         nodes += answer
     return nodes
@@ -280,9 +294,14 @@ def _records(plan: ClusterPlan, config: Config) -> list[DnsRecord]:
     return planned_records(config, hosts, public_records(keys))
 
 
-def _warnings(plan: ClusterPlan) -> Iterator[str]:
+def address_warnings(plan: ClusterPlan) -> Iterator[str]:
+    """Yield a warning if the public addresses of the plan are not public."""
     if private := [address for node in plan.nodes for address in node.public if is_reserved(address)]:
         yield f"Warning: the internet cannot reach {', '.join(private)}. A node's first address must be its public one."
+
+
+def _warnings(plan: ClusterPlan) -> Iterator[str]:
+    yield from address_warnings(plan)
     if len(plan.nodes) < 3:
         yield "Note: mail stops while a node is down. It takes three nodes to survive the loss of one."
 
@@ -308,6 +327,11 @@ def _steps(
     installs = [f"{command} {shlex.quote(str(directory / first))}    # on {first}"]
     installs += [f"{command} {node}    # on {node}, after copying {directory / node} there" for node in others]
     yield "Start each node on its machine, as root:", installs
+    yield "When all nodes run:", [f"    {command}" for command in later_commands(plan, config, commands)]
+
+
+def later_commands(plan: ClusterPlan, config: Config, commands: Sequence[str]) -> list[str]:
+    """Return `commands`, and the others that the operator types once the nodes run."""
     if config.acme.enabled and config.auth.users == "cluster" and plan.domains:
         commands = [*commands, f"smtpraft user add NAME@{plan.domains[0]}    # for each person who sends mail"]
-    yield "When all nodes run:", [f"    {command}" for command in (*commands, "smtpraft check setup")]
+    return [*commands, "smtpraft check setup"]

@@ -12,13 +12,16 @@ import ssl
 import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, BinaryIO, Final
+from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import urlencode
 
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.client.local_node import dialled, local_endpoints
 from smtpraft.keyfiles.files import UnreadableFile, UnusableFile, read_file
 from smtpraft.keyfiles.secrets import read_token
+
+if TYPE_CHECKING:
+    from _typeshed import SupportsWrite
 
 PAGE_MESSAGES: Final = 500
 _HAS_MAJORITY: Final = "/readyz?exclude=room&exclude=not-draining"
@@ -352,7 +355,7 @@ class ApiClient:
             status = Exit.TEMPFAIL
         raise CommandError(status, *failures)
 
-    def fetch(self, path: str, target: BinaryIO) -> str:
+    def fetch(self, path: str, target: SupportsWrite[bytes]) -> str:
         """Stream the body of the first 200 response into `target`; return the endpoint that sent it.
 
         Raises:

@@ -13,6 +13,7 @@ import msgspec
 
 from smtpraft.config import SETTINGS, Config, ConfigError
 from smtpraft.keyfiles.files import UnusableFile, read_file
+from smtpraft.service.editing import plain
 
 _OF_ONE_MACHINE: Final = frozenset(
     ("node.id", "node.data_dir", "cluster.peers", "cluster.join", "cluster.secret_file", "admin.socket")
@@ -78,16 +79,3 @@ def map_files(settings: Mapping[str, object], change: Callable[[str, str], str])
         return change(name, value) if key.endswith("_file") and isinstance(value, str) and value else value
 
     return {name: changed(name, name, value) for name, value in settings.items()}
-
-
-def plain(value: object) -> object:
-    """Return a setting's value with each struct as a dict of the fields that differ from their defaults."""
-    if isinstance(value, list | tuple):
-        return [plain(item) for item in value]
-    if not isinstance(value, msgspec.Struct):
-        return value
-    return {
-        field.name: getattr(value, field.name)
-        for field in msgspec.structs.fields(value)
-        if getattr(value, field.name) not in (field.default, [])
-    }

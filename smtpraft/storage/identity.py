@@ -11,7 +11,7 @@ chosen when the directory is created and never changes, and a *standing*, which 
     fresh ──▶ founder   all founding members were present and fresh too; `founders` has the incarnation of each
       │ └───▶ admitted  the cluster knows this incarnation; the cluster's log determines the voters
     upgraded            written by a release without incarnations; the configured members are the first voters
-    restored            created from a snapshot of another cluster; the configured members are the first voters
+    restored            created offline, empty or from a snapshot; the configured members are the first voters
     any ────▶ removed   the cluster has removed this incarnation permanently
 """
 

@@ -1,1 +1,1 @@
-"""`smtpraft snapshot` and `smtpraft recover`: backups, and the new clusters that begin with one."""
+"""`smtpraft backup`, `restore`, `snapshot` and `recover`: backups, and the new clusters that begin with one."""

@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
 import os
 import shutil
 import tempfile
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, BinaryIO, Final
 
+from smtpraft.cli.backups.format import MAGIC, read_head
 from smtpraft.client.api import ApiClient
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.client.output import print_json, print_rows
-from smtpraft.cluster.snapshot.backup import BadSnapshotFile, check_file
+from smtpraft.cluster.snapshot.backup import BadSnapshotFile, check_file, read_header, read_state
 from smtpraft.cluster.snapshot.format import SnapshotInfo
 from smtpraft.runtime.files import sync_directory
 
@@ -22,6 +25,7 @@ if TYPE_CHECKING:
     from smtpraft.cluster.base.settings import NodeOptions
 
 MAKE_S: Final = 600.0  # the node copies its state before it sends the first byte
+_INVITED: Final = ("nothing was restored: with cluster.found = false, use `smtpraft restore FILE --node NAME=ADDRESS`",)
 _ALONE: Final = (
     "nothing was restored: with cluster.join and no cluster.peers, this node would become a cluster by itself",
     "replace `join` with `peers`, which names the other nodes; or remove `join` if you restore only this node",
@@ -32,27 +36,37 @@ def save(client: ApiClient, arguments: argparse.Namespace) -> int:
     """Save a snapshot from the first node that answers. The file appears only once complete, verified and synced."""
     target = Path(arguments.file)
     slow_client = replace(client, timeout_s=max(client.timeout_s, MAKE_S))
+    verified: list[SnapshotInfo] = []
     try:
-        _require_absent(target)
-        descriptor, part = tempfile.mkstemp(prefix=f"{target.name}.", suffix=".part", dir=target.parent)
-        try:
-            with open(descriptor, "wb") as file:
-                endpoint = slow_client.fetch("/v1/snapshot", file)
-                file.flush()
-                os.fsync(file.fileno())
-            info, _ = check_file(part)
-            _link_new(part, target)
-        finally:
-            Path(part).unlink(missing_ok=True)
-        sync_directory(str(target.parent))
+        with new_file(target, lambda part: verified.append(check_file(part)[0])) as file:
+            endpoint = slow_client.fetch("/v1/snapshot", file)
     except BadSnapshotFile as error:
         raise CommandError(Exit.UNAVAILABLE, f"the downloaded snapshot is corrupt: {error}") from None
-    except FileExistsError:
-        raise CommandError(Exit.FAILED, f"{target} exists already; a backup is never overwritten") from None
     except OSError as error:
         raise CommandError(Exit.FAILED, f"{target}: {error.strerror or error}") from None
-    _print(facts(str(target), info) | {"endpoint": endpoint}, arguments.write_out)
+    _print(facts(str(target), verified[0]) | {"endpoint": endpoint}, arguments.write_out)
     return Exit.OK
+
+
+@contextlib.contextmanager
+def new_file(target: Path, verify: Callable[[str], object]) -> Iterator[BinaryIO]:
+    """Yield a private file, which gets the name `target` once it is written and synced, and `verify` has read it.
+
+    Raises:
+        CommandError: `target` exists.
+    """
+    _require_absent(target)
+    descriptor, part = tempfile.mkstemp(prefix=f"{target.name}.", suffix=".part", dir=target.parent)
+    try:
+        with open(descriptor, "wb") as file:
+            yield file
+            file.flush()
+            os.fsync(file.fileno())
+        verify(part)
+        _link_new(part, target)
+    finally:
+        Path(part).unlink(missing_ok=True)
+    sync_directory(str(target.parent))
 
 
 def _link_new(part: str, target: Path) -> None:
@@ -66,12 +80,12 @@ def _link_new(part: str, target: Path) -> None:
 
 def _require_absent(path: Path) -> None:
     if os.path.lexists(path):
-        raise FileExistsError(path)
+        raise CommandError(Exit.FAILED, f"{path} exists already; a backup is never overwritten")
 
 
 def status(arguments: argparse.Namespace) -> int:
-    """Verify a snapshot file and print its metadata."""
-    info, _ = checked(arguments.file)
+    """Verify a snapshot file or a backup, and print its metadata."""
+    info = checked(arguments.file, may_be_backup=True)
     _print(facts(arguments.file, info), arguments.write_out)
     return Exit.OK
 
@@ -95,8 +109,8 @@ def options_of(config_path: str | None) -> NodeOptions:
         options = node_options(load_or_fail(config_path, as_unit=True).config, None)
     except ConfigError as error:
         raise CommandError(Exit.CONFIG, *error.problems) from None
-    if options.join and not options.peers:
-        raise CommandError(Exit.CONFIG, *_ALONE)
+    if options.awaits_admission and not options.peers:
+        raise CommandError(Exit.CONFIG, *(_ALONE if options.found else _INVITED))
     return options
 
 
@@ -167,14 +181,20 @@ def _remove_new(directory: str, before: frozenset[str] | None) -> None:
         os.rmdir(directory)
 
 
-def checked(path: str) -> tuple[SnapshotInfo, int]:
-    """Verify a snapshot file and return the result of `check_file`.
+def checked(path: str, *, may_be_backup: bool = False) -> SnapshotInfo:
+    """Verify a snapshot file and return its description.
 
     Raises:
         CommandError: the file cannot be read, or is not a valid snapshot.
     """
     try:
-        return check_file(path)
+        with open(path, "rb") as file:
+            is_backup = file.peek().startswith(MAGIC)
+            if is_backup and not may_be_backup:
+                raise CommandError(Exit.DATA, f"{path} is from `smtpraft backup`: use `smtpraft restore`")
+            info = read_head(file, path)[1] if is_backup else read_header(file, path)
+            read_state(file, path, info)
+        return info
     except BadSnapshotFile as error:
         raise CommandError(Exit.DATA, str(error)) from None
     except OSError as error:

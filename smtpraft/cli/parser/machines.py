@@ -4,7 +4,80 @@ from __future__ import annotations
 
 from argparse import ArgumentParser
 
-from smtpraft.cli.parser.options import named
+from smtpraft.cli.parser.declaration import Commands
+from smtpraft.cli.parser.options import named, positive, remote
+
+
+def init(commands: Commands) -> None:
+    """Declare `init`."""
+    parser = commands.add(
+        "init",
+        "cli.provision.init:init",
+        "begin a new cluster on this machine",
+        mail_service,
+        details="It starts the first node, and prints the DNS records and a `join` command for two more machines. On a "
+        "terminal it asks for what is missing. It never overwrites a cluster. After an interruption, run it again.",
+        examples=[
+            "smtpraft init --domain example.org --mailboxes lmtp://10.0.0.9:24 \\\n    --node mx1=203.0.113.1",
+            "smtpraft init --relay smtp://10.0.0.9:25 --node mx1.example.org=10.0.0.1",
+            "smtpraft init --from-postfix /etc/postfix --node mx1=203.0.113.1",
+        ],
+    )
+    parser.add_argument(
+        "--relay", metavar="URL", type=named, help="send mail for other domains to this server, not by MX"
+    )
+    new_machine(parser, needs_node=False)
+
+
+def backup(commands: Commands) -> None:
+    """Declare `backup`."""
+    add = commands.add(
+        "backup",
+        "cli.backups.backup:backup",
+        "save queue, accounts, settings and keys in one file",
+        remote,
+        details="Run it as root on a node's machine. The file holds the cluster's secrets, and is not encrypted. For a "
+        "backup every night, enable smtpraft-backup.timer. `smtpraft snapshot status FILE` verifies a copy.",
+        examples=["smtpraft backup /root/mail.backup", "smtpraft backup /var/backups/smtpraft --keep 7"],
+    ).add_argument
+    add("file", metavar="FILE", type=named, help="a new file; a directory, for a name with the time; or - for a pipe")
+    add("--keep", metavar="N", type=positive, help="in a directory: delete all but the newest N backups")
+    add("--stale", action="store_true", help="without a majority: save what this node has")
+
+
+def restore(commands: Commands) -> None:
+    """Declare `restore`."""
+    parser = commands.add(
+        "restore",
+        "cli.backups.restore:restore",
+        "begin a new cluster from a backup",
+        details="It starts the first node on this machine, and prints a `join` command for two more. The cluster "
+        "accepts mail at once, but delivers none until you give --old-cluster-is-off, now or later. After an "
+        "interruption, run it again.",
+        examples=["smtpraft restore mail.backup --node mx1=203.0.113.1", "smtpraft restore --old-cluster-is-off"],
+    )
+    add = parser.add_argument
+    add("file", metavar="FILE", nargs="?", type=named, help="of `backup`, `recover` or `snapshot save`; - for a pipe")
+    new_machine(parser, needs_node=False)
+    add("--old-cluster-is-off", action="store_true", help="no old node will run again: begin to deliver")
+    add(
+        "-c",
+        "--config",
+        metavar="FILE",
+        type=named,
+        help="an old node's configuration, for a file of `recover` or `snapshot save`; without FILE, the node to tell",
+    )
+
+
+def mail_service(parser: ArgumentParser) -> None:
+    """Add the options with which `setup` and `init` describe a new mail service."""
+    add = parser.add_argument
+    add("--domain", metavar="DOMAIN", action="append", help="a domain to receive and send mail for; may be repeated")
+    add("--mailboxes", metavar="URL", action="append", help="the mail store, as in lmtp://10.0.0.9:24; may be repeated")
+    add("--postmaster", metavar="ADDRESS", help="who gets the mail for postmaster, abuse and root (postmaster@DOMAIN)")
+    add("--client-name", metavar="NAME", help="the name of all nodes in mail programs (mail.DOMAIN)")
+    add("--acme", metavar="URL", help="the certificate authority, whose terms you accept (letsencrypt)")
+    add("--from-postfix", metavar="DIR", help="take the settings from Postfix's configuration, such as /etc/postfix")
 
 
 def new_machine(parser: ArgumentParser, *, needs_node: bool = True) -> None:

@@ -9,6 +9,8 @@ folders    writes a folder for each node
 install    copies a folder to /etc/smtpraft, and starts the node
 moving     rewrites a node's settings for another name and address
 machine    the steps that make this machine a node, with systemd or without
+founding   begins a cluster with a random id
+init       `smtpraft init`
 child      the node that runs during a command with --no-install
 records    the DNS records to publish
 systemd/   the units; a link to deploy/systemd, so that a wheel has them

@@ -17,13 +17,12 @@ import sys
 import tempfile
 import time
 from argparse import Namespace
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
-import tomlkit
 from msgspec import structs
 
 from smtpraft.admin.server import SOCKET_PATH_BYTES_MAX
@@ -46,7 +45,8 @@ from smtpraft.config import SETTINGS, Config, RouteSettings
 from smtpraft.keyfiles.files import UnusableFile
 from smtpraft.keyfiles.secrets import read_shared_secret
 from smtpraft.runtime.files import replace_file, sync_directory
-from smtpraft.service.bundle import Bundle, plain
+from smtpraft.service import editing
+from smtpraft.service.bundle import Bundle
 
 STATE: Final = Path("/var/lib/smtpraft")
 WAIT_S: Final = 600.0  # a node reads its whole queue when it starts
@@ -84,6 +84,14 @@ class NodeFolder:
 def progress(text: str) -> None:
     """Say what the command is doing, on stderr."""
     print(printable(text), file=sys.stderr, flush=True)
+
+
+def answer(client: ApiClient, path: str, method: str = "GET") -> dict[str, Any]:
+    """Return the node's answer to a request without arguments, or raise CommandError."""
+    response = client.request(method, path, {} if method == "POST" else None)
+    if response.status != 200:
+        raise response.failure()
+    return response.json()
 
 
 class NewMachine:
@@ -149,7 +157,7 @@ class NewMachine:
         file = self.folder / f"{node.id}.toml"
         settings = {**settings, **self._places(node), "cluster.found": False, **self.settings}
         try:
-            settings = on_loopback({name: plain(value) for name, value in settings.items()}, node)
+            settings = on_loopback({name: editing.plain(value) for name, value in settings.items()}, node)
         except ValueError as error:
             raise CommandError(Exit.CONFIG, str(error), "nothing was written") from None
         text = settings_text([f"# Node {node.id}. After a change, run `smtpraft reload`."], settings, comments or {})
@@ -163,15 +171,11 @@ class NewMachine:
         text, _, problems = read_document(str(new.file))
         if problems:
             raise CommandError(Exit.CONFIG, *problems)
-        document = tomlkit.parse(text)
-        for key in ("peers", "join"):
-            document.get("cluster", {}).pop(key, None)
+        text = editing.unset(editing.unset(editing.normalized(text), "cluster.peers"), "cluster.join")
         forced = {**extra, "cluster.found": False, "cluster.name": new.config.cluster.name}
         for name, value in (self._places(new.node) | forced).items():
-            section = document.setdefault(SETTINGS[name].section, tomlkit.table())
-            if name in forced or self.installs or SETTINGS[name].key not in section:  # the unit sets the places
-                section[SETTINGS[name].key] = plain(value)
-        text = tomlkit.dumps(document)
+            if name in forced or self.installs or editing.written(text, name) is None:  # the unit sets the places
+                text = editing.set_value(text, name, value)
         config = config_of(text)
         has, wanted = ((each.advertise or each.listen) for each in (config.cluster, new.config.cluster))
         if has.rpartition(":")[0] != wanted.rpartition(":")[0]:
@@ -287,6 +291,11 @@ class NewMachine:
         print(f"{folder.node.id} is set up. Start it, and keep it running:\n\n    smtpraft serve {file}\n")
         if self.folder != ETC:
             print(f"Other commands find it with --config {file}\n")
+
+    def print_commands(self, commands: Sequence[str]) -> None:
+        """Print what is left to do on the first machine of a cluster."""
+        timer = ["systemctl enable --now smtpraft-backup.timer    # a backup every night"] if self.installs else []
+        print("\nThen, on this machine:\n", *(f"    {printable(text)}" for text in (*commands, *timer)), sep="\n")
 
 
 def _client(folder: NodeFolder) -> ApiClient:

@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from smtpraft.cli.dns.needed import MailHost
 from smtpraft.cli.dns.planned import planned_records
 from smtpraft.cli.dns.record import DnsRecord, in_zone
+from smtpraft.cli.dns.spf import VERSION, with_addresses
 from smtpraft.cli.provision.plan import PlannedNode
 from smtpraft.client.output import escape_lines
 from smtpraft.config import Config
@@ -18,15 +19,23 @@ def print_records(config: Config, node: PlannedNode, keys: Mapping[str, str] | N
     With `keys`, the DKIM records by DNS name, the domains are new: print all their records.
     """
     records = planned_records(config, [MailHost(node.hostname, (node.id,), node.public)], keys or {})
+    if not records:
+        return
+    spf = []
     if keys is None:
+        of_domains = [record for record in records if record.type == "TXT" and record.name != node.hostname]
+        spf = [record.name for record in of_domains if any(value.startswith(VERSION) for value in record.values)]
         records = [record for record in records if record.type != "TXT" or record.name == node.hostname]
-        head = "Add these DNS records. `smtpraft dns` checks them, and says whether an SPF record must change."
+        head = "Add these DNS records, if they are not there yet. `smtpraft dns` checks them."
     else:
         head = (
             "Publish these DNS records. If the domain has mail already, keep its MX, SPF and DMARC records for now:\n"
             "`smtpraft dns` says how to change them."
         )
     print(escape_lines(f"{head}\n\n{zone_text(records)}"))
+    if spf:
+        terms = with_addresses(VERSION, node.public).removeprefix(VERSION).strip()
+        print(f"Add {terms} to the SPF record of {spf[0] if len(spf) == 1 else 'each domain'}.")
     if any(record.type == "PTR" for record in records):
         print(f"At the provider of {' and '.join(node.public)}, set the reverse DNS (PTR) to {node.hostname}.")
     if config.acme.enabled:

@@ -6,14 +6,13 @@ import textwrap
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-from smtpraft.cli.configuration import as_toml
 from smtpraft.cli.provision.keys import SECRET_FILES
 from smtpraft.cli.provision.plan import ClusterPlan, PlannedNode
 from smtpraft.client.local_node import ETC, PORT_DEFAULT
 from smtpraft.client.output import printable
 from smtpraft.config import SECTIONS, SETTINGS
 from smtpraft.runtime.addresses import Address
-from smtpraft.service.bundle import plain
+from smtpraft.service.editing import assignment
 
 CLUSTER_PORT: Final = 5001
 _WIDTH: Final = 118
@@ -48,7 +47,7 @@ def settings_text(head: Sequence[str], settings: Mapping[str, object], comments:
         for name in names:
             comment = printable(comments.get(name, ""))
             lines += textwrap.wrap(comment, _WIDTH, initial_indent="# ", subsequent_indent="# ", break_long_words=False)
-            lines.append(_assignment(name.partition(".")[2], settings[name]))
+            lines.append(assignment(name.partition(".")[2], settings[name]))
     return "\n".join(lines) + "\n"
 
 
@@ -86,14 +85,3 @@ def cluster_addresses(node: PlannedNode, port: int = CLUSTER_PORT) -> dict[str, 
 
 def _cluster_address(node: PlannedNode) -> Address:
     return Address(node.private or node.public[0], CLUSTER_PORT)
-
-
-def _assignment(key: str, value: object) -> str:
-    """Return `key = value`. Tables and long lists get a line for each element."""
-    if not isinstance(value, list | tuple):
-        return f"{key} = {as_toml(value)}"
-    items = [plain(item) for item in value]
-    line = f"{key} = {as_toml(items)}"
-    if len(line) <= _WIDTH and not any(isinstance(item, dict) for item in items):
-        return line
-    return "\n".join([f"{key} = [", *(f"  {as_toml(item)}," for item in items), "]"])

@@ -7,19 +7,23 @@ synthetic entry in a new term, so that the two histories cannot be confused and 
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
+import io
 import os
-from collections.abc import Callable, Collection
-from typing import Final
+from collections.abc import Callable, Collection, Iterator
+from typing import BinaryIO, Final
 
 from smtpraft import fastlog
-from smtpraft.cluster.base.machine import Skipped, StateMachine
+from smtpraft.cluster.base.level import known_with
+from smtpraft.cluster.base.machine import Command, Skipped, StateMachine
 from smtpraft.cluster.base.settings import NodeOptions
 from smtpraft.cluster.snapshot.format import FILE_HEADER, INFO_BYTES_MAX, SnapshotInfo, decode_file_header
 from smtpraft.cluster.state.members import Members
 from smtpraft.cluster.state.sessions import Sessions
 from smtpraft.errors import NewerFormat, SmtpRaftError
 from smtpraft.storage import Disk, Facts, HardState, RealDisk, Wal, adopt_directory
+from smtpraft.types import NodeId
 
 STATE_FILE: Final = "restoring.snap"
 HARMLESS: Final = frozenset({"lost+found"})
@@ -41,21 +45,72 @@ def check_file(path: str) -> tuple[SnapshotInfo, int]:
         BadSnapshotFile: the file differs from what was saved.
         OSError: the file cannot be read.
     """
-    digest = hashlib.sha256()
     with open(path, "rb") as file:
-        try:
-            info, start = decode_file_header(file.read(FILE_HEADER.size + INFO_BYTES_MAX))
-        except (ValueError, NewerFormat) as error:
-            raise BadSnapshotFile(f"{path}: {error}") from None
-        size_bytes = os.fstat(file.fileno()).st_size - start
-        if size_bytes != info.size_bytes:
-            raise BadSnapshotFile(f"{path}: cut short: it holds {size_bytes} bytes of state, of {info.size_bytes}")
-        file.seek(start)
-        while block := file.read(_BLOCK_BYTES):
-            digest.update(block)
-    if digest.hexdigest() != info.sha256:
-        raise BadSnapshotFile(f"{path}: damaged: the state's checksum does not match")
+        info, start = read_header(file, path), file.tell()
+        read_state(file, path, info)
     return info, start
+
+
+def read_header(file: BinaryIO, name: str, begun: bytes = b"") -> SnapshotInfo:
+    """Read a snapshot file up to its state, without seeking. `begun` was read already. Raises BadSnapshotFile."""
+    head = begun + file.read(FILE_HEADER.size - len(begun))
+    if len(head) == FILE_HEADER.size:
+        head += file.read(min(FILE_HEADER.unpack(head)[2], INFO_BYTES_MAX))
+    try:
+        return decode_file_header(head)[0]
+    except (ValueError, NewerFormat) as error:
+        raise BadSnapshotFile(f"{name}: {error}") from None
+
+
+def read_state(file: BinaryIO, name: str, info: SnapshotInfo, write: Callable[[bytes], object] = len) -> None:
+    """Pass the rest of `file` to `write`, and raise BadSnapshotFile unless that was the state of `info`."""
+    check = SnapshotCheck(name, info)
+    while block := file.read(_BLOCK_BYTES):
+        check.write(block)
+        write(block)
+    check.finish()
+
+
+class SnapshotCheck:
+    """Verifies a snapshot file that arrives in blocks; with `info`, only its state. Raises BadSnapshotFile."""
+
+    def __init__(self, name: str, info: SnapshotInfo | None = None) -> None:
+        self._name = name
+        self._info = info
+        self._head = io.BytesIO()
+        self._digest = hashlib.sha256()
+        self._size_bytes = 0
+
+    def write(self, block: bytes) -> None:
+        """Take the next bytes."""
+        if self._info is None:
+            self._head.write(block)
+            if self._head.tell() >= FILE_HEADER.size + INFO_BYTES_MAX:
+                self._read_head()
+            return
+        self._digest.update(block)
+        self._size_bytes += len(block)
+        if self._size_bytes > self._info.size_bytes:
+            raise BadSnapshotFile(
+                f"{self._name}: damaged: it holds more than its {self._info.size_bytes} bytes of state"
+            )
+
+    def finish(self) -> SnapshotInfo:
+        """Check that the file is complete and unchanged; return its description."""
+        info, name = self._info or self._read_head(), self._name
+        if self._size_bytes != info.size_bytes:
+            raise BadSnapshotFile(
+                f"{name}: cut short: it holds {self._size_bytes} bytes of state, of {info.size_bytes}"
+            )
+        if self._digest.hexdigest() != info.sha256:
+            raise BadSnapshotFile(f"{name}: damaged: the state's checksum does not match")
+        return info
+
+    def _read_head(self) -> SnapshotInfo:
+        self._head.seek(0)
+        self._info = read_header(self._head, self._name)
+        self.write(self._head.read())
+        return self._info
 
 
 def check_target(info: SnapshotInfo, options: NodeOptions, kept: Collection[str] = ()) -> None:
@@ -100,16 +155,19 @@ def restore(
     return info, index
 
 
-def install_state(info: SnapshotInfo, state: str, machine: StateMachine) -> tuple[int, int]:
-    """Move the file `state` into an unopened machine; return the index and term after which the new log starts."""
+def install_state(info: SnapshotInfo, state: str, machine: StateMachine, command: bytes = b"") -> tuple[int, int]:
+    """Move the file `state` into an unopened machine; return the index and term after which the new log starts.
+
+    `command`, if given, is applied as the entry at that index.
+    """
     machine.install_snapshot(state)
     if os.path.exists(state):
         os.unlink(state)
-    return _reset_members(info, machine)
+    return _reset_members(info, machine, command)
 
 
 def begin_log(disk: Disk, directory: str, options: NodeOptions, index: int, term: int) -> None:
-    """Write an empty log that follows `index`, and then the identity of a restored node."""
+    """Write an empty log that follows `index`, and then the identity of a node that may vote at once."""
     wal, _ = Wal.open(
         disk,
         os.path.join(directory, "wal"),
@@ -120,21 +178,29 @@ def begin_log(disk: Disk, directory: str, options: NodeOptions, index: int, term
         background=False,
         promises=directory,
     )
-    wal.restart(index, term, HardState(term, "", index))
+    if index:
+        wal.restart(index, term, HardState(term, "", index))
     wal.close()
     adopt_directory(disk, directory, Facts(options.cluster_id, options.node_id, options.election, options.cluster_name))
 
 
 def _extract(path: str, start: int, target: str) -> None:
-    with open(path, "rb") as file, open(os.open(target, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as out:
+    with open(path, "rb") as file, state_file(target) as out:
         file.seek(start)
         while block := file.read(_BLOCK_BYTES):
             out.write(block)
+
+
+@contextlib.contextmanager
+def state_file(path: str) -> Iterator[BinaryIO]:
+    """Create the file for `install_state`, and sync it at the end."""
+    with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as out:
+        yield out
         out.flush()
         os.fsync(out.fileno())
 
 
-def _reset_members(info: SnapshotInfo, machine: StateMachine) -> tuple[int, int]:
+def _reset_members(info: SnapshotInfo, machine: StateMachine, command: bytes) -> tuple[int, int]:
     """Remove the old cluster's members from the state; return the index and term after which the new log starts."""
     applied = machine.open()
     try:
@@ -143,7 +209,8 @@ def _reset_members(info: SnapshotInfo, machine: StateMachine) -> tuple[int, int]
         sessions = Sessions.decode(applied.notes)
         sessions.members = Members()  # The new leader records the configured members.
         index, term = info.index + 1, info.term + 1
-        machine.apply([Skipped(index, term, 0, 0)], sessions.encode())
+        item = Command(index, term, 0, 0, NodeId(info.node_id), command, known_with(machine).machine)
+        machine.apply([item if command else Skipped(index, term, 0, 0)], sessions.encode())
         machine.before_compaction(index)  # the new log does not have these entries
         if machine.checkpoint() < index:
             raise OSError("no room to sync the restored state")

@@ -1,0 +1,81 @@
+"""The routes of `smtpraft backup` and `smtpraft restore`. The snapshot itself comes from `/v1/snapshot`."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Annotated
+
+from msgspec import Meta, Struct, msgpack
+
+from smtpraft.admin.answers import ApiError
+from smtpraft.admin.requests import ReadQuery
+from smtpraft.admin.routes import ALL_NODES_S, AccessRole, Handlers, get, post
+from smtpraft.admin.views import doc
+from smtpraft.config import ConfigError
+from smtpraft.service import backups
+from smtpraft.service.bundle import Bundle
+from smtpraft.spool.recordclient import Records
+
+log = logging.getLogger(__name__)
+
+
+class BundleView(Struct):
+    """The part of a backup that is not replicated."""
+
+    bundle: Annotated[bytes, doc("Opaque. It holds the secret, the tokens and the keys in clear.")]
+
+
+class BackupRequest(Struct):
+    """A backup that was written and verified."""
+
+    size_bytes: Annotated[int, Meta(ge=0, le=1 << 62)]
+
+
+class FinishedRestoreView(Struct):
+    """The end of a restore."""
+
+    was_waiting: Annotated[bool, doc("False if the cluster was delivering already.")]
+
+
+@dataclass(frozen=True, slots=True)
+class BackupHandlers(Handlers):
+    """Serves backups and the end of a restore."""
+
+    tag = "service"
+
+    node: str
+    records: Records
+    now_ms: Callable[[], int]
+    read_bundle: Callable[[], Bundle]
+    """Blocks. Raises ConfigError."""
+
+    @get("/v1/backup/bundle", AccessRole.MACHINE, errors=(409,), timeout_s=ALL_NODES_S)
+    async def get_backup_bundle(self, query: ReadQuery) -> BundleView:
+        """Return this node's settings and secrets.
+
+        After a linearizable read, this node's snapshot has all that the cluster had acknowledged before.
+        """
+        if query.is_linearizable:
+            await self.records.catch_up()
+        try:
+            return BundleView(msgpack.encode(await asyncio.to_thread(self.read_bundle)))
+        except ConfigError as error:
+            raise ApiError(409, str(error), "settings") from None
+
+    @post("/v1/backup/record", AccessRole.MACHINE, errors=(409,), timeout_s=ALL_NODES_S)
+    async def record_backup(self, body: BackupRequest) -> backups.LastBackup:
+        """Record that a backup was made, for the status page."""
+        backup = backups.LastBackup(self.now_ms(), self.node, body.size_bytes)
+        await backups.record_backup(self.records, backup)
+        log.info("backup recorded bytes=%d", body.size_bytes)
+        return backup
+
+    @post("/v1/restore/finish", errors=(409,), timeout_s=ALL_NODES_S)
+    async def finish_restore(self) -> FinishedRestoreView:
+        """Say that the old cluster is off for good, so that a restored cluster begins to deliver."""
+        if was_waiting := await backups.finish_restore(self.records):
+            log.info("restore finished: delivery begins")
+        return FinishedRestoreView(was_waiting)

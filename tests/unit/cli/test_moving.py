@@ -1,0 +1,64 @@
+"""A node's bundle becomes the settings and the files of another machine."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from smtpraft.cli.provision.moving import moved, unpacked
+from smtpraft.cli.provision.options import parse_node
+from smtpraft.client.exits import CommandError
+from smtpraft.keyfiles.secrets import read_shared_secret
+from smtpraft.service.bundle import Bundle
+
+OLD = {
+    "cluster.listen": "10.0.0.1:6001",
+    "admin.listen": "10.0.0.1:8025",
+    "smtp.listen": ["mx=203.0.113.1:25", "0.0.0.0:587", "10.0.0.1:26"],
+    "delivery.source_address": ["203.0.113.1"],
+}
+
+
+def test_each_address_becomes_the_new_nodes_of_the_same_kind() -> None:
+    assert moved(OLD, parse_node("mx2=203.0.113.2,10.0.0.2", "example.org")) == {
+        "cluster.listen": "10.0.0.2:6001",
+        "admin.listen": "10.0.0.2:8025",
+        "smtp.hostname": "mx2.example.org",
+        "smtp.listen": ["mx=203.0.113.2:25", "0.0.0.0:587", "10.0.0.2:26"],
+        "delivery.source_address": ["203.0.113.2"],
+        "delivery.inet": "ipv4",
+    }
+
+
+def test_a_private_listener_does_not_become_public_behind_a_gateway_or_without_one() -> None:
+    for is_behind_nat, public in ((False, "203.0.113.2"), (True, "0.0.0.0")):  # noqa: S104
+        new = moved(OLD, parse_node("mx2=203.0.113.2", "example.org", is_behind_nat=is_behind_nat))
+        assert new["admin.listen"] == "127.0.0.1:8025"
+        assert new["smtp.listen"] == [f"mx={public}:25", "0.0.0.0:587", "127.0.0.1:26"]
+        assert new.get("cluster.advertise", new["cluster.listen"]) == "203.0.113.2:6001"
+
+
+def test_no_path_of_a_bundle_leaves_the_folder_and_no_file_hides_another(tmp_path: Path) -> None:
+    paths = ["../../a.pem", "/b/a.pem", "/c/a.pem", "..", "/", "x\0\n", "secret", "y" * 999]
+    given = {"tls.more": [{"cert_file": path} for path in paths], "node.data_dir": "/x", "admin.socket": "/y"}
+    settings, files = unpacked(Bundle(given, {path: path.encode() for path in (*paths, "/unnamed")}, b""), tmp_path)
+    assert {path.resolve().parent for path in files} == {tmp_path / "keys"}
+    assert settings == {"tls.more": [{"cert_file": str(path)} for path in files]}
+    assert [content.decode() for content in files.values()] == paths
+
+
+@pytest.mark.parametrize("end", [b"", b"\r", b"\n", b"\r\n"])
+def test_a_secret_keeps_its_last_bytes(tmp_path: Path, end: bytes) -> None:
+    ((path, content),) = unpacked(Bundle({}, {}, b"s" * 16 + end), tmp_path)[1].items()
+    path.write_bytes(content)
+    assert read_shared_secret(str(path)).value == b"s" * 16 + end
+
+
+@pytest.mark.parametrize(
+    ("settings", "words"),
+    [({"smtp.new": 1}, "install a newer"), ({"smtp.listen": 1}, "cannot read"), ({"tls.key_file": "/k"}, "not come")],
+)
+def test_a_bundle_that_cannot_be_used_is_refused(tmp_path: Path, settings: dict[str, object], words: str) -> None:
+    with pytest.raises(CommandError, match=words):
+        unpacked(Bundle(settings, {}, b""), tmp_path)
