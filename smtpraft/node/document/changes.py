@@ -30,7 +30,7 @@ from smtpraft.node.document.queries import (
 )
 from smtpraft.node.document.verdict import MAKE_EQUAL, judge
 from smtpraft.node.settings.comparison.comparison import Comparison
-from smtpraft.node.settings.loading import with_document
+from smtpraft.node.settings.loading import in_document, with_document
 from smtpraft.node.settings.reload import compare
 from smtpraft.service.document import (
     DocumentChange,
@@ -119,7 +119,7 @@ class ClusterDocument:
         if expected not in (None, active.number):
             raise DocumentConflict
         packed = await asyncio.to_thread(pack, text)
-        changed = await self._check(active, await self._parse(text), force=force, is_local=is_local)
+        changed = await self._check(active, text, force=force, is_local=is_local)
         draft, warnings = await self._tried_draft(packed, DraftPurpose.CHANGE)
         if dry_run:
             await self._abandon(draft)
@@ -224,8 +224,9 @@ class ClusterDocument:
         with _refusing():
             return with_service(own, await asyncio.to_thread(with_document, roomy, text, level=self.records.level))
 
-    async def _check(self, active: Revision, after: Config, *, force: bool, is_local: bool) -> list[str]:
+    async def _check(self, active: Revision, text: str, *, force: bool, is_local: bool) -> list[str]:
         """Apply the rules that come before a draft, and return the settings that change. It touches no file."""
+        after = await self._parse(text)
         try:
             before = await self._settings_of(active)
         except DocumentRefused:  # it must stay possible to replace a text that this release finds invalid
@@ -234,10 +235,13 @@ class ClusterDocument:
             before = self.preparation.config
         if not is_local and (reasons := await asyncio.to_thread(needs_socket, before, after)):
             raise NeedsSocket(*reasons)
-        with _refusing():
+        refusals = [] if force else await dropped_in_use(before, after, self.records, self.client)
+        try:
             self.secrets.check(after.delivery)
-        if not force and (refusals := await dropped_in_use(before, after, self.records, self.client)):
-            raise DocumentRefused(*refusals)
+        except ConfigError as error:
+            refusals += error.problems
+        if refusals:
+            raise DocumentRefused(*await asyncio.to_thread(in_document, refusals, text))
         return list((await asyncio.to_thread(compare, before, after, is_service_live=True)).live)
 
     async def _check_adoption(self, document: Config) -> None:

@@ -116,6 +116,15 @@ def with_document(own: Config, text: str, name: str = DOCUMENT, *, level: int = 
     return config
 
 
+def in_document(problems: Sequence[str], text: str) -> list[str]:
+    """Put `document:LINE` before each of these problems of `text`, which begin with a setting's name and a colon."""
+    located = []
+    for problem in problems[:MISTAKES_MAX]:
+        section, _, key = problem.partition(":")[0].partition(".")
+        located.append(_at_value(f"{DOCUMENT}{_line_of(text, section, key)}: {problem}", DOCUMENT, text))
+    return located
+
+
 def _at_value(problem: str, name: str, text: str) -> str:
     """Move a problem from its setting's first line to that of the value which it quotes: lists may be long."""
     found = re.match(rf"{re.escape(name)}:(\d+)(: [^']*'([^']+)'.*)", problem, re.DOTALL)

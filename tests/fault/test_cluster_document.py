@@ -1,0 +1,255 @@
+"""Three real nodes under one document: bad changes, a node that cannot use it, and nodes that have missed a change."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+from pathlib import Path
+from typing import Any
+
+import aiohttp
+import pytest
+
+from smtpraft.demo.nodes import DemoNode
+from smtpraft.dkim.keys import generate
+from tests.rig.cluster.accounts import FRIEND, STRANGER, offer
+from tests.rig.cluster.nodes import PATIENT, Stage, log_of
+from tests.rig.cluster.settings import configure
+from tests.rig.smtp_client import Line
+from tests.rig.waiting import until
+
+pytestmark = [pytest.mark.fault, pytest.mark.timeout(300)]
+
+HANDLER = "class Check:\n    async def handle_DATA(self, server, session, envelope):\n        return '250 OK'\n"
+NOWHERE = "smtp://127.0.0.1:1"
+LOGIN = f'{{ domain = "relayed.example", to = "{NOWHERE}", user = "u", password_secret = "relay" }},'
+
+
+def document(*domains: str, to: str = NOWHERE, smtp: str = "", routes: str = LOGIN) -> str:
+    """`smtp` is line 5, and `routes` line 8."""
+    return (
+        f'# Ours.\n[smtp]\nrelay_networks = ["{FRIEND}"]\nlocal_domains = {json.dumps(domains)}\n{smtp}\n'
+        f'[delivery]\nretry_s = [0.5]\nroutes = [{routes} {{ domain = "*", to = "{to}" }}]\n'
+    )
+
+
+def write_files(node: DemoNode, key: bytes, *domains: str, password: str = "correct horse") -> None:  # noqa: S107
+    """Give a node the files that equal `document(*domains)`."""
+    (node.directory / "key").write_bytes(key)
+    (node.directory / "password").write_text(password)
+    login = {"domain": "relayed.example", "to": NOWHERE, "user": "u", "password_file": str(node.directory / "password")}
+    configure(
+        node,
+        smtp={"relay_networks": [FRIEND], "local_domains": list(domains)},
+        delivery={"retry_s": [0.5], "routes": [login, {"domain": "*", "to": NOWHERE}]},
+        dkim={"keys": [{"domain": "a.example", "selector": "s1", "key_file": str(node.directory / "key")}]},
+    )
+
+
+async def call(node: DemoNode, path: str, body: object = None, status: int | None = 200, *, tcp: bool = False) -> Any:
+    connector = None if tcp else aiohttp.UnixConnector(str(node.directory / "data" / "admin.sock"))
+    async with (
+        aiohttp.ClientSession(f"http://127.0.0.1:{node.admin_port}", connector=connector) as session,
+        session.request("GET" if body is None else "POST", f"/v1/{path}", json=body) as answer,
+    ):
+        assert status in (None, answer.status), await answer.text()
+        return await answer.json()
+
+
+async def refusal(node: DemoNode, path: str, **body: object) -> str:
+    return (await call(node, path, body, 422))["error"]
+
+
+async def column(node: DemoNode, name: str) -> list[Any]:
+    return [each[name] for each in (await call(node, "config"))["nodes"]]
+
+
+async def send(node: DemoNode, address: str) -> None:
+    async with Line(FRIEND, node.smtp_port) as line:
+        for text in ("MAIL FROM:<bob@a.example>", f"RCPT TO:<{address}>", "DATA"):
+            assert (await line.say(text))[0] in "23"
+        assert (await line.say("From: bob@a.example\r\n\r\nhello\r\n.")).startswith("250")
+
+
+async def first_verdict(node: DemoNode, address: str) -> str:
+    """Offer mail as soon as the node listens, and return the first answer that is not a 4yz."""
+    replies = []
+
+    async def is_final() -> bool:
+        try:
+            async with Line(STRANGER, node.smtp_port) as line:
+                reply = await line.say("MAIL FROM:<bob@far.example>")
+                replies.append(await line.say(f"RCPT TO:<{address}>") if reply[0] == "2" else reply)
+        except ConnectionRefusedError:
+            return False
+        return replies[-1][0] != "4"
+
+    await until(is_final, lambda: replies[-1:])
+    return replies[-1][:3]
+
+
+async def test_bad_documents_change_nothing_and_a_node_that_cannot_follow_steps_aside(directory: Path) -> None:
+    async with Stage(directory, settings=PATIENT, start=False, expected=["config not applied"]) as stage:
+        cluster, key, arrived = stage.cluster, generate(ed25519=True), []
+        first, second, third = cluster.nodes
+        stage.witness.arrived = lambda origin, recipients, content: arrived.append(content)
+        for node in cluster.nodes:
+            write_files(node, key, "a.example")
+        configure(third, smtp={"max_inflight_bytes": 60_000_000})
+        await cluster.start()
+        await until(lambda: first.status()["level"] >= 4)
+        assert (await call(first, "config/adopt", {"text": document("a.example")}))["behind"] == []
+        await send(third, "ann@a.example")
+        await call(first, "users/add", {"name": "ann@a.example"})
+
+        big = 'max_message_bytes = "100M"'
+        for text, reason in (
+            (document("a.example", smtp="greylist_s: 60"), "document:5: not TOML"),
+            (document("a.example", smtp="greylist = 60"), "document:5: unknown setting"),
+            (document("a.example", smtp="max_recipients = 5"), "document:5: .* must be 100 to"),
+            (document("a.example", smtp='hostname = "mx.example"'), "document:5: .* own setting"),
+            (document("a.example", "b example"), "document:4: .* not a domain"),
+            (document("a.example", to="smpt://relay"), "document:8: .* begins with none of"),
+            (document("a.example", routes=LOGIN.replace("_secret", "_file")), "document:8: .* no password_file"),
+            (document("a.example", routes=LOGIN.replace('"relay"', '"other"')), "document:8: .* no secret 'other'"),
+            (document("a.example", smtp=f'handlers = ["{directory}/no.py:A"]'), "node-1, node-2, node-3: .*no.py"),
+            (document("a.example", smtp=big), "node-3: smtp.max_inflight_bytes"),
+            (document("b.example"), "document:4: .* a.example has 1 account and waiting mail"),
+        ):
+            assert re.match(reason, await refusal(second, "config", text=text))
+        (directory / "touch.py").write_text(f"open({str(directory / 'touched')!r}, 'w')\n{HANDLER}")
+        touching = document("a.example", smtp=f'handlers = ["{directory}/touch.py:Check"]')
+        await call(second, "config", {"text": touching, "dry_run": True}, 403, tcp=True)
+        assert not (directory / "touched").exists()
+        forced = await call(second, "config", {"text": document("b.example"), "force": True, "dry_run": True})
+        assert forced["changed"] == ["smtp.local_domains"]
+        assert await column(first, "revision") == [1, 1, 1]
+
+        edits = [{"text": document("a.example", "b.example", smtp=f"# {each}"), "expected": 1} for each in "xy"]
+        answers = await asyncio.gather(call(first, "config", edits[0], None), call(third, "config", edits[1], None))
+        assert {each.get("code") or each["revision"] for each in answers} == {2, "conflict"}
+        assert [await offer(node, "ann@b.example") for node in cluster.nodes] == ["250"] * 3
+        assert await column(first, "ignored") == [["smtp.local_domains"]] * 3
+        reloaded = await call(first, "reload", {})
+        assert reloaded["changed"] == []
+        assert "smtpraft config edit" in reloaded["warnings"][-1]
+
+        # The node is back within its lease, so it still owns its message.
+        stage.kill(third)
+        for name in ("key", "password"):
+            (third.directory / name).unlink()
+        assert (await call(first, "config", {"text": document("a.example", smtp=big)}))["behind"] == [third.id]
+        cluster.launch(third)
+
+        async def has_stepped_aside() -> bool:
+            problem = (await column(first, "problem"))[2]
+            return "smtp.max_inflight_bytes" in problem and third.id not in await cluster.owners(first)
+
+        await until(has_stepped_aside)
+        assert not third.ready()
+        assert third.id in first.status()["voters"]
+        assert await cluster.metric(third, "smtpraft_config_unusable") == 1
+        async with Line(FRIEND, third.smtp_port) as line:
+            assert (await line.say("MAIL FROM:<bob@a.example>")).startswith("451")
+        working = document("a.example", smtp=big, to=f"smtp://127.0.0.1:{stage.witness.port}")
+        assert (await call(third, "config", {"text": working}))["behind"] == [third.id], "it has no veto"
+        await until(lambda: arrived)
+        assert arrived[0].startswith(b"DKIM-Signature:")
+        assert (await call(third, "config/undo", {"revision": 2, "author": "ann"}))["behind"] == []
+        assert await offer(third, "ann@b.example") == "250"
+        history = (await call(second, "config/history"))["revisions"]
+        assert [each["revision"] for each in history] == [5, 4, 3, 2, 1]
+        assert (await call(second, "config/revisions/4"))["text"] == working
+        await until(lambda: "config changed revision=5 author='ann'" in log_of(first))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("workers", [0, 1], indirect=True)
+async def test_no_node_judges_by_stale_settings_between_adopt_and_detach(directory: Path, workers: int) -> None:
+    async with Stage(directory, settings=PATIENT, start=False, expected=["config not applied"]) as stage:
+        cluster, key, text = stage.cluster, generate(ed25519=True), document("a.example")
+        first, second, third = cluster.nodes
+        for node in cluster.nodes:
+            write_files(node, key, "a.example", *["b.example"] * (node is second))
+        await cluster.start()
+        await until(lambda: first.status()["level"] >= 4)
+        assert (await call(first, "config", {"text": text}, 409))["code"] == "not-adopted"
+        assert "smtp.local_domains differs: node-2" in await refusal(first, "config/adopt", text=text)
+        write_files(second, key, "a.example", password="another")
+        await call(second, "reload", {})
+        assert "node-2: differs from this node in the password" in await refusal(first, "config/adopt", text=text)
+        write_files(second, key, "a.example")
+        assert "another smtp.local_domains" in await refusal(first, "config/adopt", text=document())
+
+        stage.kill(third)
+        assert (await call(first, "config/adopt", {"text": text}))["behind"] == [third.id]
+        await call(second, "config", {"text": document("b.example")})
+        assert (await call(first, "settings/comparison"))["differences"] == []
+        assert await offer(first, "ann@a.example") == "550", "the last known file of node-3 does not count"
+        assert "node-3: does not answer" in await refusal(first, "config/detach")
+        cluster.launch(third)
+        verdicts = await asyncio.gather(first_verdict(third, "ann@a.example"), first_verdict(third, "ann@b.example"))
+        assert verdicts == ["550", "250"]
+        assert (await call(first, "config/adopt", {"text": text}))["unchanged"]
+
+        stage.pause(third)
+        await cluster.leader([first, second])
+        assert (await call(first, "config", {"text": document("c.example")}))["behind"] == [third.id]
+        waiting = asyncio.gather(first_verdict(third, "ann@b.example"), first_verdict(third, "ann@c.example"))
+        await asyncio.sleep(0.2)
+        stage.resume(third)
+        assert await waiting == ["550", "250"]
+
+        handler = directory / "check.py"
+        handler.write_text(HANDLER)
+        await call(first, "config", {"text": document("c.example", smtp=f'handlers = ["{handler}:Check"]')})
+        await call(first, "config/undo", {}, 403, tcp=True)
+        stage.kill(third)
+        handler.unlink()
+        cluster.launch(third)
+        await until(lambda: "config not applied revision=4" in log_of(third) and third.status())
+        assert "check.py" in (await call(third, "reload", {}))["warnings"][0]
+        handler.write_text(HANDLER)
+        await until(third.ready, "it tries again by itself")
+        await call(first, "config/undo", {})
+
+        assert "differ from the document in smtp.local_domains" in await refusal(first, "config/detach")
+        for node in cluster.nodes:
+            write_files(node, key if node is not third else generate(ed25519=True), "c.example")
+        assert "node-3: its files differ from the document in dkim.keys" in await refusal(first, "config/detach")
+        write_files(third, key, "c.example")
+        assert (await call(first, "config/detach", {}))["behind"] == []
+        assert [await offer(node, "ann@c.example") for node in cluster.nodes] == ["250"] * 3
+        for node in cluster.nodes:
+            write_files(node, key, "d.example")
+            assert (await call(node, "reload", {}))["changed"] == ["smtp.local_domains"]
+        assert (await call(third, "config/adopt", {"text": document("d.example")}))["revision"] == 7
+
+
+@pytest.mark.slow
+async def test_a_change_among_3000_domains_causes_no_election(directory: Path) -> None:
+    domains = [f"customer-{number}.example" for number in range(3000)]
+    routes = [{"domain": domain, "to": f"lmtp://127.0.0.1:{1 + number % 3}"} for number, domain in enumerate(domains)]
+    written = "".join(f'{{ domain = "{route["domain"]}", to = "{route["to"]}" }},\n' for route in routes)
+    keys = [{"domain": domain, "selector": "s1", "key_file": str(directory / domain)} for domain in domains]
+    for domain in domains:
+        (directory / domain).touch(mode=0o600)
+        (directory / domain).write_bytes(generate(ed25519=True))
+    async with Stage(directory, settings=PATIENT, start=False) as stage:
+        cluster = stage.cluster
+        for node in cluster.nodes:
+            configure(
+                node,
+                smtp={"relay_networks": [FRIEND], "local_domains": domains},
+                delivery={"retry_s": [0.5], "routes": [*routes, {"domain": "*", "to": NOWHERE}]},
+                dkim={"keys": keys},
+            )
+        await cluster.start()
+        leader = await cluster.leader()
+        elections = await cluster.elections(cluster.nodes)
+        await call(leader, "config/adopt", {"text": document(*domains, routes=written)})
+        text = document(*domains, "new.example", routes=written, smtp="#" * 1_100_000)
+        assert (await call(leader, "config", {"text": text}))["behind"] == []
+        assert [await offer(node, "ann@new.example") for node in cluster.nodes] == ["250"] * 3
+        assert await cluster.elections(cluster.nodes) == elections
