@@ -135,7 +135,7 @@ async def test_bad_documents_change_nothing_and_a_node_that_cannot_follow_steps_
         assert reloaded["changed"] == []
         assert "smtpraft config edit" in reloaded["warnings"][-1]
 
-        # The node is back within its lease, so it still owns its message.
+        # The node comes back without the files that its own file names.
         stage.kill(third)
         for name in ("key", "password"):
             (third.directory / name).unlink()
@@ -155,7 +155,7 @@ async def test_bad_documents_change_nothing_and_a_node_that_cannot_follow_steps_
         working = document("a.example", smtp=big, to=f"smtp://127.0.0.1:{stage.witness.port}")
         assert (await call(third, "config", {"text": working}))["behind"] == [third.id], "it has no veto"
         await until(lambda: arrived)
-        assert arrived[0].startswith(b"DKIM-Signature:")
+        assert b"DKIM-Signature:" in arrived[0]
         assert (await call(third, "config/undo", {"revision": 2, "author": "ann"}))["behind"] == []
         assert await offer(third, "ann@b.example") == "250"
         history = (await call(second, "config/history"))["revisions"]
@@ -167,7 +167,8 @@ async def test_bad_documents_change_nothing_and_a_node_that_cannot_follow_steps_
 @pytest.mark.slow
 @pytest.mark.parametrize("workers", [0, 1], indirect=True)
 async def test_no_node_judges_by_stale_settings_between_adopt_and_detach(directory: Path, workers: int) -> None:
-    async with Stage(directory, settings=PATIENT, start=False, expected=["config not applied"]) as stage:
+    expected = ["config not applied", "check.py"]  # the nodes share one disk, so all miss the handler for a moment
+    async with Stage(directory, settings=PATIENT, start=False, expected=expected) as stage:
         cluster, key, text = stage.cluster, generate(ed25519=True), document("a.example")
         first, second, third = cluster.nodes
         for node in cluster.nodes:

@@ -166,7 +166,7 @@ class DocumentHandlers(Handlers):
             raise ApiError(404, f"no such text; `smtpraft config history` lists the last {REVISIONS_KEPT} revisions")
         return RevisionTextView(*self._facts(found[0]), found[1])
 
-    @post("/v1/config", errors=(409, 422), timeout_s=CHANGE_S)
+    @post("/v1/config", errors=(409, 422), timeout_s=CHANGE_S, body_bytes_max=BODY_BYTES_MAX)
     async def change_config(self, request: web.Request, body: DocumentRequest) -> DocumentChange:
         """Replace the document, and wait until the reachable members use it.
 
@@ -202,6 +202,7 @@ class DocumentHandlers(Handlers):
         role=AccessRole.MACHINE,
         errors=(409, 422),
         timeout_s=CHANGE_S,
+        body_bytes_max=BODY_BYTES_MAX,
     )
     async def adopt_config(self, body: AdoptRequest) -> DocumentChange:
         """Turn this node's settings, keys and passwords into those of the cluster."""

@@ -24,9 +24,9 @@ from smtpraft.node.document.queries import (
     STATE,
     TRY,
     DraftPurpose,
-    Standing,
     TrialRequest,
     TrialResult,
+    Uptake,
 )
 from smtpraft.node.document.verdict import MAKE_EQUAL, judge
 from smtpraft.node.settings.comparison.comparison import Comparison
@@ -195,12 +195,12 @@ class ClusterDocument:
 
         async def uses(member: NodeId) -> bool:
             while True:
-                standing = Standing.ABSENT
+                uptake = Uptake.ABSENT
                 with contextlib.suppress(SmtpRaftError):
-                    standing = await self.node.ask(member, IN_USE, NO_ARGUMENTS)
-                if standing in (Standing.DONE, Standing.FAILED):
-                    return standing is Standing.DONE
-                if self.clock() - began >= (BUSY_MAX_S if standing is Standing.BUSY else EXPIRED_S):
+                    uptake = await self.node.ask(member, IN_USE, NO_ARGUMENTS)
+                if uptake in (Uptake.DONE, Uptake.FAILED):
+                    return uptake is Uptake.DONE
+                if self.clock() - began >= (BUSY_MAX_S if uptake is Uptake.BUSY else EXPIRED_S):
                     return False
                 await asyncio.sleep(ASK_AGAIN_S)
 
@@ -242,7 +242,7 @@ class ClusterDocument:
             refusals += error.problems
         if refusals:
             raise DocumentRefused(*await asyncio.to_thread(in_document, refusals, text))
-        return list((await asyncio.to_thread(compare, before, after, is_service_live=True)).live)
+        return list((await asyncio.to_thread(compare, before, after)).live)
 
     async def _check_adoption(self, document: Config) -> None:
         await self.follower.wait_tried()
@@ -266,14 +266,14 @@ class ClusterDocument:
             try:
                 while True:
                     result = await self.node.ask(member, TRY, request)
-                    if result.standing is not Standing.BUSY or self.clock() >= until:
+                    if result.uptake is not Uptake.BUSY or self.clock() >= until:
                         return result
             except SmtpRaftError:
-                return TrialResult(Standing.ABSENT)
+                return TrialResult(Uptake.ABSENT)
 
         results = await self._each_member(result_of)
         refusals, warnings = judge(results, purpose, force=force)
-        if not refusals and any(result.standing is Standing.DONE for result in results.values()):
+        if not refusals and any(result.uptake is Uptake.DONE for result in results.values()):
             return request.draft, warnings
         if not refusals:
             await self.revisions.text(request.draft)  # raises DocumentConflict if other drafts have displaced it

@@ -45,29 +45,33 @@ class Confirmation:
         self._on_change = on_change
         self._is_due = asyncio.Event()
         self._is_due.set()
-        self.valid_until = -math.inf
+        self._valid_until = -math.inf
         self.is_valid = False
 
     async def confirm(self) -> None:
         """Wait until the node's records have all that is committed. Raises what `Records.catch_up` does."""
         asked_at = self._clock()
         await self._catch_up()
-        self.valid_until = max(self.valid_until, asked_at + VALID_S)
-        self.is_valid = self._clock() < self.valid_until
+        self._valid_until = max(self._valid_until, asked_at + VALID_S)
+        self.is_valid = self._clock() < self._valid_until
         self._on_change()
+
+    def remaining_s(self) -> float:
+        """Return the seconds until the lease ends."""
+        return self._valid_until - self._clock()
 
     def check(self) -> None:
         """Notice the end of the lease, and begin a renewal that is due."""
         now = self._clock()
-        if now >= self.valid_until:
+        if now >= self._valid_until:
             self._is_due.set()
             if self.is_valid:
                 self.is_valid = False
                 self._on_change()
         elif not self._has_document():
             if self._in_contact():
-                self.valid_until = now + VALID_S
-        elif now >= self.valid_until - VALID_S + RENEW_S:
+                self._valid_until = now + VALID_S
+        elif now >= self._valid_until - VALID_S + RENEW_S:
             self._is_due.set()
 
     async def renew(self) -> None:

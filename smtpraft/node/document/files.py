@@ -15,12 +15,11 @@ from typing import Final
 from msgspec import structs
 
 from smtpraft.config import SETTINGS, Config, RouteSettings, SmtpSettings, with_service
-from smtpraft.node.settings.loading import Loaded
+from smtpraft.node.settings.loading import MARK_FILE, Loaded
 from smtpraft.runtime.files import replace_file
 
 log = logging.getLogger(__name__)
 
-MARK_FILE: Final = "adopted"
 KEYS: Final = "dkim.keys"
 
 

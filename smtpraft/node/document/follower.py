@@ -148,6 +148,8 @@ class DocumentFollower:
         elif self._applied is not self._wanted:
             self._gate.close("this node is applying new settings")
         else:
+            if self._applied.revision is not None:
+                self._gate.valid_for(self.confirmation.remaining_s())
             self._gate.open()
 
     def _on_confirmation(self) -> None:

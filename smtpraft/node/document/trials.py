@@ -11,7 +11,7 @@ from smtpraft.config import Config, ConfigError
 from smtpraft.errors import SmtpRaftError, Stopped
 from smtpraft.node.document.follower import DocumentFollower
 from smtpraft.node.document.preparation import Preparation, reasons_of, shortened
-from smtpraft.node.document.queries import IN_USE, STATE, STEP_S, TRY, DraftPurpose, Standing, TrialRequest, TrialResult
+from smtpraft.node.document.queries import IN_USE, STATE, STEP_S, TRY, DraftPurpose, TrialRequest, TrialResult, Uptake
 from smtpraft.node.settings.reload import new_warnings
 from smtpraft.runtime.tasks import Tasks
 from smtpraft.service.document import DocumentConflict, DocumentRefused, DocumentState
@@ -30,9 +30,9 @@ class DraftTrials:
         preparation: Preparation,
         *,
         active_settings: Callable[[], Awaitable[Config]],
-        wait_configured: Callable[[], Awaitable[None]],
+        wait_configured: Callable[[], Awaitable[bool]],
     ) -> None:
-        """`wait_configured` returns when the SMTP workers have what the node has applied."""
+        """`wait_configured` returns True when the SMTP workers have what the node has applied."""
         self._follower = follower
         self._preparation = preparation
         self._active_settings = active_settings
@@ -51,29 +51,30 @@ class DraftTrials:
     async def _answer_state(self, _: NoArguments) -> DocumentState:
         return self._follower.state()
 
-    async def _answer_in_use(self, _: NoArguments) -> Standing:
+    async def _answer_in_use(self, _: NoArguments) -> Uptake:
         if not await self._catch_up():
-            return Standing.ABSENT
+            return Uptake.ABSENT
         try:
             async with asyncio.timeout(STEP_S):
                 await self._follower.wait_tried()
-                await self._wait_configured()
+                if not await self._wait_configured():
+                    return Uptake.BUSY
         except TimeoutError:
-            return Standing.BUSY
-        return Standing.FAILED if self._follower.problem else Standing.DONE
+            return Uptake.BUSY
+        return Uptake.FAILED if self._follower.problem else Uptake.DONE
 
     async def _answer_try(self, request: TrialRequest) -> TrialResult:
         if request.draft not in self._trials and not await self._catch_up():
-            return TrialResult(Standing.ABSENT)
+            return TrialResult(Uptake.ABSENT)
         if (trial := self._trials.get(request.draft)) is None:
             trial = self._trials[request.draft] = self._tasks.start(self._try(request), "document-trial")
             if len(self._trials) > DRAFTS_KEPT:
                 self._trials.pop(min(self._trials)).cancel()
         await asyncio.wait([trial], timeout=STEP_S)
         if not trial.done():
-            return TrialResult(Standing.BUSY, has_problem=bool(self._follower.problem))
+            return TrialResult(Uptake.BUSY, has_problem=bool(self._follower.problem))
         self._trials.pop(request.draft, None)
-        return TrialResult(Standing.ABSENT) if trial.cancelled() else trial.result()
+        return TrialResult(Uptake.ABSENT) if trial.cancelled() else trial.result()
 
     async def _catch_up(self) -> bool:
         try:
@@ -91,9 +92,9 @@ class DraftTrials:
                     return await self._try_files()
                 return await self._try_text(request)
             except (DocumentConflict, Stopped):  # a draft that is gone cannot be activated
-                return TrialResult(Standing.ABSENT)
+                return TrialResult(Uptake.ABSENT)
             except Exception as error:
-                return TrialResult(Standing.FAILED, reasons_of(error), has_problem=bool(self._follower.problem))
+                return TrialResult(Uptake.FAILED, reasons_of(error), has_problem=bool(self._follower.problem))
 
     async def _try_text(self, request: TrialRequest) -> TrialResult:
         preparation = self._preparation
@@ -102,7 +103,7 @@ class DraftTrials:
         warnings = prepared.warnings + await asyncio.to_thread(new_warnings, running, wanted)
         is_adoption = request.purpose is DraftPurpose.ADOPT
         differences = await preparation.differences(running, preparation.keys, wanted) if is_adoption else []
-        return TrialResult(Standing.DONE, warnings=shortened(warnings), differences=shortened(differences))
+        return TrialResult(Uptake.DONE, warnings=shortened(warnings), differences=shortened(differences))
 
     async def _try_files(self) -> TrialResult:
         prepared = await self._preparation.from_files()
@@ -111,4 +112,4 @@ class DraftTrials:
             differences = await self._preparation.differences(prepared.change.merged, prepared.keys, document)
         except (ConfigError, DocumentRefused) as error:
             differences = [f"what cannot be compared ({error})"]
-        return TrialResult(Standing.DONE, warnings=shortened(prepared.warnings), differences=shortened(differences))
+        return TrialResult(Uptake.DONE, warnings=shortened(prepared.warnings), differences=shortened(differences))

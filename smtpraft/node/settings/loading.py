@@ -42,6 +42,7 @@ ENVIRONMENT_PREFIX: Final = "SMTPRAFT_"
 ENVIRONMENT_FILE: Final = "SMTPRAFT_CONFIG"
 UNIT: Final = "smtpraft@.service"
 DOCUMENT: Final = "document"
+MARK_FILE: Final = "adopted"  # in the data directory; see `node/document/files.py`
 JOIN_VARIABLE: Final = "SMTPRAFT_CLUSTER__JOIN"
 _PROBLEMS_MAX: Final = 200  # each costs a search for its line
 
@@ -88,6 +89,11 @@ def examine(
     given.read_environment(environ)
     given.warnings += advice.stray_variables(environ, SETTINGS)
     config = msgspec.convert(given.tree, Config)
+    expects_document = not config.cluster.found or os.path.exists(Path(config.node.data_dir, MARK_FILE))
+    if expects_document and given.sources["smtp.max_message_bytes"] == "default":
+        # The document's limit must fit this node's memory, and the default need not.
+        given.tree["smtp"]["max_message_bytes"] = min(config.smtp.max_message_bytes, config.smtp.max_inflight_bytes)
+        config = msgspec.convert(given.tree, Config)
     rules = [*broken_rules(config), *_password_secrets(config)]
     problems = given.problems + [_with_source(rule, given.sources) for rule in rules if not given.blames(rule)]
     if not problems:  # warnings about substituted defaults would be misleading

@@ -49,8 +49,8 @@ class Change:
     merged: Config
 
 
-def compare(running: Config, wanted: Config, *, is_service_live: bool = False) -> Change:
-    """Return how `wanted` differs from `running`. With `is_service_live`, no service setting needs a restart."""
+def compare(running: Config, wanted: Config) -> Change:
+    """Return how `wanted` differs from `running`."""
     before: dict[str, dict[str, object]] = msgspec.to_builtins(running)
     after: dict[str, dict[str, object]] = msgspec.to_builtins(wanted)
     changed = [
@@ -59,7 +59,7 @@ def compare(running: Config, wanted: Config, *, is_service_live: bool = False) -
         for key, value in settings.items()
         if before[section][key] != value
     ]
-    live = tuple(name for name in changed if SETTINGS[name].reloadable or (is_service_live and SETTINGS[name].service))
+    live = tuple(name for name in changed if SETTINGS[name].reloadable)
     for name in live:
         section, _, key = name.partition(".")
         before[section][key] = after[section][key]
@@ -127,7 +127,7 @@ def prepare_service(
     data_dir: Path,
 ) -> Prepared:
     """Like `prepare`, for the checked service settings of `service`. It reads no file."""
-    change = compare(running, with_service(running, service), is_service_live=True)
+    change = compare(running, with_service(running, service))
     return _with_tables(change, new_keys, passwords, keys, routes, data_dir)
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from smtpraft.config import SETTINGS, Config, ConfigError, FilterSettings, LimitSettings, RouteSettings, SmtpSettings
 from smtpraft.features import Feature
-from smtpraft.node.document.files import ignored_settings
+from smtpraft.node.document.files import ignored_settings, remember_adopted
 from smtpraft.node.settings.loading import load, with_document
 
 ROUTE = '[[delivery.routes]]\ndomain = "{}"\nto = "{}"\n'
@@ -72,6 +72,18 @@ def test_only_what_a_node_sets_and_the_document_contradicts_counts_as_ignored(tm
     file = load(str(tmp_path / "file"), {"SMTPRAFT_SMTP__SENDER_CHECKS": "true"})
     text = f'[smtp]\ngreylist_s = 60\nmax_recipients = 200\nrecipients = "any"\n{route}password_secret = "relay"'
     assert ignored_settings(file, with_document(file.config, text)) == ["smtp.sender_checks", "smtp.greylist_s"]
+
+
+def test_no_service_setting_needs_a_restart() -> None:
+    assert [name for name, setting in SETTINGS.items() if setting.service and not setting.reloadable] == []
+
+
+def test_a_default_that_the_document_replaces_does_not_stop_a_small_node(tmp_path: Path) -> None:
+    environ = {"SMTPRAFT_NODE__DATA_DIR": str(tmp_path), "SMTPRAFT_SMTP__MAX_INFLIGHT_BYTES": "16M"}
+    with pytest.raises(ConfigError):
+        load(None, environ)
+    remember_adopted(tmp_path, True)
+    assert with_document(load(None, environ).config, 'smtp.max_message_bytes = "1M"').smtp.max_message_bytes == 1 << 20
 
 
 def test_a_file_cannot_name_a_secret(tmp_path: Path) -> None:

@@ -4,18 +4,18 @@ from __future__ import annotations
 
 import pytest
 
-from smtpraft.node.document.queries import DraftPurpose, Standing, TrialResult
+from smtpraft.node.document.queries import DraftPurpose, TrialResult, Uptake
 from smtpraft.node.document.verdict import judge
 from tests.rig.parts.spool import A, B
 
 ADOPT, CHANGE, DETACH = DraftPurpose
-DONE, ABSENT, BUSY = map(TrialResult, (Standing.DONE, Standing.ABSENT, Standing.BUSY))
-FAILED = TrialResult(Standing.FAILED, ["no such file"])
-FAILED_AGAIN = TrialResult(Standing.FAILED, ["no such file"], has_problem=True)
+DONE, ABSENT, BUSY = map(TrialResult, (Uptake.DONE, Uptake.ABSENT, Uptake.BUSY))
+FAILED = TrialResult(Uptake.FAILED, ["no such file"])
+FAILED_AGAIN = TrialResult(Uptake.FAILED, ["no such file"], has_problem=True)
 
 
 def differs(name: str) -> TrialResult:
-    return TrialResult(Standing.DONE, differences=[name])
+    return TrialResult(Uptake.DONE, differences=[name])
 
 
 @pytest.mark.parametrize(
