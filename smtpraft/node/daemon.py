@@ -33,6 +33,7 @@ from smtpraft.admin.loglevel import LogLevel
 from smtpraft.admin.metrics import build_info, history_metrics, queue_metrics, raft_metrics, readiness_metrics
 from smtpraft.admin.routes import Route
 from smtpraft.admin.server import Admin
+from smtpraft.admin.service.backups import BackupHandlers
 from smtpraft.admin.service.dkim import DkimHandlers
 from smtpraft.admin.service.document import DocumentHandlers
 from smtpraft.admin.service.invitations import InvitationHandlers
@@ -78,7 +79,7 @@ from smtpraft.node.workers.outgoing.service import OutgoingService
 from smtpraft.node.workers.pool import NodeParts, SmtpWorkers, WorkersFailed
 from smtpraft.runtime.sandbox import ForkServer, ProcessSandbox
 from smtpraft.runtime.tasks import Tasks, supervise
-from smtpraft.service.bundle import read_bundle
+from smtpraft.service.bundle import Bundle, read_bundle
 from smtpraft.service.invitations import Invitations
 from smtpraft.service.reception import Reception
 from smtpraft.smtp import Services, SmtpServer
@@ -310,6 +311,7 @@ class Daemon:
                     *self.identities.routes(),
                     *InvitationHandlers(invitations, self.mail.document, self.client.to_wall_ms).routes(),
                     *certificates.routes(),
+                    *BackupHandlers(node_id, self.mail.records, self.client.now_ms, self._backup_bundle).routes(),
                     *self._secret_routes(),
                     *self.mail.accounts.routes(),
                     *SettingsHandlers(self._wait_reloaded, self.mail.comparison.view).routes(),
@@ -436,6 +438,9 @@ class Daemon:
             self.node.level,
             *self.mail.accounts.for_workers(),
         )
+
+    def _backup_bundle(self) -> Bundle:
+        return read_bundle(self.config, self._secret, with_service=not self.mail.document.is_adopted)
 
     async def _scrub_queue(self) -> None:
         if rate := self.config.cluster.scrub_bytes_per_s:

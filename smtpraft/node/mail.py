@@ -41,6 +41,7 @@ from smtpraft.node.workers.outgoing.network import WorkerNetwork
 from smtpraft.node.workers.pool import SmtpWorkers
 from smtpraft.runtime.sandbox import Sandbox
 from smtpraft.runtime.tasks import Tasks
+from smtpraft.service.backups import awaits_old_cluster
 from smtpraft.service.handover import Handover
 from smtpraft.service.keys import DkimKeys
 from smtpraft.service.revisions import Revisions
@@ -53,6 +54,7 @@ from smtpraft.spool.client import SpoolClient
 from smtpraft.spool.machine import SpoolMachine
 from smtpraft.spool.quarantine import expire_quarantine
 from smtpraft.spool.recordclient import Records
+from smtpraft.spool.records import Space
 
 log = logging.getLogger(__name__)
 
@@ -189,6 +191,7 @@ class MailService(Generic[_Server]):
             is_delivering=self.delivery.is_delivering,
             on_change=self._gate_delivery,
         )
+        self.records.subscribe(lambda space: self._gate_delivery() if space is Space.BACKUPS else None)
         self.vault = around.vault(self.records, around.secret)
         self.secrets = Secrets(self.records, self.vault)
         self.dkim_keys = DkimKeys(self.records, self.vault, client, new_key=around.new_key)
@@ -350,7 +353,8 @@ class MailService(Generic[_Server]):
         self._gate_delivery()
 
     def _gate_delivery(self) -> None:
-        if self._handover.forbids_delivery:
+        # A restored cluster has a secret, so the gate stays closed until the records are loaded.
+        if self._handover.forbids_delivery or awaits_old_cluster(self.records):
             self.delivery.use_gate(lambda: False)
         else:
             self.delivery.use_gate((lambda: self.gate.is_open) if self.gate.view.is_in_use else None)

@@ -33,6 +33,7 @@ MAKING: Final = (
     ("/v1/users/disable", ANN, 200),
     ("/v1/users/import", {"name": "bert@example.org", "hash": "{PLAIN}secret", "dry_run": True}, 200),
     ("/v1/aliases/domains", {"domains": ["example.org"]}, 200),
+    ("/v1/restore/finish", {}, 200),
     ("/v1/aliases/put", SALES, 200),
     ("/v1/aliases/add", SALES | {"targets": ["bert@y.example"]}, 200),
     ("/v1/destinations/suspend", DESTINATION | {"why": "repairs"}, 200),

@@ -17,13 +17,25 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
 from smtpraft._version import __version__
-from smtpraft.cli.parser import cluster, joining, mail, monitoring, people, reference, running, secrets, trials
+from smtpraft.cli.parser import (
+    cluster,
+    joining,
+    machines,
+    mail,
+    monitoring,
+    people,
+    reference,
+    running,
+    secrets,
+    trials,
+)
 from smtpraft.cli.parser.declaration import Commands, Parser
 
 __all__ = ["build_parser"]
 
 _TASKS: Final[Mapping[str, Sequence[Callable[[Commands], None]]]] = {
     "Set up and run": (
+        machines.init,
         joining.join,
         running.setup,
         running.serve,
@@ -48,6 +60,8 @@ _TASKS: Final[Mapping[str, Sequence[Callable[[Commands], None]]]] = {
     "Maintain the cluster": (
         cluster.member,
         cluster.leader,
+        machines.backup,
+        machines.restore,
         cluster.snapshot,
         cluster.recover,
         cluster.wal,

@@ -6,6 +6,7 @@ import argparse
 from typing import Final
 
 from smtpraft.cli.parser.declaration import Commands
+from smtpraft.cli.parser.machines import mail_service
 from smtpraft.cli.parser.options import output, remote, slow_remote
 
 _FILE: Final = "/etc/smtpraft/mx1.toml"
@@ -19,6 +20,7 @@ def setup(commands: Commands) -> None:
         "cli.setup:setup",
         "write the files of a new cluster, or install them on a machine",
         output,
+        mail_service,
         details="It writes a folder with configuration and keys for each node, and prints the DNS records. On a "
         "terminal it asks for what is missing. With DIR alone, or without options and terminal, it makes only the "
         "cluster secret and the admin token. It never overwrites a file.",
@@ -34,20 +36,14 @@ def setup(commands: Commands) -> None:
         nargs="?",
         help="for the nodes' folders (smtpraft-setup), or for secret and token alone (/etc/smtpraft)",
     )
-    add("--domain", metavar="DOMAIN", action="append", help="a domain to receive and send mail for; may be repeated")
     add(
         "--node",
         metavar="NAME=PUBLIC[,PRIVATE]",
         action="append",
         help="a node and the IP addresses of its machine; once for each node",
     )
-    add("--mailboxes", metavar="URL", action="append", help="the mail store, as in lmtp://10.0.0.9:24; may be repeated")
-    add("--postmaster", metavar="ADDRESS", help="who gets the mail for postmaster, abuse and root (postmaster@DOMAIN)")
-    add("--client-name", metavar="NAME", help="the name of all nodes in mail programs (mail.DOMAIN)")
-    add("--acme", metavar="URL", help="the certificate authority, whose terms you accept (letsencrypt)")
     add("--nat", action="store_true", help="the public IPv4 addresses are those of gateways, not of the machines")
     add("--set", metavar="SECTION.KEY=VALUE", action="append", help="a further setting for all nodes; may be repeated")
-    add("--from-postfix", metavar="DIR", help="take the settings from Postfix's configuration, such as /etc/postfix")
     add("--install", metavar="FOLDER", help="copy a node's folder to /etc/smtpraft and start the node, as root")
 
 
