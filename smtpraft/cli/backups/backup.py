@@ -75,16 +75,17 @@ def _target(arguments: Namespace) -> Path | None:
 
 
 class Meter:
-    """Passes bytes to `write`, and prints their number now and then."""
+    """Passes bytes to each of `writers`, and prints their number now and then."""
 
-    def __init__(self, write: Callable[[bytes], object]) -> None:
+    def __init__(self, *writers: Callable[[bytes], object]) -> None:
         self.size_bytes = 0
-        self._write = write
+        self._writers = writers
         self._printed_at = time.monotonic()
 
     def write(self, block: bytes) -> None:
         """Pass `block` on."""
-        self._write(block)
+        for write in self._writers:
+            write(block)
         self.size_bytes += len(block)
         if time.monotonic() - self._printed_at > _PROGRESS_S:
             self._printed_at = time.monotonic()
@@ -96,7 +97,7 @@ def _download(client: ApiClient, file: BinaryIO, *, is_stale: bool) -> tuple[Sna
     print("Copying the cluster's state", file=sys.stderr)
     bundle, check = _bundle(client, is_stale=is_stale), SnapshotCheck("the snapshot")
     head_bytes = file.write(encode_head(bundle))
-    meter = Meter(lambda block: (check.write(block), file.write(block)))
+    meter = Meter(check.write, file.write)
     client.fetch("/v1/snapshot", meter)
     if _bundle(client, is_stale=True) != bundle:  # after a `config detach`, neither part would have the settings
         raise CommandError(Exit.TEMPFAIL, "the node's settings changed during the backup: run it again")

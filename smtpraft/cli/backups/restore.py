@@ -42,7 +42,7 @@ _LACKS: Final = (
     "Remove the old machines from DNS: their address records, MX and SPF. Their invitations are void.\n"
 )
 _FROM_FILES: Final = (
-    "This cluster runs from files: this node has the settings, keys and passwords of the node that was backed up.\n"
+    "This cluster runs from files: this node has the settings, keys and passwords {source}.\n"
     "To add machines, run `smtpraft config adopt` and then `smtpraft member invite`, or use `smtpraft member add`."
 )
 _WAITS: Final = (
@@ -101,7 +101,7 @@ def restore(arguments: Namespace) -> int:
         if document["adopted"]:
             print_invitations(client, 2)
         else:
-            print(_FROM_FILES)
+            print(_FROM_FILES.format(source="that this machine had" if folder.is_kept else "of the old node"))
     machine.print_commands(["smtpraft check setup"])
     if not arguments.old_cluster_is_off:
         print(_WAITS)

@@ -142,6 +142,10 @@ class NewMachine:
         with contextlib.suppress(UnusableFile):
             if new.file.exists() and bundle.secret in (b"", read_shared_secret(str(self.folder / "secret")).value):
                 return self.kept(new, self.settings | dict(extra or {}))
+        if "tls.cert_file" in settings.keys() - self.settings.keys():
+            progress(
+                f"Note: {new.config.tls.cert_file} will be a copy: it must name {node.hostname}, and is not renewed"
+            )
         return new
 
     def prepare(

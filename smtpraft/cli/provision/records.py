@@ -7,10 +7,11 @@ from collections.abc import Mapping, Sequence
 from smtpraft.cli.dns.needed import MailHost
 from smtpraft.cli.dns.planned import planned_records
 from smtpraft.cli.dns.record import DnsRecord, in_zone
-from smtpraft.cli.dns.spf import VERSION, with_addresses
+from smtpraft.cli.dns.spf import with_addresses
 from smtpraft.cli.provision.plan import PlannedNode
 from smtpraft.client.output import escape_lines
 from smtpraft.config import Config
+from smtpraft.dns.spf import VERSION
 
 
 def print_records(config: Config, node: PlannedNode, keys: Mapping[str, str] | None = None) -> None:
