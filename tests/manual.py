@@ -32,6 +32,7 @@ CLONE: Final = "git clone URL "
 TYPED_BY: Final = {
     **dict.fromkeys(FROM_THE_START, "ops/test_runbooks.py::test_a_new_user_types_a_page_from_its_first_line"),
     **dict.fromkeys(AT_ONE_NODE, "ops/test_runbooks.py::test_the_commands_of_a_page_are_answered"),
+    "secrets.md": "integration/test_secrets_nodes.py::test_keys_and_passwords_work_and_can_be_found_nowhere",
     "performance.md": "ops/test_runbooks.py::test_the_benchmarks_run",
     "postfix.md": "ops/test_clone.py::test_the_comparison_with_postfix_runs",
     "runbooks.md": "ops/test_runbooks.py::test_a_runbook_does_what_it_says_from_its_first_line",

@@ -39,7 +39,7 @@ SOCKET_SETTINGS: Final = {
 TOKEN_ROUTE_FIELDS: Final = frozenset({"domain", "sender", "to", "tls", "tls_fingerprints"})
 """A route that sets any other field needs the socket as a whole: its servers and its TLS decide who gets a password."""
 
-# Delivery sends nothing to a TCP port before it has greeted as a mail server does.
+# Delivery sends no command to a TCP port before it has greeted as a mail server does.
 _NETWORK_URL: Final = re.compile(r"(?:smtps?|lmtp)://|mx:|discard:", re.IGNORECASE | re.ASCII)
 _SOCKET_ROUTE_FIELDS: Final = [name for name in RouteSettings.__struct_fields__ if name not in TOKEN_ROUTE_FIELDS]
 
