@@ -9,10 +9,13 @@ from argparse import Namespace
 import msgspec
 
 from smtpraft.cli.checks.settings import review
+from smtpraft.cli.endpoints import client_of
+from smtpraft.cli.settings import remote
+from smtpraft.cli.settings.effective import in_effect
 from smtpraft.client import local_node
 from smtpraft.client.exits import CommandError, Exit
-from smtpraft.client.output import print_json, print_rows, printable
-from smtpraft.config import configured_filters
+from smtpraft.client.output import print_json, print_rows, printable, write_content
+from smtpraft.config import SETTINGS, configured_filters
 from smtpraft.node.settings.loading import load_or_fail
 from smtpraft.service.editing import as_toml as as_toml
 
@@ -62,7 +65,9 @@ def _check_one(path: str | None) -> tuple[str, list[str], list[str]]:
     """Return the name of a configuration, its errors and its warnings."""
     found = review(path)
     problems = [*found.mistakes, *found.problems]
-    warnings = [*found.warnings, *found.certificate_doubts, *found.unit_doubts]
+    warnings = [*found.warnings, *found.certificate_doubts, *found.unit_doubts, *found.settings.ignored]
+    if found.settings.unknown:
+        warnings.append(f"only the node's own settings were checked: {found.settings.unknown}")
     if not found.loaded.path and set(found.loaded.sources.values()) == {"default"}:
         warnings.append(f"no file was checked: none is in {local_node.ETC}; name one: smtpraft config check FILE")
     if configured_filters(found.loaded.config.smtp):
@@ -81,16 +86,31 @@ def _in_file(name: str, text: str) -> str:
 def show(arguments: Namespace) -> int:
     """Print the settings that are set explicitly, or with `--effective` all settings and the source of each."""
     style, effective = arguments.write_out, arguments.effective
+    is_remote = arguments.endpoints and not (arguments.file or arguments.config)
+    if is_remote and effective:
+        raise CommandError(Exit.USAGE, "--effective needs a node's file: name one, or leave out --endpoints")
+    if arguments.document or arguments.revision or is_remote:
+        return _show_document(arguments)
     path, *others = _paths(arguments)
     if others:
         print(f"smtpraft: this is {path}; name another file of {local_node.ETC} to see that", file=sys.stderr)
-    loaded = load_or_fail(path, as_unit=True)
+    options = Namespace(**vars(arguments) | {"config": path})
+    names_access = arguments.endpoints or arguments.token_file or arguments.tls_cacert or arguments.tls_cert
+    found = in_effect(load_or_fail(path, as_unit=True), (lambda: client_of(options)) if names_access else None)
+    loaded = found.loaded
+    for text in (*found.problems, *found.ignored):
+        remote.note(f"warning: {text}")
+    if found.unknown:
+        remote.note(f"these are only the node's own settings: {found.unknown}")
+    elif found.is_adopted and style == "simple":
+        print(f"# This node's own settings, and revision {found.revision} of `smtpraft config show --document`.")
     tree: dict[str, dict[str, object]] = msgspec.to_builtins(loaded.config)
     rows = [
         (section, key, value, loaded.sources[f"{section}.{key}"])
         for section, settings in tree.items()
         for key, value in settings.items()
         if effective or loaded.sources[f"{section}.{key}"] != "default"
+        if not (SETTINGS[f"{section}.{key}"].service and found.unknown)
     ]
     if style == "json":
         if effective:
@@ -108,6 +128,16 @@ def show(arguments: Namespace) -> int:
         print(
             f"# {printable(why)}: all settings have their defaults.\n# `smtpraft config show --effective` lists them."
         )
+    return Exit.OK
+
+
+def _show_document(arguments: Namespace) -> int:
+    client = client_of(Namespace(**vars(arguments) | {"config": _paths(arguments)[0]}) if arguments.file else arguments)
+    document = remote.revision(client, arguments.revision) if arguments.revision else remote.active_document(client)
+    if arguments.write_out == "json":
+        print_json(document)
+    else:
+        write_content(document["text"].encode())
     return Exit.OK
 
 

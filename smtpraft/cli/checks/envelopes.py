@@ -83,11 +83,13 @@ class TrialEnvelope(NamedTuple):
     sender: str = ""
 
 
-def envelopes(config: Config, people: KnownAddresses, to: str = "") -> dict[Destination, list[TrialEnvelope]]:
+def envelopes(
+    config: Config, people: KnownAddresses, to: str = "", passwords: Mapping[str, bytes] | None = None
+) -> dict[Destination, list[TrialEnvelope]]:
     """Return what to try at each LMTP and SMTP destination, the most telling first. `to` is the value of `--to`."""
     smtp = config.smtp
     local = dict.fromkeys(map(canonical_domain, (*smtp.local_domains, smtp.hostname)))
-    routes = Routes(config.delivery.routes, local_domains=local)
+    routes = Routes(config.delivery.routes, local_domains=local, secrets=passwords or {})
     found: dict[Destination, dict[str, TrialEnvelope]] = {
         each: {} for each in routes.destinations if each.transport in (RouteKind.LMTP, RouteKind.SMTP) and not each.mx
     }
@@ -219,7 +221,10 @@ def _relay_fault(server: Destination, envelope: TrialEnvelope, answer: Answer) -
         if answer.code < 500:
             return warning(f"{about}; if that lasts, its log says why")
     if server.login is None:
-        return critical(f"{about}; give the route a user and password_file, or let the relay admit this machine")
+        return critical(
+            f"{about}; give the route a user and password_file (or password_secret), "
+            "or let the relay admit this machine"
+        )
     return critical(f"{about}; the login works: let the account {server.login.user} relay")
 
 

@@ -15,7 +15,7 @@ def record_findings(survey: DnsSurvey) -> list[CheckFinding]:
         return []
     found = [*map(critical, survey.nodes.problems), *_records(survey), *map(unknown, survey.nodes.doubts)]
     found += [
-        warning(f"mail of {domain} is not signed, and many receivers refuse it; run `smtpraft dkim new {domain}`")
+        warning(f"mail of {domain} is not signed, and many receivers refuse it; run `{survey.key_command} {domain}`")
         for domain in survey.unsigned
     ]
     remarks = [
@@ -28,6 +28,7 @@ def record_findings(survey: DnsSurvey) -> list[CheckFinding]:
 
 def _records(survey: DnsSurvey) -> Iterator[CheckFinding]:
     hosts = {host.name for host in survey.nodes.hosts} - {domain.name for domain in survey.domains}
+    next_keys = {name for domain in survey.domains for name in domain.next_keys}
     unchecked: dict[str, list[str]] = {}
     for record in survey.records:
         if record.state is RecordState.UNKNOWN:
@@ -35,6 +36,7 @@ def _records(survey: DnsSurvey) -> Iterator[CheckFinding]:
         elif record.state is not RecordState.RIGHT:
             # Mail passes without DMARC, and only notifications depend on the SPF record of a node's own name.
             is_minor = record.type == "TXT" and (record.name in hosts or record.name.startswith("_dmarc."))
+            is_minor |= record.name in next_keys  # the old key signs until this one is published
             yield CheckFinding(CheckLevel.WARNING if is_minor else CheckLevel.CRITICAL, _fault(record))
     for why, names in unchecked.items():
         remedy = "; check delivery.nameservers, or /etc/resolv.conf" if why.startswith("DNS did not") else ""

@@ -10,7 +10,7 @@ import os
 import random
 import socket
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -38,16 +38,23 @@ SMTPS_PORT: Final = 465
 
 
 async def route_findings(
-    config: Config, people: KnownAddresses | None = None, to: str = "", unit: ServiceUnit | None = None
+    config: Config,
+    people: KnownAddresses | None = None,
+    to: str = "",
+    unit: ServiceUnit | None = None,
+    passwords: Mapping[str, bytes] | None = None,
 ) -> list[CheckFinding]:
-    """Check each server and each Maildir that a route names. `to` is a domain or an address that must get mail."""
+    """Check each server and each Maildir that a route names. `to` is a domain or an address that must get mail.
+
+    `passwords` are the cluster's secrets, by name.
+    """
     tls, people = TlsClient(offered=config.delivery.tls != "off"), people or KnownAddresses()
 
     async def check(destination: Destination, tried: Sequence[TrialEnvelope]) -> list[CheckFinding]:
         trials = (_try_server(config, tls, server, tried, people) for server in destination.servers)
         return of_alternatives(await asyncio.gather(*trials))
 
-    found = await asyncio.gather(*(check(*each) for each in envelopes(config, people, to).items()))
+    found = await asyncio.gather(*(check(*each) for each in envelopes(config, people, to, passwords).items()))
     maildirs = [each for each in Routes(config.delivery.routes).destinations if each.transport is RouteKind.MAILDIR]
     return [*(finding for findings in found for finding in findings), *(_maildir(each, unit) for each in maildirs)]
 
@@ -67,6 +74,8 @@ async def _try_server(
 ) -> list[CheckFinding]:
     servers = Servers(server, SourceAddresses(config.delivery.source_address))
     about = f"{'the mail store' if server.transport is RouteKind.LMTP else 'the relay'} {server}"
+    if server.login is not None and server.login.secret and not server.login.password:
+        return [unknown(f"{about} was not tried without its password; run this check as root on a node")]
     try:
         session = await servers.connect(hostname=canonical_domain(config.smtp.hostname), timeouts=TIMEOUTS, tls=tls)
     except DestinationFailed as error:
@@ -91,6 +100,10 @@ def _remedy(server: Destination, answer: Answer) -> str:
     """Return what to do if no session with `server` can be opened."""
     command, text = answer.command, answer.text
     if command == AUTH and server.login is not None:
+        if answer.code >= 500 and server.login.secret:
+            return (
+                f"it runs, so correct the password (`smtpraft secret set {server.login.secret}`), or the route's user"
+            )
         if answer.code >= 500:
             return f"it runs, so correct the password in {server.login.password_file}, or the route's user"
         if text.startswith("cannot log in"):

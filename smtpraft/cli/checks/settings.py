@@ -1,4 +1,4 @@
-"""Checks a configuration file and the files that it names, for `config check` and `check setup`. No network is used."""
+"""Checks a configuration file and the files that it names, for `config check` and `check setup`."""
 
 from __future__ import annotations
 
@@ -10,6 +10,8 @@ from dataclasses import dataclass, field
 from smtpraft.admin.access import server_context
 from smtpraft.admin.token import read_token
 from smtpraft.cli.checks.unit import ServiceUnit
+from smtpraft.cli.settings.effective import InEffect, in_effect
+from smtpraft.client.api import ApiClient
 from smtpraft.cluster.network.secret import read_secret
 from smtpraft.config import Config, ConfigError
 from smtpraft.dkim.keys import read_keys
@@ -23,7 +25,7 @@ from smtpraft.tls.certificates import doubts, read_certificates
 class ConfigReview:
     """The errors and warnings for one configuration."""
 
-    loaded: Loaded
+    settings: InEffect
     mistakes: list[str]
     """Errors in the settings themselves. If there are any, `loaded.config` may hold invalid values."""
     problems: list[str] = field(default_factory=list)
@@ -34,12 +36,22 @@ class ConfigReview:
     unit_doubts: list[str] = field(default_factory=list)
     """Files that the node could not read under smtpraft@.service, if that is not installed."""
 
+    @property
+    def loaded(self) -> Loaded:
+        """The settings that were checked."""
+        return self.settings.loaded
 
-def review(path: str | None) -> ConfigReview:
-    """Check the configuration file at `path` (None: `SMTPRAFT_CONFIG`, or no file) with the current environment."""
+
+def review(path: str | None, connect: Callable[[], ApiClient] | None = None) -> ConfigReview:
+    """Check the configuration file at `path` (None: `SMTPRAFT_CONFIG`, or no file) with the current environment.
+
+    If the cluster has a document, the service's settings are taken from it, as by `in_effect`.
+    """
     loaded, mistakes = examine(path, as_unit=True)
+    settings = InEffect(loaded) if mistakes else in_effect(loaded, connect)
+    loaded = settings.loaded
     config, admin = loaded.config, loaded.config.admin
-    found = ConfigReview(loaded, mistakes, warnings=list(loaded.warnings))
+    found = ConfigReview(settings, mistakes, list(settings.problems), warnings=list(loaded.warnings))
     steps: tuple[Callable[[], object], ...] = (
         lambda: config.cluster.secret_file and read_secret(config.cluster.secret_file),
         lambda: admin.token_file and read_token(admin.token_file),

@@ -28,7 +28,8 @@ from smtpraft.cli.checks.unit import ServiceUnit
 from smtpraft.cli.dns.certified import certificates_in
 from smtpraft.cli.dns.survey import DnsSurvey, survey
 from smtpraft.cli.endpoints import client_of
-from smtpraft.client.api import EndpointError
+from smtpraft.cli.settings.effective import passwords_of
+from smtpraft.client.api import ApiClient, EndpointError
 from smtpraft.client.exits import CommandError
 from smtpraft.client.local_node import config_files, unit_variables
 from smtpraft.client.output import print_json, print_rows, printable
@@ -80,11 +81,15 @@ class _LocalApi:
         self.is_down = False
         """True if no endpoint accepts a connection."""
 
+    def client(self) -> ApiClient:
+        """Return a client of the node. Raises CommandError."""
+        return client_of(self.arguments)
+
     def get(self, path: str) -> dict[str, Any]:
         """Return the answer of the first endpoint that gives one, or {}. This call blocks."""
         failures, is_down = [], True
         try:
-            client = client_of(self.arguments)
+            client = self.client()
             for endpoint in client.endpoints:
                 try:
                     answer = client.ask(endpoint, "GET", path)
@@ -107,12 +112,12 @@ class _Checkup:
 
     def __init__(self, arguments: Namespace) -> None:
         files = config_files(arguments.config, os.environ)
-        self._review: ConfigReview = review(files[0] if files else None)
+        self._api = _LocalApi(Namespace(**vars(arguments) | {"config": files[0] if files else None}))
+        self._review: ConfigReview = review(files[0] if files else None, self._api.client)
         self._other_files = files[1:]
         self._config = self._review.loaded.config
         self._is_configured = bool(files) or set(self._review.loaded.sources.values()) != {"default"}
         self._to: str | None = arguments.to
-        self._api = _LocalApi(Namespace(**vars(arguments) | {"config": files[0] if files else None}))
         self._answers: dict[str, asyncio.Task[dict[str, Any]]] = {}
         self._survey: asyncio.Task[DnsSurvey] | None = None
         self._troubles: dict[str, Findings] = {}
@@ -140,6 +145,10 @@ class _Checkup:
         if self._review.mistakes or not self._is_configured:
             found["config"].append(unknown(f"not checked without a valid configuration: {', '.join(of_config)}"))
             of_config = {}
+        elif why := self._review.settings.unknown:
+            topics = ", ".join(topic for topic in of_config if topic != "ports")
+            found["config"].append(unknown(f"{topics} not checked: {why}"))
+            of_config = {"ports": self._ports}
         checks = of_cluster | of_config
         found |= dict(zip(checks, await asyncio.gather(*map(_limited, checks.values())), strict=True))
         for topic, troubles in self._troubles.items():
@@ -224,7 +233,15 @@ class _Checkup:
     def _surveyed(self) -> Awaitable[DnsSurvey]:
         async def run() -> DnsSurvey:
             identities, view = await asyncio.gather(self._ask("/v1/identities"), self._ask("/v1/certificates"))
-            return await survey(self._config, identities, self._api.failure, certificates_in(view))
+            settings = self._review.settings
+            return await survey(
+                self._config,
+                identities,
+                self._api.failure,
+                certificates_in(view),
+                is_adopted=settings.is_adopted,
+                next_keys=settings.next_keys,
+            )
 
         self._survey = self._survey or asyncio.create_task(run(), name="DNS survey")
         return asyncio.shield(self._survey)
@@ -248,8 +265,9 @@ class _Checkup:
 
     async def _delivery(self) -> Findings:
         unit = ServiceUnit.running(self._review.loaded.path)
+        passwords = await asyncio.to_thread(passwords_of, self._config, self._api.client)
         found, no_trust = await asyncio.gather(
-            servers.route_findings(self._config, await self._people(), self._to or "", unit),
+            servers.route_findings(self._config, await self._people(), self._to or "", unit, passwords),
             asyncio.to_thread(trust_warning, self._config.delivery),
         )
         return [*found, warning(no_trust)] if no_trust else found

@@ -10,5 +10,6 @@ sources    compares the addresses that mail leaves from with the published ones
 certified  checks the records that follow from the certificates: the submission name and TLSA
 policy     checks a domain's own MTA-STS policy
 spf        evaluates an SPF record for an IP address
+zone       prints records as a zone file
 record     a record with its state, and its zone file syntax
 """

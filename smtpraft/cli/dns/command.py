@@ -5,38 +5,44 @@ from __future__ import annotations
 import asyncio
 import os
 import sys
-import textwrap
 from argparse import Namespace
 from collections import Counter
 from collections.abc import Sequence
-from typing import Final
 
 from smtpraft.cli.dns.certified import certificates_of
 from smtpraft.cli.dns.nodes import Nodes, fetch_identities
-from smtpraft.cli.dns.record import DnsRecord, RecordState, in_zone
+from smtpraft.cli.dns.record import DnsRecord, RecordState
 from smtpraft.cli.dns.survey import survey
+from smtpraft.cli.dns.zone import print_comment, print_records
+from smtpraft.cli.settings.effective import in_effect
 from smtpraft.client.api import ApiClient
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.client.local_node import local_nodes
 from smtpraft.client.output import print_json, print_rows, printable
 from smtpraft.node.settings.loading import load_or_fail
 
-_WIDTH: Final = 118
-_HEAD: Final = (
-    'Publish each line without ";" in the zone of its domain. Many providers have a form for it: the name, the type '
-    "(A, MX, TXT, ...), and the value, which is the rest. What is marked `right` is there already."
-)
-
 
 def dns(client: ApiClient, arguments: Namespace) -> int:
     """Print the records that the configuration needs. The exit status is 0 only if all are published correctly."""
     path = local_nodes(arguments.config, os.environ)[0].path
     loaded = load_or_fail(str(path) if path else None, as_unit=True)
-    config = loaded.config
     if set(loaded.sources.values()) == {"default"}:
         raise CommandError(Exit.CONFIG, "there is no configuration here: name the file of a node, --config FILE")
+    settings = in_effect(loaded, lambda: client)
+    if settings.unknown:
+        raise CommandError(Exit.UNAVAILABLE, settings.unknown, *settings.problems)
     reported, why = fetch_identities(client)
-    found = asyncio.run(survey(config, reported, why, certificates_of(client), arguments.domain))
+    found = asyncio.run(
+        survey(
+            settings.loaded.config,
+            reported,
+            why,
+            certificates_of(client),
+            arguments.domain,
+            is_adopted=settings.is_adopted,
+            next_keys=settings.next_keys,
+        )
+    )
     records, nodes, hints = found.records, found.nodes, found.hints
     if arguments.write_out == "json":
         rows = [
@@ -69,33 +75,15 @@ def dns(client: ApiClient, arguments: Namespace) -> int:
 
 
 def _print(records: Sequence[DnsRecord], nodes: Nodes, hints: Sequence[str]) -> None:
-    if records:
-        _print_comment(_HEAD)
-    for record in records:
-        state = record.state.value
-        _print_comment(
-            f"{state if record.state is RecordState.RIGHT else state.upper()}: {record.purpose}", before="\n"
-        )
-        if record.advice:
-            starts_with_name = "." in record.advice.partition(" ")[0]
-            _print_comment(f"{record.advice[0] if starts_with_name else record.advice[0].upper()}{record.advice[1:]}.")
-        for value in record.values:
-            print("\n".join(map(printable, in_zone(record.name, record.type, value).split("\n"))))
-    print()
+    print_records(records)
     for text in nodes.problems:
-        _print_comment(f"WRONG: {text}")
+        print_comment(f"WRONG: {text}")
     for text in nodes.doubts:
-        _print_comment(f"UNKNOWN: {text}")
+        print_comment(f"UNKNOWN: {text}")
     for text in hints:
-        _print_comment(f"Note: {text}")
+        print_comment(f"Note: {text}")
     if nodes.agreed:
-        _print_comment(f"{nodes.agreed[0].upper()}{nodes.agreed[1:]}.")
+        print_comment(f"{nodes.agreed[0].upper()}{nodes.agreed[1:]}.")
     if records:
         counts = Counter(record.state for record in records)
-        _print_comment(", ".join(f"{counts[state]} {state.value}" for state in RecordState if counts[state]) + ".")
-
-
-def _print_comment(text: str, before: str = "") -> None:
-    """Print `text` as a zone file comment."""
-    lines = textwrap.wrap(printable(text), _WIDTH, break_long_words=False, break_on_hyphens=False)
-    print(before + "\n".join(f"; {line}" for line in lines))
+        print_comment(", ".join(f"{counts[state]} {state.value}" for state in RecordState if counts[state]) + ".")

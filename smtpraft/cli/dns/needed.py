@@ -69,6 +69,8 @@ class MailDomain:
     """The text of each DKIM record, by DNS name."""
     is_forwarded: bool = False
     """True if its mail goes on by SMTP, so that the nodes may be its backup MX."""
+    next_keys: Mapping[str, str] = field(default_factory=dict)
+    """Like `keys`, for those that begin to sign once they are published."""
 
 
 @dataclass(slots=True)
@@ -150,6 +152,7 @@ class RecordChecker:
         exchangers = [await self._mx(wanted)] if wanted.takes_mail else []  # first: SPF depends on its strays
         records = [self._spf_of_all(wanted.name)] if wanted.sends_mail else []
         records += [self._dkim(name, text) for name, text in wanted.keys.items()]
+        records += [self._dkim(name, text, is_next=True) for name, text in wanted.next_keys.items()]
         return [*exchangers, *await asyncio.gather(*records, self._dmarc(wanted.name))]
 
     async def check_helo_spf(self, host: MailHost) -> DnsRecord:
@@ -292,8 +295,10 @@ class RecordChecker:
                 (gone if is_gone else others).append(term)
         return gone, others
 
-    async def _dkim(self, name: str, text: str) -> DnsRecord:
-        purpose = "the public key that verifies signatures (DKIM)"
+    async def _dkim(self, name: str, text: str, *, is_next: bool = False) -> DnsRecord:
+        purpose, effect = "the public key that verifies signatures (DKIM)", "every signature fails"
+        if is_next:
+            purpose, effect = "the next DKIM key, which signs once it is published", "the rotation waits"
         answer = await self.dns.texts(name)
         state, advice = RecordState.MISSING, ""
         if answer.kind is Kind.FAILED:
@@ -302,7 +307,7 @@ class RecordChecker:
             fault = key_fault(answer.records, text)
             if not fault:
                 return DnsRecord(name, "TXT", (answer.records[0],), RecordState.RIGHT, purpose)
-            remedy = ": keep only this one" if len(answer.records) > 1 else ", so every signature fails: replace it"
+            remedy = ": keep only this one" if len(answer.records) > 1 else f", so {effect}: replace it"
             state, advice = RecordState.DIFFERENT, fault + remedy
         return DnsRecord(name, "TXT", (text,), state, purpose, advice)
 

@@ -56,6 +56,8 @@ def nodes_of(
     why: str,
     keys: Mapping[str, str],
     own_sources: Sequence[Source] | None = None,
+    *,
+    is_adopted: bool = False,
 ) -> Nodes:
     """Return the nodes of `config`'s cluster. `identities` and `why` come from `fetch_identities`.
 
@@ -74,7 +76,7 @@ def nodes_of(
     names = (names or dict.fromkeys(peers, "")) | {own: config.smtp.hostname}  # `peers` may name removed members
     cluster = config.cluster
     places |= {own: (parse_advertise(cluster.advertise) if cluster.advertise else parse_listen(cluster.listen))[0]}
-    if not rows and (peers or cluster.join):
+    if not rows and (peers or cluster.join or not cluster.found):
         found.is_complete = False
         found.doubts.append(
             f"the other nodes are not known, since none answers ({why}): run this while the cluster runs"
@@ -99,7 +101,7 @@ def nodes_of(
             known_as += sending
         found.hosts.append(MailHost(name, tuple(ids), tuple(dict.fromkeys(known_as)), its_sources))
     if rows:
-        _compare_keys(found, own, rows, identities.get("records") or {}, keys)
+        _compare_keys(found, own, rows, identities.get("records") or {}, keys, is_adopted)
     return found
 
 
@@ -120,7 +122,12 @@ def _sources(found: Nodes, own: str, rows: Sequence[Mapping[str, Any]], own_sour
 
 
 def _compare_keys(
-    found: Nodes, own: str, rows: Sequence[Mapping[str, Any]], records: Mapping[str, str], keys: Mapping[str, str]
+    found: Nodes,
+    own: str,
+    rows: Sequence[Mapping[str, Any]],
+    records: Mapping[str, str],
+    keys: Mapping[str, str],
+    is_adopted: bool,
 ) -> None:
     """Record in `found` whether all nodes use the same DKIM keys, and whether those are the configured ones."""
     responded = {str(row["id"]): row for row in rows if row["digest"] is not None}
@@ -136,6 +143,9 @@ def _compare_keys(
     mine = responded[own]
     others = {node: row for node, row in responded.items() if row["digest"] != mine["digest"]}
     for node, row in others.items():
+        if is_adopted:
+            found.doubts.append(f"{node} and {own} have different keys: one of them is behind; see `smtpraft status`")
+            continue
         differences = [*_differences(node, own, row["keys"] or {}, mine["keys"] or {})]
         found.problems += differences or [f"{node} signs with other keys than {own}"]
     if records and len(responded) > 1 and not silent and not others:

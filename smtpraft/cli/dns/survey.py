@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Final
 
 from smtpraft.cli.dns.certified import Certificate, check_no_strays, check_submission_name, check_tlsa, common_name
 from smtpraft.cli.dns.needed import MailDomain, RecordChecker
@@ -26,6 +26,8 @@ from smtpraft.node.signing import public_records
 from smtpraft.runtime.addresses import is_loopback
 from smtpraft.tls.certificate import client_facing_name
 
+_NEW_KEY_FILE: Final = "smtpraft dkim new"
+
 
 @dataclass(frozen=True, slots=True)
 class DnsSurvey:
@@ -41,6 +43,8 @@ class DnsSurvey:
     """The domains whose mail the nodes send to the internet without a DKIM signature."""
     is_closed: bool
     """True if a public domain is local, but no listener can be reached from another machine."""
+    key_command: str
+    """The command that gives a domain its first DKIM key."""
 
 
 async def survey(
@@ -49,42 +53,56 @@ async def survey(
     why: str,
     shown: Mapping[str, Sequence[Certificate]],
     only: str | None = None,
+    *,
+    is_adopted: bool = False,
+    next_keys: Mapping[str, str] | None = None,
 ) -> DnsSurvey:
     """Check the records of all domains, or those of the domain `only`, and the records of the nodes.
 
     `identities` is the answer of `/v1/identities`; if it is empty, `why` is the reason. `shown` has each node's
-    certificates. The DKIM key files are read.
+    certificates. The DKIM key files are read, unless the cluster `is_adopted`: it then has the keys that the node
+    reports, and `next_keys`, the records of those that do not sign yet.
 
     Raises:
         CommandError: `only` is not a public domain name.
     """
-    keys, problems = _keys(config, identities.get("records") or {})
+    reported = identities.get("records") or {}
+    keys, problems = (reported, []) if is_adopted else _keys(config, reported)
     sources = list(internet_sources(config.delivery)) if sends_mail(config) else None
-    nodes = nodes_of(config, identities, why, keys, sources)
+    nodes = nodes_of(config, identities, why, keys, sources, is_adopted=is_adopted)
     nodes.problems += problems
     for host in nodes.hosts:
         nodes.problems += source_problems(host.sources, private=config.delivery.private_destinations)
-    wanted = list(wanted_domains(config, keys, only))
+    wanted = list(wanted_domains(config, keys, only, next_keys))
     delivery = config.delivery
     resolver = Resolver(delivery.nameservers, dnssec=delivery.dnssec)
     needed = RecordChecker(
         resolver, private=delivery.private_destinations, nameless=nodes.nameless, has_all_nodes=nodes.is_complete
     )
     records, more = await _check_records(config, nodes, wanted, shown, needed)
-    signed = [canonical_domain(key.domain) for key in config.dkim.keys]
+    signed = {*_by_domain(keys), *(canonical_domain(key.domain) for key in config.dkim.keys)}
+    key_command = "smtpraft dkim rotate" if is_adopted else _NEW_KEY_FILE
     return DnsSurvey(
         records,
         nodes,
-        [*_hints(config, wanted, keys), *more],
+        [*_hints(config, wanted, keys, key_command), *more],
         wanted,
         needed.addresses,
         unsigned=[domain.name for domain in wanted if domain.sends_mail and not _is_within(domain.name, signed)],
         is_closed=not _is_open(config) and any(map(is_public_hostname, config.smtp.local_domains)),
+        key_command=key_command,
     )
 
 
-def _is_within(domain: str, parents: Iterable[str]) -> bool:
-    return any(f".{domain}".endswith(f".{parent}") for parent in parents)
+def _is_within(domain: str, parents: Container[str]) -> bool:
+    return any(domain.split(".", count)[-1] in parents for count in range(domain.count(".") + 1))
+
+
+def _by_domain(keys: Mapping[str, str]) -> dict[str, dict[str, str]]:
+    found: dict[str, dict[str, str]] = {}
+    for name, text in keys.items():
+        found.setdefault(name.partition("._domainkey.")[2], {})[name] = text
+    return found
 
 
 def _keys(config: Config, reported: Mapping[str, str]) -> tuple[dict[str, str], list[str]]:
@@ -106,22 +124,25 @@ def _keys(config: Config, reported: Mapping[str, str]) -> tuple[dict[str, str], 
     return records, problems
 
 
-def wanted_domains(config: Config, keys: Mapping[str, str], only: str | None) -> Iterator[MailDomain]:
+def wanted_domains(
+    config: Config, keys: Mapping[str, str], only: str | None, next_keys: Mapping[str, str] | None = None
+) -> Iterator[MailDomain]:
     """Yield the domains that need records, or just the domain `only`."""
-    local = [canonical_domain(domain) for domain in config.smtp.local_domains]
-    signed = [name.partition("._domainkey.")[2] for name in keys]
+    local = dict.fromkeys(map(canonical_domain, config.smtp.local_domains))
+    signed, rotated = _by_domain(keys), _by_domain(next_keys or {})
     named = canonical_domain(only.removesuffix(".")) if only else ""
     if named and not is_public_hostname(named):
         raise CommandError(Exit.USAGE, f"{only} is not a public domain name such as example.org")
     routes = Routes(config.delivery.routes, local_domains=local)
-    for domain in [named] if named else dict.fromkeys([*local, *signed]):
+    for domain in [named] if named else dict.fromkeys([*local, *signed, *rotated]):
         if is_public_hostname(domain):
             route = routes.find(f"postmaster@{domain}")
             yield MailDomain(
                 domain,
                 takes_mail=_is_open(config) and domain in local,
-                sends_mail=sends_mail(config) and not _has_own_relay(config, f"@{domain}"),
-                keys={name: text for name, text in keys.items() if name.endswith(f"._domainkey.{domain}")},
+                sends_mail=routes.has_mx and not _has_own_relay(routes, f"@{domain}"),
+                keys=signed.get(domain, {}),
+                next_keys=rotated.get(domain, {}),
                 is_forwarded=route is not None and route.transport is RouteKind.SMTP,
             )
 
@@ -135,14 +156,16 @@ def sends_mail(config: Config) -> bool:
     return MX in Routes(config.delivery.routes).destinations
 
 
-def _has_own_relay(config: Config, sender: str) -> bool:
+def _has_own_relay(routes: Routes, sender: str) -> bool:
     """True if a route by sender gives the outside mail of `sender`, an address or `@domain`, to a relay."""
-    routes, outside = Routes(config.delivery.routes), "postmaster@nowhere.invalid"
+    outside = "postmaster@nowhere.invalid"
     found = routes.find(outside, sender)
     return found is not None and not found.mx and found != routes.find(outside)
 
 
-def _hints(config: Config, wanted: Sequence[MailDomain], keys: Mapping[str, str]) -> Iterator[str]:
+def _hints(
+    config: Config, wanted: Sequence[MailDomain], keys: Mapping[str, str], key_command: str = _NEW_KEY_FILE
+) -> Iterator[str]:
     """Yield hints about gaps in the configuration, as opposed to gaps in DNS."""
     if not wanted:
         yield "the configuration names no domain: set smtp.local_domains, or name one, as in `smtpraft dns example.org`"
@@ -153,13 +176,14 @@ def _hints(config: Config, wanted: Sequence[MailDomain], keys: Mapping[str, str]
             "no route says `mx:`, so other servers relay your mail: ask their operator what to put into the "
             "SPF record of your domain"
         )
+    routes = Routes(config.delivery.routes)
     for sender in dict.fromkeys(route.sender for route in config.delivery.routes if route.sender not in ("", "<>")):
-        if _has_own_relay(config, sender if "@" in sender else f"@{sender}"):
+        if _has_own_relay(routes, sender if "@" in sender else f"@{sender}"):
             yield f"mail from {sender} leaves through a relay: ask its operator what that domain's SPF record needs"
-    signed = {name.partition("._domainkey.")[2] for name in keys}
+    signed = _by_domain(keys)
     for domain in wanted:
         if not _is_within(domain.name, signed):
-            yield f"mail of {domain.name} is not signed; to make a key, run `smtpraft dkim new {domain.name}`"
+            yield f"mail of {domain.name} is not signed; to make a key, run `{key_command} {domain.name}`"
 
 
 async def _check_records(

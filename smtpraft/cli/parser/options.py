@@ -20,7 +20,9 @@ def output(parser: ArgumentParser) -> None:
     )
 
 
-def remote(parser: ArgumentParser, timeout_s: float = _TIMEOUT_S) -> None:
+def remote(
+    parser: ArgumentParser, timeout_s: float = _TIMEOUT_S, config_type: Callable[[str], str] | None = None
+) -> None:
     """Add the options of a command that calls the admin API."""
     output(parser)
     add = parser.add_argument_group(CONNECTION).add_argument
@@ -30,7 +32,13 @@ def remote(parser: ArgumentParser, timeout_s: float = _TIMEOUT_S) -> None:
         type=named,
         help="admin API addresses; a local port, https://… and unix:PATH work too (SMTPRAFT_ENDPOINTS)",
     )
-    add("-c", "--config", metavar="FILE", type=named, help="use the node that this file configures (SMTPRAFT_CONFIG)")
+    add(
+        "-c",
+        "--config",
+        metavar="FILE",
+        type=config_type or named,
+        help="use the node that this file configures (SMTPRAFT_CONFIG)",
+    )
     add("--token-file", metavar="FILE", help="bearer token of the admin API (SMTPRAFT_TOKEN_FILE)")
     for name, text in (
         ("cacert", "CA certificate to trust"),

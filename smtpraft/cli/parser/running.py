@@ -8,6 +8,7 @@ from typing import Final
 from smtpraft.cli.parser.declaration import Commands
 from smtpraft.cli.parser.machines import mail_service
 from smtpraft.cli.parser.options import output, remote, slow_remote
+from smtpraft.cli.parser.settings import config as config
 
 _FILE: Final = "/etc/smtpraft/mx1.toml"
 _NODES: Final = "\\\n    --node mx1=203.0.113.1 --node mx2=203.0.113.2 --node mx3=203.0.113.3"
@@ -79,36 +80,10 @@ def reload(commands: Commands) -> None:
         "make running nodes read their settings again",
         slow_remote(75.0),
         details="Each node has its own file, so run this on each machine, or name all nodes with --endpoints. It "
-        "prints what changed and what needs a restart. A node whose file is wrong keeps its old settings.",
+        "prints what changed and what needs a restart. A node whose file is wrong keeps its old settings. The "
+        "cluster's document needs no reload: see `smtpraft config`.",
         examples=["smtpraft reload"],
     )
-
-
-def config(commands: Commands) -> None:
-    """Declare `config` and its actions."""
-    actions = commands.group("config", "check and show the settings", "To change one, see smtpraft help settings.")
-    check = actions.add(
-        "check",
-        "cli.configuration:check",
-        "check a configuration and the files that it names",
-        output,
-        details="It exits with 78 if a node could not start. `smtpraft check setup` also tests DNS and the network.",
-        examples=["smtpraft config check", f"smtpraft config check {_FILE}"],
-    )
-    show = actions.add(
-        "show",
-        "cli.configuration:show",
-        "print the settings that are set, like postconf -n",
-        output,
-        details="It reads the file and the environment, not a running node. The output is TOML.",
-        examples=["smtpraft config show", f"smtpraft config show {_FILE} --effective"],
-    )
-    for parser in (check, show):
-        parser.add_argument(
-            "file", metavar="FILE", nargs="?", help="a node's configuration (SMTPRAFT_CONFIG, /etc/smtpraft/*.toml)"
-        )
-        parser.add_argument("-c", "--config", metavar="FILE", help="the same as the argument FILE")
-    show.add_argument("--effective", action="store_true", help="include defaults, and each value's source")
 
 
 def dns(commands: Commands) -> None:
@@ -118,7 +93,7 @@ def dns(commands: Commands) -> None:
         "cli.dns.command:dns",
         "print the DNS records to publish, and check them",
         remote,
-        details="The records follow from the node's configuration: MX, addresses, SPF, DKIM, DMARC and others. It "
+        details="The records follow from the settings and keys: MX, addresses, SPF, DKIM, DMARC and others. It "
         "exits with 0 only if all are published correctly.",
         examples=["smtpraft dns", f"smtpraft dns example.org --config {_FILE}"],
     ).add_argument("domain", metavar="DOMAIN", nargs="?", help="only the records of this domain and of the nodes")

@@ -3,6 +3,7 @@
 commands   `config set`, `unset`, `add`, `remove`, `apply`, `history` and `undo`
 editor     `config edit`
 adoption   `config adopt`, `export` and `detach`: from the nodes' files to the document, and back
+files      writes a node's file and exported keys
 domains    `smtpraft domain`
 child      edits the document for a node that adds or removes a domain
 edits      what each of these changes in the text

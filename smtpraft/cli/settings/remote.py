@@ -6,6 +6,7 @@ import contextlib
 import difflib
 import getpass
 import os
+import re
 import socket
 import sys
 import threading
@@ -24,14 +25,18 @@ _PATIENCE_S: Final = 2.0
 _FROM_FILES: Final = "edit the file of each node, and run `smtpraft reload` there"
 
 
-class Conflict(CommandError):
+class ChangeConflict(CommandError):
     """Another change came first, and this one was not made."""
 
 
-def read(client: ApiClient, path: str = "/v1/config") -> Answer:
+class ChangeRefused(CommandError):
+    """A node has refused the change."""
+
+
+def read(client: ApiClient, path: str = "/v1/config", *, warns: bool = True) -> Answer:
     """Return the answer to a GET. Without a majority it is one node's, with a warning. Raises CommandError."""
     answer, is_stale = client.read(path)
-    if is_stale:
+    if is_stale and warns:
         warn_stale(answer)
     return _content(answer)
 
@@ -42,6 +47,11 @@ def active_document(client: ApiClient) -> Answer:
     if not document["adopted"]:
         raise not_adopted()
     return document
+
+
+def revision(client: ApiClient, number: int) -> Answer:
+    """Return a revision with its text. Raises CommandError."""
+    return read(client, f"/v1/config/revisions/{number}", warns=False)
 
 
 def not_adopted() -> CommandError:
@@ -57,12 +67,23 @@ def change(client: ApiClient, path: str, **body: Any) -> Answer:
     """Send a change in the name of this user, and return its result.
 
     Raises:
-        Conflict: another change came first.
-        CommandError: CONFIG if it is refused, with a line for each reason.
+        ChangeConflict: another change came first.
+        ChangeRefused: with a line for each reason.
+        CommandError: any other failure.
     """
     patient = replace(client, timeout_s=max(client.timeout_s, CHANGE_S))
-    with _progress("waiting for the nodes to check the change and to use it"):
+    with _progress("waiting for the nodes"):
         return _content(patient.request_once("POST", path, {"author": author(), **body}))
+
+
+@contextlib.contextmanager
+def lines_of(path: str) -> Iterator[None]:
+    """Let a refusal name the lines of the file that the text came from."""
+    try:
+        yield
+    except CommandError as error:
+        error.lines = tuple(re.sub(r"^document(?=:)", lambda _: path, line) for line in error.lines)
+        raise
 
 
 def author() -> str:
@@ -117,9 +138,9 @@ def _content(answer: HttpResponse) -> Answer:
     if answer.status == 404:
         raise CommandError(Exit.NO_SUCH, answer.error())
     if answer.status == 422:
-        raise CommandError(Exit.CONFIG, *answer.error().splitlines(), "nothing was changed")
+        raise ChangeRefused(Exit.CONFIG, *answer.error().splitlines(), "nothing was changed")
     if answer.code() == "conflict":
-        raise Conflict(Exit.TEMPFAIL, answer.error())
+        raise ChangeConflict(Exit.TEMPFAIL, answer.error())
     raise not_adopted() if answer.code() == "not-adopted" else answer.failure()
 
 

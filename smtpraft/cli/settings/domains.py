@@ -1,0 +1,106 @@
+"""`smtpraft domain add`, `remove` and `list`. The node does the work, as it does for the status page."""
+
+from __future__ import annotations
+
+from argparse import Namespace
+
+from smtpraft.cli.dns.record import DnsRecord, RecordState
+from smtpraft.cli.dns.zone import print_comment, print_records
+from smtpraft.cli.settings import remote
+from smtpraft.client.api import ApiClient
+from smtpraft.client.exits import CommandError, Exit
+from smtpraft.client.output import print_json, print_rows, printable
+from smtpraft.mail.mailbox import canonical_domain
+
+
+def add(client: ApiClient, arguments: Namespace) -> int:
+    """Add a domain, and print its DNS records and what is left to do."""
+    body = {"name": arguments.name, "mailboxes": arguments.mailboxes or [], "dns": not arguments.no_dns}
+    result = _change(client, "/v1/domains/add", body)
+    name, dns = result["name"], result["dns"] or {}
+    if arguments.write_out == "json":
+        print_json(result)
+        return Exit.OK
+    print(
+        printable(f"{_state(result)}: mail for {name} goes to {result['destination']}, and mail from it is signed.")
+        + "\n"
+    )
+    records = [
+        DnsRecord(
+            row["name"], row["type"], tuple(row["values"]), RecordState(row["state"]), row["purpose"], row["advice"]
+        )
+        for row in dns.get("records", ())
+        if row["domain"] == name
+    ]
+    if records:
+        print_records(records)
+    if notes := [*dns.get("problems", ()), *dns.get("hints", ())]:
+        for text in notes:
+            print_comment(f"Note: {text}")
+        print()
+    print("Left to do:")
+    if not records and (not dns or dns["problems"]):
+        print(f"- Publish the records that `smtpraft dns {name}` prints.")
+    elif any(record.state is not RecordState.RIGHT for record in records):
+        print(f"- Publish these records before users send as the domain. `smtpraft dns {name}` checks them.")
+    print(f"- Create its mailboxes in the mail store, and its logins: smtpraft user add NAME@{name}")
+    return Exit.OK
+
+
+def remove(client: ApiClient, arguments: Namespace) -> int:
+    """Remove a domain, and print what is left to do."""
+    result = _change(client, "/v1/domains/remove", {"name": arguments.name, "force": arguments.force})
+    name = printable(result["name"])
+    if arguments.write_out == "json":
+        print_json(result)
+    elif result["unchanged"]:
+        print(f"unchanged: {name} is not a domain of this cluster; `smtpraft domain list` shows them")
+    else:
+        print(f"{_state(result)}: {name} is not a local domain any more, and has no DKIM key.\n\nLeft to do:")
+        print(f"- Take the nodes out of the MX and SPF records of {name}.")
+        for key in result["keys"]:
+            print(f"- Delete the TXT record {key} when `smtpraft dkim list {name}` says that it may go.")
+        print("- Delete its accounts and aliases, if it has any: `smtpraft user list`, `smtpraft alias list`.")
+    return Exit.OK
+
+
+def list_domains(client: ApiClient, arguments: Namespace) -> int:
+    """List the local domains with their destinations and keys: those of the document, or else those of one node."""
+    from smtpraft.cli.settings.edits import destinations
+
+    try:
+        found = destinations(remote.active_document(client)["text"])
+        names = [
+            key["name"] for key in remote.read(client, "/v1/dkim", warns=False)["keys"] if key["state"] == "signing"
+        ]
+    except CommandError:  # no document, an older release, or the read-only token
+        view = remote.read(client, "/v1/domains", warns=False)
+        found = {each["name"]: each["destination"] for each in view["domains"]}
+        names = list(remote.read(client, "/v1/identities", warns=False)["records"])
+        if view["has_more"]:
+            remote.note(f"these are the first {len(found)} domains; `smtpraft config show` on a node has all")
+    selectors: dict[str, list[str]] = {}
+    for selector, _, domain in (name.partition("._domainkey.") for name in names):
+        selectors.setdefault(domain, []).append(selector)
+    rows = [(name, to, selectors.get(canonical_domain(name), [])) for name, to in found.items()]
+    if arguments.write_out == "json":
+        print_json([{"name": name, "destination": to, "selectors": keys} for name, to, keys in rows])
+    else:
+        cells = [(name, to, ",".join(keys) or "-") for name, to, keys in rows]
+        print_rows(("DOMAIN", "DESTINATION", "DKIM"), cells, arguments.write_out)
+    return Exit.OK
+
+
+def _change(client: ApiClient, path: str, body: remote.Answer) -> remote.Answer:
+    try:
+        result = remote.change(client, path, **body)
+    except CommandError as error:
+        if error.status is not Exit.TEMPFAIL or isinstance(error, remote.ChangeConflict):
+            raise
+        raise CommandError(error.status, *error.lines, "run this command again: it does what is left") from None
+    remote.print_warnings(result)
+    return result
+
+
+def _state(result: remote.Answer) -> str:
+    return "unchanged" if result["unchanged"] else f"revision {result['revision']}"
