@@ -6,6 +6,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator
 from typing import Final
 
+from .descriptors import SEGMENTS
 from .ledger import Copy, Ledger, Outage, Sent
 
 UNREPORTED_S: Final = 10.0
@@ -19,6 +20,7 @@ RECOVERY_S: Final = 10.0
 MEMORY_BYTES_MAX: Final = 512 << 20  # of one process: the log's cache and the messages in flight fit in half of it
 DESCRIPTORS_MAX: Final = 600  # of one node
 PROCESSES_MAX: Final = 24  # of one node: two workers, filter processes during a reload, and sandboxes
+SEGMENTS_MAX: Final = 3  # at rest in a soak: the log keeps up to 15,000 entries, and a segment holds some 13,700
 GROWTH_BYTES_MAX: Final = (1 << 20) / 10_000  # of one process for each message, in the second half of a soak
 
 _LOSES_REPORTS: Final = ("killed", "frozen", "minority", "link")
@@ -161,7 +163,7 @@ def unbounded(ledger: Ledger) -> Iterator[str]:
         samples = [each for each in (*ledger.usage, *ledger.rest_after) if each.node == node]
         for what, values, limit in (
             ("bytes in one process", [x for each in samples for x in each.memory_bytes.values()], MEMORY_BYTES_MAX),
-            ("descriptors", [each.descriptors for each in samples], DESCRIPTORS_MAX),
+            ("descriptors", [sum(each.descriptors.values()) for each in samples], DESCRIPTORS_MAX),
             ("processes", [len(each.memory_bytes) for each in samples], PROCESSES_MAX),
         ):
             if max(values, default=0) > limit:
@@ -173,8 +175,10 @@ def leaked(ledger: Ledger) -> Iterator[str]:
     if not ledger.is_soak:
         return
     for before, after in zip(ledger.rest_before, ledger.rest_after, strict=False):
-        if after.descriptors > before.descriptors:
-            yield f"{after.node} has {after.descriptors} descriptors at rest, and had {before.descriptors}"
+        for kind, has in after.descriptors.items():
+            had = before.descriptors.get(kind, 0)
+            if has > (SEGMENTS_MAX if kind == SEGMENTS else had):
+                yield f"{after.node} has {has} descriptors of {kind} at rest, and had {had}"
         if after.threads > before.threads:
             yield f"{after.node} has {after.threads} threads at rest, and had {before.threads}"
         for pid in before.memory_bytes.keys() - after.memory_bytes.keys():

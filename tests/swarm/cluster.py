@@ -23,6 +23,7 @@ from tests.rig.waiting import until_blocking
 
 from . import network
 from .addresses import BLOCKLIST, HOME
+from .descriptors import by_kind, targets_of
 from .far_side import LMTP_PORT, MILTER_PORT
 from .ledger import Ledger, Outage, Usage
 from .plan import Plan
@@ -125,14 +126,14 @@ class Node:
         return found
 
     def usage(self) -> Usage:
-        memory, descriptors, threads = {}, 0, 0
+        memory, targets, threads = {}, list[str](), 0
         for pid in self.processes():
             with contextlib.suppress(OSError):
                 _, resident, shared, *_ = map(int, Path(f"/proc/{pid}/statm").read_text().split())
                 memory[pid] = (resident - shared) * os.sysconf("SC_PAGESIZE")
-                descriptors += len(list(Path(f"/proc/{pid}/fd").iterdir()))
+                targets += targets_of(pid)
                 threads += len(list(Path(f"/proc/{pid}/task").iterdir()))
-        return Usage(self.name, self._ledger.acknowledged_count, memory, descriptors, threads, self.kinds())
+        return Usage(self.name, self._ledger.acknowledged_count, memory, by_kind(targets), threads, self.kinds())
 
     def get(self, path: str, timeout_s: float = 10) -> Any:
         """Return the API's answer, or None if there is no good one."""

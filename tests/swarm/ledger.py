@@ -96,7 +96,8 @@ class Usage:
     """Acknowledged so far, in the whole cluster."""
     memory_bytes: dict[int, int]
     """Resident and anonymous, by process id. The kernel evicts pages of files at will, which could hide a leak."""
-    descriptors: int
+    descriptors: dict[str, int]
+    """By kind, as `descriptors.py` counts them."""
     threads: int
     kinds: dict[int, str] = field(default_factory=dict)
     """By process id."""

@@ -30,6 +30,7 @@ from tests.rig.waiting import until_blocking
 from .addresses import FAR
 from .checker import violations
 from .cluster import LIMIT_S, Cluster, Node
+from .descriptors import SEGMENTS
 from .far_side import FarSide
 from .faults import Faults
 from .ledger import Fate, Ledger, Usage
@@ -165,7 +166,8 @@ class Run:
         found = [node.usage() for node in self._cluster.nodes]
         for each in found if self.ledger.is_soak else ():
             memory = ", ".join(f"{each.kinds.get(pid)} {size / 2**20:.1f}" for pid, size in each.memory_bytes.items())
-            self._say(f"{each.node}: {each.descriptors} descriptors, {each.threads} threads, MiB: {memory}")
+            descriptors = f"{sum(each.descriptors.values())} descriptors ({each.descriptors[SEGMENTS]} {SEGMENTS})"
+            self._say(f"{each.node}: {descriptors}, {each.threads} threads, MiB: {memory}")
         return found
 
     def _search(self) -> None:

@@ -10,12 +10,14 @@ from typing import Any, Final
 import pytest
 
 from .checker import RULES, violations
+from .descriptors import by_kind
 from .ledger import Copy, Fate, Ledger, Outage, Sent, Usage
 from .plan import LANES, choose
 
 Change = Callable[[Ledger], object]
 
 NODES: Final = ["mx1", "mx2", "mx3"]
+OPEN: Final = ["socket:[71]", "pipe:[72]", "/log/1.wal"]
 USERS, STRANGERS, NOTIFICATION = 0, 1, 4
 """Places in `copies`; the first two also in `sent`."""
 
@@ -33,8 +35,8 @@ def sound() -> Ledger:
         ledger.copies[-1].sender_checks = int(not is_user)
         ledger.fates[name] = Fate("returned" if returned else "delivered", f"Q{number}")
     ledger.copies.append(Copy("<n>", "ann@home", "mx1", 103, "<>", "", (), "valid", "<3>", ("gone@far",)))
-    ledger.rest_before.append(Usage("mx1", 10_000, {7: 80 << 20}, 50, 9))
-    ledger.rest_after.append(Usage("mx1", 20_000, {7: 81 << 20}, 50, 9))
+    ledger.rest_before.append(Usage("mx1", 10_000, {7: 80 << 20}, by_kind(OPEN), 9))
+    ledger.rest_after.append(Usage("mx1", 20_000, {7: 81 << 20}, by_kind(OPEN), 9))
     return ledger
 
 
@@ -66,6 +68,10 @@ def fate(found: Fate) -> Change:
     return lambda ledger: ledger.fates.update({"<0>": found})
 
 
+def left_open(*targets: str) -> Change:
+    return edit("rest_after", 0, descriptors=by_kind(targets))
+
+
 def soak(ledger: Ledger) -> None:
     ledger.is_soak = True
 
@@ -79,6 +85,7 @@ CASES: Final[dict[str, list[list[Change]]]] = {
     "": [
         [],
         [soak],
+        [soak, left_open("socket:[81]", "pipe:[82]", "/log/7.wal", "/log/8.wal", "/log/9.wal")],
         [again(USERS), outage("killed", "mx1", 103, 110)],
         [again(USERS), outage("minority", "mx1", 101.5, 110)],
         [again(USERS), add("announced_repeats", ("mx1", "Q0"))],
@@ -143,14 +150,18 @@ CASES: Final[dict[str, list[list[Change]]]] = {
         [lambda ledger: ledger.fates.clear()],
     ],
     "unbounded": [
-        [add("usage", Usage("mx2", 1, {7: 1 << 30}, 50, 9))],
-        [add("usage", Usage("mx2", 1, {7: 1}, 5000, 9))],
-        [add("usage", Usage("mx2", 1, dict.fromkeys(range(100), 1), 50, 9))],
+        [add("usage", Usage("mx2", 1, {7: 1 << 30}, by_kind(OPEN), 9))],
+        [add("usage", Usage("mx2", 1, {7: 1}, by_kind(1000 * OPEN), 9))],
+        [add("usage", Usage("mx2", 1, dict.fromkeys(range(100), 1), by_kind(OPEN), 9))],
     ],
     "leaked": [
         [soak, edit("rest_after", 0, memory_bytes={8: 80 << 20})],
         [soak, edit("rest_after", 0, memory_bytes={7: 82 << 20})],
-        [soak, edit("rest_after", 0, descriptors=51)],
+        [soak, left_open(*OPEN, "socket:[81]")],
+        [soak, left_open("socket:[81]", "socket:[82]")],
+        [soak, left_open(*OPEN, "/log/1.wal")],
+        [soak, left_open(*OPEN, "/log/0.wal (deleted)")],
+        [soak, left_open(*OPEN, "/log/7.wal", "/log/8.wal", "/log/9.wal")],
         [soak, edit("rest_after", 0, threads=10)],
     ],
 }
