@@ -126,11 +126,12 @@ class Daemon:
         `loaded` has the sources of `config`. With `was_adopted`, its service settings are not used.
         """
         self.config = with_placeholders(config) if was_adopted else config
+        file = loaded or Loaded(config, None, {}, ())
         self._document_host = DocumentHost(
             was_adopted=was_adopted,
             remember=lambda is_adopted: remember_adopted(self._data_dir, is_adopted),
-            file=loaded,
-            read_file=reread,
+            file=file,
+            read_file=lambda: file if self._reread is None else self._reread(),
             try_filters=_try_filters,
             on_revision=self._publish_revision,
         )

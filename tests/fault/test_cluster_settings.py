@@ -121,11 +121,11 @@ async def test_a_node_defers_the_domain_that_it_lacks_and_all_nodes_report_it(
         assert second.process is not None
         second.process.send_signal(signal.SIGHUP)
         await answers(second, f"ann@{MANY[0]}", "250")
-        set_domains(third, ["example.org", *MANY], everything, idle_timeout_s=7)
+        set_domains(third, ["example.org", *MANY], everything, inet="ipv4")
         assert await command(third, "reload") == 0
         printed = capsys.readouterr().out
         assert "changed: smtp.local_domains\n" in printed
-        assert "needs a restart: delivery.idle_timeout_s\n" in printed
+        assert "needs a restart: delivery.inet\n" in printed
         comparison = json.loads(await cluster.ask(third, "/v1/settings/comparison"))
         assert [node["state"] for node in comparison["nodes"]] == ["last-known", "current", "current"]
         assert comparison["differences"] == []

@@ -53,12 +53,16 @@ UNMAKING: Final = (
     ("/v1/bans/delete", {"network": "192.0.2.1"}, 404),
     ("/v1/members/promote", {"node": "nobody"}, 409),
     ("/v1/certificates/renew", {}, 409),
+    ("/v1/config", {"text": ""}, 409),
+    ("/v1/config/undo", {}, 409),
+    ("/v1/config/adopt", {"text": ""}, 403),
+    ("/v1/config/detach", {}, 403),
 )
 
 
 async def checked(session: aiohttp.ClientSession, method: str, path: str, message: str, body: object = None) -> int:
     """Send a request, check the response against the description, and return its status."""
-    async with session.request(method, path.format(id=message, key="colour"), json=body) as answer:
+    async with session.request(method, path.format(id=message, key="colour", revision=1), json=body) as answer:
         what = f"{method} {path} {body}: {answer.status} {answer.content_type}"
         responses = DESCRIPTION["paths"][path][method]["responses"]
         assert str(answer.status) in responses, what

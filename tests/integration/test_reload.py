@@ -9,7 +9,8 @@ from pathlib import Path
 import pytest
 from msgspec import structs
 
-from smtpraft.config import Config, FilterSettings
+from smtpraft.config import FilterSettings
+from smtpraft.node.settings.loading import Loaded
 from tests.rig.cluster.daemon import daemon
 from tests.rig.waiting import LIMIT_S, until
 
@@ -19,12 +20,13 @@ async def test_a_node_serves_during_a_reload_and_outlives_one_that_fails(tmp_pat
         names = ["first.example", "", "last.example"]
         may_return = threading.Event()
 
-        def reread() -> Config:
+        def reread() -> Loaded:
             name = names.pop(0)
             assert may_return.wait(LIMIT_S)
             if not name:
                 raise RecursionError
-            return structs.replace(node.config, smtp=structs.replace(node.config.smtp, hostname=name))
+            config = structs.replace(node.config, smtp=structs.replace(node.config.smtp, hostname=name))
+            return Loaded(config, None, {}, ())
 
         node._reread = reread
         serving = asyncio.create_task(node._reloads.serve(node._reload))
@@ -49,7 +51,7 @@ async def test_a_handler_that_does_not_load_refuses_the_reload_and_a_missing_mil
     async with daemon(tmp_path) as (node, session):
         before = node.config
         wanted = structs.replace(before, smtp=structs.replace(before.smtp, handlers=handlers, milters=milters))
-        node._reread = lambda: wanted
+        node._reread = lambda: Loaded(wanted, None, {}, ())
         serving = asyncio.create_task(node._reloads.serve(node._reload))
         for source, reason in (("class Checks(", "it raised SyntaxError"), ("import os; os._exit(3)", "ended at")):
             file.write_text(source)
