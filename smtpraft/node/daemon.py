@@ -36,6 +36,7 @@ from smtpraft.admin.server import Admin
 from smtpraft.admin.service.backups import BackupHandlers
 from smtpraft.admin.service.dkim import DkimHandlers
 from smtpraft.admin.service.document import DocumentHandlers
+from smtpraft.admin.service.domains import DomainChangeHandlers
 from smtpraft.admin.service.invitations import InvitationHandlers
 from smtpraft.admin.service.secrets import SecretHandlers
 from smtpraft.admin.settings import ReloadView, SettingsHandlers
@@ -286,6 +287,7 @@ class Daemon:
                 history=self.history,
                 mailboxes=self.mail.accounts.mailboxes,
                 identities=self.identities,
+                idle_keys=lambda: self.mail.rotation.not_signing if self.mail.document.is_adopted else None,
                 failed_tasks=self._supervisor.failed_tasks,
                 not_ready=self.mail.readiness.failed,
                 admin_address=lambda: self.admin.address if self._serving else ("", 0),
@@ -314,6 +316,7 @@ class Daemon:
                     *certificates.routes(),
                     *BackupHandlers(node_id, self.mail.records, self.client.now_ms, self._backup_bundle).routes(),
                     *self._secret_routes(),
+                    *DomainChangeHandlers(self.mail.document, self.mail.dkim_keys, self.monitoring.check_dns).routes(),
                     *self.mail.accounts.routes(),
                     *SettingsHandlers(self._wait_reloaded, self.mail.comparison.view).routes(),
                     *DocumentHandlers(self.mail.document, self.client.to_wall_ms).routes(),

@@ -16,6 +16,7 @@ from smtpraft.cli.dns.certified import certificates_in
 from smtpraft.cli.dns.record import DnsRecord, RecordState
 from smtpraft.cli.dns.survey import survey
 from smtpraft.node.monitoring.dnscheck import DnsCheckRequest
+from smtpraft.node.settings.advice import is_public_hostname
 from smtpraft.runtime.child import receive_request, run_as_child, send_reply
 
 LINES_MAX: Final = 50
@@ -29,7 +30,17 @@ def serve(line: socket.socket) -> None:
 
 async def check(request: DnsCheckRequest) -> DnsCheckView:
     """Compare the records that the node's configuration needs with the published ones."""
-    found = await survey(request.config, request.identities, "", certificates_in(request.certificates))
+    if request.only and not is_public_hostname(request.only):
+        return DnsCheckView(time.time(), hints=[f"{request.only} is not a public domain, so it needs no records"])
+    found = await survey(
+        request.config,
+        request.identities,
+        "",
+        certificates_in(request.certificates),
+        request.only,
+        is_adopted=request.is_adopted,
+        next_keys=request.next_keys,
+    )
     domains = {domain.name for domain in found.domains}
     records = sorted(found.records, key=lambda record: record.state is RecordState.RIGHT)
     return DnsCheckView(

@@ -27,6 +27,7 @@ from smtpraft.cli.parser import (
     reference,
     running,
     secrets,
+    settings,
     trials,
 )
 from smtpraft.cli.parser.declaration import Commands, Parser
@@ -40,7 +41,8 @@ _TASKS: Final[Mapping[str, Sequence[Callable[[Commands], None]]]] = {
         running.setup,
         running.serve,
         running.reload,
-        running.config,
+        settings.config,
+        settings.domain,
         running.dns,
         running.cert,
         secrets.dkim,

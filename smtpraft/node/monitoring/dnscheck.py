@@ -26,6 +26,11 @@ class DnsCheckRequest(Struct):
     config: Config
     identities: JsonObject
     certificates: JsonObject
+    only: str | None = None
+    """One domain to check, in place of all."""
+    is_adopted: bool = False
+    next_keys: dict[str, str] = {}
+    """The records of the DKIM keys that do not sign yet, by name."""
 
 
 async def check_dns(request: DnsCheckRequest) -> DnsCheckView:

@@ -45,6 +45,7 @@ from smtpraft.node.monitoring.dnscheck import DnsCheckRequest, check_dns, failed
 from smtpraft.node.workers.pool import SmtpWorkers
 from smtpraft.runtime.tasks import Tasks
 from smtpraft.service.document import DocumentState
+from smtpraft.service.keys import KeyState, StoredKey
 from smtpraft.smtp import SmtpServer
 from smtpraft.smtp.statistics import ACK_SECONDS_BOUNDS
 from smtpraft.spool.client import SpoolClient
@@ -79,6 +80,7 @@ class Monitoring:
         failed_tasks: Callable[[], Sequence[str]] = tuple,
         service: Callable[[], ServiceFacts] = ServiceFacts,
         document: Callable[[], DocumentState] = DocumentState,
+        idle_keys: Callable[[], Sequence[StoredKey] | None] = lambda: None,  # None without a document
         may_operate: Callable[[web.Request], bool] = lambda request: False,
     ) -> None:
         self._node = node
@@ -87,6 +89,7 @@ class Monitoring:
         self._client = client
         self._config = config
         self._identities = identities
+        self._idle_keys = idle_keys
         self._tasks = Tasks(log, vital=False)
         self._is_started = False
         self._has_charts = False  # until the saved charts are loaded, they must not be overwritten
@@ -109,7 +112,7 @@ class Monitoring:
             on_outages=self.activity.observe_outages,
         )
         self._ageing = QueueAgeing(client, self._condition.is_ours)
-        self._domains = DomainHandlers(self._condition.domains, self._check_dns)
+        self._domains = DomainHandlers(self._condition.domains, self.check_dns)
         self._overview = Overview(
             node,
             self._watch,
@@ -193,12 +196,17 @@ class Monitoring:
             with contextlib.suppress(Stopped):
                 await asyncio.gather(self._overview.keep(), self._charts.keep())
 
-    async def _check_dns(self) -> DnsCheckView:
+    async def check_dns(self, only: str | None = None) -> DnsCheckView:
+        """Check the records of the nodes, and those of one domain or of all."""
         try:
             found = await asyncio.gather(self._identities.get_identities(), member_certificates(self._node, ASK_S))
         except SmtpRaftError as error:
             return failed_check(str(error))
-        return await check_dns(DnsCheckRequest(self._config(), *map(msgspec.to_builtins, found)))
+        identities, certificates = map(msgspec.to_builtins, found)
+        idle = self._idle_keys()
+        is_adopted = idle is not None
+        next_keys = {key.name: key.record for key in idle or () if key.state is KeyState.NEXT}
+        return await check_dns(DnsCheckRequest(self._config(), identities, certificates, only, is_adopted, next_keys))
 
     def _sample(self) -> Sample:
         statistics, results = self._smtp.statistics, self._delivery.metrics.recipients
