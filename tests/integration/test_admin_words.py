@@ -25,6 +25,7 @@ from smtpraft.cluster.base.level import LEVEL
 from smtpraft.spool.types import Envelope
 from tests.rig.cluster.commands import words_of
 from tests.rig.cluster.daemon import daemon
+from tests.rig.dkim import key_pair
 from tests.rig.waiting import LIMIT_S, until
 
 from .api_requests import ANN, DESTINATION, MAKING, SALES, UNMAKING, checked
@@ -131,7 +132,8 @@ async def state(session: aiohttp.ClientSession) -> dict[str, object]:
 async def test_no_route_and_no_command_accepts_unknown_arguments(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    async with daemon(tmp_path) as (node, session):
+    socket = aiohttp.UnixConnector(str(tmp_path / "admin.sock"))  # which takes every route
+    async with daemon(tmp_path) as (node, _), aiohttp.ClientSession("http://localhost", connector=socket) as session:
         await until(lambda: node.node.status().level == LEVEL)
         for path, body in EXISTING:
             assert await checked(session, "post", path, "", body) == 200, path
@@ -199,19 +201,27 @@ async def test_every_command_exits_with_78_if_its_token_is_refused(
     for name, text in (("token", "w" * 32), ("password", "correct horse"), ("map", "a@example.org b@example.org")):
         (tmp_path / name).write_text(text)
     (tmp_path / "users").write_text("ann@example.org:{PLAIN}secret")
+    (tmp_path / "settings").write_text("[smtp]\ngreylist_s = 60\n")
+    (tmp_path / "key").write_bytes(key_pair("ed25519")[0])
     own = {
         ("user", "add"): ["ann@example.org", "--no-password"],
         ("user", "passwd"): ["ann@example.org", "--password-file", "password"],
         ("user", "import"): ["users"],
         ("alias", "import"): ["map"],
         ("snapshot", "save"): ["backup"],
+        ("backup",): ["everything"],
+        ("config", "apply"): ["settings"],
+        ("secret", "rekey"): ["--finish"],
+        ("dkim", "import"): ["example.org", "key", "--selector", "s1"],
     }
     found = {}
     async with daemon(tmp_path / "data", token=b"r" * 32) as (node, _):
-        at = ["--endpoints", "{}:{}".format(*node.admin.address), "--token-file", "token"]
+        port = "{}:{}".format(*node.admin.address)
         for command in COMMANDS:
             if command.connects and command.path[0] not in ("check", "dns", "health"):
                 line = [*command.path, *own[command.path]] if command.path in own else words_of(command.examples[0])
+                needs_socket = command.path[0] == "secret" or command.path == ("dkim", "import")
+                at = ["--endpoints", "unix:data/admin.sock" if needs_socket else port, "--token-file", "token"]
                 status = await asyncio.to_thread(entry.main, [*line, *at])
                 found[command.name] = status, "check --token-file" in capsys.readouterr().err
     assert {name: result for name, result in found.items() if result != (Exit.CONFIG, True)} == {}
