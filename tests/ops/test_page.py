@@ -8,6 +8,8 @@ from __future__ import annotations
 import json
 import re
 import smtplib
+import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
@@ -17,7 +19,7 @@ import pytest
 
 from smtpraft.cli.entry import main
 from tests.rig.programs import needed, screenshots
-from tests.rig.waiting import until_blocking
+from tests.rig.waiting import LIMIT_S, until_blocking
 
 from .browser import Page, browser
 from .page_cluster import AGED_S, OPERATOR_TOKEN, POISON, READ_TOKEN, PageCluster, page_cluster, replying, url_of
@@ -56,7 +58,7 @@ def page(tab: Page, rig: PageCluster) -> Iterator[Page]:
     for server in (rig.store, rig.relay):
         server.rule = replying()
     rig.ask(rig.nodes[0], "/v1/queue/delete", {"all": True})
-    assert [text for text in tab.complaints if not re.search(r"status of 40[013]|net::ERR_", text)] == []
+    assert [text for text in tab.complaints if not re.search(r"status of (40[013]|422)|net::ERR_", text)] == []
     assert tab.run("window.hacked") is None
     assert tab.dialogs == 0
     assert all(url.startswith((*map(url_of, rig.nodes), "data:")) for url in tab.requested), tab.requested
@@ -351,6 +353,7 @@ def test_single_messages_show_in_the_charts_and_outlive_restarts(page: Page, rig
 
     def totals(node: Any, period: str = "hour") -> list[int]:
         chart = rig.ask(node, f"/v1/charts?period={period}")
+        chart["refused"] = [sum(chart["refused"]) - sum(chart["refused_for_now"])]
         return [sum(chart[name]) for name in series]
 
     rig.restart(second)
@@ -368,7 +371,7 @@ def test_single_messages_show_in_the_charts_and_outlive_restarts(page: Page, rig
         page.click("#periods label", period)
         page.wait_text("#chart-note", step)
         wanted = [str(total) for total in totals(third, period.lower())]
-        until_blocking(lambda wanted=wanted: page.text("#chart-mail b").split() == wanted, period)
+        until_blocking(lambda wanted=wanted: page.text("#chart-mail b").split()[:5] == wanted, period)
         assert all(page.count(f"[data-series={name}] rect") for name in series)
     counts = "[...document.querySelectorAll('.tile strong, #chart-mail b')].map(one => one.textContent)"
     shown = page.run(f"(charts.hour = null, drawTiles(last), loadCharts()).then(() => {counts})")
@@ -460,6 +463,7 @@ def test_the_headline_shows_a_dead_mail_store_although_no_mail_is_queued(page: P
     page.wait_text("#troubles", "the user database is gone")
     open_story(page, "never.seen@example.org")
     assert page.text("#result-rows .pill.warn") == page.text("#message .steps .warn") == "told to retry"
+    page.wait("document.querySelector('[data-series=\"told to retry\"] rect') !== null")
     rig.store.rule = replying()
     page.wait_text("#verdict.good", HEALTHY)
 
@@ -575,3 +579,124 @@ def test_the_headline_shows_lost_nodes(page: Page, rig: PageCluster, pictures: P
     finally:
         rig.restart(first, third)
         page.open(url_of(first))
+
+
+# ---- a cluster with a document; these tests come last, because the nodes keep it ----
+
+
+def command(rig: PageCluster, *words: str, at: int = 0) -> None:
+    assert main([*words, "--config", str(rig.nodes[at].directory / "smtpraft.toml")]) == 0
+
+
+@pytest.fixture(scope="module")
+def adopted(rig: PageCluster) -> PageCluster:
+    for at in range(len(rig.nodes)):
+        command(rig, "config", "adopt", "--trim", at=at)
+    return rig
+
+
+def test_a_domain_is_added_and_its_revision_is_shown_and_undone(
+    page: Page, adopted: PageCluster, pictures: Path
+) -> None:
+    text = f"# {MARKUP} \u202e\n{adopted.ask(adopted.nodes[1], '/v1/config')['text']}"
+    before = adopted.ask(adopted.nodes[1], "/v1/config", {"text": text, "author": MARKUP, "summary": MARKUP})[
+        "revision"
+    ]
+    page.wait_text("#events", f"Revision {before}: {MARKUP}by {MARKUP}")
+    page.click("#domains summary")
+    page.click("#add-domain")
+    page.enter("#change [name=name]", "no domain")
+    page.wait_text("#change-error", "no domain")
+    page.enter("#change [name=name]", " shop.example.org ")
+    page.wait_text("#change-fields", "v=DKIM1")
+    in_three_looks(page, pictures / "domain-added", whole=False)
+    page.click("#change-cancel")
+    page.wait_text("#domain-list", "shop.example.org delivered to lmtp://")
+    page.click("#domains summary")
+    page.wait_text("#node-rows [data-label=Revision]", "\n".join([str(before + 1)] * 3))
+    page.click("#settings summary")
+    page.wait_text("#revision-diff ins", "shop.example.org")
+    assert page.text("#revision-text").startswith(f"# {MARKUP} \\u{{202e}}")
+    assert "by status page" in page.text("#revision-rows li:first-child")
+    command(adopted, "dkim", "rotate", "shop.example.org", at=2)
+    page.wait_text("#notices", "1 new DKIM key waits for DNS")
+    in_three_looks(page, pictures / "settings")
+    command(adopted, "dkim", "withdraw", "shop.example.org", at=2)
+    page.wait_text("#notices", "may go")
+    page.click("#revision-rows button", f"Revision {before}")
+    page.click("#revision-back")
+    page.click("#change-do")
+    page.wait_text("#change-fields", f"Revision {before + 2} has this text")
+    assert adopted.ask(adopted.nodes[2], "/v1/config")["text"] == text
+    load(page, adopted, READ_TOKEN)
+    page.wait_text("#settings-status", "Only operators")
+    assert "hacked" not in page.text("#settings, #events [data-kind=revision]")
+    assert page.count("#add-domain[hidden]") == 1
+
+
+def test_the_headline_shows_a_setting_without_effect(page: Page, adopted: PageCluster) -> None:
+    path = adopted.nodes[0].directory / "smtpraft.toml"
+    text = path.read_text()
+    path.write_text(text.replace("[smtp]", "[smtp]\nmax_message_bytes = 1000000"))
+    adopted.ask(adopted.nodes[0], "/v1/reload", {})
+    path.write_text(text)
+    page.wait_text("#verdict.warn", "Settings in the file of node-1 have no effect")
+    assert "smtp.max_message_bytes" in page.text("#troubles")
+    use_remedy(page, "Reload node-1")
+    page.wait_text("#verdict", HEALTHY)
+
+
+def test_only_an_operator_sees_why_a_node_cannot_use_the_document(
+    page: Page, adopted: PageCluster, tmp_path: Path, pictures: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    third, handler = adopted.nodes[2], tmp_path / "private_name.py"
+    handler.write_text("class Pass:\n    async def handle_DATA(self, *_):\n        return '250 OK'\n")
+    third.kill()
+    command(adopted, "config", "add", "smtp.handlers", f"{handler}:Pass")
+    handler.unlink()
+    adopted.cluster.launch(third)
+    load(page, adopted, READ_TOKEN)
+    page.wait_text("#verdict.bad", "node-3 cannot use the settings")
+    assert "private_name" not in page.run("JSON.stringify(last) + document.documentElement.outerHTML")
+    page.click("#operate")
+    page.enter("#token", OPERATOR_TOKEN)
+    page.wait_text("#troubles", "private_name")
+    page.photograph(pictures / "unusable.png")
+    capsys.readouterr()
+    command(adopted, "status")
+    output, errors = capsys.readouterr()
+    revision = str(adopted.ask(third, "/v1/overview")["revision"])
+    assert [line.split()[-1] for line in output.splitlines()] == ["REVISION", revision, revision, "-"]
+    assert "private_name" in errors
+    page.click("#troubles button", "Undo")
+    page.click("#change-do")
+    page.wait_text("#change-error", "the admin token does not allow this change")
+    command(adopted, "config", "undo")
+    page.wait_text("#verdict", HEALTHY)
+
+
+def test_a_backup_has_an_age_and_its_restored_cluster_a_button(
+    page: Page, adopted: PageCluster, tmp_path: Path, pictures: Path
+) -> None:
+    backup, folder = str(tmp_path / "backup"), tmp_path / "new"
+    page.wait_text("#leads", "There is no backup yet")
+    command(adopted, "backup", backup, at=1)
+    page.wait_text("#leads", "The last backup is")
+    assert main(["restore", backup, "--node", "new=127.0.0.4", "--no-install", "--folder", str(folder)]) == 0
+    settings, requested_count = str(folder / "new.toml"), len(page.requested)
+    node = subprocess.Popen([sys.executable, "-m", "smtpraft", "serve", settings])
+    try:
+        until_blocking(lambda: main(["health", "--config", settings]) == 0, "the restored node runs")
+        page.open(f"http://127.0.0.4:{adopted.nodes[1].admin_port}/")
+        page.wait("document.getElementById('login').open")
+        page.photograph(pictures / "token.png", whole=False)
+        page.enter("#token", OPERATOR_TOKEN)
+        page.wait_text("#verdict.bad", "The restored cluster delivers no mail yet")
+        page.wait_text("#troubles", "Mail has fewer copies")
+        use_remedy(page, "The old cluster is off")
+        page.wait("!document.querySelector('#troubles [data-kind=restored]')")
+    finally:
+        node.terminate()
+        node.wait(LIMIT_S)
+        page.open(url_of(adopted.nodes[0]))
+        del page.requested[requested_count:]  # of another origin

@@ -39,6 +39,18 @@ CHANGES: Final = {
     "/v1/leader/transfer": "Leadership transferred",
     "/v1/certificates/renew": "Certificate ordered",
     "/v1/reload": "Settings reloaded",
+    "/v1/config/detach": "The nodes returned to their own files",
+    "/v1/dkim/rotate": "Next DKIM key of {domain} made",
+    "/v1/dkim/withdraw": "DKIM key of {domain} withdrawn",
+    "/v1/dkim/import": "DKIM key {selector} of {domain} imported",
+    "/v1/secrets/set": "Secret {name} set",
+    "/v1/secrets/delete": "Secret {name} deleted",
+    "/v1/secrets/rekey": "Change of the cluster's secret begun",
+    "/v1/secrets/rekey/finish": "Change of the cluster's secret finished",
+    "/v1/invitations": "Invitation made",
+    "/v1/invitations/withdraw": "Invitation withdrawn",
+    "/v1/backup/record": "Backup made",
+    "/v1/restore/finish": "Delivery allowed after the restore",
 }
 """By path. `{changed}` is the number of messages in the answer; any other name is a field of the request."""
 

@@ -29,7 +29,7 @@ log = logging.getLogger("smtpraft.admin.server")
 
 FILE_NAME: Final = "charts.json"
 SAVE_EVERY: Final = 3
-SERIES: Final = ("accepted", "delivered", "deferred", "returned", "refused")
+SERIES: Final = ("accepted", "delivered", "deferred", "returned", "refused", "refused_for_now")  # stored: append only
 
 
 class ChartPeriod(NamedTuple):
@@ -83,6 +83,7 @@ class ChartView(Struct):
     deferred: Annotated[list[int], doc("Recipients, once for each attempt.")]
     returned: Annotated[list[int], doc("Recipients that failed for good or expired.")]
     refused: Annotated[list[int], doc("Senders, recipients and messages that got a 4xx or 5xx reply.")]
+    refused_for_now: Annotated[list[int], doc("Those of them with a 4xx reply. Release 0.2.0 counts none.")]
     ack_p50_ms: Annotated[list[float | None], doc("The time from the final dot to the 250 reply.")]
     ack_p99_ms: list[float | None]
     unanswered: Annotated[list[str], doc("Members that are down or too old. Their last known counts are included.")]

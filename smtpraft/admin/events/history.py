@@ -34,6 +34,8 @@ class Sample(NamedTuple):
     returned: int = 0
     """With `deferred`, the parts of `failed`."""
     refused: int = 0
+    refused_for_now: int = 0
+    """The part of `refused` with a 4yz reply."""
 
 
 @dataclass(slots=True)

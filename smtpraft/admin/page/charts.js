@@ -1,7 +1,8 @@
 // The tiles and the charts. Mail is drawn as counts per step, so that a single message shows.
 
 const CHARTS_EVERY_MS = 5000;
-const COLOURS = { accepted: 1, delivered: 2, deferred: 4, returned: 3, refused: 5, "not delivered": 4 };
+const FOR_NOW = "told to retry";  // the name of a refusal with a 4yz reply
+const COLOURS = { [FOR_NOW]: 4, accepted: 1, delivered: 2, deferred: 4, returned: 3, refused: 5, "not delivered": 4 };
 const STEP_NAMES = { 3: "3 seconds", 60: "minute", 1800: "half hour", 10800: "3 hours" };
 const charts = {};  // the last answer for each period
 
@@ -11,7 +12,9 @@ const sum = (values) => values.reduce((total, value) => total + value, 0);
 async function loadCharts() {
   await Promise.all([...new Set(["hour", chosenPeriod()])].filter((period) => period !== "live").map(async (period) => {
     const answer = await talk(`/v1/charts?period=${period}`);
-    if (answer.ok) charts[period] = { ...answer, names: ["accepted", "delivered", "deferred", "returned", "refused"] };
+    if (!answer.ok) return;
+    const refused = answer.refused.map((count, at) => Math.max(0, count - answer.refused_for_now[at]));
+    charts[period] = { ...answer, refused, [FOR_NOW]: answer.refused_for_now, names: ["accepted", "delivered", "deferred", "returned", "refused", FOR_NOW] };
   }));
   if (last) drawTiles(last);
   drawCharts();
@@ -29,7 +32,7 @@ function drawTiles({ queue }) {
   const total = (name) => (charts.hour ? whole(sum(charts.hour[name])) : "–");
   const waiting = queue.queued + queue.deferred;
   redraw("tiles", [
-    tile("Accepted, last hour", total("accepted"), `messages; ${total("refused")} refused, for now or for good`),
+    tile("Accepted, last hour", total("accepted"), `messages; ${total("refused")} refused`),
     tile("Delivered, last hour", total("delivered"), `recipients; ${total("returned")} returned`),
     tile("Waiting", whole(waiting), `${queue.held ? `and ${whole(queue.held)} held; ` : ""}${bytes(queue.bytes)} in the queue`),
     tile("Longest wait", waiting ? span(queue.oldest_age_s) : "–", waiting ? `${whole(queue.deferred)} deferred` : "nothing waits"),

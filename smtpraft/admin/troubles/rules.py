@@ -361,7 +361,7 @@ def _document(facts: ClusterFacts) -> Iterator[TroubleView]:
         "document",
         _CRITICAL,
         f"{', '.join(problems)} cannot use the settings, and {'takes' if len(problems) == 1 else 'take'} no mail",
-        _reasons(f"Revision {revision}" if revision else "Its file", problems)
+        [f"{node} {problem}" for node, problem in problems.items()]
         if facts.is_for_operator
         else ["Only operators see the reason."],
         "Repair that on the node's machine, and run `smtpraft reload` there; or run `smtpraft config undo`. Such a "

@@ -212,6 +212,8 @@ class Monitoring:
         statistics, results = self._smtp.statistics, self._delivery.metrics.recipients
         syncs = self._node.writer_stats.sync_counts if self._is_started else [0] * (len(SYNC_BUCKETS_S) + 1)
         returned = results["bounced"] + results["expired"]
+        rejected = statistics.messages_rejected.items()
+        refused = [(code, count) for (stage, code), count in rejected if stage in _MAIL_STAGES]
         return Sample(
             accepted=statistics.messages_received,
             delivered=results["delivered"],
@@ -220,7 +222,8 @@ class Monitoring:
             sync_counts=tuple(syncs),
             deferred=results["deferred"],
             returned=returned,
-            refused=sum(count for (stage, _), count in statistics.messages_rejected.items() if stage in _MAIL_STAGES),
+            refused=sum(count for _, count in refused),
+            refused_for_now=sum(count for code, count in refused if code < 500),
         )
 
     def _next_tries(self) -> dict[str, float]:

@@ -113,11 +113,11 @@ def test_a_relay_that_refuses_the_login_is_not_called_down() -> None:
 
 
 def test_only_an_operator_learns_why_a_node_cannot_use_the_document() -> None:
-    broken = NodeCondition(document_problem="key123.dq.example is wrong", not_ready=["document"])
+    broken = NodeCondition(document_problem="cannot use revision 7: key123.dq.example is wrong", not_ready=["document"])
     facts = {"conditions": {"b": broken}, "service": ServiceFacts(revision=7)}
     assert b"key123" not in msgspec.json.encode(judged(**facts))
     (trouble,) = judged(**facts, is_for_operator=True).troubles
-    assert trouble.details == ["Revision 7, from b: key123.dq.example is wrong"]
+    assert trouble.details == ["b cannot use revision 7: key123.dq.example is wrong"]
     assert [(action.path, action.body) for action in trouble.actions] == [("/v1/config/undo", {"expected": 7})]
 
 
