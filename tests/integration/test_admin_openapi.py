@@ -47,7 +47,9 @@ async def test_a_node_answers_every_operation_as_it_is_described(tmp_path: Path)
                 assert await checked(session, "post", path, message, body) == status, path
             statuses = {path: await checked(session, "get", path, message) for path in reads}
             if changes is MAKING:
-                assert {path for path, status in statuses.items() if status != 200} == {"/follower"}
+                local = [path for path in reads if DESCRIPTION["paths"][path]["get"].get("x-role") == "machine"]
+                refused = {"/follower": 503, "/v1/config/revisions/{revision}": 404} | dict.fromkeys(local, 403)
+                assert {path: status for path, status in statuses.items() if status != 200} == refused
         for method, path in OPERATIONS:
             if method == "post":
                 await checked(session, method, path, message, {})
