@@ -66,6 +66,7 @@ from smtpraft.node.metrics import (
     worker_metrics,
 )
 from smtpraft.node.monitoring.monitoring import Monitoring
+from smtpraft.node.monitoring.service import service_facts
 from smtpraft.node.own_addresses import OwnAddresses
 from smtpraft.node.settings.loading import Loaded, node_options
 from smtpraft.node.settings.reload import Prepared, Reloads
@@ -291,6 +292,8 @@ class Daemon:
                 failed_tasks=self._supervisor.failed_tasks,
                 not_ready=self.mail.readiness.failed,
                 admin_address=lambda: self.admin.address if self._serving else ("", 0),
+                service=lambda: service_facts(self.mail, self.config, self.client.to_wall_ms),
+                document=self.mail.document.state,
                 may_operate=lambda request: self.admin.may_operate(request),
             )
             invitations = Invitations(self.node, self.mail.records, self.client.now_ms)
