@@ -46,6 +46,7 @@ _ALSO_WITH_A_WORKER = {
     "test_delivery_senders",
     "test_delivery_service",
     "test_delivery_sessions",
+    "test_delivery_settings",
     "test_delivery_unchanged",
 }
 
