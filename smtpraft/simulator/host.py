@@ -67,6 +67,10 @@ class Host:
         self.spool = SpoolFile(f"{self.directory}/spool")
         self.domains: list[str] = []
         """The local domains that the operator has added to this node's configuration."""
+        self.was_adopted = False
+        """What the data directory remembers of the document."""
+        self.lacks_handler = False
+        """True while the node cannot prepare a revision of the document."""
         self.mirror = Mirror()
         self.process: Process | None = None
         self.conf_state = conf_state
@@ -487,6 +491,7 @@ class Host:
         old = self.mirror
         self.format_disk()
         self.spool.wipe()
+        self.was_adopted = False
         Path(self.directory, exchange.FILE_NAME).unlink(missing_ok=True)
         self.mirror = Mirror(lost={**old.lost, **old.durable}, lost_base=max(old.base, old.lost_base))
         self.read_identity()

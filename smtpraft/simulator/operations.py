@@ -123,7 +123,7 @@ def _operate(number: int, known: KnownState, random: Random) -> bytes:
 
 
 def number_in(command: bytes) -> int | None:
-    """Return the number that a command carries, or None for key deletions and the commands of SMTP traffic."""
+    """Return the number that a command carries, or None for key deletions and the commands of the mail service."""
     decoded = commands.decode(command)
     assert not isinstance(decoded, commands.Refusal), decoded
     op, header, body_offset = decoded
@@ -132,7 +132,9 @@ def number_in(command: bytes) -> int | None:
             number, _, text = header.outcomes[0].results[0].reply.partition(" ")
             return int(number) if text == _OUTCOME_TEXT else None
         case commands.OperatorHeader():
-            return None if header.numbers is None else header.numbers[-1] - _MARK
+            return header.numbers[-1] - _MARK if header.numbers and header.numbers[-1] >= _MARK else None
+        case commands.DraftHeader() | commands.RecordHeader():
+            return None
         case _ if op == commands.KEY_DELETE:
             return None
         case _:

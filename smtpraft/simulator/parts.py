@@ -102,6 +102,8 @@ class Host(facts.Machine, Protocol):
     vouched: tuple[str, int]
     received: tuple[str, int]
     domains: list[str]
+    was_adopted: bool
+    lacks_handler: bool
     replaced: bool
     has_lost_its_file: bool
 

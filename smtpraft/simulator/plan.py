@@ -5,7 +5,7 @@ and a cluster that never commits proves nothing. Of seven runs, four use a dange
 else, one uses one to three kinds, and two use a random subset.
 
 Odd seeds instead cycle through the `TARGETED` plans. Each aims at one narrow race, with parameters that make it
-frequent. Seeds that end in 2 cycle through `FURTHER_TARGETED`.
+frequent. Seeds that end in 2 cycle through `FURTHER_TARGETED`, and the seeds 4, 24, 44 … through `WITH_DOCUMENT`.
 """
 
 from __future__ import annotations
@@ -68,6 +68,7 @@ LATE: Final = (
     "half-replaced",
     "overtake",
     "lost-commit",
+    "document",
 )
 """Kinds drawn from a separate random stream, so that they do not affect the runs that lack them."""
 
@@ -248,6 +249,21 @@ FURTHER_TARGETED: Final[tuple[tuple[str, Choices], ...]] = (
 )
 """As `TARGETED`. A new row there would give most odd seeds another plan, the pinned ones too."""
 
+_CHANGING: Final[Choices] = {
+    **_MUCH_MAIL,
+    "rounds": (2,),
+    "mail_every_us": (200_000, 400_000),
+    "fault_every_us": (500_000, 1_000_000),
+}
+WITH_DOCUMENT: Final[tuple[tuple[str, Choices], ...]] = (
+    ("document crash partition pause", _CHANGING),
+    ("document wipe crash", _CHANGING),
+    ("document membership snapshot", {**_CHANGING, "keep_entries": (20,), "compact_every": (30,)}),
+    ("document workers isolate-leader power crash-all", _CHANGING),
+    ("document stall one-way drift", {**_CHANGING, "nodes": (3, 5)}),
+)
+"""As `TARGETED`, for clusters that adopt a document and change it."""
+
 MUTED: Final = frozenset({"pause", "forgetful"})
 """Every second targeted run with these faults uses the fault `mute` instead."""
 
@@ -331,8 +347,11 @@ class Plan:
         elif only is None and seed % 10 == 2:
             kinds, targeted = FURTHER_TARGETED[seed // 10 % len(FURTHER_TARGETED)]
             drawn = frozenset(kinds.split())
+        elif only is None and seed % 20 == 4:
+            kinds, targeted = WITH_DOCUMENT[seed // 20 % len(WITH_DOCUMENT)]
+            drawn = frozenset(kinds.split())
         faults = drawn if only is None else only
-        if not faults.isdisjoint(WITH_MAIL):
+        if not faults.isdisjoint((*WITH_MAIL, "document")):
             faults |= {"mail"}
         # Some runs use the product's default tick; most use coarser ones, which simulate faster.
         tick_ms, election_ticks, heartbeat_ticks = draw.choice(

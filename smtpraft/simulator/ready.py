@@ -30,8 +30,8 @@ def wait_ready(world: Cluster, hosts: Sequence[Host]) -> None:
     Raises:
         Violation: L13.
     """
-    if not world.poll(WAIT_S * S, lambda: not any(map(_failed, hosts))):
-        unready = {host.id: _failed(host) for host in hosts}
+    if not world.poll(WAIT_S * S, lambda: not any(map(failed_checks, hosts))):
+        unready = {host.id: failed_checks(host) for host in hosts}
         raise Violation("L13", f"after {WAIT_S} s these checks of readiness fail: {unready}")
 
 
@@ -42,7 +42,7 @@ def check_ready(world: Cluster, hosts: Sequence[Host], traffic: MailTraffic) -> 
         Violation: M10.
     """
     random = Random(f"ready {world.plan.seed}")
-    sent = [traffic.send_one(host, random) for host in hosts if not _failed(host)]
+    sent = [traffic.send_one(host, random) for host in hosts if not failed_checks(host)]
     world.wait(WAIT_S * S, lambda: all(message.answer for message in sent))
     for message in sent:
         if message.outcome != "taken":
@@ -58,10 +58,10 @@ def drill_readiness(world: Cluster, traffic: MailTraffic) -> None:
     hosts = list(world.hosts.values())
     victim, *others = sorted(hosts, key=lambda host: host.process is None or not host.process.leads)
     victim.crash("crash", power=False, back_us=2 * S)
-    if world.poll(2 * S, lambda: any(map(_failed, others)), every_us=5 * MS):
-        raise Violation("L13", f"during an election these checks of readiness fail: {list(map(_failed, others))}")
-    world.wait(WAIT_S * S, lambda: not _failed(victim))
-    if victim.process is not None and not victim.process.proposals.session and not _failed(victim):
+    if world.poll(2 * S, lambda: any(map(failed_checks, others)), every_us=5 * MS):
+        raise Violation("L13", f"during an election these checks of readiness fail: {list(map(failed_checks, others))}")
+    world.wait(WAIT_S * S, lambda: not failed_checks(victim))
+    if victim.process is not None and not victim.process.proposals.session and not failed_checks(victim):
         raise Violation("L15", f"{victim.id} is ready without a session")
     wait_ready(world, hosts)
 
@@ -81,7 +81,8 @@ def drill_readiness(world: Cluster, traffic: MailTraffic) -> None:
     wait_ready(world, hosts)
 
 
-def _failed(host: Host) -> tuple[str, ...]:
+def failed_checks(host: Host) -> tuple[str, ...]:
+    """Return the checks of readiness that fail at a node."""
     if host.process is None:
         return ("running",)
     set_running_loop(host.process.loop.as_asyncio)  # readiness reads its clock

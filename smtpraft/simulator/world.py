@@ -14,6 +14,7 @@ from smtpraft.simulator.cluster import Cluster
 from smtpraft.simulator.drills import Drills
 from smtpraft.simulator.faults import Faults
 from smtpraft.simulator.host import Host
+from smtpraft.simulator.mail.document import DocumentChanges
 from smtpraft.simulator.mail.greylist import Greylisting
 from smtpraft.simulator.mail.poison_drill import PoisonDrill
 from smtpraft.simulator.mail.reloads import DomainChanges
@@ -41,11 +42,13 @@ class World(Cluster):
         self.hand_overs = 0
         """The number of leadership transfers requested in recovery phases."""
         self.traffic = MailTraffic(self, self.mail_checker) if self.mail_checker is not None else None
-        self._exchanges: list[Greylisting | DomainChanges] = []
+        self._exchanges: list[Greylisting | DomainChanges | DocumentChanges] = []
         """The users and checkers of what nodes exchange outside the log."""
         if plan.has("greylist"):
             self._exchanges.append(Greylisting(self))
-        if plan.has("settings") and self.traffic is not None:
+        if plan.has("document") and self.traffic is not None:
+            self._exchanges.append(DocumentChanges(self, self.traffic))
+        elif plan.has("settings") and self.traffic is not None:
             self._exchanges.append(DomainChanges(self, self.traffic))
         self.workload = Workload(self)
         self.faults = Faults(self, self.workload)

@@ -19,8 +19,8 @@ from smtpraft.simulator.run import RunResult
 
 from .seeds import PINNED
 
-QUICK: Final = (2, 3, 5, 8, 9, 12, 22)
-"""Settings, power losses, snapshots, rival leaders, membership, workers, and the greylist with readiness."""
+QUICK: Final = (2, 3, 4, 5, 8, 9, 12, 22)
+"""Settings, power losses, the document, snapshots, rival leaders, membership, workers, the greylist with readiness."""
 FURTHER: Final = (*range(32), *range(314_159_265, 314_159_270), *range(161_803_398, 161_803_403))
 """The last ten are as large as those of `smtpraft simulate --fresh`."""
 
@@ -46,7 +46,9 @@ def test_the_invariants_hold_on_fixed_seeds() -> None:
     assert sum(result.commits for result in results) > 200, "a cluster that commits nothing proves nothing"
     assert sum(result.acknowledged for result in results) > 200
     assert sum(result.reads for result in results) > 50
-    assert {"settings", "worker-pause", "readiness"} <= {kind for result in results for kind in result.faults}
+    assert {"settings", "document", "worker-pause", "readiness"} <= {
+        kind for result in results for kind in result.faults
+    }
 
 
 @pytest.mark.slow

@@ -89,7 +89,10 @@ class MailChecker:
         self._owed: dict[str, None] = {}
         self._died: dict[int, int] = {}
         self._left: dict[int, int] = {}
+        self._marks: set[int] = set()
         self._sessions: dict[str, int] = {}
+        self.is_delivering: dict[str, Callable[[], bool]] = {}
+        """For each node: True if it runs, and has an attempt that is not recorded."""
         self._notifications: dict[str, list[Arrival]] = {}
 
     # Reports from clients.
@@ -165,15 +168,16 @@ class MailChecker:
 
     def refused_all(self, sender: str) -> None:
         """Record that a destination permanently refused MAIL, and thus all recipients of that sender's one message."""
-        self._refused.update(self._message_of(sender).recipients)
+        self._refused.update(self.message_of(sender).recipients)
 
-    def _message_of(self, address: str) -> SentMessage:
+    def message_of(self, address: str) -> SentMessage:
+        """Return the message that has this sender or recipient."""
         return self.messages[int(address[1:].partition("@")[0].partition("-")[0])]
 
     def arrived(self, speaker: MailOrigin, sender: str, recipient: str, content: bytes) -> Arrival:
         """Record and check that a destination accepted the message for `recipient`."""
         arrival = Arrival(speaker, self._now())
-        message = self._message_of(recipient)
+        message = self.message_of(recipient)
         if speaker.worker is not None and not speaker.leased:
             raise Violation(
                 "W1", f"a worker completes message {message.number}; {speaker.node} is dead or has no lease"
@@ -230,6 +234,15 @@ class MailChecker:
     def left(self, session: int) -> None:
         """Record that the log has ended a session, so that other nodes may take over its messages."""
         self._left.setdefault(session, self._now())
+
+    def gave_away(self, node: str, index: int) -> None:
+        """Record that the entry `index` marks a node as unfit, so that others take over. Check C7."""
+        if index in self._marks:
+            return
+        self._marks.add(index)
+        if self.is_delivering[node]():
+            raise Violation("C7", f"{node} gives its mail away during an attempt")
+        self._working = {recipient: origin for recipient, origin in self._working.items() if origin.node != node}
 
     def _has_ended(self, before: MailOrigin, speaker: MailOrigin) -> bool:
         """True if `speaker` may take over from `before`: they are the same, or `before` died or lost its session."""

@@ -38,6 +38,7 @@ class RemoteServer:
         self.checker = checker
         self.calm = calm
         self.hold_up = hold_up
+        self.on_recipient: Callable[[str, str], None] = lambda node, recipient: None
         self.hello = b"250-destination\r\n250-PIPELINING\r\n250 8BITMIME\r\n" if pipelining else b"250 destination\r\n"
 
     def called(self) -> Party | None:
@@ -124,6 +125,7 @@ class _Session(Party):
         recipient = _address(line)
         if not self._notifies:
             self._checker.begun(self._speaker, recipient)
+            self._destination.on_recipient(self._speaker.node, recipient)
             if self._destination.fails(0.03):
                 self._checker.refused(recipient)
                 self._send(REFUSED)

@@ -8,7 +8,9 @@ from typing import Final, Self
 
 from smtpraft.simulator.violation import Violation
 
-AREAS: Final = tuple(f"smtpraft.{area}" for area in ("smtp", "delivery", "spool", "node", "limits", "recipients"))
+AREAS: Final = tuple(
+    f"smtpraft.{area}" for area in ("smtp", "delivery", "spool", "node", "limits", "recipients", "service")
+)
 
 
 class CaughtErrors(logging.Handler):

@@ -4,21 +4,27 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Any
 
 from smtpraft.cluster.commands.proposals import Proposals
 from smtpraft.cluster.node import Node
-from smtpraft.config import Config
+from smtpraft.config import Config, ConfigError
 from smtpraft.delivery import Delivery
 from smtpraft.delivery.destination import DestinationQueue
 from smtpraft.delivery.schedule import Job
+from smtpraft.errors import Stopped
+from smtpraft.node.document.files import with_placeholders
+from smtpraft.node.document.host import DocumentHost
 from smtpraft.node.mail import MailService, Surroundings
 from smtpraft.node.settings.reload import Reloads, prepare
-from smtpraft.runtime.tasks import supervise
+from smtpraft.runtime.tasks import Tasks, supervise
+from smtpraft.service.vault import LEAST_COST, Vault
 from smtpraft.simulator.loop import VirtualLoop
 from smtpraft.simulator.mail.poison import PoisonBug, VirtualSandbox
 from smtpraft.simulator.mail.settings import config_of
@@ -29,6 +35,9 @@ from smtpraft.smtp import Services, SmtpServer
 from smtpraft.spool import SpoolClient
 from smtpraft.spool.client import Submission
 from smtpraft.spool.machine import SpoolMachine
+from smtpraft.spool.records import Space
+
+log = logging.getLogger(__name__)
 
 
 class _CheckedDelivery(Delivery):
@@ -67,6 +76,9 @@ class MailSide:
         self._client = SpoolClient(node, machine, random_bits=random.getrandbits, level=lambda: node.level)
         self._parts = contextlib.AsyncExitStack()  # never left: a simulated node ends by a crash
         self.config = self._read_config()
+        if host.was_adopted:
+            self.config = with_placeholders(self.config)
+        self.has_started = asyncio.Event()
         self.reloads: Reloads[None] = Reloads()
         self.workers = VirtualWorkers(host, loop, node, self.config.delivery) if plan.has("workers") else None
         around = Surroundings(
@@ -79,8 +91,22 @@ class MailSide:
             on_failure=on_failure,
             network=None if self.workers is None else self.workers.network,
         )
+        if plan.has("document"):  # otherwise the service knows of no secret, and so confirms nothing
+            document = DocumentHost(
+                was_adopted=host.was_adopted,
+                remember=partial(setattr, host, "was_adopted"),
+                try_filters=self._try_filters,
+            )
+            vault = partial(Vault, random_bytes=Random(f"vault {plan.seed} {loop.number}").randbytes, cost=LEAST_COST)
+            around = replace(around, secret=node.options.secret, vault=vault, document=document)
         with supervise(self):
+            self.commands = Tasks(log, vital=True)
+            """The operator's commands at this node."""
             self.service = MailService(self.config, node, machine, self._client, around)
+        assert host.world.mail_checker is not None
+        self._checker = host.world.mail_checker
+        self._checker.is_delivering[host.id] = lambda: not loop.closed and self.service.delivery.is_delivering()
+        self.service.records.subscribe(self._on_records)
 
     async def load(self) -> None:
         """Do what comes before the driver's start. It takes no time, because the driver is reachable already."""
@@ -94,6 +120,7 @@ class MailSide:
             await self.workers.start()
         await self.service.listen()
         self.service.allow_delivery()
+        self.has_started.set()
         await self.reloads.serve(self._reload)
 
     def stop(self, task: str, error: BaseException) -> None:
@@ -106,7 +133,22 @@ class MailSide:
         host = self._host
         return config_of(host.world.plan, host.id, host.number, host.domains)
 
+    def _on_records(self, space: Space) -> None:
+        records = self.service.records
+        for node, mark in records.of(space).items() if space is Space.UNFIT else ():
+            if mark:
+                self._checker.gave_away(node, records.revision(space, node))
+
+    async def _try_filters(self, config: Config) -> list[str]:
+        """A node that lacks a handler misses the trial of a draft, as if it were down, and fails at the revision."""
+        if self._host.lacks_handler:
+            raise Stopped("it misses the trial") if self.service.gate.is_open else ConfigError("a handler is missing")
+        return []
+
     async def _reload(self) -> None:
+        if self._host.world.plan.has("document"):
+            async with self.service.follower.reloading():  # the file is unchanged
+                return
         service, data_dir = self.service, Path(self._host.directory)
         prepared = await asyncio.to_thread(
             prepare, self.config, self._read_config(), keys=(), routes=service.own_routes, data_dir=data_dir

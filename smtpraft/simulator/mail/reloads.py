@@ -67,7 +67,7 @@ class DomainChanges:
         differ = len({frozenset(host.domains) for host in members}) > 1
         are_all = len(members) == len(world.hosts)
         for host in members:
-            reports = any(each.setting == DOMAINS for each in _mail(host).service.comparison.differences)
+            reports = any(each.setting == DOMAINS for each in mail_of(host).service.comparison.differences)
             if reports != differ and (differ or are_all):
                 raise Violation("C2", f"{host.id} reports {'a' if reports else 'no'} difference of {DOMAINS}")
             reply = Stranger(world, host, "a@foreign.example").wait_reply()
@@ -87,7 +87,7 @@ class DomainChanges:
         domain = next(self._new_domains)
         world.network.delay_us = SLOW_US
         self._reload(owner, [*owner.domains, domain])
-        world.wait(AGREED_US, lambda: domain in _mail(owner).config.smtp.local_domains)
+        world.wait(AGREED_US, lambda: domain in mail_of(owner).config.smtp.local_domains)
         self._try_all(others, domain)
         world.network.calm()
 
@@ -120,7 +120,7 @@ class DomainChanges:
         for _ in range(TAKEN_OVER_S):
             world.wait(1 * S)
             self._try(host, domain)
-            if not _mail(host).service.readiness.failed():
+            if not mail_of(host).service.readiness.failed():
                 raise Violation("L16", f"{host.id} is ready, although no member has told it its settings")
         world.network.loses_queries = ""
         wait_ready(world, [host])
@@ -131,7 +131,7 @@ class DomainChanges:
         host.domains = domains
         self._world.fault(host.id, "settings", " ".join(domains))
         if host.process is not None:
-            host.run(host.process, _mail(host).reloads.request)
+            host.run(host.process, mail_of(host).reloads.request)
 
     def _try(self, host: Host, domain: str) -> Stranger:
         return Stranger(self._world, host, f"a@{domain}", answered=partial(_check_not_refused, host, domain))
@@ -155,7 +155,7 @@ def _check_not_refused(host: Host, domain: str, reply: str) -> None:
 def _outdated(members: Sequence[Host]) -> str:
     """Describe the first of `members` that lacks the current settings of one of them; "" if none does."""
     for host in members:
-        exchange = _mail(host).service.comparison.exchange
+        exchange = mail_of(host).service.comparison.exchange
         if not exchange.is_complete:
             return f"{host.id} still waits for the other members' settings"
         for other in members:
@@ -165,7 +165,8 @@ def _outdated(members: Sequence[Host]) -> str:
     return ""
 
 
-def _mail(host: Host) -> MailSide:
+def mail_of(host: Host) -> MailSide:
+    """Return the mail side of a running node."""
     assert host.process is not None
     assert host.process.mail is not None
     return host.process.mail

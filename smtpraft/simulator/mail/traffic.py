@@ -10,6 +10,7 @@ from smtpraft.cluster.base.machine import Command
 from smtpraft.delivery.poison.guard import WORKERS_LOST_MAX
 from smtpraft.simulator.cluster import Cluster
 from smtpraft.simulator.host import Host
+from smtpraft.simulator.internet import Address
 from smtpraft.simulator.mail.checker import MailChecker, MailOrigin, SentMessage
 from smtpraft.simulator.mail.client import DOMAINS, MailClient, PlainClient
 from smtpraft.simulator.mail.destination import RemoteServer
@@ -36,13 +37,17 @@ class MailTraffic:
         self._frozen_until = 0
         self._fates = itertools.cycle(("dies", "is cut off", "stands still"))
         for number, address in enumerate(DESTINATIONS.values()):
-            destination = RemoteServer(
-                self._random, self.checker, lambda: world.calm, self._hold_up, pipelining=number > 0
-            )
-            world.internet.answer(address, destination.called)
+            self.add_destination(address, pipelining=number > 0)
         self.is_store_up = True
         store = RemoteServer(self._random, self.checker, lambda: world.calm, self._hold_up, pipelining=True)
         world.internet.answer(STORE, lambda: store.called() if self.is_store_up else None)
+
+    def add_destination(self, address: Address, *, pipelining: bool) -> RemoteServer:
+        """Let a new server answer at `address`."""
+        world = self._world
+        server = RemoteServer(self._random, self.checker, lambda: world.calm, self._hold_up, pipelining=pipelining)
+        world.internet.answer(address, server.called)
+        return server
 
     def _hold_up(self, speaker: MailOrigin) -> int:
         """Sometimes stall a node at DATA for so long that another node takes its message over.

@@ -286,8 +286,8 @@ CLUSTER: Final = (
     Bug(
         "messages move from a live node too",
         "spool/queue.py",
-        "            if not self._nodes.get(NodeId(owner), (0, True))[1]:\n",
-        "            if owner != item.node:\n",
+        "            if owner in self._unfit or not self._nodes.get(NodeId(owner), (0, True))[1]:\n",
+        "            if owner not in live:\n",
         needs="mail",
     ),
     Bug(
