@@ -133,7 +133,11 @@ def show(arguments: Namespace) -> int:
 
 def _show_document(arguments: Namespace) -> int:
     client = client_of(Namespace(**vars(arguments) | {"config": _paths(arguments)[0]}) if arguments.file else arguments)
-    document = remote.revision(client, arguments.revision) if arguments.revision else remote.active_document(client)
+    document = (
+        remote.revision(client, arguments.revision)
+        if arguments.revision
+        else remote.active_document(client, may_be_stale=True)
+    )
     if arguments.write_out == "json":
         print_json(document)
     else:

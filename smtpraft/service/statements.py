@@ -88,7 +88,7 @@ def _logical_lines(text: str) -> Iterator[tuple[str, str]]:
 @functools.lru_cache(maxsize=256)
 def _path(statement: str) -> tuple[str, ...]:
     path = []
-    inner = tomllib.loads(statement)
+    inner: object = tomllib.loads(statement)
     while isinstance(inner, dict) and inner:
         ((name, inner),) = inner.items()
         path.append(name)

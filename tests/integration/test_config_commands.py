@@ -20,6 +20,8 @@ from tests.rig.cluster.nodes import PATIENT, Stage
 from tests.rig.cluster.settings import config_of, configure, settings_of
 from tests.rig.servers.dns_server import NameServer
 
+from .fake_admin import Bench
+
 pytestmark = [pytest.mark.nodes, pytest.mark.timeout(180)]
 
 BOOKS = "xn--bcher-kva.example"
@@ -72,6 +74,19 @@ async def test_three_nodes_are_run_from_any_one(
         shown = await three("config show --effective")
         assert ("hostname =" in shown, "local_domains =" in shown) == (True, False)
         assert "while the node runs" in await three("dns", 69)
+        stage.kill(two.node)
+        await one("config remove relay_networks 10.0.0.1", 75)  # not "it has no": this node cannot know
+
+
+async def test_a_node_without_these_routes_is_said_to_need_an_upgrade(capsys: pytest.CaptureFixture[str]) -> None:
+    admin = Bench().admin
+    await admin.start()
+    try:
+        for line in ("config set greylist_s 1", "config show", "config history", "config detach", "domain add a.org"):
+            status, _, said = await typed(capsys, *line.split(), "--endpoints", str(admin.address[1]))
+            assert (status, "upgrade all nodes" in said) == (69, True), said
+    finally:
+        await admin.stop()
 
 
 def write_files(stage: Stage, folder: Path, dns: str) -> None:
@@ -166,6 +181,7 @@ async def check(one: Shell, two: Shell) -> None:
     """The files of both are out of date, and name a key and a password that are gone."""
     said = await one("config check")
     assert re.search(r"toml:\d+: smtp.local_domains is ignored", said)
+    assert "dkim.keys is ignored" in said
     assert "relay.pass" not in said
     assert re.search(rf'local_domains = .*"{BOOKS}"] +# document', await one("config show --effective"))
     await one("dkim rotate a.example")

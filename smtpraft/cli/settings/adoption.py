@@ -15,6 +15,7 @@ from smtpraft.cli.endpoints import client_of
 from smtpraft.cli.provision.keys import share_with_unit
 from smtpraft.cli.provision.plan import KEYS
 from smtpraft.cli.settings import files, remote
+from smtpraft.cli.settings.effective import is_member
 from smtpraft.client.api import ApiClient
 from smtpraft.client.document import read_document
 from smtpraft.client.exits import CommandError, Exit
@@ -137,7 +138,7 @@ def _member_file(path: str | None, document: remote.Answer) -> tuple[Path, Loade
     if path is None:
         raise CommandError(Exit.CONFIG, "there is no node's file here to change; name it with --config FILE")
     loaded = load_or_fail(path, as_unit=True)
-    if all(each["node"] != loaded.config.node.id for each in document["nodes"]):
+    if not is_member(loaded.config, document):
         raise CommandError(Exit.CONFIG, f"{path} was not changed: {loaded.config.node.id} is not in this cluster")
     for name, source in loaded.sources.items():
         if SETTINGS[name].service and source.startswith(ENVIRONMENT_PREFIX):

@@ -69,7 +69,7 @@ def list_domains(client: ApiClient, arguments: Namespace) -> int:
     from smtpraft.cli.settings.edits import destinations
 
     try:
-        found = destinations(remote.active_document(client)["text"])
+        found = destinations(remote.active_document(client, may_be_stale=True)["text"])
         names = [
             key["name"] for key in remote.read(client, "/v1/dkim", warns=False)["keys"] if key["state"] == "signing"
         ]

@@ -13,7 +13,8 @@ from smtpraft.client.api import ApiClient, endpoints_from, tls_from, token_from
 from smtpraft.client.document import parse_document
 from smtpraft.client.exits import CommandError
 from smtpraft.config import SETTINGS, Config, ConfigError
-from smtpraft.node.document.files import ignored_settings, was_adopted, with_placeholders
+from smtpraft.mail.mailbox import canonical_domain
+from smtpraft.node.document.files import KEYS, ignored_settings, was_adopted, with_placeholders
 from smtpraft.node.settings.advice import advise
 from smtpraft.node.settings.loading import DOCUMENT, Loaded, with_document
 from smtpraft.node.settings.rules import find_warnings
@@ -56,7 +57,7 @@ def in_effect(file: Loaded, connect: Callable[[], ApiClient] | None = None) -> I
     except CommandError as error:
         why = f"the cluster's document cannot be read ({error.lines[0]}); run this as root while the node runs"
         return _own_only(file, why) if is_adopted else InEffect(file)
-    if not document["adopted"] or all(each["node"] != own.node.id for each in document["nodes"]):
+    if not document["adopted"] or not is_member(own, document):
         return InEffect(file)
     try:
         config = with_document(own, document["text"])
@@ -64,6 +65,10 @@ def in_effect(file: Loaded, connect: Callable[[], ApiClient] | None = None) -> I
         return replace(_own_only(file, "this node cannot use the cluster's document"), problems=error.problems)
     tree = parse_document(document["text"], DOCUMENT)[1]
     sources = _own_sources(file) | {f"{section}.{key}": DOCUMENT for section, table in tree.items() for key in table}
+    ignored = ignored_settings(file, config)
+    signing = {(key["domain"], key["selector"]) for key in keys["keys"] if key["state"] == "signing"}
+    if own.dkim.keys and signing != {(canonical_domain(key.domain), key.selector) for key in own.dkim.keys}:
+        ignored.append(KEYS)
     outdated = set(_advice(own))
     warnings = (*(text for text in file.warnings if text not in outdated), *_advice(config))
     return InEffect(
@@ -71,12 +76,18 @@ def in_effect(file: Loaded, connect: Callable[[], ApiClient] | None = None) -> I
         is_adopted=True,
         revision=document["revision"],
         ignored=[
-            f"{file.sources[name]}: {name} is ignored: the cluster's document has another value. Change that with "
-            "`smtpraft config edit`; `smtpraft config adopt --trim` removes such settings from the file"
-            for name in ignored_settings(file, config)
+            f"{file.sources[name]}: {name} is ignored: the cluster has another value. Change that with "
+            f"`smtpraft {'dkim' if name == KEYS else 'config edit'}`; `smtpraft config adopt --trim` removes "
+            "such settings from the file"
+            for name in ignored
         ],
         next_keys={key["name"]: key["record"] for key in keys["keys"] if key["state"] == "next"},
     )
+
+
+def is_member(own: Config, document: remote.Answer) -> bool:
+    """True if the node of `own` runs under a document. Its name may be a guess: the one that the unit would give it."""
+    return was_adopted(own.node.data_dir) or any(each["node"] == own.node.id for each in document["nodes"])
 
 
 def passwords_of(config: Config, connect: Callable[[], ApiClient]) -> dict[str, bytes]:

@@ -21,6 +21,7 @@ from smtpraft.client.output import print_json, printable
 Answer = dict[str, Any]
 
 CHANGE_S: Final = 190.0  # above the node's own limit for a change
+_READ_S: Final = 15.0  # the node waits for a majority, and then for each member's state
 _PATIENCE_S: Final = 2.0
 _FROM_FILES: Final = "edit the file of each node, and run `smtpraft reload` there"
 
@@ -41,9 +42,15 @@ def read(client: ApiClient, path: str = "/v1/config", *, warns: bool = True) -> 
     return _content(answer)
 
 
-def active_document(client: ApiClient) -> Answer:
-    """Return the active revision with its text. Raises CommandError, also if there is none."""
-    document = read(client)
+def active_document(client: ApiClient, *, may_be_stale: bool = False) -> Answer:
+    """Return the active revision with its text. A command that acts on it must not judge by a stale one.
+
+    Raises:
+        CommandError: there is none, or no node or no majority answers.
+    """
+    # Not by `read`, which asks for readiness first: `undo` must work at a node that is not ready.
+    patient = replace(client, timeout_s=max(client.timeout_s, _READ_S))
+    document = read(patient) if may_be_stale else _content(patient.request("GET", "/v1/config"))
     if not document["adopted"]:
         raise not_adopted()
     return document
