@@ -21,7 +21,7 @@ from smtpraft import config
 from smtpraft.config import SECTIONS, SETTINGS, Config, Setting
 
 PAGE: Final = Path(__file__).resolve().parents[1] / "docs" / "configuration.md"
-HEAD: Final = "| Setting | Default | Range | Reload | Meaning |\n|---|---|---|---|---|\n"
+HEAD: Final = "| Setting | Default | Range | Of | Reload | Meaning |\n|---|---|---|---|---|---|\n"
 NO_BOUND: Final = 1 << 40  # a maximum this high is shown as no maximum
 SIZES: Final = {"T": 1 << 40, "G": 1 << 30, "M": 1 << 20, "K": 1 << 10}
 TIMES: Final = {"d": 86_400, "h": 3600, "min": 60}
@@ -105,8 +105,9 @@ def rows(section: str) -> Iterator[str]:
         if setting.key not in texts:
             raise ValueError(f"{name} has no docstring: describe it below its field in smtpraft/config.py")
         default = shown(in_unit(setting.key, setting.value_in(Config())))
+        owner = "service" if setting.service else "node"
         reload = "yes" if setting.reloadable else ""
-        yield f"| `{setting.key}` | `{default}` | {limits(setting)} | {reload} | {texts[setting.key]} |\n"
+        yield f"| `{setting.key}` | `{default}` | {limits(setting)} | {owner} | {reload} | {texts[setting.key]} |\n"
 
 
 def shared_table() -> str:

@@ -76,7 +76,9 @@ class _Rules(abc.ABC):
         if local_part == "*":
             raise AliasError(f"* is not a wildcard: write @{domain} for the domain's catch-all")
         if not self.serves(domain):
-            raise AliasError(f"no mail is taken for {domain}: add it to smtp.local_domains first")
+            raise AliasError(
+                f"no mail is taken for {domain}: add it to smtp.local_domains first (`smtpraft domain add`)"
+            )
         found = list(dict.fromkeys(map(_target, targets)))
         if any(target.startswith("@") for target in found):
             self._check_alias_domain(name, found)

@@ -60,6 +60,7 @@ UNMAKING: Final = (
     ("/v1/members/promote", {"node": "nobody"}, 409),
     ("/v1/certificates/renew", {}, 409),
     ("/v1/config", {"text": ""}, 409),
+    *((f"/v1/domains/{change}", {"name": "example.net"}, 409) for change in ("add", "remove")),
     ("/v1/config/undo", {}, 409),
     ("/v1/config/adopt", {"text": ""}, 403),
     ("/v1/config/detach", {}, 403),

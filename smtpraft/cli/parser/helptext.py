@@ -21,29 +21,26 @@ _TOPICS: Final = (
 )
 
 SETTINGS_HELP: Final = """\
-Each node has its own file, such as /etc/smtpraft/mx1.toml. Edit it, run
-`smtpraft config check` and `smtpraft reload`, and repeat that on each machine.
-`smtpraft config show --effective` lists all settings.
+Domains, routes, networks, filters and limits are one document that all nodes
+share. Change it on any node:
+  smtpraft domain add example.net
+  smtpraft config add smtp.relay_networks 10.0.0.0/24
+  smtpraft config add smtp.milters localhost:11332    # rspamd
+  smtpraft config edit
 
-To add a domain (its route must come before the one for "*"):
-  [smtp]
-  local_domains = ["example.org", "example.net"]
-  [delivery]
-  routes = [..., { domain = "example.net", to = "lmtp://10.0.0.9:24" }, ...]
-  Then follow `smtpraft dkim new example.net` and `smtpraft dns example.net`.
+To send through a provider's server, store the password:
+  smtpraft secret set relay
+and give the route for "*" these keys:
+  to = "smtps://relay.example.net", user = "me", password_secret = "relay"
 
-To connect rspamd, or another milter on the node's machine:
-  [smtp]
-  milters = ["localhost:11332"]
+A node's own settings, such as addresses and certificates, are in its file, such
+as /etc/smtpraft/mx1.toml. Edit it, and run `smtpraft reload` on that machine.
+Until `smtpraft config adopt`, a cluster that `smtpraft init` has not made keeps
+all settings in those files. `smtpraft config show --effective` lists them all.
 
-To send through a provider's server, give the route for "*" these keys:
-  to = "smtps://relay.example.net"
-  user = "me"
-  password_file = "/etc/smtpraft/keys/relay.pass"
-
-The manual has more: docs/tasks.md and docs/configuration.md.
+The manual has more: docs/tasks.md, docs/configuration.md and docs/files.md.
 """
-"""The text of `smtpraft help settings`: the everyday tasks that have no command of their own."""
+"""The text of `smtpraft help settings`."""
 
 
 def usage(command: Subcommand) -> str:

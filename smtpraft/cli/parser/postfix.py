@@ -22,6 +22,7 @@ EQUIVALENTS: Final = (
     ("postcat -q ID", "smtpraft queue show ID --body"),
     ("qshape", "smtpraft queue destinations"),
     ("postconf -n", "smtpraft config show"),
+    ("postconf -e KEY=VALUE", "smtpraft config set KEY VALUE"),
     ("postconf", "smtpraft config show --effective"),
     ("postfix check", "smtpraft config check"),
     ("postfix start", "systemctl start smtpraft@NODE  # or: smtpraft serve FILE"),
@@ -33,7 +34,7 @@ EQUIVALENTS: Final = (
     ("postalias FILE", "smtpraft alias import FILE --domain DOMAIN"),
     ("newaliases", "smtpraft alias import /etc/aliases --domain DOMAIN"),
     ("saslpasswd2 NAME", "smtpraft user add NAME"),
-    ("opendkim-genkey", "smtpraft dkim new DOMAIN"),
+    ("opendkim-genkey", "smtpraft dkim rotate DOMAIN  # from files: dkim new"),
     ("grep ADDRESS mail.log", "smtpraft trace ADDRESS"),
 )
 

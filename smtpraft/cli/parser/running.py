@@ -8,7 +8,6 @@ from typing import Final
 from smtpraft.cli.parser.declaration import Commands
 from smtpraft.cli.parser.machines import mail_service
 from smtpraft.cli.parser.options import output, remote, slow_remote
-from smtpraft.cli.parser.settings import config as config
 
 _FILE: Final = "/etc/smtpraft/mx1.toml"
 _NODES: Final = "\\\n    --node mx1=203.0.113.1 --node mx2=203.0.113.2 --node mx3=203.0.113.3"

@@ -7,8 +7,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from smtpraft.cli.configuration import as_toml
 from smtpraft.demo.nodes import DemoNode
+from smtpraft.service.editing import as_toml
 
 
 def config_of(node: DemoNode) -> Path:

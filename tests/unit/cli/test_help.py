@@ -104,9 +104,10 @@ def test_the_help_leads_to_the_tasks_that_are_settings(capsys: pytest.CaptureFix
     status, output, _ = typed("help settings", capsys)
     assert status == 0
     assert max(map(len, output.splitlines())) <= 80
-    named = {f"{section}.{key}" for section, key in re.findall(r"\[(\w+)\]\n  (\w+) =", output)}
-    assert named == {"smtp.local_domains", "delivery.routes", "smtp.milters"} <= SETTINGS.keys()
-    for command in re.findall(r"`(smtpraft .*?)`", output):
+    named = set(re.findall(r"config add (\S+)", output))
+    assert named == {"smtp.relay_networks", "smtp.milters"} <= SETTINGS.keys()
+    assert "smtpraft domain add" in output
+    for command in re.findall(r"(?:`|\n  )(smtpraft [^`\n]*)", output):
         assert PARSER.parse_args(words_of(command)).command
 
 
