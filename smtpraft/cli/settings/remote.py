@@ -48,7 +48,6 @@ def active_document(client: ApiClient, *, may_be_stale: bool = False) -> Answer:
     Raises:
         CommandError: there is none, or no node or no majority answers.
     """
-    # Not by `read`, which asks for readiness first: `undo` must work at a node that is not ready.
     patient = replace(client, timeout_s=max(client.timeout_s, _READ_S))
     document = read(patient) if may_be_stale else _content(patient.request("GET", "/v1/config"))
     if not document["adopted"]:
