@@ -195,7 +195,9 @@ class Users:
         name = account_name(text)
         domain = split(name)[1]
         if not self._serves(domain):
-            raise UserError(f"{name}: {domain} is not served here: add it to smtp.local_domains first")
+            raise UserError(
+                f"{name}: {domain} is not served here: add it to smtp.local_domains first (`smtpraft domain add`)"
+            )
         return name
 
     async def _check_unused(self, name: str) -> None:

@@ -299,11 +299,17 @@ smtpraft user add bob@example.org --password-file password
 echo hello | smtpraft sendmail ann@example.org || test $? = 67
 id=$(smtpraft queue list | awk '/ann@example.org/ {{ id = $1 }} END {{ print id }}')
 """,
-    "tasks.md": f"{WAITING}smtpraft user add ann@example.org --password-file password\n",
+    "tasks.md": f"""kill $!; wait; smtpraft setup /etc/smtpraft
+export SMTPRAFT_CLUSTER__SECRET_FILE=/etc/smtpraft/secret SMTPRAFT_DELIVERY__NAMESERVERS=127.0.0.1
+sed -i 's/, "example.net"//; s|/{{local_part}}|/{{domain}}&|' /etc/smtpraft/mx1.toml
+smtpraft serve /etc/smtpraft/mx1.toml 2> log & until smtpraft health; do sleep 0.2; done
+smtpraft config adopt --trim
+{WAITING}smtpraft user add ann@example.org --password-file password
+""",
 }
 """What a page expects its reader to have: mail, files, or a second node with HTTPS."""
 ADAPTED: Final = {
-    r"^smtpraft user (add|passwd) \S+": r"\g<0> --password-file password",  # nobody types here
+    r"^smtpraft (user add|user passwd|secret set) \S+": r"\g<0> --password-file password",  # nobody types here
     r"^smtpraft ban delete .*": r"\g<0> || test $? = 67",  # nobody is banned here
     r"^smtpraft check setup .*": r"(\g<0> || true) | grep '^SMTPRAFT SETUP CRITICAL'",  # there is no relay and no DNS
     r"00000000N000": "$id",
