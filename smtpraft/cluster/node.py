@@ -590,7 +590,6 @@ class Node:
             level=self.level,
             level_waits_for=driver.membership.leader_duties.known.waits_for,
             has_session=driver.proposals.session != 0,
-            may_found=driver.options.found,
         )
 
     @contextmanager

@@ -67,7 +67,7 @@ def withdraw(client: ApiClient, arguments: Namespace) -> int:
     return Exit.OK
 
 
-def _create(client: ApiClient, **body: object) -> dict[str, Any]:
+def _create(client: ApiClient, **body: Any) -> dict[str, Any]:
     return _facts(client.request_once("POST", "/v1/invitations", body))
 
 

@@ -30,21 +30,26 @@ def fetch_records(client: ApiClient, node: str) -> list[str]:
 def records_of(node: str, members: Sequence[Mapping[str, Any]], domains: Sequence[str]) -> Iterator[str]:
     """Yield zone file lines for what only `node` needs. `members` are the rows of `/v1/identities`."""
     own = next((row for row in members if row["id"] == node), None)
-    if own is None or not is_public_hostname(name := own["hostname"] or ""):
-        return
     others = [row for row in members if row is not own]
-    known = _addresses(own)
+    staying = sorted({row["hostname"] or f"that of {row['id']}" for row in others})
+    if own is None or not any(is_public_hostname(row["hostname"] or "") for row in members):
+        return
+    name, known = own["hostname"] or "", _addresses(own)
     alone = sorted(known.difference(*map(_addresses, others)))
-    is_shared = any(row["hostname"] == name for row in others)
-    if not is_shared:
+    if name not in staying:
         public = list(filter(is_public_hostname, domains))
-        yield from (in_zone(domain, "MX", f"{PREFERENCE} {name}.") for domain in public[:_DOMAINS_SHOWN])
+        for domain in public[:_DOMAINS_SHOWN]:
+            if name:
+                yield in_zone(domain, "MX", f"{PREFERENCE} {name}.")
+            else:  # it has not answered since this node started
+                yield f"; its MX record of {domain}; keep {', '.join(staying)}"
         if len(public) > _DOMAINS_SHOWN:
-            yield "; and the same MX record of each further domain"
-    for address in alone if is_shared else sorted(known):
-        yield in_zone(name, "AAAA" if ":" in address else "A", address)
-    if not known:
-        yield f"; the A and AAAA records of {name} for that machine"
+            yield "; and its MX record of each further domain"
+    if name and known:
+        for address in alone if name in staying else sorted(known):
+            yield in_zone(name, "AAAA" if ":" in address else "A", address)
+    else:
+        yield f"; the A and AAAA records of {name or 'its host name'} for that machine"
     if alone or not known:
         terms = " ".join(f"ip{6 if ':' in address else 4}:{address}" for address in alone)
         yield f"; {terms or 'its address'} in each SPF record"

@@ -69,5 +69,3 @@ class NodeStatus:
     """The members that keep the level from rising, because they run an older release or are down."""
     has_session: bool = True
     """True if the log has an open session of this process. Its commands wait for one."""
-    may_found: bool = True
-    """`NodeOptions.found`."""

@@ -51,7 +51,8 @@ def test_the_records_of_a_removed_member_are_listed() -> None:
         "mx2.example.org. IN A 8.0.0.2",
         "; ip4:8.0.0.2 in each SPF record",
     ]
-    assert not list(records_of("mx2", [member("mx2", None)], ["example.org"]))
+    unknown = records_of("mx3", [*members, member("mx3", None)], ["example.org"])
+    assert next(unknown) == "; its MX record of example.org; keep mx1.example.org, mx2.example.org"
 
 
 def test_a_record_that_another_member_needs_is_not_listed() -> None:
