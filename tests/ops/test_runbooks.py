@@ -26,7 +26,9 @@ from .network import Network, network
 
 pytestmark = [pytest.mark.ops, pytest.mark.timeout(400)]
 
-UNIT: Final = "/etc/systemd/system/smtpraft@.service"
+FILES: Final = "files.md"
+BEGIN: Final = "Begin a cluster"
+UNITS: Final = ("smtpraft@.service", "smtpraft-backup.service")
 APT_GET: Final = """\
 #!/bin/sh
 for name; do case $name in /*.deb) dpkg --install "$name" || exit ;; esac; done
@@ -38,7 +40,9 @@ action=$1 signal=TERM; shift
 mkdir -p /run/enabled
 case "$action $*" in
     "daemon-reload "*) exit ;;
-    "is-active "*) exit 3 ;;
+    "is-active "*) [ -e "/run/${1#smtpraft@}.pid" ] && exit || exit 3 ;;
+    *.timer) exit ;;
+    *" smtpraft@*.service") set -- "$(basename /run/node-*.pid .pid)" ;;
     "enable --now "*) action=start; shift; touch "/run/enabled/$1" ;;
     "enable "*) touch "/run/enabled/$1"; exit ;;
     "disable --now "*) action=stop; shift; rm -f "/run/enabled/$1" ;;
@@ -75,7 +79,7 @@ def sections(page: str) -> dict[str, list[str]]:
 
 def settings_of(number: int) -> str:
     """Return the file of node-1 in the guide, with what differs on another machine."""
-    guide = read("three-machines.md")
+    guide = read(FILES).partition(f"## {BEGIN}")[2]
     text = guide.partition("```toml\n")[2].partition("```")[0]
     text = text.replace("10.0.0.1:", f"10.0.0.{number}:").replace("mx1.", f"mx{number}.")
     peers = ", ".join(f'"node-{n}=10.0.0.{n}:5001"' for n in (1, 2, 3) if n != number)
@@ -92,51 +96,89 @@ SHORT_LOG: Final = {"cluster.max_log_entries": 10, "cluster.snapshot_threshold":
 
 
 def _prepare(made: Network) -> None:
-    unit = (ROOT / "deploy/systemd/smtpraft@.service").read_text()
+    units = "".join(written(f"/etc/systemd/system/{x}", (ROOT / "deploy/systemd" / x).read_text()) for x in UNITS)
     for number in range(1, made.count + 1):
-        made.run(number, written("/root/bin/systemctl", SYSTEMCTL) + written(UNIT, unit))
+        made.run(number, written("/root/bin/systemctl", SYSTEMCTL) + units + "mkdir -p /run/systemd/system")
+
+
+ALL_UP: Final = "smtpraft check quorum --wait 120\n"
+RELAY: Final = """\
+cat > /root/deferring.py <<'END'
+class Relay:
+    async def handle_DATA(self, *_):
+        return "451 4.3.0 Later"
+END
+cd /root; setsid -f python -m aiosmtpd -n -l 10.0.0.4:2525 -c deferring.Relay < /dev/null > relay.log 2>&1
+until (: < /dev/tcp/10.0.0.4/2525); do sleep 0.2; done
+"""
+DOMAIN: Final = "--domain example.org --mailboxes lmtp://10.0.0.4:24 --acme=https://10.0.0.4/directory"
+"""Store, name server and authority are on machine 4."""
+
+
+def _set(settings: Mapping[str, object]) -> str:
+    own = {"delivery.nameservers": '["10.0.0.4"]', "smtp.relay_networks": '["127.0.0.0/8", "10.0.0.0/24"]'}
+    return shlex.join(f"--set={name}={value}" for name, value in {**own, **settings}.items())
+
+
+def _invitations(output: str) -> list[str]:
+    return re.findall(r"^ +smtpraft join (\S+) --node", output, re.MULTILINE)
+
+
+def _init_and_join(made: Network, options: str) -> None:
+    output = made.run(1, f"smtpraft init --node node-1.example.org=10.0.0.1 {options}")
+    for number, invitation in zip((2, 3), _invitations(output), strict=True):
+        made.run(number, f"smtpraft join {invitation} --node node-{number}=10.0.0.{number}")
 
 
 def start_relay(made: Network) -> None:
-    """Start three nodes with the files of docs/three-machines.md, and give the secrets to the fourth machine."""
+    """Start three nodes with `init` and `join`. Their relay, on machine 4, defers all mail."""
     _prepare(made)
-    made.run(1, "smtpraft setup; cp -r /etc/smtpraft /backup/etc")
+    made.run(4, RELAY)
+    _init_and_join(made, f"--relay smtp://10.0.0.4:2525 {_set(SHORT_LOG)}")
+
+
+def start_files(made: Network) -> None:
+    """Start three nodes with files that are written by hand, and give the secrets to the fourth machine."""
+    _prepare(made)
+    first, start = to_type(FILES, BEGIN)
+    made.run(1, f"{first}cp -r /etc/smtpraft /backup/etc")
     short = "".join(f"{name.partition('.')[2]} = {value}\n" for name, value in SHORT_LOG.items())
     for number in range(1, made.count + 1):
         script = "cp -r /backup/etc/. /etc/smtpraft\n"
         if number < 4:
-            file = f"/etc/smtpraft/node-{number}.toml"
-            script += written(file, settings_of(number).replace("[cluster]\n", f"[cluster]\n{short}"))
-            script += f"smtpraft config check {file}\nsystemctl enable --now smtpraft@node-{number}"
+            text = settings_of(number).replace("[cluster]\n", f"[cluster]\n{short}")
+            script += written(f"/etc/smtpraft/node-{number}.toml", text) + start
         made.run(number, script)
-    made.run(1, "rm -r /backup/etc; until smtpraft check quorum; do sleep 0.2; done")
+    made.run(1, ALL_UP)
 
 
-def start_domain(made: Network, settings: Mapping[str, object] = SHORT_LOG) -> None:
-    """Start three nodes from the folders that `setup` writes. Store, name server and authority are on machine 4."""
+def start_folders(made: Network) -> None:
+    """Start three nodes from the folders that `setup` writes for a domain."""
     _prepare(made)
-    own = {"delivery.nameservers": '["10.0.0.4"]', "smtp.relay_networks": '["127.0.0.0/8", "10.0.0.0/24"]'}
-    words = ["smtpraft", "setup", "/backup/setup", "--domain", "example.org", "--mailboxes", "lmtp://10.0.0.4:24"]
-    words += [f"--node=node-{number}=203.0.113.{number},10.0.0.{number}" for number in (1, 2, 3)]
-    words += ["--acme=https://10.0.0.4/directory", *(f"--set={name}={x}" for name, x in {**own, **settings}.items())]
-    made.run(1, shlex.join(words))
+    nodes = " ".join(f"--node=node-{number}=203.0.113.{number},10.0.0.{number}" for number in (1, 2, 3))
+    made.run(1, f"smtpraft setup /backup/setup {DOMAIN} {nodes} {_set(SHORT_LOG)}")
     for number in (1, 2, 3):
-        script = f"ip addr add 203.0.113.{number}/32 dev wire; mkdir -p /run/systemd/system\n"
+        script = f"ip addr add 203.0.113.{number}/32 dev wire\n"
         made.run(number, f"{script}smtpraft setup --install /backup/setup/node-{number}")
-    made.run(1, "until smtpraft check quorum; do sleep 0.2; done")
+    made.run(1, ALL_UP)
 
 
-def type_runbook(made: Network, name: str, node: str = "node-2") -> None:
-    """Type a runbook's blocks on the machines that they name. `node` stands in the place of node-2."""
-    for block in (each.replace("node-2", node) for each in to_type("runbooks.md", name)):
+def type_runbook(made: Network, name: str, page: str = "runbooks.md", lost: int = 2) -> None:
+    """Type a runbook's blocks on the machines that they name. Machine `lost` stands in the place of machine 2."""
+    invitations: list[str] = []
+    for text in to_type(page, name):
+        block = re.sub(r"(node-|10\.0\.0\.)2\b", rf"\g<1>{lost}", text).replace("-TIME.", "-*.")
+        if "INVITATION" in block:
+            block = block.replace("INVITATION", invitations.pop(0))
         named = re.match(r"# on (?:(each machine)|node-(\d)'s machine)\n", block)
-        for number in (1,) if named is None else (1, 2, 3) if named[1] else (int(named[2]),):
-            made.run(number, given() + block)
+        for number in (3 if lost == 1 else 1,) if named is None else (1, 2, 3) if named[1] else (int(named[2]),):
+            invitations += _invitations(made.run(number, block))
 
 
-def given() -> str:
-    """Return what the runbooks define for all their blocks."""
-    return to_type("runbooks.md", "")[0].partition("smtpraft status")[0]
+def lose_disk(made: Network, number: int) -> None:
+    """Kill a machine's node, and delete its data."""
+    node = f"node-{number}"
+    made.run(number, f"kill -9 $(cat /run/{node}.pid); systemctl stop smtpraft@{node}; rm -r /var/lib/smtpraft/{node}")
 
 
 RUNBOOKS: Final = (
@@ -156,6 +198,8 @@ def test_all_commands_of_the_runbooks_are_run_here() -> None:
     """A new runbook has to be among those below."""
     assert list(sections("runbooks.md")) == ["", *RUNBOOKS]
     assert re.findall(r"^## (.*)", read("runbooks.md"), re.MULTILINE) == list(RUNBOOKS)
+    assert list(sections(FILES)) == [BEGIN, "Add a node", "Replace a node", "Restore a snapshot"]
+    assert not re.search(r"\b(sed|done)\b", "".join(to_type("runbooks.md"))), "no loop, and no edit of a file"
 
 
 SEND: Final = "echo hello | smtpraft sendmail --servers 127.0.0.1:25 -i {}\n"
@@ -166,43 +210,53 @@ with smtplib.SMTP("127.0.0.1", 25, "client.example") as client:
     for _ in range(40):
         client.sendmail("a@example.org", "filler@bench.invalid", b"\\r\\n" + b"a line\\r\\n" * 12_000)
 END
-while smtpraft status -w json | grep -E '"first_index": ?1\\b'; do sleep 0.2; done
 """
+COMPACTED: Final = """while smtpraft status -w json | grep -E '"first_index": ?1\\b'; do sleep 0.2; done"""
 TAKE_MAIL: Final = {"Add a node": (1, 2, 3, 4), "A majority is lost for good": (1,)}
 """The machines with a node afterwards, if they are not the first three."""
+LOST: Final = {"Replace a node": (2,), "A majority is lost for good": (2, 3)}
 
 
 @pytest.mark.parametrize(
-    ("start", "name"),
+    ("start", "page", "name"),
     [
-        *((start_relay, name) for name in RUNBOOKS),
-        *((start_domain, name) for name in ("Restore", "A majority is lost for good")),
+        *((start_relay, "runbooks.md", name) for name in RUNBOOKS),
+        (start_files, "runbooks.md", "A majority is lost for good"),
+        (start_files, FILES, "Add a node"),
+        (start_folders, FILES, "Replace a node"),
+        (start_folders, FILES, "Restore a snapshot"),
     ],
 )
 @pytest.mark.nodes
 def test_a_runbook_does_what_it_says_from_its_first_line(
-    tmp_path: Path, start: Callable[[Network], None], name: str
+    tmp_path: Path, start: Callable[[Network], None], page: str, name: str
 ) -> None:
     """With a compacted log, and a message in the queue. In the end that is still there, and each node takes mail."""
     with network(tmp_path, 4) as made:
         start(made)
         made.run(1, SEND.format("b@example.net") + to_type("runbooks.md", "")[0] + COMPACT)
-        if name == "A majority is lost for good":
-            for number in (2, 3):
-                made.run(number, f"kill -9 $(cat /run/node-{number}.pid); rm -r /var/lib/smtpraft/node-{number}")
-        type_runbook(made, name)
+        for number in (1, 2, 3):
+            made.run(number, COMPACTED)
+            if name == "Restore a snapshot":
+                made.run(number, """sed -i 's/^name = .*/name = "mail-b"/' /etc/smtpraft/*.toml""")
+        for number in LOST.get(name, ()):
+            lose_disk(made, number)
+        if name == "Restore":
+            type_runbook(made, "Back up")
+        type_runbook(made, name, page)
         machines = TAKE_MAIL.get(name, (1, 2, 3))
+        made.run(1, f"until smtpraft check quorum | grep 'OK: {len(machines)} of'; do sleep 0.2; done")
         for number in machines:
             made.run(number, SEND.format(f"at-{number}@example.net"))
             assert made.run(number, "ls /run/enabled").count("smtpraft@") == 1, "one node starts after a reboot"
-        queue = made.run(1, f"{given()}smtpraft queue list")
+        queue = made.run(1, "smtpraft queue list")
         assert all(f"{each}@example.net" in queue for each in ("b", *(f"at-{number}" for number in machines)))
 
 
 @pytest.mark.timeout(1200)
 @pytest.mark.nodes
 def test_each_node_in_turn_is_wiped_and_replaced_under_load(tmp_path: Path) -> None:
-    """From `setup`, with the default thresholds. The new node takes and delivers mail without a restart."""
+    """From `init`, with the default thresholds. The new node takes and delivers mail without a restart."""
 
     def lines(name: str) -> list[list[str]]:
         path = tmp_path / "backup" / name
@@ -219,12 +273,15 @@ def test_each_node_in_turn_is_wiped_and_replaced_under_load(tmp_path: Path) -> N
             until_blocking(lambda wanted=wanted: counted() >= wanted, f"{wanted} messages are {name} {node}")
 
     with network(tmp_path, 4) as made:
-        start_domain(made, {})
+        _prepare(made)
         load = "python -m tests.ops.steady_mail /backup 10.0.0.1 10.0.0.2 10.0.0.3"
         made.run(4, f"cd {shlex.quote(str(ROOT))}; setsid -f {load} < /dev/null > /backup/load.log 2>&1")
+        _init_and_join(made, f"{DOMAIN} {_set({})}")
         wait_more("acknowledged", 20_000)
         for number in (1, 2, 3):
-            type_runbook(made, "Replace a node", f"node-{number}")
+            lose_disk(made, number)
+            made.run(number, f"systemctl start smtpraft@node-{number}")  # as after a reboot: it waits
+            type_runbook(made, "Replace a node", lost=number)
             wait_more("acknowledged", 200, f"10.0.0.{number}")
             wait_more("delivered", 200, f"10.0.0.{number}")
             log = made.run(number, f"grep -E 'installed a snapshot| serving |Traceback' /root/node-{number}.log")
@@ -352,20 +409,3 @@ def test_the_benchmarks_run(tmp_path: Path) -> None:
     with network(tmp_path, 1) as made:
         assert "is a trial run" in made.run(1, f"export TMPDIR=/var/lib/smtpraft\n{trial}")
         assert "PASS" in made.run(1, f"{WITH_SUBMISSION}{latency}test -s run.json; test -s run.svg")
-
-
-@pytest.mark.nodes
-def test_three_machines_are_set_up_from_the_first_line(tmp_path: Path, package: Path) -> None:
-    """docs/three-machines.md, with copies of files in the place of ssh, and settings written as it says."""
-    first, start, send, lose = to_type("three-machines.md")
-    given = f"export PATH=/root/bin:/usr/sbin:/usr/bin:/sbin:/bin\ncd {shlex.quote(str(ROOT))}\n"
-    with network(tmp_path, 3) as made:
-        (tmp_path / "backup" / package.name).write_bytes(package.read_bytes())
-        for number in (1, 2, 3):
-            made.run(number, written("/root/bin/systemctl", SYSTEMCTL) + f"dpkg --install /backup/{package.name}")
-        made.run(1, f"{given}{first}cp -r /etc/smtpraft /backup/etc")
-        for number in (2, 3):
-            made.run(number, f"{given}cp -r /backup/etc/. /etc/smtpraft")
-        for number in (1, 2, 3):
-            made.run(number, written(f"/etc/smtpraft/node-{number}.toml", settings_of(number)) + given + start)
-        assert "you@example.org" in made.run(1, given + send + lose + "smtpraft queue list")
