@@ -56,25 +56,32 @@ class Preparation:
         self._routes = delivery.routes
         self._passwords: Mapping[str, bytes] | None = {} if host.was_adopted else None
         self._ready: dict[int, Prepared] = {}  # by draft, so that mail hardly pauses when one is activated
+        # By draft. These outlast a change of keys: a second trial would start a process while all nodes' mail waits.
+        self._filter_warnings: dict[int, list[str]] = {}
         self.config = config
         self.keys: list[DkimKey] = []
 
     def note_applied(self, prepared: Prepared) -> None:
         """Record what the node runs from now on."""
+        if prepared.change.merged.smtp != self.config.smtp:
+            self._filter_warnings = {}
         self.config, self.keys = prepared.change.merged, prepared.keys
         self._routes, self._passwords = prepared.routes, prepared.passwords
         self._ready = {}
 
     async def from_draft(self, draft: int) -> Prepared:
         """Prepare a draft, or the revision that it has become, with the stored keys and passwords."""
-        ready = self._ready  # if other settings are applied meanwhile, the result is dropped with it
+        # If other settings are applied meanwhile, the result is dropped with these.
+        ready, warnings = self._ready, self._filter_warnings
         keys, passwords = await self._stored()
         prepared = ready.get(draft)
         if prepared is None or (prepared.keys, prepared.passwords) != (keys, passwords):
             config = await asyncio.to_thread(with_document, self.config, await self._revisions.text(draft))
-            prepared = ready[draft] = await self._try_parts(await self._prepare(config, keys, passwords))
-            if len(ready) > READY_MAX:
-                del ready[min(ready)]
+            prepared = await self._try_parts(await self._prepare(config, keys, passwords), warnings.get(draft))
+            ready[draft], warnings[draft] = prepared, list(prepared.warnings)
+            for kept in (ready, warnings):
+                if len(kept) > READY_MAX:
+                    del kept[min(kept)]
         return prepared
 
     async def with_new_secrets(self) -> Prepared:
@@ -148,8 +155,10 @@ class Preparation:
         work = partial(prepare_service, keys=self.keys, routes=self._routes, data_dir=self._data_dir)
         return await asyncio.to_thread(work, self.config, service, keys, passwords)
 
-    async def _try_parts(self, prepared: Prepared) -> Prepared:
-        prepared.warnings.extend(await self._host.try_filters(prepared.change.merged))
+    async def _try_parts(self, prepared: Prepared, filter_warnings: list[str] | None = None) -> Prepared:
+        if filter_warnings is None:
+            filter_warnings = await self._host.try_filters(prepared.change.merged)
+        prepared.warnings.extend(filter_warnings)
         self._delivery.prepare(prepared.routes)
         return prepared
 

@@ -1,0 +1,52 @@
+"""Mail waits while a node prepares the active revision, so the slow part of a draft's trial is not done again."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+from smtpraft.config import Config, SmtpSettings
+from smtpraft.delivery.routes import Routes
+from smtpraft.dkim.keys import DkimKey
+from smtpraft.node.document.host import DocumentHost
+from smtpraft.node.document.preparation import Preparation
+
+
+class Parts:
+    """Delivery, the stores and the filter process, as far as `Preparation` uses them."""
+
+    def __init__(self) -> None:
+        self.routes = Routes([])
+        self.password = b"old"
+        self.trial_count = 0
+
+    def prepare(self, routes: Routes) -> None:
+        pass
+
+    async def text(self, draft: int) -> str:
+        return f"[smtp]\ngreylist_s = {draft}\n"
+
+    async def load(self) -> dict[str, bytes]:
+        return {"relay": self.password}
+
+    async def signing(self) -> list[DkimKey]:
+        return []
+
+    async def try_filters(self, config: Config) -> list[str]:
+        self.trial_count += 1
+        return ["a warning"]
+
+
+async def test_a_new_password_between_trial_and_activation_does_not_try_the_filters_again(tmp_path: Path) -> None:
+    parts: Any = Parts()
+    config, host = Config(smtp=SmtpSettings(hostname="mx.example")), DocumentHost(try_filters=parts.try_filters)
+    preparation = Preparation(config, parts, parts, parts, parts, host, tmp_path)
+    await preparation.from_draft(1)
+    parts.password = b"new"
+    preparation.note_applied(await preparation.with_new_secrets())
+
+    activated = await preparation.from_draft(1)
+    assert (activated.passwords, activated.warnings, parts.trial_count) == ({"relay": b"new"}, ["a warning"], 1)
+    preparation.note_applied(activated)
+    await preparation.from_draft(2)
+    assert parts.trial_count == 2
