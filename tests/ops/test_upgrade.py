@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import re
 import shutil
+import subprocess
+import sys
 import time
 from collections import Counter
 from collections.abc import Callable
@@ -18,6 +21,7 @@ from smtpraft.client.exits import Exit
 from smtpraft.cluster.base.level import LEVEL
 from smtpraft.demo.book import ID_FIELD, AttemptOutcome
 from smtpraft.demo.nodes import DemoNode
+from smtpraft.dkim.keys import generate
 from tests.rig.certificates import Shop
 from tests.rig.cluster.accounts import HOME, POSTMASTER, TEAM, Accounts, Person, furnish
 from tests.rig.cluster.load import Load
@@ -34,6 +38,7 @@ from tests.rig.cluster.previous import (
     unbuilt,
     wait_level,
 )
+from tests.rig.cluster.settings import config_of, configure
 from tests.rig.cluster.tapped import Tapped, wait_encrypted
 from tests.rig.smtp_client import PASSWORD, Line, outcome_of
 from tests.rig.waiting import LIMIT_S, until
@@ -160,6 +165,65 @@ async def upgrade(tmp_path: Path, release: str, previous: Environment, first: st
         assert not journal.repeats()
         assert not journal.of(AttemptOutcome.UNKNOWN)
         print(f"\n{first} first: acknowledged={len(journal.answers)} lost=0 repeats={len(journal.repeats())}")
+
+
+async def on_machine(node: DemoNode, *words: str) -> subprocess.CompletedProcess[str]:
+    """Run a command of this release with the node's file, and so through its socket."""
+    command = [sys.executable, "-m", "smtpraft", *words, "--config", str(config_of(node))]
+    return await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True, timeout=LIMIT_S)
+
+
+@pytest.mark.parametrize("release", ["69cfb317"])
+async def test_a_cluster_is_upgraded_and_adopts_its_settings_under_load(
+    tmp_path: Path, release: str, previous: Environment
+) -> None:
+    """No client of a running node gets a 4yz or a 5yz. Afterwards the nodes need neither their key nor their routes."""
+    key = tmp_path / "dkim.pem"
+    key.touch(0o600)
+    key.write_bytes(generate(ed25519=True))
+    async with Stage(tmp_path, settings=PATIENT, start=False) as stage:
+        cluster, journal = stage.cluster, stage.journal
+        first, second, last = cluster.nodes
+        for node in cluster.nodes:
+            configure(node, dkim={"keys": [{"domain": HOME, "selector": "s1", "key_file": str(key)}]})
+        await start_previous(cluster, release, previous)
+
+        async def restart(node: DemoNode) -> None:
+            (outage,) = stage.terminate(node)
+            assert node.process is not None
+            assert await asyncio.to_thread(node.process.wait, LIMIT_S) == 0
+            await stage.restart(outage)
+
+        async def typed(node: DemoNode, *words: str) -> str:
+            done = await on_machine(node, *words)
+            assert done.returncode == 0, done.stderr
+            await works(cluster, load, MESSAGES // 3)
+            return done.stdout
+
+        async with stage.load(clients_per_node=2) as load:
+            for node in cluster.nodes:  # `first` is old itself, then knows of two old nodes, then of one
+                await works(cluster, load)
+                refused = await on_machine(first, "config", "adopt")
+                assert refused.returncode != 0
+                assert re.search("(?s)older release.*upgrade", refused.stderr), refused.stderr
+                await restart(node)
+            assert (await typed(second, "config", "adopt", "--trim")).startswith("revision 1:")
+            assert (await typed(last, "config", "set", "smtp.max_message_bytes", "7000000")).startswith("revision 2:")
+            key.unlink()
+            for node in (first, second):  # only the file of the first still has the old settings
+                await restart(node)
+            assert re.search(rf"{HOME}\W+s1\W+signing", await typed(first, "dkim", "list"))
+            for node in cluster.nodes:
+                async with Line("127.0.0.1", node.smtp_port) as line:
+                    assert "SIZE 7000000" in [offer[4:] for offer in line.heard]
+            await load.finish()
+        await stage.settle()
+        stage.check_mail()
+        journal.check_sessions()
+        assert not [each for each in journal.troubles if re.search(r"\b5\d\d 5\.", str(each))], "nor during a restart"
+        assert not journal.repeats()
+        assert not journal.of(AttemptOutcome.UNKNOWN)
+        print(f"\nacknowledged={len(journal.answers)} lost=0")
 
 
 @pytest.mark.quick
