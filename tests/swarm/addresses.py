@@ -13,6 +13,12 @@ HOME: Final = "home.test"
 FAR: Final = "far.test"
 FAR_HOSTS: Final = tuple(f"d{number}" for number in range(100))
 """Subdomains of `FAR`. They are many, so that the nodes have questions while the name server is away."""
+GUESTS: Final = (f"guest1.{FAR}", f"guest2.{FAR}")
+"""The operator adds and removes these domains. Both the store and the exchanger have their mailboxes."""
+ROUTED: Final = (f"routed1.{FAR}", f"routed2.{FAR}")
+"""The operator gives these a route, and takes it away."""
+PAID: Final = f"paid.{FAR}"
+"""Its route has a login."""
 BLOCKLIST: Final = "list.test"
 PASSWORD: Final = "correct horse battery"
 ALIASES: Final = {

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from typing import Final
 
 from .descriptors import SEGMENTS
-from .ledger import Copy, Ledger, Outage, Sent
+from .ledger import Change, Copy, Ledger, Outage, Sent
 
 UNREPORTED_S: Final = 10.0
 """A copy counts as unreported for this long at most. A node reports within milliseconds, or after an election."""
@@ -58,7 +59,7 @@ def stray(ledger: Ledger) -> Iterator[str]:
 def failover_error(ledger: Ledger) -> Iterator[str]:
     """Promise 2: the cluster's state is no reason for an undisturbed node with a majority to fail a session."""
     for sent in ledger.sent:
-        if sent.is_cut or any(" 4.3.0 " in reply for reply in sent.objections):
+        if sent.is_cut or any(map(_blames_cluster, sent.objections)):
             outages = _outages(ledger, sent.began_s - RECOVERY_S, sent.ended_s)
             absent = {each.node for each in outages if each.kind != "child"}
             if all(each.node != sent.node for each in outages) and 2 * len(absent) < len(ledger.nodes):
@@ -134,6 +135,41 @@ def wrong_reply(ledger: Ledger) -> Iterator[str]:
         yield from (f"{sent.node} accepted {x} for {sent.message_id}" for x in sent.wrongly_accepted)
 
 
+def stale_verdict(ledger: Ledger) -> Iterator[str]:
+    """Each reply follows settings that were in force during its transaction. So valid mail gets no 5yz."""
+    for sent in ledger.sent:
+        for text in _not_in_force(ledger, sent.settings, sent.began_s, sent.ended_s):
+            yield f"{sent.node} answered {sent.message_id} as if {text}"
+
+
+def withdrawn_but_used(ledger: Ledger) -> Iterator[str]:
+    """No message uses a route, a key or a password that was withdrawn before its content was sent."""
+    known = {sent.message_id: sent for sent in ledger.sent}
+    for copy in ledger.copies:
+        if sent := known.get(copy.about or copy.message_id):
+            for text in _not_in_force(ledger, copy.settings, sent.data_s, copy.at_s):
+                yield f"{copy.message_id} reached {copy.mailbox} from {copy.node} as if {text}"
+
+
+def lost_edit(ledger: Ledger) -> Iterator[str]:
+    """Of two edits of one revision, one is made and one is told to try again. Only an outage lets one fail."""
+    for pair in ledger.edits:
+        outcomes = sorted(each.outcome for each in pair)
+        is_disturbed = any(_outages(ledger, each.began_s - RECOVERY_S, each.ended_s) for each in pair)
+        if outcomes != ["made", "try again"] and not ("failed" in outcomes and is_disturbed):
+            yield f"{pair[0].comment!r} and {pair[1].comment!r} ended as {outcomes}"
+        for each in pair:
+            if each.outcome != "failed" and each.is_kept != (each.outcome == "made"):
+                has = "has" if each.is_kept else "lacks"
+                yield f"{each.node} said {each.outcome!r}, and the document {has} {each.comment!r}"
+
+
+def diverged(ledger: Ledger) -> Iterator[str]:
+    for node in ledger.nodes:
+        if (revision := ledger.revisions_in_use.get(node, 0)) != ledger.revision:
+            yield f"{node} ends at revision {revision}, and the cluster at {ledger.revision}"
+
+
 def not_healed(ledger: Ledger) -> Iterator[str]:
     yield from (f"{node} takes no mail" for node in ledger.nodes if node not in ledger.serving)
     yield from (f"still in the queue: {each}" for each in ledger.left_in_queue)
@@ -191,9 +227,13 @@ def leaked(ledger: Ledger) -> Iterator[str]:
 
 
 def idle(ledger: Ledger) -> Iterator[str]:
-    """A run without mail proves nothing."""
+    """A run without mail proves nothing. Nor does a change of a setting that no mail shows afterwards."""
     if sum(sent.is_acknowledged and sent.began_s < ledger.healed_s for sent in ledger.sent) <= len(ledger.nodes):
         yield "no mail was acknowledged before healing"
+    shown = [(x.began_s, x.settings) for x in ledger.sent] + [(x.at_s, x.settings) for x in ledger.copies]
+    for setting, ended_s in {change.setting: change.ended_s for change in ledger.changes}.items():
+        if not any(at_s > ended_s and setting in settings for at_s, settings in shown):
+            yield f"no mail has shown {setting} after its last change"
 
 
 RULES: Final[tuple[Callable[[Ledger], Iterator[str]], ...]] = (
@@ -211,10 +251,33 @@ RULES: Final[tuple[Callable[[Ledger], Iterator[str]], ...]] = (
     unfiltered,
     wrongly_signed,
     wrong_reply,
+    stale_verdict,
+    withdrawn_but_used,
+    lost_edit,
+    diverged,
     fate_unknown,
     unbounded,
     leaked,
 )
+
+
+def _blames_cluster(reply: str) -> bool:
+    """At RCPT, the reply about settings only stands in for a refusal, as it must during each change."""
+    return " 4.3.0 " in reply or ("does not use the newest settings" in reply and "(RCPT " not in reply)
+
+
+def _not_in_force(ledger: Ledger, shown: dict[str, str], began_s: float, ended_s: float) -> Iterator[str]:
+    """Describe each value that was at no moment of this time in force.
+
+    A value may be in force from the beginning of its change until the end of the next.
+    """
+    for setting in sorted(shown.keys() & ledger.first_settings.keys()):
+        changes = [each for each in ledger.changes if each.setting == setting]
+        first = Change(setting, ledger.first_settings[setting], -math.inf)
+        lives = zip([first, *changes], [*(each.ended_s for each in changes), math.inf], strict=True)
+        possible = [change.value for change, until_s in lives if change.began_s <= ended_s and began_s <= until_s]
+        if shown[setting] not in possible:
+            yield f"{setting} were {shown[setting]!r}; from {began_s:.2f} to {ended_s:.2f} it was one of {possible}"
 
 
 def _announcers(ledger: Ledger, message_id: str) -> list[str]:

@@ -1,19 +1,21 @@
-"""The nodes that `smtpraft setup` wrote, as a service manager and an operator's shell see them."""
+"""The nodes that `smtpraft setup`, `init` and `join` wrote, as a service manager and an operator's shell see them."""
 
 from __future__ import annotations
 
 import contextlib
 import http.client
+import itertools
 import json
 import os
 import re
+import shutil
 import signal
 import subprocess
 import sys
 import threading
 import time
 import urllib.request
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -22,15 +24,18 @@ from tests.rig.certificates import Shop
 from tests.rig.waiting import until_blocking
 
 from . import network
-from .addresses import BLOCKLIST, HOME
+from .addresses import BLOCKLIST, HOME, PAID
 from .descriptors import by_kind, targets_of
-from .far_side import LMTP_PORT, MILTER_PORT
+from .far_side import LMTP_PORT, MILTER_PORT, RELAYS
 from .ledger import Ledger, Outage, Usage
 from .plan import Plan
+from .settings import FIRST_DOCUMENT, FIRST_SECRETS, SECRET, SIZE, TRUSTED
 
 LIMIT_S: Final = 90.0  # only ends a run that would hang
 _PROGRAM: Final = str(Path(sys.executable).with_name("smtpraft"))
 _ENVIRONMENT: Final = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin"}
+_STORE: Final = f"lmtp://{network.SERVICES}:{LMTP_PORT}"
+_TOKEN_FILE: Final = "admin-token"
 _CRASH: Final = re.compile(
     r"Traceback \(most recent call last\)|Fatal Python error|Exception ignored|Task was destroyed"
     r"|was never (awaited|retrieved)|please report it"
@@ -41,17 +46,19 @@ class Node:
     def __init__(self, machine: network.Machine, directory: Path, ledger: Ledger) -> None:
         self.machine, self.name = machine, machine.name
         self.endpoint = f"{machine.private}:8025"
-        self.config = directory / "setup" / self.name / f"{self.name}.toml"
-        self.token_file = self.config.with_name("admin-token")
-        self.data = directory / "data" / self.name
+        self.option = f"--node={self.name}={machine.public},{machine.private}"
+        self.folder = directory / "setup" / self.name
+        self.config = self.folder / f"{self.name}.toml"
+        self.data = self.folder / "data"
+        self.files = threading.Lock()
+        """Held by whoever changes the node's folder."""
+        self._token_file = directory / _TOKEN_FILE
         self.log = directory / f"{self.name}.log"
         self._ledger = ledger
         self._process: subprocess.Popen[bytes] | None = None
         self._managing = threading.RLock()
         self.has_lost_worker = False
         """A fault has killed a worker since the node's start."""
-        text = self.config.read_text().replace("/etc/smtpraft", str(self.config.parent))
-        self.config.write_text(text.replace("/var/lib/smtpraft", str(self.data.parent)))
 
     def start(self) -> None:
         command = [*self.machine.enter, _PROGRAM, "serve", "--config", str(self.config)]
@@ -137,7 +144,7 @@ class Node:
 
     def get(self, path: str, timeout_s: float = 10) -> Any:
         """Return the API's answer, or None if there is no good one."""
-        headers = {"Authorization": f"Bearer {self.token_file.read_text().strip()}"}
+        headers = {"Authorization": f"Bearer {self._token_file.read_text().strip()}"}
         request = urllib.request.Request(f"http://{self.endpoint}{path}", headers=headers)
         opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
         with contextlib.suppress(OSError, http.client.HTTPException), opener.open(request, timeout=timeout_s) as answer:
@@ -169,41 +176,130 @@ class Cluster:
         self.directory = directory
         self.authority = Shop(directory)
         self._ledger = ledger
-        machines = network.machines(plan.node_count)
-        words = ["setup", str(directory / "setup"), f"--domain={HOME}"]
-        words += [f"--mailboxes=lmtp://{network.SERVICES}:{LMTP_PORT}"]
-        words += [f"--node={each.name}={each.public},{each.private}" for each in machines]
-        words += [f"--set={name}={value}" for name, value in self._settings(plan, machines).items()]
-        subprocess.run([_PROGRAM, *words], env=_ENVIRONMENT, stdout=subprocess.DEVNULL, check=True)
-        self.nodes = [Node(each, directory, ledger) for each in machines]
+        self._plan = plan
+        self.nodes = [Node(each, directory, ledger) for each in network.machines(plan.node_count)]
+        self.has_document = plan.source == "init"
 
-    def command(self, *words: str, at: Node | None = None, stdin: str = "") -> subprocess.CompletedProcess[str]:
-        """Type `smtpraft WORDS`, with the environment of the runbooks."""
-        endpoints = ",".join(node.endpoint for node in ([at] if at else self.nodes))
-        own = {"SMTPRAFT_ENDPOINTS": endpoints, "SMTPRAFT_TOKEN_FILE": str(self.nodes[0].token_file)}
+    def begin(self) -> None:
+        """Write the nodes' folders, and start the nodes."""
+        first, *others = self.nodes
+        options = [f"--domain={HOME}", f"--mailboxes={_STORE}"]
+        options += [f"--set={name}={value}" for name, value in self._settings(self._plan).items()]
+        if self.has_document:
+            done = self.command("init", *options, *_new_machine(first), at=first, is_local=True)
+        else:
+            done = self.command("setup", str(first.folder.parent), *options, *(node.option for node in self.nodes))
+        assert done.returncode == 0, done.stderr
+        shutil.copy(first.folder / _TOKEN_FILE, self.directory)
+        if self.has_document:
+            first.start()
+            first.wait_alive()
+            for node, printed in itertools.zip_longest(others, _invitations(done.stdout)):
+                self.join(node, printed or self.invite(node))
+            return
+        for node in self.nodes:
+            text = node.config.read_text().replace("/etc/smtpraft", str(node.folder))
+            node.config.write_text(text.replace(f"/var/lib/smtpraft/{node.name}", str(node.data)))
+            node.start()
+
+    def invite(self, node: Node, *options: str) -> str:
+        others = [each for each in self.nodes if each is not node]
+        return _invitations(self.insist("member", "invite", *options, at=others, is_local=True).stdout)[0]
+
+    def join(self, node: Node, invitation: str, interrupt_s: float = 0) -> None:
+        """Type `join` on the node's machine, and start the node. A first try is killed after `interrupt_s`."""
+        words = ("join", invitation, *_new_machine(node))
+        if interrupt_s:
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                self.command(*words, at=node, is_local=True, limit_s=interrupt_s)
+            until_blocking(lambda: not node.processes() or time.sleep(0.2), "the node of a killed `join` ends", LIMIT_S)
+        self.insist(*words, at=[node], is_local=True, waits_for_restart=False)
+        node.start()
+        node.wait_alive()
+
+    def command(
+        self,
+        *words: str,
+        at: Node | None = None,
+        is_local: bool = False,
+        stdin: str = "",
+        editor: str = "",
+        limit_s: float = LIMIT_S,
+    ) -> subprocess.CompletedProcess[str]:
+        """Type `smtpraft WORDS` with the token, or if `is_local` as root on the machine. `commands.log` gets it too."""
+        # Only a command that makes a node enters its network: faults and measurements take all processes there.
+        enter = at.machine.enter if at and at.option in words else []
+        if at and is_local:
+            own = {"SMTPRAFT_CONFIG": str(at.config)}
+        else:
+            endpoints = ",".join(node.endpoint for node in ([at] if at else self.nodes))
+            own = {"SMTPRAFT_ENDPOINTS": endpoints, "SMTPRAFT_TOKEN_FILE": str(self.directory / _TOKEN_FILE)}
+        typed, began = f"smtpraft {' '.join(words)}", time.strftime("%T")
         done = subprocess.run(
-            [_PROGRAM, *words],
-            env=_ENVIRONMENT | own,
+            [*enter, _PROGRAM, *words],
+            env=_ENVIRONMENT | own | {"EDITOR": editor, "TMPDIR": str(self.directory)},
             input=stdin,
             capture_output=True,
             text=True,
-            timeout=LIMIT_S,
+            timeout=limit_s,
             check=False,
         )
+        with (self.directory / "commands.log").open("a") as log:
+            where = at.name if at else "any"
+            log.write(f"{began} to {time.strftime('%T')} at {where}, status {done.returncode}: {typed}\n{done.stderr}")
         if _CRASH.search(done.stderr):
-            self._ledger.tracebacks.append(f"smtpraft {' '.join(words)}: {done.stderr}")
+            self._ledger.tracebacks.append(f"{typed}: {done.stderr}")
         return done
+
+    def insist(
+        self,
+        *words: str,
+        at: Sequence[Node] = (),
+        is_local: bool = False,
+        stdin: str = "",
+        is_done: Callable[[int, str], bool] = lambda status, output: status == 0,
+        waits_for_restart: bool = True,
+    ) -> subprocess.CompletedProcess[str]:
+        """Type a command until it `is_done`, at the nodes of `at` in turn."""
+        began_s, nodes = time.monotonic(), itertools.cycle(at)
+        while True:
+            done = self.command(*words, at=next(nodes, None), is_local=is_local, stdin=stdin)
+            output = done.stdout + done.stderr
+            if is_done(done.returncode, output):
+                return done
+            failure = f"`smtpraft {' '.join(words)}` ends with {done.returncode}: {output[-500:]}"
+            assert done.returncode != os.EX_USAGE, failure  # a wrong command stays wrong
+            assert has_time(began_s, at[0] if len(at) == 1 and waits_for_restart else None), failure
+            time.sleep(0.5)
+
+    def beginning_at(self, pick: int) -> list[Node]:
+        """Return all nodes, the one that `pick` chooses first."""
+        first = pick % len(self.nodes)
+        return self.nodes[first:] + self.nodes[:first]
+
+    def document(self) -> Any:
+        """Return the active revision and the nodes' states, as a majority confirms them."""
+        return self._read("/v1/config")
+
+    def _read(self, path: str) -> Any:
+        began_s, nodes = time.monotonic(), itertools.cycle(self.nodes)
+        while (answer := next(nodes).get(path)) is None:
+            assert has_time(began_s, None), f"no node answers {path}"
+            time.sleep(0.3)
+        return answer
 
     def leader(self) -> Node | None:
         return next((x for x in self.nodes if (x.get("/v1/status", 1) or {}).get("role") == "leader"), None)
 
     def signing_record(self) -> str:
-        """Return the DKIM record that `setup` asks to publish."""
+        """Return the DKIM record to publish at the beginning."""
+        if self.has_document:
+            return str(self._read("/v1/dkim")["keys"][0]["record"])
         record = (self.directory / "setup/dns.zone").read_text().partition("._domainkey")[2].partition(")")[0]
         return "".join(re.findall(r'"([^"]*)"', record))
 
-    def _settings(self, plan: Plan, machines: list[network.Machine]) -> dict[str, object]:
-        certificate = self.authority.files(f"*.{HOME}", *(each.public for each in machines))
+    def _settings(self, plan: Plan) -> dict[str, object]:
+        certificate = self.authority.files(f"*.{HOME}", *(node.machine.public for node in self.nodes))
         settings: dict[str, object] = {
             "acme.enabled": "false",
             "tls.cert_file": certificate.cert_file,
@@ -228,4 +324,27 @@ class Cluster:
         if plan.log_entries:
             settings["cluster.max_log_entries"] = settings["cluster.snapshot_threshold"] = plan.log_entries
             settings["cluster.segment_bytes"] = 1 << 20
+        if "document" in plan.lanes:
+            password = self.directory / SECRET  # the secret is named after it
+            password.touch(0o600)
+            password.write_text(FIRST_SECRETS[SECRET])
+            login = f'user = "swarm", password_file = "{password}", tls = "unchecked"'
+            settings["delivery.routes"] = (
+                f'[{{ domain = "{HOME}", to = "{_STORE}" }}, {{ domain = "{PAID}", to = "{min(RELAYS)}", {login} }}, '
+                '{ domain = "*", to = "mx:" }]'
+            )
+            settings |= {"smtp.relay_networks": f'["{TRUSTED}"]', SIZE: FIRST_DOCUMENT[SIZE]}
         return settings
+
+
+def has_time(began_s: float, node: Node | None) -> bool:
+    """True if a request may be repeated. The limit of one for a certain node begins anew when that has restarted."""
+    return time.monotonic() < max(began_s, node.up_since_s() if node else 0.0) + LIMIT_S
+
+
+def _new_machine(node: Node) -> tuple[str, ...]:
+    return node.option, "--no-install", f"--folder={node.folder}"
+
+
+def _invitations(output: str) -> list[str]:
+    return re.findall(r"smtpraft join (\S+) --node", output)

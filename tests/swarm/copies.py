@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import hashlib
 import re
+from collections.abc import Mapping
 from email.parser import BytesHeaderParser
 
 import dkim
 
 from .addresses import HOME
 from .ledger import Copy
+from .settings import KEY
 
 
 def digest_of(content: bytes) -> str:
@@ -22,16 +24,17 @@ def message_id_of(content: bytes) -> str:
     return found[1].decode() if found else ""
 
 
-def read(content: bytes, sender: str, node: str, signing_record: str) -> Copy:
-    """Return the copy, without its mailbox and time."""
+def read(content: bytes, sender: str, node: str, records: Mapping[str, str]) -> Copy:
+    """Return the copy, without its mailbox and time. `records` has the published keys, by selector."""
     head, _, body = content.partition(b"\r\n\r\n")
     fields = BytesHeaderParser().parsebytes(head)
     copy = Copy(message_id_of(head), "", node, 0.0, sender, digest_of(content))
     copy.filters = tuple(each.strip() for each in fields.get_all("X-Filtered", ()))
     copy.sender_checks = sum("spf=" in each for each in fields.get_all("Authentication-Results", ()))
     if signatures := fields.get_all("DKIM-Signature", ()):
-        is_ours = len(signatures) == 1 and f"d={HOME};" in signatures[0]
-        is_valid = is_ours and dkim.verify(content, dnsfunc=lambda name, timeout=0: signing_record.encode())
+        copy.settings[KEY] = selector = re.findall(r"[;\s]s=([\w-]+);", signatures[0])[0]
+        is_ours = len(signatures) == 1 and f"d={HOME};" in signatures[0] and selector in records
+        is_valid = is_ours and dkim.verify(content, dnsfunc=lambda name, timeout=0: records[selector].encode())
         copy.signature = "valid" if is_valid else "invalid"
     if fields.get_content_type() == "multipart/report":
         copy.about = message_id_of(body)

@@ -1,6 +1,7 @@
-"""What the nodes talk to: the mail store, the mail server of other domains, the name server and the milter.
+"""What the nodes talk to: the mail store, the mail server of other domains, relays, name server and milter.
 
-Each can go away and come back. None loses its reply to a message that it has taken, so none causes a repeat.
+All but the relays can go away and come back. None loses its reply to a message that it has taken, so none causes a
+repeat.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ import dataclasses
 import functools
 import queue
 import ssl
+import textwrap
 import threading
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
@@ -21,33 +23,39 @@ import uvloop
 from tests.rig.servers.dns_server import NameServer, Zone
 
 from . import copies, milter
-from .addresses import BLOCKLIST, FAR, FAR_HOSTS
+from .addresses import BLOCKLIST, FAR, FAR_HOSTS, GUESTS, HOME, PAID, ROUTED
 from .ledger import Ledger
-from .mail_server import MailServer
+from .mail_server import MailServer, Origin
 from .network import EXCHANGER, SERVICES
+from .settings import MX, SECRET, STORE
 
 LMTP_PORT: Final = 24
 MILTER_PORT: Final = 11332
+RELAYS: Final = {f"smtp://{SERVICES}:{port}": port for port in range(2601, 2606)}
 
 
 class FarSide:
     """Runs on a thread of its own until the process ends."""
 
-    def __init__(self, ledger: Ledger, tls: ssl.SSLContext, signing_record: str) -> None:
+    def __init__(self, ledger: Ledger, tls: ssl.SSLContext) -> None:
         self._ledger = ledger
-        self._signing_record = signing_record
+        self._records: dict[str, str] = {}
+        self._names = _name_server()
         self._loop = loop = uvloop.new_event_loop()
-        self._arrived: queue.Queue[tuple[bytes, str, list[str], str, float]] = queue.Queue()
+        self._arrived: queue.Queue[tuple[bytes, str, list[str], Origin, float]] = queue.Queue()
         self._open: dict[str, asyncio.Server | asyncio.BaseTransport] = {}
         self._milter_sessions: set[asyncio.StreamWriter] = set()
-        store = MailServer(self._take, lambda: "store" in self._open, None)
-        exchanger = MailServer(self._take, lambda: "exchanger" in self._open, tls)
+        store = MailServer(STORE, self._take, lambda: "store" in self._open, None)
+        exchanger = MailServer(MX, self._take, lambda: "exchanger" in self._open, tls)
         self._openers: dict[str, Callable[[], Awaitable[asyncio.Server | asyncio.BaseTransport]]] = {
             "store": lambda: asyncio.start_server(store.serve, SERVICES, LMTP_PORT),
             "exchanger": lambda: asyncio.start_server(exchanger.serve, EXCHANGER, 25),
             "milter": lambda: asyncio.start_server(self._serve_milter, SERVICES, MILTER_PORT),
             "dns": self._open_name_server,
         }
+        for url, port in RELAYS.items():
+            relay = MailServer(url, self._take, lambda: True, tls)
+            self._openers[url] = functools.partial(asyncio.start_server, relay.serve, SERVICES, port)
         threading.Thread(target=loop.run_forever, name="far side", daemon=True).start()
         threading.Thread(target=self._record, name="copies", daemon=True).start()
         for service in self._openers:
@@ -60,6 +68,12 @@ class FarSide:
             yield
         finally:
             self._run(self._start(service))
+
+    def publish(self, selector: str, record: str) -> None:
+        """Put a DKIM key of the home domain into DNS, in place of the last. Copies are verified with any of them."""
+        self._records[selector] = record
+        texts = " ".join(f'"{part}"' for part in textwrap.wrap(record, 200)).replace(";", r"\059")
+        self._names.add(Zone(HOME, f"{selector}._domainkey TXT {texts}", {}, lambda line: None))
 
     def wait_recorded(self) -> None:
         """Return when all copies that have arrived are in the ledger."""
@@ -85,26 +99,39 @@ class FarSide:
             self._milter_sessions.remove(writer)
 
     async def _open_name_server(self) -> asyncio.BaseTransport:
-        server = NameServer()
-        far = [f"mx A {EXCHANGER}", '@ TXT "v=spf1 ip4:198.18.0.0/16 -all"']
-        far += [f"{host} MX 10 mx.{FAR}." for host in ("@", *FAR_HOSTS)]
-        server.add(Zone(FAR, ";".join(far), {}, lambda line: None))
-        server.add(Zone(BLOCKLIST, "2.0.0.127 A 127.0.0.2", {}, lambda line: None))  # RFC 5782 §5: the test entry
-        return (await self._loop.create_datagram_endpoint(lambda: server, (SERVICES, 53)))[0]
+        return (await self._loop.create_datagram_endpoint(lambda: self._names, (SERVICES, 53)))[0]
 
-    def _take(self, content: bytes, sender: str, mailboxes: list[str], node: str) -> None:
-        self._arrived.put((content, sender, mailboxes, node, time.monotonic()))
+    def _take(self, content: bytes, sender: str, mailboxes: list[str], origin: Origin) -> None:
+        self._arrived.put((content, sender, mailboxes, origin, time.monotonic()))
 
     def _record(self) -> None:
-        read = functools.lru_cache(32)(copies.read)  # a message arrives once for each domain, and may have 10 MB
+        # A message arrives once for each domain, and may have 10 MB.
+        read = functools.lru_cache(32)(functools.partial(copies.read, records=self._records))
         while True:
             if self._arrived.empty():
                 time.sleep(0.2)  # copies cost less in batches
-            content, sender, mailboxes, node, at_s = self._arrived.get()
+            content, sender, mailboxes, origin, at_s = self._arrived.get()
             try:
-                copy = read(content, sender, node, self._signing_record)
+                copy = read(content, sender, origin.node)
             except Exception as error:
                 self._ledger.failures.append(f"a message for {mailboxes} is unreadable: {error!r}")
             else:
-                self._ledger.copies.extend([dataclasses.replace(copy, mailbox=each, at_s=at_s) for each in mailboxes])
+                for mailbox in mailboxes:
+                    settings = copy.settings | _settings_shown(mailbox.rpartition("@")[2], origin)
+                    self._ledger.copies.append(dataclasses.replace(copy, mailbox=mailbox, at_s=at_s, settings=settings))
             self._arrived.task_done()
+
+
+def _settings_shown(domain: str, origin: Origin) -> dict[str, str]:
+    if domain == PAID:
+        return {SECRET: origin.password}
+    return {domain: origin.server} if domain in (*GUESTS, *ROUTED) else {}
+
+
+def _name_server() -> NameServer:
+    server = NameServer()
+    far = [f"mx A {EXCHANGER}", '@ TXT "v=spf1 ip4:198.18.0.0/16 -all"']
+    far += [f"{host} MX 10 mx.{FAR}." for host in ("@", *FAR_HOSTS, *(f"{x}." for x in (*GUESTS, *ROUTED, PAID)))]
+    server.add(Zone(FAR, ";".join(far), {}, lambda line: None))
+    server.add(Zone(BLOCKLIST, "2.0.0.127 A 127.0.0.2", {}, lambda line: None))  # RFC 5782 §5: the test entry
+    return server

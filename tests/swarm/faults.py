@@ -46,8 +46,7 @@ class Faults:
         """Return the nodes, the step's victim first."""
         nodes = self._cluster.nodes
         leader = self._cluster.leader() if step.action.endswith("leader") else None
-        first = nodes.index(leader) if leader else step.pick % len(nodes)
-        return nodes[first:] + nodes[:first]
+        return self._cluster.beginning_at(nodes.index(leader) if leader else step.pick)
 
     def _hit_node(self, step: Step) -> str:
         nodes = self._ordered(step)
@@ -56,7 +55,7 @@ class Faults:
             with nodes[0].outage("frozen"), _frozen(nodes[0].processes()):
                 time.sleep(step.length_s)
         else:
-            _kill(nodes[:count], step.length_s)
+            kill(nodes[:count], step.length_s)
         return " ".join(node.name for node in nodes[:count])
 
     def _hit_child(self, step: Step) -> str:
@@ -96,7 +95,7 @@ class Faults:
         return " | ".join(" ".join(node.name for node in side) for side in (these, those))
 
 
-def _kill(nodes: Sequence[Node], length_s: float) -> None:
+def kill(nodes: Sequence[Node], length_s: float) -> None:
     with contextlib.ExitStack() as stack:
         for node in nodes:
             stack.enter_context(node.outage("killed"))

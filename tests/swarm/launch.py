@@ -43,5 +43,6 @@ def launch(plan: Plan, directory: Path) -> list[str]:
 
 
 def replay_hint(plan: Plan) -> str:
-    length = f"--soak {plan.soak_count}" if plan.soak_count else f"--seconds {plan.seconds:g}"
+    lengths = {"soak": plan.soak_count, "changes": plan.change_count, "seconds": f"{plan.seconds:g}"}
+    length = next(f"--{name} {value}" for name, value in lengths.items() if value)
     return f"python -m tests.swarm --seed {plan.seed} {length}"

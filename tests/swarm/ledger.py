@@ -36,6 +36,8 @@ class Sent:
     """Every 4yz and 5yz, except for recipients that do not exist."""
     wrongly_accepted: list[str] = field(default_factory=list)
     """Recipients that do not exist, or to which this client may not send, and that got 250."""
+    settings: dict[str, str] = field(default_factory=dict)
+    """The values that the replies have shown, by the names of `settings.py`."""
 
     @property
     def is_acknowledged(self) -> bool:
@@ -61,6 +63,33 @@ class Copy:
     returned: tuple[str, ...] = ()
     sender_checks: int = 0
     """The number of header fields that report them."""
+    settings: dict[str, str] = field(default_factory=dict)
+    """The key, the route and the password with which it came, by the names of `settings.py`."""
+
+
+@dataclass(slots=True)
+class Change:
+    """The operator gives a setting a new value. The changes of one setting never overlap."""
+
+    setting: str
+    value: str
+    began_s: float
+    ended_s: float = math.inf
+    """After the command has succeeded."""
+
+
+@dataclass(slots=True)
+class Edit:
+    """One of two `config edit` of the same revision."""
+
+    node: str
+    comment: str
+    began_s: float
+    ended_s: float
+    outcome: str
+    """What the command said: made, try again (the other came first), or failed (in any other way)."""
+    is_kept: bool = False
+    """The document had the comment afterwards."""
 
 
 @dataclass(slots=True)
@@ -113,6 +142,13 @@ class Ledger:
     outages: list[Outage] = field(default_factory=list)
     actions: list[str] = field(default_factory=list)
     """The faults and the operator's procedures that were completed."""
+    first_settings: dict[str, str] = field(default_factory=dict)
+    """Empty if the operator changes none."""
+    changes: list[Change] = field(default_factory=list)
+    edits: list[tuple[Edit, Edit]] = field(default_factory=list)
+    revision: int = 0
+    """The active one in the end; 0 without a document."""
+    revisions_in_use: dict[str, int] = field(default_factory=dict)
     fates: dict[str, Fate] = field(default_factory=dict)
     usage: list[Usage] = field(default_factory=list)
     rest_before: list[Usage] = field(default_factory=list)

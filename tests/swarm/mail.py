@@ -1,4 +1,4 @@
-"""The clients: strangers on port 25, and users on 587 and 465. Each transaction goes into the ledger."""
+"""The clients: strangers and relay clients on port 25, users on 587 and 465. Each transaction goes into the ledger."""
 
 from __future__ import annotations
 
@@ -16,10 +16,11 @@ from typing import Final, TypeVar
 
 from tests.rig.waiting import LIMIT_S, until_blocking
 
-from .addresses import FAR, FAR_HOSTS, HOME, PASSWORD, kind_of
+from .addresses import FAR, FAR_HOSTS, GUESTS, HOME, PAID, PASSWORD, ROUTED, kind_of
 from .copies import digest_of
 from .ledger import Ledger, Sent
 from .network import Machine, client_address
+from .settings import ALLOWED, DENIED, MX, NETWORK, SIZE, STORE, TRUSTED, client_in
 
 _T = TypeVar("_T")
 
@@ -31,6 +32,7 @@ _SOAK_SESSION_LENGTHS: Final = {1: 40, 10: 30, 200: 30}  # or else password hash
 _SOAK_USER_SHARE: Final = 0.25
 _SOAK_PLAIN_SHARE: Final = 0.8  # goes to a local mailbox that takes it; the rest has the swarm's mix of recipients
 _PAUSE_S: Final = 1.5  # of one client between its sessions, on average
+_WATCH_PAUSE_S: Final = 0.5
 _TRIES: Final = 4
 _RETRY_S: Final = 0.6  # the third try passes the greylist
 _TIMEOUT_S: Final = 90.0
@@ -49,10 +51,21 @@ class Caller:
     port: int
     address: str
     has_tls: bool = True
+    network: str = ""
+    """Of a relay client."""
 
     @property
     def is_user(self) -> bool:
-        return self.port != 25
+        """True if its mail is signed, and may go anywhere."""
+        return self.port != 25 or bool(self.network)
+
+
+_WATCHERS: Final = {
+    Caller(f"box-watch@{FAR}", 25, client_address(0), has_tls=False): GUESTS,
+    Caller(f"box-watch@{HOME}", 25, client_in(NETWORK), has_tls=False, network=NETWORK): ROUTED,
+    Caller(f"box-watch@{HOME}", 25, client_in(TRUSTED), has_tls=False, network=TRUSTED): (*ROUTED, PAID),
+}
+"""The clients whose mail shows the settings that change, and the domains to which they send."""
 
 
 class Mail:
@@ -79,6 +92,20 @@ class Mail:
             if not self._ledger.is_soak:
                 time.sleep(chance.uniform(0, 2 * _PAUSE_S))
 
+    def watch(self, machine: Machine, is_over: Callable[[], bool]) -> None:
+        """Keep sending the watchers' mail to one node, in sessions that stay open across changes."""
+        for caller in itertools.takewhile(lambda _: not is_over(), itertools.cycle(_WATCHERS)):
+            if self._send(caller, [_watching(caller, "box"), _watching(caller, "later")], machine, _WATCH_PAUSE_S):
+                time.sleep(_RETRY_S)
+
+    def look(self, machine: Machine) -> None:
+        """Return when the node has accepted or refused the mail of each watcher."""
+        for caller in _WATCHERS:
+            until_blocking(
+                lambda x=caller: not self._send(x, [_watching(x, "box")], machine) or time.sleep(1),
+                f"{machine.name} decides on the mail of {caller.address}",
+            )
+
     def wait_taken(self, machine: Machine, who: str, limit_s: float = LIMIT_S) -> None:
         """Return when the node has taken a message from a user, and one from a stranger."""
         until_blocking(lambda: self._probe(machine) or time.sleep(1), f"{who} takes mail", limit_s)
@@ -90,7 +117,7 @@ class Mail:
                 return False
         return True
 
-    def _send(self, caller: Caller, letters: list[Letter], machine: Machine) -> list[Letter]:
+    def _send(self, caller: Caller, letters: list[Letter], machine: Machine, pause_s: float = 0) -> list[Letter]:
         """Send the letters in one session, until one fails. Return that one and the rest."""
         with contextlib.ExitStack() as stack:
             client = None
@@ -107,7 +134,9 @@ class Mail:
                         client = stack.enter_context(contextlib.closing(self._connect(caller, machine)))
                         stack.callback(_quit, client)
                         self._greet(client, caller)
-                    self._transact(client, letter, content, sent)
+                        if size := client.esmtp_features.get("size"):  # a node that is not sure names none
+                            sent.settings[SIZE] = size
+                    self._transact(client, caller, letter, content, sent)
                 except smtplib.SMTPResponseException as error:
                     sent.objections.append(_text(error.smtp_code, error.smtp_error))
                 except OSError:
@@ -118,6 +147,8 @@ class Mail:
                         self._ledger.acknowledged_count += 1
                 elif sent.is_cut or sent.objections:
                     return letters[place:]
+                if pause_s:
+                    time.sleep(pause_s)
         return []
 
     def _caller(self, chance: random.Random) -> Caller:
@@ -160,16 +191,16 @@ class Mail:
         if caller.has_tls and caller.port != 465:
             client.starttls(context=self._tls)
             _expect(client.ehlo())
-        if caller.is_user:
+        if caller.port != 25:
             client.auth("PLAIN", lambda challenge=None: f"\0{caller.sender}\0{PASSWORD}")
 
-    def _transact(self, client: smtplib.SMTP, letter: Letter, content: bytes, sent: Sent) -> None:
+    def _transact(self, client: smtplib.SMTP, caller: Caller, letter: Letter, content: bytes, sent: Sent) -> None:
         """Send the commands in one group (RFC 2920), and then the content."""
         commands = [f"MAIL FROM:<{sent.sender}>", *(f"RCPT TO:<{each}>" for each in letter.recipients), "DATA", ""]
         client.send("\r\n".join(commands))
         _expect(client.getreply())
         for recipient in letter.recipients:
-            self._read_verdict(client, recipient, sent)
+            self._read_verdict(client, caller, recipient, sent)
         reply = client.getreply()
         if not sent.to_deliver and not sent.to_return:
             _expect(client.rset())
@@ -181,10 +212,15 @@ class Mail:
         if not sent.is_acknowledged:
             sent.objections.append(sent.reply)
 
-    def _read_verdict(self, client: smtplib.SMTP, recipient: str, sent: Sent) -> None:
+    def _read_verdict(self, client: smtplib.SMTP, caller: Caller, recipient: str, sent: Sent) -> None:
         code, text = client.getreply()
         is_local = recipient.endswith(f"@{HOME}")
         is_valid = kind_of(recipient) != "gone" if is_local else sent.is_user
+        if (domain := recipient.rpartition("@")[2]) in GUESTS or caller.network == NETWORK:
+            is_valid = code < 500  # that changes, so the checker judges it
+            setting, yes, no = (domain, STORE, MX) if domain in GUESTS else (NETWORK, ALLOWED, DENIED)
+            if code // 100 != 4:
+                sent.settings[setting] = yes if is_valid else no
         if code == 421:
             raise smtplib.SMTPResponseException(code, text)
         if code == 250:
@@ -195,6 +231,10 @@ class Mail:
                 (sent.to_return if kind_of(mailbox) in ("gone", "full") else sent.to_deliver).append(mailbox)
         elif is_valid:
             sent.objections.append(f"{_text(code, text)} (RCPT {recipient})")
+
+
+def _watching(caller: Caller, kind: str) -> Letter:
+    return Letter(caller.sender, [f"{kind}-watch@{domain}" for domain in _WATCHERS[caller]], b"Hello\r\n")
 
 
 def _quit(client: smtplib.SMTP) -> None:

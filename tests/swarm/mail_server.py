@@ -6,13 +6,14 @@ Unlike aiosmtpd it offers PIPELINING, as Postfix and Dovecot do, and it does no 
 from __future__ import annotations
 
 import asyncio
+import base64
 import contextlib
 import ssl
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final
 
-from .addresses import FAR, HOME, kind_of
+from .addresses import FAR, GUESTS, HOME, kind_of
 from .copies import message_id_of
 from .network import node_at
 
@@ -21,9 +22,19 @@ _READ_BYTES: Final = 1 << 20
 
 
 @dataclass(frozen=True, slots=True)
+class Origin:
+    """The session in which a message arrived."""
+
+    node: str
+    server: str
+    password: str = ""
+
+
+@dataclass(frozen=True, slots=True)
 class MailServer:
-    take: Callable[[bytes, str, list[str], str], None]
-    """Called with content, sender, mailboxes and node, before the reply."""
+    name: str
+    take: Callable[[bytes, str, list[str], Origin], None]
+    """Called with content, sender and mailboxes, before the reply."""
     is_there: Callable[[], bool]
     tls: ssl.SSLContext | None
     """None for the store, which speaks LMTP."""
@@ -36,6 +47,7 @@ class MailServer:
 
     async def _talk(self, connection: _Connection, node: str) -> None:
         say, tls = connection.replies.append, self.tls
+        origin = Origin(node, self.name)
         sender: str | None = None
         mailboxes: list[str] = []
         say(f"220 mx.{FAR}")
@@ -44,7 +56,11 @@ class MailServer:
             address = line.partition("<")[2].partition(">")[0]
             match line.partition(" ")[0].upper():
                 case "EHLO" | "LHLO":
-                    say(f"250-mx.{FAR}\r\n250-PIPELINING\r\n" + "250-STARTTLS\r\n" * bool(tls) + "250 8BITMIME")
+                    offer = "250-STARTTLS\r\n" if tls else "250-AUTH PLAIN\r\n" * bool(self.tls)
+                    say(f"250-mx.{FAR}\r\n250-PIPELINING\r\n{offer}250 8BITMIME")
+                case "AUTH":  # the checker judges the password
+                    origin = Origin(node, self.name, base64.b64decode(line.split()[2]).decode().rpartition("\0")[2])
+                    say("235 2.7.0 Ok")
                 case "STARTTLS" if tls:
                     say("220 2.0.0 Ready")
                     await connection.start_tls(tls)
@@ -62,7 +78,7 @@ class MailServer:
                 case "DATA" if sender is not None and mailboxes:
                     say("354 Go on")
                     content = (await connection.read_until(_END)).replace(b"\r\n.", b"\r\n") + b"\r\n"
-                    say(self._store(content, sender, mailboxes, node))
+                    say(self._store(content, sender, mailboxes, origin))
                     sender, mailboxes = None, []
                 case "RSET":
                     sender, mailboxes = None, []
@@ -75,15 +91,15 @@ class MailServer:
                     say("503 5.5.1 Bad sequence of commands")
 
     def _has(self, address: str) -> bool:
-        is_here = address.endswith(HOME) == (self.tls is None)
+        is_here = address.endswith(HOME) == (self.tls is None) or address.endswith(GUESTS)
         return is_here and kind_of(address) in ("box", "later", "full", "postmaster")
 
-    def _store(self, content: bytes, sender: str, mailboxes: list[str], node: str) -> str:
+    def _store(self, content: bytes, sender: str, mailboxes: list[str], origin: Origin) -> str:
         replies = [self._reply(content, mailbox) for mailbox in mailboxes]
         if self.tls:
             replies = [max(replies)] * len(replies)
         if taken := [each for each, reply in zip(mailboxes, replies, strict=True) if reply.startswith("250")]:
-            self.take(content, sender, taken, node)
+            self.take(content, sender, taken, origin)
         return replies[0] if self.tls else "\r\n".join(replies)
 
     def _reply(self, content: bytes, mailbox: str) -> str:

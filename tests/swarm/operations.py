@@ -11,10 +11,11 @@ import shutil
 import signal
 import time
 from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
 
 from .addresses import ALIASES, FAR, HOME, PASSWORD
-from .cluster import LIMIT_S, Cluster, Node
-from .faults import Faults
+from .cluster import LIMIT_S, Cluster, Node, has_time
+from .faults import Faults, kill
 from .mail import Mail
 from .plan import Step
 
@@ -22,6 +23,7 @@ from .plan import Step
 class Operator:
     def __init__(self, cluster: Cluster, mail: Mail, faults: Faults) -> None:
         self._cluster = cluster
+        self._type = cluster.insist
         self._mail = mail
         self._faults = faults
         self._numbers = itertools.count()
@@ -34,8 +36,11 @@ class Operator:
 
     def perform(self, step: Step) -> str:
         """Return what the procedure was applied to."""
+        node = self._cluster.beginning_at(step.pick)[0]
+        if step.action == "replace" and self._cluster.has_document:
+            return self._replace_by_invitation(node, step)
         procedure: Callable[[Node], str] = getattr(self, f"_{step.action.replace(' ', '_')}")
-        return procedure(self._cluster.nodes[step.pick % len(self._cluster.nodes)])
+        return procedure(node)
 
     def _accounts(self, node: Node) -> str:
         number = next(self._numbers)
@@ -46,9 +51,10 @@ class Operator:
     def _reload(self, node: Node) -> str:
         line = f"max_connections = {1001 + next(self._numbers)}"
         edited = node.config.with_suffix(".new")
-        edited.write_text(re.sub(r"(?m)^max_connections = .*", line, node.config.read_text()))
-        edited.replace(node.config)
-        self._type("reload", at=node)
+        with node.files:
+            edited.write_text(re.sub(r"(?m)^max_connections = .*", line, node.config.read_text()))
+            edited.replace(node.config)
+        self._type("reload", at=[node])
         return node.name
 
     def _queue(self, node: Node) -> str:
@@ -59,7 +65,7 @@ class Operator:
         return "list, hold, release, flush"
 
     def _search(self, node: Node) -> str:
-        self._type("trace", HOME, at=node, is_done=lambda status, output: status in (0, 67))  # 67: nothing is found
+        self._type("trace", HOME, at=[node], is_done=lambda status, output: status in (0, 67))  # 67: nothing is found
         return node.name
 
     def _page(self, node: Node) -> str:
@@ -67,13 +73,17 @@ class Operator:
         for path in ("/v1/overview", "/v1/troubles", "/v1/charts", "/v1/domains?check=1", "/metrics"):
             began_s = time.monotonic()
             while not node.get(path):
-                assert _has_time(began_s, node), f"{node.name} does not answer {path}"
+                assert has_time(began_s, node), f"{node.name} does not answer {path}"
                 time.sleep(0.5)
         return node.name
 
     def _backup(self, node: Node) -> str:
         file = self._cluster.directory / "backup.snap"
-        self._type("snapshot", "save", str(file))
+        if self._cluster.has_document:
+            nodes = self._cluster.beginning_at(self._cluster.nodes.index(node))
+            self._type("backup", str(file), at=nodes, is_local=True)
+        else:
+            self._type("snapshot", "save", str(file))
         self._type("snapshot", "status", str(file))
         file.unlink()
         return file.name
@@ -93,7 +103,7 @@ class Operator:
         return "all nodes"
 
     def _replace(self, node: Node) -> str:
-        """The runbook "Replace a node", after the node has died with its disk."""
+        """The runbook "Replace a node" for a cluster that runs from files, after the node has died with its disk."""
         with self._faults.processes, self._faults.links:
             self._type("check", "quorum")
             with node.outage("killed"):
@@ -101,12 +111,44 @@ class Operator:
                 shutil.rmtree(node.data)
                 node.start()
                 self._type("member", "replace", node.name)
-                is_voter = re.compile(rf"{node.name}\b.*voter").search
-                self._type("member", "list", is_done=lambda status, output: bool(is_voter(output)))
-                self._type("check", "quorum")
+                self._wait_voter(node)
             # At once: the next restart would repair a node that takes no mail.
             self._mail.wait_taken(node.machine, f"the replaced {node.name}", LIMIT_S)
         return node.name
+
+    def _replace_by_invitation(self, node: Node, step: Step) -> str:
+        """The runbook "Replace a node", or `member remove` and "Add a node". Links are cut meanwhile, as always."""
+        cluster = self._cluster
+        ways = [x for x in ("removed first", "new machine", "join killed", "leader killed") if step.tosses(x)]
+
+        def kill_leader() -> None:
+            if "leader killed" in ways:
+                time.sleep(step.length_s)
+                if (leader := cluster.leader()) and leader is not node:
+                    kill([leader], 0)
+
+        with self._faults.processes:
+            self._type("check", "quorum")
+            with node.files, node.outage("killed"), ThreadPoolExecutor(1) as pool:
+                node.end(signal.SIGKILL)
+                shutil.rmtree(node.folder if "new machine" in ways else node.data)
+                if "removed first" in ways:
+                    words = ("member", "remove", node.name)
+                    self._type(*words, is_done=lambda status, output: status == 0 or "is not a member" in output)
+                    invitation = cluster.invite(node)
+                else:
+                    invitation = cluster.invite(node, "--replace", node.name)
+                killing = pool.submit(kill_leader)
+                cluster.join(node, invitation, step.length_s if "join killed" in ways else 0)
+                killing.result()
+                self._wait_voter(node)
+            self._mail.wait_taken(node.machine, f"the replaced {node.name}", LIMIT_S)
+        return ", ".join([f"{node.name} by invitation", *ways])
+
+    def _wait_voter(self, node: Node) -> None:
+        is_voter = re.compile(rf"{node.name}\b.*voter").search
+        self._type("member", "list", is_done=lambda status, output: bool(is_voter(output)))
+        self._type("check", "quorum")
 
     def _add_user(self, name: str) -> None:
         words = ("user", "add", name, "--password-file", "-")
@@ -116,26 +158,3 @@ class Operator:
     def _add_alias(self, name: str, targets: Sequence[str]) -> None:
         self._type("alias", "add", name, *targets)
         self._mail.aliases[name] = tuple(targets)
-
-    def _type(
-        self,
-        *words: str,
-        at: Node | None = None,
-        stdin: str = "",
-        is_done: Callable[[int, str], bool] = lambda status, output: status == 0,
-    ) -> None:
-        began_s = time.monotonic()
-        while True:
-            done = self._cluster.command(*words, at=at, stdin=stdin)
-            output = done.stdout + done.stderr
-            if is_done(done.returncode, output):
-                return
-            failure = f"`smtpraft {' '.join(words)}` ends with {done.returncode}: {output[-500:]}"
-            assert done.returncode != 64, failure  # a wrong command stays wrong
-            assert _has_time(began_s, at), failure
-            time.sleep(0.5)
-
-
-def _has_time(began_s: float, node: Node | None) -> bool:
-    """True if a request may be repeated. The limit of one for a certain node begins anew when that has restarted."""
-    return time.monotonic() < max(began_s, node.up_since_s() if node else 0.0) + LIMIT_S

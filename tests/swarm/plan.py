@@ -8,7 +8,7 @@ from __future__ import annotations
 import itertools
 import random
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 LANES: Final = {
@@ -18,10 +18,20 @@ LANES: Final = {
     "services": ("store away", "dns away", "milter away", "exchanger away"),
     "operator": ("accounts", "reload", "queue", "search", "backup", "hand over", "page"),
     "maintenance": ("replace", "rolling restart"),
+    "document": ("domain", "route", "network", "size", "undo", "two edits"),
+    "secrets": ("key", "password"),
 }
 """The lanes run side by side. Each takes its actions in turn, so that a short run has as many kinds as possible."""
+CHANGING_LANES: Final = ("document", "secrets")
 
-_PAUSES_S: Final = {"nodes": (4, 24), "network": (5, 20), "operator": (0.5, 6), "maintenance": (10, 50)}
+_PAUSES_S: Final = {
+    "nodes": (4, 24),
+    "network": (5, 20),
+    "operator": (0.5, 6),
+    "maintenance": (10, 50),
+    "document": (1, 5),
+}
+_HURRIED_PAUSES_S: Final = {"document": (0.2, 1.5), "secrets": (0.5, 4)}
 _PAUSE_S: Final = (2, 8)
 _LENGTH_S: Final = (0.5, 6)  # on both sides of the election timeout and of the lease
 
@@ -36,6 +46,10 @@ class Step:
     pick: int
     """Chooses the node, the child or the link."""
 
+    def tosses(self, question: str) -> bool:
+        """Toss a coin of this step."""
+        return random.Random(f"{self.pick} {question}").random() < 0.5
+
 
 @dataclass(frozen=True, slots=True)
 class Plan:
@@ -47,15 +61,28 @@ class Plan:
     greylist_s: int
     log_entries: int
     """The log is compacted after so many entries. 0: the default thresholds."""
+    source: str
+    """Of the settings: "files" from `setup`; those, until the operator types "adopt" under load; "init" and `join`."""
+    change_count: int = 0
+    """If not 0, the run ends after so many changes of settings. Its faults hit only nodes and links."""
     soak_count: int = 0
     """If not 0, the run has no faults and no operator, and ends after so many messages of 4 KB."""
+
+    @property
+    def lanes(self) -> list[str]:
+        if self.soak_count:
+            return []
+        if self.change_count:
+            return ["nodes", "network", "maintenance", *CHANGING_LANES]
+        return [lane for lane in LANES if self.source != "files" or lane not in CHANGING_LANES]
 
     def steps(self, lane: str) -> Iterator[Step]:
         """Return a lane's steps, without end."""
         chance = random.Random(f"{self.seed} {lane}")
         actions = [each for each in LANES[lane] if each != "milter away" or "milter" in self.filters]
+        pauses_s = _PAUSES_S | (_HURRIED_PAUSES_S if self.change_count else {})
         for action in _shuffled_rounds(actions, chance):
-            pause_s = chance.uniform(*_PAUSES_S.get(lane, _PAUSE_S))
+            pause_s = chance.uniform(*pauses_s.get(lane, _PAUSE_S))
             yield Step(action, pause_s, chance.uniform(*_LENGTH_S), chance.randrange(1 << 30))
 
 
@@ -69,12 +96,29 @@ def choose(seed: int, seconds: float) -> Plan:
         filters=chance.choice(((), ("handler",), ("milter",), ("milter", "handler"), ("milter", "handler"))),
         greylist_s=chance.choice((0, 1)),
         log_entries=chance.choice((0, 10, 10, 100)),
+        source=random.Random(f"{seed} source").choice(("adopt", "files", "init")),
     )
+
+
+def changing(seed: int, count: int) -> Plan:
+    """Return the seed's cluster, with a document that is changed all the time."""
+    plan = choose(seed, 0)
+    return replace(plan, source="init" if plan.source == "files" else plan.source, change_count=count)
 
 
 def soak(seed: int, count: int) -> Plan:
     """Return the plan with everything on."""
-    return Plan(seed, 0, 3, workers=2, filters=("milter", "handler"), greylist_s=1, log_entries=0, soak_count=count)
+    return Plan(
+        seed,
+        0,
+        3,
+        workers=2,
+        filters=("milter", "handler"),
+        greylist_s=1,
+        log_entries=0,
+        source="init",
+        soak_count=count,
+    )
 
 
 def _shuffled_rounds(actions: Sequence[str], chance: random.Random) -> Iterator[str]:

@@ -1,7 +1,7 @@
 """One run, inside the namespaces that `launch.py` made: start, mail under faults, healing, verdict.
 
-`python -m tests.swarm.run DIRECTORY` reads `plan.json` there. It writes `ledger.json`, `violations.json` and the
-nodes' logs.
+`python -m tests.swarm.run DIRECTORY` reads `plan.json` there. It writes `ledger.json`, `violations.json`,
+`commands.log` and the nodes' logs.
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ from tests.rig.certificates import context
 from tests.rig.waiting import until_blocking
 
 from .addresses import FAR
+from .changes import Changes
 from .checker import violations
 from .cluster import LIMIT_S, Cluster, Node
 from .descriptors import SEGMENTS
@@ -36,9 +37,11 @@ from .faults import Faults
 from .ledger import Fate, Ledger, Usage
 from .mail import Mail
 from .operations import Operator
-from .plan import LANES, Plan, Step
+from .plan import CHANGING_LANES, Plan, Step
+from .settings import FIRST_DOCUMENT, FIRST_SECRETS, KEY
 
 _CLIENT_COUNT: Final = 12  # enough that some go on while others wait for a node that is cut off
+_CHANGES_CLIENT_COUNT: Final = 4  # beside a watcher at each node
 _SOAK_CLIENT_COUNT: Final = 72  # so that batches form
 _PROGRESS_S: Final = 30
 _SOAK_SEARCHES: Final = 500
@@ -52,16 +55,19 @@ class Run:
         names = [f"mx{number}" for number in range(1, plan.node_count + 1)]
         self.ledger = Ledger(names, tuple(plan.filters), is_soak=bool(plan.soak_count))
         self._cluster = cluster = Cluster(plan, directory, self.ledger)
-        self._far_side = FarSide(self.ledger, context(cluster.authority.issue(f"mx.{FAR}")), cluster.signing_record())
+        self._far_side = FarSide(self.ledger, context(cluster.authority.issue(f"mx.{FAR}")))
         self._mail = Mail(self.ledger, [node.machine for node in cluster.nodes], cluster.authority.client())
         self._faults = Faults(cluster, self._far_side)
         self._operator = Operator(cluster, self._mail, self._faults)
+        self._changes = Changes(cluster, self._far_side, self.ledger)
+        if "document" in plan.lanes:
+            self.ledger.first_settings = FIRST_DOCUMENT | FIRST_SECRETS
         self._over = threading.Event()
 
     def run(self) -> None:
         nodes = self._cluster.nodes
-        for node in nodes:
-            node.start()
+        self._cluster.begin()
+        self._far_side.publish(FIRST_SECRETS[KEY], self._cluster.signing_record())
         with self._noting("the run"):
             for node in nodes:
                 self._wait_ready(node)
@@ -78,7 +84,10 @@ class Run:
                     self._wait_ready(node)
                     self._mail.wait_taken(node.machine, "a ready node")
                     self.ledger.serving.append(node.name)
+                    if self.ledger.first_settings:
+                        self._mail.look(node.machine)
             self._drain()
+            self._read_revisions()
             self.ledger.rest_after = self._at_rest()
             self._search()
         for node in nodes:
@@ -92,24 +101,29 @@ class Run:
 
     def _swarm(self) -> None:
         end_s = time.monotonic() + self._plan.seconds
-        lanes = {lane: partial(self._follow, lane) for lane in LANES}
-        self._load("mail", lambda: time.monotonic() > end_s, lanes)
+        jobs = {lane: partial(self._follow, lane) for lane in self._plan.lanes}
+        for node in self._cluster.nodes if self.ledger.first_settings else ():
+            jobs[f"watcher at {node.name}"] = partial(self._mail.watch, node.machine, self._over.is_set)
+        if count := self._plan.change_count:
+            self._load("mail", _CHANGES_CLIENT_COUNT, lambda: len(self.ledger.changes) >= count, jobs)
+        else:
+            self._load("mail", _CLIENT_COUNT, lambda: time.monotonic() > end_s, jobs)
 
     def _soak(self) -> None:
         """The first half is the warm-up, in which caches and pools fill."""
         count = self._plan.soak_count
-        self._load("first half", lambda: self.ledger.acknowledged_count >= count // 2, {})
+        self._load("first half", _SOAK_CLIENT_COUNT, lambda: self.ledger.acknowledged_count >= count // 2, {})
         self._drain()
         self.ledger.rest_before = self._at_rest()
-        self._load("second half", lambda: self.ledger.acknowledged_count >= count, {})
+        self._load("second half", _SOAK_CLIENT_COUNT, lambda: self.ledger.acknowledged_count >= count, {})
 
-    def _load(self, name: str, is_enough: Callable[[], bool], lanes: dict[str, Callable[[], None]]) -> None:
+    def _load(
+        self, name: str, clients: int, is_enough: Callable[[], bool], lanes: dict[str, Callable[[], None]]
+    ) -> None:
         """Run the clients and `lanes` until `is_enough`, and until each has finished what it began."""
         self._over.clear()
         jobs = dict(lanes)
-        for client in (
-            f"{name} client {number}" for number in range(_SOAK_CLIENT_COUNT if self.ledger.is_soak else _CLIENT_COUNT)
-        ):
+        for client in (f"{name} client {number}" for number in range(clients)):
             jobs[client] = partial(
                 self._mail.run_client, random.Random(f"{self._plan.seed} {client}"), self._over.is_set
             )
@@ -130,7 +144,9 @@ class Run:
 
     def _follow(self, lane: str) -> None:
         act: Callable[[Step], str] = self._operator.perform
-        if lane not in ("operator", "maintenance"):
+        if lane in CHANGING_LANES:
+            act = self._changes.perform
+        elif lane not in ("operator", "maintenance"):
             act = self._faults.inflict
         for step in self._plan.steps(lane):
             if self._over.wait(step.pause_s):
@@ -155,6 +171,17 @@ class Run:
             time.sleep(0.5)
         self.ledger.left_in_queue += left
         self._far_side.wait_recorded()
+
+    def _read_revisions(self) -> None:
+        def all_answer() -> bool:
+            document = self._cluster.document()
+            self.ledger.revision = document["revision"]
+            self.ledger.revisions_in_use = {each["node"]: each["revision"] for each in document["nodes"]}
+            return None not in self.ledger.revisions_in_use.values()
+
+        if self._cluster.has_document:
+            until_blocking(all_answer, "all nodes name their revision")
+            self._say(f"{len(self.ledger.changes)} changes; revisions: {self.ledger.revisions_in_use}")
 
     def _at_rest(self) -> list[Usage]:
         if self.ledger.is_soak:

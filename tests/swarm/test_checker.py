@@ -9,12 +9,14 @@ from typing import Any, Final
 
 import pytest
 
+from smtpraft.smtp.gate import NOT_CURRENT
+
 from .checker import RULES, violations
 from .descriptors import by_kind
-from .ledger import Copy, Fate, Ledger, Outage, Sent, Usage
+from .ledger import Change, Copy, Edit, Fate, Ledger, Outage, Sent, Usage
 from .plan import LANES, choose
 
-Change = Callable[[Ledger], object]
+Doctoring = Callable[[Ledger], object]
 
 NODES: Final = ["mx1", "mx2", "mx3"]
 OPEN: Final = ["socket:[71]", "pipe:[72]", "/log/1.wal"]
@@ -24,7 +26,7 @@ USERS, STRANGERS, NOTIFICATION = 0, 1, 4
 
 def sound() -> Ledger:
     """Four messages that mx1 took at 100 s and delivered at 102 s. The last was also returned for one recipient."""
-    ledger = Ledger(NODES, ("milter",), serving=list(NODES))
+    ledger = Ledger(NODES, ("milter",), serving=list(NODES), first_settings={"key": "s1", "network": "denied"})
     for number in range(4):
         name, is_user = f"<{number}>", number != STRANGERS
         returned = ["gone@far"] if number == 3 else []
@@ -40,7 +42,7 @@ def sound() -> Ledger:
     return ledger
 
 
-def edit(name: str, place: int, **changes: Any) -> Change:
+def edit(name: str, place: int, **changes: Any) -> Doctoring:
     def change(ledger: Ledger) -> None:
         entries = getattr(ledger, name)
         entries[place] = dataclasses.replace(entries[place], **changes)
@@ -48,27 +50,50 @@ def edit(name: str, place: int, **changes: Any) -> Change:
     return change
 
 
-def again(place: int, **changes: Any) -> Change:
+def again(place: int, **changes: Any) -> Doctoring:
     return lambda ledger: ledger.copies.append(dataclasses.replace(ledger.copies[place], **{"at_s": 130, **changes}))
 
 
-def add(name: str, entry: object) -> Change:
+def add(name: str, entry: object) -> Doctoring:
     return lambda ledger: getattr(ledger, name).append(entry)
 
 
-def outage(kind: str, node: str, began_s: float, ended_s: float) -> Change:
+def outage(kind: str, node: str, began_s: float, ended_s: float) -> Doctoring:
     return add("outages", Outage(kind, node, began_s, ended_s, (began_s, ended_s)))
 
 
-def drop(place: int) -> Change:
+def drop(place: int) -> Doctoring:
     return lambda ledger: ledger.copies.pop(place)
 
 
-def fate(found: Fate) -> Change:
+def fate(found: Fate) -> Doctoring:
     return lambda ledger: ledger.fates.update({"<0>": found})
 
 
-def left_open(*targets: str) -> Change:
+def changed(setting: str, value: str, began_s: float, ended_s: float) -> Doctoring:
+    return add("changes", Change(setting, value, began_s, ended_s))
+
+
+def answered_as(value: str) -> Doctoring:
+    return edit("sent", USERS, settings={"network": value})
+
+
+def signed_with(selector: str, place: int = USERS) -> Doctoring:
+    return edit("copies", place, settings={"key": selector})
+
+
+def edits(*outcomes: str, kept: tuple[int, ...] = (0,)) -> Doctoring:
+    return add("edits", tuple(Edit(NODES[x], f"# {x}", 20, 21, said, x in kept) for x, said in enumerate(outcomes)))
+
+
+def revisions(active: int, *in_use: int) -> Doctoring:
+    def change(ledger: Ledger) -> None:
+        ledger.revision, ledger.revisions_in_use = active, dict(zip(NODES, in_use, strict=False))
+
+    return change
+
+
+def left_open(*targets: str) -> Doctoring:
     return edit("rest_after", 0, descriptors=by_kind(targets))
 
 
@@ -81,7 +106,7 @@ def one_more(ledger: Ledger) -> None:
     ledger.fates["<4>"] = Fate("delivered", "Q4")
 
 
-CASES: Final[dict[str, list[list[Change]]]] = {
+CASES: Final[dict[str, list[list[Doctoring]]]] = {
     "": [
         [],
         [soak],
@@ -94,16 +119,42 @@ CASES: Final[dict[str, list[list[Change]]]] = {
         [outage("minority", "mx1", 100.7, 110)],
         [fate(Fate("unknown", gaps_s=((101, 103),)))],
         [again(NOTIFICATION), add("announced_repeats", ("mx1", "Q9"))],
+        [changed("network", "allowed", 90, 99), answered_as("allowed")],
+        [changed("key", "s2", 90, 100.7), signed_with("s1"), signed_with("s2", NOTIFICATION)],
+        [edits("made", "try again")],
+        [edits("failed", "try again"), outage("killed", "mx1", 20.5, 25)],
+        [revisions(7, 7, 7, 7)],
+        [edit("sent", USERS, objections=[f"{NOT_CURRENT} (RCPT eve@far)"])],
     ],
+    "stale_verdict": [
+        [answered_as("allowed")],
+        [changed("network", "allowed", 90, 99), answered_as("denied")],
+        [changed("network", "allowed", 90, 99), answered_as("denied"), outage("frozen", "mx1", 80, 100)],
+        [changed("network", "allowed", 80, 81), changed("network", "denied", 90, 99), answered_as("allowed")],
+    ],
+    "withdrawn_but_used": [
+        [changed("key", "s2", 90, 100.2), signed_with("s1")],
+        [changed("key", "s2", 90, 99), signed_with("s1", NOTIFICATION)],
+        [changed("key", "s2", 102.2, 102.5), signed_with("s2"), signed_with("s2", NOTIFICATION)],
+    ],
+    "lost_edit": [
+        [edits("made", "made", kept=(0, 1)), outage("killed", "mx1", 20.5, 25)],
+        [edits("try again", "try again", kept=())],
+        [edits("made", "failed")],
+        [edits("made", "try again", kept=())],
+        [edits("made", "try again", kept=(0, 1))],
+    ],
+    "diverged": [[revisions(7, 7, 7, 6)], [revisions(7, 6, 6, 6)], [revisions(7, 7, 7)]],
     "failed": [[add("tracebacks", "mx1.log:7")], [add("failures", "mx1 ended by itself")]],
     "not_healed": [[lambda ledger: ledger.serving.pop()], [add("left_in_queue", "Q9")]],
-    "idle": [[edit("sent", USERS, reply=""), drop(USERS)]],
+    "idle": [[edit("sent", USERS, reply=""), drop(USERS)], [signed_with("s1"), changed("key", "s2", 110, 111)]],
     "lost": [[drop(USERS)], [edit("sent", USERS, to_deliver=["bob@far", "eve@far"])]],
     "damaged": [[edit("copies", USERS, digest="other")]],
     "stray": [[again(USERS, mailbox="eve@far")], [edit("copies", NOTIFICATION, mailbox="eve@far")]],
     "failover_error": [
         [edit("sent", USERS, is_cut=True), outage("killed", "mx2", 99, 110), outage("child", "mx3", 99, 110)],
         [edit("sent", USERS, is_cut=True)],
+        [edit("sent", USERS, objections=[NOT_CURRENT])],
         [edit("sent", USERS, objections=["451 4.3.0 No leader"]), outage("killed", "mx2", 99, 110)],
     ],
     "minority_accepted": [[outage("minority", "mx1", 99, 110)]],
