@@ -66,7 +66,7 @@ class FoundMessage(NamedTuple):
 
     @property
     def state(self) -> str:
-        """One of `RESULT_STATES`, for the recipients that were asked for. `unknown`: it ended during a gap."""
+        """One of `RESULT_STATES`, for the recipients that were asked for. `unknown`: a result lies in a gap."""
         if end := self.story.end:
             return end
         if self.info is None:

@@ -118,8 +118,18 @@ class Story(msgspec.Struct, array_like=True):
 
     @property
     def end(self) -> str:
-        """`delivered`, `returned` or `deleted`; "" if the story has no end."""
+        """`delivered`, `returned`, `deleted` or `unknown`; "" if the story has no end."""
         last = self.events[-1].what if self.events else ""
         if last == "done" or self.is_settled:
-            return "returned" if self.has_failure else "delivered"
+            return "returned" if self.has_failure else "unknown" if self._lacks_results else "delivered"
         return last if last == "deleted" else ""
+
+    @property
+    def _lacks_results(self) -> bool:
+        """True if a gap of the history may hide a recipient's final result, and so a failure."""
+        if self.asked is not None:
+            return not self.is_settled
+        if self.acceptance is None:
+            return True
+        count = sum(len(event.ordinals) + event.more_count for event in self.events if event.what in _FINAL)
+        return count < len(self.acceptance.header.recipients) and not self.omitted_count

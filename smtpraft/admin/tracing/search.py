@@ -95,7 +95,7 @@ class SearchResultView(Struct, kw_only=True):
     """A message that was accepted, or a refusal."""
 
     id: Annotated[str | None, doc("The queue id; null for a refusal.")]
-    state: Annotated[str, choices(*RESULT_STATES), doc("`unknown`: it left the queue during a gap of the history.")]
+    state: Annotated[str, choices(*RESULT_STATES), doc("`unknown`: a recipient's result lies in a gap of the history.")]
     time: Time
     node: Annotated[str | None, doc("The node that accepted or refused it.")] = None
     message_id: str | None = None

@@ -133,6 +133,21 @@ async def test_the_nodes_fill_each_others_gaps(cluster: Cluster) -> None:
     assert (page.unanswered, len(page.gaps)) == ({B}, 1)
 
 
+async def test_a_failure_in_a_gap_is_not_shown_as_a_delivery(cluster: Cluster) -> None:
+    async def states(**wanted: str) -> list[str]:
+        return [found.state for _, found in (await cluster.a.page(**wanted)).results if isinstance(found, FoundMessage)]
+
+    message = cluster.accept("bob@example.net", "carl@example.net")
+    cluster.a.stop()
+    cluster.report(message, "failed")
+    cluster.a.start()
+    cluster.report(message, "delivered", ordinal=1)
+    assert await states() == ["returned"]
+    cluster.network.down.add(cluster.b.name)
+    assert await states() == await states(recipient="bob@example.net") == ["unknown"]
+    assert await states(recipient="carl@example.net") == ["delivered"]
+
+
 async def test_waiting_mail_is_found_without_any_history(cluster: Cluster) -> None:
     message = cluster.accept("bob@example.net")
     cluster.report(message, "deferred")
