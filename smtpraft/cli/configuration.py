@@ -17,7 +17,7 @@ from smtpraft.client.exits import CommandError, Exit
 from smtpraft.client.output import print_json, print_rows, printable, write_content
 from smtpraft.config import SETTINGS, configured_filters
 from smtpraft.node.settings.loading import load_or_fail
-from smtpraft.service.editing import as_toml as as_toml
+from smtpraft.service.editing import as_toml
 
 
 def check(arguments: Namespace) -> int:

@@ -8,7 +8,6 @@ import sys
 from argparse import Namespace
 from pathlib import Path
 
-from smtpraft.cli.configuration import as_toml
 from smtpraft.cli.dns.record import in_zone
 from smtpraft.cli.provision.keys import KEY_GROUP, new_dkim_key, share_with_unit, write_private
 from smtpraft.cli.provision.plan import KEYS
@@ -19,6 +18,7 @@ from smtpraft.config import DkimKeySettings
 from smtpraft.mail.mailbox import canonical_domain
 from smtpraft.node.document.files import was_adopted
 from smtpraft.node.settings.loading import key_name_problems
+from smtpraft.service.editing import as_toml
 
 
 def new(arguments: Namespace) -> int:
