@@ -35,6 +35,7 @@ TYPED_BY: Final = {
     "secrets.md": "integration/test_secrets_nodes.py::test_keys_and_passwords_work_and_can_be_found_nowhere",
     "performance.md": "ops/test_runbooks.py::test_the_benchmarks_run",
     "postfix.md": "ops/test_clone.py::test_the_comparison_with_postfix_runs",
+    "files.md": "ops/test_runbooks.py::test_a_runbook_does_what_it_says_from_its_first_line",
     "runbooks.md": "ops/test_runbooks.py::test_a_runbook_does_what_it_says_from_its_first_line",
     "three-machines.md": "ops/test_runbooks.py::test_three_machines_are_set_up_from_the_first_line",
     "domain.md": "ops/test_domain.py::test_check_setup_finds_nothing",
