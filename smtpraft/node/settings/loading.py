@@ -29,6 +29,7 @@ from smtpraft.cluster.base.settings import NodeOptions, derive_cluster_id
 from smtpraft.cluster.network.secret import check_secret_policy, read_secret
 from smtpraft.config import SECTIONS, SETTINGS, Config, ConfigError, DkimKeySettings, parse_listener, with_service
 from smtpraft.delivery.routes import Routes
+from smtpraft.dkim.keys import selector_problem
 from smtpraft.logins.node import parse_users
 from smtpraft.mail.mailbox import canonical_domain
 from smtpraft.node.settings import advice
@@ -505,8 +506,8 @@ def key_name_problems(key: DkimKeySettings) -> Iterator[str]:
     """Yield the errors in a DKIM key's domain, selector and file name. The file itself is not read."""
     if not _is_domain(key.domain) or key.domain.startswith("["):
         yield f"dkim.keys: {key.domain!r} is not a domain"
-    if not re.fullmatch(r"[A-Za-z0-9_-]+(\.[A-Za-z0-9_-]+)*", key.selector):
-        yield f"dkim.keys: {key.selector!r} is not a selector: write letters, digits and hyphens, as in s1"
+    if problem := selector_problem(key.selector):
+        yield f"dkim.keys: {problem}"
     message, wrong = advice.odd_text("dkim.keys", key.key_file)
     if wrong or not key.key_file:
         yield f"dkim.keys: key_file = {shown(key.key_file)}: {message or 'must name the file of a private key'}"
