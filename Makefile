@@ -76,6 +76,7 @@ test-swarm: .venv/.test
 # An hour of it, over twelve seeds.
 test-swarm-long: .venv/.test
 	@$(BIN)/python -m tests.swarm $(or $(strip $(ARGS)),--seed 1 --seeds 12 --seconds 300)
+	@$(if $(strip $(ARGS)),true,$(BIN)/python -m tests.swarm --changes 200)
 
 # 200,000 messages through one cluster with everything on: memory, descriptors and threads must not grow.
 test-soak: .venv/.test
