@@ -57,7 +57,7 @@ function addDomain() {
     run: ({ name, store }) => talk("/v1/domains/add", { name: name.trim(), ...(store.trim() ? { mailboxes: store.trim().split(/\s+/) } : {}), author: AUTHOR }),
     done: (answer) => [
       el("p", {}, `${answer.name} ${answer.unchanged ? "was there already" : "is added"}: its mail goes to ${answer.destination}. Publish the records that are not right yet.`), ...remarksOf(answer),
-      el("ul", { class: "domain" }, ...(answer.dns?.records || []).map(recordRow)), ...(answer.dns?.problems || []).map((text) => el("p", { class: "wrong" }, ...withCode(text))),
+      el("ul", { class: "domain" }, ...(answer.dns?.records || []).filter((record) => record.domain).map(recordRow)), ...(answer.dns?.problems || []).map((text) => el("p", { class: "wrong" }, ...withCode(text))),
     ],
     after: checkDomains,
   });

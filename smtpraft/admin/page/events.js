@@ -6,7 +6,7 @@ const EVENT_TONES = {
   "outage": "bad", "outage-over": "good", "deferred": "warn", "returned": "bad", "revision": "lead",
   "leader": "lead", "leader-lost": "bad", "peer-lost": "bad", "taken-over": "bad", "peer-up": "good", "delivers": "good",
 };
-const AFFECT_MAIL = ["taken-over", "members", "disk"];  // events of Raft that are listed with those of mail too
+const AFFECT_MAIL = ["taken-over", "members", "disk", "config"];  // events of Raft that are listed with those of mail too
 let fetchedEvents = [];
 let streamedEvents = [];
 let eventsTurn = 0;
@@ -17,7 +17,8 @@ function eventRow({ kind, time, text, quorum }, note) {
     el("div", {}, el("span", { class: tone }, isolated(text)), note ? el("p", { class: "soft" }, isolated(note)) : null));
 }
 function drawEvents() {
-  const rows = [...fetchedEvents, ...streamedEvents, ...revisionEvents()].sort((one, other) => other.time - one.time).slice(0, EVENTS_SHOWN).map((event) => {
+  const streamed = streamedEvents.filter((event) => event.kind !== "config" || !mayOperate);  // an operator has the history
+  const rows = [...fetchedEvents, ...streamed, ...revisionEvents()].sort((one, other) => other.time - one.time).slice(0, EVENTS_SHOWN).map((event) => {
     const more = event.kind === "change" && event.count > 1 && `and ${whole(event.count - 1)} more like it`;
     return eventRow(event, [more, event.author && `by ${event.author}`, event.node && `on ${event.node}`].filter(Boolean).join(", "));
   });
@@ -33,7 +34,8 @@ async function loadEvents() {
 function takeRaftEvent(event) {
   $("raft-events").prepend(eventRow(event));
   while ($("raft-events").children.length > EVENTS_SHOWN) $("raft-events").lastChild.remove();
-  if (!AFFECT_MAIL.includes(event.kind)) return;
+  const isBack = event.kind === "delivers" && streamedEvents.some((earlier) => earlier.peer === event.peer);
+  if (!AFFECT_MAIL.includes(event.kind) && !isBack) return;
   streamedEvents = [{ ...event, node: null }, ...streamedEvents].slice(0, EVENTS_SHOWN);
   drawEvents();
 }

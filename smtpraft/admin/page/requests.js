@@ -97,7 +97,7 @@ function askToChange({ title, note, fields = [], button, run, done = () => null,
       fill("change-fields", result);
       $("change-do").hidden = true;
       $("change-cancel").textContent = "Close";
-      $("change-cancel").focus();
+      $("change-cancel").focus({ preventScroll: true });
     } else closeChange();
     after();
     loadEvents();

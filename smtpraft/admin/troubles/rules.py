@@ -425,7 +425,7 @@ def _keys(facts: ClusterFacts) -> Iterator[TroubleView]:
             _NOTICE,
             f"{_count(len(old), 'old DKIM record', 'old DKIM records')} may go",
             [f"No mail needs {key.name} any more." for key in old[:KEYS_MAX]],
-            "Remove it from DNS, unless you have. This notice ends after a week.",
+            f"Remove {'it' if len(old) == 1 else 'them'} from DNS, if you have not yet. This notice ends after a week.",
         )
     if service.has_two_secrets:
         remedy = "Once all nodes run with the new secret, run `smtpraft secret rekey --finish`."
