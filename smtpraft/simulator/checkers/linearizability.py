@@ -225,7 +225,7 @@ KeyValueCall = Get | Put | Delete
 
 
 @dataclass(frozen=True, slots=True)
-class KeyState:
+class KeyModel:
     """The state of one key. `revision` is None after a write with an unknown outcome: any revision above `floor`."""
 
     value: bytes | None = None
@@ -236,11 +236,11 @@ class KeyState:
 class KeyValueModel:
     """The model of one key with compare-and-set. Revisions only grow, so a rewritten value differs from the old one."""
 
-    def initial(self) -> KeyState:
+    def initial(self) -> KeyModel:
         """Return the state of a key that does not exist."""
-        return KeyState()
+        return KeyModel()
 
-    def step(self, state: KeyState, call: KeyValueCall) -> Sequence[KeyState]:
+    def step(self, state: KeyModel, call: KeyValueCall) -> Sequence[KeyModel]:
         """Return the possible states of the key after `call`."""
         if isinstance(call, Get):
             seen = _at(state, call.revision)
@@ -257,12 +257,12 @@ class KeyValueModel:
             state = seen
         if isinstance(call, Delete):
             seen = _at(state, call.revision)
-            return [] if seen is None else [KeyState(None, ABSENT, seen.floor)]
+            return [] if seen is None else [KeyModel(None, ABSENT, seen.floor)]
         if call.revision <= state.floor:
             return []
-        return [KeyState(call.value, call.revision, call.revision)]
+        return [KeyModel(call.value, call.revision, call.revision)]
 
-    def _unknown(self, state: KeyState, call: Put | Delete) -> Sequence[KeyState]:
+    def _unknown(self, state: KeyModel, call: Put | Delete) -> Sequence[KeyModel]:
         """Return the states after a call with an unknown outcome: it took effect, or its comparison failed.
 
         A call that never arrived needs no case of its own: that is equivalent to linearizing it last.
@@ -271,18 +271,18 @@ class KeyValueModel:
         seen = state if call.expected is None else _at(state, call.expected)
         if seen is not None:
             if isinstance(call, Put):
-                results.append(KeyState(call.value, None, seen.floor))
+                results.append(KeyModel(call.value, None, seen.floor))
             else:
-                results.append(KeyState(None, ABSENT, seen.floor))
+                results.append(KeyModel(None, ABSENT, seen.floor))
         if call.expected is not None and state.revision != call.expected:
             results.append(state)
         return results
 
 
-def _at(state: KeyState, revision: int) -> KeyState | None:
+def _at(state: KeyModel, revision: int) -> KeyModel | None:
     """Return `state` with its revision fixed to `revision`, or None if it cannot be at that revision."""
     if state.revision == revision:
         return state
     if state.revision is None and revision > state.floor:
-        return KeyState(state.value, revision, revision)
+        return KeyModel(state.value, revision, revision)
     return None

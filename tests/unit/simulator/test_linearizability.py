@@ -12,7 +12,7 @@ from smtpraft.simulator.checkers.linearizability import (
     ABSENT,
     Delete,
     Get,
-    KeyState,
+    KeyModel,
     KeyValueCall,
     KeyValueModel,
     Operation,
@@ -202,6 +202,6 @@ def test_a_search_that_is_too_long_says_so() -> None:
 
 
 def test_a_state_whose_revision_nobody_saw_is_told_apart_from_older_ones() -> None:
-    state = KeyState(b"a", None, 5)
-    assert MODEL.step(state, Get(b"a", 6)) == [KeyState(b"a", 6, 6)]
+    state = KeyModel(b"a", None, 5)
+    assert MODEL.step(state, Get(b"a", 6)) == [KeyModel(b"a", 6, 6)]
     assert MODEL.step(state, Get(b"a", 5)) == []
