@@ -1,13 +1,13 @@
 """example.org on three booted machines, set up with the commands of docs/domain.md, and the internet around them.
 
-    203.0.113.1 to .3, 10.0.0.1 to .3    mx1 to mx3: systemd, sshd, and the package file on mx1
+    203.0.113.1 to .3, 10.0.0.1 to .3    mx1 to mx3: systemd, and the package file
     10.0.0.9                             Debian's Dovecot, with the mailboxes of ann and bob
     203.0.113.25                         example.net: Postfix, with opendkim and opendmarc as judges
-    203.0.113.53                         knot and unbound, with the records that `setup` printed
+    203.0.113.53                         knot and unbound, with the records that the commands printed
     203.0.113.80                         pebble, whose roots the machines trust
 
 The test's thread is in that network too, which no packet leaves. The commands differ from the page in two options:
-`setup` gets pebble's URL, and `user add` reads the password from stdin.
+`init` gets pebble's URL, and `user add` reads the password from stdin. `cert renew` spares the wait for the next order.
 """
 
 from __future__ import annotations
@@ -91,6 +91,13 @@ class Domain:
     trust: ssl.SSLContext
     """Verifies the certificates that pebble issues."""
     directory: Path
+    package: Path
+    roots: str
+    """The certificates that the machines trust."""
+    hardware: dict[str, ExitStack] = field(default_factory=dict)
+    invitations: list[str] = field(default_factory=list)
+    """Those that the last command to print any has printed, and that are not used yet."""
+    printed: str = ""
     store: Store = field(init=False)
     store_machine: ExitStack = field(default_factory=ExitStack)
     zones: dict[str, str] = field(default_factory=dict)
@@ -102,7 +109,47 @@ class Domain:
     def type(self, node: str, command: str, given: str = "") -> str:
         """Run a command in root's home directory on a node's machine; return what it printed."""
         self.typed[node].append(command)
-        return self.machines[node].run("bash", "-c", f"cd; {command}", given=given).stdout
+        if "INVITATION" in command:
+            command = command.replace("INVITATION", self.invitations.pop(0))
+        printed = self.machines[node].run("bash", "-ec", f"cd; {command}", given=given).stdout
+        self.invitations = re.findall(r"smtpraft join (\S+) --node", printed) or self.invitations
+        self.printed += printed
+        return printed
+
+    def boot(self, node: str) -> None:
+        """Give the node `mxN` a new machine, which has only the package's file. Its old one is destroyed."""
+        self.destroy(node)
+        stack = self.hardware[node] = ExitStack()
+        made = stack.enter_context(machine(Path(tempfile.mkdtemp(prefix=f"{node}-", dir=self.directory))))
+        _connect(made, [f"203.0.113.{node[2:]}", f"10.0.0.{node[2:]}"])
+        made.run("ip", "link", "set", "wire", "address", f"02:00:00:00:00:0{node[2:]}")  # neighbours remember it
+        _trust(made, self.roots)
+        shutil.copy(self.package, made.share / self.package.name)
+        made.run("ln", "-s", f"/mnt/{self.package.name}", "/root")
+        self.machines[node], self.typed[node] = made, []
+
+    def destroy(self, *nodes: str) -> None:
+        """Cut the power of machines, and discard their disks."""
+        for node in nodes:
+            if node in self.hardware:
+                self.machines.pop(node, None)
+                self.hardware.pop(node).close()
+
+    def get_certificates(self) -> None:
+        """Publish the records that were printed, and let the nodes that lack a certificate order it now."""
+        self.publish(_zones(self.printed))
+        for node in NODES:
+            if not self.has_certificate(node):
+                self.machines[node].run("smtpraft", "cert", "renew")
+        until_blocking(lambda: all(map(self.has_certificate, NODES)), self.journals, WAIT_S)
+
+    def assert_mail_flows(self, nodes: list[str], label: str) -> None:
+        """A stranger's message reaches Dovecot, and the user's passes all checks elsewhere from each of `nodes`."""
+        incoming = self.send_as_stranger(f"from a stranger {label}")
+        assert verdicts(incoming, "example.org") == {"spf": "pass", "dkim": "none", "dmarc": "pass"}
+        for node in nodes:
+            outgoing = self.send_as_user(node, f"through {node} {label}")
+            assert verdicts(outgoing, "mx.example.net") == {"spf": "pass", "dkim": "pass", "dmarc": "pass"}, outgoing
 
     def use_store(self, release: int) -> None:
         """Give the domain a store with that release of Debian. It replaces one with another release."""
@@ -172,6 +219,12 @@ class Domain:
             yield client
 
 
+def verdicts(message: Message, judge: str) -> dict[str, str]:
+    """Return the results in the Authentication-Results fields that the server `judge` has added, by method."""
+    fields = [field for field in message.get_all("Authentication-Results", []) if field.startswith(f"{judge};")]
+    return dict(re.findall(r"\b(spf|dkim|dmarc)=(\w+)", " ".join(fields)))
+
+
 def commands_of_page() -> list[tuple[str, str]]:
     """Return the commands of docs/domain.md for the nodes in their order, each with its node."""
     found = []
@@ -196,36 +249,33 @@ def domain(package: Path) -> Iterator[Domain]:
     with ExitStack() as stack:
         base = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="smtpraft-domain-")))
         base.chmod(0o755)
-        for name in (*NODES, "elsewhere", "pebble"):
+        for name in ("elsewhere", "pebble"):
             (base / name).mkdir()
         stack.enter_context(own_network([SILENT], wire))
         pebble = stack.enter_context(Pebble(base / "pebble", host=AUTHORITY, dns=f"{RESOLVER}:53", http_port=80))
-        machines = {name: stack.enter_context(machine(base / name)) for name in (*NODES, "elsewhere")}
-        elsewhere = machines.pop("elsewhere")
+        elsewhere = stack.enter_context(machine(base / "elsewhere"))
         _connect(elsewhere, [ELSEWHERE])
         root = pebble.root()
-        for number, (node, address) in enumerate(NODES.items(), 1):
-            _connect(machines[node], [address, f"10.0.0.{number}"])
-            _trust(machines[node], Path(pebble.ca_file).read_text() + root)
-        _allow_ssh(machines["mx1"], [machines["mx2"], machines["mx3"]])
-        shutil.copy(package, machines["mx1"].share / package.name)
-        machines["mx1"].run("cp", f"/mnt/{package.name}", "/root")
-        made = Domain(machines, elsewhere, ssl.create_default_context(cadata=root), base)
+        roots = Path(pebble.ca_file).read_text() + root
+        made = Domain({}, elsewhere, ssl.create_default_context(cadata=root), base, package, roots)
+        stack.callback(lambda: made.destroy(*made.hardware))
+        for node in NODES:
+            made.boot(node)
         stack.enter_context(made.name_service)
         stack.enter_context(made.store_machine)
         made.use_store(max(releases.RELEASES))
         *commands, last = commands_of_page()
         assert last == ("mx1", "smtpraft check setup")
+        made.publish(_zones(""))
         for node, command in commands:
-            if command.startswith("smtpraft setup --domain"):
-                printed = made.type(node, f"{command} --acme {pebble.directory}")
-                made.publish(_zones(printed))
-                _start_elsewhere(elsewhere)
+            if command.startswith("smtpraft init"):
+                made.type(node, f"{command} --acme {pebble.directory}")
             elif command.startswith("smtpraft user add"):
                 made.type(node, f"{command} --password-file -", given=PASSWORD)
             else:
                 made.type(node, command)
-        until_blocking(lambda: all(map(made.has_certificate, NODES)), made.journals, WAIT_S)
+        made.get_certificates()
+        _start_elsewhere(elsewhere)
         yield made
 
 
@@ -240,22 +290,16 @@ def _trust(made: Machine, certificates: str) -> None:
     made.run("tee", "-a", "/etc/ssl/certs/ca-certificates.crt", given=certificates)
 
 
-def _allow_ssh(server: Machine, clients: list[Machine]) -> None:
-    server.run("sh", "-c", "rm -f /etc/ssh/ssh_host_*; ssh-keygen -q -t ed25519 -N '' -f /etc/ssh/ssh_host_ed25519_key")
-    known = server.run("cat", "/etc/ssh/ssh_host_ed25519_key.pub").stdout
-    keys = ""
-    for client in clients:
-        client.write("/root/.ssh/known_hosts", f"mx1.example.org {known}")
-        client.run("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", "/root/.ssh/id_ed25519")
-        keys += client.run("cat", "/root/.ssh/id_ed25519.pub").stdout
-    server.write("/root/.ssh/authorized_keys", keys)
-    server.run("systemctl", "start", "ssh")
-
-
 def _zones(printed: str) -> dict[str, str]:
-    """Return the zones of the internet, with the records and the reverse DNS that `setup` has `printed`."""
-    records = re.findall(r"^\S+\. IN (?:TXT \(\n[^)]*\)|.*)$", printed, re.MULTILINE)
-    pointers = [*re.findall(r"^ +([\d.]+) +(\S+)$", printed, re.MULTILINE), (ELSEWHERE, "mx.example.net")]
+    """Return the zones of the internet, with the records and the reverse DNS that the commands have `printed`."""
+    records = list(dict.fromkeys(re.findall(r"^\S+\. IN (?:TXT \(\n[^)]*\)|.*)$", printed, re.MULTILINE)))
+    for terms in re.findall(r"Add (.*) to the SPF record", printed):
+        records = [each if terms in each else each.replace(" ~all", f" {terms} ~all") for each in records]
+    records = [each for each in records if each.split()[0].endswith("example.org.")]
+    pointers = {
+        *re.findall(r"of ([\d.]+), set the reverse DNS \(PTR\) to (\S+)\.", printed),
+        (ELSEWHERE, "mx.example.net"),
+    }
     reverse = [f"{ipaddress.ip_address(address).reverse_pointer}. PTR {name}." for address, name in pointers]
     return {
         "example.org": "\n".join(records),

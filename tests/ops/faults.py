@@ -12,7 +12,7 @@ from tests.rig.certificates import Authority
 from .domain import ELSEWHERE, Domain
 from .store import LMTP_SETTINGS
 
-_DKIM_KEY: Final = "/etc/smtpraft/keys/dkim-example.org-s1.pem"
+_TLS_KEY: Final = "/etc/smtpraft/keys/tls.pem"
 
 
 class Fault(NamedTuple):
@@ -135,14 +135,14 @@ FAULTS: Final = {
         _store_cuts_the_domain_off, "CRITICAL delivery the mail store lmtp://10.0.0.9:24 knows none", "20-lmtp.conf"
     ),
     "a milter does not run": Fault(
-        _edited("mx1", r'/^\[smtp\]/a milters = ["127.0.0.1:11332"]', reloads=False),
+        _by_command("mx1", "smtpraft config add smtp.milters 127.0.0.1:11332", "smtpraft config undo"),
         "CRITICAL filters smtp.milters: '127.0.0.1:11332'",
         "start or mend that filter",
     ),
     "only root can read a key": Fault(
-        _edited("mx1", f"s,{_DKIM_KEY},/etc/dkim.pem,", f"install -m 600 {_DKIM_KEY} /etc/dkim.pem", reloads=False),
-        "CRITICAL config dkim.keys: a node under smtpraft@.service cannot read /etc/dkim.pem",
-        "`chgrp smtpraft-keys /etc/dkim.pem; chmod 640 /etc/dkim.pem`",
+        _edited("mx1", f"s,{_TLS_KEY},/etc/tls.pem,", f"install -m 600 {_TLS_KEY} /etc/tls.pem", reloads=False),
+        "CRITICAL config tls.key_file: a node under smtpraft@.service cannot read /etc/tls.pem",
+        "`chgrp smtpraft-keys /etc/tls.pem; chmod 640 /etc/tls.pem`",
     ),
     "a certificate lacks its chain": Fault(
         _certificate_without_chain,
@@ -150,9 +150,9 @@ FAULTS: Final = {
         "name the file with the whole chain",
     ),
     "one node has another domain": Fault(
-        _edited("mx3", r's/^local_domains = \[/&"example.com", /', reloads=True),
-        "WARNING settings The nodes have different settings. smtp.local_domains differs: mx3",
-        "Make these settings equal",
+        _edited("mx3", r'/^\[smtp\]/a local_domains = ["example.com"]', reloads=True),
+        "WARNING settings Settings in the file of mx3 have no effect",
+        "`smtpraft config edit`",
     ),
     "another node is stopped": Fault(
         _by_command("mx3", "systemctl stop smtpraft@mx3", "systemctl start smtpraft@mx3"),

@@ -6,7 +6,6 @@ import json
 import re
 from collections import Counter
 from collections.abc import Iterator
-from email.message import Message
 from pathlib import Path
 
 import pytest
@@ -26,34 +25,19 @@ def installed(package: Path) -> Iterator[Domain]:
         yield made
 
 
-def verdicts(message: Message, judge: str) -> dict[str, str]:
-    """Return the results in the Authentication-Results fields that the server `judge` has added, by method."""
-    fields = [field for field in message.get_all("Authentication-Results", []) if field.startswith(f"{judge};")]
-    return dict(re.findall(r"\b(spf|dkim|dmarc)=(\w+)", " ".join(fields)))
-
-
-def assert_mail_flows(installed: Domain, nodes: list[str], label: str) -> None:
-    """A stranger's message reaches Dovecot, and the user's passes all checks elsewhere from each of `nodes`."""
-    incoming = installed.send_as_stranger(f"from a stranger {label}")
-    assert verdicts(incoming, "example.org") == {"spf": "pass", "dkim": "none", "dmarc": "pass"}
-    for node in nodes:
-        outgoing = installed.send_as_user(node, f"through {node} {label}")
-        assert verdicts(outgoing, "mx.example.net") == {"spf": "pass", "dkim": "pass", "dmarc": "pass"}, outgoing
-
-
 @pytest.mark.quick
-def test_the_page_has_five_commands_for_the_first_machine_and_three_for_each_other() -> None:
+def test_the_page_has_the_package_and_one_command_for_each_machine_then_a_user_and_a_check() -> None:
     commands = commands_of_page()
-    assert Counter(node for node, _ in commands) == {"mx1": 5, "mx2": 3, "mx3": 3}
+    assert Counter(node for node, _ in commands) == {"mx1": 4, "mx2": 2, "mx3": 2}
     for _, command in commands:
-        assert command.split()[0] in ("apt-get", "scp", "smtpraft"), "no editor"
+        assert command.split()[0] in ("apt-get", "smtpraft"), "no editor"
         assert not re.search(r"[;&|<>`]|\$\(", command), "one command a line, and none that writes a file"
 
 
 @pytest.mark.nodes
 def test_check_setup_finds_nothing(installed: Domain) -> None:
     installed.type(*commands_of_page()[-1])
-    assert {node: len(commands) for node, commands in installed.typed.items()} == {"mx1": 5, "mx2": 3, "mx3": 3}
+    assert {node: len(commands) for node, commands in installed.typed.items()} == {"mx1": 4, "mx2": 2, "mx3": 2}
 
 
 @pytest.mark.nodes
@@ -88,7 +72,7 @@ def test_dns_has_all_that_a_running_node_looks_for(installed: Domain) -> None:
 @pytest.mark.parametrize("release", RELEASES, ids="debian-{}".format)
 def test_mail_flows_in_both_directions_with_a_store_on_each_release(installed: Domain, release: int) -> None:
     installed.use_store(release)
-    assert_mail_flows(installed, list(NODES), f"with Debian {release}")
+    installed.assert_mail_flows(list(NODES), f"with Debian {release}")
     installed.machines["mx1"].run("smtpraft", "check", "setup")
 
 
@@ -98,7 +82,7 @@ def test_mail_flows_with_one_machine_off_and_its_node_returns_at_boot(installed:
     others = [other for other in NODES if other != node]
     installed.machines[node].switch_off()
     try:
-        assert_mail_flows(installed, others, f"with {node} off")
+        installed.assert_mail_flows(others, f"with {node} off")
     finally:
         installed.machines[node].switch_on()
     quorum = ("smtpraft", "check", "quorum")

@@ -38,7 +38,6 @@ DOMAIN: Final = {
     **{name: name for name in ("pebble", "unbound", "postfix", "opendkim", "opendmarc")},
     "knotd": "knot",
     "dovecot": "dovecot-lmtpd",
-    "sshd": "openssh-server",
     "ip": "iproute2",
 }
 CONTAINERS: Final = {

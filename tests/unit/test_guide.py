@@ -1,4 +1,4 @@
-"""The guide for three machines: its settings can be used with the unit that is shipped."""
+"""The guide for a cluster that runs from files: its settings can be used with the unit that is shipped."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pathlib import Path
 from smtpraft.node.settings.loading import load
 
 ROOT = Path(__file__).parents[2]
-GUIDE = (ROOT / "docs" / "three-machines.md").read_text()
+GUIDE = (ROOT / "docs" / "files.md").read_text().partition("## Begin a cluster")[2]
 
 
 def test_the_settings_of_the_guide_are_those_of_a_node(tmp_path: Path) -> None:

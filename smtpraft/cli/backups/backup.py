@@ -16,6 +16,7 @@ from typing import BinaryIO, Final
 
 from smtpraft.cli.backups.format import encode_head, read_head
 from smtpraft.cli.backups.snapshot import MAKE_S, facts, new_file
+from smtpraft.cli.secrets.requests import on_socket
 from smtpraft.client.api import ApiClient
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.client.output import print_json, printable
@@ -30,11 +31,7 @@ _PROGRESS_S: Final = 2.0
 def backup(client: ApiClient, arguments: Namespace) -> int:
     """Write a backup. A file appears only once it is complete, synced and verified."""
     target = _target(arguments)
-    sockets = [endpoint for endpoint in client.endpoints if endpoint.startswith("unix:")]
-    if not sockets:
-        advice = "run this as root on a machine whose node runs, without --endpoints"
-        raise CommandError(Exit.UNAVAILABLE, f"a backup has secrets, so only a node's Unix socket gives one: {advice}")
-    client = replace(client, endpoints=sockets[:1], timeout_s=max(client.timeout_s, MAKE_S))
+    client = replace(client, endpoints=on_socket(client).endpoints[:1], timeout_s=max(client.timeout_s, MAKE_S))
     try:
         if target is None:
             info, size_bytes = _download(client, sys.stdout.buffer, is_stale=arguments.stale)

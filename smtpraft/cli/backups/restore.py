@@ -102,7 +102,11 @@ def restore(arguments: Namespace) -> int:
             print_invitations(client, 2)
         else:
             print(_FROM_FILES.format(source="that this machine had" if folder.is_kept else "of the old node"))
-    machine.print_commands(["smtpraft check setup"])
+    # An order fails while the name that the nodes share leads to a machine that is not back yet.
+    renew = (
+        ["smtpraft cert renew    # on each machine, once DNS names only running nodes"] if config.acme.enabled else []
+    )
+    machine.print_commands([*renew, "smtpraft check setup"])
     if not arguments.old_cluster_is_off:
         print(_WAITS)
     return Exit.OK
