@@ -54,12 +54,11 @@ def check(client: ApiClient, arguments: Namespace) -> int:
 
 
 def _wait_for_all(client: ApiClient, limit_s: float) -> None:
-    """Return once the cluster has a majority and all members answer, or after `limit_s`."""
+    """Return once `check quorum` would be OK, or after `limit_s`."""
     until = time.monotonic() + limit_s
     while time.monotonic() < until:
         with contextlib.suppress(CommandError):
-            view = _overview(client)
-            if _majority(view)[0] is not CheckLevel.CRITICAL and all(node["state"] == "up" for node in view["nodes"]):
+            if _majority(_overview(client))[0] is CheckLevel.OK:
                 return
         time.sleep(_POLL_S)
 
