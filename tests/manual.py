@@ -37,7 +37,7 @@ TYPED_BY: Final = {
     "postfix.md": "ops/test_clone.py::test_the_comparison_with_postfix_runs",
     "files.md": "ops/test_runbooks.py::test_a_runbook_does_what_it_says_from_its_first_line",
     "runbooks.md": "ops/test_runbooks.py::test_a_runbook_does_what_it_says_from_its_first_line",
-    "three-machines.md": "ops/test_runbooks.py::test_three_machines_are_set_up_from_the_first_line",
+    "three-machines.md": "ops/test_one_machine.py::test_a_relay_is_set_up_as_its_page_says",
     "domain.md": "ops/test_domain.py::test_check_setup_finds_nothing",
     "dovecot-rspamd.md": "ops/test_mail_store.py::test_gtube_and_unknown_recipients_are_refused",
 }
