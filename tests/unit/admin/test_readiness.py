@@ -29,6 +29,7 @@ FAULTS: dict[str, dict[str, Any]] = {
     "session": {"has_session": False},
     "level": {"level": 1},
     "settings": {"knows_settings": lambda: False},
+    "document": {"lacks_document": lambda: True},
     "listening": {"is_listening": lambda: False},
     "filters": {"filters_work": lambda: False},
 }
