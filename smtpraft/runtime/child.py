@@ -215,8 +215,8 @@ def run_as_child(
         return _decline(release, "an earlier release")
     line = socket.socket(fileno=int(arguments[-1]))
     line.set_inheritable(False)
-    if not ends_itself:
-        _die_with_parent()
+    # A stopped worker could not see the line close, and would keep the ports from the node's next start.
+    _signal_at_death_of_parent(signal.SIGCONT if ends_itself else signal.SIGKILL)
     try:
         length, kind = HEAD.unpack(receive_exactly(line, HEAD.size))
         has_release = kind == RELEASE_FRAME
@@ -295,11 +295,11 @@ def _decline(ours: str, theirs: str) -> int:
     return OTHER_RELEASE
 
 
-def _die_with_parent() -> None:
+def _signal_at_death_of_parent(number: signal.Signals) -> None:
     with contextlib.suppress(AttributeError, ImportError, OSError):  # Linux only
         import ctypes
 
-        ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGKILL))
+        ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(number))
 
 
 def _is_hung_up(line: socket.socket) -> bool:

@@ -70,7 +70,7 @@ def runs(pid: int) -> bool:
 
 @pytest.fixture(scope="module")
 def children(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, list[Seen]]]:
-    """The processes of each kind. Their parent has been killed since."""
+    """The processes of each kind. They have been stopped since, and their parent killed."""
     with socket.create_server(("127.0.0.1", 0)) as authority, socket.socket(type=socket.SOCK_DGRAM) as nameserver:
         nameserver.bind(("127.0.0.1", 0))
         ports = [str(each.getsockname()[1]) for each in (authority, nameserver)]
@@ -82,6 +82,8 @@ def children(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, lis
                 for asked in (authority, nameserver):
                     assert select.select([asked], [], [], LIMIT_S)[0]
                 seen = list(map(look_at, descendants(parent.pid)))
+                for each in seen:
+                    os.kill(each.pid, signal.SIGSTOP)
             finally:
                 parent.kill()
         yield {module: [each for each in seen if module in each.command] for module in MODULES}
@@ -96,7 +98,7 @@ def module(request: pytest.FixtureRequest) -> str:
     return request.param
 
 
-def test_a_child_ends_with_a_killed_parent(children: dict[str, list[Seen]], module: str) -> None:
+def test_even_a_stopped_child_ends_with_a_killed_parent(children: dict[str, list[Seen]], module: str) -> None:
     assert len(children[module]) == (2 if module == SANDBOX else 1)
     until_blocking(lambda: not any(runs(each.pid) for each in children[module]))
 
