@@ -42,11 +42,10 @@ class Changes:
 
     def perform(self, step: Step) -> str:
         """Return what was changed, or "" if there was nothing to change."""
-        self._adopt(step)
         procedure: Callable[[Step], str] = getattr(self, f"_{step.action.replace(' ', '_')}")
         return procedure(step)
 
-    def _adopt(self, step: Step) -> None:
+    def adopt(self, step: Step) -> None:
         """Give the cluster its document, unless it has one. The nodes' files keep the old settings."""
         with self._adopting:
             if not self._cluster.has_document:

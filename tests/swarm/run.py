@@ -152,6 +152,8 @@ class Run:
             if self._over.wait(step.pause_s):
                 return
             began_s = time.monotonic()
+            if self._plan.source == "adopt" and (lane in CHANGING_LANES or step.action == "replace"):
+                self._changes.adopt(step)
             if target := act(step):
                 self.ledger.actions.append(step.action)
                 self._say(f"{step.action}: {target} (since {began_s - self._began_s:.1f})")
