@@ -83,7 +83,7 @@ from smtpraft.runtime.sandbox import ForkServer, ProcessSandbox
 from smtpraft.runtime.tasks import Tasks, supervise
 from smtpraft.service.bundle import Bundle, read_bundle
 from smtpraft.service.invitations import Invitations
-from smtpraft.service.reception import Reception
+from smtpraft.service.reception import JoinResponder
 from smtpraft.smtp import Services, SmtpServer
 from smtpraft.spool.client import SpoolClient
 from smtpraft.spool.database.revisions import Revision
@@ -297,7 +297,7 @@ class Daemon:
                 may_operate=lambda request: self.admin.may_operate(request),
             )
             invitations = Invitations(self.node, self.mail.records, self.client.now_ms)
-            self._reception = Reception(
+            self._reception = JoinResponder(
                 self.node, invitations, self.mail.document, lambda: read_bundle(self.config, self._secret)
             )
             self.admin = Admin(

@@ -75,7 +75,7 @@ def guest_of(invitation: InvitationText, machine_key: bytes, node: NodeId, reque
     return Guest(node, ticket, invitation.key, lambda binding: public + key.sign(binding + ticket + body) + body)
 
 
-class Reception:
+class JoinResponder:
     """A member's side. `bundle` reads this node's files, and is called on a thread."""
 
     def __init__(self, node: Node, invitations: Invitations, document: Document, bundle: Callable[[], Bundle]) -> None:
