@@ -545,8 +545,11 @@ class Daemon:
         if prepared.keys != self._keys:
             self._keys = prepared.keys
             self._signer.use_keys(prepared.keys)
-        if renews_smtp or any(name.startswith(("smtp.", "dkim.")) for name in prepared.change.live):
+        if renews_smtp or any(name.startswith("smtp.") for name in prepared.change.live):
             self._configure_smtp()
+        elif "dkim.keys" in prepared.change.live:
+            # A rotation ends unattended, and without a trial of the handlers' files as they are by then.
+            self._configure_smtp(keeps_filters=True)
         self._signer.use_hostname(config.smtp.hostname)
         self.mail.reload(prepared)
 
@@ -555,8 +558,8 @@ class Daemon:
         if not (self._reloads.is_wanted or self._shutdown.requested.is_set()):
             self._manager.ready()
 
-    def _configure_smtp(self) -> None:
-        self.mail.smtp.configure(self.config.smtp, self._keys, self._certificates.current)
+    def _configure_smtp(self, *, keeps_filters: bool = False) -> None:
+        self.mail.smtp.configure(self.config.smtp, self._keys, self._certificates.current, keeps_filters=keeps_filters)
 
     # ---- stop ----
 

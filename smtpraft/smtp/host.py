@@ -63,7 +63,14 @@ class SessionHost:
         self._filter_process: FilterProcess | None = None
         self._retired_processes: list[FilterProcess] = []
 
-    def configure(self, settings: SmtpSettings, keys: Sequence[DkimKey], certificates: Certificates | None) -> None:
+    def configure(
+        self,
+        settings: SmtpSettings,
+        keys: Sequence[DkimKey],
+        certificates: Certificates | None,
+        *,
+        keeps_filters: bool = False,
+    ) -> None:
         """Apply new settings, DKIM keys and certificates."""
         self.settings = settings
         self._use_certificates(certificates)
@@ -71,7 +78,8 @@ class SessionHost:
         if list(keys) != self._keys:
             self._keys = list(keys)
             self._signing = Signing(self.services.signer_of(keys), self.statistics) if keys else None
-        self._renew_filter_process()
+        if not keeps_filters:
+            self._renew_filter_process()
         self._renew_handler()
         self._follow_cluster()
         self.activity.set()

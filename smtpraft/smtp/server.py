@@ -79,13 +79,19 @@ class SmtpServer:
         self.configure(settings, keys, certificates)
 
     def configure(
-        self, settings: SmtpSettings, keys: Sequence[DkimKey] = (), certificates: Certificates | None = None
+        self,
+        settings: SmtpSettings,
+        keys: Sequence[DkimKey] = (),
+        certificates: Certificates | None = None,
+        *,
+        keeps_filters: bool = False,
     ) -> None:
         """Apply new settings to new sessions. Open sessions keep theirs, unless the node has a document.
 
-        `listen` and `max_inflight_bytes` change only at a restart.
+        `listen` and `max_inflight_bytes` change only at a restart. With `keeps_filters`, which is for unchanged
+        `settings`, the handlers are not loaded again.
         """
-        self.host.configure(settings, keys, certificates)
+        self.host.configure(settings, keys, certificates, keeps_filters=keeps_filters)
         self._balancers = [ipaddress.ip_network(text) for text in settings.proxy_protocol]
         self._without_proxy = {name for name in self._names if _is_without_proxy(settings, name)}
         self._renew_front()

@@ -229,6 +229,27 @@ async def test_no_node_judges_by_stale_settings_between_adopt_and_detach(directo
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("workers", [0, 1], indirect=True)
+async def test_a_new_key_does_not_load_a_handler_that_is_being_edited(directory: Path, workers: int) -> None:
+    handler, arrived = directory / "check.py", []
+    handler.write_text(HANDLER)
+    async with Stage(directory, count=1, settings=PATIENT, start=False) as stage:
+        (node,) = stage.cluster.nodes
+        stage.witness.arrived = lambda origin, recipients, content: arrived.append(content)
+        write_files(node, generate(ed25519=True), "a.example")
+        await stage.cluster.start()
+        await call(node, "config/adopt", {"text": document("a.example")})
+        to, smtp = f"smtp://127.0.0.1:{stage.witness.port}", f'handlers = ["{handler}:Check"]'
+        await call(node, "config", {"text": document("a.example", to=to, smtp=smtp)})
+        await send(node, "ann@far.example")
+
+        handler.write_text("class Check(")
+        await call(node, "dkim/rotate", {"domain": "a.example", "now": True})
+        await send(node, "ann@far.example")
+        await until(lambda: any(b"s=s2-" in content for content in arrived), "the new key signs")
+
+
+@pytest.mark.slow
 async def test_a_change_among_3000_domains_causes_no_election(directory: Path) -> None:
     domains = [f"customer-{number}.example" for number in range(3000)]
     routes = [{"domain": domain, "to": f"lmtp://127.0.0.1:{1 + number % 3}"} for number, domain in enumerate(domains)]

@@ -115,6 +115,7 @@ class Configuration(msgspec.Struct, array_like=True, frozen=True):
     """The DKIM keys. The node reads them, so that all workers use the same ones."""
     certificates: Certificates | None
     """The TLS certificates, also read by the node."""
+    keeps_filters: bool = False
 
 
 class Begin(msgspec.Struct, array_like=True, frozen=True):

@@ -397,16 +397,21 @@ class SmtpWorkers:
         )
 
     def configure(
-        self, settings: SmtpSettings, keys: Sequence[DkimKey] = (), certificates: Certificates | None = None
+        self,
+        settings: SmtpSettings,
+        keys: Sequence[DkimKey] = (),
+        certificates: Certificates | None = None,
+        *,
+        keeps_filters: bool = False,
     ) -> None:
         """Apply new settings in all workers, as `SmtpServer.configure` does."""
         self.settings = settings
         self._keys = list(keys)
         self._certificates = certificates
         self._set_bounds()
-        self._send_to_all(settings_frames(Configuration(settings, self._keys, certificates)))
+        self._send_to_all(settings_frames(Configuration(settings, self._keys, certificates, keeps_filters)))
         for server in self._servers_here():
-            server.configure(share(settings, settings.workers), self._keys, certificates)
+            server.configure(share(settings, settings.workers), self._keys, certificates, keeps_filters=keeps_filters)
 
     async def wait_configured(self) -> bool:
         """Wait until all workers use the newest settings and gate. Return False if one does not say so in time."""

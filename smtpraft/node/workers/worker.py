@@ -288,7 +288,9 @@ class Worker:
 
     def _configure(self, configuration: Configuration) -> None:
         settings = share(configuration.settings, self._begin.workers)
-        self._server.configure(settings, configuration.keys, configuration.certificates)
+        self._server.configure(
+            settings, configuration.keys, configuration.certificates, keeps_filters=configuration.keeps_filters
+        )
         if self._deliverer is not None:
             self._deliverer.configure(configuration)
 
