@@ -34,12 +34,18 @@ class MailGate:
         self._clock = clock
         self._subscribers: list[Callable[[], None]] = []
         self._has_started = False
+        self._can_commit = True
         self._timer: asyncio.TimerHandle | None = None
 
     @property
     def is_open(self) -> bool:
         """True if the node may accept and deliver mail."""
         return self.view.is_open(self._clock())
+
+    @property
+    def is_unconfirmed(self) -> bool:
+        """True at the start, and after a pause in vain, while the node does not know whether it has a document."""
+        return (not self.has_opened or self.view.state is GateState.CLOSED) and not self.lacks_document
 
     @property
     def lacks_document(self) -> bool:
@@ -55,6 +61,12 @@ class MailGate:
         """Let the time of a pause run. Call it when clients can connect."""
         self._has_started = True
         self._use(self.view)
+
+    def follow_node(self, *, can_commit: bool) -> None:
+        """Say whether the node has a majority and disk space. A pause counts from when it has both again."""
+        if can_commit != self._can_commit:
+            self._can_commit = can_commit
+            self._use(self.view)
 
     def close(self, reason: str, *, gives_mail_away: bool = False) -> None:
         """Stop mail. With `gives_mail_away` there is no pause, and others deliver this node's mail until `open`."""
@@ -91,10 +103,11 @@ class MailGate:
 
     def _use(self, view: GateView) -> None:
         self.view = view
-        if view.state is not GateState.PAUSED and self._timer is not None:
+        is_timed = view.state is GateState.PAUSED and self._has_started and self._can_commit
+        if not is_timed and self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        elif view.state is GateState.PAUSED and self._timer is None and self._has_started:
+        elif is_timed and self._timer is None:
             self._timer = asyncio.get_running_loop().call_later(PAUSE_S, self._end_pause)
         for changed in self._subscribers:
             changed()

@@ -158,7 +158,7 @@ class MailService(Generic[_Server]):
             has_majority=view.is_ready_for_balancer,
             clock=around.clock,
             is_draining=around.is_draining,
-            knows_settings=lambda: self._knows_members and (self.gate.has_opened or self.gate.lacks_document),
+            knows_settings=lambda: self._knows_members and not self.gate.is_unconfirmed,
             lacks_document=lambda: self.gate.lacks_document,
             is_listening=lambda: self.smtp.is_listening,
             filters_work=self._filters_work,
@@ -219,6 +219,7 @@ class MailService(Generic[_Server]):
             around.document,
             has_secret=around.secret is not None,
             clock=around.clock,
+            can_commit=lambda: self.view.is_ready() and not self.view.is_disk_full(),
             apply=self._apply_revision,
         )
         self.document = ClusterDocument(

@@ -1,7 +1,7 @@
 """The node's gate (`node.gate`) as the sessions of one process see it.
 
 EHLO, AUTH, MAIL and the final dot depend on the settings, so they wait during a pause. While the gate is not open, no
-mail is accepted, and none is refused for good.
+mail is accepted, and none is refused for good. Commands do not wait at a node that refuses mail anyway.
 """
 
 from __future__ import annotations
@@ -50,10 +50,12 @@ class GateView(msgspec.Struct, array_like=True, frozen=True):
 class SessionGate:
     """The newest `GateView`, and the sessions that wait for the end of a pause."""
 
-    def __init__(self, clock: Callable[[], float]) -> None:
+    def __init__(self, clock: Callable[[], float], node_refusal: Callable[[], str]) -> None:
+        """`node_refusal` returns the reply of a node without a majority or without disk space, else ""."""
         self.view = GateView()
+        self._node_refusal = node_refusal
         self._clock = clock
-        self._waiting: list[Callable[[None], None]] = []
+        self._waiting: list[tuple[Callable[[None], None], bool]] = []
         self._timer: asyncio.TimerHandle | None = None
 
     @property
@@ -62,27 +64,37 @@ class SessionGate:
         return self.view.is_open(self._clock())
 
     @property
-    def is_paused(self) -> bool:
-        """True if clients should wait."""
-        return self.view.state is not GateState.CLOSED and not self.is_open
+    def allows_login(self) -> bool:
+        """True if a password may be checked. A node that runs from its files needs no majority for that."""
+        return self.is_open or (not self.view.has_document and bool(self._node_refusal()))
+
+    def refusal(self) -> str:
+        """Return the reply to mail while the gate is not open."""
+        return self._node_refusal() or NOT_CURRENT
+
+    def holds(self, is_message: bool = False) -> bool:
+        """True if a command, or a complete message, should wait."""
+        return self.view.state is not GateState.CLOSED and not self.is_open and (is_message or not self._node_refusal())
 
     def use(self, view: GateView) -> None:
         """Follow the node. Waiting sessions continue in the next pass of the loop."""
         self.view = view
-        if self._timer is None or self.is_paused:
-            return
-        self._timer.cancel()
-        self._timer = None
         waiting, self._waiting = self._waiting, []
-        for go_on in waiting:
-            asyncio.get_running_loop().call_soon(self.wait, go_on)  # another pause may have begun by then
+        for go_on, is_message in waiting:
+            if self.holds(is_message):
+                self._waiting.append((go_on, is_message))
+            else:  # another pause may begin before the next pass
+                asyncio.get_running_loop().call_soon(self.wait, go_on, is_message)
+        if self._timer is not None and not self._waiting:
+            self._timer.cancel()
+            self._timer = None
 
-    def wait(self, go_on: Callable[[None], None]) -> None:
-        """Call `go_on` once there is no pause. One ends after `PAUSE_S` at most, even if the node says nothing."""
-        if not self.is_paused:
+    def wait(self, go_on: Callable[[None], None], is_message: bool = False) -> None:
+        """Call `go_on` once `holds` is false: after `PAUSE_S` at most, even if the node says nothing."""
+        if not self.holds(is_message):
             go_on(None)
             return
-        self._waiting.append(go_on)
+        self._waiting.append((go_on, is_message))
         if self._timer is None:
             self._timer = asyncio.get_running_loop().call_later(PAUSE_S, self._end_pause)
 

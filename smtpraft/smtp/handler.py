@@ -27,7 +27,7 @@ from smtpraft.smtp.checks.chain import INTERNAL_ERROR, CheckChain
 from smtpraft.smtp.checks.gate import GateCheck
 from smtpraft.smtp.command import NO_DSN, original_recipient
 from smtpraft.smtp.completion import Completion, completion_of, inserted
-from smtpraft.smtp.gate import NOT_CURRENT, SUPERSEDED, GateState, SessionGate
+from smtpraft.smtp.gate import SUPERSEDED, GateState, SessionGate
 from smtpraft.smtp.grant import DomainVerdict, Grant
 from smtpraft.smtp.policy import ACCEPTED_ELSEWHERE, RelayPolicy, Rights, Terms, client_address
 from smtpraft.smtp.services import Services
@@ -213,7 +213,7 @@ class MailHandler:
         """Return the refusal `reply`, or a deferral in its place if other or newer settings may allow the mail."""
         if self.is_gated and reply.startswith("5"):
             if not self._gate.is_open:
-                return NOT_CURRENT
+                return self._gate.refusal()
             if self.is_superseded:
                 return SUPERSEDED
         if not reply.startswith("5") or rule in self._filters_for_all:
@@ -225,12 +225,14 @@ class MailHandler:
 
     def mail_refusal(self) -> str:
         """Return the reply to MAIL if the node cannot accept any message now, else "". The fast path asks too."""
+        return self._gate.refusal() if self.is_gated and not self._gate.is_open else self.node_refusal()
+
+    def node_refusal(self) -> str:
+        """Return the reply of a node without disk space or without a majority, else ""."""
         if self._services.full():
             return FULL
         if not self._services.ready():
             return "451 4.3.0 Error: this node reaches no leader that has a majority, try again later"
-        if self.is_gated and not self._gate.is_open:
-            return NOT_CURRENT
         return ""
 
     def keeps_details(self) -> bool:

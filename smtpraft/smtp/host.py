@@ -47,7 +47,7 @@ class SessionHost:
         self.buffer = memoryview(bytearray(BUFFER_BYTES))
         """All sessions receive their commands here. Each must consume its input before it returns to the loop."""
         self.draining = False
-        self.gate = SessionGate(services.monotonic)
+        self.gate = SessionGate(services.monotonic, lambda: self.handler.node_refusal())
         self.front: Any = None
         """The fast path's state under the newest settings, if the server has a fast path."""
         self.activity = asyncio.Event()

@@ -223,7 +223,7 @@ class SmtpSession(ClientConnection):
     def _waits_at_gate(self, verb: bytes, again: Callable[[], None]) -> bool:
         """True if the command must wait; `again` then repeats it. Otherwise take the newest settings, if it is time."""
         gate = self._host.gate
-        if gate.is_paused:
+        if gate.holds():
             self._ask(gate.wait, lambda _: again(), verb)
             return True
         if self._handler.is_superseded and self.envelope.mail_from is None:
@@ -668,7 +668,7 @@ class SmtpSession(ClientConnection):
         self._dot_at = monotonic()
         self._enter(SUBMITTING)
         checks = self._chain.message
-        if self._handler.is_gated:
+        if self._handler.is_gated and self._host.gate.view.has_document:
             checks = (self._handler.gate_check.message, *checks)
         verdict = run_checks(checks, (self.session, envelope))
         if isinstance(verdict, str):
@@ -855,7 +855,7 @@ class SmtpSession(ClientConnection):
         if self._handler.is_gated and self._waits_at_gate(b"AUTH", partial(self.smtp_AUTH, argument)):
             return
         offered = logins.mechanisms
-        if not offered or not self._host.gate.is_open:
+        if not offered or not self._host.gate.allows_login:
             self._refuse("auth", "454 4.7.0 Error: nobody can log in now, try again later")
             return
         if mechanism.upper() not in offered:

@@ -59,6 +59,7 @@ class DocumentFollower:
         *,
         has_secret: bool,
         clock: Callable[[], float],
+        can_commit: Callable[[], bool],
         apply: Callable[[Prepared], None],
     ) -> None:
         self._node = node
@@ -67,6 +68,7 @@ class DocumentFollower:
         self._preparation = preparation
         self._gate = gate
         self._host = host
+        self._can_commit = can_commit
         self._apply = apply
         self._tasks = Tasks(log, vital=True)
         self._may_have_document = asyncio.Event()  # a cluster without a secret cannot adopt, and confirms nothing
@@ -141,6 +143,8 @@ class DocumentFollower:
         """Open or close the gate, as the invariant says."""
         if not self._may_have_document.is_set():
             return
+        if self._wanted.revision is not None or self._applied.serial < 0:  # the parts may run on placeholders
+            self._gate.use_document(True)
         if self.problem:
             self._gate.close(self.problem, gives_mail_away=True)
         elif not self.confirmation.is_valid:
@@ -176,8 +180,12 @@ class DocumentFollower:
 
     async def _confirm(self) -> None:
         await self._may_have_document.wait()
-        with self._node.polling(self.confirmation.check):
+        with self._node.polling(self._poll):
             await self.confirmation.renew()
+
+    def _poll(self) -> None:
+        self.confirmation.check()
+        self._gate.follow_node(can_commit=self._can_commit())
 
     async def _follow(self) -> None:
         pause_s = RETRY_FIRST_S

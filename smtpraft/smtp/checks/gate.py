@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 from smtpraft.config import SmtpSettings
 from smtpraft.smtp.checks.chain import PASS, SmtpCheck, Verdict, after_lookup
-from smtpraft.smtp.gate import NOT_CURRENT, SessionGate
+from smtpraft.smtp.gate import SessionGate
 from smtpraft.smtp.services import Services
 from smtpraft.smtp.state import Client, Transaction
 
 
 class GateCheck(SmtpCheck):
-    """Waits during a pause, and defers the message if the gate is closed. It runs first, while the gate is in use."""
+    """Waits during a pause, and defers the message if the gate is closed. It runs first, and only under a document."""
 
     def __init__(self, settings: SmtpSettings, services: Services, gate: SessionGate) -> None:
         super().__init__(settings, services, None)
@@ -20,7 +22,9 @@ class GateCheck(SmtpCheck):
         return "cluster"
 
     def message(self, client: Client, envelope: Transaction) -> Verdict:
-        return after_lookup(self._gate.wait, self._verdict) if self._gate.is_paused else self._verdict(None)
+        if self._gate.holds(is_message=True):
+            return after_lookup(partial(self._gate.wait, is_message=True), self._verdict)
+        return self._verdict(None)
 
     def _verdict(self, _: None) -> str:
-        return PASS if self._gate.is_open else NOT_CURRENT
+        return PASS if self._gate.is_open else self._gate.refusal()

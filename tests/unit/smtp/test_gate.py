@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from smtpraft.dkim.keys import DkimKey
 from smtpraft.node.gate import MailGate
 from smtpraft.node.signing import signer_of
-from smtpraft.smtp.gate import PAUSE_S
+from smtpraft.smtp.gate import PAUSE_S, GateState
 from tests.rig.dkim import made, verdicts
 from tests.rig.parts.people import People
 from tests.rig.parts.session import MAIL, RCPT, Peer, codes
@@ -94,6 +94,62 @@ async def test_a_long_pause_ends_in_451_also_if_the_node_stands_still(stands_sti
     gate.valid_for(3600)
     gate.open()
     assert await replies(peer, MAIL) == [250]
+
+
+@pytest.mark.parametrize("has_document", [False, True])
+@pytest.mark.parametrize(("is_full", "reply"), [(False, b"451 4.3.0"), (True, b"452 ")])
+async def test_nobody_waits_at_a_node_that_refuses_mail_anyway(has_document: bool, is_full: bool, reply: bytes) -> None:
+    peer = Peer()
+    gate = gate_of(peer, has_document=has_document)
+    gate.close("not confirmed")
+    await unanswered(peer, EHLO)
+    peer.ready = peer.full = is_full
+    gate.follow_node(can_commit=False)
+    await peer.settle()
+    assert codes(peer.output) == [250]
+    assert (await peer.say(MAIL)).startswith(reply)
+    assert peer.server.host.gate.view.state is GateState.PAUSED
+
+
+@pytest.mark.virtual_time
+async def test_a_pause_counts_from_the_return_of_the_majority_and_its_end_makes_the_node_unready() -> None:
+    peer = Peer()
+    gate = gate_of(peer, has_document=False)
+    await peer.say(EHLO)
+    gate.close("not confirmed")
+    gate.follow_node(can_commit=False)
+    await asyncio.sleep(10 * PAUSE_S)
+    gate.follow_node(can_commit=True)
+    await unanswered(peer, MAIL)
+    before = gate.is_unconfirmed
+    await asyncio.sleep(PAUSE_S + 1)
+    assert (before, gate.is_unconfirmed, codes(peer.output)) == (False, True, [451])
+
+
+@pytest.mark.parametrize(("has_document", "expected"), [(False, [235, 451]), (True, [454, 451])])
+async def test_without_a_document_a_login_needs_no_majority(has_document: bool, expected: list[int]) -> None:
+    peer = await met(People())
+    peer.ready = False
+    gate_of(peer, has_document=has_document).close("not confirmed")
+    assert await replies(peer, PLAIN, FROM_ANN) == expected
+
+
+@pytest.mark.parametrize("has_document", [False, True])
+async def test_a_complete_message_outlasts_a_long_failover(has_document: bool) -> None:
+    peer = Peer()
+    gate = gate_of(peer, has_document=has_document)
+    await replies(peer, EHLO, MAIL, RCPT, DATA)
+    peer.ready = False
+    gate.close("not confirmed")
+    if has_document:
+        await unanswered(peer, TEXT)
+        gate.follow_node(can_commit=False)
+        await peer.wait_committing()
+        gate.open()
+        await peer.settle()
+    else:
+        await peer.say(TEXT)
+    assert (codes(peer.output)[-1], len(peer.accepted)) == (250, 1)
 
 
 async def test_a_closed_gate_accepts_nothing_and_refuses_nothing_for_good() -> None:
