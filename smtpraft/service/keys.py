@@ -247,6 +247,10 @@ class DkimKeys:
 
         async def edit(name: str, stored: _Domain) -> None:
             new = [await self._seal(key, KeyState.SIGNING) for key in wanted[name]]
+            withdrawn = {key.record for key in stored.keys if key.is_withdrawn}
+            if back := [key.name for key in new if key.record in withdrawn]:
+                advice = "replace it on each node (`smtpraft dkim new`), and reload"
+                raise SecretError(f"dkim.keys: the key of {back[0]} was withdrawn; {advice}")
             old = stored.having(KeyState.SIGNING, KeyState.NEXT)
             if [(key.name, key.record, key.state) for key in old] != [(key.name, key.record, key.state) for key in new]:
                 for each in old:

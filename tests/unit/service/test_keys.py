@@ -172,6 +172,15 @@ async def test_adopting_leaves_exactly_the_keys_of_the_files_and_can_be_repeated
     assert await world.keys.signing() == keys
 
 
+async def test_adopting_old_files_again_brings_no_withdrawn_key_back(world: World) -> None:
+    keys = [made(DOMAIN, "s1")[0]]
+    await world.keys.adopt(keys)
+    await world.keys.withdraw(DOMAIN)
+    with pytest.raises(SecretError, match="was withdrawn"):
+        await world.keys.adopt(keys)
+    assert await world.keys.signing() == []
+
+
 async def test_a_change_opens_and_parses_no_keys_of_other_domains(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
