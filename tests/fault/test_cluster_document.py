@@ -3,17 +3,22 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import json
 import re
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import aiohttp
 import pytest
+from cryptography.hazmat.primitives.asymmetric import rsa
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from smtpraft.demo.nodes import DemoNode
 from smtpraft.dkim.keys import generate
 from tests.rig.cluster.accounts import FRIEND, STRANGER, offer
+from tests.rig.cluster.membership import succeed
 from tests.rig.cluster.nodes import PATIENT, Stage, log_of
 from tests.rig.cluster.settings import configure
 from tests.rig.smtp_client import Line
@@ -249,15 +254,25 @@ async def test_a_new_key_does_not_load_a_handler_that_is_being_edited(directory:
         await until(lambda: any(b"s=s2-" in content for content in arrived), "the new key signs")
 
 
+def rsa_keys() -> Iterator[bytes]:
+    """Yield 3,003 different keys of 2048 bits. They share 78 primes, because finding 6,006 would take minutes."""
+    made = [rsa.generate_private_key(65_537, 2048).private_numbers() for _ in range(39)]
+    for p, q in itertools.combinations([prime for each in made for prime in (each.p, each.q)], 2):
+        d, public = pow(65_537, -1, (p - 1) * (q - 1)), rsa.RSAPublicNumbers(65_537, p * q)
+        numbers = rsa.RSAPrivateNumbers(p, q, d, d % (p - 1), d % (q - 1), pow(q, -1, p), public)
+        key = numbers.private_key(unsafe_skip_rsa_key_validation=True)
+        yield key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
+
+
 @pytest.mark.slow
 async def test_a_change_among_3000_domains_causes_no_election(directory: Path) -> None:
     domains = [f"customer-{number}.example" for number in range(3000)]
     routes = [{"domain": domain, "to": f"lmtp://127.0.0.1:{1 + number % 3}"} for number, domain in enumerate(domains)]
     written = "".join(f'{{ domain = "{route["domain"]}", to = "{route["to"]}" }},\n' for route in routes)
     keys = [{"domain": domain, "selector": "s1", "key_file": str(directory / domain)} for domain in domains]
-    for domain in domains:
+    for domain, key in zip(domains, rsa_keys(), strict=False):
         (directory / domain).touch(mode=0o600)
-        (directory / domain).write_bytes(generate(ed25519=True))
+        (directory / domain).write_bytes(key)
     async with Stage(directory, settings=PATIENT, start=False) as stage:
         cluster = stage.cluster
         for node in cluster.nodes:
@@ -267,10 +282,17 @@ async def test_a_change_among_3000_domains_causes_no_election(directory: Path) -
                 delivery={"retry_s": [0.5], "routes": [*routes, {"domain": "*", "to": NOWHERE}]},
                 dkim={"keys": keys},
             )
-        await cluster.start()
+            cluster.launch(node)
+            await until(node.status, "it has made a trial signature with each key")
+        for node in cluster.nodes:
+            await cluster.wait_ready(node)
         leader = await cluster.leader()
         elections = await cluster.elections(cluster.nodes)
         await call(leader, "config/adopt", {"text": document(*domains, routes=written)})
+        await succeed(leader, "domain", "add", "added.example", "--mailboxes", "lmtp://127.0.0.1:1", "--no-dns")
+        await succeed(leader, "dkim", "rotate", domains[0], "--now")
+        await succeed(cluster.others(leader)[0], "config", "add", "smtp.relay_networks", "127.0.7.0/24")
+        assert await column(leader, "revision") == [3, 3, 3]
         text = document(*domains, "new.example", routes=written, smtp="#" * 1_100_000)
         assert (await call(leader, "config", {"text": text}))["behind"] == []
         assert [await offer(node, "ann@new.example") for node in cluster.nodes] == ["250"] * 3
