@@ -317,7 +317,6 @@ class Daemon:
                     *self.identities.routes(),
                     *InvitationHandlers(invitations, self.mail.document, self.client.to_wall_ms).routes(),
                     *certificates.routes(),
-                    *BackupHandlers(node_id, self.mail.records, self.client.now_ms, self._backup_bundle).routes(),
                     *self._secret_routes(),
                     *DomainChangeHandlers(self.mail.document, self.mail.dkim_keys, self.monitoring.check_dns).routes(),
                     *self.mail.accounts.routes(),
@@ -337,8 +336,10 @@ class Daemon:
 
     def _secret_routes(self) -> list[Route]:
         document, records, keys = self.mail.document, self.mail.records, self.mail.dkim_keys
+        vault = self.mail.vault
         return [
-            *SecretHandlers(document, records, self.mail.vault, self.mail.secrets, keys).routes(),
+            *BackupHandlers(self.node.id, records, self.client.now_ms, self._backup_bundle, document, vault).routes(),
+            *SecretHandlers(document, records, vault, self.mail.secrets, keys).routes(),
             *DkimHandlers(document, records, keys, self.client, lambda: self.config.delivery).routes(),
         ]
 

@@ -35,7 +35,7 @@ _SALT_BYTES: Final = 16
 _WRAP_PURPOSE: Final = "the sealing keys"
 _LOCKED: Final = (
     "cluster.secret_file does not open the stored keys and passwords; if the cluster's secret was changed, run "
-    "`smtpraft secret rekey FILE` with a file that holds the previous one"
+    "`smtpraft secret rekey FILE` with a file that holds the previous one, such as a backup"
 )
 
 
@@ -141,13 +141,13 @@ class Vault:
             raise SecretError(f"{purpose} is damaged, or was sealed by another cluster; replace it")
         return data
 
-    async def add_secret(self, other: bytes) -> bool:
+    async def add_secret(self, other: bytes, *, is_previous: bool = False) -> bool:
         """Wrap the sealing keys under both this node's secret and `other`. One of the two must open them.
 
         Return True if `other` is the new secret, and False if the nodes have changed from it already.
 
         Raises:
-            SecretError: the two are equal, or neither opens the keys.
+            SecretError: the two are equal, neither opens the keys, or `other` would be new although it `is_previous`.
         """
         if other == self._secret:
             raise SecretError("that is the secret that this node uses now; name a file with the new one")
@@ -158,6 +158,8 @@ class Vault:
         for wrap in wrapped.wraps:
             for old, new in ((own_key, other_key), (other_key, own_key)):
                 if keys := _decrypt(old, _WRAP_PURPOSE, wrap):
+                    if is_previous and new is other_key:
+                        raise SecretError("this node's secret opens the stored keys; it needs no earlier one")
                     await self._write(wrapped, revision, keys, [old, new])
                     return new is other_key
         raise SecretError("neither that secret nor this node's opens the stored keys; name the previous secret's file")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import random
 import re
+import shutil
 import smtplib
 import subprocess
 import sys
@@ -158,7 +159,7 @@ def test_init_and_restore_continue_after_each_step(site: Site, monkeypatch: pyte
                 patch.setattr(*step, interrupt)
                 site.run(command, 130)
 
-    interrupted(f"{site.init} {site.at(1)}", (init, "adopt"), (init, "_service_files"))
+    interrupted(f"{site.init} {site.at(1)}", (init, "adopt"), (init, "service_files"))
     assert "is unfinished" in site.run(f"{site.init} {site.at(1)} --domain example.net", 78)
     printed = site.run(f"{site.init} {site.at(1)}")
     assert not list(site.root.glob("1/keys/*"))
@@ -215,6 +216,82 @@ def test_a_cluster_without_a_document_is_restored_through_a_pipe_and_no_new_node
     assert site.mail() == []
     site.run(f"restore --old-cluster-is-off -c {site.file(3)}")
     site.assert_signed(3, printed)
+
+
+@pytest.mark.slow
+def test_defaults_do_not_deliver_a_queue_from_before_the_adoption(site: Site) -> None:
+    printed, config = site.run(f"{site.init} {site.at(1)}"), f"-c {site.file(1)}"
+    (site.root / "box").write_text("no directory, so mail waits")
+    old = site.serve(1)
+    site.send(1)
+    saving = (f"backup {site.root}/backup", f"snapshot save {site.root}/snapshot")
+    for command in ("config export --install", "config detach", *saving, "config adopt --trim"):
+        site.run(f"{command} {config}")
+    old.kill()
+    old.wait()
+    (site.root / "box").unlink()
+    shutil.rmtree(data := site.root / "1/data")
+    said = site.run(f"restore {site.root}/snapshot {site.at(1)} --old-cluster-is-off")
+    assert "neither the snapshot nor" in said
+    assert "DELIVERS NOTHING" in said
+
+    shutil.rmtree(data)
+    (key,) = site.root.glob("1/keys/dkim-*")
+    key.write_text("another key")
+    command = f"restore {site.root}/backup {site.at(1)} --old-cluster-is-off"
+    assert "exists with other content" in site.run(command, 78)
+    key.unlink()
+    site.run(command)
+    site.serve(1)
+    site.run(f"queue flush {config}")
+    site.send(1)
+    site.assert_signed(2, printed)
+
+
+@pytest.mark.slow
+def test_an_unfinished_command_neither_deletes_mail_nor_mixes_clusters(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr(init, "print_records", interrupt)
+        site.run(f"{site.init} {site.at(1)}", 130)
+    node, backup, data = site.serve(1), site.root / "backup", site.root / "1/data"
+    site.run(f"backup {backup} -c {site.file(1)}")
+    with monkeypatch.context() as patch:
+        patch.setattr(founding, "begin_log", interrupt)
+        site.run(f"restore {backup} {site.at(2)}", 130)
+    (invitation,) = invitations(site.run(f"member invite -c {site.file(1)}"))
+    assert "an unfinished" in site.run(f"join {invitation} {site.at(2)}", 78)
+
+    node.kill()
+    node.wait()
+    (data / "identity.json").unlink()
+    for command in (site.init, f"restore {backup}"):
+        assert "has a cluster's data already" in site.run(f"{command} {site.at(1)}", 78)
+
+    shutil.rmtree(data)
+    site.serve(1, probe="/livez")
+    assert "is in use" in site.run(f"restore {backup} {site.at(1)}", 1)
+    assert not (data / founding.MARK_FILE).exists()
+
+
+@pytest.mark.slow
+def test_a_secret_that_opens_no_keys_is_not_backed_up_and_an_earlier_backup_repairs_it(site: Site) -> None:
+    printed, config = site.run(f"{site.init} {site.at(1)}"), f"-c {site.file(1)}"
+    node = site.serve(1)
+    site.run(f"backup {site.root}/good {config}")
+    node.kill()
+    node.wait()
+    (site.root / "1/secret").write_text("another secret, without rekey\n")
+    site.serve(1, probe="/readyz?exclude=document")
+    assert "does not open" in site.run(f"backup {site.root}/bad {config}", 1)
+    assert not list(site.root.glob("bad*"))
+    site.run(f"secret rekey {site.root}/good {config}")
+    site.run(f"secret rekey --finish {config}")
+    assert "needs no earlier one" in site.run(f"secret rekey {site.root}/good {config}", 1)
+    site.run(f"reload {config}")
+    site.send(1)
+    site.assert_signed(1, printed)
 
 
 @pytest.mark.slow

@@ -17,6 +17,8 @@ from smtpraft.admin.views import doc
 from smtpraft.config import ConfigError
 from smtpraft.service import backups
 from smtpraft.service.bundle import Bundle
+from smtpraft.service.document import Document
+from smtpraft.service.vault import Vault
 from smtpraft.spool.recordclient import Records
 
 log = logging.getLogger(__name__)
@@ -51,16 +53,21 @@ class BackupHandlers(Handlers):
     now_ms: Callable[[], int]
     read_bundle: Callable[[], Bundle]
     """Blocks. Raises ConfigError."""
+    document: Document
+    vault: Vault
 
     @get("/v1/backup/bundle", AccessRole.MACHINE, errors=(409,), timeout_s=ALL_NODES_S)
     async def get_backup_bundle(self, query: ReadQuery) -> BundleView:
         """Return this node's settings and secrets.
 
-        After a linearizable read, this node's snapshot has all that the cluster had acknowledged before.
+        After a linearizable read, this node's snapshot has all that the cluster had acknowledged before, and the
+        secret opens its keys and passwords.
         """
         if query.is_linearizable:
             await self.records.catch_up()
         try:
+            if query.is_linearizable and self.document.is_adopted:
+                await self.vault.unlock()
             return BundleView(msgpack.encode(await asyncio.to_thread(self.read_bundle)))
         except ConfigError as error:
             raise ApiError(409, str(error), "settings") from None

@@ -39,6 +39,7 @@ class RekeyRequest(Struct):
     """The cluster's next secret; or the previous one, if the nodes were given the new one too early."""
 
     secret: Annotated[bytes, Meta(min_length=SECRET_BYTES_MIN, max_length=SECRET_BYTES_MAX)]
+    is_previous: Annotated[bool, doc("True: never take it for the next one.")] = False
 
 
 class SecretView(Struct):
@@ -137,7 +138,7 @@ class SecretHandlers(Handlers):
     async def begin_rekey(self, body: RekeyRequest) -> RekeyView:
         """Let a second cluster secret open the stored keys and passwords."""
         await self._check_adopted()
-        is_new = await self.vault.add_secret(body.secret)
+        is_new = await self.vault.add_secret(body.secret, is_previous=body.is_previous)
         log.info("two cluster secrets open the stored secrets")
         return RekeyView(changed=True, uses_new_secret=not is_new)
 

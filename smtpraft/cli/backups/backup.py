@@ -106,6 +106,8 @@ def _bundle(client: ApiClient, *, is_stale: bool) -> bytes:
     if answer.status == 503 and not is_stale:
         advice = "this node may lack recent mail: back up on another, or add --stale to save what it has"
         raise CommandError(Exit.TEMPFAIL, answer.error(), advice)
+    if answer.status == 409:
+        raise CommandError(Exit.FAILED, answer.error(), "no backup was written")
     if answer.status != 200:
         raise answer.failure()
     return base64.b64decode(str(answer.json()["bundle"]))

@@ -7,7 +7,9 @@ The snapshot file is that of `snapshot save` (`cluster/snapshot/format.py`), wit
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
+import os
 import struct
 from typing import BinaryIO, Final
 
@@ -34,6 +36,15 @@ _WRAPPED: Final = {
 def encode_head(bundle: bytes) -> bytes:
     """Return what precedes the snapshot file."""
     return MAGIC + _HEADER.pack(BACKUP_FILE, len(bundle), hashlib.sha256(bundle).digest()) + bundle
+
+
+def secret_in(path: str) -> bytes:
+    """Return the cluster's secret, or b"" if `path` is no readable backup. Raises BadSnapshotFile."""
+    if os.path.isfile(path):  # a pipe can be read only once
+        with contextlib.suppress(OSError), open(path, "rb") as file:
+            if file.peek().startswith(MAGIC) and (bundle := read_head(file, path)[0]):
+                return bundle.secret
+    return b""
 
 
 def read_head(file: BinaryIO, name: str) -> tuple[Bundle | None, SnapshotInfo]:

@@ -42,8 +42,13 @@ _LACKS: Final = (
     "Remove the old machines from DNS: their address records, MX and SPF. Their invitations are void.\n"
 )
 _FROM_FILES: Final = (
-    "This cluster runs from files: this node has the settings, keys and passwords {source}.\n"
+    "This cluster runs from files: this node has the settings, keys and passwords of {file}.\n"
     "To add machines, run `smtpraft config adopt` and then `smtpraft member invite`, or use `smtpraft member add`."
+)
+_NO_SETTINGS: Final = (
+    "Warning: neither the snapshot nor {file} has domains or routes, so the node refuses your domains' mail, and would "
+    "deliver the queue to Maildirs. Put the settings back (`config adopt --trim` has left them in a file *.old), and "
+    "run `smtpraft reload` before you let it deliver."
 )
 _WAITS: Final = (
     "\nThe cluster accepts mail, but DELIVERS NOTHING yet: the old one has the same queue. Once it is off for good:\n\n"
@@ -64,6 +69,7 @@ def restore(arguments: Namespace) -> int:
             bundle, info = read_head(file, name)
         if bundle is not None and arguments.config:
             raise CommandError(Exit.USAGE, f"{name} has its own settings: leave --config out, or use --set")
+        is_snapshot = bundle is None
         bundle = bundle or _bundle_of_survivor(machine, arguments.config, name)
         folder = machine.rewrite(bundle)
         cluster = NewCluster(machine, folder, "restore", (info.sha256, folder.node))
@@ -91,7 +97,9 @@ def restore(arguments: Namespace) -> int:
         for problem in filter(None, (each["problem"] for each in document["nodes"])):
             progress(f"Warning: the node takes no mail until this is corrected: {problem}")
         machine.try_stores(config, must_work=False)
-        if arguments.old_cluster_is_off:
+        if lacks_settings := is_snapshot and not document["adopted"] and not folder.has_service:
+            progress(_NO_SETTINGS.format(file=folder.file))
+        if delivers := arguments.old_cluster_is_off and not lacks_settings:
             answer(client, _FINISH, "POST")
         made = f"{printable(info.node_id)} at {facts(name, info)['made_at']}"
         print(f"\nRestored the state of {made}. Messages in the queue: {messages}.\n{_LACKS}")
@@ -101,13 +109,13 @@ def restore(arguments: Namespace) -> int:
         if document["adopted"]:
             print_invitations(client, 2)
         else:
-            print(_FROM_FILES.format(source="that this machine had" if folder.is_kept else "of the old node"))
+            print(_FROM_FILES.format(file=printable(str(folder.file))))
     # An order fails while the name that the nodes share leads to a machine that is not back yet.
     renew = (
         ["smtpraft cert renew    # on each machine, once DNS names only running nodes"] if config.acme.enabled else []
     )
     machine.print_commands([*renew, "smtpraft check setup"])
-    if not arguments.old_cluster_is_off:
+    if not delivers:
         print(_WAITS)
     return Exit.OK
 

@@ -18,6 +18,7 @@ from typing import Annotated, Any, Final, TypeVar
 
 import msgspec
 
+from smtpraft.cli.provision.founding import MARK_FILE
 from smtpraft.cli.provision.machine import NewMachine, NodeFolder, progress
 from smtpraft.cli.provision.records import print_records
 from smtpraft.client.api import ApiClient
@@ -241,8 +242,10 @@ def _existing_folder(machine: NewMachine) -> NodeFolder | None:
 def _refuse_used_directory(folder: NodeFolder) -> None:
     standing, directory = _standing(folder), Path(folder.config.node.data_dir)
     if standing is Standing.FRESH:
-        return
-    if standing is Standing.REMOVED:
+        if not (directory / MARK_FILE).exists():
+            return
+        state = "an unfinished `smtpraft init` or `restore`, which is another cluster's. To join instead,"
+    elif standing is Standing.REMOVED:
         state = "a node that was removed from its cluster. To join again,"
     else:
         state = "a member, which needs no invitation. If it is damaged, or its cluster is gone for good,"

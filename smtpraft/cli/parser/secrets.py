@@ -111,7 +111,7 @@ def secret(commands: Commands) -> None:
         "change the cluster's secret, which seals keys and passwords",
         _ALL_NODES,
         details="Name the new secret's file, restart every node with that secret, then use --finish. If the nodes "
-        "were given the new secret first, name the old one's file.",
+        "were given the new secret first, name the old one's file, or an earlier backup.",
         examples=["smtpraft secret rekey secret.new", "smtpraft secret rekey --finish"],
     ).add_argument
     add("file", metavar="FILE", nargs="?", help="the new secret, such as the output of `openssl rand -hex 32`")

@@ -35,6 +35,7 @@ from smtpraft.storage.hard_state_copy import PROMISES_FILE
 from smtpraft.storage.identity import LOG_DIRECTORY
 
 MARK_FILE: Final = "unfinished"
+_STARTED: Final = b"started\n"  # ends the mark once the node may have accepted mail
 _STATE: Final = (LOG_DIRECTORY, PROMISES_FILE, "spool", "snapshot")
 
 
@@ -53,6 +54,8 @@ class NewCluster:
             mark = (self.directory / MARK_FILE).read_bytes() if (self.directory / MARK_FILE).exists() else b""
             has_state = any(any((self.directory / name).glob("*")) for name in _STATE)
         self.is_founded = facts is not None and facts.standing is not Standing.FRESH
+        if mark.endswith(_STARTED):  # if the identity was lost since, the state is no leftover
+            mark = mark.removesuffix(_STARTED) if self.is_founded else b""
         self.is_resumed = mark == self._mark
         away = f"stop the node and move {self.directory} away"
         if self.is_founded and mark and not self.is_resumed:
@@ -96,10 +99,13 @@ class NewCluster:
         if self._machine.installs:
             install.stop(self._unit)
         replace_file(self.directory / MARK_FILE, self._mark, sync=True)
-        if self._facts is not None:
-            disown(replace(self._options, cluster_id=self._facts.cluster_id))
-        if read_facts(RealDisk(), str(self.directory)) is not None:
-            (self.directory / MARK_FILE).unlink()
+        try:
+            if self._facts is not None:
+                disown(replace(self._options, cluster_id=self._facts.cluster_id))
+        finally:
+            if is_owned := read_facts(RealDisk(), str(self.directory)) is not None:
+                (self.directory / MARK_FILE).unlink()
+        if is_owned:
             raise CommandError(Exit.CONFIG, "the node of this machine has joined a cluster meanwhile; start it again")
         for path in (self.directory / name for name in _STATE):
             if path.is_dir():
@@ -115,6 +121,8 @@ class NewCluster:
     @contextlib.contextmanager
     def running(self, folder: NodeFolder) -> Iterator[ApiClient]:
         """Run the node until it can store the service's records. If the body succeeds, the command has finished."""
+        with self._errors():
+            replace_file(self.directory / MARK_FILE, self._mark + _STARTED, sync=True)
         if self._machine.installs:
             install.stop(self._unit)
             self._give_to_service()

@@ -9,14 +9,13 @@ from __future__ import annotations
 import os
 import shlex
 from argparse import Namespace
-from collections.abc import Mapping
 from dataclasses import replace
-from pathlib import Path
 from typing import Final
 
 from smtpraft.cli.members.invite import print_invitations
 from smtpraft.cli.provision.founding import NewCluster
 from smtpraft.cli.provision.machine import NewMachine, NodeFolder, answer, progress
+from smtpraft.cli.provision.moving import service_files
 from smtpraft.cli.provision.options import domain_of
 from smtpraft.cli.provision.plan import KEYS, ClusterPlan
 from smtpraft.cli.provision.records import print_records
@@ -27,7 +26,7 @@ from smtpraft.client.api import ApiClient
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.client.local_node import ETC
 from smtpraft.client.output import escape_lines
-from smtpraft.config import SETTINGS, RouteSettings
+from smtpraft.config import RouteSettings
 from smtpraft.delivery.internet.reserved import is_reserved
 from smtpraft.service import editing
 from smtpraft.service.bundle import map_files
@@ -71,7 +70,7 @@ def init(arguments: Namespace) -> int:
     with cluster.running(folder) as client:
         _move_in(machine, folder, client)
         with machine.file_errors():
-            for path in _service_files(settings) & files.keys():
+            for path in service_files(settings) & files.keys():
                 path.unlink(missing_ok=True)
         machine.try_stores(planned, must_work=False)
         print()
@@ -116,16 +115,3 @@ def _move_in(machine: NewMachine, folder: NodeFolder, client: ApiClient) -> None
         adopt(client, str(folder.file))
     machine.write_file(folder.file, editing.split(folder.text)[0].encode(), is_public=True)
     answer(client, "/v1/reload", "POST")
-
-
-def _service_files(settings: Mapping[str, object]) -> set[Path]:
-    """Return the files that the service's settings name."""
-    found = set()
-
-    def note(name: str, path: str) -> str:
-        if SETTINGS[name].service:
-            found.add(Path(path))
-        return path
-
-    map_files(settings, note)
-    return found

@@ -18,7 +18,7 @@ import tempfile
 import time
 from argparse import Namespace
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -31,7 +31,7 @@ from smtpraft.cli.checks.servers import route_findings
 from smtpraft.cli.provision import install
 from smtpraft.cli.provision.folders import aliases_file, config_of
 from smtpraft.cli.provision.keys import SECRET_FILES, new_secret
-from smtpraft.cli.provision.moving import moved, on_loopback, unpacked
+from smtpraft.cli.provision.moving import moved, on_loopback, service_files, unpacked
 from smtpraft.cli.provision.options import domain_of, given_settings, parse_node, parsed
 from smtpraft.cli.provision.plan import PlannedNode
 from smtpraft.cli.provision.text import settings_text
@@ -69,6 +69,11 @@ class NodeFolder:
     """All other files."""
     is_kept: bool = False
     """True if `text` is made of the file that this machine has already."""
+
+    @property
+    def has_service(self) -> bool:
+        """True if `text` has a setting of the service."""
+        return bool(editing.split(self.text)[1])
 
     @property
     def unit(self) -> str:
@@ -129,6 +134,7 @@ class NewMachine:
         """Return the folder of `--node`, made of another node's bundle and the settings `extra`.
 
         If the machine has this node's file and the same secret, as after the loss of its data, that file is kept.
+        If it has no settings of the service, it gets those of the bundle: a backup from before `config adopt` has some.
         """
         if service := [name for name in self.settings if SETTINGS[name].service]:
             raise CommandError(Exit.USAGE, f"--set {service[0]}: all nodes share it; use `smtpraft config set` later")
@@ -141,7 +147,13 @@ class NewMachine:
         new = self.prepare(node, settings | dict(extra or {}), files, root_alias=bundle.postmaster)
         with contextlib.suppress(UnusableFile):
             if new.file.exists() and bundle.secret in (b"", read_shared_secret(str(self.folder / "secret")).value):
-                return self.kept(new, self.settings | dict(extra or {}))
+                given = self.settings | dict(extra or {})
+                kept = self.kept(new, given)
+                if kept.has_service or not new.has_service:
+                    return kept
+                shared = {name: value for name, value in settings.items() if SETTINGS[name].service}
+                kept = self.kept(new, given | shared)
+                return replace(kept, files=kept.files | {path: files[path] for path in service_files(shared)})
         if "tls.cert_file" in settings.keys() - self.settings.keys():
             progress(
                 f"Note: {new.config.tls.cert_file} will be a copy: it must name {node.hostname}, and is not renewed"

@@ -40,6 +40,19 @@ def unpacked(bundle: Bundle, folder: Path) -> tuple[dict[str, object], dict[Path
     return map_files(bundle.portable_settings, place), files
 
 
+def service_files(settings: Mapping[str, object]) -> set[Path]:
+    """Return the files that the service's settings name."""
+    found = set()
+
+    def note(name: str, path: str) -> str:
+        if SETTINGS[name].service:
+            found.add(Path(path))
+        return path
+
+    map_files(settings, note)
+    return found
+
+
 def as_config(settings: Mapping[str, object]) -> Config:
     """Return plain settings as a `Config`. Only names and types are checked. Raises CommandError."""
     if unknown := sorted(settings.keys() - SETTINGS.keys()):

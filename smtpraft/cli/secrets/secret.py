@@ -60,7 +60,8 @@ def rekey(client: ApiClient, arguments: Namespace) -> int:
             "If the old secret has leaked, also rotate the DKIM keys and change the relays' passwords."
         )
         return say(arguments, result, text if result["changed"] else "No change of the secret is under way.")
-    body: Json = {"secret": b64encode(_cluster_secret(arguments.file)).decode()}
+    secret, is_of_backup = _cluster_secret(arguments.file)
+    body: Json = {"secret": b64encode(secret).decode(), "is_previous": is_of_backup}
     result = result_of(client.request("POST", "/v1/secrets/rekey", body))
     steps = (
         "Once every node runs with this node's secret, run `smtpraft secret rekey --finish`."
@@ -72,12 +73,14 @@ def rekey(client: ApiClient, arguments: Namespace) -> int:
     return say(arguments, result, f"Both secrets open the keys and passwords now.\n{steps}")
 
 
-def _cluster_secret(path: str) -> bytes:
-    """Return the secret in a file, exactly as a node will read it."""
+def _cluster_secret(path: str) -> tuple[bytes, bool]:
+    """Return the secret in a file, exactly as a node will read it, and whether that file is a backup."""
+    from smtpraft.cli.backups.format import secret_in
     from smtpraft.cluster.network.secret import read_secret
+    from smtpraft.cluster.snapshot.backup import BadSnapshotFile
     from smtpraft.config import ConfigError
 
     try:
-        return read_secret(path)
-    except ConfigError as error:
+        return (secret, True) if (secret := secret_in(path)) else (read_secret(path), False)
+    except (ConfigError, BadSnapshotFile) as error:
         raise CommandError(Exit.DATA, str(error).removeprefix("cluster.secret_file: ")) from None
