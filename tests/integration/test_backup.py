@@ -299,7 +299,7 @@ def test_init_from_postfix_leaves_the_password_in_no_file(site: Site) -> None:
     postfix = site.root / "postfix"
     postfix.mkdir()
     relay = "[relay.invalid]:587"  # never contacted: `init` tries no server that needs a login
-    (postfix / "master.cf").write_text("smtp inet n - y - - smtpd\n")
+    (postfix / "master.cf").write_text("smtp inet n - y - - smtpd\nsmtp unix - - y - - smtp\n")
     (postfix / "logins").write_text(f"{relay} ann:swordfish\n")
     (postfix / "main.cf").write_text(
         f"myhostname = old.example.org\nmydestination =\nrelayhost = {relay}\nsmtp_sasl_auth_enable = yes\n"

@@ -347,3 +347,4 @@ def _child(file: Path) -> Iterator[Callable[[], None]]:
             yield check
         finally:
             process.terminate()
+            process.wait()  # after Ctrl-C, `Popen` would not
