@@ -137,8 +137,10 @@ class NewCluster:
         """Give the files to the owner of the state directory. systemd does so only if that is not the service's yet."""
         with self._errors():
             owner = self.directory.parent.stat()
-            for path in (self.directory, *self.directory.rglob("*")):
-                os.chown(path, owner.st_uid, owner.st_gid, follow_symlinks=False)
+            # The service may write here. `fwalk` follows no link, not even the directory itself or one made meanwhile.
+            for _, _, names, folder in os.fwalk(self.directory):
+                for name in (".", *names):
+                    os.chown(name, owner.st_uid, owner.st_gid, dir_fd=folder, follow_symlinks=False)
 
     @contextlib.contextmanager
     def _errors(self) -> Iterator[None]:
