@@ -50,7 +50,8 @@ def test_only_these_reads_are_public_or_need_an_operator() -> None:
         *("/", "/page.css", "/page.js", "/people.js", "/openapi.json"),
     }
     assert {path for path, role in roles.items() if role == "operate"} == {
-        *("/v1/changes", "/v1/senders"),
+        *("/v1/changes", "/v1/senders", "/v1/invitations"),
+        *("/v1/config", "/v1/config/history", "/v1/config/revisions/{revision}"),
         *("/v1/queue/{id}/body", "/v1/queue/{id}/headers", "/v1/snapshot"),
         *("/v1/users", "/v1/aliases", "/v1/bans", "/v1/operator"),
     }
