@@ -1,4 +1,4 @@
-"""Finds the domains that a revision would drop although they have accounts or waiting mail."""
+"""Finds what a revision would drop although accounts or waiting mail need it: domains, or the last route."""
 
 from __future__ import annotations
 
@@ -18,17 +18,21 @@ NAMED_MAX: Final = 10  # each domain costs a scan of the queue
 
 
 async def dropped_in_use(before: Config, after: Config, records: Records, client: SpoolClient) -> list[str]:
-    """Return a refusal for each of the first such domains."""
+    """Return a refusal for the last route, and for each of the first such domains."""
+    refusals = []
+    if before.delivery.routes and not after.delivery.routes and await _has_mail(client, MailQuery()):
+        refusals.append(
+            "delivery.routes: without a route, the waiting mail goes into Maildirs on the nodes; --force allows that"
+        )
     dropped = await asyncio.to_thread(lambda: sorted(_domains(before) - _domains(after)))
     if not dropped:
-        return []
+        return refusals
     users = records.keys(Space.USERS)
     accounts = await asyncio.to_thread(lambda: Counter(user.rpartition("@")[2] for user in users))
-    refusals = []
     for domain in dropped:
         count = accounts[domain]
         has = [f"{count} account{'s' if count > 1 else ''}"] if count else []
-        if await _has_mail(client, domain):
+        if await _has_mail(client, MailQuery(recipient=f"@{domain}")):
             has.append("waiting mail")
         if has:
             refusals.append(f"smtp.local_domains: {domain} has {' and '.join(has)}; --force drops it all the same")
@@ -41,10 +45,10 @@ def _domains(config: Config) -> set[str]:
     return {canonical_domain(domain) for domain in config.smtp.local_domains}
 
 
-async def _has_mail(client: SpoolClient, domain: str) -> bool:
+async def _has_mail(client: SpoolClient, query: MailQuery) -> bool:
     after = 0
     while True:
-        part = await client.select(MailQuery(recipient=f"@{domain}"), after, NUMBER_END, 1, is_search=False)
+        part = await client.select(query, after, NUMBER_END, 1, is_search=False)
         if part.messages or part.last_scanned is None:
             return bool(part.messages)
         after = part.last_scanned[1]
