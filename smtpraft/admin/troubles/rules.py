@@ -357,6 +357,7 @@ def _document(facts: ClusterFacts) -> Iterator[TroubleView]:
     revision = facts.service.revision
     effect = f"All nodes go back to the settings before revision {revision}."
     undo = ActionView("Undo the last change", effect, "/v1/config/undo", {"expected": revision})
+    or_undo = "; or run `smtpraft config undo`" if revision > 1 else ""
     yield TroubleView(
         "document",
         _CRITICAL,
@@ -364,7 +365,7 @@ def _document(facts: ClusterFacts) -> Iterator[TroubleView]:
         [f"{node} {problem}" for node, problem in problems.items()]
         if facts.is_for_operator
         else ["Only operators see the reason."],
-        "Repair that on the node's machine, and run `smtpraft reload` there; or run `smtpraft config undo`. Such a "
+        f"Repair that on the node's machine, and run `smtpraft reload` there{or_undo}. Such a "
         "node still votes, and leaves its mail to the nodes that can use the settings.",
         [*([_reload(facts.node_id)] if facts.node_id in problems else []), *([undo] if revision > 1 else [])],
     )

@@ -86,11 +86,7 @@ def export(client: ApiClient, arguments: Namespace) -> int:
 
 def detach(client: ApiClient, arguments: Namespace) -> int:
     """Let each node run from its own file again."""
-    try:
-        result = remote.change(client, "/v1/config/detach", force=arguments.force)
-    except remote.ChangeRefused as error:
-        advice = "`smtpraft config export --install` on a machine makes its files equal to the document"
-        raise CommandError(error.status, *error.lines, advice) from None
+    result = remote.change(client, "/v1/config/detach", force=arguments.force)
     remote.print_warnings(result)
     state = "unchanged" if result["unchanged"] else "detached"
     _say(arguments, f"{state}: each node runs from its own file. After an edit, run `smtpraft reload` there.")

@@ -10,7 +10,7 @@ from smtpraft.node.document.queries import BUSY_MAX_S, DraftPurpose, TrialResult
 from smtpraft.types import NodeId
 
 MAKE_EQUAL: Final = "make the nodes' files equal, reload or restart those nodes, and adopt again"
-EXPORT: Final = "give every node the files that `smtpraft config export` writes; --force detaches as they are"
+EXPORT: Final = "run `smtpraft config export --install` on those machines; --force accepts the differences"
 
 # The nodes' comparison has found these equal, but for spelling and order. It sees the others in part, or not at all.
 _COMPARED: Final = {name for name, setting in SETTINGS.items() if setting.shared} - {
