@@ -176,13 +176,18 @@ def not_healed(ledger: Ledger) -> Iterator[str]:
 
 
 def fate_unknown(ledger: Ledger) -> Iterator[str]:
-    """The search gives each message's end, or says that its history has a gap within the message's life."""
+    """The search gives each message's end, or says that its history has a gap within the message's life.
+
+    The history is not replicated. So it may also begin after the message, if every node has lost its disk since.
+    """
+    oldest_disk_s = min(ledger.replaced_s.get(node, -math.inf) for node in ledger.nodes)
     last_s = {copy.about or copy.message_id: copy.at_s for copy in sorted(ledger.copies, key=lambda each: each.at_s)}
     for sent in _committed(ledger):
         if fate := ledger.fates.get(sent.message_id):
             expected = "returned" if sent.to_return else "delivered"
             began_s, ended_s = sent.began_s - GAP_S, last_s.get(sent.message_id, sent.ended_s) + UNREPORTED_S
             has_gap = any(since_s <= ended_s and began_s <= until_s for since_s, until_s in fate.gaps_s)
+            has_gap |= began_s <= min(fate.since_s, oldest_disk_s)
             if fate.state != expected and not (has_gap and fate.state in ("", "unknown")):
                 yield f"{sent.message_id} was {expected}, and the search says {fate.state or 'nothing'}"
         elif not ledger.is_soak:  # which searches for a sample

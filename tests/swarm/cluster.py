@@ -84,6 +84,9 @@ class Node:
     def wait_alive(self) -> None:
         until_blocking(lambda: self.get("/livez") or time.sleep(0.3), f"{self.name} answers", LIMIT_S)
 
+    def note_replaced(self) -> None:
+        self._ledger.replaced_s[self.name] = time.monotonic()
+
     def up_since_s(self) -> float:
         """Return when its last restart was over; infinity during one."""
         own = [each for each in self._ledger.outages if each.node == self.name]

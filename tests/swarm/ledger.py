@@ -114,6 +114,8 @@ class Fate:
     queue_id: str = ""
     gaps_s: tuple[tuple[float, float], ...] = ()
     """The times for which it says that no node has the history."""
+    since_s: float = -math.inf
+    """When it says that the history begins."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -140,6 +142,8 @@ class Ledger:
     sent: list[Sent] = field(default_factory=list)
     copies: list[Copy] = field(default_factory=list)
     outages: list[Outage] = field(default_factory=list)
+    replaced_s: dict[str, float] = field(default_factory=dict)
+    """When each node last came back from the loss of its disk."""
     actions: list[str] = field(default_factory=list)
     """The faults and the operator's procedures that were completed."""
     first_settings: dict[str, str] = field(default_factory=dict)

@@ -114,6 +114,7 @@ class Operator:
                 self._wait_voter(node)
             # At once: the next restart would repair a node that takes no mail.
             self._mail.wait_taken(node.machine, f"the replaced {node.name}", LIMIT_S)
+            node.note_replaced()
         return node.name
 
     def _replace_by_invitation(self, node: Node, step: Step) -> str:
@@ -143,6 +144,7 @@ class Operator:
                 killing.result()
                 self._wait_voter(node)
             self._mail.wait_taken(node.machine, f"the replaced {node.name}", LIMIT_S)
+            node.note_replaced()
         return ", ".join([f"{node.name} by invitation", *ways])
 
     def _wait_voter(self, node: Node) -> None:

@@ -219,7 +219,8 @@ class Run:
         found = answer["results"][0] if answer["results"] else {}
         offset_s = self.ledger.wall_offset_s
         gaps_s = tuple((gap["since"] - offset_s, gap["until"] - offset_s) for gap in answer["gaps"])
-        self.ledger.fates[message_id] = Fate(found.get("state", ""), found.get("id") or "", gaps_s)
+        since_s = (answer["since"] or 0) - offset_s
+        self.ledger.fates[message_id] = Fate(found.get("state", ""), found.get("id") or "", gaps_s, since_s)
         return True
 
     @contextlib.contextmanager

@@ -93,6 +93,10 @@ def revisions(active: int, *in_use: int) -> Doctoring:
     return change
 
 
+def replaced(*times_s: float) -> Doctoring:
+    return lambda ledger: ledger.replaced_s.update(zip(NODES, times_s, strict=False))
+
+
 def left_open(*targets: str) -> Doctoring:
     return edit("rest_after", 0, descriptors=by_kind(targets))
 
@@ -124,6 +128,7 @@ CASES: Final[dict[str, list[list[Doctoring]]]] = {
         [edits("made", "try again")],
         [edits("failed", "try again"), outage("killed", "mx1", 20.5, 25)],
         [revisions(7, 7, 7, 7)],
+        [fate(Fate("", since_s=120)), replaced(120, 140, 160)],
         [edit("sent", USERS, objections=[f"{NOT_CURRENT} (RCPT eve@far)"])],
     ],
     "stale_verdict": [
@@ -195,6 +200,9 @@ CASES: Final[dict[str, list[list[Doctoring]]]] = {
     ],
     "fate_unknown": [
         [fate(Fate(""))],
+        [fate(Fate("", since_s=120)), replaced(120, 140)],
+        [fate(Fate("", since_s=120)), replaced(120, 140, 60)],
+        [fate(Fate("", since_s=50)), replaced(120, 140, 160)],
         [fate(Fate("unknown"))],
         [fate(Fate("unknown", gaps_s=((50, 60), (150, 160))))],
         [fate(Fate("returned", gaps_s=((101, 103),)))],
