@@ -135,6 +135,12 @@ class Domain:
                 self.machines.pop(node, None)
                 self.hardware.pop(node).close()
 
+    def wait_ready(self, node: str) -> None:
+        """Wait until a node takes mail. A majority is not enough: it first opens the keys and applies the document."""
+        probe = f"import urllib.request; urllib.request.urlopen('http://10.0.0.{node[2:]}:8025/readyz')"
+        made = self.machines[node]
+        until_blocking(lambda: made.run("python3", "-c", probe, check=False).returncode == 0, self.journals, WAIT_S)
+
     def get_certificates(self) -> None:
         """Publish the records that were printed, and let the nodes that lack a certificate order it now."""
         self.publish(_zones(self.printed))

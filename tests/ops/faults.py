@@ -135,9 +135,10 @@ FAULTS: Final = {
         _store_cuts_the_domain_off, "CRITICAL delivery the mail store lmtp://10.0.0.9:24 knows none", "20-lmtp.conf"
     ),
     "a milter does not run": Fault(
-        _by_command("mx1", "smtpraft config add smtp.milters 127.0.0.1:11332", "smtpraft config undo"),
-        "CRITICAL filters smtp.milters: '127.0.0.1:11332'",
-        "start or mend that filter",
+        _by_command("mx1", "smtpraft config add smtp.milters 127.0.0.1:11332 --force", "smtpraft config undo"),
+        "CRITICAL filters A filter fails: mail is refused for now. 127.0.0.1:11332",
+        "Start or repair the filter",
+        also=("CRITICAL filters smtp.milters: '127.0.0.1:11332'",),
     ),
     "only root can read a key": Fault(
         _edited("mx1", f"s,{_TLS_KEY},/etc/tls.pem,", f"install -m 600 {_TLS_KEY} /etc/tls.pem", reloads=False),

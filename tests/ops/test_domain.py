@@ -88,4 +88,5 @@ def test_mail_flows_with_one_machine_off_and_its_node_returns_at_boot(installed:
     quorum = ("smtpraft", "check", "quorum")
     made = installed.machines[node]
     until_blocking(lambda: made.run(*quorum, check=False).returncode == 0, installed.journals, WAIT_S)
+    installed.wait_ready(node)
     assert installed.has_certificate(node)

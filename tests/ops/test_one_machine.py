@@ -8,7 +8,6 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterator
-from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -42,11 +41,6 @@ def new_machine(installed: Domain, node: str) -> None:
 
 def refusal(installed: Domain, node: str, command: str) -> str:
     return installed.type(node, f"! {command} 2>&1")
-
-
-def is_ready(installed: Domain, node: str) -> bool:
-    probe = f"import urllib.request; urllib.request.urlopen('http://10.0.0.{node[2:]}:8025/readyz')"
-    return installed.machines[node].run("python3", "-c", probe, check=False).returncode == 0
 
 
 def voters(installed: Domain, node: str) -> list[str]:
@@ -141,8 +135,8 @@ def test_all_machines_are_destroyed_and_one_file_brings_everything_back(installe
         made.switch_off()
     for made in installed.machines.values():
         made.switch_on()
-    for node in NODES:  # a majority is not enough: each node first opens the keys and applies the document
-        until_blocking(partial(is_ready, installed, node), installed.journals, WAIT_S)
+    for node in NODES:
+        installed.wait_ready(node)
     installed.assert_mail_flows(list(NODES), "after a reboot")
 
 
