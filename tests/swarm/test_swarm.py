@@ -13,7 +13,7 @@ from .plan import Plan, changing, choose
 pytestmark = [pytest.mark.swarm, pytest.mark.privileged, pytest.mark.nodes, pytest.mark.timeout(600)]
 
 SEED: Final = 21
-CHANGES_SEED: Final = 8
+CHANGES_SEED: Final = 200
 
 
 def test_the_promises_hold_with_everything_on_under_faults(tmp_path: Path) -> None:
