@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from time import monotonic
 from typing import Final
 
@@ -41,10 +41,11 @@ class Accounts:
         client_facing_name: Callable[[str], str],
         is_known_elsewhere: Callable[[str], bool],
         members: Members,
+        wait_settings: Callable[[], Awaitable[None]],
     ) -> None:
         """`client_facing_name` returns the server name for mail clients, given this node's hostname.
 
-        For `is_known_elsewhere`, see `ConfirmedBook`.
+        For `is_known_elsewhere`, see `ConfirmedBook`; for `wait_settings`, `PeopleHandlers`.
 
         Raises:
             ConfigError: `auth.users` is invalid, or a delivery route is.
@@ -75,6 +76,7 @@ class Accounts:
             client,
             catch_up=records.catch_up,
             catch_up_all=self._catch_up_all,
+            wait_settings=wait_settings,
             submission=lambda: submission_of(self._config, client_facing_name(self._config.smtp.hostname)),
         )
 

@@ -137,6 +137,7 @@ class MailService(Generic[_Server]):
             client,
             self.limits,
             members=node,
+            wait_settings=lambda: self.follower.wait_current(),
             client_facing_name=around.client_facing_name,
             is_known_elsewhere=lambda address: self.delivery.routes.is_known_elsewhere(address),
         )

@@ -157,12 +157,16 @@ async def test_bad_documents_change_nothing_and_a_node_that_cannot_follow_steps_
         assert await cluster.metric(third, "smtpraft_config_unusable") == 1
         async with Line(FRIEND, third.smtp_port) as line:
             assert (await line.say("MAIL FROM:<bob@a.example>")).startswith("451")
+        alias = {"name": "team@a.example", "targets": ["ann@a.example"]}
+        for path, body in (("aliases/add", alias), ("aliases/domains", {"domains": ["a.example"]})):
+            assert (await call(third, path, body, 503))["code"] == "not-replicated", "placeholders decide nothing"
         working = document("a.example", smtp=big, to=f"smtp://127.0.0.1:{stage.witness.port}")
         assert (await call(third, "config", {"text": working}))["behind"] == [third.id], "it has no veto"
         await until(lambda: arrived)
         assert b"DKIM-Signature:" in arrived[0]
         assert (await call(third, "config/undo", {"revision": 2, "author": "ann"}))["behind"] == []
         assert await offer(third, "ann@b.example") == "250"
+        await call(third, "aliases/add", alias)
         history = (await call(second, "config/history"))["revisions"]
         assert [each["revision"] for each in history] == [5, 4, 3, 2, 1]
         assert (await call(second, "config/revisions/4"))["text"] == working

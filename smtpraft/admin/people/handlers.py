@@ -296,11 +296,13 @@ class PeopleHandlers(Handlers):
         *,
         catch_up: Callable[[], Awaitable[None]],
         catch_up_all: Callable[[], Awaitable[list[str]]],
+        wait_settings: Callable[[], Awaitable[None]],
         submission: Callable[[], SubmissionView],
     ) -> None:
         """`catch_up` returns once this node has applied all changes that were committed before the call.
 
-        `catch_up_all` waits for that on all members, and returns those that did not confirm it.
+        `catch_up_all` waits for that on all members, and returns those that did not confirm it. `wait_settings`
+        precedes each verdict that rests on the local domains or on `auth.users`, and raises if those are not current.
         """
         self._users = logins.users
         self._disabled = logins.disabled
@@ -314,6 +316,7 @@ class PeopleHandlers(Handlers):
         self._sorted = {kind: SortedNames() for kind in ("users", "aliases", "bans")}
         self._catch_up = catch_up
         self._catch_up_all = catch_up_all
+        self._wait_settings = wait_settings
         self._submission = submission
 
     # ---- users ------------------------------------------------------------------------------------------------------
@@ -329,7 +332,7 @@ class PeopleHandlers(Handlers):
     async def add_user(self, body: AddUserRequest) -> AddedUserView:
         """Add a user."""
         with _api_errors():
-            self._check_accounts_are_here()
+            await self._check_accounts_are_here()
             await self._users.add(body.name, body.password)
         log.info("user added name=%r", body.name)
         return AddedUserView(body.name, self._submission(), warnings=self._login_warnings(body.name, is_new=True))
@@ -338,7 +341,7 @@ class PeopleHandlers(Handlers):
     async def import_user(self, body: ImportUserRequest) -> ChangedUserView:
         """Add a user with a password hash from Dovecot, which the first login replaces."""
         with _api_errors():
-            self._check_accounts_are_here()
+            await self._check_accounts_are_here()
             await self._users.add_imported(body.name, body.hash, dry_run=body.dry_run)
         if not body.dry_run:
             log.info("user imported name=%r", body.name)
@@ -348,7 +351,7 @@ class PeopleHandlers(Handlers):
     async def change_password(self, body: PasswordRequest) -> ChangedUserView:
         """Change a user's password. App passwords stay valid."""
         with _api_errors():
-            self._check_accounts_are_here()
+            await self._check_accounts_are_here()
             await self._users.change_password(body.name, body.password)
         log.info("password changed name=%r", body.name)
         return ChangedUserView(body.name, warnings=self._login_warnings(body.name))
@@ -358,6 +361,7 @@ class PeopleHandlers(Handlers):
         """Delete a user and the user's grants. Aliases that lead to the user stay, and so does the user's mail."""
         name = body.name
         with _api_errors():
+            await self._wait_settings()
             try:
                 await self._users.delete(name)
             except UnknownUser:
@@ -393,7 +397,7 @@ class PeopleHandlers(Handlers):
         with _api_errors():
             account_name(name)
             await self._catch_up()
-            if self._lacks_account(name):
+            if await self._lacks_account(name):
                 raise UnknownUser(f"there is no user {name}. To hold a deleted user's mail: `queue hold --user {name}`")
             await self._disabled.disable(name)
         log.info("user disabled name=%r", name)
@@ -412,7 +416,7 @@ class PeopleHandlers(Handlers):
         """Let a disabled user log in again, with all of the account's passwords. Held mail stays held."""
         with _api_errors():
             was_disabled = await self._disabled.enable(body.name)
-            if not was_disabled and self._lacks_account(body.name):
+            if not was_disabled and await self._lacks_account(body.name):
                 raise UnknownUser(f"there is no user {body.name}")
         if was_disabled:
             log.info("user enabled name=%r", body.name)
@@ -424,7 +428,7 @@ class PeopleHandlers(Handlers):
         """Generate a password for one program or device."""
         label = body.label.strip()
         with _api_errors():
-            self._check_accounts_are_here()
+            await self._check_accounts_are_here()
             password = await self._users.add_app_password(body.name, label)
         log.info("app password added name=%r label=%r", body.name, label)
         warnings = self._login_warnings(body.name)
@@ -445,10 +449,11 @@ class PeopleHandlers(Handlers):
         name = body.name
         with _api_errors():
             await self._catch_up()
-            if self._lacks_account(name):
+            if await self._lacks_account(name):
                 raise UnknownUser(f"there is no user {name}: add it first")
+            await self._wait_settings()
             granted = await self._grants.grant(name, body.address)
-            if self._lacks_account(name):  # a later account of this name must not inherit the grant
+            if await self._lacks_account(name):  # a later account of this name must not inherit the grant
                 await self._grants.revoke_all(name)
                 raise UnknownUser(f"{name} was deleted meanwhile")
         log.info("address granted name=%r address=%r", name, granted)
@@ -472,11 +477,14 @@ class PeopleHandlers(Handlers):
             warnings.append(f"{name} is disabled, and cannot log in before `smtpraft user enable {name}`")
         return warnings or UNSET
 
-    def _lacks_account(self, name: str) -> bool:
+    async def _lacks_account(self, name: str) -> bool:
         """True if `name` has no account. Always False with Dovecot, whose accounts the cluster does not know."""
+        if self._users.get(name) is None:  # any node can disable an account that it has
+            await self._wait_settings()
         return not self._logins.elsewhere and self._users.get(name) is None
 
-    def _check_accounts_are_here(self) -> None:
+    async def _check_accounts_are_here(self) -> None:
+        await self._wait_settings()
         if self._logins.elsewhere:
             raise UserError(
                 f"auth.users asks {self._logins.elsewhere} who may log in: change people and passwords there"
@@ -494,6 +502,7 @@ class PeopleHandlers(Handlers):
     @post("/v1/aliases/domains")
     async def match_local_domains(self, body: DomainList) -> DomainList:
         """Return those of the domains that are local, and so can have aliases. Changes nothing."""
+        await self._wait_settings()
         return DomainList(await asyncio.to_thread(lambda: list(filter(self._aliases.serves, body.domains))))
 
     @post("/v1/aliases/put", errors=(404, 409))
@@ -527,6 +536,7 @@ class PeopleHandlers(Handlers):
         with _api_errors():
             for _ in range(TRIES):
                 await self._catch_up()
+                await self._wait_settings()
                 alias = self._aliases.get(name)
                 targets = change(alias.targets if alias is not None else ())
                 try:

@@ -16,7 +16,7 @@ from prometheus_client import Metric
 from prometheus_client.core import GaugeMetricFamily
 
 from smtpraft.cluster.node import Node
-from smtpraft.errors import Stopped
+from smtpraft.errors import NotReplicated, Stopped
 from smtpraft.node.document.confirmation import Confirmation
 from smtpraft.node.document.host import DocumentHost
 from smtpraft.node.document.preparation import Preparation, reasons_of
@@ -33,6 +33,7 @@ log = logging.getLogger(__name__)
 
 RETRY_FIRST_S: Final = 1.0
 RETRY_MAX_S: Final = 30.0  # each try may start a filter process
+CURRENT_S: Final = 3.0  # a command waits 5 s for its answer
 PROBLEM_CHARS_MAX: Final = 1000
 
 
@@ -121,6 +122,22 @@ class DocumentFollower:
         serial = self._wanted.serial
         async with self._has_tried:
             await self._has_tried.wait_for(lambda: self._tried.serial >= serial)
+
+    async def wait_current(self) -> None:
+        """Wait until a request may be judged by the settings that the node runs. Without a document it always may.
+
+        Raises:
+            NotReplicated: they are placeholders, or may be out of date. Another node can take the request.
+        """
+        if not self._gate.view.has_document or self._gate.is_open:
+            return
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(CURRENT_S):
+                await self.confirmation.confirm()
+                await self.wait_tried()
+                if not self.problem:
+                    return
+        raise NotReplicated("this node does not use the cluster's newest settings; try again, or ask another node")
 
     @contextlib.asynccontextmanager
     async def reloading(self) -> AsyncIterator[None]:
