@@ -17,10 +17,11 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 
 from smtpraft.demo.nodes import DemoNode
 from smtpraft.dkim.keys import generate
+from smtpraft.service import editing
 from tests.rig.cluster.accounts import FRIEND, STRANGER, offer
 from tests.rig.cluster.membership import succeed
 from tests.rig.cluster.nodes import PATIENT, Stage, log_of
-from tests.rig.cluster.settings import configure
+from tests.rig.cluster.settings import config_of, configure
 from tests.rig.smtp_client import Line
 from tests.rig.waiting import until
 
@@ -235,6 +236,47 @@ async def test_no_node_judges_by_stale_settings_between_adopt_and_detach(directo
             write_files(node, key, "d.example")
             assert (await call(node, "reload", {}))["changed"] == ["smtp.local_domains"]
         assert (await call(third, "config/adopt", {"text": document("d.example")}))["revision"] == 7
+
+
+@pytest.mark.slow
+async def test_defaults_never_stand_in_for_the_document(directory: Path) -> None:
+    async with Stage(directory, settings=PATIENT, start=False, expected=["config not applied"]) as stage:
+        cluster, key, text = stage.cluster, generate(ed25519=True), document("a.example")
+        first, _, third = cluster.nodes
+        for node in cluster.nodes:
+            write_files(node, key, "a.example")
+        await cluster.start()
+        await until(lambda: first.status()["level"] >= 4)
+        await call(first, "config/adopt", {"text": text})
+        await send(third, "ann@far.example")
+        assert "into Maildirs" in await refusal(first, "config", text=editing.unset(text, "delivery.routes"))
+
+        file = config_of(third)
+        whole = file.read_text()
+        file.write_text(editing.unset(whole, "delivery.routes"))
+        assert "node-3: its file lacks delivery.routes" in await refusal(first, "config/detach", force=True)
+        file.write_text(editing.split(whole)[0])
+        assert "config export --install" in await refusal(first, "config/detach", force=True)
+        stage.kill(third)
+        await cluster.leader(cluster.nodes[:2])
+        await call(first, "config/detach", {"force": True})
+
+        async def says_why() -> bool:
+            return "its file lacks the service's settings; copy" in str(await call(first, "overview"))
+
+        for start in (1, 2):  # the second time, only the log tells it that there was a document
+            third.kill()
+            cluster.launch(third)
+            await until(lambda start=start: log_of(third).count("config not applied") == start and third.status())
+            await until(says_why)
+            assert "config undo" not in str(await call(first, "overview"))
+            async with Line(FRIEND, third.smtp_port) as line:
+                assert (await line.say("MAIL FROM:<bob@a.example>")).startswith("4")
+            await until(lambda: not (third.directory / "data/adopted").exists())
+        file.write_text(whole)
+        await call(third, "reload", {})
+        assert await first_verdict(third, "ann@a.example") == "250"
+        assert sum(first.status()["queue"].values()) == 1
 
 
 @pytest.mark.slow

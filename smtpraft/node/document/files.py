@@ -21,6 +21,7 @@ from smtpraft.runtime.files import replace_file
 log = logging.getLogger(__name__)
 
 KEYS: Final = "dkim.keys"
+ROUTES: Final = "delivery.routes"
 
 
 def was_adopted(data_dir: str | Path) -> bool:
@@ -47,6 +48,16 @@ def with_placeholders(own: Config) -> Config:
 def ignored_settings(file: Loaded, document: Config) -> list[str]:
     """Return the service settings that a node's file or environment sets to another value than `document` has."""
     return [name for name in differing(file.config, document) if file.sources.get(name, "default") != "default"]
+
+
+def missing_service(file: Loaded, document: Config) -> str:
+    """Return what a node's file lacks to take the place of `document`, or "". A default that it spells out counts."""
+    written = {name for name, source in file.sources.items() if source != "default" and SETTINGS[name].service}
+    written.update(differing(file.config, with_placeholders(file.config)))  # a node without a file has no sources
+    changed = differing(file.config, document)
+    if changed and not written:
+        return "the service's settings"
+    return ROUTES if ROUTES in changed and ROUTES not in written else ""
 
 
 def differing(file: Config, document: Config) -> list[str]:

@@ -44,6 +44,8 @@ class _Wanted:
     serial: int = field(compare=False)
     revision: Revision | None = None
     secrets: tuple[dict[str, bytes], ...] = ()
+    had_document: bool = False
+    """Makes a node check its file after a detachment, even if it has never run the document."""
 
 
 class DocumentFollower:
@@ -188,7 +190,8 @@ class DocumentFollower:
             log.info("config changed revision=%d author=%r summary=%r", newest.number, newest.author, newest.summary)
             self._host.on_revision(newest)
         spaces = () if active is None else (Space.SEALED, Space.DKIM)
-        wanted = _Wanted(self._wanted.serial + 1, active, tuple(self._records.of(each).copy() for each in spaces))
+        secrets = tuple(self._records.of(each).copy() for each in spaces)
+        wanted = _Wanted(self._wanted.serial + 1, active, secrets, had_document=newest is not None)
         if wanted != self._wanted:  # a resync of the queue reports every space
             self._wanted = wanted
             self._may_have_document.set()

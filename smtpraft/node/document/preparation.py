@@ -17,11 +17,12 @@ from smtpraft.delivery.delivery import Delivery
 from smtpraft.dkim.keys import DkimKey
 from smtpraft.errors import SmtpRaftError
 from smtpraft.mail.mailbox import canonical_domain
-from smtpraft.node.document.files import KEYS, differing, ignored_settings, logins
+from smtpraft.node.document.files import KEYS, differing, ignored_settings, logins, missing_service
 from smtpraft.node.document.host import DocumentHost
-from smtpraft.node.settings.loading import Loaded, broken_rules, with_document
+from smtpraft.node.settings.loading import Loaded, broken_rules, service_of, with_document
 from smtpraft.node.settings.reload import Prepared, prepare, prepare_service
 from smtpraft.node.signing import public_records
+from smtpraft.service.document import DocumentRefused
 from smtpraft.service.keys import DkimKeys
 from smtpraft.service.revisions import Revisions
 from smtpraft.service.secrets import Secrets
@@ -91,6 +92,7 @@ class Preparation:
     async def from_files(self) -> Prepared:
         """Prepare the service settings and keys of the node's file, as it is now."""
         config = await self._read_file()
+        await self._refuse_defaults()
         prepared = await self._prepare(config, await asyncio.to_thread(self._host.read_keys, config), None)
         if conflicts := await asyncio.to_thread(broken_rules, prepared.change.merged):
             raise ConfigError(*conflicts, "the file also has other settings than the node runs: restart the node")
@@ -147,6 +149,23 @@ class Preparation:
         if self._host.read_file is not None:
             self._file = await asyncio.to_thread(self._host.read_file)
         return self._file.config
+
+    async def _refuse_defaults(self) -> None:
+        """Defaults never stand in for the document: they would refuse its domains, and deliver into Maildirs."""
+        last = next((each for each in await self._revisions.history() if each.has_text), None)
+        if last is None:
+            return
+        try:
+            document = await asyncio.to_thread(service_of, await self._revisions.text(last.draft))
+        except DocumentRefused:  # detaching is the way out of a document that cannot be read
+            return
+        if missing := await asyncio.to_thread(missing_service, self._file, document):
+            remedy = (
+                "run `smtpraft config export --install` there"
+                if self._revisions.active is not None
+                else "copy the settings and keys of another node, and run `smtpraft reload`"
+            )
+            raise ConfigError(f"its file lacks {missing}; {remedy}")
 
     async def _stored(self) -> tuple[list[DkimKey], dict[str, bytes]]:
         return await self._stored_keys.signing(), await self._secrets.load()

@@ -111,16 +111,26 @@ def with_document(own: Config, text: str, name: str = DOCUMENT, *, level: int = 
     Raises:
         ConfigError: the document is invalid, or conflicts with `own`. Each problem begins with `name:LINE`.
     """
-    given = _RawDocument(level)
-    text, document, problems = parse_document(text, name)
-    given.problems += problems
-    given.read_table(name, text, document)
+    text, given = _read_document(text, name, level)
     config = with_service(own, msgspec.convert(given.tree, Config))
     rules = [*_password_files(config), *broken_rules(config)][:MISTAKES_MAX]
     located = [_at_value(_with_source(rule, given.sources), name, text) for rule in rules if not given.blames(rule)]
     if problems := given.problems + located:
         raise ConfigError(*problems)
     return config
+
+
+def service_of(text: str) -> Config:
+    """Return the readable settings of the document `text`, whether or not this node could run them."""
+    return msgspec.convert(_read_document(text, DOCUMENT, LEVEL)[1].tree, Config)
+
+
+def _read_document(text: str, name: str, level: int) -> tuple[str, _RawDocument]:
+    given = _RawDocument(level)
+    text, document, problems = parse_document(text, name)
+    given.problems += problems
+    given.read_table(name, text, document)
+    return text, given
 
 
 def in_document(problems: Sequence[str], text: str) -> list[str]:
