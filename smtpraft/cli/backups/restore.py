@@ -39,7 +39,7 @@ _FINISH_S: Final = 15.0
 _LACKS: Final = (
     "Not in a backup: later mail and changes, the history of `smtpraft trace`, Maildirs, and the code of handlers.\n"
     "Mail that was delivered after it is delivered again. Keys and accounts that were removed after it are back.\n"
-    "Remove the old machines from DNS: their address records, MX and SPF. Their invitations are void.\n"
+    "Remove from DNS the old names and addresses that no new node takes over. Earlier invitations are void.\n"
 )
 _FROM_FILES: Final = (
     "This cluster runs from files: this node has the settings, keys and passwords of {file}.\n"
