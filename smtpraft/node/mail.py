@@ -295,6 +295,7 @@ class MailService(Generic[_Server]):
             WorkersFailed: a worker did not start.
         """
         self.view.begin_grace_period()
+        self.follower.start_confirming()  # a worker that listens must not wait for the start of the others
         await self.smtp.start()
         self.gate.start()
         self.follower.start()

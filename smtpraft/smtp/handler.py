@@ -211,7 +211,8 @@ class MailHandler:
 
     def refusal_in_cluster(self, client: Client, reply: str, rule: str, size_bytes: int = 0) -> str:
         """Return the refusal `reply`, or a deferral in its place if other or newer settings may allow the mail."""
-        if self.is_gated and reply.startswith("5"):
+        could_log_in = rule == "login" and self._gate.allows_login  # the listener demands that, not the service
+        if self.is_gated and reply.startswith("5") and not could_log_in:
             if not self._gate.is_open:
                 return self._gate.refusal()
             if self.is_superseded:

@@ -96,9 +96,12 @@ class DocumentFollower:
         )
         records.subscribe(self._on_records)
 
+    def start_confirming(self) -> None:
+        """Begin to ask a majority for the active revision. Without a document, its answer opens the gate."""
+        self._tasks.start(self._confirm(), "document-confirm")
+
     def start(self) -> None:
         """Begin to follow. Call `set_gate` before the parts start, and this once they can take new settings."""
-        self._tasks.start(self._confirm(), "document-confirm")
         self._tasks.start(self._follow(), "document-follow")
 
     async def close(self) -> None:
