@@ -169,6 +169,10 @@ class FilterSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """True if mail passes unchecked when this filter fails."""
         return self.failure == "accept"
 
+    def place(self, kind: FilterKind) -> str:
+        """Return how the result of a probe names this entry."""
+        return f"smtp.{kind.value}: {self.use!r}"
+
     def applies_to(self, is_stranger: bool) -> bool:
         """True if this filter checks such a client."""
         return is_stranger or self.clients != "strangers"

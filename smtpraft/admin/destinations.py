@@ -62,12 +62,12 @@ class DestinationHandlers(Handlers):
         self._lookup = lookup
         self._set_suspension = set_suspension
 
-    @post("/v1/destinations/suspend", errors=(404, 409))
+    @post("/v1/destinations/suspend", errors=(404, 409), needs_settings=True)
     async def suspend_destination(self, body: SuspendRequest) -> SuspensionView:
         """Suspend delivery to a destination, on all nodes."""
         return await self._change(body.destination, body.why)
 
-    @post("/v1/destinations/resume", errors=(404, 409))
+    @post("/v1/destinations/resume", errors=(404, 409), needs_settings=True)
     async def resume_destination(self, body: DestinationRequest) -> SuspensionView:
         """Resume delivery to a destination, on all nodes."""
         return await self._change(body.destination, None)

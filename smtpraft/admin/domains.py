@@ -82,7 +82,7 @@ class DomainHandlers(Handlers):
         self._tasks = Tasks(log, vital=False)
         self._checking: asyncio.Task[None] | None = None
 
-    @get("/v1/domains", AccessRole.READ)
+    @get("/v1/domains", AccessRole.READ, needs_settings=True)
     async def get_domains(self, query: DomainsQuery) -> DomainsView:
         """List the local domains and the state of their DNS records."""
         if query.check and self._checking is None and time.monotonic() - self._checked_at >= FRESH_S:

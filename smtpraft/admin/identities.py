@@ -130,7 +130,7 @@ class Identities(Handlers):
         self._names = {node: name for node, name in (self._names | names).items() if node in answers.members}
         return answers
 
-    @get("/v1/identities", AccessRole.READ)
+    @get("/v1/identities", AccessRole.READ, needs_settings=True)
     async def get_identities(self) -> IdentitiesView:
         """List each member's hostname, its source addresses and the fingerprints of its DKIM keys."""
         answers = await self._ask(IdentityRequest(keys=True, sources=True))

@@ -125,6 +125,7 @@ class UpMemberView(NodeFacts, kw_only=True, tag_field="state", tag="up"):
     round_trip_ms: Annotated[float | None, doc("Measured by the leader.")]
     page: Annotated[str | None, doc("The URL of its status page; null for this node, or if none is known to work.")]
     revision: Annotated[int, doc("The revision of the document that it has applied last, if any.")] | UnsetType = UNSET
+    not_ready: Annotated[list[str], doc("The checks of its `/readyz` that fail, if any.")] | UnsetType = UNSET
 
 
 class UnreachableMemberView(Struct, tag_field="state", tag="unreachable"):
@@ -446,6 +447,7 @@ class Overview(Handlers):
             round_trip_ms=round_trip_ms,
             page=told.page_url(address) if told and address else None,
             revision=told.revision if told and told.revision else UNSET,
+            not_ready=told.not_ready if told and told.not_ready else UNSET,
         )
 
     async def _ages(self) -> tuple[float | None, AgedMail]:

@@ -27,7 +27,7 @@ from smtpraft.admin.requests import (
     empty_as_absent,
     needs_one_of,
 )
-from smtpraft.admin.routes import ALL_NODES_S, ANSWER_S, JSON, AccessRole, Handlers, get, post
+from smtpraft.admin.routes import ALL_NODES_S, ANSWER_S, JSON, AccessRole, Handlers, WaitSettings, get, post
 from smtpraft.admin.tracing.search import FilterView
 from smtpraft.admin.views import Cursor, MessageView, doc
 from smtpraft.history.scanning import NEWEST, Position
@@ -139,12 +139,14 @@ class QueueHandlers(Handlers):
         client: SpoolClient,
         search: MailSearch | None = None,
         serves: Callable[[str], bool] = lambda domain: False,
+        wait_settings: WaitSettings | None = None,
     ) -> None:
         """`search` finds the messages with a Message-ID, which the queue does not store.
 
         `serves` is True for a local domain: only those have aliases.
         """
         self._serves = serves
+        self._wait_settings = wait_settings
         self._client = client
         self._search = search
 
@@ -167,7 +169,7 @@ class QueueHandlers(Handlers):
         else:
             async with asyncio.timeout(ANSWER_S):
                 before = await self._client.catch_up() if query.is_linearizable else NUMBER_END
-            wanted = self._for_queue(wanted)
+            wanted = await self._for_queue(wanted)
             async with asyncio.timeout(ALL_NODES_S):
                 found = await self._filtered(wanted, after, before, query.limit, recipients_max)
                 more = b', "filtered": true, "filters": %s' % to_json(wanted.conditions()).encode()
@@ -268,15 +270,17 @@ class QueueHandlers(Handlers):
         """Retry deferred messages now."""
         return await self._change("flush", commands.FLUSH, body)
 
-    def _for_queue(self, typed: MailQuery) -> MailQuery:
+    async def _for_queue(self, typed: MailQuery) -> MailQuery:
         """Return a filter that a person has typed, as the queue must apply it."""
+        if typed.recipient and self._wait_settings is not None:
+            await self._wait_settings(True)
         is_foreign = typed.recipient != "" and not self._serves(typed.recipient.rpartition("@")[2])
         return replace(self._client.in_cluster_time(typed), by_alias=not is_foreign)
 
     async def _change(self, action: str, op: int, body: QueueChangeRequest) -> QueueChangeView:
         _check_consistent(body)
         if body.filter is not UNSET:
-            wanted = self._for_queue(_filter_of(body.filter))
+            wanted = await self._for_queue(_filter_of(body.filter))
             return await self._change_matching(action, op, body, wanted)
         if body.all and body.dry_run:
             return await self._change_matching(action, op, body, _ALL)

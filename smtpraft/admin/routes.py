@@ -42,6 +42,9 @@ TEXT: Final = {"text/plain": str}
 ChangeObserver = Callable[[web.Request, object, object], None]
 """Called with the request, its parsed body and the handler's result, after a POST has succeeded."""
 
+WaitSettings = Callable[[bool], Awaitable[None]]
+"""Returns once the node runs the cluster's settings, or raises NotReplicated. With True, they may be stale."""
+
 _Method = TypeVar("_Method", bound=Callable[..., Awaitable[Struct | web.StreamResponse]])
 
 
@@ -78,6 +81,8 @@ class Endpoint:
     """The route's group in the API description, if not that of its class."""
     body_bytes_max: int | None = None
     """The limit of the request's body, if not that of the server."""
+    needs_settings: bool = False
+    """True if the answer rests on the service settings that the node runs. The request waits for them, or gets 503."""
 
     @cached_property
     def types(self) -> dict[str, Any]:
@@ -95,6 +100,7 @@ class EndpointOptions(TypedDict, total=False):
     timeout_s: float | None
     tag: str
     body_bytes_max: int
+    needs_settings: bool
 
 
 def get(path: str, role: AccessRole, **options: Unpack[EndpointOptions]) -> Callable[[_Method], _Method]:

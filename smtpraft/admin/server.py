@@ -28,7 +28,7 @@ from smtpraft.admin.keys import KeyHandlers
 from smtpraft.admin.loglevel import LogLevel
 from smtpraft.admin.members import MemberHandlers, MemberNode
 from smtpraft.admin.queue import QueueHandlers
-from smtpraft.admin.routes import ANSWER_S, AccessRole, ChangeObserver, Endpoint, Route
+from smtpraft.admin.routes import ANSWER_S, AccessRole, ChangeObserver, Endpoint, Route, WaitSettings
 from smtpraft.admin.site import DescriptionHandlers
 from smtpraft.admin.status import ProbeHandlers, StatusHandlers, StatusNode
 from smtpraft.admin.token import read_token as read_token_file
@@ -91,7 +91,9 @@ class Admin:
         log_level: LogLevel | None = None,
         differences: Callable[[], Sequence[DifferenceView]] = list,
         on_change: ChangeObserver | None = None,
+        wait_settings: WaitSettings | None = None,
     ) -> None:
+        self._wait_settings = wait_settings
         address = parse_address(settings.listen)
         read_token = read_token_file(settings.read_token_file, "read_token_file") if settings.read_token_file else b""
         self._access = Access(settings, token, read_token)
@@ -119,7 +121,7 @@ class Admin:
         self._routes = [
             *ProbeHandlers(node, readiness, draining=lambda: self.draining).routes(),
             *status.routes(),
-            *QueueHandlers(client, search, serves).routes(),
+            *QueueHandlers(client, search, serves, wait_settings).routes(),
             *(SearchHandlers(search).routes() if search is not None else ()),
             *KeyHandlers(keys).routes(),
             *MemberHandlers(node).routes(),
@@ -265,6 +267,8 @@ class Admin:
             if isinstance(request.transport, Gate) and role is not AccessRole.NOBODY:
                 request.transport.request_authorized()
             async with asyncio.timeout(timeout_s):
+                if endpoint is not None and endpoint.needs_settings and self._wait_settings is not None:
+                    await self._wait_settings(endpoint.method == "GET")
                 return await handler(request)
         except ApiError as error:
             return error.response()

@@ -58,7 +58,7 @@ async def _probe_all(catalog: list[ConfiguredFilter]) -> tuple[list[str], list[s
 
 
 async def _probe(each: ConfiguredFilter, timeout_s: float) -> tuple[list[str], list[str]]:
-    place = f"smtp.{each.kind.value}: {each.entry.use!r}"
+    place = each.entry.place(each.kind)
     problem, warnings = await _try(each, timeout_s)
     return [f"{place}: {problem}"] if problem else [], [f"{place}: {warning}" for warning in warnings]
 

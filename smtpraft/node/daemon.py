@@ -82,6 +82,7 @@ from smtpraft.node.workers.pool import NodeParts, SmtpWorkers, WorkersFailed
 from smtpraft.runtime.sandbox import ForkServer, ProcessSandbox
 from smtpraft.runtime.tasks import Tasks, supervise
 from smtpraft.service.bundle import Bundle, read_bundle
+from smtpraft.service.document import DocumentRefused, NotAdopted
 from smtpraft.service.invitations import Invitations
 from smtpraft.service.reception import JoinResponder
 from smtpraft.smtp import Services, SmtpServer
@@ -297,9 +298,7 @@ class Daemon:
                 may_operate=lambda request: self.admin.may_operate(request),
             )
             invitations = Invitations(self.node, self.mail.records, self.client.now_ms)
-            self._reception = JoinResponder(
-                self.node, invitations, self.mail.document, lambda: read_bundle(self.config, self._secret)
-            )
+            self._reception = JoinResponder(self.node, invitations, self.mail.document, self._join_bundle)
             self.admin = Admin(
                 config.admin,
                 self.node,
@@ -326,6 +325,7 @@ class Daemon:
                 on_change=self.monitoring.activity.observe_change,
                 search=self.history.search,
                 serves=self.mail.accounts.book.serves,
+                wait_settings=self.mail.follower.wait_current,
                 token=self._token,
                 data_dir=str(self._data_dir),
                 log_level=LogLevel(logs.level_now, logs.set_level),
@@ -340,7 +340,7 @@ class Daemon:
         return [
             *BackupHandlers(self.node.id, records, self.client.now_ms, self._backup_bundle, document, vault).routes(),
             *SecretHandlers(document, records, vault, self.mail.secrets, keys).routes(),
-            *DkimHandlers(document, records, keys, self.client, lambda: self.config.delivery).routes(),
+            *DkimHandlers(document, records, keys, self.client, self._known_settings).routes(),
         ]
 
     def _build_delivery(self, *arguments: Any, **options: Any) -> Delivery:
@@ -447,8 +447,22 @@ class Daemon:
             *self.mail.accounts.for_workers(),
         )
 
-    def _backup_bundle(self) -> Bundle:
-        return read_bundle(self.config, self._secret, with_service=not self.mail.document.is_adopted)
+    async def _backup_bundle(self) -> Bundle:
+        document = self.mail.document
+        if not document.is_adopted:
+            await self.mail.follower.wait_current()  # it may not have returned to its files yet
+        config = await self._known_settings()
+        return await asyncio.to_thread(read_bundle, config, self._secret, with_service=not document.is_adopted)
+
+    async def _join_bundle(self) -> Bundle:
+        return await asyncio.to_thread(read_bundle, await self._known_settings(), self._secret)
+
+    async def _known_settings(self) -> Config:
+        """Return the newest settings that this node knows of and can read, whether it has applied them or not."""
+        try:
+            return await self.mail.document.settings(linearizable=False)
+        except (NotAdopted, DocumentRefused):
+            return self.config
 
     async def _scrub_queue(self) -> None:
         if rate := self.config.cluster.scrub_bytes_per_s:

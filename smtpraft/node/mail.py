@@ -230,6 +230,7 @@ class MailService(Generic[_Server]):
             revisions=revisions,
             vault=self.vault,
             secrets=self.secrets,
+            keys=self.dkim_keys,
             follower=self.follower,
             preparation=self.preparation,
             comparison=self.comparison,

@@ -102,7 +102,7 @@ class Document(Protocol):
     async def history(self, *, linearizable: bool = True) -> list[Revision]:
         """Return the revisions that are kept, the newest first."""
 
-    async def settings(self) -> Config:
+    async def settings(self, *, linearizable: bool = True) -> Config:
         """Return a `Config` with the service's settings of the active revision, even if this node cannot use it.
 
         Raises:
@@ -123,7 +123,7 @@ class Document(Protocol):
         """Make `text` the next revision, and wait until it is in use.
 
         `expected` is the revision from which the text was made. `force` allows dropping a domain that has waiting mail
-        or accounts. `is_local` is true for a request on the Unix socket.
+        or accounts, and requiring a milter that is away. `is_local` is true for a request on the Unix socket.
 
         Raises:
             NotAdopted, DocumentConflict, DocumentRefused, NeedsSocket: nothing was changed.

@@ -10,9 +10,8 @@ pose as that machine. Request and answer are MessagePack.
 
 from __future__ import annotations
 
-import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Final
 
 import msgspec
@@ -76,9 +75,11 @@ def guest_of(invitation: InvitationText, machine_key: bytes, node: NodeId, reque
 
 
 class JoinResponder:
-    """A member's side. `bundle` reads this node's files, and is called on a thread."""
+    """A member's side. `bundle` reads this node's files."""
 
-    def __init__(self, node: Node, invitations: Invitations, document: Document, bundle: Callable[[], Bundle]) -> None:
+    def __init__(
+        self, node: Node, invitations: Invitations, document: Document, bundle: Callable[[], Awaitable[Bundle]]
+    ) -> None:
         self._node = node
         self._invitations = invitations
         self._document = document
@@ -104,7 +105,7 @@ class JoinResponder:
         active = await self._document.read()
         if active is None:
             raise InvitationRefused(NOT_ADOPTED)
-        bundle = await asyncio.to_thread(self._bundle)
+        bundle = await self._bundle()
         addresses = self._invitations.addresses(invitation.node)
         return Welcome(self._node.id, self._node.options.cluster_id, bundle, active[1], addresses)
 

@@ -158,11 +158,14 @@ async def edit(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
     assert re.search(rf"{refused}:\d+: unknown setting `expire`", said)
     said = await with_editor("sed -i 's/expire =/expire_s =/'", "what\ne\ny\n", 0, f"--resume {refused}")
     assert "revision 4: delivery.expire_s" in said
+    assert "reverts" not in said
     other = f"{sys.executable} -m smtpraft config unset delivery.expire_s -c {config_of(shell.node)}"
     said = await with_editor(f"{other}; echo '# late' >>", "", 75, "--yes")
     assert "try again" in said
     assert "-expire_s = 9000" in said
     assert "# late" in kept(said).read_text()
+    said = await with_editor("true", "n\n", 1, f"--resume {kept(said)}")
+    assert "at revision 5, and this edit began at revision 4. It reverts" in said
 
 
 async def change_domains(one: Shell, two: Shell) -> None:
@@ -175,6 +178,7 @@ async def change_domains(one: Shell, two: Shell) -> None:
     assert listed == {"a.example": ["old"], BOOKS: ["s1"], "c.example": ["s1"]}
     assert "s1._domainkey.c.example" in await two("domain remove C.example")
     assert (await offer(one.node, "postmaster@c.example")).startswith("5")
+    assert "c.example has no DKIM key; `smtpraft domain add c.example`" in await two("config undo --dry-run")
 
 
 async def check(one: Shell, two: Shell) -> None:

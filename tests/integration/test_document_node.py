@@ -8,7 +8,7 @@ import pytest
 
 from smtpraft.service.document import DocumentRefused, NeedsSocket
 from smtpraft.service.revisions import pack
-from tests.rig.cluster.daemon import daemon
+from tests.rig.cluster.daemon import ask, daemon
 
 from .api_requests import checked
 
@@ -29,6 +29,16 @@ async def test_a_revision_that_no_node_can_read_is_replaced_on_the_socket(tmp_pa
         assert await document.wait_in_use() == [node.node.id]
         assert "revision 1: document:1: unknown setting" in document.state().problem
         assert not node.mail.gate.is_open
+        assert "document" in (await ask(session, "/v1/overview"))[1]["nodes"][0]["not_ready"]
+        for path, body in (
+            ("domains", None),
+            ("identities", None),
+            ("destinations/suspend", {"destination": "a.example"}),
+            ("destinations/resume", {"destination": "a.example"}),
+            ("queue/hold", {"filter": {"recipient": "team@a.example"}}),
+        ):
+            assert (await ask(session, f"/v1/{path}", body))[0] == 503, path
+        assert (await ask(session, "/v1/dkim"))[0] == 200, "`config check` needs it"
         with pytest.raises(NeedsSocket):
             await document.change(TEXT)
         assert (await document.change(TEXT, is_local=True)).behind == []
@@ -39,3 +49,27 @@ async def test_a_revision_that_no_node_can_read_is_replaced_on_the_socket(tmp_pa
         for path in ("/v1/config", "/v1/config/history", "/v1/config/revisions/{revision}"):
             assert await checked(session, "get", path, "") == 200
         assert [event.facts for event in node.monitoring.feed.kept if event.kind == "config"][-1] == {"revision": 3}
+
+
+async def test_a_backup_has_the_postmaster_of_a_revision_that_is_not_applied_yet(tmp_path: Path) -> None:
+    async with daemon(tmp_path) as (node, _), node.mail.follower.reloading():
+        revisions = node.mail.document.revisions
+        await revisions.activate(await revisions.add_draft(pack(TEXT + 'smtp.postmaster = "ann@b.example"')), 0, "", "")
+        assert node.config.smtp.postmaster != (await node._backup_bundle()).postmaster == "ann@b.example"
+        assert (await node._join_bundle()).postmaster == "ann@b.example"
+
+
+@pytest.mark.nodes
+async def test_only_a_newly_required_milter_must_be_reachable(tmp_path: Path) -> None:
+    required = TEXT + f'smtp.milters = [{{ use = "unix:{tmp_path}/m" }}]\n'
+    async with daemon(tmp_path) as (node, _):
+        document = node.mail.document
+        await document.revisions.activate(await document.revisions.add_draft(pack(TEXT)), 0, "", "")
+        for text in (TEXT, required.replace(" }", ', failure = "accept" }')):
+            await document.change(text, is_local=True)
+            with pytest.raises(DocumentRefused, match=r"(?s)node-1: smtp\.milters: .*cannot connect.*--force"):
+                await document.change(required, is_local=True)
+        assert (await document.change(required, is_local=True, force=True)).warnings
+        assert (await document.change(required + "# more")).revision == 4
+        await document.change(TEXT, is_local=True)
+        assert (await document.undo(is_local=True)).revision == 6

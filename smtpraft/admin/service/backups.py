@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Annotated
 
@@ -51,8 +50,8 @@ class BackupHandlers(Handlers):
     node: str
     records: Records
     now_ms: Callable[[], int]
-    read_bundle: Callable[[], Bundle]
-    """Blocks. Raises ConfigError."""
+    read_bundle: Callable[[], Awaitable[Bundle]]
+    """Raises ConfigError."""
     document: Document
     vault: Vault
 
@@ -68,7 +67,7 @@ class BackupHandlers(Handlers):
         try:
             if query.is_linearizable and self.document.is_adopted:
                 await self.vault.unlock()
-            return BundleView(msgpack.encode(await asyncio.to_thread(self.read_bundle)))
+            return BundleView(msgpack.encode(await self.read_bundle()))
         except ConfigError as error:
             raise ApiError(409, str(error), "settings") from None
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from typing import Annotated, Final
 
@@ -16,7 +16,7 @@ from smtpraft.admin.routes import AccessRole, Handlers, get, post
 from smtpraft.admin.service.document import CHANGE_S
 from smtpraft.admin.service.secrets import Behind
 from smtpraft.admin.views import Time, choices, doc
-from smtpraft.config import DeliverySettings
+from smtpraft.config import Config
 from smtpraft.dkim.keys import DkimKey, UnusableKey, check_key
 from smtpraft.mail.mailbox import DOMAIN_CHARS_MAX
 from smtpraft.service.document import Document
@@ -111,7 +111,7 @@ class DkimHandlers(Handlers):
     records: Records
     keys: DkimKeys
     clock: ClusterClock
-    settings: Callable[[], DeliverySettings]
+    settings: Callable[[], Awaitable[Config]]
 
     @get("/v1/dkim", AccessRole.READ)
     async def list_dkim_keys(self, query: DkimQuery) -> DkimKeysView:
@@ -121,11 +121,7 @@ class DkimHandlers(Handlers):
         if not self.document.is_adopted:
             return DkimKeysView(False, [])
         keys = self.keys.of(query.domain) if query.domain else await self.keys.listed()
-        views: list[DkimKeyView] = []
-        for start in range(0, len(keys), _KEYS_PER_TURN):
-            views += map(self._view, keys[start : start + _KEYS_PER_TURN])
-            await asyncio.sleep(0)
-        return DkimKeysView(True, views)
+        return DkimKeysView(True, await self._views(keys))
 
     @post("/v1/dkim/rotate", errors=(409,), timeout_s=CHANGE_S)
     async def rotate_dkim_key(self, body: RotateKeyRequest) -> ChangedDkimKeysView:
@@ -165,16 +161,24 @@ class DkimHandlers(Handlers):
         states = ",".join(f"{key.selector}:{key.state.value}" for key in keys)
         log.info("DKIM keys changed domain=%s command=%s keys=%s", keys[0].domain, command, states)
         behind = await self.document.wait_in_use()
-        return ChangedDkimKeysView(list(map(self._view, keys)), [*behind])
+        return ChangedDkimKeysView(await self._views(keys), [*behind])
 
-    def _view(self, key: StoredKey) -> DkimKeyView:
+    async def _views(self, keys: Sequence[StoredKey]) -> list[DkimKeyView]:
+        expire_s = (await self.settings()).delivery.expire_s
+        views: list[DkimKeyView] = []
+        for start in range(0, len(keys), _KEYS_PER_TURN):
+            views += (self._view(key, expire_s) for key in keys[start : start + _KEYS_PER_TURN])
+            await asyncio.sleep(0)
+        return views
+
+    def _view(self, key: StoredKey, expire_s: float) -> DkimKeyView:
         since = self._time(key.since_ms)
         view = DkimKeyView(key.domain, key.selector, key.name, key.record, key.state.value, since, key.is_withdrawn)
         if key.state is KeyState.NEXT:
             view.wait_s = key.wait_ms / 1000
             view.signs_at = None if key.seen_ms is None else self._time(key.seen_ms + key.wait_ms)
         elif key.state is KeyState.RETIRED:
-            until_ms = key.record_needed_until_ms(self.settings().expire_s)
+            until_ms = key.record_needed_until_ms(expire_s)
             view.remove_after = self._time(until_ms)
             view.removable = key.is_withdrawn or until_ms <= self.clock.now_ms()
         return view

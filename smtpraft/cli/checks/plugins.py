@@ -54,11 +54,12 @@ def check(client: ApiClient, arguments: Namespace) -> int:
 
 
 def _wait_for_all(client: ApiClient, limit_s: float) -> None:
-    """Return once `check quorum` would be OK, or after `limit_s`."""
+    """Return once `check quorum` would be OK and no member says that it is not ready, or after `limit_s`."""
     until = time.monotonic() + limit_s
     while time.monotonic() < until:
         with contextlib.suppress(CommandError):
-            if _majority(_overview(client))[0] is CheckLevel.OK:
+            view = _overview(client)
+            if _majority(view)[0] is CheckLevel.OK and not any(node.get("not_ready") for node in view["nodes"]):
                 return
         time.sleep(_POLL_S)
 

@@ -214,7 +214,9 @@ def _dry_run(parser: ArgumentParser) -> None:
 
 
 def _force(parser: ArgumentParser) -> None:
-    parser.add_argument("--force", action="store_true", help="drop a domain even if it has waiting mail or accounts")
+    parser.add_argument(
+        "--force", action="store_true", help="even if a dropped domain is in use, or a new milter is away"
+    )
 
 
 def _message(parser: ArgumentParser) -> None:

@@ -1,12 +1,13 @@
 """`smtpraft config edit`: an editor, the difference, a question.
 
-Invariant: the edited file is deleted only if the cluster has its text.
+Invariant: the edited file is deleted only if the cluster has its text. Its name has the revision that it began with.
 """
 
 from __future__ import annotations
 
 import contextlib
 import os
+import re
 import shlex
 import shutil
 import sys
@@ -27,7 +28,7 @@ def edit(client: ApiClient, arguments: Namespace) -> int:
     document, editor = remote.active_document(client), _editor()
     if arguments.resume and not os.path.isfile(arguments.resume):
         raise CommandError(Exit.NO_SUCH, f"--resume: there is no file {arguments.resume}")
-    path = arguments.resume or _new_file(document["text"])
+    path = arguments.resume or _new_file(document["text"], document["revision"])
     result = None
     try:
         with contextlib.redirect_stdout(sys.stderr if arguments.write_out == "json" else sys.stdout):
@@ -59,6 +60,8 @@ def _negotiate(
             if text == normalized(document["text"]):
                 return {"revision": number, "unchanged": True, "changed": [], "warnings": [], "behind": []}
             remote.print_diff(document["text"], text, f"revision {number}", "yours")
+            if arguments.resume:
+                _warn_of_newer(path, number)
             answer = "y" if arguments.yes else _ask("Apply this on all nodes? [y]es, [n]o, [e]dit again:", "edit")
             if answer == "n":
                 raise CommandError(Exit.FAILED, "nothing was changed")
@@ -80,6 +83,19 @@ def _negotiate(
                 raise CommandError(error.status) from None
 
 
+def _warn_of_newer(path: str, active: int) -> None:
+    """Say which revisions a resumed text may revert."""
+    found = re.match(r"smtpraft-r(\d+)-", os.path.basename(path))
+    if found and int(found[1]) == active:
+        return
+    began = f"began at revision {found[1]}" if found else "may have begun earlier"
+    sys.stdout.flush()
+    remote.note(
+        f"warning: the document is at revision {active}, and this edit {began}. It reverts each later change that "
+        "your text lacks: see the difference above, and `smtpraft config history`"
+    )
+
+
 def _editor() -> str:
     named = os.environ.get("VISUAL", "").strip() or os.environ.get("EDITOR", "").strip()
     if editor := named or next(filter(shutil.which, ("editor", "nano", "vi")), ""):
@@ -87,9 +103,9 @@ def _editor() -> str:
     raise CommandError(Exit.UNAVAILABLE, "there is no editor here: set EDITOR, or use `smtpraft config apply FILE`")
 
 
-def _new_file(text: str) -> str:
+def _new_file(text: str, revision: int) -> str:
     try:
-        with tempfile.NamedTemporaryFile(prefix="smtpraft-", suffix=".toml", delete=False) as file:
+        with tempfile.NamedTemporaryFile(prefix=f"smtpraft-r{revision}-", suffix=".toml", delete=False) as file:
             file.write(text.encode())
     except OSError as error:
         raise CommandError(Exit.FAILED, f"cannot write a file to edit: {error.strerror}; set TMPDIR") from None

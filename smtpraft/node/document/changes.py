@@ -14,10 +14,10 @@ from smtpraft.config import SETTINGS, Config, ConfigError, SmtpSettings, with_se
 from smtpraft.errors import NotReplicated, SmtpRaftError
 from smtpraft.features import Feature
 from smtpraft.node.document.confirmation import EXPIRED_S
-from smtpraft.node.document.dropped import dropped_in_use
+from smtpraft.node.document.dropped import domains_only_in, dropped_in_use
 from smtpraft.node.document.files import differing
 from smtpraft.node.document.follower import DocumentFollower
-from smtpraft.node.document.preparation import Preparation, reasons_of
+from smtpraft.node.document.preparation import Preparation, reasons_of, shortened
 from smtpraft.node.document.queries import (
     BUSY_MAX_S,
     IN_USE,
@@ -40,6 +40,7 @@ from smtpraft.service.document import (
     NeedsSocket,
     NotAdopted,
 )
+from smtpraft.service.keys import DkimKeys, KeyState
 from smtpraft.service.privileges import needs_socket
 from smtpraft.service.revisions import Revisions, pack
 from smtpraft.service.secrets import Secrets
@@ -64,6 +65,7 @@ class ClusterDocument:
     revisions: Revisions
     vault: Vault
     secrets: Secrets
+    keys: DkimKeys
     follower: DocumentFollower
     preparation: Preparation
     comparison: Comparison
@@ -99,8 +101,10 @@ class ClusterDocument:
             await self.records.catch_up()
         return await self.revisions.history()
 
-    async def settings(self) -> Config:
-        return await self._settings_of(await self._confirmed())
+    async def settings(self, *, linearizable: bool = True) -> Config:
+        if (active := await self._confirmed() if linearizable else self.active) is None:
+            raise NotAdopted
+        return await self._settings_of(active)
 
     async def change(
         self,
@@ -112,6 +116,7 @@ class ClusterDocument:
         force: bool = False,
         is_local: bool = False,
         dry_run: bool = False,
+        is_undo: bool = False,
     ) -> DocumentChange:
         active = await self._confirmed()
         if text == await self.revisions.text(active.draft):
@@ -119,8 +124,12 @@ class ClusterDocument:
         if expected not in (None, active.number):
             raise DocumentConflict
         packed = await asyncio.to_thread(pack, text)
-        changed = await self._check(active, text, force=force, is_local=is_local)
-        draft, warnings = await self._tried_draft(packed, DraftPurpose.CHANGE)
+        before, after = await self._check(active, text, force=force, is_local=is_local)
+        changed = list((await asyncio.to_thread(compare, before, after)).live)
+        milters = () if force or is_undo else tuple(sorted(_required_milters(after) - _required_milters(before)))
+        draft, warnings = await self._tried_draft(packed, DraftPurpose.CHANGE, milters=milters)
+        if is_undo:
+            warnings += self._unsigned(await domains_only_in(after, before))
         if dry_run:
             await self._abandon(draft)
             return DocumentChange(active.number, changed=changed, warnings=warnings)
@@ -156,6 +165,7 @@ class ClusterDocument:
             force=force,
             is_local=is_local,
             dry_run=dry_run,
+            is_undo=True,
         )
 
     async def adopt(self, text: str, *, author: str = "") -> DocumentChange:
@@ -224,8 +234,8 @@ class ClusterDocument:
         with _refusing():
             return with_service(own, await asyncio.to_thread(with_document, roomy, text, level=self.records.level))
 
-    async def _check(self, active: Revision, text: str, *, force: bool, is_local: bool) -> list[str]:
-        """Apply the rules that come before a draft, and return the settings that change. It touches no file."""
+    async def _check(self, active: Revision, text: str, *, force: bool, is_local: bool) -> tuple[Config, Config]:
+        """Apply the rules that come before a draft, and return the old and the new settings. It touches no file."""
         after = await self._parse(text)
         try:
             before = await self._settings_of(active)
@@ -242,7 +252,12 @@ class ClusterDocument:
             refusals += error.problems
         if refusals:
             raise DocumentRefused(*await asyncio.to_thread(in_document, refusals, text))
-        return list((await asyncio.to_thread(compare, before, after)).live)
+        return before, after
+
+    def _unsigned(self, domains: list[str]) -> list[str]:
+        """Return a warning for each domain whose keys are all retired, or gone."""
+        bare = [name for name in domains if all(key.state is KeyState.RETIRED for key in self.keys.of(name))]
+        return shortened([f"{name} has no DKIM key; `smtpraft domain add {name}` makes one" for name in bare])
 
     async def _check_adoption(self, document: Config) -> None:
         await self.follower.wait_tried()
@@ -257,9 +272,11 @@ class ClusterDocument:
                 "reload or restart it first, and if its environment sets that, move it into the file"
             )
 
-    async def _tried_draft(self, packed: bytes, purpose: DraftPurpose, *, force: bool = False) -> tuple[int, list[str]]:
+    async def _tried_draft(
+        self, packed: bytes, purpose: DraftPurpose, *, force: bool = False, milters: tuple[str, ...] = ()
+    ) -> tuple[int, list[str]]:
         """Commit a draft, and have the members try it. Return its id and their warnings, unless they refuse it."""
-        request = TrialRequest(await self.revisions.add_draft(packed), purpose)
+        request = TrialRequest(await self.revisions.add_draft(packed), purpose, milters)
         until = self.clock() + BUSY_MAX_S
 
         async def result_of(member: NodeId) -> TrialResult:
@@ -288,6 +305,10 @@ class ClusterDocument:
     async def _each_member(self, ask: Callable[[NodeId], Awaitable[_T]]) -> dict[NodeId, _T]:
         members = [NodeId(str(member["id"])) for member in self.node.members()]
         return dict(zip(members, await asyncio.gather(*map(ask, members)), strict=True))
+
+
+def _required_milters(config: Config) -> set[str]:
+    return {each.use for each in config.smtp.milters if not each.is_optional}
 
 
 @contextlib.contextmanager

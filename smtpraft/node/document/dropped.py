@@ -24,7 +24,7 @@ async def dropped_in_use(before: Config, after: Config, records: Records, client
         refusals.append(
             "delivery.routes: without a route, the waiting mail goes into Maildirs on the nodes; --force allows that"
         )
-    dropped = await asyncio.to_thread(lambda: sorted(_domains(before) - _domains(after)))
+    dropped = await domains_only_in(before, after)
     if not dropped:
         return refusals
     users = records.keys(Space.USERS)
@@ -39,6 +39,11 @@ async def dropped_in_use(before: Config, after: Config, records: Records, client
         if len(refusals) == NAMED_MAX:
             break
     return refusals
+
+
+async def domains_only_in(one: Config, other: Config) -> list[str]:
+    """Return the local domains of `one` that `other` lacks."""
+    return await asyncio.to_thread(lambda: sorted(_domains(one) - _domains(other)))
 
 
 def _domains(config: Config) -> set[str]:

@@ -128,13 +128,15 @@ class DocumentFollower:
         async with self._has_tried:
             await self._has_tried.wait_for(lambda: self._tried.serial >= serial)
 
-    async def wait_current(self) -> None:
+    async def wait_current(self, may_be_stale: bool = False) -> None:
         """Wait until a request may be judged by the settings that the node runs. Without a document it always may.
+
+        With `may_be_stale`, any revision will do, so that a node without a majority still answers.
 
         Raises:
             NotReplicated: they are placeholders, or may be out of date. Another node can take the request.
         """
-        if not self._gate.view.has_document or self._gate.is_open:
+        if not self._gate.view.has_document or self._gate.is_open or (may_be_stale and self._applied.revision):
             return
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(CURRENT_S):

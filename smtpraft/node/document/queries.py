@@ -1,7 +1,7 @@
 """The queries with which the node that makes a change asks the members.
 
 config-state    {} → DocumentState
-config-try      {draft, purpose} → TrialResult     could you use this draft?
+config-try      TrialRequest → TrialResult         could you use this draft?
 config-in-use   {} → Uptake                        do you use all that is committed?
 
 Loading filters may take a minute, but a silent member must not cost that long. So a member that is still at work
@@ -45,6 +45,8 @@ class TrialRequest(Struct, frozen=True):
 
     draft: int
     purpose: DraftPurpose
+    milters: tuple[str, ...] = ()
+    """Those that the member must reach. Any other that is away is a warning."""
 
 
 class TrialResult(Struct, frozen=True):

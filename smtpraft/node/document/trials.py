@@ -7,7 +7,7 @@ import logging
 from collections.abc import Awaitable, Callable
 
 from smtpraft.cluster.base.queries import Members, NoArguments
-from smtpraft.config import Config, ConfigError
+from smtpraft.config import Config, ConfigError, FilterKind
 from smtpraft.errors import SmtpRaftError, Stopped
 from smtpraft.node.document.follower import DocumentFollower
 from smtpraft.node.document.preparation import Preparation, reasons_of, shortened
@@ -100,6 +100,9 @@ class DraftTrials:
         preparation = self._preparation
         prepared = await preparation.from_draft(request.draft)
         running, wanted = preparation.config, prepared.change.merged
+        needed = tuple(each.place(FilterKind.MILTER) for each in wanted.smtp.milters if each.use in request.milters)
+        if failures := [text for text in prepared.warnings if text.startswith(needed)]:
+            raise ConfigError(*failures, "mail is refused while this milter is away: start it first, or use --force")
         warnings = prepared.warnings + await asyncio.to_thread(new_warnings, running, wanted)
         is_adoption = request.purpose is DraftPurpose.ADOPT
         differences = await preparation.differences(running, preparation.keys, wanted) if is_adoption else []
