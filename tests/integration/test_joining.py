@@ -209,8 +209,9 @@ async def test_a_first_machine_that_loses_its_disk_founds_nothing_and_joins_agai
         return list((await machines.roles(2)).values()) == ["voter"] * 3
 
     await until(all_vote)
-    log = (machines.directory / "0.log").read_text()
-    assert set(re.findall(r" voters=(\S+)", log)) == {"mx1", "mx1,mx2,mx3"}
+    log = machines.directory / "0.log"
+    await until(lambda: " voters=mx1,mx2,mx3 " in log.read_text(), "the first node has logged the promotion")
+    assert set(re.findall(r" voters=(\S+)", log.read_text())) == {"mx1", "mx1,mx2,mx3"}
     await machines.wait_takes_mail(1)
     fourth, replacing = await machines.invite(1), await machines.invite(2, "--replace mx1")
     assert "mx1 is running" in await machines.refused(replacing, "mx1")
