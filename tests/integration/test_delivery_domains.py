@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterator
+from contextlib import closing
 
 import pytest
 
@@ -12,10 +14,18 @@ from smtpraft.dns.resolver import Exchanger, Found, Kind
 from smtpraft.spool.types import RecipientState
 from tests.integration.mx_routes import TwoHosts, lead_by_dns, lead_to
 from tests.rig.parts.delivery import DeliveryRig, tried
+from tests.rig.ports import PortBlock
 from tests.rig.servers.smtp_server import DISCONNECT, OK, Session, Sink
 from tests.rig.waiting import until
 
 pytestmark = pytest.mark.virtual_time
+
+
+@pytest.fixture
+def port() -> Iterator[int]:
+    """A port for several loopback addresses. One that the kernel picks on the first may be a client's on another."""
+    with closing(PortBlock()) as block:
+        yield block.ports[0]
 
 
 async def test_mail_goes_no_faster_than_its_limit(rig: DeliveryRig) -> None:
@@ -148,7 +158,7 @@ class ThreeHosts(TwoHosts):
     ],
 )
 async def test_what_a_backup_refuses_is_decided_by_the_preferred_server_if_that_is_back(
-    rig: DeliveryRig, stage: str, reply: str, state: RecipientState
+    rig: DeliveryRig, port: int, stage: str, reply: str, state: RecipientState
 ) -> None:
     """The first message finds it down, and leaves a connection to the backup. The third server has no say."""
     refusal = "554 5.7.1 no relaying"
@@ -157,9 +167,9 @@ async def test_what_a_backup_refuses_is_decided_by_the_preferred_server_if_that_
         return DISCONNECT if len(first.sessions) == 1 else reply if at == stage else OK
 
     async with (
-        Sink(back_again) as first,
-        Sink(lambda at, said: refusal if "second@" in said else OK, host="127.0.0.2", port=first.port) as backup,
-        Sink(host="127.0.0.3", port=first.port) as third,
+        Sink(back_again, port=port) as first,
+        Sink(lambda at, said: refusal if "second@" in said else OK, host="127.0.0.2", port=port) as backup,
+        Sink(host="127.0.0.3", port=port) as third,
         rig.deliver(("*", "mx:"), retry_s=[3600.0]) as delivery,
     ):
         lead_by_dns(delivery, first, ThreeHosts())
@@ -171,11 +181,13 @@ async def test_what_a_backup_refuses_is_decided_by_the_preferred_server_if_that_
         assert [queue.outage for queue in delivery.destinations] == [None]
 
 
-async def test_mail_waits_for_the_preferred_server_if_the_backup_turns_out_to_be_us(rig: DeliveryRig) -> None:
+async def test_mail_waits_for_the_preferred_server_if_the_backup_turns_out_to_be_us(
+    rig: DeliveryRig, port: int
+) -> None:
     """Behind NAT only the greeting shows it."""
     async with (
-        Sink(lambda at, said: DISCONNECT if len(first.sessions) == 1 else OK) as first,
-        Sink(lambda at, said: "220 us.example" if at == "connect" else OK, host="127.0.0.2", port=first.port),
+        Sink(lambda at, said: DISCONNECT if len(first.sessions) == 1 else OK, port=port) as first,
+        Sink(lambda at, said: "220 us.example" if at == "connect" else OK, host="127.0.0.2", port=port),
         rig.deliver(("*", "mx:"), retry_s=[60.0]) as delivery,
     ):
         lead_by_dns(delivery, first, ThreeHosts(), ours="us.example")

@@ -92,7 +92,7 @@ async def test_the_first_history_and_charts_are_read_and_continued(
                 assert (await stranger.say(f"RCPT TO:<{name}@example.com>")).startswith("550")
 
             async def is_empty() -> bool:
-                return not await cluster.queue(node)
+                return not json.loads(await cluster.ask(node, "/v1/queue"))["messages"]  # a stale read may lack it
 
             await until(is_empty, "the message is delivered")
 

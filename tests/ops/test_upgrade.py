@@ -38,7 +38,7 @@ from tests.rig.cluster.previous import (
     unbuilt,
     wait_level,
 )
-from tests.rig.cluster.settings import config_of, configure
+from tests.rig.cluster.settings import config_of, configure, settings_of
 from tests.rig.cluster.tapped import Tapped, wait_encrypted
 from tests.rig.smtp_client import PASSWORD, Line, outcome_of
 from tests.rig.waiting import LIMIT_S, until
@@ -369,7 +369,10 @@ async def test_new_features_wait_for_the_last_old_node(
     files = shop.files(HOME)
     async with Stage(tmp_path, settings=PATIENT, start=False) as stage:
         cluster, journal, accounts = stage.cluster, stage.journal, Accounts(stage, shop, 0)
-        await start_previous(cluster, release, previous, SMTP__RELAY_NETWORKS="127.0.0.1/32")  # as `furnish` sets it
+        [route] = settings_of(cluster.nodes[0])["delivery"]["routes"]
+        # As `furnish` sets them: a node defers the mail of a domain that only the others have a route for.
+        alike = {"SMTP__RELAY_NETWORKS": "127.0.0.1/32", "DELIVERY__ROUTES": f"demo.example={route['to']}"}
+        await start_previous(cluster, release, previous, **alike)
         clients: dict[Modern, asyncio.Task[None]] = {}
         async with stage.load(clients_per_node=2) as load:
             old = list(cluster.nodes)

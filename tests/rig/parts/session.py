@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -17,6 +18,7 @@ from smtpraft.smtp.state import COMMIT_BYTES_PER_S
 from smtpraft.spool.client import Submission
 from smtpraft.spool.types import Envelope, MessageId
 from tests.rig.parts.people import People
+from tests.rig.waiting import LIMIT_S
 
 
 class FakeTransport(asyncio.Transport):
@@ -141,7 +143,8 @@ class Peer:
 
     async def settle(self) -> None:
         """Let the session go on until it waits for its client, or for the cluster."""
-        for _ in range(10_000):
+        deadline = time.monotonic() + LIMIT_S  # not a number of passes: a thread may be signing
+        while time.monotonic() < deadline:
             await asyncio.sleep(0)
             if self.session.waits or self.session.over:
                 return
