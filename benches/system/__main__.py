@@ -9,7 +9,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from benches.system import budget, connections, debian, document, exim, peers, tls
+from benches.system import budget, builds, connections, debian, document, exim, peers, tls
 from benches.system.realmail import suite as realmail
 from benches.system.realmail import tables
 from benches.system.realmail.rounds import ROWS
@@ -22,6 +22,7 @@ from smtpraft.client.output import print_rows
 FIGURES: Final = Path("benches/figures.json")
 ALL: Final = {
     "real": realmail.measure,
+    "sizes": builds.measure,
     "peers": peers.mail_beside_peers,
     "tls": tls.relay_inside_tls,
     "clients": tls.clients_inside_tls,
@@ -61,16 +62,18 @@ def _measure(arguments: argparse.Namespace) -> kept.Figures:
     names = arguments.only.split(",") if arguments.only else list(ALL)
     real_rows = [row for row in ROWS if "real" in names or f"real.{row}" in names]
     names = ["real" if name.startswith("real.") and name[5:] in ROWS else name for name in names]
-    suites = choose(
-        ",".join(names), ALL | {"real": partial(realmail.measure, rows=real_rows, against=arguments.against)}
-    )
+    compared = {
+        "real": partial(realmail.measure, rows=real_rows, against=arguments.against),
+        "sizes": partial(builds.measure, against=arguments.against),
+    }
+    suites = choose(",".join(names), ALL | compared)
     figures = run(suites, rounds=arguments.rounds, quick=arguments.quick)
     figures.facts["command"] = " ".join(["python -m benches.system", *sys.argv[1:]])
     return figures
 
 
 def _print_real_mail(figures: kept.Figures, style: str) -> None:
-    for columns, lines in (tables.beside_postfix(figures), tables.against_before(figures)):
+    for columns, lines in (tables.beside_postfix(figures), tables.headlines(figures), tables.against_before(figures)):
         if lines:
             print_rows(columns, lines, style)
             print()
@@ -93,7 +96,7 @@ def _arguments() -> argparse.Namespace:
         metavar="SUITE,…",
         help=f"of {', '.join(ALL)}; real.ROW is one of {', '.join(ROWS)}; the others keep their figures",
     )
-    parser.add_argument("--against", metavar="PROGRAM", help="real mail also runs on this build's smtpraft, in turn")
+    parser.add_argument("--against", metavar="PROGRAM", help="real and sizes also run on this smtpraft, in turn")
     parser.add_argument("--rounds", type=int, default=5, help="rounds per comparison (default: 5)")
     parser.add_argument("--quick", action="store_true", help="a smoke test; the figures are not judged")
     parser.add_argument(

@@ -180,14 +180,16 @@ def _peers(figures: Figures) -> str:
         for name, system in _SYSTEMS.items():
             prefix = f"{name}.mail.{case}"
             if figures.median(f"{prefix}.rate"):
-                rows.append((label, system, *_spreads(figures, prefix)))
+                per_machine = tables.per_machine(figures, f"mail.{case}") if name == "smtpraft" else ""
+                rows.append((label, system, *_spreads(figures, prefix), per_machine))
                 label = ""
     for part, label in _RELAYS.items():
         for name, system in list(_SYSTEMS.items())[:2]:
             if values := figures.values.get(f"{name}.{part}.4k.100.rate"):
                 cpu = figures.values[f"{name}.{part}.4k.100.cpu_us"]
-                rows.append((label, system, spread(values, 0), "", "", spread(cpu, 0)))
-    return _table(("", "", "messages/s", "p50 (ms)", "p99 (ms)", "CPU of all processes (µs)"), rows) if rows else ""
+                rows.append((label, system, spread(values, 0), "", "", spread(cpu, 0), ""))
+    columns = ("", "", "messages/s", "p50 (ms)", "p99 (ms)", "CPU of all processes (µs)", tables.PER_MACHINE)
+    return _table(columns, rows) if rows else ""
 
 
 def _logs(figures: Figures) -> str:

@@ -34,6 +34,7 @@ def mail_beside_peers(plan: BenchPlan) -> None:
         cluster = BenchCluster(place / "nodes", sink_port)
         stack.callback(cluster.kill)
         cluster.begin()
+        cluster.fill_log(plan)
         everywhere, leader = NodesTarget(cluster, "all nodes"), NodesTarget(cluster, "leader")
         peers: list[Target] = []
         likewise: list[Target] = []  # systems that, like our nodes, accept the mail and discard it

@@ -51,10 +51,14 @@ def certificate(directory: Path) -> Path:
 
 
 def trusting_all() -> ssl.SSLContext:
-    """Return a client TLS context that verifies no certificate, like most mail servers."""
+    """Return a client TLS context that verifies no certificate, like most mail servers.
+
+    It offers X25519, OpenSSL's own default. A machine's policy may put P-384 first, which costs five times as much.
+    """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
+    context.set_ecdh_curve("X25519")
     return context
 
 

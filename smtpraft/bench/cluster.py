@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import os
 import time
 from collections.abc import Mapping, Sequence
@@ -10,14 +11,18 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, Literal
 
-from smtpraft.bench.processes import cpu_seconds, process_tree, wait_idle
-from smtpraft.bench.suite import BenchFailed
-from smtpraft.client.api import ApiClient, Json
+from smtpraft.bench.load import SENDER, header_section
+from smtpraft.bench.processes import tree_seconds, wait_idle
+from smtpraft.bench.session import SmtpServerAccess, open_session
+from smtpraft.bench.suite import BenchFailed, BenchPlan
+from smtpraft.client.api import ApiClient, EndpointError, HttpResponse, Json
 from smtpraft.demo.nodes import DemoCluster, DemoNode
 
 DELIVERY_TIMEOUT_S: Final = 120.0
 RELAY_DOMAIN: Final = "relay.example"
 DISCARD_DOMAIN: Final = "discard.example"
+FILL_STEP_MIB: Final = 64
+FILL_MIB_MAX: Final = 2048
 ELECTION_MAX_MS: Final = 300.0  # the default: an election starts 150 to 300 ms after the leader's last message
 
 
@@ -75,30 +80,44 @@ class BenchCluster(DemoCluster):
         return max(int(str(status["leader_changes"])) for status in self.status())
 
     def cpu_s(self) -> dict[str, float]:
-        """Return each node's CPU seconds since its start, SMTP workers included. The leader's key is `leader`."""
-        leader = self.find_leader()
-        return {
-            "leader" if node is leader else node.id: sum(map(cpu_seconds, process_tree(node.process.pid)))
-            for node in self.nodes
-            if node.process is not None
-        }
+        """Return each node's CPU seconds since its start, SMTP workers included."""
+        return {node.id: self.cpu_s_of(node) for node in self.nodes}
 
-    def queued(self) -> int:
-        """Return the length of the longest queue on any node."""
-        return max(sum(_counts(status["queue"])) for status in self.status())
+    def cpu_s_of(self, node: DemoNode) -> float:
+        """Return the CPU seconds of a node and its children since its start."""
+        return 0.0 if node.process is None else tree_seconds(node.process.pid)
+
+    def fill_log(self, plan: BenchPlan, server: SmtpServerAccess | None = None) -> None:
+        """Send mail until every log has been compacted, unless in quick mode. `server` is a node's SMTP address.
+
+        Until then a node fills new segments with zeros, which costs a tenth of its CPU time.
+
+        Raises:
+            BenchFailed: the mail was refused, or a log was not compacted.
+        """
+        for _ in range(FILL_MIB_MAX // FILL_STEP_MIB):
+            if plan.quick or all(int(str(status["first_index"])) > 1 for status in self.status()):
+                return
+            asyncio.run(_send_filler(server or SmtpServerAccess("127.0.0.1", self.nodes[0].smtp_port)))
+            self.wait_delivered()
+        raise BenchFailed(f"a log was not compacted after {FILL_MIB_MAX} MiB")
 
     def wait_delivered(self, timeout_s: float = DELIVERY_TIMEOUT_S) -> None:
         """Wait until the queue is empty on every node.
+
+        The CPU time of asking is measured too. A linearizable read makes a node apply at once, so all nodes but the
+        first are asked only once.
 
         Raises:
             BenchFailed: messages are still queued after `timeout_s`.
         """
         deadline = time.monotonic() + timeout_s
-        while self.queued():
-            if time.monotonic() > deadline:
-                queues = [status["queue"] for status in self.status()]
-                raise BenchFailed(f"not delivered within {timeout_s:.0f} s: {queues}")
-            time.sleep(0.02)
+        for node in self.nodes:
+            while not _has_empty_queue(node):
+                if time.monotonic() > deadline:
+                    queues = [status["queue"] for status in self.status()]
+                    raise BenchFailed(f"not delivered within {timeout_s:.0f} s: {queues}")
+                time.sleep(0.02)
 
 
 @dataclass(frozen=True)
@@ -132,13 +151,30 @@ class NodesTarget:
 
 
 def metric(node: DemoNode, name: str) -> float:
-    """Return the value of a node's unlabelled metric."""
-    body = ApiClient([], timeout_s=5.0).ask(f"127.0.0.1:{node.admin_port}", "GET", "/metrics").body.decode()
-    for line in body.splitlines():
-        if line.startswith(f"{name} "):
-            return float(line.rsplit(" ", 1)[1])
+    """Return the value of a node's metric, summed over its labels."""
+    lines = _get(node, "/metrics").body.decode().splitlines()
+    if values := [float(line.rsplit(" ", 1)[1]) for line in lines if line.startswith((f"{name} ", f"{name}{{"))]:
+        return sum(values)
     raise BenchFailed(f"{node.id} has no metric {name}")
 
 
-def _counts(queue: object) -> list[int]:
-    return [count for count in queue.values() if isinstance(count, int)] if isinstance(queue, dict) else []
+def _has_empty_queue(node: DemoNode) -> bool:
+    answer = _get(node, "/v1/queue?limit=1")
+    return answer.status == 200 and not json.loads(answer.body)["messages"]
+
+
+def _get(node: DemoNode, path: str) -> HttpResponse:
+    try:
+        return ApiClient([], timeout_s=10.0).ask(f"127.0.0.1:{node.admin_port}", "GET", path)
+    except EndpointError:
+        raise BenchFailed(f"{node.id} does not answer\n{node.log_tail()}") from None
+
+
+async def _send_filler(server: SmtpServerAccess) -> None:
+    recipient = f"somebody@{DISCARD_DOMAIN}"
+    content = header_section(recipient) + (b"X" * 62 + b"\r\n") * (1 << 14)
+    async with asyncio.timeout(DELIVERY_TIMEOUT_S):
+        session = await open_session(server)
+        for _ in range(FILL_STEP_MIB):
+            await session.send(SENDER, [recipient], content)
+        await session.quit()

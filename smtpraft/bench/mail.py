@@ -38,25 +38,34 @@ class Case:
 
 def run_case(target: Target, case: Case, seconds: float) -> tuple[Load, float]:
     """Run `case` against `target`; return the client's result and the CPU µs per message, delivery included."""
+    found, cpu_us = _run_case(target, case, seconds)
+    return found, sum(cpu_us)
+
+
+def _run_case(target: Target, case: Case, seconds: float) -> tuple[Load, list[float]]:
+    """As `run_case`, with the CPU time of each node or program."""
     ports = target.ports()
-    before = sum(target.cpu_s().values())
+    before = target.cpu_s()
     found = load.send_mail(
         ports[: case.sessions], target.recipient, case.sessions, SIZES[case.size], seconds=seconds, anew=case.anew
     )
     target.wait_delivered()
-    cpu_us = (sum(target.cpu_s().values()) - before) / found.count * 1e6
+    after = target.cpu_s()
     os.sync()  # leave no dirty pages for the next run
-    return found, cpu_us
+    return found, [(after.get(part, 0.0) - before.get(part, 0.0)) / found.count * 1e6 for part in {*before, *after}]
 
 
 def record(plan: BenchPlan, name: str, case: Case, target: Target, seconds: float) -> Load:
     """Run `case` and record its figures under the prefix `name`."""
-    found, cpu_us = run_case(target, case, seconds)
+    found, parts_us = _run_case(target, case, seconds)
+    cpu_us = sum(parts_us)
     prefix = f"{name}.{case.name}"
     plan.figures.add(f"{prefix}.rate", found.rate)
     plan.figures.add(f"{prefix}.p50_ms", found.p50_ms)
     plan.figures.add(f"{prefix}.p99_ms", found.p99_ms)
     plan.figures.add(f"{prefix}.cpu_us", cpu_us)
+    if isinstance(target, NodesTarget):
+        plan.figures.add(f"{prefix}.busiest_cpu_us", max(parts_us))
     plan.figures.shapes[f"{prefix}.wait_ms"] = found.distribution()  # only the last round's is kept
     plan.progress(
         f"{name:10} {case.name:18} {found.rate:7.0f}/s  p50 {found.p50_ms:8.3f} ms  p99 {found.p99_ms:8.3f} ms  "
@@ -75,6 +84,7 @@ def measure(plan: BenchPlan) -> None:
         cluster = BenchCluster(place / "nodes", sink_port)
         try:
             cluster.begin()
+            cluster.fill_log(plan)
             leader, everywhere = NodesTarget(cluster, "leader"), NodesTarget(cluster, "all nodes")
             run_case(leader, Case("4k", 10), plan.seconds(_WARM_UP_S))
             against_lower_bound(plan, leader)

@@ -22,6 +22,17 @@ def cpu_seconds(pid: int, *, dead_children: bool = False) -> float:
     return sum(map(int, times)) / _TICKS_PER_S
 
 
+def tree_seconds(pid: int) -> float:
+    """Return the CPU time of a process and all its descendants, living or dead."""
+    return sum(cpu_seconds(each, dead_children=True) for each in process_tree(pid))
+
+
+def main_thread_seconds(pid: int) -> float:
+    """Return the user and system time of a process's first thread, or 0 if it is gone."""
+    fields = _stat(f"{pid}/task/{pid}")
+    return 0.0 if fields is None else sum(map(int, fields[11:13])) / _TICKS_PER_S
+
+
 def busy_share(seconds: float) -> float:
     """Return the fraction of all CPU time that is not idle during the next `seconds`."""
     before = _cpu_times()
@@ -64,7 +75,7 @@ def _cpu_times() -> list[int]:
     return [int(field) for field in Path("/proc/stat").read_text().split("\n", 1)[0].split()[1:9]]
 
 
-def _stat(pid: int) -> list[str] | None:
+def _stat(pid: int | str) -> list[str] | None:
     """Return the fields of /proc/PID/stat that follow the name, with the name appended; None if the process is gone."""
     try:
         text = Path(f"/proc/{pid}/stat").read_text()

@@ -144,7 +144,8 @@ def facts(place: Path) -> dict[str, str]:
         "file system": _file_system(str(place)),
         "load average before": f"{os.getloadavg()[0]:.2f}",
         "smtpraft": f"{__version__} ({'compiled' if COMPILED else 'pure'})",
-        "python": f"{platform.python_implementation()} {platform.python_version()}",
+        "python": f"{platform.python_implementation()} {platform.python_version()}"
+        + ", the system's" * (sys.base_prefix == "/usr"),
     }
 
 

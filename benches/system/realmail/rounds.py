@@ -11,21 +11,22 @@ import itertools
 import os
 import sys
 import time
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Final
 
 import uvloop
 
+from benches.system.builds import THIS_BUILD, Measured, give_turn, record
 from benches.system.realmail import network
 from benches.system.realmail.clients import Clients, name_all_mailboxes
 from benches.system.realmail.receiver import Receiver, account
 from benches.system.realmail.systems import MailSystem, Nodes, PostfixWithHelpers
 from benches.system.realmail.workloads import WORKLOADS, Filters, Letter, MailPath, Workload, header, letters, signed
 from smtpraft.bench.figures import Figures, percentile
-from smtpraft.bench.processes import cpu_seconds, wait_idle
+from smtpraft.bench.processes import wait_idle
+from smtpraft.bench.session import SmtpServerAccess
 from smtpraft.bench.suite import BenchFailed, BenchPlan
 from smtpraft.demo.nodes import NodeFailed
 from smtpraft.dkim.keys import DkimKey
@@ -37,8 +38,6 @@ IDLE_S: Final = 10.0
 SENDMAIL_CALLS: Final = 15
 WARM_UP_SHARE: Final = 1 / 3
 QUICK_MESSAGES: Final = 20
-
-Measured = dict[str, float]
 
 
 class Rounds:
@@ -53,8 +52,12 @@ class Rounds:
         self._numbers = range(0)
 
     def prepare(self, systems: Sequence[MailSystem]) -> None:
-        """Have the systems look up all mailboxes."""
+        """Have the systems look up all mailboxes, and the nodes compact their logs once."""
         for system in systems:
+            if isinstance(system, Nodes):
+                system.fill_log(
+                    self._plan, SmtpServerAccess(system.hosts[0], network.SMTP_PORT, source=network.LOCALHOST)
+                )
             for host in system.hosts:
                 self._run(name_all_mailboxes(host))
 
@@ -78,20 +81,12 @@ class Rounds:
                 self._alone(row, system, systems, partial(self._mail, workload, round(count * WARM_UP_SHARE)))
         for number in range(1, plan.rounds + 1):
             for system in systems if number % 2 else reversed(systems):
-                measured = self._alone(row, system, systems, run)
-                for quantity, value in measured.items():
-                    plan.figures.add(f"{system.name}.real.{row}.{quantity}", value)
-                values = "  ".join(f"{quantity} {value:.5g}" for quantity, value in measured.items())
-                plan.progress(f"{row:10} {number}/{plan.rounds} {system.name:8}  {values}")
+                record(plan, f"{system.name}.real.{row}", self._alone(row, system, systems, run), number)
 
     def _alone(
         self, row: str, system: MailSystem, systems: Sequence[MailSystem], run: Callable[[MailSystem], Measured]
     ) -> Measured:
-        """Call `run`. If two builds are compared, pause the other one: it may cost more when idle than this one."""
-        clusters = [each for each in systems if isinstance(each, Nodes)]
-        for cluster in clusters if len(clusters) > 1 else ():
-            (cluster.resume if cluster is system else cluster.pause)()
-        os.sync()  # leave no dirty pages from the last run
+        give_turn(system, [each for each in systems if isinstance(each, Nodes)])
         try:
             return run(system)
         except BenchFailed as error:
@@ -104,7 +99,7 @@ class Rounds:
             sent = [signed(letter, self._signer) for letter in sent]
         clients = Clients(workload, system.hosts)
         self._run(clients.connect())
-        with self._cpu_of(system) as cpu_s:
+        with system.costs(self._plan.figures.warnings) as spent:
             timings = self._run(clients.send(sent))
             self._wait_delivered(system, sent)
         self._run(clients.quit())
@@ -120,30 +115,15 @@ class Rounds:
             "p50_ms": percentile(waits_s, 50) * 1e3,
             "p99_ms": percentile(waits_s, 99) * 1e3,
             "arrival_p50_ms": percentile(transits_s, 50) * 1e3,
-            **{f"{name}_us": seconds / count * 1e6 for name, seconds in cpu_s.items()},
+            **{name: cost / count for name, cost in spent.items()},
         }
-
-    @contextmanager
-    def _cpu_of(self, system: MailSystem) -> Iterator[Measured]:
-        """Yield a dict that gets the block's CPU seconds: `cpu` in all, `leader_cpu` of the leader's main process."""
-        meters = {"cpu": system.cpu_total_s}
-        if isinstance(system, Nodes):
-            leader, changes = system.find_leader().process, system.leader_changes()
-            assert leader is not None
-            meters["leader_cpu"] = partial(cpu_seconds, leader.pid)
-        spent_s = {name: -meter() for name, meter in meters.items()}
-        yield spent_s
-        for name, meter in meters.items():
-            spent_s[name] += meter()
-        if isinstance(system, Nodes) and system.leader_changes() != changes:
-            self._plan.figures.warnings.append(f"{system.name} changed its leader without a fault during real mail")
 
     def _idle(self, system: MailSystem) -> Measured:
         seconds = self._plan.seconds(IDLE_S)
         wait_idle(self._plan.seconds(5.0))
-        before_s = system.cpu_total_s()
-        time.sleep(seconds)
-        return {"cpu_percent": (system.cpu_total_s() - before_s) / seconds * 100}
+        with system.costs(self._plan.figures.warnings) as spent:
+            time.sleep(seconds)
+        return {"cpu_percent": spent["cpu_us"] / 1e6 / seconds * 100}
 
     def _sendmail(self, system: MailSystem) -> Measured:
         sender, recipients = "cron@far.test", network.MAILBOXES[:1]
@@ -211,7 +191,7 @@ def main() -> int:
     parser.add_argument("rows", nargs="+", choices=ROWS)
     parser.add_argument("--rounds", type=int, required=True)
     parser.add_argument("--quick", action="store_true")
-    parser.add_argument("--program", type=Path, default=Path(sys.executable).with_name("smtpraft"))
+    parser.add_argument("--program", type=Path, default=THIS_BUILD)
     parser.add_argument("--against", type=Path)
     parser.add_argument("--without-postfix", action="store_true")
     arguments = parser.parse_args()

@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import os
 import signal
 import subprocess
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 from typing import Final, Protocol
 
 from benches.system import postfix, rspamd
+from benches.system.builds import Build, Measured
 from benches.system.realmail import network
 from benches.system.realmail.network import (
     LMTP_PORT,
@@ -30,13 +31,11 @@ from benches.system.realmail.network import (
 )
 from benches.system.realmail.workloads import Filters
 from benches.system.smtptools import wait_listening
-from smtpraft.bench.cluster import BenchCluster
-from smtpraft.bench.processes import cpu_seconds, process_tree
+from smtpraft.bench.cluster import DISCARD_DOMAIN
+from smtpraft.bench.processes import tree_seconds
 from smtpraft.bench.suite import BenchFailed
 from smtpraft.demo.nodes import DemoNode
 
-PAUSED_LEASE_MS: Final = 600_000  # longer than any pause, so that no node loses its messages
-RESUME_S: Final = 1.0  # for an election, if the pause causes one
 RSPAMD_PORT: Final = 11332
 RSPAMD_WORKERS: Final = 2
 
@@ -73,7 +72,10 @@ private_destinations = true
 [admin]
 listen = "{LOCALHOST}:{{node.admin_port}}"
 """
-_ROUTES: Final = f"{LOCAL_DOMAIN}=lmtp://{MAIL_STORE}:{LMTP_PORT},{RELAYED_DOMAIN}=smtp://{SMART_HOST},*=mx:"
+_ROUTES: Final = (
+    f"{LOCAL_DOMAIN}=lmtp://{MAIL_STORE}:{LMTP_PORT},{RELAYED_DOMAIN}=smtp://{SMART_HOST},"
+    f"{DISCARD_DOMAIN}=discard:,*=mx:"
+)
 
 _POSTFIX_MAIN: Final = f"""\
 myhostname = postfix.{LOCAL_DOMAIN}
@@ -171,8 +173,8 @@ class MailSystem(Protocol):
         """Stop it."""
         ...
 
-    def cpu_total_s(self) -> float:
-        """Return the CPU time of all its processes since their start."""
+    def costs(self, warnings: list[str]) -> AbstractContextManager[Measured]:
+        """Measure what a block costs. `cpu_us` is the CPU time of all its processes."""
         ...
 
     def wait_delivered(self) -> None:
@@ -180,8 +182,8 @@ class MailSystem(Protocol):
         ...
 
 
-class Nodes(BenchCluster):
-    """Three nodes that run the executable `program`."""
+class Nodes(Build):
+    """A build's three nodes, set up for real mail."""
 
     def __init__(
         self,
@@ -195,13 +197,11 @@ class Nodes(BenchCluster):
         filters: Filters,
         pauses: bool,
     ) -> None:
-        """`number` selects the nodes' addresses. `pauses` is True if `pause` will be called."""
-        self.name = name
+        """`number` selects the nodes' addresses."""
         self.hosts: Sequence[str] = [network.node_host(number, place) for place in range(3)]
         self.sendmail: Sequence[str] = [str(program), "sendmail", "--servers", f"{self.hosts[0]}:{SMTP_PORT}"]
         self._program = program
         self._keys = keys
-        self._is_paused = False
         environ = {"SMTPRAFT_DELIVERY__ROUTES": _ROUTES, "SMTPRAFT_SMTP__WORKERS": str(workers)}
         self._rspamd_directory = directory / "rspamd" if filters is Filters.RSPAMD else None
         self._helpers: list[subprocess.Popen[bytes]] = []
@@ -209,12 +209,7 @@ class Nodes(BenchCluster):
             environ["SMTPRAFT_SMTP__MILTERS"] = f"{self.hosts[0]}:{RSPAMD_PORT}"
         if filters is Filters.SENDER_CHECKS:
             environ["SMTPRAFT_SMTP__SENDER_CHECKS"] = "true"
-        if pauses:
-            environ["SMTPRAFT_CLUSTER__LEASE_MS"] = str(PAUSED_LEASE_MS)
-        super().__init__(directory, SMTP_PORT, environ=environ)
-        del self._environ["PYTHONPATH"]  # it names this tree, but `program` must run its own
-        for node in self.nodes:
-            node.program = [str(program)]
+        super().__init__(name, program, directory, SMTP_PORT, environ, pauses=pauses)
 
     def _settings(self, node: DemoNode, secret: Path, sink_port: int) -> str:
         peers = json.dumps([f"{peer.id}={LOCALHOST}:{peer.cluster_port}" for peer in self.nodes if peer is not node])
@@ -229,33 +224,13 @@ class Nodes(BenchCluster):
         endpoint = f"{LOCALHOST}:{self.nodes[0].admin_port}"
         network.call(self._program, "user", "add", USER, "--password-file", "-", "--endpoints", endpoint, text=PASSWORD)
 
-    def cpu_total_s(self) -> float:
-        return _cpu_s([*(node.process for node in self.nodes), *self._helpers])
-
-    def pause(self) -> None:
-        """Stop the nodes with SIGSTOP, so that they take no CPU time from another system's run."""
-        self._signal(signal.SIGSTOP)
-        self._is_paused = True
-
-    def resume(self) -> None:
-        """Undo `pause`, if it was called, and wait until all nodes can commit."""
-        if self._is_paused:
-            self._signal(signal.SIGCONT)
-            self._is_paused = False
-            time.sleep(RESUME_S)
-            for node in self.nodes:
-                asyncio.run(self.wait_ready(node))
+    def shared_cpu_s(self) -> float:
+        return _cpu_s(self._helpers)
 
     def end(self) -> None:
-        """Stop the nodes, even if they are paused."""
-        self.resume()
+        """Stop the nodes and rspamd."""
         super().end()
         _kill(self._helpers)
-
-    def _signal(self, number: signal.Signals) -> None:
-        for node in self.nodes:
-            assert node.process is not None
-            os.killpg(node.process.pid, number)
 
 
 class PostfixWithHelpers(postfix.Instance):
@@ -304,8 +279,12 @@ class PostfixWithHelpers(postfix.Instance):
         super().end()
         _kill(self._helpers)
 
-    def cpu_total_s(self) -> float:
-        return _cpu_s([self._process, *self._helpers])
+    @contextmanager
+    def costs(self, warnings: list[str]) -> Iterator[Measured]:
+        processes = [self._process, *self._helpers]
+        spent = {"cpu_us": -_cpu_s(processes) * 1e6}
+        yield spent
+        spent["cpu_us"] += _cpu_s(processes) * 1e6
 
     def _start_helper(self, socket: str, program: str, *arguments: str | Path) -> None:
         log = self.directory / f"{program}.log"
@@ -334,5 +313,4 @@ def _kill(helpers: Iterable[subprocess.Popen[bytes]]) -> None:
 
 def _cpu_s(roots: Iterable[subprocess.Popen[bytes] | None]) -> float:
     """Return the CPU time of these processes and all their descendants, living or dead."""
-    pids = [pid for root in roots if root is not None for pid in process_tree(root.pid)]
-    return sum(cpu_seconds(pid, dead_children=True) for pid in pids)
+    return sum(tree_seconds(root.pid) for root in roots if root is not None)

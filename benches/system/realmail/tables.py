@@ -10,6 +10,8 @@ from smtpraft.bench.figures import Figures, spread
 
 Table = tuple[list[str], list[list[str]]]
 
+PER_MACHINE: Final = "Postfix's CPU ÷ our busiest node's"
+
 _SYSTEMS: Final = {"smtpraft": "smtpraft, three nodes", "before": "the other build", "postfix": "Postfix"}
 _HEADLINES: Final = {
     "mx.rate": "`mx`: from other servers to mailboxes, a TLS session each (messages/s)",
@@ -40,8 +42,17 @@ def headlines(figures: Figures) -> Table:
         if ours and theirs:
             digits = 0 if figure.endswith(".rate") else 1
             ratio = median(_ratios(ours, theirs))
-            lines.append([label, f"{median(ours):.{digits}f}", f"{median(theirs):.{digits}f}", f"{ratio:.2f}"])
-    return ["", _SYSTEMS["smtpraft"], "Postfix", "ratio"], lines
+            cells = [f"{median(ours):.{digits}f}", f"{median(theirs):.{digits}f}", f"{ratio:.2f}"]
+            lines.append([label, *cells, per_machine(figures, f"real.{figure.split('.')[0]}")])
+    return ["", _SYSTEMS["smtpraft"], "Postfix", "ratio", PER_MACHINE], lines
+
+
+def per_machine(figures: Figures, row: str) -> str:
+    """Return Postfix's CPU time for a message divided by that of our busiest node, or "" if one was not measured."""
+    theirs, ours = (
+        figures.values.get(name, ()) for name in (f"postfix.{row}.cpu_us", f"smtpraft.{row}.busiest_cpu_us")
+    )
+    return f"{median(ratios):.1f}" if (ratios := _ratios(theirs, ours)) else ""
 
 
 def beside_postfix(figures: Figures) -> Table:
@@ -62,9 +73,9 @@ def against_before(figures: Figures) -> Table:
     """Return a line for each figure of the other build, with this build's and their ratio within each round."""
     lines = []
     for name, before in figures.values.items():
-        if name.startswith("before.real."):
-            figure = name.removeprefix("before.real.")
-            after = figures.values[f"smtpraft.real.{figure}"]
+        if name.startswith("before."):
+            figure = name.split(".", 2)[2]
+            after = figures.values[name.replace("before", "smtpraft", 1)]
             ratios = _ratios(after, before)
             lines.append([figure, spread(before, 1), spread(after, 1), spread(ratios, 2) if ratios else ""])
     return ["", "the other build", "this build", "this ÷ the other"], lines

@@ -83,7 +83,14 @@ def test_a_run_is_invalid_unless_every_recipient_got_its_message_once() -> None:
 
 
 def test_every_row_has_a_target() -> None:
-    assert {row.figure.split(".")[2] for row in rows() if ".real." in row.figure} == set(ROWS)
+    """`workers` only compares builds."""
+    assert {row.figure.split(".")[2] for row in rows() if ".real." in row.figure} == set(ROWS) - {"workers"}
+
+
+def test_postfix_is_compared_with_the_busiest_node() -> None:
+    values = {"postfix.real.mx.cpu_us": [900.0, 1200.0], "smtpraft.real.mx.busiest_cpu_us": [300.0, 300.0]}
+    assert tables.per_machine(Figures(values=values), "real.mx") == "3.5"
+    assert tables.per_machine(Figures(values=values), "real.sendmail") == ""
 
 
 def test_two_builds_are_compared_within_each_round() -> None:
