@@ -221,6 +221,13 @@ class SmtpSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Address that gets mail for `postmaster` without a domain or at the node's IP address, and for `postmaster` and
     `abuse` of a domain that has none. Empty: `postmaster@` and `hostname`; if that has no route, the first of
     `local_domains` that has one."""
+    recipient_delimiter: Annotated[str, RELOADABLE, SHARED, SERVICE] = "+"
+    """The characters that begin the tag of a local address, as in `ann+shop@`: any of `+-_.=~`. Empty: no tags."""
+    sender_domain: Annotated[str, RELOADABLE, SHARED, SERVICE] = ""
+    """The domain of a sender that has none, such as `root` from `relay_networks` or from `sendmail`. Empty:
+    `hostname`."""
+    mx_logins: Annotated[bool, RELOADABLE, SHARED, SERVICE] = False
+    """`true`: users may also log in on port 25, and on other listeners that demand no login, after STARTTLS."""
     foreign_from: Annotated[str, one_of("unsigned", "refuse"), RELOADABLE, SHARED, SERVICE] = "unsigned"
     """What happens to mail of a user who [may not send as](people.md#who-may-send-as-whom) its `From:`: it leaves
     without a DKIM signature, or is refused with `550`, even if the domain has no key. Does not concern
@@ -337,6 +344,11 @@ class RouteSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     tls: str = "auto"  # or "required", or "unchecked"
     tls_fingerprints: list[str] = []  # SHA-256 of the server's certificate or public key
     password_secret: str = ""  # in the cluster's document, for `password_file`: the name given to `secret set`
+    oauth_url: str = ""  # the token endpoint; the login is then XOAUTH2, and the password is the client's secret
+    oauth_client_id: str = ""
+    oauth_scope: str = ""
+    refresh_token_file: str = ""  # holds the first refresh token; without one, the grant is client credentials
+    refresh_token_secret: str = ""  # in the cluster's document, for `refresh_token_file`
 
     @property
     def urls(self) -> list[str]:

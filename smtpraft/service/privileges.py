@@ -22,6 +22,7 @@ TOKEN_SETTINGS: Final = frozenset(
         *("smtp.hide_client_address", "smtp.blocklists", "smtp.sender_checks", "smtp.authserv_id", "smtp.greylist_s"),
         *("smtp.user_recipients_per_hour", "smtp.client_recipients_per_hour", "smtp.unlimited_users"),
         "auth.default_domain",
+        *("smtp.recipient_delimiter", "smtp.sender_domain", "smtp.mx_logins"),
         *("delivery.retry_s", "delivery.retry_jitter_percent", "delivery.expire_s", "delivery.delay_notice_s"),
         *("delivery.quarantine_expire_s", "delivery.double_bounces", "delivery.limits"),
         *("delivery.connections_per_route", "delivery.messages_per_connection"),
@@ -37,7 +38,8 @@ SOCKET_SETTINGS: Final = {
     "dkim.keys": "it names files on the nodes",
 }
 TOKEN_ROUTE_FIELDS: Final = frozenset({"domain", "sender", "to", "tls", "tls_fingerprints"})
-"""A route that sets any other field needs the socket as a whole: its servers and its TLS decide who gets a password."""
+"""A route that sets any other field needs the socket as a whole: its servers, its TLS and its token endpoint decide who
+gets a password or a token."""
 
 # Delivery sends no command to a TCP port before it has greeted as a mail server does.
 _NETWORK_URL: Final = re.compile(r"(?:smtps?|lmtp)://|mx:|discard:", re.IGNORECASE | re.ASCII)
