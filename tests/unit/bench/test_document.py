@@ -56,9 +56,10 @@ def test_real_mail_reaches_both_pages_and_the_readme(tmp_path: Path) -> None:
     for name in (PAGE.name, document.FURTHER):
         (docs / name).write_text(PAGE.with_name(name).read_text("utf-8"), "utf-8")
     found = Figures(values={"smtpraft.real.mx.rate": [10.0, 80.0, 90.0], "postfix.real.mx.rate": [5.0, 20.0, 30.0]})
+    found.values |= {"smtpraft.real.mx.busiest_cpu_us": [200.0], "postfix.real.mx.cpu_us": [900.0]}
     document.write(docs / PAGE.name, found, [check_target(row, found) for row in rows()])
     for page in (readme, docs / PAGE.name):
-        assert re.search(r"^\| `mx`: .*\| 80 +\| 20 +\| 3\.00 +\|$", page.read_text("utf-8"), re.MULTILINE)
+        assert re.search(r"^\| `mx`: .*\| 80 +\| 20 +\| 3\.00 +\| 4\.5 +\|$", page.read_text("utf-8"), re.MULTILINE)
     assert "80 (10 to 90)" in (docs / document.FURTHER).read_text("utf-8")
 
 
