@@ -236,7 +236,11 @@ class SmtpSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """`true`: the `Received:` line of a logged-in user's mail has neither the client's IP address nor its EHLO name.
     The log and the queue keep both."""
     blocklists: Annotated[list[str], RELOADABLE, SHARED, SERVICE] = []
-    """Zones of [DNS block lists](filters.md#block-lists). A stranger whose address is on one gets 554."""
+    """Zones of [DNS block lists](filters.md#block-lists). A stranger whose address is on one gets 554. With
+    `"zone=127.0.0.[2..11]"`, only these answers count."""
+    sender_domain_check: Annotated[bool, RELOADABLE, SHARED, SERVICE] = False
+    """`true`: a stranger gets 550 if the [domain of its envelope sender](filters.md#the-senders-domain) cannot receive
+    mail."""
     sender_checks: Annotated[bool, RELOADABLE, SHARED, SERVICE] = False
     """`true`: [SPF, DKIM and DMARC](filters.md#spf-dkim-and-dmarc) of strangers' mail are checked, and reported in an
     `Authentication-Results:` field. No mail is refused for them."""
@@ -653,9 +657,31 @@ def configured_filters(smtp: SmtpSettings) -> list[tuple[FilterKind, FilterSetti
     ]
 
 
-def shown_zone(zone: str) -> str:
-    """Return the last three labels of a block list's zone. The labels before them may be a customer's key."""
-    return ".".join(zone.split(".")[-3:])
+def shown_zone(entry: str) -> str:
+    """Return a block list's entry with the last three labels of its zone. Those before them may be a customer's key."""
+    zone, equals, answers = entry.partition("=")
+    return ".".join(zone.split(".")[-3:]) + equals + answers
+
+
+def parse_blocklist(entry: str) -> tuple[str, tuple[frozenset[int], ...]]:
+    """Return the zone of `zone` or `zone=127.0.0.[2..7;10]`, and the values of each octet of the answers, if given.
+
+    Raises:
+        ValueError: `entry` is neither. The message does not quote it, because it may hold a key.
+    """
+    name, equals, answers = entry.partition("=")
+    zone = dns_name(name)
+    if "." not in zone or len(zone) > 253 - 64:  # an IPv6 address takes 64 of a name's 253 characters
+        raise ValueError("is not a DNS zone; write the name alone, as in 'bl.example.org'")
+    if not equals:
+        return zone, ()
+    span = r"[0-9]{1,3}(?:\.\.[0-9]{1,3})?"
+    if found := re.fullmatch(r"\.".join([rf"([0-9]{{1,3}}|\[{span}(?:;{span})*\])"] * 4), answers):
+        ends = [[each.split("..") for each in octet.strip("[]").split(";")] for octet in found.groups()]
+        octets = [[range(int(each[0]), int(each[-1]) + 1) for each in octet] for octet in ends]
+        if all(each and each[-1] <= 255 for octet in octets for each in octet):
+            return zone, tuple(frozenset[int]().union(*octet) for octet in octets)
+    raise ValueError("has invalid answers; write them as in 'bl.example.org=127.0.0.[2..7;10]', without a weight")
 
 
 def parse_milter(text: str) -> str | tuple[str, int]:

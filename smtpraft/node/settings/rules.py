@@ -19,6 +19,7 @@ from smtpraft.config import (
     TlsSettings,
     configured_filters,
     filter_problems,
+    parse_blocklist,
     parse_listener,
     parse_nameserver,
 )
@@ -136,10 +137,11 @@ def _sender_check_problems(config: Config) -> Iterator[str]:
     smtp = config.smtp
     if smtp.authserv_id and not dns_name(smtp.authserv_id):
         yield _problem(config, "smtp.authserv_id", "must be a domain name, such as 'example.org'")
-    for number, zone in enumerate(map(dns_name, smtp.blocklists), 1):
-        # An IPv6 address takes 64 of a name's 253 characters. The zone is not quoted: it may hold a key.
-        if "." not in zone or len(zone) > 253 - 64:
-            yield f"smtp.blocklists: entry {number} is not a DNS zone; write the name alone, as in 'bl.example.org'"
+    for number, entry in enumerate(smtp.blocklists, 1):
+        try:
+            parse_blocklist(entry)
+        except ValueError as error:
+            yield f"smtp.blocklists: entry {number} {error}"
 
 
 def _source_problems(config: Config) -> Iterator[str]:
