@@ -163,6 +163,9 @@ class FilterSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     args: list[str] = []  # for a handler's `from_cli`
     clients: str = "all"  # or "strangers"
     failure: str = "tempfail"  # or "accept"
+    listeners: list[int] = []  # ports; empty for all
+    macros: dict[str, str] = {}  # values for a milter, such as `daemon_name`
+    macro_lists: dict[str, list[str]] = {}  # the macros that a milter gets at each of `MACRO_STEPS`
 
     @property
     def is_optional(self) -> bool:
@@ -173,9 +176,10 @@ class FilterSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """Return how the result of a probe names this entry."""
         return f"smtp.{kind.value}: {self.use!r}"
 
-    def applies_to(self, is_stranger: bool) -> bool:
-        """True if this filter checks such a client."""
-        return is_stranger or self.clients != "strangers"
+    def applies_to(self, is_stranger: bool, port: int = 0) -> bool:
+        """True if this filter checks such a client at the listener on `port`; for port 0, at any listener."""
+        is_at_port = not port or not self.listeners or port in self.listeners
+        return is_at_port and (is_stranger or self.clients != "strangers")
 
 
 class SmtpSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -633,6 +637,9 @@ def parse_nameserver(text: str) -> tuple[str, int]:
 
 # ---- filters ----
 
+MACRO_STEPS: Final = ("connect", "helo", "mail", "rcpt", "data", "end_of_data", "end_of_header")
+"""The keys of `FilterSettings.macro_lists`, in the order in which the milter protocol numbers the lists."""
+
 
 class FilterKind(enum.Enum):
     """The kinds of filter that run in the filter process. The value is the key of the setting in `[smtp]`."""
@@ -733,3 +740,12 @@ def filter_problems(kind: FilterKind, entry: FilterSettings) -> Iterator[str]:
         yield f'{setting}: {entry.use!r}: `clients` must be "all" or "strangers"'
     if entry.failure not in ("tempfail", "accept"):
         yield f'{setting}: {entry.use!r}: `failure` must be "tempfail" or "accept"'
+    if not all(0 < port < 65_536 for port in entry.listeners):
+        yield f"{setting}: {entry.use!r}: `listeners` must be ports, as in [587, 465]"
+    if (entry.macros or entry.macro_lists) and kind is not FilterKind.MILTER:
+        yield f"{setting}: {entry.use!r}: only a milter takes `macros` and `macro_lists`; leave them out"
+    for step in sorted(entry.macro_lists.keys() - MACRO_STEPS):
+        yield f"{setting}: {entry.use!r}: `macro_lists` has no step {step!r}; write {', '.join(MACRO_STEPS)}"
+    for name in [*entry.macros, *(name for names in entry.macro_lists.values() for name in names)]:
+        if not re.fullmatch(r"[\w.-]{1,64}|\{[\w.-]{1,64}}", name):
+            yield f"{setting}: {entry.use!r}: {name!r} is not the name of one macro, such as 'daemon_name'"

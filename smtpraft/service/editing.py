@@ -108,7 +108,7 @@ def plain(value: object) -> Any:
     if not isinstance(value, msgspec.Struct):
         return value
     defaults = dict(zip(reversed(value.__struct_fields__), reversed(value.__struct_defaults__), strict=False))
-    return {key: item for key, item in msgspec.structs.asdict(value).items() if item not in (defaults.get(key), [])}
+    return {key: item for key, item in msgspec.structs.asdict(value).items() if item not in (defaults.get(key), [], {})}
 
 
 def normalized(text: str) -> str:

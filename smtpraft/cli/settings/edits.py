@@ -63,7 +63,9 @@ def without_items(text: str, name: str, words: Sequence[str]) -> str:
             places = items.find(_identity(name, _converted(name, [given | {"to": ""}])[0]))
         else:
             (item,) = _converted(name, [given])
-            places = [place for place in items.find(_identity(name, item)) if _agrees(item, items.values[place])]
+            is_filter = isinstance(item, FilterSettings)  # its `use` alone names its entries for all listeners
+            candidates = range(len(items.values)) if is_filter else items.find(_identity(name, item))
+            places = [place for place in candidates if _agrees(item, items.values[place])]
         if not places:
             raise NoSuchItem(f"it has no {_shown(given)}; `smtpraft config show --effective` lists what it has")
         for place in reversed(places):
@@ -216,7 +218,7 @@ def _identity(name: str, item: object) -> Any:
         case LimitSettings():
             return canonical_domain(item.domain), ""
         case FilterSettings():
-            return item.use
+            return item.use, frozenset(item.listeners)
         case str() if name in (DOMAINS, "smtp.blocklists"):
             return canonical_domain(item)
         case str() if name == "smtp.unlimited_users":

@@ -13,6 +13,8 @@ from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from typing import Final
 
+import msgspec
+
 from smtpraft.config import SETTINGS, CertificateSettings, DkimKeySettings, FilterSettings, LimitSettings, RouteSettings
 
 # Powers of 1024, as in Exim, Dovecot and nginx.
@@ -262,14 +264,21 @@ def _filter(given: object) -> dict[str, object]:
     for key, value in given.items():
         if key not in FilterSettings.__struct_fields__:
             raise ValueError(f"`{key}` is not a known key: {_FILTER}")
-        if key == "args" and not (isinstance(value, list) and all(map(_is_text, value))):
-            raise ValueError('`args` must be a list of texts, as in ["--limit", "10"]')
-        if key != "args" and not _is_text(value):
-            raise ValueError(f"`{key}` must be text: {_FILTER}")
+        kind, form = _FILTER_FORMS.get(key, (str, f"text: {_FILTER}"))
+        try:
+            msgspec.convert(value, kind)
+        except msgspec.ValidationError:
+            raise ValueError(f"`{key}` must be {form}") from None
     return dict(given)
 
 
-_FILTER: Final = 'write { use = "…", args = [], clients = "all", failure = "tempfail" }'
+_FILTER: Final = 'write { use = "…", args = [], clients = "all", failure = "tempfail", listeners = [25] }'
+_FILTER_FORMS: Final[dict[str, tuple[object, str]]] = {
+    "args": (list[str], 'a list of texts, as in ["--limit", "10"]'),
+    "listeners": (list[int], "a list of ports, as in [587, 465]"),
+    "macros": (dict[str, str], 'a table of texts, as in { daemon_name = "ORIGINATING" }'),
+    "macro_lists": (dict[str, list[str]], 'a table of lists, as in { connect = ["j", "client_ptr"] }'),
+}
 
 
 def _is_text(given: object) -> bool:

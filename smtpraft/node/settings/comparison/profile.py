@@ -127,7 +127,10 @@ def unpack(data: bytes, digest: str) -> Packed:
 
 
 def _filter(entry: FilterSettings) -> str:
-    return f"{entry.use} (clients={entry.clients} failure={entry.failure})"
+    """Options that older releases lack appear only if they are set, so that the same entry has the same text there."""
+    options = {"listeners": sorted(entry.listeners), "macros": entry.macros, "macro_lists": entry.macro_lists}
+    more = "".join(f" {key}={json.dumps(value, sort_keys=True)}" for key, value in options.items() if value)
+    return f"{entry.use} (clients={entry.clients} failure={entry.failure}{more})"
 
 
 def _plain(value: object) -> Value:
