@@ -54,6 +54,7 @@ class SessionHost:
         """Set by each connection, and by whatever changes `statistics` without one. See `wait_activity`."""
         self.tls: TlsServer | None = None
         self._listeners = listeners
+        self._ports = {name: _port(name) for name in listeners}
         self._domains = ClusterDomains()
         self._handlers: WeakSet[MailHandler] = WeakSet()  # the current one, and those of older open sessions
         self._next_trace = transaction_ids(services.instance)
@@ -171,6 +172,7 @@ class SessionHost:
         client = Client(session.loop, address, STRANGER if needs_login else self.handler.policy.rights_of(address))
         client.needs_login = needs_login
         client.peer = peer
+        client.port = self._ports.get(session.listener, 0)
         if begins_with_tls:
             client.denial = self.admission.ban_reply(address, self.settings)
         return client
@@ -220,6 +222,13 @@ class SessionHost:
         elif certificates != self._certificates:
             self.tls.use(certificates)
         self._certificates = certificates
+
+
+def _port(name: str) -> int:
+    try:
+        return parse_listener(name).address.port
+    except ValueError:  # an inherited socket without a port
+        return 0
 
 
 def _role(name: str, has_certificate: bool) -> ListenerRole:

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import enum
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from types import MappingProxyType
 from typing import Final, Protocol
 
 from aiosmtpd.smtp import Envelope, Session
 
-from smtpraft.mail.mailbox import original_address
+from smtpraft.mail.mailbox import canonical_local_part, original_address, split
+from smtpraft.recipients.lookup import ROLE_ADDRESSES
 from smtpraft.recipients.result import RecipientAnswer
 from smtpraft.smtp.chunks import Chunks
 from smtpraft.smtp.command import original_recipient
@@ -25,6 +27,8 @@ ENVELOPE_BYTES_MAX: Final = 900 * 1024
 The rest of the entry is for the other fields, and for the 100 recipients that the fast path may have taken uncounted.
 """
 _RECIPIENT_OVERHEAD_BYTES: Final = 16  # the lengths and positions that an entry stores with a recipient
+REPUTATION_CHECKS: Final = frozenset({"greylist", "blocklists"})
+"""What `postmaster`, `abuse` and the list `allow` skip."""
 
 
 class SessionState(enum.IntEnum):
@@ -89,6 +93,8 @@ class Closeable(Protocol):
 class Client(Session):
     """aiosmtpd's Session, extended with the client's address, rights and login."""
 
+    port = 0
+    """The port of the listener; 0 if it has none."""
     mechanism = ""
     """The SASL mechanism of the last AUTH."""
     local: object = None
@@ -142,6 +148,29 @@ class Transaction(Envelope):
     is_discarded = False
     held = ""
     """The reason for which the message is quarantined, if it is."""
+    filtered: Sequence[tuple[str, tuple[str, str]]] | None = None
+    """The recipients with their DSN parameters, if the filters have changed them."""
+    dmarc = ""
+    """The DMARC policy under which the message has failed, if it has."""
+    sender_results = ""
+    """The results of the sender checks, as in `spf=pass dkim=none dmarc=fail`."""
+
+    # Set from the rules.
+    rules: tuple[str, ...] = ()
+    """The names of the rules that have acted."""
+    skips: frozenset[str] = frozenset()
+    """The checks and filters that the whole transaction skips. Set before those of MAIL; it may grow at the dot."""
+    recipient_skips: frozenset[str] | None = None
+    """In place of `skips` for the current RCPT, if a rule with `recipient` decides. Read it through `skips_for`."""
+    recipients_per_hour: int | None = None
+    recipients_per_day: int | None = None
+    """The limits for the current RCPT. None: no rule sets one. 0: no limit."""
+    copies: Sequence[str] = ()
+    """The recipients of hidden copies."""
+    redirects: Mapping[str, str] = MappingProxyType({})
+    """Maps a recipient, as written, to the address that takes its place."""
+    is_readdressed = False
+    """True if `mail_from` has changed since the recipients were looked up."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -179,6 +208,13 @@ class Transaction(Envelope):
         on_end, self.on_end = self.on_end, None
         if on_end is not None:
             on_end(len(self.recipients_seen) if is_accepted else 0)
+
+    def skips_for(self, address: str) -> frozenset[str]:
+        """Return the checks and filters that `address`, the recipient of the current RCPT, skips."""
+        if self.recipient_skips is not None:
+            return self.recipient_skips
+        is_role = canonical_local_part(split(address)[0]) in ROLE_ADDRESSES
+        return self.skips | REPUTATION_CHECKS if is_role else self.skips
 
     def drop_content(self) -> None:
         """Free the content now, even if a late callback still refers to the transaction."""
