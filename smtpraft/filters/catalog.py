@@ -23,6 +23,11 @@ class ConfiguredFilter:
         """True if `instance` runs none of a handler's code."""
         return self._instance is not None
 
+    @property
+    def is_built_in(self) -> bool:
+        """True unless it is a milter or a handler."""
+        return self.kind not in (FilterKind.MILTER, FilterKind.HANDLER)
+
     def instance(self) -> MailFilter:
         """Return the filter. If creating it raises an exception, the next call tries again."""
         if self._instance is None:
@@ -47,11 +52,11 @@ class ConfiguredFilter:
                 from smtpraft.filters.milter import ClientNames, Milter
 
                 names = ClientNames.asking(self._nameservers, self._settings.filter_timeout_s)
-                return Milter(parse_milter(self.entry.use), names)
+                return Milter(parse_milter(self.entry.use), names, self.entry)
             case FilterKind.HANDLER:
                 from smtpraft.filters.handlers import HandlerFilter, load_handler
 
-                return HandlerFilter(load_handler(self.entry.use, self.entry.args))
+                return HandlerFilter(load_handler(self.entry.use, self.entry.args), smtp)
             case _:
                 assert_never(self.kind)
 

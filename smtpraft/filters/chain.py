@@ -33,6 +33,8 @@ class _Member:
         self.index = index
         self.configured = configured
         self.session: FilterSession | None = None
+        self.closed: FilterSession | None = None
+        """The session before the current one."""
         self.standing = ("connect", PASSED)
         """A step and its decision, if `connect` or `hello` did not pass. It holds for every transaction."""
         self.in_transaction = False
@@ -42,6 +44,7 @@ class _Member:
 
     def close(self) -> None:
         session, self.session = self.session, None
+        self.closed = session or self.closed
         self.standing, self.in_transaction = ("connect", PASSED), False
         try:
             if session is not None:
@@ -51,7 +54,7 @@ class _Member:
 
 
 class SessionFilters:
-    """The filters that apply to one client."""
+    """The filters of one connection."""
 
     def __init__(
         self,
@@ -61,9 +64,7 @@ class SessionFilters:
         running: Callable[[int], None],
     ) -> None:
         """`running` tells the parent which filter is at work."""
-        self._members = [
-            _Member(index, each) for index, each in enumerate(catalog) if each.entry.applies_to(client.is_stranger)
-        ]
+        self._members = [_Member(index, each) for index, each in enumerate(catalog)]
         self._settings = settings
         self._client = client
         self._running = running
@@ -71,6 +72,7 @@ class SessionFilters:
         self._timeout: asyncio.Timeout | None = None
         self._reported_at = 0.0
         self._mail = FilteredMail("", "")
+        self._kept: bytes | None = None  # the content as it came, between the two halves of a `DataStep`
         self._events: list[FilterEvent] = []
         self._refusal = ""  # of the current command
         self._has_failed = self._is_discarded = False  # of the current transaction
@@ -81,14 +83,21 @@ class SessionFilters:
         self._has_failed = self._is_discarded = False
         self._held = ""
         self._begin_command()
-        self._mail = mail = FilteredMail(step.id, step.sender, step.options)
+        self._mail = mail = FilteredMail(
+            step.id, step.sender, step.options, skips_sender_checks=step.skips_sender_checks
+        )
+        self._kept = None
+        if step.client != self._client:
+            self.close()
+            self._client = step.client
         for member in self._members:
             if member.in_transaction:
                 await self._abort(member)
         for member in self._members:
             if self._is_decided():
                 break
-            if member.index not in step.skipped and (session := await self._opened(member)):
+            applies = member.configured.entry.applies_to(step.client.is_stranger, step.client.server_port)
+            if applies and member.index not in step.skipped and (session := await self._opened(member)):
                 member.in_transaction = True
                 decision = await self._run(member, "mail", partial(session.mail, mail))
                 member.in_transaction &= decision.ruling is not Ruling.REFUSE
@@ -98,7 +107,7 @@ class SessionFilters:
         """Check a recipient."""
         self._begin_command()
         for member in self._members:
-            if member.session and member.in_transaction and not self._is_decided():
+            if member.session and member.in_transaction and member.index not in step.skipped and not self._is_decided():
                 await self._run(member, "rcpt", partial(member.session.rcpt, self._mail, step.address, step.options))
         if not self._refusal:
             self._mail.recipients.append(step.address)
@@ -108,21 +117,34 @@ class SessionFilters:
         """Check the message. Also return its new beginning, to which `MailChange.kept_bytes` refers."""
         self._begin_command()
         mail = self._mail
-        mail.recipients, mail.content = list(step.recipients), content
+        if self._kept is None:
+            mail.recipients, mail.content = list(step.recipients), content
+        else:
+            content = self._kept
         envelope = (mail.sender, step.recipients)
         for member in self._members:
-            if member.session and member.in_transaction and not self._is_decided():
+            is_due = member.configured.is_built_in or not (step.is_first_half or member.index in step.skipped)
+            if is_due and member.session and member.in_transaction and not self._is_decided():
                 member.in_transaction = False
                 await self._check_message(member, member.session)
+        if step.is_first_half and not self._refusal:
+            self._kept = content
+            return self._result(step.session), b""
         mail = self._mail  # a failure replaces it
         change, head = None, b""
         if not self._is_decided() and (mail.content is not content or (mail.sender, mail.recipients) != envelope):
             fields = take_trace_fields(mail)
             kept = kept_bytes(content, mail.content)
             head = mail.content[: len(mail.content) - kept]
-            change = MailChange(mail.sender, mail.recipients, kept, fields.isascii() and mail.content.isascii(), fields)
-        mail.content = b""
+            is_ascii = fields.isascii() and mail.content.isascii()
+            options = {each: mail.added_options[each] for each in mail.recipients if each in mail.added_options}
+            change = MailChange(mail.sender, mail.recipients, kept, is_ascii, fields, options)
+        self.drop_message()
         return self._result(step.session, change), head
+
+    def drop_message(self) -> None:
+        """Free the content."""
+        self._mail.content, self._kept = b"", None
 
     def close(self) -> None:
         """End the session for all filters."""
@@ -138,8 +160,18 @@ class SessionFilters:
         return self._is_discarded or self._refusal != ""
 
     def _result(self, session: int, change: MailChange | None = None) -> StepResult:
-        spf_passed = self._mail.spf_passed
-        return StepResult(session, self._refusal, self._events, spf_passed, self._is_discarded, self._held, change)
+        mail = self._mail
+        return StepResult(
+            session,
+            self._refusal,
+            self._events,
+            mail.spf_passed,
+            self._is_discarded,
+            self._held,
+            change,
+            mail.sender_results,
+            mail.failed_policy,
+        )
 
     async def _opened(self, member: _Member) -> FilterSession | None:
         """Return a filter's session, after `connect` and `hello` if it is new; None if it must not be given MAIL."""
@@ -148,6 +180,8 @@ class SessionFilters:
             self._report(member, is_urgent=not member.configured.is_created)
             progress = partial(self._progress, member)
             member.session = member.configured.instance().open(self._client, progress)
+            if member.closed is not None:
+                member.session.inherit(member.closed)
             return await member.session.connect()
 
         def hello() -> Awaitable[Decision]:

@@ -23,9 +23,11 @@ from smtpraft.filters.frames import (
     SESSION,
     AtWork,
     DataStep,
+    DropMessage,
     EndSession,
     FilterSetup,
     FilterStep,
+    FromParent,
     LogLine,
     MailStep,
     ProbeStep,
@@ -133,13 +135,15 @@ class _Service:
             log.exception("filter process ended by a bug; please report it")
             self._ended.set()
 
-    def _take(self, value: FilterSetup | FilterStep | ProbeStep | EndSession) -> None:
+    def _take(self, value: FromParent) -> None:
         if isinstance(value, FilterSetup):
             self._set_up(value)
         elif isinstance(value, ProbeStep):
             self._tasks.start(self._probe(value.session), "filter-probe")
         elif isinstance(value, EndSession):
             self._end_session(value.session)
+        elif isinstance(value, DropMessage):
+            self._sessions[value.session].filters.drop_message()
         else:
             if isinstance(value, MailStep) and value.session not in self._sessions:
                 running = partial(self._running, value.session)

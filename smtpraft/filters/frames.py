@@ -9,6 +9,7 @@ the structs below, in MessagePack. The body of a `PART` frame is `session u64 | 
     RcptStep         ├─ one at a time           PART…           the new beginning of a changed message
     PART… DataStep  ─┘  for each session        StepResult      one for each step
     EndSession      also cancels its step       LogLine
+    DropMessage     after a first half
     ProbeStep       in a session of its own
 """
 
@@ -58,6 +59,7 @@ class MailStep(_Value, frozen=True):
     options: list[str]
     skipped: list[int]
     """The filters that this transaction passes unchecked, as indexes of `config.configured_filters`."""
+    skips_sender_checks: bool = False
 
 
 class RcptStep(_Value, frozen=True):
@@ -66,6 +68,7 @@ class RcptStep(_Value, frozen=True):
     session: int
     address: str
     options: list[str]
+    skipped: list[int] = []
 
 
 class DataStep(_Value, frozen=True):
@@ -73,6 +76,15 @@ class DataStep(_Value, frozen=True):
 
     session: int
     recipients: list[str]
+    skipped: list[int] = []
+    is_first_half: bool = False
+    """True to run only the built-in filters, and keep the message for a second `DataStep` without parts."""
+
+
+class DropMessage(_Value, frozen=True):
+    """Frees a message that gets no second `DataStep`."""
+
+    session: int
 
 
 class ProbeStep(_Value, frozen=True):
@@ -120,6 +132,7 @@ class MailChange(msgspec.Struct, array_like=True, frozen=True):
     is_ascii: bool
     trace_fields: bytes
     """The fields that go above our `Received:` line."""
+    added_options: dict[str, list[str]] = {}
 
 
 class StepResult(_Value, frozen=True):
@@ -133,6 +146,8 @@ class StepResult(_Value, frozen=True):
     held: str = ""
     """The reason for a quarantine, as the queue shows it."""
     change: MailChange | None = None
+    sender_results: str = ""
+    failed_policy: str = ""
 
 
 class LogLine(_Value, frozen=True):
@@ -144,8 +159,9 @@ class LogLine(_Value, frozen=True):
 
 
 FilterStep = MailStep | RcptStep | DataStep
+FromParent = FilterSetup | FilterStep | DropMessage | ProbeStep | EndSession
 
-decode_from_parent: Final = msgspec.msgpack.Decoder(FilterSetup | FilterStep | ProbeStep | EndSession).decode
+decode_from_parent: Final = msgspec.msgpack.Decoder(FromParent).decode
 decode_from_child: Final = msgspec.msgpack.Decoder(Started | AtWork | StepResult | LogLine).decode
 
 

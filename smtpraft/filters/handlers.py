@@ -7,7 +7,6 @@ A 2yz from a hook means "no objection": the client's 250 comes from the server, 
 from __future__ import annotations
 
 import argparse
-import asyncio
 import contextlib
 import importlib
 import importlib.util
@@ -17,11 +16,11 @@ import zlib
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from types import ModuleType
-from typing import Any, Final, NoReturn
+from typing import Final, NoReturn
 
-from aiosmtpd.smtp import MISSING, Envelope, Session
+from aiosmtpd.smtp import MISSING, Envelope
 
-from smtpraft.config import parse_handler
+from smtpraft.config import SmtpSettings, parse_handler
 from smtpraft.filters.interface import (
     PASSED,
     ClientFacts,
@@ -32,14 +31,16 @@ from smtpraft.filters.interface import (
     MailFilter,
     Ruling,
 )
+from smtpraft.filters.standins import ServerStandIn
 
 HOOKS: Final = ("handle_HELO", "handle_EHLO", "handle_MAIL", "handle_RCPT", "handle_DATA", "handle_RSET")
 _OTHER_HOOKS: Final = ("AUTH", "STARTTLS", "PROXY", "VRFY", "NOOP", "QUIT", "exception")
 _NULL_SENDER: Final = "<>"
+_HUNG_UP: Final = "421 4.7.0 Error: a mail filter has closed the connection"
 
 
 def load_handler(use: str, arguments: Sequence[str]) -> object:
-    """Import the class that `use` names, and return an instance, as `python -m aiosmtpd -c` would.
+    """Import the class or the factory function that `use` names, and call it, or its `from_cli`, with `arguments`.
 
     Raises:
         FilterFailed: there is no such class, or it refuses the arguments. The handler's own exceptions pass.
@@ -54,9 +55,16 @@ def load_handler(use: str, arguments: Sequence[str]) -> object:
         raise FilterFailed(f"{place} has no class {name}")
     if hasattr(kind, "from_cli"):
         return kind.from_cli(_Parser(), *arguments)
-    if arguments:
-        raise FilterFailed(f"{name} has no class method from_cli, so it takes no `args`")
-    return kind()
+    if inspect.iscoroutinefunction(kind):
+        raise FilterFailed(f"{name} is a coroutine; name a class, or a plain function that returns the handler")
+    try:
+        with contextlib.suppress(ValueError):  # a compiled class may have no signature
+            inspect.signature(kind).bind(*arguments)
+    except TypeError as error:
+        raise FilterFailed(f"{name}: {error}; correct its `args`, or name a function that creates it") from None
+    if (handler := kind(*arguments)) is None:
+        raise FilterFailed(f"{name} returned None; it must return the handler")
+    return handler
 
 
 def _module_in_file(path: Path) -> ModuleType:
@@ -85,11 +93,12 @@ class _Parser(argparse.ArgumentParser):
 class HandlerFilter(MailFilter):
     """An aiosmtpd handler."""
 
-    def __init__(self, handler: object) -> None:
+    def __init__(self, handler: object, settings: SmtpSettings | None = None) -> None:
         self._handler = handler
+        self._settings = settings or SmtpSettings()
 
     def open(self, client: ClientFacts, progress: Callable[[], None]) -> FilterSession:
-        return _HandlerSession(self._handler, client, progress)
+        return _HandlerSession(ServerStandIn(self._handler, client, self._settings), client, progress)
 
     async def probe(self) -> list[str]:
         names = [f"handle_{verb}" for verb in _OTHER_HOOKS] + [x for x in dir(self._handler) if x.startswith("auth_")]
@@ -103,46 +112,31 @@ class HandlerFilter(MailFilter):
         return warnings
 
 
-class _Server:
-    """The `server` argument of the hooks: the attributes of `aiosmtpd.smtp.SMTP` that handlers read."""
-
-    def __init__(self, handler: object, client: ClientFacts) -> None:
-        self.event_handler = handler
-        self.hostname = client.hostname
-        self.loop = asyncio.get_running_loop()
-        self.envelope = Envelope()
-        session: Any = Session(self.loop)  # aiosmtpd's annotations are narrower than the values that it sets
-        self.session = session
-        self.session.peer = (client.address, client.port, *((0, 0) if ":" in client.address else ()))
-        self.session.ssl = {"cipher": (client.tls_cipher, client.tls_version, None)} if client.tls_version else None
-        self.session.authenticated = client.user != ""
-        self.session.auth_data = client.user or None
-        self.session.sender_checks = None
-
-    async def push(self, status: str | bytes) -> None:
-        """Do nothing: only the server writes to the client."""
-
-
 class _HandlerSession(FilterSession):
     """What a hook does to the envelope at MAIL and RCPT takes effect together with the message."""
 
-    def __init__(self, handler: object, client: ClientFacts, progress: Callable[[], None]) -> None:
-        self._handler = handler
+    def __init__(self, server: ServerStandIn, client: ClientFacts, progress: Callable[[], None]) -> None:
+        self._handler: object = server.event_handler
         self._client = client
         self._progress = progress
-        self._server = _Server(handler, client)
+        self._server = server
         self._sender = ""  # as the client gave it
         self._added: dict[str, list[str]] = {}  # for each address in RCPT, what the hook has made of it
+
+    def inherit(self, earlier: FilterSession) -> None:
+        assert isinstance(earlier, _HandlerSession)
+        self._server = earlier._server
+        self._server.follow(self._client)
 
     async def hello(self) -> Decision:
         client, session = self._client, self._server.session
         session.extended_smtp = client.is_extended
         name = "handle_EHLO" if client.is_extended else "handle_HELO"
-        reply = None
+        reply = session.host_name = None
         if hook := getattr(self._handler, name, None):
             takes_lines = client.is_extended and len(inspect.signature(hook).parameters) > 4  # since aiosmtpd 1.3
             reply = await self._call(name, client.helo, *([[f"250-{client.hostname}", "250 HELP"]] * takes_lines))
-        session.host_name = client.helo
+        session.host_name = session.host_name or client.helo
         lines = reply if isinstance(reply, list | tuple) else [reply]
         refusals = [line for line in map(_text, lines) if line.startswith(("4", "5"))]
         return Decision(Ruling.REFUSE, "\r\n".join(refusals)) if refusals else PASSED
@@ -221,7 +215,8 @@ class _HandlerSession(FilterSession):
         if hook is None:
             return MISSING
         self._progress()  # the parent must know the filter before it can block or end the process
-        return await hook(self._server, self._server.session, self._server.envelope, *arguments)
+        reply = await hook(self._server, self._server.session, self._server.envelope, *arguments)
+        return _HUNG_UP if self._server.transport.is_closing() else reply
 
 
 def _text(reply: object) -> str:

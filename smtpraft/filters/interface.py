@@ -5,7 +5,7 @@
 
 A `FilterSession` follows one SMTP session, from its first MAIL on. Its steps never overlap. Each `mail` that passes is
 followed by exactly one of `message`, `abort` and `close`. If EHLO, STARTTLS or AUTH has changed the `ClientFacts`, the
-next MAIL closes the session and opens another.
+next MAIL closes the session and opens another, which may `inherit` from it.
 
 A step that raises an exception or exceeds `smtp.filter_timeout_s` has failed. The caller then undoes the step's changes
 to the mail, calls `close`, and applies the filter's `failure` setting: a filter needs no timeout of its own.
@@ -49,6 +49,12 @@ class ClientFacts(msgspec.Struct, frozen=True, array_like=True):
     server_address: str = ""
     server_port: int = 0
 
+    @property
+    def cipher_bits(self) -> int:
+        """The length of the cipher's key; 0 if its name does not show it."""
+        name = self.tls_cipher.partition("SHA")[0]
+        return 256 if "256" in name or "CHACHA20" in name else 128 if "128" in name else 0
+
 
 @dataclass(slots=True)
 class FilteredMail:
@@ -73,6 +79,14 @@ class FilteredMail:
     """The results of SPF, DKIM and DMARC. Handlers get them as `session.sender_checks`."""
     spf_passed: bool = False
     """If `mail` sets this, the sender is exempt from the greylist."""
+    skips_sender_checks: bool = False
+    """True if a rule exempts the mail from SPF, DKIM and DMARC. Forged results are removed all the same."""
+    sender_results: str = ""
+    """`sender_checks` in one line, for the log."""
+    failed_policy: str = ""
+    """The DMARC policy under which the mail has failed, if it has."""
+    added_options: dict[str, list[str]] = field(default_factory=dict)
+    """The parameters, such as `NOTIFY=NEVER`, of recipients that filters have added. Replaced, never changed."""
 
     def prepend_trace(self, header_field: bytes) -> None:
         """Prepend a field, with its CRLF, that belongs above our `Received:` line (RFC 8601 §4.1)."""
@@ -106,6 +120,9 @@ PASSED: Final = Decision(Ruling.PASS)
 
 class FilterSession:
     """One filter's state for one SMTP session. A subclass overrides the steps that it needs."""
+
+    def inherit(self, earlier: FilterSession) -> None:
+        """Take what must last from this filter's closed session for the same connection. Called before `connect`."""
 
     async def connect(self) -> Decision:
         """Check the client's address."""

@@ -44,8 +44,11 @@ async def probe_required(
     `running` is called with the index of each filter before it is tried.
     """
     failures = []
+    tried = set()  # a filter may have an entry for each listener
     for index, each in enumerate(catalog):
-        if each.kind in (FilterKind.MILTER, FilterKind.HANDLER) and not each.entry.is_optional:
+        key = (each.entry.use, *each.entry.args)
+        if not each.is_built_in and not each.entry.is_optional and key not in tried:
+            tried.add(key)
             running(index)
             if problem := (await _try(each, min(timeout_s, MILTER_IN_SERVICE_S)))[0]:
                 failures.append(FilterEvent(index, "probe", "fail", one_line(problem)))

@@ -24,6 +24,8 @@ from smtpraft.mail.mending import mended, with_fields_only
 
 CHANGES_MAX: Final = 20_000  # a milter may delete every field of the longest header, and add its own
 INSERTIONS_MAX: Final = 500  # each takes time in proportion to the header
+OPTIONS_BYTES_MAX: Final = 1024  # the parameters of an added recipient
+OPTIONS_MAX: Final = 4
 FIELD_BYTES_SHOWN: Final = 60_000  # as in Postfix; a field must fit into one packet
 
 _RECEIVED: Final = b"Received: by us\r\n"
@@ -65,6 +67,7 @@ class MessageDraft:
         self._new_body: bytearray | None = None
         self._sender = mail.sender
         self._recipients: dict[str, None] | None = None
+        self._added_options: dict[str, list[str]] = {}
         self._is_header_changed = False
         self._change_count = self._insertion_count = 0
 
@@ -110,6 +113,8 @@ class MessageDraft:
                 self._sender = _address(data)
             case MilterAnswer.ADD_RECIPIENT | MilterAnswer.ADD_RECIPIENT_WITH_OPTIONS:
                 self._changed_recipients()[_address(data)] = None
+                options = data.partition(b"\0")[2].partition(b"\0")[0][:OPTIONS_BYTES_MAX]
+                self._added_options[_address(data)] = text_of(options).split()[:OPTIONS_MAX]
             case MilterAnswer.DELETE_RECIPIENT:
                 self._changed_recipients().pop(_address(data), None)
             case _:
@@ -121,6 +126,7 @@ class MessageDraft:
         mail.sender = self._sender
         if self._recipients is not None:
             mail.recipients = list(self._recipients)
+            mail.added_options = mail.added_options | self._added_options
         if self._new_body and not self._new_body.endswith(b"\n"):
             self._new_body += b"\r\n"
         if self._is_header_changed or self._new_body is not None:
@@ -189,6 +195,6 @@ def _split(content: bytes) -> tuple[list[bytes], memoryview]:
 
 
 def _address(data: bytes) -> str:
-    """Return the address in a packet, without angle brackets. ESMTP parameters after it are ignored."""
+    """Return the address in a packet, without angle brackets."""
     text = text_of(split_strings(data, 1)[0]).strip()
     return text.partition("<")[2][:-1] if text.endswith(">") and "<" in text else text

@@ -7,15 +7,28 @@ import contextlib
 import ipaddress
 import re
 from collections.abc import Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
-from smtpraft.dns.resolver import Resolver
+from smtpraft.dns.resolver import Kind, Resolver
 
 LOOKUP_S: Final = 5.0
 NAMES_MAX: Final = 3  # of an address's PTR records
 PENDING_MAX: Final = 2000  # lookups that run or wait; a further client gets no name
 
 _HOST_NAME: Final = re.compile(r"(?=.{1,253}\Z)(?:[\w-]{1,63}\.)*(?![0-9]+\Z)[\w-]{1,63}", re.ASCII)
+
+
+class ClientName(NamedTuple):
+    """The result of a lookup. The default stands for no lookup."""
+
+    pointer: str = ""
+    status: str = ""
+    """`OK`; `FORGED` if the name does not have the address; `FAIL` without a name; `TEMP` if DNS did not answer."""
+
+    @property
+    def confirmed(self) -> str:
+        """The name if it has the client's address, else ""."""
+        return self.pointer if self.status == "OK" else ""
 
 
 class ClientNames:
@@ -31,16 +44,22 @@ class ClientNames:
         """Return an instance with a resolver of its own."""
         return cls(Resolver(nameservers, pending_max=PENDING_MAX, logs_failures=False), step_timeout_s)
 
-    async def find(self, address: str) -> str:
-        """Return a name from the PTR records of `address` that has this address itself, or "" if none is found."""
+    async def find(self, address: str) -> ClientName:
+        """Return a name from the PTR records of `address`, preferably one that has this address itself."""
         client = ipaddress.ip_address(address.partition("%")[0])
         if client.is_loopback:
-            return "localhost"
+            return ClientName("localhost", "OK")
+        first = ""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(self._timeout_s):
                 pointers = await self._resolver.pointers(str(client))
+                has_failed = pointers.kind is Kind.FAILED
                 for name in filter(_HOST_NAME.fullmatch, pointers.records[:NAMES_MAX]):
+                    first = first or name
                     found = await self._resolver.addresses(name, ipv6=client.version == 6)
                     if client in map(ipaddress.ip_address, found.records):
-                        return name
-        return ""
+                        return ClientName(name, "OK")
+                    has_failed |= found.kind is Kind.FAILED
+                if not has_failed:
+                    return ClientName(first, "FORGED" if first else "FAIL")
+        return ClientName(first, "TEMP")

@@ -13,6 +13,7 @@ import struct
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
+from smtpraft.config import FilterSettings
 from smtpraft.filters.interface import (
     PASSED,
     ClientFacts,
@@ -26,8 +27,16 @@ from smtpraft.filters.interface import (
 from smtpraft.filters.milter import protocol
 from smtpraft.filters.milter.connection import ANSWER_BYTES_MAX, MilterAddress, MilterConnection
 from smtpraft.filters.milter.draft import HeaderTooLarge, MessageDraft
-from smtpraft.filters.milter.macros import address_macros, macro_packet, session_macros, tagged
-from smtpraft.filters.milter.names import ClientNames
+from smtpraft.filters.milter.macros import (
+    MacroLists,
+    address_macros,
+    macro_lists,
+    macro_packet,
+    needs_client_name,
+    session_macros,
+    tagged,
+)
+from smtpraft.filters.milter.names import ClientName, ClientNames
 from smtpraft.filters.milter.protocol import MilterAnswer, MilterOptions, MilterStep, packet, strings
 
 GROWTH_BYTES_MAX: Final = 16 * 1024 * 1024
@@ -44,13 +53,16 @@ _HEADER_TOO_LARGE: Final = Decision(Ruling.REFUSE, "552 5.3.4 Error: the header 
 class Milter(MailFilter):
     """A milter at an address."""
 
-    def __init__(self, address: MilterAddress, names: ClientNames | None = None) -> None:
-        """Without `names`, the milter gets no host name of a client."""
+    def __init__(
+        self, address: MilterAddress, names: ClientNames | None = None, entry: FilterSettings | None = None
+    ) -> None:
+        """Without `names`, the milter gets no host name of a client; without `entry`, the default macros."""
+        self._entry = entry or FilterSettings("")
         self._address = address
         self._names = names
 
     def open(self, client: ClientFacts, progress: Callable[[], None]) -> FilterSession:
-        return MilterSession(self._address, self._names, client, progress)
+        return MilterSession(self._address, self._names, self._entry, client, progress)
 
     async def probe(self) -> list[str]:
         connection = await MilterConnection.open(self._address)
@@ -65,12 +77,19 @@ class MilterSession(FilterSession):
     """Reports one SMTP session to a milter."""
 
     _options: MilterOptions
+    _macro_lists: MacroLists
 
     def __init__(
-        self, address: MilterAddress, names: ClientNames | None, client: ClientFacts, progress: Callable[[], None]
+        self,
+        address: MilterAddress,
+        names: ClientNames | None,
+        entry: FilterSettings,
+        client: ClientFacts,
+        progress: Callable[[], None],
     ) -> None:
         self._address = address
         self._names = names
+        self._entry = entry
         self._client = client
         self._progress = progress
         self._connection: MilterConnection | None = None
@@ -83,17 +102,19 @@ class MilterSession(FilterSession):
         """A quarantine that the current step has yet to return."""
 
     async def connect(self) -> Decision:
-        client, name = self._client, ""
-        if self._names is not None and client.address and not client.user:  # a user does not wait for DNS
-            name = await self._names.find(client.address)
+        client, name = self._client, ClientName()
         self._connection = await MilterConnection.open(self._address)
         self._options = await _negotiate(self._connection)
-        self._macros = session_macros(client, name)
+        self._macro_lists = macro_lists(self._options, self._entry.macro_lists)
+        needs_name = not client.user or needs_client_name(self._macro_lists)  # by default no user waits for DNS
+        if self._names is not None and client.address and needs_name:
+            name = await self._names.find(client.address)
+        self._macros = session_macros(client, name, self._entry.macros)
         if not client.address:
             return await self._step(MilterStep.CONNECT, strings("localhost") + b"U")
         family = b"6" if ":" in client.address else b"4"
-        name = name or f"[{client.address}]"
-        data = strings(name) + family + struct.pack(">H", client.port) + strings(tagged(client.address))
+        host = name.confirmed or f"[{client.address}]"
+        data = strings(host) + family + struct.pack(">H", client.port) + strings(tagged(client.address))
         return await self._step(MilterStep.CONNECT, data)
 
     async def hello(self) -> Decision:
@@ -185,7 +206,7 @@ class MilterSession(FilterSession):
         if connection is None or self._has_accepted or step is self._skipped:
             return PASSED
         if step.macro_list is not None:  # also for an omitted step: the milter may read them at a later one
-            connection.queue(macro_packet(step, self._options, self._macros))
+            connection.queue(macro_packet(step, self._macro_lists, self._macros))
         if flags & step.omit_flag:
             return PASSED
         connection.queue(packet(step.code, data))

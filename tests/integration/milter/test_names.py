@@ -8,6 +8,7 @@ from contextlib import closing
 import pytest
 from msgspec.structs import replace
 
+from smtpraft.config import FilterSettings
 from smtpraft.dns.resolver import Found, Kind, Resolver
 from smtpraft.filters.milter import ClientNames, Milter
 from tests.rig.servers.milter import CLIENT, ScriptedMilter
@@ -43,18 +44,24 @@ class TableResolver(Resolver):
 
 @pytest.mark.virtual_time
 @pytest.mark.parametrize(
-    ("address", "name"),
+    ("address", "name", "status"),
     [
-        ("192.0.2.1", "mail.example"),
-        ("2001:db8::1", "six.example"),
-        ("127.0.0.1", "localhost"),
-        *((f"192.0.2.{number}", "") for number in (2, 3, 4, 6)),
-        (SILENT, ""),
+        ("192.0.2.1", "mail.example", "OK"),
+        ("2001:db8::1", "six.example", "OK"),
+        ("127.0.0.1", "localhost", "OK"),
+        ("192.0.2.2", "forged.example", "FORGED"),
+        ("192.0.2.3", "", "FAIL"),
+        ("192.0.2.4", "a.example", "FORGED"),
+        ("192.0.2.6", "", "TEMP"),
+        (SILENT, "", "TEMP"),
     ],
 )
-async def test_only_a_confirmed_name_counts_and_no_name_server_uses_up_the_step(address: str, name: str) -> None:
+async def test_only_a_confirmed_name_counts_and_no_name_server_uses_up_the_step(
+    address: str, name: str, status: str
+) -> None:
     async with asyncio.timeout(1):
-        assert await ClientNames(TableResolver(), step_timeout_s=1).find(address) == name
+        found = await ClientNames(TableResolver(), step_timeout_s=1).find(address)
+    assert (*found, found.confirmed) == (name, status, name if status == "OK" else "")
 
 
 @pytest.mark.parametrize(("user", "shown"), [("", "mail.example"), ("ann@example.org", "[192.0.2.1]")])
@@ -65,3 +72,20 @@ async def test_the_milter_gets_the_name_of_a_client_that_has_not_logged_in(user:
             await session.connect()
     assert milter.data("C")[0].startswith(shown.encode() + b"\0")
     assert milter.macros("C")["_"] == f"{'unknown' if user else shown} [192.0.2.1]"
+
+
+async def test_the_operator_sets_macros_and_their_lists_unless_the_milter_asks_for_its_own() -> None:
+    entry = FilterSettings(
+        "",
+        macros={"daemon_name": "ORIGINATING", "{site}": "west", "auth_authen": "nobody"},
+        macro_lists={"connect": ["j", "daemon_name", "{site}", "auth_authen", "cert_issuer"], "helo": ["j"]},
+    )
+    milter = ScriptedMilter(macro_lists=b"\0\0\0\1{client_name} {client_ptr} {client_resolve}\0")
+    client = replace(CLIENT, address="192.0.2.2", user="ann@d")
+    async with milter.listening() as address:
+        with closing(Milter(address, ClientNames(TableResolver(), 30), entry).open(client, lambda: None)) as session:
+            await session.connect()
+            await session.hello()
+    own = {"j": CLIENT.hostname, "{daemon_name}": "ORIGINATING", "{site}": "west"}
+    assert milter.macros("C") == own | {"{auth_authen}": "ann@d"}
+    assert list(milter.macros("H").values()) == ["unknown", "forged.example", "FORGED"]

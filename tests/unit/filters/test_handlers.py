@@ -12,13 +12,14 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from aiosmtpd.smtp import Envelope, Session
+from aiosmtpd.smtp import SMTP, Envelope, Session
+from msgspec.structs import replace
 
 from smtpraft.cli.configuration import check
 from smtpraft.config import FilterSettings, parse_milter
 from smtpraft.filters.frames import FILTER_FAILED
 from smtpraft.filters.handlers import HandlerFilter, load_handler
-from smtpraft.filters.interface import ClientFacts
+from smtpraft.filters.interface import ClientFacts, FilterFailed
 from smtpraft.node.settings.loading import examine, load
 
 from .scripted import MESSAGE, Run, Scripted, setting
@@ -181,6 +182,65 @@ async def test_the_example_refuses_programs(subtype: str, name: str, code: str) 
     assert (await Run(example("attachments.py:RefusePrograms")).send(content)).refusal[:3] == code
 
 
+@pytest.mark.parametrize(
+    ("parameters", "status"),
+    [
+        *((f"filename={name}", "5.7.1") for name in ("my bill.exe", "d'Arc.exe", '"a.exe', "a.exe (b)", "a.exe b")),
+        *((f'filename="{name}"', "5.7.1") for name in ("ü.exe", "a.ex\\e", "=?x?b?YS5leGU=?=", "a\r\n b.exe ")),
+        ("filename=a.txt; filename=a.exe", "5.7.1"),
+        ("filename=a.txt\r\nContent-Type: text/plain; name=a.exe", "5.7.1"),
+        ("filename*0*=utf-8''a%2Ee; filename*1=xe", "5.7.1"),
+        ("filename==?utf-8?q?a.e?= =?utf-8?q?xe?=", "5.7.1"),
+        pytest.param(";" * 5000, "5.6.0", id="long"),
+        *((f"filename={name}", "") for name in ("d'Arc ü.pdf", "a.json", '"node.js notes.pdf"', "a.exe.txt", "")),
+        ("filename*", ""),
+    ],
+)
+async def test_the_example_reads_file_names_as_loosely_as_mail_readers(parameters: str, status: str) -> None:
+    content = f"Content-Disposition: attachment; {parameters}\r\n\r\nMZ\r\n".encode()
+    assert (await Run(example("attachments.py:RefusePrograms")).send(content)).refusal[4:9] == status
+
+
+async def test_a_handler_reads_the_transport_and_its_session_lasts_until_starttls() -> None:
+    seen = []
+
+    class Counts:
+        async def handle_DATA(self, server: Any, session: Any, envelope: Any) -> str:
+            session.count = getattr(session, "count", 0) + 1
+            tls, own = map(server.transport.get_extra_info, ("ssl_object", "sockname"))
+            seen.append((session.count, session.host_name, session.auth_data, tls and tls.cipher()[2], own[1]))
+            assert (isinstance(server, SMTP), server.data_size_limit) == (True, 52_428_800)
+            if envelope.mail_from == "close@b":
+                server.transport.close()
+            return "250 OK" if envelope.mail_from != "fail@b" else ""
+
+    run = Run(HandlerFilter(Counts()), client=ClientFacts("192.0.2.1", helo="a", server_port=25))
+    assert (await run.send(sender="fail@b")).refusal == FILTER_FAILED
+    for change in ({"helo": "b"}, {"tls_version": "TLSv1.3", "tls_cipher": "TLS_AES_128_GCM_SHA256"}, {"user": "u@d"}):
+        run.client = replace(run.client, **change)
+        assert not (await run.send()).refusal
+    assert seen == [
+        (1, "a", None, None, 25),
+        (2, "b", None, None, 25),
+        (1, "b", None, 128, 25),
+        (2, "b", "u@d", 128, 25),
+    ]
+    assert (await run.send(sender="close@b")).refusal.startswith("421 ")
+
+
+def test_a_class_or_a_factory_gets_the_arguments(tmp_path: Path) -> None:
+    file = tmp_path / "own.py"
+    file.write_text(
+        "class Limit:\n    def __init__(self, count): self.count = count\n"
+        "def create(text='1'): return Limit(int(text))\ndef forgets(): pass\nasync def waits(): pass\n"
+    )
+    calls = [("Limit", ["2"]), ("create", ["2"]), ("create", [])]
+    assert [vars(load_handler(f"{file}:{name}", args))["count"] for name, args in calls] == ["2", 2, 1]
+    for name, remedy in (("Limit", "'count'.* name a function"), ("forgets", "must return"), ("waits", "plain")):
+        with pytest.raises(FilterFailed, match=remedy):
+            load_handler(f"{file}:{name}", [])
+
+
 def test_the_manual_shows_the_example_as_it_is() -> None:
     assert (EXAMPLES / "dmarc.py").read_text().partition("\n\n\n")[2] in (DOCS / "filters.md").read_text()
 
@@ -216,6 +276,11 @@ def test_filters_can_be_set_in_the_environment() -> None:
         ("HANDLERS", '[{use="m:C", clients="users"}]', '"all" or "strangers"'),
         ("HANDLERS", '[{use="m:C", arg=[]}]', "not a known key"),
         ("HANDLERS", '[{use="m:C", args=[1]}]', "list of texts"),
+        ("HANDLERS", '[{use="m:C", listeners=["submission"]}]', "list of ports"),
+        ("HANDLERS", '[{use="m:C", listeners=[0]}]', "must be ports"),
+        ("HANDLERS", '[{use="m:C", macros={v="1"}}]', "only a milter takes"),
+        ("MILTERS", '[{use="a:1", macro_lists={eom=["i"]}}]', "end_of_data"),
+        ("MILTERS", '[{use="a:1", macro_lists={mail=["i j"]}}]', "one macro"),
     ],
 )
 def test_a_wrong_entry_is_refused_with_the_remedy(key: str, value: str, remedy: str) -> None:
