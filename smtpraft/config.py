@@ -182,6 +182,41 @@ class FilterSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return is_at_port and (is_stranger or self.clients != "strangers")
 
 
+class RuleSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+    """An entry of `[[rules]]`: conditions, all of which must hold, and actions. `smtpraft.rules` checks and runs it."""
+
+    name: str = ""
+
+    client: list[str] = []
+    not_client: list[str] = []
+    listener: list[int] = []
+    not_listener: list[int] = []
+    helo: list[str] = []
+    not_helo: list[str] = []
+    login: list[str] = []
+    not_login: list[str] = []
+    sender: list[str] = []
+    not_sender: list[str] = []
+    recipient: list[str] = []
+    not_recipient: list[str] = []
+    header: list[str] = []
+    not_header: list[str] = []
+    dmarc: list[str] = []
+    not_dmarc: list[str] = []
+
+    refuse: str = ""
+    quarantine: bool | str = False  # a text is the reason
+    skip: list[str] = []
+    recipients_per_hour: int | None = None  # 0: no limit
+    recipients_per_day: int | None = None
+    copy_to: list[str] = []
+    set_sender: str = ""
+    set_from: str = ""
+    set_recipient: str = ""
+    remove_headers: list[str] = []
+    add_header: list[str] = []
+
+
 class SmtpSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """`[smtp]`: receiving mail."""
 
@@ -269,6 +304,8 @@ class SmtpSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The same for a stranger's IPv4 address, or its IPv6 /64."""
     unlimited_users: Annotated[list[str], RELOADABLE, SHARED, SERVICE] = []
     """Logins to which `user_recipients_per_hour` does not apply, as whole addresses."""
+    rules: Annotated[list[RuleSettings], RELOADABLE, SHARED, SERVICE] = []
+    """The table of [rules](rules.md): exceptions, refusals, copies and rewriting. Write each as `[[rules]]`."""
     command_timeout_s: Annotated[float, between(1, 86_400), RELOADABLE] = 300.0  # RFC 5321 §4.5.3.2.7
     """A client that sends no command for this long is disconnected."""
     data_timeout_s: Annotated[float, between(1, 86_400), RELOADABLE] = 180.0  # RFC 5321 §4.5.3.2.5
