@@ -30,6 +30,8 @@ def or_beyond_ascii(ascii_class: str) -> str:
     return "[^" + "".join(f"\\x{run[0]:02x}-\\x{run[-1]:02x}" for run in runs) + "]"
 
 
+TAG_DELIMITER: Final = "+"
+TAG_DELIMITERS_ALLOWED: Final = "+-_.=~"
 ATOM: Final = or_beyond_ascii("[A-Za-z0-9!#$%&'*+/=?^_`{|}~-]") + "+"
 QUOTED_STRING: Final = '"(?:' + or_beyond_ascii(r"[ !#-\[\]-~]") + r'|\\[ -~])*"'
 LABEL_CHARACTER: Final = or_beyond_ascii("[A-Za-z0-9_-]")  # no host name has an underscore, but real domains do
@@ -200,17 +202,25 @@ def canonical_local_part(local_part: str) -> str:
     return (unicodedata.normalize("NFC", name) if len(name) <= LOCAL_PART_CHARS_MAX else name).lower()
 
 
-def without_tag(key: str) -> str:
-    """Return a canonical address without its `+tag`: the first `+` of the local part and what follows it."""
+def split_tag(local_part: str, delimiters: str = TAG_DELIMITER) -> tuple[str, str]:
+    """Return a local part's name, and its tag, which begins with the first character that is one of `delimiters`."""
+    name = local_part
+    for delimiter in delimiters:
+        name = name.partition(delimiter)[0]
+    return name, local_part[len(name) :]
+
+
+def without_tag(key: str, delimiters: str = TAG_DELIMITER) -> str:
+    """Return a canonical address without its `+tag`. `delimiters` is `smtp.recipient_delimiter`."""
     local_part, at, domain = key.rpartition("@")
-    name, plus, _ = local_part.partition("+")
-    return f"{name}{at}{domain}" if plus and name else key
+    name, tag = split_tag(local_part, delimiters)
+    return f"{name}{at}{domain}" if tag and name else key
 
 
-def mailbox_names(address: str) -> tuple[str, str]:
+def mailbox_names(address: str, delimiters: str = TAG_DELIMITER) -> tuple[str, str]:
     """Return the canonical addresses that stand for `address`: itself, and itself without its `+tag`."""
     key = canonical_address(address)
-    return key, without_tag(key)
+    return key, without_tag(key, delimiters)
 
 
 def is_same_mailbox(wanted: str, address: str) -> bool:

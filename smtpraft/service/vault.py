@@ -136,7 +136,7 @@ class Vault:
             SecretError: `sealed` was altered, or sealed for another purpose or by another cluster.
         """
         keys, number = self._sealing_keys(), int.from_bytes(sealed[:2])
-        data = _decrypt(keys[number], purpose, sealed[2:]) if number < len(keys) else None
+        data = decrypt(keys[number], purpose, sealed[2:]) if number < len(keys) else None
         if data is None:
             raise SecretError(f"{purpose} is damaged, or was sealed by another cluster; replace it")
         return data
@@ -157,7 +157,7 @@ class Vault:
         other_key = await asyncio.to_thread(_derive, other, wrapped)
         for wrap in wrapped.wraps:
             for old, new in ((own_key, other_key), (other_key, own_key)):
-                if keys := _decrypt(old, _WRAP_PURPOSE, wrap):
+                if keys := decrypt(old, _WRAP_PURPOSE, wrap):
                     if is_previous and new is other_key:
                         raise SecretError("this node's secret opens the stored keys; it needs no earlier one")
                     await self._write(wrapped, revision, keys, [old, new])
@@ -178,7 +178,7 @@ class Vault:
         if len(wrapped.wraps) == 1:
             return False
         own_key = await self._own_key(wrapped)
-        keys = _decrypt(own_key, _WRAP_PURPOSE, wrapped.wraps[-1])
+        keys = decrypt(own_key, _WRAP_PURPOSE, wrapped.wraps[-1])
         if keys is None:
             raise SecretError("this node still uses the old secret; restart every node with the new one first")
         await self._write(wrapped, revision, keys + self._random_bytes(_KEY_BYTES), [own_key])
@@ -213,13 +213,19 @@ class Vault:
         return [keys[start : start + _KEY_BYTES] for start in range(0, len(keys), _KEY_BYTES)]
 
     def _encrypt(self, key: bytes, purpose: str, data: bytes) -> bytes:
-        from cryptography.hazmat.primitives.ciphers.aead import AESGCM
-
-        nonce = self._random_bytes(_NONCE_BYTES)
-        return nonce + AESGCM(key).encrypt(nonce, data, purpose.encode())
+        return encrypt(key, purpose, data, self._random_bytes)
 
 
-def _decrypt(key: bytes, purpose: str, sealed: bytes) -> bytes | None:
+def encrypt(key: bytes, purpose: str, data: bytes, random_bytes: Callable[[int], bytes] = os.urandom) -> bytes:
+    """Return a nonce and the AES-256-GCM of `data`, bound to `purpose`."""
+    from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
+    nonce = random_bytes(_NONCE_BYTES)
+    return nonce + AESGCM(key).encrypt(nonce, data, purpose.encode())
+
+
+def decrypt(key: bytes, purpose: str, sealed: bytes) -> bytes | None:
+    """Return what `encrypt` was given, or None if `sealed` was altered, or has another key or purpose."""
     from cryptography.exceptions import InvalidTag
     from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
@@ -230,7 +236,7 @@ def _decrypt(key: bytes, purpose: str, sealed: bytes) -> bytes | None:
 
 
 def _unwrap(wrapped: _Wrapped, key: bytes) -> bytes | None:
-    return next(filter(None, (_decrypt(key, _WRAP_PURPOSE, wrap) for wrap in wrapped.wraps)), None)
+    return next(filter(None, (decrypt(key, _WRAP_PURPOSE, wrap) for wrap in wrapped.wraps)), None)
 
 
 def _derive(secret: bytes, wrapped: _Wrapped) -> bytes:

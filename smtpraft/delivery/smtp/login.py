@@ -1,4 +1,4 @@
-"""Logs in at a smart host with AUTH PLAIN (RFC 4616) or LOGIN, whichever it offers. Used only inside TLS.
+"""Logs in at a smart host with AUTH PLAIN (RFC 4616) or LOGIN, whichever it offers, or with XOAUTH2. Only inside TLS.
 
 A password in a file is read for each login, so a change takes effect at once and it does not stay in memory. One that
 the cluster stores is part of the destination, so a change closes the old connections and retries the waiting mail.
@@ -6,8 +6,10 @@ the cluster stores is part of the destination, so a change closes the old connec
 
 from __future__ import annotations
 
+import contextlib
 import logging
-from base64 import b64encode
+import re
+from base64 import b64decode, b64encode
 from collections.abc import Awaitable, Callable, Collection
 from typing import Final, NamedTuple
 
@@ -22,6 +24,31 @@ AUTH: Final = "AUTH"
 REFUSED_STATUS: Final = "4.7.8"  # RFC 4954 §6 has 5.7.8, but our configuration is at fault, not the mail
 LINE_BYTES_MAX: Final = 512  # RFC 4954 §4: the limit of a command with its initial response
 QUOTED_BYTES_MIN: Final = 8  # a shorter password may be a word of the reply, and masking that would reveal it
+PIECE_CHARS: Final = 12  # a word that has this much of a token is masked
+
+
+class OAuthClient(NamedTuple):
+    """How a login gets its access tokens. The last three fields are like those of a `Login`'s password."""
+
+    url: str
+    id: str
+    scope: str = ""
+    refresh_file: str = ""
+    refresh_secret: str = ""
+    refresh_token: bytes = b""
+
+    def __repr__(self) -> str:
+        """Omit the token, so that it never reaches a log."""
+        return f"OAuthClient({self.url!r}, {self.id!r})"
+
+    @property
+    def has_refresh_token(self) -> bool:
+        """True if the grant is a refresh token, and not client credentials."""
+        return bool(self.refresh_file or self.refresh_secret)
+
+    def read_refresh_token(self) -> bytes:
+        """Return the refresh token that the operator has configured, as `Login.read` does."""
+        return _read("refresh_token_file", self.refresh_file, self.refresh_secret, self.refresh_token).strip()
 
 
 class Login(NamedTuple):
@@ -33,6 +60,10 @@ class Login(NamedTuple):
     """The name of the cluster's secret, in place of `password_file`."""
     password: bytes = b""
     """The value of `secret`; empty if it is unknown."""
+    oauth: OAuthClient | None = None
+    """If set, the password is this client's secret, and only `tokens.AccessTokens` can log in."""
+    is_token: bool = False
+    """True if `password` is an access token."""
 
     def __repr__(self) -> str:
         """Omit the password, so that it never reaches a log."""
@@ -44,12 +75,16 @@ class Login(NamedTuple):
         Raises:
             ConfigError: there is none.
         """
-        if self.secret and not self.password:
-            raise ConfigError(f"the secret {self.secret!r} is missing; run `smtpraft secret set {self.secret}`")
-        return self.password or read_password(self.password_file)
+        return _read("password_file", self.password_file, self.secret, self.password)
 
 
-def read_password(path: str) -> bytes:
+def _read(field: str, path: str, secret: str, value: bytes) -> bytes:
+    if secret and not value:
+        raise ConfigError(f"the secret {secret!r} is missing; run `smtpraft secret set {secret}`")
+    return value or read_password(path, field)
+
+
+def read_password(path: str, field: str = "password_file") -> bytes:
     """Return the password in the file at `path`.
 
     Raises:
@@ -58,9 +93,9 @@ def read_password(path: str) -> bytes:
     try:
         return secrets.read_password(path).value
     except UnreadableFile as error:
-        raise ConfigError(f"password_file: cannot read {path!r}: {error.cause}") from None
+        raise ConfigError(f"{field}: cannot read {path!r}: {error.cause}") from None
     except UnusableFile as error:
-        raise ConfigError(f"password_file: {path!r} {error.reason}") from None
+        raise ConfigError(f"{field}: {path!r} {error.reason}") from None
 
 
 async def log_in(
@@ -71,26 +106,45 @@ async def log_in(
     Raises:
         DestinationFailed: the login failed. The message never contains the password.
     """
+    assert login.oauth is None, "a client's secret is for the token endpoint only"
     user = login.user.encode()
-    token = b64encode(b"\0" + user + b"\0" + password)
-    if "PLAIN" in offered:
-        whole = b"AUTH PLAIN " + token + b"\r\n"
-        lines = [whole] if len(whole) <= LINE_BYTES_MAX else [b"AUTH PLAIN\r\n", token + b"\r\n"]
-    elif "LOGIN" in offered:
+    mechanism, form = ("XOAUTH2", b"user=%b\1auth=Bearer %b\1\1") if login.is_token else ("PLAIN", b"\0%b\0%b")
+    response = b64encode(form % (user, password))
+    if mechanism in offered:
+        command = b"AUTH " + mechanism.encode()
+        whole = command + b" " + response + b"\r\n"
+        lines = [whole] if len(whole) <= LINE_BYTES_MAX else [command + b"\r\n", response + b"\r\n"]
+    elif "LOGIN" in offered and not login.is_token:
         lines = [b"AUTH LOGIN\r\n", b64encode(user) + b"\r\n", b64encode(password) + b"\r\n"]
     else:
         ways = ", ".join(offered) or "none"
-        text = f"{peer}: a login needs AUTH PLAIN or LOGIN, and it offers {ways}"
+        text = f"{peer}: a login needs AUTH {mechanism if login.is_token else 'PLAIN or LOGIN'}, and it offers {ways}"
         raise DestinationFailed(deferred(REFUSED_STATUS, text[:TEXT_CHARS_MAX], AUTH))
     for number, line in enumerate(lines, 1):
-        reply = await ask(line)
+        reply, details = await ask(line), ""
+        if login.is_token and number == len(lines) and reply is not None and reply.is_intermediate:
+            # The reason for a refusal comes as a challenge, which must be answered.
+            with contextlib.suppress(ValueError):
+                details = b64decode(reply.text).decode()
+            reply = await ask(b"\r\n")
         if reply is None:
             raise DestinationFailed(gone(f"{peer}: no answer to our login", AUTH))
         if not (reply.is_positive if number == len(lines) else reply.is_intermediate):
-            said = reply.text
-            for sent in (token, b64encode(password), password):  # some servers quote the line that they refuse
+            said = without_secrets(f"{reply.text} {details}", response, password) if login.is_token else reply.text
+            for sent in (response, b64encode(password), password):  # some servers quote the line that they refuse
                 if len(sent) >= QUOTED_BYTES_MIN:
                     said = said.replace(sent.decode("utf-8", "replace"), "(password)")
             text = f"{peer} refused the login of {login.user!r}: {reply.code} {said}"[:TEXT_CHARS_MAX]
             concern = Concern.SITE if reply.code >= 500 else Concern.SESSION
             raise DestinationFailed(Answer(Verdict.DEFERRED, reply.code, REFUSED_STATUS, text, AUTH, concern))
+
+
+def without_secrets(said: str, *sent: bytes) -> str:
+    """Return the start of a server's text as one line of ASCII, without the words that quote a part of `sent`."""
+    hidden = [each.decode("utf-8", "replace") for each in sent if len(each) >= QUOTED_BYTES_MIN]
+
+    def masked(word: str) -> str:
+        pieces = {word[start : start + PIECE_CHARS] for start in range(len(word) - PIECE_CHARS + 1)}
+        return "(secret)" if any(each in word or any(piece in each for piece in pieces) for each in hidden) else word
+
+    return " ".join(map(masked, re.findall("[!-~]+", said[:TEXT_CHARS_MAX])))
