@@ -262,9 +262,9 @@ class SmtpSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     `local_domains` that has one."""
     recipient_delimiter: Annotated[str, RELOADABLE, SHARED, SERVICE] = "+"
     """The characters that begin the tag of a local address, as in `ann+shop@`: any of `+-_.=~`. Empty: no tags."""
-    sender_domain: Annotated[str, RELOADABLE, SHARED, SERVICE] = ""
-    """The domain of a sender that has none, such as `root` from `relay_networks` or from `sendmail`. Empty:
-    `hostname`."""
+    default_domain: Annotated[str, RELOADABLE] = ""  # the node's own, because `sendmail` reads it from the file
+    """The domain of a sender or recipient that has none, such as `root` from `relay_networks` or from `sendmail`.
+    Empty: `hostname`."""
     mx_logins: Annotated[bool, RELOADABLE, SHARED, SERVICE] = False
     """`true`: users may also log in on port 25, and on other listeners that demand no login, after STARTTLS."""
     foreign_from: Annotated[str, one_of("unsigned", "refuse"), RELOADABLE, SHARED, SERVICE] = "unsigned"
@@ -399,6 +399,10 @@ class RouteSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     def urls(self) -> list[str]:
         """`to` as a list."""
         return [self.to] if isinstance(self.to, str) else self.to
+
+
+ROUTE_SECRETS: Final = {"password_file": "password_secret", "refresh_token_file": "refresh_token_secret"}
+"""The fields of a route that name a secret: in a node's file, and in the cluster's document."""
 
 
 class LimitSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

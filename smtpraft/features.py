@@ -45,5 +45,7 @@ class Feature:
     """A login may be disabled. Its mail is then accepted as held."""
     QUARANTINE_ENDS: Final = 4
     """A quarantine may expire, and does not return if a released message is held again."""
+    REFRESH_TOKENS: Final = 4
+    """The cluster stores the newest OAuth tokens of a relay."""
     SERVICE: Final = 4
     """The cluster stores the service's settings, sealed secrets, DKIM keys, invitations and the state of backups."""

@@ -32,6 +32,7 @@ DEFAULTS: Final[dict[str, str | bool | list[str]]] = {
     "admin.tls_cert_file": "",
     "smtp.listen": ["127.0.0.1:2525"],
     "smtp.hostname": "localhost",
+    "smtp.default_domain": "",
     "smtp.proxy_protocol": [],
     "smtp.proxy_listeners": [],
     "tls.cert_file": "",

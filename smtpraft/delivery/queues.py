@@ -25,6 +25,7 @@ from smtpraft.delivery.smtp.client import SmtpConnection
 from smtpraft.delivery.smtp.network import Network
 from smtpraft.delivery.smtp.servers import OpenSession, ServerSet, servers_of
 from smtpraft.delivery.smtp.source import SourceAddresses
+from smtpraft.delivery.smtp.tokens import AccessTokens
 from smtpraft.spool.records import Space
 
 MESSAGES_PER_CONNECTION: Final = 100  # the default for `mx:`; large providers end a session after this many
@@ -65,6 +66,7 @@ class DestinationQueues:
         records: RecordStore | None,
         down_count: Callable[[], int],
         network: Network | None = None,
+        tokens: AccessTokens | None = None,
     ) -> None:
         """`down_count` returns how many destinations wait for a probe. See `Delivery` for the other arguments."""
         self.routes = routes
@@ -74,6 +76,8 @@ class DestinationQueues:
         self._rng = rng
         self._down_count = down_count
         self._open_session: OpenSession = SmtpConnection.open if network is None else network.open_session
+        if tokens is not None:
+            self._open_session = tokens.around(self._open_session)
         self._nodes = nodes
         self._limits = Limits(settings.limits, nodes)
         self._relay_paces: dict[str, Pace] = {}
@@ -150,7 +154,7 @@ class DestinationQueues:
         servers: ServerSet
         if destination.mx:
             assert self._domains is not None
-            connections_max, servers = connections(self._settings)[1], self._domains.servers(destination.host)
+            connections_max, servers = connections(self._settings)[1], self._domains.servers(destination)
         else:
             servers = servers_of(
                 destination, SourceAddresses(self._settings.source_address), open_session=self._open_session
@@ -223,7 +227,9 @@ class Domains:
         self._internet = internet = internet_of(
             settings, is_us=is_us, rng=rng, now_ms=now_ms, sites=sites, records=records, network=network
         )
-        self.servers: Callable[[str], ServerSet] = lambda domain: DomainServers(domain, self._internet)
+        self.servers: Callable[[Destination], ServerSet] = lambda to: DomainServers(
+            to.host, self._internet, to.tls_check
+        )
         """Returns the servers of a domain."""
         self.close = internet.close
         """Stops the background renewal of policies."""

@@ -28,13 +28,14 @@ from functools import cached_property
 from typing import Final, NamedTuple
 from urllib.parse import quote, urlsplit
 
-from smtpraft.config import ConfigError, DeliverySettings, RouteSettings
+from smtpraft.config import ROUTE_SECRETS, ConfigError, DeliverySettings, RouteSettings
 from smtpraft.delivery.addresses import canonical_domain, split
-from smtpraft.delivery.smtp.login import Login
+from smtpraft.delivery.smtp.login import Login, OAuthClient
 from smtpraft.delivery.tls import fingerprints
 from smtpraft.delivery.tls.demand import PLAIN, Check, TlsDemand, Use
 from smtpraft.mail.benchdomain import BENCH_DOMAIN
-from smtpraft.mail.mailbox import canonical_address
+from smtpraft.mail.mailbox import TAG_DELIMITER, canonical_address, without_tag
+from smtpraft.runtime.addresses import is_loopback
 
 SMTP_PORT: Final = 25
 SMTPS_PORT: Final = 465
@@ -197,10 +198,13 @@ def _destination(route: RouteSettings, secrets: Mapping[str, bytes] | None = Non
     if len(servers) > 1:
         _check_list(route, servers)
     check, pinned = _tls(route)
+    if check is not None and not pinned and servers == [MX]:
+        return replace(MX, tls_check=check)
     if check is not None:
         if not any(server.host for server in servers):
+            fields = "tls_fingerprints" if servers == [MX] else "tls and tls_fingerprints"
             raise ConfigError(
-                f"route to {route.to!r}: tls and tls_fingerprints belong to smtp://, smtps:// and lmtp:// only; "
+                f"route to {route.to!r}: {fields} belong to smtp://, smtps:// and lmtp:// only; "
                 "name the server in such a URL, or remove them"
             )
         # A Unix socket in a list needs no TLS.
@@ -238,11 +242,13 @@ def _tls(route: RouteSettings) -> tuple[Check | None, tuple[bytes, ...]]:
 
 
 def _login(route: RouteSettings, secrets: Mapping[str, bytes]) -> Login | None:
-    password = route.password_file or route.password_secret
+    oauth = _oauth(route, secrets)
+    password = route.password_file or route.password_secret or oauth
     if not route.user and not password:
         return None
-    if route.password_file and route.password_secret:
-        raise ConfigError(f"route to {route.to!r}: password_file contradicts password_secret; remove one of them")
+    for file, secret in ROUTE_SECRETS.items():
+        if getattr(route, file) and getattr(route, secret):
+            raise ConfigError(f"route to {route.to!r}: {file} contradicts {secret}; remove one of them")
     if not route.user or not password:
         missing = "password_file" if route.user else "user"
         raise ConfigError(
@@ -251,7 +257,38 @@ def _login(route: RouteSettings, secrets: Mapping[str, bytes]) -> Login | None:
         )
     if any(ord(character) < 0x20 or character == "\x7f" for character in route.user):
         raise ConfigError(f"route to {route.to!r}: user {route.user!r} holds a control character")
-    return Login(route.user, route.password_file, route.password_secret, secrets.get(route.password_secret, b""))
+    return Login(route.user, route.password_file, route.password_secret, secrets.get(route.password_secret, b""), oauth)
+
+
+def _oauth(route: RouteSettings, secrets: Mapping[str, bytes]) -> OAuthClient | None:
+    refresh = route.refresh_token_file, route.refresh_token_secret, secrets.get(route.refresh_token_secret, b"")
+    client = OAuthClient(route.oauth_url.strip(), route.oauth_client_id.strip(), route.oauth_scope.strip(), *refresh)
+    if not any(client):
+        return None
+    for name, value in (("user", route.user), ("oauth_url", client.url), ("oauth_client_id", client.id)):
+        if not value:
+            raise ConfigError(f"route to {route.to!r}: {name} is missing; XOAUTH2 needs it")
+    if not _is_token_endpoint(client.url):
+        raise ConfigError(
+            f"route to {route.to!r}: oauth_url must be the https:// URL of the token endpoint, without a user or "
+            "a placeholder; http:// is only for a loopback address"
+        )
+    if not (route.password_file or route.password_secret or client.has_refresh_token):
+        raise ConfigError(
+            f"route to {route.to!r}: XOAUTH2 needs the client's secret in password_file, or refresh_token_file, or "
+            "both (password_secret and refresh_token_secret in the cluster's document)"
+        )
+    return client
+
+
+def _is_token_endpoint(url: str) -> bool:
+    try:
+        parts = urlsplit(url)
+        if not parts.hostname or parts.port == 0 or "@" in parts.netloc or re.search(r"[^!-~]|[\\{}<>#]", url):
+            return False
+    except ValueError:
+        return False
+    return parts.scheme == "https" or (parts.scheme == "http" and is_loopback(parts.hostname))
 
 
 def _canonical_host(host: str) -> str:
@@ -282,13 +319,13 @@ def _sender_key(route: RouteSettings) -> str:
     return canonical_address(sender if "@" in sender else f"@{sender}")
 
 
-def _sender_keys(sender: str) -> tuple[str, ...]:
+def _sender_keys(sender: str, delimiters: str) -> tuple[str, ...]:
     """Return the values of a route's `sender` that match an envelope sender: itself, without its `+tag`, its domain."""
     if not sender:
         return (_NULL_SENDER,)
     address = canonical_address(sender)
-    local_part, at, domain = address.rpartition("@")
-    return (address, f"{local_part.partition('+')[0]}@{domain}", f"@{domain}") if at else ()
+    _, at, domain = address.rpartition("@")
+    return (address, without_tag(address, delimiters), f"@{domain}") if at else ()
 
 
 class MemberRoutes(NamedTuple):
@@ -354,8 +391,10 @@ class Routes:
         default: Destination | None = None,
         local_domains: Iterable[str] = (),
         secrets: Mapping[str, bytes] | None = None,
+        delimiters: str = TAG_DELIMITER,
     ) -> None:
         """`default` takes all mail if there are no routes. Mail for `local_domains` is never routed by `mx:`."""
+        self._delimiters = delimiters
         self._local = frozenset(map(canonical_domain, local_domains))
         self._general = _Table()
         self._by_sender: dict[str, _Table] = {}
@@ -380,7 +419,8 @@ class Routes:
         if route.sender:
             key = _sender_key(route)
             table = self._by_sender.setdefault(key, _Table())
-            covering += [self._by_sender[other] for other in (key, *_sender_keys(key)) if other in self._by_sender]
+            keys = (key, *_sender_keys(key, TAG_DELIMITER))  # a table is valid whatever the delimiters are
+            covering += [self._by_sender[other] for other in keys if other in self._by_sender]
             what += f" and sender {route.sender!r}"
         if any(other.get("*") for other in covering):
             raise ConfigError(f"{what} comes after '*', which takes everything; move it before that route")
@@ -443,7 +483,7 @@ class Routes:
     @cached_property
     def has_mx(self) -> bool:
         """True if a route leads to `mx:`."""
-        return MX in self.destinations
+        return any(destination.mx for destination in self.destinations)
 
     @cached_property
     def destinations(self) -> list[Destination]:
@@ -483,8 +523,8 @@ class Routes:
                 found = self._find(canonical_domain(domain), senders)
                 if found is not None and found.mx:
                     return found
-        if name not in known or known[name] is MX:
-            listed = ", ".join("DOMAIN" if found is MX else text for text, found in known.items())
+        if name not in known or known[name].mx:
+            listed = ", ".join("DOMAIN" if found.mx else text for text, found in known.items())
             raise ValueError(f"no destination is called {name!r}; there are: {listed}")
         return known[name]
 
@@ -497,7 +537,7 @@ class Routes:
         key: str | tuple[str, ...] = domain
         senders: Sequence[str] = ()
         if self._by_sender and sender is not None:
-            senders = [each for each in _sender_keys(sender) if each in self._by_sender]
+            senders = [each for each in _sender_keys(sender, self._delimiters) if each in self._by_sender]
             key = (domain, *senders)
         try:
             return self._found[key]
@@ -523,9 +563,9 @@ class Routes:
             rows += [*table.naming(domain), None if is_ours else table.get("*")]
         first = min(filter(None, rows), default=None)
         found = first.destination if first is not None else None
-        if found is not MX:
+        if found is None or not found.mx:
             return found
-        return None if domain in self._local or not domain else replace(MX, host=domain)
+        return None if domain in self._local or not domain else replace(found, host=domain)
 
 
 def routes_of(
@@ -534,6 +574,7 @@ def routes_of(
     local_domains: Iterable[str],
     *,
     secrets: Mapping[str, bytes] | None = None,
+    delimiters: str = TAG_DELIMITER,
 ) -> Routes:
     """Return a node's routes. Without any in `settings`, all mail goes to Maildirs in `data_dir`.
 
@@ -548,6 +589,7 @@ def routes_of(
         default=Destination(RouteKind.MAILDIR, path=mailboxes),
         local_domains=local_domains,
         secrets=secrets,
+        delimiters=delimiters,
     )
 
 
@@ -564,6 +606,8 @@ def described(route: RouteSettings) -> str:
     if check := next(filter(None, (server.tls_check for server in destination.servers)), None):
         pinned = sorted({digest.hex()[:16] for server in destination.servers for digest in server.fingerprints})
         words.append(f"tls={','.join(pinned) or ('unchecked' if check is Check.NOTHING else 'required')}")
+    if route.oauth_url:
+        words.append(f"oauth={route.oauth_url},{route.oauth_client_id},{quote(route.oauth_scope, ':/')}")
     return " ".join(words)
 
 

@@ -13,11 +13,13 @@ from smtpraft.cluster.base.queries import NO_ARGUMENTS, Members, NoArguments, Qu
 from smtpraft.config import Config
 from smtpraft.delivery.routes import Routes
 from smtpraft.delivery.smtp.mailboxes import Mailboxes
+from smtpraft.delivery.smtp.tokens import AccessTokens
 from smtpraft.errors import SmtpRaftError
 from smtpraft.limits.interface import Limits
 from smtpraft.logins.node import NodeLogins
 from smtpraft.recipients.confirmed import ConfirmedBook
 from smtpraft.recipients.lookup import AddressBook
+from smtpraft.service.tokens import SharedTokens
 from smtpraft.smtp import People
 from smtpraft.spool.client import SpoolClient
 from smtpraft.spool.recordclient import Records
@@ -55,10 +57,12 @@ class Accounts:
         self._members = members
         members.serve(CATCH_UP, self._catch_up)
         self.logins = NodeLogins(config, records, now_ms=client.now_ms)
+        self.tokens = AccessTokens(client.now_ms, SharedTokens(records, client.now_ms).change)
         self.mailboxes = Mailboxes(
             config.delivery,
             hostname=config.smtp.hostname,
             local_domains=[*config.smtp.local_domains, config.smtp.hostname],
+            tokens=self.tokens,
         )
         self.book = AddressBook(config, records=records, store=self.mailboxes, now_ms=client.now_ms)
         self._recipients = ConfirmedBook(self.book, records, is_known_elsewhere=is_known_elsewhere)
@@ -132,3 +136,4 @@ class Accounts:
         self._recipients.close()
         await self.logins.close()
         await self.mailboxes.close()
+        await self.tokens.close()

@@ -58,7 +58,7 @@ from smtpraft.spool.records import Space
 
 log = logging.getLogger(__name__)
 
-DELIVERY_PREFIXES: Final = ("delivery.", "smtp.local_domains", "smtp.hostname")
+DELIVERY_PREFIXES: Final = ("delivery.", "smtp.local_domains", "smtp.hostname", "smtp.recipient_delimiter")
 
 _Server = TypeVar("_Server", bound=SmtpServer | SmtpWorkers)
 
@@ -182,6 +182,8 @@ class MailService(Generic[_Server]):
             on_store_refusal=self.accounts.book.recheck,
             network=around.network,
             flush=client.flush,
+            tokens=self.accounts.tokens,
+            delimiters=config.smtp.recipient_delimiter,
         )
         self.own_routes = self.delivery.routes
         """The routes of this node's settings, without those that it has learnt from other members."""

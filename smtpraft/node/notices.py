@@ -46,7 +46,8 @@ class NoticeRecipients:
         """True if mail for `address` goes elsewhere in case the mail store has no such mailbox."""
         key = canonical_address(address)
         local_part, _, domain = key.rpartition("@")
-        return without_tag(key) != key or local_part in ROLE_ADDRESSES or f"@{domain}" in self._book.aliases
+        has_tag = without_tag(key, self._book.aliases.delimiters) != key
+        return has_tag or local_part in ROLE_ADDRESSES or f"@{domain}" in self._book.aliases
 
 
 def _postmasters(answer: RecipientAnswer) -> Sequence[str] | None:

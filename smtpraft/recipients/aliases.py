@@ -19,7 +19,7 @@ from typing import Final
 import msgspec
 
 from smtpraft.features import Feature
-from smtpraft.mail.mailbox import canonical_address, canonical_domain, repaired, split
+from smtpraft.mail.mailbox import TAG_DELIMITER, canonical_address, canonical_domain, repaired, split
 from smtpraft.recipients.expansion import ADDRESS_BYTES_MAX, REACHED_MAX, ExpansionError, expanded, target_domain
 from smtpraft.spool.recordclient import LevelTooLow, Records
 from smtpraft.spool.records import KEPT_RECORDS_MAX, VALUE_BYTES_MAX, Space, SpaceFull
@@ -62,6 +62,7 @@ class _Rules(abc.ABC):
     def __init__(self, serves: Callable[[str], bool], users: Container[str]) -> None:
         self.serves = serves
         self._users = users
+        self.delimiters = TAG_DELIMITER
 
     @abc.abstractmethod
     def __contains__(self, key: object) -> bool: ...
@@ -134,7 +135,7 @@ class _Rules(abc.ABC):
 
         try:
             if not (key.startswith("@") and target_domain(key[1:], is_alias, targets_of, self.serves)):
-                expanded(key, is_alias, targets_of, self.serves, self._users.__contains__)
+                expanded(key, is_alias, targets_of, self.serves, self._users.__contains__, self.delimiters)
         except ExpansionError as error:
             return str(error)
         return ""
@@ -193,7 +194,7 @@ class Aliases(_Rules):
 
     def reached(self, key: str) -> tuple[str, ...]:
         """Return the final recipients of the alias with the canonical name `key`; see `expansion.expanded`."""
-        return expanded(key, self.__contains__, self.targets, self.serves, self._users.__contains__)
+        return expanded(key, self.__contains__, self.targets, self.serves, self._users.__contains__, self.delimiters)
 
     def target_domain(self, domain: str) -> str:
         """Return the target of an alias domain, or "" for any other domain; see `expansion.target_domain`."""

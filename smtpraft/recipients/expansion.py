@@ -15,7 +15,7 @@ from collections.abc import Callable, Sequence
 from functools import cache
 from typing import Final
 
-from smtpraft.mail.mailbox import canonical_address, canonical_domain, split, without_tag
+from smtpraft.mail.mailbox import TAG_DELIMITER, canonical_address, canonical_domain, split, split_tag, without_tag
 from smtpraft.recipients import srs
 
 DEPTH_MAX: Final = 10
@@ -27,16 +27,16 @@ class ExpansionError(Exception):
     """An alias reaches no address, too many addresses, or is nested too deeply. The operator must fix it."""
 
 
-def with_tag_of(given: str, target: str) -> str:
+def with_tag_of(given: str, target: str, delimiters: str = TAG_DELIMITER) -> str:
     """Return `target` with the `+tag` of the address `given`.
 
     `target` is returned unchanged if it has a tag of its own, if either address is quoted, or if it would get too long.
     """
     local_part, domain = split(target)
-    if "+" in local_part or '"' in (given[0], target[0]):
+    if split_tag(local_part, delimiters)[1] or '"' in (given[0], target[0]):
         return target
-    _, plus, tag = split(given)[0].partition("+")
-    tagged = f"{local_part}{plus}{tag}@{domain}"
+    _, tag = split_tag(split(given)[0], delimiters)
+    tagged = f"{local_part}{tag}@{domain}"
     return tagged if len(tagged.encode()) <= srs.ADDRESS_BYTES_MAX else target
 
 
@@ -73,6 +73,7 @@ def expanded(
     targets_of: Callable[[str], Sequence[str]],
     serves: Callable[[str], bool],
     is_user: Callable[[str], bool] = lambda name: False,
+    delimiters: str = TAG_DELIMITER,
 ) -> tuple[str, ...]:
     """Return the final recipients of the alias with the canonical name `name`, in the order of its targets.
 
@@ -101,13 +102,14 @@ def expanded(
         key = f"{local_part}@{domain}"
         if serves(domain):
             key = canonical_address(target)
-            further = key if is_alias(key) else without_tag(key)
+            untagged = without_tag(key, delimiters)
+            further = key if is_alias(key) or is_user(key) else untagged
             if further != alias and is_alias(further):
                 if further not in seen:
                     seen.add(further)
                     follow(further, depth + 1)
                 return
-            if not (is_user(key) or is_user(without_tag(key))) and target_of(domain):
+            if not (is_user(key) or is_user(untagged)) and target_of(domain):
                 reach(f"{local_part}@{target_of(domain)}", alias, depth)
                 return
         if len(target.encode()) > ADDRESS_BYTES_MAX:

@@ -32,7 +32,7 @@ from functools import partial
 from typing import Final
 
 from smtpraft.config import Config
-from smtpraft.mail.mailbox import canonical_address, canonical_domain, split, without_tag
+from smtpraft.mail.mailbox import TAG_DELIMITER, canonical_address, canonical_domain, split, without_tag
 from smtpraft.mail.mailboxstate import MailboxState
 from smtpraft.recipients import srs
 from smtpraft.recipients.aliases import Aliases
@@ -107,6 +107,10 @@ class AddressBook:
         self._domains = frozenset((*self._listed, hostname))
         self._unlisted_hostname = None if hostname in self._listed else hostname
         self._logged: set[str] = set()
+        self.aliases.delimiters = self._delimiters = delimiters = settings.recipient_delimiter
+        # We do not know Dovecot's users, and `ann-marie` may be another person than `ann`.
+        knows_users = config.auth.users == "cluster"
+        self._sender_delimiters = "".join(each for each in delimiters if knows_users or each == TAG_DELIMITER)
         self._postmaster = settings.postmaster
         self._home = settings.hostname
         self._recipients = settings.recipients
@@ -228,7 +232,7 @@ class AddressBook:
         """Return the alias or user that an address names, with or without its `+tag`; None if there is none."""
         if key in self.aliases or key in self._users:
             return key
-        name = without_tag(key)
+        name = without_tag(key, self._delimiters)
         return name if name != key and (name in self.aliases or name in self._users) else None
 
     def _is_alias_domain(self, domain: str) -> bool:
@@ -276,7 +280,7 @@ class AddressBook:
         self, key: str, address: str, sender: str, found: Callable[[RecipientAnswer], None], *, is_user: bool
     ) -> None:
         """Ask the mail store whether the mailbox exists: first as given, then without its `+tag`."""
-        name = without_tag(key)
+        name = without_tag(key, self._delimiters)
 
         def on_answer(state: MailboxState) -> None:
             if state is MailboxState.MISSING and name != key and address[0] != '"':
@@ -458,7 +462,7 @@ class AddressBook:
         tagged: dict[str, str] = {}
         to_ask: list[str] = []
         for target in targets:
-            address = with_tag_of(given, target)
+            address = with_tag_of(given, target, self._delimiters)
             key = canonical_address(address)
             domain = key.rpartition("@")[2]
             if address == target or domain not in self._domains or self._named(key) == key:
@@ -592,11 +596,14 @@ class AddressBook:
         """True for the user's name, a grant, an alias that reaches the user, and the null reverse-path."""
         key, name = canonical_address(address), canonical_address(user)
         domain = key.rpartition("@")[2]
-        owner = self._named(key) or without_tag(key)  # `ann+shop@` is Ann's unless it is an account or alias itself
+        owner = self._owner(key)
         if not address or name in (key, owner) or not {key, owner, f"@{domain}"}.isdisjoint(self.grants.of(name)):
             return True
-        other = self._named(key)
-        return other is not None and self.serves(domain) and self._leads_to(other, name)
+        return self.serves(domain) and self._leads_to(owner, name)
+
+    def _owner(self, key: str) -> str:
+        """Return `ann@` for `ann+shop@`, unless that is an account or an alias itself."""
+        return key if self._named(key) == key else without_tag(key, self._sender_delimiters)
 
     def may_send_as(self, user: str, address: str, found: Callable[[bool | None], None]) -> None:
         """Check whether `user` may send as `address`; see `result.Recipients`."""
@@ -632,7 +639,7 @@ class AddressBook:
             return False  # it is another user
         reached = self._reached_by(alias)
         keys = map(canonical_address, reached[0] if reached else ())
-        return any(user in (key, self._named(key) or without_tag(key)) for key in keys)
+        return any(user in (key, self._owner(key)) for key in keys)
 
 
 def _is_role_address(key: str) -> bool:

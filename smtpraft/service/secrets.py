@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from smtpraft.config import DeliverySettings
+from smtpraft.config import ROUTE_SECRETS, DeliverySettings
 from smtpraft.features import Feature
 from smtpraft.keyfiles.secrets import PASSWORD_BYTES_MAX
 from smtpraft.service.vault import KEYS_RECORD, SecretError, Vault
@@ -87,8 +87,9 @@ def used_by(settings: DeliverySettings) -> dict[str, list[str]]:
     """Return the `domain` of each route that names a secret, by that name."""
     domains: dict[str, list[str]] = {}
     for route in settings.routes:
-        if route.password_secret:
-            domains.setdefault(route.password_secret, []).append(route.domain)
+        for field in ROUTE_SECRETS.values():
+            if name := getattr(route, field):
+                domains.setdefault(name, []).append(route.domain)
     return domains
 
 

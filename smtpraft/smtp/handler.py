@@ -135,6 +135,7 @@ class MailHandler:
             relay_networks=settings.relay_networks,
             local_domains=settings.local_domains,
             postmaster=settings.postmaster,
+            default_domain=settings.default_domain,
         )
         self._settings = settings
         self._terms = Terms.of(settings)

@@ -142,11 +142,17 @@ class RelayPolicy:
     """The relay networks and local domains of one server."""
 
     def __init__(
-        self, *, hostname: str, relay_networks: Iterable[str], local_domains: Iterable[str], postmaster: str
+        self,
+        *,
+        hostname: str,
+        relay_networks: Iterable[str],
+        local_domains: Iterable[str],
+        postmaster: str,
+        default_domain: str = "",
     ) -> None:
         self._in_networks = _matcher(relay_networks)
         self.rights_of_users = Rights(
-            relay=True, name_routes=True, loose_syntax=True, home_domain=_home_domain(hostname)
+            relay=True, name_routes=True, loose_syntax=True, home_domain=default_domain or _home_domain(hostname)
         )
         """The rights of authenticated users and of clients in the relay networks."""
         self._local_domains = frozenset(map(canonical_domain, (hostname, *local_domains))) - {BENCH_DOMAIN}

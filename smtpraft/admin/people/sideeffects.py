@@ -59,7 +59,7 @@ class SideEffects:
 
     def _is_address_of(self, name: str, address: str) -> bool:
         key = canonical_address(address)
-        return key == name or (without_tag(key) == name and not self._exists(key))
+        return key == name or (without_tag(key, self._aliases.delimiters) == name and not self._exists(key))
 
     def _exists(self, name: str) -> bool:
         return name in self._aliases or self._users.get(name) is not None

@@ -29,7 +29,7 @@ class ServerOutage(Struct):
     reason: str
     waiting: int
     cause: str = ""
-    """If the server itself answers: `login`, `tls` or `refusal`."""
+    """If the server itself answers: `login`, `tls` or `refusal`. `token`: XOAUTH2 fails."""
 
 
 class FilterFailure(Struct):

@@ -39,6 +39,13 @@ _CRITICAL: Final = "critical"
 _OUTAGES: Final = {
     "": ("is down", "Start or repair the {}."),
     "login": ("refuses our login", "Correct the route's `user`, or the password in its `password_file`."),
+    "token": (
+        "needs a valid OAuth token",
+        (
+            "`invalid_client` asks for a new client secret, and `invalid_grant` for a new refresh token. If the {} "
+            "refuses the token, correct the route's `user` or `oauth_scope`, or the client's permissions."
+        ),
+    ),
     "tls": ("fails at TLS", "Repair the {}'s TLS or its certificate, or correct the route's `tls` setting."),
     "refusal": (
         "refuses our connections",

@@ -89,7 +89,9 @@ def envelopes(
     """Return what to try at each LMTP and SMTP destination, the most telling first. `to` is the value of `--to`."""
     smtp = config.smtp
     local = dict.fromkeys(map(canonical_domain, (*smtp.local_domains, smtp.hostname)))
-    routes = Routes(config.delivery.routes, local_domains=local, secrets=passwords or {})
+    routes = Routes(
+        config.delivery.routes, local_domains=local, secrets=passwords or {}, delimiters=config.smtp.recipient_delimiter
+    )
     found: dict[Destination, dict[str, TrialEnvelope]] = {
         each: {} for each in routes.destinations if each.transport in (RouteKind.LMTP, RouteKind.SMTP) and not each.mx
     }
@@ -124,7 +126,7 @@ def envelopes(
 
 def _mailboxes(config: Config, people: KnownAddresses, local: Sequence[str], to: str) -> Iterator[tuple[str, Purpose]]:
     """Yield addresses in the `local` domains. Those of one purpose alternate between the domains."""
-    aliases, users = people.aliases, set(people.users)
+    aliases, users, delimiters = people.aliases, set(people.users), config.smtp.recipient_delimiter
 
     def serves(domain: str) -> bool:
         return canonical_domain(domain) in local
@@ -132,10 +134,12 @@ def _mailboxes(config: Config, people: KnownAddresses, local: Sequence[str], to:
     def reached(address: str) -> list[str]:
         """Return the local mailboxes that get the mail for `address`; none if its domain's alias may decide that."""
         key = canonical_address(address)
-        name = key if key in aliases else without_tag(key)
+        name = key if key in aliases or key in users else without_tag(key, delimiters)
         if name in aliases:
             with contextlib.suppress(ExpansionError):
-                targets = expanded(name, aliases.__contains__, aliases.__getitem__, serves, users.__contains__)
+                targets = expanded(
+                    name, aliases.__contains__, aliases.__getitem__, serves, users.__contains__, delimiters
+                )
                 return [target for target in targets if serves(split(target)[1])]
             return []
         domain = split(key)[1]

@@ -10,6 +10,7 @@ import os
 import random
 import socket
 import tempfile
+import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final
@@ -28,6 +29,7 @@ from smtpraft.delivery.smtp.login import AUTH
 from smtpraft.delivery.smtp.servers import Servers
 from smtpraft.delivery.smtp.session import STARTTLS, Server
 from smtpraft.delivery.smtp.source import BIND, SourceAddresses
+from smtpraft.delivery.smtp.tokens import AccessTokens
 from smtpraft.delivery.tls.client import TlsClient
 from smtpraft.delivery.tls.demand import TlsDemand, Use
 from smtpraft.dns.resolver import Kind, Resolver
@@ -72,8 +74,11 @@ def of_alternatives(by_server: Sequence[Sequence[CheckFinding]]) -> list[CheckFi
 async def _try_server(
     config: Config, tls: TlsClient, server: Destination, tried: Sequence[TrialEnvelope], people: KnownAddresses
 ) -> list[CheckFinding]:
-    servers = Servers(server, SourceAddresses(config.delivery.source_address))
+    open_session = AccessTokens(lambda: time.time_ns() // 1_000_000).around(SmtpConnection.open)
+    servers = Servers(server, SourceAddresses(config.delivery.source_address), open_session=open_session)
     about = f"{'the mail store' if server.transport is RouteKind.LMTP else 'the relay'} {server}"
+    if server.login is not None and server.login.oauth is not None and server.login.oauth.has_refresh_token:
+        return [unknown(f"{about} was not tried: only a node may use its refresh token; send a message to try it")]
     if server.login is not None and server.login.secret and not server.login.password:
         return [unknown(f"{about} was not tried without its password; run this check as root on a node")]
     try:
@@ -100,6 +105,8 @@ def _remedy(server: Destination, answer: Answer) -> str:
     """Return what to do if no session with `server` can be opened."""
     command, text = answer.command, answer.text
     if command == AUTH and server.login is not None:
+        if server.login.oauth is not None:
+            return "correct the route's user, its oauth_ settings or the client's secret, or the client's permissions"
         if answer.code >= 500 and server.login.secret:
             return (
                 f"it runs, so correct the password (`smtpraft secret set {server.login.secret}`), or the route's user"

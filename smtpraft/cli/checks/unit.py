@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Final
 
 from smtpraft.client.local_node import system_root
-from smtpraft.config import Config
+from smtpraft.config import ROUTE_SECRETS, Config
 from smtpraft.keyfiles.files import directories_to
 
 UNIT: Final = "smtpraft@.service"
@@ -158,7 +158,7 @@ def _files_of(config: Config) -> Iterator[tuple[str, str]]:
     yield from (("tls.more", path) for pair in config.tls.more for path in (pair.cert_file, pair.key_file))
     yield "acme.ca_file", config.acme.ca_file if config.acme.enabled else ""
     yield from (("dkim.keys", key.key_file) for key in config.dkim.keys)
-    yield from (("delivery.routes", route.password_file) for route in config.delivery.routes)
+    yield from (("delivery.routes", getattr(route, file)) for route in config.delivery.routes for file in ROUTE_SECRETS)
 
 
 def _is_missing(path: Path) -> bool:

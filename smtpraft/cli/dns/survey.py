@@ -16,7 +16,7 @@ from smtpraft.cli.dns.sources import source_notes, source_problems
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.config import Config, ConfigError, parse_listener
 from smtpraft.delivery.internet.policy import Policy
-from smtpraft.delivery.routes import MX, RouteKind, Routes
+from smtpraft.delivery.routes import RouteKind, Routes
 from smtpraft.delivery.smtp.source import internet_sources
 from smtpraft.dkim.keys import read_keys
 from smtpraft.dns.resolver import Resolver
@@ -153,7 +153,7 @@ def _is_open(config: Config) -> bool:
 
 
 def sends_mail(config: Config) -> bool:
-    return MX in Routes(config.delivery.routes).destinations
+    return Routes(config.delivery.routes).has_mx
 
 
 def _has_own_relay(routes: Routes, sender: str) -> bool:

@@ -24,7 +24,7 @@ from smtpraft._version import __version__
 from smtpraft.cli.sendmail.aliases import expanded, machine_aliases
 from smtpraft.cli.sendmail.message import Author, compose, named, read_text
 from smtpraft.cli.sendmail.options import Request, read
-from smtpraft.cli.sendmail.servers import find_servers
+from smtpraft.cli.sendmail.servers import default_domain, find_servers
 from smtpraft.cli.sendmail.submission import NotTaken, SubmissionReports, submit, verify
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.mail.hostdomain import RESOLVER_S, host_domain
@@ -144,7 +144,7 @@ def _author(request: Request, hostname: str) -> Author:
     if name is None:
         name = os.environ.get("NAME") or ("" if request.sender else whole)
     aliases = {} if request.as_named else machine_aliases()
-    find_domain = cache(lambda: host_domain(hostname, wait_s=RESOLVER_S))
+    find_domain = cache(lambda: default_domain(os.environ) or host_domain(hostname, wait_s=RESOLVER_S))
     return Author(user, host_domain(hostname, dns=False), request.sender, _decoded(name), aliases, find_domain)
 
 

@@ -64,6 +64,12 @@ def find_servers(given: str, environ: Mapping[str, str]) -> tuple[list[Submissio
     return found, hostname
 
 
+def default_domain(environ: Mapping[str, str]) -> str:
+    """Return the local node's `smtp.default_domain`, or ""."""
+    domains = (node.setting("smtp.default_domain") for node in local_node.local_nodes(None, environ))
+    return next(filter(None, domains), "")
+
+
 def _address(entry: str) -> str:
     """Return an entry of `smtp.listen` without its role."""
     return entry.rpartition("=")[2].strip()

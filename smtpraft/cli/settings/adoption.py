@@ -21,7 +21,7 @@ from smtpraft.client.document import read_document
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.client.local_node import config_files, unit_variables
 from smtpraft.client.output import print_json, printable
-from smtpraft.config import SETTINGS, DkimKeySettings
+from smtpraft.config import ROUTE_SECRETS, SETTINGS, DkimKeySettings
 from smtpraft.node.settings.loading import ENVIRONMENT_PREFIX, Loaded, load_or_fail
 from smtpraft.runtime.files import sync_directory
 from smtpraft.service import editing
@@ -113,11 +113,16 @@ def document_of(loaded: Loaded) -> str:
         if setting.service and loaded.sources[name].startswith(ENVIRONMENT_PREFIX):
             text = editing.set_value(text, name, setting.value_in(loaded.config))
     names: dict[str, str] = {}
-    for file in dict.fromkeys(route.password_file for route in loaded.config.delivery.routes if route.password_file):
+    for file in _secret_files(loaded):
         stem = re.sub(r"[^A-Za-z0-9._-]+", "-", Path(file).name).strip("._-")[:56] or "relay"
         choices = (f"{stem}-{number}" if number > 1 else stem for number in itertools.count(1))
         names[file] = next(name for name in choices if name not in names.values())
-    return _HEAD + _with_passwords(editing.unset(text, "dkim.keys"), "password_file", "password_secret", names)
+    return _HEAD + _with_passwords(editing.unset(text, "dkim.keys"), ROUTE_SECRETS, names)
+
+
+def _secret_files(loaded: Loaded) -> list[str]:
+    paths = (getattr(route, field) for route in loaded.config.delivery.routes for field in ROUTE_SECRETS)
+    return list(dict.fromkeys(filter(None, paths)))
 
 
 def _local_node(client: ApiClient, arguments: Namespace) -> tuple[ApiClient, str | None]:
@@ -148,7 +153,7 @@ def _trim(client: ApiClient, arguments: Namespace, path: str | None) -> None:
     with files.writing():
         copy = files.rewrite(file, own) if service else None
     _say(arguments, f"{file} has only the node's own settings" + (f"; the old file is {copy}" if copy else ""))
-    if loaded.config.dkim.keys or any(route.password_file for route in loaded.config.delivery.routes):
+    if loaded.config.dkim.keys or _secret_files(loaded):
         _say(arguments, "The files of DKIM keys and passwords that it named may go, once you have a `smtpraft backup`.")
     if (answer := client.request("POST", "/v1/reload", {})).status != 200:
         remote.note(f"warning: the node has not read its new file: {answer.error()}")
@@ -166,7 +171,7 @@ def _write_keys(folder: Path, text: str, secrets: remote.Answer) -> tuple[str, l
         name: str(files.keep(folder / name, b64decode(value) + b"\n")) for name, value in secrets["passwords"].items()
     }
     sync_directory(folder)
-    text = _with_passwords(text, "password_secret", "password_file", passwords)
+    text = _with_passwords(text, {secret: file for file, secret in ROUTE_SECRETS.items()}, passwords)
     paths = [*([folder] if is_new else []), *(Path(key.key_file) for key in keys), *map(Path, passwords.values())]
     return editing.set_value(text, "dkim.keys", keys) if keys else text, paths
 
@@ -176,13 +181,14 @@ def _say(arguments: Namespace, line: str) -> None:
         print(printable(line))
 
 
-def _with_passwords(text: str, old: str, new: str, values: Mapping[str, str]) -> str:
-    """Return `text` with the field `old` of each route replaced by `new`. `values` maps the one's to the other's."""
+def _with_passwords(text: str, fields: Mapping[str, str], values: Mapping[str, str]) -> str:
+    """Return `text` with the `fields` of each route renamed. `values` maps their old values to the new ones."""
 
     def changed(route: object) -> object:
-        if not isinstance(route, dict) or route.get(old) not in values:
+        if not isinstance(route, dict):
             return route
-        return {key: value for key, value in route.items() if key != old} | {new: values[route[old]]}
+        renamed = {new: values[route[old]] for old, new in fields.items() if route.get(old) in values}
+        return {key: value for key, value in route.items() if fields.get(key) not in renamed} | renamed
 
     if not values or not isinstance(routes := editing.written(text, "delivery.routes"), list | dict):
         return text

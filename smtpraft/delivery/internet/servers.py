@@ -31,7 +31,7 @@ from smtpraft.delivery.internet.policies import Policies
 from smtpraft.delivery.internet.policy_fetch import PolicyFetcher
 from smtpraft.delivery.internet.reserved import ip_address_in, is_reserved
 from smtpraft.delivery.internet.sites import Sites, SiteSlots
-from smtpraft.delivery.internet.tls_policy import StrictPolicy, demand_of
+from smtpraft.delivery.internet.tls_policy import StrictPolicy, demand_of, tightened
 from smtpraft.delivery.smtp.client import SmtpConnection
 from smtpraft.delivery.smtp.first_server import Candidate, Failures, first_session
 from smtpraft.delivery.smtp.network import Network
@@ -39,7 +39,7 @@ from smtpraft.delivery.smtp.servers import OpenSession
 from smtpraft.delivery.smtp.session import Server, Timeouts
 from smtpraft.delivery.smtp.source import ANY_SOURCE, BIND, SourceAddresses
 from smtpraft.delivery.tls.client import TlsClient
-from smtpraft.delivery.tls.demand import IF_OFFERED, TlsDemand
+from smtpraft.delivery.tls.demand import IF_OFFERED, Check, TlsDemand
 from smtpraft.dns.resolver import Dns, Found, Kind, Resolver
 
 log = logging.getLogger(__name__)
@@ -124,7 +124,9 @@ def internet_of(
 class DomainServers:
     """The servers of one domain."""
 
-    def __init__(self, domain: str, internet: Internet) -> None:
+    def __init__(self, domain: str, internet: Internet, tls_check: Check | None = None) -> None:
+        """`tls_check` is that of the route."""
+        self._tls_check = tls_check
         self._domain = domain
         self._internet = internet
         self._failures = Failures()
@@ -248,7 +250,7 @@ class DomainServers:
                 family = socket.AF_INET6 if ":" in address else socket.AF_INET
                 server = Server(family, address, self._internet.port)
                 preferences.setdefault(server, host.preference)
-                candidate = Candidate(server, demand, host.host)
+                candidate = Candidate(server, tightened(demand, self._tls_check, host.host, self._domain), host.host)
                 if server in avoided:
                     again.append(candidate)
                     while late:

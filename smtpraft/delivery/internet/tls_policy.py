@@ -72,6 +72,13 @@ async def demand_of(
     return TlsDemand(names=(host,))
 
 
+def tightened(demand: TlsDemand, route: Check | None, host: str, domain: str) -> TlsDemand:
+    """Return `demand` with the `tls` of an `mx:` route. A check that DANE or MTA-STS asks for stays as it is."""
+    if route is None or demand.check is not Check.NOTHING:
+        return demand
+    return TlsDemand(Use.REQUIRED, route, tuple(dict.fromkeys((host, domain))), source="route")
+
+
 async def _tlsa_records(
     dns: Dns, host: str, port: int, addresses: Sequence[Found[str]]
 ) -> tuple[str, tuple[Tlsa, ...]]:

@@ -21,9 +21,10 @@ from smtpraft.delivery.attempt import RCPT, Answer, Concern, DestinationFailed, 
 from smtpraft.delivery.routes import Destination, RouteKind, Routes
 from smtpraft.delivery.smtp.client import RECIPIENTS_PER_TRANSACTION, SmtpConnection
 from smtpraft.delivery.smtp.login import AUTH
-from smtpraft.delivery.smtp.servers import RETURN_S, servers_of
+from smtpraft.delivery.smtp.servers import RETURN_S, OpenSession, servers_of
 from smtpraft.delivery.smtp.session import Server, Timeouts
 from smtpraft.delivery.smtp.source import SourceAddresses
+from smtpraft.delivery.smtp.tokens import AccessTokens
 from smtpraft.delivery.tls.client import TlsClient
 from smtpraft.mail.mailboxstate import MailboxState
 from smtpraft.runtime.tasks import Tasks
@@ -69,8 +70,16 @@ def _rules(transport: RouteKind) -> _Rules:
 class Mailboxes:
     """Checks whether addresses of local domains have a mailbox."""
 
-    def __init__(self, settings: DeliverySettings, *, hostname: str, local_domains: Iterable[str] = ()) -> None:
+    def __init__(
+        self,
+        settings: DeliverySettings,
+        *,
+        hostname: str,
+        local_domains: Iterable[str] = (),
+        tokens: AccessTokens | None = None,
+    ) -> None:
         """Raises ConfigError if a route is invalid."""
+        self._open_session: OpenSession = SmtpConnection.open if tokens is None else tokens.around(SmtpConnection.open)
         self._settings = settings
         self._hostname = canonical_domain(hostname)
         self._routes = Routes(
@@ -144,7 +153,9 @@ class Mailboxes:
     def _server_of(self, destination: Destination) -> _Server:
         server = self._servers.get(destination)
         if server is None:
-            server = self._servers[destination] = _Server(destination, self._hostname, self._settings)
+            server = self._servers[destination] = _Server(
+                destination, self._hostname, self._settings, self._open_session
+            )
         return server
 
     def unavailable(self, within_s: float) -> dict[Destination, str]:
@@ -160,13 +171,17 @@ class Mailboxes:
 class _Server:
     """One destination and its pending lookups."""
 
-    def __init__(self, destination: Destination, hostname: str, settings: DeliverySettings) -> None:
+    def __init__(
+        self, destination: Destination, hostname: str, settings: DeliverySettings, open_session: OpenSession
+    ) -> None:
         self._destination = destination
         self.hostname = hostname
         self.lacks_smtputf8 = False
         """True if the server that greeted last did not offer SMTPUTF8."""
         self._rules = _rules(destination.transport)
-        self._servers = servers_of(destination, SourceAddresses(settings.source_address), self._rules.silence_s)
+        self._servers = servers_of(
+            destination, SourceAddresses(settings.source_address), self._rules.silence_s, open_session
+        )
         self._tls = TlsClient()
         self._waiting: dict[str, list[Answered]] = {}
         self._tasks = Tasks(log, vital=False)

@@ -133,7 +133,7 @@ class ServerList:
         connection.host = chosen.host
         if chosen != next(iter(self._hosts)):
             # Steady mail would keep this session open for hours after the preferred server is back.
-            asyncio.get_running_loop().call_later(RETURN_S, _retire, weakref.ref(connection))
+            asyncio.get_running_loop().call_later(RETURN_S, retire, weakref.ref(connection))
         return connection, self._hosts[chosen]
 
     def has_other(self, servers: Collection[Server]) -> bool:
@@ -149,7 +149,8 @@ class ServerList:
                     self._failures.add(candidate.server)
 
 
-def _retire(reference: weakref.ref[SmtpConnection]) -> None:
+def retire(reference: weakref.ref[SmtpConnection]) -> None:
+    """Let a session, if it still exists, begin no further transaction."""
     if (connection := reference()) is not None:
         connection.is_spent = True
 

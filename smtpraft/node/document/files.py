@@ -14,7 +14,7 @@ from typing import Final
 
 from msgspec import structs
 
-from smtpraft.config import SETTINGS, Config, RouteSettings, SmtpSettings, with_service
+from smtpraft.config import ROUTE_SECRETS, SETTINGS, Config, RouteSettings, SmtpSettings, with_service
 from smtpraft.node.settings.loading import MARK_FILE, Loaded
 from smtpraft.runtime.files import replace_file
 
@@ -69,19 +69,26 @@ def differing(file: Config, document: Config) -> list[str]:
     ]
 
 
-def logins(file: Config, document: Config) -> Iterator[tuple[RouteSettings, str]]:
-    """Yield each route of `file` that has a login, with the secret that the same route of `document` names."""
-    secrets = {(route.domain, route.sender): route.password_secret for route in document.delivery.routes}
+def logins(file: Config, document: Config) -> Iterator[tuple[RouteSettings, str, str]]:
+    """Yield each route of `file` that has a login, with a secret's path there and its name in `document`."""
+    same = {(route.domain, route.sender): route for route in document.delivery.routes}
     for route in file.delivery.routes:
-        if route.user and (name := secrets.get((route.domain, route.sender))):
-            yield route, name
+        if route.user and (other := same.get((route.domain, route.sender))):
+            for path, secret in ROUTE_SECRETS.items():
+                if name := getattr(other, secret):
+                    yield route, getattr(route, path), name
+
+
+def _comparable_route(route: RouteSettings) -> object:
+    has_secrets = [bool(getattr(route, path) or getattr(route, secret)) for path, secret in ROUTE_SECRETS.items()]
+    unnamed = dict.fromkeys((*ROUTE_SECRETS, *ROUTE_SECRETS.values()), "")
+    return structs.replace(route, to=route.urls, **unnamed), has_secrets
 
 
 def _comparable(name: str, config: Config) -> object:
     value = SETTINGS[name].value_in(config)
     if name == "delivery.routes":
-        routes = config.delivery.routes
-        return [structs.replace(route, to=route.urls, password_file="", password_secret="") for route in routes]
+        return [_comparable_route(route) for route in config.delivery.routes]
     if name in ("smtp.relay_networks", "smtp.blocklists", "smtp.unlimited_users"):  # their order has no effect
         assert isinstance(value, list)
         return set(value)

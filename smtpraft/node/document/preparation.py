@@ -123,8 +123,8 @@ class Preparation:
             names = differing(file, document)
             if public_records(file_keys) != public_records(keys):
                 names.append(KEYS)
-            for route, secret in logins(file, document):
-                if not route.password_file or self._host.read_password(route.password_file) != passwords.get(secret):
+            for route, path, secret in logins(file, document):
+                if not path or self._host.read_password(path) != passwords.get(secret):
                     names.append(f"the password of the route for {route.domain!r}")
             return names
 
@@ -135,8 +135,8 @@ class Preparation:
 
         def read() -> dict[str, bytes]:
             found: dict[str, bytes] = {}
-            for route, name in logins(self.config, document):
-                password = self._host.read_password(route.password_file)
+            for _, path, name in logins(self.config, document):
+                password = self._host.read_password(path)
                 if found.setdefault(name, password) != password:
                     raise ConfigError(f"delivery.routes: the secret {name!r} would be two passwords; use two names")
             return found

@@ -147,7 +147,9 @@ class OwnCondition:
         for queue, waiting in self._delivery.busiest(DESTINATIONS_MAX):
             # Without waiting mail a destination is not probed, so its outage may be over.
             if queue.outage is not None and waiting:
-                down[queue.destination] = queue.outage.answer.text, waiting, _cause(queue.outage.answer)
+                cause = _cause(queue.outage.answer)
+                cause = "token" if cause == "login" and _has_oauth(queue.destination) else cause
+                down[queue.destination] = queue.outage.answer.text, waiting, cause
         for destination, (reason, waiting, cause) in down.items():
             if (kind := self._kind(destination)) and (name := str(destination)) not in self._delivery.suspended:
                 reason = cut(reason or "no connection", REASON_BYTES_MAX)
@@ -181,7 +183,13 @@ class OwnCondition:
             return "store"
         if destination in self._delivery.routes.smart_hosts:
             return "relay"
-        return "store" if destination in self._postmasters() else None
+        if destination in self._postmasters():
+            return "store"
+        return "relay" if _has_oauth(destination) else None
+
+
+def _has_oauth(destination: Destination) -> bool:
+    return destination.login is not None and destination.login.oauth is not None
 
 
 def _cause(answer: Answer) -> str:

@@ -15,7 +15,7 @@ from typing import Final
 from smtpraft.client.local_node import dialled
 from smtpraft.cluster.base.addresses import parse_advertise, parse_listen, parse_peers
 from smtpraft.config import Config, parse_listener
-from smtpraft.delivery.routes import MX, Destination, RouteKind, Routes
+from smtpraft.delivery.routes import Destination, RouteKind, Routes
 from smtpraft.keyfiles.files import UnusableFile
 from smtpraft.keyfiles.secrets import read_password, read_shared_secret
 from smtpraft.mail.mailbox import canonical_domain
@@ -176,9 +176,11 @@ def _routes(config: Config) -> Iterator[str]:
             yield f"delivery.routes: {destination} is {back}: mail would loop"
         if destination.login is not None and destination.login.password_file:
             yield from _password(destination.login.password_file, destination)
+        if destination.login is not None and (oauth := destination.login.oauth) is not None and oauth.refresh_file:
+            yield from _password(oauth.refresh_file, destination, "refresh_token_file")
     days = delivery.expire_s / 86_400
     kept = f"kept for {days:g} day{'s' if days != 1 else ''}, and returned"
-    to_internet = MX in routes.destinations
+    to_internet = routes.has_mx
     never = " (`mx:` is never one for a local domain)" if to_internet else ""
     for domain in smtp.local_domains:
         found = routes.find(f"postmaster@{domain}")
@@ -214,12 +216,12 @@ def _routes(config: Config) -> Iterator[str]:
         yield f"delivery.expire_s {delivery.expire_s:g} ends before the first retry: no message is tried twice"
 
 
-def _password(path: str, destination: Destination) -> Iterator[str]:
+def _password(path: str, destination: Destination, field: str = "password_file") -> Iterator[str]:
     try:
         if doubt := read_password(path).doubt:
-            yield f"delivery.routes: password_file: {path} {doubt}"
+            yield f"delivery.routes: {field}: {path} {doubt}"
     except UnusableFile as error:
-        yield f"delivery.routes: password_file: {error}; mail for {destination} waits for it"
+        yield f"delivery.routes: {field}: {error}; mail for {destination} waits for it"
 
 
 def _mx_identity(config: Config, routes: Routes) -> Iterator[str]:

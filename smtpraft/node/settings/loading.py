@@ -14,6 +14,7 @@ import os
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import product
 from pathlib import Path
 from typing import Final
 
@@ -27,7 +28,16 @@ from smtpraft.cluster.base.addresses import Peer, parse_advertise, parse_listen,
 from smtpraft.cluster.base.level import LEVEL
 from smtpraft.cluster.base.settings import NodeOptions, derive_cluster_id
 from smtpraft.cluster.network.secret import check_secret_policy, read_secret
-from smtpraft.config import SECTIONS, SETTINGS, Config, ConfigError, DkimKeySettings, parse_listener, with_service
+from smtpraft.config import (
+    ROUTE_SECRETS,
+    SECTIONS,
+    SETTINGS,
+    Config,
+    ConfigError,
+    DkimKeySettings,
+    parse_listener,
+    with_service,
+)
 from smtpraft.delivery.routes import Routes
 from smtpraft.dkim.keys import selector_problem
 from smtpraft.logins.node import parse_users
@@ -155,20 +165,20 @@ def _at_value(problem: str, name: str, text: str) -> str:
 
 
 def _password_secrets(config: Config) -> Iterator[str]:
-    for route in config.delivery.routes:
-        if route.password_secret:
+    for route, (file, secret) in product(config.delivery.routes, ROUTE_SECRETS.items()):
+        if getattr(route, secret):
             yield (
-                f"delivery.routes: route for {route.domain!r}: password_secret belongs in the cluster's document; in a "
-                "node's file, write password_file"
+                f"delivery.routes: route for {route.domain!r}: {secret} belongs in the cluster's document; in a "
+                f"node's file, write {file}"
             )
 
 
 def _password_files(config: Config) -> Iterator[str]:
-    for route in config.delivery.routes:
-        if route.password_file:
+    for route, (file, secret) in product(config.delivery.routes, ROUTE_SECRETS.items()):
+        if getattr(route, file):
             yield (
-                f"delivery.routes: route for {route.domain!r}: a document has no password_file; store the password "
-                'with `smtpraft secret set NAME`, and write password_secret = "NAME"'
+                f"delivery.routes: route for {route.domain!r}: a document has no {file}; store the password "
+                f'with `smtpraft secret set NAME`, and write {secret} = "NAME"'
             )
 
 

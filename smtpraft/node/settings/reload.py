@@ -141,7 +141,9 @@ def _with_tables(
 ) -> Prepared:
     config = change.merged
     domains = [*config.smtp.local_domains, config.smtp.hostname]
-    routes = routes_of(config.delivery, str(data_dir), domains, secrets=passwords)
+    routes = routes_of(
+        config.delivery, str(data_dir), domains, secrets=passwords, delimiters=config.smtp.recipient_delimiter
+    )
     load_libraries(routes)
     public_records(keys)  # fills its cache, which the loop reads
     live = list(change.live)  # a password or a key may change although its setting does not

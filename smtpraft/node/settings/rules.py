@@ -23,7 +23,7 @@ from smtpraft.config import (
     parse_listener,
     parse_nameserver,
 )
-from smtpraft.mail.mailbox import dns_name
+from smtpraft.mail.mailbox import TAG_DELIMITERS_ALLOWED, dns_name
 from smtpraft.runtime.addresses import parse_address
 from smtpraft.types import parse_node_id
 
@@ -100,6 +100,11 @@ def _mail_problems(config: Config) -> Iterator[str]:
         yield f"admin.listen: {error}"
     if not re.fullmatch(r"[A-Za-z0-9._-]{1,255}|\[[0-9A-Za-z.:]+]", config.smtp.hostname):
         yield _problem(config, "smtp.hostname", "must be the name this server uses in its greeting and in EHLO")
+    if not re.fullmatch(r"|(?:[A-Za-z0-9_-]{1,63}\.){0,9}[A-Za-z0-9_-]{1,63}", config.smtp.default_domain):
+        yield _problem(config, "smtp.default_domain", "write a domain in ASCII and without @, as in example.org")
+    delimiters = config.smtp.recipient_delimiter
+    if len(set(delimiters) & set(TAG_DELIMITERS_ALLOWED)) < len(delimiters):
+        yield _problem(config, "smtp.recipient_delimiter", f"may have each of {TAG_DELIMITERS_ALLOWED} once")
     for key, networks in (
         ("relay_networks", config.smtp.relay_networks),
         ("proxy_protocol", config.smtp.proxy_protocol),

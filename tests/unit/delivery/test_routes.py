@@ -331,7 +331,7 @@ def test_a_fingerprint_is_read_as_openssl_and_postfix_print_it(text: str) -> Non
         (RouteSettings("*", ["maildir:///a", "maildir:///b"]), "a list holds either"),
         (RouteSettings("*", ["smtp://a", "smtp://A:25"]), "appears twice"),
         (RouteSettings("*", "smtp://a", tls="off"), 'must be "auto", "required" or "unchecked"'),
-        (RouteSettings("*", "mx:", tls="required"), "belong to smtp://"),
+        (RouteSettings("*", "mx:", tls_fingerprints=["ab" * 32]), "belong to smtp://"),
         (RouteSettings("*", "lmtp+unix:///a", tls_fingerprints=["ab" * 32]), "belong to smtp://"),
         (RouteSettings("*", "smtp://a", tls="unchecked", tls_fingerprints=["ab" * 32]), "contradicts"),
         (RouteSettings("*", "smtp://a", tls_fingerprints=["ab" * 20]), "not a SHA-256 fingerprint"),
