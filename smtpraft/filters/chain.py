@@ -17,7 +17,7 @@ from smtpraft.config import SmtpSettings
 from smtpraft.filters.catalog import ConfiguredFilter
 from smtpraft.filters.frames import FILTER_FAILED, DataStep, FilterEvent, MailChange, MailStep, RcptStep, StepResult
 from smtpraft.filters.interface import PASSED, ClientFacts, Decision, FilteredMail, FilterFailed, FilterSession, Ruling
-from smtpraft.filters.results import kept_bytes, one_line, reply_line, take_trace_fields, validate
+from smtpraft.filters.results import kept_bytes, mark_copies, one_line, reply_line, take_trace_fields, validate
 
 log = logging.getLogger(__name__)
 
@@ -217,6 +217,7 @@ class SessionFilters:
             if decision.ruling in (Ruling.REFUSE, Ruling.DISCARD):
                 return decision
             validate(mail, before)
+            mark_copies(mail, before)
             if not mail.recipients:
                 return Decision(Ruling.DISCARD, "no recipient is left")
             return _TOO_LARGE if len(mail.content) > self._settings.max_message_bytes + ADDED_BYTES_MAX else decision

@@ -66,6 +66,16 @@ def validate(mail: FilteredMail, before: FilteredMail) -> None:
         mail.content += b"\r\n"
 
 
+def mark_copies(mail: FilteredMail, before: FilteredMail) -> None:
+    """Make `NOTIFY=NEVER` the default of the recipients that a filter has added without removing any.
+
+    Those are hidden copies. One that takes the place of another is not: its failure loses the message.
+    """
+    if mail.recipients != before.recipients and (old := set(before.recipients)) < (new := set(mail.recipients)):
+        options = mail.added_options
+        mail.added_options = options | {each: [*options.get(each, ()), "NOTIFY=NEVER"] for each in new - old}
+
+
 def kept_bytes(old: bytes, new: bytes) -> int:
     """Return the length of a suffix that both messages share: all of `old`, its body, or nothing."""
     if new.endswith(old):

@@ -39,6 +39,14 @@ def forwarded(sender: str, recipients: Sequence[str], serves: Callable[[str], bo
     return Forwarded(sender, away) if away else None
 
 
+def routed_via(domain: str, address: str) -> str:
+    """Return what `Recipients.find` takes for an outside `address` to which the local `domain` forwards mail.
+
+    It is a source route (RFC 5321 §4.1.2). No client can ask for it, because the parser of RCPT drops such routes.
+    """
+    return f"@{domain}:{address}"
+
+
 class Recipients(Protocol):
     """The recipient lookup for local domains, as an SMTP session uses it."""
 
@@ -58,7 +66,7 @@ class Recipients(Protocol):
     def find(self, address: str, sender: str, found: Callable[[RecipientAnswer], None]) -> None:
         """Look up an address in a local domain, for mail from `sender` ("" for the null reverse-path).
 
-        `found` is called once, on the loop, possibly before this returns.
+        `address` may also come from `routed_via`. `found` is called once, on the loop, possibly before this returns.
         """
 
     def may_send_as(self, user: str, address: str, found: Callable[[bool | None], None]) -> None:

@@ -93,12 +93,16 @@ def assignment(key: str, value: object) -> str:
 def as_toml(value: object) -> str:
     """Return a setting's value in TOML."""
     if isinstance(value, dict):
-        return "{ " + ", ".join(f"{key} = {as_toml(item)}" for key, item in value.items()) + " }"
+        return "{ " + ", ".join(f"{_as_key(key)} = {as_toml(item)}" for key, item in value.items()) + " }"
     if isinstance(value, list):
         return "[" + ", ".join(map(as_toml, value)) + "]"
     if isinstance(value, float):
         return str(int(value) if value.is_integer() else value)
     return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")
+
+
+def _as_key(key: str) -> str:
+    return key if key.isascii() and key.replace("-", "_").isidentifier() else as_toml(key)
 
 
 def plain(value: object) -> Any:

@@ -85,6 +85,9 @@ class People:
             if address == ANN
             else RecipientAnswer("550 5.1.1 Error: no such address here")
         )
+        if address.startswith("@"):
+            domain, _, target = address[1:].partition(":")
+            known = RecipientAnswer(addresses=(target,), sender=f"SRS0=a@{domain}")
         self.answer(found, self.aliases.get(address, known))
 
     def may_send_as(self, user: str, address: str, found: Callable[[bool | None], None]) -> None:
