@@ -171,6 +171,7 @@ class SessionFilters:
             change,
             mail.sender_results,
             mail.failed_policy,
+            mail.is_listed,
         )
 
     async def _opened(self, member: _Member) -> FilterSession | None:

@@ -148,6 +148,7 @@ class StepResult(_Value, frozen=True):
     change: MailChange | None = None
     sender_results: str = ""
     failed_policy: str = ""
+    is_listed: bool = False
 
 
 class LogLine(_Value, frozen=True):

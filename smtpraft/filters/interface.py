@@ -79,6 +79,8 @@ class FilteredMail:
     """The results of SPF, DKIM and DMARC. Handlers get them as `session.sender_checks`."""
     spf_passed: bool = False
     """If `mail` sets this, the sender is exempt from the greylist."""
+    is_listed: bool = False
+    """`mail` sets this if a block list names the client, so that the greylist leaves the refusal to that list."""
     skips_sender_checks: bool = False
     """True if a rule exempts the mail from SPF, DKIM and DMARC. Forged results are removed all the same."""
     sender_results: str = ""
