@@ -176,7 +176,11 @@ class AddressBook:
                     sender, answer.addresses, lambda lacks: found(NEEDS_SMTPUTF8 if lacks else answer)
                 )
 
-        self._find(address, sender, on_found)
+        if address.startswith("@") and ":" in address:
+            domain, _, target = address[1:].partition(":")
+            self._forward((target,), True, domain, sender, found)
+        else:
+            self._find(address, sender, on_found)
 
     def _find(self, address: str, sender: str, found: Callable[[RecipientAnswer], None]) -> None:
         local_part, domain = split(address)

@@ -25,6 +25,7 @@ from smtpraft.recipients.result import RecipientAnswer, forwarded
 from smtpraft.smtp.checks.builtin import CHECKS, FULL
 from smtpraft.smtp.checks.chain import INTERNAL_ERROR, CheckChain
 from smtpraft.smtp.checks.gate import GateCheck
+from smtpraft.smtp.checks.readdress import Readdress
 from smtpraft.smtp.command import NO_DSN, original_recipient
 from smtpraft.smtp.completion import Completion, completion_of, inserted
 from smtpraft.smtp.gate import SUPERSEDED, GateState, SessionGate
@@ -160,6 +161,7 @@ class MailHandler:
             from smtpraft.smtp.external.stage import ExternalFilters
 
             self._checks.append(ExternalFilters(settings, services, statistics, filter_process, self))
+            self._checks.append(Readdress(settings, services, self))
 
     # The gate.
 
@@ -365,7 +367,7 @@ class MailHandler:
         if envelope.is_discarded:
             envelope.message_id = message_id_of(envelope.content_blocks)
             envelope.drop_content()
-            self.record_refusal(client, envelope, "data", _DISCARDED, self._checks[-1].rule(client))
+            self.record_refusal(client, envelope, "data", _DISCARDED, self._checks[-2].rule(client))
             session.answer_message(envelope, _DISCARDED)
             return
         signing = self._signing and self._signer_for(client, envelope)

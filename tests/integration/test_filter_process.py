@@ -97,7 +97,7 @@ async def test_the_result_of_the_filters_is_what_is_committed(
     recorded: list[bytes] = []
     object.__setattr__(server.smtp.host.services, "record_refusal", recorded.append)
     assert await send(client, "to=") == b"250 2.0.0 Ok\r\n"
-    for fault in ("to=x@@y", "to=x@y>z", "from=postmaster"):
+    for fault in ("to=x@@y", "to=x@y>z", "from=x@"):
         assert (await send(client, fault)).startswith(b"451 4.7.1 ")
     assert await client.ask(b"MAIL FROM:<a@b>", b"RCPT TO:<nobody@d>") == 550
     assert server.handed_over == count
@@ -121,6 +121,32 @@ async def test_filters_see_addresses_as_written_and_new_ones_are_looked_up(start
     expanded = ((ANN, "x@far.example"), Forwarded("SRS0=a@mx.test", (1,)))
     assert [(mail.recipients, mail.forwarded) for mail, _ in server.accepted] == [expanded, expanded, ((ANN,), None)]
     assert (await send(client, "to=typo@mx.test", to=ANN.encode())).startswith(b"451 4.7.1 ")
+
+
+async def test_an_added_recipient_is_a_hidden_copy_unless_it_replaces_one_or_asks_for_notices(
+    start: StartServer, caplog: pytest.LogCaptureFixture
+) -> None:
+    people, vault = People(later=True), "vault@far.example"
+    people.aliases["spam@mx.test"] = RecipientAnswer(addresses=("junk@mx.test",))
+    people.aliases["busy@mx.test"] = RecipientAnswer("451 4.3.0 Error: try again later")
+    cases = {
+        say("+", vault): {ANN: "", vault: "NEVER"},
+        say("+", "typo@mx.test") + say("+", "x@@y") + say("+", f"<{ANN}>"): {ANN: ""},
+        say("+", "busy@mx.test") + say("+", "spam"): {ANN: "", "busy@mx.test": "NEVER", "junk@mx.test": "NEVER"},
+        say("2", vault, "X=1 notify=failure"): {ANN: "", vault: "FAILURE"},
+        say("+", "<spam>") + say("-", ANN) + say("2", vault, "NOTIFY=NEVER"): {"junk@mx.test": "", vault: "NEVER"},
+        say("2", vault, "NOTIFY=NEVER") + say("-", ANN): {vault: "NEVER"},
+    }
+    async with ScriptedMilter({"E": [changes + say("a") for changes in cases]}).listening() as address:
+        server = await start(milters=[FilterSettings(f"127.0.0.1:{address[1]}")], people=people, relay_networks=[])
+        object.__setattr__(server.smtp.host.services, "level", lambda: Feature.NOTICES)
+        client = await greeted(server)
+        for expected in cases.values():
+            assert (await send(client, to=ANN.encode())).startswith(b"250 ")
+            mail = server.accepted[-1][0]
+            assert {to: mail.dsn.notify(n) if mail.dsn else "" for n, to in enumerate(mail.recipients)} == expected
+    assert server.accepted[0][0].forwarded == Forwarded("SRS0=a@mx.test", (1,))
+    assert re.findall(r"hidden copy not made trace=\S+ recipient='(.*?)'", caplog.text) == ["x@@y", "typo@mx.test"]
 
 
 async def test_a_milter_is_told_the_session_and_its_quarantine_waits_for_the_level(start: StartServer) -> None:

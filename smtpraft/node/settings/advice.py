@@ -14,7 +14,7 @@ from typing import Final
 
 from smtpraft.client.local_node import dialled
 from smtpraft.cluster.base.addresses import parse_advertise, parse_listen, parse_peers
-from smtpraft.config import Config, parse_listener
+from smtpraft.config import Config, configured_filters, parse_listener
 from smtpraft.delivery.routes import Destination, RouteKind, Routes
 from smtpraft.keyfiles.files import UnusableFile
 from smtpraft.keyfiles.secrets import read_password, read_shared_secret
@@ -46,6 +46,7 @@ def advise(config: Config) -> Iterator[str]:
     yield from _clear_text(config)
     yield from _senders(config)
     yield from _routes(config)
+    yield from _idle_filters(config)
     yield from _invisible_in_secret(config)
 
 
@@ -246,6 +247,13 @@ def _has_postmaster(config: Config, routes: Routes) -> bool:
     are_known = smtp.recipients == "known" or (smtp.recipients == "auto" and config.has_certificate)
     homes = [smtp.hostname, *(smtp.local_domains if are_known else ())]
     return any(routes.find(f"postmaster@{home}") is not None for home in homes)
+
+
+def _idle_filters(config: Config) -> Iterator[str]:
+    ports = {parse_listener(text).address.port for text in config.smtp.listen}
+    for kind, entry in configured_filters(config.smtp):
+        for port in sorted(set(entry.listeners) - ports):
+            yield f"{entry.place(kind)}: `listeners` names port {port}, which smtp.listen lacks; correct one of them"
 
 
 def is_public_hostname(hostname: str) -> bool:

@@ -13,41 +13,42 @@ import logging
 from collections.abc import Callable, Sequence
 from typing import Final, Protocol
 
-from smtpraft.config import SmtpSettings, configured_filters
+from smtpraft.config import FilterKind, SmtpSettings, configured_filters
 from smtpraft.features import Feature
-from smtpraft.filters.frames import FILTER_FAILED, DataStep, FilterEvent, MailChange, MailStep, RcptStep, StepResult
+from smtpraft.filters.frames import (
+    FILTER_FAILED,
+    DataStep,
+    DropMessage,
+    FilterEvent,
+    MailStep,
+    RcptStep,
+    StepResult,
+    value_frame,
+)
 from smtpraft.filters.interface import ClientFacts
-from smtpraft.mail.mailbox import canonical_domain, split
-from smtpraft.recipients.result import RecipientAnswer
-from smtpraft.smtp.checks.chain import EXTERNAL_COMMAND_S, EXTERNAL_MESSAGE_S, PASS, STAGE_S, SmtpCheck, Verdict
-from smtpraft.smtp.command import NO_DSN, AddressError, MailArguments, parse_path
+from smtpraft.smtp.checks.chain import EXTERNAL_COMMAND_S, EXTERNAL_MESSAGE_S, PASS, SmtpCheck, Verdict
+from smtpraft.smtp.checks.readdress import recipient_key
+from smtpraft.smtp.command import AddressError, MailArguments
+from smtpraft.smtp.external.changes import change_content, change_envelope
 from smtpraft.smtp.external.process import FilterLink, FilterProcess, ProcessLost
+from smtpraft.smtp.policy import RelayPolicy
 from smtpraft.smtp.services import Services
-from smtpraft.smtp.state import ENVELOPE_BYTES_MAX, Client, Transaction, stored_bytes
+from smtpraft.smtp.state import Client, Transaction
 from smtpraft.smtp.statistics import SmtpStatistics
 
 log = logging.getLogger(__name__)
 
 ATTEMPTS_MAX: Final = 4  # processes that one command may outlive
 CANNOT_HOLD: Final = "451 4.7.1 Error: the message cannot be quarantined now, try again later"
-_LOOKUPS_PER_PASS: Final = 32
 
 
 class TransactionHandler(Protocol):
-    """The methods of `MailHandler` that this check calls."""
+    """The parts of `MailHandler` that this check uses."""
 
     next_trace: Callable[[], str]
+    policy: RelayPolicy
 
     def complete(self, client: Client, envelope: Transaction) -> None: ...
-    def needs_lookup(self, domain: str) -> bool: ...
-    def find_recipient(
-        self, client: Client, envelope: Transaction, address: str, done: Callable[[RecipientAnswer], None]
-    ) -> None: ...
-    def add_recipient(self, envelope: Transaction, address: str, found: RecipientAnswer | None) -> None: ...
-
-
-class _BadEnvelope(Exception):
-    """The envelope that the filters have left cannot be used."""
 
 
 class _Conversation:
@@ -62,9 +63,14 @@ class _Conversation:
 
     def begin(self, trace: str, sender: str, options: list[str]) -> None:
         self.trace, self.sender, self.options = trace, sender, options
-        self.recipients: dict[str, list[str]] = {}
-        """The addresses that passed, as written, with their parameters."""
+        self.recipients: dict[str, tuple[list[str], list[int]]] = {}
+        """The addresses that passed, as written, with their parameters and the filters that they skipped."""
         self.skipped: list[int] = []
+        self.skips_sender_checks = False
+        self.is_message_kept = False
+        """True if the process has the content from the first half of a `DataStep`."""
+        self.message_deadline = 0.0
+        """The time on the loop's clock by which both halves must end; 0 before the first."""
         self.is_discarded = False
         self.held = ""
         """Kept here too, so that a discard or a quarantine outlasts the process."""
@@ -80,12 +86,27 @@ class _Conversation:
         return link
 
     def close(self) -> None:
+        self.is_message_kept = False
         if self.link is not None:
             self._process.close_session(self.link, self.number)
             self.link = None
 
     def mail_step(self) -> MailStep:
-        return MailStep(self.number, self.facts, self.trace, self.sender, self.options, self.skipped)
+        return MailStep(
+            self.number, self.facts, self.trace, self.sender, self.options, self.skipped, self.skips_sender_checks
+        )
+
+    def drop_message_at_end(self, envelope: Transaction) -> None:
+        """Make the process free a message that is refused between the halves: no budget counts it any more."""
+        earlier = envelope.on_end
+
+        def ended(count: int) -> None:
+            if self.is_message_kept and self.link is not None and not self.link.lost:
+                self.link.send(value_frame(DropMessage(self.number)))
+            if earlier is not None:
+                earlier(count)
+
+        envelope.on_end = ended
 
 
 _Command = Callable[[_Conversation], MailStep | RcptStep | DataStep]
@@ -109,9 +130,11 @@ class ExternalFilters(SmtpCheck):
         self._process = process
         self._handler = handler
         self._entries = [entry for _, entry in configured_filters(settings)]
+        self._kinds = [kind for kind, _ in configured_filters(settings)]
+        self.sender_stage = SenderStage(self)
 
     def applies_to(self, client: Client) -> bool:
-        return any(entry.applies_to(not client.rights.relay) for entry in self._entries)
+        return any(entry.applies_to(not client.rights.relay, client.port) for entry in self._entries)
 
     def rule(self, client: Client) -> str:
         """Return the name of the filter that refused the client's last command."""
@@ -121,11 +144,13 @@ class ExternalFilters(SmtpCheck):
     def mail(self, client: Client, envelope: Transaction, arguments: MailArguments) -> Verdict:
         facts = self._facts_of(client)
         conversation = client.filtering
-        if not isinstance(conversation, _Conversation) or conversation.facts != facts:
-            client.end_filtering()
+        if not isinstance(conversation, _Conversation):
             client.filtering = conversation = _Conversation(self._process, facts)
+        conversation.facts = facts
         envelope.trace = self._handler.next_trace()
         conversation.begin(envelope.trace, arguments.path.address, arguments.options)
+        conversation.skips_sender_checks = FilterKind.SENDER_CHECKS.value in envelope.skips
+        self._skip(conversation, envelope.skips)
         return self._mail(conversation, envelope)
 
     async def _mail(self, conversation: _Conversation, envelope: Transaction) -> str:
@@ -135,19 +160,25 @@ class ExternalFilters(SmtpCheck):
 
     async def rcpt(self, client: Client, envelope: Transaction, address: str) -> str:
         conversation, options = _conversation_of(client), envelope.rcpt_options
-        result, _ = await self._ask(conversation, "rcpt", lambda c: RcptStep(c.number, address, options))
+        skipped = self._named(envelope.skips_for(address))
+        result, _ = await self._ask(conversation, "rcpt", lambda c: RcptStep(c.number, address, options, skipped))
         if not result.refusal:
-            conversation.recipients[address] = options
+            conversation.recipients[address] = options, skipped
+        return result.refusal
+
+    async def first_half(self, client: Client, envelope: Transaction) -> str:
+        """Run the built-in filters on a message. Their changes follow with those of the others, in `message`."""
+        conversation = _conversation_of(client)
+        conversation.drop_message_at_end(envelope)
+        result, _ = await self._ask_about_message(conversation, envelope, is_first_half=True)
         return result.refusal
 
     async def message(self, client: Client, envelope: Transaction) -> str:
         conversation = _conversation_of(client)
-        if any(milter.applies_to(conversation.facts.is_stranger) for milter in self.settings.milters):
+        self._skip(conversation, envelope.skips)
+        if any(self._kinds[index] is FilterKind.MILTER for index in self._remaining(conversation)):
             self._handler.complete(client, envelope)
-        given = [address for address in conversation.recipients if _key(address) in envelope.recipients_seen]
-        result, head = await self._ask(
-            conversation, "message", lambda c: DataStep(c.number, given), envelope.content_blocks
-        )
+        result, head = await self._ask_about_message(conversation, envelope, is_first_half=False)
         if result.refusal:
             return result.refusal
         envelope.is_discarded, envelope.held = conversation.is_discarded, conversation.held
@@ -156,16 +187,31 @@ class ExternalFilters(SmtpCheck):
             return CANNOT_HOLD
         if (change := result.change) is None:
             return PASS
-        _change_content(envelope, head, change)
+        change_content(envelope, head, change)
+        domain = self._handler.policy.rights_of_users.home_domain
+        takes_dsn = self.services.level() >= Feature.NOTICES
         try:
-            if (change.sender, change.recipients) != (envelope.mail_from, given):
-                async with asyncio.timeout(STAGE_S):
-                    await self._change_envelope(client, envelope, given, change)
-        except (_BadEnvelope, TimeoutError) as error:
-            reason = str(error) or "the recipients were not looked up in time"
-            log.error("filters left an unusable envelope trace=%s reason=%r", envelope.trace, reason)
+            change_envelope(envelope, _accepted(conversation, envelope), change, domain, takes_dsn=takes_dsn)
+        except AddressError as error:
+            log.error("filters left an unusable envelope trace=%s reason=%r", envelope.trace, str(error))
             return FILTER_FAILED
         return PASS
+
+    def _named(self, skips: frozenset[str]) -> list[int]:
+        """Return the indexes of these filters. The sender checks always run, if only to remove forged results."""
+        return [
+            index
+            for index, entry in enumerate(self._entries)
+            if entry.use in skips and self._kinds[index] is not FilterKind.SENDER_CHECKS
+        ]
+
+    def _skip(self, conversation: _Conversation, skips: frozenset[str]) -> None:
+        """Leave milters and handlers out from now on. The other filters are skipped for each recipient."""
+        conversation.skipped += [
+            index for index in self._named(skips) if self._kinds[index] in (FilterKind.MILTER, FilterKind.HANDLER)
+        ]
+        if conversation.outcome is None and not self._remaining(conversation):
+            conversation.outcome = PASS
 
     def _facts_of(self, client: Client) -> ClientFacts:
         version, _, cipher = client.tls.partition(" ")
@@ -187,14 +233,30 @@ class ExternalFilters(SmtpCheck):
 
     # Asking the filter process.
 
+    async def _ask_about_message(
+        self, conversation: _Conversation, envelope: Transaction, *, is_first_half: bool
+    ) -> tuple[StepResult, list[bytes]]:
+        given = _accepted(conversation, envelope)
+        result, head = await self._ask(
+            conversation,
+            "message",
+            lambda c: DataStep(c.number, given, c.skipped, is_first_half),
+            envelope.content_blocks,
+        )
+        envelope.dmarc, envelope.sender_results = result.failed_policy, result.sender_results
+        return result, head
+
     async def _ask(
         self, conversation: _Conversation, step: str, command: _Command, content: Sequence[bytes] = ()
     ) -> tuple[StepResult, list[bytes]]:
         """Return the result of a command, and the new beginning of the content."""
         limit_s = EXTERNAL_MESSAGE_S if step == "message" else EXTERNAL_COMMAND_S
+        deadline = asyncio.get_running_loop().time() + limit_s
+        if step == "message":
+            deadline = conversation.message_deadline = conversation.message_deadline or deadline
         attempts = 0
         try:
-            async with asyncio.timeout(limit_s):
+            async with asyncio.timeout_at(deadline):
                 while conversation.outcome is None:
                     attempts += 1
                     try:
@@ -223,7 +285,9 @@ class ExternalFilters(SmtpCheck):
                 self._record(conversation, refused.events)
                 return StepResult(conversation.number, FILTER_FAILED), []
         value = command(conversation)
-        result, head = await link.ask(value, content)
+        is_kept, conversation.is_message_kept = conversation.is_message_kept, False
+        result, head = await link.ask(value, () if is_kept else content)
+        conversation.is_message_kept = isinstance(value, DataStep) and value.is_first_half and not result.refusal
         self._record(conversation, result.events, value.address if isinstance(value, RcptStep) else "")
         if not result.refusal:
             conversation.is_discarded |= result.is_discarded
@@ -233,7 +297,7 @@ class ExternalFilters(SmtpCheck):
     async def _repeat(self, conversation: _Conversation, link: FilterLink) -> StepResult | None:
         """Repeat the transaction so far in a new process. Return the result of a step that is refused this time."""
         steps: list[MailStep | RcptStep] = [conversation.mail_step()]
-        steps += [RcptStep(conversation.number, *each) for each in conversation.recipients.items()]
+        steps += [RcptStep(conversation.number, address, *rest) for address, rest in conversation.recipients.items()]
         for step in steps:
             result, _ = await link.ask(step)
             if result.refusal:
@@ -246,7 +310,8 @@ class ExternalFilters(SmtpCheck):
         return [
             index
             for index, entry in enumerate(self._entries)
-            if entry.applies_to(conversation.facts.is_stranger) and index not in conversation.skipped
+            if entry.applies_to(conversation.facts.is_stranger, conversation.facts.server_port)
+            and index not in conversation.skipped
         ]
 
     def _fail(self, conversation: _Conversation, step: str, indexes: list[int], reason: str) -> None:
@@ -279,43 +344,24 @@ class ExternalFilters(SmtpCheck):
                 f" reason={event.text!r}" if event.text else "",
             )
 
-    # Applying the changes.
 
-    async def _change_envelope(
-        self, client: Client, envelope: Transaction, given: list[str], change: MailChange
-    ) -> None:
-        """Build the envelope anew. All recipients are looked up again, because the result depends on the sender."""
-        if change.sender != envelope.mail_from:
-            envelope.mail_from = change.sender and _parsed(change.sender, needs_domain=True)
-        known = set(given)
-        envelope.rcpt_tos, envelope.originals, envelope.sender_outside = [], {}, ""
-        size_bytes = 0
-        for count, written in enumerate(change.recipients, 1):
-            address = written if written in known else _parsed(written, needs_domain=False)
-            found = await self._find(client, envelope, address)
-            if found is not None and found.refusal:
-                raise _BadEnvelope(f"the recipient {address} is refused: {found.refusal}")
-            size_bytes += stored_bytes(address, NO_DSN, found)
-            self._handler.add_recipient(envelope, address, found)
-            if not count % _LOOKUPS_PER_PASS:
-                await asyncio.sleep(0)
-        envelope.rcpt_tos = list(dict.fromkeys(envelope.rcpt_tos))
-        size_bytes += sum(len("".join(envelope.dsn.get(each, NO_DSN)).encode()) for each in envelope.rcpt_tos)
-        if size_bytes > ENVELOPE_BYTES_MAX:
-            raise _BadEnvelope("the recipients do not fit into one message")
-        envelope.smtp_utf8 |= not "".join((envelope.mail_from or "", *envelope.rcpt_tos)).isascii()
+class SenderStage(SmtpCheck):
+    """Runs the sender checks of a message ahead of its milters, so that a check between them has `envelope.dmarc`."""
 
-    async def _find(self, client: Client, envelope: Transaction, address: str) -> RecipientAnswer | None:
-        if not self._handler.needs_lookup(split(address)[1]):
-            return None
-        future: asyncio.Future[RecipientAnswer] = asyncio.get_running_loop().create_future()
+    is_external = True
 
-        def found(answer: RecipientAnswer) -> None:
-            if not future.done():
-                future.set_result(answer)
+    def __init__(self, filters: ExternalFilters) -> None:
+        super().__init__(filters.settings, filters.services, None)
+        self._filters = filters
 
-        self._handler.find_recipient(client, envelope, address, found)
-        return await future
+    def applies_to(self, client: Client) -> bool:
+        return self.settings.sender_checks and not client.rights.relay
+
+    def rule(self, client: Client) -> str:
+        return self._filters.rule(client)
+
+    def message(self, client: Client, envelope: Transaction) -> Verdict:
+        return self._filters.first_half(client, envelope)
 
 
 def _conversation_of(client: Client) -> _Conversation:
@@ -323,31 +369,5 @@ def _conversation_of(client: Client) -> _Conversation:
     return client.filtering
 
 
-def _key(address: str) -> tuple[str, str]:
-    local_part, domain = split(address)
-    return local_part, canonical_domain(domain)
-
-
-def _parsed(text: str, *, needs_domain: bool) -> str:
-    """Return an address that a filter wrote, with or without angle brackets, if a client could have given it."""
-    try:
-        path, rest = parse_path(text if text.startswith("<") else f"<{text}>")
-    except AddressError as error:
-        raise _BadEnvelope(f"{text}: {error}") from None
-    if rest or not path.local_part or (needs_domain and not path.domain):
-        raise _BadEnvelope(f"{text}: bad address syntax")
-    return path.address
-
-
-def _change_content(envelope: Transaction, head: list[bytes], change: MailChange) -> None:
-    kept: list[bytes] = []
-    missing = change.kept_bytes
-    for block in reversed(envelope.content_blocks):
-        if missing and block:
-            kept.append(block[-missing:])
-            missing -= len(kept[-1])
-    assert not missing, "the process has this content"
-    envelope.content_blocks = [*head, *reversed(kept)]
-    envelope.trace_fields = change.trace_fields
-    envelope.size_bytes = sum(map(len, envelope.content_blocks))
-    envelope.content_ascii = change.is_ascii
+def _accepted(conversation: _Conversation, envelope: Transaction) -> list[str]:
+    return [address for address in conversation.recipients if recipient_key(address) in envelope.recipients_seen]
