@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 
 from smtpraft.delivery.delivery import Delivery
-from smtpraft.delivery.internet.servers import DomainServers, Internet
+from smtpraft.delivery.internet.servers import Internet
 from smtpraft.delivery.routes import parse_destination
 from smtpraft.delivery.smtp.servers import Servers
 from smtpraft.dns.message import Tlsa
@@ -37,5 +37,5 @@ class TwoHosts:
 def lead_by_dns(delivery: Delivery, sink: Sink, dns: TwoHosts, ours: str = "") -> Internet:
     internet = Internet(dns, random.Random(1), lambda host: host == ours, private_destinations=True, port=sink.port)
     assert delivery._queues._domains is not None
-    delivery._queues._domains.servers = lambda domain: DomainServers(domain, internet)
+    delivery._queues._domains._internet = internet
     return internet

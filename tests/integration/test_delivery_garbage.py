@@ -7,14 +7,12 @@ import socket
 import types
 from collections.abc import Iterator
 from dataclasses import replace
-from functools import partial
 
 import pytest
 
 from smtpraft.config import RouteSettings
 from smtpraft.delivery import queues
 from smtpraft.delivery.delivery import Delivery
-from smtpraft.delivery.internet.servers import DomainServers
 from tests.integration.mx_routes import TwoHosts, lead_by_dns
 from tests.rig.certificates import Authority, context
 from tests.rig.parts.delivery import A, DeliveryRig
@@ -57,7 +55,7 @@ def our_garbage() -> set[str]:
 def lead_to(delivery: Delivery, sink: Sink) -> None:
     """Make `sink` the mail server of every domain, also for a worker."""
     internet = replace(lead_by_dns(delivery, sink, TwoHosts()), open_session=delivery._queues._open_session)
-    delivery._queues._domains.servers = partial(DomainServers, internet=internet)
+    delivery._queues._domains._internet = internet
 
 
 async def attempt_two(rig: DeliveryRig, delivery: Delivery) -> None:

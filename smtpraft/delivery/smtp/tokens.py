@@ -68,7 +68,7 @@ class AccessTokens:
     """The access tokens of one node. Loop thread only."""
 
     def __init__(self, now_ms: Callable[[], int], share: Share | None = None) -> None:
-        """`now_ms` returns cluster time. Without `share`, no login may have a refresh token."""
+        """`now_ms` returns cluster time. Without `share`, a login with a refresh token fails."""
         self._now_ms = now_ms
         self._share = share
         self._accounts: dict[Login, _Account] = {}
@@ -142,7 +142,8 @@ class AccessTokens:
                 return stored  # another node's; a further renewal might revoke it
             return msgpack.encode(await self._request(client, secret, tokens.refresh if tokens else first))
 
-        assert self._share is not None
+        if self._share is None:
+            raise NoToken("only a node may use a refresh token")
         return msgpack.decode(await self._share(first, renewed), type=_Tokens)
 
     async def _request(self, client: OAuthClient, secret: bytes, refresh: bytes) -> _Tokens:
