@@ -155,7 +155,7 @@ class ExternalFilters(SmtpCheck):
 
     async def _mail(self, conversation: _Conversation, envelope: Transaction) -> str:
         result, _ = await self._ask(conversation, "mail", _Conversation.mail_step)
-        envelope.spf_passed = result.spf_passed
+        envelope.spf_passed, envelope.is_listed = result.spf_passed, result.is_listed
         return result.refusal
 
     async def rcpt(self, client: Client, envelope: Transaction, address: str) -> str:
