@@ -52,6 +52,8 @@ REQUEST_BYTES_MAX: Final = 1024 * 1024  # of a body
 LINE_BYTES_MAX: Final = 8190  # of the request line, and of each header field
 HEADERS_MAX: Final = 64
 SOCKET_PATH_BYTES_MAX: Final = 107  # unix(7)
+APPLY_WAIT_S: Final = 0.25
+"""Mail is applied late, so a read first has it applied. After this long it goes on: the disk may stand still."""
 
 _HTTP_LOG: Final = logging.getLogger("aiohttp.server")
 
@@ -92,7 +94,9 @@ class Admin:
         differences: Callable[[], Sequence[DifferenceView]] = list,
         on_change: ChangeObserver | None = None,
         wait_settings: WaitSettings | None = None,
+        wait_applied: Callable[[float], Awaitable[object]] | None = None,
     ) -> None:
+        self._wait_applied = wait_applied
         self._wait_settings = wait_settings
         address = parse_address(settings.listen)
         read_token = read_token_file(settings.read_token_file, "read_token_file") if settings.read_token_file else b""
@@ -269,6 +273,8 @@ class Admin:
             async with asyncio.timeout(timeout_s):
                 if endpoint is not None and endpoint.needs_settings and self._wait_settings is not None:
                     await self._wait_settings(endpoint.method == "GET")
+                if role is AccessRole.READ and self._wait_applied is not None:
+                    await self._wait_applied(APPLY_WAIT_S)
                 return await handler(request)
         except ApiError as error:
             return error.response()

@@ -14,7 +14,7 @@ from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, TypeVar
 
 from smtpraft import fastlog
 from smtpraft.cluster.base import envelope, timekeeping
@@ -52,6 +52,8 @@ from smtpraft.types import NodeId, node_order
 log = logging.getLogger(__name__)
 
 LEAVE_S: Final = 2.0
+
+_Bytes = TypeVar("_Bytes", bytes, memoryview)
 
 
 class Node:
@@ -309,6 +311,23 @@ class Node:
         except TimeoutError:
             raise NotReplicated("no majority confirmed the read in time") from None
 
+    async def wait_applied(self, timeout_s: float) -> bool:
+        """Apply now all that this node knows to be committed; return True if that was done within `timeout_s`.
+
+        Entries that no caller waits for are otherwise applied late. Unlike `read_index`, this needs no majority.
+        """
+        if not self._is_running() or self._driver.applier.waiting_for_room:
+            return False
+        applier, index = self._driver.applier, self._driver.core.commit_index
+
+        def hurry() -> bool:
+            if applier.applied_index >= index:
+                return True
+            applier.hurry()  # at each look: an entry reaches the applier only when this node's disk has it
+            return False
+
+        return await self._driver.wait_until(hurry, timeout_s)
+
     async def read_entry(self, index: int) -> bytes:
         """Return the command at `index`, as the state machine received it. It is read from memory or disk.
 
@@ -325,10 +344,11 @@ class Node:
             payload = fastlog.decode_entries(block)[0][4]
         return self._command_of(index, payload)
 
-    def entry_in_memory(self, index: int) -> bytes | None:
-        """Like `read_entry`, but without waiting: return None unless a command with that index is in memory."""
+    def entry_in_memory(self, index: int, start: int = 0, stop: int | None = None) -> bytes | None:
+        """Return the command at `index`, or its slice `start:stop`, without waiting. None unless it is in memory."""
         try:
-            return self._command_of(index, self._driver.entries.entries(max(index, 0), max(index, 0))[0][4])
+            [entry] = self._driver.entries.spans(max(index, 0), max(index, 0))
+            return bytes(self._command_of(index, entry[fastlog.ENTRY_HEADER_BYTES :])[start:stop])
         except LookupError:
             return None
 
@@ -736,7 +756,7 @@ class Node:
             raise TypeError("this is not the thread of the node's event loop: replicate_blocking() is for others")
 
     @staticmethod
-    def _command_of(index: int, payload: bytes) -> bytes:
+    def _command_of(index: int, payload: _Bytes) -> _Bytes:
         if not payload or payload[0] != envelope.COMMAND:
             raise fastlog.Unavailable(f"no command at index {index}")
         return payload[envelope.COMMAND_HEADER_BYTES :]

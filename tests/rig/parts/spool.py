@@ -230,8 +230,8 @@ class Single:
     async def read_index(self, *, deadline_s: float | None = None) -> int:
         return len(self.bench.journal.items)
 
-    def entry_in_memory(self, index: int) -> bytes | None:
-        return None if index < self.first_index else self.bench.journal.read_entry(index)
+    def entry_in_memory(self, index: int, start: int, stop: int) -> bytes | None:
+        return None if index < self.first_index else self.bench.journal.read_entry(index)[start:stop]
 
     async def read_entry(self, index: int) -> bytes:
         if index < self.first_index:
