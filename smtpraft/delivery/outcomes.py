@@ -61,11 +61,12 @@ UNREPORTED_MAX: Final = 128
 """The limit on uncommitted results. These and the attempts in flight may be sent twice if this node crashes."""
 
 GATHER_COUNT: Final = 32
-GATHER_S: Final = 0.01
+GATHER_S: Final = 0.05
 """A batch of fewer than `GATHER_COUNT` results waits this long for more. Each command costs every node a write and a
 transaction, and delays the next message's `250`; reporting one result alone would cost as much as accepting the
 message. The wait adds to the results that a crash may repeat, within `UNREPORTED_MAX`.
 """
+GATHER_LONE_S: Final = 0.01  # in its place after a pause of `GATHER_S`, when more results are unlikely
 
 Report = Callable[[Sequence[Outcome], Callable[[int], object]], Awaitable[Sequence[bool]]]
 """Reports outcomes, calls back with counts as they commit, and returns which counted. See `SpoolClient.report`."""
@@ -441,6 +442,8 @@ class Outbox:
         self._empty.set()
         self._has_room = asyncio.Event()
         self._has_room.set()
+        self._gathered = asyncio.Event()
+        self._busy_until = 0.0
         self._stopped = False
         self.unreported = 0
         """The number of results that are not committed yet."""
@@ -461,6 +464,8 @@ class Outbox:
             self._wanted.set()
         self._waiting.extend(zip(repeat(job), outcomes))
         self.unreported += len(outcomes)
+        if len(self._waiting) >= GATHER_COUNT:
+            self._gathered.set()
         if self.unreported * 2 >= UNREPORTED_MAX:
             self._has_room.clear()
 
@@ -469,7 +474,8 @@ class Outbox:
         await self._has_room.wait()
 
     async def wait_empty(self) -> None:
-        """Wait until all results are committed."""
+        """Report the waiting results now, and wait until all are committed."""
+        self._gathered.set()
         await self._empty.wait()
 
     async def run(self) -> None:
@@ -479,13 +485,22 @@ class Outbox:
                 await self._wanted.wait()
                 self._wanted.clear()
                 while self._waiting and not self._stopped:
-                    if len(self._waiting) < GATHER_COUNT:
-                        await asyncio.sleep(GATHER_S)
+                    await self._wait_gathered()
                     batch = list(self._waiting)
                     self._waiting.clear()
                     committed = asyncio.Event()
                     reports.create_task(self._record(batch, committed), name="delivery-report-one")
                     await committed.wait()
+
+    async def _wait_gathered(self) -> None:
+        loop = asyncio.get_running_loop()
+        timer = loop.call_later(GATHER_S if loop.time() < self._busy_until else GATHER_LONE_S, self._gathered.set)
+        try:
+            await self._gathered.wait()
+        finally:
+            timer.cancel()
+        self._gathered.clear()
+        self._busy_until = loop.time() + GATHER_S
 
     async def _record(self, batch: Sequence[tuple[Job | None, Outcome]], all_committed: asyncio.Event) -> None:
         """Report `batch`. `all_committed` is set when it is committed, or the node stops."""

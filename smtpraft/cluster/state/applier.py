@@ -34,7 +34,7 @@ RUNS_BYTES_MAX: Final = 32 * 1024 * 1024  # replaces both limits with `read_run`
 # A machine with `read_run` defers for up to `BUSY_PERIODS` times `LAZY_S`, as long as each period brings
 # `BUSY_ENTRIES`. Longer transactions are cheaper: each mail still queued at the end of one costs a database row on
 # every node.
-BUSY_ENTRIES: Final = 64
+BUSY_ENTRIES: Final = 2  # one more than the result of a lone message
 BUSY_PERIODS: Final = 5
 BUSY_ENTRIES_MAX: Final = 4096  # stop deferring here: the alert on unapplied entries fires at 10,000
 

@@ -8,8 +8,7 @@ from typing import cast
 
 import pytest
 
-from smtpraft.delivery import outcomes as outbox_module
-from smtpraft.delivery.outcomes import GATHER_COUNT, UNREPORTED_MAX, Outbox
+from smtpraft.delivery.outcomes import GATHER_COUNT, GATHER_LONE_S, GATHER_S, UNREPORTED_MAX, Outbox
 from smtpraft.delivery.schedule import Job
 from smtpraft.errors import Stopped
 from smtpraft.spool.types import Outcome, message_id
@@ -81,7 +80,7 @@ async def test_the_next_report_goes_once_the_one_before_is_committed(desk: Desk)
     desk.put(1, GATHER_COUNT)
     await desk.reported(1)
     desk.put(100, 5)
-    await asyncio.sleep(3 * outbox_module.GATHER_S)
+    await asyncio.sleep(3 * GATHER_S)
     assert len(desk.cluster.reports) == 1
     desk.cluster.reports[0][1](GATHER_COUNT)
     await desk.reported(2)
@@ -93,6 +92,25 @@ async def test_the_next_report_goes_once_the_one_before_is_committed(desk: Desk)
     desk.cluster.reports[0][2].set_result([True] * GATHER_COUNT)
     await asyncio.sleep(0.01)
     assert len(desk.answered) == 5 + GATHER_COUNT
+
+
+@pytest.mark.parametrize("ends_by", ["time", "count", "drain"])
+async def test_a_lone_result_leaves_soon_and_those_behind_it_gather(desk: Desk, ends_by: str) -> None:
+    desk.put(1, 1)
+    await asyncio.sleep(1.1 * GATHER_LONE_S)
+    desk.cluster.reports[0][1](1)
+    desk.put(2, GATHER_COUNT - 1)
+    await asyncio.sleep(0.8 * GATHER_S)
+    assert len(desk.cluster.reports) == 1
+    if ends_by == "time":
+        await asyncio.sleep(0.2 * GATHER_S)
+    elif ends_by == "count":
+        desk.put(100, 1)
+    else:
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(desk.outbox.wait_empty(), 0.05 * GATHER_S)
+    await asyncio.sleep(0.05 * GATHER_S)
+    assert len(desk.cluster.reports) == 2
 
 
 async def test_the_outbox_ends_when_the_node_stops(desk: Desk) -> None:

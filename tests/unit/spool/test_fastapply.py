@@ -352,7 +352,7 @@ def test_operators_commands_are_applied_at_once_and_mail_is_not(tmp_path: Path) 
 
 
 @pytest.mark.parametrize(
-    "counts", [[63], [64, 64, 0], [64] * 5, [2100, 2100]], ids=["calm", "load ends", "load lasts", "too many"]
+    "counts", [[1], [2, 2, 0], [2] * 5, [2100, 2100]], ids=["calm", "load ends", "load lasts", "too many"]
 )
 def test_under_load_mail_waits_longer_for_its_transaction_but_within_bounds(tmp_path, counts):
     """`counts`: the entries of each period of `LAZY_S`; the last period ends the wait."""
