@@ -15,7 +15,7 @@ import ipaddress
 import re
 import socket
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Final, Self
 
 from smtpraft.mail.mailbox import (
@@ -51,6 +51,7 @@ class ListIndex:
         self._holders: dict[str, tuple[str, ...]] = {}
         self._networks: dict[tuple[int, int], dict[int, tuple[str, ...]]] = {}  # (bits, host bits) -> prefix -> names
         self._subscribers: list[Callable[[], None]] = []
+        self._followers: list[Callable[[Sequence[ListChange]], None]] = []
         self.version = 0
         """Rises with each change."""
 
@@ -112,7 +113,11 @@ class ListIndex:
         """Call `changed` after each change."""
         self._subscribers.append(changed)
 
-    def apply(self, changes: Iterable[ListChange]) -> None:
+    def follow(self, changed: Callable[[Sequence[ListChange]], None]) -> None:
+        """Call `changed` with the changes themselves, to keep a copy current."""
+        self._followers.append(changed)
+
+    def apply(self, changes: Sequence[ListChange]) -> None:
         """Add and remove keys. A change that is repeated has no effect."""
         for key, exists in changes:
             name, _, entry = key.partition(" ")
@@ -123,6 +128,8 @@ class ListIndex:
             else:
                 self._names.discard(name)
         self.version += 1
+        for follower in self._followers:
+            follower(changes)
         for changed in self._subscribers:
             changed()
 
