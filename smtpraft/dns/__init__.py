@@ -4,5 +4,5 @@ resolver     cached answers; a failure is never taken for a negative answer
 nameservers  finds the name servers and sends them the queries
 message      the wire format
 spf          evaluates SPF records
-cache        an LRU cache that is bounded in bytes
+spfrecord    their syntax and macros
 """

@@ -16,8 +16,6 @@ from typing import Final, TypeVar
 from smtpraft.cli.dns.record import DnsRecord, RecordState
 from smtpraft.cli.dns.sources import NodeSources, public_sources, sending_addresses, stray_advice
 from smtpraft.cli.dns.spf import (
-    SpfPermError,
-    SpfTempError,
     permitted,
     repaired,
     spf_of,
@@ -29,6 +27,7 @@ from smtpraft.delivery.internet.reserved import is_reserved
 from smtpraft.dkim.record import key_fault, syntax_fault, tags_of
 from smtpraft.dns.resolver import Exchanger, Found, Kind
 from smtpraft.dns.spf import AllDns
+from smtpraft.dns.spfrecord import SpfPermError, SpfTempError
 
 FIRST_DMARC: Final = "v=DMARC1; p=none; rua=mailto:postmaster@{}"
 PREFERENCE: Final = 10

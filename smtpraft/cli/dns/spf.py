@@ -8,9 +8,8 @@ import re
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-import spftrace
-
-from smtpraft.dns.spf import VERSION, AllDns, evaluate, is_spf
+from smtpraft.dns.spf import AllDns, evaluate
+from smtpraft.dns.spfrecord import VERSION, SpfPermError, SpfTempError, is_spf, parse
 
 _TYPOS: Final = (
     (re.compile(r"(?<= )([+?~-]?ip)v([46]:)", re.IGNORECASE), r"\1\2"),  # ipv4:192.0.2.1
@@ -18,14 +17,6 @@ _TYPOS: Final = (
 )
 _MACHINE: Final = re.compile(r"\+?(?:ip[46]:(?P<network>.+)|a:(?P<name>[^/%]+))", re.IGNORECASE)
 TERMS_MAX: Final = 50  # of those that are examined for machines; a name costs a lookup
-
-
-class SpfTempError(Exception):
-    """A DNS lookup failed (`temperror`, RFC 7208 §2.6.6)."""
-
-
-class SpfPermError(Exception):
-    """The SPF record is invalid (`permerror`, RFC 7208 §2.6.7)."""
 
 
 def spf_of(texts: Sequence[str]) -> list[str]:
@@ -40,8 +31,7 @@ async def unauthorized(dns: AllDns, domain: str, record: str, addresses: Sequenc
         SpfTempError: DNS did not answer.
         SpfPermError: receivers cannot use the record.
     """
-    if error := _syntax_error(record):
-        raise SpfPermError(error)
+    parse(record)  # also without an address
     lacking = []
     for address in addresses:
         result, reason = await evaluate(dns, address, f"postmaster@{domain}", record=record)
@@ -94,7 +84,7 @@ def repaired(record: str) -> tuple[str, list[str]]:
 def _syntax_error(record: str) -> str:
     """Return the first syntax error of `record`, or "". One error anywhere voids the record (RFC 7208 §4.6)."""
     try:
-        spftrace.parse(record)
-    except spftrace.SpfError as error:
+        parse(record)
+    except SpfPermError as error:
         return str(error)
     return ""

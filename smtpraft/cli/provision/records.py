@@ -11,7 +11,7 @@ from smtpraft.cli.dns.spf import with_addresses
 from smtpraft.cli.provision.plan import PlannedNode
 from smtpraft.client.output import escape_lines
 from smtpraft.config import Config
-from smtpraft.dns.spf import VERSION
+from smtpraft.dns.spfrecord import VERSION
 
 
 def print_records(config: Config, node: PlannedNode, keys: Mapping[str, str] | None = None) -> None:

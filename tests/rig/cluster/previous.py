@@ -62,7 +62,7 @@ def build_previous(directory: Path, ref: str = FIRST) -> Path:
     """Build a release below `directory`; return what PYTHONPATH must begin with to run it."""
     source, target = unpack(ref, directory), directory / "package"
     install = (sys.executable, "-m", "pip", "install", "-q", "--disable-pip-version-check", "--no-deps")
-    # Its dependencies are those of today's environment: they are the same, or newer within the same bounds.
+    # Its dependencies are those of today's environment. The group `test` has those that we no longer need.
     clean = {name: value for name, value in fetching().items() if not name.startswith("SMTPRAFT_")}
     built = subprocess.run(
         [*install, "--target", str(target), str(source)], env=clean, capture_output=True, text=True, check=False

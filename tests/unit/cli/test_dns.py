@@ -15,7 +15,7 @@ from smtpraft.cli.dns.nodes import nodes_of
 from smtpraft.cli.dns.policy import check_policy
 from smtpraft.cli.dns.record import DnsRecord, RecordState, in_zone
 from smtpraft.cli.dns.sources import source_notes, source_problems
-from smtpraft.cli.dns.spf import SpfPermError, unauthorized
+from smtpraft.cli.dns.spf import unauthorized
 from smtpraft.cli.entry import main
 from smtpraft.client import local_node
 from smtpraft.config import ClusterSettings, Config, DeliverySettings, NodeSettings, RouteSettings, SmtpSettings
@@ -23,6 +23,7 @@ from smtpraft.delivery.internet.policy import Policy, parse_policy
 from smtpraft.delivery.smtp.source import Source
 from smtpraft.dns.message import Tlsa
 from smtpraft.dns.resolver import Exchanger, Found, Kind
+from smtpraft.dns.spfrecord import SpfPermError
 
 HOSTS = (MailHost("mx1.example.org", ("a",)), MailHost("mx2.example.org", ("b",)))
 KEY = "v=DKIM1; k=rsa; p=MIIB"

@@ -5,18 +5,12 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-import spftrace
 import yaml
 
 from smtpraft.dns import spf
 from smtpraft.dns.resolver import Resolver
 from tests.rig.servers.dns_table import Zone, serving
 from tests.rig.vectors import VECTORS, needs_vectors
-
-
-@pytest.fixture(autouse=True)
-def no_default_name_server(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(spftrace.LiveResolver, "__init__", lambda *_, **__: pytest.fail("spftrace's own resolver"))
 
 
 async def result_of(
@@ -102,6 +96,34 @@ async def test_only_a_dns_name_is_checked(sender: str, helo: str, result: str) -
     zone = Zone({name: {"TXT": ["v=spf1 +all"]} for name in ("a.example", "xn--bcher-kva.example")})
     assert await result_of(zone, sender=sender, helo=helo) == result
     assert len(zone.asked) == (result == "pass")
+
+
+@pytest.mark.parametrize(("terms", "result"), [("a mx", "pass"), ("a mx a:0.example a:1.example", "permerror")])
+async def test_the_limit_on_empty_answers_counts_terms_and_not_the_hosts_of_one(terms: str, result: str) -> None:
+    """RFC 7208 §4.6.4."""
+    hosts = {f"{number}.example": {"A": [f"192.0.2.{number}"]} for number in range(3)}
+    zone = Zone({"a.example": {"TXT": [f"v=spf1 {terms} ip6:2001:db8::/32 -all"], "MX": list(hosts)}, **hosts})
+    assert await result_of(zone, "2001:db8::9") == result
+
+
+@pytest.mark.parametrize(
+    ("target", "name"),
+    [
+        ("%{ir}.%{v}.%{d1}", "1.2.0.192.in-addr.example"),
+        ("%{l1r+}.%{l+-}.%{o}", "ann.ann.x.y.a.example"),
+        ("%{S}%-%%.%{p}.%{h}", "ann%2bx-y%40a.example%20%.unknown.h.example"),
+        ("%{d}." * 30 + "test", "example." + "a.example." * 24 + "test"),
+    ],
+)
+async def test_macros_are_expanded_and_a_long_name_loses_its_first_labels(target: str, name: str) -> None:
+    zone = Zone({"a.example": {"TXT": [f"v=spf1 exists:{target}"]}})
+    await result_of(zone, sender="ann+x-y@a.example")
+    assert zone.asked[-1] == name
+
+
+async def test_silent_name_servers_end_the_evaluation(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(spf, "TIME_S", 0.01)
+    assert await result_of(Zone({"a.example": {"*": "SILENT"}})) == "temperror"
 
 
 async def test_the_explanation_is_not_looked_up() -> None:
