@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from smtpraft.cluster.node import Node
 from smtpraft.config import SmtpSettings
-from smtpraft.limits.interface import OVER_LIMIT
+from smtpraft.limits.interface import OVER_LIMIT, has_rule_limits
 from smtpraft.runtime.counters import labelled
 
 if TYPE_CHECKING:
@@ -50,7 +50,7 @@ class NodeLimits:
     def configure(self, settings: SmtpSettings) -> None:
         """Start sharing the tables with the other members, if `settings` need them. The node must have started."""
         is_needed = settings.greylist_s or settings.user_recipients_per_hour or settings.client_recipients_per_hour
-        if self._is_sharing or not is_needed:
+        if self._is_sharing or not (is_needed or has_rule_limits(settings)):
             return
         from smtpraft.limits.exchange import LIMITS
 
@@ -73,18 +73,20 @@ class NodeLimits:
 
         self._shared.may_pass(network, sender, recipient, delay_s, counted)
 
-    def take_recipient(self, is_login: bool, name: str, limit: int, done: Callable[[int], None]) -> None:
+    def take_recipient(
+        self, is_login: bool, name: str, limit: int, done: Callable[[int], None], is_daily: bool = False
+    ) -> None:
         """See `Limits.take_recipient`."""
 
         def counted(period: int) -> None:
             self.counts.deferred["user_limit" if is_login else "client_limit"] += period == OVER_LIMIT
             done(period)
 
-        self._shared.take_recipient(is_login, name, limit, counted)
+        self._shared.take_recipient(is_login, name, limit, counted, is_daily)
 
-    def give_back(self, is_login: bool, name: str, period: int, count: int) -> None:
+    def give_back(self, is_login: bool, name: str, period: int, count: int, is_daily: bool = False) -> None:
         """See `Limits.give_back`."""
-        self._shared.give_back(is_login, name, period, count)
+        self._shared.give_back(is_login, name, period, count, is_daily)
 
     @cached_property
     def _shared(self) -> SharedLimits:

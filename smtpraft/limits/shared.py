@@ -1,7 +1,10 @@
 """The rules of the greylist and of the recipient limits, on tables that all nodes share (`tables`, `exchange`).
 
 A node answers from its own copy, and works alone if it reaches no other. If all nodes stop, the tables are lost:
-strangers wait once more, and the hour starts again.
+strangers wait once more, and the counts start again.
+
+Each /24 or /48 has an hourly share of the greylist's tries and of its networks (`shares`). Further tries go into a
+small table that the node keeps to itself, where they push out only each other.
 
 Invariant: for a login, a node counts at most `_slack` recipients that a member which answers has not confirmed.
 Further ones wait for that confirmation. So all nodes together exceed a login's limit by a tenth at most,
@@ -20,6 +23,7 @@ from typing import Final
 from smtpraft.cluster.base.queries import Members
 from smtpraft.limits.exchange import BATCH_BYTES_MAX, LIMITS, LOGINS, MemberFeed, RowBatch
 from smtpraft.limits.interface import OVER_LIMIT
+from smtpraft.limits.shares import HourlyShares, site_of
 from smtpraft.limits.tables import KEY_BYTES, CountTable, TimeTable, period_of
 from smtpraft.runtime.tasks import Tasks
 from smtpraft.types import NodeId
@@ -28,6 +32,7 @@ log = logging.getLogger(__name__)
 
 DAY_MS: Final = 24 * 3600 * 1000
 TRIES_MAX: Final = 200_000
+EXCESS_TRIES_MAX: Final = 30_000
 TRY_KEPT_MS: Final = DAY_MS
 NETWORKS_MAX: Final = 100_000
 NETWORK_KEPT_MS: Final = 35 * DAY_MS  # a monthly newsletter keeps its place
@@ -65,11 +70,13 @@ class SharedLimits:
         self._networks = TimeTable(NETWORKS_MAX, NETWORK_KEPT_MS, keeps_earliest=False)
         self._clients = CountTable(COUNTS_MAX, run)
         self._tries = TimeTable(TRIES_MAX, TRY_KEPT_MS, keeps_earliest=True)
+        self._excess_tries = TimeTable(EXCESS_TRIES_MAX, TRY_KEPT_MS, keeps_earliest=True)
+        self._shares = HourlyShares()
         # In the order of `RowBatch.rows`.
         self._tables: list[CountTable | TimeTable] = [self._logins, self._networks, self._clients, self._tries]
         self._feeds: dict[str, MemberFeed] = {}
         self._sending: dict[str, asyncio.Task[None]] = {}
-        self._waiting: dict[bytes, list[tuple[int, Callable[[int], None]]]] = {}
+        self._waiting: dict[bytes, list[tuple[int, bool, Callable[[int], None]]]] = {}
 
     # The interface `Limits`.
 
@@ -80,31 +87,36 @@ class SharedLimits:
         passed_ms = self._networks.get(network_key, now_ms)
         if passed_ms is None:
             key = self._key(f"{network}\0{sender}\0{recipient}")
-            first_ms = self._tries.get(key, now_ms)
-            if first_ms is None:
+            first_ms = self._tries.get(key, now_ms) or self._excess_tries.get(key, now_ms)
+            if first_ms is None and self._has_share(_TRIES, network, now_ms):
                 self._changed(_TRIES, self._tries.put(key, now_ms, now_ms))
+            elif first_ms is None:
+                self._excess_tries.put(key, now_ms, now_ms)
             if first_ms is None or now_ms - first_ms < delay_s * 1000:
                 done(False)
                 return
-        if passed_ms is None or now_ms - passed_ms >= DAY_MS:
+        if self._has_share(_NETWORKS, network, now_ms) if passed_ms is None else now_ms - passed_ms >= DAY_MS:
             self._changed(_NETWORKS, self._networks.put(network_key, now_ms, now_ms))
         done(True)
 
-    def take_recipient(self, is_login: bool, name: str, limit: int, done: Callable[[int], None]) -> None:
-        """Count one recipient, unless `name` has had `limit` within the last hour."""
-        key = self._key(name)
+    def take_recipient(
+        self, is_login: bool, name: str, limit: int, done: Callable[[int], None], is_daily: bool = False
+    ) -> None:
+        """Count one recipient, unless `name` has had `limit` within the last hour or day."""
+        key = self._count_key(name, is_daily)
         if not is_login:
-            done(self._count(_CLIENTS, key, limit))
+            done(self._count(_CLIENTS, key, limit, is_daily))
         elif key in self._waiting or self._is_ahead(key, limit):
-            self._waiting.setdefault(key, []).append((limit, done))
+            self._waiting.setdefault(key, []).append((limit, is_daily, done))
             self._hurry()
         else:
-            done(self._count(LOGINS, key, limit))
+            done(self._count(LOGINS, key, limit, is_daily))
 
-    def give_back(self, is_login: bool, name: str, period: int, count: int) -> None:
+    def give_back(self, is_login: bool, name: str, period: int, count: int, is_daily: bool = False) -> None:
         """Undo `count` calls of `take_recipient` that had the result `period`."""
         table = self._logins if is_login else self._clients
-        self._changed(LOGINS if is_login else _CLIENTS, table.give_back(self._key(name), period, count))
+        slot = table.give_back(self._count_key(name, is_daily), period, count, is_daily)
+        self._changed(LOGINS if is_login else _CLIENTS, slot)
         if is_login:
             self._hurry()
 
@@ -162,13 +174,13 @@ class SharedLimits:
 
     # Counting.
 
-    def _count(self, number: int, key: bytes, limit: int) -> int:
+    def _count(self, number: int, key: bytes, limit: int, is_daily: bool) -> int:
         table = self._logins if number == LOGINS else self._clients
         now_ms = self._now_ms()
-        if table.total(key, now_ms) >= limit:
+        if table.total(key, now_ms, is_daily) >= limit:
             return OVER_LIMIT
-        period = period_of(now_ms)
-        self._changed(number, table.take(key, period), key if number == LOGINS else b"")
+        period = period_of(now_ms, is_daily)
+        self._changed(number, table.take(key, period, is_daily), key if number == LOGINS else b"")
         if number == LOGINS and self._is_ahead(key, limit):
             self._hurry()  # so that the next recipient need not wait
         return period
@@ -181,12 +193,18 @@ class SharedLimits:
         """Count the waiting recipients that may be counted now, in the order of their arrival."""
         for login, waiting in list(self._waiting.items()):
             while waiting and not self._is_ahead(login, waiting[0][0]):
-                limit, done = waiting.pop(0)
-                done(self._count(LOGINS, login, limit))
+                limit, is_daily, done = waiting.pop(0)
+                done(self._count(LOGINS, login, limit, is_daily))
             if waiting:
                 self._hurry()
             else:
                 del self._waiting[login]
+
+    def _has_share(self, table: int, network: str, now_ms: int) -> bool:
+        return self._shares.take(self._key(f"{table}\0{site_of(network)}"), now_ms)
+
+    def _count_key(self, name: str, is_daily: bool) -> bytes:
+        return self._key(f"\0{name}" if is_daily else name)
 
     def _key(self, text: str) -> bytes:
         hashed = self._hash.copy()

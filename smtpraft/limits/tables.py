@@ -5,15 +5,18 @@ Rows are stored as they are sent, big endian. Times are cluster time; a row whos
     time row     key 8 bytes | time_ms u64
     count row    key 8 bytes | start of the period, ms u64 | run u32 | taken u32 | returned u32
 
-A table is one `bytearray`, divided into sets of `WAYS` rows. A key belongs to one set, and a full set drops its oldest
-row. So a table never grows, never pauses the event loop to resize, and gives the garbage collector nothing to visit.
-Keys come from a keyed hash, so a stranger cannot aim at a set.
+A count for a limit per day has periods of an hour, and its time is 1 ms after the period's start. To an older release
+it is an ordinary row, with a key that nobody asks for.
+
+A table is one `bytearray`, divided into sets of `WAYS` rows. A key belongs to one set, and a full set drops the row
+that expires first. So a table never grows, never pauses the event loop to resize, and gives the garbage collector
+nothing to visit. Keys come from a keyed hash, so a stranger cannot aim at a set.
 """
 
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 KEY_BYTES: Final = 8
@@ -21,6 +24,8 @@ WAYS: Final = 64
 PERIOD_MS: Final = 5 * 60 * 1000
 PERIODS: Final = 12
 """An hour is the current period and the eleven before it."""
+DAILY_PERIOD_MS: Final = 3600 * 1000
+DAILY_PERIODS: Final = 24
 
 _TIME_ROW: Final = struct.Struct(">8sQ")
 _COUNT_ROW: Final = struct.Struct(">8sQIII")
@@ -50,9 +55,12 @@ class Table:
     def live_slots(self, set_number: int, now_ms: int) -> list[int]:
         """Return the slots of one set whose rows have not expired."""
         first = set_number * WAYS
-        start = first * self.row_bytes
         expired_ms = max(0, now_ms - self._kept_ms)
-        return [first + way for way, ms in enumerate(self._times.unpack_from(self._data, start)) if ms > expired_ms]
+        return [first + way for way, ms in enumerate(self._kept_from(set_number)) if ms > expired_ms]
+
+    def _kept_from(self, set_number: int) -> Sequence[int]:
+        """Return, for each row of a set, the time from which it is kept for `kept_ms`."""
+        return self._times.unpack_from(self._data, set_number * self._times.size)
 
     def _slots_of(self, key: bytes) -> Iterator[int]:
         start = int.from_bytes(key) % self.set_count * self._times.size
@@ -63,9 +71,9 @@ class Table:
             start += 1
 
     def _oldest(self, key: bytes) -> tuple[int, int]:
-        """Return the slot and the time of the oldest row in the set of `key`."""
+        """Return the slot and the `_kept_from` of the row that expires first in the set of `key`."""
         set_number = int.from_bytes(key) % self.set_count
-        times = self._times.unpack_from(self._data, set_number * self._times.size)
+        times = self._kept_from(set_number)
         oldest_ms = min(times)
         return set_number * WAYS + times.index(oldest_ms), oldest_ms
 
@@ -116,7 +124,7 @@ class TimeTable(Table):
 
 
 class CountTable(Table):
-    """The recipients of the last hour, by key. There is a row for each key, period and run.
+    """The recipients of the last hour or day, by key. There is a row for each key, period and run.
 
     A run is one process of one node, and only it changes its rows. Both counts of a row only grow, so the larger wins.
     A restarted node is a new run, and adds to what it had counted before.
@@ -126,31 +134,31 @@ class CountTable(Table):
         super().__init__(_COUNT_ROW.size, rows_max, PERIODS * PERIOD_MS)
         self._run = run
 
-    def total(self, key: bytes, now_ms: int) -> int:
+    def total(self, key: bytes, now_ms: int, is_daily: bool = False) -> int:
         """Return the count of `key` over all runs."""
         total = 0
-        now = period_of(now_ms)
-        for period in range(now - PERIODS + 1, now + 2):  # another node may already be in the next period
+        now, periods = period_of(now_ms, is_daily), DAILY_PERIODS if is_daily else PERIODS
+        for period in range(now - periods + 1, now + 2):  # another node may already be in the next period
             for slot in self._slots_of(_period_key(key, period)):
                 _, _, _, taken, returned = _COUNT_ROW.unpack_from(self._data, slot * self.row_bytes)
                 total += taken - returned
         return total
 
-    def take(self, key: bytes, period: int) -> int:
+    def take(self, key: bytes, period: int, is_daily: bool = False) -> int:
         """Add one to this run's count. Return the row's slot."""
         key = _period_key(key, period)
         slot, taken, returned = self._find(key, self._run) or (self._oldest(key)[0], 0, 0)
-        self._write(slot, key, period * PERIOD_MS, self._run, taken + 1, returned)
+        self._write(slot, key, _time_of(period, is_daily), self._run, taken + 1, returned)
         return slot
 
-    def give_back(self, key: bytes, period: int, count: int) -> int | None:
+    def give_back(self, key: bytes, period: int, count: int, is_daily: bool = False) -> int | None:
         """Subtract from this run's count. Return the row's slot, or None if the row has been dropped."""
         key = _period_key(key, period)
         found = self._find(key, self._run)
         if found is None:
             return None
         slot, taken, returned = found
-        self._write(slot, key, period * PERIOD_MS, self._run, taken, min(taken, returned + count))
+        self._write(slot, key, _time_of(period, is_daily), self._run, taken, min(taken, returned + count))
         return slot
 
     def check(self, rows: bytes, latest_ms: int) -> None:
@@ -163,14 +171,17 @@ class CountTable(Table):
     def merge(self, rows: bytes, now_ms: int) -> None:
         """Merge rows that have passed `check`."""
         for key, time_ms, run, taken, returned in _COUNT_ROW.iter_unpack(rows):
-            if run == self._run or not self._is_live(time_ms, now_ms):
+            if run == self._run or not self._is_live(_last_hour_from(time_ms), now_ms):
                 continue
             if found := self._find(key, run):
                 self._write(found[0], key, time_ms, run, max(taken, found[1]), max(returned, found[2]))
                 continue
             slot, oldest_ms = self._oldest(key)
-            if time_ms >= oldest_ms:
+            if _last_hour_from(time_ms) >= oldest_ms:
                 self._write(slot, key, time_ms, run, taken, returned)
+
+    def _kept_from(self, set_number: int) -> Sequence[int]:
+        return list(map(_last_hour_from, super()._kept_from(set_number)))
 
     def _find(self, key: bytes, run: int) -> tuple[int, int, int] | None:
         """Return the slot of a row and its two counts."""
@@ -184,9 +195,18 @@ class CountTable(Table):
         _COUNT_ROW.pack_into(self._data, slot * self.row_bytes, key, time_ms, run, taken, returned)
 
 
-def period_of(time_ms: int) -> int:
+def period_of(time_ms: int, is_daily: bool = False) -> int:
     """Return the number of the period that contains `time_ms`."""
-    return time_ms // PERIOD_MS
+    return time_ms // (DAILY_PERIOD_MS if is_daily else PERIOD_MS)
+
+
+def _time_of(period: int, is_daily: bool) -> int:
+    return period * DAILY_PERIOD_MS + 1 if is_daily else period * PERIOD_MS
+
+
+def _last_hour_from(time_ms: int) -> int:
+    """Return when a count row with this time has one hour left."""
+    return time_ms + time_ms % 2 * (DAILY_PERIODS - 1) * DAILY_PERIOD_MS
 
 
 def _period_key(key: bytes, period: int) -> bytes:

@@ -166,9 +166,10 @@ class TakeRecipient(NodeCall[int | None], frozen=True):
     is_login: bool
     name: str
     limit: int
+    is_daily: bool = False
 
     def run(self, node: Responder, done: Callable[[int | None], None]) -> None:
-        node.limits.take_recipient(self.is_login, self.name, self.limit, done)
+        node.limits.take_recipient(self.is_login, self.name, self.limit, done, self.is_daily)
 
 
 class GiveBack(NodeCall[None], frozen=True):
@@ -178,9 +179,10 @@ class GiveBack(NodeCall[None], frozen=True):
     name: str
     period: int
     count: int
+    is_daily: bool = False
 
     def run(self, node: Responder, done: Callable[[None], None]) -> None:
-        node.limits.give_back(self.is_login, self.name, self.period, self.count)
+        node.limits.give_back(self.is_login, self.name, self.period, self.count, self.is_daily)
 
 
 _RESPONSE: Final = struct.Struct(">Q?")
@@ -327,13 +329,15 @@ class NodePeople:
         """Call `Limits.may_pass` in the node."""
         self.ask(MayPass(network, sender, recipient, delay_s), done)
 
-    def take_recipient(self, is_login: bool, name: str, limit: int, done: Callable[[int | None], None]) -> None:
+    def take_recipient(
+        self, is_login: bool, name: str, limit: int, done: Callable[[int | None], None], is_daily: bool = False
+    ) -> None:
         """Call `Limits.take_recipient` in the node."""
-        self.ask(TakeRecipient(is_login, name, limit), done)
+        self.ask(TakeRecipient(is_login, name, limit, is_daily), done)
 
-    def give_back(self, is_login: bool, name: str, period: int, count: int) -> None:
+    def give_back(self, is_login: bool, name: str, period: int, count: int, is_daily: bool = False) -> None:
         """Call `Limits.give_back` in the node."""
-        self.tell(GiveBack(is_login, name, period, count))
+        self.tell(GiveBack(is_login, name, period, count, is_daily))
 
     def ask(self, call: NodeCall[_Result], done: Callable[[_Result], None]) -> None:
         """Send a request. Calls `done` with the result, or with the call's `on_loss` if the link is lost."""

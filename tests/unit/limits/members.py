@@ -73,15 +73,19 @@ class Members:
         (result,) = results
         return result
 
-    async def take(self, name: str, limit: int, login: str = "ann", *, is_login: bool = True) -> int:
+    async def take(
+        self, name: str, limit: int, login: str = "ann", *, is_login: bool = True, is_daily: bool = False
+    ) -> int:
         result: asyncio.Future[int] = self._loop.create_future()
-        self.nodes[name].take_recipient(is_login, login, limit, result.set_result)
+        self.nodes[name].take_recipient(is_login, login, limit, result.set_result, is_daily)
         return await result
 
-    async def take_all(self, name: str, limit: int, login: str = "ann", *, is_login: bool = True) -> int:
+    async def take_all(
+        self, name: str, limit: int, login: str = "ann", *, is_login: bool = True, is_daily: bool = False
+    ) -> int:
         """Take recipients as fast as possible until one is refused. Return their number."""
         count = 0
-        while await self.take(name, limit, login, is_login=is_login) != OVER_LIMIT:
+        while await self.take(name, limit, login, is_login=is_login, is_daily=is_daily) != OVER_LIMIT:
             count += 1
         return count
 

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from smtpraft.cluster.network.rpc import Declined
+from smtpraft.limits import shared
 from smtpraft.limits.exchange import BATCH_BYTES_MAX, CHANGES_MAX, DECLINED_RETRY_S_MAX, LIMITS, PACE_S, RETRY_S_MAX
 from smtpraft.limits.interface import OVER_LIMIT
 from smtpraft.limits.shared import DAY_MS
@@ -50,6 +51,43 @@ async def test_a_try_is_kept_for_a_day_and_a_network_for_35_days_after_its_last_
         ):
             members.skipped_ms += int(days * DAY_MS)
             assert members.passes("1", sender=sender or "a@far.example") is expected
+
+
+@pytest.mark.parametrize("flooder", ["198.51.100", "2001:db8:1:{:x}::/64"])
+async def test_one_stranger_pushes_no_other_out_of_the_greylist(flooder: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("TRIES_MAX", "EXCESS_TRIES_MAX", "NETWORKS_MAX"):
+        monkeypatch.setattr(shared, name, 256)
+    async with Members("12") as members:
+        for network in ("waits", "has passed", "has passed"):
+            members.passes("1", network, delay_s=0)
+        for number in range(1000):
+            members.skipped_ms += 1
+            assert not members.passes("1", flooder.format(number), f"{number}@spam.example")
+            if ":" in flooder:
+                assert members.passes("1", flooder.format(number), f"{number}@spam.example", delay_s=0)
+        assert not members.passes("1", flooder.format(1000), "neighbour@far.example")
+        await asyncio.sleep(61)
+        for name in "12":
+            assert members.passes(name, "waits")
+            assert members.passes(name, "has passed", "b@far.example")
+        assert members.passes("1", flooder.format(1000), "neighbour@far.example")
+
+
+async def test_a_count_for_a_day_holds_over_all_nodes_and_outlasts_counts_for_an_hour_and_a_restart(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(shared, "COUNTS_MAX", 64)
+    async with Members() as members:
+        assert 40 <= sum(await asyncio.gather(*(members.take_all(name, 40, is_daily=True) for name in "123"))) <= 44
+        for _ in range(23):
+            for login in ("ann", "bob", "eve", "joe"):
+                assert await members.take_all("1", 1, login) == 1
+            await asyncio.sleep(3600)
+        await members.start("2")
+        await asyncio.sleep(SETTLED_S)
+        assert [await members.take(name, 40, is_daily=True) for name in "123"] == [OVER_LIMIT] * 3
+        await asyncio.sleep(3600)
+        assert await members.take_all("2", 40, is_daily=True) == 40
 
 
 @pytest.mark.parametrize(("limit", "names"), [(20, "123"), (100, "123"), (400, "12345")])
