@@ -48,6 +48,7 @@ from smtpraft.filters.interface import FilteredMail, FilterFailed
 from smtpraft.filters.milter import protocol as milter
 from smtpraft.filters.milter.draft import HeaderTooLarge, MessageDraft
 from smtpraft.filters.senders import dmarc, forged
+from smtpraft.filters.senders.authors import author_domains
 from smtpraft.logins import dovecot_link, saslprep, scram
 from smtpraft.mail import lineends, mailbox, mending
 from smtpraft.recipients import srs
@@ -225,7 +226,7 @@ def _checked(message: bytes) -> None:
     """What the sender checks do with a message before they ask DNS."""
     mailbox._converted.cache_clear()
     verifier.examine(message, 0)
-    dmarc.author_domain_of(message)
+    author_domains(message)
     forged.without_forged(message, "example.org")
 
 
@@ -471,6 +472,12 @@ PARSERS: Final[dict[str, Parser]] = {
         ),
         (ValueError,),
         _dns_answer,
+    ),
+    "dmarc-authors": Parser(
+        author_domains,
+        16_000,
+        _each("From: …\r\n", "From: a@…\r\n", "From: " + "@(" * 49 + "…\r\n", "From: =?a?q?…?=\r\n", "…"),
+        _each("a", "a.", " ", ". ", "@", "(", "<", "=?", "=40", "=?a?b?QA?= ", "ü", "\r\n ", "From:\r\n", "from\r\n"),
     ),
     "spf-record": Parser(
         _spf,

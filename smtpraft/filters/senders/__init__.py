@@ -1,7 +1,9 @@
 """The built-in filters that ask DNS about strangers.
 
 blocklists  refuses clients that a DNS block list names
+domains     refuses senders whose domain cannot receive mail
 checks      runs SPF, DKIM and DMARC for a message; it never refuses
+authors     finds the domains that a reader could take for the author's
 dmarc       finds the policy of the author's domain, and checks alignment
 results     the verdicts, and the `Authentication-Results:` field that reports them
 forged      removes incoming fields that claim to be ours
@@ -12,6 +14,7 @@ from __future__ import annotations
 
 from smtpraft.filters.senders.blocklists import Blocklists
 from smtpraft.filters.senders.checks import SenderChecks
+from smtpraft.filters.senders.domains import SenderDomains
 from smtpraft.filters.senders.results import SenderResults
 
-__all__ = ["Blocklists", "SenderChecks", "SenderResults"]
+__all__ = ["Blocklists", "SenderChecks", "SenderDomains", "SenderResults"]

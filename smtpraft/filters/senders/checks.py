@@ -13,13 +13,14 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Iterable, Sequence
-from typing import Final
+from typing import Final, TypeVar
 
 from smtpraft.dkim.verifier import DkimResult, PendingSignature, examine, verify
 from smtpraft.dns import spf
 from smtpraft.dns.resolver import Kind, Resolver
 from smtpraft.filters.interface import PASSED, ClientFacts, Decision, FilteredMail, FilterSession, MailFilter
-from smtpraft.filters.senders.dmarc import Identifier, author_domain_of, dmarc_result, find_policy
+from smtpraft.filters.senders.authors import AuthorDomains, author_domains
+from smtpraft.filters.senders.dmarc import Identifier, dmarc_result, find_policy
 from smtpraft.filters.senders.forged import without_forged
 from smtpraft.filters.senders.lookups import PENDING_MAX, TimedLookups, dns_wait_s
 from smtpraft.filters.senders.results import SenderResults, results_field
@@ -29,6 +30,8 @@ from smtpraft.mail.mailbox import dns_name
 WAIT_S: Final = 10.0  # for DNS after the final dot; with a greylist, also for SPF at MAIL
 ALIGNMENT_SHARE: Final = 0.25
 ON_LOOP_BYTES_MAX: Final = 256 * 1024  # a larger message is read in a thread
+
+_T = TypeVar("_T")
 
 
 class SenderChecks(MailFilter):
@@ -58,6 +61,8 @@ class _Session(FilterSession):
         self._spf: asyncio.Task[spf.SpfVerdict] | None = None
 
     async def mail(self, mail: FilteredMail) -> Decision:
+        if mail.skips_sender_checks:
+            return PASSED
         evaluation = spf.evaluate(self._checks.resolver, self._client.address, mail.sender, self._client.helo)
         self._spf = asyncio.create_task(evaluation, name="spf")
         if self._checks.waits_at_mail:
@@ -66,27 +71,29 @@ class _Session(FilterSession):
 
     async def message(self, mail: FilteredMail) -> Decision:
         checks = self._checks
-        if len(mail.content) <= ON_LOOP_BYTES_MAX:
-            signatures, author_domain, content = _read(mail.content, checks.authserv_id)
-        else:
-            signatures, author_domain, content = await asyncio.to_thread(_read, mail.content, checks.authserv_id)
+        if mail.skips_sender_checks:
+            self.close()
+            mail.content = await _reading(without_forged, mail.content, checks.authserv_id)
+            return PASSED
+        signatures, authors, content = await _reading(_read, mail.content, checks.authserv_id)
         first_wait_s = checks.wait_s * (1 - ALIGNMENT_SHARE)
         dns = TimedLookups(checks.resolver, first_wait_s)
         async with asyncio.TaskGroup() as tasks:
             verifying = [tasks.create_task(_dkim_result(dns, each), name="dkim") for each in signatures]
-            finding = tasks.create_task(find_policy(dns, author_domain), name="dmarc")
+            finding = [tasks.create_task(find_policy(dns, each), name="dmarc") for each in authors.domains]
             spf_result = await self._spf_result(first_wait_s)
         self.close()
-        dkim, author = tuple(task.result() for task in verifying), finding.result()
+        dkim = tuple(task.result() for task in verifying)
         spf_domain = spf.checked_domain(mail.sender, self._client.helo)
-        dmarc = await dmarc_result(
+        dmarc, author = await dmarc_result(
             TimedLookups(checks.resolver, checks.wait_s * ALIGNMENT_SHARE),
-            author,
+            authors,
+            [task.result() for task in finding],
             Identifier(spf_domain, spf_result),
             [Identifier(each.domain, each.result) for each in dkim],
         )
-        mail.sender_checks = results = SenderResults(spf_result, spf_domain, dkim, dmarc, author.policy, author_domain)
-        mail.content = content
+        mail.sender_checks = results = SenderResults(spf_result, spf_domain, dkim, dmarc, author.policy, author.domain)
+        mail.content, mail.failed_policy, mail.sender_results = content, results.failed_policy, results.summary
         mail.prepend_trace(results_field(checks.authserv_id, results, mail.sender))
         return PASSED
 
@@ -106,11 +113,17 @@ class _Session(FilterSession):
         return task.result().result if task.done() else "temperror"
 
 
-def _read(content: bytes, authserv_id: str) -> tuple[list[DkimResult | PendingSignature], str, bytes]:
-    """Return the signatures and the author's domain of the message as it came, and the message to pass on."""
+async def _reading(read: Callable[[bytes, str], _T], content: bytes, authserv_id: str) -> _T:
+    if len(content) <= ON_LOOP_BYTES_MAX:
+        return read(content, authserv_id)
+    return await asyncio.to_thread(read, content, authserv_id)
+
+
+def _read(content: bytes, authserv_id: str) -> tuple[list[DkimResult | PendingSignature], AuthorDomains, bytes]:
+    """Return the signatures and the author's domains of the message as it came, and the message to pass on."""
     if content.startswith((b" ", b"\t")):  # it has no header, and its first line must not continue our field
         content = b"\r\n" + content
-    return examine(content, time.time()), author_domain_of(content), without_forged(content, authserv_id)
+    return examine(content, time.time()), author_domains(content), without_forged(content, authserv_id)
 
 
 async def _dkim_result(dns: TimedLookups, signature: DkimResult | PendingSignature) -> DkimResult:

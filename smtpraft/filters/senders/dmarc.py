@@ -12,15 +12,14 @@ answer for unaligned domains, cannot turn a `fail` into a `temperror`.
 
 from __future__ import annotations
 
+import asyncio
 import re
 from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 
-from smtpraft.dkim.addresses import UnclearAuthor, authors_of
 from smtpraft.dns.resolver import Kind
+from smtpraft.filters.senders.authors import AuthorDomains
 from smtpraft.filters.senders.lookups import TimedLookups
-from smtpraft.mail.header import section_of
-from smtpraft.mail.mailbox import dns_name, split
 
 WALK_LABELS_MAX: Final = 7
 RECORD_CHARS_MAX: Final = 4096
@@ -28,6 +27,7 @@ RECORD_CHARS_MAX: Final = 4096
 _VERSION: Final = re.compile(r"[vV][ \t]*+=[ \t]*+DMARC1[ \t]*+(?:;|\Z)")
 _URI: Final = re.compile(r"(?:\A|,)[ \t]*+[a-z][a-z0-9+.-]*+:[^ \t,]")
 _WHILE_TESTING: Final = {"reject": "quarantine", "quarantine": "none", "none": "none"}  # §4.7, `t=y`
+_SEVERITIES: Final = {"none": 1, "temperror": 2, "quarantine": 3, "reject": 4}
 
 
 class DmarcRecord(NamedTuple):
@@ -63,19 +63,8 @@ class _LookupFailed(Exception):
     """DNS did not answer."""
 
 
-def author_domain_of(content: bytes) -> str:
-    """Return the one domain of the message's authors; "" if mail readers could show another, or none (§5.3.1)."""
-    try:
-        domains = {dns_name(split(address)[1]) for address in authors_of(section_of([content]))}
-    except UnclearAuthor:
-        return ""
-    return domains.pop() if len(domains) == 1 else ""
-
-
 async def find_policy(dns: TimedLookups, domain: str) -> AuthorPolicy:
     """Return the policy for mail from `domain`: its own, else its organisation's, else its public suffix's."""
-    if not domain:
-        return AuthorPolicy(domain)
     try:
         if record := await _record_at(dns, domain):
             return AuthorPolicy(domain, record, record.policy)
@@ -93,10 +82,27 @@ async def find_policy(dns: TimedLookups, domain: str) -> AuthorPolicy:
     return AuthorPolicy(domain, record, policy, lookup_failed=found.kind is Kind.FAILED)
 
 
-async def dmarc_result(dns: TimedLookups, author: AuthorPolicy, spf: Identifier, dkim: Iterable[Identifier]) -> str:
-    """Return "pass", "fail", "none" (no policy), "temperror", or "permerror" (the author's domain is unclear)."""
-    if not author.domain:
-        return "permerror"
+async def dmarc_result(
+    dns: TimedLookups, authors: AuthorDomains, policies: Sequence[AuthorPolicy], spf: Identifier, dkim: list[Identifier]
+) -> tuple[str, AuthorPolicy]:
+    """Return the result, and the one of `policies` that it is for.
+
+    An unclear author never passes: the result is the worst failure of any of its domains, or else "permerror".
+    """
+    if authors.is_over_limit:  # otherwise padding would turn DMARC off
+        return "fail", AuthorPolicy("", policy="reject")
+    if authors.is_clear:
+        return await _domain_result(dns, policies[0], spf, dkim), policies[0]
+    results = await asyncio.gather(*(_domain_result(dns, each, spf, dkim) for each in policies))
+    return max(
+        (pair for pair in zip(results, policies, strict=True) if pair[0] in ("fail", "temperror")),
+        key=lambda pair: _SEVERITIES[pair[1].policy if pair[0] == "fail" else pair[0]],
+        default=("permerror", AuthorPolicy("")),
+    )
+
+
+async def _domain_result(dns: TimedLookups, author: AuthorPolicy, spf: Identifier, dkim: Iterable[Identifier]) -> str:
+    """Return "pass", "fail", "none" (no policy) or "temperror"."""
     if author.record is None or not author.policy:
         return "temperror" if author.lookup_failed else "none"
     identifiers = [(spf, author.record.is_spf_strict), *((each, author.record.is_dkim_strict) for each in dkim)]
@@ -129,7 +135,7 @@ def record_of(texts: Sequence[str]) -> DmarcRecord | None:
     policies = [own, subdomains, tags.get("np", subdomains)]
     if not _WHILE_TESTING.keys() >= set(policies):  # §4.10.1
         policies = ["none" if _URI.search(tags.get("rua", "")) else ""] * 3
-    elif tags.get("t") == "y":
+    elif tags.get("t") == "y" or tags.get("pct") == "0":  # what RFC 7489 had in its place (RFC 9989 §A.6)
         policies = [_WHILE_TESTING[policy] for policy in policies]
     own, subdomains, nonexistent = policies
     is_spf_strict, is_dkim_strict = tags.get("aspf") == "s", tags.get("adkim") == "s"

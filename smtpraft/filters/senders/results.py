@@ -36,7 +36,17 @@ class SenderResults:
     dmarc_policy: str
     """What the author's domain asks for if DMARC fails: "none", "quarantine" or "reject"; empty without a policy."""
     author_domain: str
-    """The domain in `From:`; empty if that field is missing, repeated or malformed, or has several domains."""
+    """The domain in `From:`. If that is unclear: the possible domain with the worst failure, or empty if none fails."""
+
+    @property
+    def failed_policy(self) -> str:
+        """The policy under which DMARC has failed; empty for every other result."""
+        return self.dmarc_policy if self.dmarc == "fail" else ""
+
+    @property
+    def summary(self) -> str:
+        """The results for the log and the history, as in `spf=pass dkim=fail,pass dmarc=pass`."""
+        return f"spf={self.spf} dkim={','.join(each.result for each in self.dkim) or 'none'} dmarc={self.dmarc}"
 
 
 def results_field(authserv_id: str, results: SenderResults, sender: str) -> bytes:
@@ -49,7 +59,7 @@ def results_field(authserv_id: str, results: SenderResults, sender: str) -> byte
         _method("dkim", each.result, {"header.d": each.domain, "header.s": each.selector}, each.reason)
         for each in results.dkim
     ]
-    policy = results.dmarc_policy if results.dmarc == "fail" else ""
+    policy = results.failed_policy
     unclear = "" if results.author_domain else "no single author domain"
     lines = [
         f"Authentication-Results: {authserv_id}",

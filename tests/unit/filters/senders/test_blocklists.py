@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 
 import pytest
 
-from smtpraft.filters.interface import PASSED, ClientFacts, Decision, Ruling
+from smtpraft.filters.interface import PASSED, ClientFacts, Decision, FilteredMail, Ruling
 from smtpraft.filters.senders import Blocklists, blocklists
 from tests.rig.servers.dns_table import Zone, serving
 
@@ -20,7 +20,10 @@ Names = Mapping[str, Mapping[str, Sequence[str]]]
 async def decisions(names: Names, *addresses: str, zones: Sequence[str] = (ZONE,)) -> list[Decision]:
     async with serving(Zone(names)) as server:
         lists = Blocklists(zones, [server], step_s=30)
-        return [await lists.open(ClientFacts(address), lambda: None).connect() for address in addresses]
+        sessions = [lists.open(ClientFacts(address), lambda: None) for address in addresses]
+        for each in sessions:
+            assert await each.mail(FilteredMail("id", "")) is PASSED
+        return [await each.rcpt(FilteredMail("id", ""), "ann@example.org", []) for each in sessions]
 
 
 @pytest.mark.parametrize(
@@ -55,6 +58,23 @@ async def test_an_error_lets_mail_pass_with_one_warning_that_hides_the_key(
     assert "secretkey" not in caplog.text
 
 
+@pytest.mark.parametrize(
+    ("codes", "answers", "is_listed", "warns"),
+    [
+        ("127.0.0.[2..7;10]", ["127.0.0.7"], True, False),
+        ("127.0.0.[2..7;10]", ["127.0.0.9", "127.0.0.10"], True, False),
+        ("127.0.0.[2..7;10]", ["127.0.0.8", "127.0.1.2"], False, False),
+        ("127.0.[0..255].3", ["127.0.9.3"], True, False),
+        ("127.0.0.2", ["127.255.255.254"], False, True),
+    ],
+)
+async def test_with_answer_codes_only_those_are_a_listing(
+    codes: str, answers: list[str], is_listed: bool, warns: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    [decision] = await decisions({f"99.2.0.192.{ZONE}": {"A": answers}}, "192.0.2.99", zones=[f"{ZONE}={codes}"])
+    assert (decision.text.endswith("listed by bl.lists.example"), "does not work" in caplog.text) == (is_listed, warns)
+
+
 async def test_a_silent_list_lets_mail_pass(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(blocklists, "WAIT_S", 0.01)
     assert await decisions({ZONE: {"*": "SILENT"}}, "192.0.2.99") == [PASSED]
@@ -69,6 +89,8 @@ async def test_a_silent_list_does_not_hide_the_listing_of_another() -> None:
 async def test_the_probe_names_each_list_without_its_test_entry() -> None:
     zone = Zone({f"2.0.0.127.{ZONE}": LISTED, "2.0.0.127.public.example": {"A": ["127.255.255.254"]}})
     async with serving(zone) as server:
-        typo, public = await Blocklists([ZONE, "typo.example", "public.example"], [server], step_s=30).probe()
+        typo, public = await Blocklists(
+            [ZONE, f"{ZONE}=127.0.0.9", "typo.example", "public.example"], [server], step_s=30
+        ).probe()
     assert typo == "the block list typo.example does not list the test address 127.0.0.2; check its name"
     assert public.startswith("the block list public.example answers 127.255.255.254, which is not a listing")

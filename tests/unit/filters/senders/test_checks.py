@@ -54,7 +54,7 @@ async def test_all_messages_of_the_vectors_get_their_verdicts() -> None:
 async def test_one_field_reports_all_results_and_replaces_a_forged_one(size_bytes: int) -> None:
     zone = Zone({"shop.example": ALLOWS, **key_of("shop.example"), **policy("shop.example", "p=reject")})
     message = b"X: %b\r\n" % (b"a" * size_bytes) + message_of("news@shop.example", "shop.example", "other.example")
-    _, mail = await checked(zone, b"Authentication-Results: example.org; dkim=pass\r\n" + message)
+    found, mail = await checked(zone, b"Authentication-Results: example.org; dkim=pass\r\n" + message)
     [field] = mail.trace_fields
     assert field == (
         b"Authentication-Results: example.org;\r\n"
@@ -64,6 +64,7 @@ async def test_one_field_reports_all_results_and_replaces_a_forged_one(size_byte
         b"\tdmarc=pass header.from=shop.example\r\n"
     )
     assert mail.content == field + message
+    assert found.summary == "spf=pass dkim=permerror,pass dmarc=pass"
 
 
 @pytest.mark.parametrize(
@@ -127,6 +128,8 @@ GRADED = policy("shop.example", "p=reject; sp=quarantine; np=none")
         ({**REJECT, **policy("b.shop.example", "p=none")}, "a.b.shop.example", "x.test", ("fail", "reject")),
         ({**REJECT, **policy("example", "p=none; psd=y")}, "a.shop.example", "x.test", ("fail", "reject")),
         # The record
+        (policy("shop.example", "p=reject; pct=0"), "shop.example", "x.test", ("fail", "quarantine")),
+        (policy("shop.example", "p=reject; pct=10"), "shop.example", "x.test", ("fail", "reject")),
         (policy("shop.example", "junk; P = Reject ; t=y; pct=0"), "shop.example", "x.test", ("fail", "quarantine")),
         (policy("shop.example", "p=rejetc; rua=mailto:a@b.test"), "shop.example", "x.test", ("fail", "none")),
         (policy("shop.example", "p=reject; sp=no"), "shop.example", "x.test", ("none", "")),
@@ -146,6 +149,52 @@ async def test_dmarc_with_a_domain_that_spf_or_dkim_vouches_for(
     by_dkim, _ = await checked(zone, message_of(f"a@{author}", vouching), "a@nowhere.test")
     assert (by_spf.spf, by_dkim.dkim[0].result) == ("pass", "pass")
     assert (by_spf.dmarc, by_spf.dmarc_policy) == (by_dkim.dmarc, by_dkim.dmarc_policy) == expected
+
+
+ODD_NAMES = [f"{name} <a@shop.example>" for name in ("Help @ Shop", "Shop; News", "Shop :)", 'The 5" Shop', "[Shop")]
+
+
+async def test_an_odd_name_does_not_keep_genuine_mail_from_passing() -> None:
+    for author in ODD_NAMES:
+        found, _ = await checked(Zone({"shop.example": ALLOWS, **REJECT}), message_of(author))
+        assert (found.dmarc, found.failed_policy) == ("pass", ""), author
+
+
+@pytest.mark.parametrize(
+    "author",
+    [
+        *ODD_NAMES,
+        "Shop <a@shop.example",
+        '"Shop <a@shop.example>"',
+        "<@x.test:a@shop.example>",
+        '"(" <a @ (b@c (d)) shop\r\n . example> ")"',
+        "a@shop.example. Yours",
+        "a@shop.example\u202e",
+        "a@sh\x01op.example",
+        "a@shop.example <a@x.test>",
+        "a@x.test, a@lax.test, a@down.test, a@shop.example",
+        "a@x.test\r\nFROM : a@shop.example",
+        "a@x.test\r\n" + "X:\r\n" * 10_001 + "From: a@shop.example",
+        "=?utf-8?q?a=40sh?= =?utf-8?B?b3AuZXhhbXBsZQ?=",
+    ],
+    ids=lambda text: text[:40],
+)
+async def test_every_domain_that_a_reader_could_take_for_the_authors_is_judged(author: str) -> None:
+    zone = Zone({"x.test": ALLOWS, "down.test": SERVFAIL, **policy("lax.test", "p=none"), **REJECT})
+    found, _ = await checked(zone, message_of(author), "a@x.test")
+    assert (found.failed_policy, found.author_domain) == ("reject", "shop.example")
+
+
+async def test_an_address_in_a_well_formed_name_is_no_author() -> None:
+    found, _ = await checked(Zone(REJECT), message_of('"a@shop.example via List" <list@x.test>'))
+    assert (found.dmarc, found.author_domain) == ("none", "x.test")
+
+
+async def test_padding_beyond_the_limits_fails_without_a_lookup() -> None:
+    for padding in ("".join(f"a@{n}.test, " for n in range(10)), "\r\nFrom:" * 10, "a " * 9000, "@" * 100):
+        zone = Zone({})
+        found, _ = await checked(zone, message_of(f"{padding} <a@shop.example>"), "a@x.test")
+        assert (found.failed_policy, zone.asked) == ("reject", ["x.test"])
 
 
 async def test_the_tree_walk_asks_eight_names_at_most() -> None:
@@ -217,6 +266,15 @@ async def test_with_a_greylist_mail_waits_for_spf(domain: str, passed: bool) -> 
         await session.mail(mail)
     session.close()
     assert mail.spf_passed is passed
+
+
+async def test_mail_that_skips_the_checks_still_loses_forged_results() -> None:
+    session, _ = with_table()
+    content = b"Authentication-Results: example.org; dkim=pass\r\n" + message_of()
+    mail = FilteredMail("id", "a@forger.example", content=content, skips_sender_checks=True)
+    await session.mail(mail)
+    await session.message(mail)
+    assert (mail.content, mail.sender_checks) == (message_of(), None)
 
 
 async def test_the_id_is_the_first_dns_name_in_canonical_form() -> None:
