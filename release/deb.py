@@ -36,6 +36,7 @@ import zipfile
 from pathlib import Path
 from typing import Final
 
+from release.lock import LOCK
 from release.wheels import DIST, ROOT, TOOLS, Wrong, run
 
 DEBIAN_PYTHON: Final = "/usr/bin/python3"
@@ -206,10 +207,11 @@ def python_of_debian() -> str:
 def install(tree: Path, wheel: Path | None, epoch: str) -> str:
     """Put smtpraft and all it needs below `tree`/usr/lib/smtpraft; return smtpraft's version."""
     library = tree / "usr/lib/smtpraft"
-    options = ("--disable-pip-version-check", "--no-compile", "-q", "--target", library)
+    options = ("--disable-pip-version-check", "--no-compile", "--no-deps", "-q", "--target", library)
     what = wheel if wheel is not None else ROOT
     environ = {"SOURCE_DATE_EPOCH": epoch, "SMTPRAFT_REQUIRE_EXTENSIONS": "1"}
     run(sys.executable, "-m", "pip", "install", *options, what, environ=environ)
+    run(sys.executable, "-m", "pip", "install", *options, "--require-hashes", "--only-binary=:all:", "-r", LOCK)
     for name in NOT_NEEDED:
         shutil.rmtree(library / name, ignore_errors=True)
     for module in library.glob("smtpraft/**/*.so"):  # else it looks for libraries where this Python was built

@@ -6,7 +6,8 @@ RUN apt-get update && apt-get install -y --no-install-recommends gcc libc6-dev &
 WORKDIR /src
 COPY . .
 RUN python -m venv /opt/smtpraft \
-    && SMTPRAFT_REQUIRE_EXTENSIONS=1 /opt/smtpraft/bin/python -m pip install --no-cache-dir .
+    && /opt/smtpraft/bin/python -m pip install --no-cache-dir --require-hashes --only-binary=:all: -r release/requirements.txt \
+    && SMTPRAFT_REQUIRE_EXTENSIONS=1 /opt/smtpraft/bin/python -m pip install --no-cache-dir --no-deps .
 
 FROM python:3.13-slim-bookworm
 # Without trusted roots there is no MTA-STS, no ACME, and no login at a smart host.
