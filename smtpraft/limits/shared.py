@@ -23,8 +23,9 @@ from typing import Final
 from smtpraft.cluster.base.queries import Members
 from smtpraft.limits.exchange import BATCH_BYTES_MAX, LIMITS, LOGINS, MemberFeed, RowBatch
 from smtpraft.limits.interface import OVER_LIMIT
-from smtpraft.limits.shares import HourlyShares, site_of
+from smtpraft.limits.shares import HourlyShares
 from smtpraft.limits.tables import KEY_BYTES, CountTable, TimeTable, period_of
+from smtpraft.runtime.addresses import site_of
 from smtpraft.runtime.tasks import Tasks
 from smtpraft.types import NodeId
 

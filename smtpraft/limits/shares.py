@@ -2,19 +2,11 @@
 
 from __future__ import annotations
 
-import ipaddress
 from typing import Final
 
 SHARE_PER_HOUR: Final = 100
 _COUNTERS: Final = 1 << 17
 _HOUR_MS: Final = 3600 * 1000
-
-
-def site_of(client: str) -> str:
-    """Return the /24 or /48 of an address, or of a network of the greylist. One customer may have a whole /48."""
-    if ":" in client:
-        return ipaddress.IPv6Address(client.partition("/")[0]).packed[:6].hex()
-    return ".".join(client.split(".")[:3])
 
 
 class HourlyShares:

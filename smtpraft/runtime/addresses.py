@@ -73,3 +73,10 @@ def is_loopback(host: str) -> bool:
         return ipaddress.ip_address(host.partition("%")[0]).is_loopback
     except ValueError:
         return host.rstrip(".").lower() == "localhost"
+
+
+def site_of(client: str) -> str:
+    """Return a key for the /24 or /48 of an IP address or a smaller network. One customer may have a whole /48."""
+    if ":" in client:
+        return ipaddress.IPv6Address(client.partition("/")[0]).packed[:6].hex()
+    return ".".join(client.split(".")[:3])

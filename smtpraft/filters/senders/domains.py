@@ -18,8 +18,8 @@ from typing import Final
 from smtpraft.dns.resolver import Kind, Resolver
 from smtpraft.filters.interface import PASSED, ClientFacts, Decision, FilteredMail, FilterSession, MailFilter, Ruling
 from smtpraft.filters.senders.lookups import PENDING_MAX, dns_wait_s
-from smtpraft.limits.shares import site_of
 from smtpraft.mail.mailbox import canonical_domain, split
+from smtpraft.runtime.addresses import site_of
 from smtpraft.runtime.tasks import Tasks
 
 log = logging.getLogger(__name__)
