@@ -76,7 +76,7 @@ def resident_bytes(node: DemoNode) -> int:
 async def flood(node: DemoNode, networks: range) -> None:
     """Make 50 tries from each network, each with a new sender."""
     commands = b"".join(
-        b"MAIL FROM:<%d@far.example>\r\nRCPT TO:<%s>\r\nRSET\r\n" % (n, TEAM.encode()) for n in range(50)
+        b"MAIL FROM:<a%d@far.example>\r\nRCPT TO:<%s>\r\nRSET\r\n" % (n, TEAM.encode()) for n in range(50)
     )
     for number in networks:
         async with Line("", node.smtp_port, proxied=f"10.{number >> 8}.{number & 255}.1") as line:
