@@ -326,6 +326,7 @@ class Daemon:
                 search=self.history.search,
                 serves=self.mail.accounts.book.serves,
                 wait_settings=self.mail.follower.wait_current,
+                wait_applied=self.node.wait_applied,
                 token=self._token,
                 data_dir=str(self._data_dir),
                 log_level=LogLevel(logs.level_now, logs.set_level),
