@@ -49,3 +49,5 @@ class Feature:
     """The cluster stores the newest OAuth tokens of a relay."""
     SERVICE: Final = 4
     """The cluster stores the service's settings, sealed secrets, DKIM keys, invitations and the state of backups."""
+    RECORD_BATCHES: Final = 4
+    """One entry may change many records. The cluster stores lists, and imported records name their source."""

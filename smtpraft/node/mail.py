@@ -39,6 +39,7 @@ from smtpraft.node.settings.comparison.profile import Profile, own_profile_of, p
 from smtpraft.node.settings.reload import Prepared
 from smtpraft.node.workers.outgoing.network import WorkerNetwork
 from smtpraft.node.workers.pool import SmtpWorkers
+from smtpraft.rules.lists import Lists
 from smtpraft.runtime.sandbox import Sandbox
 from smtpraft.runtime.tasks import Tasks
 from smtpraft.service.backups import awaits_old_cluster
@@ -131,6 +132,7 @@ class MailService(Generic[_Server]):
         self.view = view = ClusterView(node)
         self.records = Records(node, machine, client, level=view.level)
         self.limits = NodeLimits(node, client.now_ms, around.on_failure, run=around.random.getrandbits(32))
+        self.lists = Lists(self.records, client.now_ms)
         self.accounts = Accounts(
             config,
             self.records,
@@ -151,6 +153,7 @@ class MailService(Generic[_Server]):
                 level=view.level,
                 nameservers=tuple(config.delivery.nameservers),
                 people=self.accounts.people,
+                lists=self.lists.index,
                 monotonic=around.clock,
             )
         )
@@ -283,6 +286,7 @@ class MailService(Generic[_Server]):
         self._tasks.start(self.view.watch_quorum(), "quorum-watch")
         self._tasks.start(self.view.watch_status(self._on_status), "status")
         self._tasks.start(self.comparison.exchange.watch(), "settings-watch")
+        self._tasks.start(self.lists.expire(lambda: self._node.is_leader), "lists-expiry")
         parts.push_async_callback(self.smtp.close)
         if (network := self._around.network) is not None:
             self._node.on_early_expiry(network.publish_deadlines)
@@ -297,6 +301,7 @@ class MailService(Generic[_Server]):
             OSError: an address cannot be used.
             WorkersFailed: a worker did not start.
         """
+        await self.records.wait_read()  # a restart must not let blocked senders in
         self.view.begin_grace_period()
         self.follower.start_confirming()  # a worker that listens must not wait for the start of the others
         await self.smtp.start()

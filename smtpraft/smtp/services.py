@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from smtpraft.cluster.base.clock import passed_s
 from smtpraft.limits.interface import Limits
 from smtpraft.logins.conversation import Logins
 from smtpraft.recipients.result import Recipients
+from smtpraft.rules.listindex import ListIndex
 from smtpraft.smtp.signing import SignerOf, without_keys
 from smtpraft.spool.client import Submission
 
@@ -52,6 +53,8 @@ class Services:
     nameservers: tuple[str, ...] = ()
     """`delivery.nameservers`, for the filter process."""
     people: People = People()
+    lists: ListIndex = field(default_factory=ListIndex)
+    """The lists that rules refer to. It is changed in place."""
     signer_of: SignerOf = without_keys
     """Builds the DKIM signer for a set of keys."""
     clock: Callable[[], float] = time.time

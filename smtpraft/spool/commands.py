@@ -27,6 +27,8 @@ an offset into the command, and applying a command does not parse it.
     DRAFT           nothing                                        a packed text of the service's document
     ACTIVATE        draft, the newest revision, author, summary    -
     ABANDON         draft                                          -
+    RECORD_BATCH    space; for each record its key, value (nil:    -
+                    delete) and revision it must be at (nil: any)
 
 The proposer enforces the limits. Applying checks only for what would break the state machine: a malformed command is
 refused, identically on every node. A command from a newer release (an unknown op, or a higher version) stops the node
@@ -81,6 +83,7 @@ EXPIRE_QUARANTINE: Final = 13
 DRAFT: Final = 14
 ACTIVATE: Final = 15
 ABANDON: Final = 16
+RECORD_BATCH: Final = 17
 OPERATOR_OPS: Final = (HOLD, RELEASE, DELETE, FLUSH)
 OF_NAMED_MESSAGES: Final = frozenset(
     bytes((op,)) for op in (ACCEPT, CHUNK, FORGET_UPLOAD, OUTCOMES, KEY_PUT, KEY_DELETE)
@@ -220,6 +223,11 @@ class RecordHeader(msgspec.Struct, array_like=True, frozen=True, gc=False):
     expected: _I63 | None = None
 
 
+class RecordBatchHeader(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    space: _I32
+    changes: list[tuple[str, bytes | None, _I63 | None]]
+
+
 class PoisonHeader(msgspec.Struct, array_like=True, frozen=True, gc=False):
     number: _I63
     epoch: _I63
@@ -251,6 +259,7 @@ Header = (
     | OperatorHeader
     | KeyHeader
     | RecordHeader
+    | RecordBatchHeader
     | PoisonHeader
     | RevisionHeader
 )
@@ -273,6 +282,7 @@ _decoders: Final[dict[int, msgspec.msgpack.Decoder[Header]]] = {
     DRAFT: msgspec.msgpack.Decoder(DraftHeader),
     ACTIVATE: msgspec.msgpack.Decoder(ActivateHeader),
     ABANDON: msgspec.msgpack.Decoder(AbandonHeader),
+    RECORD_BATCH: msgspec.msgpack.Decoder(RecordBatchHeader),
 }
 _VERSIONS: Final = dict.fromkeys(_decoders, 1) | {
     KEY_PUT: 2,
@@ -283,6 +293,7 @@ _VERSIONS: Final = dict.fromkeys(_decoders, 1) | {
     DRAFT: 5,
     ACTIVATE: 5,
     ABANDON: 5,
+    RECORD_BATCH: 5,
 }
 _MORE_VERSION: Final = 3
 _FULL_VERSION: Final = 4
@@ -490,6 +501,11 @@ def encode_key(op: int, key: str, expected: int | None, value: bytes) -> bytes:
 def encode_record(space: int, key: str, value: bytes | None, expected: int | None = None) -> bytes:
     """Return the command that writes a record, or deletes it if `value` is None; see `encode_key` for `expected`."""
     return _encode(RECORD, RecordHeader(space, key, value is not None, expected), (value or b"",))
+
+
+def encode_record_batch(space: int, changes: list[tuple[str, bytes | None, int | None]]) -> bytes:
+    """Return the command that makes all of these changes or none. Each is (key, value, expected), as for one record."""
+    return _encode(RECORD_BATCH, RecordBatchHeader(space, changes))
 
 
 def encode_draft(packed: bytes) -> bytes:

@@ -114,7 +114,7 @@ class SpoolMachine:
             raise
         on_changes = self.on_changes
         if self._installed and on_changes is not None:
-            on_changes(Changes(meta.applied_index, resync=True))
+            on_changes(Changes(meta.applied_index, resync=True, is_snapshot=True))
         self._installed = False
         log.info("spool open path=%s applied_index=%d counters=%s", self._path, self._applied_index, meta.counters)
         return Applied(meta.applied_index, meta.notes, meta.applied_index if needed is None else needed - 1)

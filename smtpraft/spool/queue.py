@@ -52,6 +52,7 @@ from smtpraft.spool.commands import (
     OutcomeHeader,
     OutcomesHeader,
     PoisonHeader,
+    RecordBatchHeader,
     RecordHeader,
     Refusal,
     ResultHeader,
@@ -62,7 +63,7 @@ from smtpraft.spool.database.store import HISTORY_MESSAGES, HistoryRow, Store, r
 from smtpraft.spool.journal import EXPIRED, JournalRecord
 from smtpraft.spool.keyvalues import ABSENT, KEYS_MAX, MAP_BYTES_MAX, VALUE_BYTES_MAX, KeyResult, key_problem
 from smtpraft.spool.message import HELD_AS_POISON, QueuedMessage
-from smtpraft.spool.records import Space, change_record, disabled_logins, marked_keys
+from smtpraft.spool.records import Space, change_record, change_records, disabled_logins, marked_keys
 from smtpraft.spool.types import (
     ORDINAL_BITS,
     Changes,
@@ -160,6 +161,10 @@ class Queue:
                     self._unfit = marked_keys(self._store.cursor(), Space.UNFIT)
                     up = sorted(node for node, (_, is_up) in self._nodes.items() if is_up)
                     effect += _COUNT.pack(self._move_stranded(up, item.index))
+                return result, effect
+            case RecordBatchHeader():
+                result, changed, effect = change_records(self._store.cursor(), item, header)
+                self._changes.records += changed
                 return result, effect
             case DraftHeader() | ActivateHeader() | AbandonHeader():
                 number, changed, effect = change_revisions(self._store.cursor(), item, header, body_offset, self.now_ms)

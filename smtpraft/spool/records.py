@@ -14,6 +14,7 @@
     INVITATIONS id -> invitation                     who may join the cluster
     BACKUPS     name -> state                        the last backup; whether a restored cluster may deliver
     UNFIT       node -> a byte, or nothing           a byte: the node runs, but its mail goes to the others
+    LISTS       list and entry -> comment, expiry    addresses, domains and networks that rules refer to
 
 When full, SUSPENDED, POLICIES and BANS evict their oldest record; the other spaces refuse new records. Remote domains
 choose the size of their policies, so POLICIES is also limited in bytes.
@@ -33,7 +34,7 @@ import apsw
 from smtpraft.cluster.base.machine import Command
 from smtpraft.errors import SmtpRaftError
 from smtpraft.features import Feature
-from smtpraft.spool.commands import RecordHeader, Refusal
+from smtpraft.spool.commands import RecordBatchHeader, RecordHeader, Refusal
 from smtpraft.spool.database.store import CorruptRow
 from smtpraft.spool.database.sums import row_sum
 from smtpraft.spool.keyvalues import ABSENT, KeyResult
@@ -43,6 +44,8 @@ POLICIES_BYTES_MAX: Final = 8 * 1024 * 1024  # 10,000 real policies take 2 MB
 RECORDS_MAX: Final = 10_000
 KEPT_RECORDS_MAX: Final = 100_000
 """The record limit of the spaces that refuse new records when full. `RECORDS_MAX` applies to the others."""
+LIST_RECORDS_MAX: Final = 250_000  # of all lists together; a full list that is replaced has twice its size for a moment
+BATCH_RECORDS_MAX: Final = 500  # a few milliseconds to apply, and on the loop
 KEY_BYTES_MAX: Final = 1024
 VALUE_BYTES_MAX: Final = 64 * 1024
 
@@ -70,16 +73,23 @@ class Space(enum.IntEnum):
     INVITATIONS = 12
     BACKUPS = 13
     UNFIT = 14
+    LISTS = 15
 
 
 _KEPT: Final = frozenset(Space) - {Space.SUSPENDED, Space.POLICIES, Space.BANS}
+_BATCHED: Final = frozenset({Space.USERS, Space.ALIASES, Space.LISTS})
 
 
 class SpaceFull(SmtpRaftError):
     """The space has reached its limit of records. Nothing was changed."""
 
     def __init__(self, space: Space) -> None:
-        super().__init__(f"there are {KEPT_RECORDS_MAX} {space.name.lower()} already: delete some first")
+        what = "list entries" if space is Space.LISTS else space.name.lower()
+        super().__init__(f"there are {_records_max(space)} {what} already: delete some first")
+
+
+def _records_max(space: int) -> int:
+    return LIST_RECORDS_MAX if space == Space.LISTS else KEPT_RECORDS_MAX if space in _KEPT else RECORDS_MAX
 
 
 def check_record(key: str, value: bytes) -> None:
@@ -108,8 +118,7 @@ def change_record(
     except ValueError:
         return _refused(Refusal.MALFORMED)
     cursor.execute(_TABLE)
-    found = cursor.execute("SELECT revision FROM records WHERE space = ? AND key = ?", (space, key)).fetchall()
-    revision = cast(int, found[0][0]) if found else ABSENT
+    revision = _revision(cursor, space, key)
     if expected is not None and expected != revision:
         return KeyResult(False, revision), [], _EFFECT.pack(0, revision, 0)
     if not header.present:
@@ -118,7 +127,7 @@ def change_record(
         if space == Space.USERS and item.level >= Feature.GRANTS:
             changed += _delete(cursor, Space.GRANTS, key)
         return KeyResult(True, revision), changed, _EFFECT.pack(1, revision, len(changed))
-    full = not found and _count(cursor, space) >= (KEPT_RECORDS_MAX if space in _KEPT else RECORDS_MAX)
+    full = revision == ABSENT and _count(cursor, space) >= _records_max(space)
     if full and space in _KEPT:
         return _refused(Refusal.SPACE_FULL)
     changed = [Record(space, key, value, item.index)]
@@ -133,6 +142,43 @@ def change_record(
     if space == Space.POLICIES and item.level >= Feature.POLICIES_BOUND:
         changed += _evict_policies(cursor, key)
     return KeyResult(True, item.index), changed, _EFFECT.pack(1, item.index, len(changed))
+
+
+def change_records(
+    cursor: apsw.Cursor, item: Command, header: RecordBatchHeader
+) -> tuple[KeyResult | Refusal, list[Record], bytes]:
+    """Like `change_record`, for all records of a batch or none."""
+    space, changes = header.space, header.changes
+    try:
+        for key, value, _ in changes:
+            check_record(key, value or b"")
+    except ValueError:
+        return _refused(Refusal.MALFORMED)
+    if space not in _BATCHED:
+        return _refused(Refusal.MALFORMED)
+    cursor.execute(_TABLE)
+    new_count = 0
+    for key, value, expected in changes:
+        revision = _revision(cursor, space, key)
+        if expected is not None and expected != revision:
+            return KeyResult(False, revision), [], _EFFECT.pack(0, revision, 0)
+        new_count += revision == ABSENT and value is not None
+    if new_count and _count(cursor, space) + new_count > _records_max(space):
+        return _refused(Refusal.SPACE_FULL)
+    changed = []
+    for key, value, _ in changes:
+        if value is not None:
+            changed.append(put_record(cursor, space, key, value, item.index))
+            continue
+        changed += _delete(cursor, Space(space), key)
+        if space == Space.USERS:
+            changed += _delete(cursor, Space.GRANTS, key)
+    return KeyResult(True, item.index), changed, _EFFECT.pack(1, item.index, len(changed))
+
+
+def _revision(cursor: apsw.Cursor, space: int, key: str) -> int:
+    found = cursor.execute("SELECT revision FROM records WHERE space = ? AND key = ?", (space, key)).fetchall()
+    return cast(int, found[0][0]) if found else ABSENT
 
 
 def put_record(cursor: apsw.Cursor, space: int, key: str, value: bytes, revision: int) -> Record:

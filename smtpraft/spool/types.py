@@ -421,4 +421,6 @@ class Changes(msgspec.Struct, frozen=True, gc=False):
     done: tuple[MessageId, ...] = ()
     resync: bool = False
     records: tuple[Record, ...] = ()
-    """Changed records; these are reported on every node. With `resync`, the list may be incomplete."""
+    """Changed records; these are reported on every node."""
+    is_snapshot: bool = False
+    """True if a snapshot has replaced the database, so that the records must be read again too."""

@@ -15,6 +15,7 @@ layout is shown.
     GATE      `GateView`, whenever it changes        SYNC      number u64: all frames before that SYNC are handled
     SYNC      number u64
     PART      the beginning of a long SETTINGS
+    LISTS     [[key, exists], …]; with no body: the copy of all lists, which follows BEGIN, is complete
 
 A worker numbers its messages. Each SUBMIT and each END is answered once, in any order. A message that fits in one log
 entry is sent as the finished command, so the node encodes nothing. A longer one is sent in parts, and short messages
@@ -31,6 +32,7 @@ import dataclasses
 import enum
 import struct
 import zlib
+from collections.abc import Iterator
 from typing import Any, Final
 
 import msgspec
@@ -39,6 +41,7 @@ from smtpraft import __version__
 from smtpraft.config import SmtpSettings
 from smtpraft.dkim.keys import DkimKey
 from smtpraft.errors import NotReplicated, OutcomeUnknown, Stopped
+from smtpraft.rules.listindex import ListChange, ListIndex
 from smtpraft.runtime.child import RELEASE_FRAME
 from smtpraft.runtime.frames import FrameError, frame
 from smtpraft.smtp.gate import GateView
@@ -48,6 +51,7 @@ from smtpraft.spool.types import Envelope
 from smtpraft.tls.certificates import Certificates, ServerCertificate
 
 PART_BYTES: Final = 128 * 1024
+LIST_ENTRIES_PER_FRAME: Final = 1000
 
 NUMBER: Final = struct.Struct(">Q")
 MESSAGE: Final = struct.Struct(">QI")
@@ -65,6 +69,7 @@ class FrameKind(enum.IntEnum):
     RESPONSE = 7
     GATE = 8
     SYNC = 9
+    LISTS = 10
     DOMAINS = 15
     READY = 16
     SUBMIT = 17
@@ -140,6 +145,8 @@ class Begin(msgspec.Struct, array_like=True, frozen=True):
     """The file descriptors of the link for delivery and of its permits, if the worker delivers."""
     member_domains: MemberDomains = msgspec.field(default_factory=MemberDomains)
     gate: GateView = msgspec.field(default_factory=GateView)
+    has_lists: bool = False
+    """True if a copy of the lists follows."""
 
 
 _STRUCTS: Final = (NodeState, SmtpSettings, DkimKey, ServerCertificate, Certificates, Configuration, Begin, Envelope)
@@ -158,6 +165,7 @@ decode_state: Final = msgspec.msgpack.Decoder(NodeState).decode
 decode_settings: Final = msgspec.msgpack.Decoder(Configuration).decode
 decode_domains: Final = msgspec.msgpack.Decoder(MemberDomains).decode
 decode_gate: Final = msgspec.msgpack.Decoder(GateView).decode
+decode_lists: Final = msgspec.msgpack.Decoder(list[ListChange]).decode
 decode_answers: Final = msgspec.msgpack.Decoder(list[AnswerRow]).decode
 decode_envelope: Final = msgspec.msgpack.Decoder(Envelope).decode
 decode_drain: Final = msgspec.msgpack.Decoder(float).decode
@@ -193,6 +201,13 @@ def settings_frames(configuration: Configuration) -> bytes:
     body = encode(configuration)
     *parts, last = (body[at : at + PART_BYTES] for at in range(0, len(body), PART_BYTES))
     return b"".join([*(frame(FrameKind.PART, part) for part in parts), frame(FrameKind.SETTINGS, last)])
+
+
+def list_frames(lists: ListIndex) -> Iterator[bytes]:
+    """Yield a copy of the lists. Each frame is made when it is sent, so the frames of changes may pass between them."""
+    for changes in lists.slices(LIST_ENTRIES_PER_FRAME):
+        yield frame(FrameKind.LISTS, encode(changes))
+    yield frame(FrameKind.LISTS)
 
 
 def report_frame(statistics: SmtpStatistics) -> bytes:

@@ -45,6 +45,7 @@ from smtpraft.node.workers.frames import (
     decode_envelope,
     decode_report,
     encode,
+    list_frames,
     settings_frames,
 )
 from smtpraft.node.workers.listeners import Listeners, close_listeners, open_listeners
@@ -377,6 +378,7 @@ class SmtpWorkers:
         self._generation = Generation.create()
         if self.services.people.subscribe is not None:
             self.services.people.subscribe(self._people_changed)
+        self.services.lists.follow(lambda changes: self._send_to_all(frame(FrameKind.LISTS, encode(changes))))
         self._sent_state = self.parts.state()
         self._slots = [_Slot(number, listeners) for number, listeners in enumerate(found)]
         for slot in self._slots:
@@ -623,8 +625,11 @@ class SmtpWorkers:
             outgoing=outgoing_fds,
             member_domains=self._member_domains,
             gate=self._gate,
+            has_lists=self.services.lists.version > 0,
         )
         link.send(frame(FrameKind.BEGIN, encode(begin)))
+        if begin.has_lists:
+            link.send_long(list_frames(self.services.lists))
         return link
 
     def _is_stopping(self) -> bool:

@@ -35,6 +35,7 @@ from smtpraft.node.workers.frames import (
     decode_domains,
     decode_drain,
     decode_gate,
+    decode_lists,
     decode_settings,
     decode_state,
     encode,
@@ -43,6 +44,7 @@ from smtpraft.node.workers.frames import (
 )
 from smtpraft.node.workers.rpc import NodePeople
 from smtpraft.node.workers.verdicts import Generation, VerdictCache
+from smtpraft.rules.listindex import ListIndex
 from smtpraft.runtime.frames import HEAD, FrameError, frame
 from smtpraft.runtime.link import Link
 from smtpraft.runtime.tasks import Tasks
@@ -88,14 +90,16 @@ class LinkToNode(Link):
         self._on_drain = on_drain
         self._on_lost = on_lost
         self.people = NodePeople(self, lambda: self.state, verdicts)
+        self.lists = ListIndex()
+        self.awaits_lists = False
         self._last_number = 0
         self._waiting: dict[int, Submission] = {}
 
     async def wait_caught_up(self, line: socket.socket) -> None:
-        """Wait until the frames that have come on `line`, the link's socket, are handled."""
+        """Wait until the frames that have come on `line`, the link's socket, are handled, and so are all lists."""
         unread = select.poll()
         unread.register(line, select.POLLIN)
-        while not self.lost and (self._reader.has_partial_frame or unread.poll(0)):  # noqa: ASYNC110
+        while not self.lost and (self.awaits_lists or self._reader.has_partial_frame or unread.poll(0)):  # noqa: ASYNC110
             await asyncio.sleep(CATCH_UP_S)
 
     def submit(self, mail: Submission) -> None:
@@ -155,6 +159,10 @@ class LinkToNode(Link):
                 self._on_settings(decode_settings(b"".join([*parts, body])))
             case FrameKind.GATE:
                 self._on_gate(decode_gate(body))
+            case FrameKind.LISTS if body:
+                self.lists.apply(decode_lists(body))
+            case FrameKind.LISTS:
+                self.awaits_lists = False
             case FrameKind.SYNC:
                 self.send(frame(FrameKind.SYNC, bytes(body)))
             case FrameKind.DOMAINS:
@@ -242,6 +250,7 @@ class Worker:
             on_domains=lambda domains: self._server.use_member_domains(domains),
             on_gate=lambda view: self._server.use_gate(view),
         )
+        link.awaits_lists = begin.has_lists
         listeners = [(name, socket.socket(fileno=fd)) for name, fd in begin.listeners]
         people = People(link.people, link.people, link.people.is_banned, limits=link.people)
         self._server = server = SmtpServer(
@@ -254,6 +263,7 @@ class Worker:
                 level=lambda: link.state.level,
                 nameservers=begin.nameservers,
                 people=people,
+                lists=link.lists,
                 signer_of=self._signer_of,
             ),
             keys=begin.configuration.keys,

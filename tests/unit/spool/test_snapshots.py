@@ -89,7 +89,7 @@ def test_delivery_is_told_to_read_everything_again(bench: Bench, tmp_path: Path)
     machine.on_changes = told.append
     machine.install_snapshot(str(path))
     machine.open()
-    assert told == [Changes(1, resync=True)]
+    assert told == [Changes(1, resync=True, is_snapshot=True)]
     machine.close()
 
 
