@@ -28,7 +28,7 @@ BY_FILE := --dist loadfile --no-loadscope-reorder -o faulthandler_timeout=400 -o
 NODE_PROCESSES ?= 2
 
 .PHONY: $(CHECKS) test-aiosmtpd test-all rota lint-source simulate-again mail-programs ops-programs docs bench bench-peers \
-	bench-scale bench-distance clean
+	bench-scale bench-distance lock clean
 .DELETE_ON_ERROR:
 
 demo: .venv/.run
@@ -135,6 +135,10 @@ wheels: .venv/.release
 # Into dist/: a package for Debian with the units, of dist/'s wheel for Debian's Python if there is one, else of the source.
 deb: .venv/.release
 	@$(BIN)/python -m release.deb $(ARGS)
+
+# release/requirements.txt, from which the Debian package and the image install: the newest versions, with hashes.
+lock: .venv/.made
+	@$(BIN)/python -m release.lock
 
 # The tables of docs/configuration.md, from the code.
 docs: .venv/.run

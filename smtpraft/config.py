@@ -686,6 +686,7 @@ class FilterKind(enum.Enum):
     """The kinds of filter that run in the filter process. The value is the key of the setting in `[smtp]`."""
 
     BLOCKLISTS = "blocklists"
+    SENDER_DOMAIN = "sender_domain_check"
     SENDER_CHECKS = "sender_checks"
     MILTER = "milters"
     HANDLER = "handlers"
@@ -693,7 +694,11 @@ class FilterKind(enum.Enum):
 
 def configured_filters(smtp: SmtpSettings) -> list[tuple[FilterKind, FilterSettings]]:
     """Return the filters of the filter process, in the order in which they run."""
-    built_in = ((FilterKind.BLOCKLISTS, "accept"), (FilterKind.SENDER_CHECKS, "tempfail"))
+    built_in = (
+        (FilterKind.BLOCKLISTS, "accept"),
+        (FilterKind.SENDER_DOMAIN, "tempfail"),
+        (FilterKind.SENDER_CHECKS, "tempfail"),
+    )
     return [
         *(
             (kind, FilterSettings(kind.value, clients="strangers", failure=failure))

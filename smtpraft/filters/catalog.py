@@ -41,6 +41,11 @@ class ConfiguredFilter:
                 from smtpraft.filters.senders import Blocklists
 
                 return Blocklists(smtp.blocklists, self._nameservers, step_s=smtp.filter_timeout_s)
+            case FilterKind.SENDER_DOMAIN:
+                from smtpraft.filters.senders import SenderDomains
+
+                own_domains = (*smtp.local_domains, smtp.hostname)
+                return SenderDomains(own_domains, self._nameservers, step_s=smtp.filter_timeout_s)
             case FilterKind.SENDER_CHECKS:
                 from smtpraft.filters.senders import SenderChecks
 
