@@ -47,6 +47,8 @@ class Feature:
     """A quarantine may expire, and does not return if a released message is held again."""
     REFRESH_TOKENS: Final = 4
     """The cluster stores the newest OAuth tokens of a relay."""
+    VERDICTS: Final = 4
+    """ACCEPT may carry, for the history, the results of the sender checks and the names of the rules that acted."""
     SERVICE: Final = 4
     """The cluster stores the service's settings, sealed secrets, DKIM keys, invitations and the state of backups."""
     RECORD_BATCHES: Final = 4

@@ -46,7 +46,7 @@ _OPERATIONS: Final = {
 _encode: Final = msgspec.msgpack.Encoder().encode
 _decode_block: Final = msgspec.msgpack.Decoder(list[JournalRecord]).decode
 # The newest version of a header has defaults for the fields that older ones lack.
-_decode_accept: Final = msgspec.msgpack.Decoder(FullAcceptHeader).decode
+_decode_accept: Final = msgspec.msgpack.Decoder(commands.JudgedAcceptHeader).decode
 _decode_outcomes: Final = msgspec.msgpack.Decoder(commands.FullOutcomesHeader).decode
 _decode_operator: Final = msgspec.msgpack.Decoder(commands.OperatorHeader).decode
 _decode_poison: Final = msgspec.msgpack.Decoder(commands.PoisonHeader).decode

@@ -47,6 +47,9 @@ class RefusedMail(msgspec.Struct, array_like=True, frozen=True, gc=False, kw_onl
     trace: str = ""
     message_id: str = ""
     size_bytes: int = 0
+    sender_results: str = ""
+    rules: tuple[str, ...] = ()
+    """The rules that had acted on the mail."""
 
 
 encode_refusal: Final = msgspec.msgpack.Encoder().encode

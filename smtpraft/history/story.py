@@ -11,7 +11,7 @@ import msgspec
 from msgspec.structs import replace
 
 from smtpraft.history.scanning import Asked
-from smtpraft.spool.commands import FullAcceptHeader
+from smtpraft.spool.commands import JudgedAcceptHeader
 from smtpraft.spool.types import RecipientState
 
 EVENTS_MAX: Final = 200  # of one story; those in the middle are left out
@@ -26,7 +26,7 @@ class Acceptance(msgspec.Struct, array_like=True, frozen=True):
 
     at_ms: int
     node: str
-    header: FullAcceptHeader
+    header: JudgedAcceptHeader
     size_bytes: int
     cause: int
     """For a notification: the number of the message that it is about."""

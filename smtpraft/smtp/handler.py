@@ -37,7 +37,7 @@ from smtpraft.smtp.state import COMMIT_BYTES_PER_S, Client, Transaction, further
 from smtpraft.smtp.statistics import SmtpStatistics
 from smtpraft.smtp.trace import DateLine, message_id_of, protocol_of, received_line
 from smtpraft.spool.client import Submission
-from smtpraft.spool.messagelog import RECEPTION, USER_RECEPTION, MessageEvent, log_event
+from smtpraft.spool.messagelog import RECEPTION, USER_RECEPTION, MessageEvent, log_event, with_verdicts
 from smtpraft.spool.types import DsnRequest, Envelope, MessageId
 
 if TYPE_CHECKING:
@@ -46,6 +46,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 ALIAS_RECIPIENTS_MAX: Final = 1000  # allowed beyond `smtp.max_recipients`: the most that one alias expands to
+RULES_NAMED_MAX: Final = 20  # for one message, in the log and the history
 TOO_MANY_RECIPIENTS: Final = "452 4.5.3 Error: too many recipients"  # RFC 5321 §4.5.3.1.10
 _DISCARDED: Final = "250 2.0.0 Ok"
 
@@ -107,9 +108,11 @@ class Reception(Submission):
         message_id = self._transaction.message_id
         try:
             if mail.auth:
-                log_event(log, MessageEvent(USER_RECEPTION, (*values, mail.auth, message_id)))
+                event = MessageEvent(USER_RECEPTION, (*values, mail.auth, message_id))
             else:
-                log_event(log, MessageEvent(RECEPTION, (*values, message_id)))
+                event = MessageEvent(RECEPTION, (*values, message_id))
+            results, rules = self._transaction.sender_results, self._transaction.rules
+            log_event(log, with_verdicts(event, results, rules[:RULES_NAMED_MAX]) if results or rules else event)
         except Exception:
             log.exception("a reception was not logged id=%s", message)
 
@@ -266,6 +269,8 @@ class MailHandler:
                 trace=envelope.trace,
                 message_id=envelope.message_id,
                 size_bytes=envelope.size_bytes,
+                sender_results=envelope.sender_results,
+                rules=envelope.rules[:RULES_NAMED_MAX],
             )
             self._services.record_refusal(encode_refusal(refusal))
         except Exception:  # the reply must not depend on the history
@@ -409,6 +414,7 @@ class MailHandler:
     ) -> None:
         """Submit the finished message to the cluster."""
         has_details = self.keeps_details()
+        has_verdicts = (envelope.sender_results or envelope.rules) and self._services.level() >= Feature.VERDICTS
         mail = Envelope(
             sender=envelope.mail_from or "",
             recipients=tuple(envelope.rcpt_tos),
@@ -423,6 +429,8 @@ class MailHandler:
             trace=trace if has_details else "",
             tls=client.tls if has_details else "",
             message_id=envelope.message_id if has_details else "",
+            sender_results=envelope.sender_results if has_verdicts else "",
+            rules=envelope.rules[:RULES_NAMED_MAX] if has_verdicts else (),
         )
         deadline_s = self._settings.commit_timeout_s + envelope.size_bytes // COMMIT_BYTES_PER_S
         reception = Reception(self, session, envelope, trace, mail, content, deadline_s)

@@ -10,7 +10,9 @@ an offset into the command, and applying a command does not parse it.
                     version 3 also `DsnRequest` or nil, and
                     `Forwarded` or nil; in version 4 also the
                     reason for which it is held, the id in its
-                    `Received:` line, TLS, and its Message-ID
+                    `Received:` line, TLS, and its Message-ID; in
+                    version 5 also the results of the sender
+                    checks, and the names of the rules that acted
     CHUNK           upload id, number from 0                       a part of a message
     FORGET_UPLOAD   upload id                                      -
     OUTCOMES        outcomes; each with its bounce's length        the bounces, one after the other
@@ -36,7 +38,8 @@ until it is upgraded.
 
 KEY_PUT and KEY_DELETE have version 2, RECORD has 3, HOLD_POISON has 4, those after it have 5, and all others 1.
 ACCEPT also exists in version 3, for a message whose sender asked for notifications or that an alias forwards. ACCEPT
-and OUTCOMES also exist in version 4, which has all fields, and which a cluster at level 3 uses for all mail.
+and OUTCOMES also exist in version 4, which a cluster uses from level 3 on. Version 5 of ACCEPT is only for mail that
+has one of its fields.
 A new command gets the version of the next release, and is proposed only once the cluster has reached that release's
 level (`cluster/base/level.py`): version 3 from level 2, version 4 from level 3, version 5 from level 4.
 
@@ -157,6 +160,11 @@ class FullAcceptHeader(AcceptMoreHeader, array_like=True, frozen=True, gc=False)
     """This and the next fields are for the history. The queue does not store them."""
     tls: str = ""
     message_id: str = ""
+
+
+class JudgedAcceptHeader(FullAcceptHeader, array_like=True, frozen=True, gc=False):
+    sender_results: str = ""
+    rules: tuple[str, ...] = ()
 
 
 class ChunkHeader(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -297,10 +305,17 @@ _VERSIONS: Final = dict.fromkeys(_decoders, 1) | {
 }
 _MORE_VERSION: Final = 3
 _FULL_VERSION: Final = 4
-_ACCEPT_VERSIONS: Final = {AcceptHeader: 1, AcceptMoreHeader: _MORE_VERSION, FullAcceptHeader: _FULL_VERSION}
+_JUDGED_VERSION: Final = 5
+_ACCEPT_VERSIONS: Final = {
+    AcceptHeader: 1,
+    AcceptMoreHeader: _MORE_VERSION,
+    FullAcceptHeader: _FULL_VERSION,
+    JudgedAcceptHeader: _JUDGED_VERSION,
+}
 _later_decoders: Final[dict[tuple[int, int], msgspec.msgpack.Decoder[Header]]] = {
     (ACCEPT, _MORE_VERSION): msgspec.msgpack.Decoder(AcceptMoreHeader),
     (ACCEPT, _FULL_VERSION): msgspec.msgpack.Decoder(FullAcceptHeader),
+    (ACCEPT, _JUDGED_VERSION): msgspec.msgpack.Decoder(JudgedAcceptHeader),
     (OUTCOMES, _FULL_VERSION): msgspec.msgpack.Decoder(FullOutcomesHeader),
 }
 
@@ -357,6 +372,9 @@ def accept_header(envelope: Envelope, *, upload: int = 0, chunk_count: int = 0, 
     if envelope.held or envelope.trace:
         reason = envelope.held and _utf8(envelope.held[:REASON_CHARS_MAX])
         details = (envelope.trace, envelope.tls, envelope.message_id)
+        if envelope.sender_results or envelope.rules:
+            verdicts = (envelope.sender_results, envelope.rules)
+            return JudgedAcceptHeader(*fields, envelope.dsn, envelope.forwarded, reason, *details, *verdicts)
         return FullAcceptHeader(*fields, envelope.dsn, envelope.forwarded, reason, *details)
     if envelope.dsn is None and envelope.forwarded is None:
         return AcceptHeader(*fields)

@@ -14,14 +14,16 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Sequence
-from functools import partial
+from functools import cache, partial
 from typing import Final
 
 import msgspec
 
 from smtpraft.spool.types import MessageId, index_of
 
-_UNTRUSTED: Final = frozenset({"sender", "recipient", "content", "command", "helo", "security", "user", "message_id"})
+_UNTRUSTED: Final = frozenset(
+    {"sender", "recipient", "content", "command", "helo", "security", "user", "message_id", "rules"}
+)
 _PLAIN: Final = frozenset({int, float, str})
 
 
@@ -59,6 +61,19 @@ class MessageEvent(msgspec.Struct, gc=False, eq=False):
             values = tuple(value if isinstance(value, int | float | str) else str(value) for value in values)
         facts["type"] = self.shape.kind
         facts.update(zip(self.shape.keys, values, strict=True))
+
+
+def with_verdicts(event: MessageEvent, sender_results: str, rules: Sequence[str]) -> MessageEvent:
+    """Return `event` with a field for each `name=result` in `sender_results`, and with `rules` if there are any."""
+    fields = dict(each.split("=") for each in sender_results.split())
+    if rules:
+        fields["rules"] = ", ".join(rules)
+    return MessageEvent(_extended(event.shape, *fields), (*event.values, *fields.values()))
+
+
+@cache
+def _extended(shape: Shape, *keys: str) -> Shape:
+    return Shape(shape.kind, (*shape.keys, *keys))
 
 
 Sink = Callable[[str, "MessageEvent"], None]

@@ -179,6 +179,10 @@ class Envelope(msgspec.Struct, frozen=True, gc=False):
     """The version and cipher of the client's TLS."""
     message_id: str = ""
     """The `Message-ID:` field; see `mail.messageid`. It and `tls` are replicated only if `trace` is set."""
+    sender_results: str = ""
+    """As in `spf=pass dkim=none dmarc=fail`. This and `rules` may be set only from level `Feature.VERDICTS` on."""
+    rules: tuple[str, ...] = ()
+    """The names of the rules that acted on the message."""
 
 
 class RecipientState(enum.StrEnum):

@@ -111,6 +111,8 @@ class SearchResultView(Struct, kw_only=True):
     tls: str | None = None
     is_bounce: bool = False
     rule: Annotated[str | None, doc("The rule or filter that refused it.")] = None
+    rules: Annotated[list[str], doc("The rules that acted on it.")] = []
+    sender_checks: Annotated[str | None, doc("As in `spf=pass dkim=none dmarc=fail`.")] = None
     steps: list[TraceStepView]
 
 
@@ -258,6 +260,7 @@ def _message_view(position: Position, message: FoundMessage) -> SearchResultView
         view.node, view.size_bytes, view.is_bounce = accepted.node, accepted.size_bytes, header.flags & FLAG_BOUNCE > 0
         view.sender, view.client, view.helo, view.user = header.sender, header.client_host, header.helo, header.auth
         view.message_id, view.received_id, view.tls = header.message_id, header.trace, header.tls
+        view.rules, view.sender_checks = list(header.rules), header.sender_results or None
         recipients = header.recipients
     elif info is not None:
         view.node, view.size_bytes, view.is_bounce = info.accepted_by, info.size_bytes, info.is_bounce
@@ -285,6 +288,8 @@ def _refusal_view(position: Position, refusal: RefusedMail) -> SearchResultView:
         user=refusal.user,
         tls=refusal.tls,
         rule=refusal.rule,
+        rules=list(refusal.rules),
+        sender_checks=refusal.sender_results or None,
         steps=[refusal_step(position, refusal)],
     )
     return _without_empty_texts(view)

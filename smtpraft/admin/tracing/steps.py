@@ -96,6 +96,7 @@ def refusal_step(position: Position, refusal: RefusedMail) -> TraceStepView:
     """Return the only step of refused mail."""
     client = _client_text(refusal.client_host, refusal.helo, refusal.tls, refusal.user)
     text = f"by {refusal.rule} at {_STAGES.get(refusal.stage, refusal.stage)}: {refusal.reply} (client {client})"
+    text += _verdicts_text(refusal.sender_results, refusal.rules)
     what = "discarded" if refusal.reply.startswith("2") else "refused"
     return TraceStepView(position.at_ms / 1000, what, position.node, text, reply=refusal.reply)
 
@@ -107,6 +108,7 @@ def _accepted_steps(accepted: Acceptance) -> list[TraceStepView]:
         text += f", addressed to {_listed(originals)}"
     if accepted.cause:
         text += f": a notification about {id_of_number(accepted.cause)}"
+    text += _verdicts_text(header.sender_results, header.rules)
     steps = [_step(accepted.at_ms, "accepted", accepted.node, text)]
     if header.reason:
         steps.append(_step(accepted.at_ms, "held", accepted.node, header.reason))
@@ -121,6 +123,10 @@ def _listed(addresses: Sequence[str]) -> str:
 def _client_text(client_host: str, helo: str, tls: str, user: str) -> str:
     details = (helo and f"helo {helo}", tls, user and f"user {user}")
     return ", ".join(filter(None, (client_host or "itself", *details)))
+
+
+def _verdicts_text(sender_results: str, rules: Sequence[str]) -> str:
+    return "".join(f"; {text}" for text in (sender_results, rules and f"rules: {', '.join(rules)}") if text)
 
 
 def _taken_over_steps(before: str, owner: str, epoch: int) -> list[TraceStepView]:

@@ -66,6 +66,12 @@ async def test_each_state_finds_its_mail(cluster: Cluster) -> None:
     assert await cluster.a.find(state="held", message_id="<4@example.org>") == [ids["held"]]
 
 
+async def test_a_story_has_the_results_of_the_sender_checks_and_the_rules(cluster: Cluster) -> None:
+    message = cluster.accept("bob@example.net", sender_results="spf=pass dkim=none dmarc=fail", rules=("a b", "c"))
+    for member in (cluster.a, cluster.b):
+        assert (await steps_of(member, message))[0][1].endswith("; spf=pass dkim=none dmarc=fail; rules: a b, c")
+
+
 async def test_a_story_has_each_attempt_and_what_operators_did(cluster: Cluster) -> None:
     message = cluster.accept("bob@example.net", client_host="192.0.2.1", helo="c", tls="TLSv1.2 X", auth="ann")
     cluster.report(message, "deferred")

@@ -131,7 +131,7 @@ def test_an_invalid_command_is_refused(bench: Bench, data: bytes) -> None:
     assert bench.queue() == []
 
 
-@pytest.mark.parametrize("data", [b"\x01\x05", b"\x01\x02", b"\x0c\x05", b"\x20\x04", b"\x63\x01"])
+@pytest.mark.parametrize("data", [b"\x01\x06", b"\x01\x02", b"\x0c\x05", b"\x20\x04", b"\x63\x01"])
 def test_a_command_of_a_newer_release_is_refused(data: bytes) -> None:
     with pytest.raises(NewerCommand):
         commands.decode(data + b"\x00\x00\x00\x00")
