@@ -53,9 +53,15 @@ def completion_of(content: list[bytes], has_login: bool) -> Completion | None:
     is_relayed = not has_login and (b"received" in names or b"dkim-signature" in names)
     if is_relayed or not (lacks_date or lacks_message_id):
         return None
+    offset, has_fields = header_start(header)
+    return Completion(lacks_date, lacks_message_id, not has_fields, offset)
+
+
+def header_start(header: bytes) -> tuple[int, bool]:
+    """Return the offset at which a message's fields belong, and False if other text stands there."""
     beginning = _BEGINNING.match(header)
     assert beginning is not None, "the pattern matches the empty string"
-    return Completion(lacks_date, lacks_message_id, beginning["text"] is not None, beginning.end())
+    return beginning.end(), beginning["text"] is None
 
 
 def inserted(content: list[bytes], offset: int, fields: bytes) -> list[bytes]:

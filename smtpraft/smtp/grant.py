@@ -39,6 +39,8 @@ class Grant:
     """The most `Received:` lines that a message may have."""
     sender_checks: list[Callable[[Client, str], bool]] = field(default_factory=list)
     """Called at MAIL with the reverse-path. Unless all return True, the session answers the command."""
+    recipient_checks: list[Callable[[Client, str], bool]] = field(default_factory=list)
+    """Called at RCPT with an address whose domain has passed. Unless all return True, the session answers."""
     message_checks: list[Callable[[Client, list[bytes]], bool]] = field(default_factory=list)
     """Called at the final dot with a block that includes the header section. Unless all return True, the session
     checks and submits the message."""

@@ -11,7 +11,7 @@ Add no check here: the fast path does not call `MailHandler.commit`. A check is 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from time import monotonic
 from typing import TYPE_CHECKING, Final, Protocol
@@ -22,10 +22,12 @@ from smtpraft.features import Feature
 from smtpraft.history.refusals import RECIPIENTS_MAX, RefusedMail, encode_refusal
 from smtpraft.mail.benchdomain import BENCH_ADDRESS, DISCARDED, LEVEL_TOO_LOW
 from smtpraft.recipients.result import RecipientAnswer, forwarded
-from smtpraft.smtp.checks.builtin import CHECKS, FULL
-from smtpraft.smtp.checks.chain import INTERNAL_ERROR, CheckChain
+from smtpraft.smtp.checks.authors import AuthorCheck
+from smtpraft.smtp.checks.builtin import CHECKS, FULL, LateSenderCheck
+from smtpraft.smtp.checks.chain import INTERNAL_ERROR, CheckChain, SmtpCheck
 from smtpraft.smtp.checks.gate import GateCheck
 from smtpraft.smtp.checks.readdress import Readdress
+from smtpraft.smtp.checks.rules import EnvelopeRules, MessageRules, Rewriting
 from smtpraft.smtp.command import NO_DSN, original_recipient
 from smtpraft.smtp.completion import Completion, completion_of, inserted
 from smtpraft.smtp.gate import SUPERSEDED, GateState, SessionGate
@@ -42,6 +44,7 @@ from smtpraft.spool.types import DsnRequest, Envelope, MessageId
 
 if TYPE_CHECKING:
     from smtpraft.smtp.external.process import FilterProcess
+    from smtpraft.smtp.external.stage import ExternalFilters
 
 log = logging.getLogger(__name__)
 
@@ -148,7 +151,6 @@ class MailHandler:
         self._recipients = services.people.recipients
         self._statistics = statistics
         self._signing = signing
-        self._checks = [kind(settings, services, signing) for kind in CHECKS]
         self._chains: dict[tuple[object, ...], CheckChain] = {}
         self.next_trace = next_trace
         self._dates = DateLine()
@@ -160,11 +162,30 @@ class MailHandler:
         """True if sessions must look at the gate and at `is_superseded`."""
         self.is_stale = False
         """True if this handler's grants must not begin or commit a message."""
+        self.rules = EnvelopeRules(settings, services, statistics)
+        self._filters: ExternalFilters | None = None
         if filter_process is not None:
-            from smtpraft.smtp.external.stage import ExternalFilters
+            from smtpraft.smtp.external import stage
 
-            self._checks.append(ExternalFilters(settings, services, statistics, filter_process, self))
-            self._checks.append(Readdress(settings, services, self))
+            self._filters = stage.ExternalFilters(settings, services, statistics, filter_process, self)
+        self._checks = list(self._ordered_checks())
+
+    def _ordered_checks(self) -> Iterator[SmtpCheck]:
+        settings, services, filters = self._settings, self._services, self._filters
+        yield self.rules
+        yield from (kind(settings, services, self._signing) for kind in CHECKS)
+        if filters is not None and self.rules.table.conditions["dmarc"].users:
+            yield filters.sender_stage
+        if settings.rules:
+            yield MessageRules(self.rules)
+        if filters is not None:
+            yield filters
+        if settings.rules:
+            yield Rewriting(self.rules, self.next_trace)
+            yield LateSenderCheck(settings, services, None)
+        yield AuthorCheck(settings, services, self._signing)
+        if settings.rules or filters is not None:
+            yield Readdress(settings, services, self)
 
     # The gate.
 
@@ -189,8 +210,13 @@ class MailHandler:
         elif not client.needs_login:
             client.rights = self.policy.rights_of(client_address(client.client_host.removeprefix("IPv6:")))
 
+    def offers_login(self, client: Client) -> bool:
+        """True if the client's listener takes AUTH."""
+        return client.needs_login or self._settings.mx_logins
+
     def chain_for(self, client: Client) -> CheckChain:
         """Return the checks that apply to a client. Clients with the same rights and checks share one chain."""
+        client.candidates = 0  # they may be of another table
         checks = [each for each in self._checks if each.applies_to(client)]
         may_send = client.user != "" or not client.needs_login
         key = (client.rights, may_send, *checks)
@@ -318,6 +344,14 @@ class MailHandler:
         assert self._recipients is not None
         self._recipients.find(address, envelope.mail_from or "", found)
 
+    def find_target(self, client: Client, envelope: Transaction, done: Callable[[RecipientAnswer], None]) -> None:
+        """Like `find_recipient`, for the address to which a rule redirects the current RCPT. It may be remote."""
+        target = envelope.redirected_to
+        if self.needs_lookup(target.rpartition("@")[2], not (envelope.written_sender + target).isascii()):
+            self.find_recipient(client, envelope, target, done)
+        else:
+            done(RecipientAnswer(addresses=(target,)))
+
     def add_recipient(self, envelope: Transaction, address: str, found: RecipientAnswer | None) -> None:
         """Add an accepted recipient to the envelope. `found` is the result of its lookup, if it needed one."""
         if found is not None:
@@ -370,9 +404,10 @@ class MailHandler:
         The reply goes to `session.answer_message`.
         """
         if envelope.is_discarded:
+            assert self._filters is not None, "only a filter discards"
             envelope.message_id = message_id_of(envelope.content_blocks)
             envelope.drop_content()
-            self.record_refusal(client, envelope, "data", _DISCARDED, self._checks[-2].rule(client))
+            self.record_refusal(client, envelope, "data", _DISCARDED, self._filters.rule(client))
             session.answer_message(envelope, _DISCARDED)
             return
         signing = self._signing and self._signer_for(client, envelope)

@@ -267,13 +267,14 @@ class SmtpSession(ClientConnection):
             self._handler.record_refusal(client, self.envelope, stage, reply, rule, sender or recipient)
         self._statistics.messages_rejected[stage, int(reply[:3])] += 1
         command_log.info(
-            "refused stage=%s reply=%r client=%s helo=%r sender=%r%s",
+            "refused stage=%s reply=%r client=%s helo=%r sender=%r%s%s",
             stage,
             reply,
             client.client_host,
             client.host_name or "",
             sender or self.envelope.mail_from or "",
             f" recipient={recipient!r}" if recipient else "",
+            f" rule={refused_by.removeprefix('rule ')!r}" if refused_by.startswith("rule ") else "",
         )
         self._reply(reply)
         if last or reply.startswith("421"):
@@ -373,7 +374,7 @@ class SmtpSession(ClientConnection):
             self._replies.append(self._host.helo_reply)
             return
         reply = self._host.ehlo_reply(client.tls != "", self._takes_dsn())
-        self._replies.append(self._with_mechanisms(reply) if client.needs_login else reply)
+        self._replies.append(self._with_mechanisms(reply) if self._handler.offers_login(client) else reply)
 
     def _takes_dsn(self) -> bool:
         """True if this client may request delivery status notifications.
@@ -414,6 +415,7 @@ class SmtpSession(ClientConnection):
     def _mail_checked(self, arguments: MailArguments, refusal: str) -> None:
         if refusal:
             self._refuse("mail", refusal, sender=arguments.path.address)
+            self.envelope = Transaction()  # the checks before the refusal have written to it
             self._count_junk()
             return
         self._begin_transaction(arguments)
@@ -421,7 +423,7 @@ class SmtpSession(ClientConnection):
 
     def _begin_transaction(self, arguments: MailArguments) -> None:
         envelope = self.envelope
-        envelope.mail_from = arguments.path.address
+        envelope.mail_from = envelope.written_sender = arguments.path.address
         envelope.mail_options = arguments.options
         envelope.smtp_utf8 = arguments.smtputf8
         envelope.body_8bitmime = arguments.body_8bitmime
@@ -459,6 +461,11 @@ class SmtpSession(ClientConnection):
             self._refuse_recipient(TOO_MANY_RECIPIENTS, address)
         elif refusal := handler.relay_refusal(client, address):
             self._refuse_recipient(refusal, address, "relay")
+        elif client.candidates and (refusal := handler.rules.recipient(client, envelope, key)):
+            self._refuse_recipient(refusal, address)
+        elif envelope.redirected_to:
+            lookup = partial(handler.find_target, client, envelope)
+            self._ask(lookup, partial(self._rcpt_resolved, (address, key, dsn)), b"RCPT")
         elif handler.needs_lookup(path.domain, envelope.smtp_utf8 and not (envelope.mail_from + address).isascii()):
             lookup = partial(handler.find_recipient, client, envelope, address)
             self._ask(lookup, partial(self._rcpt_resolved, (address, key, dsn)), b"RCPT")
@@ -826,7 +833,7 @@ class SmtpSession(ClientConnection):
             self.transport = layer
             self._fd = -1  # from now on only the TLS layer may write to the socket
 
-    # AUTH (RFC 4954). It is offered only on submission ports, and only inside TLS.
+    # AUTH (RFC 4954). It is offered only inside TLS.
 
     def _with_mechanisms(self, ehlo_reply: bytes) -> bytes:
         """Return the reply to EHLO with an AUTH line added, if this client could log in now."""
@@ -839,7 +846,7 @@ class SmtpSession(ClientConnection):
     def smtp_AUTH(self, argument: str) -> None:
         client = self.session
         logins = self._host.services.people.logins
-        if logins is None or not client.needs_login:
+        if logins is None or not self._handler.offers_login(client):
             raise CommandRefused("502 5.5.1 Error: AUTH not available")
         if not client.tls:
             raise CommandRefused("538 5.7.11 Error: encryption required: say STARTTLS first")
@@ -890,6 +897,7 @@ class SmtpSession(ClientConnection):
 
     def _log_in(self, step: Step) -> None:
         client = self.session
+        client.end_filtering()
         client.user = step.user
         client.credential = step.credential
         client.authenticated = True

@@ -13,6 +13,8 @@ from aiosmtpd.smtp import Envelope, Session
 from smtpraft.mail.mailbox import canonical_local_part, original_address, split
 from smtpraft.recipients.lookup import ROLE_ADDRESSES
 from smtpraft.recipients.result import RecipientAnswer
+from smtpraft.rules.decision import RuleDecision
+from smtpraft.rules.rule import REPUTATION_CHECKS
 from smtpraft.smtp.chunks import Chunks
 from smtpraft.smtp.command import original_recipient
 from smtpraft.smtp.policy import IpAddress, Rights, address_literal
@@ -27,8 +29,6 @@ ENVELOPE_BYTES_MAX: Final = 900 * 1024
 The rest of the entry is for the other fields, and for the 100 recipients that the fast path may have taken uncounted.
 """
 _RECIPIENT_OVERHEAD_BYTES: Final = 16  # the lengths and positions that an entry stores with a recipient
-REPUTATION_CHECKS: Final = frozenset({"greylist", "blocklists"})
-"""What `postmaster`, `abuse` and the list `allow` skip."""
 
 
 class SessionState(enum.IntEnum):
@@ -95,6 +95,10 @@ class Client(Session):
 
     port = 0
     """The port of the listener; 0 if it has none."""
+    candidates = 0
+    """The rules whose conditions hold as far as the last MAIL shows, as a mask of the session's `RuleTable`."""
+    unsure: Mapping[str, int] = MappingProxyType({})
+    """`RuleSearch.unsure` at that time."""
     mechanism = ""
     """The SASL mechanism of the last AUTH."""
     local: object = None
@@ -133,6 +137,11 @@ class Transaction(Envelope):
     authors: tuple[str, ...] = ()
     """The `From:` addresses for which a user's message may be signed. Set by `AuthorCheck`."""
 
+    written_sender = ""
+    """The reverse-path of MAIL. Filters and rules may change `mail_from`."""
+    written_header = b""
+    """The header section before filters and rules, if `AuthorCheck` may need it."""
+
     message_id = ""
     """The `Message-ID:` field, once the content is complete."""
 
@@ -145,6 +154,8 @@ class Transaction(Envelope):
     trace_fields = b""
     """Header fields that go above our `Received:` line."""
     spf_passed = False
+    is_listed = False
+    """True if a block list names the client."""
     is_discarded = False
     held = ""
     """The reason for which the message is quarantined, if it is."""
@@ -156,6 +167,14 @@ class Transaction(Envelope):
     """The results of the sender checks, as in `spf=pass dkim=none dmarc=fail`."""
 
     # Set from the rules.
+    decision: RuleDecision | None = None
+    """None while no rule has matched."""
+    rewritten_sender = ""
+    """The reverse-path that the rules make of the written one, as far as it is known. It may be empty if they agree."""
+    is_sender_open = False
+    """True if a rule may still rewrite a user's reverse-path at the final dot."""
+    redirected_to = ""
+    """The address that takes the place of the current RCPT, if any."""
     rules: tuple[str, ...] = ()
     """The names of the rules that have acted."""
     skips: frozenset[str] = frozenset()
@@ -165,6 +184,8 @@ class Transaction(Envelope):
     recipients_per_hour: int | None = None
     recipients_per_day: int | None = None
     """The limits for the current RCPT. None: no rule sets one. 0: no limit."""
+    limit_rules: tuple[str, str] = ("", "")
+    """The names of the rules that set these two."""
     copies: Sequence[str] = ()
     """The recipients of hidden copies."""
     redirects: Mapping[str, str] = MappingProxyType({})

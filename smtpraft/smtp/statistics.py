@@ -44,6 +44,7 @@ class SmtpStatistics:
     filter_verdicts: Counter[tuple[str, str, str]] = labelled(
         "filter_verdicts", "Verdicts of milters, handlers and sender checks.", "filter", "step", "verdict"
     )
+    rules_applied: Counter[str] = labelled("rules_applied", "Transactions on which a rule has acted.", "rule")
     filter_processes: int = counter("filter_processes_started", "Filter processes started.")
     filters_tried: int = state(int)
     """Above 0 once `broken_filters` is known."""

@@ -2,6 +2,9 @@
 
 A DKIM signature states that the domain vouches for the author, so a user gets one only for addresses that the
 user could also give in MAIL (`Recipients.may_send_as`). Clients in the relay networks are not checked.
+
+Filters and rules may rewrite the field. The signature needs the right to the final one. A user is refused only without
+the right to either.
 """
 
 from __future__ import annotations
@@ -27,6 +30,20 @@ WARN_AGAIN_S: Final = 600.0
 WARNED_USERS_MAX: Final = 100  # within WARN_AGAIN_S
 
 
+class WrittenHeader(SmtpCheck):
+    """Keeps a user's header for `AuthorCheck`, which runs after filters and rules."""
+
+    def applies_to(self, client: Client) -> bool:
+        return client.user != "" and self.settings.foreign_from == "refuse"
+
+    def message(self, client: Client, envelope: Transaction) -> Verdict:
+        envelope.written_header = section_of(envelope.content_blocks)
+        return PASS
+
+    def allows_fast_path(self, grant: Grant) -> bool:
+        return True  # `AuthorCheck` leaves each final dot of these clients to Python
+
+
 class AuthorCheck(SmtpCheck):
     """Allows a user's message to be signed, or else lets it leave unsigned or refuses it (`smtp.foreign_from`)."""
 
@@ -40,21 +57,35 @@ class AuthorCheck(SmtpCheck):
 
     def message(self, client: Client, envelope: Transaction) -> Verdict:
         has_key = self.signing is not None and self.signing.has_key_for(envelope.content_blocks)
-        if not has_key and not self._refuses:
+        if envelope.is_discarded or not (has_key or self._refuses):
             return PASS
-
-        def verdict_of(authorship: Authorship | None) -> str:
-            if authorship is None:
-                return "451 4.3.0 Error: the address in the From: field cannot be looked up, try again later"
-            if authorship.authors:
-                envelope.authors = authorship.authors if has_key else ()
-                return PASS
-            self._warnings.warn(client.user, authorship, is_refused=self._refuses)
-            return authorship.refusal if self._refuses else PASS
-
         recipients = self.services.people.recipients
         assert recipients is not None, "a server with logins can look up addresses"
-        return after_lookup(partial(check_authors, recipients, client.user, envelope.content_blocks), verdict_of)
+        check = partial(check_authors, recipients, client.user)
+
+        def look_up(done: Callable[[tuple[Authorship | None, Authorship | None]], None]) -> None:
+            def checked(final: Authorship | None) -> None:
+                would_refuse = self._refuses and final is not None and not final.authors
+                if would_refuse and envelope.written_header != section_of(envelope.content_blocks):
+                    check([envelope.written_header], lambda written: done((written, final)))
+                else:
+                    done((final, final))
+
+            check(envelope.content_blocks, checked)
+
+        def verdict_of(authorships: tuple[Authorship | None, Authorship | None]) -> str:
+            written, final = authorships
+            if written is None or final is None:
+                return "451 4.3.0 Error: the address in the From: field cannot be looked up, try again later"
+            if final.authors:
+                envelope.authors = final.authors if has_key else ()
+                return PASS
+            is_refused = self._refuses and not written.authors
+            if is_refused or has_key:
+                self._warnings.warn(client.user, final, is_refused=is_refused)
+            return written.refusal if is_refused else PASS
+
+        return after_lookup(look_up, verdict_of)
 
     def allows_fast_path(self, grant: Grant) -> bool:
         if self._refuses:

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from smtpraft.smtp.checks.authors import AuthorCheck
+from smtpraft.smtp.checks.authors import WrittenHeader
 from smtpraft.smtp.checks.chain import PASS, SmtpCheck, Verdict, after_lookup, is_true_at_once
 from smtpraft.smtp.checks.limits import Greylist, RecipientLimit
 from smtpraft.smtp.command import MailArguments
@@ -69,17 +70,31 @@ class LoginCheck(SmtpCheck):
 
 
 class SenderCheck(SmtpCheck):
-    """Refuses a reverse-path that the authenticated user may not send as."""
+    """Refuses a reverse-path that the authenticated user may not send as, neither as written nor as rewritten."""
 
     def applies_to(self, client: Client) -> bool:
         return client.user != ""
 
     def mail(self, client: Client, envelope: Transaction, arguments: MailArguments) -> Verdict:
-        if not arguments.path.address:
+        return PASS if envelope.is_sender_open else self._check(client, arguments.path.address, envelope)
+
+    def _check(self, client: Client, written: str, envelope: Transaction) -> Verdict:
+        if not written:
             return PASS
         recipients = self.services.people.recipients
         assert recipients is not None, "a server with logins can look up addresses"
-        return after_lookup(partial(recipients.may_send_as, client.user, arguments.path.address), self._verdict)
+        may_send_as, rewritten = partial(recipients.may_send_as, client.user), envelope.rewritten_sender
+
+        def look_up(done: Callable[[bool | None], None]) -> None:
+            def answered(first: bool | None) -> None:
+                if first or rewritten in ("", written):
+                    done(first)
+                else:
+                    may_send_as(rewritten, lambda second: done(first if second is False else second))
+
+            may_send_as(written, answered)
+
+        return after_lookup(look_up, self._verdict)
 
     def allows_fast_path(self, grant: Grant) -> bool:
         grant.sender_checks.append(self._is_allowed_now)
@@ -95,13 +110,28 @@ class SenderCheck(SmtpCheck):
         return PASS if is_allowed else "553 5.7.1 Error: this sender address belongs to somebody else"
 
 
+class LateSenderCheck(SenderCheck):
+    """Takes the place of `SenderCheck` if the header decides how a rule rewrites the reverse-path."""
+
+    mail = SmtpCheck.mail
+
+    def rule(self, client: Client) -> str:
+        return "sender-check"
+
+    def message(self, client: Client, envelope: Transaction) -> Verdict:
+        return self._check(client, envelope.written_sender, envelope) if envelope.is_sender_open else PASS
+
+    def allows_fast_path(self, grant: Grant) -> bool:
+        return True  # `SenderCheck` lets it take only the user's own addresses
+
+
 CHECKS: Final[list[type[SmtpCheck]]] = [
     HopLimit,
     DiskSpace,
     LoginCheck,
     SenderCheck,
-    AuthorCheck,
+    WrittenHeader,
     Greylist,
     RecipientLimit,
 ]
-"""In the order in which they run."""
+"""In the order in which they run. `MailHandler` puts the rules before them, and the filters behind."""

@@ -36,6 +36,7 @@ EXTERNAL_MESSAGE_S: Final = 300.0  # the same at the final dot, after which a cl
 
 PASS: Final = ""
 INTERNAL_ERROR: Final = "451 4.3.0 Error: internal error, try again later"
+CANNOT_HOLD: Final = "451 4.7.1 Error: the message cannot be quarantined now, try again later"
 TIMED_OUT: Final = "451 4.7.1 Error: a check did not finish in time, try again later"
 
 _REFUSAL: Final = re.compile(r"[45][0-9]{2} [ -~]{1,506}")  # one reply line (RFC 5321 §4.5.3.1.5)
@@ -55,7 +56,7 @@ class SmtpCheck:
     """
 
     is_external = False
-    """True for the check that asks the filter process. It runs last, and enforces time limits of its own."""
+    """True for the check that asks the filter process. It enforces time limits of its own."""
 
     def __init__(self, settings: SmtpSettings, services: Services, signing: Signing | None) -> None:
         self.settings = settings
@@ -173,14 +174,20 @@ class PendingVerdict:
             verdict = _failed(self._checks[0], self._arguments[0], error)
         verdict = verdict or run_checks(self._checks[1:], self._arguments)
         if isinstance(verdict, PendingVerdict):
+            if self._is_external():  # the filters may have used up the time of the checks that follow them
+                self._timer.cancel()
+                self._timer = future.get_loop().call_later(STAGE_S, self._time_out)
             self._checks, self._future = verdict._checks, verdict._future
             self._future.add_done_callback(self._check_ended)
         else:
             self._timer.cancel()
             self._done(verdict)
 
+    def _is_external(self) -> bool:
+        return getattr(getattr(self._checks[0], "__self__", None), "is_external", False)
+
     def _time_out(self) -> None:
-        if getattr(getattr(self._checks[0], "__self__", None), "is_external", False):
+        if self._is_external():
             return
         log.warning("check timed out check=%s client=%s", self._checks[0].__qualname__, self._arguments[0].client_host)
         self.cancel()

@@ -185,7 +185,7 @@ cdef class FrontSession(SmtpSession):
     cdef bint _knows_client
     cdef object _grant
     cdef dict _domains
-    cdef list _sender_checks, _message_checks
+    cdef list _sender_checks, _recipient_checks, _message_checks
     cdef Py_ssize_t _size_max, _recipients_max
     cdef int _received_max
     cdef bint _may_commit, _may_complete, _covers_routes
@@ -423,6 +423,7 @@ cdef class FrontSession(SmtpSession):
         if grant is not self._grant:
             self._domains = grant.domains
             self._sender_checks = grant.sender_checks
+            self._recipient_checks = grant.recipient_checks
             self._message_checks = grant.message_checks
             self._size_max = grant.size_bytes_max
             self._recipients_max = min(grant.recipients_max, RECIPIENTS_MAX)
@@ -467,6 +468,8 @@ cdef class FrontSession(SmtpSession):
         if verdict is None:
             verdict = self._grant.verdict_on(domain)
         if verdict is not True and (verdict is False or not verdict(other.decode("ascii"))):
+            return False
+        if self._recipient_checks and not self._passes(self._recipient_checks, other.decode("ascii")):
             return False
         self._recipients.append(other)
         self._stage = RCPT

@@ -1,0 +1,143 @@
+"""The compiled table of rules, and the search for those that match. No I/O, and no effect.
+
+Each condition narrows a mask of rules, so the cost of a search hardly depends on their number:
+
+    client, listener, helo, login, sender ──▶ candidates ─┬─ `at_mail`
+                                                          ├─ `at_rcpt`, with recipient
+                                                          └─ `at_dot`, with header and dmarc
+
+The lists `block` and `allow` are four rules at the top of every table.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator, Sequence
+from functools import lru_cache
+from ipaddress import ip_address
+from typing import Final
+from weakref import WeakValueDictionary
+
+import msgspec
+
+from smtpraft.config import RuleSettings, SmtpSettings
+from smtpraft.rules.index import ConditionIndex
+from smtpraft.rules.listindex import ALLOW, BLOCK, ListIndex
+from smtpraft.rules.patterns import CONDITIONS, RELAY_NETWORKS, STRANGERS, USERS, address_keys, host_keys
+from smtpraft.rules.rule import ACTIONS, OWN_CLIENT_ACTIONS, REPUTATION_CHECKS, MailRule, parse_rule
+
+CACHED_MAX: Final = 2048  # clients, and as many senders and recipients
+_OWN: Final = [USERS, RELAY_NETWORKS]
+_BUILT_IN: Final = (
+    RuleSettings(BLOCK, not_client=_OWN, client=[f"list:{BLOCK}"], refuse="550 5.7.1 Error: this client is blocked"),
+    RuleSettings(BLOCK, not_client=_OWN, sender=[f"list:{BLOCK}"], refuse="550 5.7.1 Error: this sender is blocked"),
+    RuleSettings(ALLOW, not_client=_OWN, client=[f"list:{ALLOW}"], skip=sorted(REPUTATION_CHECKS)),
+    RuleSettings(ALLOW, not_client=_OWN, sender=[f"list:{ALLOW}"], skip=sorted(REPUTATION_CHECKS)),
+)
+ALLOWING: Final = 0b1100
+"""The rules of the list `allow`. Their skips add to those of the first other rule."""
+
+_tables: Final[WeakValueDictionary[bytes, RuleTable]] = WeakValueDictionary()
+
+
+def table_of(smtp: SmtpSettings) -> RuleTable:
+    """Return the table of valid settings. It is compiled only if nobody holds it: a reload does that on a thread."""
+    key = msgspec.msgpack.encode(smtp.rules)
+    table = _tables.get(key)
+    if table is None:
+        table = _tables[key] = RuleTable(smtp.rules)
+    return table
+
+
+class RuleTable:
+    """Rules with their indexes. It never changes, so threads may share it."""
+
+    def __init__(self, settings: Sequence[RuleSettings]) -> None:
+        numbered = enumerate((*_BUILT_IN, *settings), 1 - len(_BUILT_IN))
+        self._rules = [parse_rule(each, number) for number, each in numbered]
+        self.conditions = {name: ConditionIndex(self._rules, name) for name in CONDITIONS}
+        self.removals = ConditionIndex(self._rules, "remove_headers")
+        self.having = dict.fromkeys(ACTIONS, 0)
+        """The rules with each action."""
+        for number, rule in enumerate(self._rules):
+            for action in rule.actions:
+                self.having[action] |= 1 << number
+        self.having["skip"] &= ~ALLOWING
+        self.at_rcpt = self.conditions["recipient"].users
+        self.at_dot = self.conditions["header"].users | self.conditions["dmarc"].users
+        self.at_mail = self._where(lambda rule: True) & ~(self.at_rcpt | self.at_dot)
+        self.only_removing = self._where(lambda rule: rule.actions == {"remove_headers"})
+        self.for_strangers = self._where(lambda rule: not rule.actions.issubset(OWN_CLIENT_ACTIONS))
+
+    def _where(self, holds: Callable[[MailRule], bool]) -> int:
+        return sum(1 << number for number, rule in enumerate(self._rules) if holds(rule))
+
+    def rules_in(self, mask: int) -> Iterator[MailRule]:
+        """Yield the rules of a mask, in the order of the table."""
+        while mask:
+            lowest = mask & -mask
+            yield self._rules[lowest.bit_length() - 1]
+            mask ^= lowest
+
+    def for_dmarc(self, policy: str | None) -> int:
+        """Return the rules of `at_dot` that hold after a failure under `policy`; "": none, None: unknown."""
+        dmarc = self.conditions["dmarc"]
+        return self.at_dot & (~dmarc.users if policy is None else dmarc.holding(dmarc.hits([policy])))
+
+    def for_header(self, text: bytes) -> int:
+        """Return the rules that hold for a `header_text`."""
+        header = self.conditions["header"]
+        return header.holding(header.text_hits(text))
+
+
+class RuleSearch:
+    """Searches a table under one version of the lists, and remembers recent results.
+
+    A condition with a list that does not exist counts as holding, and its rule is in `unsure`.
+    """
+
+    def __init__(self, table: RuleTable, lists: ListIndex, delimiters: str) -> None:
+        self._table = table
+        self._lists = lists
+        self._delimiters = delimiters
+        self.for_client = lru_cache(CACHED_MAX)(self._for_client)
+        self.for_address = lru_cache(2 * CACHED_MAX)(self._for_address)
+        self.follow_lists()
+
+    def follow_lists(self) -> None:
+        """Forget all results. Call it before a search if the lists no longer have `version`."""
+        self.version = self._lists.version
+        self.for_client.cache_clear()
+        self.for_address.cache_clear()
+        self.has_entries = bool(self._lists.size(BLOCK) or self._lists.size(ALLOW))
+        """True if `block` or `allow` has an entry."""
+        self.unsure: dict[str, int] = {}
+        """The rules that name each list that does not exist."""
+        self._unsure_hits = dict.fromkeys(CONDITIONS, 0)
+        for condition, index in self._table.conditions.items():
+            for name, hits in index.lists.items():
+                if not self._lists.exists(name):
+                    self._unsure_hits[condition] |= hits
+                    self.unsure[name] = self.unsure.get(name, 0) | index.rules_of(hits)
+
+    def _for_client(self, kind: str, address: str, port: int, helo: str, login: str) -> int:
+        """Return the rules that hold for a client. `kind` is `STRANGERS`, `USERS` or `RELAY_NETWORKS`."""
+        conditions, lists = self._table.conditions, self._lists
+        client, listener, host = conditions["client"], conditions["listener"], conditions["helo"]
+        hits = client.hits([address, kind], lists.of_client(address))
+        with contextlib.suppress(ValueError):  # a Unix socket's client has no address
+            hits |= client.network_hits(ip_address(address))
+        host_hits = host.hits(host_keys(helo), lists.of_domain(helo) if host.lists else ()) if host.users else 0
+        rules = (
+            client.holding(hits, self._unsure_hits["client"])
+            & listener.holding(listener.hits([str(port)]))
+            & host.holding(host_hits, self._unsure_hits["helo"])
+            & (self.for_address("login", login) if login else conditions["login"].holding(0))
+        )
+        return rules & self._table.for_strangers if kind == STRANGERS else rules
+
+    def _for_address(self, condition: str, address: str) -> int:
+        """Return the rules whose `login`, `sender` or `recipient` holds for an address."""
+        index = self._table.conditions[condition]
+        lists = self._lists.of_address(address, self._delimiters) if index.lists and address else ()
+        return index.holding(index.hits(address_keys(address, self._delimiters), lists), self._unsure_hits[condition])

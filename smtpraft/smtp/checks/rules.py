@@ -1,0 +1,307 @@
+"""The checks that apply the table of rules, with the lists `block` and `allow`, to a session.
+
+    MAIL ─────────── RCPT ─────── final dot: sender checks ── `MessageRules` ── filters ── `Rewriting` ── aliases
+    `EnvelopeRules`, before all else
+
+Invariant: the fast path takes a command only if no rule acts on it. Both paths leave `Client.candidates` at MAIL, so
+Python can take over at any later command.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Callable
+from functools import partial
+from typing import Final, TypeVar
+
+from smtpraft.config import SmtpSettings, configured_filters
+from smtpraft.features import Feature
+from smtpraft.mail.header import SECTION_BYTES_MAX, SECTION_LINES_MAX, section_of
+from smtpraft.rules.decision import RefusedByRule, RuleDecision
+from smtpraft.rules.header import header_text
+from smtpraft.rules.patterns import RELAY_NETWORKS, STRANGERS, USERS
+from smtpraft.rules.table import RuleSearch, table_of
+from smtpraft.smtp.checks.chain import CANNOT_HOLD, PASS, SmtpCheck, Verdict
+from smtpraft.smtp.command import MailArguments
+from smtpraft.smtp.completion import header_start
+from smtpraft.smtp.grant import Grant
+from smtpraft.smtp.services import Services
+from smtpraft.smtp.state import Client, Transaction
+from smtpraft.smtp.statistics import SmtpStatistics
+
+log = logging.getLogger("smtpraft.smtp.rules")
+
+LOOP_BYTES_MAX: Final = 16 * 1024  # a larger header is searched on a thread; RE2 releases the interpreter's lock
+LOOP_LINES_MAX: Final = 300
+HEADER_TOO_LARGE: Final = "552 5.3.4 Error: the header is too large"  # padding must not hide a field from a rule
+_RECIPIENTS_ON_LOOP_MAX: Final = 50
+
+_T = TypeVar("_T")
+
+
+class EnvelopeRules(SmtpCheck):
+    """Finds a transaction's rules at MAIL, and applies them to each recipient."""
+
+    def __init__(self, settings: SmtpSettings, services: Services, statistics: SmtpStatistics) -> None:
+        super().__init__(settings, services, None)
+        self.table = table_of(settings)
+        self._statistics = statistics
+        self._lists = services.lists
+        self._search = RuleSearch(self.table, services.lists, settings.recipient_delimiter)
+        self._acting = self.table.at_mail & ~self.table.only_removing
+        self._filters = frozenset(entry.use for _, entry in configured_filters(settings))
+
+    def applies_to(self, client: Client) -> bool:
+        return bool(self.settings.rules) or not client.rights.relay
+
+    def allows_fast_path(self, grant: Grant) -> bool:
+        grant.sender_checks.append(self._is_plain_sender)
+        if self.table.at_rcpt:
+            grant.recipient_checks.append(self._is_plain_recipient)
+        return True
+
+    def _is_plain_sender(self, client: Client, sender: str) -> bool:
+        """Set `client.candidates`. True if no rule acts on the transaction as a whole."""
+        search = self._search
+        if search.version != self._lists.version:
+            search.follow_lists()
+        if not (self.settings.rules or search.has_entries):
+            client.candidates = 0
+            return True
+        kind = USERS if client.user else RELAY_NETWORKS if client.rights.relay else STRANGERS
+        address = client.client_host.removeprefix("IPv6:")
+        rules = search.for_client(kind, address, client.port, client.host_name or "", client.user)
+        client.candidates = rules = rules and rules & search.for_address("sender", sender)
+        client.unsure = search.unsure
+        return not rules & (self.table.at_mail if search.unsure else self._acting)
+
+    def _is_plain_recipient(self, client: Client, address: str) -> bool:
+        return not self._rules_of(client, address)
+
+    def _rules_of(self, client: Client, recipient: str) -> int:
+        search, rules = self._search, client.candidates & self.table.at_rcpt
+        if search.version != self._lists.version:
+            search.follow_lists()
+        return rules and rules & search.for_address("recipient", recipient)
+
+    def mail(self, client: Client, envelope: Transaction, arguments: MailArguments) -> Verdict:
+        sender = arguments.path.address
+        is_plain = self._is_plain_sender(client, sender)
+        if client.user and client.candidates & self.table.at_dot & self.table.having["set_sender"]:
+            envelope.is_sender_open = True
+        if is_plain:
+            return PASS
+        decision = self.decision(client, envelope, sender)
+        envelope.skips = self._filters  # if a refusal waits for RCPT, no filter may answer before it
+        with contextlib.suppress(RefusedByRule):
+            self.check(client, decision)
+            envelope.rewritten_sender = decision.sender()
+            envelope.skips = decision.skips()
+        return PASS
+
+    def recipient(self, client: Client, envelope: Transaction, key: tuple[str, str]) -> str:
+        """Return the refusal of a recipient, or set what its lookup and its checks need. It runs before those."""
+        address = self.address_of(key)
+        own = self._rules_of(client, address)
+        if not own and envelope.decision is None:
+            return PASS
+        decision = self.decision(client, envelope)
+        decision.recipients[address] = own
+        try:
+            self.check(client, decision, own)
+            decision.sender()
+            envelope.redirected_to = decision.target(address)
+        except RefusedByRule as refused:
+            return self.refusal(client, envelope, refused)
+        envelope.recipient_skips = decision.recipient_skips(own)
+        envelope.recipients_per_hour, hourly = decision.limit("recipients_per_hour", own)
+        envelope.recipients_per_day, daily = decision.limit("recipients_per_day", own)
+        envelope.limit_rules = hourly, daily
+        self.note(envelope)
+        return PASS
+
+    # For all three checks.
+
+    def address_of(self, key: tuple[str, str]) -> str:
+        """Return an entry of `recipients_seen` as rules see it. A bare `postmaster` is that of this host."""
+        return f"{key[0]}@{key[1] or self.settings.hostname}"
+
+    def decision(self, client: Client, envelope: Transaction, sender: str = "") -> RuleDecision:
+        """Return the transaction's decision, which begins with the first rule that matches."""
+        if envelope.decision is None:
+            matched, sender = client.candidates & self.table.at_mail, envelope.written_sender or sender
+            envelope.decision = RuleDecision(self.table, matched, sender, is_stranger=not client.rights.relay)
+        return envelope.decision
+
+    def check(self, client: Client, decision: RuleDecision, own: int = 0) -> None:
+        """Raise RefusedByRule if a rule refuses. A list that was missing at MAIL counts as missing still."""
+        decision.check({**client.unsure, **self._search.unsure}, own)
+
+    def refusal(self, client: Client, envelope: Transaction, refused: RefusedByRule) -> str:
+        """Record a refusal, and return its reply."""
+        if refused.problem:
+            log.error("mail deferred rule=%r client=%s reason=%r", refused.name, client.client_host, refused.problem)
+        client.refused_by = f"rule {refused.name}"
+        self.note(envelope)
+        return refused.reply
+
+    def note(self, envelope: Transaction) -> None:
+        """Add the rules that have acted since the last call to the transaction, and count each name once."""
+        assert envelope.decision is not None
+        for rule in envelope.decision.take_acted():
+            if rule.name not in envelope.rules:
+                envelope.rules += (rule.name,)
+                self._statistics.rules_applied[rule.name] += 1
+
+
+class _RulesAtDot(SmtpCheck):
+    """A check of the complete message, whose work grows with its header."""
+
+    def __init__(self, rules: EnvelopeRules) -> None:
+        super().__init__(rules.settings, rules.services, None)
+        self._rules = rules
+        self._table = rules.table
+
+    def rule(self, client: Client) -> str:
+        return client.refused_by or "rules"
+
+    def _run(
+        self, client: Client, envelope: Transaction, section: bytes, work: Callable[[], _T], use: Callable[[_T], str]
+    ) -> Verdict:
+        """Return `use(work())`. For a large header or envelope, `work` runs on a thread."""
+
+        async def on_thread() -> str:
+            try:
+                return use(await asyncio.to_thread(work))
+            except RefusedByRule as refused:
+                return self._rules.refusal(client, envelope, refused)
+
+        line_count = section.count(b"\n")
+        if line_count > SECTION_LINES_MAX or len(section) >= SECTION_BYTES_MAX:
+            return HEADER_TOO_LARGE
+        has_many = line_count > LOOP_LINES_MAX or len(envelope.recipients_seen) > _RECIPIENTS_ON_LOOP_MAX
+        if has_many or len(section) > LOOP_BYTES_MAX:
+            return on_thread()
+        try:
+            return use(work())
+        except RefusedByRule as refused:
+            return self._rules.refusal(client, envelope, refused)
+
+
+class MessageRules(_RulesAtDot):
+    """Matches the rules with `header` or `dmarc`, on the message as the client has sent it."""
+
+    def __init__(self, rules: EnvelopeRules) -> None:
+        super().__init__(rules)
+        self._without_failure = self._table.for_dmarc("")
+        self._removing = self._table.at_mail & self._table.only_removing
+
+    def allows_fast_path(self, grant: Grant) -> bool:
+        if self._table.at_dot or self._removing:
+            grant.message_checks.append(self._is_plain)
+        return True
+
+    def _is_plain(self, client: Client, content: list[bytes]) -> bool:
+        rules, removing = client.candidates & self._without_failure, client.candidates & self._removing
+        if not (rules or removing):
+            return True
+        section, start = _header_of(client, content)
+        if len(section) > LOOP_BYTES_MAX:
+            return False
+        text = header_text(section[start:])
+        if rules and rules & self._table.for_header(text):
+            return False
+        return not (removing and removing & self._table.removals.text_hits(text))
+
+    def message(self, client: Client, envelope: Transaction) -> Verdict:
+        table, rules = self._table, client.candidates & self._without_failure
+        if envelope.dmarc or "dmarc=temperror" in envelope.sender_results:
+            rules = client.candidates & table.for_dmarc(envelope.dmarc or None)
+        if not rules:
+            return PASS
+        reads_header = rules & table.conditions["header"].users
+        section, start = _header_of(client, envelope.content_blocks) if reads_header else (b"", 0)
+
+        def search() -> tuple[int, bytes]:
+            text = header_text(section[start:])
+            return rules & table.for_header(text), text
+
+        return self._run(client, envelope, section, search, partial(self._apply, client, envelope))
+
+    def _apply(self, client: Client, envelope: Transaction, found: tuple[int, bytes]) -> str:
+        matched, text = found
+        if matched:
+            decision = self._rules.decision(client, envelope)
+            decision.matched |= matched
+            decision.header = text
+            self._rules.check(client, decision)
+            envelope.skips |= decision.skips()
+            self._rules.note(envelope)
+        return PASS
+
+
+class Rewriting(_RulesAtDot):
+    """Applies quarantine, copies, new addresses and edits of the header to a message that has passed the filters."""
+
+    def __init__(self, rules: EnvelopeRules, next_trace: Callable[[], str]) -> None:
+        super().__init__(rules)
+        self._next_trace = next_trace
+
+    def allows_fast_path(self, grant: Grant) -> bool:
+        return True  # it has nothing to do within the terms of the other two checks
+
+    def message(self, client: Client, envelope: Transaction) -> Verdict:
+        if envelope.is_discarded or (envelope.decision is None and not client.candidates & self._table.at_mail):
+            return PASS
+        decision = self._rules.decision(client, envelope)
+        section, start = _header_of(client, envelope.content_blocks) if decision.edits_header else (b"", 0)
+        envelope.trace = envelope.trace or self._next_trace()
+        written = {"@".join(filter(None, key)): self._rules.address_of(key) for key in sorted(envelope.recipients_seen)}
+
+        def lost(name: str, reason: str) -> None:
+            log.error("hidden copy not made trace=%s rule=%r reason=%r", envelope.trace, name, reason)
+
+        def work() -> tuple[bytes, dict[str, str], list[str]]:
+            redirects = {key: target for key, address in written.items() if (target := decision.target(address))}
+            return decision.edited(section[start:]), redirects, decision.copies(written.values(), lost)
+
+        def use(result: tuple[bytes, dict[str, str], list[str]]) -> str:
+            edited, envelope.redirects, copies = result
+            envelope.copies = [*envelope.copies, *copies]
+            if edited != section[start:]:
+                _replace_header(envelope, section, start, edited)
+            envelope.rewritten_sender = sender = decision.sender()
+            if sender != decision.written_sender:
+                envelope.mail_from, envelope.is_readdressed = sender, True
+            envelope.held = envelope.held or decision.hold(written.values())
+            self._rules.note(envelope)
+            return CANNOT_HOLD if envelope.held and self.services.level() < Feature.QUARANTINE else PASS
+
+        return self._run(client, envelope, section, work, use)
+
+
+def _header_of(client: Client, content: list[bytes]) -> tuple[bytes, int]:
+    """Return the content up to the end of its header section, and the offset of the first field.
+
+    Programs send mail that begins with its body. A stranger's is read as a header all the same, as mail readers do.
+    """
+    section = section_of(content)
+    start, has_fields = header_start(section)
+    is_body = not has_fields and (client.rights.relay or section.startswith((b" ", b"\t")))
+    return (section[:start] if is_body else section), start
+
+
+def _replace_header(envelope: Transaction, section: bytes, start: int, edited: bytes) -> None:
+    """Put `edited` in the place of `section[start:]`. An empty line must follow it, if anything does."""
+    rest, missing = [], len(section)
+    for block in envelope.content_blocks:
+        if missing < len(block):
+            rest.append(block[missing:])
+        missing = max(missing - len(block), 0)
+    end = b"\r\n" if rest and not rest[0].startswith(b"\r") else b""
+    head = section[:start].removesuffix(b"\xef\xbb\xbf") + edited + end
+    envelope.content_blocks = [head + b"".join(rest[:1]), *rest[1:]]
+    envelope.size_bytes += len(head) - len(section)
+    envelope.content_ascii &= edited.isascii()
