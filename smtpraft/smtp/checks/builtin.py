@@ -8,7 +8,7 @@ from typing import Final
 
 from smtpraft.smtp.checks.authors import WrittenHeader
 from smtpraft.smtp.checks.chain import PASS, SmtpCheck, Verdict, after_lookup, is_true_at_once
-from smtpraft.smtp.checks.limits import Greylist, RecipientLimit
+from smtpraft.smtp.checks.limits import Greylist, RecipientLimit, RuleLimit
 from smtpraft.smtp.command import MailArguments
 from smtpraft.smtp.grant import Grant
 from smtpraft.smtp.state import Client, Transaction
@@ -133,5 +133,6 @@ CHECKS: Final[list[type[SmtpCheck]]] = [
     WrittenHeader,
     Greylist,
     RecipientLimit,
+    RuleLimit,
 ]
 """In the order in which they run. `MailHandler` puts the rules before them, and the filters behind."""
