@@ -29,7 +29,7 @@ from smtpraft.client.api import ApiClient, EndpointError, HttpResponse, JsonValu
 from smtpraft.client.document import parse_document
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.client.output import print_json
-from smtpraft.config import SETTINGS, shown_zone
+from smtpraft.config import SETTINGS, RuleSettings, shown_zone
 from smtpraft.node import compiled_parts
 from smtpraft.node.settings.values import value_of
 
@@ -45,6 +45,7 @@ _LEFT_OUT: Final = "(left out)"
 _QUOTING: Final = frozenset(
     {("destinations", "down"), ("destinations", "suspended"), ("troubles", "details"), ("settings_differences", "text")}
     | {("smtp.handlers", "args"), ("delivery.routes", "user"), ("nodes", "problem")}
+    | {("smtp.rules", key) for key in RuleSettings.__struct_fields__ if key not in ("name", "skip")}
 )
 """Each is the name of a list, and a field of its entries."""
 _LOGIN_IN_URL: Final = re.compile(r"(?<=://)[^@\s]{1,300}@")  # it may have characters that end a word

@@ -42,7 +42,7 @@ def parse_document(text: str, path: str) -> tuple[str, dict[str, Any], list[str]
     problems: list[str] = []
     while True:
         try:
-            return text, tomllib.loads("\n".join(lines)), problems
+            return text, _with_rules_in_smtp(tomllib.loads("\n".join(lines))), problems
         except tomllib.TOMLDecodeError as error:
             found = _AT.search(str(error))
             number = int(found[1]) if found and found[1] else len(lines)
@@ -58,6 +58,14 @@ def parse_document(text: str, path: str) -> tuple[str, dict[str, Any], list[str]
                 {},
                 [*problems, f"{path}: not TOML: its brackets are nested too deeply, or a number is too long"],
             )
+
+
+def _with_rules_in_smtp(tree: dict[str, Any]) -> dict[str, Any]:
+    """Move `[[rules]]`, the usual spelling of `smtp.rules`, into that section, unless both spellings are there."""
+    smtp = tree.get("smtp", {})
+    if isinstance(tree.get("rules"), list) and isinstance(smtp, dict) and "rules" not in smtp:
+        tree["smtp"] = {**smtp, "rules": tree.pop("rules")}
+    return tree
 
 
 def _decoded(content: bytes) -> str:

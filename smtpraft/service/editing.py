@@ -15,7 +15,7 @@ from typing import Any, Final
 import msgspec
 
 from smtpraft.config import SETTINGS, ConfigError
-from smtpraft.service.statements import Statement, divide, joined
+from smtpraft.service.statements import RULES, Statement, divide, joined
 
 _WIDTH: Final = 118
 
@@ -40,6 +40,8 @@ def set_value(text: str, name: str, value: object) -> str:
         found[0].right = _with_value(found[0].right, key, old, value)
     elif isinstance(old, list) and isinstance(value, list) and value and all(isinstance(each, dict) for each in value):
         _edit_tables(statements, found, old, value)
+    elif (section, key) == RULES and value:
+        statements += [each for rule in plain(value) for each in _table(RULES, "[[rules]]\n", rule)]
     else:
         statements = _without(statements, found)
         _insert(statements, _assigning((section,), key, value))
@@ -122,19 +124,24 @@ def normalized(text: str) -> str:
 
 
 def _parse(text: str) -> tuple[str, list[Statement]]:
-    """Like `divide`, but a section in braces becomes one statement for each of its settings."""
+    """Like `divide`, but a section in braces becomes a statement for each setting, and `rules = […]` `[[rules]]`."""
     head, divided = divide(normalized(text))
     statements = []
+    rules: list[Statement] = []
     for each in divided:
         if not each.key or len(each.path) > 1:
             statements.append(each)
             continue
         (section,) = each.path
-        parts = [_assigning((), f"{section}.{k}", v) for k, v in tomllib.loads(joined([each]))[section].items()]
+        value = tomllib.loads(joined([each]))[section]
+        if each.path == RULES[1:]:
+            parts = rules = [line for rule in value for line in _table(RULES, "[[rules]]\n", rule)]
+        else:
+            parts = [_assigning((), f"{section}.{k}", v) for k, v in value.items()]
+            statements += parts
         if parts:
             parts[0].above, parts[-1].below = each.above, each.below
-        statements += parts
-    return head, statements
+    return head, statements + rules
 
 
 def _text(head: str, statements: Sequence[Statement]) -> str:
@@ -153,11 +160,16 @@ def _value(statements: Sequence[Statement], name: str) -> Any:
     section, _, key = name.partition(".")
     if not (found := _of(statements, name)):
         return None
-    return tomllib.loads((f"[{section}]\n" if len(found[0].table) == 1 else "") + joined(found))[section][key]
+    tree = tomllib.loads((f"[{section}]\n" if len(found[0].table) == 1 else "") + joined(found))
+    return tree.get(section, tree)[key]
 
 
 def _assigning(table: tuple[str, ...], key: str, value: object) -> Statement:
     return Statement(table, tuple(key.split(".")), f"{key} =", assignment(key, value).partition("=")[2] + "\n")
+
+
+def _table(path: tuple[str, ...], header: str, fields: dict[str, object]) -> list[Statement]:
+    return [Statement(path, (), header, above="\n"), *(_assigning(path, *field) for field in fields.items())]
 
 
 def _without(statements: Sequence[Statement], unwanted: Sequence[Statement]) -> list[Statement]:
@@ -227,14 +239,14 @@ def _above_comments(before: str, after: str) -> str:
 def _edit_tables(statements: list[Statement], found: list[Statement], old: list[Any], new: list[Any]) -> None:
     """Change a list that is written as `[[section.key]]`. `found` are its statements."""
     path = found[0].table
+    header = f"[[{'.'.join(path)}]]\n" if path[0] in found[0].left.partition("]")[0] else "[[rules]]\n"
     places = {each: place for place, each in enumerate(statements)}
     starts = [places[each] for each in found if not each.key]
     ends = [start + 1 + len(table) for start, table in zip(starts, old, strict=True)]
     for start, end, tables in _differences(old, new):
         behind = ends[end - 1] if end else starts[0]
         for table in reversed(tables[end - start :]):
-            header = Statement(path, (), f"[[{'.'.join(path)}]]\n", above="\n")
-            statements[behind:behind] = [header, *(_assigning(path, *field) for field in table.items())]
+            statements[behind:behind] = _table(path, header, table)
         for place in reversed(range(start, end)):
             lines = slice(starts[place], ends[place])
             is_kept = place - start < len(tables)

@@ -13,6 +13,8 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Final
 
+RULES: Final = ("smtp", "rules")
+"""The table that `[[rules]]` opens."""
 _TOKEN: Final = re.compile(
     r'''"""(?:[^"\\]|\\.|"(?!""))*+"{3,5}|"(?:[^"\\]|\\.)*+"|'{3}.*?'{3,5}|'[^']*+'|#[^\n]*+|[][{}=\n]''', re.DOTALL
 )
@@ -57,7 +59,8 @@ def divide(text: str) -> tuple[str, list[Statement]]:
             statements[-1].below = "".join(gap[:cut])
         else:
             head = "".join(gap[:cut])
-        table = table if right else _path(left)
+        if not right:
+            table = RULES if _path(left) == RULES[1:] else _path(left)
         statements.append(Statement(table, _path(f"{left}0") if right else (), left, right, "".join(gap[cut:])))
         gap = []
     if not statements:

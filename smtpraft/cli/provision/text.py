@@ -12,9 +12,10 @@ from smtpraft.client.local_node import ETC, PORT_DEFAULT
 from smtpraft.client.output import printable
 from smtpraft.config import SECTIONS, SETTINGS
 from smtpraft.runtime.addresses import Address
-from smtpraft.service.editing import assignment
+from smtpraft.service.editing import assignment, plain
 
 CLUSTER_PORT: Final = 5001
+_RULES: Final = "smtp.rules"
 _WIDTH: Final = 118
 _COMMENTS: Final = {
     "cluster.listen": "Open this port to the other nodes only. Their connections are encrypted.",
@@ -42,13 +43,19 @@ def settings_text(head: Sequence[str], settings: Mapping[str, object], comments:
     lines, comments = list(head), {**_COMMENTS, **comments}
     assert settings.keys() <= SETTINGS.keys(), settings.keys() - SETTINGS.keys()
     for section in SECTIONS:
-        names = [name for name in SETTINGS if name in settings and name.startswith(f"{section}.")]
+        names = [name for name in SETTINGS if name in settings and name.startswith(f"{section}.") and name != _RULES]
         lines += ["", f"[{section}]"] if names else []
         for name in names:
-            comment = printable(comments.get(name, ""))
-            lines += textwrap.wrap(comment, _WIDTH, initial_indent="# ", subsequent_indent="# ", break_long_words=False)
+            lines += _comment_lines(comments.get(name, ""))
             lines.append(assignment(name.partition(".")[2], settings[name]))
+    for number, rule in enumerate(plain(settings.get(_RULES, []))):
+        lines += ["", *_comment_lines("" if number else comments.get(_RULES, "")), "[[rules]]"]
+        lines += [assignment(key, x[0] if isinstance(x, list) and len(x) == 1 else x) for key, x in rule.items()]
     return "\n".join(lines) + "\n"
+
+
+def _comment_lines(text: str) -> list[str]:
+    return textwrap.wrap(printable(text), _WIDTH, initial_indent="# ", subsequent_indent="# ", break_long_words=False)
 
 
 def planned_settings(plan: ClusterPlan, node: PlannedNode) -> dict[str, object]:

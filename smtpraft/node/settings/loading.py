@@ -14,7 +14,7 @@ import os
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import product
+from itertools import islice, product
 from pathlib import Path
 from typing import Final
 
@@ -45,6 +45,7 @@ from smtpraft.mail.mailbox import canonical_domain
 from smtpraft.node.settings import advice
 from smtpraft.node.settings.rules import find_problems, find_warnings
 from smtpraft.node.settings.values import Mistakes, shown, value_of
+from smtpraft.rules.rule import rule_problems
 from smtpraft.runtime.addresses import Address
 from smtpraft.smtp.command import AddressError, parse_path
 from smtpraft.types import NodeId, parse_node_id
@@ -55,6 +56,7 @@ UNIT: Final = "smtpraft@.service"
 DOCUMENT: Final = "document"
 MARK_FILE: Final = "adopted"  # in the data directory; see `node/document/files.py`
 JOIN_VARIABLE: Final = "SMTPRAFT_CLUSTER__JOIN"
+_RULE_HEADER: Final = re.compile(r"\s*\[\[\s*(?:smtp\.)?rules\s*]]")
 _PROBLEMS_MAX: Final = 200  # each costs a search for its line
 
 
@@ -109,7 +111,7 @@ def examine(
     problems = given.problems + [_with_source(rule, given.sources) for rule in rules if not given.blames(rule)]
     if not problems:  # warnings about substituted defaults would be misleading
         given.warnings += [*find_warnings(config), *advice.advise(config)]
-    return Loaded(config, path, given.sources, tuple(given.warnings)), problems
+    return Loaded(config, path, given.sources, tuple(given.warnings)), list(map(given.at_rule, problems))
 
 
 def with_document(own: Config, text: str, name: str = DOCUMENT, *, level: int = LEVEL) -> Config:
@@ -126,7 +128,7 @@ def with_document(own: Config, text: str, name: str = DOCUMENT, *, level: int = 
     rules = [*_password_files(config), *broken_rules(config)][:MISTAKES_MAX]
     located = [_at_value(_with_source(rule, given.sources), name, text) for rule in rules if not given.blames(rule)]
     if problems := given.problems + located:
-        raise ConfigError(*problems)
+        raise ConfigError(*map(given.at_rule, problems))
     return config
 
 
@@ -244,6 +246,7 @@ class _RawSettings:
         self.problems: list[str] = []
         self.warnings: list[str] = []
         self._wrong: set[str] = set()
+        self._rule_lines: list[int] = []
 
     def read_file(self, path: str) -> None:
         """Add the settings from the file at `path`."""
@@ -257,6 +260,8 @@ class _RawSettings:
 
     def read_table(self, path: str, text: str, document: Mapping[str, object]) -> None:
         """Add the settings from `document`, which was parsed from `text`."""
+        lines = enumerate(text.split("\n"), 1) if "rules" in text else ()
+        self._rule_lines = [number for number, line in lines if _RULE_HEADER.match(line)]
         for section, content in document.items():
             if len(self.problems) > _PROBLEMS_MAX:
                 return
@@ -337,6 +342,13 @@ class _RawSettings:
         message = f"{name}{'' if text.startswith('[') else ': '}{text}"
         self.problems.append(f"{where}: {text if where.startswith(ENVIRONMENT_PREFIX) else message}")
 
+    def at_rule(self, problem: str) -> str:
+        """Move the problem of one rule to the line of its `[[rules]]`."""
+        found = re.match(r"(.*?):\d+(: smtp\.rules: rule #(\d+):.*)", problem, re.DOTALL)
+        if found is None or int(found[3]) > len(self._rule_lines):
+            return problem
+        return f"{found[1]}:{self._rule_lines[int(found[3]) - 1]}{found[2]}"
+
     def blames(self, text: str) -> bool:
         """True if the error `text` mentions a setting whose value was unreadable and was replaced by the default."""
         return any(re.search(rf"\b{re.escape(name.partition('.')[2])}\b", text) for name in self._wrong)
@@ -373,6 +385,8 @@ def _character_problem(value: object, *, is_path: bool) -> str:
 
 
 def _unknown_section(section: str, content: object) -> str:
+    if section == "rules":
+        return "begin each rule with [[rules]], in double brackets, and write no `rules` below [smtp] beside them"
     if not isinstance(content, dict) and (sections := _sections_with(section)):
         return f"unknown section [{section}]: the setting `{section}` belongs below {' or '.join(sections)}"
     return f"unknown section [{section}]{_nearest(section, SECTIONS)}"
@@ -402,6 +416,7 @@ def _part_problems(config: Config) -> Iterator[str]:
     yield from _address_problems(config)
     yield from _auth_problems(config)
     yield from _dkim_problems(config)
+    yield from islice(rule_problems(config.smtp), MISTAKES_MAX)
     for pair in config.tls.more:
         for path in (pair.cert_file, pair.key_file):
             message, is_error = advice.odd_text("tls.more", path)
@@ -540,6 +555,8 @@ def _line_of(text: str, section: str, key: str | None) -> str:
         if "[" not in line and (section if key is None else key) not in line:
             continue
         if line.lstrip().startswith(f"[[{section}." if key is None else f"[[{section}.{key}]]"):
+            return f":{number}"
+        if key == "rules" and _RULE_HEADER.match(line):
             return f":{number}"
         if header := re.match(r"\s*\[\s*([\w-]+)\s*]", line):
             current = header[1]

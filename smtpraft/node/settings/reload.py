@@ -28,6 +28,7 @@ from smtpraft.node.settings.comparison.profile import Packed, own_profile_of, pr
 from smtpraft.node.settings.loading import broken_rules, read_secrets
 from smtpraft.node.settings.rules import find_warnings, key_files
 from smtpraft.node.signing import public_records
+from smtpraft.rules.table import RuleTable, table_of
 
 log = logging.getLogger("smtpraft.cli.reload")
 
@@ -81,6 +82,8 @@ class Prepared:
     warnings: list[str]
     passwords: Mapping[str, bytes] | None
     """The cluster's passwords if the service's settings are those of its document, else None."""
+    rules: RuleTable | None = None
+    """Held so that `table_of` finds it, and the loop compiles nothing."""
 
 
 def prepare(
@@ -153,7 +156,8 @@ def _with_tables(
         live.append("dkim.keys")
     change = replace(change, live=tuple(dict.fromkeys(live)))
     profile = profile_of(config, routes, keys) if passwords is None else own_profile_of(config)
-    return Prepared(change, None, keys, routes, routes.moved_since(old_routes), profile, [], passwords)
+    moved = routes.moved_since(old_routes)
+    return Prepared(change, None, keys, routes, moved, profile, [], passwords, table_of(config.smtp))
 
 
 def new_warnings(running: Config, config: Config) -> list[str]:

@@ -6,6 +6,7 @@ and unit. Error messages use the terms of the file, not Python's type names.
 
 from __future__ import annotations
 
+import difflib
 import json
 import re
 import tomllib
@@ -15,7 +16,16 @@ from typing import Final
 
 import msgspec
 
-from smtpraft.config import SETTINGS, CertificateSettings, DkimKeySettings, FilterSettings, LimitSettings, RouteSettings
+from smtpraft.config import (
+    SETTINGS,
+    CertificateSettings,
+    DkimKeySettings,
+    FilterSettings,
+    LimitSettings,
+    RouteSettings,
+    RuleSettings,
+)
+from smtpraft.rules.rule import LIMITS, SKIP_NOTHING
 
 # Powers of 1024, as in Exim, Dovecot and nginx.
 SIZES: Final = {"": 1, "k": 1 << 10, "m": 1 << 20, "g": 1 << 30, "t": 1 << 40}
@@ -47,6 +57,8 @@ def value_of(name: str, given: object, kind: object) -> object:
         return _number(name, given, whole=kind is int)
     if kind is str or (kind == str | list[str] and not _is_list(given)):
         return _text(name, given)
+    if kind == list[RuleSettings]:
+        return _rules(_items(given))
     read: Callable[[object], object] = partial(_text, name)
     if kind == list[float]:
         read = partial(_number, name, whole=False)
@@ -279,6 +291,47 @@ _FILTER_FORMS: Final[dict[str, tuple[object, str]]] = {
     "macros": (dict[str, str], 'a table of texts, as in { daemon_name = "ORIGINATING" }'),
     "macro_lists": (dict[str, list[str]], 'a table of lists, as in { connect = ["j", "client_ptr"] }'),
 }
+
+
+def _rules(items: list[object]) -> list[dict[str, object]]:
+    rules, texts = [], []
+    for number, item in enumerate(items, 1):
+        try:
+            if not isinstance(item, Mapping):
+                raise ValueError('write a table, as in { sender = "@spam.example", refuse = "550 5.7.1 not wanted" }')
+            rules.append({key: _rule_value(key, value) for key, value in item.items()})
+        except ValueError as error:
+            texts.append(f"rule #{number}: {error}")
+    if texts:
+        raise Mistakes(texts, [])  # the errors of the other rules would have wrong numbers
+    return rules
+
+
+def _rule_value(key: str, given: object) -> object:
+    """One value stands for a list of it. Commas part nothing: an expression may have them."""
+    known = RuleSettings.__struct_fields__
+    if key not in known:
+        near = difflib.get_close_matches(key, known, n=1)
+        raise ValueError(f"`{key}` is not a known key ({f'did you mean `{near[0]}`?' if near else ', '.join(known)})")
+    if key == "quarantine" and str(given).lower() in ("true", "false"):
+        return _boolean(given)
+    if key == "skip" and given == []:
+        return [SKIP_NOTHING]
+    takes_list = isinstance(getattr(_NO_RULE, key), list)
+    if takes_list and given == []:
+        raise ValueError(f"`{key}` is empty; fill it or leave it out")  # or the rule would match all mail
+    values = given if takes_list and isinstance(given, list) else [given]
+    try:
+        if key in (*LIMITS, "listener", "not_listener"):
+            values = [_number(key, each, whole=True) for each in values]
+        else:
+            values = [_text("smtp.rules", each).strip() for each in values]
+    except ValueError as error:
+        raise ValueError(f"{key}: {error}") from None
+    return values if takes_list else values[0]
+
+
+_NO_RULE: Final = RuleSettings()
 
 
 def _is_text(given: object) -> bool:

@@ -26,7 +26,7 @@ from smtpraft.filters.frames import (
     value_frame,
 )
 from smtpraft.filters.interface import ClientFacts
-from smtpraft.smtp.checks.chain import EXTERNAL_COMMAND_S, EXTERNAL_MESSAGE_S, PASS, SmtpCheck, Verdict
+from smtpraft.smtp.checks.chain import CANNOT_HOLD, EXTERNAL_COMMAND_S, EXTERNAL_MESSAGE_S, PASS, SmtpCheck, Verdict
 from smtpraft.smtp.checks.readdress import recipient_key
 from smtpraft.smtp.command import AddressError, MailArguments
 from smtpraft.smtp.external.changes import change_content, change_envelope
@@ -39,7 +39,6 @@ from smtpraft.smtp.statistics import SmtpStatistics
 log = logging.getLogger(__name__)
 
 ATTEMPTS_MAX: Final = 4  # processes that one command may outlive
-CANNOT_HOLD: Final = "451 4.7.1 Error: the message cannot be quarantined now, try again later"
 
 
 class TransactionHandler(Protocol):

@@ -81,6 +81,7 @@ def profile_of(config: Config, routes: Routes, keys: Sequence[DkimKey]) -> Packe
         "smtp.blocklists": sorted(shown_zone(canonical_domain(zone)) for zone in smtp.blocklists),
         "smtp.milters": list(map(_filter, smtp.milters)),
         "smtp.handlers": list(map(_filter, smtp.handlers)),
+        "smtp.rules": [msgspec.json.encode(rule).decode() for rule in smtp.rules],
         "smtp.unlimited_users": sorted(set(map(canonical_address, smtp.unlimited_users))),
         "auth.users": [users] if isinstance(users, str) else sorted(users),  # each node may prefer its nearest
         ROUTES: lines if routes_overlap else sorted(lines),
