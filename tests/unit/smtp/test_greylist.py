@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from smtpraft.config import RuleSettings
 from smtpraft.errors import NotReplicated, OutcomeUnknown
 from smtpraft.recipients.result import RecipientAnswer
 from smtpraft.smtp import SmtpServer
@@ -38,6 +39,7 @@ async def connect(members: Members, host: str = STRANGER, *, user: bool = False,
     """Return a client after EHLO, and after AUTH if it is a `user`. The addresses `0@` to `9@mx.test` exist."""
     people = People()
     people.aliases = {f"{n}@mx.test": RecipientAnswer(addresses=(f"{n}@mx.test",)) for n in range(10)}
+    people.aliases["abuse@mx.test"] = people.aliases["0@mx.test"]
     peer = Peer(host=host, people=people, submission=user, **settings)
     services = peer.server.host.services
     with_limits = dataclasses.replace(services.people, limits=members.nodes["1"])
@@ -67,6 +69,70 @@ async def test_a_retry_from_the_same_network_passes(
     members.skipped_ms += 60_000
     assert await offer(await connect(members, other, greylist_s=60)) == [451]
     assert await offer(await connect(members, neighbour, greylist_s=60), 2) == [250, 250]
+
+
+@pytest.mark.parametrize(
+    ("first", "retry", "code"),
+    [
+        ("prvs=0814ab=bob", "prvs=0815cd=Bob", 250),
+        ("SRS0=abcd=XY=a.example=bob", "SRS0=e+fg=XZ=a.example=bob", 250),
+        ("news-17-5f1c09e2+a", "news-18-77aa01b3+b", 250),
+        ("prvs=0814ab=bob", "prvs=0814ab=eve", 451),
+        ("bobsmith1", "bobsmith2", 451),
+    ],
+)
+async def test_a_retry_may_have_another_tag_or_number(members: Members, first: str, retry: str, code: int) -> None:
+    peer = await connect(members, greylist_s=60)
+    for sender, expected in ((first, 451), (retry, code)):
+        commands = f"MAIL FROM:<{sender}@far.example>\r\nRCPT TO:<0@mx.test>\r\nRSET\r\n"
+        assert codes(await peer.say(commands.encode())) == [250, expected, 250]
+        members.skipped_ms += 60_000
+
+
+async def test_a_recipient_that_skips_the_greylist_opens_it_for_no_other(members: Members) -> None:
+    peer = await connect(members, greylist_s=60, rules=[RuleSettings(recipient=["1@mx.test"], skip=["greylist"])])
+    assert await offer(peer, 3) == [451, 250, 451]
+    assert codes(await peer.say(b"RCPT TO:<abuse@mx.test>\r\nRCPT TO:<3@mx.test>\r\n")) == [250, 451]
+
+
+async def test_a_listed_client_is_left_to_the_block_list_and_its_try_is_not_kept(members: Members) -> None:
+    peer = await connect(members, greylist_s=60)
+    await peer.say(MAIL)
+    peer.session.envelope.is_listed = True
+    assert codes(await peer.say(b"RCPT TO:<0@mx.test>\r\nRSET\r\n")) == [250, 250]
+    members.skipped_ms += 60_000
+    assert await offer(peer) == [451]
+
+
+@pytest.mark.parametrize(
+    ("action", "replies"),
+    [
+        ({"skip": ["limits"]}, [250, 250, 250, 250, 451]),
+        ({"recipients_per_hour": 0}, [250, 250, 250, 250, 451]),
+        ({"recipients_per_hour": 1}, [250, 250, 451, 250, 451]),
+        ({"recipients_per_day": 9}, [250, 250, 451, 451, 451]),
+    ],
+)
+async def test_a_rule_limits_and_counts_only_the_recipients_that_it_matches(
+    members: Members, action: dict[str, Any], replies: list[int]
+) -> None:
+    rule = RuleSettings(recipient=["1@mx.test", "2@mx.test"], **action)
+    assert await offer(await connect(members, client_recipients_per_hour=2, rules=[rule]), 5) == replies
+
+
+@pytest.mark.parametrize(("host", "user"), [(STRANGER, False), (STRANGER, True), ("127.0.0.1", False)])
+async def test_a_rule_limits_any_client_by_hour_and_day_and_neither_counts_the_others_refusals(
+    members: Members, host: str, user: bool
+) -> None:
+    rule = RuleSettings(client=[host], recipients_per_hour=2, recipients_per_day=3)
+    peer = await connect(members, host, user=user, rules=[rule])
+    for hours, replies in ((0, [250, 250, 451]), (1, [250, 451, 451]), (23, [250, 250, 451])):
+        members.skipped_ms += hours * 3600 * 1000
+        assert await offer(peer, 3) == replies
+        assert codes(await peer.say(DATA)) == [354, 250]
+    other = await connect(members, "192.0.2.2", rules=[rule])
+    assert await offer(other, 4) == [250] * 4
+    assert other.server.host.handler.chain_for(other.session.session).grant is not None
 
 
 async def test_an_unknown_recipient_is_refused_at_once_and_does_not_count(members: Members) -> None:
