@@ -17,7 +17,6 @@ from typing import Final, Protocol
 
 from smtpraft.config import SmtpSettings
 from smtpraft.features import Feature
-from smtpraft.filters.frames import FILTER_FAILED
 from smtpraft.mail.mailbox import canonical_domain, split
 from smtpraft.recipients.result import RecipientAnswer, routed_via
 from smtpraft.smtp.checks.chain import PASS, STAGE_S, SmtpCheck, Verdict
@@ -32,7 +31,7 @@ log = logging.getLogger("smtpraft.smtp.readdress")
 COPIES_S: Final = 10.0  # for the lookups of all copies; the remaining ones are queued as they are
 COPIES_BYTES_SPARE: Final = 16 * 1024  # beyond `ENVELOPE_BYTES_MAX`, so that a full envelope does not evade an archive
 NO_NOTICES: Final = ("NEVER", "")
-NOT_READDRESSED: Final = "451 4.3.0 Error: the recipients cannot be looked up, try again later"
+NOT_READDRESSED: Final = "451 4.7.1 Error: a mail filter or a rule failed, try again later"
 _LOOKUPS_PER_PASS: Final = 32
 
 
@@ -72,7 +71,7 @@ class Readdress(SmtpCheck):
             if problem:
                 cause = "rules" if envelope.filtered is None else "filters"
                 log.error("%s left an unusable envelope trace=%s reason=%r", cause, envelope.trace, problem)
-                return NOT_READDRESSED if envelope.filtered is None else FILTER_FAILED
+                return NOT_READDRESSED
         if envelope.copies:
             await self._add_copies(client, envelope)
         return PASS

@@ -10,7 +10,7 @@ import pytest
 from smtpraft.config import Config, SmtpSettings
 from smtpraft.features import Feature
 from smtpraft.recipients.lookup import AddressBook
-from smtpraft.recipients.result import RecipientAnswer, forwarded
+from smtpraft.recipients.result import RecipientAnswer, forwarded, routed_via
 from smtpraft.recipients.secret import ClusterKey
 from smtpraft.spool import recordclient
 from smtpraft.spool.recordclient import Records
@@ -195,6 +195,7 @@ async def test_forwarded_mail_gets_an_srs_sender_and_its_bounces_return(records:
     assert first.sender.startswith("SRS0=")
     assert first.sender.endswith("=far.example=stranger@example.com")
     assert rig.found("shop@example.com") == first
+    assert rig.found(routed_via("example.com", "x@y.example")) == RecipientAnswer("", ("x@y.example",), first.sender)
     assert rig.found(first.sender, "") == RecipientAnswer(addresses=(STRANGER,))
     probe = rig.found(first.sender, "verifier@elsewhere.example")
     assert (probe.refusal, probe.addresses) == ("", (STRANGER,))
