@@ -52,8 +52,8 @@ from smtpraft.runtime.addresses import is_loopback
 
 DIRECTORY: Final = "smtpraft-setup"
 ZONE_FILE: Final = "dns.zone"
-_DOMAIN_OPTIONS: Final = ("domain", "postmaster", "client_name", "acme")
-_PLAN_OPTIONS: Final = (*_DOMAIN_OPTIONS, "mailboxes", "node", "nat", "set", "from_postfix")
+_NEW_DOMAIN_OPTIONS: Final = ("postmaster", "client_name", "acme")
+_PLAN_OPTIONS: Final = ("domain", *_NEW_DOMAIN_OPTIONS, "mailboxes", "node", "nat", "set", "from_postfix")
 _SETTINGS_OF: Final = {
     "postmaster": ("smtp.postmaster",),
     "client_name": ("acme.enabled", "acme.names"),
@@ -86,7 +86,7 @@ def plan_of(arguments: Namespace, *, is_init: bool = False) -> ClusterPlan:
     """Return the plan that the options describe, or raise CommandError. With `is_init`, more nodes will join."""
     settings = given_settings(arguments.set)
     if arguments.from_postfix is not None:
-        _refuse_beside("from_postfix", _DOMAIN_OPTIONS, arguments)
+        _refuse_beside("from_postfix", _NEW_DOMAIN_OPTIONS, arguments)
         if arguments.nat and not arguments.node:
             raise CommandError(Exit.USAGE, "--nat is about the addresses of --node, and none is given")
         plan = _postfix_plan(arguments)
@@ -193,7 +193,8 @@ def _domain_plan(arguments: Namespace, settings: Mapping[str, object], *, is_ini
 def _postfix_plan(arguments: Namespace) -> ClusterPlan:
     from smtpraft.cli.postfix.convert import plan_from_postfix
 
-    plan = plan_from_postfix(Path(arguments.from_postfix), parsed("mailboxes", parse_store, arguments.mailboxes))
+    mailboxes = parsed("mailboxes", parse_store, arguments.mailboxes)
+    plan = plan_from_postfix(Path(arguments.from_postfix), mailboxes, parsed("domain", parse_domain, arguments.domain))
     plan.nodes = _given_nodes(arguments, domain_of(plan.nodes[0].hostname)) or plan.nodes
     return plan
 

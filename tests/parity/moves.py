@@ -41,7 +41,7 @@ _COMMON: Final = f"""\
 inet_interfaces = {SERVER}
 inet_protocols = ipv4
 smtpd_peername_lookup = no
-mynetworks = !{GUEST}, 10.0.0.0/24
+mynetworks = [2001:db8::1]/64, !{GUEST}, 10.0.0.0/24 # {STRANGER}
 smtpd_relay_restrictions = permit_mynetworks permit_sasl_authenticated
     reject_unauth_destination
 """
@@ -142,8 +142,30 @@ virtual_alias_maps = inline:{ help@example.net=desk@far.example }
     ],
 )
 
+HARMLESS: Final = """\
+biff = no
+alias_database = hash:/etc/aliases
+readme_directory = no
+syslog_name = old
+debug_peer_level = 1
+smtp_tls_loglevel = 1
+smtp_tls_note_starttls_offer = yes
+smtp_tls_session_cache_timeout = 60s
+tls_random_bytes = 64
+append_dot_mydomain = no
+soft_bounce = no
+smtpd_reject_unlisted_sender = no
+mailbox_size_limit = 0
+mailbox_command =
+content_filter =
+smtpd_helo_restrictions = reject
+smtpd_helo_restrictions = warn_if_reject reject, permit, reject
+"""
+"""Lines of each kind for which the report says that there is nothing to do."""
+
 BACKUP: Final = Move(
     _COMMON
+    + HARMLESS
     + """\
 myhostname = mx2.example.org
 relay_domains = example.org $config_directory/customers

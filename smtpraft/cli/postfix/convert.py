@@ -10,13 +10,17 @@ from typing import Final
 from smtpraft.cli.postfix.certificates import carry_certificates
 from smtpraft.cli.postfix.domains import AddressClass, Routing, classify_domains
 from smtpraft.cli.postfix.folder import Folder
+from smtpraft.cli.postfix.headers import carry_header_checks
 from smtpraft.cli.postfix.leftovers import report_leftovers
 from smtpraft.cli.postfix.limits import carry_limits
-from smtpraft.cli.postfix.listeners import carry_listeners
+from smtpraft.cli.postfix.listeners import carry_listeners, intakes_of
 from smtpraft.cli.postfix.milters import carry_milters
 from smtpraft.cli.postfix.parameters import read_main, read_master
-from smtpraft.cli.postfix.recipients import RecipientTables
+from smtpraft.cli.postfix.recipients import RecipientTables, carry_origin
+from smtpraft.cli.postfix.relaying import carry_restrictions
 from smtpraft.cli.postfix.report import Report
+from smtpraft.cli.postfix.rewriting import Rewriting
+from smtpraft.cli.postfix.rulebook import RuleBook
 from smtpraft.cli.postfix.tables import take_tables
 from smtpraft.cli.postfix.transports import Transports
 from smtpraft.cli.provision.plan import ClusterPlan, PlannedNode
@@ -26,10 +30,11 @@ from smtpraft.client.output import printable
 REPORT_FILE: Final = "report.txt"
 
 
-def plan_from_postfix(directory: Path, mailboxes: Sequence[str] = ()) -> ClusterPlan:
+def plan_from_postfix(directory: Path, mailboxes: Sequence[str] = (), more_domains: Sequence[str] = ()) -> ClusterPlan:
     """Return the plan for one node that does what Postfix did, with a report of all that it does not do.
 
-    `mailboxes` are the URLs of the mail store, for mail that Postfix delivered on its own machine.
+    `mailboxes` are the URLs of the mail store, for mail that Postfix delivered on its own machine. `more_domains`
+    have their mailboxes there too, though no file names them, as when they are in a database.
 
     Raises:
         CommandError: main.cf or master.cf cannot be read, or Postfix would refuse them too.
@@ -44,15 +49,32 @@ def plan_from_postfix(directory: Path, mailboxes: Sequence[str] = ()) -> Cluster
 
     carry_certificates(main, plan)
     listeners = carry_listeners(main, services, plan)
-    virtual = take_tables(main, "virtual_alias_maps")
+    virtual = take_tables(main, "virtual_alias_maps", skips_patterns=True)
     domains = classify_domains(main, virtual, takes_strangers=any(each.takes_strangers for each in listeners))
+    added = [domain for domain in more_domains if domain not in domains]
+    domains |= dict.fromkeys(added, AddressClass.MAILBOX)
     plan.domains = list(domains)
+    login_domain = plan.settings.get("auth.default_domain")
+    if login_domain and "auth.users" not in plan.settings and str(login_domain).lower() not in domains:
+        del plan.settings["auth.default_domain"]
+        report.urgent(main.where("smtpd_sasl_local_domain"), "users now log in with an address in a local domain")
     transports = Transports(main, services, plan, mailboxes)
-    plan.routes = Routing(main, domains, transports).routes()
+    routing = Routing(main, domains, transports, added)
+    plan.routes = routing.routes()
     transports.report_unused()
     if AddressClass.ALIAS in domains.values():
         plan.comments["delivery.routes"] = "The first match is used. A local domain with `mx:` has only its aliases."
-    RecipientTables(main, domains, plan).carry(virtual, listeners)
+    origin = carry_origin(main, plan)
+    RecipientTables(main, domains, plan, origin).carry(virtual, listeners)
+
+    intakes = intakes_of(main, services, listeners)
+    book = RuleBook(report, plan, (each.port for each in intakes))
+    by_transport = list(routing.rules(plan.routes))
+    carry_restrictions(report, listeners, plan, book)
+    carry_header_checks(main, intakes, plan, book)
+    Rewriting(main, domains, plan, origin).carry(intakes, book)
+    book.add(by_transport)
+    book.report_conflicts()
     carry_milters(main, listeners, plan)
     carry_limits(main, plan)
     report_leftovers(main, services)

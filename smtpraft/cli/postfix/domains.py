@@ -4,12 +4,17 @@ from __future__ import annotations
 
 import enum
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
 from smtpraft.cli.people.aliasfile import looks_like_domain
+from smtpraft.cli.postfix.access import address_pattern
+from smtpraft.cli.postfix.conditions import ALL
 from smtpraft.cli.postfix.parameters import Parameters
-from smtpraft.cli.postfix.tables import ANY_KEY, LookupTable, MapEntry, take_domains, take_tables
+from smtpraft.cli.postfix.patterns import REGEX_KINDS
+from smtpraft.cli.postfix.report import Harmless
+from smtpraft.cli.postfix.rulebook import DISCARDED, DraftRule, refusal
+from smtpraft.cli.postfix.tables import ANY_KEY, LookupTable, MapEntry, kind_of, take_domains, take_tables
 from smtpraft.cli.postfix.transports import MX, Transports
 from smtpraft.config import ConfigError, RouteSettings
 from smtpraft.delivery.routes import Routes
@@ -29,7 +34,7 @@ class AddressClass(enum.Enum):
 Domains = Mapping[str, AddressClass]
 
 
-def classify_domains(main: Parameters, virtual: LookupTable, *, takes_strangers: bool) -> Domains:
+def classify_domains(main: Parameters, virtual: LookupTable, *, takes_strangers: bool) -> dict[str, AddressClass]:
     """Return the domains for which the nodes take anybody's mail. `virtual` holds the virtual aliases."""
     domains: dict[str, AddressClass] = {}
     with_aliases = {key.rpartition("@")[2] for key in virtual if "@" in key}
@@ -43,7 +48,9 @@ def classify_domains(main: Parameters, virtual: LookupTable, *, takes_strangers:
             if row == virtual.get(domain) and not (domain in with_aliases or looks_like_domain(domain, row.value)):
                 continue  # an alias such as john.doe
             if domain.partition(".")[0] == "localhost" and f"@{domain}" not in targets:
-                main.report.unneeded(f"{domain} in {name}", "a name of the old machine")
+                main.report.different(
+                    f"{domain} in {name}", "left out as a name of the old machine; write no mail to it"
+                )
             elif kind is AddressClass.RELAY and not takes_strangers:
                 advice = "if any client may send there, add it to smtp.local_domains, with a route"
                 main.report.urgent(row.where, f"Postfix took mail for {domain} from some clients only; {advice}")
@@ -51,33 +58,45 @@ def classify_domains(main: Parameters, virtual: LookupTable, *, takes_strangers:
                 domains[domain] = kind
                 if kind is AddressClass.RELAY and name in parents:
                     advice = "add those that get mail to smtp.local_domains, each with a route"
-                    main.report.different(main.where(name), f"subdomains are no longer included; {advice}")
+                    main.report.urgent(main.where(name), f"subdomains are no longer included; {advice}")
     return domains
 
 
 class Routing:
     """Finds the transport of each domain as trivial-rewrite(8) does."""
 
-    def __init__(self, main: Parameters, domains: Domains, transports: Transports) -> None:
+    def __init__(self, main: Parameters, domains: Domains, transports: Transports, added: Sequence[str]) -> None:
+        """`added` are the domains that only the operator has named."""
+        self._added = added
+        self._addresses: list[MapEntry] = []
         self._main = main
         self._domains = domains
         self._transports = transports
         self._table = LookupTable()
         with_subdomains = "transport_maps" in main.take_list("parent_domain_matches_subdomains")
-        for key, row in take_tables(main, "transport_maps").items():
+        table = take_tables(main, "transport_maps")
+        self._table.is_complete = table.is_complete
+        has_patterns = any(kind_of(spec) in REGEX_KINDS for spec in main.take_list("transport_maps"))
+        if ANY_KEY in table:  # it answers the lookup of the whole address, so no domain is looked up
+            table = LookupTable({key: row for key, row in table.items() if "@" in key or not key})
+        for key, row in sorted(table.items(), key=lambda item: item[0].startswith("@")):
             if key in ("*", ANY_KEY):
                 self._table["*"] = row
+            elif has_patterns and key[0] == "@" and _DOMAIN_KEY.fullmatch(key[1:]):
+                self._table[key[1:]] = row
+            elif "@" in key[1:] and transports.command(row.value.partition(":")[0]) in ("error", "discard"):
+                self._addresses.append(row)
             elif not _DOMAIN_KEY.fullmatch(key):
-                advice = "routes are by domain; make it an alias of an address in a domain that has this route"
-                main.report.urgent(row.where, f"{key} has no transport of its own any more: {advice}")
+                advice = "make it an alias of an address in a domain that has this route"
+                main.report.urgent(row.where, f"{key} now takes the route of its domain; {advice}")
             elif not with_subdomains:
                 self._table[key] = row
             elif key.startswith("."):
-                main.report.unneeded(
-                    f"{key} ({row.where})", "never matched, because of parent_domain_matches_subdomains"
-                )
+                main.report.unneeded(f"{key} ({row.where})", Harmless.UNUSED)
             else:
                 self._table[key] = self._table[f".{key}"] = row
+        self._relays = take_tables(main, "sender_dependent_relayhost_maps")
+        self._defaults = take_tables(main, "sender_dependent_default_transport_maps")
 
     def routes(self) -> list[RouteSettings]:
         """Return all routes: for domains, for subdomains, for senders, and for all other mail."""
@@ -86,13 +105,42 @@ class Routing:
         names = dict.fromkeys([*self._domains, *self._table, *policies])
         names.pop("*", None)
         routes = [self._route(name) for name in sorted(names, key=lambda name: -len(name) if name[0] == "." else -1000)]
-        return [*routes, *self._by_sender(), self._route("*")]
+        return [*routes, *(self._by_sender() if self._table.is_complete else ()), self._route("*")]
+
+    def rules(self, routes: Sequence[RouteSettings]) -> Iterator[DraftRule]:
+        """Yield the rules for `error:`, which Postfix applies at RCPT, and for the `discard:` of single addresses."""
+        for row in self._addresses:
+            transport, _, text = row.value.partition(":")
+            is_error = self._transports.command(transport) == "error"
+            actions = refusal("550", text) if is_error else {"set_recipient": DISCARDED}
+            yield DraftRule(ALL.where("recipient", [address_pattern(row.key)])[0], actions, row.where)
+        earlier: list[str] = []
+        senders = [route.sender for route in routes if route.sender]
+        for domain in [route.domain for route in routes if not route.sender]:
+            pattern = domain if domain.startswith(".") else f"@{domain}"
+            if self._domains.get(domain) is not AddressClass.ALIAS and self._table.is_complete:
+                transport, text, where = self._resolved(domain)
+                if self._transports.command(transport) == "error" and domain not in self._domains:
+                    (mail,) = ALL.unless("sender", senders) if domain == "*" else ALL.where("recipient", [pattern])
+                    reply = refusal("550", text.strip() or "5.1.2 No mail is delivered there")
+                    yield from (DraftRule(case, reply, where) for case in mail.unless("recipient", earlier))
+            earlier.append(pattern)
 
     def _route(self, domain: str) -> RouteSettings:
         if self._domains.get(domain) is AddressClass.ALIAS:
             # For a local domain, `mx:` means no route, so that only its aliases are valid.
             return RouteSettings(domain, MX)
-        return self._transports.route(domain, *self._resolved(domain))
+        route = RouteSettings(domain, MX)
+        if domain in self._added and self._transports.has_store:
+            return self._transports.to_store(route, "--domain", "Postfix's files do not name it")
+        transport, nexthop, where = self._resolved(domain)
+        is_stored = self._transports.command(transport) in ("lmtp", "local", "virtual", "pipe")
+        if not (self._table.is_complete or is_stored or (domain != "*" and domain in self._table)):
+            return self._transports.unset(route, self._main.where("transport_maps"), "a table is not read")
+        by_sender = self._relays, self._defaults
+        if domain == "*" and not all(each.is_complete and all(map(_is_sender, each)) for each in by_sender):
+            return self._transports.unset(route, where, "a table of routes by sender is not read")
+        return self._transports.route(domain, transport, nexthop, where)
 
     def _resolved(self, domain: str) -> tuple[str, str, str]:
         """Return the transport and the next hop of a domain, and the place that sets them."""
@@ -114,8 +162,7 @@ class Routing:
     def _by_sender(self) -> Iterator[RouteSettings]:
         """Yield the routes of the senders that have a relay, a transport or a login of their own."""
         main = self._main
-        relays = take_tables(main, "sender_dependent_relayhost_maps")
-        defaults = take_tables(main, "sender_dependent_default_transport_maps")
+        relays, defaults = self._relays, self._defaults
         transport, nexthop, where = self._resolved("*")
         is_overridden = "*" in self._table and self._table["*"].value != ":"
         senders = dict.fromkeys([*relays, *defaults, *self._transports.login_senders(transport)])
@@ -129,7 +176,7 @@ class Routing:
                 continue
             if is_overridden:
                 if own:
-                    main.report.unneeded(f"{sender} ({place})", "hidden by * in transport_maps")
+                    main.report.unneeded(f"{sender} ({place})", Harmless.UNUSED)
                 yield self._transports.route("*", transport, nexthop, where, sender)
                 continue
             default, relay = _sender_row(defaults, sender), _sender_row(relays, sender)

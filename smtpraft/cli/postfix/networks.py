@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Sequence
 from ipaddress import IPv4Network, IPv6Network, ip_network
 from typing import Final, TypeAlias
@@ -13,6 +14,7 @@ Network: TypeAlias = IPv4Network | IPv6Network
 
 LOOPBACK: Final = (ip_network("127.0.0.1/32"), ip_network("::1/128"))
 PREFIX_BITS_MIN: Final = 7  # fc00::/7 is the widest network that one site can have
+_EVERYBODY: Final = {4: ip_network("0.0.0.0/0"), 6: ip_network("::/0")}
 _ADVICE: Final = "add the networks that may relay to smtp.relay_networks"
 
 
@@ -37,11 +39,18 @@ def take_networks(parameters: Parameters) -> list[Network]:
                 # Only a firewall kept such a Postfix from being an open relay, and the nodes may have none.
                 report.urgent(where, f"{wide[0]} is left out, because it would let strangers relay; {_ADVICE}")
                 found = [*(each for each in found if each.prefixlen >= PREFIX_BITS_MIN), *common(wide, LOOPBACK)]
-            networks += _without(found, excluded)
-        # Postfix fails a lookup that reaches a network with host bits, so nothing after it can relay.
-        if not is_exact and (is_negated or ("/" in item and not _is_table(item))):
+            networks += without(found, excluded)
+        if is_exact:
+            continue
+        if re.fullmatch(r"(?i)[0-9.]+/[0-9./]*|[][0-9a-f./]*:[][0-9a-f:./]*", item):
+            # A lookup that reaches an invalid network of its own family fails, and any that reaches a bare `::1`.
+            versions = [6] if "[" in item else [4, 6] if ":" in item else [4]
+            excluded += (_EVERYBODY[version] for version in versions)
+            families = " or ".join(f"IPv{version}" for version in versions)
+            report.urgent(where, f"no {families} client after this could relay in Postfix, so none is carried over")
+        elif is_negated:
             for place, later, _ in items:
-                report.urgent(place, f"{later} is left out, because it follows {item or 'that file'}; {_ADVICE}")
+                report.urgent(f"{place} {later}", f"left out, because it follows {item or 'that file'}; {_ADVICE}")
     return list(dict.fromkeys(networks))
 
 
@@ -56,6 +65,8 @@ def _networks_of(parameters: Parameters, where: str, item: str) -> tuple[list[Ne
     report = parameters.report
     keys = [(where, item)] if item else []
     is_cidr = True
+    if item == "localhost" and parameters.peek("smtpd_peername_lookup") != "no":
+        return list(LOOPBACK), True
     if _is_table(item):
         is_cidr = item.removeprefix("proxy:").startswith("cidr:")
         try:
@@ -69,11 +80,13 @@ def _networks_of(parameters: Parameters, where: str, item: str) -> tuple[list[Ne
     networks = []
     for place, key in keys:
         try:
+            if ":" in key and "[" not in key and not _is_table(item):
+                raise ValueError("without brackets, Postfix takes it for a table")
             if "/" in key and not is_cidr:
                 raise ValueError("an indexed table matches whole addresses only")
             networks.append(ip_network(key.replace("[", "").replace("]", "")))
         except ValueError:
-            report.urgent(place, f"{key or 'static:'} is not an address or a network that can match; {_ADVICE}")
+            report.urgent(f"{place} {key or 'static:'}", f"not an address or a network that can match; {_ADVICE}")
     is_exact = bool(item) and len(networks) == len(keys)
     # Postfix matches IPv4 clients by their plain address, so networks of mapped addresses never match.
     return [each for each in networks if not getattr(each.network_address, "ipv4_mapped", None)], is_exact
@@ -84,7 +97,8 @@ def _is_table(item: str) -> bool:
     return bool(colon) and kind.isalpha() and bool(kind.lower().strip("abcdef"))
 
 
-def _without(networks: list[Network], excluded: Iterable[Network]) -> list[Network]:
+def without(networks: list[Network], excluded: Iterable[Network]) -> list[Network]:
+    """Return the networks of the clients that are in `networks`, and not in `excluded`."""
     for hole in excluded:
         left: list[Network] = []
         for network in networks:

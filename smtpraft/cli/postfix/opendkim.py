@@ -19,7 +19,7 @@ from smtpraft.keyfiles.pem import read_private_key
 from smtpraft.node.settings.loading import key_name_problems
 
 FILES: Final = ("/etc/opendkim.conf", "/etc/opendkim/opendkim.conf", "opendkim.conf")
-_UNNEEDED: Final = re.compile(
+_FIXED: Final = re.compile(
     r"syslog\w*|logwhy|logresults|umask|userid|pidfile|autorestart\w*|background|basedirectory|temporarydirectory"
     r"|trustanchorfile|dnstimeout|nameservers|softwareheader|x-header|sendreports|requiresafekeys|externalignorelist"
     r"|canonicalization|oversignheaders|signaturealgorithm|minimumkeybits"
@@ -39,6 +39,8 @@ class Opendkim:
         self._is_complete = True
         self._settings = {row.key: row for row in self._rows(self.file, self.file)} if self.file else {}
         self._socket = self._take("socket").lower()
+        self._mode = self._take("mode").lower() or "sv"
+        self.verifies = "v" in self._mode
 
     def listens_at(self, milter: str) -> bool:
         """True if the address of a milter is opendkim's."""
@@ -49,16 +51,13 @@ class Opendkim:
         return "opendkim" in milter or milter.endswith(":8891")
 
     def carry(self) -> bool:
-        """Add the keys to the plan. Return True if the nodes now do all that opendkim did."""
-        mode = self._take("mode") or "sv"
-        if "s" in mode:
+        """Add the keys to the plan. Return True if the nodes now sign all that opendkim did."""
+        if "s" in self._mode:
             for key, where in self._from_tables() if "keytable" in self._settings else self._from_key_file():
                 self._add(key, where)
-        if "v" in mode and self._is_complete:
-            self._plan.settings["smtp.sender_checks"] = True
         for name, row in self._settings.items():
-            if _UNNEEDED.fullmatch(name):
-                self._report.unneeded(name, "settings of opendkim that the nodes choose themselves")
+            if _FIXED.fullmatch(name):
+                self._report.different(name, "settings of opendkim that the nodes choose themselves")
             else:
                 advice = _ADVICE.get(name, "not applied; if you need it, keep opendkim in smtp.milters")
                 self._report.different(f"{row.where} {name}", advice)
@@ -85,7 +84,7 @@ class Opendkim:
             if name not in keys or keys[name].value.count(":") < 2:
                 self._fail(row.where, f"KeyTable has no DOMAIN:SELECTOR:FILE for {row.key}")
             elif any(pattern.lstrip("*") == f".{key.domain}" for key in self._plan.dkim):
-                self._report.unneeded(f"{row.key} ({row.where})", "subdomains, which their parent's key signs")
+                self._report.different(f"{row.where} {row.key}", "the key of the parent domain now signs for these")
             elif pattern != "*" and re.search(r"[*@]|^\.", pattern):
                 self._fail(row.where, f"{row.key} is not a whole domain, and keys are chosen by domain")
             else:
@@ -101,7 +100,7 @@ class Opendkim:
                 if pattern == "*":
                     self._report.different(row.where, f"* now signs only for {', '.join(every)}; add other dkim.keys")
         for row in unused.values():
-            self._report.unneeded(f"{row.key} ({row.where})", "keys that SigningTable does not use")
+            self._report.different(f"{row.where} {row.key}", "not copied, because SigningTable does not use it")
 
     def _add(self, key: DkimKeySettings, where: str) -> None:
         if any((key.domain, key.selector) == (other.domain, other.selector) for other in self._plan.dkim):

@@ -1,7 +1,7 @@
 """Reads main.cf and master.cf, and records which of their settings the conversion has dealt with.
 
-Invariant: code calls `take` only for a parameter that it carries over or reports. `leftovers.py` reports all others, so
-nothing is dropped in silence.
+Invariant: code calls `take` only for a parameter whose whole effect it carries over or reports. `leftovers.py` reports
+all others, so nothing is dropped in silence.
 """
 
 from __future__ import annotations
@@ -14,13 +14,15 @@ from pathlib import Path
 from typing import Final
 
 from smtpraft.cli.postfix.folder import ORIGINAL, Folder
-from smtpraft.cli.postfix.report import Report
+from smtpraft.cli.postfix.report import Harmless, Report
 from smtpraft.cli.postfix.syntax import BadValue, expand, ungrouped, words
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.keyfiles.files import UnusableFile
 
 DEFAULTS: Final = {
     "alias_maps": "hash:/etc/aliases",
+    "canonical_classes": "envelope_sender, envelope_recipient, header_sender, header_recipient",
+    "cleanup_service_name": "cleanup",
     "compatibility_level": "0",
     "config_directory": str(ORIGINAL),
     "data_directory": "/var/lib/postfix",
@@ -29,18 +31,25 @@ DEFAULTS: Final = {
     "inet_interfaces": "all",
     "inet_protocols": "all",
     "lmtp_tcp_port": "24",
+    "local_header_rewrite_clients": "permit_inet_interfaces",
     "local_transport": "local:$myhostname",
     "mail_name": "Postfix",
+    "masquerade_classes": "envelope_sender, header_sender, header_recipient",
     "message_size_limit": "10240000",
     "milter_default_action": "tempfail",
+    "mime_header_checks": "$header_checks",
     "mydestination": "$myhostname, localhost.$mydomain, localhost",
     "mynetworks_style": "${{$compatibility_level} <level {2} ? {subnet} : {host}}",
     "myorigin": "$myhostname",
+    "nested_header_checks": "$header_checks",
     "parent_domain_matches_subdomains": "debug_peer_list,fast_flush_domains,mynetworks,permit_mx_backup_networks,"
     "qmqpd_authorized_clients,relay_domains,smtpd_access_maps",
+    "propagate_unmatched_extensions": "canonical, virtual",
     "queue_directory": "/var/spool/postfix",
+    "recipient_canonical_classes": "envelope_recipient, header_recipient",
     "relay_domains": "${{$compatibility_level} <level {2} ? {$mydestination} : {}}",
     "relay_transport": "relay",
+    "sender_canonical_classes": "envelope_sender, header_sender",
     "smtp_tcp_port": "smtp",
     "smtp_tls_fingerprint_digest": "${{$compatibility_level} <level {3.6} ? {md5} : {sha256}}",
     "lmtp_tls_fingerprint_digest": "${{$compatibility_level} <level {3.6} ? {md5} : {sha256}}",
@@ -57,7 +66,7 @@ DEFAULTS: Final = {
 }
 """Postfix's defaults of the parameters that the conversion reads. The others that it reads are empty or `no`."""
 
-_EMPTY: Final = re.compile(r"stress|relayhost|mynetworks|\w+_(maps|restrictions|milters|file|level)")
+_EMPTY: Final = re.compile(r"stress|relayhost|mynetworks|\w+_(maps|checks|restrictions|milters|file|level)")
 _SETTING: Final = re.compile(r"([^\s=]+)\s*=\s*(.*)", re.DOTALL)
 _UNITS_S: Final = {"s": 1, "m": 60, "h": 3600, "d": 86_400, "w": 604_800}
 _PORTS: Final = {"smtp": 25, "lmtp": 24, "submission": 587, "smtps": 465, "submissions": 465, "ssmtp": 465}
@@ -70,6 +79,8 @@ class Assignment:
     value: str
     where: str
     is_taken: bool = False
+    is_referenced: bool = False
+    """True if a parameter that was taken has it as `$name`. That does not carry over its own effect."""
 
 
 class Parameters:
@@ -96,6 +107,8 @@ class Parameters:
 
     def take(self, name: str) -> str:
         """Return the expanded value. The caller carries it over, or reports it."""
+        if name in self.settings:
+            self.settings[name].is_taken = True
         return self._top_value(name, is_taken=True)
 
     def take_list(self, name: str) -> list[str]:
@@ -128,7 +141,7 @@ class Parameters:
 
         if (name, is_taken) not in self._expanded:
             if is_taken and name in self.settings:
-                self.settings[name].is_taken = True
+                self.settings[name].is_referenced = True
             text = expand(self._raw(name), referenced, lambda other: bool(self._raw(other)), depth)
             self._expanded[name, is_taken] = text
         return self._expanded[name, is_taken]
@@ -164,7 +177,7 @@ def read_main(folder: Folder, report: Report) -> Parameters:
         if found is None:
             raise CommandError(Exit.CONFIG, f"{where}: the line is not NAME = VALUE; nothing was written")
         if (earlier := settings.get(found[1])) is not None and earlier.value != found[2]:
-            report.unneeded(f"{found[1]} ({earlier.where})", "replaced by a later line")
+            report.unneeded(f"{found[1]} ({earlier.where})", Harmless.UNUSED)
         settings[found[1]] = Assignment(found[2], where)
     defaults = dict(DEFAULTS)
     main = Parameters(folder, report, settings, defaults)
@@ -193,11 +206,11 @@ def read_master(main: Parameters) -> list[Service]:
             option = ungrouped(argument[2:] or next(rest, "")) if argument.startswith("-o") else ""
             if found := _SETTING.fullmatch(option):
                 overrides[found[1]] = Assignment(found[2], f"{where} {name} -o")
-            elif command in ("smtpd", "smtp", "lmtp") and argument not in ("-v", "-D"):
+            elif command in ("smtpd", "smtp", "lmtp") and not argument.startswith(("-v", "-D", "flags=")):
                 text = "an argument is not -o NAME=VALUE; remove blanks around = and after commas, and run again"
                 main.report.urgent(f"{where} {name}", text)
         if (earlier := services.get((name, kind))) is not None:
-            main.report.unneeded(earlier.where, "replaced by a later line")
+            main.report.unneeded(earlier.where, Harmless.UNUSED)
         is_chrooted = (chroot_default if chroot == "-" else chroot) == "y"
         services[name, kind] = Service(
             name, kind, command, is_chrooted, f"{where} {name}", overrides, main.overridden(overrides)

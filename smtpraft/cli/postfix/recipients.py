@@ -8,8 +8,10 @@ from typing import Final
 
 from smtpraft.cli.people.aliasfile import read_targets
 from smtpraft.cli.postfix.domains import AddressClass, Domains
+from smtpraft.cli.postfix.limits import carry_value
 from smtpraft.cli.postfix.listeners import Listening
 from smtpraft.cli.postfix.parameters import Parameters
+from smtpraft.cli.postfix.restrictions import take_owners
 from smtpraft.cli.postfix.syntax import words
 from smtpraft.cli.postfix.tables import ANY_KEY, LookupTable, MapEntry, take_tables
 from smtpraft.cli.provision.plan import ClusterPlan
@@ -23,12 +25,12 @@ GRANTS_FILE: Final = "grants.sh"
 class RecipientTables:
     """Collects the aliases, in the order of Postfix's lookups, and decides how recipients are checked."""
 
-    def __init__(self, main: Parameters, domains: Domains, plan: ClusterPlan) -> None:
+    def __init__(self, main: Parameters, domains: Domains, plan: ClusterPlan, origin: str) -> None:
         self._main = main
         self._report = main.report
         self._domains = domains
         self._plan = plan
-        self._origin = _origin(main)
+        self._origin = origin
         self._aliases: dict[str, tuple[list[str], str]] = {}
         """The targets of each alias, and the place that defines it."""
 
@@ -37,7 +39,7 @@ class RecipientTables:
         self._add_virtual(virtual)
         self._add_local()
         self._check_mailboxes()
-        verifies = any(rule.name == "reject_unverified_recipient" for e in listeners for rule in e.restrictions.rules)
+        verifies = any(rule.name == "reject_unverified_recipient" for e in listeners for rule in e.restrictions.reached)
         self._add_relay_recipients(verifies=verifies)
         self._write_aliases()
         self._write_grants(listeners)
@@ -51,10 +53,7 @@ class RecipientTables:
             if row.key in self._domains:
                 continue
             names = [row.key] if "@" in row.key else [f"{row.key}@{domain}" for domain in own if row.key]
-            if not names:
-                advice = "write it with its domain; if it is a domain, list it in virtual_alias_domains; and run again"
-                self._report.urgent(row.where, f"{row.key or 'static:'} belongs to no local domain: {advice}")
-            for name in names:
+            for name in (each for each in names if each.rpartition("@")[2] in self._domains):  # others become rules
                 if name not in self._aliases and (targets := self._targets(name, row)):
                     self._aliases[name] = targets, row.where
 
@@ -62,8 +61,8 @@ class RecipientTables:
         """Add aliases(5), which Postfix applies after the virtual aliases, and only in `local` deliveries."""
         main, domains = self._main, self._of_class(AddressClass.LOCAL)
         if not domains or main.peek("local_transport").partition(":")[0] != "local":
-            main.take("alias_maps")
-            self._report.unneeded("alias_maps", "not applied to any domain that is carried over")
+            if main.take("alias_maps"):
+                self._report.different(main.where("alias_maps"), "not applied to any domain that is carried over")
             return
         for row in take_tables(main, "alias_maps", is_aliases=True).values():
             for name in (f"{row.key}@{domain}" for domain in domains):
@@ -74,7 +73,11 @@ class RecipientTables:
                 earlier, where = self._aliases.get(name, ([name], row.where))
                 merged = [each for old in earlier for each in (targets if old.lower() == name else [old])]
                 self._aliases[name] = merged, where
-        self._report.different(
+        if (fallback := main.settings.get("luser_relay")) and fallback.value and "$" not in fallback.value:
+            row = MapEntry("luser_relay", main.take("luser_relay"), main.where("luser_relay"))
+            for name in (f"@{domain}" for domain in domains):
+                self._aliases.setdefault(name, (self._targets(name, row), row.where))
+        self._report.urgent(
             main.where("mydestination"),
             "the system's users and their .forward files are not read; give each a mailbox in the store, or an alias",
         )
@@ -102,7 +105,7 @@ class RecipientTables:
         for domain in domains:
             if (catch_all := self._aliases.get(f"@{domain}")) is not None:
                 advice = "give a mailbox an alias if its mail should go there too"
-                self._report.different(catch_all[1], f"@{domain} no longer takes the mail of mailboxes; {advice}")
+                self._report.urgent(catch_all[1], f"@{domain} no longer takes the mail of mailboxes; {advice}")
 
     def _add_relay_recipients(self, *, verifies: bool) -> None:
         """Make each listed recipient an alias of itself, so that its mail is accepted while the primary is down."""
@@ -150,12 +153,12 @@ class RecipientTables:
     def _write_grants(self, listeners: Sequence[Listening]) -> None:
         home = str(self._plan.settings.get("auth.default_domain") or next(iter(self._domains), self._origin))
         commands: dict[str, None] = {}
-        for listening in (each for each in listeners if each.role.takes_logins):
+        for listening in (each for each in listeners if each.restrictions.has_logins):
             parameters = listening.service.parameters
             if parameters.peek("smtpd_sender_login_maps"):
                 text = "a user may also send as their login and as aliases that lead to them; check the aliases"
                 self._report.different(parameters.where("smtpd_sender_login_maps"), text)
-            table = take_tables(parameters, "smtpd_sender_login_maps")
+            table = take_owners(parameters)
             for row in table.values():
                 if row.key == ANY_KEY:
                     self._report.urgent(row.where, "static: is not read; allow senders with `smtpraft user grant`")
@@ -168,17 +171,18 @@ class RecipientTables:
                     )
                 for user in (complete(owner, home) for owner in words(row.value)):
                     if canonical_address(user) != canonical_address(address):
-                        commands[f'smtpraft user grant "$@" -- {shlex.join([user, address])}\n'] = None
+                        commands[f'smtpraft user grant "$@" -- {shlex.join([user, address])} || status=$?\n'] = None
         if commands:
-            self._plan.attachments[GRANTS_FILE] = "".join(["set -e\n", *commands]).encode()
+            self._plan.attachments[GRANTS_FILE] = "".join(["status=0\n", *commands, "exit $status\n"]).encode()
             self._plan.commands.append(f"sh {{directory}}/{GRANTS_FILE}")
 
 
-def _origin(main: Parameters) -> str:
-    """Return the domain that Postfix appends to bare names. On Debian, `myorigin` may name a file."""
+def carry_origin(main: Parameters, plan: ClusterPlan) -> str:
+    """Set and return the domain that Postfix appends to bare names. On Debian, `myorigin` may name a file."""
     origin = main.take("myorigin")
     if origin.startswith("/") and not (origin := main.folder.first_line(origin)):
         origin = main.take("myhostname")
         advice = "write the domain in place of the file, and run again"
         main.report.urgent(main.where("myorigin"), f"the file is not read, so bare names get @{origin}; {advice}")
+    carry_value(main, plan, "myorigin", "smtp.default_domain", origin.lower())
     return origin.lower()

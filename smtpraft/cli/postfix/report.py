@@ -2,36 +2,49 @@
 
 from __future__ import annotations
 
+import enum
 from collections import defaultdict
 
 
+class Harmless(enum.Enum):
+    """Why something needs no replacement. For each, a test sends the same mail through Postfix and through a node."""
+
+    OWN = "Postfix's own files, processes and log"
+    OFF = "turned off"
+    UNUSED = "overridden, never reached, or only logged"
+
+
 class Report:
-    """The notes of one conversion, without repeats."""
+    """The notes of one conversion, without repeats. Places with the same text share a line."""
 
     def __init__(self) -> None:
-        self._urgent: dict[str, None] = {}
-        self._different: dict[str, None] = {}
-        self._unneeded: defaultdict[str, dict[str, None]] = defaultdict(dict)
+        self._urgent: defaultdict[str, dict[str, None]] = defaultdict(dict)
+        self._different: defaultdict[str, dict[str, None]] = defaultdict(dict)
+        self._unneeded: defaultdict[Harmless, dict[str, None]] = defaultdict(dict)
 
     def urgent(self, where: str, text: str) -> None:
-        """Note something that refuses, delays or misdirects mail until the operator acts."""
-        self._urgent[f"{where}: {text}"] = None
+        """Note something that refuses, delays, misdirects or alters mail until the operator acts."""
+        self._urgent[text][where] = None
 
     def different(self, where: str, text: str) -> None:
-        """Note something that is not carried over, or that works differently."""
-        self._different[f"{where}: {text}"] = None
+        """Note something that is not carried over, or works differently, while good mail still arrives."""
+        self._different[text][where] = None
 
-    def unneeded(self, name: str, reason: str) -> None:
-        """Note a setting or service that needs no replacement. Those with the same `reason` share a line."""
+    def unneeded(self, name: str, reason: Harmless) -> None:
+        """Note a setting or service that has no effect on mail."""
         self._unneeded[reason][name] = None
 
     def lines(self) -> list[str]:
         """Return the report, most urgent first."""
-        unneeded = [f"{reason}: {', '.join(names)}" for reason, names in self._unneeded.items()]
+        urgent, different = (
+            [f"{', '.join(places)}: {text}" for text, places in part.items()]
+            for part in (self._urgent, self._different)
+        )
+        unneeded = [f"{reason.value}: {', '.join(names)}" for reason, names in self._unneeded.items()]
         lines = []
         for heading, notes in (
-            ("Do this before the nodes get mail:", self._urgent),
-            ("Not carried over, or different:", self._different),
+            ("Do this before the nodes get mail:", urgent),
+            ("Not carried over, or different:", different),
             ("Not carried over, and nothing to do:", unneeded),
         ):
             if notes:

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Iterator
+from itertools import takewhile
 from typing import Final, NamedTuple
 
 from smtpraft.cli.postfix.parameters import Parameters
-from smtpraft.cli.postfix.report import problem_of
+from smtpraft.cli.postfix.patterns import REGEX_KINDS, PatternLine, parse_lines, plain_key
+from smtpraft.cli.postfix.report import Harmless, problem_of
 from smtpraft.cli.postfix.syntax import ungrouped, words
 from smtpraft.keyfiles.files import UnusableFile
 from smtpraft.mail.mailbox import dns_name
@@ -45,10 +47,17 @@ class LookupTable(dict[str, MapEntry]):
         return next((self[key] for key in (*map(str.lower, keys), ANY_KEY) if key in self), None)
 
 
-def take_tables(parameters: Parameters, name: str, *, is_aliases: bool = False) -> LookupTable:
-    """Read the tables that the parameter `name` lists. For each key, the first row counts, as in Postfix."""
+def take_tables(
+    parameters: Parameters, name: str, *, is_aliases: bool = False, skips_patterns: bool = False
+) -> LookupTable:
+    """Read the tables that the parameter `name` lists. For each key, the first row counts, as in Postfix.
+
+    With `skips_patterns`, the caller deals with `regexp:` and `pcre:` tables.
+    """
     table, where = LookupTable(), parameters.where(name)
     for spec in parameters.take_list(name):
+        if skips_patterns and kind_of(spec) in REGEX_KINDS:
+            continue
         try:
             rows = list(read_rows(parameters, spec, where, is_aliases=is_aliases))
         except UnreadTable as error:
@@ -56,10 +65,10 @@ def take_tables(parameters: Parameters, name: str, *, is_aliases: bool = False) 
             table.is_complete = False
             continue
         for row in rows:
-            if (earlier := table.find(row.key)) is None:
+            if table.find(row.key) is None:
                 table[row.key] = row
             else:
-                parameters.report.unneeded(f"{row.key} ({row.where})", f"hidden by {earlier.where}")
+                parameters.report.unneeded(f"{row.key} ({row.where})", Harmless.UNUSED)
     return table
 
 
@@ -76,18 +85,13 @@ def read_rows(
     if kind == "static":
         yield MapEntry(ANY_KEY, ungrouped(name), where)
         return
-    if kind == "inline":
-        lines, form = [(where, ungrouped(word)) for word in words(ungrouped(name))], _INLINE_ROW
-    elif kind in _TEXT_KINDS or kind in also:
-        try:
-            lines = list(parameters.folder.lines(name))
-        except UnusableFile as error:
-            advice = f"copy {name} there, or write it with `postmap -s {spec}`, and run again"
-            raise UnreadTable(f"{problem_of(error)}; {advice}") from None
-        form = _ALIAS_ROW if is_aliases and not spec.startswith("texthash:") else _ROW
-    else:
-        shown = spec if re.fullmatch(r"\w+:[\w./-]+", spec) else "a table"  # others may hold a password
-        raise UnreadTable(f"{shown} is not read; write its entries to a file, name that as texthash:, and run again")
+    if kind in REGEX_KINDS:
+        yield from _plain_rows(read_patterns(parameters, spec, where))
+        return
+    if kind not in ("inline", *_TEXT_KINDS, *also):
+        raise _unread(spec)
+    lines = _source(parameters, spec, name, where)
+    form = _INLINE_ROW if kind == "inline" else _ALIAS_ROW if is_aliases and not spec.startswith("texthash:") else _ROW
     for place, line in lines:
         if found := form.fullmatch(line):
             yield MapEntry(found[1].lower(), found[2], place)
@@ -95,12 +99,68 @@ def read_rows(
             parameters.report.different(place, "the line is not a key and a value, so Postfix skips it too; correct it")
 
 
+def read_patterns(parameters: Parameters, spec: str, where: str) -> list[PatternLine]:
+    """Return the lines of a `regexp:`, `pcre:` or `cidr:` table, or raise UnreadTable."""
+    kind, _, name = spec.removeprefix("proxy:").partition(":")
+    if kind not in (*REGEX_KINDS, "cidr"):
+        raise UnreadTable(f"{shown_table(spec)} is not read; write it as a regexp: table, and run again")
+    return list(parse_lines(kind, _source(parameters, spec, name, where)))
+
+
+def kind_of(spec: str) -> str:
+    """Return the type of the table `type:name`."""
+    return spec.removeprefix("proxy:").partition(":")[0]
+
+
+def shown_table(spec: str) -> str:
+    """Return the name of a table for the report, unless it may hold a password."""
+    return (
+        spec
+        if re.fullmatch(r"(proxy:)?\w+:[\w./-]+|socketmap:[\w./:-]+", spec) and kind_of(spec) != "static"
+        else "a table"
+    )
+
+
+def _unread(spec: str) -> UnreadTable:
+    advice = "write its entries to a file, name that as texthash:, and run again"
+    return UnreadTable(f"{shown_table(spec)} is not read; {advice}")
+
+
+def _source(parameters: Parameters, spec: str, name: str, where: str) -> list[tuple[str, str]]:
+    if name.startswith("{"):
+        return [(where, ungrouped(word)) for word in words(ungrouped(name))]
+    try:
+        return list(parameters.folder.lines(name))
+    except UnusableFile as error:
+        advice = f", or write it with `postmap -s {spec}`" if kind_of(spec) in _TEXT_KINDS else ""
+        raise UnreadTable(f"{problem_of(error)}; copy {name} there{advice}, and run again") from None
+
+
+def _plain_rows(lines: Iterable[PatternLine]) -> Iterator[MapEntry]:
+    """Yield the lines of a table of patterns as rows, or raise UnreadTable if one is more than a key."""
+    keys: set[str] = set()
+    for line in lines:
+        if (key := plain_key(line)) is None:
+            advice = "write the table's keys to a file, name that as texthash:, and run again"
+            raise UnreadTable(f"{line.where} is not one address or domain, so its table is not read; {advice}")
+        if keys.isdisjoint((ANY_KEY, "@" + key.partition("@")[2])):
+            keys.add(key)
+            yield MapEntry(key, line.value, line.where)
+
+
+def _before_comment(items: Iterable[str]) -> list[str]:
+    return list(takewhile(lambda item: not item.startswith("#"), items))
+
+
 def take_items(parameters: Parameters, name: str) -> Iterator[tuple[str, str, bool]]:
     """Yield (place, item, is negated) for a list such as `mynetworks`, with the content of each `/file` in its place.
 
     The item is "" for a file that cannot be read, which is reported.
     """
-    stack = [(parameters.where(name), word, False) for word in reversed(parameters.take_list(name))]
+    listed = parameters.take_list(name)
+    stack = [(parameters.where(name), word, False) for word in reversed(_before_comment(listed))]
+    if len(stack) < len(listed):
+        parameters.report.different(parameters.where(name), "Postfix ignores all that follows a #, so it is left out")
     file_count = 0
     while stack:
         where, word, is_negated = stack.pop()
@@ -118,8 +178,23 @@ def take_items(parameters: Parameters, name: str) -> Iterator[tuple[str, str, bo
             yield where, "", is_negated
             continue
         label = parameters.folder.label(item)
-        found = [(f"{label}:{n}", each, is_negated) for n, line in lines for each in words(line.partition("#")[0])]
+        found = [
+            (f"{label}:{n}", each, is_negated) for n, line in lines for each in _before_comment(words(line.strip()))
+        ]
         stack += reversed(found)
+
+
+def _domain_rows(parameters: Parameters, spec: str, where: str) -> list[MapEntry]:
+    if kind_of(spec) not in REGEX_KINDS:
+        return [row for row in read_rows(parameters, spec, where) if "@" not in row.key]
+    rows = []
+    for line in read_patterns(parameters, spec, where):
+        pattern = "".join(line.among)
+        if re.fullmatch(r"/\^([\w-]|\\?\.)+\$/", pattern) and not (line.without or line.problem):
+            rows.append(MapEntry(pattern[2:-2].replace("\\", "").lower(), line.value, line.where))
+        elif "@" not in pattern:
+            raise UnreadTable(f"{line.where} may match many domains; list each, and run again")
+    return rows
 
 
 def take_domains(parameters: Parameters, name: str) -> dict[str, MapEntry]:
@@ -131,9 +206,9 @@ def take_domains(parameters: Parameters, name: str) -> dict[str, MapEntry]:
         rows = [MapEntry(item.lower(), "", where)] if item else []
         if ":" in item and not item.startswith("["):
             try:
-                rows = [row for row in read_rows(parameters, item, where) if "@" not in row.key]
+                rows = _domain_rows(parameters, item, where)
             except UnreadTable as error:
-                report.urgent(where, str(error))
+                report.urgent(where, f"{error}; --domain adds a domain that has mailboxes")
                 rows, item = [], ""
         is_unsure |= is_negated and not item
         for row in rows:

@@ -6,30 +6,41 @@ to the wrong server nor back to the sender.
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Sequence
 from typing import Final
 
 import msgspec
 
-from smtpraft.cli.postfix.listeners import SOCKET_ADVICE
+from smtpraft.cli.postfix.listeners import LOOPBACK_ADVICE, SOCKET_ADVICE
 from smtpraft.cli.postfix.parameters import Parameters, Service, port_number
 from smtpraft.cli.postfix.report import problem_of
 from smtpraft.cli.postfix.syntax import words
-from smtpraft.cli.postfix.tables import LookupTable, MapEntry, take_tables
+from smtpraft.cli.postfix.tables import LookupTable, MapEntry, kind_of, take_tables
 from smtpraft.cli.provision.plan import ClusterPlan
 from smtpraft.config import ConfigError, RouteSettings
 from smtpraft.delivery.routes import Routes
-from smtpraft.runtime.addresses import Address
+from smtpraft.keyfiles.files import UnusableFile
+from smtpraft.runtime.addresses import Address, is_loopback
 
 UNSET_HOST: Final = "set-this-route.invalid"
 UNSET_RELAY: Final = f"smtp://{UNSET_HOST}"
 UNSET_STORE: Final = f"lmtp://{UNSET_HOST}"
 MX: Final = "mx:"
+OAUTH_FILE: Final = "/etc/sasl-xoauth2.conf"
 
 _NEXTHOP: Final = re.compile(r"(?i)(?:\[(?:ipv6:)?(?P<literal>[\w.:-]+)\]|(?P<name>[\w.-]+))(?::(?P<port>\w+))?")
 _TLS_MODES: Final = {"encrypt": "unchecked", "verify": "required", "secure": "required"}
 _OPTIONAL_TLS: Final = ("", "none", "may", "dane")
+
+
+class _OauthSettings(msgspec.Struct):
+    client_id: str
+    refresh_token: str
+    client_secret: str = ""
+    user: str = ""
+    token_endpoint: str = "https://accounts.google.com/o/oauth2/token"  # noqa: S105  # the plug-in's default
 
 
 class Transports:
@@ -46,11 +57,17 @@ class Transports:
         self._mailboxes = list(mailboxes)
         self._tables: dict[tuple[str, str], LookupTable] = {}
         self._used: set[MapEntry] = set()
+        self._is_store_used = False
         self._password_files: dict[str, str] = {}
 
     def command(self, transport: str) -> str:
         """Return the program of a transport, such as `smtp`; "" if master.cf has no such service."""
         return self._services[transport].command if transport in self._services else ""
+
+    @property
+    def has_store(self) -> bool:
+        """True if the operator has named a mail store."""
+        return bool(self._mailboxes)
 
     def route(self, domain: str, transport: str, nexthop: str, where: str, sender: str = "") -> RouteSettings:
         """Return the route for `domain`. An empty `nexthop` stands for the recipient's domain."""
@@ -62,14 +79,23 @@ class Transports:
         if service.command == "discard":
             return msgspec.structs.replace(route, to="discard:")
         if service.command in ("local", "virtual") or (service.command == "pipe" and domain in self._plan.domains):
-            return self._to_store(route, where, f"{transport} delivers on the old machine")
+            return self.to_store(route, where, f"{transport} delivers on the old machine")
         if service.command == "error":
-            return self.unset(route, where, "no route refuses mail, so it is returned only when it expires")
+            if sender or domain in self._plan.domains:
+                return self.unset(route, where, "no route refuses mail, so it is returned only when it expires")
+            self._report.different(where, "a rule refuses this mail; if an alias leads there, it waits and expires")
+            return route
         if service.command not in ("smtp", "lmtp"):
             return self.unset(route, where, f"{transport} runs a program")
+        if unread := self._unread(service):
+            return self.unset(route, where, f"{unread} is not read")
+        server = _NEXTHOP.fullmatch(nexthop.removeprefix("inet:"))
+        is_here = nexthop.startswith("unix:") or (
+            server is not None and is_loopback(server["literal"] or server["name"])
+        )
+        if service.command == "lmtp" and is_here and self._mailboxes:
+            return self.to_store(route, where, f"{transport} delivers on the old machine")
         if service.command == "lmtp" and nexthop.startswith("unix:"):
-            if self._mailboxes:
-                return msgspec.structs.replace(route, to=self._mailboxes)
             self._report.urgent(where, SOCKET_ADVICE.format(setting="--mailboxes lmtp://HOST:24"))
             found = msgspec.structs.replace(route, to=f"lmtp+unix://{service.socket_path(nexthop[5:])}")
         elif service.command == "smtp" and nexthop.lower() in ("", domain):
@@ -111,24 +137,41 @@ class Transports:
         return [key for key in table if re.fullmatch(r"\.?[\w-]+(\.[\w-]+)+", key)]
 
     def report_unused(self) -> None:
-        """Report the passwords and TLS policies that no route has."""
+        """Report the passwords and TLS policies that no route has, and likewise the mail store."""
+        if self._mailboxes and not self._is_store_used:
+            self._report.different("--mailboxes", "no domain was delivered on the old machine; name any with --domain")
         for (name, _), table in self._tables.items():
             what = "user and password_file" if "password" in name else "tls"
             for row in table.values():
                 if row not in self._used:
                     self._report.different(row.where, f"no route uses {row.key or 'it'}; if one should, set its {what}")
 
-    def _to_store(self, route: RouteSettings, where: str, reason: str) -> RouteSettings:
+    def to_store(self, route: RouteSettings, where: str, reason: str) -> RouteSettings:
+        """Return `route` with the operator's mail store, or else with a destination at which mail waits."""
         if self._mailboxes:
-            self._report.different(where, f"{reason}; mail for {route.domain} now goes to {self._mailboxes[0]}")
+            self._is_store_used = True
+            self._report.different(where, f"{reason}; that mail now goes to {self._mailboxes[0]}")
             return msgspec.structs.replace(route, to=self._mailboxes)
         return self.unset(route, where, reason, UNSET_STORE)
 
+    def _unread(self, service: Service) -> str:
+        """Return the parameter without which mail would lack its login or its TLS; "" if all were read."""
+        if not self._passwords(service).is_complete:
+            return "smtp_sasl_password_maps"
+        name = f"{service.command}_tls_policy_maps"
+        # A socketmap usually serves MTA-STS, which the nodes apply themselves.
+        is_served = all(kind_of(spec) == "socketmap" for spec in service.parameters.take_list(name))
+        return "" if self._table(service, "tls_policy_maps").is_complete or is_served else name
+
     def _by_mx(self, route: RouteSettings, service: Service, where: str) -> RouteSettings:
         domain = route.domain
-        level, _, place = self._tls_policy(service, domain)
+        level, attributes, place = self._tls_policy(service, domain)
         if domain in self._plan.domains:
             return self.unset(route, where, "Postfix found the primary server by MX, and a node needs its name")
+        if level in _TLS_MODES:
+            if level == "secure" or attributes:
+                self._report.urgent(place, "the certificate must now have the name of the MX host, and no other counts")
+            return msgspec.structs.replace(route, to=MX, tls=_TLS_MODES[level])
         if level not in _OPTIONAL_TLS:
             return self.unset(route, place, f"`mx:` cannot require TLS ({level}) where the domain has no such policy")
         if level == "none":
@@ -142,11 +185,17 @@ class Transports:
         if found is None or not port:
             return self.unset(route, where, "the next hop is not HOST, [HOST] or [HOST]:PORT")
         host = found["literal"] or found["name"]
-        if kind == "smtp" and found["name"] and host != "localhost" and not host.replace(".", "").isdigit():
+        if is_loopback(host):
+            setting = "--mailboxes" if kind == "lmtp" else "delivery.routes"
+            self._report.urgent(where, LOOPBACK_ADVICE.format(host=host, setting=setting))
+        elif kind == "smtp" and found["name"] and not host.replace(".", "").isdigit():
             advice = "if it has any, list those servers in the route"
-            self._report.different(where, f"mail goes to {host} itself, and not by its MX records; {advice}")
+            self._report.urgent(where, f"mail goes to {host} itself, and not by its MX records; {advice}")
         scheme = "smtps" if kind == "smtp" and parameters.take_flag("smtp_tls_wrappermode") else kind
-        user, password_file = self._login(service, route.sender, host, nexthop)
+        login = self._login(service, route, host, nexthop)
+        if login is None:
+            return self.unset(route, where, f"the login at {host} is not carried over")
+        user = login.user
         level, attributes, place = self._tls_policy(service, nexthop)
         mode, fingerprints = _TLS_MODES.get(level, "auto"), []
         if level == "fingerprint" and parameters.take(f"{kind}_tls_fingerprint_digest").lower() == "sha256":
@@ -160,7 +209,7 @@ class Transports:
             self._report.urgent(place, f"in place of {level}, {host} needs a valid certificate; {advice}")
         elif level in _OPTIONAL_TLS and (user or scheme == "smtps"):
             mode = "unchecked"
-            self._report.different(place, f"a login needs TLS, so mail waits if {host} does not offer it")
+            self._report.urgent(place, f"a login needs TLS, so mail waits if {host} does not offer it")
         elif (level in ("none", "dane") and kind == "smtp") or (level in ("may", "dane") and kind == "lmtp"):
             self._report.different(place, f"{level} is not applied to {host}; see the route's tls, and delivery.tls")
         if mode == "unchecked" and user:
@@ -169,24 +218,56 @@ class Transports:
         for attribute in attributes:
             self._report.different(place, f"{attribute} is not applied to {host}; see the route's tls_fingerprints")
         url = f"{scheme}://{Address(host, port)}"
-        return RouteSettings(route.domain, url, user, password_file, route.sender, mode, fingerprints)
+        return msgspec.structs.replace(login, to=url, tls=mode, tls_fingerprints=fingerprints)
 
-    def _login(self, service: Service, sender: str, host: str, nexthop: str) -> tuple[str, str]:
-        """Return the user and the password file for a server, or two empty strings."""
+    def _login(self, service: Service, route: RouteSettings, host: str, nexthop: str) -> RouteSettings | None:
+        """Return `route` with its login at a server, if it has one. None if that cannot be carried over."""
+        sender = route.sender
         by_sender = sender and service.parameters.take_flag("smtp_sender_dependent_authentication")
         senders = (sender, "@" + sender.rpartition("@")[2]) if by_sender else ()
         row = self._passwords(service).find(*senders, host, nexthop)
         if row is None:
-            return "", ""
+            return route
         self._used.add(row)
         user, _, password = row.value.partition(":")
         if not user or not password or not row.value.isprintable():
             self._report.urgent(row.where, f"the login for {host} is not USER:PASSWORD; correct it and run again")
-            return "", ""
-        if row.value not in self._password_files:
+            return None
+        route, name = msgspec.structs.replace(route, user=user), "smtp_sasl_mechanism_filter"
+        allowed = [each for each in words(service.parameters.take(name).lower()) if not each.startswith("!")]
+        if allowed and not any(each in ("plain", "login") or ":" in each or "/" in each for each in allowed):
+            if "xoauth2" in allowed:
+                return self._with_tokens(route, password, row.where)
+            text = f"{host} must offer PLAIN or LOGIN, in place of {', '.join(allowed)}"
+            self._report.urgent(service.parameters.where(name), text)
+        elif password.startswith("/") and ("xoauth2" in allowed or "token" in password):
+            return self._with_tokens(route, password, row.where)
+        return msgspec.structs.replace(route, password_file=self._secret_file(password))
+
+    def _with_tokens(self, route: RouteSettings, token_file: str, where: str) -> RouteSettings | None:
+        """Return `route` with the login of the plug-in sasl-xoauth2. Its token file overrides its configuration."""
+        try:
+            text = self._main.folder.text
+            given = {**json.loads(text(OAUTH_FILE)), **json.loads(text(token_file))}
+            tokens = msgspec.convert(given, _OauthSettings)
+        except (UnusableFile, ValueError, TypeError, msgspec.ValidationError):
+            advice = f"copy it and {OAUTH_FILE}, and run again; or set the route's oauth_url and oauth_client_id"
+            self._report.urgent(where, f"the token file for XOAUTH2 is not read; {advice}")
+            return None
+        return msgspec.structs.replace(
+            route,
+            user=tokens.user or route.user,
+            oauth_url=tokens.token_endpoint,
+            oauth_client_id=tokens.client_id,
+            password_file=tokens.client_secret and self._secret_file(tokens.client_secret),
+            refresh_token_file=self._secret_file(tokens.refresh_token),
+        )
+
+    def _secret_file(self, secret: str) -> str:
+        if secret not in self._password_files:
             name = f"relay{len(self._password_files) or ''}.pass"
-            self._password_files[row.value] = self._plan.add_key_file(name, f"{password}\n".encode())
-        return user, self._password_files[row.value]
+            self._password_files[secret] = self._plan.add_key_file(name, f"{secret}\n".encode())
+        return self._password_files[secret]
 
     def _passwords(self, service: Service) -> LookupTable:
         is_on = service.command == "smtp" and service.parameters.take_flag("smtp_sasl_auth_enable")

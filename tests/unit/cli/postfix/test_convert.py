@@ -2,74 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import subprocess
 from pathlib import Path
-from typing import Final, NamedTuple
 
 import pytest
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from smtpraft.cli.people.aliasfile import read_aliases
 from smtpraft.cli.postfix.convert import plan_from_postfix
 from smtpraft.cli.postfix.transports import UNSET_RELAY, UNSET_STORE
-from smtpraft.cli.provision.folders import planned_config
-from smtpraft.cli.provision.plan import ClusterPlan
 from smtpraft.client.exits import CommandError
-from smtpraft.config import Config
-from tests.rig.certificates import Authority
 
-MAIN: Final = """\
-compatibility_level = 3.6
-myhostname = mx.example.org
-mydestination =
-inet_protocols = ipv4
-mynetworks = 10.0.0.0/24
-"""
-MASTER: Final = "".join(
-    f"{name} unix - - y - - {command}\n"
-    for name, command in [("relay", "smtp"), *((name, name) for name in ["smtp", "lmtp", "local", "virtual", "error"])]
-)
-SMTP: Final = "smtp inet n - y - - smtpd\n"
-SUBMISSION: Final = f"{SMTP}submission inet n - y - - smtpd -o smtpd_sasl_auth_enable=yes\n"
-CERTIFICATE: Final = "smtpd_tls_cert_file = /etc/postfix/tls.pem\n"
-TLS: Final = Authority().issue("mx.example.org").private_key_and_cert_chain_pem.bytes().decode()
-
-
-class Result(NamedTuple):
-    plan: ClusterPlan
-    config: Config
-    report: str
-
-    @property
-    def routes(self) -> list[tuple[str, object]]:
-        return [(f"{route.sender} {route.domain}".strip(), route.to) for route in self.config.delivery.routes]
-
-    @property
-    def aliases(self) -> dict[str, list[str]]:
-        aliases, left_out = read_aliases(self.plan.attachments["aliases"].decode(), "")
-        assert left_out == []
-        return aliases
-
-
-Convert = Callable[..., Result]
-
-
-@pytest.fixture
-def convert(tmp_path: Path) -> Convert:
-    def run(main: str = "", master: str = SMTP, files: dict[str, str] | None = None, **options: list[str]) -> Result:
-        (tmp_path / "postfix").mkdir(exist_ok=True)
-        for name, text in {
-            "main.cf": MAIN + main,
-            "master.cf": MASTER + master,
-            "tls.pem": TLS,
-            **(files or {}),
-        }.items():
-            (tmp_path / "postfix" / name).write_text(text)
-        plan = plan_from_postfix(tmp_path / "postfix", **options)
-        return Result(plan, planned_config(plan, plan.nodes[0]), "\n".join(plan.report))
-
-    return run
+from .converting import CERTIFICATE, SMTP, SUBMISSION, Convert, Mail
 
 
 @pytest.mark.parametrize(
@@ -82,12 +26,17 @@ def convert(tmp_path: Path) -> Convert:
         ("mynetworks = !mysql:/etc/postfix/x.cf 10.0.0.0/24", []),
         ("mynetworks = !/etc/postfix/missing 10.0.0.0/24", []),
         ("mynetworks = 10.0.0.1/8 10.0.0.0/24", []),
+        ("mynetworks = [2001:db8::1]/64 [::1] 10.0.0.0/24", ["10.0.0.0/24"]),
         ("mynetworks = cidr:/etc/postfix/table", ["10.2.0.0/16", "10.3.0.1/32"]),
         ("mynetworks = hash:/etc/postfix/table", ["10.3.0.1/32"]),
         ("smtpd_relay_restrictions = permit_sasl_authenticated reject_unauth_destination", []),
         ("smtpd_recipient_restrictions = reject_unauth_destination permit_mynetworks", []),
-        ("smtpd_sender_restrictions = check_sender_access hash:/etc/postfix/table, reject", []),
-        ("smtpd_client_restrictions = check_client_access inline:{10.0.0.7=REJECT}", []),
+        ("smtpd_sender_restrictions = check_sender_access mysql:/etc/postfix/table, reject", []),
+        ("smtpd_client_restrictions = check_client_access cidr:{{10.0.0.0/25 REJECT}}", ["10.0.0.128/25"]),
+        ("smtpd_client_restrictions = check_client_access inline:{printer.example.org=REJECT}", []),
+        ("mynetworks = 10.0.0.0/24 # 198.51.100.0/24", ["10.0.0.0/24"]),
+        ("postscreen_upstream_proxy_protocol = haproxy", ["10.0.0.0/24"]),
+        ("smtpd_relay_restrictions = check_client_access hash:/etc/postfix/table reject", ["10.3.0.1/32"]),
         ("smtpd_client_restrictions = pcre:/etc/postfix/table", []),
         ("smtpd_data_restrictions = check_policy_service inet:127.0.0.1:9998", []),
         ("smtpd_restriction_classes = shut\nshut = shut reject\nsmtpd_sender_restrictions = shut", []),
@@ -110,13 +59,11 @@ def test_a_postfix_that_let_everybody_relay_does_not_become_an_open_relay(conver
     assert "would let strangers relay" in result.report
 
 
-def test_a_network_that_could_relay_on_one_port_only_cannot_relay(convert: Convert) -> None:
+def test_a_network_that_could_relay_on_one_port_only_relays_only_there(convert: Convert) -> None:
     result = convert(master=f"{SMTP}2525 inet n - y - - smtpd -omynetworks=10.0.0.0/25,192.168.0.0/16\n")
-    assert (result.config.smtp.listen, result.config.smtp.relay_networks) == (
-        ["0.0.0.0:25", "mx=0.0.0.0:2525"],
-        ["10.0.0.0/25"],
-    )
-    assert "192.168.0.0/16 could relay on some ports only" in result.report
+    assert result.config.smtp.listen == ["0.0.0.0:25", "mx=0.0.0.0:2525"]
+    for client, ports in {"10.0.0.1": [25, 2525], "10.0.0.200": [25], "192.168.0.1": [2525]}.items():
+        assert [port for port in (25, 2525) if not result.refusal(Mail(client, port=port))] == ports
 
 
 def test_a_server_for_its_own_machine_stays_on_loopback(convert: Convert) -> None:
@@ -160,12 +107,14 @@ smtp_sasl_password_maps = inline:{ [unused.example]=me:hunter2 } pipemap:{static
     result = convert(main, master, {"virtual": virtual})
     for expected in (
         *("main.cf:6 made_up", "biff", "content_filter", "message_size_limit", "reject_unknown_client_hostname"),
-        *("narrow.example", "policyd-spf", "mysql:", "regexp:", "missing", "ann@example.net", "[unused.example]"),
-        *("cleanup_service_name", "spawn", "10025", "virtual:2", "virtual:3", "virtual:4"),
+        *("policyd-spf", "mysql:", "patterns", "missing", "ann@example.net", "[unused.example]"),
+        *("cleanup_service_name", "spawn", "10025", "virtual:2", "virtual:3"),
     ):
         assert expected in result.report
     assert "hunter2" not in result.report
-    assert (result.config.smtp.blocklists, result.config.smtp.listen) == (["bl.example"], ["0.0.0.0:25"])
+    assert result.config.smtp.blocklists == ["bl.example", "narrow.example=127.0.0.2"]
+    assert result.config.smtp.listen == ["0.0.0.0:25"]
+    assert result.decision(Mail(to="x@far.example")).target("x@far.example") == "a@example.net"
 
 
 def test_a_relay_domain_without_a_list_takes_every_address_but_others_are_checked(convert: Convert) -> None:
@@ -217,8 +166,9 @@ def test_a_smart_host_keeps_its_login_and_no_less_tls(convert: Convert, main: st
 
 
 def test_mail_that_needed_tls_does_not_go_by_mx_without_it(convert: Convert) -> None:
-    result = convert("smtp_tls_policy_maps = inline:{bank.example=secure}")
-    assert result.routes == [("bank.example", UNSET_RELAY), ("*", "mx:")]
+    result = convert("smtp_tls_policy_maps = inline:{bank.example=secure, a.example=encrypt, b.example=dane-only}")
+    routes = [(route.to, route.tls) for route in result.config.delivery.routes]
+    assert routes == [("mx:", "required"), ("mx:", "unchecked"), (UNSET_RELAY, "auto"), ("mx:", "auto")]
 
 
 def test_routes_by_sender_are_in_the_order_of_lookups(convert: Convert) -> None:
@@ -269,6 +219,70 @@ def test_opendkim_stays_unless_all_its_keys_are_carried(convert: Convert, settin
     assert [(key.domain, key.selector) for key in config.dkim.keys] == [("example.org", "s1")]
     milters = [("unix:/var/spool/postfix/opendkim/opendkim.sock", "tempfail"), ("inet:localhost:11332", "accept")]
     assert [(milter.use, milter.failure) for milter in config.smtp.milters] == milters[is_replaced:]
+
+
+def test_opendkim_still_verifies_for_opendmarc_and_each_port_keeps_its_milters(convert: Convert) -> None:
+    main = f"{CERTIFICATE}smtpd_milters = inet:localhost:8891 inet:localhost:8893"
+    master = f"{SUBMISSION} -o smtpd_milters=inet:localhost:9000 -o milter_macro_daemon_name=ORIGINATING\n"
+    milters = convert(main, master, {"../opendkim.conf": "Mode v"}).config.smtp.milters
+    assert [(each.use[-4:], each.clients, each.listeners, each.macros) for each in milters] == [
+        ("8891", "strangers", [25], {}),
+        ("8893", "all", [25], {}),
+        ("9000", "all", [587], {"daemon_name": "ORIGINATING"}),
+    ]
+
+
+def test_the_old_loopback_is_replaced_or_reported(convert: Convert) -> None:
+    main = "virtual_mailbox_domains = example.org\nvirtual_transport = lmtp:[127.0.0.1]\nrelayhost = [::1]:26\n"
+    main += f"{CERTIFICATE}smtpd_sasl_type = dovecot\nsmtpd_sasl_path = inet:localhost:12345"
+    assert convert(main, SUBMISSION).first.count("was the old machine") == 3
+    routes = convert(main, mailboxes=["lmtp://store"], more_domains=["example.net"]).routes
+    assert routes[:2] == [("example.org", ["lmtp://store"]), ("example.net", ["lmtp://store"])]
+
+
+@pytest.mark.parametrize(
+    ("main", "to"),
+    [
+        ("transport_maps = regexp:{{/./ discard:}}", "discard:"),
+        ("transport_maps = regexp:{{/^test/ discard:}}", UNSET_RELAY),
+        ("transport_maps = mysql:/x", UNSET_RELAY),
+        ("sender_dependent_relayhost_maps = ldap:/x", UNSET_RELAY),
+        ("smtp_tls_policy_maps = hash:/etc/postfix/missing", UNSET_RELAY),
+    ],
+)
+def test_mail_of_an_unread_table_does_not_go_by_mx(convert: Convert, main: str, to: str) -> None:
+    assert convert(main, f"{SMTP}discard unix - - y - - discard").routes == [("*", to)]
+
+
+def test_a_token_file_does_not_become_a_password(convert: Convert) -> None:
+    main = "relayhost = [a.example]\nsmtp_sasl_auth_enable = yes\nsmtp_sasl_mechanism_filter = xoauth2\n"
+    main += "smtp_sasl_password_maps = static:me:/etc/postfix/me"
+    result = convert(main)
+    assert (result.routes, "XOAUTH2" in result.first) == ([("*", UNSET_RELAY)], True)
+    client = '{"client_id": "app", "client_secret": "", "token_endpoint": "https://login.example/token"}'
+    result = convert(main, files={"../sasl-xoauth2.conf": client, "me": '{"refresh_token": "fresh", "expiry": "0"}'})
+    (route,) = result.config.delivery.routes
+    assert (route.user, route.oauth_url, route.oauth_client_id) == ("me", "https://login.example/token", "app")
+    assert result.plan.key_files[Path(route.refresh_token_file).name] == b"fresh\n"
+
+
+def test_a_setting_is_carried_whole_or_reported(convert: Convert) -> None:
+    main = f"{CERTIFICATE}myorigin = $mydomain\nrecipient_delimiter = -\nsmtpd_sasl_auth_enable = yes\n"
+    main += "smtpd_client_connection_count_limit = 5\ncontent_filter = smtp:[a.example]\n"
+    result = convert(f"{main}default_transport = $content_filter\nsmtp_tls_CApath = /x\ntls_preempt_cipherlist = yes")
+    smtp = result.config.smtp
+    assert (smtp.default_domain, smtp.recipient_delimiter, smtp.mx_logins) == ("example.org", "-", True)
+    assert (smtp.max_connections_per_client, "has no exceptions" in result.report) == (200, True)
+    assert "content_filter" in result.first
+    assert "smtp_tls_CApath, main.cf:14 tls_preempt_cipherlist: " in result.report
+
+
+def test_a_grant_that_fails_does_not_stop_the_others(convert: Convert) -> None:
+    main = f"{CERTIFICATE}smtpd_sender_login_maps = inline:{{a@example.org=left, b@example.org=ann}}"
+    script = convert(main, SUBMISSION).plan.attachments["grants.sh"]
+    command = b'smtpraft() { echo "$5"; test "$5" != a@example.org; }\n'
+    done = subprocess.run(["sh"], input=command + script, capture_output=True, check=False)
+    assert (done.returncode, done.stdout.split()) == (1, [b"a@example.org", b"b@example.org"])
 
 
 def test_a_folder_without_postfix_is_named(tmp_path: Path) -> None:

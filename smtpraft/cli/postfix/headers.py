@@ -1,0 +1,180 @@
+"""Turns `header_checks` and `smtp_header_checks` into rules (header_checks(5)).
+
+Postfix takes the first line that matches each field, while a rule sees the whole header. The two agree on an exception
+only if it is about a field that a message has once.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Sequence
+from email.utils import parseaddr
+from typing import Final
+
+from smtpraft.cli.postfix.conditions import ALL, Conditions, Inexpressible
+from smtpraft.cli.postfix.listeners import Intake
+from smtpraft.cli.postfix.parameters import Parameters
+from smtpraft.cli.postfix.patterns import GROUP, PatternLine, has_alternatives, search, substituted
+from smtpraft.cli.postfix.rulebook import (
+    Actions,
+    DraftRule,
+    RuleBook,
+    common_action,
+    refusal,
+    report_unapplied,
+    split_action,
+)
+from smtpraft.cli.postfix.tables import UnreadTable, read_patterns
+from smtpraft.cli.provision.plan import ClusterPlan
+
+_START: Final = re.compile(r"/(?:\(\?-i\))?\^(?:\\s\*)?(?:\((?=[^|]*$))?((?:[\w:-](?![?*{]))*)")
+_SINGLE: Final = ("subject:", "from:", "to:", "cc:", "date:", "message-id:", "reply-to:", "sender:", "mime-version:")
+_RECEIVED: Final = (
+    "Received: from pc (pc.example [192.0.2.1]) {}by {} ({}) with {} id 1; Mon, 5 Jan 2026 10:00:00 +0000"
+)
+_MIME_VERSION: Final = "Mime-Version: 1.0 (a mail program)"
+
+
+def carry_header_checks(main: Parameters, intakes: Sequence[Intake], plan: ClusterPlan, book: RuleBook) -> None:
+    """Add the rules of each port's cleanup service, and those for mail that leaves by SMTP."""
+    checked = [each for each in intakes if "no_header_body_checks" not in each.options]
+    book.add_by_port((each.port, _on_arrival(each, plan)) for each in checked)
+    lines = _lines(main, "smtp_header_checks")
+    for intake in intakes:
+        _hide_clients(intake, lines, plan)
+    edits = [
+        rule for rule in _rules(main, lines) if rule.actions.keys() <= {"remove_headers", "add_header", "set_from"}
+    ]
+    if edits and any(url.startswith(("lmtp", "maildir")) for route in plan.routes for url in route.urls):
+        text = "now edits all mail of users and smtp.relay_networks, also for your own domains, and no forwarded mail"
+        main.report.urgent(main.where("smtp_header_checks"), text)
+        edits = [rule._replace(conditions=rule.conditions.unless("client", ["strangers"])[0]) for rule in edits]
+    book.add(edits)
+
+
+def _on_arrival(intake: Intake, plan: ClusterPlan) -> list[DraftRule]:
+    parameters, report = intake.cleanup, intake.cleanup.report
+    lines = _lines(parameters, "header_checks")
+    _hide_clients(intake, lines, plan)
+    for name in ("body_checks", "mime_header_checks", "nested_header_checks"):
+        is_same = name != "body_checks" and parameters.take(name) == parameters.take("header_checks")
+        for line in lines if is_same else _lines(parameters, name):
+            if common_action(*split_action(line.value)) == {}:
+                continue
+            if not is_same or re.search("(?i)content-|name", "".join(line.among)):
+                report.urgent(line.where, "rules do not see the body and its parts; use a milter or a handler for them")
+            else:
+                report.different(parameters.where("header_checks"), "the headers of attached messages are not checked")
+    return list(_rules(parameters, lines))
+
+
+def _lines(parameters: Parameters, name: str) -> list[PatternLine]:
+    lines: list[PatternLine] = []
+    for spec in parameters.take_list(name):
+        try:
+            lines += read_patterns(parameters, spec, parameters.where(name))
+        except UnreadTable as error:
+            parameters.report.urgent(parameters.where(name), str(error))
+    return lines
+
+
+def _hide_clients(intake: Intake, lines: Sequence[PatternLine], plan: ClusterPlan) -> None:
+    """Deal with the line that matches the `Received:` field of Postfix itself. Rules never see that of a node."""
+    report = intake.cleanup.report
+    line = next((each for each in lines if _is_own_received(intake.cleanup, each, is_user=intake.has_users)), None)
+    if line is None or common_action(*split_action(line.value)) == {}:
+        return
+    if intake.has_users and split_action(line.value)[0] in ("IGNORE", "STRIP", "REPLACE"):
+        plan.settings["smtp.hide_client_address"] = True
+        report.different(line.where, "a node keeps its own Received: field, but leaves a user's address out of it")
+    else:
+        report.urgent(line.where, "not applied to a node's own Received: field, which names clients without a login")
+
+
+def _is_own_received(parameters: Parameters, line: PatternLine, *, is_user: bool) -> bool:
+    login, protocol = ("(Authenticated sender: ann) ", "ESMTPSA") if is_user else ("", "ESMTP")
+    field = _RECEIVED.format(login, parameters.peek("myhostname"), parameters.peek("mail_name"), protocol)
+    is_excepted = line.problem or any(search(each, field) for each in line.without)
+    return not is_excepted and all(search(each, field) for each in line.among)
+
+
+def _rules(parameters: Parameters, lines: Sequence[PatternLine]) -> Iterator[DraftRule]:
+    earlier: list[tuple[str, str, bool]] = []  # the pattern, its start, and whether its line removes the field
+    removed: list[str] = []
+    where_removed = ""
+    for line in lines:
+        word, text = split_action(line.value)
+        if (
+            word == "REPLACE"
+            and text.lower().startswith("received:")
+            and _is_own_received(parameters, line, is_user=True)
+        ):
+            word = "IGNORE"  # it hides where a user is
+            line = line._replace(among=line.among[-1:])
+        try:
+            pattern = _pattern(line)
+            start, removes = _start(pattern), word in ("IGNORE", "STRIP")
+            others = [(each, _start(each), False) for each in line.without] + earlier
+            exceptions = [
+                other
+                for other, its_start, is_removed in others
+                if not (removes and is_removed) and (start.startswith(its_start) or its_start.startswith(start))
+            ]
+            if word != "REJECT" and not line.without:
+                earlier.append((pattern, start, removes))
+            actions = _actions(word, text, pattern)
+        except Inexpressible as error:
+            report_unapplied(parameters.report, line.where, error)
+            continue
+        if actions and not all(start in _SINGLE and _start(each) == start for each in exceptions):
+            parameters.report.urgent(line.where, "an earlier line that matches any field now exempts the whole message")
+        if "set_from" in actions:
+            parameters.report.urgent(line.where, "only the address in From: is replaced, and not in strangers' mail")
+        if removes and not exceptions:
+            is_name = start.endswith(":") and re.fullmatch(r"/\^(\\s\*)?[\w-]+:(\.\*\$?)?/", pattern)
+            removed.append(re.findall(r"[\w-]+(?=:)", pattern)[0] if is_name else pattern)
+            where_removed = where_removed or line.where
+        elif actions:
+            cases = Conditions({"header": [pattern]}).unless("header", exceptions)
+            yield from (DraftRule(case, actions, line.where) for case in cases)
+    if removed:
+        yield DraftRule(ALL, {"remove_headers": list(dict.fromkeys(removed))}, where_removed)
+
+
+def _pattern(line: PatternLine) -> str:
+    """Return one pattern for the fields that a line matches, or raise Inexpressible."""
+    if line.problem or not line.among:
+        raise Inexpressible(line.problem or "a rule cannot ask for a field that does not match")
+    *outer, pattern = line.among
+    for other in reversed(outer):
+        is_start = other.lower() == f"/^{_start(other)}/"
+        if is_start and "^" not in pattern.replace("[^", "") and ":" not in pattern:
+            pattern = f"{other[:-1]}.*(?:{pattern[1:-1]})/"
+        elif not (is_start and _start(pattern).startswith(_start(other))):
+            raise Inexpressible("a rule cannot require two patterns of one field")
+    return pattern
+
+
+def _start(pattern: str) -> str:
+    """Return the text, up to the colon, with which all fields begin that `pattern` matches."""
+    found = None if has_alternatives(pattern) else _START.match(pattern)
+    return "".join(found[1].lower().partition(":")[:2]) if found else ""
+
+
+def _actions(word: str, text: str, pattern: str) -> Actions:
+    if word in ("IGNORE", "STRIP"):
+        return {"remove_headers": [pattern]}
+    if word == "REJECT":
+        return refusal("451" if re.match(r"4\.[0-9]", text) else "550", substituted(text, ()) or "Content refused")
+    groups = search(pattern, _MIME_VERSION) if _start(pattern) == "mime-version:" else None  # it has only one value
+    if word in ("REPLACE", "PREPEND", "REDIRECT", "BCC") and GROUP.search(text.replace("$$", "")) and not groups:
+        raise Inexpressible("the action uses a part of the match")
+    text = substituted(text, groups or ())
+    if word == "REPLACE":
+        if _start(pattern) == "from:" == text[:5].lower():
+            return {"set_from": parseaddr(text[5:])[1]}
+        return {"remove_headers": [pattern], "add_header": [text]}
+    actions = {} if word == "OK" else common_action(word, text)
+    if actions is None:
+        raise Inexpressible(f"rules have no action {word}")
+    return actions

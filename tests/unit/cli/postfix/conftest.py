@@ -1,0 +1,12 @@
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from .converting import Convert, converter
+
+
+@pytest.fixture
+def convert(tmp_path: Path) -> Convert:
+    return converter(tmp_path)

@@ -1,0 +1,142 @@
+"""The rules that the import writes do what the tables did. `tests/parity/test_lookups.py` asks a real Postfix."""
+
+from __future__ import annotations
+
+import itertools
+import random
+from collections.abc import Mapping, Sequence
+from typing import Final
+
+import pytest
+
+from .converting import ANN, CERTIFICATE, FRIEND, OFFICE, SMTP, STRANGER, SUBMISSION, Convert, Mail
+
+DOMAIN: Final = """\
+myorigin = example.org
+recipient_delimiter = +
+virtual_mailbox_domains = example.org
+virtual_transport = lmtp:[10.0.0.9]
+"""
+LOOKUPS: Final = {
+    "client": {OFFICE: ["10.0.0", "10"], "10.1.0.1": ["10"], STRANGER: ["192.0.2"]},
+    "sender": {ANN: ["example.org", "ann@"], "ann@a.far.example": ["a.far.example", "far.example", "ann@"]},
+    "recipient": {ANN: ["example.org"], FRIEND: ["far.example"]},
+}
+"""The keys that Postfix tries after each value itself."""
+PLAIN: Final = ("permit_mynetworks", "permit_sasl_authenticated", "permit_auth_destination")
+ACTIONS: Final = ("OK", "OK", "DUNNO", "REJECT", "permit_mynetworks reject", "permit_sasl_authenticated")
+
+
+def verdict(steps: Sequence[str], tables: Mapping[str, Mapping[str, str]], mail: Mail) -> bool | None:
+    """Return whether one list of restrictions permits `mail`, as SMTPD_ACCESS_README says; None if it is undecided."""
+    permits = dict(zip(PLAIN, (mail.client == OFFICE, mail.login != "", mail.to == ANN), strict=True))
+    for step in steps:
+        if step in tables:
+            value = getattr(mail, step.replace("recipient", "to"))
+            action = next((tables[step][key] for key in (value, *LOOKUPS[step][value]) if key in tables[step]), "")
+            if (found := verdict(action.split(), tables, mail)) is not None:
+                return found
+        elif step == "OK" or permits.get(step):
+            return True
+        elif step.lower() == "reject" or (step == "reject_unauth_destination" and mail.to != ANN):
+            return False
+    return None
+
+
+@pytest.mark.parametrize("seed", range(40))
+def test_drawn_restrictions_let_nobody_relay_whom_they_refused(convert: Convert, seed: int) -> None:
+    draw = random.Random(seed)
+    tables = {
+        name: {key: draw.choice(ACTIONS) for key in draw.sample([*keys, *itertools.chain(*keys.values())], 3)}
+        for name, keys in LOOKUPS.items()
+    }
+    early, *by_port = (draw.sample([*PLAIN, *tables], draw.randint(1, 4)) for _ in range(3))
+    late = {port: [*by_port.pop(), draw.choice(["reject", "reject_unauth_destination"])] for port in (25, 26)}
+
+    def written(steps: Sequence[str]) -> str:
+        return ",".join(f"check_{step}_access,hash:/etc/postfix/{step}" if step in tables else step for step in steps)
+
+    result = convert(
+        f"{DOMAIN}{CERTIFICATE}smtpd_sasl_auth_enable = yes\nsmtpd_client_restrictions = {written(early)}",
+        "".join(f"{port} inet n - y - - smtpd -o smtpd_relay_restrictions={written(late[port])}\n" for port in late),
+        {name: "".join(f"{key} {action}\n" for key, action in rows.items()) for name, rows in tables.items()},
+    )
+    for values in itertools.product(*LOOKUPS.values(), late, ("", ANN)):
+        mail = Mail._make((*values, b""))
+        was_taken = False not in (verdict(early, tables, mail), verdict(late[mail.port], tables, mail))
+        needs_login = f"submission=0.0.0.0:{mail.port}" in result.config.smtp.listen and not mail.login
+        is_taken = not (needs_login or result.refusal(mail))
+        if is_taken != was_taken:
+            assert was_taken or mail.to == ANN, mail
+            assert "not applied" in result.first or (mail.to == FRIEND and "now cannot" in result.first), mail
+
+
+def test_a_long_table_becomes_a_list_and_an_exception_skips_the_block_lists(convert: Convert) -> None:
+    table = "".join(f"spam{n}.example 550 Go away\n" for n in range(150)) + "good@spam1.example OK\n"
+    main = "smtpd_sender_restrictions = hash:/etc/postfix/t reject_rbl_client bl.example reject_unknown_sender_domain"
+    result = convert(DOMAIN + main, files={"t": table})
+    good = Mail(STRANGER, "good@spam1.example", ANN)
+    assert result.plan.commands == ["smtpraft list import postfix-1 {directory}/postfix-1.list"]
+    assert result.refusal(good._replace(sender="a@b.spam1.example")) == "550 5.7.1 Go away"
+    assert result.refusal(good) == ""
+    assert result.decision(good).skips() == {"blocklists", "sender_domain_check"}
+
+
+@pytest.mark.parametrize(
+    ("line", "refused"),
+    [("/./", ["", ANN, FRIEND]), ("/^<>$/", [""]), (r"!/@example\.org$/", ["", FRIEND]), (r"/\d@/", [FRIEND])],
+)
+def test_an_expression_matches_the_senders_that_it_did(convert: Convert, line: str, refused: list[str]) -> None:
+    result = convert("smtpd_sender_restrictions = regexp:/etc/postfix/t", files={"t": f"{line} REJECT"})
+    assert [sender for sender in ("", ANN, FRIEND) if result.refusal(Mail(sender=sender))] == refused
+
+
+def test_the_error_transport_refuses_at_rcpt(convert: Convert) -> None:
+    result = convert(f"{DOMAIN}default_transport = error:Only local mail")
+    assert [result.refusal(Mail(to=to)) for to in (ANN, FRIEND)] == ["", "550 5.7.1 Only local mail"]
+
+
+def test_each_port_has_the_header_checks_of_its_cleanup_service(convert: Convert) -> None:
+    master = (
+        f"{SUBMISSION} -o cleanup_service_name=own\nown unix n - y - 0 cleanup -o header_checks=pcre:/etc/postfix/b"
+    )
+    files = {
+        "a": "/^Subject: order/ DUNNO\nif /^Subject:/\n/pills/ REJECT No\nendif\n/^To:(?!x)/ HOLD",
+        "b": "/^Received:/ IGNORE\n/^\\s*X-Mail/ IGNORE\n/^(Mime-Version: 1.0) .*/ REPLACE $1",
+    }
+    result = convert(f"{CERTIFICATE}header_checks = pcre:/etc/postfix/a", master, files)
+    mail = Mail(header=b"Subject: pills\r\nX-Mailer: a\r\nMime-Version: 1.0 (a)\r\n")
+    own = mail._replace(port=587, login=ANN)
+    excepted = Mail(header=b"Subject: order of pills\r\n")
+    assert list(map(result.refusal, (mail, own, excepted))) == ["550 5.7.1 No", "", ""]
+    assert result.decision(own).edited(own.header) == b"Mime-Version: 1.0\r\nSubject: pills\r\n"
+    assert result.config.smtp.hide_client_address
+    assert "a:5: not applied" in result.first
+
+
+@pytest.mark.parametrize(
+    ("written", "final"),
+    [
+        ("www+a@example.org", "shop+a@example.org"),
+        ("cron@db.lan", "cron@example.org"),
+        ("root@db.example.org", "root@db.example.org"),
+        ("pi@home.local", "me@example.net"),
+    ],
+)
+def test_a_sender_passes_all_tables_in_turn(convert: Convert, written: str, final: str) -> None:
+    main = """\
+sender_canonical_maps = inline:{www=web, web=shop} regexp:/etc/postfix/t
+masquerade_domains = example.org
+masquerade_exceptions = root
+smtp_generic_maps = inline:{@home.local=me@example.net}
+local_header_rewrite_clients = static:all
+"""
+    result = convert(DOMAIN + main, SMTP, {"t": r"/^(.+)@.+\.lan$/ $1@lan.example.org"})
+    mail = Mail(sender=written, header=f"From: A B <{written}>\r\n".encode())
+    assert result.decision(mail).sender() == final
+    assert result.decision(mail).edited(mail.header) == f"From: A B <{final}>\r\n".encode()
+
+
+def test_only_the_first_line_of_a_bcc_table_makes_a_copy(convert: Convert) -> None:
+    result = convert(f"{DOMAIN}always_bcc = all\nsender_bcc_maps = inline:{{@example.org=rest, {ANN}=boss}}")
+    assert result.decision(Mail()).copies([FRIEND], print) == ["all@example.org", "boss@example.org"]
