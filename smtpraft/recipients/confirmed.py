@@ -115,7 +115,7 @@ class ConfirmedBook:
 
     def _is_served(self, address: str) -> bool:
         """False if a reload has removed the domain during the client's session. A bare `postmaster` has none."""
-        domain = split(address)[1]
+        domain = address[1:].partition(":")[0] if address.startswith("@") else split(address)[1]  # see `routed_via`
         return not domain or self._book.serves(domain)
 
     def _confirm(self, confirmed: Callable[[bool], None]) -> None:
