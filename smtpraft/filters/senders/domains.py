@@ -72,7 +72,7 @@ class SenderDomains(MailFilter):
             return PASSED if any(each.host for each in exchangers.records) else _NULL_MX
         if exchangers.kind is Kind.NO_NAME:
             return _UNKNOWN
-        kinds = {exchangers.kind}
+        kinds: set[Kind] = {exchangers.kind}
         for ipv6 in (False, True):
             kinds.add((await self._resolver.addresses(domain, ipv6=ipv6)).kind)
             if Kind.FOUND in kinds:
