@@ -72,7 +72,8 @@ Version: {version}
 Architecture: {architecture}
 Maintainer: The authors of smtpraft <smtpraft@localhost.localdomain>
 Installed-Size: {size_kib}
-Depends: python3 (>= {python}), python3 (<< {next_python}), libc6 (>= 2.28), libcrypt1, ca-certificates, passwd
+Depends: python3 (>= {python}), python3 (<< {next_python}), libc6 (>= 2.28), libcrypt1, libstdc++6, \
+ca-certificates, passwd
 Recommends: openssl
 Suggests: haproxy, prometheus
 Section: mail
