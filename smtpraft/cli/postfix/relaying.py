@@ -24,7 +24,12 @@ _MACHINE: Final = (ip_network("127.0.0.0/8"), ip_network("::1/128"))
 def carry_restrictions(report: Report, listeners: Sequence[Listening], plan: ClusterPlan, book: RuleBook) -> None:
     """Add `smtp.relay_networks`, the checks in DNS and the rules of each port to the plan."""
     open_ports = [each for each in listeners if not each.role.takes_logins]
-    networks = list(dict.fromkeys(network for each in open_ports for network in _relaying(report, each)))
+    networks: list[Network] = []
+    for each in open_ports:
+        own = _relaying(report, each)
+        # The other networks of a port on loopback never reached it, so they gain no rights on the public ports.
+        is_hidden = each.is_local and not all(other.is_local for other in open_ports)
+        networks = list(dict.fromkeys([*networks, *(common(own, _MACHINE) if is_hidden else own)]))
     if "smtp.relay_networks" not in plan.settings:
         plan.settings["smtp.relay_networks"] = list(map(str, networks))
         if not common(networks, LOOPBACK):
@@ -66,7 +71,7 @@ def _relaying(report: Report, listening: Listening) -> list[Network]:
         if is_about_form and without(_reached(networks, each.rule.conditions), _MACHINE):
             text = "from smtp.relay_networks, a name without any domain is now completed, and not refused"
             report.urgent(f"{each.cause.where} {each.cause}", text)
-    return common(networks, _MACHINE) if listening.is_local else networks
+    return networks
 
 
 def _passing(networks: list[Network], refusals: Iterable[Refusal]) -> list[Network]:
