@@ -19,9 +19,9 @@ import msgspec
 
 from smtpraft.errors import SmtpRaftError
 from smtpraft.rules.listindex import BUILT_IN, ListIndex, canonical_entry, check_name, key_of
+from smtpraft.spool.importing.sources import Build, Row
 from smtpraft.spool.recordclient import Records
 from smtpraft.spool.records import BATCH_RECORDS_MAX, Space
-from smtpraft.spool.sources import Build, Row
 from smtpraft.spool.types import Record
 
 log = logging.getLogger(__name__)
@@ -55,7 +55,7 @@ _decode: Final = msgspec.msgpack.Decoder(Entry).decode
 
 
 class Lists:
-    """All lists of a node. Changes raise ValueError for invalid text, and the errors of `Records.write_batch`."""
+    """All lists of a node. Changes raise ListError, and the errors of `Records.write_batch`."""
 
     def __init__(self, records: Records, now_ms: Callable[[], int]) -> None:
         self._records = records
@@ -193,4 +193,7 @@ class ListTable:
 
 
 def _canonical(texts: Sequence[str]) -> list[str]:
-    return list(dict.fromkeys(map(canonical_entry, texts)))
+    try:
+        return list(dict.fromkeys(map(canonical_entry, texts)))
+    except ValueError as error:
+        raise ListError(str(error)) from None

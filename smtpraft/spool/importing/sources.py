@@ -15,6 +15,8 @@ from smtpraft.spool.recordclient import BatchConflict, Records
 from smtpraft.spool.records import Space
 
 TRIES: Final = 5
+SOURCE_CHARS_MAX: Final = 200
+USERS_PER_BATCH: Final = 100  # a password in clear text takes 0.1 s to hash
 
 Overwrite = Literal["none", "own", "all"]
 """Which existing records a row may change: none, those of its source, or all, which then get its source."""

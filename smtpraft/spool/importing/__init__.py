@@ -1,0 +1,1 @@
+"""Keeps records equal to a table that lives elsewhere."""
