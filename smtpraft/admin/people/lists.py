@@ -1,0 +1,190 @@
+"""The routes that show and change lists. All require the role `operate`, since entries name people."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Sequence
+from itertools import islice, takewhile
+from typing import Annotated, Final
+
+from msgspec import UNSET, Meta, Struct, UnsetType
+
+from smtpraft.admin.answers import ApiError
+from smtpraft.admin.people.handlers import ChangeView, PeopleQuery, SortedNames, api_errors
+from smtpraft.admin.requests import FieldRule, ReadQuery
+from smtpraft.admin.routes import ALL_NODES_S, AccessRole, Handlers, get, post
+from smtpraft.admin.views import Cursor, Time, doc
+from smtpraft.rules.listindex import ALLOW, BLOCK, check_name, is_network, key_of
+from smtpraft.rules.lists import Lists
+from smtpraft.spool.recordclient import Records
+from smtpraft.spool.records import BATCH_RECORDS_MAX
+
+log = logging.getLogger("smtpraft.admin.people")
+
+EXPIRE_S_MAX: Final = 3650 * 86_400
+
+ListName = Annotated[str, Meta(examples=["block"]), FieldRule("send $name, the name of a list", after=check_name)]
+ExpireSeconds = Annotated[
+    int,
+    Meta(ge=0, le=EXPIRE_S_MAX, description="Seconds after which list entries are deleted; 0 for never."),
+    FieldRule("$name is a whole number of seconds, and at most ten years"),
+]
+_Entries = Annotated[
+    list[str],
+    Meta(max_length=BATCH_RECORDS_MAX, examples=[["ann@example.net", "@example.com", ".example.com", "192.0.2.0/24"]]),
+    FieldRule(f"send $name, up to {BATCH_RECORDS_MAX} addresses, domains and networks; `list import` takes more"),
+]
+
+
+class ListEntriesQuery(PeopleQuery, kw_only=True):
+    """The query of a list's entries."""
+
+    name: ListName = BLOCK
+
+
+class AddToListRequest(Struct):
+    """A list, and entries for it. Without entries, the list is only created."""
+
+    name: ListName
+    entries: _Entries = []
+    comment: str = ""
+    expire_s: ExpireSeconds = 0
+
+
+class DeleteFromListRequest(Struct):
+    """A list, and either entries of it or `all`."""
+
+    name: ListName
+    entries: _Entries | UnsetType = UNSET
+    all: Annotated[bool, doc("Delete the list itself. Mail for which a rule then asks it gets 451.")] = False
+
+
+class ListSizeView(Struct):
+    """A list."""
+
+    name: str
+    size: Annotated[int, doc("The number of its entries.")]
+
+
+class AllListsView(Struct):
+    """All lists."""
+
+    lists: list[ListSizeView]
+
+
+class ListEntryView(Struct):
+    """An entry of a list."""
+
+    entry: Annotated[str, doc("An address, @domain, .domain for its subdomains, or an IP address or network.")]
+    comment: str
+    added: Time
+    expires: Annotated[float | None, doc("Seconds since 1970; null for never.")]
+    source: Annotated[str | None, doc("The source of the import that wrote it.")]
+
+
+class ListPageView(Struct):
+    """A page of a list."""
+
+    entries: list[ListEntryView]
+    next: Cursor
+
+
+class ChangedListView(ChangeView):
+    """A list after a change."""
+
+    name: str
+    entries: Annotated[list[str], doc("The entries of the request, in canonical form.")]
+    size: int
+
+
+class ListHandlers(Handlers):
+    """Shows and changes lists."""
+
+    tag = "people"
+
+    def __init__(
+        self,
+        lists: Lists,
+        records: Records,
+        to_wall_ms: Callable[[int], int],
+        catch_up_all: Callable[[], Awaitable[list[str]]],
+    ) -> None:
+        """For `catch_up_all`, see `PeopleHandlers`."""
+        self._lists = lists
+        self._index = lists.index
+        self._records = records
+        self._to_wall_ms = to_wall_ms
+        self._catch_up_all = catch_up_all
+        self._sorted = SortedNames(order=str)
+
+    @get("/v1/lists", AccessRole.OPERATE)
+    async def list_lists(self, query: ReadQuery) -> AllListsView:
+        """Name all lists. `block` and `allow` always exist."""
+        if query.is_linearizable:
+            await self._records.catch_up()
+        return AllListsView([ListSizeView(name, self._index.size(name)) for name in self._index.names()])
+
+    @get("/v1/lists/entries", AccessRole.OPERATE, errors=(404,), timeout_s=ALL_NODES_S)
+    async def list_entries(self, query: ListEntriesQuery) -> ListPageView:
+        """List the entries of a list. `match` searches their comments too."""
+        if query.is_linearizable:
+            await self._records.catch_up()
+        with api_errors():
+            self._lists.check_exists(query.name)
+        return await asyncio.to_thread(self._page, query, self._lists.keys())
+
+    @post("/v1/lists/add", errors=(409,), timeout_s=ALL_NODES_S)
+    async def add_to_list(self, body: AddToListRequest) -> ChangedListView:
+        """Add entries to a list, which is created if need be. Existing entries get the new comment and expiry."""
+        with api_errors():
+            entries = await self._lists.add(body.name, body.entries, body.comment, body.expire_s)
+        log.info("list entries added name=%s count=%d", body.name, len(entries))
+        return await self._changed(body.name, entries, warns_of_block=body.name == ALLOW)
+
+    @post("/v1/lists/delete", errors=(404, 409), timeout_s=None)  # each batch has a limit
+    async def delete_from_list(self, body: DeleteFromListRequest) -> ChangedListView:
+        """Delete entries of a list, or the list."""
+        entries: list[str] = []
+        with api_errors():
+            if body.all and body.entries is UNSET:
+                log.info("list deleted name=%s count=%d", body.name, await self._lists.delete_list(body.name))
+            elif not body.all and body.entries is not UNSET and body.entries:
+                entries = await self._lists.delete(body.name, body.entries)
+                log.info("list entries deleted name=%s count=%d", body.name, len(entries))
+            else:
+                raise ApiError(400, 'send either entries or "all": true')
+        return await self._changed(body.name, entries, warns_of_block=body.name == BLOCK)
+
+    async def _changed(self, name: str, entries: list[str], *, warns_of_block: bool) -> ChangedListView:
+        blocked = filter(self._is_blocked, entries if warns_of_block else ())
+        warnings = [f"{entry} is still blocked: see `smtpraft list show block`" for entry in blocked]
+        warnings += unconfirmed(await self._catch_up_all())
+        return ChangedListView(name, entries, self._index.size(name), warnings=warnings or UNSET)
+
+    def _is_blocked(self, entry: str) -> bool:
+        index = self._index
+        find = index.of_client if is_network(entry) else index.of_address if "@" in entry else index.of_domain
+        return BLOCK in index.of_pattern(entry) + find(entry)
+
+    def _page(self, query: ListEntriesQuery, keys: Sequence[str]) -> ListPageView:
+        prefix, match = key_of(query.name, ""), query.match.lower()
+        later = takewhile(lambda key: key.startswith(prefix), self._sorted.after(prefix + query.after, (keys,)))
+        views = (
+            ListEntryView(
+                key.removeprefix(prefix),
+                entry.comment,
+                self._to_wall_ms(entry.added_ms) / 1000,
+                self._to_wall_ms(entry.expires_ms) / 1000 or None,
+                entry.source or None,
+            )
+            for key in later
+            if (entry := self._lists.get(key)) and (match in key.removeprefix(prefix) or match in entry.comment.lower())
+        )
+        found = list(islice(views, query.limit + 1))
+        return ListPageView(found[: query.limit], found[-2].entry if len(found) > query.limit else None)
+
+
+def unconfirmed(nodes: Sequence[str]) -> list[str]:
+    """Return the warning about members that have not confirmed a change, if there are any."""
+    return [f"no answer from {', '.join(nodes)}: the change applies there after catching up"] if nodes else []

@@ -1,0 +1,117 @@
+"""`smtpraft list …`, `block` and `allow`."""
+
+from __future__ import annotations
+
+from argparse import Namespace
+from typing import Any, Final
+
+from smtpraft.cli.people.commands import change, listed, print_done, when
+from smtpraft.cli.people.sources import FILE_BYTES_MAX, Import, InputRow, print_left_out
+from smtpraft.cli.people.textfile import read_text
+from smtpraft.client.api import ApiClient, Json
+from smtpraft.client.exits import CommandError, Exit
+from smtpraft.client.output import print_json, print_rows
+from smtpraft.rules.listindex import ALLOW, BLOCK, canonical_entry
+from smtpraft.rules.lists import COMMENT_CHARS_MAX, ENTRIES_MAX
+
+_EFFECTS: Final = {
+    BLOCK: "Strangers' mail from {} is refused",
+    ALLOW: "Mail from {} skips the greylist and DNS block lists",
+}
+
+
+def add(client: ApiClient, arguments: Namespace) -> int:
+    """Add entries to a list."""
+    name = arguments.name
+    body: Json = {"entries": list(arguments.entries), "comment": arguments.comment, "expire_s": arguments.expire}
+    facts: Any = change(client, "/v1/lists/add", {"name": name, **body}, "lists")
+    text = _size(facts)
+    if entries := ", ".join(facts["entries"]):
+        text = f"{_EFFECTS.get(name, 'Added {}').format(entries)}. {text}"
+    print_done(facts, arguments, text)
+    return Exit.OK
+
+
+def delete(client: ApiClient, arguments: Namespace) -> int:
+    """Delete entries of a list, or the list."""
+    name = arguments.name
+    if bool(arguments.entries) == arguments.all:
+        raise CommandError(Exit.USAGE, "name either the entries to delete, or --all for the whole list")
+    body: Json = {"all": True} if arguments.all else {"entries": list(arguments.entries)}
+    facts: Any = change(client, "/v1/lists/delete", {"name": name, **body}, "lists")
+    if not arguments.all:
+        text = f"Deleted {', '.join(facts['entries'])}. {_size(facts)}"
+    elif name in _EFFECTS:
+        text = _size(facts)
+    else:
+        text = f"The list {name} is deleted. A rule that still names it defers mail, until `smtpraft list add {name}`."
+    print_done(facts, arguments, text)
+    return Exit.OK
+
+
+def show(client: ApiClient, arguments: Namespace) -> int:
+    """Print the entries of a list, or the names of all lists."""
+    if arguments.name is None:
+        found, status = listed(client, "/v1/lists", "lists")
+    else:
+        found, status = listed(client, "/v1/lists/entries", "entries", arguments.text, name=arguments.name)
+    if arguments.write_out == "json":
+        print_json({"lists" if arguments.name is None else "entries": found})
+    elif arguments.name is None:
+        print_rows(("LIST", "ENTRIES"), [(one["name"], one["size"]) for one in found], arguments.write_out)
+    else:
+        rows = [
+            (one["entry"], when(one["added"]), when(one["expires"]), one["source"] or "-", one["comment"] or "-")
+            for one in found
+        ]
+        print_rows(("ENTRY", "ADDED", "EXPIRES", "SOURCE", "COMMENT"), rows, arguments.write_out)
+    return status
+
+
+def import_entries(client: ApiClient, arguments: Namespace) -> int:
+    """Import a file into a list. Return DATA if a line could not be imported."""
+    rows, left_out = read_entries(read_text(arguments.file, FILE_BYTES_MAX))
+    if not rows and not arguments.force:
+        print_left_out(left_out)
+        remedy = "to delete those of its source, add --force" if arguments.replace else "`list add` makes an empty list"
+        raise CommandError(Exit.DATA, f"the input has no entries, so nothing was changed; {remedy}")
+    work = Import(client, arguments, f"list:{arguments.name}", rows)
+    stored = work.stored()
+    if stored is not None:
+        _check_room(client, arguments.name, {row.key for row in rows}, set(stored), replaces=arguments.replace)
+    work.run(stored, "own")
+    return work.report(left_out)
+
+
+def read_entries(text: str) -> tuple[list[InputRow], list[str]]:
+    """Parse lines of `ENTRY [comment]`. Return the rows, and a message for each invalid line. Repeats are dropped."""
+    rows: dict[str, InputRow] = {}
+    left_out = []
+    for number, line in enumerate(text.split("\n"), 1):
+        words = line.split()
+        if not words or words[0].startswith(("#", ";")):
+            continue
+        try:
+            key = canonical_entry(words[0])
+        except ValueError as error:
+            left_out.append(f"{number}: {error}")
+        else:
+            comment = " ".join(words[1:]).lstrip("#; ")[:COMMENT_CHARS_MAX]
+            rows.setdefault(key, InputRow(key, words[0], [comment], f"{number}: "))
+    return list(rows.values()), left_out
+
+
+def _check_room(client: ApiClient, name: str, wanted: set[str], stored: set[str], *, replaces: bool) -> None:
+    """Refuse an import after which the list would be too long. The node allows more, so that adding can come first."""
+    size = sum(int(str(one["size"])) for one in listed(client, "/v1/lists", "lists")[0] if one["name"] == name)
+    gone = stored - wanted if replaces else set()
+    after = size + len(wanted - stored) - len(gone)
+    if after > ENTRIES_MAX and size > len(stored):  # other sources may have some of the entries
+        present = {str(one["entry"]) for one in listed(client, "/v1/lists/entries", "entries", name=name)[0]}
+        after = len((present | wanted) - gone)
+    if after > ENTRIES_MAX:
+        raise CommandError(Exit.DATA, f"the list would have {after} entries, and {ENTRIES_MAX} fit: use a second list")
+
+
+def _size(facts: Json) -> str:
+    return f"The list {facts['name']} has {facts['size']} {'entry' if facts['size'] == 1 else 'entries'}."

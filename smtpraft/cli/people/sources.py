@@ -1,0 +1,190 @@
+"""Sends the rows of an import in batches, and with `--replace` then deletes what its source no longer has.
+
+An import that is cut short has deleted nothing that the input has, and running it again completes it.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import time
+from argparse import Namespace
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, Final, NamedTuple
+
+from smtpraft.cli.people.commands import PAGE, change, fail, warn
+from smtpraft.client.api import ApiClient, Json
+from smtpraft.client.exits import CommandError, Exit
+from smtpraft.client.output import print_json, printable
+from smtpraft.spool.importing.sources import SOURCE_CHARS_MAX, USERS_PER_BATCH, Overwrite, RowResult
+from smtpraft.spool.records import BATCH_RECORDS_MAX
+
+FILE_BYTES_MAX: Final = 32 * 1024 * 1024
+REQUEST_CHARS_MAX: Final = 128 * 1024  # twice the largest record, and within the API's limit even if escaped
+SHRINKAGE_MAX: Final = 0.25
+LOSS_ALLOWED: Final = 2  # however small the table
+PROGRESS_S: Final = 3.0
+NAMED_MAX: Final = 10
+
+
+class InputRow(NamedTuple):
+    """A row of the input."""
+
+    key: str
+    """The canonical name."""
+    name: str
+    values: Sequence[str]
+    place: str = ""
+    """What precedes an error about it."""
+
+    @property
+    def size_chars(self) -> int:
+        return len(self.name) + sum(len(value) + 4 for value in self.values)
+
+
+class Import:
+    """One run of an import command. All methods raise CommandError."""
+
+    def __init__(self, client: ApiClient, arguments: Namespace, table: str, rows: Sequence[InputRow]) -> None:
+        for option in ("force", "take_over"):
+            if getattr(arguments, option) and not arguments.replace:
+                raise CommandError(Exit.USAGE, f"--{option.replace('_', '-')} needs --replace")
+        self._client = client
+        self._arguments = arguments
+        self._table = table
+        self._rows = rows
+        path = "stdin" if arguments.file == "-" else printable(os.path.abspath(arguments.file))[-SOURCE_CHARS_MAX:]
+        self._source: str = arguments.source or path
+        self._results: dict[str, RowResult] = {}
+        self._deleted: list[str] = []
+        self._told_at = time.monotonic()
+
+    def stored(self) -> list[str] | None:
+        """Return the names that the source has now; None if a node runs a release that knows no sources."""
+        names: list[str] = []
+        query = {"table": self._table, "source": self._source, "limit": str(PAGE)}
+        while True:
+            answer, is_stale = self._client.read("/v1/imports/names", query)
+            if answer.status == 404:
+                return None
+            if answer.status != 200:
+                fail(answer)
+            if is_stale:
+                raise CommandError(Exit.TEMPFAIL, "no majority of the nodes answers; nothing was changed")
+            page: Any = answer.json()
+            names += page["names"]
+            if not page["next"]:
+                return names if page["is_supported"] else None
+            query["after"] = page["next"]
+
+    def run(self, stored: Sequence[str] | None, overwrite: Overwrite) -> None:
+        """Write the rows. `overwrite` applies without `--replace`."""
+        if stored is None:
+            raise CommandError(Exit.TEMPFAIL, "lists and sources need this release on all nodes: upgrade the others")
+        if self._arguments.replace:
+            self._replace(stored, "all" if self._arguments.take_over else "own")
+        else:
+            self._put(self._rows, overwrite)
+        if not self._arguments.dry_run and (self._deleted or self.having("added", "changed")):
+            self._send("finish", {})
+
+    def run_singly(self, put: Callable[[InputRow], RowResult]) -> None:
+        """Pass each row to `put`, in place of `run`."""
+        for batch in self._batches(self._rows):
+            self._results.update({row.key: put(row) for row in batch})
+
+    def having(self, *effects: str) -> list[InputRow]:
+        """Return the rows with one of these effects."""
+        return [row for row in self._rows if self._results[row.key].effect in effects]
+
+    def errors(self) -> list[str]:
+        """Return a message for each row that was refused."""
+        return [row.place + self._results[row.key].text for row in self.having("refused")]
+
+    def report(self, left_out: Sequence[str]) -> int:
+        """Print what has changed, and return the exit status. `left_out` are the lines that gave no row."""
+        left_out, kept = [*left_out, *self.errors()], self.having("kept")
+        counts = Counter(result.effect for result in self._results.values())
+        names = {effect: [row.key for row in self.having(effect)] for effect in ("added", "changed")}
+        names["deleted"] = self._deleted
+        if self._arguments.write_out == "json":
+            others = {"unchanged": counts["same"], "kept": [row.key for row in kept], "left_out": left_out}
+            print_json({"source": self._source, **names, **others})
+            return Exit.DATA if left_out else Exit.OK
+        is_dry = self._arguments.dry_run
+        for effect, some in names.items() if is_dry else ():
+            for name in some:
+                print(f"would be {effect}: {printable(name)}")
+        for row in kept[:NAMED_MAX]:
+            source = self._results[row.key].text
+            warn([f"{row.key} is left as it is: " + (f"its source is {source}" if source else "it has no source")])
+        if kept:
+            warn([f"{len(kept)} of the input's names are not of this source; --replace --take-over gives them to it"])
+        summary = ", ".join(f"{len(some)} {effect}" for effect, some in names.items())
+        print(f"{'Dry run for' if is_dry else 'From'} {self._source}: {summary}, {counts['same']} unchanged")
+        print_left_out(left_out)
+        return Exit.DATA if left_out else Exit.OK
+
+    def _replace(self, stored: Sequence[str], overwrite: Overwrite) -> None:
+        self._check_size(len(self._rows), len(stored), "changed")
+        self._put(self._rows, overwrite)
+        refused = self.having("refused")
+        gone = [name for name in stored if name not in self._results]  # a refused row keeps its record
+        if gone:
+            self._check_size(len(self._rows) - len(refused), len(stored), "deleted", self.errors())
+        if self._arguments.dry_run:
+            self._deleted = gone
+            return
+        for start in range(0, len(gone), BATCH_RECORDS_MAX):
+            self._deleted += self._send("delete", {"names": list(gone[start : start + BATCH_RECORDS_MAX])})["names"]
+            self._progress(f"{len(self._deleted)} of {len(gone)} deleted")
+        if refused and (gone or self.having("changed")):
+            self._put(refused, overwrite)  # an alias may have formed a loop with one that is now gone or changed
+
+    def _check_size(self, count: int, before: int, undone: str, errors: Sequence[str] = ()) -> None:
+        if not self._arguments.force and (not count or before - count > max(LOSS_ALLOWED, before * SHRINKAGE_MAX)):
+            print_left_out(errors[:NAMED_MAX])
+            raise CommandError(
+                Exit.DATA,
+                f"the input has {count or 'no'} usable line{'' if count == 1 else 's'}, and the source {self._source}"
+                f" has {before} now, so nothing was {undone}. If the input is complete, add --force",
+            )
+
+    def _put(self, rows: Sequence[InputRow], overwrite: Overwrite) -> None:
+        options: Json = {"overwrite": overwrite, "dry_run": self._arguments.dry_run}
+        options["expire_s"] = getattr(self._arguments, "expire", 0)
+        for batch in self._batches(rows):
+            body: Json = {"rows": [{"name": row.name, "values": list(row.values)} for row in batch]}
+            for row, result in zip(batch, self._send("put", body | options)["rows"], strict=True):
+                self._results[row.key] = RowResult(result["effect"], result["text"])
+
+    def _batches(self, rows: Sequence[InputRow]) -> Iterator[list[InputRow]]:
+        """Yield at least one batch, because even an empty one creates its list."""
+        count_max = USERS_PER_BATCH if self._table == "users" else BATCH_RECORDS_MAX
+        batch, size_chars = list[InputRow](), 0
+        for done, row in enumerate(rows):
+            if row.size_chars > REQUEST_CHARS_MAX:
+                self._results[row.key] = RowResult("refused", f"the line of {row.name[:320]} is too long")
+                continue
+            if len(batch) == count_max or size_chars + row.size_chars > REQUEST_CHARS_MAX:
+                yield batch
+                batch, size_chars = [], 0
+                self._progress(f"{done} of {len(rows)} lines done")
+            batch.append(row)
+            size_chars += row.size_chars
+        yield batch
+
+    def _send(self, step: str, body: Json) -> Any:
+        return change(self._client, f"/v1/imports/{step}", {"table": self._table, "source": self._source, **body})
+
+    def _progress(self, text: str) -> None:
+        if time.monotonic() - self._told_at >= PROGRESS_S:
+            self._told_at = time.monotonic()
+            print(f"smtpraft: {text}", file=sys.stderr)
+
+
+def print_left_out(left_out: Sequence[str]) -> None:
+    """Print why each line was not imported."""
+    for text in left_out:
+        print(f"smtpraft: not imported: {printable(text)}", file=sys.stderr)
