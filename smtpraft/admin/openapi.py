@@ -24,7 +24,7 @@ TAGS: Final = {
     "queue": "The mail queue.",
     "cluster": "Membership and leadership.",
     "kv": "The replicated key-value map.",
-    "people": "Users, aliases and bans.",
+    "people": "Users, aliases, bans and lists.",
     "service": "What the nodes share: settings, secrets, DKIM keys, invitations and backups.",
     "page": "The status page and this description.",
 }

@@ -47,7 +47,7 @@ _FILES: Final = {
         *("elements.js", "requests.js", "charts.js", "mail.js", "domains.js", "nodes.js"),
         *("settings.js", "events.js", "page.js"),
     ),
-    "people.js": ("people.js",),
+    "people.js": ("people.js", "rules.js"),
 }
 """The files in `page/` that are joined into each served file."""
 _EVENT_ID_DIGITS: Final = 18

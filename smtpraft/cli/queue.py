@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import base64
-import re
 import sys
 import time
 from argparse import Namespace
@@ -15,6 +14,7 @@ from functools import cache
 from typing import Final, TextIO
 from urllib.parse import urlencode
 
+from smtpraft.cli.parser.options import age_s
 from smtpraft.client.api import ApiClient, Json, JsonValue, warn_stale
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.client.output import as_json, print_json, print_rows, printable, write_content
@@ -37,8 +37,6 @@ _SKIPPED: Final = {  # by `held_as`: the words for such messages, and the option
     "disabled": ("of a disabled login", "--user LOGIN"),
 }
 _OF_OLDER_NODE: Final = ('send {"ids"', "filter: Object contains unknown field", "state must be one of")
-_AGE: Final = re.compile(r"([0-9]{1,9}(?:\.[0-9]{1,9})?) ?(s|m|min|h|d|w)")
-_UNIT_S: Final = {"s": 1, "m": 60, "min": 60, "h": 3600, "d": 86_400, "w": 604_800}
 
 
 def filters_of(arguments: Namespace, client: ApiClient | None = None) -> dict[str, str]:
@@ -77,8 +75,8 @@ def checked_text(name: str, text: str) -> str:
 def _moment(option: str, text: str, now: Callable[[], float]) -> float:
     """Return an age or a date as seconds since 1970. A date without a zone is in local time."""
     try:
-        age = _AGE.fullmatch(text.strip())
-        at = now() - float(age[1]) * _UNIT_S[age[2]] if age else datetime.fromisoformat(text.strip()).timestamp()
+        age = age_s(text)
+        at = now() - age if age is not None else datetime.fromisoformat(text.strip()).timestamp()
     except (ValueError, OverflowError):
         hint = "write an age such as 30m, 2h or 7d, or a date such as 2026-12-24 or '2026-12-24 18:00'"
         raise CommandError(Exit.USAGE, f"{option} {text!r}: {hint}") from None

@@ -112,6 +112,12 @@ def clear_password(text: str) -> str | None:
         raise UnusableHash("the password is not UTF-8") from None
 
 
+def is_salted(text: str) -> bool:
+    """True if the valid hash `text` contains a salt, so that nobody can compute it from the password alone."""
+    scheme, _, body = _parts(text)
+    return scheme not in _PLAIN and (body.startswith("$") or scheme in _SALTED_DIGESTS or scheme in _SCRAM)
+
+
 def looks_like_hash(text: str) -> bool:
     """True if `text` is a hash, or a line of a passwd-file with one, and so not a password that somebody chose."""
     known = {*_PLAIN, *_CRYPT, *_DIGESTS, *_DIGESTS_MD5, *_SALTED_DIGESTS, *_SCRAM, *_UNUSABLE}

@@ -123,6 +123,11 @@ NOBODY: Final = Hash(bytes(SALT_BYTES), bytes(HASH_BYTES), MEMORY_KIB, PASSES, S
 """A hash that matches no password. Checking against it takes the normal time, which hides that a user is unknown."""
 
 
+def slow_digest(text: str, salt: bytes) -> bytes:
+    """Return a digest of `text` against which a guess costs as much as against a `Hash`."""
+    return _argon2id(text, salt, MEMORY_KIB, PASSES)
+
+
 def check_argon2() -> None:
     """Check that Argon2id is available, by computing the smallest possible hash.
 

@@ -18,7 +18,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import secrets
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
 import msgspec
@@ -31,6 +31,7 @@ from smtpraft.logins.imported import (
     UnusableHash,
     check_library,
     clear_password,
+    is_salted,
     looks_like_hash,
     parse,
 )
@@ -48,8 +49,10 @@ from smtpraft.logins.passwords import (
     hashed,
     new_app_password,
     scram_keys,
+    slow_digest,
 )
 from smtpraft.mail.mailbox import canonical_address, repaired, split
+from smtpraft.spool.importing.sources import Build, Row
 from smtpraft.spool.keyvalues import KeyConflict
 from smtpraft.spool.recordclient import LevelTooLow, Records
 from smtpraft.spool.records import Space
@@ -110,6 +113,9 @@ class Account(Hidden, frozen=True):
     """The keys of the passwords that were revoked last. They identify a device that repeats one by SCRAM."""
     imported: ImportedHash | None = None
     """Takes the place of `password` until the first login."""
+    source: str = ""
+    fingerprint: bytes = b""
+    """A salt, and a digest of the hash that was last imported. It shows a change of that hash after the first login."""
 
     @property
     def passwords(self) -> tuple[Hash | AppHash, ...]:
@@ -123,15 +129,17 @@ class Account(Hidden, frozen=True):
 
 
 decode_account: Final = msgspec.msgpack.Decoder(Account).decode
-_encode: Final = msgspec.msgpack.Encoder().encode
 
 
 class Users:
-    """All user accounts. Reads come from memory and may be some milliseconds old.
+    """All user accounts, also as a `sources.Table`. Reads come from memory and may be some milliseconds old.
 
     Changes raise `UserError`, or the errors of `Records.write`: LevelTooLow, SpaceFull, NotReplicated, OutcomeUnknown,
     Stopped.
     """
+
+    space = Space.USERS
+    prefix = ""
 
     def __init__(
         self,
@@ -174,22 +182,33 @@ class Users:
         A password in clear text is hashed at once. It is in use already, so it may be shorter than a new one.
         """
         name = self._new_name(name)
-        try:
-            password = clear_password(text)
-            if password is None:
-                parse(text)
-                async with self._hashing.turn(OPERATOR):
-                    await self._hashing.work(lambda: check_library(text))
-            elif not 0 < len(password.encode()) <= PASSWORD_BYTES_MAX:
-                raise UnusableHash(f"a password has 1 to {PASSWORD_BYTES_MAX} bytes")
-        except (UnusableHash, NoCrypt) as error:
-            raise UserError(f"{name}: {error}; give it a new password with `smtpraft user add`") from None
+        async with self._hashing.turn(OPERATOR):
+            password = await self._hashing.work(lambda: _check_imported(name, text))
         await self._check_unused(name)
         imported = ImportedHash(text, secrets.token_bytes(SALT_BYTES)) if password is None else None
         if not dry_run:
             await self._create(name, password or "", imported)
         elif self._records.level < _level_for(imported):
             raise LevelTooLow(_IMPORT_NEEDS_UPGRADE)
+
+    def canonical(self, name: str) -> str:
+        return self._new_name(name)
+
+    def source_of(self, value: bytes) -> str:
+        return decode_account(value).source
+
+    def builder(self, known: Mapping[str, bytes], source: str) -> Build:
+        def build(row: Row, before: bytes | None) -> bytes:
+            if len(row.values) != 1:
+                raise UserError(f"{row.name} needs one hash")
+            new = Account(self._now_ms(), secrets.token_bytes(SALT_BYTES), SCRAM_ROUNDS, None)
+            try:
+                account = _with_import(decode_account(before) if before else new, account_name(row.name), row.values[0])
+            except NoArgon2 as error:
+                raise UserError(str(error)) from None
+            return _encode(msgspec.structs.replace(account, source=source))
+
+        return build
 
     def _new_name(self, text: str) -> str:
         name = account_name(text)
@@ -206,7 +225,7 @@ class Users:
             raise UserExists(f"{name} exists: change the password, or delete the user first")
 
     async def _create(self, name: str, password: str, imported: ImportedHash | None = None) -> None:
-        await self._make_decoy()
+        await self.make_decoy()
         salt = secrets.token_bytes(SALT_BYTES)
         kept = await self._hashed(password, salt, SCRAM_ROUNDS)
         account = Account(self._now_ms(), salt, SCRAM_ROUNDS, kept, imported=imported)
@@ -310,7 +329,8 @@ class Users:
             except NoArgon2 as error:
                 raise UserError(str(error)) from None
 
-    async def _make_decoy(self) -> None:
+    async def make_decoy(self) -> None:
+        """Store the key `DECOY` unless it exists. Call it before an account is written."""
         if DECOY not in self._records.of(Space.SECRETS):
             with contextlib.suppress(KeyConflict):  # another node was quicker
                 await self._records.write(Space.SECRETS, DECOY, secrets.token_bytes(32), expected=0)
@@ -337,9 +357,45 @@ def with_own_hash(account: Account, password: str) -> bytes:
     return _record(msgspec.structs.replace(account, password=kept, imported=None), Feature.FURTHER_KEYS)
 
 
+def _check_imported(name: str, text: str) -> str | None:
+    """Raise UserError unless `text` is a usable hash. Return the password if it is in clear text. It is slow."""
+    try:
+        password = clear_password(text)
+        if password is None:
+            parse(text)
+            check_library(text)
+        elif not 0 < len(password.encode()) <= PASSWORD_BYTES_MAX:
+            raise UnusableHash(f"a password has 1 to {PASSWORD_BYTES_MAX} bytes")
+    except (UnusableHash, NoCrypt) as error:
+        raise UserError(f"{name}: {error}; give it a new password with `smtpraft user add`") from None
+    return password
+
+
+def _with_import(account: Account, name: str, text: str) -> Account:
+    """Return the account with the password of the hash `text`, unless that is what was last imported. It is slow."""
+    salt = account.fingerprint[:SALT_BYTES] or secrets.token_bytes(SALT_BYTES)
+    # A fast digest of a hash without a salt would be a fast hash of the password.
+    digest = hashlib.sha256(salt + text.encode()).digest() if is_salted(text) else slow_digest(text, salt)
+    if salt + digest == account.fingerprint:
+        return account
+    password = _check_imported(name, text)
+    return msgspec.structs.replace(
+        account,
+        password=None if password is None else hashed(password, account.scram_salt, account.scram_rounds),
+        imported=ImportedHash(text, secrets.token_bytes(SALT_BYTES)) if password is None else None,
+        retired=_retired(account, account.password),
+        fingerprint=salt + digest,
+    )
+
+
 def _level_for(imported: ImportedHash | None) -> int:
     """Return the lowest level at which a new account can be stored."""
     return Feature.RECORDS if imported is None else Feature.FURTHER_KEYS
+
+
+def _encode(account: Account) -> bytes:
+    """Only an import stores `source` and `fingerprint`, and so not before `Feature.RECORD_BATCHES`."""
+    return msgspec.msgpack.encode(account if account.source else msgspec.structs.astuple(account)[:-2])
 
 
 def _record(account: Account, level: int) -> bytes:

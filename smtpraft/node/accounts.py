@@ -8,6 +8,8 @@ from time import monotonic
 from typing import Final
 
 from smtpraft.admin.people.handlers import PeopleHandlers, submission_of
+from smtpraft.admin.people.imports import ImportHandlers
+from smtpraft.admin.people.lists import ListHandlers
 from smtpraft.admin.routes import Route
 from smtpraft.cluster.base.queries import NO_ARGUMENTS, Members, NoArguments, Query
 from smtpraft.config import Config
@@ -19,6 +21,7 @@ from smtpraft.limits.interface import Limits
 from smtpraft.logins.node import NodeLogins
 from smtpraft.recipients.confirmed import ConfirmedBook
 from smtpraft.recipients.lookup import AddressBook
+from smtpraft.rules.lists import Lists
 from smtpraft.service.tokens import SharedTokens
 from smtpraft.smtp import People
 from smtpraft.spool.client import SpoolClient
@@ -39,6 +42,7 @@ class Accounts:
         records: Records,
         client: SpoolClient,
         limits: Limits,
+        lists: Lists,
         *,
         client_facing_name: Callable[[str], str],
         is_known_elsewhere: Callable[[str], bool],
@@ -74,7 +78,7 @@ class Accounts:
         self._banned_until = 0.0
         self._listing: asyncio.Future[frozenset[str]] | None = None
         self.logins.bans.subscribe(self._bans_changed)
-        self._handlers = PeopleHandlers(
+        people = PeopleHandlers(
             self.logins,
             self.book,
             client,
@@ -83,6 +87,16 @@ class Accounts:
             wait_settings=wait_settings,
             submission=lambda: submission_of(self._config, client_facing_name(self._config.smtp.hostname)),
         )
+        imports = ImportHandlers(
+            records,
+            self.logins.users,
+            self.book.aliases,
+            lists,
+            people,
+            catch_up_all=self._catch_up_all,
+            wait_settings=wait_settings,
+        )
+        self._handlers = (people, imports, ListHandlers(lists, records, client.to_wall_ms, self._catch_up_all))
 
     async def _catch_up_all(self) -> list[str]:
         """Wait until every member has applied all that is committed. Return those that did not confirm it in time."""
@@ -97,8 +111,8 @@ class Accounts:
         return True
 
     def routes(self) -> Sequence[Route]:
-        """Return the admin API's routes for users, aliases and bans."""
-        return self._handlers.routes()
+        """Return the admin API's routes for users, aliases, bans and lists."""
+        return [route for handlers in self._handlers for route in handlers.routes()]
 
     def for_workers(self) -> tuple[tuple[str, ...], bool, frozenset[str]]:
         """Return the last three fields of the SMTP workers' `State`. Called often, so it must be cheap."""

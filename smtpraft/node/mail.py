@@ -138,6 +138,7 @@ class MailService(Generic[_Server]):
             self.records,
             client,
             self.limits,
+            self.lists,
             members=node,
             wait_settings=lambda: self.follower.wait_current(),
             client_facing_name=around.client_facing_name,

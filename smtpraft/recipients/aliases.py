@@ -6,7 +6,7 @@
     @example.net        → @example.org                               an alias domain; this is its only target
 
 Record, in the space ALIASES: canonical name → MessagePack `[name, [target, …]]`, as they were typed; a target that
-is a domain is canonical.
+is a domain is canonical. An imported alias also has its source, which a change by hand keeps.
 """
 
 from __future__ import annotations
@@ -21,14 +21,13 @@ import msgspec
 from smtpraft.features import Feature
 from smtpraft.mail.mailbox import TAG_DELIMITER, canonical_address, canonical_domain, repaired, split
 from smtpraft.recipients.expansion import ADDRESS_BYTES_MAX, REACHED_MAX, ExpansionError, expanded, target_domain
+from smtpraft.spool.importing.sources import Build, Row
 from smtpraft.spool.recordclient import LevelTooLow, Records
 from smtpraft.spool.records import KEPT_RECORDS_MAX, VALUE_BYTES_MAX, Space, SpaceFull
 
 TARGETS_MAX: Final = REACHED_MAX
 
 _DOMAIN: Final = re.compile(r"[^\s@<>\"\x00-\x20]+")
-
-_encode: Final = msgspec.msgpack.Encoder().encode
 
 
 class AliasError(ValueError):
@@ -46,11 +45,13 @@ class Alias(msgspec.Struct, frozen=True):
     """A full address, or `@example.org` for a catch-all or an alias domain."""
     targets: list[str]
     """Addresses; for an alias domain, one `@domain`."""
+    source: str = ""
 
 
 class _Stored(msgspec.Struct, array_like=True, frozen=True):
     name: str
     targets: list[str]
+    source: str = ""
 
 
 _decode: Final = msgspec.msgpack.Decoder(_Stored).decode
@@ -70,7 +71,7 @@ class _Rules(abc.ABC):
     @abc.abstractmethod
     def targets(self, key: str) -> Sequence[str]: ...
 
-    def _checked(self, name: str, targets: Sequence[str]) -> tuple[str, _Stored]:
+    def _checked(self, name: str, targets: Sequence[str], source: str = "") -> tuple[str, _Stored]:
         """Return the key and the record of the alias, or raise AliasError."""
         name = _name(name)
         local_part, domain = split(name)
@@ -87,7 +88,7 @@ class _Rules(abc.ABC):
             raise AliasError(f"{name} needs at least one target")
         if len(found) > TARGETS_MAX:
             raise AliasError(f"{name} has {len(found)} targets: an address may reach {TARGETS_MAX} at most")
-        stored = _Stored(name, found)
+        stored = _Stored(name, found, source)
         if len(_encode(stored)) > VALUE_BYTES_MAX:
             raise AliasError(f"the targets of {name} are too long together: divide them among several aliases")
         key = canonical_address(name)
@@ -164,14 +165,32 @@ class AliasDraft(_Rules):
         self._known[key] = stored.targets
 
 
-class Aliases(_Rules):
-    """All aliases. Reads come from memory and may be some milliseconds old."""
+class _Recorded(_Rules):
+    """Aliases in the form of their records."""
+
+    def __init__(self, serves: Callable[[str], bool], users: Container[str], known: Mapping[str, bytes]) -> None:
+        super().__init__(serves, users)
+        self._known = known
+
+    def __contains__(self, key: object) -> bool:
+        """True if there is an alias of this name, in its canonical form."""
+        return key in self._known
+
+    def targets(self, key: str) -> Sequence[str]:
+        """Return the direct targets of the alias with the canonical name `key`. Raises KeyError if there is none."""
+        return _decode(self._known[key]).targets
+
+
+class Aliases(_Recorded):
+    """All aliases, also as a `sources.Table`. Reads come from memory and may be some milliseconds old."""
+
+    space = Space.ALIASES
+    prefix = ""
 
     def __init__(self, records: Records, *, serves: Callable[[str], bool] = lambda domain: True) -> None:
         """`serves(domain)` is True for a local domain; aliases in other domains would never be looked up."""
-        super().__init__(serves, records.of(Space.USERS))
+        super().__init__(serves, records.of(Space.USERS), records.of(Space.ALIASES))
         self._records = records
-        self._known = records.of(Space.ALIASES)
 
     def list(self) -> list[Alias]:
         """Return all aliases, sorted by domain and name."""
@@ -184,13 +203,20 @@ class Aliases(_Rules):
     def __len__(self) -> int:
         return len(self._known)
 
-    def __contains__(self, key: object) -> bool:
-        """True if there is an alias of this name, in its canonical form."""
-        return key in self._known
+    def canonical(self, name: str) -> str:
+        return canonical_address(_name(name))
 
-    def targets(self, key: str) -> Sequence[str]:
-        """Return the direct targets of the alias with the canonical name `key`. Raises KeyError if there is none."""
-        return _decode(self._known[key]).targets
+    def source_of(self, value: bytes) -> str:
+        return _decode(value).source
+
+    def builder(self, known: Mapping[str, bytes], source: str) -> Build:
+        draft = _Recorded(self.serves, self._users, known)
+        draft.delimiters = self.delimiters
+
+        def build(row: Row, before: bytes | None) -> bytes:
+            return _encode(draft._checked(row.name, row.values, source)[1])
+
+        return build
 
     def reached(self, key: str) -> tuple[str, ...]:
         """Return the final recipients of the alias with the canonical name `key`; see `expansion.expanded`."""
@@ -217,7 +243,8 @@ class Aliases(_Rules):
             KeyConflict: the alias was changed concurrently.
             LevelTooLow, NotReplicated, OutcomeUnknown, Stopped: see `Records.write`.
         """
-        key, stored = self._checked(name, targets)
+        before = self.get(name)
+        key, stored = self._checked(name, targets, before.source if before else "")
         is_domain = stored.targets[0].startswith("@")
         try:
             await self._write(key, _encode(stored), level=Feature.ALIAS_DOMAINS if is_domain else Feature.RECORDS)
@@ -247,9 +274,13 @@ class Aliases(_Rules):
         await self._records.write(Space.ALIASES, key, value, expected=revision, level=level)
 
 
+def _encode(stored: _Stored) -> bytes:
+    return msgspec.msgpack.encode(stored if stored.source else (stored.name, stored.targets))
+
+
 def _read(value: bytes) -> Alias:
     stored = _decode(value)
-    return Alias(stored.name, stored.targets)
+    return Alias(stored.name, stored.targets, stored.source)
 
 
 def _name(text: str) -> str:

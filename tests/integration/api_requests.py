@@ -19,6 +19,7 @@ DESCRIPTION: Final = json.loads(describe(all_handlers()), object_hook=closed)
 ANN: Final = {"name": "ann@example.org"}
 SALES: Final = {"name": "sales@example.org", "targets": ["ann@example.org"]}
 DESTINATION: Final = {"destination": "smtp://127.0.0.1:1"}
+FEED: Final = {"table": "list:block", "source": "feed"}
 MAKING: Final = (
     ("/v1/queue/flush", {"all": True, "piece": True}, 200),
     ("/v1/queue/hold", {"all": True}, 200),
@@ -37,6 +38,9 @@ MAKING: Final = (
     ("/v1/aliases/put", SALES, 200),
     ("/v1/aliases/add", SALES | {"targets": ["bert@y.example"]}, 200),
     ("/v1/destinations/suspend", DESTINATION | {"why": "repairs"}, 200),
+    ("/v1/lists/add", {"name": "block", "entries": ["@spam.example"], "expire_s": 3600}, 200),
+    ("/v1/imports/put", FEED | {"rows": [{"name": "192.0.2.1", "values": ["flood"]}]}, 200),
+    ("/v1/imports/finish", FEED, 200),
     ("/v1/log/level", {"level": "info"}, 200),
 )
 UNMAKING: Final = (
@@ -48,6 +52,8 @@ UNMAKING: Final = (
     ("/v1/users/revoke", ANN | {"address": "@example.org"}, 200),
     ("/v1/users/enable", ANN, 200),
     ("/v1/users/delete", ANN, 200),
+    ("/v1/lists/delete", {"name": "block", "entries": ["@spam.example"]}, 200),
+    ("/v1/imports/delete", FEED | {"names": ["192.0.2.1"]}, 200),
     ("/v1/destinations/resume", DESTINATION, 200),
     ("/v1/bans/delete", {"network": "192.0.2.1"}, 200),
     ("/v1/bans/delete", {"network": "192.0.2.1"}, 404),

@@ -208,6 +208,7 @@ async def test_every_command_exits_with_78_if_its_token_is_refused(
         ("user", "passwd"): ["ann@example.org", "--password-file", "password"],
         ("user", "import"): ["users"],
         ("alias", "import"): ["map"],
+        ("list", "import"): ["block", "map"],
         ("snapshot", "save"): ["backup"],
         ("backup",): ["everything"],
         ("config", "apply"): ["settings"],

@@ -52,7 +52,8 @@ function drawResults() {
     return el("tr", {},
       cell("", {}, button({ class: "link", "aria-label": name }, moment(result.time), () => openStory(search.results[place].id, search.results[place]))),
       cell("State", {}, resultPill(result)), cell("From", { class: "clip" }, senderOf(result)),
-      cell("To", { class: "clip" }, ...withMore(result.recipients[0], result.recipient_count)), cell("Last reply", { class: "long" }, isolated(reply)));
+      cell("To", { class: "clip" }, ...withMore(result.recipients[0], result.recipient_count)), cell("Last reply", { class: "long" }, isolated(reply)),
+      el("td", { class: "acts" }, ...listButtons(result)));
   }));
 }
 

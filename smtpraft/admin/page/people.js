@@ -25,9 +25,9 @@ async function showPeople() {
   const again = held && [...$("people").querySelectorAll("[data-key]")].find((button) => button.dataset.key === held);
   if (again) again.focus({ preventScroll: true });
 }
-function problemOf(answer) {
+function problemOf(answer, what = "see people, aliases and bans") {
   if (answer.status !== 403) return [visible(errorOf(answer))];
-  return ["Only operators see people, aliases and bans. ", button({ class: "link" }, "Log in as an operator", login)];
+  return [`Only operators ${what}. `, button({ class: "link" }, "Log in as an operator", login)];
 }
 function rows(answer, kind, row, columns, none) {
   const found = answer[kind].map(row);

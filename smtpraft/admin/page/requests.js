@@ -27,6 +27,7 @@ async function learnRole() {
 function followRole() {
   if (!mayOperate) fetchedEvents = fetchedEvents.filter((event) => event.kind !== "change");
   followRevision();
+  if (search?.results.length) drawResults();
   loadSenders();
 }
 
@@ -71,8 +72,9 @@ function askToChange({ title, note, fields = [], button, run, done = () => null,
   $("change-title").textContent = visible(title);
   $("change-note").textContent = visible(note || "");
   $("change-error").textContent = "";
-  const inputs = fields.map(({ name, label, tag = "input", value = "", ...more }) => {
+  const inputs = fields.map(({ name, label, options, tag = options ? "select" : "input", value = options?.[0][0] ?? "", ...more }) => {
     const input = el(tag, { name, ...more });
+    for (const [choice, text] of options ?? []) input.append(new Option(visible(text), choice));
     input.value = value;
     return el("label", {}, label, input);
   });

@@ -14,7 +14,7 @@ import operator
 from bisect import bisect_right
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from itertools import groupby, islice
-from typing import Annotated, Final, TypeVar
+from typing import Annotated, Any, Final, TypeVar
 
 from msgspec import UNSET, Meta, Struct, UnsetType
 
@@ -32,9 +32,10 @@ from smtpraft.mail.mailbox import canonical_address, repaired
 from smtpraft.recipients.aliases import Alias, AliasError, UnknownAlias
 from smtpraft.recipients.grants import GrantError, UnknownGrant
 from smtpraft.recipients.lookup import AddressBook
+from smtpraft.rules.lists import ListError, NotListed
 from smtpraft.spool.client import SpoolClient
 from smtpraft.spool.keyvalues import KeyConflict
-from smtpraft.spool.recordclient import LevelTooLow
+from smtpraft.spool.recordclient import BatchConflict, LevelTooLow
 from smtpraft.spool.selection import MailQuery, login_key
 
 log = logging.getLogger("smtpraft.admin.people")
@@ -331,8 +332,8 @@ class PeopleHandlers(Handlers):
     @post("/v1/users/add", errors=(404, 409))
     async def add_user(self, body: AddUserRequest) -> AddedUserView:
         """Add a user."""
-        with _api_errors():
-            await self._check_accounts_are_here()
+        with api_errors():
+            await self.check_accounts_are_here()
             await self._users.add(body.name, body.password)
         log.info("user added name=%r", body.name)
         return AddedUserView(body.name, self._submission(), warnings=self._login_warnings(body.name, is_new=True))
@@ -340,8 +341,8 @@ class PeopleHandlers(Handlers):
     @post("/v1/users/import", errors=(404, 409))
     async def import_user(self, body: ImportUserRequest) -> ChangedUserView:
         """Add a user with a password hash from Dovecot, which the first login replaces."""
-        with _api_errors():
-            await self._check_accounts_are_here()
+        with api_errors():
+            await self.check_accounts_are_here()
             await self._users.add_imported(body.name, body.hash, dry_run=body.dry_run)
         if not body.dry_run:
             log.info("user imported name=%r", body.name)
@@ -350,8 +351,8 @@ class PeopleHandlers(Handlers):
     @post("/v1/users/password", errors=(404, 409))
     async def change_password(self, body: PasswordRequest) -> ChangedUserView:
         """Change a user's password. App passwords stay valid."""
-        with _api_errors():
-            await self._check_accounts_are_here()
+        with api_errors():
+            await self.check_accounts_are_here()
             await self._users.change_password(body.name, body.password)
         log.info("password changed name=%r", body.name)
         return ChangedUserView(body.name, warnings=self._login_warnings(body.name))
@@ -360,7 +361,7 @@ class PeopleHandlers(Handlers):
     async def delete_user(self, body: UserRequest) -> DeletedUserView:
         """Delete a user and the user's grants. Aliases that lead to the user stay, and so does the user's mail."""
         name = body.name
-        with _api_errors():
+        with api_errors():
             await self._wait_settings()
             try:
                 await self._users.delete(name)
@@ -394,7 +395,7 @@ class PeopleHandlers(Handlers):
     async def disable_user(self, body: UserRequest) -> DisabledUserView:
         """Refuse a user's logins on all nodes, end the open sessions, and hold the mail that the user has sent."""
         name = body.name
-        with _api_errors():
+        with api_errors():
             account_name(name)
             await self._catch_up()
             if await self._lacks_account(name):
@@ -414,7 +415,7 @@ class PeopleHandlers(Handlers):
     @post("/v1/users/enable", errors=(404, 409), timeout_s=ALL_NODES_S)
     async def enable_user(self, body: UserRequest) -> EnabledUserView:
         """Let a disabled user log in again, with all of the account's passwords. Held mail stays held."""
-        with _api_errors():
+        with api_errors():
             was_disabled = await self._disabled.enable(body.name)
             if not was_disabled and await self._lacks_account(body.name):
                 raise UnknownUser(f"there is no user {body.name}")
@@ -427,8 +428,8 @@ class PeopleHandlers(Handlers):
     async def add_app_password(self, body: AppPasswordRequest) -> AddedAppPasswordView:
         """Generate a password for one program or device."""
         label = body.label.strip()
-        with _api_errors():
-            await self._check_accounts_are_here()
+        with api_errors():
+            await self.check_accounts_are_here()
             password = await self._users.add_app_password(body.name, label)
         log.info("app password added name=%r label=%r", body.name, label)
         warnings = self._login_warnings(body.name)
@@ -438,7 +439,7 @@ class PeopleHandlers(Handlers):
     async def delete_app_password(self, body: AppPasswordRequest) -> ChangedAppPasswordView:
         """Delete an app password."""
         label = body.label.strip()
-        with _api_errors():
+        with api_errors():
             await self._users.delete_app_password(body.name, label)
         log.info("app password deleted name=%r label=%r", body.name, label)
         return ChangedAppPasswordView(body.name, label)
@@ -447,7 +448,7 @@ class PeopleHandlers(Handlers):
     async def grant_address(self, body: GrantRequest) -> ChangedGrantView:
         """Allow a user to send as an address or @domain, without receiving its mail."""
         name = body.name
-        with _api_errors():
+        with api_errors():
             await self._catch_up()
             if await self._lacks_account(name):
                 raise UnknownUser(f"there is no user {name}: add it first")
@@ -462,13 +463,17 @@ class PeopleHandlers(Handlers):
     @post("/v1/users/revoke", errors=(404, 409))
     async def revoke_address(self, body: GrantRequest) -> ChangedGrantView:
         """Revoke a grant. This applies to open sessions too."""
-        with _api_errors():
+        with api_errors():
             revoked = await self._grants.revoke(body.name, body.address)
         log.info("grant revoked name=%r address=%r", body.name, revoked)
         view = ChangedGrantView(body.name, revoked, [*self._grants.of(body.name)])
         if not revoked.startswith("@") and self._book.is_own_address(body.name, revoked):
             view.warnings = [f"{body.name} may still send as {revoked}: as its owner, by an alias or by another grant"]
         return view
+
+    def warnings_of(self, name: str, *, is_user: bool) -> list[str]:
+        """Return the warnings for a user or an alias that an import has written."""
+        return (self._login_warnings(name, is_new=True) or []) if is_user else self._effects.of_shared_name(name)
 
     def _login_warnings(self, name: str, *, is_new: bool = False) -> list[str] | UnsetType:
         """Return what keeps a user with a new password from logging in, and a new user from getting mail."""
@@ -483,7 +488,8 @@ class PeopleHandlers(Handlers):
             await self._wait_settings()
         return not self._logins.elsewhere and self._users.get(name) is None
 
-    async def _check_accounts_are_here(self) -> None:
+    async def check_accounts_are_here(self) -> None:
+        """Raise UserError if Dovecot has the accounts."""
         await self._wait_settings()
         if self._logins.elsewhere:
             raise UserError(
@@ -533,11 +539,12 @@ class PeopleHandlers(Handlers):
 
     async def _change_alias(self, name: str, change: Callable[[Sequence[str]], list[str]]) -> ChangedAliasView:
         """Replace the alias's targets by `change(targets)`. If none are left, delete the alias."""
-        with _api_errors():
+        with api_errors():
             for _ in range(TRIES):
                 await self._catch_up()
                 await self._wait_settings()
                 alias = self._aliases.get(name)
+                source = alias.source if alias is not None else ""
                 targets = change(alias.targets if alias is not None else ())
                 try:
                     if targets:
@@ -552,6 +559,8 @@ class PeopleHandlers(Handlers):
                 log.info("alias changed name=%r targets=%d", alias.name, len(alias.targets))
                 key = key or canonical_address(alias.name)
                 warnings = self._effects.of_shared_name(key) if targets else await self._effects.of_deletion(key)
+                if source:
+                    warnings.append(f"{key} was imported from {source}, and its next import undoes this change")
                 return ChangedAliasView(alias.name, alias.targets, warnings=warnings or UNSET)
             raise refused
 
@@ -572,7 +581,7 @@ class PeopleHandlers(Handlers):
     @post("/v1/bans/delete", errors=(404, 409))
     async def delete_ban(self, body: BannedNetwork) -> BannedNetwork:
         """Lift a ban."""
-        with _api_errors():
+        with api_errors():
             await self._bans.delete(body.network)
         log.info("ban lifted network=%r", body.network)
         return body
@@ -647,43 +656,45 @@ def submission_of(config: Config, server: str) -> SubmissionView:
 
 
 @contextlib.contextmanager
-def _api_errors() -> Iterator[None]:
+def api_errors() -> Iterator[None]:
     """Translate the errors of a change into `ApiError`."""
     try:
         yield
     except LevelTooLow as error:
         raise ApiError(503, str(error), "older-release") from None
-    except (UnknownUser, UnknownAlias, UnknownGrant, UnknownBan) as error:
+    except (UnknownUser, UnknownAlias, UnknownGrant, UnknownBan, NotListed) as error:
         raise ApiError(404, str(error), "not-there") from None
     except UserExists as error:
         raise ApiError(409, str(error), "exists") from None
-    except KeyConflict:
+    except (KeyConflict, BatchConflict):
         raise ApiError(409, "somebody else changed it at this moment: look at it, and try again", "conflict") from None
-    except (UserError, AliasError, GrantError, BanError) as error:
+    except (UserError, AliasError, GrantError, BanError, ListError) as error:
         raise ApiError(400, str(error)) from None
 
 
 class SortedNames:
     """Caches the sorted union of sequences of names, for all pages of a list. Thread-safe; use it off the loop."""
 
-    def __init__(self) -> None:
+    def __init__(self, order: Callable[[str], Any] | None = None) -> None:
+        """`order` is the sort key. By default that is the domain, and then the local part."""
+        self._order = order or _order
         self._cached: tuple[Sequence[Sequence[str]], list[str]] = ((), [])
 
     def after(self, name: str, sources: Sequence[Sequence[str]]) -> Iterator[str]:
-        """Yield the names that follow `name`, ordered by domain and then local part.
+        """Yield the names that follow `name` in the order.
 
         `sources` are immutable. They are sorted again only if one is not the same object as in the last call.
         """
         known, names = self._cached
         if len(known) != len(sources) or not all(map(operator.is_, known, sources)):
             runs = [
-                sorted(source[start : start + RUN_NAMES], key=_order)
+                sorted(source[start : start + RUN_NAMES], key=self._order)
                 for source in sources
                 for start in range(0, len(source), RUN_NAMES)
             ]
-            names = [each for each, _ in groupby(heapq.merge(*runs, key=_order))]
+            names = [each for each, _ in groupby(heapq.merge(*runs, key=self._order))]
             self._cached = sources, names
-        return map(names.__getitem__, range(bisect_right(names, _order(name), key=_order), len(names)))
+        return map(names.__getitem__, range(bisect_right(names, self._order(name), key=self._order), len(names)))
 
 
 def _order(name: str) -> tuple[str, ...]:

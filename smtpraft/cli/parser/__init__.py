@@ -20,6 +20,7 @@ from smtpraft._version import __version__
 from smtpraft.cli.parser import (
     cluster,
     joining,
+    lists,
     machines,
     mail,
     monitoring,
@@ -49,7 +50,7 @@ _TASKS: Final[Mapping[str, Sequence[Callable[[Commands], None]]]] = {
         secrets.secret,
     ),
     "Find and manage mail": (mail.trace, mail.queue, mail.where, mail.sendmail),
-    "Users and addresses": (people.user, people.alias, people.ban),
+    "Users and addresses": (people.user, people.alias, people.ban, lists.block, lists.allow, lists.list),
     "Monitor": (
         monitoring.status,
         monitoring.health,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from argparse import ArgumentParser, ArgumentTypeError
 from collections.abc import Callable
 from typing import Final
@@ -11,6 +12,8 @@ from smtpraft.cli.grammar import CONNECTION
 
 STYLES: Final = ("simple", "table", "json")
 _TIMEOUT_S: Final = 5.0
+_AGE: Final = r"([0-9]{1,9}(?:\.[0-9]{1,9})?) ?(s|m|min|h|d|w)"
+_UNIT_S: Final = {"s": 1, "m": 60, "min": 60, "h": 3600, "d": 86_400, "w": 604_800}
 
 
 def output(parser: ArgumentParser) -> None:
@@ -84,3 +87,9 @@ def seconds(text: str) -> float:
     if not 0 < value <= 86_400:
         raise ArgumentTypeError(f"{text!r} is not a number of seconds above 0 and at most 86400")
     return value
+
+
+def age_s(text: str) -> float | None:
+    """Return the seconds of an age such as 30m, 2h or 7d; None for any other text."""
+    age = re.fullmatch(_AGE, text.strip())
+    return float(age[1]) * _UNIT_S[age[2]] if age else None

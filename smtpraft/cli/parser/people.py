@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from argparse import ArgumentParser
+
 from smtpraft.cli.parser.declaration import Commands
-from smtpraft.cli.parser.options import remote, slow_remote
+from smtpraft.cli.parser.options import named, remote, slow_remote
 
 
 def user(commands: Commands) -> None:
@@ -60,16 +62,26 @@ def user(commands: Commands) -> None:
     files = actions.add(
         "import",
         "cli.people.imports:import_users",
-        "import a Dovecot passwd-file with its hashes",
-        remote,
-        details="Users keep their passwords, and existing accounts are not changed. It lists the lines that it leaves "
-        "out, and then exits with 65.",
+        "import a Dovecot passwd-file or /etc/shadow",
+        slow_remote(60.0),
+        details="Users keep their passwords. Only --replace changes existing accounts. It lists the lines that it "
+        "leaves out, and then exits with 65.",
         examples=["smtpraft user import /etc/dovecot/users --dry-run"],
     )
     files.add_argument("file", metavar="FILE", help="the passwd-file; - reads stdin")
     files.add_argument("--domain", metavar="DOMAIN", help="domain for bare names: ann becomes ann@DOMAIN")
     files.add_argument("--scheme", metavar="SCHEME", help="scheme of hashes that name none, as in Dovecot's scheme=")
     files.add_argument("--dry-run", action="store_true", help="only print what would be added")
+    add_source_options(files)
+
+
+def add_source_options(parser: ArgumentParser) -> None:
+    """Add the options with which an import keeps a copy of a table current."""
+    add = parser.add_argument
+    add("--replace", action="store_true", help="make the source's records equal to the input; touch no others")
+    add("--source", metavar="NAME", type=named, help="whose records these are (FILE's full path, or stdin)")
+    add("--force", action="store_true", help="with --replace: accept an empty or much shorter input")
+    add("--take-over", action="store_true", help="with --replace: also overwrite records of no or another source")
 
 
 def _add_disable_and_enable(actions: Commands) -> None:
@@ -158,7 +170,7 @@ def alias(commands: Commands) -> None:
         "import",
         "cli.people.imports:import_aliases",
         "import /etc/aliases or a Postfix virtual map",
-        remote,
+        slow_remote(60.0),
         details="Later changes of the file need another import. It lists what it leaves out, such as programs and "
         "files, and then exits with 65.",
         examples=[
@@ -169,6 +181,7 @@ def alias(commands: Commands) -> None:
     files.add_argument("file", metavar="FILE", help="the text file, not its .db; - reads stdin")
     files.add_argument("--domain", metavar="DOMAIN", help="domain for bare names: root becomes root@DOMAIN")
     files.add_argument("--dry-run", action="store_true", help="only print what would be written")
+    add_source_options(files)
 
 
 def ban(commands: Commands) -> None:

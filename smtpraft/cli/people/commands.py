@@ -27,7 +27,7 @@ def add_user(client: ApiClient, arguments: Namespace) -> int:
             Exit.USAGE, f"{arguments.name} has no domain: write the whole address, as in ann@example.org"
         )
     password = "" if arguments.no_password else new_password(arguments.name, arguments.password_file)
-    facts = _change(client, "/v1/users/add", {"name": arguments.name, "password": password})
+    facts = change(client, "/v1/users/add", {"name": arguments.name, "password": password})
     if arguments.write_out == "json":
         print_json(facts)
         return Exit.OK
@@ -43,8 +43,8 @@ def add_user(client: ApiClient, arguments: Namespace) -> int:
 def change_password(client: ApiClient, arguments: Namespace) -> int:
     """Change a password."""
     password = new_password(arguments.name, arguments.password_file)
-    facts = _change(client, "/v1/users/password", {"name": arguments.name, "password": password})
-    _print_done(facts, arguments, f"{facts['name']} has a new password. App passwords are unchanged.")
+    facts = change(client, "/v1/users/password", {"name": arguments.name, "password": password})
+    print_done(facts, arguments, f"{facts['name']} has a new password. App passwords are unchanged.")
     return Exit.OK
 
 
@@ -63,7 +63,7 @@ def list_users(client: ApiClient, arguments: Namespace) -> int:
         grants = user.get("grants", [])  # a node of an older release has neither field
         assert isinstance(grants, list)
         granted = ", ".join(map(str, grants))
-        rows.append((user["name"], has, ", ".join(apps) or "-", _when(user["created"]), granted or "-"))
+        rows.append((user["name"], has, ", ".join(apps) or "-", when(user["created"]), granted or "-"))
     print_rows(("NAME", "PASSWORD", "APP PASSWORDS", "ADDED", "GRANTS"), rows, arguments.write_out)
     return status
 
@@ -71,56 +71,56 @@ def list_users(client: ApiClient, arguments: Namespace) -> int:
 def grant(client: ApiClient, arguments: Namespace) -> int:
     """Let a user send as an address, or as every address of a domain."""
     facts = _change_grant(client, "grant", arguments)
-    _print_done(facts, arguments, f"{facts['name']} may send as {facts['address']}, on all nodes.")
+    print_done(facts, arguments, f"{facts['name']} may send as {facts['address']}, on all nodes.")
     return Exit.OK
 
 
 def revoke(client: ApiClient, arguments: Namespace) -> int:
     """Revoke a user's permission to send as an address or a domain."""
     facts = _change_grant(client, "revoke", arguments)
-    _print_done(facts, arguments, f"{facts['name']} has no grant for {facts['address']} any more, on any node.")
+    print_done(facts, arguments, f"{facts['name']} has no grant for {facts['address']} any more, on any node.")
     return Exit.OK
 
 
 def _change_grant(client: ApiClient, action: str, arguments: Namespace) -> Json:
-    return _change(client, f"/v1/users/{action}", {"name": arguments.name, "address": arguments.address}, "grants")
+    return change(client, f"/v1/users/{action}", {"name": arguments.name, "address": arguments.address}, "grants")
 
 
 def delete_user(client: ApiClient, arguments: Namespace) -> int:
     """Delete an account."""
-    facts = _change(client, "/v1/users/delete", {"name": arguments.name})
+    facts = change(client, "/v1/users/delete", {"name": arguments.name})
     if facts.get("only_grants"):
         text = "has no grants any more. Dovecot keeps the account: delete it there, or use `smtpraft user disable`."
     else:
         text = "cannot log in any more, on any node."
-    _print_done(facts, arguments, f"{facts['name']} {text}")
+    print_done(facts, arguments, f"{facts['name']} {text}")
     return Exit.OK
 
 
 def disable_user(client: ApiClient, arguments: Namespace) -> int:
     """Stop an account's logins and sessions, and hold its waiting mail."""
-    facts = _change(client, "/v1/users/disable", {"name": arguments.name}, "`user disable`")
+    facts = change(client, "/v1/users/disable", {"name": arguments.name}, "`user disable`")
     name, held, silent = facts["name"], facts["held"], facts["unconfirmed"]
     assert isinstance(silent, list)
     if silent:
         warn([f"no answer from {', '.join(map(str, silent))}: any mail of {name} that is accepted there is held too"])
     count = f"{held} waiting message{' was' if held == 1 else 's were'} held"
-    _print_done(facts, arguments, f"{name} is disabled, on all nodes. {count}: smtpraft queue list --user {name}")
+    print_done(facts, arguments, f"{name} is disabled, on all nodes. {count}: smtpraft queue list --user {name}")
     return Exit.OK
 
 
 def enable_user(client: ApiClient, arguments: Namespace) -> int:
     """Let a disabled account log in again."""
-    facts = _change(client, "/v1/users/enable", {"name": arguments.name}, "`user enable`")
+    facts = change(client, "/v1/users/enable", {"name": arguments.name}, "`user enable`")
     name = facts["name"]
     text = f"can log in again, also with app passwords. Held mail stays held: smtpraft queue list --user {name}"
-    _print_done(facts, arguments, f"{name} {text if facts['was_disabled'] else 'was not disabled.'}")
+    print_done(facts, arguments, f"{name} {text if facts['was_disabled'] else 'was not disabled.'}")
     return Exit.OK
 
 
 def add_app_password(client: ApiClient, arguments: Namespace) -> int:
     """Create an app password and print it. It cannot be shown again later."""
-    facts = _change(client, "/v1/users/app-passwords/add", {"name": arguments.name, "label": arguments.label})
+    facts = change(client, "/v1/users/app-passwords/add", {"name": arguments.name, "label": arguments.label})
     if arguments.write_out == "json":
         print_json(facts)
         return Exit.OK
@@ -131,8 +131,8 @@ def add_app_password(client: ApiClient, arguments: Namespace) -> int:
 
 def delete_app_password(client: ApiClient, arguments: Namespace) -> int:
     """Delete an app password."""
-    facts = _change(client, "/v1/users/app-passwords/delete", {"name": arguments.name, "label": arguments.label})
-    _print_done(facts, arguments, f"{facts['label']} cannot log in as {facts['name']} any more.")
+    facts = change(client, "/v1/users/app-passwords/delete", {"name": arguments.name, "label": arguments.label})
+    print_done(facts, arguments, f"{facts['label']} cannot log in as {facts['name']} any more.")
     return Exit.OK
 
 
@@ -158,13 +158,13 @@ def change_alias(client: ApiClient, arguments: Namespace) -> int:
     body: Json = {"name": arguments.name}
     if arguments.targets:
         body["targets"] = list(arguments.targets)
-    facts = _change(client, f"/v1/aliases/{arguments.action}", body)
+    facts = change(client, f"/v1/aliases/{arguments.action}", body)
     targets = facts["targets"]
     assert isinstance(targets, list)
     if targets:
-        _print_done(facts, arguments, f"{facts['name']} -> {', '.join(map(str, targets))}")
+        print_done(facts, arguments, f"{facts['name']} -> {', '.join(map(str, targets))}")
     else:
-        _print_done(facts, arguments, f"{facts['name']} has no targets left: the alias is deleted.")
+        print_done(facts, arguments, f"{facts['name']} has no targets left: the alias is deleted.")
     return Exit.OK
 
 
@@ -192,22 +192,22 @@ def list_bans(client: ApiClient, arguments: Namespace) -> int:
     if arguments.write_out == "json":
         print_json({"bans": list(found)})
         return status
-    rows = [(ban["network"], _when(ban["until"]), ban["failures"], ban["times"]) for ban in found]
+    rows = [(ban["network"], when(ban["until"]), ban["failures"], ban["times"]) for ban in found]
     print_rows(("NETWORK", "BANNED UNTIL", "FAILURES", "TIMES BANNED"), rows, arguments.write_out)
     return status
 
 
 def delete_ban(client: ApiClient, arguments: Namespace) -> int:
     """Lift a ban."""
-    facts = _change(client, "/v1/bans/delete", {"network": arguments.network})
-    _print_done(facts, arguments, f"{facts['network']} may log in again, on all nodes.")
+    facts = change(client, "/v1/bans/delete", {"network": arguments.network})
+    print_done(facts, arguments, f"{facts['network']} may log in again, on all nodes.")
     return Exit.OK
 
 
 # ---- helpers ---------------------------------------------------------------------------------------------------------
 
 
-def _change(client: ApiClient, path: str, body: Json, feature: str = "") -> Json:
+def change(client: ApiClient, path: str, body: Json, feature: str = "") -> Json:
     """Make a change, and print the node's warnings. `feature` names what an older release lacks, if it may."""
     answer = client.request_once("POST", path, body)
     if feature and answer.status == 404 and answer.code() != "not-there":  # the route itself is unknown
@@ -226,10 +226,10 @@ def warn(warnings: JsonValue) -> None:
         print(f"smtpraft: warning: {printable(str(text))}", file=sys.stderr)
 
 
-def listed(client: ApiClient, path: str, kind: str, match: str = "") -> tuple[list[Json], Exit]:
+def listed(client: ApiClient, path: str, kind: str, match: str = "", **more: str) -> tuple[list[Json], Exit]:
     """Fetch all pages of a listing. Without a majority the result may be stale, and the status is TEMPFAIL."""
     found: list[Json] = []
-    query = {"limit": str(PAGE)} | ({"match": match} if match else {})
+    query = {"limit": str(PAGE), **more} | ({"match": match} if match else {})
     status = Exit.OK
     while True:
         answer, stale = client.read(path, query)
@@ -253,7 +253,8 @@ def fail(answer: HttpResponse) -> NoReturn:
     raise answer.failure()
 
 
-def _print_done(facts: Json, arguments: Namespace, text: str) -> None:
+def print_done(facts: Json, arguments: Namespace, text: str) -> None:
+    """Print the answer to a change as JSON if that is asked for, or else `text`."""
     if arguments.write_out == "json":
         print_json(facts)
     else:
@@ -266,5 +267,6 @@ def _objects(facts: Json, key: str) -> list[Json]:
     return [one for one in found if isinstance(one, dict)]
 
 
-def _when(seconds: JsonValue) -> str:
+def when(seconds: JsonValue) -> str:
+    """Return a time of the API in local time, or "-" for none."""
     return time.strftime("%Y-%m-%d %H:%M", time.localtime(seconds)) if isinstance(seconds, int | float) else "-"

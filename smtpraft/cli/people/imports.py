@@ -2,55 +2,48 @@
 
 from __future__ import annotations
 
-import sys
+import contextlib
 from argparse import Namespace
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable
+from functools import partial
 from itertools import chain
 from typing import Final
 
 from smtpraft.cli.people.aliasfile import read_aliases
 from smtpraft.cli.people.commands import fail, listed, warn
 from smtpraft.cli.people.passwdfile import read_passwd
+from smtpraft.cli.people.sources import FILE_BYTES_MAX, Import, InputRow, print_left_out
 from smtpraft.cli.people.textfile import read_text
-from smtpraft.client.api import ApiClient, Json
+from smtpraft.client.api import ApiClient, HttpResponse, Json
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.client.output import print_json, print_rows, printable
-from smtpraft.mail.mailbox import canonical_address, canonical_domain
+from smtpraft.mail.mailbox import canonical_address, canonical_domain, repaired
 from smtpraft.recipients.aliases import AliasDraft, AliasError
+from smtpraft.spool.importing.sources import RowResult
 
-FILE_BYTES_MAX: Final = 16 * 1024 * 1024
 DOMAINS_PER_REQUEST: Final = 1000
-REQUEST_CHARS_MAX: Final = 128 * 1024  # twice the largest record, and within the API's limit even if escaped
 
 
 def import_users(client: ApiClient, arguments: Namespace) -> int:
-    """Import a passwd-file. Existing accounts are not changed. Return DATA if anything could not be imported."""
+    """Import a passwd-file. Return DATA if anything could not be imported."""
     text = read_text(arguments.file, FILE_BYTES_MAX)
-    entries, left_out = read_passwd(text, (arguments.domain or "").removeprefix("@"), arguments.scheme or "")
-    if not entries and not left_out:
+    domain = (arguments.domain or "").removeprefix("@")
+    entries, left_out = read_passwd(text, domain, arguments.scheme or "", names_locked=not arguments.replace)
+    if not entries and not left_out and not arguments.replace:
         raise CommandError(Exit.DATA, f"{arguments.file}: the file contains no accounts")
     _check_domains(entry.name for entry in entries)
-    added: list[str] = []
-    existing: list[str] = []
-    for number, name, hashed in entries:
-        if len(name) + len(hashed) > REQUEST_CHARS_MAX:
-            left_out.append(f"{number}: the line is too long")
-            continue
-        body: Json = {"name": name, "hash": hashed, "dry_run": arguments.dry_run}
-        answer = client.request_once("POST", "/v1/users/import", body)
-        if answer.status == 200:
-            added.append(name)
-            warn(answer.json().get("warnings"))
-        elif answer.code() == "exists":
-            existing.append(name)
-        elif answer.status == 400:
-            left_out.append(f"{number}: {answer.error()}")
-        elif answer.status == 404:
-            raise CommandError(Exit.TEMPFAIL, f"{answer.endpoint} runs an older release: upgrade all nodes")
-        else:
-            fail(answer)
+    rows = [InputRow(_key(name), name, [hashed], f"{number}: ") for number, name, hashed in entries]
+    work = Import(client, arguments, "users", rows)
+    if (stored := work.stored()) is None and not (arguments.replace or arguments.source):
+        work.run_singly(partial(_add_user, client, arguments.dry_run))
+    else:
+        work.run(stored, "none")
+    if arguments.replace:
+        return work.report(left_out)
+    added, existing = ([row.name for row in work.having(effect)] for effect in ("added", "kept"))
+    left_out += work.errors()
     if arguments.write_out == "json":
-        print_json({"users": list(added), "existing": list(existing), "left_out": list(left_out)})
+        print_json({"users": added, "existing": existing, "left_out": left_out})
     else:
         for name in existing:
             print(f"{printable(name)} exists, and is not changed")
@@ -58,46 +51,76 @@ def import_users(client: ApiClient, arguments: Namespace) -> int:
         print(f"{count} would be added" if arguments.dry_run else f"{count} added, on all nodes")
         if added:
             print("Each hash is replaced at its first login. SCRAM is not offered until all are: see `user list`.")
-        _print_left_out(left_out)
+        print_left_out(left_out)
     return Exit.DATA if left_out else Exit.OK
 
 
 def import_aliases(client: ApiClient, arguments: Namespace) -> int:
-    """Import an alias file, replacing aliases of the same name. Return DATA if anything could not be imported."""
+    """Import an alias file. Return DATA if anything could not be imported."""
     domain = (arguments.domain or "").removeprefix("@")
     aliases, left_out = read_aliases(read_text(arguments.file, FILE_BYTES_MAX), domain)
-    if not aliases and not left_out:
+    if not aliases and not left_out and not arguments.replace:
         raise CommandError(Exit.DATA, f"{arguments.file}: the file contains no aliases")
     addresses = [*aliases, *chain(*aliases.values())]
     _check_domains(addresses)
-
-    def write(name: str, targets: Sequence[str]) -> None:
-        answer = client.request_once("POST", "/v1/aliases/put", {"name": name, "targets": list(targets)})
-        if answer.status == 400:
-            raise AliasError(answer.error())
-        if answer.status != 200:
-            fail(answer)
-        warn(answer.json().get("warnings"))
-
-    put: Callable[[str, Sequence[str]], None] = _draft(client, addresses).put if arguments.dry_run else write
-    written: Json = {}
-    for name, targets in aliases.items():
-        try:
-            if len(name) + sum(map(len, targets)) > REQUEST_CHARS_MAX:
-                raise AliasError(f"the targets of {name[:320]} are too long together: divide them among aliases")
-            put(name, targets)
-            written[name] = list(targets)
-        except AliasError as error:
-            left_out.append(str(error))
+    work = Import(client, arguments, "aliases", [InputRow(_key(name), name, to) for name, to in aliases.items()])
+    if arguments.dry_run and not arguments.replace:
+        work.run_singly(partial(_try_alias, _draft(client, addresses)))
+    elif (stored := work.stored()) is None and not (arguments.replace or arguments.source):
+        work.run_singly(partial(_put_alias, client))
+    else:
+        work.run(stored, "all")
+    if arguments.replace:
+        return work.report(left_out)
+    written = {row.name: row.values for row in work.having("added", "changed", "same")}
+    left_out += work.errors()
     if arguments.write_out == "json":
-        print_json({"aliases": written, "left_out": list(left_out)})
+        print_json({"aliases": written, "left_out": left_out})
     else:
         if arguments.dry_run:
             print_rows(("ALIAS", "LEADS TO"), [(name, ", ".join(aliases[name])) for name in written], "simple")
         count = f"{len(written)} alias{'' if len(written) == 1 else 'es'}"
         print(f"{count} would be written" if arguments.dry_run else f"{count} written, on all nodes")
-        _print_left_out(left_out)
+        print_left_out(left_out)
     return Exit.DATA if left_out else Exit.OK
+
+
+def _key(name: str) -> str:
+    """Return the name under which the cluster stores an alias or a user."""
+    with contextlib.suppress(ValueError):  # a catch-all, or a name that the node will refuse
+        name = repaired(name)
+    return canonical_address(name)
+
+
+def _add_user(client: ApiClient, dry_run: bool, row: InputRow) -> RowResult:
+    """Import one user, as a cluster with an older release needs it."""
+    body: Json = {"name": row.name, "hash": row.values[0], "dry_run": dry_run}
+    answer = client.request_once("POST", "/v1/users/import", body)
+    if answer.status == 404:
+        raise CommandError(Exit.TEMPFAIL, f"{answer.endpoint} runs an older release: upgrade all nodes")
+    return RowResult("kept") if answer.status == 409 and answer.code() == "exists" else _result(answer)
+
+
+def _put_alias(client: ApiClient, row: InputRow) -> RowResult:
+    """Import one alias, as a cluster with an older release needs it."""
+    return _result(client.request_once("POST", "/v1/aliases/put", {"name": row.name, "targets": list(row.values)}))
+
+
+def _result(answer: HttpResponse) -> RowResult:
+    if answer.status == 400:
+        return RowResult("refused", answer.error())
+    if answer.status != 200:
+        fail(answer)
+    warn(answer.json().get("warnings"))
+    return RowResult("added")
+
+
+def _try_alias(draft: AliasDraft, row: InputRow) -> RowResult:
+    try:
+        draft.put(row.name, row.values)
+    except AliasError as error:
+        return RowResult("refused", str(error))
+    return RowResult("added")
 
 
 def _draft(client: ApiClient, addresses: Iterable[str]) -> AliasDraft:
@@ -134,8 +157,3 @@ def _check_domains(addresses: Iterable[str]) -> None:
     bare = next((address for address in addresses if address.endswith("@")), None)
     if bare is not None:
         raise CommandError(Exit.USAGE, f"{bare[:-1]} has no domain: say which, as in --domain example.org")
-
-
-def _print_left_out(left_out: Iterable[str]) -> None:
-    for text in left_out:
-        print(f"smtpraft: not imported: {printable(text)}", file=sys.stderr)

@@ -1,6 +1,7 @@
-"""Parses a Dovecot passwd-file, for `smtpraft user import`.
+"""Parses a Dovecot passwd-file or /etc/shadow, for `smtpraft user import`.
 
     ann@example.org:{SHA512-CRYPT}$6$…:uid:gid:gecos:home:shell:extra fields
+    ann:$y$…:last change:minimum age:maximum age:warning:inactivity:expiry:          shadow(5); all in days
 
 Only the name and the hash are required. An account whose extra fields restrict or change its login is left out, because
 it would log in here without them. No message quotes a hash.
@@ -8,9 +9,13 @@ it would log in here without them. No message quotes a hash.
 
 from __future__ import annotations
 
-from typing import NamedTuple
+import re
+import time
+from typing import Final, NamedTuple
 
 from smtpraft.mail.mailbox import canonical_address, complete
+
+_SHADOW_DAYS: Final = re.compile(r"(?:(?:-1|[0-9]{0,9}):){6}[0-9]{0,20}")
 
 
 class PasswdEntry(NamedTuple):
@@ -21,10 +26,13 @@ class PasswdEntry(NamedTuple):
     hash: str
 
 
-def read_passwd(text: str, domain: str, scheme: str) -> tuple[list[PasswdEntry], list[str]]:
+def read_passwd(
+    text: str, domain: str, scheme: str, *, names_locked: bool = True
+) -> tuple[list[PasswdEntry], list[str]]:
     """Return the accounts, and a message for each line that is left out, beginning with its number.
 
-    Names without a domain get `domain`, and hashes without a `{SCHEME}` get `scheme`. Both may be empty.
+    Names without a domain get `domain`, and hashes without a `{SCHEME}` get `scheme`. Both may be empty. Without
+    `names_locked`, locked and expired accounts are left out without a message.
     """
     entries: dict[str, PasswdEntry] = {}
     left_out = []
@@ -38,14 +46,25 @@ def read_passwd(text: str, domain: str, scheme: str) -> tuple[list[PasswdEntry],
             continue
         name, hashed = complete(name, domain), fields[0]
         key = canonical_address(name)
-        extra = [word.partition("=")[0] for field in fields[6:] for word in field.split()]
+        days = _SHADOW_DAYS.fullmatch(":".join(fields[1:]))
+        extra = [] if days else [word.partition("=")[0] for field in fields[6:] for word in field.strip(":").split()]
+        is_locked = hashed in ("", "x") or re.match(r"(?i:\{[a-z0-9-]*crypt\})?[!*]", hashed)
         if (earlier := first_lines.setdefault(key, number)) != number:
             left_out.append(f"{number}: {name} is already defined in line {earlier}")
-        elif hashed in ("", "x") or hashed.startswith(("!", "*")):
-            left_out.append(f"{number}: {name} is locked or has no password")
+        elif is_locked or (days and _has_expired(days[0])):
+            if names_locked:
+                left_out.append(f"{number}: {name} {'is locked or has no password' if is_locked else 'has expired'}")
         elif rules := [word for word in extra if not word.startswith("userdb_")]:
             left_out.append(f"{number}: {name} has {', '.join(rules)}, which would not apply here: remove it to import")
         else:
             prefix = f"{{{scheme}}}" if scheme and not hashed.startswith("{") else ""
             entries[key] = PasswdEntry(number, name, prefix + hashed)
     return list(entries.values()), left_out
+
+
+def _has_expired(days: str) -> bool:
+    """True if the account of a shadow line has ended, or its password expired longer ago than the inactivity allows."""
+    changed, _, age_max, _, inactivity, expiry, _ = (int(field or -1) for field in days.split(":"))
+    today = time.time() // 86_400
+    is_inactive = changed > 0 and min(age_max, inactivity) >= 0 and today > changed + age_max + inactivity
+    return 0 <= expiry <= today or is_inactive
