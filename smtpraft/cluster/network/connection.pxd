@@ -34,10 +34,9 @@ cdef class Connection:
     cpdef bint is_free(self) except -1
     cpdef bytes seal(self, bytes frame)
     cdef bint _has_room(self, object transport, Py_ssize_t size) except -1
-    @cython.locals(records=bytes)
-    cdef _write_encrypted(self, bytes frames)
+    cdef _write_records(self, bytes records, Py_ssize_t text_bytes)
     cpdef write_rest(self, object parts, Py_ssize_t written)
-    cdef bytes _decrypt(self, bytes records)
+    cdef list _decrypt(self, bytes records)
     cdef _receive(self, bytes data)
     cdef _take(self, list frames)
     cdef _pass_on(self, list frames)

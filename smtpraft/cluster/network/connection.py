@@ -195,7 +195,7 @@ class Connection:
         self.sent_bytes += size
         self.sent_frames += 1
         if self._tls is not None:
-            self._write_encrypted(b"".join([header, *spans]))
+            self._write_records(self._tls.encrypt_parts([header, *spans]), size)
         elif tail_bytes:
             sockets.write_parts(transport, self.fd, [header, *spans], size)
         else:
@@ -212,7 +212,7 @@ class Connection:
         self.sent_bytes += len(frame)
         self.sent_frames += 1
         if self._tls is not None:
-            self._write_encrypted(frame)
+            self._write_records(self._tls.encrypt(frame), len(frame))
         else:
             sockets.write(transport, self.fd, frame)
         return True
@@ -222,12 +222,10 @@ class Connection:
             size = encrypted_size(size)
         return transport.get_write_buffer_size() + size <= self._buffered_bytes_max
 
-    def _write_encrypted(self, frames: bytes) -> None:
-        """Encrypt and write frames. The caller has already added their unencrypted size to `sent_bytes`."""
-        assert self._tls is not None
+    def _write_records(self, records: bytes, text_bytes: int) -> None:
+        """Write encrypted frames. The caller has already added their unencrypted size to `sent_bytes`."""
         assert self._transport is not None
-        records = self._tls.encrypt(frames)
-        self.sent_bytes += len(records) - len(frames)  # `watch` compares it with the kernel's counts
+        self.sent_bytes += len(records) - text_bytes  # `watch` compares it with the kernel's counts
         sockets.write(self._transport, self._tls_fd, records)
 
     def _for_wire(self, frame: bytes) -> bytes:
@@ -249,7 +247,7 @@ class Connection:
             return
         if self._tls is not None:
             assert not written
-            self._write_encrypted(b"".join(parts))
+            self._write_records(self._tls.encrypt_parts(parts), sum(map(len, parts)))
         else:
             self._transport.write(b"".join(parts)[written:])
 
@@ -392,13 +390,16 @@ class Connection:
         try:
             if self._handshake is not None:
                 data = self._shake_hands(data)
-            elif self._tls is not None:
-                data = self._decrypt(data)
-            if not data:
+                texts = [data] if data else []
+            else:
+                texts = [data] if self._tls is None else self._decrypt(data)
+            if not texts:
                 return
             self._alive_at = self._loop.time()
             assert self._decoder is not None
-            frames = self._decoder.feed(data)
+            frames = []
+            for text in texts:
+                frames += self._decoder.feed(text)
             if frames:
                 self._take(frames)
         except (CorruptFrame, CorruptEntry) as error:
@@ -408,15 +409,15 @@ class Connection:
             self.abort(f"internal error: {error!r}")
             self._owner.failed(error)
 
-    def _decrypt(self, records: bytes) -> bytes:
+    def _decrypt(self, records: bytes) -> list[bytes]:
         assert self._tls is not None
         try:
-            return self._tls.decrypt(records)
+            return self._tls.decrypt_parts(records)
         except ssl.SSLError as error:
             reason = describe_error(error)
             log.warning("closing a connection after invalid data %s reason=%s", self._facts(), reason)
             self.abort(f"garbage: {reason}", tell=False)  # nothing can be encrypted any more
-            return b""
+            return []
 
     def _read_bulk(self, count: int) -> None:
         """Pause reading until the next pass of the loop if this one has read a lot, so that timers can run."""

@@ -19,7 +19,10 @@ cdef class TlsStream:
     cdef bint _has_received
     cdef bint _has_keys
 
-    @cython.locals(written=Py_ssize_t)
     cpdef bytes encrypt(self, object text)
+    @cython.locals(pending=list, pending_bytes=Py_ssize_t, size=Py_ssize_t, begin=Py_ssize_t)
+    cpdef bytes encrypt_parts(self, object parts)
+    @cython.locals(written=Py_ssize_t)
+    cdef _write(self, object text)
     @cython.locals(texts=list, text=bytes)
-    cpdef bytes decrypt(self, object records)
+    cpdef list decrypt_parts(self, object records)

@@ -28,7 +28,7 @@ import os
 import secrets
 import ssl
 import tempfile
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from smtpraft.cluster.network.handshake import Acceptor, Dialler, HandshakeRefused, Reason, refusal
@@ -119,13 +119,38 @@ class TlsStream:
 
     def encrypt(self, text: bytes) -> bytes:
         """Encrypt `text` and return its records. The caller must send all records, in order."""
+        self._write(text)
+        return self._read_records()
+
+    def encrypt_parts(self, parts: Sequence[bytes | memoryview]) -> bytes:
+        """Like `encrypt`, for the concatenation of `parts`. Of a large part, only the ends are copied to join them."""
+        pending: list[bytes | memoryview] = []
+        pending_bytes = 0
+        for part in parts:
+            size = len(part)
+            if size < 2 * _RECORD_TEXT_BYTES_MAX:
+                pending.append(part)
+                pending_bytes += size
+                continue
+            view = memoryview(part)
+            begin = -pending_bytes % _RECORD_TEXT_BYTES_MAX  # all records but the last are full: see `encrypted_size`
+            pending_bytes = (size - begin) % _RECORD_TEXT_BYTES_MAX
+            self._write(b"".join([*pending, view[:begin]]))
+            self._write(view[begin : size - pending_bytes])
+            pending = [view[size - pending_bytes :]]
+        return self.encrypt(b"".join(pending))
+
+    def _write(self, text: bytes | memoryview) -> None:
         written = self._write_text(text) if text else 0  # one record a call
         while written < len(text):
             written += self._write_text(memoryview(text)[written:])
-        return self._read_records()
 
     def decrypt(self, records: bytes) -> bytes:
-        """Add `records` to the input, and return the plaintext of all complete records.
+        """Like `decrypt_parts`, but return the plaintext in one piece."""
+        return b"".join(self.decrypt_parts(records))
+
+    def decrypt_parts(self, records: bytes) -> list[bytes]:
+        """Add `records` to the input, and return the plaintext of each complete record.
 
         Raises:
             ssl.SSLError: a record is forged or damaged, or the peer ended TLS. The stream cannot be used any more.
@@ -142,7 +167,7 @@ class TlsStream:
                 texts.append(text)
         except ssl.SSLWantReadError:
             pass  # OpenSSL keeps the beginning of the last record
-        return b"".join(texts)
+        return texts
 
 
 def describe_error(error: OSError) -> str:
