@@ -5,6 +5,9 @@ L9   A killed leader has a successor in the very next term, before any election 
 L10  A firewall that resets one follower's connections to the leader causes no election.
 L11  A follower that is cut off from only the leader commits again within `BROKEN_LINK_S`.
 L12  A leader that is far from all other nodes transfers its leadership, exactly once.
+B1   The leader leaves out the bodies that followers have, and none is missed, also if it comes a little late.
+B2   If the bodies of one follower reach another far too late, all writes succeed, and misses become rare.
+B3   An idle cluster keeps no body.
 """
 
 from __future__ import annotations
@@ -13,6 +16,7 @@ from collections.abc import Callable
 from typing import Final
 
 from smtpraft.cluster.membership import placement
+from smtpraft.cluster.network import bodies
 from smtpraft.consensus import Role
 from smtpraft.simulator.cluster import Cluster
 from smtpraft.simulator.host import Host
@@ -23,6 +27,8 @@ from smtpraft.simulator.workload import Workload
 ELECTION_US: Final = 30 * MS  # a few round trips and syncs on a fault-free network
 BROKEN_LINK_S: Final = 3
 FAR_US: Final = 25 * MS
+BODY_WRITES: Final = 100
+BODY_MISSES_MAX: Final = 14  # seven pauses of doubling length, and two bodies may be on their way when one begins
 SURVEYS_US: Final = int((placement.SURVEYS + 1) * placement.SURVEY_EVERY_S * S)
 
 
@@ -109,3 +115,51 @@ class Drills:
     def _wait(self, duration_us: int, stop: Callable[[], bool] | None = None) -> bool:
         timeline = self._world.timeline
         return timeline.run_until(timeline.now + duration_us, stop=stop)
+
+
+class BodyDrills(Drills):
+    """The tests of the cache of bodies, in a cluster whose nodes are all healthy."""
+
+    def run(self) -> None:
+        """Write at one follower, while its frames reach another one later and later."""
+        world, network = self._world, self._world.network
+        self._rest()
+        _, leader = self._leader()
+        origin, other, *_ = [host for host in world.hosts.values() if host is not leader]
+        world.fault(other.id, "bodies", f"late from {origin.id}")
+        network.late_link, network.late_link_us = (origin.id, other.id), 15 * MS
+        saved_bytes = _bodies_of(leader).saved_bytes
+        if misses := self._write(origin, BODY_WRITES // 5):
+            raise Violation("B1", f"{misses} misses, although no frame is lost")
+        if _bodies_of(leader).saved_bytes == saved_bytes or _bodies_of(leader).holders:
+            raise Violation("B1", f"{leader.id} sends bodies to followers that have them")
+        network.late_link_us = 300 * MS
+        if not 0 < (misses := self._write(origin, BODY_WRITES)) <= BODY_MISSES_MAX:
+            raise Violation("B2", f"{misses} misses in {BODY_WRITES} writes whose bodies come too late")
+        network.late_link = None
+        self._rest()
+
+    def _write(self, host: Host, count: int) -> int:
+        """Write at `host`, and return the number of misses on all nodes."""
+        caches = list(map(_bodies_of, self._world.hosts.values()))
+        before = sum(each.misses for each in caches)
+        writes = []
+        for _ in range(count):
+            writes.append(self._workload.write(host, 3.0))
+            self._wait(60 * MS)
+        self._wait(1 * S)
+        if any(write.outcome != "done" for write in writes):
+            raise Violation("B2", f"a write at {host.id} fails while its bodies are late")
+        return sum(each.misses for each in caches) - before
+
+    def _rest(self) -> None:
+        self._wait(int(max(bodies.CACHE_S, bodies.PAUSE_S_MAX) * S) + S)
+        for host in self._world.hosts.values():
+            kept = _bodies_of(host)
+            if kept.cache.size_bytes or kept.holders or kept.waiting:
+                raise Violation("B3", f"{host.id} is idle, and keeps bodies, notes on them, or appends")
+
+
+def _bodies_of(host: Host) -> bodies.Bodies:
+    assert host.process is not None
+    return host.process.bodies

@@ -19,7 +19,7 @@ from smtpraft.types import NodeId
 AIMED: Final = frozenset({"crash-persist", "crash-send", "crash-apply", "crash-recovery", "crash-cut", "crash-install"})
 STANDING: Final = frozenset(
     {"delay", "loss", "repeat", "reorder", "slow", "drift", "snapshot", "crawl", "late-mail", "again", "mail"}
-) | {"drills", "exile", "slow-copy", "poison", "half-replaced", "lost-commit", "document", *WITH_MAIL}
+) | {"drills", "exile", "slow-copy", "poison", "half-replaced", "lost-commit", "document", "bodies", *WITH_MAIL}
 """Faults that are conditions of a whole run rather than events."""
 
 MUTE_US_MAX: Final = 4 * S
@@ -585,7 +585,16 @@ class Faults:
         hosts = list(world.hosts.values())
         random.shuffle(hosts)
         core = hosts[: len(hosts) // 2 + 1 + random.randrange(len(hosts) - len(hosts) // 2)]
-        if world.plan.faults & {"membership", "wipe", "drills", "poison", "settings", "readiness", "document"}:
+        if world.plan.faults & {
+            "membership",
+            "wipe",
+            "drills",
+            "poison",
+            "settings",
+            "readiness",
+            "document",
+            "bodies",
+        }:
             core = hosts  # The membership may be changing right now, and a drill injects one more fault.
         if world.plan.has("damage") or world.plan.has("rot"):
             core = [host for host in hosts if not host.refused]  # A node that lost data cannot vote yet.

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable
 from random import Random
 from typing import Final, NamedTuple
 
+from smtpraft.cluster.network.body_frames import FRAME_CACHED_PROP, FRAME_SHORT_APP
 from smtpraft.cluster.network.rpc import FRAME_ASK
 from smtpraft.cluster.network.wire import FRAME_APP, FRAME_PROP
 from smtpraft.fastlog import FRAME_HEARTBEAT
@@ -18,7 +19,9 @@ from smtpraft.simulator.timeline import MS, Timeline
 from smtpraft.types import NodeId
 
 MILLION: Final = 1_000_000
-LEADING: Final = (FRAME_APP, FRAME_HEARTBEAT)
+APPENDS: Final = (FRAME_APP, FRAME_SHORT_APP)
+PROPOSALS: Final = (FRAME_PROP, FRAME_CACHED_PROP)
+LEADING: Final = (*APPENDS, FRAME_HEARTBEAT)
 CALM_US: Final = 1000
 
 
@@ -81,7 +84,7 @@ class Network:
         if self.loses_queries and frame.kind == FRAME_ASK and self.loses_queries in link:
             self.lost += 1
             return True
-        if self._held and frame.kind == FRAME_APP and link in self._held:
+        if self._held and frame.kind in APPENDS and link in self._held:
             self._held[link].append(frame)
             return True
         chance = self._random.random
@@ -102,7 +105,7 @@ class Network:
             delay += self.late_us.get(link[1], 0)
         if self.late_link == link:
             delay += self.late_link_us
-        if self._late_mail and frame.kind == FRAME_PROP and self._random.random() < 0.4:
+        if self._late_mail and frame.kind in PROPOSALS and self._random.random() < 0.4:
             # Delay a proposal until about when its proposer gives up, so that it may arrive after its own cancellation.
             delay += self._random.randrange(200 * MS, 1500 * MS)
         elif self._in_order:
@@ -172,7 +175,7 @@ class Network:
 
     def _is_dropped(self, link: tuple[NodeId, NodeId], kind: int) -> bool:
         sender, to = link
-        return sender != self._leads or (kind == FRAME_APP and to not in self._reached)
+        return sender != self._leads or (kind in APPENDS and to not in self._reached)
 
     def let_lead(self, sender: NodeId, reached: set[NodeId]) -> None:
         """Drop the appends and heartbeats of all nodes but `sender`, and deliver its appends only to `reached`."""

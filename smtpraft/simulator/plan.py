@@ -5,7 +5,8 @@ and a cluster that never commits proves nothing. Of seven runs, four use a dange
 else, one uses one to three kinds, and two use a random subset.
 
 Odd seeds instead cycle through the `TARGETED` plans. Each aims at one narrow race, with parameters that make it
-frequent. Seeds that end in 2 cycle through `FURTHER_TARGETED`, and the seeds 4, 24, 44 … through `WITH_DOCUMENT`.
+frequent. Seeds that end in 2 cycle through `FURTHER_TARGETED`, the seeds 4, 24, 44 … through `WITH_DOCUMENT`, and the
+seeds 20, 60, 100 … through `WITH_BODIES`.
 """
 
 from __future__ import annotations
@@ -69,6 +70,7 @@ LATE: Final = (
     "overtake",
     "lost-commit",
     "document",
+    "bodies",
 )
 """Kinds drawn from a separate random stream, so that they do not affect the runs that lack them."""
 
@@ -264,6 +266,22 @@ WITH_DOCUMENT: Final[tuple[tuple[str, Choices], ...]] = (
 )
 """As `TARGETED`, for clusters that adopt a document and change it."""
 
+_NEAR: Final[Choices] = {
+    **_BUSY,
+    "nodes": (3, 3, 5),
+    "rounds": (1,),
+    "delay_us": (200, 1_000),
+    "append_bytes": (1_000, 4_000),
+    "inflight_messages": (4, 16),
+}
+WITH_BODIES: Final[tuple[tuple[str, Choices], ...]] = (
+    ("bodies loss repeat reorder transfer", {**_NEAR, "nodes": (3,)}),
+    ("bodies mail crash one-way bridge pause", _NEAR),
+    ("bodies late-mail usurp isolate-leader repeat", _NEAR),
+    ("bodies membership snapshot lag loss", _NEAR),
+)
+"""As `TARGETED`, for clusters in which all commands count as large (`cluster.network.bodies`)."""
+
 MUTED: Final = frozenset({"pause", "forgetful"})
 """Every second targeted run with these faults uses the fault `mute` instead."""
 
@@ -349,6 +367,9 @@ class Plan:
             drawn = frozenset(kinds.split())
         elif only is None and seed % 20 == 4:
             kinds, targeted = WITH_DOCUMENT[seed // 20 % len(WITH_DOCUMENT)]
+            drawn = frozenset(kinds.split())
+        elif only is None and seed % 40 == 20:
+            kinds, targeted = WITH_BODIES[seed // 40 % len(WITH_BODIES)]
             drawn = frozenset(kinds.split())
         faults = drawn if only is None else only
         if not faults.isdisjoint((*WITH_MAIL, "document")):

@@ -14,6 +14,7 @@ from typing import Final
 
 import apsw
 
+from smtpraft.cluster.network import bodies, distance
 from smtpraft.cluster.snapshot import sender as snapshot_sender
 from smtpraft.cluster.snapshot import snapshots
 from smtpraft.cluster.upkeep import retention
@@ -40,6 +41,17 @@ _SOONER: Final = (
 
 _SMALLER: Final = ((commands, "ONE_ENTRY_BYTES_MAX", 800), (uploads, "CHUNK_BYTES", 400))
 """Smaller size limits for runs with mail, so that one message in twelve is uploaded in chunks."""
+
+_BODIES: Final = (
+    (bodies, "BODY_BYTES_MIN", 26),
+    (bodies, "FANOUT_BYTES_MIN", 26),
+    (bodies, "CACHE_BYTES_MAX", 6_000),
+    (bodies, "CACHE_S", 2.0),
+    (bodies, "PAUSE_S_MIN", 0.125),
+    (bodies, "PAUSE_S_MAX", 2.0),
+    (distance, "NEAR_PING_S", 0.011),
+)
+"""Limits with which the simulator's small commands go through the cache of bodies, and sometimes overflow it."""
 
 _MEMORY: Final = Path("/dev/shm")  # noqa: S108 -- a run's files need no real disk, which would be slow
 
@@ -91,6 +103,7 @@ def run_one(plan: Plan, directory: str | None = None) -> RunResult:
     vfs = apsw.vfs_names()[0]
     apsw.set_default_vfs(VFS)
     changed = [*(_SOONER if plan.has("snapshot") else ()), *(_SMALLER if plan.has("mail") else ())]
+    changed += _BODIES if plan.has("bodies") else ()
     saved = [(module, name, getattr(module, name)) for module, name, _ in changed]
     for module, name, value in changed:
         setattr(module, name, value)

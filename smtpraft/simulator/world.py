@@ -11,7 +11,7 @@ from smtpraft.cluster.state.sessions import Sessions
 from smtpraft.consensus import Role
 from smtpraft.fastlog import ENTRY_NORMAL
 from smtpraft.simulator.cluster import Cluster
-from smtpraft.simulator.drills import Drills
+from smtpraft.simulator.drills import BodyDrills, Drills
 from smtpraft.simulator.faults import Faults
 from smtpraft.simulator.host import Host
 from smtpraft.simulator.mail.document import DocumentChanges
@@ -87,6 +87,9 @@ class World(Cluster):
             if self.plan.has("readiness"):
                 drill_readiness(self, self.traffic)
             self._deliver(self.traffic)
+        if self.plan.has("bodies") and len(core) == len(self.hosts) and self.is_whole():
+            BodyDrills(self, self.workload).run()
+            self._wait_agreed(core)
         if self.plan.has("drills"):
             Drills(self, self.workload).run()
         if self.plan.has("poison") and self.traffic is not None:

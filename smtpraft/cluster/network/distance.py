@@ -1,4 +1,4 @@
-"""Warns if a peer's round-trip time is too long for the election timeout.
+"""Finds the peers that are near, and warns if a peer's round-trip time is too long for the election timeout.
 
 A candidate must finish two round trips, pre-vote and vote, before another node's timer expires (Raft §5.6:
 broadcastTime << electionTimeout). Because networks vary, the timeout should be at least ten round trips.
@@ -26,6 +26,9 @@ log = logging.getLogger("smtpraft.cluster.distance")
 TIMEOUT_ROUND_TRIPS: Final = 10
 ADVISED_ROUND_TRIPS: Final = 12  # a margin, so that a small change in latency does not repeat the warning
 LOOK_EVERY_S: Final = 1.0
+NEAR_PING_S: Final = 0.002
+FAR_PING_S: Final = 0.02
+"""A peer is near from one ping below `NEAR_PING_S` until all take `FAR_PING_S`: busy loops delay pings, too."""
 _ADVISED_STEP_MS: Final = 100
 
 
@@ -36,6 +39,8 @@ class Distances:
         self._election_timeout_ms = election_timeout_ms
         self._traffic = traffic
         self._far: set[NodeId] = set()
+        self.near: list[NodeId] = []
+        """The peers at this node's site."""
         self._look_at = 0.0
 
     def median_s(self, peer: NodeId) -> float | None:
@@ -54,8 +59,12 @@ class Distances:
             self._look_at = now + LOOK_EVERY_S
             traffic = self._traffic()
             self._far &= traffic.keys()
+            self.near[:] = [peer for peer, stats in traffic.items() if self._is_near(peer, stats)]
             for peer, stats in traffic.items():
                 self._judge(peer, stats)
+
+    def _is_near(self, peer: NodeId, stats: PeerStats) -> bool:
+        return min(stats.round_trips_s, default=inf) < (FAR_PING_S if peer in self.near else NEAR_PING_S)
 
     def _judge(self, peer: NodeId, stats: PeerStats) -> None:
         far = is_far(stats.round_trips_s, self._election_timeout_ms)

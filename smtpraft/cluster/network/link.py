@@ -8,18 +8,30 @@ from __future__ import annotations
 import asyncio
 import ipaddress
 import socket
-from collections.abc import Container
+from collections.abc import Container, Sequence
 from dataclasses import dataclass, field
 from typing import Final, Protocol
 
 from smtpraft.cluster.base.addresses import Peer
 from smtpraft.cluster.network.connection import Connection
-from smtpraft.cluster.network.handshake import KEPT_CHANNELS, Channel, too_old
+from smtpraft.cluster.network.handshake import KEPT_CHANNELS, Channel, Established, too_old
 from smtpraft.types import NodeId
 
 RESOLVE_TIMEOUT_S: Final = 5.0
 LOG_INTERVAL_S: Final = 30.0
 _LOG_KEYS_MAX: Final = 256
+
+
+class Sender(Protocol):
+    """The part of `Transport` that sends frames."""
+
+    def send(self, peer: NodeId, type: int, head: bytes, spans: Sequence[bytes | memoryview] = ()) -> bool: ...
+
+    def send_control(self, peer: NodeId, frame: bytes) -> bool: ...
+
+    def backlog_bytes(self, peer: NodeId) -> int: ...
+
+    def who(self, peer: NodeId) -> Established | None: ...
 
 
 class Receiver(Protocol):

@@ -6,6 +6,8 @@ from smtpraft.consensus.messages cimport Message
 cdef class Outbound:
     cdef public object _transport
     cdef public object _log
+    cdef public object _bodies
+    cdef public Py_ssize_t _body_bytes_min
     cdef public object _read_entries
     cdef public object _reader
     cdef public object _is_current
@@ -16,6 +18,7 @@ cdef class Outbound:
     cdef readonly dict held
     cdef readonly dict awaited
     cdef readonly dict commit_said
+    cdef readonly dict holders
 
     cpdef send(self, Message message)
     cpdef bint has_room(self, object peer) except -1

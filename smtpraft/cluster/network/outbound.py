@@ -12,11 +12,12 @@ import logging
 from collections import deque
 from collections.abc import Callable, Sequence
 from concurrent.futures import Executor
-from typing import Final, Protocol
+from typing import Final
 
 from smtpraft import fastlog
 from smtpraft.cluster.network import wire
-from smtpraft.cluster.network.handshake import Established
+from smtpraft.cluster.network.bodies import Bodies
+from smtpraft.cluster.network.link import Sender
 from smtpraft.consensus.messages import Message, MessageType
 from smtpraft.errors import Stopped
 from smtpraft.runtime.tasks import Tasks
@@ -43,18 +44,6 @@ BACKLOG_BYTES_MAX: Final = 4 * 1024 * 1024
 QUEUED_MAX: Final = 256  # appends per peer that may wait behind a disk read; beyond that the peer counts as unreachable
 
 
-class Sender(Protocol):
-    """The part of `Transport` that this module uses."""
-
-    def send(self, peer: NodeId, type: int, head: bytes, spans: Sequence[bytes | memoryview] = ()) -> bool: ...
-
-    def send_control(self, peer: NodeId, frame: bytes) -> bool: ...
-
-    def backlog_bytes(self, peer: NodeId) -> int: ...
-
-    def who(self, peer: NodeId) -> Established | None: ...
-
-
 class Outbound:
     """Sends the messages of one node's core.
 
@@ -67,6 +56,7 @@ class Outbound:
         self,
         transport: Sender,
         log: fastlog.Log,
+        bodies: Bodies,
         *,
         read_entries: Callable[[int, int], bytes],
         reader: Executor,
@@ -77,6 +67,8 @@ class Outbound:
     ) -> None:
         self._transport = transport
         self._log = log
+        self._bodies = bodies
+        self._body_bytes_min = bodies.body_bytes_min
         self._read_entries = read_entries
         self._reader = reader
         self._is_current = is_current
@@ -92,6 +84,8 @@ class Outbound:
         """The index whose commit a client of the peer waits for."""
         self.commit_said: dict[NodeId, int] = {}
         """The commit index in the last append that was sent, or held."""
+        self.holders = bodies.holders
+        """The peers whose appends may be shortened."""
 
     def send(self, message: Message) -> None:
         """Send any message but a heartbeat or its response. If that fails, report the peer as unreachable."""
@@ -150,6 +144,10 @@ class Outbound:
 
     def _send_small(self, message: Message) -> None:
         kind, head, spans = wire.encode_message(message)
+        for _, payload in message.payloads:
+            if len(payload) >= self._body_bytes_min:
+                kind, head = self._bodies.forward(message.to, head, message.payloads)
+                break
         if message.type in URGENT:
             sent = self._transport.send_control(message.to, fastlog.encode_frame(kind, head))
         else:
@@ -217,5 +215,7 @@ class Outbound:
         if self.awaited and message.commit >= self.awaited.get(message.to, message.commit + 1):
             del self.awaited[message.to]
         kind, head, _ = wire.encode_message(message)
+        if spans and message.to in self.holders:
+            kind, head, spans = self._bodies.shorten(message.to, head, spans)
         if not self._transport.send(message.to, kind, head, spans):
             self._unreachable(message.to)

@@ -244,7 +244,10 @@ class Transport(Switchboard):
     def who(self, peer: NodeId) -> Established | None:
         """Return the handshake result of a connection with `peer`, or None if there is no connection."""
         link = self.links.get(peer)
-        return next((each.who for each in link.connections()), None) if link is not None else None
+        if link is not None:
+            for connection in (link.outgoing or link.incoming).values():
+                return connection.who
+        return None
 
     @property
     def identity(self) -> NodeIdentity:

@@ -17,6 +17,7 @@ because the connection implies them. A message that is sent on behalf of another
     13 TRANSFER_LEADER       term u64 | origin (the node that shall lead)
     14 SNAP                  reserved
     15 SYNCED                term u64 | index u64; from version 2 of the protocol on
+    16 to 19               see `body_frames.py`
     32 to 127              the driver's own
     240 to 255             the transport's own
 
@@ -69,6 +70,9 @@ _PROP: Final = struct.Struct(">QII")
 _PROP_ITEM: Final = struct.Struct(">BI")
 _READ_INDEX_RESP: Final = struct.Struct(">QQH")
 _U16: Final = struct.Struct(">H")
+
+APP_HEAD_BYTES: Final = _APP.size
+PROP_HEAD_BYTES: Final = _PROP.size
 
 
 def encode_message(message: Message) -> tuple[int, bytes, Sequence[bytes]]:

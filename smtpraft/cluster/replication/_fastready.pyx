@@ -88,7 +88,7 @@ cdef class FastReady:
     cdef Appends appends
     cdef Acknowledging acknowledging
     cdef object watch, log, writer, submit
-    cdef dict links, waiting, commit_said, held, awaited
+    cdef dict links, waiting, commit_said, held, awaited, holders
     cdef bint direct
     cdef uint64_t answered_index
     cdef readonly uint64_t fast_turns
@@ -119,6 +119,7 @@ cdef class FastReady:
             self.commit_said = driver.outbound.commit_said
             self.held = driver.outbound.held
             self.awaited = driver.outbound.awaited
+            self.holders = driver.outbound.holders
 
     # ------------------------------------------------------------------------------------------------------------- in
 
@@ -328,11 +329,11 @@ cdef class FastReady:
         return 0
 
     cdef Connection free_connection(self, Message message, EntryRange entries):
-        """Return the peer's connection if `message` carries exactly `entries` and can be written now, else None."""
+        """Return the peer's connection if `message` carries exactly `entries` and can go whole now, else None."""
         cdef Connection connection
         if message.entries.first != entries.first or message.entries.last != entries.last:
             return None
-        if message.to in self.waiting:
+        if message.to in self.waiting or message.to in self.holders:
             return None
         link = self.links.get(message.to)
         if link is None:

@@ -44,6 +44,7 @@ cdef class Driver:
     cdef public CommitReplies _commit_replies
     cdef public Outbound outbound
     cdef public Proposing _proposing
+    cdef public dict _awaiting_bodies
     cdef public object _loop
     cdef public object fast_path
     cdef public object _applying
@@ -55,8 +56,9 @@ cdef class Driver:
     cdef _wake_turn_waiters(self)
     cpdef frames_received(self, object peer, list frames)
     cdef _receive(self, object peer, list frames)
-    @cython.locals(core=RawNode, heartbeats=Heartbeats, message=Message)
     cdef _dispatch(self, object peer, list frames)
+    @cython.locals(core=RawNode, heartbeats=Heartbeats, message=Message)
+    cdef _take(self, object peer, object kind, object head, object tail)
     cpdef guard(self, object act)
     cdef _run_guarded(self, object act)
     cpdef flush(self)

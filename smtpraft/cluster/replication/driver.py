@@ -37,6 +37,8 @@ from smtpraft.cluster.commands.proposals import Proposals
 from smtpraft.cluster.membership.admission import first_members
 from smtpraft.cluster.membership.membership import OwnMembership
 from smtpraft.cluster.network.acknowledging import Acknowledging
+from smtpraft.cluster.network.bodies import Bodies
+from smtpraft.cluster.network.body_frames import BODY_FRAMES
 from smtpraft.cluster.network.heartbeats import Heartbeats
 from smtpraft.cluster.network.outbound import Outbound
 from smtpraft.cluster.network.rpc import Handler
@@ -207,9 +209,19 @@ class Driver:
             on_failure=self.fail,
             clock=self.now,
         )
+        self.bodies = Bodies(
+            self.id,
+            self.transport,
+            peers=lambda: self.membership.roster.members,
+            near=self.membership.distances.near,
+            probe=self._probe,
+            clock=self.now,
+        )
+        self._awaiting_bodies = self.bodies.waiting
         self.outbound = Outbound(
             self.transport,
             entries,
+            self.bodies,
             read_entries=self.read_entries_blocking,
             reader=self.reader,
             is_current=lambda term: self.core.term == term and self.core.role is Role.LEADER,
@@ -249,6 +261,7 @@ class Driver:
         self._wake_turn_waiters()
         self.clock.follow()
         self.outbound.close()
+        self._awaiting_bodies.clear()
         self.acknowledging.close()
         await self.snapshots.close()
         self.membership.close()
@@ -339,34 +352,42 @@ class Driver:
 
     def _dispatch(self, peer: NodeId, frames: list[tuple[int, bytes, bytes]]) -> None:
         """Pass each frame (type, head, tail) to the core, or to membership, snapshots or proposal batching."""
-        core, heartbeats, admission = self.core, self.heartbeats, self.membership.admission
+        admission = self.membership.admission
         for kind, head, tail in frames:
             is_for_core = kind < FRAME_DRIVER_FIRST and admission.taking_part
             if not (is_for_core or self.membership.receive(peer, kind, head)):
                 continue  # not a Raft message, or this node is not a member yet and must not vote or respond
-            if self.fast_path is not None and self.fast_path.take(peer, kind, head, tail):
-                if kind == FRAME_APP and core.leader_id == peer:
-                    heartbeats.leader_heard(peer, self.now())
-            elif kind == fastlog.FRAME_HEARTBEAT:
-                message, accepted = heartbeats.decode(peer, head)
-                self.step(message)
-                if core.leader_id == peer and core.term == message.term:
-                    accepted(self.now())
-            elif kind == fastlog.FRAME_HEARTBEAT_RESPONSE:
-                term = core.term if core.role is Role.LEADER else 0
-                self.step(heartbeats.decode_response(peer, head, term, self.now()))
-            elif kind in SNAPSHOT_FRAMES:
-                self.snapshots.received(peer, kind, head, tail)
+            if kind in BODY_FRAMES or peer in self._awaiting_bodies:
+                for sender, whole_kind, whole_head, whole_tail in self.bodies.receive(peer, kind, head, tail):
+                    self._take(sender, whole_kind, whole_head, whole_tail)
             else:
-                message = decode_message(kind, head, tail, sender=peer, to=core.id)
-                if message.type is PROP:
-                    self._proposing.forwarded(peer, message.payloads)
-                    continue
-                if message.type is READ_INDEX:
-                    self.outbound.hurry(peer, max(core.commit_index, core.synced_index))
-                self.step(message)
-                if message.type is APP and core.leader_id == peer:
-                    heartbeats.leader_heard(peer, self.now())
+                self._take(peer, kind, head, tail)
+
+    def _take(self, peer: NodeId, kind: int, head: bytes, tail: bytes) -> None:
+        core, heartbeats = self.core, self.heartbeats
+        if self.fast_path is not None and self.fast_path.take(peer, kind, head, tail):
+            if kind == FRAME_APP and core.leader_id == peer:
+                heartbeats.leader_heard(peer, self.now())
+        elif kind == fastlog.FRAME_HEARTBEAT:
+            message, accepted = heartbeats.decode(peer, head)
+            self.step(message)
+            if core.leader_id == peer and core.term == message.term:
+                accepted(self.now())
+        elif kind == fastlog.FRAME_HEARTBEAT_RESPONSE:
+            term = core.term if core.role is Role.LEADER else 0
+            self.step(heartbeats.decode_response(peer, head, term, self.now()))
+        elif kind in SNAPSHOT_FRAMES:
+            self.snapshots.received(peer, kind, head, tail)
+        else:
+            message = decode_message(kind, head, tail, sender=peer, to=core.id)
+            if message.type is PROP:
+                self._proposing.forwarded(peer, message.payloads)
+                return
+            if message.type is READ_INDEX:
+                self.outbound.hurry(peer, max(core.commit_index, core.synced_index))
+            self.step(message)
+            if message.type is APP and core.leader_id == peer:
+                heartbeats.leader_heard(peer, self.now())
 
     def peer_connected(self, peer: NodeId) -> None:
         """Handle a new connection to `peer`. If it is the leader, resend the pending proposals."""
@@ -378,6 +399,7 @@ class Driver:
         """Handle the loss of the connection to `peer`."""
         log.info("lost peer=%s reset=%s", peer, reset)
         self.membership.lost(peer)
+        self.bodies.lost(peer)
         if self._running:
             self.guard(lambda: self.core.report_unreachable(peer))
 
@@ -595,6 +617,11 @@ class Driver:
     def _connected(self, peer: NodeId) -> bool:
         return self.transport.connected(peer)
 
+    def _probe(self, peer: NodeId) -> None:
+        """Resend what `peer` has not acknowledged, without waiting for the next heartbeat."""
+        self.core.report_unreachable(peer)
+        self.core.beat()
+
     def report_unreachable(self, peer: NodeId) -> None:
         """Report to the core, in the next pass of the loop, that a message to `peer` was lost."""
         self._loop.call_soon(self.guard, lambda: self.core.report_unreachable(peer))
@@ -665,6 +692,7 @@ class Driver:
         self.proposals.sweep(now)
         self.contact.judge_leases(now)
         self.snapshots.sweep(now)
+        self.bodies.sweep(now)
         self._compact()
         self._housekeeping.sweep(now, self.durable_index)
         self.membership.sweep(now)

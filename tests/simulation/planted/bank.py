@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from .bank_bodies import BODIES
 from .bank_cluster import CLUSTER
 from .bank_distance import DISTANCE
 from .bank_lane import LANE
@@ -587,4 +588,5 @@ BANK: Final = (
     *DISTANCE,
     *LANE,
     *SERVICE,
+    *BODIES,
 )
