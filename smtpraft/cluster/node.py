@@ -27,6 +27,8 @@ from smtpraft.cluster.base.status import NodeStatus, PeerStatus
 from smtpraft.cluster.commands.lane import Lane
 from smtpraft.cluster.commands.proposals import GIVE_UP_AFTER_S, PATIENCE_S, Committed, Done, settle
 from smtpraft.cluster.memory import MemoryMachine
+from smtpraft.cluster.network.bodies import Bodies
+from smtpraft.cluster.network.distance import median_s
 from smtpraft.cluster.network.guests import GuestHandler
 from smtpraft.cluster.network.heartbeats import Heartbeats
 from smtpraft.cluster.network.link import PeerStats
@@ -413,13 +415,7 @@ class Node:
 
     def has_quorum(self) -> bool:
         """True if a proposal would probably commit now: there is a leader, recent contact, and disk space."""
-        driver = self._driver if self._is_running() else None
-        return (
-            driver is not None
-            and driver.membership.roster.is_member
-            and driver.contact.has_quorum()
-            and not (driver.writer.waiting_for_room or driver.core.abstains)
-        )
+        return self._started and not self._stopping and self._driver.has_quorum()
 
     @property
     def short_of_room(self) -> bool:
@@ -538,6 +534,11 @@ class Node:
         """The node's heartbeat state, whose counters and times the metrics use."""
         return self._driver.heartbeats
 
+    @property
+    def bodies(self) -> Bodies:
+        """The node's cache of large commands, whose counters the metrics use."""
+        return self._driver.bodies
+
     def snapshot_times(self) -> dict[str, Durations]:
         """Return how long snapshots took to `save`, `send` and `receive`."""
         return self._driver.snapshots.times()
@@ -651,20 +652,22 @@ class Node:
             ):
                 changed.set()
 
-        with self.polling(compare):
+        driver.watchers.append(compare)
+        try:
             await changed.wait()
+        finally:
+            driver.watchers.remove(compare)
 
     def _peer_statuses(self) -> tuple[PeerStatus, ...]:
         driver = self._driver
         core = driver.core
-        progress = core.status().progress
         leading = core.role is Role.LEADER
-        beats, median_s = driver.heartbeats, driver.membership.distances.median_s
+        beats = driver.heartbeats
         traffic = driver.transport.traffic()
         peers = []
         for peer in (member.peer for member in driver.membership.roster.members.values() if member.id != driver.id):
-            row = progress.get(peer.id) if leading else None
-            round_trip_s = (beats.round_trip_s.get if leading else median_s)(peer.id)
+            row = core.progress(peer.id) if leading else None
+            round_trip_s = beats.round_trip_s.get(peer.id) if leading else median_s(traffic.get(peer.id))
             peers.append(
                 PeerStatus(
                     id=peer.id,

@@ -105,6 +105,10 @@ def node_metrics(node: Node) -> Iterable[Metric]:
     yield labelled("network_peer_sent_bytes", "Bytes sent to a peer.", "peer", sent, counts=True)
     yield labelled("network_peer_received_bytes", "Bytes received from a peer.", "peer", received, counts=True)
     yield labelled("network_peer_sent_failures", "Frames that could not be sent.", "peer", unsent, counts=True)
+    bodies = node.bodies
+    yield counter("network_body_saved_bytes", "Bytes not sent, since a follower had them (leader).", bodies.saved_bytes)
+    yield counter("network_body_misses", "Times that a body came late, and the leader had to send it.", bodies.misses)
+    yield gauge("network_body_cache_bytes", "Bodies that wait for the leader's append.", bodies.cache.size_bytes)
     yield gauge("loop_lag_seconds", "How late the last tick of the event loop was.", node.loop_lag_s)
 
 

@@ -348,7 +348,7 @@ async def test_wait_changed_returns_for_a_lost_peer_but_not_for_new_entries(tmp_
         await cluster.stop(status.peers[0].id)
         async with asyncio.timeout(LIMIT_S):
             await waiting
-        assert leader._driver.pollers == []
+        assert leader._driver.watchers == []
     finally:
         await cluster.close()
 

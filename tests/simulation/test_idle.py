@@ -78,3 +78,24 @@ def test_a_leader_with_long_turns_keeps_sending_heartbeats(calm, monkeypatch, tu
         run(world, (turn_ms + 1) * MS)
     assert (process.core.role, process.core.term, process.heartbeats.sessions) == (Role.LEADER, term, sessions)
     assert sum(beats.counts) - beats_before >= 59
+
+
+@pytest.mark.parametrize("event", ["write", "cut", "silence"])
+def test_a_node_at_rest_skips_its_watchers_until_something_happens(calm, event):
+    world, leader, (host, other) = calm()
+    run(world, 7 * S)
+    calls = Counter()
+    host.process.watchers.append(lambda: calls.update(["watch"]))
+    host.process.pollers.append(lambda: calls.update(["poll"]))
+    run(world, 2 * S)
+    assert calls == pytest.approx({"watch": 2, "poll": 20}, abs=1)
+    if event == "write":
+        world.workload.write(other, 1.0)
+    elif event == "cut":
+        world.network.separate([host.id], [other.id])
+    else:
+        leader.paused_until = other.paused_until = world.timeline.now + 5 * S
+    run(world, 150 * MS)
+    calls.clear()
+    run(world, 1 * S)
+    assert calls["watch"] == calls["poll"] >= 9

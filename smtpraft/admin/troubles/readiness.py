@@ -58,7 +58,7 @@ class ReadyNode(Protocol):
 
 @dataclass(slots=True, kw_only=True)
 class Readiness:
-    """The readiness of one node. Call `observe` about once a second."""
+    """The readiness of one node. Call `observe` about once a second. A caller that has the node's status passes it."""
 
     node: ReadyNode
     has_majority: Callable[[], bool]
@@ -72,9 +72,9 @@ class Readiness:
     _session_since: float | None = None
     _logged: tuple[str, ...] | None = None
 
-    def checks(self) -> dict[str, bool]:
+    def checks(self, status: NodeStatus | None = None) -> dict[str, bool]:
         """Return the result of each check. Without a majority, those that depend on it are left out."""
-        status = self.node.status()
+        status = status or self.node.status()
         results = {
             "quorum": self.has_majority(),
             "room": status.disk not in ("full", "read-only"),
@@ -89,13 +89,13 @@ class Readiness:
             results["document"] = False
         return {name: good for name, good in results.items() if results["quorum"] or name not in _NEED_QUORUM}
 
-    def failed(self) -> tuple[str, ...]:
+    def failed(self, status: NodeStatus | None = None) -> tuple[str, ...]:
         """Return the names of the checks that fail. The node is ready if there are none."""
-        return tuple(name for name, good in self.checks().items() if not good)
+        return tuple(name for name, good in self.checks(status).items() if not good)
 
-    def observe(self) -> None:
+    def observe(self, status: NodeStatus | None = None) -> None:
         """Log a change of readiness, from the first time that the node is ready until it stops."""
-        failed = self.failed()
+        failed = self.failed(status)
         if failed == self._logged or (failed and self._logged is None) or "not-draining" in failed:
             return
         self._logged = failed

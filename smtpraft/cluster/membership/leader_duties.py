@@ -96,7 +96,7 @@ class LeaderDuties:
             self._propose_at = now + RETRY_S
             with contextlib.suppress(ProposalDropped):
                 self._core.propose([bytes((RAISE,))])
-        elif not self._core.conf_change_pending:
+        elif learners and not self._core.conf_change_pending:
             self._promote(now)
 
     def waits_for(self, node: NodeId) -> str:

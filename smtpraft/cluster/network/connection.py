@@ -554,7 +554,7 @@ class Connection:
         if type == FRAME_PING and not head and not self.dialled:
             # A correct peer has one ping outstanding at most. Do not buffer pongs for one that floods us.
             if self._transport.get_write_buffer_size() < CONTROL_BUFFER_BYTES_MAX:
-                self._transport.write(self._for_wire(_PONG))
+                sockets.write(self._transport, self.raw_fd, self._for_wire(_PONG))
         elif type == FRAME_PONG and not head and self._ping_end:
             self._ping_end = 0
             self.round_trips_s.append(time.monotonic() - self._pinged_at)
@@ -586,7 +586,9 @@ class Connection:
         if was_asleep:
             self._alive_at = now
         if self.dialled:
-            acknowledged = self.sent_bytes - self._transport.get_write_buffer_size() - self._unacknowledged()
+            acknowledged = self.sent_bytes
+            if self._ping_end or acknowledged != self._last_ping_end:  # otherwise the last pong proves that all arrived
+                acknowledged -= self._transport.get_write_buffer_size() + self._unacknowledged()
             if acknowledged > self._acknowledged and acknowledged < self._ping_end:
                 self._alive_at = now  # slow, but moving; our ping is still behind bulk
             elif in_touch and acknowledged >= self._ping_end and now - self._ping_at < HELD_LIMIT_S:

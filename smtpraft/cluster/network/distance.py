@@ -43,11 +43,6 @@ class Distances:
         """The peers at this node's site."""
         self._look_at = 0.0
 
-    def median_s(self, peer: NodeId) -> float | None:
-        """Return the median of the recent round trips, or None if the current connection has no samples."""
-        stats = self._traffic().get(peer)
-        return median(stats.round_trips_s) if stats is not None and stats.round_trips_s else None
-
     def least_s(self, peer: NodeId) -> float:
         """Return the shortest recent round trip, which has the least queueing delay; infinity without samples."""
         stats = self._traffic().get(peer)
@@ -91,6 +86,11 @@ class Distances:
                 usual_ms,
                 self._election_timeout_ms,
             )
+
+
+def median_s(stats: PeerStats | None) -> float | None:
+    """Return the median of a peer's recent round trips, or None if the current connection has no samples."""
+    return median(stats.round_trips_s) if stats is not None and stats.round_trips_s else None
 
 
 def is_far(round_trips_s: Sequence[float], election_timeout_ms: int) -> bool | None:

@@ -1,6 +1,6 @@
 # cython: language_level=3, boundscheck=False, wraparound=False, cdivision=True, initializedcheck=False
 # cython: autotestdict=False, auto_pickle=False
-"""The driver's compiled fast path for the common Raft output: appends, acknowledgements and commits.
+"""The driver's compiled fast path for the common Raft output: appends, acknowledgements, commits and heartbeats.
 
 The pure-Python implementation is `Driver._do_ready` with `RawNode.ready`, `Appends` and `Outbound`. Both store, send
 and apply the same things in the same order. `turn` inspects all pending work before it changes anything. If the fast
@@ -53,6 +53,8 @@ cdef enum:
 
 cdef object APP = MessageType.APP
 cdef object APP_RESP = MessageType.APP_RESP
+cdef object HEARTBEAT = MessageType.HEARTBEAT
+cdef object HEARTBEAT_RESP = MessageType.HEARTBEAT_RESP
 cdef object STORAGE_APPLY = MessageType.STORAGE_APPLY
 cdef object STORAGE_APPLY_RESP = MessageType.STORAGE_APPLY_RESP
 cdef object BULK = Channel.BULK
@@ -163,7 +165,7 @@ cdef class FastReady:
         if self.core.state_changed():
             return False
         for message in raft.messages:
-            if message.type is not APP:
+            if message.type is not APP and message.type is not HEARTBEAT and message.type is not HEARTBEAT_RESP:
                 return False
         for message in raft.after_append:
             if message.type is not APP_RESP or message.reject:
@@ -287,7 +289,7 @@ cdef class FastReady:
     # ------------------------------------------------------------------------------------------------------ replicate
 
     cdef int replicate(self, list messages, list spans, EntryRange entries) except -1:
-        """Send the appends in `messages`. Peers that need exactly the new `entries` share one encoded frame."""
+        """Send `messages`. Peers that need exactly the new `entries` share one encoded frame."""
         cdef Message message, before = None
         cdef Connection connection
         cdef bytes frame = None

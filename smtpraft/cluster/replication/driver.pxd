@@ -49,6 +49,12 @@ cdef class Driver:
     cdef public object fast_path
     cdef public object _applying
     cdef public object _turned
+    cdef public object _housekeeping
+    cdef public list pollers
+    cdef public unsigned long long _retain_index
+    cdef public unsigned long long _rest_index
+    cdef public unsigned long long _sweep_count
+    cdef public double _rests_from
     cdef public bint _running
     cdef public bint _turning
     cdef public bint _turn_wanted
@@ -75,3 +81,5 @@ cdef class Driver:
     cdef _schedule_tick(self)
     cdef long _idle_ticks(self) except -1
     cdef bint _watches_disk(self) except -1
+    cdef bint _rests(self, double now) except -1
+    cdef _end_rest(self)

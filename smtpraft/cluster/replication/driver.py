@@ -43,7 +43,13 @@ from smtpraft.cluster.network.heartbeats import Heartbeats
 from smtpraft.cluster.network.outbound import Outbound
 from smtpraft.cluster.network.rpc import Handler
 from smtpraft.cluster.network.transport import Transport
-from smtpraft.cluster.network.wire import FRAME_APP, FRAME_DRIVER_FIRST, decode_message
+from smtpraft.cluster.network.wire import (
+    FRAME_APP,
+    FRAME_DRIVER_FIRST,
+    FRAME_HEARTBEAT,
+    FRAME_HEARTBEAT_RESP,
+    decode_message,
+)
 from smtpraft.cluster.replication.appends import Appends
 from smtpraft.cluster.replication.leadership import Leadership
 from smtpraft.cluster.replication.quorum_contact import Contact
@@ -69,8 +75,11 @@ log = logging.getLogger("smtpraft.cluster.driver")
 
 HEARTBEAT, HEARTBEAT_RESP, SNAP = MessageType.HEARTBEAT, MessageType.HEARTBEAT_RESP, MessageType.SNAP
 APP, PROP, READ_INDEX = MessageType.APP, MessageType.PROP, MessageType.READ_INDEX
+LEADER = Role.LEADER
 JUDGE_S: Final = 0.02  # interval of disk health checks: several per election timeout
 SWEEP_S: Final = 0.1  # interval of checks on deadlines, leases and housekeeping
+REST_AFTER_S: Final = 5.0  # a healthy node rests once its log has not changed for this long
+REST_SWEEPS: Final = 10  # at rest, only one sweep of so many does the work that no failure depends on
 READ_THREADS: Final = 2
 
 
@@ -134,6 +143,10 @@ class Driver:
         self.ticker = Ticker(self._loop, self.now, tick_s=options.tick_ms / 1000, check_s=JUDGE_S, sweep_s=SWEEP_S)
         self.pollers: list[Callable[[], None]] = []
         """Callbacks that run after each sweep, and so need no timer of their own."""
+        self.watchers: list[Callable[[], None]] = []
+        """Like `pollers`, but for changes of the node's state: a node at rest seldom calls them."""
+        self._rest_index = self._sweep_count = 0
+        self._rests_from = 0.0
         self.on_early_expiry: Callable[[], None] = lambda: None
         """Called when the lease or the contact may have ended before its deadline."""
 
@@ -305,6 +318,12 @@ class Driver:
         """The last index whose entry is on this node's disk."""
         return self.appends.durable_index
 
+    def has_quorum(self) -> bool:
+        """See `Node.has_quorum`."""
+        if self.failed.done() or self.writer.waiting_for_room or self.core.abstains:
+            return False
+        return self.membership.roster.is_member and self.contact.has_quorum()
+
     def read_entries_blocking(self, first: int, last: int) -> bytes:
         """Read the encoded entries `first` to `last` from disk. Blocks, so never call this on the event loop.
 
@@ -341,7 +360,7 @@ class Driver:
             raise
         except Exception as error:
             self.fail(error)
-        if self.core.synced_index > self.core.commit_index:
+        if self.core.raft.synced_index > self.core.raft.raftlog.commit_index:
             self.writer.be_quiet(False)
         if self.appends.in_flight and (self.entries.last_index == last_index or self.waits_for_disk()):
             self.writer.catch_up()  # otherwise the new entries go first, and the next tick collects finished writes
@@ -365,17 +384,17 @@ class Driver:
 
     def _take(self, peer: NodeId, kind: int, head: bytes, tail: bytes) -> None:
         core, heartbeats = self.core, self.heartbeats
-        if self.fast_path is not None and self.fast_path.take(peer, kind, head, tail):
-            if kind == FRAME_APP and core.leader_id == peer:
-                heartbeats.leader_heard(peer, self.now())
-        elif kind == fastlog.FRAME_HEARTBEAT:
+        if kind == FRAME_HEARTBEAT:
             message, accepted = heartbeats.decode(peer, head)
             self.step(message)
-            if core.leader_id == peer and core.term == message.term:
+            if core.raft.leader_id == peer and core.raft.term == message.term:
                 accepted(self.now())
-        elif kind == fastlog.FRAME_HEARTBEAT_RESPONSE:
-            term = core.term if core.role is Role.LEADER else 0
+        elif kind == FRAME_HEARTBEAT_RESP:
+            term = core.raft.term if core.raft.role is LEADER else 0
             self.step(heartbeats.decode_response(peer, head, term, self.now()))
+        elif self.fast_path is not None and self.fast_path.take(peer, kind, head, tail):
+            if kind == FRAME_APP and core.raft.leader_id == peer:
+                heartbeats.leader_heard(peer, self.now())
         elif kind in SNAPSHOT_FRAMES:
             self.snapshots.received(peer, kind, head, tail)
         else:
@@ -392,6 +411,7 @@ class Driver:
     def peer_connected(self, peer: NodeId) -> None:
         """Handle a new connection to `peer`. If it is the leader, resend the pending proposals."""
         log.info("connected peer=%s", peer)
+        self._end_rest()
         if self._running and peer == self.core.leader_id:
             self.guard(self.proposals.retry_all)
 
@@ -400,6 +420,7 @@ class Driver:
         log.info("lost peer=%s reset=%s", peer, reset)
         self.membership.lost(peer)
         self.bodies.lost(peer)
+        self._end_rest()
         if self._running:
             self.guard(lambda: self.core.report_unreachable(peer))
 
@@ -499,6 +520,7 @@ class Driver:
     def _role_changed(self) -> None:
         """Handle a change of this node's role, its leader or its term."""
         self.leadership.update(self.now())
+        self._end_rest()
         self.on_early_expiry()
 
     def reply_committed(self) -> None:
@@ -673,7 +695,7 @@ class Driver:
 
     def _watches_disk(self) -> bool:
         """True if the disk must be checked every `JUDGE_S`. A healthy, idle one is checked only in the sweep."""
-        return self.core.barred or self.writer.write_age_s() > 0
+        return self.core.raft.barred or self.writer.write_age_s() > 0
 
     def _upkeep(self, now: float) -> None:
         """Run the periodic work that is due, other than the core's."""
@@ -689,19 +711,40 @@ class Driver:
 
     def _sweep(self, now: float) -> None:
         self.core.stamp = self.clock.now_ms()  # for the entries that the core appends outside a turn
-        self.proposals.sweep(now)
+        self._sweep_count += 1
+        is_full = not self._rests(now) or self._sweep_count % REST_SWEEPS == 0
+        leads = self.core.raft.role is LEADER
+        if is_full:
+            self.proposals.sweep(now)
         self.contact.judge_leases(now)
-        self.snapshots.sweep(now)
-        self.bodies.sweep(now)
-        self._compact()
-        self._housekeeping.sweep(now, self.durable_index)
-        self.membership.sweep(now)
-        if self.core.role is Role.LEADER:
+        if is_full:
+            self.snapshots.sweep(now)
+            self.bodies.sweep(now)
+            self._compact()
+        self._housekeeping.sweep(now, self.appends.durable_index)
+        if is_full or leads:
+            self.membership.sweep(now)
+        if leads:
             self.clock.steer()
-        if self.clock.wants_saving(now):
-            self.reader.submit(self.clock.save)
         for poll in self.pollers:
             poll()
+        if is_full:
+            if self.clock.wants_saving(now):
+                self.reader.submit(self.clock.save)
+            for watch in self.watchers:
+                watch()
+
+    def _rests(self, now: float) -> bool:
+        """True if this node has been healthy and without work for `REST_AFTER_S`."""
+        raft = self.core.raft
+        is_busy = raft.raftlog.last_index != self._rest_index or len(self.proposals) > 0
+        if is_busy or raft.barred or not self.contact.is_fresh() or not self.contact.lease_expires_in_s(self.leads):
+            self._rest_index = raft.raftlog.applied_index
+            self._end_rest()
+        return now >= self._rests_from
+
+    def _end_rest(self) -> None:
+        self._rests_from = self.now() + REST_AFTER_S
 
     # ---- failing ----------------------------------------------------------------------------------------------------
 

@@ -9,7 +9,7 @@ import pytest
 
 from smtpraft.cluster.base.addresses import Peer
 from smtpraft.cluster.network.connection import ROUND_TRIPS_KEPT
-from smtpraft.cluster.network.distance import LOOK_EVERY_S, Distances, advised_timeout_ms, is_far
+from smtpraft.cluster.network.distance import LOOK_EVERY_S, Distances, advised_timeout_ms, is_far, median_s
 from smtpraft.cluster.network.link import PeerLink, PeerStats
 from smtpraft.types import NodeId
 
@@ -99,7 +99,15 @@ def test_a_removed_member_is_forgotten_and_warned_about_again_if_it_returns(capl
 def test_the_usual_round_trip_is_the_median() -> None:
     network = Network(n2=NEAR_S)
     network.round_trips_s[TWO][:3] = [0.5] * 3
-    assert network.distances.median_s(TWO) == NEAR_S
-    assert network.distances.median_s(THREE) is None
+    assert median_s(network.traffic()[TWO]) == NEAR_S
+    assert median_s(network.traffic().get(THREE)) is None
     network.round_trips_s[TWO] = []
-    assert network.distances.median_s(TWO) is None
+    assert median_s(network.traffic()[TWO]) is None
+
+
+def test_a_near_peer_stays_near_while_it_is_merely_busy() -> None:
+    network = Network(n2=NEAR_S, n3=0.002)
+    for round_trip_s, near in ((NEAR_S, [TWO]), (0.01, [TWO]), (FAR_S, []), (0.01, [])):
+        network.round_trips_s[TWO] = [round_trip_s] * ROUND_TRIPS_KEPT
+        network.sweep(2)
+        assert network.distances.near == near
