@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Sequence
 from email.utils import parseaddr
+from functools import lru_cache
 from typing import Final
 
 from smtpraft.cli.postfix.conditions import ALL, Conditions, Inexpressible
@@ -28,6 +29,7 @@ from smtpraft.cli.postfix.tables import UnreadTable, read_patterns
 from smtpraft.cli.provision.plan import ClusterPlan
 
 _START: Final = re.compile(r"/(?:\(\?-i\))?\^(?:\\s\*)?(?:\((?=[^|]*$))?((?:[\w:-](?![?*{]))*)")
+_NAMES: Final = re.compile(r"/\^(?:\\s\*)?[\w()|-]+:(?![?*{])")
 _SINGLE: Final = ("subject:", "from:", "to:", "cc:", "date:", "message-id:", "reply-to:", "sender:", "mime-version:")
 _RECEIVED: Final = (
     "Received: from pc (pc.example [192.0.2.1]) {}by {} ({}) with {} id 1; Mon, 5 Jan 2026 10:00:00 +0000"
@@ -99,7 +101,7 @@ def _is_own_received(parameters: Parameters, line: PatternLine, *, is_user: bool
 
 
 def _rules(parameters: Parameters, lines: Sequence[PatternLine]) -> Iterator[DraftRule]:
-    earlier: list[tuple[str, str, bool]] = []  # the pattern, its start, and whether its line removes the field
+    earlier: list[tuple[str, str]] = []  # the pattern and the action of each line that keeps a field from later ones
     removed: list[str] = []
     where_removed = ""
     for line in lines:
@@ -114,14 +116,12 @@ def _rules(parameters: Parameters, lines: Sequence[PatternLine]) -> Iterator[Dra
         try:
             pattern = _pattern(line)
             start, removes = _start(pattern), word in ("IGNORE", "STRIP")
-            others = [(each, _start(each), False) for each in line.without] + earlier
-            exceptions = [
-                other
-                for other, its_start, is_removed in others
-                if not (removes and is_removed) and (start.startswith(its_start) or its_start.startswith(start))
-            ]
+            # An earlier line that does the same needs no exception, unless the two would add up.
+            effect = "IGNORE" if removes else word if word in ("HOLD", "DISCARD") else line.value
+            others = [each for each, its in earlier if its != effect or word in ("PREPEND", "REPLACE")]
+            exceptions = [each for each in (*line.without, *others) if _may_meet(pattern, each)]
             if word != "REJECT" and not line.without:
-                earlier.append((pattern, start, removes))
+                earlier.append((pattern, effect))
             actions = _actions(word, text, pattern)
         except Inexpressible as error:
             report_unapplied(parameters.report, line.where, error)
@@ -155,6 +155,16 @@ def _pattern(line: PatternLine) -> str:
     return pattern
 
 
+def _may_meet(first: str, second: str) -> bool:
+    """False if two patterns are about fields of different names."""
+    for one, other in ((first, second), (second, first)):
+        names = _NAMES.match(other)
+        if names and _start(one).endswith(":") and names[0].count("(") == names[0].count(")"):
+            return has_alternatives(other) or search(f"{names[0]}/", _start(one)) is not None
+    return _start(first).startswith(_start(second)) or _start(second).startswith(_start(first))
+
+
+@lru_cache(maxsize=4096)
 def _start(pattern: str) -> str:
     """Return the text, up to the colon, with which all fields begin that `pattern` matches."""
     found = None if has_alternatives(pattern) else _START.match(pattern)

@@ -45,6 +45,7 @@ _BUILT_IN: Final = (
     "reject_unverified_recipient",
     "reject_authenticated_sender_login_mismatch",
 )
+_BY_RECIPIENT: Final = ("recipient", "destination")
 _SHORT_DOMAIN: Final = r"/^[^@]+$|@[^.@\[]*\.?$/"
 _LABEL: Final = r"\w([\w-]*\w)?"
 _FORMS: Final = {
@@ -279,11 +280,15 @@ class Restrictions:
 
     def _act(self, step: Restriction, word: str, mail: list[Conditions], actions: Actions) -> None:
         cases = both(self._left, mail) if actions else []
+        if word == "PREPEND" and cases:
+            self._report.urgent(step.where, "PREPEND now adds its field once, whoever and how many the recipients are")
+            kept = [{name: case.without[name] for name in case.without if name not in _BY_RECIPIENT} for case in cases]
+            cases = both([ALL], [Conditions(case.among, own) for case, own in zip(cases, kept, strict=True)])
         self.effects += (DraftRule(case, actions, step.where) for case in cases)
         if "set_recipient" in actions and any("recipient" in case.fields for case in cases):
             self._report.urgent(step.where, f"{word} now spares the other recipients of a message")
         if word == "DISCARD" and cases:
-            self._report.different(step.where, "DISCARD no longer ends all checks, so such mail may be refused")
+            self._report.urgent(step.where, "DISCARD no longer ends all checks, so such mail may be refused")
 
     def _require_logins(self, step: Restriction, scope: list[Conditions]) -> None:
         """Refuse senders that have an owner, unless the client has logged in. Without SASL, Postfix skips this."""

@@ -137,6 +137,18 @@ local_header_rewrite_clients = static:all
     assert result.decision(mail).edited(mail.header) == f"From: A B <{final}>\r\n".encode()
 
 
+def test_lines_that_agree_or_concern_other_fields_are_no_exceptions(convert: Convert) -> None:
+    lines = "/^(User-Agent|X-Mailer):/ IGNORE\n/^Subject: a/ HOLD\n/^Subject: b/ HOLD"
+    rules = convert("header_checks = pcre:/etc/postfix/t", files={"t": lines}).config.smtp.rules
+    assert [rule.not_header for rule in rules] == [[], [], []]
+
+
+def test_a_field_is_added_although_some_recipients_were_exempt(convert: Convert) -> None:
+    result = convert("smtpd_recipient_restrictions = inline:{abuse@=OK} check_client_access static:{PREPEND X-A: b}")
+    assert result.decision(Mail()).edited(b"") == b"X-A: b\r\n"
+    assert "PREPEND now" in result.first
+
+
 def test_only_the_first_line_of_a_bcc_table_makes_a_copy(convert: Convert) -> None:
     result = convert(f"{DOMAIN}always_bcc = all\nsender_bcc_maps = inline:{{@example.org=rest, {ANN}=boss}}")
     assert result.decision(Mail()).copies([FRIEND], print) == ["all@example.org", "boss@example.org"]
