@@ -52,7 +52,7 @@ from smtpraft.logins.passwords import (
     slow_digest,
 )
 from smtpraft.mail.mailbox import canonical_address, repaired, split
-from smtpraft.spool.importing.sources import Build, Row
+from smtpraft.spool.importing.sources import Build, SourceRow
 from smtpraft.spool.keyvalues import KeyConflict
 from smtpraft.spool.recordclient import LevelTooLow, Records
 from smtpraft.spool.records import Space
@@ -198,7 +198,7 @@ class Users:
         return decode_account(value).source
 
     def builder(self, known: Mapping[str, bytes], source: str) -> Build:
-        def build(row: Row, before: bytes | None) -> bytes:
+        def build(row: SourceRow, before: bytes | None) -> bytes:
             if len(row.values) != 1:
                 raise UserError(f"{row.name} needs one hash")
             new = Account(self._now_ms(), secrets.token_bytes(SALT_BYTES), SCRAM_ROUNDS, None)

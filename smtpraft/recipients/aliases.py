@@ -21,7 +21,7 @@ import msgspec
 from smtpraft.features import Feature
 from smtpraft.mail.mailbox import TAG_DELIMITER, canonical_address, canonical_domain, repaired, split
 from smtpraft.recipients.expansion import ADDRESS_BYTES_MAX, REACHED_MAX, ExpansionError, expanded, target_domain
-from smtpraft.spool.importing.sources import Build, Row
+from smtpraft.spool.importing.sources import Build, SourceRow
 from smtpraft.spool.recordclient import LevelTooLow, Records
 from smtpraft.spool.records import KEPT_RECORDS_MAX, VALUE_BYTES_MAX, Space, SpaceFull
 
@@ -213,7 +213,7 @@ class Aliases(_Recorded):
         draft = _Recorded(self.serves, self._users, known)
         draft.delimiters = self.delimiters
 
-        def build(row: Row, before: bytes | None) -> bytes:
+        def build(row: SourceRow, before: bytes | None) -> bytes:
             return _encode(draft._checked(row.name, row.values, source)[1])
 
         return build

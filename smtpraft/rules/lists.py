@@ -19,7 +19,7 @@ import msgspec
 
 from smtpraft.errors import SmtpRaftError
 from smtpraft.rules.listindex import BUILT_IN, ListIndex, canonical_entry, check_name, key_of
-from smtpraft.spool.importing.sources import Build, Row
+from smtpraft.spool.importing.sources import Build, SourceRow
 from smtpraft.spool.recordclient import Records
 from smtpraft.spool.records import BATCH_RECORDS_MAX, Space
 from smtpraft.spool.types import Record
@@ -179,7 +179,7 @@ class ListTable:
         return _decode(value).source
 
     def builder(self, known: Mapping[str, bytes], source: str) -> Build:
-        def build(row: Row, before: bytes | None) -> bytes:
+        def build(row: SourceRow, before: bytes | None) -> bytes:
             return self.record(" ".join(row.values), source, before)
 
         return build

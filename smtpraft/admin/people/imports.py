@@ -1,4 +1,4 @@
-"""The routes of `alias import`, `user import` and `list import`. Each request is one batch; see `Source`."""
+"""The routes of `alias import`, `user import` and `list import`. Each request is one batch; see `ImportSource`."""
 
 from __future__ import annotations
 
@@ -21,7 +21,15 @@ from smtpraft.logins.users import Users
 from smtpraft.recipients.aliases import Aliases
 from smtpraft.rules.listindex import check_name
 from smtpraft.rules.lists import Lists
-from smtpraft.spool.importing.sources import SOURCE_CHARS_MAX, USERS_PER_BATCH, Effect, Overwrite, Row, Source, Table
+from smtpraft.spool.importing.sources import (
+    SOURCE_CHARS_MAX,
+    USERS_PER_BATCH,
+    Effect,
+    ImportSource,
+    Overwrite,
+    SourceRow,
+    Table,
+)
 from smtpraft.spool.recordclient import LevelTooLow, Records
 from smtpraft.spool.records import BATCH_RECORDS_MAX, Space
 
@@ -151,7 +159,7 @@ class ImportHandlers(Handlers):
         if query.is_linearizable:
             await self._records.catch_up()
         table = self._table(query.table)
-        source, keys = Source(self._records, table, query.source), self._records.keys(table.space)
+        source, keys = ImportSource(self._records, table, query.source), self._records.keys(table.space)
 
         def page() -> list[str]:
             later = self._sorted[table.space].after(table.prefix + query.after, (keys,))
@@ -165,10 +173,12 @@ class ImportHandlers(Handlers):
     async def import_rows(self, body: ImportRowsRequest) -> ImportedRowsView:
         """Write those rows that differ from their records. An invalid row does not stop the others."""
         table = self._table(body.table, body.expire_s)
-        rows = [Row(row.name, row.values) for row in body.rows]
+        rows = [SourceRow(row.name, row.values) for row in body.rows]
         with api_errors():
             await self._prepare(body)
-            results = await Source(self._records, table, body.source).put(rows, body.overwrite, dry_run=body.dry_run)
+            results = await ImportSource(self._records, table, body.source).put(
+                rows, body.overwrite, dry_run=body.dry_run
+            )
         written = [row.name for row, (effect, _) in zip(rows, results, strict=True) if effect in ("added", "changed")]
         warnings: list[str] = []
         if written and not body.dry_run:
@@ -182,7 +192,7 @@ class ImportHandlers(Handlers):
     async def delete_imported(self, body: DeleteImportedRequest) -> DeletedImportedView:
         """Delete records of a source. A name that does not belong to the source is left alone."""
         with api_errors():
-            names = await Source(self._records, self._table(body.table), body.source).delete(body.names)
+            names = await ImportSource(self._records, self._table(body.table), body.source).delete(body.names)
         log.info("imported rows deleted table=%s source=%r count=%d", body.table, body.source, len(names))
         return DeletedImportedView(names)
 

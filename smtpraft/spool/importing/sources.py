@@ -23,7 +23,7 @@ Overwrite = Literal["none", "own", "all"]
 Effect = Literal["added", "changed", "same", "kept", "refused"]
 
 
-class Row(NamedTuple):
+class SourceRow(NamedTuple):
     """A name as it was written, and its targets, hash or comment."""
 
     name: str
@@ -37,7 +37,7 @@ class RowResult(NamedTuple):
     text: str = ""
 
 
-Build = Callable[[Row, bytes | None], bytes]
+Build = Callable[[SourceRow, bytes | None], bytes]
 """Returns a row's record, given the existing one; that very value if nothing differs. Raises ValueError."""
 
 
@@ -58,7 +58,7 @@ class Table(Protocol):
         """Return the function that makes records. `known` has the whole space, with the batch's earlier rows."""
 
 
-class Source:
+class ImportSource:
     """The records of one source in one table. Changes raise the errors of `Records.write_batch`."""
 
     def __init__(self, records: Records, table: Table, name: str) -> None:
@@ -72,7 +72,7 @@ class Source:
         value = self._known.get(key) if key.startswith(self._table.prefix) else None
         return value is not None and self._table.source_of(value) == self._name
 
-    async def put(self, rows: Sequence[Row], overwrite: Overwrite, *, dry_run: bool = False) -> list[RowResult]:
+    async def put(self, rows: Sequence[SourceRow], overwrite: Overwrite, *, dry_run: bool = False) -> list[RowResult]:
         """Write the rows that differ from their records, in one log entry."""
         await self._records.wait_level(Feature.RECORD_BATCHES)
         for _ in range(TRIES):
@@ -101,13 +101,13 @@ class Source:
         return True
 
     def _compare(
-        self, rows: Sequence[Row], overwrite: Overwrite, known: dict[str, bytes]
+        self, rows: Sequence[SourceRow], overwrite: Overwrite, known: dict[str, bytes]
     ) -> tuple[list[RowResult], dict[str, tuple[bytes | None, bytes]]]:
         """Return the result of each row, and the old and new value of each record that differs."""
         table, build = self._table, self._table.builder(known, self._name)
         changes: dict[str, tuple[bytes | None, bytes]] = {}
 
-        def compare(row: Row) -> RowResult:
+        def compare(row: SourceRow) -> RowResult:
             key = table.prefix + table.canonical(row.name)
             if key in changes:
                 raise ValueError(f"{row.name} is given twice")

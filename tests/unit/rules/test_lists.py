@@ -13,7 +13,7 @@ from smtpraft.rules.listindex import ListChange, ListIndex, canonical_entry
 from smtpraft.rules.lists import ListError, Lists, NotListed
 from smtpraft.spool import recordclient, records
 from smtpraft.spool.commands import encode_record_batch
-from smtpraft.spool.importing.sources import Row, Source
+from smtpraft.spool.importing.sources import ImportSource, SourceRow
 from smtpraft.spool.recordclient import BatchConflict, LevelTooLow
 from smtpraft.spool.records import Space, SpaceFull
 from smtpraft.spool.types import Changes
@@ -151,8 +151,10 @@ async def test_after_a_snapshot_only_the_differences_are_applied(site: Site) -> 
 async def test_a_source_changes_and_deletes_only_its_own_records(site: Site) -> None:
     lists = Lists(site.records, site.clock)
     await lists.add("a", [ANN])
-    feed = Source(site.records, lists.table("a"), "feed")
-    results = await feed.put([Row(ANN, []), Row(BOB, []), Row(BOB.upper(), []), Row("nonsense", [])], "own")
+    feed = ImportSource(site.records, lists.table("a"), "feed")
+    results = await feed.put(
+        [SourceRow(ANN, []), SourceRow(BOB, []), SourceRow(BOB.upper(), []), SourceRow("nonsense", [])], "own"
+    )
     assert [result.effect for result in results] == ["kept", "added", "refused", "refused"]
-    assert await Source(site.records, lists.table("a"), "other").delete([ANN, BOB]) == []
+    assert await ImportSource(site.records, lists.table("a"), "other").delete([ANN, BOB]) == []
     assert await feed.delete([ANN, BOB]) == [BOB]
