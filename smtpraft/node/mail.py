@@ -355,7 +355,7 @@ class MailService(Generic[_Server]):
 
     def _on_status(self, status: NodeStatus) -> None:
         self.comparison.exchange.observe(status)
-        self.readiness.observe()
+        self.readiness.observe(status)
         self._around.on_status(status)
 
     def _follow_gate(self) -> None:
