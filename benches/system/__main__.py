@@ -22,6 +22,7 @@ from smtpraft.client.output import print_rows
 FIGURES: Final = Path("benches/figures.json")
 ALL: Final = {
     "real": realmail.measure,
+    "rules": realmail.measure_rules,
     "sizes": builds.measure,
     "peers": peers.mail_beside_peers,
     "tls": tls.relay_inside_tls,

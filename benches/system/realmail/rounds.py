@@ -1,6 +1,7 @@
 """Runs the rows of real mail against each system in turn. `suite` starts it as the first process of new namespaces.
 
-Its figures are called `SYSTEM.real.ROW.QUANTITY`. The systems are `smtpraft`, `postfix`, and `before`: another build.
+Its figures are called `SYSTEM.real.ROW.QUANTITY`. The systems are `smtpraft`, `postfix`, `before`: another build,
+and `rules`: this build with many rules.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from benches.system.builds import THIS_BUILD, Measured, give_turn, record
 from benches.system.realmail import network
 from benches.system.realmail.clients import Clients, name_all_mailboxes
 from benches.system.realmail.receiver import Receiver, account
-from benches.system.realmail.systems import MailSystem, Nodes, PostfixWithHelpers
+from benches.system.realmail.systems import WITH_RULES, MailSystem, Nodes, PostfixWithHelpers
 from benches.system.realmail.workloads import WORKLOADS, Filters, Letter, MailPath, Workload, header, letters, signed
 from smtpraft.bench.figures import Figures, percentile
 from smtpraft.bench.processes import wait_idle
@@ -194,10 +195,13 @@ def main() -> int:
     parser.add_argument("--program", type=Path, default=THIS_BUILD)
     parser.add_argument("--against", type=Path)
     parser.add_argument("--without-postfix", action="store_true")
+    parser.add_argument("--with-rules", action="store_true")
     arguments = parser.parse_args()
     programs = {"smtpraft": arguments.program}
     if arguments.against:
         programs["before"] = arguments.against
+    if arguments.with_rules:
+        programs[WITH_RULES] = arguments.program
     os.chdir(arguments.directory)  # no program may import smtpraft from the working directory
     progress = partial(print, file=sys.stderr, flush=True)
     plan = BenchPlan(Figures(), arguments.directory, arguments.rounds, arguments.quick, progress)

@@ -12,6 +12,7 @@ from typing import Final
 
 from benches.system import postfix
 from benches.system.realmail import rounds
+from benches.system.realmail.systems import WITH_RULES
 from smtpraft.bench import figures as kept
 from smtpraft.bench.suite import BenchFailed, BenchPlan
 
@@ -55,6 +56,23 @@ def measure(plan: BenchPlan, rows: Sequence[str] = rounds.ROWS, against: Path | 
     plan.figures.values |= found.values
     plan.figures.warnings += dict.fromkeys(found.warnings)
     plan.figures.facts["Postfix"] = postfix.version()
+
+
+def measure_rules(plan: BenchPlan) -> None:
+    """Measure two rows with and without rules that match nothing. The figures are `rules.ROW.with` and `.without`.
+
+    Raises:
+        BenchFailed: as `measure`, or loading the rules caused an election.
+    """
+    if reason := why_not():
+        plan.figures.reasons["rules."] = reason
+        return
+    rows = ("mx-clear", "relay")
+    found = _run(plan, rows, ["--with-rules", "--without-postfix"])
+    plan.figures.warnings += dict.fromkeys(found.warnings)
+    for row in rows:
+        for system, side in ((WITH_RULES, "with"), ("smtpraft", "without")):
+            plan.figures.values[f"rules.{row}.{side}.cpu_us"] = found.values[f"{system}.real.{row}.cpu_us"]
 
 
 def compare(plan: BenchPlan, rows: Sequence[str], first: Path, second: Path) -> kept.Figures:

@@ -14,7 +14,7 @@ from typing import Final, Protocol
 
 from benches.system import postfix, rspamd
 from benches.system.builds import Build, Measured
-from benches.system.realmail import network
+from benches.system.realmail import network, rules
 from benches.system.realmail.network import (
     LMTP_PORT,
     LOCAL_DOMAIN,
@@ -36,6 +36,8 @@ from smtpraft.bench.processes import tree_seconds
 from smtpraft.bench.suite import BenchFailed
 from smtpraft.demo.nodes import DemoNode
 
+WITH_RULES: Final = "rules"
+"""The name of the nodes that get the table and the list of the module `rules`."""
 RSPAMD_PORT: Final = 11332
 RSPAMD_WORKERS: Final = 2
 
@@ -223,6 +225,21 @@ class Nodes(Build):
         super().begin()
         endpoint = f"{LOCALHOST}:{self.nodes[0].admin_port}"
         network.call(self._program, "user", "add", USER, "--password-file", "-", "--endpoints", endpoint, text=PASSWORD)
+        if self.name == WITH_RULES:
+            self._load_rules(endpoint)
+
+    def _load_rules(self, endpoint: str) -> None:
+        """Import the list, and reload the running nodes with the rules. An election makes the run invalid."""
+        terms = [status["term"] for status in self.status()]
+        network.call(
+            self._program, "list", "import", rules.LIST_NAME, "-", "--endpoints", endpoint, text=rules.entries()
+        )
+        for node in self.nodes:
+            with (node.directory / "smtpraft.toml").open("a") as file:
+                file.write(rules.table())
+            network.call(self._program, "reload", "--endpoints", f"{LOCALHOST}:{node.admin_port}")
+        if [status["term"] for status in self.status()] != terms:
+            raise BenchFailed("loading the list and the rules caused an election")
 
     def shared_cpu_s(self) -> float:
         return _cpu_s(self._helpers)
