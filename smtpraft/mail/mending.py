@@ -71,13 +71,18 @@ def _mended(section: bytes) -> bytes:
     if mbox_lines:
         before += (b"\n" + mbox_lines[0][:-1]).replace(b"\n", b"\nX-Mailbox-Line: ")[1:] + b"\n"
     rest = b"\n" + _BYTE_ORDER_MARK.sub(b"", section[start:], count=1)
-    text = _NO_FIELD.search(rest)
-    if text is not None and text.start() == 0:  # there is no header
+    if _NO_FIELD.match(rest):  # there is no header
         return before + b"\r\n" + section[start:]
-    if text is not None and not _COMMON_FIELD.search(rest, text.start()):
-        header, rest = rest[: text.end()], rest[text.start() :]
+    if (end := fields_end(rest)) < len(rest):
+        header, rest = rest[:end], rest[end - 1 :]
         before += _DROPPED.sub(b"\n", header)[1:] + b"\r\n"
     return before + _DROPPED.sub(b"\n", rest)[1:]  # also after a non-field line, which may be a malformed field
+
+
+def fields_end(section: bytes, start: int = 0) -> int:
+    """Return the offset at which a body follows the fields at `start` without an empty line, or else the size."""
+    text = _NO_FIELD.search(section, start)
+    return len(section) if text is None or _COMMON_FIELD.search(section, text.start()) else text.end()
 
 
 def with_fields_only(content: Sequence[bytes]) -> Sequence[bytes]:

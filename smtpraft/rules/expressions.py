@@ -10,8 +10,7 @@ import re
 from collections.abc import Mapping
 from typing import Any, Final
 
-SIZE_MAX: Final = 5000
-"""RE2's instructions for one expression. The worst cost of a byte of text is proportional to them."""
+SIZE_MAX: Final = 5000  # RE2's instructions for one expression
 SET_SIZE_MAX: Final = 20_000  # compiling a set holds the interpreter's lock, for some 10 ms at this size
 _MEMORY_BYTES: Final = 512 * 1024  # makes RE2 give up early on an expression far above `SIZE_MAX`
 _SET_MEMORY_BYTES: Final = 16 * 1024 * 1024
@@ -21,7 +20,7 @@ _ACROSS_LINES: Final = re.compile(r"(?:[^\\(]|\\[^AzC]|\((?!\?[a-zU]*+-[a-ln-zU]
 class Expression:
     """One expression. If it `is_for_header`, it matches bytes, because a header need not be UTF-8."""
 
-    def __init__(self, source: str, *, is_for_header: bool) -> None:
+    def __init__(self, source: str, *, is_for_header: bool, is_literal: bool = False) -> None:
         """Raise ValueError if `source` is invalid or too large."""
         import re2
 
@@ -33,6 +32,9 @@ class Expression:
             reason = error.args[0].decode(errors="replace").replace("(?m)", "")
             raise ValueError(f"{reason}; the syntax is RE2's, without look-around and back-references") from None
         self.size: int = self._compiled.programsize
+        repeats = max(self.size - len(self.source), 0) + 2 * (source.count("*") + source.count("+"))
+        self.weight = 0 if is_literal else repeats
+        """An estimate of the instructions that a crafted text keeps busy at once. Each takes some 12 ns a byte."""
         self.group_count: int = self._compiled.groups
         if self.size > SIZE_MAX:
             raise ValueError("the expression is too large; divide it, or use smaller counts in {…}")

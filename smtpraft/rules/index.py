@@ -36,6 +36,7 @@ class ConditionIndex:
                     for pattern in rule.patterns[key]:
                         self._add(pattern, hit, expressions)
         self._expressions = ExpressionSet(expressions)
+        self.weight = sum(each.weight for each in expressions)
 
     def _add(self, pattern: Pattern, hit: int, expressions: dict[Expression, int]) -> None:
         if isinstance(pattern, Expression):

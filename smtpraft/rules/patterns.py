@@ -127,7 +127,7 @@ def field_pattern(text: str) -> Expression:
     if found is None or "*" in found[1] or text.startswith("list:"):
         raise ValueError("write a field's name, `Name: value`, or a /regex/ such as /^X-Spam-/")
     value = rf"[ \t]*{re.escape(found[2])}[ \t]*$" if found[2] else ""
-    return Expression(f"^{re.escape(found[1])}:{value}", is_for_header=True)
+    return Expression(f"^{re.escape(found[1])}:{value}", is_for_header=True, is_literal=True)
 
 
 def _expression(text: str, *, is_for_header: bool) -> Expression:

@@ -27,6 +27,8 @@ from smtpraft.rules.patterns import CONDITIONS, RELAY_NETWORKS, STRANGERS, USERS
 from smtpraft.rules.rule import ACTIONS, OWN_CLIENT_ACTIONS, REPUTATION_CHECKS, MailRule, parse_rule
 
 CACHED_MAX: Final = 2048  # clients, and as many senders and recipients
+QUICK_BYTES_MAX: Final = 16 * 1024
+_QUICK_STEPS_MAX: Final = 2_000_000  # bytes times `Expression.weight`: some 25 ms for the worst text
 _OWN: Final = [USERS, RELAY_NETWORKS]
 _BUILT_IN: Final = (
     RuleSettings(BLOCK, not_client=_OWN, client=[f"list:{BLOCK}"], refuse="550 5.7.1 Error: this client is blocked"),
@@ -57,6 +59,9 @@ class RuleTable:
         self._rules = [parse_rule(each, number) for number, each in numbered]
         self.conditions = {name: ConditionIndex(self._rules, name) for name in CONDITIONS}
         self.removals = ConditionIndex(self._rules, "remove_headers")
+        weight = self.conditions["header"].weight + 2 * self.removals.weight  # a removal searches twice
+        self.quick_bytes_max = min(QUICK_BYTES_MAX, _QUICK_STEPS_MAX // (weight or 1))
+        """The largest header that an event loop may search. On a thread, RE2 releases the interpreter's lock."""
         self.having = dict.fromkeys(ACTIONS, 0)
         """The rules with each action."""
         for number, rule in enumerate(self._rules):

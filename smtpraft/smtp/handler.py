@@ -27,7 +27,7 @@ from smtpraft.smtp.checks.builtin import CHECKS, FULL, LateSenderCheck
 from smtpraft.smtp.checks.chain import INTERNAL_ERROR, CheckChain, SmtpCheck
 from smtpraft.smtp.checks.gate import GateCheck
 from smtpraft.smtp.checks.readdress import Readdress
-from smtpraft.smtp.checks.rules import EnvelopeRules, MessageRules, Rewriting
+from smtpraft.smtp.checks.rules import EnvelopeRules, MessageRules, RuleEdits
 from smtpraft.smtp.command import NO_DSN, original_recipient
 from smtpraft.smtp.completion import Completion, completion_of, inserted
 from smtpraft.smtp.gate import SUPERSEDED, GateState, SessionGate
@@ -181,7 +181,7 @@ class MailHandler:
         if filters is not None:
             yield filters
         if settings.rules:
-            yield Rewriting(self.rules, self.next_trace)
+            yield RuleEdits(self.rules, self.next_trace)
             yield LateSenderCheck(settings, services, None)
         yield AuthorCheck(settings, services, self._signing)
         if settings.rules or filters is not None:

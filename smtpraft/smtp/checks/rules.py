@@ -1,6 +1,6 @@
 """The checks that apply the table of rules, with the lists `block` and `allow`, to a session.
 
-    MAIL ─────────── RCPT ─────── final dot: sender checks ── `MessageRules` ── filters ── `Rewriting` ── aliases
+    MAIL ─────────── RCPT ─────── final dot: sender checks ── `MessageRules` ── filters ── `RuleEdits` ── aliases
     `EnvelopeRules`, before all else
 
 Invariant: the fast path takes a command only if no rule acts on it. Both paths leave `Client.candidates` at MAIL, so
@@ -13,12 +13,14 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Callable
-from functools import partial
+from concurrent.futures import ThreadPoolExecutor
+from functools import cache, partial
 from typing import Final, TypeVar
 
 from smtpraft.config import SmtpSettings, configured_filters
 from smtpraft.features import Feature
 from smtpraft.mail.header import SECTION_BYTES_MAX, SECTION_LINES_MAX, section_of
+from smtpraft.mail.mending import fields_end
 from smtpraft.rules.decision import RefusedByRule, RuleDecision
 from smtpraft.rules.header import header_text
 from smtpraft.rules.patterns import RELAY_NETWORKS, STRANGERS, USERS
@@ -33,9 +35,8 @@ from smtpraft.smtp.statistics import SmtpStatistics
 
 log = logging.getLogger("smtpraft.smtp.rules")
 
-LOOP_BYTES_MAX: Final = 16 * 1024  # a larger header is searched on a thread; RE2 releases the interpreter's lock
-LOOP_LINES_MAX: Final = 300
 HEADER_TOO_LARGE: Final = "552 5.3.4 Error: the header is too large"  # padding must not hide a field from a rule
+_LINES_ON_LOOP_MAX: Final = 300
 _RECIPIENTS_ON_LOOP_MAX: Final = 50
 
 _T = TypeVar("_T")
@@ -174,15 +175,15 @@ class _RulesAtDot(SmtpCheck):
 
         async def on_thread() -> str:
             try:
-                return use(await asyncio.to_thread(work))
+                return use(await asyncio.get_running_loop().run_in_executor(_thread(), work))
             except RefusedByRule as refused:
                 return self._rules.refusal(client, envelope, refused)
 
         line_count = section.count(b"\n")
         if line_count > SECTION_LINES_MAX or len(section) >= SECTION_BYTES_MAX:
             return HEADER_TOO_LARGE
-        has_many = line_count > LOOP_LINES_MAX or len(envelope.recipients_seen) > _RECIPIENTS_ON_LOOP_MAX
-        if has_many or len(section) > LOOP_BYTES_MAX:
+        has_many = line_count > _LINES_ON_LOOP_MAX or len(envelope.recipients_seen) > _RECIPIENTS_ON_LOOP_MAX
+        if has_many or len(section) > self._table.quick_bytes_max:
             return on_thread()
         try:
             return use(work())
@@ -208,7 +209,7 @@ class MessageRules(_RulesAtDot):
         if not (rules or removing):
             return True
         section, start = _header_of(client, content)
-        if len(section) > LOOP_BYTES_MAX:
+        if len(section) > self._table.quick_bytes_max:
             return False
         text = header_text(section[start:])
         if rules and rules & self._table.for_header(text):
@@ -242,7 +243,7 @@ class MessageRules(_RulesAtDot):
         return PASS
 
 
-class Rewriting(_RulesAtDot):
+class RuleEdits(_RulesAtDot):
     """Applies quarantine, copies, new addresses and edits of the header to a message that has passed the filters."""
 
     def __init__(self, rules: EnvelopeRules, next_trace: Callable[[], str]) -> None:
@@ -282,15 +283,22 @@ class Rewriting(_RulesAtDot):
         return self._run(client, envelope, section, work, use)
 
 
+@cache
+def _thread() -> ThreadPoolExecutor:
+    """Return the process's thread for large headers. On the loop's default threads, they would delay other work."""
+    return ThreadPoolExecutor(1, "smtpraft-rules")
+
+
 def _header_of(client: Client, content: list[bytes]) -> tuple[bytes, int]:
     """Return the content up to the end of its header section, and the offset of the first field.
 
-    Programs send mail that begins with its body. A stranger's is read as a header all the same, as mail readers do.
+    Our own programs may omit the header, or the empty line. A stranger's malformed line must hide no field behind it.
     """
     section = section_of(content)
     start, has_fields = header_start(section)
-    is_body = not has_fields and (client.rights.relay or section.startswith((b" ", b"\t")))
-    return (section[:start] if is_body else section), start
+    if client.rights.relay:
+        return section[: fields_end(section, start) if has_fields else start], start
+    return (b"" if section.startswith((b" ", b"\t")) else section), start
 
 
 def _replace_header(envelope: Transaction, section: bytes, start: int, edited: bytes) -> None:
