@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from smtpraft.cluster.commands import lane
+from smtpraft.config import RuleSettings
 from tests.rig.parts.people import ANN
 from tests.rig.parts.session import codes
 
@@ -81,6 +82,23 @@ async def test_a_login_that_is_revoked_between_messages_begins_no_other() -> Non
 async def test_a_foreign_author_is_refused_also_without_a_key() -> None:
     side = await greeted(foreign_from="refuse", **USER)
     assert codes(say(side, *message())) == [250, 250, 354, 550]
+
+
+@pytest.mark.parametrize(
+    "rule",
+    [
+        RuleSettings(recipient=["e@d"], refuse="550 no"),
+        RuleSettings(header=["From: a@b"], add_header=["X-A: 1"]),
+        RuleSettings(remove_headers=["From: a@b"]),
+    ],
+)
+async def test_only_mail_on_which_a_rule_acts_leaves_the_lane(rule: RuleSettings) -> None:
+    for packets, count in ((message(), 1), (message(b"e@d", b"a@b"), 0)):
+        side = await greeted(rules=[rule])
+        say(side, *packets)
+        assert len(side.proposals.lane) == count
+    said = [b"EHLO c\r\n", *message(), *message(b"e@d", b"a@b"), b"RSET\r\n", *message()]
+    await compare(said, said, HOST, "nothing", rules=[rule])
 
 
 async def test_no_mail_is_taken_before_the_login() -> None:

@@ -178,9 +178,10 @@ async def test_edits_of_the_header_add_up_and_conditions_see_what_was_sent() -> 
     assert peer.accepted[0][1].endswith(expected)
 
 
-async def test_a_message_without_a_header_keeps_its_body() -> None:
+@pytest.mark.parametrize("header", [b"", b"Disk: 1\r\n"])
+async def test_a_message_without_a_header_or_an_empty_line_keeps_its_body(header: bytes) -> None:
     peer = await greeted('remove_headers = "Disk", add_header = "X-One: 1"')
-    assert await send(peer, content=b"the report\r\nDisk: full\r\n") == TAKEN
+    assert await send(peer, content=header + b"the report\r\nDisk: full\r\n") == TAKEN
     assert peer.accepted[0][1].endswith(b"\r\nX-One: 1\r\n\r\nthe report\r\nDisk: full\r\n")
 
 

@@ -1,0 +1,121 @@
+"""`[[rules]]` in a file and in the document: its errors, its editing, and its reload."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+
+from smtpraft.cli.provision.text import settings_text
+from smtpraft.cli.settings.edits import with_items, with_value, without_items
+from smtpraft.config import Config, ConfigError, RuleSettings, SmtpSettings
+from smtpraft.delivery.routes import Routes
+from smtpraft.node.settings.loading import load, with_document
+from smtpraft.node.settings.reload import prepare_service
+from smtpraft.rules.rule import RULES_MAX, rule_problems
+from smtpraft.rules.table import table_of
+from smtpraft.service import editing
+from tests.manual import ROOT
+
+HOLD = "\nquarantine = true"
+FIRST = "# Ours.\n[[rules]]\nsender = '/^a{1,2}@/'\nskip = []\nrecipients_per_day = 0\n"
+RULE = RuleSettings(sender=["/^a{1,2}@/"], skip=["nothing"], recipients_per_day=0)
+
+
+def rules_of(text: str) -> list[RuleSettings]:
+    return with_document(Config(), text).smtp.rules
+
+
+@pytest.mark.parametrize(
+    ("rule", "problem"),
+    [
+        ('senders = "@a.example"', "did you mean `sender`"),
+        ('sender = "@a.example"', "no action"),
+        ("sender = []" + HOLD, "`sender` is empty"),
+        ('sender = ""' + HOLD, "write ann@example.org"),
+        ('sender = "a.example"' + HOLD, "@example.org"),
+        ('sender = "*@a.example"' + HOLD, "@example.org"),
+        ('sender = "/a/i"' + HOLD, "without flags"),
+        ('sender = "/(?!a)/"' + HOLD, "look-around"),
+        ('sender = "/.{1000}/"' + HOLD, "too large"),
+        ('sender = "list:No Name"' + HOLD, "name of a list"),
+        ('client = "192.0.2.1/24"' + HOLD, "host bits"),
+        ('client = "mx.example.org"' + HOLD, "an IP address"),
+        ('listener = "submission"' + HOLD, "whole number"),
+        ('dmarc = "reject"' + HOLD, "needs smtp.sender_checks"),
+        (r"header = '/\ATo/'" + HOLD, "ends of a field"),
+        ('remove_headers = "X-Spam-*"', "/regex/"),
+        ('refuse = "250 fine"', "4xx or 5xx"),
+        ('refuse = "550 4.7.1 no"', "4xx or 5xx"),
+        (r'refuse = "550 no\r\n250 yes"', "one line"),
+        (r'add_header = "A: 1\r\n\r\nB"', "one line"),
+        ('add_header = "From: a@b.example"', "set_from"),
+        ('skip = "rspamd"', "no check or filter"),
+        ("recipients_per_hour = -1", "0 for no limit"),
+        ('recipient = "a@"\nskip = "sender_checks"', "only greylist"),
+        ('not_recipient = "a@"\nadd_header = "A: 1"', "cannot go with `add_header`"),
+        ('recipient = "a@"\nset_sender = "a@b.example"', "cannot go with `set_sender`"),
+        ('recipient = "a@"\nnot_header = "A"' + HOLD, "cannot go with `header`"),
+        ('header = "A"\nskip = "greylist"', "too late"),
+        ('client = "strangers"\nset_from = "a@b.example"', "never on strangers"),
+        ("recipient = '/(.+)@/'\nset_recipient = 'a@\\1'", "must be literal"),
+        ("sender = '/(.+)@/'\ncopy_to = 'a@\\1.example'", "must be literal"),
+        ("sender = '/(.+)@/'\nset_sender = '\\2@b.example'", "have this group"),
+        ("sender = '/(.+)@/'\nset_sender = '$1@b.example'", "write a group as"),
+        ('copy_to = "archive"', "write an address"),
+    ],
+)
+def test_an_error_names_its_rule_its_line_and_the_remedy(rule: str, problem: str) -> None:
+    with pytest.raises(ConfigError) as raised:
+        rules_of(f"{FIRST}[[rules]]\n{rule}\n")
+    [found] = raised.value.problems
+    assert found.startswith("document:6: smtp.rules: rule #2: ")
+    assert problem in found
+
+
+@pytest.mark.parametrize("text", ["[rules]" + HOLD, "smtp.rules = []\n" + FIRST])
+def test_no_rule_is_dropped_for_its_spelling(text: str) -> None:
+    with pytest.raises(ConfigError, match="double brackets"):
+        rules_of(text)
+
+
+def test_a_table_has_a_limit() -> None:
+    [problem] = rule_problems(SmtpSettings(rules=[RULE] * (RULES_MAX + 1)))
+    assert "smtpraft list" in problem
+
+
+def test_a_file_is_read_as_windows_saves_it_and_as_init_writes_it(tmp_path: Path) -> None:
+    for text in ("\ufeff" + FIRST.replace("\n", "\r\n"), settings_text([], {"smtp.rules": [RULE]}, {})):
+        (tmp_path / "file").write_bytes(text.encode())
+        assert load(str(tmp_path / "file"), {}).config.smtp.rules == [RULE]
+
+
+@pytest.mark.parametrize(
+    "text", [FIRST, FIRST.replace("[[", "[[smtp."), f"# Ours.\n{editing.assignment('rules', [RULE])}\n"]
+)
+def test_rules_survive_adoption_and_edits_in_each_spelling(text: str) -> None:
+    own, service = editing.split(text + '[smtp]\nhostname = "mx.example.org"\n')
+    assert "rules" not in own
+    assert editing.split(editing.merge(own, service))[1].strip() == service.strip()
+    added = with_items(with_value(service, "smtp.greylist_s", "60"), "smtp.rules", ["{ quarantine = true }"])
+    assert rules_of(added) == [RULE, RuleSettings(quarantine=True)]
+    assert "# Ours." in added
+    assert rules_of(without_items(added, "smtp.rules", ["{ quarantine = true }"])) == [RULE]
+    assert rules_of(editing.unset(added, "smtp.rules")) == []
+
+
+def test_the_first_rule_that_a_command_adds_is_written_as_the_manual_does() -> None:
+    assert with_items("", "smtp.rules", ["{ quarantine = true }"]) == f"[[rules]]{HOLD}\n"
+
+
+def test_a_reload_compiles_the_table_while_it_prepares(tmp_path: Path) -> None:
+    wanted = with_document(Config(), FIRST)
+    prepared = prepare_service(Config(), wanted, [], None, keys=[], routes=Routes([]), data_dir=tmp_path)
+    assert prepared.change.live == ("smtp.rules",)
+    assert table_of(wanted.smtp) is prepared.rules
+
+
+def test_the_rules_of_the_manual_are_valid() -> None:
+    text = "".join(re.findall(r"(?s)```toml\n(.*?)```", (ROOT / "docs/rules.md").read_text()))
+    assert len(rules_of(text)) == text.count("[[rules]]") > 0
