@@ -4,19 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
 import re
-import shlex
 import shutil
-import smtplib
-import socket
 import ssl
-import subprocess
-import sys
 import tempfile
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator
 from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
 import pytest
 from aiosmtpd.smtp import SMTP, AuthResult, Envelope, LoginPassword, Session
@@ -26,15 +20,12 @@ from tests.rig.certificates import Authority
 from tests.rig.namespace import own_network
 from tests.rig.programs import missing
 from tests.rig.servers import dns_server, dovecot
-from tests.rig.servers.far_side import resolving
 from tests.rig.waiting import until
 
+from .migration import LIMIT_S, Migration, connected
 from .moves import FAR_SERVERS, GUEST, MOVES, OFFICE, PASSWORDS, RELAY_PASSWORDS, SERVER, STORE, STRANGER, Mail, Move
 
 pytestmark = [pytest.mark.nodes, pytest.mark.timeout(600)]
-
-LIMIT_S: Final = 120.0
-SMTPRAFT: Final = (sys.executable, "-m", "smtpraft")
 
 
 @pytest.mark.parametrize("name", MOVES)
@@ -85,26 +76,22 @@ class World:
     """The servers around the one that is moved."""
 
     def __init__(self, directory: Path, move: Move) -> None:
-        self._directory, self._move = directory, move
+        self._move = move
         self._copies: list[tuple[str, bytes]] = []
         self._certificate = Authority().issue("mail.example.org")
-        self._launcher = resolving(dns_server.ADDRESS, str(directory))
+        self._migration = Migration(directory, move)
         (directory / "store").mkdir()
         self._store = dovecot.Dovecot(directory / "store", PASSWORDS, address=STORE, ports=(24, 12345))
 
     async def run(self) -> None:
         async with self._far_side():
-            with self._postfix() as old:
+            with self._migration.postfix() as old:
                 await self._check("Postfix")
                 await asyncio.to_thread(old.wait_delivered)
                 assert self._fates("Postfix") == self._expected()
-            async with self._node(old.directory / "etc"):
+            async with self._migration.node():
                 await self._check("smtpraft")
-
-                async def is_empty() -> bool:
-                    return '"id"' not in await self._command(*SMTPRAFT, "queue", "list", "-w", "json")
-
-                await until(is_empty, "the node's queue is empty", LIMIT_S)
+                assert await self._migration.wait_delivered() == set()
                 assert self._fates("smtpraft") == self._expected()
 
     async def _check(self, server: str) -> None:
@@ -148,78 +135,10 @@ class World:
                 stack.callback((await asyncio.get_running_loop().create_server(accept, address, port)).close)
             yield
 
-    @contextlib.contextmanager
-    def _postfix(self) -> Iterator[postfix.Instance]:
-        move, etc = self._move, self._directory / "postfix" / "etc"
-        old = postfix.Instance(etc.parent, move.main, move.master, (SERVER, 25), self._launcher)
-        self._certificate.private_key_and_cert_chain_pem.write_to_path(etc / "server.pem")
-        for name, text in move.files.items():
-            (etc / name).write_text(text.replace("{etc}", str(etc)))
-            if f" hash:$config_directory/{name}" in move.main:
-                subprocess.run(["postmap", "-c", etc, f"hash:{etc / name}"], check=True)
-        with contextlib.ExitStack() as stack:
-            if "opendkim.conf" in move.files:
-                subprocess.run(["openssl", "genrsa", "-out", etc / "dkim.pem", "2048"], check=True, capture_output=True)
-                command = ["setpriv", "--pdeathsig", "KILL", "opendkim", "-f", "-x", etc / "opendkim.conf"]
-                stack.callback(stack.enter_context(subprocess.Popen(command)).kill)
-            stack.callback(old.end)
-            old.begin()
-            yield old
-
-    @contextlib.asynccontextmanager
-    async def _node(self, etc: Path) -> AsyncIterator[None]:
-        """Convert the folder, start the node, and run the commands that `setup` prints."""
-        out, log = self._directory / "new", self._directory / "node.log"
-        printed = await self._command(*SMTPRAFT, "setup", str(out), "--from-postfix", str(etc))
-        print(printed)
-        (file,) = out.glob("*/*.toml")
-        text = (
-            file.read_text().replace("/etc/smtpraft", str(file.parent)).replace("/var/lib/smtpraft", str(out / "data"))
-        )
-        (self._directory / "node.toml").write_text(text)
-        await self._command(*SMTPRAFT, "config", "check", str(self._directory / "node.toml"))
-        with log.open("wb") as errors:
-            node = await asyncio.create_subprocess_exec(
-                *self._launcher, *SMTPRAFT, "serve", stderr=errors, env=self._environment()
-            )
-        try:
-            await until(lambda: node.returncode is not None or is_open(SERVER, 25), "the node listens", LIMIT_S)
-            for command in re.findall(r"(?m)(?:smtpraft alias import|\bsh) /\S+$", printed):
-                await self._command(*shlex.split(command))
-            yield
-        finally:
-            with contextlib.suppress(ProcessLookupError):
-                node.kill()
-            await node.wait()
-
-    def _environment(self) -> dict[str, str]:
-        file = self._directory / "node.toml"
-        own = {"SMTPRAFT_CONFIG": str(file), "SMTPRAFT_DELIVERY__PRIVATE_DESTINATIONS": "true"} if file.exists() else {}
-        return os.environ | own | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
-
-    async def _command(self, *words: str) -> str:
-        done = await asyncio.to_thread(subprocess.run, words, env=self._environment(), capture_output=True, text=True)
-        assert done.returncode == 0, (words, done.stderr)
-        return done.stdout
-
-
-def is_open(address: str, port: int) -> bool:
-    with socket.socket() as probe:
-        return probe.connect_ex((address, port)) == 0
-
 
 def submit(mail: Mail, subject: str) -> bool:
     """Send a message. Return False if it is refused for good; a temporary refusal fails the test."""
-    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    tls.check_hostname, tls.verify_mode = False, ssl.CERT_NONE
-    options: dict[str, Any] = {"timeout": LIMIT_S, "source_address": (mail.client, 0)}
-    options |= {"context": tls} if mail.port == 465 else {}
-    with (smtplib.SMTP_SSL if mail.port == 465 else smtplib.SMTP)(SERVER, mail.port, "pc.example", **options) as client:
-        if mail.port == 587:
-            client.starttls(context=tls)
-        client.ehlo()
-        if mail.login:
-            client.login(mail.login, PASSWORDS[mail.login])
+    with connected(mail.client, mail.port, mail.login) as client:
         code, text = client.mail(mail.sender)
         if code == 250:
             code, text = client.rcpt(mail.recipient)
