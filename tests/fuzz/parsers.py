@@ -25,6 +25,7 @@ from smtpraft.acme.listener import response_to
 from smtpraft.admin.headers import readable_fields
 from smtpraft.cli.sendmail.message import Author, compose
 from smtpraft.client.exits import CommandError
+from smtpraft.config import RuleSettings
 from smtpraft.delivery import addresses, bounce
 from smtpraft.delivery.attempt import Reply, answer_of
 from smtpraft.delivery.content import asciiheader, header, lines
@@ -52,6 +53,11 @@ from smtpraft.filters.senders.authors import author_domains
 from smtpraft.logins import dovecot_link, saslprep, scram
 from smtpraft.mail import lineends, mailbox, mending
 from smtpraft.recipients import srs
+from smtpraft.rules.decision import RefusedByRule, RuleDecision
+from smtpraft.rules.header import header_text
+from smtpraft.rules.listindex import ListIndex
+from smtpraft.rules.rule import parse_rule
+from smtpraft.rules.table import RuleSearch, RuleTable
 from smtpraft.smtp import command, scan, trace
 from smtpraft.smtp.chunks import Chunks
 from smtpraft.smtp.completion import completion_of
@@ -127,6 +133,35 @@ _PARTS: Final = (
     *_each("Content-Type: message/rfc822\r\n\r\n", ';boundary*1="', "\\", "(", "\r\n"),
 )
 _HEADERS: Final = _each("Received: a\r\n…\r\n\r\nü\r\n", "From …\r\nTo: a\r\n\r\n", "Content-Type: a/b\r\n…\r\n\r\nü")
+
+
+_RULES: Final = RuleTable(
+    [
+        RuleSettings(header=["/^(a+)+:.*b$/", "To: a"], quarantine=True),
+        RuleSettings(remove_headers=["a", "/(a|aa)*$/"], add_header=["A: 1"], set_from="@example.org"),
+        RuleSettings(helo=[".a", "/(a*)*b/"], sender=["/^((.*)+)@/"], set_sender=r"\1@b", copy_to=[r"\1@b"]),
+    ]
+)
+
+
+def _ruled_header(section: bytes) -> None:
+    _RULES.for_header(header_text(section))
+    RuleDecision(_RULES, _RULES.at_mail, "a@b", is_stranger=False).edited(section)
+
+
+def _ruled_address(text: str) -> None:
+    search = RuleSearch(_RULES, ListIndex(), "+")
+    search.for_client("users", "192.0.2.1", 25, text, text)
+    search.for_address("sender", text)
+    decision = RuleDecision(_RULES, _RULES.at_mail, text, is_stranger=False)
+    decision.copies([], lambda name, reason: None)
+    decision.sender()
+
+
+def _rule(text: str) -> None:
+    for key in ("client", "helo", "sender", "header", "copy_to", "add_header"):
+        with contextlib.suppress(ValueError):
+            parse_rule(RuleSettings(refuse=text, **{key: [text]}), 1)
 
 
 def _address(text: str) -> None:
@@ -546,6 +581,17 @@ PARSERS: Final[dict[str, Parser]] = {
         (milter.OFFER[5:] + TEXT,),
         _each("\0", "a", " ", ",", "{a} "),
         (FilterFailed,),
+    ),
+    # ---- rules ----
+    "rule-header": Parser(_ruled_header, 30_000, _HEADERS, (*_HEADER, b"a :\r\n"), (RefusedByRule,)),
+    "rule-from": Parser(_ruled_header, 4000, _each("From: …\r\n", "From: … <a@b>\r\n"), _FIELD, (RefusedByRule,)),
+    "rule-address": Parser(_ruled_address, 500, _each("…@b", "a@…"), _ADDRESS, (RefusedByRule,), _text),
+    "rule-pattern": Parser(
+        _rule,
+        1900,
+        _each("…", "/…/", "A: …", "…@b", "550 …"),
+        (*_ADDRESS, *_each("(", ")", "a*", "a|", "(?-i)", "\\1", "1")),
+        prepare=_text,
     ),
     # ---- the port for ACME challenges ----
     "acme-request": Parser(
