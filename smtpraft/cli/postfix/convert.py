@@ -19,7 +19,7 @@ from smtpraft.cli.postfix.parameters import read_main, read_master
 from smtpraft.cli.postfix.recipients import RecipientTables, carry_origin
 from smtpraft.cli.postfix.relaying import carry_restrictions
 from smtpraft.cli.postfix.report import Report
-from smtpraft.cli.postfix.rewriting import Rewriting
+from smtpraft.cli.postfix.rewriting import AddressMaps
 from smtpraft.cli.postfix.rulebook import RuleBook
 from smtpraft.cli.postfix.tables import take_tables
 from smtpraft.cli.postfix.transports import Transports
@@ -72,7 +72,7 @@ def plan_from_postfix(directory: Path, mailboxes: Sequence[str] = (), more_domai
     by_transport = list(routing.rules(plan.routes))
     carry_restrictions(report, listeners, plan, book)
     carry_header_checks(main, intakes, plan, book)
-    Rewriting(main, domains, plan, origin).carry(intakes, book)
+    AddressMaps(main, domains, plan, origin).carry(intakes, book)
     book.add(by_transport)
     book.report_conflicts()
     carry_milters(main, listeners, plan)

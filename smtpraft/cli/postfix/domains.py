@@ -48,8 +48,9 @@ def classify_domains(main: Parameters, virtual: LookupTable, *, takes_strangers:
             if row == virtual.get(domain) and not (domain in with_aliases or looks_like_domain(domain, row.value)):
                 continue  # an alias such as john.doe
             if domain.partition(".")[0] == "localhost" and f"@{domain}" not in targets:
-                main.report.different(
-                    f"{domain} in {name}", "left out as a name of the old machine; write no mail to it"
+                main.report.urgent(
+                    f"{domain} in {name}",
+                    "left out as a name of the old machine; give programs that write to it another address",
                 )
             elif kind is AddressClass.RELAY and not takes_strangers:
                 advice = "if any client may send there, add it to smtp.local_domains, with a route"
@@ -127,10 +128,10 @@ class Routing:
             earlier.append(pattern)
 
     def _route(self, domain: str) -> RouteSettings:
+        route = RouteSettings(domain, MX)
         if self._domains.get(domain) is AddressClass.ALIAS:
             # For a local domain, `mx:` means no route, so that only its aliases are valid.
-            return RouteSettings(domain, MX)
-        route = RouteSettings(domain, MX)
+            return route
         if domain in self._added and self._transports.has_store:
             return self._transports.to_store(route, "--domain", "Postfix's files do not name it")
         transport, nexthop, where = self._resolved(domain)

@@ -40,10 +40,15 @@ _MIME_VERSION: Final = "Mime-Version: 1.0 (a mail program)"
 def carry_header_checks(main: Parameters, intakes: Sequence[Intake], plan: ClusterPlan, book: RuleBook) -> None:
     """Add the rules of each port's cleanup service, and those for mail that leaves by SMTP."""
     checked = [each for each in intakes if "no_header_body_checks" not in each.options]
-    book.add_by_port((each.port, _on_arrival(each, plan)) for each in checked)
+    arriving = [(each.port, _on_arrival(each, plan)) for each in checked]
+    book.add_by_port(arriving)
     lines = _lines(main, "smtp_header_checks")
     for intake in intakes:
         _hide_clients(intake, lines, plan)
+        if intake.smtpd.take_flag("smtpd_hide_client_session"):
+            plan.settings["smtp.hide_client_address"] = True
+            if not intake.has_users:
+                main.report.urgent(intake.smtpd.where("smtpd_hide_client_session"), "now hides only users' addresses")
     edits = [
         rule for rule in _rules(main, lines) if rule.actions.keys() <= {"remove_headers", "add_header", "set_from"}
     ]
@@ -51,7 +56,9 @@ def carry_header_checks(main: Parameters, intakes: Sequence[Intake], plan: Clust
         text = "now edits all mail of users and smtp.relay_networks, also for your own domains, and no forwarded mail"
         main.report.urgent(main.where("smtp_header_checks"), text)
         edits = [rule._replace(conditions=rule.conditions.unless("client", ["strangers"])[0]) for rule in edits]
-    book.add(edits)
+    # Postfix made an edit of both tables twice in turn, but two rules would each add their field.
+    done = {each.port: [rule.actions for rule in dict(arriving).get(each.port, ())] for each in intakes}
+    book.add_by_port((port, [rule for rule in edits if rule.actions not in done[port]]) for port in done)
 
 
 def _on_arrival(intake: Intake, plan: ClusterPlan) -> list[DraftRule]:

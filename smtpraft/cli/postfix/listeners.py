@@ -143,7 +143,7 @@ def _listening(entry: Service, services: Sequence[Service], *, has_certificate: 
             raise _Withheld(f"of {name}; {advice}, and then add the port to smtp.listen")
     if _takes_filtered_mail(service, port):
         raise _Withheld("it takes mail back from a content filter; use the filter's milter instead")
-    restrictions = Restrictions(parameters)
+    restrictions = Restrictions(parameters, entry.parameters if entry.command == "postscreen" else None)
     has_logins = restrictions.has_logins
     is_wrapped = parameters.take_flag("smtpd_tls_wrappermode")
     everybody = [each for each in restrictions.refusals if not each.rule.conditions.among]

@@ -14,7 +14,7 @@ from smtpraft.cli.postfix.conditions import ALL, Conditions, both, is_network
 from smtpraft.cli.postfix.listeners import Listening
 from smtpraft.cli.postfix.networks import LOOPBACK, PREFIX_BITS_MIN, Network, common, without
 from smtpraft.cli.postfix.report import Report
-from smtpraft.cli.postfix.restrictions import Refusal
+from smtpraft.cli.postfix.restrictions import RestrictedMail
 from smtpraft.cli.postfix.rulebook import LOGGED_IN, DraftRule, RuleBook
 from smtpraft.cli.provision.plan import ClusterPlan
 
@@ -74,7 +74,7 @@ def _relaying(report: Report, listening: Listening) -> list[Network]:
     return networks
 
 
-def _passing(networks: list[Network], refusals: Iterable[Refusal]) -> list[Network]:
+def _passing(networks: list[Network], refusals: Iterable[RestrictedMail]) -> list[Network]:
     for each in refusals:
         conditions = each.rule.conditions
         if all(map(is_network, conditions.without.get("client", ()))) or each.is_closing:

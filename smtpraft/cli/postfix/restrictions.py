@@ -90,7 +90,7 @@ class Restriction(NamedTuple):
         return f"{self.name} {shown_table(self.argument) if '{' in self.argument else self.argument}".strip()
 
 
-class Refusal(NamedTuple):
+class RestrictedMail(NamedTuple):
     """Mail that a restriction refuses, or may refuse."""
 
     rule: DraftRule
@@ -123,24 +123,29 @@ def take_owners(parameters: Parameters) -> LookupTable:
 class Restrictions:
     """The restriction lists of one smtpd service."""
 
-    def __init__(self, parameters: Parameters) -> None:
+    def __init__(self, parameters: Parameters, postscreen: Parameters | None = None) -> None:
+        """`postscreen` has the parameters of the postscreen before the service, if there is one."""
         self._parameters, self._report = parameters, parameters.report
         self._classes = set(parameters.take_list("smtpd_restriction_classes"))
         self.has_logins = parameters.take_flag("smtpd_sasl_auth_enable")
         self.networks = take_networks(parameters)
         self.reached: list[Restriction] = []
-        self.refusals: list[Refusal] = []
+        self.refusals: list[RestrictedMail] = []
         self.effects: list[DraftRule] = []
         """The rules that do not refuse."""
         self.dns_checks: list[DnsCheck] = []
         self.closed_by: Restriction | None = None
         """The restriction that refuses all mail of strangers, as far as the tables that were read say."""
-        for self._list in _LISTS:
+        lists = [(kind, parameters, f"smtpd_{kind}_restrictions") for kind in _LISTS]
+        actions = (postscreen.take(f"postscreen_{word}list_action") for word in ("deny", "black") if postscreen)
+        if postscreen and next(filter(None, actions), "ignore") != "ignore":
+            lists.insert(0, ("client", postscreen, "postscreen_access_list"))
+        for kind, source, name in lists:
+            self._list = kind
             self._left = [ALL]
             self._exempt: list[Conditions] = []  # what tables have permitted
             self._lacks_exceptions = False
-            name = f"smtpd_{self._list}_restrictions"
-            self._walk(parameters.take_list(name), parameters.where(name), [ALL], 0)
+            self._walk(source.take_list(name), source.where(name), [ALL], 0)
 
     def _walk(self, items: Sequence[str], where: str, scope: list[Conditions], depth: int) -> bool:
         """Apply restrictions to the mail in `scope`. Return True if they decide about all of it."""
@@ -212,7 +217,7 @@ class Restrictions:
 
     def _refuse(self, step: Restriction, mail: list[Conditions], reply: Actions, *, is_closing: bool = False) -> None:
         rules = (DraftRule(case, reply, step.where) for case in both(self._left, mail))
-        self.refusals += (Refusal(rule, step, is_closing) for rule in rules)
+        self.refusals += (RestrictedMail(rule, step, is_closing) for rule in rules)
 
     def _close(self, step: Restriction, scope: list[Conditions], reply: Actions) -> None:
         if scope == [ALL] and not self._exempt:
@@ -231,7 +236,7 @@ class Restrictions:
             cases = self._left
         reply = refusal("454", "Relay access denied")
         rules = (DraftRule(case, reply, step.where) for case in minus(cases, [TO_LOCAL]))
-        self.refusals += (Refusal(rule, step, is_doubt=True) for rule in rules)
+        self.refusals += (RestrictedMail(rule, step, is_doubt=True) for rule in rules)
 
     def _coded(self, word: str, reject: str, defer: str, text: str) -> Actions:
         take = self._parameters.take
@@ -239,13 +244,13 @@ class Restrictions:
 
     def _look_up(self, step: Restriction, scope: list[Conditions], depth: int) -> None:
         field = _FIELDS[step.name]
+        unmatched = both(scope, [LOGGED_IN] * self.has_logins) if field == "login" else scope
         try:
             rows = read_access(self._parameters, field, step.argument, step.where)
         except UnreadTable as error:
             self._report.urgent(step.where, str(error))
-            self._doubt(step, scope)
+            self._doubt(step, unmatched)
             return
-        unmatched = both(scope, [LOGGED_IN]) if field == "login" else scope
         for mail, value, where in rows:
             word, text = split_action(value)
             line = step._replace(where=where)

@@ -53,7 +53,7 @@ class MapLine(NamedTuple):
         return re.sub(r"\\([0-9])", lambda found: "".join(groups[int(found[1]) :][:1]), self.result)
 
 
-class Stage(NamedTuple):
+class MapStage(NamedTuple):
     """The lines of one parameter, and the kinds of address to which they apply, such as `envelope_sender`."""
 
     name: str
@@ -61,7 +61,7 @@ class Stage(NamedTuple):
     classes: Sequence[str]
 
 
-class Rewriting:
+class AddressMaps:
     """The canonical, generic, BCC and relocated tables, masquerading, and the virtual aliases that need a rule."""
 
     def __init__(self, main: Parameters, domains: Domains, plan: ClusterPlan, origin: str) -> None:
@@ -79,15 +79,17 @@ class Rewriting:
     def _rules(self, intake: Intake) -> Iterator[DraftRule]:
         parameters, is_mapped = intake.cleanup, "no_address_mappings" not in intake.options
         stages = [
-            Stage(name, self._lines(parameters, name), parameters.take_list(name.replace("maps", "classes")))
+            MapStage(name, self._lines(parameters, name), parameters.take_list(name.replace("maps", "classes")))
             for name in ("sender_canonical_maps", "recipient_canonical_maps", "canonical_maps")
         ]
-        stages.append(Stage("masquerade_domains", _masquerades(parameters), parameters.take_list("masquerade_classes")))
+        stages.append(
+            MapStage("masquerade_domains", _masquerades(parameters), parameters.take_list("masquerade_classes"))
+        )
         stages = [stage for stage in stages if stage.lines and is_mapped]
-        generic = Stage("smtp_generic_maps", self._lines(self._main, "smtp_generic_maps"), ())
-        virtual = Stage("virtual_alias_maps", self._virtual() if is_mapped else [], ())
+        generic = MapStage("smtp_generic_maps", self._lines(self._main, "smtp_generic_maps"), ())
+        virtual = MapStage("virtual_alias_maps", self._virtual() if is_mapped else [], ())
 
-        def of(kind: str) -> list[Stage]:
+        def of(kind: str) -> list[MapStage]:
             return [stage for stage in stages if kind in stage.classes]
 
         for line in self._chained([*of("envelope_sender"), generic]):
@@ -116,7 +118,7 @@ class Rewriting:
     def _cases(self, field: str, line: MapLine, earlier: Sequence[str] = ()) -> list[Conditions]:
         return Conditions({field: [line.pattern]}).unless(field, [*line.without, *earlier])
 
-    def _recipient_rules(self, stages: Sequence[Stage], generic: Stage) -> Iterator[DraftRule]:
+    def _recipient_rules(self, stages: Sequence[MapStage], generic: MapStage) -> Iterator[DraftRule]:
         earlier: list[str] = []
         for line in self._chained(stages):
             first, *others = words(line.result)
@@ -134,7 +136,7 @@ class Rewriting:
         elif generic.lines:
             self._report.urgent(self._main.where(generic.name), "recipients are not rewritten; see set_recipient")
 
-    def _copies(self, parameters: Parameters, stages: Sequence[Stage]) -> Iterator[DraftRule]:
+    def _copies(self, parameters: Parameters, stages: Sequence[MapStage]) -> Iterator[DraftRule]:
         if address := parameters.take("always_bcc"):
             yield DraftRule(ALL, {"copy_to": [self._completed(address)]}, parameters.where("always_bcc"))
         for field in ("sender", "recipient"):
@@ -175,7 +177,7 @@ class Rewriting:
             else:
                 yield from (DraftRule(case, {"set_from": line.result}, line.where) for case in cases)
 
-    def _chained(self, stages: Sequence[Stage]) -> list[MapLine]:
+    def _chained(self, stages: Sequence[MapStage]) -> list[MapLine]:
         """Return the lines of all stages, each with its final result."""
         mark = f"{self._delimiters[:1]}group-"  # stands for a group, and looks like a tag
         lines = []
@@ -281,11 +283,11 @@ def _masquerades(parameters: Parameters) -> list[MapLine]:
     return lines
 
 
-def _repeats(stage: Stage) -> bool:
+def _repeats(stage: MapStage) -> bool:
     return stage.name not in ("masquerade_domains", "smtp_generic_maps")
 
 
-def _passed(address: str, stages: Sequence[Stage]) -> str:
+def _passed(address: str, stages: Sequence[MapStage]) -> str:
     """Return what `stages` make of an address. A list of several is final."""
     for stage in stages:
         for _ in range(ROUNDS_MAX if _repeats(stage) else 1):

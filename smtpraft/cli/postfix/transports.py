@@ -79,6 +79,9 @@ class Transports:
         if service.command == "discard":
             return msgspec.structs.replace(route, to="discard:")
         if service.command in ("local", "virtual") or (service.command == "pipe" and domain in self._plan.domains):
+            if service.command == "pipe":
+                text = f"the nodes do not run {transport}; unless it only stored mail, route {domain} to a server that does"
+                self._report.urgent(where, text)
             return self.to_store(route, where, f"{transport} delivers on the old machine")
         if service.command == "error":
             if sender or domain in self._plan.domains:

@@ -149,6 +149,17 @@ def test_a_field_is_added_although_some_recipients_were_exempt(convert: Convert)
     assert "PREPEND now" in result.first
 
 
+def test_a_table_for_arriving_and_for_leaving_mail_replaces_a_field_once(convert: Convert) -> None:
+    result = convert("header_checks = pcre:{{/^X-A:/ REPLACE X-A: b}}\nsmtp_header_checks = $header_checks")
+    assert result.decision(Mail(header=b"X-A: a\r\n")).edited(b"X-A: a\r\n") == b"X-A: b\r\n"
+
+
+def test_a_client_that_postscreen_refused_does_not_relay(convert: Convert) -> None:
+    main = "postscreen_access_list = cidr:{{10.0.0.0/25 reject}}\npostscreen_denylist_action = drop"
+    result = convert(main, "smtp inet n - y - 1 postscreen\nsmtpd pass - - y - - smtpd")
+    assert result.config.smtp.relay_networks == ["10.0.0.128/25"]
+
+
 def test_only_the_first_line_of_a_bcc_table_makes_a_copy(convert: Convert) -> None:
     result = convert(f"{DOMAIN}always_bcc = all\nsender_bcc_maps = inline:{{@example.org=rest, {ANN}=boss}}")
     assert result.decision(Mail()).copies([FRIEND], print) == ["all@example.org", "boss@example.org"]
