@@ -80,7 +80,7 @@ class Transports:
             return msgspec.structs.replace(route, to="discard:")
         if service.command in ("local", "virtual") or (service.command == "pipe" and domain in self._plan.domains):
             if service.command == "pipe":
-                text = f"the nodes do not run {transport}; unless it only stored mail, route {domain} to a server that does"
+                text = f"the nodes do not run {transport}; unless it only stored mail, give {domain} another route"
                 self._report.urgent(where, text)
             return self.to_store(route, where, f"{transport} delivers on the old machine")
         if service.command == "error":
