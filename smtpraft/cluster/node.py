@@ -620,10 +620,24 @@ class Node:
         `poll` runs in the middle of the driver's work. It must be fast, and must neither raise nor propose.
         """
         self._driver.pollers.append(poll)
+        self._driver.want_turn()  # ends a rest
         try:
             yield
         finally:
             self._driver.pollers.remove(poll)
+
+    @contextmanager
+    def watching(self, watch: Callable[[], None]) -> Iterator[None]:
+        """Like `polling`, but only twice a second while the node is healthy and no proposal or read is pending."""
+        self._driver.watchers.append(watch)
+        try:
+            yield
+        finally:
+            self._driver.watchers.remove(watch)
+
+    def unchanged_s(self) -> float:
+        """Return how long the node has been healthy with the same log, leader and connections; up to 0.1 s late."""
+        return self._driver.now() - self._driver.rest.changed_at if self._is_running() else 0.0
 
     async def wait_changed(self, status: NodeStatus) -> None:
         """Wait until the node's state differs from `status` in more than its indexes, counters and times.
@@ -652,11 +666,8 @@ class Node:
             ):
                 changed.set()
 
-        driver.watchers.append(compare)
-        try:
+        with self.watching(compare):
             await changed.wait()
-        finally:
-            driver.watchers.remove(compare)
 
     def _peer_statuses(self) -> tuple[PeerStatus, ...]:
         driver = self._driver

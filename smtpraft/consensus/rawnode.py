@@ -52,6 +52,7 @@ from smtpraft.fastlog import ENTRY_CONF_CHANGE_V2, Log
 from smtpraft.types import NodeId
 
 APP, APP_RESP = MessageType.APP, MessageType.APP_RESP
+HEARTBEAT, HEARTBEAT_RESP = MessageType.HEARTBEAT, MessageType.HEARTBEAT_RESP
 STORAGE_APPEND, STORAGE_APPEND_RESP = MessageType.STORAGE_APPEND, MessageType.STORAGE_APPEND_RESP
 STORAGE_APPLY, STORAGE_APPLY_RESP = MessageType.STORAGE_APPLY, MessageType.STORAGE_APPLY_RESP
 LEADER = Role.LEADER
@@ -329,10 +330,14 @@ class RawNode:
         """
         kind = message.type
         # Test the frequent types first: a set lookup hashes the enum member, which runs Python code.
-        if kind is APP and message.term:
+        if (kind is APP or kind is HEARTBEAT) and message.term:
             step.step(self.raft, message)
             return
-        if kind is APP_RESP and message.term and message.sender in self.raft.tracker.progress:
+        if (
+            (kind is APP_RESP or kind is HEARTBEAT_RESP)
+            and message.term
+            and message.sender in self.raft.tracker.progress
+        ):
             step.step(self.raft, message)
             return
         if kind is STORAGE_APPEND_RESP and message.sender == APPEND_THREAD:

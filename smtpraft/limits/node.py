@@ -58,7 +58,7 @@ class NodeLimits:
         self._node.serve(LIMITS, self._shared.receive)
         self._cleanup.push_async_callback(self._shared.close)
         self._follow_members()
-        self._cleanup.enter_context(self._node.polling(self._follow_members))
+        self._cleanup.enter_context(self._node.watching(self._follow_members))
 
     async def close(self) -> None:
         """Stop sharing the tables."""

@@ -62,7 +62,7 @@ class ClusterView:
         return [host_of(str(member["address"])) for member in self._node.members()]
 
     async def watch_quorum(self) -> None:
-        """Sample the quorum and the term ten times a second, until cancelled."""
+        """Sample the quorum and the term in the node's sweeps, until cancelled."""
         loop = asyncio.get_running_loop()
         node = self._node
 
@@ -74,13 +74,16 @@ class ClusterView:
                 self.log_prefix = NodeAndTerm(node.id, node.term)
 
         sample()
-        with node.polling(sample):
+        with node.watching(sample):
             await loop.create_future()
 
     async def watch_status(self, on_status: Callable[[NodeStatus], None]) -> None:
-        """Sample the node's status until cancelled, and call `on_status` with each sample."""
+        """Call `on_status` with the node's status every second, until cancelled. On an idle node its times are old."""
+        now = asyncio.get_running_loop().time
+        status, sampled_at = self._node.status(), now()
         while True:
-            status = self._node.status()
             self.nodes_up = max(1, len(status.nodes_up))
             on_status(status)
             await asyncio.sleep(STATUS_SAMPLE_S)
+            if self._node.unchanged_s() < now() - sampled_at + STATUS_SAMPLE_S:
+                status, sampled_at = self._node.status(), now()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from itertools import pairwise
 
 import pytest
 
@@ -80,22 +81,32 @@ def test_a_leader_with_long_turns_keeps_sending_heartbeats(calm, monkeypatch, tu
     assert sum(beats.counts) - beats_before >= 59
 
 
-@pytest.mark.parametrize("event", ["write", "cut", "silence"])
-def test_a_node_at_rest_skips_its_watchers_until_something_happens(calm, event):
-    world, leader, (host, other) = calm()
+@pytest.mark.parametrize("leads", [False, True])
+def test_a_node_at_rest_sweeps_seldom_until_something_happens(calm, leads):
+    world, leader, (follower, third) = calm()
+    host, other = (leader, follower) if leads else (follower, leader)
+    sweeps = []
+    host.process.watchers.append(lambda: sweeps.append(world.timeline.now))
+    events = {
+        "write": lambda: world.workload.write(other, 1.0),
+        "silence": lambda: setattr(other, "paused_until", world.timeline.now + 1 * S),
+        "cut": lambda: world.network.separate([host.id], [third.id]),
+    }
+    for name, cause in events.items():
+        run(world, 8 * S)
+        assert max(b - a for a, b in pairwise(sweeps[-4:])) == pytest.approx(550 * MS, abs=20 * MS), name
+        count = len(sweeps)
+        assert world.wait(1 * S, lambda count=count: len(sweeps) > count)
+        cause()
+        run(world, 500 * MS)
+        assert len(sweeps) - count >= 5, name
+        assert sweeps[count + 1] - sweeps[count] <= 110 * MS, name
+
+
+def test_a_node_at_rest_notices_a_full_disk_as_soon_as_a_busy_one(calm):
+    world, _, (host, _) = calm()
     run(world, 7 * S)
-    calls = Counter()
-    host.process.watchers.append(lambda: calls.update(["watch"]))
-    host.process.pollers.append(lambda: calls.update(["poll"]))
-    run(world, 2 * S)
-    assert calls == pytest.approx({"watch": 2, "poll": 20}, abs=1)
-    if event == "write":
-        world.workload.write(other, 1.0)
-    elif event == "cut":
-        world.network.separate([host.id], [other.id])
-    else:
-        leader.paused_until = other.paused_until = world.timeline.now + 5 * S
-    run(world, 150 * MS)
-    calls.clear()
-    run(world, 1 * S)
-    assert calls["watch"] == calls["poll"] >= 9
+    assert world.wait(1 * S, lambda: host.process._rests and not host.process._awaits_room)
+    host.disk.capacity_bytes = 0
+    run(world, 600 * MS)
+    assert host.process.node.short_of_room

@@ -69,6 +69,7 @@ UNPROVEN_BYTES_MAX: Final = 8 * 1024
 IDLE_PING_SHARE: Final = 0.25
 """The share of `silence_limit_s` between two pings on an idle connection: every other call of `watch` sends one."""
 
+PROMPT_S: Final = 0.01  # a slower round trip may call for a warning or for another leader, so it is measured often
 FINAL_FRAME_TIMEOUT_S: Final = 1.0
 ROUND_TRIPS_KEPT: Final = 8  # covers four seconds; a machine is rarely busy for that long without a break
 
@@ -571,6 +572,10 @@ class Connection:
     def answers(self, now: float) -> bool:
         """True if the peer has shown a sign of life on this connection within `silence_limit_s`."""
         return now - self._alive_at < self._silence_limit_s
+
+    def is_prompt(self) -> bool:
+        """True if the last ping was answered within `PROMPT_S`."""
+        return not self._ping_end and bool(self.round_trips_s) and self.round_trips_s[-1] < PROMPT_S
 
     def watch(self, now: float, *, was_asleep: bool, in_touch: bool = False) -> None:
         """Send a ping, or close the connection if it is dead. Call this several times per `silence_limit_s`.

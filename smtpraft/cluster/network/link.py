@@ -187,6 +187,10 @@ class PeerLink:
         for connection in self.connections():
             connection.watch(now, was_asleep=was_asleep, in_touch=in_touch and connection is not control)
 
+    def is_prompt(self) -> bool:
+        """True if the last ping on each connection to the peer was answered at once."""
+        return all(map(Connection.is_prompt, self.outgoing.values()))
+
     def connections(self) -> list[Connection]:
         return [*self.outgoing.values(), *self.incoming.values()]
 

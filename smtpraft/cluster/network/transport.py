@@ -123,6 +123,9 @@ class Transport(Switchboard):
         """Returns the ANSWER frame for a dialler that asks for this node's identity."""
         self.on_removed: Callable[[int], None] | None = None
         """Called with the entry's index when a member reports that this node was removed."""
+        self.is_idle: Callable[[], bool] = lambda: False
+        """Returns True if the node is healthy and has nothing to replicate."""
+        self._skipped_watch = False
         self._server: asyncio.Server | None = None
         self._watch_timer: asyncio.TimerHandle | None = None
         self._watched_at = 0.0
@@ -569,5 +572,10 @@ class Transport(Switchboard):
         was_asleep = now - self._watched_at > 2 * interval_s
         self._watched_at = now
         self._watch_timer = self._loop.call_later(interval_s, self._watch)
+        # An idle node pings half as often. Silence counts from the last pong, so a dead connection is found no later.
+        may_skip = not (self._skipped_watch or was_asleep) and self.is_idle()
+        self._skipped_watch = may_skip and all(map(PeerLink.is_prompt, self.links.values()))
+        if self._skipped_watch:
+            return
         for link in list(self.links.values()):
             link.watch(now, was_asleep)

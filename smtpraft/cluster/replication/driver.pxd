@@ -11,6 +11,7 @@ from smtpraft.cluster.commands.forwarding cimport Proposing
 from smtpraft.cluster.replication.quorum_contact cimport Contact
 from smtpraft.cluster.network.heartbeats cimport Heartbeats
 from smtpraft.cluster.replication.leadership cimport Leadership
+from smtpraft.cluster.replication.rest cimport Rest
 from smtpraft.cluster.replication.ticker cimport Ticker
 from smtpraft.cluster.network.acknowledging cimport Acknowledging
 from smtpraft.cluster.network.outbound cimport Outbound
@@ -52,9 +53,13 @@ cdef class Driver:
     cdef public object _housekeeping
     cdef public list pollers
     cdef public unsigned long long _retain_index
-    cdef public unsigned long long _rest_index
-    cdef public unsigned long long _sweep_count
-    cdef public double _rests_from
+    cdef public Rest rest
+    cdef public double _tick_s
+    cdef public double _swept_at
+    cdef public bytes _rest_term
+    cdef public object _rest_disk
+    cdef public bint _rests
+    cdef public bint _awaits_room
     cdef public bint _running
     cdef public bint _turning
     cdef public bint _turn_wanted
@@ -81,5 +86,10 @@ cdef class Driver:
     cdef _schedule_tick(self)
     cdef long _idle_ticks(self) except -1
     cdef bint _watches_disk(self) except -1
-    cdef bint _rests(self, double now) except -1
+    cdef bint _is_idle(self) except -1
+    @cython.locals(head=bytes)
+    cdef bint _is_plain_response(self, list frames) except -1
+    cdef bint _take_heartbeat(self, object peer, list frames) except -1
+    cdef bint _may_rest(self, double now) except -1
+    cdef bint _rests_on(self, double now) except -1
     cdef _end_rest(self)

@@ -8,7 +8,7 @@ The fast path (`_fastready.pyx`) does the same work for the common output. It us
 `store`, `send`, `apply`, `reply_committed`, `flush`, `waits_for_disk`, `fail` and the public attributes.
 
 An idle node sleeps through ticks (`ticker.py`). Input reaches the core's timers through `frames_received`, `guard` or a
-turn, and each of these calls `_wake` first.
+turn, and each of these calls `_wake` first. A node that has long been idle also sweeps less often (`rest.py`).
 
 Times come from `Runtime.now`, read at the moment of use. The loop's own clock can stand still while callbacks run, so a
 process that was stopped between two of them, or suspended, would believe that its lease is still valid.
@@ -22,6 +22,8 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Callable
+from functools import partial
+from math import inf
 from random import Random
 from typing import Final, Protocol
 
@@ -54,6 +56,7 @@ from smtpraft.cluster.replication.appends import Appends
 from smtpraft.cluster.replication.leadership import Leadership
 from smtpraft.cluster.replication.quorum_contact import Contact
 from smtpraft.cluster.replication.reads import Reads
+from smtpraft.cluster.replication.rest import REST_S, Rest
 from smtpraft.cluster.replication.ticker import Ticker
 from smtpraft.cluster.snapshot.files import SnapshotFiles
 from smtpraft.cluster.snapshot.format import SNAPSHOT_FRAMES
@@ -78,8 +81,6 @@ APP, PROP, READ_INDEX = MessageType.APP, MessageType.PROP, MessageType.READ_INDE
 LEADER = Role.LEADER
 JUDGE_S: Final = 0.02  # interval of disk health checks: several per election timeout
 SWEEP_S: Final = 0.1  # interval of checks on deadlines, leases and housekeeping
-REST_AFTER_S: Final = 5.0  # a healthy node rests once its log has not changed for this long
-REST_SWEEPS: Final = 10  # at rest, only one sweep of so many does the work that no failure depends on
 READ_THREADS: Final = 2
 
 
@@ -144,9 +145,11 @@ class Driver:
         self.pollers: list[Callable[[], None]] = []
         """Callbacks that run after each sweep, and so need no timer of their own."""
         self.watchers: list[Callable[[], None]] = []
-        """Like `pollers`, but for changes of the node's state: a node at rest seldom calls them."""
-        self._rest_index = self._sweep_count = 0
-        self._rests_from = 0.0
+        """Like `pollers`, but for changes of the node's state. Unlike those, they do not keep the node from resting."""
+        self._rests = self._awaits_room = False
+        self._rest_term, self._rest_disk = b"", 0  # fields of heartbeat responses; a change ends the rest
+        self._swept_at = 0.0
+        self._tick_s = options.tick_ms / 1000
         self.on_early_expiry: Callable[[], None] = lambda: None
         """Called when the lease or the contact may have ended before its deadline."""
 
@@ -207,6 +210,8 @@ class Driver:
             clock=self.now,
         )
         self.transport = runtime.connections(options, identity, self, self.fail)
+        self.rest = Rest(core, beats, options.heartbeat_ticks * self._tick_s, self.now())
+        self.transport.is_idle = lambda: self.rest.is_steady(self.now())
         self.acknowledging = Acknowledging(self.transport, self.writer, self.waits_for_disk, self.fail)
         self.membership = OwnMembership(
             options,
@@ -268,7 +273,7 @@ class Driver:
 
     async def close(self) -> None:
         """Stop the node and fail all waiting callers. Writes and applies in progress are finished first."""
-        self._running = False
+        self._running = self._rests = False
         self.ticker.stop()
         self._fail_waiters()
         self._wake_turn_waiters()
@@ -301,6 +306,7 @@ class Driver:
                 return False
             if self._turned is None:
                 self._turned = self._loop.create_future()
+                self._end_rest()
                 if self._wake():
                     self._schedule_tick()
             await asyncio.shield(self._turned)
@@ -341,18 +347,21 @@ class Driver:
         """
         if not self._running:
             return
-        if not self._wake():
+        if (self._rests and self._is_plain_response(frames)) or not self._wake():
             self._receive(peer, frames)
             return
         try:
             self._receive(peer, frames)
             # The heartbeats of an idle follower take the place of its timer.
-            if self.ticker.sweep_due(now := self.now()) and self._idle_ticks():
+            if (self.ticker.sweep_due(now := self.now()) or self._awaits_room) and self._idle_ticks():
                 self._upkeep(now)
         finally:
             self._schedule_tick()
 
     def _receive(self, peer: NodeId, frames: list[tuple[int, bytes, bytes]]) -> None:
+        if self._rests and self._take_heartbeat(peer, frames):
+            return
+        self._end_rest()
         last_index = self.entries.last_index
         try:
             self._dispatch(peer, frames)
@@ -368,6 +377,25 @@ class Driver:
             self.want_turn()
         else:
             self.flush()
+
+    def _is_plain_response(self, frames: list[tuple[int, bytes, bytes]]) -> bool:
+        """True if this is one heartbeat response of the current term. It restarts no timer, so it needs no `_wake`."""
+        kind, head, _ = frames[0]
+        return len(frames) == 1 and kind == FRAME_HEARTBEAT_RESP and head.startswith(self._rest_term)
+
+    def _take_heartbeat(self, peer: NodeId, frames: list[tuple[int, bytes, bytes]]) -> bool:
+        """At rest, nothing waits for the disk or for a turn. Return False unless this is one heartbeat or response."""
+        kind, head, tail = frames[0]
+        if len(frames) > 1 or kind not in (FRAME_HEARTBEAT, FRAME_HEARTBEAT_RESP):
+            return False
+        try:
+            self._take(peer, kind, head, tail)
+        except fastlog.CorruptFrame:
+            raise
+        except Exception as error:
+            self.fail(error)
+        self.flush()
+        return True
 
     def _dispatch(self, peer: NodeId, frames: list[tuple[int, bytes, bytes]]) -> None:
         """Pass each frame (type, head, tail) to the core, or to membership, snapshots or proposal batching."""
@@ -411,7 +439,7 @@ class Driver:
     def peer_connected(self, peer: NodeId) -> None:
         """Handle a new connection to `peer`. If it is the leader, resend the pending proposals."""
         log.info("connected peer=%s", peer)
-        self._end_rest()
+        self._changed()
         if self._running and peer == self.core.leader_id:
             self.guard(self.proposals.retry_all)
 
@@ -420,7 +448,9 @@ class Driver:
         log.info("lost peer=%s reset=%s", peer, reset)
         self.membership.lost(peer)
         self.bodies.lost(peer)
-        self._end_rest()
+        if self._rests and self._running:
+            self.guard(self._call_watchers)  # they date the last contact, which may end now
+        self._changed()
         if self._running:
             self.guard(lambda: self.core.report_unreachable(peer))
 
@@ -463,6 +493,7 @@ class Driver:
             self._turning = False
 
     def want_turn(self) -> None:
+        self._end_rest()
         if not self._turn_wanted and not self._turning and self._running:
             self._turn_wanted = True
             self._loop.call_soon(self._turn)
@@ -515,12 +546,13 @@ class Driver:
                 elif message.to != APPEND_THREAD:
                     self.send(message)
             self.reply_committed()
-        self.entries.evict(self.options.log_cache_bytes, self.appends.durable_index + 1)
+        if not self._rests:
+            self.entries.evict(self.options.log_cache_bytes, self.appends.durable_index + 1)
 
     def _role_changed(self) -> None:
         """Handle a change of this node's role, its leader or its term."""
         self.leadership.update(self.now())
-        self._end_rest()
+        self._changed()
         self.on_early_expiry()
 
     def reply_committed(self) -> None:
@@ -628,7 +660,7 @@ class Driver:
             frame = self.heartbeats.encode(message, now, self._retain_index, self.contact.up_to_date)
             self.heartbeats.unsent += not self.transport.send_control(message.to, frame)
         elif kind is HEARTBEAT_RESP:
-            disk, applied_index = self.disk.report(), self.applier.applied_index
+            disk, applied_index = self._rest_disk if self._rests else self.disk.report(), self.applier.applied_index
             frame = self.heartbeats.encode_response(message, self.now(), applied_index, disk)
             self.transport.send_control(message.to, frame)
         elif kind is SNAP:
@@ -659,7 +691,7 @@ class Driver:
             if self.appends.in_flight:
                 self.writer.catch_up()
             # Missed ticks are not made up, so a busy leader's heartbeats would become too rare to renew the leases.
-            if self.ticker.lag_s * 1000 >= self.options.tick_ms:
+            if self.ticker.lag_s >= self._tick_s:
                 self.core.beat()
             admission = self.membership.admission
             self._run_guarded(self.core.tick if admission.taking_part else admission.tick)
@@ -682,16 +714,22 @@ class Driver:
             self.fail(error)
 
     def _schedule_tick(self) -> None:
-        if self.running:
+        if self._rests:
+            self.ticker.schedule(self.core.idle_ticks(), inf)
+        elif self.running:
             self.ticker.schedule(self._idle_ticks(), self.applier.due_at())
 
     def _idle_ticks(self) -> int:
-        """Return how many ticks this node may sleep through: none while it has work that a tick retries or watches."""
+        """Return how many ticks this node may sleep through."""
+        return self.core.idle_ticks() if self._rests or self._is_idle() else 0
+
+    def _is_idle(self) -> bool:
+        """True if this node has no work that a tick retries or watches."""
         if self.appends.in_flight or self._turn_wanted or self._turned is not None:
-            return 0
+            return False
         if self._proposing.has_some or self.reads.has_some or not self.membership.admission.taking_part:
-            return 0
-        return 0 if self._watches_disk() else self.core.idle_ticks()
+            return False
+        return not self._watches_disk()
 
     def _watches_disk(self) -> bool:
         """True if the disk must be checked every `JUDGE_S`. A healthy, idle one is checked only in the sweep."""
@@ -699,6 +737,9 @@ class Driver:
 
     def _upkeep(self, now: float) -> None:
         """Run the periodic work that is due, other than the core's."""
+        if self._rests and self._rests_on(now):
+            return
+        self._end_rest()
         self.applier.hurry_old(now)
         sweeps, stands_aside = self.ticker.sweep_due(now), now < self.leadership.stand_aside_until
         if sweeps or (self.ticker.check_due(now) and (stands_aside or self._watches_disk())):
@@ -708,43 +749,62 @@ class Driver:
             self._run_guarded(lambda: self._sweep(now))
         if self._turned is not None or self.reads.has_work(now) or self._proposing.has_some:
             self.want_turn()
+        elif sweeps and self._may_rest(now):
+            self._begin_rest(now)
 
     def _sweep(self, now: float) -> None:
         self.core.stamp = self.clock.now_ms()  # for the entries that the core appends outside a turn
-        self._sweep_count += 1
-        is_full = not self._rests(now) or self._sweep_count % REST_SWEEPS == 0
-        leads = self.core.raft.role is LEADER
-        if is_full:
-            self.proposals.sweep(now)
+        self.proposals.sweep(now)
         self.contact.judge_leases(now)
-        if is_full:
-            self.snapshots.sweep(now)
-            self.bodies.sweep(now)
-            self._compact()
-        self._housekeeping.sweep(now, self.appends.durable_index)
-        if is_full or leads:
-            self.membership.sweep(now)
-        if leads:
+        self.snapshots.sweep(now)
+        self.bodies.sweep(now)
+        self._compact()
+        self._housekeeping.sweep(now, self.durable_index)
+        self.membership.sweep(now)
+        if self.core.role is Role.LEADER:
             self.clock.steer()
+        if self.clock.wants_saving(now):
+            self.reader.submit(self.clock.save)
+        is_well = not self.core.barred and self.contact.is_fresh() and self.contact.lease_expires_in_s(self.leads) > 0
+        self.rest.observe(now, is_well)
         for poll in self.pollers:
             poll()
-        if is_full:
-            if self.clock.wants_saving(now):
-                self.reader.submit(self.clock.save)
-            for watch in self.watchers:
-                watch()
+        self._call_watchers()
 
-    def _rests(self, now: float) -> bool:
-        """True if this node has been healthy and without work for `REST_AFTER_S`."""
-        raft = self.core.raft
-        is_busy = raft.raftlog.last_index != self._rest_index or len(self.proposals) > 0
-        if is_busy or raft.barred or not self.contact.is_fresh() or not self.contact.lease_expires_in_s(self.leads):
-            self._rest_index = raft.raftlog.applied_index
-            self._end_rest()
-        return now >= self._rests_from
+    def _call_watchers(self) -> None:
+        for watch in self.watchers:
+            watch()
+
+    # ---- resting ----------------------------------------------------------------------------------------------------
+
+    def _may_rest(self, now: float) -> bool:
+        if not self.rest.is_steady(now) or not self.rest.is_on_time(now) or not self._is_idle() or not self.running:
+            return False
+        return not (self.pollers or len(self.proposals) or self.reads.waiting or self._housekeeping.is_busy(now))
+
+    def _begin_rest(self, now: float) -> None:
+        self._rests = self._awaits_room = True
+        self._swept_at = now
+        self._rest_term, self._rest_disk = self.core.term.to_bytes(8), self.disk.report()
+        self.ticker.swept(now + REST_S - SWEEP_S)
+
+    def _rests_on(self, now: float) -> bool:
+        """True if the rest goes on. This also takes the result of the last sweep's look at the free space."""
+        if self._awaits_room and now - self._swept_at >= JUDGE_S:
+            self._run_guarded(partial(self.disk.judge, now))
+            self._awaits_room = self._rests and self.disk.is_looking
+        return self.rest.is_on_time(now) and not (self.ticker.sweep_due(now) or self.core.raft.barred)
 
     def _end_rest(self) -> None:
-        self._rests_from = self.now() + REST_AFTER_S
+        """Sweep every `SWEEP_S` again, counted from the last sweep."""
+        if self._rests:
+            self._rests = self._awaits_room = False
+            self.core.stamp = self.clock.now_ms()
+            self.ticker.swept(self._swept_at)
+
+    def _changed(self) -> None:
+        self.rest.changed_at = self.now()
+        self._end_rest()
 
     # ---- failing ----------------------------------------------------------------------------------------------------
 
@@ -756,6 +816,7 @@ class Driver:
             if self.membership.roster.has_others:
                 note_loss(error, self.wal, self.core.term)
             self.failed.set_result(error)
+            self._rests = False
             self.heartbeats.holder.give_up()
             self.on_early_expiry()
             self._fail_waiters()

@@ -101,6 +101,11 @@ class DiskHealth:
         return bool(self._short)
 
     @property
+    def is_looking(self) -> bool:
+        """True if `judge` has yet to take the result of a look at the free space."""
+        return self._look is not None
+
+    @property
     def _recovering(self) -> bool:
         """True if the disk is fast again, but has not yet been so for `QUICK_FOR_S`."""
         return self.state is DiskState.SLOW and self._is_quick(self._writer.write_age_s())

@@ -67,6 +67,10 @@ class Housekeeping:
         """Compact the log if that is due. No reachable member needs the entries up to `retain_index`."""
         self._compaction.consider(retain_index, self._on_failure)
 
+    def is_busy(self, now: float) -> bool:
+        """True if work is under way that takes one step in each sweep."""
+        return self._scrubbing.is_busy(now)
+
     def sweep(self, now: float, durable_index: int) -> None:
         """Run the other maintenance tasks that are due. Call this several times a second."""
         self._relief.sweep()

@@ -64,6 +64,10 @@ class Scrubbing:
         self.read_bytes += size_bytes
         self._reading = self._files.submit(self._read, first, last)
 
+    def is_busy(self, now: float) -> bool:
+        """True if the next piece is due within a second."""
+        return bool(self._bytes_per_s) and self._next_at < now + 1.0
+
     def _read(self, first: int, last: int) -> None:
         try:
             self._wal.read(first, last, None, fresh=True)

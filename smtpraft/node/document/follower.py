@@ -205,7 +205,7 @@ class DocumentFollower:
 
     async def _confirm(self) -> None:
         await self._may_have_document.wait()
-        with self._node.polling(self._poll):
+        with self._node.watching(self._poll):  # before the lease can end, its renewal is a pending read
             await self.confirmation.renew()
 
     def _poll(self) -> None:

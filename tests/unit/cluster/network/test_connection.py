@@ -11,6 +11,7 @@ import pytest
 from smtpraft import fastlog
 from smtpraft.cluster.network.connection import FRAME_PING, FRAME_PONG, ROUND_BYTES_MAX, ROUND_TRIPS_KEPT, Connection
 from smtpraft.cluster.network.handshake import Acceptor, Channel, Dialler, Established, NodeIdentity
+from smtpraft.cluster.network.transport import Peer, Transport
 from smtpraft.types import NodeId
 
 LIMIT_S = 3.0
@@ -190,6 +191,36 @@ def test_an_idle_connection_gets_half_the_pings_unless_it_is_the_control_connect
     assert [frame[0] for frame in fastlog.FrameDecoder(1000).feed(sent)].count(FRAME_PING) == pings
     assert not is_dead(dialler)
     assert not is_dead(acceptor)
+
+
+@pytest.mark.parametrize(("is_idle", "pings"), [(False, 20), (True, 10)])
+def test_an_idle_node_pings_half_as_often_and_finds_a_dead_connection_as_soon(is_idle: bool, pings: int) -> None:
+    loop = Loop()
+    dialler, acceptor = connect(loop, Channel.CONTROL)
+    peer = Peer("b", "127.0.0.1", 1)
+    transport = Transport(
+        node_id="a",
+        cluster_id=bytes(16),
+        secret=None,
+        listen=("127.0.0.1", 0),
+        receiver=None,
+        incarnation=1,
+        peers=[peer],
+    )
+    transport._loop, transport.is_idle = loop, lambda: is_idle
+    transport.links[peer.id].outgoing[Channel.CONTROL] = dialler.connection
+    answered_at = []
+    for step in range(40):
+        loop.now += 0.5
+        transport._watch()
+        if is_dead(dialler):
+            break
+        if (ping := dialler.wire.drain()) and step < 20:
+            acceptor.connection.data_received(ping)
+            dialler.connection.data_received(acceptor.wire.drain())
+            dialler.connection.round_trips_s[-1] = 0.001  # it is measured in real time
+            answered_at.append(loop.now)
+    assert (len(answered_at), loop.now - answered_at[-1]) == (pings, LIMIT_S)
 
 
 def test_there_is_one_ping_under_way_at_most() -> None:
