@@ -36,6 +36,7 @@ from smtpraft.dkim.signer import Signer
 ROWS: Final = ("idle", "sendmail", *WORKLOADS, "workers")
 """In the order in which they run. `workers` is `mx-clear` on nodes that have an SMTP worker each."""
 IDLE_S: Final = 10.0
+SETTLE_S: Final = 6.0  # a node is idle only some seconds after its last entry or pause
 SENDMAIL_CALLS: Final = 15
 WARM_UP_SHARE: Final = 1 / 3
 QUICK_MESSAGES: Final = 20
@@ -53,12 +54,8 @@ class Rounds:
         self._numbers = range(0)
 
     def prepare(self, systems: Sequence[MailSystem]) -> None:
-        """Have the systems look up all mailboxes, and the nodes compact their logs once."""
+        """Have the systems look up all mailboxes."""
         for system in systems:
-            if isinstance(system, Nodes):
-                system.fill_log(
-                    self._plan, SmtpServerAccess(system.hosts[0], network.SMTP_PORT, source=network.LOCALHOST)
-                )
             for host in system.hosts:
                 self._run(name_all_mailboxes(host))
 
@@ -79,7 +76,7 @@ class Rounds:
             count = plan.count(workload.messages, QUICK_MESSAGES)
             run = partial(self._mail, workload, count)
             for system in () if plan.quick else systems:
-                self._alone(row, system, systems, partial(self._mail, workload, round(count * WARM_UP_SHARE)))
+                self._alone(row, system, systems, partial(self._warm_up, workload, round(count * WARM_UP_SHARE)))
         for number in range(1, plan.rounds + 1):
             for system in systems if number % 2 else reversed(systems):
                 record(plan, f"{system.name}.real.{row}", self._alone(row, system, systems, run), number)
@@ -94,11 +91,18 @@ class Rounds:
             logs = [node.log_tail(5) for node in system.nodes] if isinstance(system, Nodes) else []
             raise BenchFailed("\n".join([f"{row}, {system.name}: {error}", *logs])) from None
 
+    def _warm_up(self, workload: Workload, count: int, system: MailSystem) -> Measured:
+        if isinstance(system, Nodes):
+            system.fill_log(self._plan, SmtpServerAccess(system.hosts[0], network.SMTP_PORT, source=network.LOCALHOST))
+        return self._mail(workload, count, system)
+
     def _mail(self, workload: Workload, count: int, system: MailSystem) -> Measured:
         sent = letters(workload, self._next_numbers(count))
         if verified := workload.filters is Filters.SENDER_CHECKS:
             sent = [signed(letter, self._signer) for letter in sent]
-        clients = Clients(workload, system.hosts)
+        # The leader first, so that its share of the clients does not depend on the election.
+        first = system.nodes.index(system.find_leader()) if isinstance(system, Nodes) else 0
+        clients = Clients(workload, [*system.hosts[first:], *system.hosts[:first]])
         self._run(clients.connect())
         with system.costs(self._plan.figures.warnings) as spent:
             timings = self._run(clients.send(sent))
@@ -121,6 +125,7 @@ class Rounds:
 
     def _idle(self, system: MailSystem) -> Measured:
         seconds = self._plan.seconds(IDLE_S)
+        time.sleep(self._plan.seconds(SETTLE_S))
         wait_idle(self._plan.seconds(5.0))
         with system.costs(self._plan.figures.warnings) as spent:
             time.sleep(seconds)
