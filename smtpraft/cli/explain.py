@@ -1,0 +1,98 @@
+"""`smtpraft explain`: prints what a node would do with a message."""
+
+from __future__ import annotations
+
+import os
+import sys
+from argparse import Namespace
+from pathlib import Path
+from typing import Any, Final
+
+from smtpraft.cli.endpoints import client_of
+from smtpraft.client.api import ApiClient
+from smtpraft.client.document import read_document
+from smtpraft.client.exits import CommandError, Exit
+from smtpraft.client.local_node import config_files
+from smtpraft.client.output import print_json, print_rows, printable
+from smtpraft.keyfiles.files import wide_encoding
+
+SENT_CHARS_MAX: Final = 256 * 1024  # of a message; rules read only its header
+
+
+def explain(client: ApiClient, arguments: Namespace) -> int:
+    """Print the steps and the outcome. The exit status is 0 whatever the outcome is."""
+    body: dict[str, Any] = {
+        name: value
+        for name in ("client", "sender", "recipients", "login", "listener", "helo", "dmarc")
+        if (value := getattr(arguments, name)) is not None
+    }
+    if arguments.message is not None:
+        body["message"], body["size_bytes"] = _read_message(arguments.message)
+    if arguments.config:
+        text, tree, problems = read_document(arguments.config)
+        if problems:
+            raise CommandError(Exit.CONFIG, *problems)
+        body |= {"settings": text, "settings_name": arguments.config}
+        if not _locates_node(arguments.config, tree):
+            client = client_of(Namespace(**vars(arguments) | {"config": None}))
+    view = _ask(client, body, may_do_without=bool(arguments.config) and not arguments.endpoints)
+    if arguments.write_out == "json":
+        print_json(view)
+    else:
+        rows = [(step["stage"], step["subject"], step["text"]) for step in view["steps"]]
+        print_rows(("STEP", "ABOUT", "RESULT"), rows, arguments.write_out)
+        print(f"\n{printable(view['summary'])}. Nothing was sent.")
+    return Exit.OK
+
+
+def _locates_node(path: str, tree: dict[str, Any]) -> bool:
+    """True unless the file is a document, or a copy of a file whose data directory follows from its name."""
+    known = [Path(each).resolve() for each in config_files(None, os.environ)]
+    node = tree.get("node")
+    return not known or Path(path).resolve() in known or (isinstance(node, dict) and "data_dir" in node)
+
+
+def _ask(client: ApiClient, body: dict[str, Any], *, may_do_without: bool) -> Any:
+    try:
+        answer = client.request("POST", "/v1/explain", body)
+    except CommandError as error:
+        if not may_do_without or error.status != Exit.UNAVAILABLE:
+            raise
+        return _without_node(body, error)
+    if answer.code() == "settings":
+        raise CommandError(Exit.CONFIG, *str(answer.json()["error"]).splitlines())
+    if answer.status != 200:
+        raise answer.failure()
+    return answer.json()
+
+
+def _without_node(body: dict[str, Any], unavailable: CommandError) -> Any:
+    import asyncio
+
+    import msgspec
+
+    from smtpraft.admin.tracing.explain import BadQuestion, ExplainRequest
+    from smtpraft.config import ConfigError
+    from smtpraft.node.explain.explainer import explain_without_node, written_kinds
+
+    request = ExplainRequest(**body)
+    if not written_kinds(request)[1]:
+        raise unavailable  # the defaults must not stand in for a document
+    try:
+        return msgspec.to_builtins(asyncio.run(explain_without_node(request)))
+    except BadQuestion as error:
+        raise CommandError(Exit.USAGE, str(error)) from None
+    except ConfigError as error:
+        raise CommandError(Exit.CONFIG, *error.problems) from None
+
+
+def _read_message(path: str) -> tuple[str, int]:
+    """Return the start of a message, and its size in SMTP."""
+    try:
+        content = sys.stdin.buffer.read() if path == "-" else Path(path).read_bytes()
+    except OSError as error:
+        raise CommandError(Exit.USAGE, f"cannot read the message {path!r}: {error.strerror}") from None
+    text = content.decode(wide_encoding(content) or "utf-8-sig", "replace")
+    if text.startswith("From "):  # saved from an mbox
+        text = text.partition("\n")[2]
+    return text[:SENT_CHARS_MAX], len(content) + content.count(b"\n") - content.count(b"\r\n")

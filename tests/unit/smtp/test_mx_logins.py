@@ -1,0 +1,40 @@
+"""`smtp.mx_logins` and `smtp.default_domain`."""
+
+from __future__ import annotations
+
+from base64 import b64encode
+
+import pytest
+
+from smtpraft.cli.sendmail.servers import default_domain
+from tests.rig.parts.people import ANN, PASSWORD, People
+from tests.rig.parts.session import Peer, codes
+
+pytestmark = pytest.mark.usefixtures("engine")
+
+AUTH = b"AUTH PLAIN " + b64encode(b"\0" + ANN.encode() + b"\0" + PASSWORD) + b"\r\n"
+RELAY = f"MAIL FROM:<{ANN}>\r\nRCPT TO:<bob@far.test>\r\nRSET\r\n".encode()
+
+
+@pytest.mark.parametrize(
+    ("mx_logins", "tls", "code"), [(True, "TLSv1.3", 235), (True, "", 538), (False, "TLSv1.3", 502)]
+)
+async def test_a_stranger_may_log_in_only_inside_tls_and_if_the_operator_asks(
+    mx_logins: bool, tls: str, code: int
+) -> None:
+    peer = Peer(host="192.0.2.1", people=People(), mx_logins=mx_logins)
+    peer.session.session.tls = tls
+    assert (b"AUTH" in await peer.say(b"EHLO a\r\n")) is (code == 235)
+    assert codes(await peer.say(RELAY + AUTH)) == [250, 550, 250, code]
+    assert codes(await peer.say(RELAY)) == [250, 250 if code == 235 else 550, 250]
+    assert codes(await peer.say(b"MAIL FROM:<boss@mx.test>\r\n")) == [553 if code == 235 else 250]
+
+
+async def test_only_a_trusted_clients_addresses_get_the_default_domain() -> None:
+    peer = Peer(default_domain="example.org")
+    await peer.say(b"EHLO a\r\nMAIL FROM:<backup>\r\nRCPT TO:<root>\r\nDATA\r\n\r\n.\r\n")
+    ((envelope, _),) = peer.accepted
+    assert (envelope.sender, *envelope.recipients) == ("backup@example.org", "root@example.org")
+    stranger = Peer(host="192.0.2.1", default_domain="example.org")
+    assert codes(await stranger.say(b"EHLO a\r\nMAIL FROM:<backup>\r\n")) == [250, 501]
+    assert default_domain({"SMTPRAFT_SMTP__DEFAULT_DOMAIN": "example.org"}) == "example.org"
