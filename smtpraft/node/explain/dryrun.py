@@ -17,6 +17,7 @@ import msgspec
 
 from smtpraft.admin.tracing.explain import ExplainRequest
 from smtpraft.config import FilterKind, ListenerRole, SmtpSettings, configured_filters
+from smtpraft.delivery.smtp import tokens
 from smtpraft.dkim.keys import DkimKey
 from smtpraft.history.refusals import RefusedMail
 from smtpraft.mail.lineends import crlf
@@ -177,7 +178,7 @@ def _without_brackets(address: str) -> str:
 
 @contextlib.contextmanager
 def _logging_into(warnings: list[str]) -> Iterator[None]:
-    """Keep the lines of this task, and of all that it starts, out of the log. Only a bug's traceback gets there."""
+    """Keep the lines of this task, and of all that it starts, out of the log. A bug's traceback still gets there."""
     for handler in filter(None, (*logging.getLogger().handlers, logging.lastResort)):
         handler.addFilter(_is_for_the_log)  # a second call adds nothing
     token = _WARNINGS.set(warnings)
@@ -189,7 +190,7 @@ def _logging_into(warnings: list[str]) -> Iterator[None]:
 
 def _is_for_the_log(record: logging.LogRecord) -> bool:
     warnings = _WARNINGS.get()
-    if warnings is None or record.exc_info:
+    if warnings is None or record.exc_info or record.name == tokens.log.name:  # a renewal is real
         return True
     if record.levelno >= logging.WARNING and record.getMessage() not in warnings:
         warnings.append(record.getMessage())
