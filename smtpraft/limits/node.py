@@ -60,6 +60,11 @@ class NodeLimits:
         self._follow_members()
         self._cleanup.enter_context(self._node.watching(self._follow_members))
 
+    @property
+    def in_use(self) -> SharedLimits | None:
+        """The tables, if a setting has needed them."""
+        return self._shared if self._is_sharing else None
+
     async def close(self) -> None:
         """Stop sharing the tables."""
         await self._cleanup.aclose()

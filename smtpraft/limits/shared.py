@@ -121,6 +121,20 @@ class SharedLimits:
         if is_login:
             self._hurry()
 
+    # Questions that change nothing.
+
+    def would_pass(self, network: str, sender: str, recipient: str, delay_s: float) -> bool:
+        """True if `may_pass` would let this try pass."""
+        now_ms, key = self._now_ms(), self._key(f"{network}\0{sender}\0{recipient}")
+        first_ms = self._tries.get(key, now_ms) or self._excess_tries.get(key, now_ms)
+        has_waited = first_ms is not None and now_ms - first_ms >= delay_s * 1000
+        return has_waited or self._networks.get(self._key(network), now_ms) is not None
+
+    def count_of(self, is_login: bool, name: str, is_daily: bool) -> int:
+        """Return the count that `take_recipient` would compare with its limit."""
+        table = self._logins if is_login else self._clients
+        return table.total(self._count_key(name, is_daily), self._now_ms(), is_daily)
+
     # The other members.
 
     def set_members(self, members: Iterable[str]) -> None:

@@ -40,6 +40,7 @@ from smtpraft.admin.service.domains import DomainChangeHandlers
 from smtpraft.admin.service.invitations import InvitationHandlers
 from smtpraft.admin.service.secrets import SecretHandlers
 from smtpraft.admin.settings import ReloadView, SettingsHandlers
+from smtpraft.admin.tracing.explain import ExplainHandlers
 from smtpraft.admin.views import QUEUE_STATES
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.cluster import NodeStatus
@@ -56,6 +57,7 @@ from smtpraft.node import compiled_parts, garbage, logs, preflight, worker
 from smtpraft.node.certificates import ServerCertificates
 from smtpraft.node.document.files import remember_adopted, with_placeholders
 from smtpraft.node.document.host import DocumentHost
+from smtpraft.node.explain.explainer import Explainer
 from smtpraft.node.mail import MailService, Surroundings
 from smtpraft.node.metrics import (
     certificate_metrics,
@@ -319,6 +321,7 @@ class Daemon:
                     *self._secret_routes(),
                     *DomainChangeHandlers(self.mail.document, self.mail.dkim_keys, self.monitoring.check_dns).routes(),
                     *self.mail.accounts.routes(),
+                    *ExplainHandlers(Explainer(self.mail).explain).routes(),
                     *SettingsHandlers(self._wait_reloaded, self.mail.comparison.view).routes(),
                     *DocumentHandlers(self.mail.document, self.client.to_wall_ms).routes(),
                 ],

@@ -128,6 +128,7 @@ class MailService(Generic[_Server]):
         self._knows_members = False
         self._may_deliver = False
         self._lease = _LeaseHolder(node)
+        self.now_ms = client.now_ms
         self.gate = MailGate(around.clock)
         self.view = view = ClusterView(node)
         self.records = Records(node, machine, client, level=view.level)

@@ -214,6 +214,10 @@ class AddressBook:
         else:
             self._find_others(key, address, sender, found, limited=self._is_limited(domain))
 
+    def remembers(self, address: str) -> bool:
+        """True if the mail store has confirmed this mailbox, and that answer still counts."""
+        return self._mailboxes.is_known(canonical_address(address))
+
     def recheck(self, address: str) -> None:
         """Ask the mail store about `address` again, in the background. Call it when a delivery there has failed."""
         self._mailboxes.recheck(canonical_address(address), address)

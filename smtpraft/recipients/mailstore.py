@@ -65,6 +65,10 @@ class KnownMailboxes:
         """True if the store confirmed this mailbox so recently that `ask` would not query it again."""
         return self._existing(key, self._clock() - YES_FRESH_S) is not None
 
+    def is_known(self, key: str) -> bool:
+        """True if `ask` would answer from the cache that this mailbox exists."""
+        return self._existing(key, self._clock() - YES_S) is not None
+
     def ask(self, key: str, address: str, answered: Answered) -> None:
         """Like `MailStore.ask`, but cached. `key` is the canonical form of `address`.
 

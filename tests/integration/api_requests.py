@@ -23,6 +23,7 @@ FEED: Final = {"table": "list:block", "source": "feed"}
 MAKING: Final = (
     ("/v1/queue/flush", {"all": True, "piece": True}, 200),
     ("/v1/queue/hold", {"all": True}, 200),
+    ("/v1/explain", {"client": "127.0.0.1", "sender": "a@x.example", "recipients": ["b@y.example"]}, 200),
     ("/v1/invitations", {}, 403),
     ("/v1/invitations/withdraw", {"id": "0123456789abcdef"}, 404),
     ("/v1/kv/{key}", {"value": "blue"}, 200),

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from smtpraft.cli.parser.declaration import Commands, Parser
-from smtpraft.cli.parser.options import positive, remote, slow_remote
+from smtpraft.cli.parser.options import named, positive, remote, slow_remote
 
 _QUEUE_STATES: Final = ("waiting", "queued", "deferred", "held", "quarantined", "poison")
 _ID: Final = "00000000N000"
@@ -37,6 +37,31 @@ def trace(commands: Commands) -> None:
     )
     parser.add_argument("--limit", metavar="N", type=positive, default=20, help="show the newest N results (20)")
     _add_filters(parser, (*_QUEUE_STATES, "delivered", "returned", "deleted", "refused"))
+
+
+def explain(commands: Commands) -> None:
+    """Declare `explain`."""
+    add = commands.add(
+        "explain",
+        "cli.explain:explain",
+        "say what would happen to a message, and send nothing",
+        slow_remote(60.0),
+        details="It shows the client's rights, the replies, rules, aliases, routes, TLS and the signing key. Filters "
+        "are named, but not run. With --config FILE it answers for the settings in FILE, a document or a node's file.",
+        examples=[
+            "smtpraft explain --client 192.0.2.1 --from bo@example.com --to ann@example.org",
+            "smtpraft explain --client ::1 --from root --to bob@example.com -c new.toml",
+        ],
+    ).add_argument
+    add("message", metavar="MESSAGE", nargs="?", help="a file with the message, or - for stdin")
+    add("--client", metavar="IP", required=True, help="the client's address")
+    add("--from", dest="sender", metavar="ADDR", required=True, help="the envelope sender; '<>' for none")
+    add("--to", dest="recipients", metavar="ADDR", action="append", required=True, help="a recipient; repeatable")
+    add("--login", metavar="USER", type=named, help="the client logs in as this user")
+    add("--listener", metavar="PORT", type=positive, help="the port (the usual one for such a client)")
+    add("--helo", metavar="NAME", type=named, help="the client's name in EHLO (client.invalid)")
+    policies = ("none", "quarantine", "reject")
+    add("--dmarc", metavar="POLICY", choices=policies, help="it fails DMARC under none, quarantine or reject")
 
 
 def queue(commands: Commands) -> None:

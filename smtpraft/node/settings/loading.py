@@ -70,23 +70,25 @@ class Loaded:
     warnings: tuple[str, ...]
 
 
-def load(path: str | None = None, environ: Mapping[str, str] | None = None, *, as_unit: bool = False) -> Loaded:
+def load(
+    path: str | None = None, environ: Mapping[str, str] | None = None, *, as_unit: bool = False, text: str | None = None
+) -> Loaded:
     """Load and validate the file at `path` (default: `SMTPRAFT_CONFIG`, or no file) and the environment.
 
     With `as_unit`, also apply the variables that `smtpraft@.service` would set, so that a command in a shell sees the
-    same settings as the running node.
+    same settings as the running node. `text` takes the place of the file's content.
 
     Raises:
         ConfigError: the configuration is invalid; it lists every problem.
     """
-    loaded, problems = examine(path, environ, as_unit=as_unit)
+    loaded, problems = examine(path, environ, as_unit=as_unit, text=text)
     if problems:
         raise ConfigError(*problems)
     return loaded
 
 
 def examine(
-    path: str | None = None, environ: Mapping[str, str] | None = None, *, as_unit: bool = False
+    path: str | None = None, environ: Mapping[str, str] | None = None, *, as_unit: bool = False, text: str | None = None
 ) -> tuple[Loaded, list[str]]:
     """Like `load`, but return the problems instead of raising. Unreadable values are replaced by their defaults."""
     environ = os.environ if environ is None else environ
@@ -97,7 +99,7 @@ def examine(
     unit = unit_variables(path) if as_unit else {}
     given.read_environment(unit, UNIT)
     if path is not None:
-        given.read_file(path)
+        given.read_file(path, text)
     given.warnings += given.differences(unit)
     given.read_environment(environ)
     given.warnings += advice.stray_variables(environ, SETTINGS)
@@ -248,9 +250,9 @@ class _RawSettings:
         self._wrong: set[str] = set()
         self._rule_lines: list[int] = []
 
-    def read_file(self, path: str) -> None:
+    def read_file(self, path: str, text: str | None = None) -> None:
         """Add the settings from the file at `path`."""
-        text, document, problems = read_document(path)
+        text, document, problems = read_document(path) if text is None else parse_document(text, path)
         self.problems += problems
         if not problems and not any(document.values()):
             self.warnings.append(

@@ -25,7 +25,10 @@ def test_every_setting_of_the_service_is_classified() -> None:
     """For a new one, decide in `service/privileges.py` whether it can reach a secret, a file, a socket or code."""
     service = [name for name, setting in SETTINGS.items() if setting.service]
     assert sorted([*TOKEN_SETTINGS, *SOCKET_SETTINGS, ROUTES]) == sorted(service)
-    assert set(RouteSettings.__struct_fields__) == {*TOKEN_ROUTE_FIELDS, "user", "password_file", "password_secret"}
+    assert set(RouteSettings.__struct_fields__) == {
+        *(*TOKEN_ROUTE_FIELDS, "user", "password_file", "password_secret"),
+        *("oauth_url", "oauth_client_id", "oauth_scope", "refresh_token_file", "refresh_token_secret"),
+    }
     assert LimitSettings.__struct_fields__ == ("domain", "connections", "messages_per_minute")
 
 
