@@ -33,6 +33,7 @@ def read_access(parameters: Parameters, field: str, spec: str, where: str) -> li
             first.setdefault(row.key, row)
         ordered = sorted(first.values(), key=lambda row: (_rank(parameters, row.key), row.value))
         lines = [line for row in ordered for line in _lines(parameters, field, row)]
+    lines.sort(key=lambda line: line.problem != _NO_NAMES)  # Postfix tries a client's name before its address
     if len({line.value for line in lines}) > TEXTS_MAX:
         parameters.report.different(where, f"{spec} has more than {TEXTS_MAX} texts, so its refusals get a common one")
         lines = [
@@ -100,7 +101,9 @@ def _patterns(parameters: Parameters, field: str, key: str) -> list[str]:
             return ["/^/"] if key == "unknown" else []
         raise Inexpressible(_NO_NAMES)
     if field == "login":
-        return [address_pattern(key if "@" in key else f"{key}@")]
+        if not all(key.rpartition("@")):
+            raise Inexpressible("a login is now a whole address")
+        return [address_pattern(key)]
     if field == "sender" and key == (parameters.take("smtpd_null_access_lookup_key").lower() or "<>"):
         return ["<>"]
     if "@" in key:

@@ -14,6 +14,7 @@ from ipaddress import ip_network
 from typing import Final
 
 CASES_MAX: Final = 32  # in one union: each becomes a rule, for each later line
+NOT_EMPTY: Final = "/./"
 
 
 class Inexpressible(ValueError):
@@ -110,6 +111,8 @@ def _uncovered(patterns: Sequence[str], others: Sequence[str]) -> list[str]:
     if not others:
         return list(patterns)
     same, paths = set(others), set(map(_path, others))
+    if NOT_EMPTY in same:
+        patterns = [each for each in patterns if each.startswith("/") or each == "<>"]
     return [each for each in patterns if each not in same and not _has_prefix(_path(each), paths)]
 
 

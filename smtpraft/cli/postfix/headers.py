@@ -109,6 +109,7 @@ def _is_own_received(parameters: Parameters, line: PatternLine, *, is_user: bool
 
 def _rules(parameters: Parameters, lines: Sequence[PatternLine]) -> Iterator[DraftRule]:
     earlier: list[tuple[str, str]] = []  # the pattern and the action of each line that keeps a field from later ones
+    conditional: list[tuple[str, str]] = []  # the same for lines within an `if !`, which give no exception
     removed: list[str] = []
     where_removed = ""
     for line in lines:
@@ -127,14 +128,17 @@ def _rules(parameters: Parameters, lines: Sequence[PatternLine]) -> Iterator[Dra
             effect = "IGNORE" if removes else word if word in ("HOLD", "DISCARD") else line.value
             others = [each for each, its in earlier if its != effect or word in ("PREPEND", "REPLACE")]
             exceptions = [each for each in (*line.without, *others) if _may_meet(pattern, each)]
-            if word != "REJECT" and not line.without:
-                earlier.append((pattern, effect))
+            lacks_exception = any(its != effect and _may_meet(pattern, each) for each, its in conditional)
+            if word != "REJECT":
+                (conditional if line.without else earlier).append((pattern, effect))
             actions = _actions(word, text, pattern)
         except Inexpressible as error:
             report_unapplied(parameters.report, line.where, error)
             continue
         if actions and not all(start in _SINGLE and _start(each) == start for each in exceptions):
             parameters.report.urgent(line.where, "an earlier line that matches any field now exempts the whole message")
+        if actions and lacks_exception:
+            parameters.report.urgent(line.where, "an earlier line with a ! no longer exempts a field; see not_header")
         if "set_from" in actions:
             parameters.report.urgent(line.where, "only the address in From: is replaced, and not in strangers' mail")
         if removes and not exceptions:

@@ -33,6 +33,7 @@ _URGENT: Final = (
     ),
     (r"smtp_tls_\w*(cert|key|chain)_files?", "the nodes show no client certificate; if a server needs it, use a login"),
     (r"lmtp_sasl_auth_enable", "the nodes do not log in by LMTP; let the mail store take their mail without that"),
+    (r"smtpd_sasl_exceptions_networks", "these clients may now log in; to refuse their mail, write a rule"),
     (r"append_dot_mydomain", "domains without a dot are not completed; write them whole, or write a rule"),
     (r"soft_bounce", "refusals are final; try the nodes with test mail before they get real mail"),
     (r"smtpd_authorized_xclient_hosts", "the nodes have no XCLIENT; use smtp.proxy_protocol"),
@@ -87,7 +88,7 @@ _DIFFERENT: Final = (
 _UNKNOWN: Final = "no setting corresponds to it; if you depend on it, see docs/from-postfix.md"
 _OFF: Final = re.compile(
     r"(append_dot_mydomain|soft_bounce|smtpd_reject_unlisted_sender|\w+_sasl_auth_enable"
-    r")=no|(virtual_)?mailbox_(size_)?limit=0|\w+_(checks|filter|bcc|command|restrictions|milters)="
+    r")=no|(virtual_)?mailbox_(size_)?limit=0|\w+_(checks|filter|bcc|command|restrictions|milters|networks)="
     r"|(?!local_recipient)\w+_maps=|relayhost="
 )
 

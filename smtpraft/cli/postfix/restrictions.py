@@ -40,11 +40,8 @@ _FIELDS: Final = {f"check_{name}_access": name for name in ("client", "helo", "s
 _FIELDS["check_sasl_access"] = "login"
 _REFUSE_RELAYING: Final = {"reject_unauth_destination": "554", "defer_unauth_destination": "454"}
 _REFUSE_RELAYING["check_relay_domains"] = "554"
-_BUILT_IN: Final = (
-    "reject_unlisted_recipient",
-    "reject_unverified_recipient",
-    "reject_authenticated_sender_login_mismatch",
-)
+_REFUSES: Final = re.compile("REJECT|DEFER(_IF_PERMIT)?|[45][0-9][0-9]")
+_BUILT_IN: Final = ("reject_unlisted_recipient", "reject_authenticated_sender_login_mismatch")
 _BY_RECIPIENT: Final = ("recipient", "destination")
 _SHORT_DOMAIN: Final = r"/^[^@]+$|@[^.@\[]*\.?$/"
 _LABEL: Final = r"\w([\w-]*\w)?"
@@ -118,6 +115,14 @@ def take_owners(parameters: Parameters) -> LookupTable:
         if line.value in ("$1", "${1}") and matches_all("".join(line.among)):
             return LookupTable()
     return take_tables(parameters, name)
+
+
+def _may_permit(value: str) -> bool:
+    """True for the action of a table's line if it permits mail, or names restrictions that might."""
+    word, text = split_action(value)
+    return value.isdigit() or not (
+        word == "FILTER" or _REFUSES.fullmatch(word) or common_action(word, text) is not None
+    )
 
 
 class Restrictions:
@@ -251,11 +256,12 @@ class Restrictions:
             self._report.urgent(step.where, str(error))
             self._doubt(step, unmatched)
             return
+        has_exceptions = any(_may_permit(value) for _, value, _ in rows)
         for mail, value, where in rows:
             word, text = split_action(value)
             line = step._replace(where=where)
             is_permit = word in ("OK", "PERMIT") or value.isdigit()
-            is_refusal = not is_permit and bool(re.fullmatch("REJECT|DEFER(_IF_PERMIT)?|[45][0-9][0-9]", word))
+            is_refusal = not is_permit and bool(_REFUSES.fullmatch(word))
             actions = common_action(word, text)
             try:
                 if isinstance(mail, Inexpressible):
@@ -280,7 +286,7 @@ class Restrictions:
                 self._lacks_exceptions |= is_permit
                 is_harmless = is_permit or word == "FILTER" or (actions is not None and word != "DISCARD")
                 # Even a harmless line keeps its mail from the OK of a later one.
-                if not is_harmless or (not is_permit and any(split_action(row[1])[0] == "OK" for row in rows)):
+                if not is_harmless or (not is_permit and has_exceptions):
                     self._doubt(line, unmatched, may_permit=not is_refusal)
 
     def _act(self, step: Restriction, word: str, mail: list[Conditions], actions: Actions) -> None:
@@ -329,6 +335,8 @@ class Restrictions:
         elif advice := next((text for start, text in _PERMIT_ADVICE if name.startswith(start)), ""):
             self._lacks_exceptions = True
             report.urgent(step.where, f"{step} is not applied; {advice}")
+        elif name == "reject_unverified_recipient":
+            report.different(f"{step.where} {step}", "only recipients in smtp.local_domains are verified")
         elif re.fullmatch(
             r"reject_(unknown|unlisted|unverified|rhsbl|multi|unauth_pipe)\w+|sleep|defer_if_reject", name
         ):

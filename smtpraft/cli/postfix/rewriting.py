@@ -85,9 +85,15 @@ class AddressMaps:
         stages.append(
             MapStage("masquerade_domains", _masquerades(parameters), parameters.take_list("masquerade_classes"))
         )
-        stages = [stage for stage in stages if stage.lines and is_mapped]
+        stages = [stage for stage in stages if stage.lines]
         generic = MapStage("smtp_generic_maps", self._lines(self._main, "smtp_generic_maps"), ())
-        virtual = MapStage("virtual_alias_maps", self._virtual() if is_mapped else [], ())
+        virtual = MapStage("virtual_alias_maps", self._virtual(), ())
+        if not is_mapped:
+            for stage in (each for each in (*stages, virtual) if each.lines):
+                text = f"gives no rules on port {intake.port}, because of no_address_mappings"
+                advice = "if it applied after a content filter, remove that option in a copy, and run again"
+                self._report.urgent(parameters.where(stage.name), f"{text}; {advice}")
+            stages, virtual = [], virtual._replace(lines=[])
 
         def of(kind: str) -> list[MapStage]:
             return [stage for stage in stages if kind in stage.classes]

@@ -8,14 +8,14 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from smtpraft.cli.postfix.conditions import Conditions
+from smtpraft.cli.postfix.conditions import NOT_EMPTY, Conditions
 from smtpraft.cli.postfix.report import Report, problem_of
 from smtpraft.cli.provision.plan import ClusterPlan
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.config import RouteSettings, RuleSettings
 from smtpraft.rules.rule import parse_rule
 
-LOGGED_IN: Final = Conditions({"login": ["/./"]})
+LOGGED_IN: Final = Conditions({"login": [NOT_EMPTY]})
 TO_LOCAL: Final = Conditions({"destination": ["local"]})
 """Mail for the local domains, which are not yet known when restrictions are read. Only ever subtracted."""
 DISCARDED: Final = "discarded@discard.invalid"

@@ -163,3 +163,50 @@ def test_a_client_that_postscreen_refused_does_not_relay(convert: Convert) -> No
 def test_only_the_first_line_of_a_bcc_table_makes_a_copy(convert: Convert) -> None:
     result = convert(f"{DOMAIN}always_bcc = all\nsender_bcc_maps = inline:{{@example.org=rest, {ANN}=boss}}")
     assert result.decision(Mail()).copies([FRIEND], print) == ["all@example.org", "boss@example.org"]
+
+
+@pytest.mark.parametrize(
+    ("kind", "table"),
+    [
+        ("hash", "192.0.2 OK\nbad.example REJECT\n"),
+        ("hash", "192.0.2 permit\nbad.example DUNNO\n"),
+        ("regexp", "/^192\\.0\\.2\\./ OK\n/^unknown$/ REJECT\n"),
+    ],
+)
+def test_a_network_does_not_relay_if_the_name_of_a_client_came_first(convert: Convert, kind: str, table: str) -> None:
+    main = f"smtpd_relay_restrictions = check_client_access {kind}:/etc/postfix/clients, reject_unauth_destination"
+    result = convert(DOMAIN + main, SMTP, {"clients": table})
+    assert result.refusal(Mail(STRANGER))
+    assert not result.refusal(Mail(STRANGER, to=ANN))
+    assert "192.0.2.0/24 may not relay" in result.first
+
+
+@pytest.mark.parametrize(
+    ("table", "others", "relaying"),
+    [
+        (f"{ANN} REJECT", "permit_sasl_authenticated", ["ann@example.net"]),
+        (f"{ANN} OK", "", [ANN]),
+        (f"{ANN} OK", "permit_sasl_authenticated", [ANN, "ann@example.net"]),
+        (f"{ANN} OK", "permit_mynetworks", ["", ANN, "ann@example.net"]),
+        ("ann OK", "", []),
+    ],
+)
+def test_a_table_of_logins_says_who_relays(convert: Convert, table: str, others: str, relaying: list[str]) -> None:
+    main = f"smtpd_relay_restrictions = check_sasl_access hash:/etc/postfix/logins {others} reject_unauth_destination"
+    result = convert(f"{DOMAIN}{CERTIFICATE}smtpd_sasl_auth_enable = yes\n{main}", SMTP, {"logins": table})
+    assert [login for login in ("", ANN, "ann@example.net") if not result.refusal(Mail(login=login))] == relaying
+    assert ("logins:1: not applied" in result.first) == ("@" not in table)
+
+
+@pytest.mark.parametrize("name", ["canonical_maps", "virtual_alias_maps"])
+def test_a_table_that_applied_only_after_a_content_filter_is_reported(convert: Convert, name: str) -> None:
+    main = f"receive_override_options = no_address_mappings\n{name} = regexp:/etc/postfix/table"
+    result = convert(DOMAIN + main, SMTP, {"table": f"/^shop-.*@example.org$/ {ANN}"})
+    assert f"{name}: gives no rules on port 25" in result.first
+
+
+def test_a_header_line_that_loses_its_exception_is_reported(convert: Convert) -> None:
+    table = "if !/casino/\n/^Subject:.*invoice/ DUNNO\nendif\n/^Subject:.*money/ REJECT\n/^To:.*all/ REJECT\n"
+    result = convert(f"{DOMAIN}header_checks = pcre:/etc/postfix/fields", SMTP, {"fields": table})
+    assert "fields:4: an earlier line with a !" in result.first
+    assert "fields:5" not in result.first
