@@ -43,6 +43,27 @@ static inline const uint8_t *number_at(const uint8_t *p, const uint8_t *end, uin
     return NULL;
 }
 
+/* Read the length of an array. Its items follow. */
+static inline const uint8_t *array_at(const uint8_t *p, const uint8_t *end, uint64_t *count) {
+    if (p == NULL || p >= end) return NULL;
+    if (p[0] >> 4 == 9) {
+        *count = p[0] & 15;
+        return p + 1;
+    }
+    if (p[0] == 0xDC && end - p >= 3) {
+        *count = load_u16(p + 1);
+        return p + 3;
+    }
+    return NULL;
+}
+
+/* Read the start of an array that has `count` items. */
+static inline const uint8_t *fields_at(const uint8_t *p, const uint8_t *end, uint64_t count) {
+    uint64_t found = 0;
+    p = array_at(p, end, &found);
+    return found == count ? p : NULL;
+}
+
 /* Read a string of printable ASCII. */
 static inline const uint8_t *text_at(const uint8_t *p, const uint8_t *end, Text *text) {
     if (p == NULL || p >= end) return NULL;

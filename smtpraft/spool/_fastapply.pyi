@@ -1,4 +1,4 @@
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Iterator
 from typing import final
 
 from smtpraft.cluster.base.machine import Command, Item
@@ -50,7 +50,14 @@ class Ledger:
         ended: int,
         history: list[HistoryRow],
         done: dict[int, None],
+        deferred: dict[int, None],
     ) -> None: ...
     def applied(self, item: Item, kind: int, effect: bytes) -> None: ...
-    def apply(self, run: Run, place: int, mine: list[tuple[int, int, object]]) -> int: ...
+    def apply(
+        self,
+        run: Run,
+        place: int,
+        mine: list[tuple[int, int, object]],
+        record_others: Callable[[Command, list[int]], Iterator[int]],
+    ) -> int: ...
     def hand_over(self, numbers: Iterable[int] | None = None) -> list[QueuedMessage]: ...

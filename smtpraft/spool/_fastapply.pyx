@@ -1,6 +1,6 @@
 # cython: language_level=3, boundscheck=False, wraparound=False, cdivision=True, initializedcheck=False
 # cython: autotestdict=False, auto_pickle=False
-"""The compiled fast path of the mail queue: accepts a message with one recipient, and records its delivery.
+"""The compiled fast path of the mail queue: accepts a message with up to 20 recipients, and records its deliveries.
 
 `queue.py` is the specification, and handles every other case. Within one transaction, a fast-path message is a C struct
 that points into its log entry, not a Python object. If it is delivered in the same transaction, it leaves only a
@@ -11,7 +11,7 @@ to a `QueuedMessage` and handed over to `Queue`.
     ledger   row 1      row 2      history      row 2 ─▶ queue     remaining rows ─▶ queue
 
 A command is applied completely or not at all: one that the fast path does not cover goes to `Queue` before anything
-has changed.
+has changed. If only some deliveries of a command are of messages that `Queue` has, it gets those one by one.
 """
 cimport cython
 from cpython.buffer cimport PyBUF_SIMPLE, PyBuffer_Release, PyObject_GetBuffer
@@ -44,6 +44,8 @@ cdef extern from "_fastapply.h" nogil:
     void store_u32(uint8_t *, uint32_t)
     void store_u64(uint8_t *, uint64_t)
     const uint8_t *number_at(const uint8_t *, const uint8_t *, uint64_t *)
+    const uint8_t *array_at(const uint8_t *, const uint8_t *, uint64_t *)
+    const uint8_t *fields_at(const uint8_t *, const uint8_t *, uint64_t)
     const uint8_t *text_at(const uint8_t *, const uint8_t *, Text *)
     uint64_t now_ns()
     int usleep(unsigned int)
@@ -55,9 +57,8 @@ cdef extern from "_fastapply.h":
 
 cdef enum:
     COMMAND_AT = fmt.ENTRY_HEADER_BYTES + fmt.COMMAND_HEADER_BYTES  # the offset of a queue command in its record
-    FIXARRAY = 0x90  # MessagePack: an array of up to 15 items, with their number in the low bits
-    ARRAY_16 = 0xDC
-    NIL = 0xC0
+    RECIPIENTS_MAX = fmt.HISTORY_RECIPIENTS  # so the history keeps all, and each has a bit in a uint32_t
+    NIL = 0xC0  # MessagePack
     EMPTY_TEXT = 0xA0
     SESSIONS_MAX = 16
     YIELD_INTERVAL = 16            # commands between two readings of the clock
@@ -76,16 +77,29 @@ cdef struct Row:     # a message that was accepted in this transaction
     uint32_t flags
     int owner        # index into `Ledger.nodes`
     State state
+    Py_ssize_t first  # index into `Ledger.targets`
+    int count        # of its recipients
+    uint32_t waiting  # a bit for each recipient that is not delivered, by ordinal
     Text sender
-    Text recipient
     Text client
     Text helo
     Text auth
 
-cdef struct Outcome:
-    int32_t row
+cdef struct Result:
+    uint64_t ordinal
     Text status
     Text reply
+
+cdef struct Target:  # a recipient; the fields after the first are set at its delivery
+    Text address
+    uint64_t delivered_ms
+    Result result
+
+cdef struct Outcome:
+    int32_t row      # -1 if the message is left to `Queue`
+    uint32_t ordinals  # a bit for each result
+    uint64_t count
+    const uint8_t *results
 
 cdef struct Place:
     uint32_t at      # the offset of a record in its block
@@ -96,19 +110,30 @@ cdef inline uint64_t seq_of(const uint8_t *record) noexcept:
     return load_u64(record + fmt.ENTRY_HEADER_BYTES + fmt.COMMAND_SEQ_AT)
 
 
-cdef inline bint read_accept_header(Row *row, const uint8_t *at, const uint8_t *end, bint is_full) noexcept:
-    """Decode a `commands.AcceptHeader`, or a `FullAcceptHeader`, into `row`.
+cdef inline bint read_accept_header(
+    Row *row, Target *targets, const uint8_t *at, const uint8_t *end, int version
+) noexcept:
+    """Decode a `commands.AcceptHeader`, `FullAcceptHeader` or `JudgedAcceptHeader` into `row` and `targets`.
 
-    Return False unless the message has one recipient, no chunks, no DSN parameters, and is neither forwarded nor held.
+    Return False if the message has too many recipients, chunks or DSN parameters, or is forwarded or held.
     """
-    cdef uint64_t flags = 0
+    cdef uint64_t flags = 0, count = 0, place
     cdef Text detail
-    if end - at < 2 or at[0] != FIXARRAY | (fmt.FULL_ACCEPT_FIELDS if is_full else fmt.ACCEPT_FIELDS):
+    if version == fmt.ACCEPT_VERSION:
+        at = fields_at(at, end, fmt.ACCEPT_FIELDS)
+    elif version == fmt.FULL_VERSION:
+        at = fields_at(at, end, fmt.FULL_ACCEPT_FIELDS)
+    elif version == fmt.JUDGED_VERSION:
+        at = fields_at(at, end, fmt.JUDGED_ACCEPT_FIELDS)
+    else:
         return False
-    at = text_at(at + 1, end, &row.sender)
-    if at == NULL or at >= end or at[0] != FIXARRAY | 1:
+    at = array_at(text_at(at, end, &row.sender), end, &count)
+    if at == NULL or not 0 < count <= RECIPIENTS_MAX:
         return False
-    at = number_at(text_at(at + 1, end, &row.recipient), end, &flags)
+    for place in range(count):
+        at = text_at(at, end, &targets[place].address)
+    row.count = <int>count
+    at = number_at(at, end, &flags)
     at = text_at(text_at(text_at(at, end, &row.client), end, &row.helo), end, &row.auth)
     if at == NULL or flags > fmt.FLAGS_FROM_CLIENT:
         return False
@@ -116,11 +141,30 @@ cdef inline bint read_accept_header(Row *row, const uint8_t *at, const uint8_t *
     if end - at < 3 or at[0] or at[1] or at[2]:  # upload, chunk_count and chunk_bytes
         return False
     at += 3
-    if is_full:
+    if version != fmt.ACCEPT_VERSION:
         if end - at < 3 or at[0] != NIL or at[1] != NIL or at[2] != EMPTY_TEXT:  # dsn, forwarded and reason
             return False
         at = text_at(text_at(text_at(at + 3, end, &detail), end, &detail), end, &detail)
+    if version == fmt.JUDGED_VERSION:
+        at = array_at(text_at(at, end, &detail), end, &count)  # sender_results and rules
+        for place in range(count):
+            at = text_at(at, end, &detail)
     return at == end
+
+
+cdef inline const uint8_t *read_result(Result *result, const uint8_t *at, const uint8_t *end, bint is_full) noexcept:
+    """Decode a result and return its end; NULL unless it is a delivery at the first attempt."""
+    cdef uint64_t attempt = 0, state = 0, delay = 0
+    cdef Text detail
+    at = fields_at(at, end, fmt.FULL_RESULT_FIELDS if is_full else fmt.RESULT_FIELDS)
+    at = number_at(number_at(at, end, &result.ordinal), end, &attempt)
+    at = number_at(number_at(at, end, &state), end, &delay)
+    at = text_at(text_at(at, end, &result.status), end, &result.reply)
+    if is_full:
+        at = text_at(text_at(at, end, &detail), end, &detail)  # server and tls
+    if at == NULL or attempt != 1 or state != fmt.STATE_DELIVERED or delay or result.ordinal >= RECIPIENTS_MAX:
+        return NULL
+    return at
 
 
 @cython.final
@@ -208,6 +252,8 @@ cdef class Ledger:
 
     cdef Row *rows
     cdef Py_ssize_t row_count, row_room
+    cdef Target *targets
+    cdef Py_ssize_t target_count, target_room
     cdef int32_t *by_index                # by log index minus `base`: the row of that entry's message, or -1
     cdef Py_ssize_t index_room, index_count
     cdef uint64_t base
@@ -218,6 +264,7 @@ cdef class Ledger:
     cdef object own_node
     cdef list nodes
     cdef dict done
+    cdef dict deferred
     cdef list history
     cdef public list journal              # `Queue.journal`
     cdef readonly bytes digest
@@ -238,6 +285,7 @@ cdef class Ledger:
 
     def __dealloc__(self):
         free(self.rows)
+        free(self.targets)
         free(self.by_index)
         free(self.outcomes)
 
@@ -320,12 +368,13 @@ cdef class Ledger:
         return False
 
     def begin(
-        self, bytes digest, uint64_t now_ms, uint64_t first, uint64_t last, uint64_t ended, list history, dict done
+        self, bytes digest, uint64_t now_ms, uint64_t first, uint64_t last, uint64_t ended,
+        list history, dict done, dict deferred,
     ):
         """Begin a transaction for the entries `first` to `last`.
 
         `ended` is the number of messages that have left the queue so far. Each message that leaves now gets a row in
-        `history`, and its number is added to `done` if this node owns it.
+        `history`, and its number is added to `done` if this node owns it; to `deferred` if recipients remain.
         """
         cdef Py_ssize_t count = <Py_ssize_t>(last - first + 1)
         cdef void *room
@@ -340,8 +389,9 @@ cdef class Ledger:
         self.accepted = self.delivered = 0
         self.history = history
         self.done = done
+        self.deferred = deferred
         self.nodes = []
-        self.row_count = 0
+        self.row_count = self.target_count = 0
         if count > self.index_room:
             room = realloc(self.by_index, count * sizeof(int32_t))
             if room == NULL:
@@ -383,10 +433,13 @@ cdef class Ledger:
         self.nodes.append(node)
         return len(self.nodes) - 1
 
-    def apply(self, Run run, Py_ssize_t place, list mine):
+    def apply(self, Run run, Py_ssize_t place, list mine, record_others):
         """Apply the commands of `run` from `place` on. Return the position of the first declined one, or `run.count`.
 
         Appends (session, seq, result) to `mine` for each command that this node proposed.
+
+        `record_others(command, positions)` returns an iterator, each step of which has `Queue` record the next of these
+        outcomes, and gives its effect.
         """
         cdef const uint8_t *p
         cdef const uint8_t *end
@@ -416,10 +469,10 @@ cdef class Ledger:
                 self.now_ms = stamp
             answer = None
             self.is_full = version == fmt.FULL_VERSION
-            if head[0] == fmt.ACCEPT and (self.is_full or version == fmt.ACCEPT_VERSION):
+            if head[0] == fmt.ACCEPT:
                 answer = self.accept(p, nodes[slot], own[slot], head, body, end)
             elif head[0] == fmt.OUTCOMES and (self.is_full or version == fmt.OUTCOMES_VERSION) and body == end:
-                answer = self.record(p, nodes[slot], own[slot], head + fmt.PREFIX_BYTES, end)
+                answer = self.record(run, place, nodes[slot], own[slot], record_others)
             if answer is None:
                 self.now_ms = before
                 break
@@ -437,6 +490,13 @@ cdef class Ledger:
         cdef uint64_t index = load_u64(p + fmt.ENTRY_INDEX_AT)
         cdef uint8_t applied = 1
         cdef Row *row
+        cdef Target *targets
+        if self.target_count + RECIPIENTS_MAX > self.target_room:
+            targets = <Target *>realloc(self.targets, (2 * self.target_room + 256) * sizeof(Target))
+            if targets == NULL:
+                raise MemoryError
+            self.targets, self.target_room = targets, 2 * self.target_room + 256
+        targets = &self.targets[self.target_count]
         if self.row_count == self.row_room:
             self.row_room = self.row_room * 2 or 256
             row = <Row *>realloc(self.rows, self.row_room * sizeof(Row))
@@ -444,7 +504,7 @@ cdef class Ledger:
                 raise MemoryError
             self.rows = row
         row = &self.rows[self.row_count]
-        if not read_accept_header(row, head + fmt.PREFIX_BYTES, body, self.is_full):
+        if not read_accept_header(row, targets, head + fmt.PREFIX_BYTES, body, head[fmt.PREFIX_VERSION_AT]):
             return None
         self.extend(index, load_u64(p + fmt.ENTRY_TERM_AT), load_u32(p), fmt.KIND_COMMAND, &applied, 1)
         row.index = index
@@ -453,6 +513,9 @@ cdef class Ledger:
         row.offset = <uint32_t>(body - head)
         row.owner = node
         row.state = LIVE
+        row.first = self.target_count
+        row.waiting = (1 << row.count) - 1
+        self.target_count += row.count
         self.by_index[index - self.base] = <int32_t>self.row_count
         self.row_count += 1
         self.accepted += 1
@@ -463,54 +526,34 @@ cdef class Ledger:
             )
         return id_of_number(index << fmt.ORDINAL_BITS) if own else True
 
-    cdef object record(self, const uint8_t *p, int node, bint own, const uint8_t *at, const uint8_t *end):
-        """Like `Queue._record`. Return None to decline, unless each outcome is the delivery of a message with a row."""
-        cdef uint64_t count, index = load_u64(p + fmt.ENTRY_INDEX_AT)
-        cdef uint64_t place
+    cdef object record(self, Run run, Py_ssize_t command, int node, bint own, record_others):
+        """Like `Queue._record`. Return None to decline, unless all outcomes are deliveries, and some have a row."""
+        cdef const uint8_t *p = run.base + run.places[command].at
+        cdef const uint8_t *start = p + COMMAND_AT + fmt.PREFIX_BYTES
+        cdef const uint8_t *end = p + load_u32(p + fmt.ENTRY_SIZE_AT)
+        cdef uint64_t count = 0, place, index = load_u64(p + fmt.ENTRY_INDEX_AT)
         cdef uint8_t effect[4 + fmt.OUTCOMES_MAX]
-        cdef Outcome *outcome
-        cdef Row *row
-        cdef list counted
-        cdef const uint8_t *start = at
-        if end - at < 4 or at[0] != FIXARRAY | 1:
-            return None
-        if at[1] & 0xF0 == FIXARRAY:
-            count = at[1] & 15
-            at += 2
-        elif at[1] == ARRAY_16:
-            count = (<uint64_t>at[2] << 8) | at[3]
-            at += 4
-        else:
-            return None
-        if count > fmt.OUTCOMES_MAX:
+        cdef list counted = [], others = []
+        cdef const uint8_t *at = array_at(fields_at(start, end, 1), end, &count)
+        if at == NULL or count > fmt.OUTCOMES_MAX:
             return None
         for place in range(count):
             at = self.outcome(at, end, node, &self.outcomes[place])
             if at == NULL:
                 return None
-        if at != end:
+            if self.outcomes[place].row < 0:
+                others.append(place)
+        if at != end or <uint64_t>len(others) == count:
             return None
-        counted = []
+        other_effects = record_others(run.command(command)[0], others) if others else None
         store_u32(effect, <uint32_t>count)
         node_name = self.nodes[node]
         for place in range(count):
-            outcome = &self.outcomes[place]
-            row = &self.rows[outcome.row]
-            counted.append(row.state == LIVE)
-            if row.state == ENDED:  # a repeated report
-                effect[4 + place] = 0
-                continue
-            effect[4 + place] = fmt.EFFECT_RECORDED | fmt.EFFECT_DONE
-            row.state = ENDED
-            number = row.index << fmt.ORDINAL_BITS
-            self.history.append((
-                self.ended % fmt.HISTORY_MESSAGES, number, index, node_name, "done", row.accepted_ms, self.now_ms,
-                string(&row.sender), row.size, 0, self.recipients(row, outcome),
-            ))
-            self.ended += 1
-            self.delivered += 1
-            if own:
-                self.done[number] = None
+            if self.outcomes[place].row < 0:
+                effect[4 + place] = next(other_effects)
+            else:
+                effect[4 + place] = self.deliver(&self.outcomes[place], end, index, node_name, own)
+            counted.append(effect[4 + place] != 0)
         self.extend(index, load_u64(p + fmt.ENTRY_TERM_AT), load_u32(p), fmt.KIND_COMMAND, effect, 4 + count)
         if self.journal is not None:
             header, effects = (<const char *>start)[: end - start], (<const char *>effect)[4 : 4 + count]
@@ -520,41 +563,81 @@ cdef class Ledger:
         return tuple(counted)
 
     cdef const uint8_t *outcome(self, const uint8_t *at, const uint8_t *end, int node, Outcome *outcome) noexcept:
-        """Decode an outcome and return its end; NULL unless a row's owner reports a delivery at the first attempt."""
-        cdef uint64_t number = 0, epoch = 0, ordinal = 1, attempt = 0, state = 0, delay = 0, bounce = 1, flags = 1
+        """Decode an outcome and return its end; NULL unless it has only first deliveries, from a row's owner if any."""
+        cdef uint64_t number = 0, epoch = 0, bounce = 1, flags = 1, _
         cdef Row *row
-        cdef Text detail
-        cdef int result_fields = fmt.FULL_RESULT_FIELDS if self.is_full else fmt.RESULT_FIELDS
-        if at >= end or at[0] != FIXARRAY | (fmt.FULL_OUTCOME_FIELDS if self.is_full else fmt.OUTCOME_FIELDS):
+        cdef Result result
+        at = fields_at(at, end, fmt.FULL_OUTCOME_FIELDS if self.is_full else fmt.OUTCOME_FIELDS)
+        at = array_at(number_at(number_at(at, end, &number), end, &epoch), end, &outcome.count)
+        if at == NULL or not outcome.count or (number | epoch) >> 63:
             return NULL
-        at = number_at(number_at(at + 1, end, &number), end, &epoch)
-        if at == NULL or end - at < 3 or at[0] != FIXARRAY | 1 or at[1] != FIXARRAY | result_fields:
-            return NULL
-        at = number_at(number_at(at + 2, end, &ordinal), end, &attempt)
-        at = number_at(number_at(at, end, &state), end, &delay)
-        at = text_at(text_at(at, end, &outcome.status), end, &outcome.reply)
-        if self.is_full:
-            at = text_at(text_at(at, end, &detail), end, &detail)  # server and tls
+        outcome.results, outcome.ordinals = at, 0
+        for _ in range(outcome.count):
+            at = read_result(&result, at, end, self.is_full)
+            if at == NULL or outcome.ordinals >> result.ordinal & 1:
+                return NULL
+            outcome.ordinals |= 1 << result.ordinal
         at = number_at(number_at(at, end, &bounce), end, &flags)
-        if self.is_full and at != NULL:
-            at = at + 1 if at < end and at[0] == FIXARRAY else NULL  # no bounce_recipients
-        if at == NULL or ordinal or attempt != 1 or state != fmt.STATE_DELIVERED or delay or bounce or flags:
+        if self.is_full:
+            at = fields_at(at, end, 0)  # no bounce_recipients
+        if at == NULL or bounce or flags:
             return NULL
         outcome.row = self.row_of(number)
-        if outcome.row < 0:
-            return NULL
+        if outcome.row < 0 or self.rows[outcome.row].state == HANDED:
+            outcome.row = -1
+            return at
         row = &self.rows[outcome.row]
-        if row.state == HANDED or row.owner != node or epoch != row.index:
+        if row.owner != node or epoch != row.index:
             return NULL
         return at
 
-    cdef object recipients(self, const Row *row, const Outcome *outcome):
-        """Return the JSON for the recipients column of the history."""
-        if not (row.recipient.escaped or outcome.status.escaped or outcome.reply.escaped):
-            return delivered_json(&row.recipient, self.now_ms, &outcome.status, &outcome.reply)
-        status, reply = string(&outcome.status), string(&outcome.reply)
-        recipient = Recipient(0, string(&row.recipient), DELIVERED_STATE, 1, 0, self.now_ms, status, reply)
-        return encode_json([recipient]).decode()
+    cdef int deliver(self, const Outcome *outcome, const uint8_t *end, uint64_t index, node_name, bint own) except -1:
+        """Record an outcome that has a row, and return its effect."""
+        cdef Row *row = &self.rows[outcome.row]
+        cdef const uint8_t *at = outcome.results
+        cdef Result result
+        cdef uint64_t _
+        if outcome.ordinals & ~row.waiting:  # a repeated report, or no such recipient
+            return 0
+        for _ in range(outcome.count):
+            at = read_result(&result, at, end, self.is_full)
+            self.targets[row.first + result.ordinal].result = result
+            self.targets[row.first + result.ordinal].delivered_ms = self.now_ms
+        self.delivered += outcome.count
+        row.waiting &= ~outcome.ordinals
+        number = row.index << fmt.ORDINAL_BITS
+        if own:
+            (self.deferred if row.waiting else self.done)[number] = None
+        if row.waiting:
+            return fmt.EFFECT_RECORDED
+        row.state = ENDED
+        self.history.append((
+            self.ended % fmt.HISTORY_MESSAGES, number, index, node_name, "done", row.accepted_ms, self.now_ms,
+            string(&row.sender), row.size, 0, self.recipients_json(row),
+        ))
+        self.ended += 1
+        return fmt.EFFECT_RECORDED | fmt.EFFECT_DONE
+
+    cdef object recipients_json(self, const Row *row):
+        """Return the recipients column of the history."""
+        cdef Target *only = &self.targets[row.first]
+        if row.count == 1 and not (only.address.escaped or only.result.status.escaped or only.result.reply.escaped):
+            return delivered_json(&only.address, only.delivered_ms, &only.result.status, &only.result.reply)
+        return encode_json(self.recipients(row)).decode()
+
+    cdef list recipients(self, const Row *row):
+        cdef list found = []
+        cdef Target *target
+        cdef int ordinal
+        for ordinal in range(row.count):
+            target = &self.targets[row.first + ordinal]
+            address = string(&target.address)
+            if row.waiting >> ordinal & 1:
+                found.append(Recipient(ordinal, address))
+            else:
+                status, reply = string(&target.result.status), string(&target.result.reply)
+                found.append(Recipient(ordinal, address, DELIVERED_STATE, 1, 0, target.delivered_ms, status, reply))
+        return found
 
     def hand_over(self, numbers=None):
         """Remove and return the undelivered messages: all of them, or those in `numbers`. `Queue` takes them over."""
@@ -588,7 +671,7 @@ cdef class Ledger:
         return QueuedMessage(
             row.index << fmt.ORDINAL_BITS, node, row.index, 0, 0, row.flags, row.accepted_ms, row.size, row.offset,
             row.size, node, string(&row.sender), string(&row.client), string(&row.helo), string(&row.auth),
-            [Recipient(0, string(&row.recipient))], 1,
+            self.recipients(row), (<object>row.waiting).bit_count(),
         )
 
 

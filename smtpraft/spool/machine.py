@@ -228,7 +228,7 @@ class SpoolMachine:
         queue = self._queue
         counters = queue.counters
         first, last = self._applied_index + 1, items[-1].index if items else self._applied_index
-        ledger.begin(self._digest.current[0], self._clock[0], first, last, counters.ended, *queue.ended_messages())
+        ledger.begin(self._digest.current[0], self._clock[0], first, last, counters.ended, *queue.for_ledger())
         ledger.journal = queue.journal
         queue.from_ledger = ledger.hand_over
         results: list[object] = []
@@ -243,13 +243,21 @@ class SpoolMachine:
             ledger.ended = counters.ended
             return result
 
+        def record_others(command: Command, places: Sequence[int]) -> Iterator[int]:
+            queue.now_ms = ledger.now_ms
+            for outcome in queue.fetch_outcomes(command, places):
+                counters.ended = ledger.ended
+                effect = queue.record_outcome(command, outcome)
+                ledger.ended = counters.ended
+                yield effect
+
         for item in items:
             if not isinstance(item, Run):
                 results.append(apply_one(item))
                 continue
             mine: list[tuple[int, int, object]] = []
             place = 0
-            while (place := ledger.apply(item, place, mine)) < item.count:
+            while (place := ledger.apply(item, place, mine, record_others)) < item.count:
                 command, session, number = item.command(place)
                 result = apply_one(command)
                 if command.node == self.node_id:

@@ -229,33 +229,41 @@ class Queue:
         if sum(outcome.bounce_bytes for outcome in header.outcomes) != len(item.data) - body_offset:
             return _refused(Refusal.MALFORMED)
         self._fetch(outcome.number for outcome in header.outcomes)
-        counted: list[bool] = []
-        effect = bytearray(_COUNT.pack(len(header.outcomes)))
+        effects = bytearray()
         ordinal, header_end = 0, body_offset
         for outcome in header.outcomes:
-            message = self._messages.get(outcome.number)
             if outcome.bounce_bytes:
                 ordinal += 1
-            # Ignore an outcome from a former owner or an old epoch, unless it reports delivery to all remaining
-            # recipients: that message need not be sent again.
-            if message is None or not (
-                message.counts_for(outcome)
-                if message.owner == item.node and message.epoch == outcome.epoch
-                else item.level >= Feature.LATE_DELIVERIES and message.completed_by(outcome)
-            ):
-                counted.append(False)
-                effect.append(0)
-            else:
-                counted.append(True)
-                results = outcome.results
-                alone = len(results) == len(message.recipients) == 1
-                if alone and results[0].state == _DELIVERED and not outcome.bounce_bytes:
-                    effect.append(self._record_delivered(item, message, results[0]))
-                else:
-                    effect.append(self._record_one(item, message, outcome, ordinal, body_offset))
+            effects.append(self.record_outcome(item, outcome, ordinal, body_offset))
             body_offset += outcome.bounce_bytes
-        self._note(OUTCOMES, item, item.data[PREFIX_BYTES:header_end], effects=bytes(effect[_COUNT.size :]))
-        return tuple(counted), bytes(effect)
+        self._note(OUTCOMES, item, item.data[PREFIX_BYTES:header_end], effects=bytes(effects))
+        return tuple(map(bool, effects)), _COUNT.pack(len(effects)) + effects
+
+    def fetch_outcomes(self, item: Command, places: Sequence[int]) -> list[OutcomeHeader]:
+        """Return some outcomes of a command that the ledger has found valid, ready for `record_outcome`."""
+        decoded = commands.decode(item.data)
+        assert not isinstance(decoded, Refusal)
+        assert isinstance(decoded[1], OutcomesHeader | FullOutcomesHeader)
+        outcomes = [decoded[1].outcomes[place] for place in places]
+        self._fetch(outcome.number for outcome in outcomes)
+        return outcomes
+
+    def record_outcome(self, item: Command, outcome: OutcomeHeader, ordinal: int = 0, offset: int = 0) -> int:
+        """Return the `EFFECT_` bits of an outcome, or 0 if it is ignored. `ordinal` and `offset` are its bounce's."""
+        message = self._messages.get(outcome.number)
+        # Ignore an outcome from a former owner or an old epoch, unless it reports delivery to all remaining
+        # recipients: that message need not be sent again.
+        if message is None or not (
+            message.counts_for(outcome)
+            if message.owner == item.node and message.epoch == outcome.epoch
+            else item.level >= Feature.LATE_DELIVERIES and message.completed_by(outcome)
+        ):
+            return 0
+        results = outcome.results
+        alone = len(results) == len(message.recipients) == 1
+        if alone and results[0].state == _DELIVERED and not outcome.bounce_bytes:
+            return self._record_delivered(item, message, results[0])
+        return self._record_one(item, message, outcome, ordinal, offset)
 
     def _record_one(
         self, item: Command, message: QueuedMessage, outcome: OutcomeHeader, ordinal: int, offset: int
@@ -551,9 +559,9 @@ class Queue:
         for message in messages:
             self._add(message)
 
-    def ended_messages(self) -> tuple[list[HistoryRow], dict[int, None]]:
-        """Return the collections in which the ledger records ended messages: history rows, and this node's numbers."""
-        return self._history, self._changes.done
+    def for_ledger(self) -> tuple[list[HistoryRow], dict[int, None], dict[int, None]]:
+        """Return the collections in which the ledger records deliveries; see `Ledger.begin`."""
+        return self._history, self._changes.done, self._changes.deferred
 
     def _forget(self, number: int) -> None:
         self._cached_recipients -= len(self._messages.pop(number).recipients)

@@ -21,7 +21,7 @@ SAME_NAME: Final = {
     commands: "PREFIX_BYTES ACCEPT OUTCOMES OUTCOMES_MAX FLAG_8BITMIME FLAGS_FROM_CLIENT",
     types: "MESSAGE_ID_CHARS ORDINAL_BITS",
     digest: "POINT_INTERVAL KIND_COMMAND",
-    queue: "EFFECT_RECORDED EFFECT_DONE",
+    queue: "EFFECT_RECORDED EFFECT_DONE HISTORY_RECIPIENTS",
     store: "HISTORY_MESSAGES",
 }
 
@@ -58,6 +58,8 @@ def test_every_compiled_constant_equals_its_python_definition() -> None:
         "FULL_ACCEPT_FIELDS": len(commands.FullAcceptHeader.__struct_fields__),
         "FULL_OUTCOME_FIELDS": len(commands.FullOutcomeHeader.__struct_fields__),
         "FULL_RESULT_FIELDS": len(commands.FullResultHeader.__struct_fields__),
+        "JUDGED_VERSION": commands._JUDGED_VERSION,
+        "JUDGED_ACCEPT_FIELDS": len(commands.JudgedAcceptHeader.__struct_fields__),
         "FIELD_ID_BYTES_MAX": messageid.ID_BYTES_MAX,
         "STATE_DELIVERED": commands.STATE_NUMBERS[types.RecipientState.DELIVERED],
     }

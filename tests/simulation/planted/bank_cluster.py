@@ -280,8 +280,8 @@ CLUSTER: Final = (
     Bug(
         "a result of a node that lost the message counts",
         "spool/queue.py",
-        "                if message.owner == item.node and message.epoch == outcome.epoch\n",
-        "                if message.epoch >= outcome.epoch\n",
+        "            if message.owner == item.node and message.epoch == outcome.epoch\n",
+        "            if message.epoch >= outcome.epoch\n",
     ),
     Bug(
         "messages move from a live node too",

@@ -157,8 +157,8 @@ LANE: Final = (
     Bug(
         "the fast applier records a delivery for the newest message",
         _LEDGER,
-        "        if row.state == HANDED or row.owner != node or epoch != row.index:\n            return NULL\n",
-        "        if row.state == HANDED or row.owner != node or epoch != row.index:\n            return NULL\n"
+        "        if row.owner != node or epoch != row.index:\n            return NULL\n",
+        "        if row.owner != node or epoch != row.index:\n            return NULL\n"
         "        if self.rows[self.row_count - 1].state == LIVE:\n            outcome.row = self.row_count - 1\n",
     ),
     Bug(

@@ -50,8 +50,10 @@ NODES: Final = (A, B, C)
 DELIVERED: Final = RecipientState.DELIVERED
 PLAIN: Final = Envelope("alice@example.org", ("bob@example.net",), client_host="192.0.2.1", helo="mail.example.org")
 FULL: Final = replace(PLAIN, trace="5f1c09e2-12", tls="TLSv1.3 some cipher", message_id="<1@example.org>")
+ADDRESSES: Final = tuple(f"u{number}@example.net" for number in range(21))
 UNUSUAL: Final = (
-    Envelope("alice@example.org", ("bob@example.net", "carol@example.net")),
+    replace(PLAIN, recipients=ADDRESSES),
+    replace(FULL, rules=("zoë",)),
     Envelope("zoë@example.org", ("bob@example.net",), smtputf8=True),
     Envelope("alice@example.org", ('"bob \\"b\\""@example.net',), auth="alice"),
     Envelope("alice@example.org", ("bob@example.net",), dsn=DsnRequest("HDRS", "id", (("SUCCESS", ""),))),
@@ -63,6 +65,8 @@ UNUSUAL: Final = (
     replace(FULL, forwarded=Forwarded("SRS0=x@example.com", (0,))),
 )
 LOGGED_IN: Final = replace(FULL, auth="alice")
+JUDGED: Final = replace(FULL, recipients=ADDRESSES[:3], sender_results="spf=pass", rules=("one", "two"))
+USUAL: Final = (PLAIN, FULL, LOGGED_IN, JUDGED, replace(LOGGED_IN, recipients=ADDRESSES[:20]))
 REPLIES: Final = (
     *("250 2.0.0 Ok: queued as 4F", "250 ok", "", '250 "done" \\o/'),
     *("250 first\n250 second", "250 Grüße", "x" * 700),
@@ -103,21 +107,23 @@ class Writer:
         return self.put(envelope.encode_command(self.sessions[node], seq, max(0, seq - 3), command))
 
     def accept(self, node: NodeId, mail: Envelope | None = None) -> None:
-        mail = mail or self.random.choice((PLAIN, FULL, LOGGED_IN))
+        mail = mail or self.random.choice(USUAL)
         body = self.random.randbytes(self.random.choice((0, 1, 300)))
         self.under_way.append(id_of_entry(self.say(node, commands.encode_accept(mail, [body]))))
 
     def deliver(self, count: int, replies: Sequence[str] = REPLIES) -> None:
-        """Report the first attempt at some messages that were accepted last, each by its owner."""
+        """Report the first attempt at some messages that were accepted last, each by its owner, some in parts."""
         by_owner: dict[NodeId, list[Outcome]] = defaultdict(list)
-        for message in self.under_way[:count]:
+        chosen, self.under_way = self.under_way[:count], self.under_way[count:]
+        for message in chosen:
             info = self.member.machine.reader.get(number_of(message))
-            if info is not None and len(info.recipients) == 1 and not info.recipients[0].attempts:
-                reply = self.random.choice(replies)
-                by_owner[info.owner].append(
-                    Outcome(message, info.epoch, (Attempt(0, 1, DELIVERED, 0, "2.0.0", reply, "mx[::1]", "plain"),))
-                )
-        del self.under_way[:count]
+            if info is None or not (fresh := [each.ordinal for each in info.recipients if not each.attempts]):
+                continue
+            reply = self.random.choice(replies)
+            some = self.random.sample(fresh, self.random.choice((1, len(fresh))))
+            results = tuple(Attempt(each, 1, DELIVERED, 0, "2.0.0", reply, "mx[::1]", "plain") for each in some)
+            by_owner[info.owner].append(Outcome(message, info.epoch, results))
+            self.under_way += [message] * (len(some) < len(fresh))
         for node, outcomes in by_owner.items():
             repeated = outcomes[: self.random.random() < 0.1]
             self.say(node, outcomes_command(*outcomes, *repeated, names_servers=self.random.random() < 0.5))
@@ -176,7 +182,7 @@ class Writer:
             if self.random.random() < 0.5:
                 self.unusual()
             if self.random.random() < 0.6:
-                self.deliver(self.random.randrange(8))
+                self.deliver(self.random.randrange(16), self.random.choice((REPLIES, REPLIES[:4])))
 
 
 class Node:
@@ -260,13 +266,31 @@ def test_mail_that_is_delivered_at_once_is_never_stored_in_the_queue(
     for _ in range(50):
         writer.accept(A)
         writer.accept(B)
-        writer.deliver(2, ["250 2.0.0 Ok: queued as 4F", 'said "250"'])
+        while writer.under_way:
+            writer.deliver(2, ["250 2.0.0 Ok: queued as 4F", 'said "250"'])
     node = Node(str(tmp_path / "compiled.db"), A, compiled=True)
     monkeypatch.setattr(node.machine._queue, "command", _never)
     node.apply(writer.blocks)
     assert node.machine.digest_now() == writer.member.machine.digest_now()
     assert len(node.machine._queue._messages) == 0
-    assert node.machine.counts()["delivered"] == 100
+    assert node.machine.counts()["ended"] == 100
+
+
+def test_a_delivery_of_an_older_message_leaves_the_others_in_the_ledger(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    writer = Writer(str(tmp_path / "alone.db"), 0)
+    for _ in range(4):
+        writer.accept(A, FULL)
+    writer.under_way = [writer.under_way[place] for place in (2, 0, 3, 1)]
+    writer.deliver(4, ["250 ok"])
+    node = Node(str(tmp_path / "compiled.db"), A, compiled=True)
+    node.apply(writer.blocks[:-3])
+    node.restart()
+    monkeypatch.setattr(node.machine._queue, "command", _never)
+    node.apply(writer.blocks[-3:])
+    assert node.machine.counts()["ended"] == 4
+    assert tables(node.path) == tables(writer.member.path)
 
 
 def _never(item: object) -> None:
@@ -378,7 +402,9 @@ def test_both_implementations_treat_damaged_headers_alike(tmp_path: Path, seed: 
     for number in range(1, 1500):
         index = len(payloads) + 1
         if chance.random() < 0.5:
-            command = bytearray(commands.encode_accept(chance.choice((PLAIN, FULL, FULL, *UNUSUAL[:3])), [b"body"]))
+            command = bytearray(
+                commands.encode_accept(chance.choice((PLAIN, FULL, FULL, JUDGED, *UNUSUAL[:3])), [b"body"])
+            )
         else:
             reported = [
                 Outcome(id_of_entry(at), at, (Attempt(0, 1, DELIVERED, 0, "2.0.0", chance.choice(REPLIES[:6])),))
