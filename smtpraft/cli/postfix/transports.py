@@ -257,8 +257,8 @@ class Transports:
             advice = f"copy it and {OAUTH_FILE}, and run again; or set the route's oauth_url and oauth_client_id"
             self._report.urgent(where, f"the token file for XOAUTH2 is not read; {advice}")
             return None
-        text = "if the provider replaces a refresh token at each use, give the nodes their own while Postfix runs"
-        self._report.urgent(where, f"{text} (docs/oauth.md)")
+        advice = "if the provider replaces a refresh token at each use, give the nodes their own while Postfix runs"
+        self._report.urgent(where, f"{advice} (docs/oauth.md)")
         return msgspec.structs.replace(
             route,
             user=tokens.user or route.user,
