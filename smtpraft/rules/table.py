@@ -144,5 +144,6 @@ class RuleSearch:
     def _for_address(self, condition: str, address: str) -> int:
         """Return the rules whose `login`, `sender` or `recipient` holds for an address."""
         index = self._table.conditions[condition]
-        lists = self._lists.of_address(address, self._delimiters) if index.lists and address else ()
-        return index.holding(index.hits(address_keys(address, self._delimiters), lists), self._unsure_hits[condition])
+        delimiters = "" if condition == "login" else self._delimiters  # `ann-marie` is another account than `ann`
+        lists = self._lists.of_address(address, delimiters) if index.lists and address else ()
+        return index.holding(index.hits(address_keys(address, delimiters), lists), self._unsure_hits[condition])

@@ -131,3 +131,11 @@ def test_without_a_sender_the_groups_of_from_are_those_of_the_header() -> None:
     decision = decided("www@db.lan", header=[r"/^X-Shop: (\w+)$/"], set_from=r"\1@example.org")
     decision.header = header_text(b"A: 1\r\nX-Shop: books\r\nB: 2\r\n")
     assert decision.edited(b"From: a@db.lan\r\n") == b"From: books@example.org\r\n"
+
+
+@pytest.mark.parametrize("pattern", ["ann@example.org", "ann@", "list:staff"])
+def test_a_login_has_no_tag_so_that_no_account_gets_the_rules_of_another(pattern: str) -> None:
+    table = RuleTable([RuleSettings(login=[pattern], skip=["limits"])])
+    search = RuleSearch(table, ListIndex.of({"staff": ["ann@example.org"]}), "+-")
+    found = [search.for_client("users", "::1", 587, "pc", f"{name}@example.org") for name in ("ann", "ann-marie")]
+    assert list(map(bool, found)) == [True, False]
