@@ -32,7 +32,7 @@ from smtpraft.smtp.command import NO_DSN, original_recipient
 from smtpraft.smtp.completion import Completion, completion_of, inserted
 from smtpraft.smtp.gate import SUPERSEDED, GateState, SessionGate
 from smtpraft.smtp.grant import DomainVerdict, Grant
-from smtpraft.smtp.policy import ACCEPTED_ELSEWHERE, RelayPolicy, Rights, Terms, client_address
+from smtpraft.smtp.policy import ACCEPTED_ELSEWHERE, RelayPolicy, Rights, Terms
 from smtpraft.smtp.services import Services
 from smtpraft.smtp.signing import Signing
 from smtpraft.smtp.state import COMMIT_BYTES_PER_S, Client, Transaction, further_aliases, note_overlap
@@ -208,7 +208,7 @@ class MailHandler:
         if client.user:
             client.rights = self.policy.rights_of_users
         elif not client.needs_login:
-            client.rights = self.policy.rights_of(client_address(client.client_host.removeprefix("IPv6:")))
+            client.rights = self.policy.rights_of(client.address)
 
     def offers_login(self, client: Client) -> bool:
         """True if the client's listener takes AUTH."""
@@ -252,7 +252,7 @@ class MailHandler:
         if not reply.startswith("5") or rule in self._filters_for_all:
             return reply
         is_stranger = not (client.rights.relay or client.needs_login)
-        stranger = client_address(client.client_host.removeprefix("IPv6:")) if is_stranger else None
+        stranger = client.address if is_stranger else None
         is_deferred = self.policy.is_accepted_elsewhere(self._terms, stranger, rule, size_bytes)
         return ACCEPTED_ELSEWHERE if is_deferred else reply
 

@@ -110,6 +110,7 @@ class Client(Session):
 
     def __init__(self, loop: asyncio.AbstractEventLoop, address: IpAddress | None, rights: Rights) -> None:
         super().__init__(loop)
+        self.address = address
         self.client_host = address_literal(address)
         """`192.0.2.1` or `IPv6:2001:db8::1`."""
         self.rights = rights
@@ -123,6 +124,11 @@ class Client(Session):
         """Identifies the password that was used (`Step.credential`)."""
         self.denial = ""
         """If not empty, the client was admitted only to finish its TLS handshake and receive this reply."""
+
+    @property
+    def bare_host(self) -> str:
+        """`client_host` without `IPv6:`."""
+        return self.client_host.removeprefix("IPv6:")
 
     def end_filtering(self) -> None:
         """End the session in the filter process, if it has begun."""

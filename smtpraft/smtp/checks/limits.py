@@ -14,7 +14,6 @@ from smtpraft.logins.bans import network_of
 from smtpraft.mail.mailbox import canonical_address, canonical_domain, split
 from smtpraft.smtp.checks.chain import INTERNAL_ERROR, PASS, SmtpCheck, Verdict, after_lookup
 from smtpraft.smtp.grant import Grant
-from smtpraft.smtp.policy import client_address
 from smtpraft.smtp.state import Client, Transaction
 
 log = logging.getLogger("smtpraft.smtp.limits")
@@ -117,10 +116,9 @@ class _CountedRecipients:
 
     def __init__(self, limits: Limits, client: Client, accepted: set[tuple[str, str]]) -> None:
         """`accepted` is the transaction's `recipients_seen`."""
-        address = _address_of(client)
         self._limits = limits
         self._client = client
-        self._name = client.user or (network_of(address) if client_address(address) else address)
+        self._name = client.user or (network_of(client.bare_host) if client.address else client.bare_host)
         self._is_trusted = client.rights.relay  # relay networks are counted with the logins, out of strangers' reach
         self._accepted = accepted
         self._latest = ("", "")
@@ -190,16 +188,12 @@ def _deferral(client: Client, quota: _Quota) -> str:
 
 
 def _is_stranger(client: Client) -> bool:
-    return not (client.rights.relay or client.needs_login) and client_address(_address_of(client)) is not None
-
-
-def _address_of(client: Client) -> str:
-    return client.client_host.removeprefix("IPv6:")
+    return not (client.rights.relay or client.needs_login) and client.address is not None
 
 
 def _greylist_network(client: Client) -> str:
     """Return the client's /24 or /64. A sender with several servers may retry from a neighbouring address."""
-    network = network_of(_address_of(client))
+    network = network_of(client.bare_host)
     return network if ":" in network else network.rpartition(".")[0]
 
 

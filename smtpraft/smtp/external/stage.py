@@ -216,7 +216,7 @@ class ExternalFilters(SmtpCheck):
         version, _, cipher = client.tls.partition(" ")
         peer, local = (each if isinstance(each, tuple) else ("", 0) for each in (client.peer, client.local))
         return ClientFacts(
-            address="" if client.client_host == "unknown" else client.client_host.removeprefix("IPv6:"),
+            address="" if client.address is None else client.bare_host,
             port=peer[1],
             helo=client.host_name or "",
             is_extended=client.extended_smtp,
