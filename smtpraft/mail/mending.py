@@ -62,21 +62,30 @@ def mended(content: Sequence[bytes]) -> Sequence[bytes]:
 
 def _mended(section: bytes) -> bytes:
     """Return the repaired section. It may have 10,000 lines, so this uses searches and no loop over fields."""
-    trace = _TRACE.match(section)
-    start = trace.end() if trace else 0
-    mbox_lines = _MBOX_LINES.match(section, start)
-    if mbox_lines:
-        start = mbox_lines.end()
-    before = section[: trace.end() if trace else 0]
-    if mbox_lines:
-        before += (b"\n" + mbox_lines[0][:-1]).replace(b"\n", b"\nX-Mailbox-Line: ")[1:] + b"\n"
-    rest = b"\n" + _BYTE_ORDER_MARK.sub(b"", section[start:], count=1)
+    trace_end, start, rest = _below_trace(section)
+    before = section[:trace_end]
+    if start > trace_end:
+        before += (b"\n" + section[trace_end : start - 1]).replace(b"\n", b"\nX-Mailbox-Line: ")[1:] + b"\n"
     if _NO_FIELD.match(rest):  # there is no header
         return before + b"\r\n" + section[start:]
     if (end := fields_end(rest)) < len(rest):
         header, rest = rest[:end], rest[end - 1 :]
         before += _DROPPED.sub(b"\n", header)[1:] + b"\r\n"
     return before + _DROPPED.sub(b"\n", rest)[1:]  # also after a non-field line, which may be a malformed field
+
+
+def _below_trace(section: bytes) -> tuple[int, int, bytes]:
+    """Return the ends of the trace fields and of the mbox lines, and LF plus the rest without its byte order mark."""
+    trace_end = trace.end() if (trace := _TRACE.match(section)) else 0
+    start = mbox_lines.end() if (mbox_lines := _MBOX_LINES.match(section, trace_end)) else trace_end
+    return trace_end, start, b"\n" + _BYTE_ORDER_MARK.sub(b"", section[start:], count=1)
+
+
+def delivered_end(section: bytes) -> int:
+    """Return the offset at which `mended` ends a client's header section, once our `Received:` line is above it."""
+    ours = b"Received:\r\n"
+    _, start, rest = _below_trace(ours + section)
+    return start - len(ours) if _NO_FIELD.match(rest) else len(section) - len(rest) + fields_end(rest)
 
 
 def fields_end(section: bytes, start: int = 0) -> int:

@@ -12,6 +12,7 @@ from smtpraft.mail.header import NAME, name, value
 _FOLDED_OR_OBSOLETE: Final = re.compile(rb"\n[!-9;-~]*+[ \t]")
 _FOLD: Final = re.compile(rb"\n(?=[ \t])")
 _OBSOLETE_NAME: Final = re.compile(rb"(\n%b)[ \t]++(?=:)" % NAME)  # RFC 5322 §4.5
+_BYTE_ORDER_MARKS: Final = re.compile(rb"\n(?:\xef\xbb\xbf)++(?=[!-~])")  # delivery may remove them
 _WORD: Final = re.compile(rb'(?:"[^"]*+"|[^\s"<>(),;:])++')
 # The name in `Cron <root>` and in `root (Cron)`, as programs write who know no domain.
 _DISPLAY_NAME: Final = re.compile(rb'"?([\w .-]{1,200}+)"? *+<[^<>]*+>|[^\s()]++ \(([\w .-]{1,200}+)\)')
@@ -20,6 +21,8 @@ _DISPLAY_NAME: Final = re.compile(rb'"?([\w .-]{1,200}+)"? *+<[^<>]*+>|[^\s()]++
 def header_text(section: bytes) -> bytes:
     """Return the fields of a header section, unfolded and not decoded, with LF between them."""
     text = b"\n" + section.replace(b"\r", b"")
+    if not text.isascii():
+        text = _BYTE_ORDER_MARKS.sub(b"\n", text)
     if _FOLDED_OR_OBSOLETE.search(text):
         text = _FOLD.sub(b"", text)
         if _OBSOLETE_NAME.search(text):

@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import re
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import cache, partial
@@ -19,15 +20,15 @@ from typing import Final, TypeVar
 
 from smtpraft.config import SmtpSettings, configured_filters
 from smtpraft.features import Feature
-from smtpraft.mail.header import SECTION_BYTES_MAX, SECTION_LINES_MAX, section_of
-from smtpraft.mail.mending import fields_end
+from smtpraft.mail.header import COLON, SECTION_BYTES_MAX, SECTION_LINES_MAX, section_of
+from smtpraft.mail.mending import delivered_end, fields_end
 from smtpraft.rules.decision import RefusedByRule, RuleDecision
 from smtpraft.rules.header import header_text
 from smtpraft.rules.patterns import RELAY_NETWORKS, STRANGERS, USERS
 from smtpraft.rules.table import RuleSearch, table_of
 from smtpraft.smtp.checks.chain import CANNOT_HOLD, PASS, SmtpCheck, Verdict
 from smtpraft.smtp.command import MailArguments
-from smtpraft.smtp.completion import header_start
+from smtpraft.smtp.completion import completion_of, header_start
 from smtpraft.smtp.grant import Grant
 from smtpraft.smtp.services import Services
 from smtpraft.smtp.state import Client, Transaction
@@ -38,6 +39,8 @@ log = logging.getLogger("smtpraft.smtp.rules")
 HEADER_TOO_LARGE: Final = "552 5.3.4 Error: the header is too large"  # padding must not hide a field from a rule
 _LINES_ON_LOOP_MAX: Final = 300
 _RECIPIENTS_ON_LOOP_MAX: Final = 50
+_FROM_FIELD: Final = re.compile(rb"From" + COLON)  # `From : …` only looks like an mbox line
+_CONTINUATION: Final = re.compile(rb"(?:[ \t][^\n]*+\n)++")
 
 _T = TypeVar("_T")
 
@@ -72,8 +75,7 @@ class EnvelopeRules(SmtpCheck):
             client.candidates = 0
             return True
         kind = USERS if client.user else RELAY_NETWORKS if client.rights.relay else STRANGERS
-        address = client.client_host.removeprefix("IPv6:")
-        rules = search.for_client(kind, address, client.port, client.host_name or "", client.user)
+        rules = search.for_client(kind, client.bare_host, client.port, client.host_name or "", client.user)
         client.candidates = rules = rules and rules & search.for_address("sender", sender)
         client.unsure = search.unsure
         return not rules & (self.table.at_mail if search.unsure else self._acting)
@@ -179,10 +181,9 @@ class _RulesAtDot(SmtpCheck):
             except RefusedByRule as refused:
                 return self._rules.refusal(client, envelope, refused)
 
-        line_count = section.count(b"\n")
-        if line_count > SECTION_LINES_MAX or len(section) >= SECTION_BYTES_MAX:
+        if _is_too_large(section):
             return HEADER_TOO_LARGE
-        has_many = line_count > _LINES_ON_LOOP_MAX or len(envelope.recipients_seen) > _RECIPIENTS_ON_LOOP_MAX
+        has_many = section.count(b"\n") > _LINES_ON_LOOP_MAX or len(envelope.recipients_seen) > _RECIPIENTS_ON_LOOP_MAX
         if has_many or len(section) > self._table.quick_bytes_max:
             return on_thread()
         try:
@@ -258,6 +259,8 @@ class RuleEdits(_RulesAtDot):
             return PASS
         decision = self._rules.decision(client, envelope)
         section, start = _header_of(client, envelope.content_blocks) if decision.edits_header else (b"", 0)
+        if not (client.rights.relay or _is_too_large(section)):
+            section = section[: delivered_end(section)]  # an edit must not make fields of what a milter took for text
         envelope.trace = envelope.trace or self._next_trace()
         written = {"@".join(filter(None, key)): self._rules.address_of(key) for key in sorted(envelope.recipients_seen)}
 
@@ -289,16 +292,28 @@ def _thread() -> ThreadPoolExecutor:
     return ThreadPoolExecutor(1, "smtpraft-rules")
 
 
+def _is_too_large(section: bytes) -> bool:
+    return section.count(b"\n") > SECTION_LINES_MAX or len(section) >= SECTION_BYTES_MAX
+
+
 def _header_of(client: Client, content: list[bytes]) -> tuple[bytes, int]:
     """Return the content up to the end of its header section, and the offset of the first field.
 
     Our own programs may omit the header, or the empty line. A stranger's malformed line must hide no field behind it.
     """
     section = section_of(content)
+    if section.startswith((b" ", b"\t")):
+        return b"", 0
     start, has_fields = header_start(section)
-    if client.rights.relay:
-        return section[: fields_end(section, start) if has_fields else start], start
-    return (b"" if section.startswith((b" ", b"\t")) else section), start
+    if start and _FROM_FIELD.match(section):
+        start, has_fields = 0, True
+    elif start and (folded := _CONTINUATION.match(section, start)):  # it would continue a field that a rule adds
+        if client.rights.relay and completion_of(content, client.user != ""):
+            return section[:start], start  # the completion makes it the body
+        start = folded.end()
+    if client.rights.relay and (end := fields_end(section, start) if has_fields else start) < len(section):
+        return section[: max(end, delivered_end(section))], start
+    return section, start
 
 
 def _replace_header(envelope: Transaction, section: bytes, start: int, edited: bytes) -> None:

@@ -10,6 +10,8 @@ import pytest
 
 from smtpraft.cluster.base.level import LEVEL
 from smtpraft.config import Config, RuleSettings
+from smtpraft.mail.header import fields, section_of
+from smtpraft.mail.mending import mended
 from smtpraft.node.settings.loading import with_document
 from smtpraft.node.signing import signer_of
 from smtpraft.recipients.result import RecipientAnswer, routed_via
@@ -80,8 +82,8 @@ async def test_mail_on_which_no_rule_acts_stays_on_the_fast_path() -> None:
     assert peer.server.statistics.rules_applied == {}
     assert peer.accepted[0][0].sender == "joe@far.example"
     [check] = peer.session._chain.grant.message_checks
-    fields = (b"", b"X-Spam: 1\r\n", b"User-Agent: 1\r\n")
-    assert [check(peer.session.session, [field + LETTER]) for field in fields] == [True, False, False]
+    added = (b"", b"X-Spam: 1\r\n", b"User-Agent: 1\r\n")
+    assert [check(peer.session.session, [field + LETTER]) for field in added] == [True, False, False]
     assert await send(peer, "joe@far.example", ANN, "x@mx.test") == [250, 250, 550, 354, 250]
     assert await send(peer, content=b"User-Agent: 1\r\n" + LETTER) == TAKEN
     assert b"User-Agent" not in peer.accepted[-1][1]
@@ -227,3 +229,40 @@ async def test_a_refused_mail_command_leaves_nothing_to_the_next() -> None:
     assert await send(peer, "bob@mx.test") == [553]
     assert await send(peer, ANN) == TAKEN
     assert peer.accepted[0][0].held == ""
+
+
+def delivered_header(peer: Peer) -> list[bytes]:
+    """Return the fields below our `Received:` line, as the next server gets them."""
+    return fields(section_of(mended([peer.accepted[-1][1]])))[1:]
+
+
+@pytest.mark.parametrize("host", [STRANGER, "127.0.0.1"])
+@pytest.mark.parametrize(
+    "before", [b"Received: x\r\n\xef\xbb\xbf", b"Received: x\r\nFrom x\r\n", b"From x\r\n y\r\nReceived: x\r\n"]
+)
+async def test_a_line_that_delivery_repairs_hides_no_field(host: str, before: bytes) -> None:
+    content = before + b"X-Trusted: yes\r\n\r\nText\r\n"
+    peer = await greeted(host=host)
+    assert await send(peer, content=content) == TAKEN
+    assert b"X-Trusted: yes\r\n" in delivered_header(peer)
+    peer = await greeted(f'header = "X-Trusted", {NO}', host=host)
+    assert (await send(peer, content=content))[-1] == 550
+    peer = await greeted('remove_headers = "X-Trusted"', host=host)
+    assert await send(peer, content=content) == TAKEN
+    assert b"X-Trusted" not in peer.accepted[0][1]
+
+
+async def test_a_from_field_in_obsolete_syntax_is_no_mbox_line() -> None:
+    peer = await greeted(f'header = "From: boss@mx.test", {NO}', host=STRANGER)
+    assert (await send(peer, content=b"From : boss@mx.test\r\nSubject: pay\r\n\r\n"))[-1] == 550
+
+
+@pytest.mark.parametrize(
+    "before", [b" no\r\n", b"From x\r\n no\r\n\r\n", b"no field\r\n", b"Received: x\r\nno field\r\n"]
+)
+async def test_a_stranger_cannot_continue_an_added_field_or_have_it_turn_text_into_fields(before: bytes) -> None:
+    peer = await greeted('add_header = "X-External: yes"', host=STRANGER)
+    assert await send(peer, content=before + LETTER) == TAKEN
+    assert delivered_header(peer).count(b"X-External: yes\r\n") == 1
+    assert b"Subject: hello\r\n" not in delivered_header(peer)
+    assert peer.accepted[0][1].endswith(LETTER)
