@@ -21,7 +21,16 @@ FROM_THE_START: Final = (README, "getting-started.md")
 """Pages that are typed on a machine without smtpraft."""
 AT_ONE_NODE: Final = (
     *("api.md", "certificates.md", "commands.md", "configuration.md", "from-postfix.md", "internet.md"),
-    *("metrics.md", "people.md", "queue.md", "finding-mail.md", "tasks.md", "troubleshooting.md", "explain.md"),
+    *(
+        "lists.md",
+        "metrics.md",
+        "people.md",
+        "queue.md",
+        "finding-mail.md",
+        "tasks.md",
+        "troubleshooting.md",
+        "explain.md",
+    ),
 )
 """Pages that are typed beside a running node."""
 WITHOUT_THE_PACKAGE: Final = "Without the Debian package"

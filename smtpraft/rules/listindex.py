@@ -68,8 +68,8 @@ class ListIndex:
         return sorted({*BUILT_IN, *self._names, *self._sizes})
 
     def exists(self, name: str) -> bool:
-        """True if there is such a list. It may be empty."""
-        return name in self._names or name in self._sizes or name in BUILT_IN
+        """True if rules can use this list. It may be empty, but not half imported or half deleted."""
+        return name in self._names or name in BUILT_IN
 
     def size(self, name: str) -> int:
         """Return the number of entries in a list."""

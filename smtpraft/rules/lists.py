@@ -5,6 +5,7 @@ Records, in the space LISTS:
     NAME            nothing                     the list exists, even if it is empty
     NAME ENTRY      MessagePack of `Entry`
 
+NAME is written last and deleted first, because a rule that refuses all but a list must never see a part of it.
 An entry expires when the leader deletes it. So a look-up reads no clock, and all nodes and workers agree.
 """
 
@@ -18,7 +19,7 @@ from typing import Final
 import msgspec
 
 from smtpraft.errors import SmtpRaftError
-from smtpraft.rules.listindex import BUILT_IN, ListIndex, canonical_entry, check_name, key_of
+from smtpraft.rules.listindex import ListIndex, canonical_entry, check_name, key_of
 from smtpraft.spool.importing.sources import Build, SourceRow
 from smtpraft.spool.recordclient import Records
 from smtpraft.spool.records import BATCH_RECORDS_MAX, Space
@@ -77,8 +78,8 @@ class Lists:
         return _decode(value) if value else None
 
     def check_exists(self, name: str) -> None:
-        """Raise NotListed unless there is such a list."""
-        if not self.index.exists(name):
+        """Raise NotListed unless there is such a list, or a part of one."""
+        if not (self.index.exists(name) or self.index.size(name)):
             raise NotListed(f"there is no list {name}: `smtpraft list show` names all")
 
     def table(self, name: str, expire_s: int = 0) -> ListTable:
@@ -114,13 +115,12 @@ class Lists:
         """Delete a list, and return the number of entries that it had. `block` and `allow` are only emptied."""
         await self._records.catch_up()
         self.check_exists(name)
+        await self._records.write_batch(Space.LISTS, {name: None}, if_unchanged=False)
         known, prefix = self.keys(), key_of(name, "")
         keys = await asyncio.to_thread(lambda: [key for key in known if key.startswith(prefix)])
         for start in range(0, len(keys), BATCH_RECORDS_MAX):
             batch = dict.fromkeys(keys[start : start + BATCH_RECORDS_MAX])
             await self._records.write_batch(Space.LISTS, batch, if_unchanged=False)
-        if name not in BUILT_IN:
-            await self._records.write_batch(Space.LISTS, {name: None}, if_unchanged=False)
         return len(keys)
 
     async def expire(self, is_leader: Callable[[], bool]) -> None:

@@ -292,12 +292,15 @@ class Records:
         """
         values: dict[Space, dict[str, bytes]] = {space: {} for space in _SPACES.values()}
         revisions: dict[Space, dict[str, int]] = {space: {} for space in _SPACES.values()}
-        lists, unseen = [], self._revisions[Space.LISTS].copy()
+        entries, names, unseen = list[Record](), list[Record](), self._revisions[Space.LISTS].copy()
         for record in self._machine.reader.records():
             if record.space == _LISTS:
                 if unseen.pop(record.key, ABSENT) != record.revision:
-                    lists.append(record)
+                    (entries if record.value else names).append(record)
             elif (space := _SPACES.get(record.space)) is not None and record.value is not None:
                 values[space][record.key] = record.value
                 revisions[space][record.key] = record.revision
-        return values, revisions, lists + [Record(_LISTS, key, None, ABSENT) for key in unseen]
+        ended: list[Record] = []
+        for key in unseen:
+            (entries if self._known[Space.LISTS][key] else ended).append(Record(_LISTS, key, None, ABSENT))
+        return values, revisions, [*ended, *entries, *names]  # a record without a value says that its list is complete

@@ -69,8 +69,13 @@ async def test_a_list_follows_its_file_and_keeps_what_was_added_by_hand(shell: S
     assert len((await shell.run("list show block"))["entries"]) == 1101
     version = index.version
     assert effects(await shell.run(replace, "".join(lines))) == {}
-    for text in ("", "".join(lines[:800]), "ERROR: no such table\n" * 2):
+    for text in ("", "".join(lines[:800])):
         assert "--force" in await shell.run(replace, text, Exit.DATA)
+    assert "--force" not in await shell.run(replace, "ERROR: no such table\n", Exit.DATA)
+    for text in (" a | b\n---+---\n", f"{ANN}|{BOB}\n", f"{ANN}\t\\N\n"):
+        assert "psql" in await shell.run(replace, text, Exit.DATA)
+    result = await shell.run(replace, "".join([*lines[1:], f"0@\n{ANN} OK\n192.0.2.1 - 192.0.2.9"]), Exit.DATA)
+    assert (effects(result), len(result["left_out"])) == ({}, 3), "nothing is deleted while a line cannot be read"
     text = "".join([*lines[2:], "1@example.net\n::1\n"])
     tried = await shell.run(f"{replace} --dry-run", text)
     assert index.version == version
@@ -79,7 +84,12 @@ async def test_a_list_follows_its_file_and_keeps_what_was_added_by_hand(shell: S
     await shell.run(f"{replace} --force")
     await shell.run("list delete block", status=Exit.USAGE)
     await shell.run("list show other", status=Exit.NO_SUCH)
-    assert (await shell.run("list show"))["lists"] == [{"name": "allow", "size": 1}, {"name": "block", "size": 1}]
+    states: list[tuple[int, bool]] = []
+    index.subscribe(lambda: states.append((index.size("new"), index.exists("new"))))
+    await shell.run("list import new FILE", "".join(lines))
+    await shell.run("list delete new --all")
+    assert {size for size, exists in states if exists} == {1100}, "no rule sees a part of a list"
+    assert {one["name"]: one["size"] for one in (await shell.run("list show"))["lists"]} == {"allow": 1, "block": 1}
 
 
 async def test_aliases_follow_their_source_and_no_other_is_touched(shell: Shell) -> None:

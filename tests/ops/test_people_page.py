@@ -10,8 +10,11 @@ from typing import Final
 
 import pytest
 
+from smtpraft.cluster.base.level import LEVEL
 from tests.rig.cluster.daemon import daemon
 from tests.rig.programs import screenshots
+from tests.rig.smtp_client import send
+from tests.rig.waiting import until
 
 from .browser import Page, browser
 
@@ -177,6 +180,46 @@ def _look(tmp_path: Path, address: str) -> None:
         streams = sum("/v1/events" in url for url in page.requested)
         page.wait("document.getElementById('live').classList.contains('on')")
         assert streams == 2, "one was refused, and the other goes on"
+
+
+async def test_an_operator_blocks_a_sender_from_the_search_and_asks_what_would_happen(tmp_path: Path) -> None:
+    async with daemon(tmp_path / "node", relay_networks=[]) as (node, _):
+        await until(lambda: node.node.status().level == LEVEL)
+        await asyncio.to_thread(send, node.mail.smtp.addresses[0][1], "offers@spam.example", "ann@example.org")
+        await node.client.catch_up()
+        await asyncio.to_thread(_block, tmp_path, "http://{}:{}/".format(*node.admin.address))
+        index = node.mail.lists.index
+        assert (index.size("block"), index.of_client("127.0.0.1")) == (0, ("allow",))
+
+
+def _block(tmp_path: Path, address: str) -> None:
+    where = screenshots(tmp_path)
+    with browser(tmp_path) as page:
+        page.look(1360, 900)
+        page.open(address)
+        page.wait("document.getElementById('live').classList.contains('on')")
+        page.enter("#search-text", "spam.example")
+        for verb, entry in (("Block", "@spam.example"), ("Allow", "127.0.0.1")):
+            page.click("#result-rows button", verb)
+            _fill(page, entry=entry, expire="86400", comment=EVIL)
+            page.photograph(where / f"lists-{verb.lower()}.png", whole=False)
+            _submit(page)
+            page.wait_text("#change-fields", f"is in the list {verb.lower()}")
+            _close(page)
+        page.click("#lists summary")
+        page.wait_text("#list-rows", EVIL)
+        page.click("#explain summary")
+        for name, value in (("client", "192.0.2.1"), ("sender", "x@spam.example"), ("recipients", "ann@example.org")):
+            page.enter(f"#explain-form [name={name}]", value)
+        page.wait_text("#explain-status .pill", "refused")
+        assert "is blocked" in page.text("#explain-rows")
+        page.photograph(where / "lists.png")
+        page.look(390, 800, phone=True)
+        page.photograph(where / "lists-phone.png")
+        assert page.run("document.documentElement.scrollWidth") <= 390
+        page.click("#list-rows button", "Delete")
+        _confirm(page)
+        page.wait_text("#list-rows", "The list is empty.")
 
 
 def _open_by_keyboard(page: Page) -> None:

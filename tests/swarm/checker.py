@@ -118,6 +118,8 @@ def unfiltered(ledger: Ledger) -> Iterator[str]:
             yield f"{sent.message_id} reached {copy.mailbox} through {copy.filters}"
         if copy.sender_checks != (not sent.is_user):
             yield f"{sent.message_id} reached {copy.mailbox} with {copy.sender_checks} results of sender checks"
+        if copy.marks != sent.is_marked:
+            yield f"{sent.message_id} reached {copy.mailbox} with {copy.marks} header fields of rules"
 
 
 def wrongly_signed(ledger: Ledger) -> Iterator[str]:

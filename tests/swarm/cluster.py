@@ -29,6 +29,7 @@ from .descriptors import by_kind, targets_of
 from .far_side import LMTP_PORT, MILTER_PORT, RELAYS
 from .ledger import Ledger, Outage, Usage
 from .plan import Plan
+from .rules import RULES
 from .settings import FIRST_DOCUMENT, FIRST_SECRETS, SECRET, SIZE, TRUSTED
 
 LIMIT_S: Final = 90.0  # only ends a run that would hang
@@ -314,6 +315,7 @@ class Cluster:
             "smtp.user_recipients_per_hour": 100_000_000,  # counted, and never reached
             "smtp.client_recipients_per_hour": 100_000_000,
             "smtp.blocklists": f'["{BLOCKLIST}"]',
+            "smtp.rules": RULES,
             "smtp.max_connections": 1000,  # the operator edits this line
             "delivery.nameservers": f'["{network.SERVICES}"]',
             "delivery.private_destinations": "true",

@@ -11,6 +11,7 @@ import dkim
 
 from .addresses import HOME
 from .ledger import Copy
+from .rules import MARK
 from .settings import KEY
 
 
@@ -31,6 +32,7 @@ def read(content: bytes, sender: str, node: str, records: Mapping[str, str]) -> 
     copy = Copy(message_id_of(head), "", node, 0.0, sender, digest_of(content))
     copy.filters = tuple(each.strip() for each in fields.get_all("X-Filtered", ()))
     copy.sender_checks = sum("spf=" in each for each in fields.get_all("Authentication-Results", ()))
+    copy.marks = len(fields.get_all(MARK, ()))
     if signatures := fields.get_all("DKIM-Signature", ()):
         copy.settings[KEY] = selector = re.findall(r"[;\s]s=([\w-]+);", signatures[0])[0]
         is_ours = len(signatures) == 1 and f"d={HOME};" in signatures[0] and selector in records

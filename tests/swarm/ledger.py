@@ -38,6 +38,8 @@ class Sent:
     """Recipients that do not exist, or to which this client may not send, and that got 250."""
     settings: dict[str, str] = field(default_factory=dict)
     """The values that the replies have shown, by the names of `settings.py`."""
+    is_marked: bool = False
+    """A rule adds a header field to it."""
 
     @property
     def is_acknowledged(self) -> bool:
@@ -65,6 +67,8 @@ class Copy:
     """The number of header fields that report them."""
     settings: dict[str, str] = field(default_factory=dict)
     """The key, the route and the password with which it came, by the names of `settings.py`."""
+    marks: int = 0
+    """The number of header fields that rules have added."""
 
 
 @dataclass(slots=True)

@@ -20,6 +20,7 @@ from .addresses import FAR, FAR_HOSTS, GUESTS, HOME, PAID, PASSWORD, ROUTED, kin
 from .copies import digest_of
 from .ledger import Ledger, Sent
 from .network import Machine, client_address
+from .rules import ARCHIVE, COPIED, MARKED
 from .settings import ALLOWED, DENIED, MX, NETWORK, SIZE, STORE, TRUSTED, client_in
 
 _T = TypeVar("_T")
@@ -53,6 +54,8 @@ class Caller:
     has_tls: bool = True
     network: str = ""
     """Of a relay client."""
+    is_listed: bool = False
+    """All its recipients must be refused."""
 
     @property
     def is_user(self) -> bool:
@@ -110,6 +113,11 @@ class Mail:
         """Return when the node has taken a message from a user, and one from a stranger."""
         until_blocking(lambda: self._probe(machine) or time.sleep(1), f"{who} takes mail", limit_s)
 
+    def try_sender(self, machine: Machine, sender: str, is_listed: bool) -> bool:
+        """Send a stranger's message in a new session. Return True if the node has decided on it."""
+        caller = Caller(sender, 25, client_address(0), has_tls=False, is_listed=is_listed)
+        return not self._send(caller, [Letter(sender, [COPIED[0]], b"Hello\r\n")], machine)
+
     def _probe(self, machine: Machine) -> bool:
         for sender, port, domain in ((self.users[0], 587, FAR), (f"box-probe@{FAR}", 25, HOME)):
             letter = Letter(sender, [f"box-probe@{domain}"], b"Hello\r\n")
@@ -128,6 +136,7 @@ class Mail:
                 sent = Sent(
                     message_id, machine.name, caller.sender, caller.is_user, digest_of(content), time.monotonic()
                 )
+                sent.is_marked = caller.sender.startswith(MARKED)
                 self._ledger.sent.append(sent)
                 try:
                     if client is None:
@@ -221,6 +230,8 @@ class Mail:
             setting, yes, no = (domain, STORE, MX) if domain in GUESTS else (NETWORK, ALLOWED, DENIED)
             if code // 100 != 4:
                 sent.settings[setting] = yes if is_valid else no
+        if caller.is_listed:
+            is_valid = code // 100 == 4  # no decision yet: the greylist must not hide a missing entry
         if code == 421:
             raise smtplib.SMTPResponseException(code, text)
         if code == 250:
@@ -229,6 +240,8 @@ class Mail:
                 sent.wrongly_accepted.append(recipient)
             for mailbox in self.aliases.get(recipient, (recipient,)):
                 (sent.to_return if kind_of(mailbox) in ("gone", "full") else sent.to_deliver).append(mailbox)
+            if recipient in COPIED and ARCHIVE not in sent.to_deliver:
+                sent.to_deliver.append(ARCHIVE)
         elif is_valid:
             sent.objections.append(f"{_text(code, text)} (RCPT {recipient})")
 

@@ -20,6 +20,7 @@ LANES: Final = {
     "maintenance": ("replace", "rolling restart"),
     "document": ("domain", "route", "network", "size", "undo", "two edits"),
     "secrets": ("key", "password"),
+    "lists": ("block", "import", "unlist"),
 }
 """The lanes run side by side. Each takes its actions in turn, so that a short run has as many kinds as possible."""
 CHANGING_LANES: Final = ("document", "secrets")
@@ -30,6 +31,7 @@ _PAUSES_S: Final = {
     "operator": (0.5, 6),
     "maintenance": (10, 50),
     "document": (1, 5),
+    "lists": (4, 12),
 }
 _HURRIED_PAUSES_S: Final = {"document": (0.2, 1.5), "secrets": (0.5, 4)}
 _PAUSE_S: Final = (2, 8)

@@ -35,6 +35,7 @@ from .descriptors import SEGMENTS
 from .far_side import FarSide
 from .faults import Faults
 from .ledger import Fate, Ledger, Usage
+from .lists import Lists
 from .mail import Mail
 from .operations import Operator
 from .plan import CHANGING_LANES, Plan, Step
@@ -59,6 +60,7 @@ class Run:
         self._mail = Mail(self.ledger, [node.machine for node in cluster.nodes], cluster.authority.client())
         self._faults = Faults(cluster, self._far_side)
         self._operator = Operator(cluster, self._mail, self._faults)
+        self._lists = Lists(cluster, self._mail)
         self._changes = Changes(cluster, self._far_side, self.ledger)
         if "document" in plan.lanes:
             self.ledger.first_settings = FIRST_DOCUMENT | FIRST_SECRETS
@@ -72,6 +74,7 @@ class Run:
             for node in nodes:
                 self._wait_ready(node)
             self._operator.prepare()
+            self._lists.prepare()
             self._say("the cluster is ready")
             if self._plan.soak_count:
                 self._soak()
@@ -86,6 +89,8 @@ class Run:
                     self.ledger.serving.append(node.name)
                     if self.ledger.first_settings:
                         self._mail.look(node.machine)
+            if "lists" in self._plan.lanes:
+                self._lists.look()
             self._drain()
             self._read_revisions()
             self.ledger.rest_after = self._at_rest()
@@ -146,6 +151,8 @@ class Run:
         act: Callable[[Step], str] = self._operator.perform
         if lane in CHANGING_LANES:
             act = self._changes.perform
+        elif lane == "lists":
+            act = self._lists.perform
         elif lane not in ("operator", "maintenance"):
             act = self._faults.inflict
         for step in self._plan.steps(lane):

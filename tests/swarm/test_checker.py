@@ -185,6 +185,7 @@ CASES: Final[dict[str, list[list[Doctoring]]]] = {
     ],
     "unfiltered": [
         [edit("copies", STRANGERS, sender_checks=0)],
+        [edit("copies", STRANGERS, marks=1)],
         [edit("copies", USERS, filters=())],
         [edit("copies", USERS, filters=("milter", "milter"))],
     ],

@@ -64,7 +64,7 @@ async function explain() {
   fill("explain-status", answer.ok ? [pill(OUTCOME_TONES[answer.outcome], answer.outcome), " ", isolated(answer.summary)] : problemOf(answer, "may ask this"));
   $("explain-steps").hidden = !answer.ok;
   fill("explain-rows", (answer.steps || []).map((step) => el("tr", {},
-    cell("", {}, el("b", {}, step.stage)), cell("About", { class: "long" }, isolated(step.subject || "–")), cell("Result", { class: "long" }, isolated(step.text)))));
+    cell("", {}, el("b", {}, step.stage)), cell("About", { class: "long" }, isolated(step.subject || "–")), cell("Result", { class: "long" }, el("bdi", { dir: "ltr" }, ...withCode(step.text))))));
 }
 
 $("lists").addEventListener("toggle", showList);

@@ -179,13 +179,17 @@ class ImportHandlers(Handlers):
             results = await ImportSource(self._records, table, body.source).put(
                 rows, body.overwrite, dry_run=body.dry_run
             )
-        written = [row.name for row, (effect, _) in zip(rows, results, strict=True) if effect in ("added", "changed")]
+        written = [row for row, (effect, _) in zip(rows, results, strict=True) if effect in ("added", "changed")]
         warnings: list[str] = []
         if written and not body.dry_run:
             log.info("rows imported table=%s source=%r count=%d", body.table, body.source, len(written))
-        if not table.prefix:
-            for name in written:
-                warnings += self._people.warnings_of(table.canonical(name), is_user=body.table == "users")
+        for row in () if table.space is Space.LISTS else written:
+            name, is_user = table.canonical(row.name), table.space is Space.USERS
+            warnings += self._people.warnings_of(name, is_user=is_user)
+            if is_user and not body.dry_run:
+                log.info("user imported name=%r", name)
+            elif not body.dry_run:
+                log.info("alias changed name=%r targets=%d", row.name, len(row.values))
         return ImportedRowsView([ImportedRowView(*result) for result in results], warnings=warnings or UNSET)
 
     @post("/v1/imports/delete", errors=(409,), timeout_s=ALL_NODES_S)
@@ -194,11 +198,19 @@ class ImportHandlers(Handlers):
         with api_errors():
             names = await ImportSource(self._records, self._table(body.table), body.source).delete(body.names)
         log.info("imported rows deleted table=%s source=%r count=%d", body.table, body.source, len(names))
+        for name in names:
+            if body.table == "users":
+                log.info("user deleted name=%r", name)
+            elif body.table == "aliases":
+                log.info("alias changed name=%r targets=0", name)
         return DeletedImportedView(names)
 
-    @post("/v1/imports/finish", timeout_s=ALL_NODES_S)
+    @post("/v1/imports/finish", errors=(409,), timeout_s=ALL_NODES_S)
     async def finish_import(self, body: SourceRequest) -> FinishedImportView:
-        """Wait until all members have applied an import's changes, and show it among the page's events."""
+        """Wait until all members have applied an import's changes, and let rules use a list that is new."""
+        if body.table.startswith("list:"):
+            with api_errors():
+                await self._lists.add(body.table.removeprefix("list:"), [])
         return FinishedImportView(warnings=unconfirmed(await self._catch_up_all()) or UNSET)
 
     async def _is_supported(self) -> bool:
@@ -215,11 +227,10 @@ class ImportHandlers(Handlers):
 
     async def _prepare(self, body: ImportRowsRequest) -> None:
         if body.table.startswith("list:"):
-            if not body.dry_run:
-                await self._lists.add(body.table.removeprefix("list:"), [])
-        elif body.expire_s:
+            return
+        if body.expire_s:
             raise ApiError(400, "only the entries of lists expire: leave out expire_s")
-        elif body.table == "aliases":
+        if body.table == "aliases":
             await self._wait_settings()
         elif len(body.rows) > USERS_PER_BATCH:
             raise ApiError(400, f"send up to {USERS_PER_BATCH} users at a time")

@@ -65,6 +65,7 @@ class ListSizeView(Struct):
 
     name: str
     size: Annotated[int, doc("The number of its entries.")]
+    is_complete: Annotated[bool, doc("False during its first import or its deletion: its rules then defer mail.")]
 
 
 class AllListsView(Struct):
@@ -123,7 +124,8 @@ class ListHandlers(Handlers):
         """Name all lists. `block` and `allow` always exist."""
         if query.is_linearizable:
             await self._records.catch_up()
-        return AllListsView([ListSizeView(name, self._index.size(name)) for name in self._index.names()])
+        index = self._index
+        return AllListsView([ListSizeView(name, index.size(name), index.exists(name)) for name in index.names()])
 
     @get("/v1/lists/entries", AccessRole.OPERATE, errors=(404,), timeout_s=ALL_NODES_S)
     async def list_entries(self, query: ListEntriesQuery) -> ListPageView:

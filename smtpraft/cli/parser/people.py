@@ -80,7 +80,7 @@ def add_source_options(parser: ArgumentParser) -> None:
     add = parser.add_argument
     add("--replace", action="store_true", help="make the source's records equal to the input; touch no others")
     add("--source", metavar="NAME", type=named, help="whose records these are (FILE's full path, or stdin)")
-    add("--force", action="store_true", help="with --replace: accept an empty or much shorter input")
+    add("--force", action="store_true", help="with --replace: delete even if the input is short or faulty")
     add("--take-over", action="store_true", help="with --replace: also overwrite records of no or another source")
 
 

@@ -210,11 +210,8 @@ def delete_ban(client: ApiClient, arguments: Namespace) -> int:
 def change(client: ApiClient, path: str, body: Json, feature: str = "") -> Json:
     """Make a change, and print the node's warnings. `feature` names what an older release lacks, if it may."""
     answer = client.request_once("POST", path, body)
-    if feature and answer.status == 404 and answer.code() != "not-there":  # the route itself is unknown
-        text = f"{answer.endpoint} runs an older release, without {feature}: upgrade all nodes"
-        raise CommandError(Exit.TEMPFAIL, text)
     if answer.status != 200:
-        fail(answer)
+        fail(answer, feature)
     facts = answer.json()
     warn(facts.get("warnings"))
     return facts
@@ -238,7 +235,7 @@ def listed(client: ApiClient, path: str, kind: str, match: str = "", **more: str
             # Read all further pages from the same node.
             client, status = replace(client, endpoints=[answer.endpoint]), Exit.TEMPFAIL
         if answer.status != 200:
-            fail(answer)
+            fail(answer, "this command")
         page = answer.json()
         found += _objects(page, kind)
         if not page.get("next"):
@@ -246,8 +243,11 @@ def listed(client: ApiClient, path: str, kind: str, match: str = "", **more: str
         query["after"] = str(page["next"])
 
 
-def fail(answer: HttpResponse) -> NoReturn:
-    """Raise the CommandError for a refused request."""
+def fail(answer: HttpResponse, feature: str = "") -> NoReturn:
+    """Raise the CommandError for a refused request. For `feature`, see `change`."""
+    if feature and answer.status == 404 and answer.code() != "not-there":  # the route itself is unknown
+        text = f"{answer.endpoint} runs an older release, without {feature}: upgrade all nodes"
+        raise CommandError(Exit.TEMPFAIL, text)
     if answer.status in _STATUSES:
         raise CommandError(_STATUSES[answer.status], answer.error())
     raise answer.failure()

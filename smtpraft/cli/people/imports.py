@@ -12,8 +12,7 @@ from typing import Final
 from smtpraft.cli.people.aliasfile import read_aliases
 from smtpraft.cli.people.commands import fail, listed, warn
 from smtpraft.cli.people.passwdfile import read_passwd
-from smtpraft.cli.people.sources import FILE_BYTES_MAX, Import, InputRow, print_left_out
-from smtpraft.cli.people.textfile import read_text
+from smtpraft.cli.people.sources import Import, InputRow, print_left_out, read_input
 from smtpraft.client.api import ApiClient, HttpResponse, Json
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.client.output import print_json, print_rows, printable
@@ -26,22 +25,23 @@ DOMAINS_PER_REQUEST: Final = 1000
 
 def import_users(client: ApiClient, arguments: Namespace) -> int:
     """Import a passwd-file. Return DATA if anything could not be imported."""
-    text = read_text(arguments.file, FILE_BYTES_MAX)
+    text = read_input(arguments)
     domain = (arguments.domain or "").removeprefix("@")
-    entries, left_out = read_passwd(text, domain, arguments.scheme or "", names_locked=not arguments.replace)
+    on_barred = (lambda text: warn([text])) if arguments.replace else None  # a table may always have such accounts
+    entries, left_out = read_passwd(text, domain, arguments.scheme or "", on_barred)
     if not entries and not left_out and not arguments.replace:
         raise CommandError(Exit.DATA, f"{arguments.file}: the file contains no accounts")
     _check_domains(entry.name for entry in entries)
     rows = [InputRow(_key(name), name, [hashed], f"{number}: ") for number, name, hashed in entries]
-    work = Import(client, arguments, "users", rows)
+    work = Import(client, arguments, "users", rows, left_out)
     if (stored := work.stored()) is None and not (arguments.replace or arguments.source):
         work.run_singly(partial(_add_user, client, arguments.dry_run))
     else:
         work.run(stored, "none")
     if arguments.replace:
-        return work.report(left_out)
+        return work.report()
     added, existing = ([row.name for row in work.having(effect)] for effect in ("added", "kept"))
-    left_out += work.errors()
+    left_out = work.errors()
     if arguments.write_out == "json":
         print_json({"users": added, "existing": existing, "left_out": left_out})
     else:
@@ -58,12 +58,14 @@ def import_users(client: ApiClient, arguments: Namespace) -> int:
 def import_aliases(client: ApiClient, arguments: Namespace) -> int:
     """Import an alias file. Return DATA if anything could not be imported."""
     domain = (arguments.domain or "").removeprefix("@")
-    aliases, left_out = read_aliases(read_text(arguments.file, FILE_BYTES_MAX), domain)
+    aliases, left_out = read_aliases(read_input(arguments), domain)
     if not aliases and not left_out and not arguments.replace:
         raise CommandError(Exit.DATA, f"{arguments.file}: the file contains no aliases")
     addresses = [*aliases, *chain(*aliases.values())]
     _check_domains(addresses)
-    work = Import(client, arguments, "aliases", [InputRow(_key(name), name, to) for name, to in aliases.items()])
+    work = Import(
+        client, arguments, "aliases", [InputRow(_key(name), name, to) for name, to in aliases.items()], left_out
+    )
     if arguments.dry_run and not arguments.replace:
         work.run_singly(partial(_try_alias, _draft(client, addresses)))
     elif (stored := work.stored()) is None and not (arguments.replace or arguments.source):
@@ -71,9 +73,9 @@ def import_aliases(client: ApiClient, arguments: Namespace) -> int:
     else:
         work.run(stored, "all")
     if arguments.replace:
-        return work.report(left_out)
+        return work.report()
     written = {row.name: row.values for row in work.having("added", "changed", "same")}
-    left_out += work.errors()
+    left_out = work.errors()
     if arguments.write_out == "json":
         print_json({"aliases": written, "left_out": left_out})
     else:

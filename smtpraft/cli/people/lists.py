@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+import re
 from argparse import Namespace
 from typing import Any, Final
 
 from smtpraft.cli.people.commands import change, listed, print_done, when
-from smtpraft.cli.people.sources import FILE_BYTES_MAX, Import, InputRow, print_left_out
-from smtpraft.cli.people.textfile import read_text
+from smtpraft.cli.people.sources import Import, InputRow, print_left_out, read_input
 from smtpraft.client.api import ApiClient, Json
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.client.output import print_json, print_rows
@@ -18,6 +18,9 @@ _EFFECTS: Final = {
     BLOCK: "Strangers' mail from {} is refused",
     ALLOW: "Mail from {} skips the greylist and DNS block lists",
 }
+_CONTRARY_ACTIONS: Final = {BLOCK: ("OK", "PERMIT", "DUNNO"), ALLOW: ("REJECT", "DISCARD", "DEFER", "HOLD", "DUNNO")}
+"""Words of Postfix's access(5), whose tables look like lists with comments."""
+_RANGE: Final = re.compile(r"- ?(?:[0-9]++\.[0-9]++\.[0-9]++\.|[0-9a-fA-F]{4}:)")
 
 
 def add(client: ApiClient, arguments: Namespace) -> int:
@@ -58,7 +61,8 @@ def show(client: ApiClient, arguments: Namespace) -> int:
     if arguments.write_out == "json":
         print_json({"lists" if arguments.name is None else "entries": found})
     elif arguments.name is None:
-        print_rows(("LIST", "ENTRIES"), [(one["name"], one["size"]) for one in found], arguments.write_out)
+        sizes = [(one["name"], f"{one['size']}{'' if one['is_complete'] else ' (incomplete)'}") for one in found]
+        print_rows(("LIST", "ENTRIES"), sizes, arguments.write_out)
     else:
         rows = [
             (one["entry"], when(one["added"]), when(one["expires"]), one["source"] or "-", one["comment"] or "-")
@@ -70,44 +74,49 @@ def show(client: ApiClient, arguments: Namespace) -> int:
 
 def import_entries(client: ApiClient, arguments: Namespace) -> int:
     """Import a file into a list. Return DATA if a line could not be imported."""
-    rows, left_out = read_entries(read_text(arguments.file, FILE_BYTES_MAX))
+    rows, left_out = read_entries(read_input(arguments), arguments.name)
     if not rows and not arguments.force:
         print_left_out(left_out)
         remedy = "to delete those of its source, add --force" if arguments.replace else "`list add` makes an empty list"
+        remedy = "correct the lines above" if left_out else remedy
         raise CommandError(Exit.DATA, f"the input has no entries, so nothing was changed; {remedy}")
-    work = Import(client, arguments, f"list:{arguments.name}", rows)
+    work = Import(client, arguments, f"list:{arguments.name}", rows, left_out)
     stored = work.stored()
-    if stored is not None:
-        _check_room(client, arguments.name, {row.key for row in rows}, set(stored), replaces=arguments.replace)
-    work.run(stored, "own")
-    return work.report(left_out)
+    known: Any = {one["name"]: one for one in listed(client, "/v1/lists", "lists")[0]}.get(arguments.name, {})
+    _check_room(client, arguments, known.get("size", 0), {row.key for row in rows}, set(stored or ()))
+    work.run(stored, "own", is_new=not known.get("is_complete"))
+    return work.report()
 
 
-def read_entries(text: str) -> tuple[list[InputRow], list[str]]:
+def read_entries(text: str, name: str) -> tuple[list[InputRow], list[str]]:
     """Parse lines of `ENTRY [comment]`. Return the rows, and a message for each invalid line. Repeats are dropped."""
     rows: dict[str, InputRow] = {}
     left_out = []
     for number, line in enumerate(text.split("\n"), 1):
-        words = line.split()
+        words = re.sub(r"^(\s*+[^\s;]++);", r"\1 ;", line).split()
         if not words or words[0].startswith(("#", ";")):
             continue
+        entry, rest = words[0].removesuffix(","), " ".join(words[1:])
         try:
-            key = canonical_entry(words[0])
+            key = canonical_entry(entry)
+            if _RANGE.match(rest):
+                raise ValueError("write a range of addresses as a network, such as 192.0.2.0/28")
+            if rest.partition(" ")[0].upper() in _CONTRARY_ACTIONS.get(name, ()):
+                raise ValueError(f"{entry} has the action {words[1]}, which contradicts the list {name}")
         except ValueError as error:
             left_out.append(f"{number}: {error}")
         else:
-            comment = " ".join(words[1:]).lstrip("#; ")[:COMMENT_CHARS_MAX]
-            rows.setdefault(key, InputRow(key, words[0], [comment], f"{number}: "))
+            comment = rest.lstrip("#; ")[:COMMENT_CHARS_MAX]
+            rows.setdefault(key, InputRow(key, entry, [comment], f"{number}: "))
     return list(rows.values()), left_out
 
 
-def _check_room(client: ApiClient, name: str, wanted: set[str], stored: set[str], *, replaces: bool) -> None:
+def _check_room(client: ApiClient, arguments: Namespace, size: int, wanted: set[str], stored: set[str]) -> None:
     """Refuse an import after which the list would be too long. The node allows more, so that adding can come first."""
-    size = sum(int(str(one["size"])) for one in listed(client, "/v1/lists", "lists")[0] if one["name"] == name)
-    gone = stored - wanted if replaces else set()
+    gone = stored - wanted if arguments.replace else set()
     after = size + len(wanted - stored) - len(gone)
     if after > ENTRIES_MAX and size > len(stored):  # other sources may have some of the entries
-        present = {str(one["entry"]) for one in listed(client, "/v1/lists/entries", "entries", name=name)[0]}
+        present = {str(one["entry"]) for one in listed(client, "/v1/lists/entries", "entries", name=arguments.name)[0]}
         after = len((present | wanted) - gone)
     if after > ENTRIES_MAX:
         raise CommandError(Exit.DATA, f"the list would have {after} entries, and {ENTRIES_MAX} fit: use a second list")

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import re
 import time
+from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from smtpraft.mail.mailbox import canonical_address, complete
@@ -27,15 +28,16 @@ class PasswdEntry(NamedTuple):
 
 
 def read_passwd(
-    text: str, domain: str, scheme: str, *, names_locked: bool = True
+    text: str, domain: str, scheme: str, on_barred: Callable[[str], None] | None = None
 ) -> tuple[list[PasswdEntry], list[str]]:
     """Return the accounts, and a message for each line that is left out, beginning with its number.
 
-    Names without a domain get `domain`, and hashes without a `{SCHEME}` get `scheme`. Both may be empty. Without
-    `names_locked`, locked and expired accounts are left out without a message.
+    Names without a domain get `domain`, and hashes without a `{SCHEME}` get `scheme`. Both may be empty. If given,
+    `on_barred` takes the messages about accounts that are locked, expired or restricted.
     """
     entries: dict[str, PasswdEntry] = {}
-    left_out = []
+    left_out: list[str] = []
+    bar = on_barred or left_out.append
     first_lines: dict[str, int] = {}
     for number, line in enumerate(map(str.strip, text.split("\n")), 1):
         if not line or line.startswith("#"):
@@ -52,10 +54,9 @@ def read_passwd(
         if (earlier := first_lines.setdefault(key, number)) != number:
             left_out.append(f"{number}: {name} is already defined in line {earlier}")
         elif is_locked or (days and _has_expired(days[0])):
-            if names_locked:
-                left_out.append(f"{number}: {name} {'is locked or has no password' if is_locked else 'has expired'}")
+            bar(f"{number}: {name} {'is locked or has no password' if is_locked else 'has expired'}")
         elif rules := [word for word in extra if not word.startswith("userdb_")]:
-            left_out.append(f"{number}: {name} has {', '.join(rules)}, which would not apply here: remove it to import")
+            bar(f"{number}: {name} has {', '.join(rules)}, which would not apply here: remove it to import")
         else:
             prefix = f"{{{scheme}}}" if scheme and not hashed.startswith("{") else ""
             entries[key] = PasswdEntry(number, name, prefix + hashed)

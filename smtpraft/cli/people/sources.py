@@ -6,6 +6,7 @@ An import that is cut short has deleted nothing that the input has, and running 
 from __future__ import annotations
 
 import os
+import re
 import sys
 import time
 from argparse import Namespace
@@ -14,6 +15,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final, NamedTuple
 
 from smtpraft.cli.people.commands import PAGE, change, fail, warn
+from smtpraft.cli.people.textfile import read_text
 from smtpraft.client.api import ApiClient, Json
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.client.output import print_json, printable
@@ -26,6 +28,8 @@ SHRINKAGE_MAX: Final = 0.25
 LOSS_ALLOWED: Final = 2  # however small the table
 PROGRESS_S: Final = 3.0
 NAMED_MAX: Final = 10
+
+_DATABASE_LAYOUT: Final = re.compile(r"(?m)^\+?-{3}[-+]*+$|^[^\s|:#]++\|[^\s:]*+$|\t\\N(?!\S)")
 
 
 class InputRow(NamedTuple):
@@ -46,7 +50,10 @@ class InputRow(NamedTuple):
 class Import:
     """One run of an import command. All methods raise CommandError."""
 
-    def __init__(self, client: ApiClient, arguments: Namespace, table: str, rows: Sequence[InputRow]) -> None:
+    def __init__(
+        self, client: ApiClient, arguments: Namespace, table: str, rows: Sequence[InputRow], left_out: Sequence[str]
+    ) -> None:
+        """`left_out` has a message for each line that could not be read."""
         for option in ("force", "take_over"):
             if getattr(arguments, option) and not arguments.replace:
                 raise CommandError(Exit.USAGE, f"--{option.replace('_', '-')} needs --replace")
@@ -54,6 +61,7 @@ class Import:
         self._arguments = arguments
         self._table = table
         self._rows = rows
+        self._left_out = list(left_out)
         path = "stdin" if arguments.file == "-" else printable(os.path.abspath(arguments.file))[-SOURCE_CHARS_MAX:]
         self._source: str = arguments.source or path
         self._results: dict[str, RowResult] = {}
@@ -78,15 +86,15 @@ class Import:
                 return names if page["is_supported"] else None
             query["after"] = page["next"]
 
-    def run(self, stored: Sequence[str] | None, overwrite: Overwrite) -> None:
-        """Write the rows. `overwrite` applies without `--replace`."""
+    def run(self, stored: Sequence[str] | None, overwrite: Overwrite, *, is_new: bool = False) -> None:
+        """Write the rows. `overwrite` applies without `--replace`. `is_new` is for a list that rules lack so far."""
         if stored is None:
             raise CommandError(Exit.TEMPFAIL, "lists and sources need this release on all nodes: upgrade the others")
         if self._arguments.replace:
             self._replace(stored, "all" if self._arguments.take_over else "own")
         else:
             self._put(self._rows, overwrite)
-        if not self._arguments.dry_run and (self._deleted or self.having("added", "changed")):
+        if not self._arguments.dry_run and (is_new or self._deleted or self.having("added", "changed")):
             self._send("finish", {})
 
     def run_singly(self, put: Callable[[InputRow], RowResult]) -> None:
@@ -99,12 +107,12 @@ class Import:
         return [row for row in self._rows if self._results[row.key].effect in effects]
 
     def errors(self) -> list[str]:
-        """Return a message for each row that was refused."""
-        return [row.place + self._results[row.key].text for row in self.having("refused")]
+        """Return a message for each line that could not be read, or was refused."""
+        return self._left_out + [row.place + self._results[row.key].text for row in self.having("refused")]
 
-    def report(self, left_out: Sequence[str]) -> int:
-        """Print what has changed, and return the exit status. `left_out` are the lines that gave no row."""
-        left_out, kept = [*left_out, *self.errors()], self.having("kept")
+    def report(self) -> int:
+        """Print what has changed, and return the exit status."""
+        left_out, kept = self.errors(), self.having("kept")
         counts = Counter(result.effect for result in self._results.values())
         names = {effect: [row.key for row in self.having(effect)] for effect in ("added", "changed")}
         names["deleted"] = self._deleted
@@ -127,10 +135,13 @@ class Import:
         return Exit.DATA if left_out else Exit.OK
 
     def _replace(self, stored: Sequence[str], overwrite: Overwrite) -> None:
-        self._check_size(len(self._rows), len(stored), "changed")
+        self._check_size(len(self._rows), len(stored), "changed", self._left_out)
         self._put(self._rows, overwrite)
         refused = self.having("refused")
         gone = [name for name in stored if name not in self._results]  # a refused row keeps its record
+        if gone and self._left_out and not self._arguments.force:  # such a line may have meant one of them
+            warn([f"{len(gone)} of the source's names stay, such as {gone[0]}, until all lines can be read"])
+            gone = []
         if gone:
             self._check_size(len(self._rows) - len(refused), len(stored), "deleted", self.errors())
         if self._arguments.dry_run:
@@ -142,13 +153,14 @@ class Import:
         if refused and (gone or self.having("changed")):
             self._put(refused, overwrite)  # an alias may have formed a loop with one that is now gone or changed
 
-    def _check_size(self, count: int, before: int, undone: str, errors: Sequence[str] = ()) -> None:
+    def _check_size(self, count: int, before: int, undone: str, errors: Sequence[str]) -> None:
         if not self._arguments.force and (not count or before - count > max(LOSS_ALLOWED, before * SHRINKAGE_MAX)):
             print_left_out(errors[:NAMED_MAX])
+            remedy = "Correct the lines above" if errors else "If the input is complete, add --force"
             raise CommandError(
                 Exit.DATA,
                 f"the input has {count or 'no'} usable line{'' if count == 1 else 's'}, and the source {self._source}"
-                f" has {before} now, so nothing was {undone}. If the input is complete, add --force",
+                f" has {before} now, so nothing was {undone}. {remedy}",
             )
 
     def _put(self, rows: Sequence[InputRow], overwrite: Overwrite) -> None:
@@ -160,7 +172,6 @@ class Import:
                 self._results[row.key] = RowResult(result["effect"], result["text"])
 
     def _batches(self, rows: Sequence[InputRow]) -> Iterator[list[InputRow]]:
-        """Yield at least one batch, because even an empty one creates its list."""
         count_max = USERS_PER_BATCH if self._table == "users" else BATCH_RECORDS_MAX
         batch, size_chars = list[InputRow](), 0
         for done, row in enumerate(rows):
@@ -173,7 +184,8 @@ class Import:
                 self._progress(f"{done} of {len(rows)} lines done")
             batch.append(row)
             size_chars += row.size_chars
-        yield batch
+        if batch:
+            yield batch
 
     def _send(self, step: str, body: Json) -> Any:
         return change(self._client, f"/v1/imports/{step}", {"table": self._table, "source": self._source, **body})
@@ -182,6 +194,19 @@ class Import:
         if time.monotonic() - self._told_at >= PROGRESS_S:
             self._told_at = time.monotonic()
             print(f"smtpraft: {text}", file=sys.stderr)
+
+
+def read_input(arguments: Namespace) -> str:
+    """Return the text to import. With `--replace`, refuse a database's own layouts, which would be misread."""
+    text = read_text(arguments.file, FILE_BYTES_MAX)
+    if arguments.replace and (found := _DATABASE_LAYOUT.search(text)):
+        number = text.count("\n", 0, found.start()) + 1
+        raise CommandError(
+            Exit.DATA,
+            f"line {number} has a table's border, a | between columns, or a NULL, so nothing was changed. Print plain"
+            " rows, as with psql -A -t -F ' ' (for users, -F :)",
+        )
+    return text
 
 
 def print_left_out(left_out: Sequence[str]) -> None:

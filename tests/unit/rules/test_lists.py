@@ -114,6 +114,7 @@ async def test_the_loop_takes_a_load_and_the_changes_during_it_in_slices(
 ) -> None:
     monkeypatch.setattr(recordclient, "SLICE_RECORDS", 10)
     first = Lists(site.records, site.clock)
+    await first.add("a", [])
     await first.add("a", [f"192.0.2.{number}" for number in range(100)])
     assert first.index.size("a") == 100
     later = site.more_records()
@@ -122,6 +123,7 @@ async def test_the_loop_takes_a_load_and_the_changes_during_it_in_slices(
 
     def count(changes: Sequence[ListChange]) -> None:
         passes[-1] += len(changes)
+        assert index.size("a") >= 99 or not index.exists("a")
         asyncio.get_running_loop().call_soon(passes.append, 0)
 
     index.follow(count)
