@@ -397,6 +397,7 @@ async def test_applying_waits_while_the_state_machines_disk_is_full(tmp_path: Pa
         return apply(items, notes)  # type: ignore[no-any-return]
 
     await node.replicate(b"a=1")
+    await until(lambda: node.status().level == LEVEL)  # or the leader would write that in between
     machine.apply = apply_if_room  # type: ignore[attr-defined]
     waiting = asyncio.create_task(node.replicate(b"b=1"))
     await until(lambda: len(refused) >= 2, "the machine is asked again")

@@ -34,7 +34,7 @@ from smtpraft.cluster.network.link import Sender
 from smtpraft.cluster.network.wire import FRAME_APP, FRAME_PROP, FRAME_TIMEOUT_NOW
 from smtpraft.types import NodeId
 
-log = logging.getLogger("smtpraft.cluster.bodies")
+log = logging.getLogger(__name__)
 
 BODY_BYTES_MIN: Final = 8 * 1024  # to send a smaller command again costs less than to keep track of it
 FANOUT_BYTES_MIN: Final = 32 * 1024  # fewer bytes in a batch are not worth another frame and wake-up

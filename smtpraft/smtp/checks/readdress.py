@@ -26,7 +26,7 @@ from smtpraft.smtp.policy import RelayPolicy
 from smtpraft.smtp.services import Services
 from smtpraft.smtp.state import ENVELOPE_BYTES_MAX, Client, Transaction, stored_bytes
 
-log = logging.getLogger("smtpraft.smtp.readdress")
+log = logging.getLogger(__name__)
 
 COPIES_S: Final = 10.0  # for the lookups of all copies; the remaining ones are queued as they are
 COPIES_BYTES_SPARE: Final = 16 * 1024  # beyond `ENVELOPE_BYTES_MAX`, so that a full envelope does not evade an archive

@@ -284,7 +284,7 @@ def test_a_gap_in_the_log_stops_the_machine(bench: Bench) -> None:
 
 def test_a_newer_command_stops_the_node_and_says_what_to_do(bench: Bench) -> None:
     with pytest.raises(SpoolNewer, match="upgrade this node"):
-        bench.do(b"\x01\x05\x00\x00\x00\x00")
+        bench.do(b"\x01\x06\x00\x00\x00\x00")
     assert bench.machine.digest_now()[1] == 0
 
 
