@@ -49,7 +49,8 @@ def _locates_node(path: str, tree: dict[str, Any]) -> bool:
     """True unless the file is a document, or a copy of a file whose data directory follows from its name."""
     known = [Path(each).resolve() for each in config_files(None, os.environ)]
     node = tree.get("node")
-    return not known or Path(path).resolve() in known or (isinstance(node, dict) and "data_dir" in node)
+    has_others = known or os.environ.get("SMTPRAFT_ENDPOINTS")
+    return not has_others or Path(path).resolve() in known or (isinstance(node, dict) and "data_dir" in node)
 
 
 def _ask(client: ApiClient, body: dict[str, Any], *, may_do_without: bool) -> Any:

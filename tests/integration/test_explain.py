@@ -241,6 +241,9 @@ async def test_explain_leaves_no_trace_and_the_token_tries_only_what_it_may_chan
         draft, port = folder / "new.toml", f"127.0.0.1:{site.node.admin_port}"
         draft.write_text(f'[smtp]\nrelay_networks = []\n[delivery]\nroutes = ["*={site.sinks[0].url}"]\n')
         assert "refused at RCPT" in await site.run(f"{explain} --config {draft}", endpoint=port)
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setenv("SMTPRAFT_ENDPOINTS", port)
+            assert "in place of its running" in (await typed(capsys, *f"{explain} --config {draft}".split()))[1]
         draft.write_text(f'[delivery]\nroutes = ["*=lmtp+unix://{folder}/lmtp"]\n')
         for file in (draft, config_of(site.node)):
             status, _, errors = await typed(capsys, *f"{explain} --config {file} --endpoints {port}".split())
