@@ -40,6 +40,10 @@ def unknown_command(parent: Subcommand, words: Sequence[str]) -> list[str]:
         return [f"instead of {word}, use:", *(f"  {theirs:<{width}}  {ours}" for theirs, ours in rows)]
     if not parent.path and word in ("stop", "restart"):
         return [f"unknown command {word!r}; use `systemctl {word} smtpraft@NODE`, or stop `serve` with SIGTERM"]
+    if not parent.path and word in ("unblock", "unallow"):
+        return [f"unknown command {word!r}; use `smtpraft list delete {word.removeprefix('un')} ENTRY`"]
+    if not parent.path and word in ("rule", "rules"):
+        return [f"unknown command {word!r}; write [[rules]] with `smtpraft config edit` (docs/rules.md)"]
     meant = [f"`{command.name}`" for command in _nearest_commands(parent, word.lower())]
     if parent.path and not meant:
         names = [below.path[-1] for below in parent.subcommands]
