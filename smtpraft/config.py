@@ -267,6 +267,8 @@ class SmtpSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     Empty: `hostname`."""
     mx_logins: Annotated[bool, RELOADABLE, SHARED, SERVICE] = False
     """`true`: users may also log in on port 25, and on other listeners that demand no login, after STARTTLS."""
+    submission_relay: Annotated[bool, RELOADABLE, SHARED, SERVICE] = False
+    """`true`: `relay_networks` need no login on ports 587 and 465, and on other submission listeners. They need TLS."""
     foreign_from: Annotated[str, one_of("unsigned", "refuse"), RELOADABLE, SHARED, SERVICE] = "unsigned"
     """What happens to mail of a user who [may not send as](people.md#who-may-send-as-whom) its `From:`: it leaves
     without a DKIM signature, or is refused with `550`, even if the domain has no key. Does not concern

@@ -24,7 +24,7 @@ TOKEN_SETTINGS: Final = frozenset(
         "smtp.sender_domain_check",
         "smtp.rules",
         "auth.default_domain",
-        *("smtp.recipient_delimiter", "smtp.mx_logins"),
+        *("smtp.recipient_delimiter", "smtp.mx_logins", "smtp.submission_relay"),
         *("delivery.retry_s", "delivery.retry_jitter_percent", "delivery.expire_s", "delivery.delay_notice_s"),
         *("delivery.quarantine_expire_s", "delivery.double_bounces", "delivery.limits"),
         *("delivery.connections_per_route", "delivery.messages_per_connection"),

@@ -32,7 +32,7 @@ from smtpraft.smtp.command import NO_DSN, original_recipient
 from smtpraft.smtp.completion import Completion, completion_of, inserted
 from smtpraft.smtp.gate import SUPERSEDED, GateState, SessionGate
 from smtpraft.smtp.grant import DomainVerdict, Grant
-from smtpraft.smtp.policy import ACCEPTED_ELSEWHERE, RelayPolicy, Rights, Terms
+from smtpraft.smtp.policy import ACCEPTED_ELSEWHERE, STRANGER, IpAddress, RelayPolicy, Rights, Terms
 from smtpraft.smtp.services import Services
 from smtpraft.smtp.signing import Signing
 from smtpraft.smtp.state import COMMIT_BYTES_PER_S, Client, Transaction, further_aliases, note_overlap
@@ -202,13 +202,20 @@ class MailHandler:
 
     # The client.
 
+    def rights_without_login(self, address: IpAddress | None, is_submission: bool) -> Rights:
+        """Return the rights that a client has by its address."""
+        return self.policy.rights_of(address) if self._trusts_networks(is_submission) else STRANGER
+
+    def _trusts_networks(self, is_submission: bool) -> bool:
+        return not is_submission or self._settings.submission_relay
+
     def take_over(self, client: Client) -> None:
         """Give a client of an older handler the rights that it has now, and end its session with the old filters."""
         client.end_filtering()
         if client.user:
             client.rights = self.policy.rights_of_users
-        elif not client.needs_login:
-            client.rights = self.policy.rights_of(client.address)
+        else:
+            client.rights = self.rights_without_login(client.address, client.needs_login)
 
     def offers_login(self, client: Client) -> bool:
         """True if the client's listener takes AUTH."""
@@ -218,7 +225,7 @@ class MailHandler:
         """Return the checks that apply to a client. Clients with the same rights and checks share one chain."""
         client.candidates = 0  # they may be of another table
         checks = [each for each in self._checks if each.applies_to(client)]
-        may_send = client.user != "" or not client.needs_login
+        may_send = not (client.needs_login and client.submission_refusal())
         key = (client.rights, may_send, *checks)
         chain = self._chains.get(key)
         if chain is None:
@@ -243,7 +250,8 @@ class MailHandler:
 
     def refusal_in_cluster(self, client: Client, reply: str, rule: str, size_bytes: int = 0) -> str:
         """Return the refusal `reply`, or a deferral in its place if other or newer settings may allow the mail."""
-        could_log_in = rule == "login" and self._gate.allows_login  # the listener demands that, not the service
+        trusts_networks = self._trusts_networks(client.needs_login)  # if not, newer networks spare nobody the login
+        could_log_in = rule == "login" and self._gate.allows_login and not trusts_networks
         if self.is_gated and reply.startswith("5") and not could_log_in:
             if not self._gate.is_open:
                 return self._gate.refusal()
@@ -251,7 +259,7 @@ class MailHandler:
                 return SUPERSEDED
         if not reply.startswith("5") or rule in self._filters_for_all:
             return reply
-        is_stranger = not (client.rights.relay or client.needs_login)
+        is_stranger = trusts_networks and not client.rights.relay
         stranger = client.address if is_stranger else None
         is_deferred = self.policy.is_accepted_elsewhere(self._terms, stranger, rule, size_bytes)
         return ACCEPTED_ELSEWHERE if is_deferred else reply

@@ -16,7 +16,7 @@ from smtpraft.smtp.admission import ConnectionAdmission, Counts, OpenSession
 from smtpraft.smtp.gate import GateView, SessionGate
 from smtpraft.smtp.handler import MailHandler
 from smtpraft.smtp.memory import MemoryBudget
-from smtpraft.smtp.policy import STRANGER, ClusterDomains, MemberDomains, Terms, client_address
+from smtpraft.smtp.policy import ClusterDomains, MemberDomains, Terms, client_address
 from smtpraft.smtp.services import Services
 from smtpraft.smtp.signing import Signing
 from smtpraft.smtp.state import Client
@@ -169,7 +169,7 @@ class SessionHost:
         begins_with_tls = role is ListenerRole.SUBMISSIONS and self.tls is not None
         if refusal := self.admission.admit(session, address, self.settings, needs_login and not begins_with_tls):
             return refusal
-        client = Client(session.loop, address, STRANGER if needs_login else self.handler.policy.rights_of(address))
+        client = Client(session.loop, address, self.handler.rights_without_login(address, needs_login))
         client.needs_login = needs_login
         client.peer = peer
         client.port = self._ports.get(session.listener, 0)

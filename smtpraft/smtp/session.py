@@ -88,7 +88,6 @@ _ENVELOPE_FULL: Final = "452 4.5.3 Error: too many recipients for one message, t
 _TLS_HANDSHAKE: Final = b"\x16\x03"  # RFC 8446 §5.1: the record type and the major version
 _CLIENT_GONE: Final = "451 4.4.2 Error: the client left while its message was filtered"
 _NO_MEMORY: Final = "452 4.3.1 Error: insufficient memory, try again later"
-_LOG_IN_FIRST: Final = "530 5.7.0 Error: log in first"
 _ADDRESS_CHARS_RECORDED: Final = 320
 _RULES: Final = {
     _TOO_LARGE: "size",
@@ -395,8 +394,8 @@ class SmtpSession(ClientConnection):
             raise CommandRefused("503 5.5.1 Error: nested MAIL command")
         if self._handler.is_gated and self._waits_at_gate(b"MAIL", partial(self.smtp_MAIL, argument)):
             return
-        if client.needs_login and not client.user:
-            raise self._invalid("mail", _LOG_IN_FIRST, "login", argument)
+        if client.needs_login and (refusal := client.submission_refusal()):
+            raise self._invalid("mail", refusal, "login", argument)
         try:
             arguments = parse_mail(argument, client.rights, self._takes_dsn)
         except CommandRefused as refused:

@@ -117,7 +117,7 @@ class Client(Session):
         self.tls = ""
         """TLS version and cipher, such as `TLSv1.3 TLS_AES_256_GCM_SHA384`; empty without TLS."""
         self.needs_login = False
-        """True on a submission port, where every client must log in before MAIL."""
+        """True on a submission port, where `submission_refusal` decides about MAIL."""
         self.user = ""
         """The full address of the authenticated user; empty before AUTH."""
         self.credential = b""
@@ -129,6 +129,12 @@ class Client(Session):
     def bare_host(self) -> str:
         """`client_host` without `IPv6:`."""
         return self.client_host.removeprefix("IPv6:")
+
+    def submission_refusal(self) -> str:
+        """Return the reply that refuses MAIL on a submission port; "" for a user, or a trusted network inside TLS."""
+        if self.user or (self.rights.relay and self.tls):
+            return ""
+        return "530 5.7.0 Error: send STARTTLS first" if self.rights.relay else "530 5.7.0 Error: log in first"
 
     def end_filtering(self) -> None:
         """End the session in the filter process, if it has begun."""

@@ -112,14 +112,16 @@ def is_serving(log: str) -> bool:
 
 
 @contextlib.contextmanager
-def connected(source: str, port: int, login: str, helo: str = "pc.example") -> Iterator[smtplib.SMTP]:
+def connected(
+    source: str, port: int, login: str, helo: str = "pc.example", *, is_clear: bool = False
+) -> Iterator[smtplib.SMTP]:
     """Yield a session with the server, ready for MAIL."""
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     tls.check_hostname, tls.verify_mode = False, ssl.CERT_NONE
     options: dict[str, Any] = {"timeout": LIMIT_S, "source_address": (source, 0)}
     options |= {"context": tls} if port == 465 else {}
     with (smtplib.SMTP_SSL if port == 465 else smtplib.SMTP)(SERVER, port, helo, **options) as client:
-        if port == 587:
+        if port not in (25, 465) and not is_clear:
             client.starttls(context=tls)
         client.ehlo()
         if login:

@@ -1,4 +1,4 @@
-"""Three Postfix configurations, each with test mail and what must happen to it.
+"""Postfix configurations, each with test mail and what must happen to it.
 
 `{etc}` is the folder of main.cf. The servers and clients have addresses in a network of the test's own.
 """
@@ -26,6 +26,8 @@ class Mail(NamedTuple):
     sender: str = "writer@far.example"
     login: str = ""
     port: int = 25
+    is_clear: bool = False
+    """True if the client leaves out STARTTLS."""
 
 
 class Move(NamedTuple):
@@ -186,4 +188,33 @@ transport_maps = inline:{ customer.example=relay:[partner.far.example] }
     ],
 )
 
-MOVES: Final = {"domain": DOMAIN, "relay": RELAY, "backup": BACKUP}
+_OPEN: Final = "  -o smtpd_sasl_auth_enable=yes -o smtpd_tls_security_level=encrypt\n"
+_FRIEND: Final = "friend@far.example"
+
+DEVICES: Final = Move(
+    _COMMON
+    + f"""\
+myhostname = mail.example.org
+smtpd_tls_cert_file = $config_directory/server.pem
+smtpd_sasl_type = dovecot
+smtpd_sasl_path = inet:{STORE}:12345
+no_shop = permit_sasl_authenticated, check_sender_access inline:{{ shop@example.org=REJECT }}
+""",
+    f"{_SMTP}587 inet n - n - - smtpd\n{_OPEN}  -o smtpd_sender_restrictions=$no_shop\n"
+    f"465 inet n - n - - smtpd\n{_OPEN}  -o smtpd_tls_wrappermode=yes -o mynetworks=10.0.0.0/24\n"
+    f"588 inet n - n - - smtpd\n{_OPEN}  -o smtpd_client_restrictions=permit_sasl_authenticated,reject\n",
+    {},
+    [
+        *(Mail(OFFICE, _FRIEND, f"internet {_FRIEND}", ANN, port=port) for port in (25, 465, 587)),
+        Mail(OFFICE, _FRIEND, "refused", ANN, port=588),
+        Mail(OFFICE, _FRIEND, "refused", ANN, port=587, is_clear=True),
+        Mail(OFFICE, _FRIEND, "refused", "shop@example.org", port=587),
+        Mail(GUEST, _FRIEND, f"internet {_FRIEND}", "shop@example.org", port=465),
+        *(Mail(GUEST, _FRIEND, "refused", ANN, port=port) for port in (25, 587, 588)),
+        *(Mail(STRANGER, _FRIEND, "refused", ANN, port=port) for port in (25, 465, 587, 588)),
+        *(Mail(GUEST, _FRIEND, f"internet {_FRIEND}", ANN, ANN, port) for port in (465, 587, 588)),
+    ],
+)
+"""`mynetworks` relay without a login on two of three submission ports."""
+
+MOVES: Final = {"domain": DOMAIN, "relay": RELAY, "backup": BACKUP, "devices": DEVICES}

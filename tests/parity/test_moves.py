@@ -123,7 +123,7 @@ class World:
         names.add(dns_server.Zone("far.example", zone, {}, lambda line: None))
         async with contextlib.AsyncExitStack() as stack:
             await stack.enter_async_context(names.serving())
-            if self._move is MOVES["domain"]:
+            if STORE in self._move.main:
                 stack.enter_context(self._store)
             for name, address in FAR_SERVERS.items():
 
@@ -138,7 +138,7 @@ class World:
 
 def submit(mail: Mail, subject: str) -> bool:
     """Send a message. Return False if it is refused for good; a temporary refusal fails the test."""
-    with connected(mail.client, mail.port, mail.login) as client:
+    with connected(mail.client, mail.port, mail.login, is_clear=mail.is_clear) as client:
         code, text = client.mail(mail.sender)
         if code == 250:
             code, text = client.rcpt(mail.recipient)

@@ -41,6 +41,9 @@ class Listening:
     port: int
     addresses: list[Address]
     restrictions: Restrictions
+    is_for_users: bool
+    """True if Postfix took no mail here without a login."""
+    needs_tls: bool
 
     @property
     def takes_strangers(self) -> bool:
@@ -162,8 +165,6 @@ def _listening(entry: Service, services: Sequence[Service], *, has_certificate: 
                 raise _Withheld(f"{cause} may refuse users; to let every user send anywhere, {add}")
         if not has_certificate:
             raise _Withheld(f"logins need a certificate; set [acme] or tls.cert_file, and {add}")
-        if not is_for_users:
-            report.urgent(entry.where, "every client must log in here, also those in mynetworks; others use port 25")
     elif is_wrapped:
         raise _Withheld("TLS from the first byte is only for clients that log in; give them logins, or use STARTTLS")
     else:
@@ -175,7 +176,8 @@ def _listening(entry: Service, services: Sequence[Service], *, has_certificate: 
         elif has_certificate and not (level == "may" or (not level and uses_tls)):
             report.different(entry.where, "this port now offers STARTTLS, as all do once there is a certificate")
     hosts = _hosts(entry, [host] if host else parameters.take_list("inet_interfaces"))
-    return Listening(service, role, port, [Address(each, port) for each in hosts], restrictions)
+    addresses = [Address(each, port) for each in hosts]
+    return Listening(service, role, port, addresses, restrictions, is_for_users, is_wrapped or needs_tls)
 
 
 def _takes_filtered_mail(service: Service, port: int) -> bool:

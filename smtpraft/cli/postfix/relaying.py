@@ -24,20 +24,48 @@ _MACHINE: Final = (ip_network("127.0.0.0/8"), ip_network("::1/128"))
 def carry_restrictions(report: Report, listeners: Sequence[Listening], plan: ClusterPlan, book: RuleBook) -> None:
     """Add `smtp.relay_networks`, the checks in DNS and the rules of each port to the plan."""
     open_ports = [each for each in listeners if not each.role.takes_logins]
-    networks: list[Network] = []
-    for each in open_ports:
-        own = _relaying(report, each)
-        # The other networks of a port on loopback never reached it, so they gain no rights on the public ports.
-        is_hidden = each.is_local and not all(other.is_local for other in open_ports)
-        networks = list(dict.fromkeys([*networks, *(common(own, _MACHINE) if is_hidden else own)]))
+    networks = _united([(each, _relaying(report, each)) for each in open_ports])
+    has_sendmail = bool(common(networks, LOOPBACK))
+    if submitting := _united([(each, _submitting(report, each, plan)) for each in listeners]):
+        plan.settings["smtp.submission_relay"] = True
+        networks = list(dict.fromkeys([*networks, *submitting]))
     if "smtp.relay_networks" not in plan.settings:
         plan.settings["smtp.relay_networks"] = list(map(str, networks))
-        if not common(networks, LOOPBACK):
+        if not has_sendmail:
             advice = "if programs on the nodes send mail, add 127.0.0.1 to smtp.relay_networks"
+            if common(networks, LOOPBACK):
+                advice = "if programs on the nodes send mail, they need port 25, and no rule that refuses 127.0.0.1"
             report.urgent("sendmail", f"it now hands mail over by SMTP, and may not relay; {advice}")
     has_logins = bool(plan.settings.get("smtp.mx_logins"))
-    book.add_by_port((each.port, list(_rules(report, each, networks, has_logins=has_logins))) for each in listeners)
+    trusted = [(each, networks if submitting or not each.role.takes_logins else []) for each in listeners]
+    book.add_by_port((each.port, list(_rules(report, each, own, has_logins=has_logins))) for each, own in trusted)
     _carry_dns_checks(report, open_ports, plan, book)
+
+
+def _united(ports: Sequence[tuple[Listening, list[Network]]]) -> list[Network]:
+    """Return the networks of all ports. Those that never reached a port on loopback gain no rights on public ones."""
+    has_public = not all(each.is_local for each, _ in ports)
+    reaching = (common(own, _MACHINE) if each.is_local and has_public else own for each, own in ports)
+    return list(dict.fromkeys(network for own in reaching for network in own))
+
+
+def _submitting(report: Report, listening: Listening, plan: ClusterPlan) -> list[Network]:
+    """Return the clients that could relay without a login, if this is a submission port. Report those that lose it."""
+    if not listening.role.takes_logins or listening.is_for_users:
+        return []
+    networks, where = _relaying(report, listening), listening.service.where
+    if not networks:
+        report.urgent(where, "every client must log in here, also those in mynetworks; others use port 25")
+    elif plan.domains and not any(_refuses_strangers(each.rule.conditions) for each in listening.restrictions.refusals):
+        report.urgent(where, "strangers must log in here, even to write to your own domains; others use port 25")
+    if networks and not listening.needs_tls:
+        report.urgent(where, "mynetworks could send without TLS here; make sure that all use STARTTLS, or port 25")
+    return networks
+
+
+def _refuses_strangers(case: Conditions) -> bool:
+    """True if a refusal has no exceptions but users and listed clients."""
+    return not case.among and case.fields <= {"client", "login"}
 
 
 def _relaying(report: Report, listening: Listening) -> list[Network]:
@@ -105,10 +133,10 @@ def _rules(report: Report, listening: Listening, networks: list[Network], *, has
     for rule in (*(each.rule for each in restrictions.refusals), *restrictions.effects):
         case = rule.conditions
         has_users = (is_for_users or has_logins) and bool(both([case], [LOGGED_IN]))
-        if is_for_users and not has_users:
+        is_exact = all(map(is_network, case.among.get("client", ())))
+        if is_for_users and not (has_users or (_reached(networks, case) if is_exact else networks)):
             continue
         if "refuse" in rule.actions:
-            is_exact = all(map(is_network, case.among.get("client", ())))
             is_built_in = "destination" in case.without and is_exact and not (has_users or _reached(networks, case))
             if is_built_in or case in seen:
                 continue

@@ -43,15 +43,16 @@ def verdict(steps: Sequence[str], tables: Mapping[str, Mapping[str, str]], mail:
     return None
 
 
-@pytest.mark.parametrize("seed", range(40))
+@pytest.mark.parametrize("seed", range(60))
 def test_drawn_restrictions_let_nobody_relay_whom_they_refused(convert: Convert, seed: int) -> None:
     draw = random.Random(seed)
     tables = {
         name: {key: draw.choice(ACTIONS) for key in draw.sample([*keys, *itertools.chain(*keys.values())], 3)}
         for name, keys in LOOKUPS.items()
     }
+    ports = (25, 26 if seed < 40 else 587)
     early, *by_port = (draw.sample([*PLAIN, *tables], draw.randint(1, 4)) for _ in range(3))
-    late = {port: [*by_port.pop(), draw.choice(["reject", "reject_unauth_destination"])] for port in (25, 26)}
+    late = {port: [*by_port.pop(), draw.choice(["reject", "reject_unauth_destination"])] for port in ports}
 
     def written(steps: Sequence[str]) -> str:
         return ",".join(f"check_{step}_access,hash:/etc/postfix/{step}" if step in tables else step for step in steps)
@@ -64,11 +65,32 @@ def test_drawn_restrictions_let_nobody_relay_whom_they_refused(convert: Convert,
     for values in itertools.product(*LOOKUPS.values(), late, ("", ANN)):
         mail = Mail._make((*values, b""))
         was_taken = False not in (verdict(early, tables, mail), verdict(late[mail.port], tables, mail))
-        needs_login = f"submission=0.0.0.0:{mail.port}" in result.config.smtp.listen and not mail.login
+        smtp = result.config.smtp
+        is_trusted = mail.login or (smtp.submission_relay and result.kind(mail) == "relay_networks")
+        needs_login = (mail.port == 587 or f"submission=0.0.0.0:{mail.port}" in smtp.listen) and not is_trusted
+        if mail.port == 587 and ("0.0.0.0:587" not in smtp.listen or (needs_login and was_taken)):
+            assert any(each in result.first for each in ("do not listen", "must log in", "now cannot", "not applied"))
+            continue
         is_taken = not (needs_login or result.refusal(mail))
         if is_taken != was_taken:
             assert was_taken or mail.to == ANN, mail
             assert "not applied" in result.first or (mail.to == FRIEND and "now cannot" in result.first), mail
+
+
+@pytest.mark.parametrize(
+    ("option", "is_set"),
+    [
+        ("", True),
+        ("-o mynetworks=", False),
+        ("-o smtpd_client_restrictions=permit_sasl_authenticated,reject", False),
+        ("-o smtpd_relay_restrictions=permit_sasl_authenticated,reject_unauth_destination", False),
+        ("-o smtpd_client_restrictions=permit_sasl_authenticated,mysql:/etc/postfix/t", False),
+    ],
+)
+def test_networks_submit_without_a_login_only_if_they_did(convert: Convert, option: str, is_set: bool) -> None:
+    result = convert(CERTIFICATE, f"{SUBMISSION} {option}\n")
+    assert result.config.smtp.submission_relay is is_set
+    assert ("could send without TLS" in result.first) is is_set
 
 
 def test_a_long_table_becomes_a_list_and_an_exception_skips_the_block_lists(convert: Convert) -> None:
