@@ -82,6 +82,8 @@ def _hint(error: str, line: str) -> str:
     """Return advice for a common TOML mistake, or "" if the error is not a known one."""
     if "Cannot overwrite" in error or "Cannot declare" in error:
         return f": {line.strip()!r} is there twice"
+    if "Unescaped" in error:
+        return ": put text with a backslash in single quotes, 'like\\.this'"
     if any(quote in line for quote in "\u201c\u201d\u201e\u2018\u2019"):
         return ': write straight quotes, "like this"'
     if "\u00a0" in line:

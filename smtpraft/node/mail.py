@@ -250,6 +250,7 @@ class MailService(Generic[_Server]):
             self.preparation,
             active_settings=self.document.settings,
             wait_configured=self.smtp.wait_configured,
+            has_list=self.lists.index.exists,
         )
 
     async def load(self, keys: Sequence[DkimKey] = ()) -> None:

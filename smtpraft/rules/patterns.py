@@ -34,6 +34,7 @@ RELAY_NETWORKS: Final = "relay_networks"
 NULL_SENDER: Final = "<>"
 
 _FIELD: Final = re.compile(rf"({NAME.decode()})(?::[ \t]*+([^\x00-\x1f]*+))?")
+_MEANT_AS_PATTERN: Final = re.compile(r"/.+/i?|\.?\*(?!\*).*|.*[^*]\*")  # a run of stars is a spam filter's mark
 
 
 class ListPattern(NamedTuple):
@@ -101,7 +102,9 @@ def _host(text: str) -> Pattern:
 def _address(text: str) -> Pattern:
     if text.startswith((".", "@")) and (name := dns_name(text[1:])):
         return text[0] + name
-    if not text.startswith("*@"):  # a valid address, but meant as a wildcard
+    if text.startswith("!"):
+        raise ValueError("write an exception in the negative form of the condition, such as not_sender")
+    if "*" not in text and not text.startswith("^"):  # valid in an address, but meant as a wildcard or an expression
         if is_address(text):
             return canonical_address(text)
         if text.endswith("@") and is_address(f"{text}x"):
@@ -126,6 +129,8 @@ def field_pattern(text: str) -> Expression:
     found = _FIELD.fullmatch(text)
     if found is None or "*" in found[1] or text.startswith("list:"):
         raise ValueError("write a field's name, `Name: value`, or a /regex/ such as /^X-Spam-/")
+    if _MEANT_AS_PATTERN.fullmatch(found[2] or ""):
+        raise ValueError(f"a value has no wildcards; write the whole field as a /regex/, such as /^{found[1]}:.*word/")
     value = rf"[ \t]*{re.escape(found[2])}[ \t]*$" if found[2] else ""
     return Expression(f"^{re.escape(found[1])}:{value}", is_for_header=True, is_literal=True)
 

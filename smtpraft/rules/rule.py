@@ -84,6 +84,12 @@ def rule_problems(smtp: SmtpSettings) -> Iterator[str]:
             return
 
 
+def named_lists(rules: Sequence[RuleSettings]) -> list[str]:
+    """Return the names of the lists that valid rules use, sorted."""
+    patterns = (str(each) for rule in rules for key in _CONDITION_KEYS for each in getattr(rule, key))
+    return sorted({each.removeprefix("list:") for each in patterns if each.startswith("list:")})
+
+
 def parse_rule(settings: RuleSettings, number: int) -> MailRule:
     """Return the rule at place `number` of a table, counted from 1.
 

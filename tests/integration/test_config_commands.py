@@ -122,6 +122,8 @@ async def adopt(one: Shell, two: Shell, folder: Path) -> None:
 
 async def change_settings(one: Shell, two: Shell, folder: Path) -> None:
     assert "would change: smtp.relay_networks" in await one(f"config add relay_networks {FRIEND} --dry-run")
+    warned = await one("""config set smtp.rules '[{sender=["list:typo","list:block"],quarantine=true}]' --dry-run""")
+    assert ("no list typo" in warned, "no list block" in warned) == (True, False)
     assert (await offer(two.node, "bob@far.example", FRIEND)).startswith("5")
     assert "revision 2: smtp.relay_networks" in await one(f"config add relay_networks {FRIEND}")
     assert await offer(two.node, "bob@far.example", FRIEND) == "250"

@@ -13,6 +13,7 @@ from smtpraft.node.document.follower import DocumentFollower
 from smtpraft.node.document.preparation import Preparation, reasons_of, shortened
 from smtpraft.node.document.queries import IN_USE, STATE, STEP_S, TRY, DraftPurpose, TrialRequest, TrialResult, Uptake
 from smtpraft.node.settings.reload import new_warnings
+from smtpraft.rules.rule import named_lists
 from smtpraft.runtime.tasks import Tasks
 from smtpraft.service.document import DocumentConflict, DocumentRefused, DocumentState
 from smtpraft.spool.database.revisions import DRAFTS_KEPT
@@ -31,12 +32,14 @@ class DraftTrials:
         *,
         active_settings: Callable[[], Awaitable[Config]],
         wait_configured: Callable[[], Awaitable[bool]],
+        has_list: Callable[[str], bool],
     ) -> None:
         """`wait_configured` returns True when the SMTP workers have what the node has applied."""
         self._follower = follower
         self._preparation = preparation
         self._active_settings = active_settings
         self._wait_configured = wait_configured
+        self._has_list = has_list
         self._tasks = Tasks(log, vital=False)
         self._trials: dict[int, asyncio.Task[TrialResult]] = {}
         self._one_at_a_time = asyncio.Lock()
@@ -104,6 +107,10 @@ class DraftTrials:
         if failures := [text for text in prepared.warnings if text.startswith(needed)]:
             raise ConfigError(*failures, "mail is refused while this milter is away: start it first, or use --force")
         warnings = prepared.warnings + await asyncio.to_thread(new_warnings, running, wanted)
+        for name in await asyncio.to_thread(named_lists, wanted.smtp.rules):
+            if not self._has_list(name):
+                advice = f"correct the name, or run `smtpraft list add {name}`"
+                warnings.append(f"there is no list {name}, so all mail that its rule might match gets 451; {advice}")
         is_adoption = request.purpose is DraftPurpose.ADOPT
         differences = await preparation.differences(running, preparation.keys, wanted) if is_adoption else []
         return TrialResult(Uptake.DONE, warnings=shortened(warnings), differences=shortened(differences))

@@ -46,7 +46,7 @@ def advise(config: Config) -> Iterator[str]:
     yield from _clear_text(config)
     yield from _senders(config)
     yield from _routes(config)
-    yield from _idle_filters(config)
+    yield from _unknown_ports(config)
     yield from _invisible_in_secret(config)
 
 
@@ -249,11 +249,14 @@ def _has_postmaster(config: Config, routes: Routes) -> bool:
     return any(routes.find(f"postmaster@{home}") is not None for home in homes)
 
 
-def _idle_filters(config: Config) -> Iterator[str]:
+def _unknown_ports(config: Config) -> Iterator[str]:
     ports = {parse_listener(text).address.port for text in config.smtp.listen}
     for kind, entry in configured_filters(config.smtp):
         for port in sorted(set(entry.listeners) - ports):
             yield f"{entry.place(kind)}: `listeners` names port {port}, which smtp.listen lacks; correct one of them"
+    for number, rule in enumerate(config.smtp.rules, 1):
+        for port in sorted({*rule.listener, *rule.not_listener} - ports):
+            yield f"smtp.rules: rule #{number} names port {port}, which smtp.listen lacks; correct one of them"
 
 
 def is_public_hostname(hostname: str) -> bool:

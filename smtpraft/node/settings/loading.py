@@ -387,7 +387,7 @@ def _character_problem(value: object, *, is_path: bool) -> str:
 
 
 def _unknown_section(section: str, content: object) -> str:
-    if section == "rules":
+    if section in ("rules", "rule"):
         return "begin each rule with [[rules]], in double brackets, and write no `rules` below [smtp] beside them"
     if not isinstance(content, dict) and (sections := _sections_with(section)):
         return f"unknown section [{section}]: the setting `{section}` belongs below {' or '.join(sections)}"

@@ -307,14 +307,19 @@ def _rules(items: list[object]) -> list[dict[str, object]]:
     return rules
 
 
+_RULE_SYNONYMS: Final = {"from": "sender", "to": "recipient", "user": "login", "reject": "refuse", "bcc": "copy_to"}
+
+
 def _rule_value(key: str, given: object) -> object:
     """One value stands for a list of it. Commas part nothing: an expression may have them."""
     known = RuleSettings.__struct_fields__
     if key not in known:
-        near = difflib.get_close_matches(key, known, n=1)
+        near = difflib.get_close_matches(_RULE_SYNONYMS.get(key, key), known, n=1)
         raise ValueError(f"`{key}` is not a known key ({f'did you mean `{near[0]}`?' if near else ', '.join(known)})")
     if key == "quarantine" and str(given).lower() in ("true", "false"):
         return _boolean(given)
+    if key == "refuse" and isinstance(given, int):
+        return str(given).lower()  # the rule's own check shows what a reply looks like
     if key == "skip" and given == []:
         return [SKIP_NOTHING]
     takes_list = isinstance(getattr(_NO_RULE, key), list)

@@ -11,6 +11,7 @@ from smtpraft.cli.provision.text import settings_text
 from smtpraft.cli.settings.edits import with_items, with_value, without_items
 from smtpraft.config import Config, ConfigError, RuleSettings, SmtpSettings
 from smtpraft.delivery.routes import Routes
+from smtpraft.node.settings.advice import advise
 from smtpraft.node.settings.loading import load, with_document
 from smtpraft.node.settings.reload import prepare_service
 from smtpraft.rules.rule import RULES_MAX, rule_problems
@@ -36,6 +37,13 @@ def rules_of(text: str) -> list[RuleSettings]:
         ('sender = ""' + HOLD, "write ann@example.org"),
         ('sender = "a.example"' + HOLD, "@example.org"),
         ('sender = "*@a.example"' + HOLD, "@example.org"),
+        ('sender = "news*@a.example"' + HOLD, "/regex/"),
+        ('sender = "^news@a.example"' + HOLD, "/regex/"),
+        ('sender = "!ann@a.example"' + HOLD, "not_sender"),
+        ('header = "Subject: *pills*"' + HOLD, "/^Subject:.*word/"),
+        ('header = "Subject: /pills/"' + HOLD, "/^Subject:.*word/"),
+        ('from = "@a.example"' + HOLD, "did you mean `sender`"),
+        ("refuse = true", "550 5.7.1"),
         ('sender = "/a/i"' + HOLD, "without flags"),
         ('sender = "/(?!a)/"' + HOLD, "look-around"),
         ('sender = "/.{1000}/"' + HOLD, "too large"),
@@ -74,10 +82,25 @@ def test_an_error_names_its_rule_its_line_and_the_remedy(rule: str, problem: str
     assert problem in found
 
 
-@pytest.mark.parametrize("text", ["[rules]" + HOLD, "smtp.rules = []\n" + FIRST])
+@pytest.mark.parametrize("text", ["[rules]" + HOLD, "[[rule]]" + HOLD, "smtp.rules = []\n" + FIRST])
 def test_no_rule_is_dropped_for_its_spelling(text: str) -> None:
     with pytest.raises(ConfigError, match="double brackets"):
         rules_of(text)
+
+
+def test_an_expression_in_double_quotes_gets_advice() -> None:
+    with pytest.raises(ConfigError, match="single quotes"):
+        rules_of('[[rules]]\nsender = "/a\\.b/"' + HOLD)
+
+
+def test_a_run_of_stars_is_no_wildcard() -> None:
+    assert rules_of('[[rules]]\nheader = "X-Spam-Level: *****"' + HOLD)[0].header == ["X-Spam-Level: *****"]
+
+
+def test_a_port_without_a_listener_gets_a_warning() -> None:
+    config = with_document(Config(), "[[rules]]\nlistener = [2525, 588]" + HOLD)
+    [warning] = (each for each in advise(config) if each.startswith("smtp.rules"))
+    assert "rule #1 names port 588" in warning
 
 
 def test_a_table_has_a_limit() -> None:
