@@ -7,7 +7,16 @@ from pathlib import Path
 
 import pytest
 
-from smtpraft.config import SETTINGS, Config, ConfigError, FilterSettings, LimitSettings, RouteSettings, SmtpSettings
+from smtpraft.config import (
+    SETTINGS,
+    Config,
+    ConfigError,
+    FilterSettings,
+    LimitSettings,
+    RouteSettings,
+    RuleSettings,
+    SmtpSettings,
+)
 from smtpraft.features import Feature
 from smtpraft.node.document.files import ignored_settings, remember_adopted
 from smtpraft.node.settings.loading import load, with_document
@@ -62,8 +71,9 @@ def test_a_document_may_have_only_what_every_member_knows() -> None:
 
 def test_nothing_is_added_to_the_documents_of_a_level() -> None:
     """A member that is down cannot refuse a draft. So what a later release adds must wait for that release's level."""
-    assert sum(setting.service_level == Feature.SERVICE for setting in SETTINGS.values()) == 36
-    assert [len(table.__struct_fields__) for table in (RouteSettings, FilterSettings, LimitSettings)] == [8, 4, 3]
+    assert sum(setting.service_level == Feature.SERVICE for setting in SETTINGS.values()) == 41
+    tables = (RouteSettings, FilterSettings, LimitSettings, RuleSettings)
+    assert [len(table.__struct_fields__) for table in tables] == [13, 7, 3, 28]
 
 
 def test_only_what_a_node_sets_and_the_document_contradicts_counts_as_ignored(tmp_path: Path) -> None:
