@@ -643,7 +643,7 @@ class Node:
         """Wait until the node's state differs from `status` in more than its indexes, counters and times.
 
         Compares the role, leader, quorum, lease, disk, abstention, voters, live nodes and reachable peers. A change
-        that is undone within 0.1 s may go unnoticed, unless it is one of the leader.
+        that is undone between two calls of `watching` may go unnoticed, unless it is one of the leader.
         """
         driver, core = self._driver, self._driver.core
         role, disk, nodes_up = Role(status.role), DiskState(status.disk), set(status.nodes_up)

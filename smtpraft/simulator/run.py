@@ -45,7 +45,7 @@ _SMALLER: Final = ((commands, "ONE_ENTRY_BYTES_MAX", 800), (uploads, "CHUNK_BYTE
 _BODIES: Final = (
     (bodies, "BODY_BYTES_MIN", 26),
     (bodies, "FANOUT_BYTES_MIN", 26),
-    (bodies, "CACHE_BYTES_MAX", 6_000),
+    (bodies, "CACHE_BYTES_MAX", 10_000),  # half of it holds the largest command
     (bodies, "CACHE_S", 2.0),
     (bodies, "PAUSE_S_MIN", 0.125),
     (bodies, "PAUSE_S_MAX", 2.0),

@@ -85,7 +85,8 @@ class Bodies:
         self._clock = clock
         self._pauses: dict[NodeId, tuple[float, float]] = {}  # the end and the length of the last pause
         self._timer: asyncio.TimerHandle | None = None
-        self._step = 0
+        self._step = self._term = 0
+        self._leads = False
         self.body_bytes_min = BODY_BYTES_MIN
         self.cache = Cache(CACHE_BYTES_MAX, CACHE_S)
         self.holders: dict[NodeId, Cache] = {}
@@ -146,12 +147,14 @@ class Bodies:
         """
         if kind == FRAME_SHORT_APP:
             head, gaps = body_frames.decode_short_app(head, tail)
+            if body_frames.term_of(head) < self._term:
+                return []  # the core would refuse it, and the new leader's append may need its bodies
             return self._queue((peer, FRAME_APP, head, tail), gaps)
         if kind == FRAME_BODIES:
             self._keep(body_frames.decode_bodies(head, tail))
             return [frame for leader in list(self.waiting) for frame in self._complete(leader)]
         if kind == FRAME_CACHED_PROP:
-            return [(peer, FRAME_PROP, self._note_holders(head), tail)]
+            return [(peer, FRAME_PROP, self._note_holders(peer, head), tail)]
         if kind == FRAME_MISS:
             self._missed(body_frames.decode_node(head), peer)
             return []
@@ -162,15 +165,18 @@ class Bodies:
         for payload in bodies:
             self.cache.add(payload[NAME], len(payload), now, payload)
 
-    def _note_holders(self, head: bytes) -> bytes:
+    def _note_holders(self, origin: NodeId, head: bytes) -> bytes:
         """Note who has the bodies of a CACHED_PROP; return the PROP's head."""
         head, bodies, holders = body_frames.decode_cached_prop(head)
         now = self._clock()
-        for peer in filter(self._reads_frames, holders):
+        for peer in filter(self._reads_frames, holders if self._leads else ()):
             if (held := self.holders.get(peer)) is None:
                 held = self.holders[peer] = Cache(CACHE_BYTES_MAX // 2, CACHE_S / 2)
+            evicted = held.evicted
             for name, size_bytes in bodies:
                 held.add(name, size_bytes, now)
+            if held.evicted > evicted and peer != origin:  # it lags so far that it would get each body twice
+                self._transport.send(origin, FRAME_MISS, peer.encode())
         return head
 
     def _queue(self, frame: Frame, gaps: dict[bytes, int]) -> list[Frame]:
@@ -209,13 +215,13 @@ class Bodies:
 
     def _missed(self, node: NodeId, sender: NodeId) -> None:
         """Handle a MISS of `node`: as leader if `node` has sent it, else as a follower that sends bodies."""
-        if node == sender:
+        if node == sender and self._leads:
             self.holders.pop(node, None)
             self._probe(node)
             for peer in self._peers():
                 if peer != node and self._reads_frames(peer):
                     self._transport.send(peer, FRAME_MISS, node.encode())
-        elif node in self._near:
+        elif node != sender and node in self._near:
             self._pause(node)
 
     def _pause(self, peer: NodeId) -> None:
@@ -225,9 +231,18 @@ class Bodies:
             return  # these bodies were sent before the pause
         pause_s = min(max(2 * pause_s, PAUSE_S_MIN), PAUSE_S_MAX) if now < ends_at + PAUSE_S_MAX else PAUSE_S_MIN
         self._pauses[peer] = now + pause_s, pause_s
-        log.info("large commands go through the leader, because one came late peer=%s for_s=%d", peer, pause_s)
+        log.info(
+            "large commands go through the leader, because a follower could not use one peer=%s for_s=%d", peer, pause_s
+        )
 
     # ---- forgetting -------------------------------------------------------------------------------------------------
+
+    def follow(self, leader: NodeId, term: int) -> None:
+        """Handle a change of the term or the leader, which may be this node or none."""
+        self._term, self._leads = term, leader == self._me
+        self.holders.clear()
+        for peer in self.waiting.keys() - {leader}:
+            del self.waiting[peer]
 
     def lost(self, peer: NodeId) -> None:
         """Handle the loss of a connection: `peer` may have lost its cache, and a late append would hide its death."""
@@ -247,7 +262,7 @@ class Bodies:
 class Cache:
     """Bodies by name, or only their names and sizes. The oldest go first."""
 
-    __slots__ = ("_age_s_max", "_bytes_max", "bodies", "size_bytes")
+    __slots__ = ("_age_s_max", "_bytes_max", "bodies", "evicted", "size_bytes")
 
     def __init__(self, bytes_max: int, age_s_max: float) -> None:
         self._bytes_max = bytes_max
@@ -255,6 +270,8 @@ class Cache:
         self.bodies: OrderedDict[bytes, tuple[int, float, bytes]] = OrderedDict()
         """The size, the time of arrival and the payload of each."""
         self.size_bytes = 0
+        self.evicted = 0
+        """The number of bodies that were removed to make room."""
 
     def add(self, name: bytes, size_bytes: int, now: float, payload: bytes = b"") -> None:
         """Add a body as the newest, and make room for it."""
@@ -263,6 +280,7 @@ class Cache:
         self.bodies[name] = size_bytes, now, payload
         self.size_bytes += size_bytes
         while self.size_bytes > self._bytes_max:
+            self.evicted += 1
             self.pop(next(iter(self.bodies)))
 
     def pop(self, name: bytes) -> bytes:

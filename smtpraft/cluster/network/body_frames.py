@@ -6,7 +6,7 @@ A *body* is a large command. Its *name* is the session and the seq in its header
     16 BODIES       size u32 of each payload                                            the payloads
     17 CACHED_PROP  PROP's | count u16 | (name | size u32) of each body | holders       PROP's
     18 SHORT_APP    APP's | offset u32 in the tail of each body that is left out        APP's, without those bodies
-    19 MISS         the node that lacked a body
+    19 MISS         the node that lacked a body, or lags too far to use one
 
 `holders` are the ids of the nodes that were given the bodies, joined by newlines. A SHORT_APP keeps the headers of each
 entry and command. BODIES needs no checksum, because the entry's checksum covers a body once it is put back.
@@ -128,6 +128,11 @@ def decode_short_app(head: bytes, tail: bytes) -> tuple[bytes, dict[bytes, int]]
             raise CorruptFrame(f"SHORT_APP: no body belongs at offset {offset}")
         gaps[name] = before = offset
     return head[:APP_HEAD_BYTES], gaps
+
+
+def term_of(app_head: bytes) -> int:
+    """Return the term of the leader that sent an APP."""
+    return int.from_bytes(app_head[:8])
 
 
 def restore(tail: bytes, gaps: dict[bytes, int], payload_of: Callable[[bytes], bytes]) -> bytes:

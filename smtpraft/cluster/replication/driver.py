@@ -552,6 +552,7 @@ class Driver:
     def _role_changed(self) -> None:
         """Handle a change of this node's role, its leader or its term."""
         self.leadership.update(self.now())
+        self.bodies.follow(self.core.leader_id, self.core.term)
         self._changed()
         self.on_early_expiry()
 

@@ -40,6 +40,7 @@ class Site:
             )
             for me in NODES
         )
+        self.leader.follow("leader", 1)
 
     def who(self, peer):
         return SimpleNamespace(version=self.versions[peer])
@@ -125,6 +126,25 @@ async def test_an_append_of_a_lost_leader_is_dropped(site):
     site.append("other", block(command(1)))
     site.other.lost("leader")
     assert site.deliver("origin") == []
+
+
+async def test_a_deposed_leader_takes_no_body_and_causes_no_pause(site):
+    site.propose(command(1), command(2), command(3))
+    site.append("other", block(command(1)))
+    site.other.follow("origin", term := body_frames.term_of(APP_HEAD) + 1)
+    assert site.deliver("origin") == site.append("other", block(command(2))) == []
+    assert (len(site.other.cache.bodies), site.other.waiting) == (3, {})
+    site.leader.follow("origin", term)
+    site.leader.receive("other", FRAME_MISS, b"other", b"")
+    assert (site.leader.holders, site.sent) == ({}, [])
+
+
+def test_a_follower_that_lags_far_gets_no_more_bodies(site):
+    for seq in range(25):
+        site.propose(command(seq, 1_000_000))
+        while site.sent:
+            site.deliver("origin" if site.sent[0][1] == FRAME_BODIES else "leader")
+    assert len(site.other.cache.bodies) == 17  # the first beyond the leader's notes is the last
 
 
 @pytest.mark.virtual_time
