@@ -54,11 +54,15 @@ def trusting_all() -> ssl.SSLContext:
     """Return a client TLS context that verifies no certificate, like most mail servers.
 
     It offers X25519, OpenSSL's own default. A machine's policy may put P-384 first, which costs five times as much.
+    Debian 12's Python 3.11.2 cannot choose X25519, and offers P-256 instead.
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
-    context.set_ecdh_curve("X25519")
+    try:
+        context.set_ecdh_curve("X25519")
+    except ssl.SSLError:
+        context.set_ecdh_curve("prime256v1")
     return context
 
 
