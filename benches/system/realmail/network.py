@@ -88,6 +88,8 @@ def set_up(directory: Path) -> Keys:
     _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))  # the receiver alone needs more than 1024
     call("ip", "link", "set", "lo", "up")
+    # All strangers share one address here. Their closed connections would use up its ports, and slow later rounds.
+    Path("/proc/sys/net/ipv4/tcp_max_tw_buckets").write_text("2000")
     call("ip", "address", "add", OUTSIDER, "dev", "lo")
     keys = Keys(certificate(directory), directory / "dkim.pem")
     call("openssl", "genrsa", "-out", keys.dkim, "2048")
