@@ -20,6 +20,7 @@ _EFFECTS: Final = {
 }
 _CONTRARY_ACTIONS: Final = {BLOCK: ("OK", "PERMIT", "DUNNO"), ALLOW: ("REJECT", "DISCARD", "DEFER", "HOLD", "DUNNO")}
 """Words of Postfix's access(5), whose tables look like lists with comments."""
+_SECOND_ENTRY: Final = re.compile(r"[^\s#;@]*+@|[0-9]++(?:\.[0-9]++){3}")
 _RANGE: Final = re.compile(r"- ?(?:[0-9]++\.[0-9]++\.[0-9]++\.|[0-9a-fA-F]{4}:)")
 
 
@@ -101,6 +102,8 @@ def read_entries(text: str, name: str) -> tuple[list[InputRow], list[str]]:
             key = canonical_entry(entry)
             if _RANGE.match(rest):
                 raise ValueError("write a range of addresses as a network, such as 192.0.2.0/28")
+            if _SECOND_ENTRY.match(rest):
+                raise ValueError("write one entry on each line, or begin the comment with #")
             if rest.partition(" ")[0].upper() in _CONTRARY_ACTIONS.get(name, ()):
                 raise ValueError(f"{entry} has the action {words[1]}, which contradicts the list {name}")
         except ValueError as error:

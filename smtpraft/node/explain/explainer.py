@@ -130,7 +130,14 @@ async def _explain(
     is_banned = mail is not None and mail.accounts.people.is_banned(request.address)
     login = DryLogin(request.login, config, mail.records if mail else None, is_banned=is_banned)
     people = People(login, recipients, lambda _: is_banned, DryLimits(mail.limits if mail else None))
-    services = Services(lambda _: None, lambda: True, level=lambda: records.level, people=people, signer_of=signer_of)
+    services = Services(
+        lambda _: None,
+        lambda: True,
+        level=lambda: records.level,
+        people=people,
+        signer_of=signer_of,
+        instance="explain",
+    )
     members = MemberDomains()  # new settings are meant for all members
     if mail is not None:
         services = replace(services, ready=mail.view.is_ready, full=mail.view.is_disk_full, lists=mail.lists.index)
