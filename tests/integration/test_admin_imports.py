@@ -129,7 +129,7 @@ async def test_beside_an_older_release_only_plain_imports_work(shell: Shell, mon
     monkeypatch.setattr(shell.node.mail.records, "_level", lambda: Feature.RECORD_BATCHES - 1)
     monkeypatch.setattr(recordclient, "RISE_S", 0)
     for line in ("alias import FILE --replace", "list import a FILE", "block example.net"):
-        assert "upgrade" in await shell.run(line, f"{ANN} {BOB}", Exit.TEMPFAIL)
+        assert "upgrade" in await shell.run(line, f"{ANN} {BOB}" if "alias" in line else ANN, Exit.TEMPFAIL)
     assert (await shell.run("alias import FILE", f"{ANN} {BOB}"))["aliases"] == {ANN: [BOB]}
     assert shell.node.mail.records.of(Space.ALIASES)[ANN][0] == 0x92, "an array of two fields: no source"
     for effect in ("users", "existing"):
