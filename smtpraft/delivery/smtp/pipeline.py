@@ -221,7 +221,8 @@ class Pipeline:
         """Stuff the text and start sending it, now that the whole envelope is accepted."""
         replies = self._connection.replies
         stuffer = DotStuffer()
-        text = b"".join([*map(stuffer.block, attempt.blocks), stuffer.end()])
+        pieces = [*map(stuffer.block, attempt.blocks), stuffer.end()]
+        text = b"".join(filter(None, pieces))  # a lone piece is not copied
         if stuffer.replaced or len(replies) > len(attempt.job.recipients) + 2:
             self._leave()
             return
