@@ -25,7 +25,9 @@ log = logging.getLogger("smtpraft.storage.spares")
 SPARES_WANTED: Final = 2
 LOST_SUFFIX: Final = ".lost"
 """Suffix of the segments that are set aside until the node has recovered its lost entries."""
-SPARES_MAX: Final = 4  # Segments that compaction frees beyond this number are deleted.
+SPARES_MAX: Final = SPARES_WANTED + 5
+"""Segments that compaction frees beyond this number are deleted. With the default sizes one step frees four or five,
+and each one that is deleted must be filled with zeros again before the next step."""
 RETRY_S: Final = 1.0
 
 NO_SPACE: Final = frozenset({errno.ENOSPC, errno.EDQUOT})

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from smtpraft.config import ClusterSettings
 from smtpraft.fastlog import ENTRY_NORMAL, Log
 from smtpraft.storage import Disk, HardState, RealDisk, Wal, WalFailed, unwritten
 from smtpraft.storage.disk import RealFile
@@ -298,6 +299,21 @@ def test_a_spare_that_cannot_be_made_is_tried_again_later(kind: str) -> None:
     assert spares.prepare()
     assert not spares.full
     assert spares.take() is not None
+
+
+def test_a_log_that_is_compacted_by_size_needs_no_new_files() -> None:
+    settings = ClusterSettings()
+    per_step = settings.snapshot_threshold_bytes // settings.segment_bytes + 1
+    disk = SimulatedDisk()
+    spares = pool(disk)
+    assert spares.prepare()
+    assert not spares.prepare()
+    spares.recycle([spares.make(65536) for _ in range(per_step)])
+    files = disk.list_directory("/d")
+    for _ in range(per_step):
+        assert spares.take() is not None
+        spares.prepare()
+    assert disk.list_directory("/d") == files
 
 
 def test_a_directory_that_cannot_grow_gives_room_instead() -> None:

@@ -278,8 +278,8 @@ def test_no_more_spares_are_kept_than_are_useful() -> None:
     append(wal, log, bytes(2 * SEGMENT_BYTES))
     append(wal, log, b"in use")
     wal.compact(13)
-    assert wal.spares == 4
-    assert len(names(disk)) == 5
+    assert wal.spares == 7
+    assert len(names(disk)) == 8
     assert all(len(disk.contents(f"/data/wal/{name}")) == SEGMENT_BYTES for name in names(disk))
 
 
