@@ -200,6 +200,7 @@ async def test_every_command_exits_with_78_if_its_token_is_refused(
     monkeypatch.setattr(reload, "share_key_folder", lambda: None)  # it would change this machine's /etc/smtpraft
     for name, text in (("token", "w" * 32), ("password", "correct horse"), ("map", "a@example.org b@example.org")):
         (tmp_path / name).write_text(text)
+    (tmp_path / "entries").write_text("a@example.org")
     (tmp_path / "users").write_text("ann@example.org:{PLAIN}secret")
     (tmp_path / "settings").write_text("[smtp]\ngreylist_s = 60\n")
     (tmp_path / "key").write_bytes(key_pair("ed25519")[0])
@@ -208,7 +209,7 @@ async def test_every_command_exits_with_78_if_its_token_is_refused(
         ("user", "passwd"): ["ann@example.org", "--password-file", "password"],
         ("user", "import"): ["users"],
         ("alias", "import"): ["map"],
-        ("list", "import"): ["block", "map"],
+        ("list", "import"): ["block", "entries"],
         ("snapshot", "save"): ["backup"],
         ("backup",): ["everything"],
         ("config", "apply"): ["settings"],
