@@ -26,7 +26,7 @@ from .bank import BANK
 from .bug import Bug
 from .hunt import PACKAGE, SECONDS, SEEDS, Catch, PlantedCopy
 
-PAGE: Final = Path(__file__).parents[3] / "docs" / "planted-bugs.md"
+PAGE: Final = Path(__file__).with_name("README.md")
 _BEGIN, _END = "<!-- planted bugs: begin -->", "<!-- planted bugs: end -->"
 
 
@@ -41,7 +41,7 @@ def fingerprint() -> str:
 def table(caught: Sequence[tuple[Bug, Catch]]) -> str:
     """Return the page's table of the caught bugs."""
     seeds = [catch.seed for _, catch in caught if catch.seed is not None]
-    headline = f"{len(seeds)} of {len(caught)} planted bugs were caught with the lane on"
+    headline = f"{len(seeds)} of {len(caught)} planted bugs were caught with the fast path on"
     if seeds:
         headline += f": {sum(seed <= 20 for seed in seeds)} within 20 seeds, {sum(seed <= 200 for seed in seeds)}"
         headline += f" within 200; the median is {median(seeds):.0f}, the worst {max(seeds)}"
