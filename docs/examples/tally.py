@@ -1,4 +1,4 @@
-"""A replicated state machine of one's own: names and counts, kept alike by three nodes."""
+"""Three nodes replicate a state machine that counts names."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from smtpraft.cluster import Command, MemoryMachine, Node, NodeId, NodeOptions, 
 
 
 class Tally(MemoryMachine):
-    """A command is a name; its result is how often it has been said."""
+    """A command is a name; its result is the new count of that name."""
 
     def __init__(self, path: str) -> None:
         super().__init__(path)
@@ -48,4 +48,5 @@ async def main() -> None:
         await asyncio.gather(*(node.stop() for node in nodes))
 
 
-asyncio.run(main())
+if __name__ == "__main__":
+    asyncio.run(main())

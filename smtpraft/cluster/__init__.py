@@ -18,8 +18,9 @@ from smtpraft.cluster.base.machine import (
 from smtpraft.cluster.base.settings import NodeOptions, derive_cluster_id
 from smtpraft.cluster.base.status import NodeStatus, PeerStatus
 from smtpraft.cluster.memory import MemoryMachine
+from smtpraft.cluster.network.rpc import Declined
 from smtpraft.cluster.node import Node
-from smtpraft.errors import CommandFailed, NewerFormat, NotReplicated, OutcomeUnknown, Stopped
+from smtpraft.errors import CommandFailed, NewerFormat, NotReplicated, OutcomeUnknown, SmtpRaftError, Stopped
 from smtpraft.fastlog import Compacted, Unavailable
 from smtpraft.runtime.ports import free_port
 from smtpraft.types import NodeId
@@ -29,6 +30,7 @@ __all__ = [
     "Command",
     "CommandFailed",
     "Compacted",
+    "Declined",
     "Item",
     "MemoryMachine",
     "NewerFormat",
@@ -45,6 +47,7 @@ __all__ = [
     "PeerStatus",
     "Raised",
     "Skipped",
+    "SmtpRaftError",
     "StateDamaged",
     "StateMachine",
     "Stopped",

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import subprocess
 import sys
+import textwrap
+from dataclasses import fields
 from pathlib import Path
 
 import pytest
@@ -20,6 +23,7 @@ from smtpraft.cluster import (
     Unavailable,
     derive_cluster_id,
 )
+from smtpraft.config import SETTINGS
 from tests.rig.parts.names_machine import Names
 
 DOCS = Path(__file__).parents[2] / "docs"
@@ -33,14 +37,34 @@ def test_the_example_on_the_page_is_the_file_and_is_short() -> None:
     assert len(example.splitlines()) < LINES_MAX
 
 
+def test_the_code_that_adds_a_node_is_taken_from_its_example() -> None:
+    example = (DOCS / "examples" / "join.py").read_text()
+    _, start, admit = re.findall(r"```python\n(.*?)```", (DOCS / "library.md").read_text(), re.DOTALL)
+    assert textwrap.indent(start, " " * 8) in example
+    assert admit in example
+
+
+def test_the_page_names_every_option_that_is_not_a_setting() -> None:
+    section = (DOCS / "library.md").read_text().partition("\n## Options\n")[2].partition("\n## ")[0]
+    own = {field.name for field in fields(NodeOptions) if f"cluster.{field.name}" not in SETTINGS}
+    assert own <= set(re.findall(r"^\| `(\w+)`", section, re.MULTILINE))
+
+
 @pytest.mark.nodes
-def test_the_example_prints_what_the_page_says() -> None:
+@pytest.mark.parametrize(
+    ("example", "lines"),
+    [
+        ("tally.py", ["apples: 2", "node 3 knows of {'apples': 2}"]),
+        ("join.py", ["node 4 knows of {'apples': 1}", "voters: n1 n2 n3 n4"]),
+    ],
+)
+def test_the_example_prints_what_the_page_says(example: str, lines: list[str]) -> None:
     done = subprocess.run(
-        [sys.executable, str(DOCS / "examples" / "tally.py")], capture_output=True, text=True, timeout=60, check=False
+        [sys.executable, str(DOCS / "examples" / example)], capture_output=True, text=True, timeout=60, check=False
     )
     assert done.returncode == 0, done.stderr
     printed = done.stdout.splitlines()
-    assert printed == ["apples: 2", "node 3 knows of {'apples': 2}"]
+    assert printed == lines
     assert all(f"`{line}`" in (DOCS / "library.md").read_text() for line in printed)
 
 
