@@ -1,4 +1,4 @@
-# Each target makes its own virtual environment, .venv, on first use. CONTRIBUTING.md says what each is for.
+# Each target makes its own virtual environment, .venv, on first use. tests/README.md says what each is for.
 #
 # PYTHON=python3.12 make test    another interpreter (make clean first)
 # make test TESTS=tests/unit     a part of the tests; ARGS='-m slow -x' goes to pytest
@@ -102,7 +102,7 @@ test-internet: .venv/.test mail-programs
 	@test "$$(id -u)" = 0 || { echo "make test-internet makes a network of its own: run it as root"; exit 1; }
 	@SMTPRAFT_REQUIRE_PROGRAMS=1 $(BIN)/python -m pytest -m internet --durations=5 tests/internet $(ARGS)
 
-# The same situations for a real Postfix and a node, in a network of their own (docs/postfix.md): as root on Debian, where it
+# The same situations for a real Postfix and a node, in a network of their own (tests/README.md): as root on Debian, where it
 # installs what is missing. ARGS='-k NAME' runs one. A sample is in `make test-nodes` too.
 test-parity: .venv/.test mail-programs
 	@test "$$(id -u)" = 0 || { echo "make test-parity makes a network of its own: run it as root"; exit 1; }
@@ -119,7 +119,7 @@ test-distance: .venv/.test mail-programs
 	@test "$$(id -u)" = 0 || { echo "make test-distance makes a network of its own: run it as root"; exit 1; }
 	@$(BIN)/python -m pytest -m distance -s tests/distance $(ARGS)
 
-# Fresh seeds for some minutes, then the planted bugs, with their table in docs/planted-bugs.md.
+# Fresh seeds for some minutes, then the planted bugs, with their table in tests/simulation/planted/README.md.
 simulate: .venv/.test
 	@$(BIN)/smtpraft simulate --fresh --seeds 500 --seconds 20 --jobs 2 $(ARGS)
 	@$(MAKE) --no-print-directory simulate-again
@@ -132,8 +132,8 @@ simulate-again: .venv/.test
 wheels: .venv/.release
 	@$(BIN)/python -m release.wheels $(ARGS)
 
-# Into dist/: a package for Debian with the units, of dist/'s wheel for Debian's Python if there is one, else of the source.
-deb: .venv/.release
+# Into dist/: a package for Debian with the units and the manual, of dist/'s wheel for Debian's Python if there is one, else of the source.
+deb: .venv/.release .venv/.group-site
 	@$(BIN)/python -m release.deb $(ARGS)
 
 # release/requirements.txt, from which the Debian package and the image install: the newest versions, with hashes.

@@ -1,4 +1,4 @@
-"""Builds the extensions, the manual page and the shell completions. All static metadata is in pyproject.toml.
+"""Builds the extensions, the man page and the completions, and adds the manual. Static metadata is in pyproject.toml.
 
 SMTPRAFT_NO_EXTENSIONS=1       builds pure Python only.
 SMTPRAFT_REQUIRE_EXTENSIONS=1  makes a compiler failure an error; without it, the build falls back to pure Python.
@@ -12,16 +12,19 @@ import json
 import multiprocessing
 import os
 import platform
+import shutil
 import sys
 from functools import partial
 from pathlib import Path
 
 from setuptools import Extension, setup
 from setuptools.command.build_ext import build_ext
+from setuptools.command.build_py import build_py
 from setuptools.errors import CCompilerError, ExecError, PlatformError
 
 sys.path.insert(0, str(Path(__file__).resolve().parent))
 try:
+    from release.documents import FOLDER, documents
     from release.parts import EXTENSIONS, plain_modules
 finally:
     del sys.path[0]
@@ -78,6 +81,20 @@ class BuildExtensions(build_ext):
                     "or set SMTPRAFT_NO_EXTENSIONS=1 instead of SMTPRAFT_REQUIRE_EXTENSIONS=1: correct, but slow.\n"
                 ) from None
             raise  # setuptools warns, and goes on without it
+
+
+class BuildPackage(build_py):
+    """Adds the manual to the package. An editable installation reads it in the source tree."""
+
+    def run(self) -> None:
+        """Copy the modules and their data, then the manual."""
+        super().run()
+        if not self.editable_mode:
+            folder = Path(self.build_lib, FOLDER)
+            shutil.rmtree(folder, ignore_errors=True)  # an earlier build may have had other pages
+            for name in documents():
+                (folder / name).parent.mkdir(parents=True, exist_ok=True)
+                shutil.copyfile(name, folder / name)
 
 
 def extensions() -> list[Extension]:
@@ -162,7 +179,7 @@ def grammar_files() -> list[tuple[str, list[str]]]:
 
 setup(
     ext_modules=extensions(),
-    cmdclass={"build_ext": BuildExtensions},
+    cmdclass={"build_ext": BuildExtensions, "build_py": BuildPackage},
     data_files=grammar_files(),
     options={"bdist_wheel": {"py_limited_api": "cp312"}} if asked_for("SMTPRAFT_ABI3") else {},
 )

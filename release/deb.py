@@ -6,7 +6,8 @@ smtpraft, a node:
     /usr/lib/smtpraft/                         smtpraft and all it needs: Debian has these too old, or not at all
     /lib/systemd/system/smtpraft@.service      with .socket and a drop-in; nothing starts before `init` or `join`
     /lib/systemd/system/smtpraft-backup.timer  with its service; not enabled
-    /usr/share/doc/smtpraft/examples/          what `deploy/` has, a node's configuration included
+    /usr/share/doc/smtpraft/html/              the manual
+    /usr/share/doc/smtpraft/examples/          what `deploy/` and `docs/examples/` have
     /etc/smtpraft/                             empty: configuration, secret, admin-token and keys/ are the operator's
     the group smtpraft-keys                    may read the node's keys
 
@@ -44,6 +45,7 @@ UNITS: Final = (
     *("smtpraft@.service", "smtpraft@.socket", "smtpraft@.service.d/keys.conf"),
     *("smtpraft-backup.service", "smtpraft-backup.timer"),
 )
+DOCUMENTATION: Final = "man:smtpraft(1) file:///usr/share/doc/smtpraft/html/index.html"
 NOT_NEEDED: Final = ("bin", "apsw/sqlite_extra_binaries", "aiosmtpd/docs", "aiosmtpd/tests", "aiosmtpd/qa")
 PROGRAM: Final = """\
 #!/usr/bin/python3 -I
@@ -253,14 +255,31 @@ def furnish(tree: Path, version: str, epoch: str) -> None:
     units = tree / "lib/systemd/system"
     for name in UNITS:
         (units / name).parent.mkdir(parents=True, exist_ok=True)
-        text = (ROOT / "deploy/systemd" / name).read_text("utf-8")
-        (units / name).write_text(text.replace("/opt/smtpraft/bin/smtpraft", "/usr/bin/smtpraft"))
+        (units / name).write_text(_unit(name))
     (tree / "etc/smtpraft").mkdir(parents=True)
     papers = tree / "usr/share/doc/smtpraft"
     shutil.copytree(ROOT / "deploy", papers / "examples", ignore=shutil.ignore_patterns(".*", "systemd"))
+    no_bytecode = shutil.ignore_patterns("__pycache__")
+    shutil.copytree(ROOT / "docs/examples", papers / "examples", ignore=no_bytecode, dirs_exist_ok=True)
+    write_manual(papers / "html", epoch)
     (papers / "NEWS.md").write_text((ROOT / "CHANGELOG.md").read_text("utf-8"))
     _gzip(papers / "NEWS.md")
     _explain(tree, "smtpraft", version, epoch, OVERRIDES)
+
+
+def write_manual(folder: Path, epoch: str) -> None:
+    """Write docs/ as HTML into `folder`. The same source and the same Sphinx give the same bytes."""
+    with tempfile.TemporaryDirectory(prefix="smtpraft-manual-") as cache:
+        options = ("-q", "-W", "--keep-going", "-b", "html", "-d", cache)
+        environ = {"SOURCE_DATE_EPOCH": epoch, "PYTHONHASHSEED": "0"}
+        run(sys.executable, "-m", "sphinx", *options, "docs", folder, environ=environ)
+    (folder / ".buildinfo").unlink()
+
+
+def _unit(name: str) -> str:
+    """Return a unit of deploy/systemd with the package's paths."""
+    text = (ROOT / "deploy/systemd" / name).read_text("utf-8").replace("/opt/smtpraft/bin/", "/usr/bin/")
+    return re.sub(r"^Description=.*\n", rf"\g<0>Documentation={DOCUMENTATION}\n", text, flags=re.MULTILINE)
 
 
 def furnish_sendmail(tree: Path, version: str, epoch: str) -> None:
@@ -268,8 +287,7 @@ def furnish_sendmail(tree: Path, version: str, epoch: str) -> None:
     units = tree / "lib/systemd/system"
     units.mkdir(parents=True)
     for name in (KEPT, "smtpraft-kept.service"):
-        text = (ROOT / "deploy/systemd" / name).read_text("utf-8")
-        (units / name).write_text(text.replace("/opt/smtpraft/bin/smtpraft", "/usr/bin/smtpraft"))
+        (units / name).write_text(_unit(name))
     for name, target in LINKS.items():
         (tree / name).parent.mkdir(parents=True, exist_ok=True)
         (tree / name).symlink_to(target)

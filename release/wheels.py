@@ -36,6 +36,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from release.documents import FOLDER, documents
 from release.parts import EXTENSIONS, FORMATS, compiled_modules
 
 ROOT: Final = Path(__file__).resolve().parents[1]
@@ -245,7 +246,7 @@ def check_limited_api() -> None:
 
 
 def check_contents(wheel: Path) -> None:
-    """Check that a wheel has its compiled modules, type information and shared files, and no build leftovers.
+    """Check that a wheel has its compiled modules, type information, manual and shared files, and no build leftovers.
 
     Raises:
         Wrong: with the file's name.
@@ -259,6 +260,8 @@ def check_contents(wheel: Path) -> None:
     for name in ("py.typed", *units):
         if f"smtpraft/{name}" not in names:
             raise Wrong(f"wheels: {wheel.name} lacks smtpraft/{name}")
+    if missing := [name for name in documents() if f"{FOLDER}/{name}" not in names]:
+        raise Wrong(f"wheels: {wheel.name} lacks {', '.join(missing)} in {FOLDER}")
     for name in library_names():
         if f"{name}.pyi" not in names and f"{name}.py" not in names:
             raise Wrong(f"wheels: {wheel.name} lacks {name}.pyi")
@@ -338,6 +341,9 @@ def try_wheel(work: Path, wheel: Path, python: Python, *, quick: bool) -> tuple[
             run(binaries / "python", "-c", "import smtpraft.fastlog, smtpraft.cluster", cwd=here)
             took.append(time.perf_counter() - began)
         round_trip(binaries, here)
+        run(binaries / "smtpraft", "demo", cwd=here)  # fails if a message is lost
+        for page in ((), ("tasks",)):
+            run(binaries / "smtpraft", "help", "manual", *page, cwd=here)
         tested = "not run"
         if not quick:
             ignored = (f"--ignore={name}" for name in SOURCE_TESTS)
@@ -495,7 +501,8 @@ def main() -> int:
             for python in users:
                 said, import_ms, tested = try_wheel(work, wheel, python, quick=arguments.quick)
                 size_kb = wheel.stat().st_size // 1024
-                say(f"{wheel.name} {size_kb} KiB, on {python.name}: {said}; import {import_ms:.0f} ms; mail; {tested}")
+                tried = f"import {import_ms:.0f} ms; mail; demo; manual; {tested}"
+                say(f"{wheel.name} {size_kb} KiB, on {python.name}: {said}; {tried}")
         if not arguments.quick:
             try_minimums(work, next(iter(made)), found[0])
         if arguments.twice:
