@@ -2,5 +2,5 @@
 
 Runs the suites of `smtpraft bench`, and the same loads against Postfix, Exim, etcd and PySyncObj, in alternating
 rounds. Ratios are taken within a round, because a machine's speed drifts. The results are stored in `figures.json`,
-from which `document` generates the tables and charts of `docs/performance.md`. That page also lists the caveats.
+from which `document` generates the tables and charts of `docs/performance.md` and `benches/README.md`.
 """

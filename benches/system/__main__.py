@@ -104,7 +104,7 @@ def _arguments() -> argparse.Namespace:
         "--output", type=Path, help=f"save all figures to this file ({FIGURES}; none with --quick or --against)"
     )
     parser.add_argument("--read", type=Path, metavar="FILE", help="read figures instead of measuring")
-    parser.add_argument("--write", type=Path, metavar="PAGE", help="put tables and pictures into this page")
+    parser.add_argument("--write", type=Path, metavar="PAGE", help="update the tables of this page and of the READMEs")
     parser.add_argument("--install", action="store_true", help="install what is missing, as root; measure nothing")
     parser.add_argument("-w", "--write-out", choices=("simple", "table", "json"), default="simple")
     arguments = parser.parse_args()

@@ -1,4 +1,4 @@
-"""Generates the tables and charts of `docs/performance.md`, `docs/figures.md` and the README from benchmark results.
+"""Generates the tables and charts of `docs/performance.md`, `benches/README.md` and the README from benchmark results.
 
 python -m benches.system --read benches/figures.json --write docs/performance.md
 """
@@ -18,7 +18,7 @@ from smtpraft.bench.figures import Figures, spread
 from smtpraft.bench.run import grid_rows
 from smtpraft.bench.targets import TargetResult
 
-FURTHER: Final = "figures.md"
+DETAILS: Final = Path("benches/README.md")
 
 _SYSTEMS: Final = {
     "smtpraft": "smtpraft, three nodes",
@@ -34,23 +34,47 @@ _MAIL_CASES: Final = {
     "4k.10.anew": "4 KB, 10 at a time, a session each",
     "100k.10": "100 KB, 10 sessions",
 }
+_MACHINE: Final = ("cpus", "memory", "python", "Postfix")
+_SUMMARY: Final = {
+    "failover.wait_ms": ("from `kill -9` of the leader to the next `250`", "{:.0f} ms"),
+    "handover.pause_ms": ("pause when the leader hands over", "{:.0f} ms"),
+    "drain.rate": ("delivery of a backlog when its destination is back", "{:,.0f} messages/s"),
+    "queue.full.ready_s": ("restart of a node with a million queued messages", "{:.1f} s"),
+    "queue.full.resident_after_mb": ("memory of that node after it has taken more mail", "{:.0f} MB"),
+    "smtpraft.real.workers.leader_cpu_us": ("CPU of the leader's main process for 80 KB, with a worker", "{:.0f} µs"),
+    "smtpraft.real.idle.cpu_percent": ("CPU of three idle nodes", "{:.1f} % of a core"),
+}
 
 
 def write(page: Path, figures: Figures, verdicts: Sequence[TargetResult]) -> None:
-    """Write the tables into `page`, the `figures.md` beside it and the README above it, and the charts into `pictures`.
+    """Write each measured table where `fill` finds its markers, and the charts beside the long tables.
 
     Raises:
-        ValueError: no page has the markers for a table.
+        ValueError: no page has the markers for a table. Only the README's `speed` may be absent.
     """
-    pages = [one for one in (page, page.with_name(FURTHER), page.absolute().parents[1] / "README.md") if one.exists()]
     for name, part in parts(figures, verdicts).items():
-        if part:
-            for place in [one for one in pages if f"<!-- {name} -->" in one.read_text("utf-8")] or [page]:
-                place.write_text(put(place.read_text("utf-8"), name, part), "utf-8")
-    folder = page.parent / "pictures"
+        if part and (name != "speed" or _marked(page, name)):
+            fill(page, name, part)
+    folder = (_marked(page, "peers") or [page])[0].parent / "pictures"
     folder.mkdir(exist_ok=True)
     for name, picture in pictures(figures).items():
         (folder / f"{name}.svg").write_text(picture, "utf-8")
+
+
+def fill(page: Path, name: str, part: str) -> None:
+    """Write `part` between the markers `name`: in `page`, and in the README and `DETAILS` of the same source tree.
+
+    Raises:
+        ValueError: none of these pages has the markers.
+    """
+    for place in _marked(page, name) or [page]:
+        place.write_text(put(place.read_text("utf-8"), name, part), "utf-8")
+
+
+def _marked(page: Path, name: str) -> list[Path]:
+    root = page.absolute().parent.parent
+    pages = (page, root / DETAILS, root / "README.md")
+    return [one for one in pages if one.exists() and f"<!-- {name} -->" in one.read_text("utf-8")]
 
 
 def put(text: str, name: str, part: str) -> str:
@@ -68,6 +92,9 @@ def put(text: str, name: str, part: str) -> str:
 def parts(figures: Figures, verdicts: Sequence[TargetResult]) -> dict[str, str]:
     """Return the Markdown for each marker name; "" where nothing was measured."""
     return {
+        "speed": _real_mail(tables.speed(figures)),
+        "machine": _machine(figures),
+        "summary": _summary(figures),
         "conditions": _conditions(figures),
         "targets": _targets(verdicts),
         "headlines": _real_mail(tables.headlines(figures)),
@@ -126,6 +153,20 @@ def _cpu_stacks(figures: Figures) -> dict[str, dict[str, float]]:
 
 
 # ---- tables ----
+
+
+def _machine(figures: Figures) -> str:
+    facts = {name: figures.facts[name] for name in _MACHINE if name in figures.facts}
+    return _table(list(facts), [list(facts.values())]) if facts else ""
+
+
+def _summary(figures: Figures) -> str:
+    rows = [
+        (label, form.format(value))
+        for name, (label, form) in _SUMMARY.items()
+        if (value := figures.median(name)) is not None
+    ]
+    return _table(("", "median"), rows) if rows else ""
 
 
 def _conditions(figures: Figures) -> str:
@@ -241,8 +282,6 @@ def _floor(figures: Figures) -> str:
         if values := figures.values.get(name):
             each = ", ".join(f"{value:.0f}" for value in sorted(values))
             text += "\n" + textwrap.fill(f"{what}, each of {len(values)} (ms): {each}.", 120) + "\n"
-    if values := figures.values.get("drain.rate"):
-        text += f"\nA queue whose destination is back empties at {values[-1]:.0f} messages/s.\n"
     return text
 
 

@@ -1,6 +1,6 @@
 """Checks for memory growth: sends 200,000 messages through three nodes, and samples after every 20,000.
 
-python -m benches.system.memory [--messages N] [--write docs/figures.md]
+python -m benches.system.memory [--messages N] [--write benches/README.md]
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from benches.system.document import put
+from benches.system.document import fill
 from smtpraft.bench import load
 from smtpraft.bench.cluster import BenchCluster, NodesTarget
 from smtpraft.bench.mail import SIZES
@@ -87,7 +87,7 @@ def main() -> None:
             cluster.kill()
     print(text)
     if arguments.write:
-        arguments.write.write_text(put(arguments.write.read_text("utf-8"), "memory", text), "utf-8")
+        fill(arguments.write, "memory", text)
 
 
 if __name__ == "__main__":

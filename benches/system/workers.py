@@ -1,6 +1,6 @@
 """Measures the effect of SMTP workers, by alternating the same load between `smtp.workers` 0 and 1.
 
-python -m benches.system.workers [--rounds N] [--write docs/figures.md]
+python -m benches.system.workers [--rounds N] [--write benches/README.md]
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from pathlib import Path
 from statistics import median
 from typing import Final
 
-from benches.system.document import put
+from benches.system.document import fill
 from smtpraft.bench.cluster import BenchCluster, NodesTarget, metric
 from smtpraft.bench.mail import Case, run_case
 from smtpraft.client.api import ApiClient
@@ -143,7 +143,7 @@ def main() -> None:
     text = table(measure(arguments.rounds))
     print(text)
     if arguments.write:
-        arguments.write.write_text(put(arguments.write.read_text("utf-8"), "workers", text), "utf-8")
+        fill(arguments.write, "workers", text)
 
 
 if __name__ == "__main__":

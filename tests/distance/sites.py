@@ -1,4 +1,4 @@
-"""Real nodes at sites of their own, with the timeouts that docs/distance.md advises for the lines between them."""
+"""Real nodes at sites of their own, with the timeouts that docs/scaling.md advises for the lines between them."""
 
 from __future__ import annotations
 

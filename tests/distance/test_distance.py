@@ -1,6 +1,6 @@
 """Nodes at distant sites: `make test-distance`. SMTPRAFT_SCALE=0.1 is the short form.
 
-`make bench-distance` gives the figures of docs/distance.md, and judges times: in round trips, or beside an old release.
+`make bench-distance` gives figures for benches/README.md, and judges times in round trips or beside an old release.
 """
 
 from __future__ import annotations

@@ -25,6 +25,12 @@ _HEADLINES: Final = {
     "single.arrival_p50_ms": "`single`: a lone message until it is delivered (ms)",
     "sendmail.p50_ms": "`sendmail`: one call (ms)",
 }
+_SPEED: Final = {
+    "mx.rate": "receive from other servers, with TLS",
+    "submission.rate": "sign and send for users",
+    "relay.rate": "relay for programs",
+    "single.arrival_p50_ms": "deliver a lone message",
+}
 _QUANTITIES: Final = {
     "rate": ("messages/s", 0),
     "p50_ms": ("p50 (ms)", 2),
@@ -38,13 +44,27 @@ def headlines(figures: Figures) -> Table:
     """Return the main figure of each row, beside Postfix's, and the median of their ratios within a round."""
     lines = []
     for figure, label in _HEADLINES.items():
-        ours, theirs = (figures.values.get(f"{system}.real.{figure}") for system in ("smtpraft", "postfix"))
-        if ours and theirs:
+        if medians := _medians(figures, figure):
+            ours, theirs, ratio = medians
             digits = 0 if figure.endswith(".rate") else 1
-            ratio = median(_ratios(ours, theirs))
-            cells = [f"{median(ours):.{digits}f}", f"{median(theirs):.{digits}f}", f"{ratio:.2f}"]
+            cells = [f"{ours:.{digits}f}", f"{theirs:.{digits}f}", f"{ratio:.2f}"]
             lines.append([label, *cells, per_machine(figures, f"real.{figure.split('.')[0]}")])
     return ["", _SYSTEMS["smtpraft"], "Postfix", "ratio", PER_MACHINE], lines
+
+
+def speed(figures: Figures) -> Table:
+    """Return the README's short form of the headlines. CPU time predicts a rate, so a wait gets no estimate."""
+    lines = []
+    for figure, label in _SPEED.items():
+        if medians := _medians(figures, figure):
+            ours, theirs, ratio = medians
+            if figure.endswith(".rate"):
+                estimate = per_machine(figures, f"real.{figure.removesuffix('.rate')}")
+                cells = [f"{ours:,.0f}/s", f"{theirs:,.0f}/s", f"{ratio:.1f} × as fast", estimate and f"{estimate} ×"]
+            else:
+                cells = [f"{ours:.1f} ms", f"{theirs:.1f} ms", f"{ratio:.1f} × as long", "no estimate"]
+            lines.append([label, *cells])
+    return ["Messages", "Three nodes", "One Postfix", "On shared cores", "A machine per node (from CPU time)"], lines
 
 
 def per_machine(figures: Figures, row: str) -> str:
@@ -79,6 +99,12 @@ def against_before(figures: Figures) -> Table:
             ratios = _ratios(after, before)
             lines.append([figure, spread(before, 1), spread(after, 1), spread(ratios, 2) if ratios else ""])
     return ["", "the other build", "this build", "this ÷ the other"], lines
+
+
+def _medians(figures: Figures, figure: str) -> tuple[float, float, float] | None:
+    """Return the medians of our figure, of Postfix's and of their ratio, or None unless both were measured."""
+    ours, theirs = (figures.values.get(f"{system}.real.{figure}") for system in ("smtpraft", "postfix"))
+    return (median(ours), median(theirs), median(_ratios(ours, theirs))) if ours and theirs else None
 
 
 def _ratios(ours: Sequence[float], theirs: Sequence[float]) -> list[float]:

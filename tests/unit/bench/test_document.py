@@ -13,7 +13,7 @@ from smtpraft.bench import svg
 from smtpraft.bench.figures import Figures
 from smtpraft.bench.targets import check_target, rows
 
-PAGE = Path(__file__).parents[3] / "docs" / "performance.md"
+ROOT = Path(__file__).parents[3]
 
 
 def figures() -> Figures:
@@ -31,36 +31,57 @@ def figures() -> Figures:
     return found
 
 
-def test_the_page_has_a_place_for_everything(tmp_path: Path) -> None:
-    page = tmp_path / "performance.md"
-    further = page.with_name(document.FURTHER)
-    page.write_text(PAGE.read_text("utf-8"), "utf-8")
-    further.write_text(PAGE.with_name(document.FURTHER).read_text("utf-8"), "utf-8")
+@pytest.fixture
+def page(tmp_path: Path) -> Path:
+    """The page of the manual, in a copy of the tree."""
+    for name in ("docs/performance.md", document.DETAILS):
+        (tmp_path / name).parent.mkdir()
+        (tmp_path / name).write_bytes((ROOT / name).read_bytes())
+    return tmp_path / "docs" / "performance.md"
+
+
+def test_the_page_has_a_place_for_everything(page: Path, tmp_path: Path) -> None:
+    details = tmp_path / document.DETAILS
     document.write(page, figures(), [check_target(row, figures()) for row in rows()])
-    text = page.read_text("utf-8")
+    text = details.read_text("utf-8")
     assert "| 4 KB, 1 session" in text
     assert "9.00 (9.00 to 9.00)" in text
     assert "÷ Exim" not in text, "a row that was not measured is not shown"
-    assert "| leader" in further.read_text("utf-8")
-    assert {path.name for path in (tmp_path / "pictures").iterdir()} == {
+    assert "| leader" in text
+    assert {path.name for path in (details.parent / "pictures").iterdir()} == {
         *("cpu.svg", "latency.svg", "queue.svg", "rate.svg"),
     }
     document.write(page, figures(), [check_target(row, figures()) for row in rows()])
-    assert page.read_text("utf-8") == text
+    assert details.read_text("utf-8") == text
 
 
-def test_real_mail_reaches_both_pages_and_the_readme(tmp_path: Path) -> None:
-    docs, readme = tmp_path / "docs", tmp_path / "README.md"
-    docs.mkdir()
-    readme.write_text("<!-- headlines -->\n<!-- /headlines -->\n")
-    for name in (PAGE.name, document.FURTHER):
-        (docs / name).write_text(PAGE.with_name(name).read_text("utf-8"), "utf-8")
+def test_real_mail_reaches_both_pages_and_the_readme(page: Path, tmp_path: Path) -> None:
+    readme = tmp_path / "README.md"
+    readme.write_text("<!-- speed -->\n<!-- /speed -->\n")
     found = Figures(values={"smtpraft.real.mx.rate": [10.0, 80.0, 90.0], "postfix.real.mx.rate": [5.0, 20.0, 30.0]})
     found.values |= {"smtpraft.real.mx.busiest_cpu_us": [200.0], "postfix.real.mx.cpu_us": [900.0]}
-    document.write(docs / PAGE.name, found, [check_target(row, found) for row in rows()])
-    for page in (readme, docs / PAGE.name):
-        assert re.search(r"^\| `mx`: .*\| 80 +\| 20 +\| 3\.00 +\| 4\.5 +\|$", page.read_text("utf-8"), re.MULTILINE)
-    assert "80 (10 to 90)" in (docs / document.FURTHER).read_text("utf-8")
+    found.values |= {"smtpraft.real.single.arrival_p50_ms": [3.0], "postfix.real.single.arrival_p50_ms": [2.0]}
+    document.write(page, found, [check_target(row, found) for row in rows()])
+    assert re.search(r"^\| `mx`: .*\| 80 +\| 20 +\| 3\.00 +\| 4\.5 +\|$", page.read_text("utf-8"), re.MULTILINE)
+    assert "80 (10 to 90)" in (tmp_path / document.DETAILS).read_text("utf-8")
+    speed = re.sub(" +", " ", readme.read_text("utf-8"))
+    assert "| 80/s | 20/s | 3.0 × as fast | 4.5 × |" in speed
+    assert "| 3.0 ms | 2.0 ms | 1.5 × as long | no estimate |" in speed
+
+
+def test_the_manual_gets_medians_and_the_machine_but_no_date(page: Path) -> None:
+    document.write(page, Figures({"cpus": "7, Z80", "when": "today"}, {"failover.wait_ms": [1.0, 77.0, 900.0]}), [])
+    text = page.read_text("utf-8")
+    assert "| 77 ms" in text
+    assert "| 7, Z80" in text
+    assert "today" not in text
+
+
+@pytest.mark.parametrize("named", ["docs/performance.md", "benches/README.md"])
+@pytest.mark.usefixtures("page")
+def test_a_table_finds_its_place_from_either_page(tmp_path: Path, named: str) -> None:
+    document.fill(tmp_path / named, "memory", "a new table")
+    assert "a new table" in (tmp_path / document.DETAILS).read_text("utf-8")
 
 
 def test_what_was_not_measured_leaves_the_page_as_it_was() -> None:

@@ -8,7 +8,7 @@ from pathlib import Path
 from benches.system.document import put
 from benches.system.workers import Runs, quantile_ms, table
 
-PAGE = Path(__file__).parents[3] / "docs" / "figures.md"
+PAGE = Path(__file__).parents[3] / "benches" / "README.md"
 
 
 def test_a_quantile_lies_evenly_within_its_bucket() -> None:
