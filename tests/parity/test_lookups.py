@@ -1,7 +1,7 @@
 """Generated mail gets the same replies, recipients and header from a Postfix with lookup tables and from its import.
 
 Where it does not, the first part of the import's report must name a line that the mail tries; if the replies are the
-same, its table is enough. docs/postfix.md lists what is not compared. `SMTPRAFT_SEED` draws other cases.
+same, its table is enough. tests/README.md lists what is not compared. `SMTPRAFT_SEED` draws other cases.
 """
 
 from __future__ import annotations

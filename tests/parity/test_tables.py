@@ -12,7 +12,8 @@ from .deliberate import DELIBERATE
 from .fates import Difference, Fate, State, difference
 from .situations import SITUATIONS
 
-MANUAL: Final = Path(__file__).parents[2] / "docs" / "postfix.md"
+MANUAL: Final = Path(__file__).parents[2] / "docs" / "from-postfix.md"
+METHOD: Final = Path(__file__).parents[1] / "README.md"
 DELIVERED: Final = Fate(State.DELIVERED, 1, ("a",))
 DEFERRED: Final = Fate(State.DEFERRED, 3, ())
 RETURNED: Final = Fate(State.RETURNED, 1, ())
@@ -26,7 +27,7 @@ def test_each_row_of_the_manual_is_one_exception_of_the_test() -> None:
 
 
 def test_the_manual_has_the_number_of_situations() -> None:
-    assert f" {len(SITUATIONS):,} situations" in MANUAL.read_text()
+    assert f" {len(SITUATIONS):,} situations" in METHOD.read_text()
 
 
 def test_no_exception_lets_a_node_lose_or_return_mail() -> None:
