@@ -41,7 +41,7 @@ _SUMMARY: Final = {
     "drain.rate": ("delivery of a backlog when its destination is back", "{:,.0f} messages/s"),
     "queue.full.ready_s": ("restart of a node with a million queued messages", "{:.1f} s"),
     "queue.full.resident_after_mb": ("memory of that node after it has taken more mail", "{:.0f} MB"),
-    "smtpraft.real.workers.leader_cpu_us": ("CPU of the leader's main process for 80 KB, with a worker", "{:.0f} µs"),
+    "smtpraft.real.workers.leader_cpu_us": ("CPU of the leader's main process for an 80 KB message", "{:.0f} µs"),
     "smtpraft.real.idle.cpu_percent": ("CPU of three idle nodes", "{:.1f} % of a core"),
 }
 

@@ -60,9 +60,9 @@ def speed(figures: Figures) -> Table:
             ours, theirs, ratio = medians
             if figure.endswith(".rate"):
                 estimate = per_machine(figures, f"real.{figure.removesuffix('.rate')}")
-                cells = [f"{ours:,.0f}/s", f"{theirs:,.0f}/s", f"{ratio:.1f} × as fast", estimate and f"{estimate} ×"]
+                cells = [f"{ours:,.0f}/s", f"{theirs:,.0f}/s", f"{ratio:.1f}x as fast", estimate and f"{estimate}x"]
             else:
-                cells = [f"{ours:.1f} ms", f"{theirs:.1f} ms", f"{ratio:.1f} × as long", "no estimate"]
+                cells = [f"{ours:.1f} ms", f"{theirs:.1f} ms", f"{ratio:.1f}x as long", "no estimate"]
             lines.append([label, *cells])
     return ["Messages", "Three nodes", "One Postfix", "On shared cores", "A machine per node (from CPU time)"], lines
 

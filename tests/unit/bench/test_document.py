@@ -65,8 +65,8 @@ def test_real_mail_reaches_both_pages_and_the_readme(page: Path, tmp_path: Path)
     assert re.search(r"^\| `mx`: .*\| 80 +\| 20 +\| 3\.00 +\| 4\.5 +\|$", page.read_text("utf-8"), re.MULTILINE)
     assert "80 (10 to 90)" in (tmp_path / document.DETAILS).read_text("utf-8")
     speed = re.sub(" +", " ", readme.read_text("utf-8"))
-    assert "| 80/s | 20/s | 3.0 × as fast | 4.5 × |" in speed
-    assert "| 3.0 ms | 2.0 ms | 1.5 × as long | no estimate |" in speed
+    assert "| 80/s | 20/s | 3.0x as fast | 4.5x |" in speed
+    assert "| 3.0 ms | 2.0 ms | 1.5x as long | no estimate |" in speed
 
 
 def test_the_manual_gets_medians_and_the_machine_but_no_date(page: Path) -> None:
