@@ -75,8 +75,8 @@ class NodeSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """`[node]`: this node's name and data directory."""
 
     id: str = "node-1"
-    """Name of this node, unique in the cluster: 1 to 64 letters, digits, dots, dashes, underscores. The data directory
-    belongs to the node of this name, and no other node can use it."""
+    """Name of this node, unique in the cluster: 1 to 64 letters, digits, dots, dashes, underscores. A data directory
+    works only under the name that created it."""
     data_dir: str = "./smtpraft-data"
     """Holds the log, the queue and, without routes, delivered mail. Use a local disk that really keeps what it has
     synced. One process at a time can use it."""
@@ -101,7 +101,7 @@ class ClusterSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     member add` admits it. Same as `serve --join`."""
     found: bool = True
     """`false`: with an empty data directory, this node never founds a cluster, but waits to be admitted to one.
-    `smtpraft init`, `join` and `restore` write that."""
+    `smtpraft init`, `join` and `restore` set it to `false`."""
     secret_file: str = ""
     """File with the secret that all nodes share, at least 16 bytes. Required unless all addresses are loopback ones.
     The secret is never sent."""
@@ -114,7 +114,7 @@ class ClusterSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     network splits: for development only."""
     election_timeout_ms: Annotated[int, between(20, 60_000)] = 150
     """A follower that receives nothing from the leader for this long, or up to twice as long, starts an election. A
-    multiple of `tick_ms`."""
+    multiple of `tick_ms`. Raise it for [distant nodes](scaling.md#timeouts)."""
     election_priority: Annotated[int, between(0, 100)] = 100
     """A node with less than 100 leads only if no better node can. See [Who leads](#who-leads)."""
     heartbeat_interval_ms: Annotated[int, between(5, 30_000)] = 50
@@ -141,19 +141,19 @@ class ClusterSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     max_pending_bytes: Annotated[int, between(MIB, 1 << 40)] = 128 * MIB
     """Mail that this node has proposed and no majority has stored yet. Above this, mail is refused with 451."""
     max_uncommitted_bytes: Annotated[int, between(MIB, 1 << 40)] = 128 * MIB
-    """Log entries that the leader has written and not yet applied. Above this, it takes no more; the nodes that sent
-    them try again."""
+    """Log entries that the leader has written and not yet applied. Above this, the leader refuses new entries, and
+    their senders try again."""
     max_apply_bytes: Annotated[int, between(MIB, 1 << 40)] = 64 * MIB
     """Committed entries that wait in memory to be applied. The others wait in the log."""
     lease_reads: bool = False
     """`true`: the leader answers reads without asking a majority. See [Lease reads](#lease-reads)."""
     disk_reserve_bytes: Annotated[int, between(0, 1 << 40)] = 64 * MIB
     """With less free space than this for `data_dir`, the node refuses mail (`452 4.3.1`) and gives up leadership. It
-    takes mail again when a quarter more than this is free."""
+    takes mail again when 1.25 times this much is free."""
     scrub_bytes_per_s: Annotated[int, between(0, 1 << 40)] = MIB
     """Speed at which log and queue are read back and verified in the background. 0: not at all."""
     snapshot_bytes_per_s: Annotated[int, between(0, 1 << 40)] = 64 * MIB
-    """Speed at which this node sends snapshots, all together. 0: no limit."""
+    """Total speed at which this node sends snapshots. 0: no limit."""
 
 
 class FilterSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -227,7 +227,7 @@ class SmtpSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     engine: Annotated[str, one_of(*ENGINES)] = ENGINE_FAST
     """`"aiosmtpd"` turns the fast path off. The replies are the same. For aiosmtpd's handlers, see `handlers`."""
     workers: Annotated[int, between(0, 64)] = 0
-    """Processes that speak SMTP for the node ([Workers](running.md#workers)). 0: the node does it itself."""
+    """Processes that speak SMTP for the node ([Workers](scaling.md#workers)). 0: no separate processes."""
     # RFC 5321 §4.5.3.1.7: at least 64 KiB.
     max_message_bytes: Annotated[int, between(64 * 1024, 1 << 31), RELOADABLE, SHARED, SERVICE] = 52_428_800
     """Larger messages are refused (552)."""
@@ -244,22 +244,22 @@ class SmtpSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         default_factory=lambda: ["127.0.0.0/8", "::1/128"]
     )
     """Clients that may send to any domain without a login, also with [faulty
-    SMTP](sendmail.md#clients-with-faulty-smtp). Other clients without a login, *strangers*, may send to `local_domains`
+    SMTP](relay.md#clients-with-faulty-smtp). Other clients without a login, *strangers*, may send to `local_domains`
     and `hostname` only."""
     proxy_protocol: Annotated[list[str], RELOADABLE] = []
     """Networks of load balancers. A connection from there must begin with a PROXY header (v1 or v2), which names the
     client. From anywhere else such a header ends the session (421)."""
     proxy_listeners: Annotated[list[str], RELOADABLE] = []
     """The entries of `listen` to which `proxy_protocol` applies. Empty: all of them. See [Behind a load
-    balancer](running.md#behind-a-load-balancer)."""
+    balancer](operations.md#behind-a-load-balancer)."""
     local_domains: Annotated[list[str], RELOADABLE, SHARED, SERVICE] = []
     """Domains to which every client may send. `delivery.routes` says where their mail goes."""
     recipients: Annotated[str, one_of("auto", "known", "any"), RELOADABLE, SHARED, SERVICE] = "auto"
     """Whether unknown addresses in `local_domains` are refused with 550 ([Recipients](#recipients))."""
     postmaster: Annotated[str, RELOADABLE, SHARED, SERVICE] = ""
-    """Address that gets mail for `postmaster` without a domain or at the node's IP address, and for `postmaster` and
-    `abuse` of a domain that has none. Empty: `postmaster@` and `hostname`; if that has no route, the first of
-    `local_domains` that has one."""
+    """Gets the mail for `postmaster` and `abuse` if a domain has no such mailbox. Also gets mail for `postmaster`
+    without a domain, or at the node's IP address. Empty: `postmaster` at the first name with a route, among `hostname`
+    and `local_domains`."""
     recipient_delimiter: Annotated[str, RELOADABLE, SHARED, SERVICE] = "+"
     """The characters that begin the tag of a local address, as in `ann+shop@`: any of `+-_.=~`. Empty: no tags."""
     default_domain: Annotated[str, RELOADABLE] = ""  # the node's own, because `sendmail` reads it from the file
@@ -270,23 +270,21 @@ class SmtpSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     submission_relay: Annotated[bool, RELOADABLE, SHARED, SERVICE] = False
     """`true`: `relay_networks` need no login on ports 587 and 465, and on other submission listeners. They need TLS."""
     foreign_from: Annotated[str, one_of("unsigned", "refuse"), RELOADABLE, SHARED, SERVICE] = "unsigned"
-    """What happens to mail of a user who [may not send as](people.md#who-may-send-as-whom) its `From:`: it leaves
-    without a DKIM signature, or is refused with `550`, even if the domain has no key. Does not concern
-    `relay_networks`."""
+    """Applies if a user [may not send as](people.md#who-may-send-as-whom) the address in `From:`. `"unsigned"`: the
+    mail leaves without a DKIM signature. `"refuse"`: it gets `550`, even if the domain has no key."""
     hide_client_address: Annotated[bool, RELOADABLE, SHARED, SERVICE] = False
     """`true`: the `Received:` line of a logged-in user's mail has neither the client's IP address nor its EHLO name.
     The log and the queue keep both."""
     blocklists: Annotated[list[str], RELOADABLE, SHARED, SERVICE] = []
-    """Zones of [DNS block lists](filters.md#block-lists). A stranger whose address is on one gets 554. With
-    `"zone=127.0.0.[2..11]"`, only these answers count."""
+    """Zones of [DNS block lists](filters.md#block-lists). A listed stranger gets 554."""
     sender_domain_check: Annotated[bool, RELOADABLE, SHARED, SERVICE] = False
     """`true`: a stranger gets 550 if the [domain of its envelope sender](filters.md#the-senders-domain) cannot receive
     mail."""
     sender_checks: Annotated[bool, RELOADABLE, SHARED, SERVICE] = False
     """`true`: [SPF, DKIM and DMARC](filters.md#spf-dkim-and-dmarc) of strangers' mail are checked, and reported in an
-    `Authentication-Results:` field. No mail is refused for them."""
+    `Authentication-Results:` field. The checks refuse no mail."""
     authserv_id: Annotated[str, RELOADABLE, SHARED, SERVICE] = ""
-    """The name at the start of that field; strangers' fields with this name are removed. Use the same on all nodes.
+    """The name at the start of `Authentication-Results:`. Use the same name on all nodes.
     Empty: the first of `local_domains`, or else `hostname`."""
     milters: Annotated[list[FilterSettings], RELOADABLE, SHARED, SERVICE] = []
     """[Milters](filters.md#milters), such as rspamd: `"host:port"`, `"unix:/path"`, or a
@@ -295,7 +293,7 @@ class SmtpSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """[aiosmtpd handlers](filters.md#handlers) that check mail: `"package.module:Class"`, `"/path/file.py:Class"`, or a
     [table](filters.md#options-of-a-filter)."""
     filter_timeout_s: Annotated[float, between(0.1, 240), RELOADABLE] = 30.0
-    """Time for one step of one filter. After that it [has failed](filters.md#when-a-filter-fails)."""
+    """Time for one step of one filter. A slower filter [has failed](filters.md#when-a-filter-fails)."""
     # The maximum leaves a sender's retries most of the day for which a first try is kept.
     greylist_s: Annotated[float, between(0, 3600), RELOADABLE, SHARED, SERVICE] = 0.0
     """A stranger from a new network gets 451 until it tries again after this time, at any node
@@ -303,7 +301,7 @@ class SmtpSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     user_recipients_per_hour: Annotated[int, between(0, 100_000_000), RELOADABLE, SHARED, SERVICE] = 0
     """Recipients of one login in an hour, [over all nodes](filters.md#limits). Further ones get 451. 0: no limit."""
     client_recipients_per_hour: Annotated[int, between(0, 100_000_000), RELOADABLE, SHARED, SERVICE] = 0
-    """The same for a stranger's IPv4 address, or its IPv6 /64."""
+    """Recipients in an hour from one stranger's IPv4 address or IPv6 /64. 0: no limit."""
     unlimited_users: Annotated[list[str], RELOADABLE, SHARED, SERVICE] = []
     """Logins to which `user_recipients_per_hour` does not apply, as whole addresses."""
     rules: Annotated[list[RuleSettings], RELOADABLE, SHARED, SERVICE] = []
@@ -343,15 +341,16 @@ class TlsSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Oldest version of TLS that is accepted. Below 1.2, old ciphers are accepted too: only for devices that support
     nothing newer."""
     more: Annotated[list[CertificateSettings], RELOADABLE] = []
-    """Further certificates, as `{ cert_file = "…", key_file = "…" }`: for other names, or with a key of another kind
-    (RSA, EC) for the same."""
+    """Further certificates, as `{ cert_file = "…", key_file = "…" }`: for other names, or for the same names with
+    another key type (RSA, EC)."""
 
 
 class AcmeSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """`[acme]`: a certificate that the node orders and renews itself."""
 
     enabled: Annotated[bool, SHARED] = False
-    """`true`: the node gets its [certificate](certificates.md) from an ACME authority, in place of `tls.cert_file`."""
+    """`true`: the node gets its [certificate](certificates.md#certificates-by-acme) from an ACME authority, in place of
+    `tls.cert_file`."""
     accept_terms: bool = False
     """`true`: you agree to the authority's terms of service. Required with `enabled`."""
     names: Annotated[list[str], RELOADABLE, SHARED] = []
@@ -435,7 +434,7 @@ class DeliverySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The sender gets one notice when a message has waited this long ([Notifications](queue.md#notifications)). 0:
     never."""
     quarantine_expire_s: Annotated[float, between(0, 315_360_000), RELOADABLE, SHARED, SERVICE] = 0.0
-    """A message that a filter has [quarantined](queue.md#quarantine) is deleted after this time, without a
+    """A message in [quarantine](queue.md#quarantine) is deleted after this time, without a
     notification. 0: never."""
     double_bounces: Annotated[str, one_of("drop", "postmaster"), RELOADABLE, SHARED, SERVICE] = "drop"
     """`"postmaster"`: a notification that cannot be delivered is reported to `smtp.postmaster` ([Double
@@ -447,22 +446,22 @@ class DeliverySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     connect_timeout_s: Annotated[float, between(0.1, 3600), RELOADABLE, SERVICE] = 30.0
     """Time for a destination to accept a connection."""
     command_timeout_s: Annotated[float, between(0.1, 3600), RELOADABLE, SERVICE] = 300.0
-    """Time for a destination to answer a command, or the final dot."""
+    """Time for a destination to answer a command. The final dot gets twice this time."""
     tls: Annotated[str, one_of("auto", "off"), RELOADABLE, SHARED, SERVICE] = "auto"
     """TLS with servers that offer it; `"off"`: only where a route [requires it](#tls-and-login-at-a-mail-server)."""
     idle_timeout_s: Annotated[float, between(0, 3600), RELOADABLE, SERVICE] = 5.0
     """A connection without work is closed after this long."""
     nameservers: list[str] = []
-    """For `mx:` routes: addresses of the name servers to ask, as in `["127.0.0.1", "10.0.0.53:5353"]`. Empty: those of
-    `/etc/resolv.conf`."""
+    """Name servers for `mx:` routes, block lists, sender checks and the client names that milters get, as in
+    `["127.0.0.1", "10.0.0.53:5353"]`. Empty: those of `/etc/resolv.conf`."""
     dnssec: Annotated[str, one_of("auto", "on", "off")] = "auto"
-    """Whether to trust the name servers' DNSSEC validation, which [DANE](internet.md#tls-to-other-servers) needs.
+    """Whether to trust the name servers' DNSSEC validation, which [DANE](certificates.md#dane) needs.
     `"auto"`: only if all of them are on this machine, and none is a known forwarder such as Docker's."""
     inet: Annotated[str, one_of("any", "ipv4", "ipv6")] = "any"
-    """Addresses that `mx:` routes use. Some large providers refuse IPv6 without a PTR record."""
+    """IP versions that `mx:` routes use. Some large providers refuse IPv6 without a PTR record."""
     source_address: list[str] = []
     """This machine's address that SMTP connections leave from, or a list of one IPv4 and one IPv6 address ([Source
-    address](internet.md#source-address)). Empty: the kernel chooses."""
+    address](certificates.md#source-address)). Empty: the kernel chooses."""
     private_destinations: Annotated[bool, RELOADABLE, SHARED, SERVICE] = False
     """Let `mx:` routes lead to private and loopback addresses too. With `false` such mail stays in the queue: anybody
     can point an MX record into your network."""
@@ -515,10 +514,10 @@ class HistorySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """How long this node keeps the envelopes and delivery attempts of mail, and its refusals. 0: keep none, and delete
     what was kept."""
     max_bytes: Annotated[int, between(MIB, 1 << 40)] = 1024 * MIB
-    """Disk space for the history of accepted mail, which takes about 400 bytes a message. Beyond it, the oldest is
-    deleted early."""
+    """[Disk space](queue.md#disk-space) for the history of accepted mail. Beyond it, the oldest records are deleted
+    early."""
     refusals_max_bytes: Annotated[int, between(MIB, 1 << 40)] = 128 * MIB
-    """The same for refused mail, so that a flood of spam does not displace accepted mail."""
+    """Separate disk space for the history of refused mail, so that a flood of spam does not displace accepted mail."""
 
 
 class LogSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

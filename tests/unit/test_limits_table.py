@@ -15,8 +15,8 @@ import pytest
 from smtpraft.config import DeliverySettings, SmtpSettings
 
 PAGE = (Path(__file__).parents[2] / "docs" / "limits.md").read_text()
-ROWS = [[cell.strip() for cell in line.split("|")[1:-1]] for line in PAGE.splitlines() if line.startswith("| ")][1:]
-LIMITS = {what: limit for what, limit, _ in ROWS if not what.startswith("**")}
+ROWS = [[cell.strip() for cell in line.split("|")[1:-1]] for line in re.findall(r"(?m)^\| (?!What \|).*", PAGE)]
+LIMITS = {what: limit for what, limit, _ in ROWS}
 UNITS = {"": 1, "KiB": 1024, "MiB": 1024 * 1024, "ms": 0.001}
 SECTIONS = {"smtp": SmtpSettings, "delivery": DeliverySettings}
 

@@ -16,6 +16,7 @@ from smtpraft.dns.message import Tlsa
 from smtpraft.dns.resolver import Exchanger, Found, Kind
 from smtpraft.errors import NotReplicated
 from smtpraft.spool.records import Space
+from tests.manual import blocks
 
 TEXT = (
     "version: STSv1\r\nmode: enforce\r\nmx: mail.example.com\r\nmx: *.Example.net\r\nmx: backup.\r\nmax_age: 604800\r\n"
@@ -240,3 +241,12 @@ async def test_a_policy_that_is_not_enforced_asks_for_nothing(mode: str) -> None
     assert await world.ask() is None
     assert await world.ask() is None
     assert (world.fetched, world.written) == (1, 0)
+
+
+def test_the_policy_and_the_record_of_the_manual_are_valid() -> None:
+    policy, record = (block.text for block in blocks("certificates.md") if "STSv1" in block.text)
+    hosts = ("mx1.example.org", "mx2.example.org", "mx3.example.org")
+    assert parse_policy(policy) == Policy(Mode.TESTING, hosts, 7 * 86_400)
+    owner, text, _ = record.split('"')
+    assert owner.split() == ["_mta-sts.example.org.", "IN", "TXT"]
+    assert policy_id([text]) == "1"
