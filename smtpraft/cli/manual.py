@@ -9,6 +9,7 @@ from typing import Final
 from smtpraft._version import __version__
 from smtpraft.cli.grammar import CONNECTION_DETAILS, DeclaredParser, Option, Subcommand, connection_options, read, walk
 from smtpraft.cli.parser import build_parser
+from smtpraft.cli.parser.helptext import HTML_MANUAL
 from smtpraft.cli.parser.postfix import EQUIVALENTS
 from smtpraft.client.exits import Exit
 
@@ -62,6 +63,8 @@ def page(parser: DeclaredParser) -> str:
     lines += [".SH CONNECTION OPTIONS", _plain(CONNECTION_DETAILS), *_options(connection_options(root))]
     for title, rows in (("INSTEAD OF POSTFIX", EQUIVALENTS), ("EXIT STATUS", _STATUSES), ("ENVIRONMENT", _VARIABLES)):
         lines += [f".SH {title}", *(line for name, text in rows for line in (".TP", _bold(name), _plain(text)))]
+    lines += [".SH SEE ALSO", _bold("smtpraft help manual"), "lists the pages of the manual."]
+    lines += [".PP", "The Debian package has them as HTML:", ".br", _plain(HTML_MANUAL)]
     return "\n".join(lines) + "\n"
 
 

@@ -18,8 +18,10 @@ _TOPICS: Final = (
     ("smtpraft help connection", "which node a command asks: --endpoints, --config"),
     ("smtpraft help settings", "how to add a domain, connect rspamd or use a relay"),
     ("smtpraft help postfix", "what replaces postqueue, postsuper and postconf"),
+    ("smtpraft help manual", "the manual: setting up, everyday tasks, troubleshooting"),
 )
 
+HTML_MANUAL: Final = "/usr/share/doc/smtpraft/html/index.html"
 SETTINGS_HELP: Final = """\
 Domains, routes, networks, filters and limits are one document that all nodes
 share. Change it on any node:
@@ -38,7 +40,10 @@ as /etc/smtpraft/mx1.toml. Edit it, and run `smtpraft reload` on that machine.
 Until `smtpraft config adopt`, a cluster that `smtpraft init` has not made keeps
 all settings in those files. `smtpraft config show --effective` lists them all.
 
-The manual has more: docs/tasks.md, docs/configuration.md and docs/files.md.
+The manual has more:
+  smtpraft help manual tasks            # everyday changes
+  smtpraft help manual configuration    # every setting
+  smtpraft help manual containers       # settings that are kept in files
 """
 """The text of `smtpraft help settings`."""
 
@@ -80,6 +85,18 @@ def postfix_help(rows: Sequence[tuple[str, str]] = EQUIVALENTS) -> str:
     width = max(len(theirs) for theirs, _ in rows)
     table = ["Instead of Postfix's commands:", *(f"  {theirs:<{width}}  {ours}" for theirs, ours in rows)]
     return _join([table, _wrap("`smtpraft setup --from-postfix /etc/postfix` converts a Postfix configuration.")])
+
+
+def manual_help(titles: Sequence[tuple[str, str]], folder: str) -> str:
+    """Return the text of `smtpraft help manual`, for the pages' names and titles, and the folder that has docs/."""
+    places = [
+        "The pages (docs/) and their examples (docs/examples/, deploy/) are files in",
+        f"  {folder}",
+        f"The Debian package also has {HTML_MANUAL}.",
+        "`smtpraft manual` prints the man page, which describes every command.",
+    ]
+    example = ["Examples:", "  smtpraft help manual tasks | less"]
+    return _join([["usage: smtpraft help manual PAGE"], _table("Pages", titles), example, places])
 
 
 def _tasks(root: Subcommand) -> list[list[str]]:

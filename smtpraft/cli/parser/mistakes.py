@@ -42,8 +42,13 @@ def unknown_command(parent: Subcommand, words: Sequence[str]) -> list[str]:
         return [f"unknown command {word!r}; use `systemctl {word} smtpraft@NODE`, or stop `serve` with SIGTERM"]
     if not parent.path and word in ("unblock", "unallow"):
         return [f"unknown command {word!r}; use `smtpraft list delete {word.removeprefix('un')} ENTRY`"]
+    if not parent.path and word in ("doc", "docs"):
+        return [f"unknown command {word!r}; use `smtpraft help manual`"]
     if not parent.path and word in ("rule", "rules"):
-        return [f"unknown command {word!r}; write [[rules]] with `smtpraft config edit` (docs/rules.md)"]
+        return [
+            f"unknown command {word!r}; write [[rules]] with `smtpraft config edit`",
+            "see `smtpraft help manual rules`",
+        ]
     meant = [f"`{command.name}`" for command in _nearest_commands(parent, word.lower())]
     if parent.path and not meant:
         names = [below.path[-1] for below in parent.subcommands]

@@ -12,8 +12,13 @@ def help(commands: Commands) -> None:  # noqa: A001 - named after its command, l
         "help",
         "cli.help:show_help",
         "show the help of a command or a topic",
-        examples=["smtpraft help queue flush", "smtpraft help postfix"],
-    ).add_argument("words", metavar="COMMAND", nargs="*", help="a command, or a topic: connection, settings or postfix")
+        examples=["smtpraft help queue flush", "smtpraft help postfix", "smtpraft help manual tasks"],
+    ).add_argument(
+        "words",
+        metavar="COMMAND",
+        nargs="*",
+        help="a command, or a topic: connection, settings, postfix or manual [PAGE]",
+    )
 
 
 def manual(commands: Commands) -> None:

@@ -25,9 +25,8 @@ def carry_certificates(main: Parameters, plan: ClusterPlan) -> None:
             main.report.urgent(main.where(name), f"{problem}; put it there and run again, or set [acme]")
             continue
         files.append(plan.add_key_file(f"tls{len(files) or ''}.pem", pair.pem))
-        advice = (
-            "a copy is not renewed, and must have the nodes' names; set [acme], or replace it (docs/certificates.md)"
-        )
+        advice = "a copy is not renewed, and must have the nodes' names; set [acme], or replace it"
+        advice += " (`smtpraft help manual certificates`)"
         main.report.different(main.where(name), advice)
     if files:
         plan.settings["tls.cert_file"] = files[0]

@@ -9,7 +9,7 @@ from typing import Final
 from smtpraft.cli.postfix.parameters import Assignment, Parameters, Service
 from smtpraft.cli.postfix.report import Harmless
 
-_FILTER: Final = "use a milter or a handler (docs/filters.md)"
+_FILTER: Final = "use a milter or a handler (`smtpraft help manual filters`)"
 _INTERNAL: Final = re.compile(
     r"anvil|bounce|cleanup|discard|dnsblog|error|flush|lmtp|local|o?qmgr|pickup|postlogd|proxymap|scache|showq|smtp"
     r"|tlsmgr|tlsproxy|trivial-rewrite|verify|virtual"
@@ -29,7 +29,7 @@ _URGENT: Final = (
             r"always_bcc|\w+_bcc_maps|\w*canonical_maps|\w+_generic_maps|masquerade_domains|\w*(header|body)_checks"
             r"|virtual_alias_maps|message_size_limit"
         ),
-        f"not applied here; write a rule (docs/rules.md), or {_FILTER}",
+        f"not applied here; write a rule (`smtpraft help manual rules`), or {_FILTER}",
     ),
     (r"smtp_tls_\w*(cert|key|chain)_files?", "the nodes show no client certificate; if a server needs it, use a login"),
     (r"lmtp_sasl_auth_enable", "the nodes do not log in by LMTP; let the mail store take their mail without that"),
@@ -68,14 +68,17 @@ _DIFFERENT: Final = (
     (r"\w+_(rate_delay|concurrency_limit)", "set delivery.limits"),
     (r"\w+_backoff_time|queue_run_delay", "set delivery.retry_s"),
     (r"bounce_queue_lifetime", "notifications wait for delivery.expire_s, like all mail"),
-    (r"notify_classes|\w+_notice_recipient", "see delivery.double_bounces, and docs/monitoring.md for alerts"),
+    (
+        r"notify_classes|\w+_notice_recipient",
+        "see delivery.double_bounces, and `smtpraft help manual troubleshooting` for alerts",
+    ),
     (r"tls_server_sni_maps|smtpd_tls_\w*(cert|key|chain)_files?", "all ports share the certificates; see tls.more"),
     (
         r"\w*tls_\w+",
         "the nodes use the system's CA store, and OpenSSL's ciphers for TLS 1.2 and later (tls.min_version)",
     ),
     (r"smtp_sasl_\w+", "no route logs in with this; see a route's user and password_file"),
-    (r"smtpd_sasl_\w+|smtpd_sender_login_maps", "no port with logins uses this; see docs/people.md"),
+    (r"smtpd_sasl_\w+|smtpd_sender_login_maps", "no port with logins uses this; see `smtpraft help manual people`"),
     (r"smtpd_\w+_restrictions|mynetworks", "no port that is carried over uses this; see smtp.relay_networks"),
     (r"append_at_myorigin", "a name without a domain always gets smtp.default_domain"),
     (r"home_mailbox|mailbox_\w+|virtual_(mailbox|uid|gid|minimum)_\w+", "set this in the mail store"),
@@ -85,7 +88,7 @@ _DIFFERENT: Final = (
         f"the nodes have fixed rules; for more, {_FILTER}",
     ),
 )
-_UNKNOWN: Final = "no setting corresponds to it; if you depend on it, see docs/from-postfix.md"
+_UNKNOWN: Final = "no setting corresponds to it; if you depend on it, see `smtpraft help manual from-postfix`"
 _OFF: Final = re.compile(
     r"(append_dot_mydomain|soft_bounce|smtpd_reject_unlisted_sender|\w+_sasl_auth_enable"
     r")=no|(virtual_)?mailbox_(size_)?limit=0|\w+_(checks|filter|bcc|command|restrictions|milters|networks)="

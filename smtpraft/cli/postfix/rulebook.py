@@ -109,7 +109,8 @@ class RuleBook:
 
 def report_unapplied(report: Report, where: str, reason: object) -> None:
     """Report a line of a table that did not become a rule."""
-    report.urgent(where, f"not applied: {reason}; write a rule (docs/rules.md) or a handler (docs/filters.md)")
+    advice = "write a rule (`smtpraft help manual rules`) or a handler (`smtpraft help manual filters`)"
+    report.urgent(where, f"not applied: {reason}; {advice}")
 
 
 def split_action(value: str) -> tuple[str, str]:

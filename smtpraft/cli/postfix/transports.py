@@ -258,7 +258,7 @@ class Transports:
             self._report.urgent(where, f"the token file for XOAUTH2 is not read; {advice}")
             return None
         advice = "if the provider replaces a refresh token at each use, give the nodes their own while Postfix runs"
-        self._report.urgent(where, f"{advice} (docs/oauth.md)")
+        self._report.urgent(where, f"{advice} (`smtpraft help manual relay`)")
         return msgspec.structs.replace(
             route,
             user=tokens.user or route.user,
