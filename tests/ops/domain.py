@@ -26,7 +26,7 @@ from email.message import Message
 from pathlib import Path
 from typing import Final
 
-from tests.manual import WITHOUT_THE_PACKAGE, to_type
+from tests.manual import blocks
 from tests.rig import debian_releases as releases
 from tests.rig import packages
 from tests.rig.namespace import own_network
@@ -36,7 +36,7 @@ from tests.rig.servers.pebble import Pebble
 from tests.rig.waiting import until_blocking
 
 from .machine import Machine, machine
-from .store import ON_THE_STORE, Store
+from .store import Store
 
 NODES: Final = {f"mx{number}": f"203.0.113.{number}" for number in (1, 2, 3)}
 STORE: Final = "10.0.0.9"
@@ -231,12 +231,15 @@ def verdicts(message: Message, judge: str) -> dict[str, str]:
     return dict(re.findall(r"\b(spf|dkim|dmarc)=(\w+)", " ".join(fields)))
 
 
+def steps_of(page: str) -> list[str]:
+    """Return the shell blocks in the numbered sections of a page."""
+    return [block.text for block in blocks(page) if block.language == "sh" and block.section[:1].isdigit()]
+
+
 def commands_of_page() -> list[tuple[str, str]]:
-    """Return the commands of docs/domain.md for the nodes in their order, each with its node."""
+    """Return the commands of the numbered steps of docs/domain.md in their order, each with its node."""
     found = []
-    for block in to_type("domain.md"):
-        if block in to_type("domain.md", WITHOUT_THE_PACKAGE) or block.startswith(ON_THE_STORE):
-            continue
+    for block in steps_of("domain.md"):
         where, *lines = block.replace("\\\n", "").splitlines()
         nodes = re.findall(r"\bmx\d\b", where)
         assert nodes, f"the block does not say where to type it: {block}"

@@ -12,7 +12,6 @@ from tests.rig.debian_releases import ROOT_SHELL
 
 from .machine import Machine
 
-ON_THE_STORE: Final = "# on the store\n"
 LMTP_SETTINGS: Final = "/etc/dovecot/conf.d/20-lmtp.conf"
 
 # These take the place of the system's users, and of their mailboxes. All else is as Debian installs it.
@@ -61,7 +60,7 @@ class Store:
 
     def follow_page(self) -> None:
         """Type the page's commands."""
-        (block,) = (block for block in to_type("domain.md") if block.startswith(ON_THE_STORE))
+        (block,) = to_type("domain.md", "Your own Dovecot")
         self.machine.run("bash", "-ec", ROOT_SHELL + block)
 
     def start(self) -> None:

@@ -10,10 +10,11 @@ from pathlib import Path
 
 import pytest
 
+from tests.manual import to_type
 from tests.rig.debian_releases import RELEASES
 from tests.rig.waiting import until_blocking
 
-from .domain import NODES, WAIT_S, Domain, commands_of_page, domain
+from .domain import NODES, WAIT_S, Domain, commands_of_page, domain, steps_of
 from .faults import FAULTS
 
 pytestmark = [pytest.mark.ops, pytest.mark.timeout(900)]
@@ -32,6 +33,19 @@ def test_the_page_has_the_package_and_one_command_for_each_machine_then_a_user_a
     for _, command in commands:
         assert command.split()[0] in ("apt-get", "smtpraft"), "no editor"
         assert not re.search(r"[;&|<>`]|\$\(", command), "one command a line, and none that writes a file"
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize(
+    ("page", "sections"),
+    [
+        ("domain.md", ("Your own Dovecot", "A new Dovecot", "rspamd")),
+        ("relay.md", ("Send through your provider", "Passwords of relays", "Root's mail")),
+    ],
+)
+def test_a_page_has_no_commands_that_booted_machines_do_not_type(page: str, sections: tuple[str, ...]) -> None:
+    """store.py, test_mail_store.py and test_one_machine.py type `sections`."""
+    assert to_type(page) == [*steps_of(page), *(block for section in sections for block in to_type(page, section))]
 
 
 @pytest.mark.nodes

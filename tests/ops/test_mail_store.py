@@ -1,4 +1,4 @@
-"""A domain with Dovecot and rspamd, set up as docs/containers.md and docs/dovecot-rspamd.md say, on booted machines.
+"""A domain with Dovecot and rspamd, set up as docs/containers.md and docs/domain.md say, on booted machines.
 
 203.0.113.1 to .3, 10.0.0.1 to .3    mx1 to mx3
 203.0.113.9, 10.0.0.9                the store, where it has a machine of its own: with Debian 12, or 13
@@ -27,6 +27,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
+from tests.manual import to_type
 from tests.rig.debian_releases import RELEASES, ROOT_SHELL, root_of
 
 from .containers import HOST, ROOT, Container, build_images, compose_up, kubectl_apply
@@ -145,7 +146,7 @@ def in_containers(net: Internet, package: Path, runtime: str) -> Domain:
 def _prepare_for_compose(made: Machine, number: int) -> dict[str, str]:
     """Type the page's commands up to `docker compose up`; return the variables in `.env`."""
     if number == 1:
-        (firewall,) = (block for block in blocks("dovecot-rspamd.md") if "nftables.conf" in block)
+        (firewall,) = (block for block in blocks("domain.md") if "nftables.conf" in block)
         made.run("bash", "-ec", firewall)
     (block,) = (block for block in blocks("containers.md") if "> .env" in block)
     *lines, _ = (line for line in block.splitlines() if number == 1 or "on mx1 only" not in line)
@@ -156,12 +157,11 @@ def _prepare_for_compose(made: Machine, number: int) -> dict[str, str]:
 
 
 def on_machines(net: Internet, package: Path, release: int) -> Domain:
-    """Follow docs/dovecot-rspamd.md, with one node, and a store on that release of Debian."""
+    """Follow docs/domain.md, with one node, and a new store on that release of Debian."""
     node, store = net.boot(1), net.boot(9, root_of(release))
-    page = blocks("dovecot-rspamd.md")
     shutil.copy(package, node.share / "smtpraft.deb")
     node.run("dpkg", "--install", "/mnt/smtpraft.deb")
-    (options,) = (block for block in page if block.startswith("--mailboxes"))
+    (options,) = (block for block in blocks("domain.md") if block.startswith("--mailboxes"))
     own = ["--domain", "example.org", "--node", "mx1=203.0.113.1,10.0.0.1", "--acme", net.pebble.directory]
     own += ["--postmaster", ANN]
     node.run("smtpraft", "setup", "/mnt/folders", *own, *shlex.split(options))
@@ -169,8 +169,8 @@ def on_machines(net: Internet, package: Path, release: int) -> Domain:
     shutil.copytree(ROOT / "deploy/dovecot", store.share / "dovecot")
     answers = "agree-tos = true\nregister-unsafely-without-email = true\nnon-interactive = true\n"
     store.write("/etc/letsencrypt/cli.ini", f"server = {net.pebble.directory}\n{answers}")
-    for place, made, service in (("the store", store, "dovecot"), ("each node", node, "rspamd")):
-        script = "".join(block for block in page if block.startswith(f"# on {place}\n"))
+    for section, made, service in (("A new Dovecot", store, "dovecot"), ("rspamd", node, "rspamd")):
+        script = "".join(to_type("domain.md", section))
         done = made.run("bash", "-exc", ROOT_SHELL + script, given=f"{PASSWORD}\n", check=False)
         assert done.returncode == 0, done.stderr + made.journal(service)
     node.run("systemctl", "start", "rspamd")  # as its package does when it is installed

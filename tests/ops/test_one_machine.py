@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import re
+import shutil
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
@@ -16,11 +17,10 @@ import pytest
 from tests.manual import to_type
 from tests.rig.waiting import until_blocking
 
-from .domain import ELSEWHERE, NODES, RESOLVER, USER, WAIT_S, Domain, domain
+from .domain import ELSEWHERE, NODES, RESOLVER, USER, WAIT_S, Domain, domain, steps_of
 
 pytestmark = [pytest.mark.ops, pytest.mark.nodes, pytest.mark.timeout(900)]
 
-INSTALL: Final = "apt-get install -y ./smtpraft_*.deb"
 SERVICE: Final = "smtpraft config show | grep -e example.com -e 192.0.2; smtpraft secret list; smtpraft user list"
 
 
@@ -36,7 +36,8 @@ def option(node: str) -> str:
 
 def new_machine(installed: Domain, node: str) -> None:
     installed.boot(node)
-    installed.type(node, INSTALL)
+    (install,) = to_type("getting-started.md", "The Debian package")
+    installed.type(node, install)
 
 
 def refusal(installed: Domain, node: str, command: str) -> str:
@@ -150,15 +151,26 @@ def test_the_last_machine_of_three_recovers_where_it_is(installed: Domain) -> No
     assert installed.type("mx3", SERVICE) == service
 
 
+def test_uninstalling_keeps_the_data_until_it_is_deleted(installed: Domain) -> None:
+    uninstall, delete = to_type("getting-started.md", "Uninstall")
+    installed.type("mx3", "systemctl enable --now smtpraft-backup.timer; systemctl start smtpraft-backup")
+    installed.type("mx3", uninstall)
+    assert installed.type("mx3", "ss -Hltn sport = :25") == ""
+    installed.type("mx3", "ls /etc/smtpraft/secret /var/lib/smtpraft/mx3/identity.json /var/backups/smtpraft/*")
+    installed.type("mx3", delete)
+    places = "/etc /etc/systemd/system/*.wants /usr/bin /usr/lib /var/backups /var/lib /var/lib/private /var/spool"
+    assert installed.type("mx3", f"shopt -s nullglob; find {places} -maxdepth 1 -name 'smtpraft*'") == ""
+
+
 def test_a_relay_is_set_up_as_its_page_says(installed: Domain) -> None:
-    """docs/three-machines.md. Its mail server is the Postfix elsewhere."""
+    """docs/relay.md. Its mail server is the Postfix elsewhere."""
     installed.destroy(*NODES)
     installed.publish(installed.zones | {"example.net": f"{installed.zones['example.net']}\nrelay A {ELSEWHERE}"})
     settings = f"mynetworks={RESOLVER.rpartition('.')[0]}.0/24 virtual_mailbox_domains=example.org smtpd_milters="
     installed.elsewhere.run("sh", "-ec", f"postconf {settings}; postfix reload")
     for node in NODES:
         new_machine(installed, node)
-    for block in to_type("three-machines.md"):
+    for block in steps_of("relay.md"):
         installed.type(f"mx{block.removeprefix('# on node-')[0]}", block)
 
     def subjects() -> set[str]:
@@ -167,3 +179,35 @@ def test_a_relay_is_set_up_as_its_page_says(installed: Domain) -> None:
         )
 
     until_blocking(lambda: subjects() >= {"Subject: hello", "Subject: still here"}, subjects, WAIT_S)
+
+
+@pytest.mark.parametrize("name", ["mx2", "mx4"], ids=["with-a-node", "without-a-node"])
+def test_mail_for_root_reaches_its_alias(installed: Domain, name: str) -> None:
+    install, name_servers, send = to_type("relay.md", "Root's mail")
+    if name not in NODES:
+        installed.boot(name)
+    package = installed.package.with_name(f"smtpraft-sendmail_{installed.package.name.split('_')[1]}_all.deb")
+    shutil.copy(package, installed.machines[name].share)
+    installed.type(name, f"ln -s /mnt/{package.name}")
+
+    def arrived() -> set[str]:
+        search = ("grep", "-rlx", "Subject: for root", "/var/mail/virtual/inbox/new")
+        return set(installed.elsewhere.run(*search, check=False).stdout.split())
+
+    before = arrived()
+    for block in (install, send) if name in NODES else (install, name_servers, send):
+        installed.type(name, block)
+    until_blocking(lambda: arrived() - before, lambda: installed.type("mx1", "smtpraft queue list"), WAIT_S)
+    (path,) = arrived() - before
+    assert "Delivered-To: you@example.org\n" in installed.elsewhere.run("cat", path).stdout
+
+
+def test_the_route_and_the_password_of_a_provider_reach_the_other_nodes(installed: Domain) -> None:
+    """integration/test_secrets_nodes.py logs in with such a password."""
+    (route,) = to_type("relay.md", "Send through your provider")
+    (change,) = to_type("relay.md", "Passwords of relays")
+    installed.type("mx1", route, given="the first password\n")
+    assert installed.type("mx2", change, given="the second password\n").endswith("relay  *\n")
+    shown = installed.type("mx3", "smtpraft config show")
+    assert "smtps://relay.example.net" in shown
+    assert "smtp://relay.example.net" not in shown
