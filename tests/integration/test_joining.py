@@ -82,6 +82,7 @@ class Machines:
         }
         given = [f"--set={name}={value}" for name, value in settings.items()]
         output = await self.run("init", "--relay", f"smtp://127.0.0.1:{self.store_port}", *self.options(1), *given)
+        assert f"export SMTPRAFT_CONFIG={self.file(1)}\n    smtpraft check setup\n" in output
         await self.serve(1)
         return invitations_in(output)
 

@@ -114,7 +114,7 @@ def restore(arguments: Namespace) -> int:
     renew = (
         ["smtpraft cert renew    # on each machine, once DNS names only running nodes"] if config.acme.enabled else []
     )
-    machine.print_commands([*renew, "smtpraft check setup"])
+    machine.print_commands(folder, [*renew, "smtpraft check setup"])
     if not delivers:
         print(_WAITS)
     return Exit.OK

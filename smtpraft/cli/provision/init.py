@@ -81,7 +81,7 @@ def init(arguments: Namespace) -> int:
         print("Mail has only one copy until three nodes run.")
         print_invitations(client, 2)
     commands = [text.replace("{directory}", shlex.quote(str(machine.folder / ATTACHMENTS))) for text in plan.commands]
-    machine.print_commands(later_commands(plan, planned, commands))
+    machine.print_commands(folder, later_commands(plan, planned, commands))
     return Exit.OK
 
 

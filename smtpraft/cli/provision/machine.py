@@ -308,8 +308,10 @@ class NewMachine:
         if self.folder != ETC:
             print(f"Other commands find it with --config {file}\n")
 
-    def print_commands(self, commands: Sequence[str]) -> None:
+    def print_commands(self, folder: NodeFolder, commands: Sequence[str]) -> None:
         """Print what is left to do on the first machine of a cluster."""
+        if self.folder != ETC:
+            commands = [f"export SMTPRAFT_CONFIG={shlex.quote(str(folder.file))}", *commands]
         timer = ["systemctl enable --now smtpraft-backup.timer    # a backup every night"] if self.installs else []
         print("\nThen, on this machine:\n", *(f"    {printable(text)}" for text in (*commands, *timer)), sep="\n")
 
