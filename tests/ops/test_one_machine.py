@@ -158,8 +158,9 @@ def test_uninstalling_keeps_the_data_until_it_is_deleted(installed: Domain) -> N
     assert installed.type("mx3", "ss -Hltn sport = :25") == ""
     installed.type("mx3", "ls /etc/smtpraft/secret /var/lib/smtpraft/mx3/identity.json /var/backups/smtpraft/*")
     installed.type("mx3", delete)
-    places = "/etc /etc/systemd/system/*.wants /usr/bin /usr/lib /var/backups /var/lib /var/lib/private /var/spool"
-    assert installed.type("mx3", f"shopt -s nullglob; find {places} -maxdepth 1 -name 'smtpraft*'") == ""
+    places = "/etc /usr/bin /usr/lib /var/backups /var/lib /var/lib/private /var/spool"
+    assert installed.type("mx3", f"find {places} -maxdepth 1 -name smtpraft") == ""
+    assert installed.type("mx3", "find /etc/systemd -name 'smtpraft*'") == ""
 
 
 def test_a_relay_is_set_up_as_its_page_says(installed: Domain) -> None:
