@@ -2,6 +2,9 @@
 
 The log is ordered, so other mail waits behind the chunks in flight. The chunk size therefore adapts to the link between
 the nodes: it starts small, grows while chunks commit about as fast as the fastest one did, and shrinks when they queue.
+
+A chunk counts as done at its commit, because a proposer that waits for the queue forces a transaction for each batch.
+Only the last chunk waits to be applied, so that a node whose queue is stalled can still refuse the message safely.
 """
 
 from __future__ import annotations
@@ -11,7 +14,7 @@ import logging
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from math import inf
-from typing import Final
+from typing import Final, Protocol
 
 from smtpraft.errors import NotReplicated, OutcomeUnknown, Stopped
 from smtpraft.runtime.tasks import Tasks
@@ -21,13 +24,18 @@ from smtpraft.spool.types import CHUNK_BYTES, Envelope
 
 log = logging.getLogger(__name__)
 
-Replicate = Callable[[bytes, float], Awaitable[object]]
-"""`Node.replicate`, called with a command and its deadline in seconds."""
-
 UPLOAD_WINDOW: Final = 4  # chunks of one message in flight: at most 4 MiB
 CHUNK_BYTES_MIN: Final = 32 * 1024  # a window of these takes 0.1 s at 10 Mbit/s
 QUEUE_S: Final = 0.05  # a chunk's allowed commit time is this plus twice that of the fastest chunk
 FORGET_DEADLINE_S: Final = 10.0
+
+
+class Replicate(Protocol):
+    """`Node.replicate`, with positional arguments."""
+
+    def __call__(
+        self, command: bytes, deadline_s: float, foreseen: Callable[[int], object] | None = None
+    ) -> Awaitable[object]: ...
 
 
 class ChunkSize:
@@ -69,13 +77,17 @@ class Uploads:
         size, now = ChunkSize(), asyncio.get_running_loop().time
         chunks = _chunks(content, size)
         body = next(chunks)
+        uncut_bytes = sum(map(len, content)) - sum(map(len, body))
         chunk_count = chunk_bytes = 0
         under_way: deque[asyncio.Task[object]] = deque()
 
-        async def send(number: int, part: list[memoryview], before: int) -> object:
+        async def send(number: int, part: list[memoryview], before: int, is_last: bool) -> object:
             command = commands.encode_chunk(upload, number, part)
-            began = now()
-            answer = await self._replicate(command, deadline_s * (1 + before))
+            began, part_bytes = now(), sum(map(len, part))
+            # The queue answers a chunk with its size. It refuses only a number that its upload has already.
+            answer = await self._replicate(
+                command, deadline_s * (1 + before), None if is_last else lambda _: part_bytes
+            )
             size.committed(len(command), now() - began)
             return answer
 
@@ -83,7 +95,8 @@ class Uploads:
             nonlocal chunk_count, chunk_bytes
             if len(under_way) == UPLOAD_WINDOW:
                 await one_done()
-            under_way.append(asyncio.create_task(send(chunk_count, part, len(under_way)), name="spool-chunk"))
+            sending = send(chunk_count, part, len(under_way), is_last=not uncut_bytes)
+            under_way.append(asyncio.create_task(sending, name="spool-chunk"))
             chunk_count += 1
             chunk_bytes += sum(map(len, part))
 
@@ -94,6 +107,7 @@ class Uploads:
 
         try:
             for following in chunks:
+                uncut_bytes -= sum(map(len, following))
                 await begin(body)
                 body = following
             if envelope_bytes(envelope) + sum(map(len, body)) > CHUNK_BYTES:

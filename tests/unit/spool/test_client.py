@@ -7,6 +7,7 @@ import json
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 from msgspec.structs import replace
@@ -152,6 +153,18 @@ async def test_a_long_message_has_its_deadline_for_each_part(client: SpoolClient
     assert waits == [5, 10, 15, 20, 20, 20, 5], "as many times as parts are under way before it"
 
 
+@pytest.mark.usefixtures("full_chunks")
+@pytest.mark.parametrize("chunk_count", [1, 2, 6])
+async def test_only_the_last_part_and_the_envelope_wait_for_the_queue(
+    client: SpoolClient, node: Single, monkeypatch: pytest.MonkeyPatch, chunk_count: int
+) -> None:
+    """`Single` compares each predicted result with the queue's."""
+    monkeypatch.setattr(node, "replicate", replicate := AsyncMock(wraps=node.replicate))
+    await client.accept(ENVELOPE, [b"x", bytes(chunk_count * CHUNK_BYTES), b""], deadline_s=5)
+    waits = [call.kwargs["foreseen"] is None for call in replicate.call_args_list]
+    assert waits == [False] * (chunk_count - 1) + [True, True]
+
+
 async def test_a_lost_part_means_no_message_and_no_leftovers(client: SpoolClient, node: Single, bench: Bench) -> None:
     """Whatever became of the part, the envelope was not proposed: the sender may be told 4yz."""
     replicate = node.replicate
@@ -182,7 +195,7 @@ async def test_a_long_message_is_sent_once_more_if_its_node_was_declared_down(
 ) -> None:
     replicate, left, content = node.replicate, [losses], b"abc" * CHUNK_BYTES
 
-    async def down_first(command: bytes, *, deadline_s: float) -> object:
+    async def down_first(command: bytes, *, deadline_s: float, foreseen: object = None) -> object:
         if command[0] == commands.ACCEPT and left[0]:
             left[0] -= 1
             bench.down(A, B)
