@@ -37,7 +37,8 @@ from smtpraft.types import NodeId
 log = logging.getLogger(__name__)
 
 BODY_BYTES_MIN: Final = 8 * 1024  # to send a smaller command again costs less than to keep track of it
-FANOUT_BYTES_MIN: Final = 32 * 1024  # fewer bytes in a batch are not worth another frame and wake-up
+FANOUT_BYTES_MIN: Final = 32 * 1024
+"""Fewer bytes in a batch are not worth another frame and wake-up. If the leader is near, they are not cached at all."""
 
 CACHE_BYTES_MAX: Final = 32 * 1024 * 1024
 CACHE_S: Final = 20.0
@@ -103,12 +104,13 @@ class Bodies:
     def forward(self, leader: NodeId, head: bytes, proposals: Sequence[tuple[int, bytes]]) -> tuple[int, bytes]:
         """Cache the bodies of a PROP and send them to near followers. Return the type and head to send it with."""
         bodies = [payload for _, payload in proposals if len(payload) >= self.body_bytes_min and payload[0] == COMMAND]
-        if not bodies or not self._reads_frames(leader):
+        is_large = sum(map(len, bodies)) >= FANOUT_BYTES_MIN
+        if not bodies or (not is_large and leader in self._near) or not self._reads_frames(leader):
             return FRAME_PROP, head
         self._keep(bodies)
         holders, transport = [self._me], self._transport
         # A backlog means that this node's line is the bottleneck, so the leader had better send the bodies.
-        if sum(map(len, bodies)) >= FANOUT_BYTES_MIN and not transport.backlog_bytes(leader):
+        if is_large and not transport.backlog_bytes(leader):
             sizes = body_frames.encode_bodies(bodies)
             for peer in self._near:
                 if peer != leader and self._takes_bodies(peer) and transport.send(peer, FRAME_BODIES, sizes, bodies):

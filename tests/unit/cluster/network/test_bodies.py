@@ -98,14 +98,15 @@ def test_a_body_is_left_out_once_and_gets_the_leaders_header(site):
     ("change", "size", "holders"),
     [
         (lambda site: None, 4096, []),
-        (lambda site: None, 10_000, ["origin"]),
+        (lambda site: None, 20_000, []),
+        (lambda site: site.near.remove("leader"), 10_000, ["origin"]),
         (lambda site: site.versions.update(leader=3), 50_000, []),
         (lambda site: site.versions.update(other=3), 50_000, ["origin"]),
         (lambda site: site.near.remove("other"), 50_000, ["origin"]),
         (lambda site: site.backlogs.update(other=1), 50_000, ["origin"]),
         (lambda site: site.backlogs.update(leader=1), 50_000, ["origin"]),
     ],
-    ids=["small", "medium", "old leader", "old follower", "far", "slow follower", "thin line"],
+    ids=["small", "medium", "far leader", "old leader", "old follower", "far", "slow follower", "thin line"],
 )
 def test_bodies_go_directly_only_where_that_pays(site, change, size, holders):
     change(site)
