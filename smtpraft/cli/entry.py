@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import gc
 import os
 import sys
 from collections.abc import Sequence
@@ -30,7 +31,10 @@ def main(argv: Sequence[str] | None = None) -> int:
     set_output_fallback()
     try:
         first = words[0] if words else ""
-        status = _sendmail(words[1:]) if first == "sendmail" else run(build_parser(first).parse_args(words))
+        if first == "sendmail":
+            status = _sendmail(words[1:], owns_process=argv is None)
+        else:
+            status = run(build_parser(first).parse_args(words))
         if sys.stdout is not None:  # None if stdout is closed: `>&-`
             sys.stdout.flush()
         return status
@@ -70,7 +74,13 @@ def run(arguments: Namespace) -> int:
     return int(function(arguments))
 
 
-def _sendmail(words: Sequence[str]) -> int:
+def _sendmail(words: Sequence[str], *, owns_process: bool) -> int:
+    # Keep the garbage collector off the modules: to search them, while importing and at exit, takes a tenth of a call.
+    if owns_process:
+        gc.disable()
     from smtpraft.cli.sendmail.program import sendmail
 
+    if owns_process:
+        gc.freeze()
+        gc.enable()
     return sendmail(words)

@@ -7,6 +7,8 @@ import socket
 import subprocess
 import sys
 
+import pytest
+
 from smtpraft.cli.sendmail.servers import SubmissionServer
 from smtpraft.cli.sendmail.submission import SubmissionConnection
 from tests.rig.servers.smtp_server import Sink
@@ -26,6 +28,18 @@ async def test_an_ordinary_message_is_sent_without_the_modules_of_other_commands
         )
     assert len(sink.received) == 1
     assert set(ended.stdout.split()) & NOT_NEEDED == set()
+
+
+@pytest.mark.parametrize(("arguments", "is_frozen"), [("", True), ("sys.argv[1:]", False)], ids=["program", "caller"])
+def test_the_collector_stays_on_and_skips_only_the_programs_modules(arguments: str, is_frozen: bool) -> None:
+    script = (
+        "import gc, sys; from smtpraft.cli import main; before = gc.get_freeze_count(); "
+        f"main({arguments}); print(gc.isenabled(), gc.get_freeze_count() > before + 1000)"
+    )
+    ended = subprocess.run(
+        [sys.executable, "-c", script, "sendmail", "-bi"], capture_output=True, text=True, timeout=60, check=True
+    )
+    assert ended.stdout == f"True {is_frozen}\n"
 
 
 def test_the_final_dot_does_not_wait_for_the_acknowledgement_of_the_text() -> None:
