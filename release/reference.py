@@ -140,8 +140,12 @@ def rewritten(page: str) -> str:
 
 
 def main() -> int:
-    """Rewrite this page and the list of commands, and print whether each changed."""
-    for page, rewrite in ((PAGE, rewritten), (command_list.PAGE, command_list.rewritten)):
+    """Rewrite this page and the tables of commands, and print whether each changed."""
+    for page, rewrite in (
+        (PAGE, rewritten),
+        (command_list.PAGE, command_list.rewritten),
+        (command_list.POSTFIX_PAGE, command_list.postfix_rewritten),
+    ):
         before = page.read_text("utf-8")
         after = rewrite(before)
         page.write_text(after, "utf-8")

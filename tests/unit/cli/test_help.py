@@ -196,3 +196,5 @@ def test_the_page_of_commands_is_up_to_date() -> None:
     page = command_list.PAGE.read_text("utf-8")
     assert command_list.rewritten(page) == page, "run `make docs`"
     assert all(f"| `{command.path[0]}`" in page for command in ROOT.subcommands)
+    page = command_list.POSTFIX_PAGE.read_text("utf-8")
+    assert command_list.postfix_rewritten(page) == page, "run `make docs`"

@@ -1,0 +1,80 @@
+"""An operator who searches the manual for an alert, or for the title of a trouble, finds its row."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import replace
+from typing import Final
+
+import pytest
+
+from smtpraft.admin.troubles.ageing import AgedMail
+from smtpraft.admin.troubles.condition import FilterFailure, NodeCondition, ServerOutage
+from smtpraft.admin.troubles.rules import KINDS, ClusterFacts, judge
+from smtpraft.admin.troubles.service import NextKey, RetiredKey, ServiceFacts
+from smtpraft.admin.views import DifferenceView
+from tests.manual import ROOT, read
+
+pytestmark = pytest.mark.skipif(not (ROOT / "Makefile").exists(), reason="not in a tree of the source")
+
+EVERYTHING_WRONG: Final = ClusterFacts(
+    now=0,
+    voters=["mx1", "mx2"],
+    has_quorum=True,
+    clocks={"mx1": 0, "mx2": 60},
+    missing=["mx2"],
+    abstaining=["mx1"],
+    draining=["mx1"],
+    disks={"mx1": "slow", "mx2": "full", "mx3": "read-only"},
+    conditions={
+        "mx1": NodeCondition(
+            outages=[
+                ServerOutage("store", "store", "why", 1),
+                *(
+                    ServerOutage("relay", "relay", "why", 1, cause)
+                    for cause in ("", "login", "token", "tls", "refusal")
+                ),
+            ],
+            filters=[FilterFailure("rspamd", 1, is_optional=False)],
+            not_ready=["session"],
+            wall_ahead_s=3600,
+            history_problem="why",
+            failed_tasks=["charts"],
+            document_problem="why",
+            ignored_settings=["smtp.local_domains"],
+        )
+    },
+    certificates=[{"id": "mx1", "answers": True, "problem": "why", "acme": None, "certificates": []}],
+    differences=[DifferenceView("smtp.local_domains", ["mx1"], [], "why")],
+    suspended={"example.net": "why"},
+    poison=1,
+    aged=AgedMail(5),
+    service=ServiceFacts(
+        grows_by_invitation=True,
+        awaits_old_cluster=True,
+        has_two_secrets=True,
+        next_keys=[NextKey("s2", 0, None), NextKey("s3", 0, 60)],
+        retired_keys=[RetiredKey("s1", 0)],
+    ),
+)
+
+
+def signs() -> str:
+    """Return the first column of the table."""
+    section = read("troubleshooting.md").partition("## Signs, causes and cures")[2].partition("\n## ")[0]
+    return "\n".join(re.findall(r"^\| (.*?) \|", section, re.MULTILINE))
+
+
+def test_the_table_has_exactly_the_alerts_that_are_shipped() -> None:
+    alerts = re.findall(r"- alert: (\w+)", (ROOT / "deploy/prometheus/smtpraft.rules.yml").read_text("utf-8"))
+    assert alerts
+    assert set(re.findall(r"Smtpraft\w+", signs())) == set(alerts)
+
+
+def test_the_table_quotes_the_title_of_every_kind_of_trouble() -> None:
+    """A quotation is the start of a title, with an ellipsis for the words that vary."""
+    leaderless = [replace(EVERYTHING_WRONG, has_quorum=False, voters=voters) for voters in ([], ["mx1"], ["mx2"])]
+    found = [each for view in map(judge, [EVERYTHING_WRONG, *leaderless]) for each in (*view.troubles, *view.notices)]
+    assert {each.kind for each in found} == set(KINDS), "add the cause of the new kind to EVERYTHING_WRONG"
+    quoted = [re.escape(words).replace("…", ".+") for words in re.findall(r'"(.+?)"', signs())]
+    assert not [each.title for each in found if not any(re.match(pattern, each.title) for pattern in quoted)]
