@@ -16,40 +16,54 @@ from typing import Final, NamedTuple
 ROOT: Final = Path(__file__).parents[1]
 README: Final = "../README.md"
 PAGES: Final = (README, *sorted(page.name for page in ROOT.glob("docs/*.md")))
+MOVED: Final = ("metrics.md", "monitoring.md")
+"""Pages that only say where their subject is: earlier releases point to them."""
 
-FROM_THE_START: Final = (README, "getting-started.md")
-"""Pages that are typed on a machine without smtpraft."""
 AT_ONE_NODE: Final = (
-    *("api.md", "certificates.md", "commands.md", "configuration.md", "from-postfix.md", "internet.md"),
-    *(
-        "lists.md",
-        "metrics.md",
-        "people.md",
-        "queue.md",
-        "finding-mail.md",
-        "tasks.md",
-        "troubleshooting.md",
-        "explain.md",
-    ),
+    *("api.md", "certificates.md", "commands.md", "configuration.md", "filters.md", "from-postfix.md"),
+    *("people.md", "queue.md", "rules.md", "tasks.md", "troubleshooting.md"),
 )
-"""Pages that are typed beside a running node."""
+"""Pages that are typed beside a node that `init` has made."""
+TRIAL: Final = ("Install", "A first message", "Start three nodes", "Kill the leader", "Stop")
+"""The sections of getting-started.md that are typed one after the other, on a machine without smtpraft."""
 WITHOUT_THE_PACKAGE: Final = "Without the Debian package"
-"""The one section of domain.md that is typed after the README, and not on booted machines."""
+FROM_GIT: Final = "From a git URL"
+RUNBOOKS: Final = (
+    *("Add a node", "Replace a node", "Remove a node", "Upgrade", "Back up", "Restore"),
+    *("A majority is lost for good", "A full disk", "A slow disk"),
+)
+"""The sections of operations.md that each get a cluster of their own."""
 CLONE: Final = "git clone URL "
-"""The start of the one block of the README that `ops/test_clone.py` types."""
+"""The start of the one block of the README that `ops/test_clone.py` types. Its other blocks repeat lines of pages."""
 
-TYPED_BY: Final = {
-    **dict.fromkeys(FROM_THE_START, "ops/test_runbooks.py::test_a_new_user_types_a_page_from_its_first_line"),
-    **dict.fromkeys(AT_ONE_NODE, "ops/test_runbooks.py::test_the_commands_of_a_page_are_answered"),
-    "secrets.md": "integration/test_secrets_nodes.py::test_keys_and_passwords_work_and_can_be_found_nowhere",
-    "performance.md": "ops/test_runbooks.py::test_the_benchmarks_run",
-    "postfix.md": "ops/test_clone.py::test_the_comparison_with_postfix_runs",
-    "files.md": "ops/test_runbooks.py::test_a_runbook_does_what_it_says_from_its_first_line",
-    "runbooks.md": "ops/test_runbooks.py::test_a_runbook_does_what_it_says_from_its_first_line",
-    "three-machines.md": "ops/test_one_machine.py::test_a_relay_is_set_up_as_its_page_says",
-    "domain.md": "ops/test_domain.py::test_check_setup_finds_nothing",
-    "dovecot-rspamd.md": "ops/test_mail_store.py::test_gtube_and_unknown_recipients_are_refused",
+_AT_ONE_NODE: Final = "ops/test_runbooks.py::test_the_commands_of_a_page_are_answered"
+_NEW_USER: Final = "ops/test_runbooks.py::test_a_new_user_types_the_first_page"
+_RUNBOOK: Final = "ops/test_runbooks.py::test_a_runbook_does_what_it_says_from_its_first_line"
+_PACKAGE: Final = "ops/test_one_machine.py::test_uninstalling_keeps_the_data_until_it_is_deleted"
+_DOMAIN: Final = "ops/test_domain.py::test_check_setup_finds_nothing"
+_STORE: Final = "ops/test_mail_store.py::test_gtube_and_unknown_recipients_are_refused"
+_RELAY: Final = "ops/test_one_machine.py::test_a_relay_is_set_up_as_its_page_says"
+_SECRETS: Final = "integration/test_secrets_nodes.py::test_keys_and_passwords_work_and_can_be_found_nowhere"
+
+TYPED_BY: Final[dict[str, dict[str | None, str]]] = {
+    README: {None: "ops/test_clone.py::test_the_demo_and_the_tests_run_in_a_new_clone"},
+    **{page: {None: _AT_ONE_NODE} for page in AT_ONE_NODE},
+    "getting-started.md": {
+        **dict.fromkeys((*TRIAL, WITHOUT_THE_PACKAGE), _NEW_USER),
+        FROM_GIT: "ops/test_runbooks.py::test_a_new_user_installs_from_a_git_url",
+        **dict.fromkeys(("The Debian package", "Uninstall"), _PACKAGE),
+    },
+    "domain.md": {
+        **dict.fromkeys(("1. Start the first node", "2. Add the other two", "4. Add a user, and check"), _DOMAIN),
+        "Your own Dovecot": _DOMAIN,
+        **dict.fromkeys(("A new Dovecot", "rspamd"), _STORE),
+    },
+    "relay.md": {None: _RELAY},
+    "containers.md": dict.fromkeys(("Begin a cluster", "Add a node", "Replace a node", "Restore a snapshot"), _RUNBOOK),
+    "operations.md": {**dict.fromkeys(("", *RUNBOOKS), _RUNBOOK), "Change the cluster's secret": _SECRETS},
+    "performance.md": {None: "ops/test_runbooks.py::test_the_benchmarks_run"},
 }
+"""The test that types each section of a page. `None` stands for the whole page."""
 
 _FENCED: Final = re.compile(
     r"^(?: *<!-- not run: (?P<reason>.+?) -->\n)?"
@@ -94,3 +108,8 @@ def to_type(page: str, section: str | None = None) -> list[str]:
         for block in blocks(page)
         if block.language == "sh" and not block.not_run and section in (None, block.section)
     ]
+
+
+def sections(page: str) -> list[str]:
+    """Return the sections of a page that have blocks to type."""
+    return [name for name in dict.fromkeys(block.section for block in blocks(page)) if to_type(page, name)]

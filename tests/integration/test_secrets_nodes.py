@@ -192,7 +192,7 @@ async def change_the_password(story: Story) -> None:
         return b"refused the login" in (await story.ask("/v1/queue")).body
 
     await until(is_deferred)
-    (block,) = manual.to_type("secrets.md", "Passwords of relays")
+    (block,) = manual.to_type("relay.md", "Passwords of relays")
     assert (await story.type(block, f"{SECOND}\n")).endswith("NAME   ROUTES\nrelay  *\n")
     await story.relay.wait_received(1, LIMIT_S)  # an hour before its next retry
 
@@ -213,7 +213,7 @@ async def rotate_while_the_leader_dies(story: Story) -> None:
 
 
 async def change_the_secret(story: Story) -> None:
-    begin, finish = manual.to_type("secrets.md", "Change the cluster's secret")
+    begin, finish = manual.to_type("operations.md", "Change the cluster's secret")
     await story.type(begin)
     assert "still uses the old secret" in await story.run("secret rekey --finish", fails=True)
     story.write("secret", (story.folder / "secret.new").read_bytes())

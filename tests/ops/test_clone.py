@@ -14,7 +14,7 @@ from typing import Final
 
 import pytest
 
-from tests.manual import CLONE, README, ROOT, to_type
+from tests.manual import CLONE, README, ROOT, read, to_type
 from tests.rig.programs import fetching, needed
 
 pytestmark = [pytest.mark.ops, pytest.mark.nodes, pytest.mark.timeout(900)]
@@ -55,6 +55,7 @@ def test_the_demo_and_the_tests_run_in_a_new_clone(tried: tuple[Path, str]) -> N
 def test_the_comparison_with_postfix_runs(tried: tuple[Path, str]) -> None:
     if os.geteuid() != 0:
         pytest.skip("a network of its own takes root")
-    (block,) = to_type("postfix.md")
+    (one,) = re.findall(r"`(ARGS='-k mx\..*?')`", read("../tests/README.md"))
+    block = f"make test-parity\nmake test-parity {one}"
     printed = shell(block, tried[0], ARGS="-k mx.rcpt.451.once.refusing")
     assert len(re.findall(r"= \d+ passed, \d+ deselected in ", printed)) == 2

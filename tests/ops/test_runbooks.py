@@ -18,7 +18,7 @@ from typing import Final
 
 import pytest
 
-from tests.manual import AT_ONE_NODE, CLONE, FROM_THE_START, README, ROOT, WITHOUT_THE_PACKAGE, blocks, read, to_type
+from tests.manual import AT_ONE_NODE, FROM_GIT, ROOT, RUNBOOKS, TRIAL, WITHOUT_THE_PACKAGE, read, to_type
 from tests.rig.programs import fetching, needed
 from tests.rig.waiting import until_blocking
 
@@ -26,7 +26,9 @@ from .network import Network, network
 
 pytestmark = [pytest.mark.ops, pytest.mark.timeout(400)]
 
-FILES: Final = "files.md"
+FIRST_PAGE: Final = "getting-started.md"
+OPERATIONS: Final = "operations.md"
+FILES: Final = "containers.md"
 BEGIN: Final = "Begin a cluster"
 UNITS: Final = ("smtpraft@.service", "smtpraft-backup.service")
 APT_GET: Final = """\
@@ -70,11 +72,6 @@ for unit; do
     exit 1
 done
 """
-
-
-def sections(page: str) -> dict[str, list[str]]:
-    """Return the blocks of commands of each section; those before the first one are under an empty name."""
-    return {block.section: to_type(page, block.section) for block in blocks(page) if to_type(page, block.section)}
 
 
 def settings_of(number: int) -> str:
@@ -163,7 +160,7 @@ def start_folders(made: Network) -> None:
     made.run(1, ALL_UP)
 
 
-def type_runbook(made: Network, name: str, page: str = "runbooks.md", lost: int = 2) -> None:
+def type_runbook(made: Network, name: str, page: str = OPERATIONS, lost: int = 2) -> None:
     """Type a runbook's blocks on the machines that they name. Machine `lost` stands in the place of machine 2."""
     invitations: list[str] = []
     for text in to_type(page, name):
@@ -181,25 +178,9 @@ def lose_disk(made: Network, number: int) -> None:
     made.run(number, f"kill -9 $(cat /run/{node}.pid); systemctl stop smtpraft@{node}; rm -r /var/lib/smtpraft/{node}")
 
 
-RUNBOOKS: Final = (
-    "Add a node",
-    "Replace a node",
-    "Upgrade",
-    "Back up",
-    "Restore",
-    "A majority is lost for good",
-    "A full disk",
-    "A slow disk",
-)
-
-
 @pytest.mark.quick
-def test_all_commands_of_the_runbooks_are_run_here() -> None:
-    """A new runbook has to be among those below."""
-    assert list(sections("runbooks.md")) == ["", *RUNBOOKS]
-    assert re.findall(r"^## (.*)", read("runbooks.md"), re.MULTILINE) == list(RUNBOOKS)
-    assert list(sections(FILES)) == [BEGIN, "Add a node", "Replace a node", "Restore a snapshot"]
-    assert not re.search(r"\b(sed|done)\b", "".join(to_type("runbooks.md"))), "no loop, and no edit of a file"
+def test_the_runbooks_need_no_loop_and_no_edit_of_a_file() -> None:
+    assert not re.search(r"\b(sed|done)\b", "".join(to_type(OPERATIONS)))
 
 
 SEND: Final = "echo hello | smtpraft sendmail --servers 127.0.0.1:25 -i {}\n"
@@ -214,14 +195,15 @@ END
 COMPACTED: Final = """while smtpraft status -w json | grep -E '"first_index": ?1\\b'; do sleep 0.2; done"""
 TAKE_MAIL: Final = {"Add a node": (1, 2, 3, 4), "A majority is lost for good": (1,)}
 """The machines with a node afterwards, if they are not the first three."""
+FOLLOWS: Final = {"Restore": "Back up", "Remove a node": "Add a node"}
 LOST: Final = {"Replace a node": (2,), "A majority is lost for good": (2, 3)}
 
 
 @pytest.mark.parametrize(
     ("start", "page", "name"),
     [
-        *((start_relay, "runbooks.md", name) for name in RUNBOOKS),
-        (start_files, "runbooks.md", "A majority is lost for good"),
+        *((start_relay, OPERATIONS, name) for name in RUNBOOKS),
+        (start_files, OPERATIONS, "A majority is lost for good"),
         (start_files, FILES, "Add a node"),
         (start_folders, FILES, "Replace a node"),
         (start_folders, FILES, "Restore a snapshot"),
@@ -234,16 +216,18 @@ def test_a_runbook_does_what_it_says_from_its_first_line(
     """With a compacted log, and a message in the queue. In the end that is still there, and each node takes mail."""
     with network(tmp_path, 4) as made:
         start(made)
-        made.run(1, SEND.format("b@example.net") + to_type("runbooks.md", "")[0] + COMPACT)
+        made.run(1, SEND.format("b@example.net") + to_type(OPERATIONS, "")[0] + COMPACT)
         for number in (1, 2, 3):
             made.run(number, COMPACTED)
             if name == "Restore a snapshot":
                 made.run(number, """sed -i 's/^name = .*/name = "mail-b"/' /etc/smtpraft/*.toml""")
         for number in LOST.get(name, ()):
             lose_disk(made, number)
-        if name == "Restore":
-            type_runbook(made, "Back up")
+        if name in FOLLOWS:
+            type_runbook(made, FOLLOWS[name])
         type_runbook(made, name, page)
+        if name == "Remove a node":
+            assert "node-4" not in made.run(1, "smtpraft member list") + made.run(4, "ls /run /run/enabled")
         machines = TAKE_MAIL.get(name, (1, 2, 3))
         made.run(1, f"until smtpraft check quorum | grep 'OK: {len(machines)} of'; do sleep 0.2; done")
         for number in machines:
@@ -303,32 +287,54 @@ def packages(directory: Path) -> str:
     return "export PIP_NO_INDEX=1 PIP_FIND_LINKS=/backup/packages SMTPRAFT_NO_EXTENSIONS=1\n"
 
 
-@pytest.mark.parametrize("page", FROM_THE_START)
 @pytest.mark.nodes
-def test_a_new_user_types_a_page_from_its_first_line(tmp_path: Path, page: str) -> None:
-    """In a clone of the repository."""
+def test_a_new_user_types_the_first_page(tmp_path: Path) -> None:
+    """In a clone of the repository. The wheel that this builds is then installed for the whole machine."""
     with network(tmp_path, 1) as made:
         given = packages(tmp_path / "backup/packages") + written("/root/bin/apt-get", APT_GET)
-        script = f"{given}cd {shlex.quote(str(ROOT))}\n"
-        script += "".join(block for block in to_type(page) if not block.startswith(CLONE))
-        if page == README:  # which has built a wheel
-            (install,) = to_type("domain.md", WITHOUT_THE_PACKAGE)
-            script += f"deactivate; cd wheels; rm -f /usr/local/bin/smtpraft\n{install}/usr/local/bin/smtpraft version"
-        made.run(1, script)
+        given += f"cd {shlex.quote(str(ROOT))}\n"
+        made.run(1, given + "".join(block for section in TRIAL for block in to_type(FIRST_PAGE, section)))
+        (install,) = to_type(FIRST_PAGE, WITHOUT_THE_PACKAGE)
+        made.run(1, f"{given}cd wheels; rm -f /usr/local/bin/smtpraft\n{install}")
+        assert "  /opt/smtpraft/lib/" in made.run(1, "/usr/local/bin/smtpraft help manual")
 
 
-ONE_NODE: Final = """\
-trap 'kill $(jobs -p); wait' EXIT
+@pytest.mark.nodes
+def test_a_new_user_installs_from_a_git_url(tmp_path: Path) -> None:
+    """The last commit, outside the checkout. It has the manual, and its demo loses nothing."""
+    if not (ROOT / ".git").exists():
+        pytest.skip("no git history here to clone")
+    (install,) = to_type(FIRST_PAGE, FROM_GIT)
+    with network(tmp_path, 1) as made:
+        subprocess.run(
+            [needed("git", "git"), "clone", "-q", "--bare", ROOT, tmp_path / "backup/source.git"], check=True
+        )
+        given = packages(tmp_path / "backup/packages")
+        made.run(1, f"{given}cd /var/lib/smtpraft\n{install.replace('URL', 'file:///backup/source.git')}")
+        program = "/var/lib/smtpraft/venv/bin/smtpraft"
+        assert "  /var/lib/smtpraft/venv/lib/" in made.run(1, f"{program} help manual")
+        made.run(1, f"TMPDIR=/var/lib/smtpraft {program} demo")
+
+
+ONE_NODE: Final = f"""\
 cd $(mktemp -d); echo correct horse battery > password
-cat > /etc/smtpraft/mx1.toml <<END
-[node]
-data_dir = "$PWD/smtpraft-data"
-[smtp]
-local_domains = ["example.org", "example.net"]
-[delivery]
-routes = [{ domain = "example.org", to = "maildir://$PWD/{local_part}" }, { domain = "*", to = "smtp://127.0.0.1:1" }]
+ip addr add 203.0.113.1/32 dev wire; ip addr add 10.0.0.4/32 dev wire
+cat > store.py <<'END'
+import asyncio, os
+from aiosmtpd.lmtp import LMTP
+class Store:
+    async def handle_RCPT(self, server, session, envelope, address, options):
+        if os.path.exists("no-mailboxes"):
+            return "550 5.1.1 No such user"
+        envelope.rcpt_tos.append(address)
+        return "250 2.1.5 OK"
+loop = asyncio.new_event_loop()
+loop.run_until_complete(loop.create_server(lambda: LMTP(Store(), hostname="store", loop=loop), "10.0.0.4", 24))
+loop.run_forever()
 END
-smtpraft serve /etc/smtpraft/mx1.toml 2> log & until smtpraft health; do sleep 0.2; done
+setsid -f python store.py < /dev/null > store.log 2>&1
+until (: < /dev/tcp/10.0.0.4/24); do sleep 0.2; done
+smtpraft init {DOMAIN} --postmaster ann@example.org --node mx1=203.0.113.1,10.0.0.1 --set delivery.nameservers=10.0.0.4
 """
 CERTIFICATE: Final = """\
 openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout NEW.pem -out cert.pem \\
@@ -336,35 +342,20 @@ openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout NEW
 """
 WAITING: Final = "echo 'Message-ID: <order-4711@example.com>' | smtpraft sendmail -f ann@example.org bob@example.net\n"
 BEFORE: Final = {
-    "api.md": f"""{CERTIFICATE}smtpraft setup /etc/smtpraft; echo 10.0.0.1 mx1.example.org >> /etc/hosts
-export CURL_CA_BUNDLE=$PWD/cert.pem; curl() {{ command curl --fail "$@"; }}
-SMTPRAFT_NODE__DATA_DIR=second SMTPRAFT_SMTP__LISTEN=127.0.0.1:2526 SMTPRAFT_ADMIN__LISTEN=10.0.0.1:8025 \\
-    SMTPRAFT_ADMIN__TOKEN_FILE=/etc/smtpraft/admin-token SMTPRAFT_ADMIN__TLS_CERT_FILE=cert.pem \\
-    SMTPRAFT_ADMIN__TLS_KEY_FILE=NEW.pem smtpraft serve 2> second.log &
-until curl https://mx1.example.org:8025/readyz; do sleep 0.2; done
-""",
+    "api.md": 'curl() { command curl --fail "$@"; }\n',
     "certificates.md": CERTIFICATE,
     "configuration.md": CERTIFICATE,
     "from-postfix.md": """mkdir -p /etc/postfix; echo 'smtp inet n - y - - smtpd' > /etc/postfix/master.cf
 printf 'myhostname = mx.example.org\\nmydestination = example.org\\nalias_maps =\\n' > /etc/postfix/main.cf
 """,
     "people.md": "mkdir -p /etc/dovecot; echo 'bob@example.org:{PLAIN}correct horse battery' > /etc/dovecot/users\n",
-    "queue.md": WAITING,
-    # A new cluster records no Message-IDs in its first seconds, until it has raised its level.
-    "finding-mail.md": f"""until smtpraft trace '<order-4711@example.com>'; do {WAITING}done
-smtpraft user add bob@example.org --password-file password
+    "queue.md": f"""{WAITING}touch no-mailboxes
 echo hello | smtpraft sendmail ann@example.org || test $? = 67
-id=$(smtpraft queue list | awk '/ann@example.org/ {{ id = $1 }} END {{ print id }}')
+id=$(smtpraft queue list | awk '/bob@example.net/ {{ id = $1 }} END {{ print id }}')
 """,
-    "tasks.md": f"""kill $!; wait; smtpraft setup /etc/smtpraft
-export SMTPRAFT_CLUSTER__SECRET_FILE=/etc/smtpraft/secret SMTPRAFT_DELIVERY__NAMESERVERS=127.0.0.1
-sed -i 's/, "example.net"//; s|/{{local_part}}|/{{domain}}&|' /etc/smtpraft/mx1.toml
-smtpraft serve /etc/smtpraft/mx1.toml 2> log & until smtpraft health; do sleep 0.2; done
-smtpraft config adopt --trim
-{WAITING}smtpraft user add ann@example.org --password-file password
-""",
+    "tasks.md": f"{WAITING.replace('.net', '.com')}smtpraft user add ann@example.org --password-file password\n",
 }
-"""What a page expects its reader to have: mail, files, or a second node with HTTPS."""
+"""What a page expects its reader to have: mail, users or files."""
 ADAPTED: Final = {
     r"^smtpraft (user add|user passwd|secret set) \S+": r"\g<0> --password-file password",  # nobody types here
     r"^smtpraft ban delete .*": r"\g<0> || test $? = 67",  # nobody is banned here
@@ -376,13 +367,14 @@ ADAPTED: Final = {
 @pytest.mark.parametrize("page", AT_ONE_NODE)
 @pytest.mark.nodes
 def test_the_commands_of_a_page_are_answered(tmp_path: Path, page: str) -> None:
-    """By a node that delivers example.org, and whose relay for other mail is down."""
+    """By the node that `init` makes for example.org. No name server answers, so mail for other domains waits."""
     needed("curl", "curl")
     needed("openssl", "openssl")
     text = "".join(to_type(page))
     for pattern, replacement in ADAPTED.items():
         text = re.sub(pattern, replacement, text, flags=re.MULTILINE)
     with network(tmp_path, 1) as made:
+        _prepare(made)
         made.run(1, ONE_NODE + BEFORE.get(page, "") + text)
 
 

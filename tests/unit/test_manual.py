@@ -2,19 +2,22 @@
 
 from __future__ import annotations
 
+import ast
 import re
 import shlex
+from collections.abc import Iterable
 from functools import cache
 from pathlib import Path
 from typing import Final
 
 import pytest
 
+from smtpraft._version import __version__
 from smtpraft.cli import grammar
 from smtpraft.cli.parser import build_parser
 from smtpraft.cli.parser.postfix import ALIASES, equivalents
 from smtpraft.cli.sendmail import options as sendmail_options
-from tests.manual import PAGES, README, ROOT, TYPED_BY, blocks, prose, read, to_type
+from tests.manual import CLONE, MOVED, PAGES, README, ROOT, TYPED_BY, blocks, prose, read, sections, to_type
 
 pytestmark = pytest.mark.skipif(not (ROOT / "Makefile").exists(), reason="not in a tree of the source")
 
@@ -23,15 +26,40 @@ PROGRAM: Final = grammar.read(PARSER)
 A_COMMAND: Final = re.compile(
     r"^(?:\$ |(?:smtpraft|make|curl|openssl|docker|kubectl|systemctl|apt-get|python3?) )", re.MULTILINE
 )
+FORMATS: Final = re.compile(r"\n\| Format \| Version \|.*?(?:\n\n|\Z)", re.DOTALL)
 OURS: Final = re.compile(r"(?:^ *|\| |\$\(|until |-- |exec node |--rm )smtpraft +([^#;|)\n]*)", re.MULTILINE)
+
+
+def files_in(*folders: str) -> list[Path]:
+    """Return the text files below these folders that may name a page."""
+    kinds = {".md", ".py", ".pyx", ".sh", ".js", ".html", ".toml", ".yml", ".yaml", ".conf", ".cfg", ".service"}
+    return sorted(path for folder in folders for path in (ROOT / folder).rglob("*") if path.suffix in kinds)
+
+
+def markdown_files() -> list[str]:
+    """Return all Markdown files of the repository, by their paths from docs/."""
+    paths = [*ROOT.glob("*.md"), *files_in("benches", "deploy", "docs", "release", "smtpraft", "tests")]
+    return [f"../{path.relative_to(ROOT)}" for path in paths if path.suffix == ".md"]
+
+
+def command_lines(texts: Iterable[str]) -> set[str]:
+    """Return the commands of shell blocks, each on one line and without its comment."""
+    lines = "".join(texts).replace("\\\n", "").splitlines()
+    return {" ".join(line.partition("# ")[0].split()) for line in lines} - {""}
 
 
 def test_each_shell_block_is_typed_by_a_test_or_has_a_reason() -> None:
     assert {page for page in PAGES if to_type(page)} == set(TYPED_BY)
-    for file, name in (test.split("::") for test in TYPED_BY.values()):
-        assert f"def {name}(" in (ROOT / "tests" / file).read_text("utf-8")
-    for block in to_type("dovecot-rspamd.md"):
-        assert block.startswith(("# on the store\n", "# on each node\n")), "its test types only these"
+    for page, tests in TYPED_BY.items():
+        assert list(tests) == [None] or set(tests) == set(sections(page)), page
+        for file, name in (test.split("::") for test in tests.values()):
+            assert f"def {name}(" in (ROOT / "tests" / file).read_text("utf-8")
+
+
+def test_the_other_commands_of_the_readme_are_typed_from_the_pages() -> None:
+    others = command_lines(block for block in to_type(README) if not block.startswith(CLONE))
+    assert others
+    assert others <= command_lines([*to_type("getting-started.md"), *to_type("domain.md")])
 
 
 def test_the_only_reason_not_to_type_a_block_is_a_machine_that_tests_lack() -> None:
@@ -79,7 +107,7 @@ def test_our_commands_in_the_text_exist_with_their_options() -> None:
 
 def test_the_targets_of_make_exist() -> None:
     targets = set(re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text("utf-8"), re.MULTILINE))
-    for page in PAGES:
+    for page in markdown_files():
         shell = "".join(block.text for block in blocks(page) if block.language == "sh")
         named = re.findall(r"`make\s([a-z-]+)", prose(page)) + re.findall(r"^make ([a-z-]+)", shell, re.MULTILINE)
         assert set(named) <= targets, page
@@ -87,32 +115,74 @@ def test_the_targets_of_make_exist() -> None:
 
 @cache
 def anchors(path: Path) -> set[str]:
-    headings = re.findall(r"^#+ (.*)", path.read_text("utf-8"), re.MULTILINE)
+    headings = re.findall(r"^#+ (.*)", prose(str(path)), re.MULTILINE)
     return {re.sub(r"[^\w -]", "", heading).lower().replace(" ", "-") for heading in headings}
 
 
 def test_every_link_leads_to_a_file_and_a_heading() -> None:
-    for page in PAGES:
+    broken = []
+    for page in markdown_files():
         here = (ROOT / "docs" / page).resolve()
         for path, anchor in re.findall(r"\]\((?!https?:)([^)#]*)#?([^)]*)\)", prose(page)):
             target = (here.parent / path).resolve() if path else here
-            assert target.exists(), (page, path)
-            assert not anchor or anchor in anchors(target), (page, path, anchor)
+            if not target.exists() or target.name in MOVED or (anchor and anchor not in anchors(target)):
+                broken.append((page, path, anchor))
+    assert not broken
+
+
+def test_the_pages_and_headings_that_the_source_names_exist() -> None:
+    broken = []
+    folders = (".ci", "benches", "deploy", "docs", "release", "smtpraft", "tests")
+    for file in (ROOT / "Makefile", *ROOT.glob("*.md"), *files_in(*folders)):
+        text = file.read_text("utf-8")
+        named = re.findall(r"""(?<![\w/])docs/([\w/-]+\.\w+)`?(?:, "([A-Z][^"\n]+)"[):])?""", text)
+        named += [(f"{page}.md", "") for page in re.findall(r"smtpraft help manual ([a-z-]+)", text)]
+        for path, heading in named:
+            if not (ROOT / "docs" / path).exists() or path in MOVED or (heading and heading not in read(path)):
+                broken.append((str(file.relative_to(ROOT)), path, heading))
+    assert not broken
+
+
+def test_no_message_names_a_page_by_its_path() -> None:
+    """An installation has no docs/ folder where the user stands: say `smtpraft help manual PAGE`."""
+    for file in set(ROOT.glob("smtpraft/**/*.py")) - {ROOT / "smtpraft/cli/help.py"}:
+        if ".md" in (source := file.read_text("utf-8")):
+            nodes = list(ast.walk(ast.parse(source)))
+            docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
+            texts = [str(node.value) for node in nodes if isinstance(node, ast.Constant) and node not in docstrings]
+            assert not [text for text in texts if re.search(r"\w\.md\b", text)], file
+
+
+def test_the_heading_that_a_released_message_names_exists() -> None:
+    assert "access-to-key-files" in anchors(ROOT / "docs/operations.md")
 
 
 def test_the_readme_links_every_page() -> None:
-    assert set(re.findall(r"\]\(docs/([\w-]+\.md)", read(README))) == set(PAGES) - {README}
+    assert set(re.findall(r"\]\(docs/([\w-]+\.md)", read(README))) == set(PAGES) - {README, *MOVED}
 
 
 def test_the_source_files_that_the_design_and_the_list_of_tests_name_exist() -> None:
-    for page in ("design.md", "reliability.md"):
-        for path in re.findall(r"`(\w+/[\w/.]*)`", prose(page)):
-            folders = ("", "smtpraft", "smtpraft/cluster", "tests/unit/cluster")
-            is_there = any((ROOT / folder / path).exists() for folder in folders)
-            assert is_there or path in {"interaction/", "quorum/", "confchange/"}, (page, path)
+    folders = ("", "smtpraft", "smtpraft/cluster", "tests", "tests/unit/cluster")
+    missing = {
+        path
+        for page in ("design.md", "reliability.md", "../CONTRIBUTING.md", "../tests/README.md")
+        for path in re.findall(r"`(?!build/|dist/|site/)(\w+/[\w/.]*)`", prose(page))
+        if not any((ROOT / folder / path).exists() for folder in folders)
+    }
+    assert missing <= {"interaction/", "quorum/", "confchange/"}
 
 
 def test_only_the_table_of_formats_names_commits() -> None:
     for page in PAGES:
-        text = re.sub(r"\n\| Format \| Version \|.*?\n\n", "", prose(page), flags=re.DOTALL)
+        text = FORMATS.sub("", prose(page))
         assert not re.findall(r"\b(?!ed25519)(?=\d*[a-f])(?=[a-f]*\d)[0-9a-f]{7}\b", text), page
+
+
+def test_only_the_upgrade_steps_and_the_table_of_formats_name_older_releases() -> None:
+    older = set(re.findall(r"(?m)^## \[?(\d+\.\d+\.\d+)", read("../CHANGELOG.md"))) - {__version__}
+    assert older
+    for page in PAGES:
+        text = FORMATS.sub("", read(page))
+        if page == "operations.md":
+            text = re.sub(r"(?ms)^## Upgrade.*?(?=^## |\Z)", "", text)
+        assert not older & set(re.findall(r"\d+(?:\.\d+)+", text)), page

@@ -101,7 +101,7 @@ class ServiceUnit:
                     if real.is_relative_to(folder) or Path(path).is_relative_to(folder):
                         return f"the unit hides {folder} ({setting}); {copy}"
         group = next(iter(self._values.get("SupplementaryGroups", ())), "")
-        no_group = "give the unit a group for it (see `Access to key files` in the manual)"
+        no_group = "give the unit a group for it (see `Access to key files` in `smtpraft help manual operations`)"
         for directory in directories_to(path):
             is_ours = directory.is_relative_to(self._root) and directory != self._root
             if is_ours and not self._may(directory, stat.S_IXOTH):
