@@ -162,6 +162,8 @@ Copyright: 2026 the authors of smtpraft
 License: Apache-2.0
  On Debian systems the full text is in /usr/share/common-licenses/Apache-2.0.
  The libraries under /usr/lib/smtpraft keep their licences in their *.dist-info.
+ The scripts and styles of the HTML manual come from Sphinx (BSD-2-Clause),
+ Pygments (BSD-2-Clause) and Furo (MIT).
 """
 OVERRIDES: Final = """\
 # The project has no address of its own.
@@ -178,6 +180,10 @@ smtpraft: shared-library-lacks-prerequisites *
 smtpraft: extra-license-file *
 smtpraft: package-contains-documentation-outside-usr-share-doc *
 smtpraft: no-manual-page *
+# The manual is built with a newer Sphinx than Debian's, and needs its scripts.
+smtpraft: embedded-javascript-library *
+# The examples of the manual are to be copied, not run in place.
+smtpraft: script-not-executable *smtpraft/documents/*
 """
 
 

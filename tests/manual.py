@@ -43,6 +43,7 @@ _PACKAGE: Final = "ops/test_one_machine.py::test_uninstalling_keeps_the_data_unt
 _DOMAIN: Final = "ops/test_domain.py::test_check_setup_finds_nothing"
 _STORE: Final = "ops/test_mail_store.py::test_gtube_and_unknown_recipients_are_refused"
 _RELAY: Final = "ops/test_one_machine.py::test_a_relay_is_set_up_as_its_page_says"
+_PROVIDER: Final = "ops/test_one_machine.py::test_the_route_and_the_password_of_a_provider_reach_the_other_nodes"
 _SECRETS: Final = "integration/test_secrets_nodes.py::test_keys_and_passwords_work_and_can_be_found_nowhere"
 
 TYPED_BY: Final[dict[str, dict[str | None, str]]] = {
@@ -58,7 +59,12 @@ TYPED_BY: Final[dict[str, dict[str | None, str]]] = {
         "Your own Dovecot": _DOMAIN,
         **dict.fromkeys(("A new Dovecot", "rspamd"), _STORE),
     },
-    "relay.md": {None: _RELAY},
+    "relay.md": {
+        **dict.fromkeys(("1. Start the first node", "2. Add the other two", "3. Admit your programs"), _RELAY),
+        **dict.fromkeys(("4. Send a message", "5. Lose a machine"), _RELAY),
+        **dict.fromkeys(("Send through your provider", "Passwords of relays"), _PROVIDER),
+        "Root's mail": "ops/test_one_machine.py::test_mail_for_root_reaches_its_alias",
+    },
     "containers.md": dict.fromkeys(("Begin a cluster", "Add a node", "Replace a node", "Restore a snapshot"), _RUNBOOK),
     "operations.md": {**dict.fromkeys(("", *RUNBOOKS), _RUNBOOK), "Change the cluster's secret": _SECRETS},
     "performance.md": {None: "ops/test_runbooks.py::test_the_benchmarks_run"},

@@ -1,5 +1,5 @@
 #!/bin/sh
-# Copies aliases from PostgreSQL and users from LDAP into the cluster. Run it on a timer: see docs/lists.md.
+# Copies aliases from PostgreSQL and users from LDAP into the cluster. Run it on a timer: see docs/rules.md.
 status=0
 
 rows=$(psql -X -A -t -F ' ' -d 'host=db.example.org dbname=mail user=reader' \

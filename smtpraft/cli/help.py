@@ -17,7 +17,7 @@ from smtpraft.client.exits import CommandError, Exit
 _PACKAGE: Final = Path(__file__).parents[1]
 _FRONT_MATTER: Final = re.compile(r"\A---\n.*?\n---\n+", re.DOTALL)
 _CONTENTS: Final = re.compile(r"^```\{toctree\}\n(.*?)^```\n*", re.DOTALL | re.MULTILINE)
-_COMMENT: Final = re.compile(r"^ *<!--.*-->\n", re.MULTILINE)
+_COMMENT: Final = re.compile(r"^ *<!--.*-->\n| ?<!--.*?-->", re.MULTILINE)
 
 
 def show_help(arguments: Namespace) -> int:

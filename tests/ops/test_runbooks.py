@@ -360,6 +360,7 @@ ADAPTED: Final = {
     r"^smtpraft (user add|user passwd|secret set) \S+": r"\g<0> --password-file password",  # nobody types here
     r"^smtpraft ban delete .*": r"\g<0> || test $? = 67",  # nobody is banned here
     r"^smtpraft check setup .*": r"(\g<0> || true) | grep '^SMTPRAFT SETUP CRITICAL'",  # there is no relay and no DNS
+    r"^(timeout .*) \|\| true": r"\1 || test $? = 124",  # only the timeout may end the stream
     r"00000000N000": "$id",
 }
 

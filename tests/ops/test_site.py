@@ -10,6 +10,9 @@ from urllib.parse import unquote, urldefrag
 
 import pytest
 
+from release import deb
+from smtpraft.cli.parser.helptext import HTML_MANUAL
+from tests.manual import PAGES, read
 from tests.rig.programs import needed
 
 pytestmark = [pytest.mark.ops, pytest.mark.timeout(180)]
@@ -48,3 +51,20 @@ def test_the_site_builds_without_a_warning_and_needs_nothing_from_elsewhere(tmp_
             assert target.exists(), f"{page.name} links to {address}"
             if anchor and target.suffix == ".html":
                 assert f'id="{unquote(anchor)}"' in target.read_text("utf-8"), f"{page.name} links to {address}"
+
+
+def test_the_debian_package_has_the_site_and_the_examples_and_is_the_same_each_time(tmp_path: Path) -> None:
+    pytest.importorskip("sphinx")
+
+    def furnished(tree: Path) -> dict[str, bytes]:
+        deb.furnish(tree, "1.0.0", "1700000000")
+        return {f"/{path.relative_to(tree)}": path.read_bytes() for path in tree.rglob("*") if path.is_file()}
+
+    first, second = furnished(tmp_path / "first"), furnished(tmp_path / "second")
+    assert [name for name in first | second if first.get(name) != second.get(name)] == []
+    assert [name for name, content in first.items() if bytes(DOCS) in content] == []
+    assert HTML_MANUAL in first
+    assert f" file://{HTML_MANUAL}\n" in first["/lib/systemd/system/smtpraft@.service"].decode()
+    named = {path for page in PAGES for path in re.findall(r"/(usr/share/doc/smtpraft/[\w/.-]*\w)", read(page))}
+    assert named
+    assert [path for path in named if not any((tmp_path / "first").glob(f"{path}*"))] == []

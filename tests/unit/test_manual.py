@@ -179,10 +179,8 @@ def test_only_the_table_of_formats_names_commits() -> None:
 
 
 def test_only_the_upgrade_steps_and_the_table_of_formats_name_older_releases() -> None:
-    older = set(re.findall(r"(?m)^## \[?(\d+\.\d+\.\d+)", read("../CHANGELOG.md"))) - {__version__}
-    assert older
     for page in PAGES:
         text = FORMATS.sub("", read(page))
         if page == "operations.md":
             text = re.sub(r"(?ms)^## Upgrade.*?(?=^## |\Z)", "", text)
-        assert not older & set(re.findall(r"\d+(?:\.\d+)+", text)), page
+        assert set(re.findall(r"(?<![\w.])0\.\d+\.0(?!\.?\d)", text)) <= {__version__}, page
