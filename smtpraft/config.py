@@ -78,8 +78,8 @@ class NodeSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Name of this node, unique in the cluster: 1 to 64 letters, digits, dots, dashes, underscores. A data directory
     works only under the name that created it."""
     data_dir: str = "./smtpraft-data"
-    """Holds the log, the queue and, without routes, delivered mail. Use a local disk that really keeps what it has
-    synced. One process at a time can use it."""
+    """Holds the Raft log, the queue and, without routes, delivered mail. Use a local disk that honours fsync. Only one
+    node can use the directory."""
     loop: Annotated[str, one_of("uvloop", "asyncio")] = "uvloop"
     """The event loop implementation."""
 
@@ -90,9 +90,10 @@ class ClusterSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     name: str = "smtpraft"
     """Name of the cluster. Nodes of clusters with different names refuse each other."""
     listen: str = "127.0.0.1:5001"
-    """Address for the other nodes. A node without `peers`, `join` and `secret_file` does not open it."""
+    """Address to which the other nodes connect. The port is opened only if `peers`, `join` or `secret_file` is set."""
     advertise: str = ""
-    """`"host:port"` at which the other nodes reach this one, if that is not `listen`: in containers and behind NAT."""
+    """`"host:port"` at which the other nodes reach this node, if different from `listen`, as in containers or behind
+    NAT."""
     peers: list[str] = []
     """The *other* nodes of a new cluster, as `"id=host:port"`; `"host:port"` alone if the id is the host name. Read
     only at the first start of the cluster; after that, `smtpraft member` changes the members."""
@@ -103,53 +104,53 @@ class ClusterSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """`false`: with an empty data directory, this node never founds a cluster, but waits to be admitted to one.
     `smtpraft init`, `join` and `restore` set it to `false`."""
     secret_file: str = ""
-    """File with the secret that all nodes share, at least 16 bytes. Required unless all addresses are loopback ones.
-    The secret is never sent."""
+    """File with the secret that all nodes share, at least 16 bytes. Required unless all addresses are on loopback. The
+    secret is never sent."""
     tls: Annotated[str, one_of("on", "off")] = "on"
     """Encrypt the connections between nodes with TLS 1.3, wherever `secret_file` is set; no certificate is needed.
     `"off"` is for nodes that a tunnel connects. A connection is in clear text only if both of its nodes have `"off"`,
-    so you can change it node by node."""
+    so you can switch node by node."""
     election: Annotated[str, one_of("raft", "lowest-id")] = "raft"
-    """`"lowest-id"` makes the reachable node with the lowest id the leader, without votes. It is unsafe when the
-    network splits: for development only."""
+    """`"lowest-id"` makes the reachable node with the lowest id the leader, without votes. This mode is unsafe in a
+    network partition: for development only."""
     election_timeout_ms: Annotated[int, between(20, 60_000)] = 150
     """A follower that receives nothing from the leader for this long, or up to twice as long, starts an election. A
     multiple of `tick_ms`. Raise it for [distant nodes](scaling.md#timeouts)."""
     election_priority: Annotated[int, between(0, 100)] = 100
-    """A node with less than 100 leads only if no better node can. See [Who leads](#who-leads)."""
+    """Nodes with a higher priority are preferred as leader. See [Who leads](#who-leads)."""
     heartbeat_interval_ms: Annotated[int, between(5, 30_000)] = 50
     """Time between the leader's heartbeats. At most half of `election_timeout_ms`; a multiple of `tick_ms`."""
     tick_ms: Annotated[int, between(1, 1000)] = 10
     """Resolution of `election_timeout_ms` and `heartbeat_interval_ms`."""
     lease_ms: Annotated[int, between(100, 600_000)] = 2000
     """A node that has had no contact with a majority for this long stops delivering, and the others deliver its
-    messages. More than twice `election_timeout_ms`."""
+    messages. Must exceed twice `election_timeout_ms`."""
     max_log_entries: Annotated[int, between(10, 100_000_000)] = 10_000
-    """Applied log entries that are kept for nodes that were away. A node that needs older ones gets a snapshot."""
+    """Applied log entries that are kept for lagging nodes. A node that needs older entries gets a snapshot."""
     snapshot_threshold: Annotated[int, between(10, 100_000_000)] = 5_000
     """The log is compacted after this many new entries, or after `snapshot_threshold_bytes` if that comes first."""
     snapshot_threshold_bytes: Annotated[int, between(MIB, 1 << 50)] = 256 * MIB
     """The log is compacted after this many bytes of new entries."""
     segment_bytes: Annotated[int, between(MIB, 4096 * MIB)] = 64 * MIB
-    """Size of one file of the log, a multiple of 4096. A node keeps a few empty ones ready."""
+    """Size of one file of the Raft log, a multiple of 4096. A node preallocates a few such files."""
     log_cache_bytes: Annotated[int, between(MIB, 1 << 40)] = 64 * MIB
     """Recent log entries that are kept in memory, for delivery and for followers."""
     max_append_bytes: Annotated[int, between(64 * 1024, 4 * MIB)] = MIB  # must fit a frame of 8 MiB
-    """Size of the log entries in one message to another node."""
+    """Limit on the log entries in one replication message."""
     max_inflight_bytes: Annotated[int, between(MIB, 1 << 40)] = 16 * MIB
-    """Log entries sent to one node and not yet acknowledged. At least `max_append_bytes`."""
+    """Limit on log entries sent to one node and not yet acknowledged. At least `max_append_bytes`."""
     max_pending_bytes: Annotated[int, between(MIB, 1 << 40)] = 128 * MIB
-    """Mail that this node has proposed and no majority has stored yet. Above this, mail is refused with 451."""
+    """Limit on this node's incoming mail that waits to be committed. Further mail is refused with 451."""
     max_uncommitted_bytes: Annotated[int, between(MIB, 1 << 40)] = 128 * MIB
-    """Log entries that the leader has written and not yet applied. Above this, the leader refuses new entries, and
-    their senders try again."""
+    """Limit on log entries that the leader has written and not yet applied. The leader refuses further entries, and the
+    proposing nodes retry."""
     max_apply_bytes: Annotated[int, between(MIB, 1 << 40)] = 64 * MIB
-    """Committed entries that wait in memory to be applied. The others wait in the log."""
+    """Memory for committed entries that wait to be applied. Further entries wait on disk."""
     lease_reads: bool = False
     """`true`: the leader answers reads without asking a majority. See [Lease reads](#lease-reads)."""
     disk_reserve_bytes: Annotated[int, between(0, 1 << 40)] = 64 * MIB
-    """With less free space than this for `data_dir`, the node refuses mail (`452 4.3.1`) and gives up leadership. It
-    takes mail again when 1.25 times this much is free."""
+    """With less free space than this for `data_dir`, the node refuses mail (`452 4.3.1`) and gives up leadership. The
+    node accepts mail again at 1.25 times this free space."""
     scrub_bytes_per_s: Annotated[int, between(0, 1 << 40)] = MIB
     """Speed at which log and queue are read back and verified in the background. 0: not at all."""
     snapshot_bytes_per_s: Annotated[int, between(0, 1 << 40)] = 64 * MIB
@@ -233,19 +234,18 @@ class SmtpSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Larger messages are refused (552)."""
     # RFC 5321 §4.5.3.1.8: at least 100. At the maximum, the envelope must still fit one log entry.
     max_recipients: Annotated[int, between(100, 3000), RELOADABLE, SHARED, SERVICE] = 1000
-    """Recipients of one message. Further ones get 452, and the client sends them a copy of their own."""
+    """Recipients per message. Further recipients get 452, so the client sends a separate copy."""
     max_connections: Annotated[int, between(1, 1_000_000), RELOADABLE] = 1000
-    """Connections at the same time. Further ones get 421."""
+    """Concurrent connections. Further connections get 421."""
     max_connections_per_client: Annotated[int, between(1, 1_000_000), RELOADABLE] = 200
-    """Connections at the same time from one IPv4 address, or one IPv6 /64."""
+    """Concurrent connections from one IPv4 address, or one IPv6 /64."""
     max_received_headers: Annotated[int, between(10, 10_000), RELOADABLE, SHARED, SERVICE] = 100  # RFC 5321 §6.3
-    """A message with more `Received:` lines is taken for a loop and refused (554)."""
+    """A message with more `Received:` lines is refused as a mail loop (554)."""
     relay_networks: Annotated[list[str], RELOADABLE, SHARED, SERVICE] = msgspec.field(
         default_factory=lambda: ["127.0.0.0/8", "::1/128"]
     )
-    """Clients that may send to any domain without a login, also with [faulty
-    SMTP](relay.md#clients-with-faulty-smtp). Other clients without a login, *strangers*, may send to `local_domains`
-    and `hostname` only."""
+    """Clients that may send to any domain without a login, even with [faulty SMTP](relay.md#clients-with-faulty-smtp).
+    Other clients without a login, *strangers*, may send to `local_domains` and `hostname` only."""
     proxy_protocol: Annotated[list[str], RELOADABLE] = []
     """Networks of load balancers. A connection from there must begin with a PROXY header (v1 or v2), which names the
     client. From anywhere else such a header ends the session (421)."""
@@ -263,12 +263,13 @@ class SmtpSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     recipient_delimiter: Annotated[str, RELOADABLE, SHARED, SERVICE] = "+"
     """The characters that begin the tag of a local address, as in `ann+shop@`: any of `+-_.=~`. Empty: no tags."""
     default_domain: Annotated[str, RELOADABLE] = ""  # the node's own, because `sendmail` reads it from the file
-    """The domain of a sender or recipient that has none, such as `root` from `relay_networks` or from `sendmail`.
+    """Domain appended to unqualified senders and recipients, such as `root` from `relay_networks` or from `sendmail`.
     Empty: `hostname`."""
     mx_logins: Annotated[bool, RELOADABLE, SHARED, SERVICE] = False
     """`true`: users may also log in on port 25, and on other listeners that demand no login, after STARTTLS."""
     submission_relay: Annotated[bool, RELOADABLE, SHARED, SERVICE] = False
-    """`true`: `relay_networks` need no login on ports 587 and 465, and on other submission listeners. They need TLS."""
+    """`true`: `relay_networks` need no login on ports 587 and 465, and on other submission listeners. TLS is still
+    required."""
     foreign_from: Annotated[str, one_of("unsigned", "refuse"), RELOADABLE, SHARED, SERVICE] = "unsigned"
     """Applies if a user [may not send as](people.md#who-may-send-as-whom) the address in `From:`. `"unsigned"`: the
     mail leaves without a DKIM signature. `"refuse"`: it gets `550`, even if the domain has no key."""
@@ -299,7 +300,7 @@ class SmtpSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A stranger from a new network gets 451 until it tries again after this time, at any node
     ([Greylist](filters.md#greylist)). 60 is a good value. 0: no greylist."""
     user_recipients_per_hour: Annotated[int, between(0, 100_000_000), RELOADABLE, SHARED, SERVICE] = 0
-    """Recipients of one login in an hour, [over all nodes](filters.md#limits). Further ones get 451. 0: no limit."""
+    """Recipients per login and hour, [over all nodes](filters.md#limits). Further recipients get 451. 0: no limit."""
     client_recipients_per_hour: Annotated[int, between(0, 100_000_000), RELOADABLE, SHARED, SERVICE] = 0
     """Recipients in an hour from one stranger's IPv4 address or IPv6 /64. 0: no limit."""
     unlimited_users: Annotated[list[str], RELOADABLE, SHARED, SERVICE] = []
@@ -315,8 +316,8 @@ class SmtpSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     probe intervals of your load balancer."""
     # The maximum stays well below the client's ten minutes (RFC 5321 §4.5.3.2.6).
     commit_timeout_s: Annotated[float, between(0.5, 300), RELOADABLE] = 10.0
-    """Time for a majority to store a message after its final dot, and a second more for each MiB. Then the client gets
-    451 if the message is certain not to be delivered; otherwise the connection closes without a reply."""
+    """Timeout for committing a message after its final dot, plus a second per MiB. On timeout, the client gets 451 if
+    the message is certain not to be delivered; otherwise the connection closes without a reply."""
     max_inflight_bytes: Annotated[int, between(MIB, 1 << 40)] = 128 * MIB
     """Memory for messages that are being received. When it is used up, large messages are received one after another;
     small ones still pass. A client that has to wait for more than a minute or two gets 452. Divided among `workers`,
@@ -369,10 +370,9 @@ class AuthSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """`[auth]`: logins."""
 
     users: Annotated[str | list[str], RELOADABLE, SHARED, SERVICE] = "cluster"
-    """Where logins are checked: in the cluster's own accounts, by a Dovecot server, or by the first of a list of
-    Dovecot servers that works."""
+    """Where logins are checked: in the cluster's own accounts, or by one or more Dovecot servers."""
     default_domain: Annotated[str, RELOADABLE, SHARED, SERVICE] = ""
-    """The domain of a [login name that has none](people.md#logins-without-the-domain): `ann` logs in as
+    """Domain appended to a [bare login name](people.md#logins-without-the-domain): `ann` logs in as
     `ann@example.org`."""
 
 
@@ -425,9 +425,9 @@ class DeliverySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     retry_s: Annotated[list[float], RELOADABLE, SERVICE] = msgspec.field(
         default_factory=lambda: [60.0, 300.0, 900.0, 1800.0, 3600.0]
     )
-    """Waits after the first, second, … failed attempt. The last one repeats."""
+    """Delays after the first, second, … failed attempt. The last delay repeats."""
     retry_jitter_percent: Annotated[int, between(0, 100), RELOADABLE, SERVICE] = 10
-    """Each wait is varied by up to this much, so that messages do not all come back at once."""
+    """Each retry delay varies randomly by up to this much, to spread the retries."""
     expire_s: Annotated[float, between(1, 31_536_000), RELOADABLE, SHARED, SERVICE] = 432_000.0
     """A message that could not be delivered for this long is returned to its sender."""
     delay_notice_s: Annotated[float, between(0, 31_536_000), RELOADABLE, SHARED, SERVICE] = 14_400.0
@@ -437,10 +437,10 @@ class DeliverySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A message in [quarantine](queue.md#quarantine) is deleted after this time, without a
     notification. 0: never."""
     double_bounces: Annotated[str, one_of("drop", "postmaster"), RELOADABLE, SHARED, SERVICE] = "drop"
-    """`"postmaster"`: a notification that cannot be delivered is reported to `smtp.postmaster` ([Double
-    bounces](queue.md#double-bounces)). It is logged either way."""
+    """`"postmaster"`: a notification that cannot be delivered is reported to `smtp.postmaster`
+    ([Double bounces](queue.md#double-bounces)). The failure is always logged."""
     connections_per_route: Annotated[int, between(1, 10_000), RELOADABLE, SERVICE] = 8
-    """Connections to one destination at the same time."""
+    """Concurrent connections to one destination."""
     messages_per_connection: Annotated[int, between(1, 1_000_000), RELOADABLE, SERVICE] = 1000
     """A connection is replaced after this many messages."""
     connect_timeout_s: Annotated[float, between(0.1, 3600), RELOADABLE, SERVICE] = 30.0
@@ -448,9 +448,9 @@ class DeliverySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     command_timeout_s: Annotated[float, between(0.1, 3600), RELOADABLE, SERVICE] = 300.0
     """Time for a destination to answer a command. The final dot gets twice this time."""
     tls: Annotated[str, one_of("auto", "off"), RELOADABLE, SHARED, SERVICE] = "auto"
-    """TLS with servers that offer it; `"off"`: only where a route [requires it](#tls-and-login-at-a-mail-server)."""
+    """`"auto"`: opportunistic TLS; `"off"`: only where a route [requires it](#tls-and-login-at-a-mail-server)."""
     idle_timeout_s: Annotated[float, between(0, 3600), RELOADABLE, SERVICE] = 5.0
-    """A connection without work is closed after this long."""
+    """An idle connection is closed after this long."""
     nameservers: list[str] = []
     """Name servers for `mx:` routes, block lists, sender checks and the client names that milters get, as in
     `["127.0.0.1", "10.0.0.53:5353"]`. Empty: those of `/etc/resolv.conf`."""
@@ -490,8 +490,8 @@ class AdminSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     listen: str = "127.0.0.1:8025"
     """Address of the [HTTP API](api.md), the status page, probes and metrics."""
     token_file: Annotated[str, RELOADABLE] = ""
-    """File with a token of at least 16 printable characters, which grants full access. This or `tls_client_ca_file` is
-    required unless `listen` is a loopback address."""
+    """File with a token of at least 16 printable characters, which grants full access. A token or `tls_client_ca_file`
+    is required unless `listen` is a loopback address."""
     read_token_file: str = ""
     """File with a second token, which grants read-only access without the content of mail."""
     socket: str = "admin.sock"
@@ -502,7 +502,7 @@ class AdminSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     tls_key_file: str = ""
     """Key of the certificate, PEM. Empty: it is in `tls_cert_file`."""
     tls_client_ca_file: str = ""
-    """Clients with a certificate of this authority may use the read-only routes."""
+    """Clients with a certificate of this authority get read-only access."""
     operators: list[str] = []
     """Clients whose certificate has one of these common or DNS names get full access."""
 
@@ -511,11 +511,11 @@ class HistorySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """`[history]`: what this node keeps for `smtpraft trace`."""
 
     keep_s: Annotated[int, between(0, 3650 * 86_400)] = 7 * 86_400
-    """How long this node keeps the envelopes and delivery attempts of mail, and its refusals. 0: keep none, and delete
-    what was kept."""
+    """How long this node keeps the envelopes and delivery attempts of mail, and its refusals. 0: turn the history off
+    and delete it."""
     max_bytes: Annotated[int, between(MIB, 1 << 40)] = 1024 * MIB
-    """[Disk space](queue.md#disk-space) for the history of accepted mail. Beyond it, the oldest records are deleted
-    early."""
+    """[Disk space](queue.md#disk-space) for the history of accepted mail. When the space is used up, the oldest records
+    are deleted early."""
     refusals_max_bytes: Annotated[int, between(MIB, 1 << 40)] = 128 * MIB
     """Separate disk space for the history of refused mail, so that a flood of spam does not displace accepted mail."""
 
