@@ -103,7 +103,7 @@ def snapshot(commands: Commands) -> None:
     """Declare `snapshot` and its actions."""
     actions = commands.group(
         "snapshot",
-        "save, verify and restore backups",
+        "save, verify and restore snapshots",
         "A backup holds the queued mail, the accounts and the aliases, but no configuration files and no mailboxes.",
     )
     actions.add(

@@ -100,7 +100,7 @@ def dns(commands: Commands) -> None:
 
 def cert(commands: Commands) -> None:
     """Declare `cert` and its action."""
-    commands.group("cert", "renew the certificate of ACME", "To check certificates, run smtpraft check cert.").add(
+    commands.group("cert", "renew the ACME certificate", "To check certificates, run smtpraft check cert.").add(
         "renew",
         "cli.cert.renew:renew",
         "order a new certificate now",
