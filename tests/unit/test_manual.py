@@ -179,8 +179,10 @@ def test_only_the_table_of_formats_names_commits() -> None:
 
 
 def test_only_the_upgrade_steps_and_the_table_of_formats_name_older_releases() -> None:
+    exempt = {"operations.md": "Upgrade", "reliability.md": "Stored formats"}
     for page in PAGES:
-        text = FORMATS.sub("", read(page))
-        if page == "operations.md":
-            text = re.sub(r"(?ms)^## Upgrade.*?(?=^## |\Z)", "", text)
+        text = read(page)
+        if page in exempt:
+            text = re.sub(rf"(?ms)^## {exempt[page]}\n.*?(?=^## |\Z)", "", text)
+        assert "69cfb317" not in text, page  # the one commit that is named by eight digits, like other ids
         assert set(re.findall(r"(?<![\w.])0\.\d+\.0(?!\.?\d)", text)) <= {__version__}, page
