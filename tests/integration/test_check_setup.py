@@ -178,7 +178,7 @@ async def plant_faults(site: Site) -> None:
     store, milter, outside = Sink(lmtp=True, port=24), ScriptedMilter(), Sink(host=OUTSIDE, port=25)
     async with site.names.serving():
         async with store, milter.listening(11332):
-            await site.expect(2, ("CRITICAL outbound", "port 25", "ask the provider"))
+            await site.expect(2, ("CRITICAL outbound", "port 25", "may be down", "ask the provider"))
         async with outside:
             async with store:
                 await site.expect(2, ("CRITICAL filters", "127.0.0.1:11332", "start or mend that filter"))

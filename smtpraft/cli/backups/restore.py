@@ -107,7 +107,7 @@ def restore(arguments: Namespace) -> int:
         print_records(config, folder.node)
         print("Mail has only one copy until three nodes run.")
         if document["adopted"]:
-            print_invitations(client, 2)
+            print_invitations(client, 2, installs=machine.installs)
         else:
             print(_FROM_FILES.format(file=printable(str(folder.file))))
     # An order fails while the name that the nodes share leads to a machine that is not back yet.

@@ -177,11 +177,11 @@ def check_smtp_certificates(
     }
     if not found and not perf:
         return CheckLevel.UNKNOWN, "no node has a certificate for mail clients: tls.cert_file is not set", perf
-    return (
-        worst_level(found),
-        "; ".join(each.text for each in found) or f"{len(nodes)} nodes have valid certificates",
-        perf,
-    )
+    if found:
+        return worst_level(found), "; ".join(each.text for each in found), perf
+    until = min(shown["until"] for node in nodes for shown in node["certificates"])
+    day = time.strftime("%Y-%m-%d", time.gmtime(until))
+    return CheckLevel.OK, f"{len(nodes)} nodes have valid certificates; the earliest expiry is on {day}", perf
 
 
 def _limits(arguments: Namespace) -> ExpiryLimits:

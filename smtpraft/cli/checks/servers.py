@@ -191,8 +191,9 @@ async def outbound_findings(config: Config, domain: str) -> list[CheckFinding]:
         return [critical(f"{domain}: {refusal}; check the PTR record, and whether block lists have this address")]
     return [
         critical(
-            f"no mail server of {domain} can be reached on port 25 ({errors[0]}); open outgoing port 25 in the "
-            "firewall, ask the provider of this machine to unblock it, or send through a relay"
+            f"no mail server of {domain} can be reached on port 25 ({errors[0]}); its servers may be down, so try "
+            "another domain with --to. If that fails too, open outgoing port 25 in the firewall, "
+            "ask the provider of this machine to unblock it, or send through a relay"
         )
     ]
 

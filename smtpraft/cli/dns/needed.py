@@ -30,6 +30,7 @@ from smtpraft.dns.spf import AllDns
 from smtpraft.dns.spfrecord import SpfPermError, SpfTempError
 
 FIRST_DMARC: Final = "v=DMARC1; p=none; rua=mailto:postmaster@{}"
+HELO_SPF: Final = "v=spf1 a -all"
 PREFERENCE: Final = 10
 _AT_PROVIDER: Final = (
     "this is set by the provider of the address, not in your domain's zone: look for `reverse DNS` at your provider"
@@ -156,7 +157,7 @@ class RecordChecker:
 
     async def check_helo_spf(self, host: MailHost) -> DnsRecord:
         """Check the SPF record of a node's own host name, which receivers use for mail with a null reverse-path."""
-        return await self._spf(host.name, self._senders[host.name], "v=spf1 a -all")
+        return await self._spf(host.name, self._senders[host.name], HELO_SPF)
 
     async def _mx(self, wanted: MailDomain) -> DnsRecord:
         domain, ours = wanted.name, tuple(self.addresses)

@@ -27,11 +27,13 @@ def invite(client: ApiClient, arguments: Namespace) -> int:
     return Exit.OK
 
 
-def print_invitations(client: ApiClient, count: int) -> None:
+def print_invitations(client: ApiClient, count: int, *, installs: bool) -> None:
     """Make `count` invitations at a node's Unix socket, and print their `join` commands. Raises CommandError."""
     made = [_create(client) for _ in range(count)]
     _print_commands(
-        "On each further machine, install the package, and run one of these with its name and address", made
+        "On each further machine, install the package, and run one of these with its name and address",
+        made,
+        options="" if installs else " --no-install",
     )
 
 
@@ -71,13 +73,12 @@ def _create(client: ApiClient, **body: Any) -> dict[str, Any]:
     return _facts(client.request_once("POST", "/v1/invitations", body))
 
 
-def _print_commands(heading: str, made: list[dict[str, Any]], name: str = "NAME") -> None:
+def _print_commands(heading: str, made: list[dict[str, Any]], name: str = "NAME", options: str = "") -> None:
     print(f"{heading}:\n")
     for each in made:
-        print(f"  smtpraft join {shlex.quote(each['invitation'])} --node {name}=ADDRESS")
-    print(
-        f"\nAn invitation admits one machine, until {_expiry(made[0])}. Keep it secret: it leads to all keys and mail."
-    )
+        print(f"  smtpraft join {shlex.quote(each['invitation'])} --node {name}=ADDRESS{options}")
+    print(f"\nIf the machine has a public and a private address, give both: --node {name}=PUBLIC,PRIVATE")
+    print(f"An invitation admits one machine, until {_expiry(made[0])}. Keep it secret: it leads to all keys and mail.")
 
 
 def _expiry(row: dict[str, Any]) -> str:

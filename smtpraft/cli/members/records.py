@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 
-from smtpraft.cli.dns.needed import PREFERENCE
+from smtpraft.cli.dns.certified import certificates_of, common_name
+from smtpraft.cli.dns.needed import HELO_SPF, PREFERENCE
 from smtpraft.cli.dns.nodes import fetch_identities
 from smtpraft.cli.dns.record import in_zone
 from smtpraft.client.api import ApiClient
@@ -22,12 +23,15 @@ def fetch_records(client: ApiClient, node: str) -> list[str]:
     try:
         members = fetch_identities(client)[0].get("nodes", [])
         listed: dict[str, Any] = client.request("GET", "/v1/domains").json() if members else {}
+        submission_name = common_name(certificates_of(client)) if members else ""
     except CommandError:
         return []
-    return list(records_of(node, members, [row["name"] for row in listed.get("domains", [])]))
+    return list(records_of(node, members, [row["name"] for row in listed.get("domains", [])], submission_name))
 
 
-def records_of(node: str, members: Sequence[Mapping[str, Any]], domains: Sequence[str]) -> Iterator[str]:
+def records_of(
+    node: str, members: Sequence[Mapping[str, Any]], domains: Sequence[str], submission_name: str = ""
+) -> Iterator[str]:
     """Yield zone file lines for what only `node` needs. `members` are the rows of `/v1/identities`."""
     own = next((row for row in members if row["id"] == node), None)
     others = [row for row in members if row is not own]
@@ -53,7 +57,15 @@ def records_of(node: str, members: Sequence[Mapping[str, Any]], domains: Sequenc
     if alone or not known:
         terms = " ".join(f"ip{6 if ':' in address else 4}:{address}" for address in alone)
         yield f"; {terms or 'its address'} in each SPF record"
-        yield "; its address under the name for mail programs, and its PTR record"
+        if not submission_name or not alone:
+            yield f"; its address under {submission_name or 'the name for mail programs'}"
+        elif submission_name != name:
+            yield from (in_zone(submission_name, "AAAA" if ":" in address else "A", address) for address in alone)
+        yield "; its PTR record"
+    if not name:
+        yield f'; the TXT record "{HELO_SPF}" of its host name'
+    elif name not in (*staying, *domains):
+        yield in_zone(name, "TXT", HELO_SPF)
 
 
 def _addresses(row: Mapping[str, Any]) -> set[str]:

@@ -49,6 +49,8 @@ def unknown_command(parent: Subcommand, words: Sequence[str]) -> list[str]:
             f"unknown command {word!r}; write [[rules]] with `smtpraft config edit`",
             "see `smtpraft help manual rules`",
         ]
+    if parent.path == ("config",) and word == "get":
+        return [f"unknown command {word!r}; `smtpraft config show --effective` prints the value of every setting"]
     meant = [f"`{command.name}`" for command in _nearest_commands(parent, word.lower())]
     if parent.path and not meant:
         names = [below.path[-1] for below in parent.subcommands]

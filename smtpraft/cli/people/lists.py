@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import time
 from argparse import Namespace
 from typing import Any, Final
 
@@ -31,7 +32,8 @@ def add(client: ApiClient, arguments: Namespace) -> int:
     facts: Any = change(client, "/v1/lists/add", {"name": name, **body}, "lists")
     text = _size(facts)
     if entries := ", ".join(facts["entries"]):
-        text = f"{_EFFECTS.get(name, 'Added {}').format(entries)}. {text}"
+        until = f" until {when(time.time() + arguments.expire)}" if arguments.expire else ""
+        text = f"{_EFFECTS.get(name, 'Added {}').format(entries)}{until}. {text}"
     print_done(facts, arguments, text)
     return Exit.OK
 

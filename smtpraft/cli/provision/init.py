@@ -79,7 +79,7 @@ def init(arguments: Namespace) -> int:
             print(escape_lines("\n".join(notes)), end="\n\n")
         print_records(planned, node, {key["name"]: key["record"] for key in answer(client, "/v1/dkim")["keys"]})
         print("Mail has only one copy until three nodes run.")
-        print_invitations(client, 2)
+        print_invitations(client, 2, installs=machine.installs)
     commands = [text.replace("{directory}", shlex.quote(str(machine.folder / ATTACHMENTS))) for text in plan.commands]
     machine.print_commands(folder, later_commands(plan, planned, commands))
     return Exit.OK

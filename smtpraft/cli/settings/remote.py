@@ -103,13 +103,15 @@ def author() -> str:
 
 def print_result(result: Answer, style: str, *, is_dry_run: bool = False) -> None:
     """Print what a change has done."""
-    changed = ", ".join(result["changed"]) or "no setting, only the text"
+    changed = ", ".join(result["changed"])
     if style == "json":
         print_json(result)
     elif result["unchanged"]:
         print(f"unchanged: revision {result['revision']}")
+    elif is_dry_run:
+        print(f"dry run; would change: {changed or 'the text of the document, but no value'}")
     else:
-        print(f"dry run; would change: {changed}" if is_dry_run else f"revision {result['revision']}: {changed}")
+        print(f"revision {result['revision']}: {changed or 'saved; all settings have the same values as before'}")
     print_warnings(result)
 
 

@@ -133,6 +133,8 @@ def test_the_connection_options_are_described_once(capsys: pytest.CaptureFixture
         ("user app ad", "did you mean `smtpraft user app add`?"),
         ("bench latncy", "did you mean `smtpraft bench latency`?"),
         ("help queue flsh", "did you mean `smtpraft queue flush`?"),
+        ("config get smtp.workers", "`smtpraft config show --effective`"),
+        ("help mta-sts", "`smtpraft help manual PAGE`; pages on that subject: certificates"),
         ("ban xyzzy", "choose list or delete"),
         ("xyzzy", "unknown command 'xyzzy'\n"),
         ("queue delete ALL --dryrun", "smtpraft queue delete: unknown option --dryrun; did you mean --dry-run?"),

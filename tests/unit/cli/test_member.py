@@ -51,6 +51,11 @@ def test_the_records_of_a_removed_member_are_listed() -> None:
         "mx2.example.org. IN A 8.0.0.2",
         "; ip4:8.0.0.2 in each SPF record",
     ]
+    assert list(records_of("mx2", members, ["example.org"], "mail.example.org"))[3:] == [
+        "mail.example.org. IN A 8.0.0.2",
+        "; its PTR record",
+        'mx2.example.org. IN TXT "v=spf1 a -all"',
+    ]
     unknown = records_of("mx3", [*members, member("mx3", None)], ["example.org"])
     assert next(unknown) == "; its MX record of example.org; keep mx1.example.org, mx2.example.org"
 
@@ -61,4 +66,5 @@ def test_a_record_that_another_member_needs_is_not_listed() -> None:
         return "\n".join(records_of("mx2", members, ["example.org"]))
 
     assert listed("mx1.example.org", "8.0.0.2").startswith("mx1.example.org. IN A 8.0.0.2\n")
+    assert "TXT" not in listed("mx1.example.org", "8.0.0.2") + listed("example.org", "8.0.0.2")
     assert "SPF" not in listed("mx2.example.org", "8.0.0.1")

@@ -33,6 +33,7 @@ def node(name: str, *certificates: dict[str, Any], answers: bool = True, problem
         ([node("a", shown("a.example")), node("b", shown("b.example", since=5))], CheckLevel.OK, "2 nodes"),
         ([node("a", shown(), shown(key="EC", since=5)), node("b", shown())], CheckLevel.OK, "2 nodes"),
         ([node("a", shown(since=5)), node("b", shown())], CheckLevel.CRITICAL, "b shows an older certificate"),
+        ([node("a", shown()), node("b", shown("b.example", days=30))], CheckLevel.OK, "expiry is on 1972-10-27"),
         ([node("a", shown()), node("b")], CheckLevel.CRITICAL, "b has no certificate"),
         ([node("a", shown(), problem="gone")], CheckLevel.CRITICAL, "a cannot load its files: gone"),
         ([node("a", shown()), node("b", answers=False)], CheckLevel.WARNING, "b does not answer"),
