@@ -127,9 +127,9 @@ def extensions() -> list[Extension]:
         Extension(
             name,
             [f"{name.replace('.', '/')}.py"],
-            # The driver waits for memory, not for instructions: -Os is as fast there, and smaller.
+            # The driver and delivery wait for memory, not for instructions: -Os is as fast there, and smaller.
             extra_compile_args=[
-                "-Os" if name.startswith("smtpraft.cluster.") else "-O2",
+                "-Os" if name.startswith(("smtpraft.cluster.", "smtpraft.delivery.")) else "-O2",
                 "-fno-strict-aliasing",
                 "-g0",
             ],

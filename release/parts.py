@@ -62,6 +62,8 @@ PLAIN: Final = {
     "smtpraft.cluster.network": (
         *("acknowledging", "connection", "heartbeats", "lease", "outbound", "switchboard", "tls", "wire"),
     ),
+    "smtpraft.delivery": ("attempt", "delivery", "destination", "dispatcher", "outcomes", "reporter", "schedule"),
+    "smtpraft.delivery.smtp": ("channel", "pipeline"),
     "smtpraft.runtime": ("sockets", "turns"),
     "smtpraft.smtp": ("connection", "memory", "session"),
 }

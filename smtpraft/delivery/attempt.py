@@ -6,7 +6,6 @@ An attempt sends one message to its recipients at one destination.
 from __future__ import annotations
 
 import enum
-import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
@@ -24,7 +23,7 @@ RCPT: Final = "RCPT TO"
 DATA: Final = "DATA"
 END_OF_DATA: Final = "end of data"
 
-_ENHANCED: Final = re.compile(r"([245]\.[0-9]{1,3}\.[0-9]{1,3})(?:[ \n]|$)")
+_new_tuple: Final = tuple.__new__  # makes a named tuple without its `__new__`, which is Python code
 
 
 class Reply(NamedTuple):
@@ -46,8 +45,7 @@ class Reply(NamedTuple):
     @property
     def enhanced(self) -> str:
         """The enhanced status code (RFC 2034) at the start of the text, or "" if none matches the reply's class."""
-        match = _ENHANCED.match(self.text)
-        return match[1] if match and match[1][0] == str(self.code)[0] else ""
+        return _enhanced(self.code, self.text)
 
 
 class Verdict(enum.Enum):
@@ -141,17 +139,39 @@ class Undeliverable(SmtpRaftError):
         self.answer = answer
 
 
+_DELIVERED: Final = Verdict.DELIVERED
+_MESSAGE: Final = Concern.MESSAGE
+
+
 def answer_of(reply: Reply, command: str) -> Answer:
     """Classify `reply` to a `command` whose success reply is 2yz. A 3yz means that the session is out of step."""
-    text = reply.text[:TEXT_CHARS_MAX]
-    if reply.code < 300:
-        return Answer(Verdict.DELIVERED, reply.code, reply.enhanced or "2.0.0", text, command)
+    code, text = reply.code, reply.text
+    text = text[:TEXT_CHARS_MAX]
+    if code < 300:
+        status = _enhanced(code, text) or "2.0.0"
+        return _new_tuple(Answer, (_DELIVERED, code, status, text, command, _MESSAGE, False, None))
     concern = concern_of(reply.code, reply.enhanced, command)
     if reply.code >= 500:
         return Answer(Verdict.FAILED, reply.code, reply.enhanced or "5.0.0", text, command, concern)
     if reply.code >= 400:
         return Answer(Verdict.DEFERRED, reply.code, reply.enhanced or "4.0.0", text, command, concern)
     return Answer(Verdict.DEFERRED, reply.code, "4.5.0", f"unexpected reply: {text}", command, Concern.SESSION)
+
+
+def _enhanced(code: int, text: str) -> str:
+    """Return the first word of `text` if it is the class of `code` and two numbers of 1 to 3 digits, with dots."""
+    if len(text) < 5 or text[0] not in "245" or ord(text[0]) - ord("0") != code // 100:
+        return ""
+    at = 1
+    for _ in range(2):
+        if at == len(text) or text[at] != ".":
+            return ""
+        at = first = at + 1
+        while at < min(len(text), first + 3) and text[at] in "0123456789":
+            at += 1
+        if at == first:
+            return ""
+    return text[:at] if at == len(text) or text[at] in " \n" else ""
 
 
 def concern_of(code: int, status: str, command: str) -> Concern:

@@ -19,11 +19,10 @@ from smtpraft.config import DeliverySettings
 from smtpraft.delivery.addresses import BadAddress, split
 from smtpraft.delivery.attempt import NO_HOST, Answer, OutgoingMail, RemoteHost, Verdict, deferred, failed
 from smtpraft.delivery.content.text import SignAgain, examined
-from smtpraft.delivery.destination import DestinationQueue, FailureEffect
+from smtpraft.delivery.destination import DestinationQueue, FailureEffect, Job
 from smtpraft.delivery.discard import DISCARDED
 from smtpraft.delivery.maildir import Deposit, MaildirWriter, mailbox_path
 from smtpraft.delivery.outcomes import DeliveryMetrics
-from smtpraft.delivery.schedule import Job
 from smtpraft.delivery.tls.client import TlsClient
 from smtpraft.runtime.sandbox import Sandbox, StepFailed
 from smtpraft.spool.types import MessageInfo, MessageNotFound, Recipient

@@ -79,6 +79,7 @@ class DestinationQueue:
         `servers` defaults to those that the route names. `budget` is shared with other destinations.
         """
         self.destination = destination
+        self.transport_name: str = destination.transport.value
         self.servers: ServerSet = servers or servers_of(destination)
         """The servers to connect to, for SMTP and LMTP."""
         self.memory = MessageMemory(budget or ByteBudget(ALL_BYTES_MAX))
@@ -414,10 +415,8 @@ class Job:
         if len(self.ordinals) == 1:
             recipient = recipients[self.ordinals[0]]
             return None if recipient.state.final else recipient.next_attempt_ms
-        return min(
-            (recipients[o].next_attempt_ms for o in self.ordinals if not recipients[o].state.final),
-            default=None,
-        )
+        times_ms = [recipients[o].next_attempt_ms for o in self.ordinals if not recipients[o].state.final]
+        return min(times_ms, default=None)
 
 
 class ByteBudget:

@@ -140,7 +140,8 @@ class Dispatcher:
         while due and queue.idle:
             queue.idle.pop()()  # wake the most recently used one, so that the others can time out
             due -= 1
-        due = self._growth.couriers_wanted(queue, due)
+        if due:
+            due = self._growth.couriers_wanted(queue, due)
         begun = 0
         while due and queue.slots < queue.slots_allowed(now):
             if not self._has_courier(queue):
@@ -160,23 +161,23 @@ class Dispatcher:
         return len(self.couriers) < limit
 
     async def _run_courier(self, queue: DestinationQueue) -> None:
+        transport = queue.destination.transport
         try:
-            match queue.destination.transport:
-                case RouteKind.SMTP | RouteKind.LMTP:
-                    settings = self._source.settings
-                    timeouts = Timeouts(settings.connect_timeout_s, settings.command_timeout_s)
-                    self._sessions.add(session := self._smtp_courier(self._source, queue, timeouts))
-                    try:
-                        await session.run()
-                    finally:
-                        self._sessions.remove(session)
-                case RouteKind.MAILDIR:
-                    assert self._threads is not None
-                    await MaildirCourier(self._source, queue, self._maildir, self._threads).run()
-                case RouteKind.DISCARD:
-                    await DiscardCourier(self._source, queue).run()
-                case RouteKind.NONE:
-                    await UnroutedCourier(self._source, queue).run()
+            if transport is RouteKind.MAILDIR:
+                assert self._threads is not None
+                await MaildirCourier(self._source, queue, self._maildir, self._threads).run()
+            elif transport is RouteKind.DISCARD:
+                await DiscardCourier(self._source, queue).run()
+            elif transport is RouteKind.NONE:
+                await UnroutedCourier(self._source, queue).run()
+            else:
+                settings = self._source.settings
+                timeouts = Timeouts(settings.connect_timeout_s, settings.command_timeout_s)
+                self._sessions.add(session := self._smtp_courier(self._source, queue, timeouts))
+                try:
+                    await session.run()
+                finally:
+                    self._sessions.remove(session)
         finally:
             queue.slots -= 1
         self.kick(queue)  # a job may have become due while this courier was exiting

@@ -19,10 +19,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
-from itertools import repeat
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
@@ -71,12 +69,14 @@ GATHER_LONE_S: Final = 0.01  # in its place after a pause of `GATHER_S`, when mo
 Report = Callable[[Sequence[Outcome], Callable[[int], object]], Awaitable[Sequence[bool]]]
 """Reports outcomes, calls back with counts as they commit, and returns which counted. See `SpoolClient.report`."""
 
-Answered = Callable[[Job | None, Outcome, bool], None]
+Answered = Callable[["Job | None", Outcome, bool], None]
 """Called with the job (None if the message was not in memory), its outcome, and whether the outcome counted."""
 
 RESULTS: Final = ("delivered", "deferred", "bounced", "expired")
 DURATION_BUCKETS_S: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 300, 600)
 
+_IS_DELIVERED: Final = Verdict.DELIVERED
+_DELIVERED: Final = RecipientState.DELIVERED
 _SHAPES: Final = {
     RecipientState.DELIVERED: DELIVERY,
     RecipientState.DEFERRED: TRANSIENT_FAILURE,
@@ -163,6 +163,15 @@ class Concluder:
         """Return the moment from which a message's age counts."""
         return info.accepted_ms + self._jumped_since(info.accepted_ms)
 
+    def plain_outcome(self, job: Job, answered: Sequence[tuple[Recipient, Answer]], peer: RemoteHost) -> Outcome | None:
+        """Like `outcome`, for nearly all mail: all recipients have it, and no notice can be due. Otherwise None."""
+        info, destination = job.item.info, job.queue.destination
+        for _, answer in answered:
+            if answer.verdict is not _IS_DELIVERED or info.dsn is not None:
+                return None
+        results = [self._delivered(info, each, answer, destination, answer.peer or peer) for each, answer in answered]
+        return Outcome(info.id, job.epoch, tuple(results))
+
     def outcome(
         self,
         info: MessageInfo,
@@ -181,8 +190,6 @@ class Concluder:
         `content` is the message's content. With `double_bounces`, a failed notification gives a notice too, which is
         for the postmaster. `reported` are the ordinals whose delivery in this attempt has been reported already.
         """
-        if len(answered) == 1 and answered[0][1].verdict is Verdict.DELIVERED and info.dsn is None:  # nearly all mail
-            return Outcome(info.id, epoch, (self._delivered(info, *answered[0], destination, peer),)), None
         results: list[Result] = []
         lost: list[bounce.ReportedRecipient] = []
         told: list[bounce.ReportedRecipient] = []
@@ -287,9 +294,9 @@ class Concluder:
         if peer.security:
             self._metrics.security[peer.security.rpartition(" ")[2]] += 1
         self._metrics.recipients["delivered"] += 1
-        log_result(info, recipient, destination, RecipientState.DELIVERED, answer, peer, 0)
+        log_result(info, recipient, destination, _DELIVERED, answer, peer, 0)
         ordinal, attempt, server = recipient.ordinal, recipient.attempts + 1, _server_name(destination, peer)
-        return Result(ordinal, attempt, RecipientState.DELIVERED, 0, answer.status, reply, server, peer.security)
+        return Result(ordinal, attempt, _DELIVERED, 0, answer.status, reply, server, peer.security)
 
     def _wait_ms(
         self, retry: RetrySchedule, delays: dict[int, int | None], info: MessageInfo, attempts: int, now_ms: int
@@ -436,7 +443,7 @@ class Outbox:
         self._report = report
         self._answered = answered
         self._room = room
-        self._waiting: deque[tuple[Job | None, Outcome]] = deque()
+        self._waiting: list[tuple[Job | None, Outcome]] = []
         self._wanted = asyncio.Event()
         self._empty = asyncio.Event()
         self._empty.set()
@@ -462,7 +469,8 @@ class Outbox:
         if not self._waiting:
             self._empty.clear()
             self._wanted.set()
-        self._waiting.extend(zip(repeat(job), outcomes))
+        for outcome in outcomes:
+            self._waiting.append((job, outcome))
         self.unreported += len(outcomes)
         if len(self._waiting) >= GATHER_COUNT:
             self._gathered.set()
@@ -486,8 +494,7 @@ class Outbox:
                 self._wanted.clear()
                 while self._waiting and not self._stopped:
                     await self._wait_gathered()
-                    batch = list(self._waiting)
-                    self._waiting.clear()
+                    batch, self._waiting = self._waiting, []
                     committed = asyncio.Event()
                     reports.create_task(self._record(batch, committed), name="delivery-report-one")
                     await committed.wait()
@@ -504,23 +511,15 @@ class Outbox:
 
     async def _record(self, batch: Sequence[tuple[Job | None, Outcome]], all_committed: asyncio.Event) -> None:
         """Report `batch`. `all_committed` is set when it is committed, or the node stops."""
-        left = len(batch)
-
-        def committed(count: int) -> None:
-            nonlocal left
-            left -= count
-            self._committed(count)
-            if not left:
-                all_committed.set()
-
+        progress = _Progress(len(batch), self._committed, all_committed)
         try:
-            counted = await self._report([outcome for _, outcome in batch], committed)
+            counted = await self._report([outcome for _, outcome in batch], progress.committed)
         except Stopped:
             self._stopped = True
             return
         finally:
             all_committed.set()
-        assert not left, f"{left} results are recorded, and were not committed"
+        assert not progress.left, f"{progress.left} results are recorded, and were not committed"
         for (job, outcome), did in zip(batch, counted, strict=True):
             self._answered(job, outcome, did)
         if not self.full:
@@ -534,6 +533,21 @@ class Outbox:
             self._has_room.set()
         if not self.full:
             self._room()
+
+
+class _Progress:
+    """Counts down the uncommitted results of one report. A closure in a compiled coroutine would be a cycle."""
+
+    def __init__(self, left: int, on_commit: Callable[[int], None], all_committed: asyncio.Event) -> None:
+        self.left = left
+        self._on_commit = on_commit
+        self._all_committed = all_committed
+
+    def committed(self, count: int) -> None:
+        self.left -= count
+        self._on_commit(count)
+        if not self.left:
+            self._all_committed.set()
 
 
 @dataclass(slots=True)

@@ -105,22 +105,27 @@ class Reporter:
         self, job: Job, answered: Answered, content: Sequence[bytes], peer: RemoteHost, seconds: float
     ) -> None:
         """End an attempt: turn its answers into an outcome, and report that to the cluster."""
-        self._metrics.observe(job.queue.destination.transport.value, seconds)
+        self._metrics.observe(job.queue.transport_name, seconds)
         try:
-            outcome, notice = self._concluder.outcome(
-                job.item.info,
-                job.epoch,
-                answered,
-                destination=job.queue.destination,
-                peer=peer,
-                content=content,
-                now_ms=self._client.now_ms(),
-                double_bounces=self._source.settings.double_bounces == "postmaster",
-                reported=job.reported,
-            )
+            plain = self._concluder.plain_outcome(job, answered, peer)
+            if plain is None:
+                outcome, notice = self._concluder.outcome(
+                    job.item.info,
+                    job.epoch,
+                    answered,
+                    destination=job.queue.destination,
+                    peer=peer,
+                    content=content,
+                    now_ms=self._client.now_ms(),
+                    double_bounces=self._source.settings.double_bounces == "postmaster",
+                    reported=job.reported,
+                )
         except Exception:
             failure = StepFailed("recording an attempt raised an error", traceback.format_exc())
             self._start_task(self._hold_and_put_back(job, failure), "delivery-hold")
+            return
+        if plain is not None:
+            self._report(job, plain)
             return
         if job.queue.destination.transport in (RouteKind.LMTP, RouteKind.SMTP) and not job.queue.destination.mx:
             for recipient, answer in answered:
@@ -128,7 +133,10 @@ class Reporter:
                     self._on_store_refusal(recipient.address)
         if notice is None:
             self._report(job, outcome)
-            return
+        else:
+            self._begin_notice(job, outcome, notice)
+
+    def _begin_notice(self, job: Job, outcome: Outcome, notice: Notice) -> None:
         named = {one.ordinal for one in notice.recipients}
         self._report_part(job, [result for result in _deliveries(outcome) if result.ordinal not in named])
         outcome = replace(outcome, results=tuple(x for x in outcome.results if x.ordinal not in job.reported))

@@ -26,8 +26,6 @@ from smtpraft.delivery.routes import NO_ROUTE, Destination, Routes
 from smtpraft.spool.types import TIME_MAX_MS, Changes, MessageId, MessageInfo, Outcome, Recipient, number_of
 from smtpraft.types import NodeId
 
-__all__ = ["Job", "Schedule"]
-
 NOT_FOUND_RETRY_MS: Final = 10_000
 ATTEMPT_RECIPIENTS_MAX: Final = 500  # per attempt: its results and its notification must fit into one log entry
 WAITING_STALE_MAX: Final = 1000
@@ -44,6 +42,16 @@ UNCONNECTED_READY_MAX: Final = 8  # due jobs of a destination without a session,
 DUE_AHEAD_MS: Final = 15_000
 IN_PROGRESS: Final = (JobState.BUSY, JobState.REPORTED, JobState.COUNTED, JobState.VOID)
 AWAITING_APPLY: Final = (JobState.REPORTED, JobState.COUNTED)
+
+# In compiled code these are C variables; a look-up in the enum is slow.
+_IDLE: Final = JobState.IDLE
+_WAITING: Final = JobState.WAITING
+_READY: Final = JobState.READY
+_BUSY: Final = JobState.BUSY
+_REPORTED: Final = JobState.REPORTED
+_COUNTED: Final = JobState.COUNTED
+_VOID: Final = JobState.VOID
+_GONE: Final = JobState.GONE
 
 
 class Schedule:
@@ -119,7 +127,7 @@ class Schedule:
                 self._touched.add(info.id)
             self.load(info, now_ms)
 
-    def load(self, info: MessageInfo, now_ms: int, *, noted: bool = False) -> None:
+    def load(self, info: MessageInfo, now_ms: int, noted: bool = False) -> None:
         """Load a message or update its state. If it does not fit, it goes to `backlog`; `noted` means it came from
         there.
         """
@@ -151,15 +159,8 @@ class Schedule:
         if due_ms > now_ms:
             if self._waits_elsewhere(info, due_ms):
                 return
-        elif (self.loaded + len(info.recipients)) * 2 > self._loaded_max:
-            queues = {self._queue_of(info, recipient): None for recipient in recipients}
-            # Keep it behind its sender's older messages, which may be in the backlog.
-            behind = not noted and all(queue.ready.has(info) and self.backlog.count(queue) for queue in queues)
-            if behind or self._is_crowded(info, queues, now_ms):
-                self.backlog.note(number_of(info.id), due_ms, queues, now_ms)
-                for queue in queues:
-                    self._request_refill(queue)
-                return
+        elif (self.loaded + len(info.recipients)) * 2 > self._loaded_max and self._overflows(info, now_ms, noted):
+            return
         item = self._items[info.id] = Item(info, self._routing)
         self.loaded += len(info.recipients)
         if len(recipients) > 1:
@@ -169,6 +170,18 @@ class Schedule:
         job = item.jobs[queue] = Job(item, queue, (recipients[0].ordinal,))
         queue.loaded += 1
         self._place(job, due_ms, now_ms)
+
+    def _overflows(self, info: MessageInfo, now_ms: int, noted: bool) -> bool:
+        """Note a due message in the backlog, and return True, if it must wait there. Memory is half full."""
+        queues = {self._queue_of(info, recipient): None for recipient in info.open_recipients}
+        # Keep it behind its sender's older messages, which may be in the backlog.
+        behind = not noted and all(queue.ready.has(info) and self.backlog.count(queue) for queue in queues)
+        if not behind and not self._is_crowded(info, queues, now_ms):
+            return False
+        self.backlog.note(number_of(info.id), info.next_attempt_ms, queues, now_ms)
+        for queue in queues:
+            self._request_refill(queue)
+        return True
 
     def _arrange(self, item: Item, now_ms: int) -> None:
         """Update the item's jobs to match its info, except those that are running or being reported."""
@@ -217,17 +230,17 @@ class Schedule:
 
     def _place(self, job: Job, due_ms: int, now_ms: int) -> None:
         if due_ms <= now_ms:
-            if job.state is not JobState.READY:
+            if job.state is not _READY:
                 self._make_ready(job)
-        elif job.state is not JobState.WAITING or job.due_ms != due_ms:
-            job.state = JobState.WAITING
+        elif job.state is not _WAITING or job.due_ms != due_ms:
+            job.state = _WAITING
             job.due_ms = due_ms
             if len(self._waiting) > WAITING_STALE_MAX + 2 * self.loaded:  # a flush leaves stale heap entries
-                self._waiting = sorted(entry for entry in self._waiting if _waits(entry))
+                self._waiting = sorted([entry for entry in self._waiting if _waits(entry)])
             heapq.heappush(self._waiting, (due_ms, next(self._order), job))
 
     def _make_ready(self, job: Job) -> None:
-        job.state = JobState.READY
+        job.state = _READY
         job.queue.ready.append(job)
         self.woken[job.queue] = None
 
@@ -291,7 +304,7 @@ class Schedule:
             moments.append(self._look_ms)
         if self.backlog.horizon is not None:
             moments.append(max(self.backlog.horizon[0], self._time_ms))
-        return min((moment for moment in moments if moment > now_ms), default=first)
+        return min([moment for moment in moments if moment > now_ms], default=first) if moments else None
 
     def promote_due(self, now_ms: int) -> None:
         """Make up to `PROMOTE_AT_ONCE` due jobs ready. If more remain, `next_due_ms` is in the past."""
@@ -311,20 +324,20 @@ class Schedule:
         moves_left = REGROUP_AT_ONCE
         while ready and found is None and moves_left > 0:
             job = ready.popleft()
-            if job.state is not JobState.READY:
+            if job.state is not _READY:
                 continue
             job.recipients = job.due(now_ms, ATTEMPT_RECIPIENTS_MAX)
             if job.item.unsure:
-                job.state = JobState.IDLE  # until the message has been read again
+                job.state = _IDLE  # until the message has been read again
             elif not job.recipients:
-                job.state = JobState.IDLE
+                job.state = _IDLE
                 self._arrange(job.item, now_ms)
             elif job.item.routing != self._routing and not self._fits_routes(job.item):
                 moves_left -= len(job.item.info.recipients)
                 self._arrange(job.item, now_ms)
                 self.woken[queue] = None  # it may have jobs left when this call has given up
             else:
-                job.state = JobState.BUSY
+                job.state = _BUSY
                 job.epoch = job.item.info.epoch
                 if job.reported:
                     job.reported = {}
@@ -335,14 +348,14 @@ class Schedule:
 
     def put_back(self, job: Job, now_ms: int, *, first: bool = False) -> None:
         """Take back a job whose attempt has no result; with `first`, at the front of its queue."""
-        assert job.state is JobState.BUSY
+        assert job.state is _BUSY
         assert not job.reported, "see `end_after_parts`"
         job.recipients = ()
         if first and job.current and self._fits_routes(job.item):
-            job.state = JobState.READY
+            job.state = _READY
             job.queue.ready.appendleft(job)
             return
-        job.state = JobState.IDLE
+        job.state = _IDLE
         if job.item.gone:
             self._release(job)
         else:
@@ -353,17 +366,17 @@ class Schedule:
         if not (job.current and self._fits_routes(job.item)):
             self.put_back(job, now_ms)
             return
-        assert job.state is JobState.BUSY
+        assert job.state is _BUSY
         job.recipients = ()
-        job.state = JobState.READY
+        job.state = _READY
         job.queue.ready.resume(job)
 
     def doubt(self, job: Job) -> None:
         """Take back a job whose message was not found. It waits until the message has been read again."""
-        assert job.state is JobState.BUSY
+        assert job.state is _BUSY
         job.recipients = ()
         job.reported = {}
-        job.state = JobState.VOID
+        job.state = _VOID
         self._mark_unsure(job.item)
 
     def _mark_unsure(self, item: Item) -> None:
@@ -372,8 +385,8 @@ class Schedule:
 
     def reported(self, job: Job, outcome: Outcome) -> None:
         """Record that the job's attempt has ended and `outcome` is being reported."""
-        assert job.state is JobState.BUSY
-        job.state = JobState.REPORTED
+        assert job.state is _BUSY
+        job.state = _REPORTED
         job.recipients = ()
         job.reported = {result.ordinal: result.attempt for result in outcome.results}
         job.outcome = outcome
@@ -383,19 +396,19 @@ class Schedule:
 
         Outcomes are applied in order, so the attempt's last one stands for all.
         """
-        assert job.state is JobState.BUSY
+        assert job.state is _BUSY
         job.reported |= {result.ordinal: result.attempt for result in outcome.results}
         job.outcome = outcome
 
     def end_after_parts(self, job: Job, now_ms: int) -> bool:
         """Take back a job that has no result beyond its parts. Return whether the message must be read again."""
-        assert job.state is JobState.BUSY
+        assert job.state is _BUSY
         job.recipients = ()
         if job.outcome is None:  # answered, but the message may not show it yet
-            job.state = JobState.VOID
+            job.state = _VOID
             self._mark_unsure(job.item)
             return True
-        job.state = JobState.REPORTED
+        job.state = _REPORTED
         if not job.item.gone:
             self._arrange(job.item, now_ms)  # the message may show it already
         return False
@@ -409,15 +422,15 @@ class Schedule:
         if job is None or job.outcome is not outcome:
             return False  # a late answer: the result was applied, and the job has been reported again
         job.outcome = None
-        if job.state is not JobState.REPORTED:
+        if job.state is not _REPORTED:
             return False
         if job.item.gone:
             self._release(job)
             return False
         if counted:
-            job.state = JobState.COUNTED  # `change` brings the new state
+            job.state = _COUNTED  # `change` brings the new state
             return False
-        job.state = JobState.VOID
+        job.state = _VOID
         self._mark_unsure(job.item)
         return True
 
@@ -450,7 +463,7 @@ class Schedule:
         return [
             message
             for message, item in self._items.items()
-            if any(job.state in (JobState.BUSY, JobState.REPORTED) for job in item.jobs.values())
+            if any(job.state in (_BUSY, _REPORTED) for job in item.jobs.values())
         ]
 
     def _remove(self, message: MessageId) -> None:
@@ -462,7 +475,7 @@ class Schedule:
         for job in list(item.jobs.values()):
             # A reported job stays until its report is answered. The message may return to this node before that, and
             # must not be sent again.
-            if job.state not in IN_PROGRESS or job.state is JobState.COUNTED:
+            if job.state not in IN_PROGRESS or job.state is _COUNTED:
                 self._drop_job(job)
         if not item.jobs:
             self._drop(item)
@@ -481,7 +494,7 @@ class Schedule:
             self.loaded -= len(item.info.recipients)
 
     def _drop_job(self, job: Job) -> None:
-        job.state = JobState.GONE
+        job.state = _GONE
         del job.item.jobs[job.queue]
         job.queue.loaded -= 1
 
@@ -510,9 +523,9 @@ class Schedule:
         item = self._items.get(message)
         if item is None:
             return True
-        void = [job for job in item.jobs.values() if job.state is JobState.VOID]
+        void = [job for job in item.jobs.values() if job.state is _VOID]
         for job in void:
-            job.state = JobState.IDLE
+            job.state = _IDLE
         if info is None:
             self._remove(message)
             return True
@@ -523,7 +536,7 @@ class Schedule:
         item.unsure = False
         self._arrange(item, now_ms)
         for job in void:
-            if job.state is JobState.READY and not job.reported:
+            if job.state is _READY and not job.reported:
                 self._place(job, now_ms + NOT_FOUND_RETRY_MS, now_ms)  # it exists, but its body was not found: back off
         return True
 
@@ -676,7 +689,7 @@ class Schedule:
         """Evict the waiting messages, except the earliest. A search by time finds them again."""
         entries = sorted(entry for entry in self._waiting if _waits(entry))
         for _, _, job in entries[len(entries) // KEPT_SHARE :]:
-            if all(other.state is JobState.WAITING for other in job.item.jobs.values()):
+            if all(other.state is _WAITING for other in job.item.jobs.values()):
                 info = job.item.info
                 number, due_ms = number_of(info.id), info.next_attempt_ms
                 if due_ms > now_ms:
@@ -711,7 +724,7 @@ class Schedule:
         numbers: list[int] = []
         kept: list[Job] = []
         for job in queue.ready.newest(len(queue.ready) - level):
-            if job.state is not JobState.READY:
+            if job.state is not _READY:
                 continue
             item = job.item
             if any(other.state in IN_PROGRESS for other in item.jobs.values()):
@@ -731,7 +744,7 @@ def _is_applied(job: Job) -> bool:
 
 
 def _waits(entry: tuple[int, int, Job]) -> bool:
-    return entry[2].state is JobState.WAITING and entry[2].due_ms == entry[0]
+    return entry[2].state is _WAITING and entry[2].due_ms == entry[0]
 
 
 def _is_older(info: MessageInfo, than: MessageInfo) -> bool:

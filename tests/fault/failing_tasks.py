@@ -13,6 +13,7 @@ import weakref
 from pathlib import Path
 
 from smtpraft.cli.entry import main
+from smtpraft.delivery import delivery
 from smtpraft.node.daemon import Daemon
 from smtpraft.runtime.tasks import Tasks
 
@@ -34,7 +35,8 @@ class Planter:
 
         def create_and_note(tasks, *arguments, **options):
             create(tasks, *arguments, **options)
-            self._owners[tasks] = sys._getframe(1).f_code.co_qualname.partition(".")[0]
+            caller = sys._getframe(1).f_code.co_qualname.partition(".")[0]
+            self._owners[tasks] = "Delivery" if delivery.log in arguments else caller  # compiled code has no frame
 
         async def run_with_switch(daemon):
             loop = asyncio.get_running_loop()

@@ -22,7 +22,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from smtpraft.config import SmtpSettings
 from smtpraft.delivery.content import asciiheader, mime
-from smtpraft.delivery.smtp.session import REPLY_LINES_MAX
+from smtpraft.delivery.smtp.channel import REPLY_LINES_MAX
 from smtpraft.demo.nodes import DemoNode
 from smtpraft.demo.sink import SinkSession
 from smtpraft.mail import header

@@ -32,7 +32,8 @@ from smtpraft.delivery.content import asciiheader, header, lines
 from smtpraft.delivery.content.mime import ContentLimits, fitted
 from smtpraft.delivery.content.text import suits_all
 from smtpraft.delivery.internet.policy import BadPolicy, parse_policy, policy_id
-from smtpraft.delivery.smtp.session import Extensions, MalformedReply, ReplyParser
+from smtpraft.delivery.smtp.channel import MalformedReply, ReplyParser
+from smtpraft.delivery.smtp.session import Extensions
 from smtpraft.delivery.tls import dane
 from smtpraft.delivery.tls.failure import TlsFailed
 from smtpraft.dkim import verifier

@@ -9,8 +9,9 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 import pytest
 
 from smtpraft.delivery.attempt import Verdict
+from smtpraft.delivery.smtp.channel import LINES_AT_ONCE_MAX, REPLY_LINES_MAX
 from smtpraft.delivery.smtp.client import SmtpConnection
-from smtpraft.delivery.smtp.session import LINES_AT_ONCE_MAX, NAME_CHARS_MAX, REPLY_LINES_MAX
+from smtpraft.delivery.smtp.session import NAME_CHARS_MAX
 from tests.integration.transactions import IMPATIENT, connected, transaction
 
 pytestmark = pytest.mark.virtual_time

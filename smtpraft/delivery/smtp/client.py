@@ -84,14 +84,6 @@ class SmtpConnection(OutgoingSession):
 
     def __init__(self, server: Server, *, lmtp: bool, timeouts: Timeouts) -> None:
         super().__init__(server, lmtp=lmtp, timeouts=timeouts)
-        self.in_transaction = False
-        """True if the server has an envelope that no message has followed yet."""
-        self.next_has_begun = False
-        """True if the next transaction's envelope was sent, so that replies to it may be buffered."""
-        self.is_spent = False
-        """True if this connection must not be used for another message."""
-        self.messages = 0
-        """The number of transactions begun on this connection."""
         self.transmitted = False
         """True if the last transaction's final dot was written. The server may then have the message."""
 
@@ -99,20 +91,6 @@ class SmtpConnection(OutgoingSession):
     def allows_fast_path(self) -> bool:
         """True if `pipeline` may send on this connection."""
         return self.extensions.pipelining and not self._parser.stray
-
-    @property
-    def usable(self) -> bool:
-        """True if another command may be sent on this connection."""
-        return not self._broken and not self.is_spent and (self.next_has_begun or not self.replies)
-
-    @property
-    def is_paused(self) -> bool:
-        """True if the transport holds data that the kernel has not taken yet."""
-        return self._paused
-
-    def result_count(self, accepted: int) -> int:
-        """Return how many replies follow the final dot of a message with `accepted` recipients (RFC 2033 §4.2)."""
-        return accepted if self._lmtp else 1
 
     # --- One transaction
 

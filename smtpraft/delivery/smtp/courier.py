@@ -24,9 +24,8 @@ from smtpraft.delivery.attempt import (
 )
 from smtpraft.delivery.content.text import MailText, examined
 from smtpraft.delivery.couriers import INTERNAL_ERROR, Answered, WorkSource
-from smtpraft.delivery.destination import DestinationQueue, FailureEffect
+from smtpraft.delivery.destination import DestinationQueue, FailureEffect, Job
 from smtpraft.delivery.internet.sites import SiteFull
-from smtpraft.delivery.schedule import Job
 from smtpraft.delivery.smtp.blame import Course, Failure
 from smtpraft.delivery.smtp.client import RECIPIENTS_PER_TRANSACTION, SmtpConnection, Stage
 from smtpraft.delivery.smtp.pipeline import Attempt, Pipeline

@@ -31,7 +31,7 @@ class ConnectionGrowth:
 
     def couriers_wanted(self, queue: DestinationQueue, due: int) -> int:
         """Return how many couriers to start for `due` jobs that no idle courier takes."""
-        if not due or not queue.destination.mx or not queue.connections or queue.slots <= queue.detours:
+        if not queue.destination.mx or not queue.connections or queue.slots <= queue.detours:
             return due
         ready = queue.ready
         overdue = min(due, max(0, queue.overdue_mark - ready.popped))

@@ -18,24 +18,24 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
-from contextlib import suppress
-from itertools import cycle
 from typing import Final, Protocol
 
 from smtpraft.config import DeliverySettings
 from smtpraft.delivery.attempt import END_OF_DATA, OutgoingMail, RemoteHost, answer_of
-from smtpraft.delivery.content.text import MailText, is_quick_to_examine
+from smtpraft.delivery.content import text as texts
 from smtpraft.delivery.couriers import Answered
 from smtpraft.delivery.destination import SMALL_BYTES, DestinationQueue, Job
 from smtpraft.delivery.smtp.client import (
     FINAL_DOT,
     PIECE_BYTES,
+    PLAIN_ADDRESS,
     RECIPIENTS_PER_TRANSACTION,
     DotStuffer,
     EnvelopePlan,
     SmtpConnection,
     Stage,
 )
+from smtpraft.delivery.smtp.session import Extensions
 from smtpraft.spool.types import MessageInfo
 from smtpraft.tls.layer import RECORD_BYTES_MAX
 
@@ -45,6 +45,12 @@ PATIENCE_S: Final = 5.0
 ENVELOPE_BYTES_MAX: Final = 2048  # about 50 recipients
 SEALED_TEXT_BYTES_MAX: Final = RECORD_BYTES_MAX - ENVELOPE_BYTES_MAX
 """The end of a text, with its dot, that fits into one TLS record together with the next envelope."""
+
+# In compiled code these are C variables; a look-up in the enum is slow.
+_NEW: Final = Stage.NEW
+_ENVELOPE: Final = Stage.ENVELOPE
+_TEXT: Final = Stage.TEXT
+_DOT: Final = Stage.DOT
 
 
 class PipelineSource(Protocol):
@@ -78,6 +84,19 @@ def is_simple(job: Job) -> bool:
     )
 
 
+def plain_envelope(sender: str, recipients: list[str], size_bytes: int, extensions: Extensions) -> bytes:
+    """Return the commands of `EnvelopePlan`, and DATA, for an ASCII text without DSN parameters.
+
+    Return b"" if there is anything to decide: an unusual address, or a text that is too large for the server.
+    """
+    is_plain = all(recipients) and PLAIN_ADDRESS.fullmatch(sender + "".join(recipients))
+    if not is_plain or 0 < extensions.size_bytes_max < size_bytes:
+        return b""
+    size = f" SIZE={size_bytes}" if extensions.size else ""
+    paths = ">\r\nRCPT TO:<".join(recipients)
+    return f"MAIL FROM:<{sender}>{size}\r\nRCPT TO:<{paths}>\r\nDATA\r\n".encode()
+
+
 class Attempt:
     """One message in the pipeline. If `envelope` is empty, it needs the slow path and nothing of it has been sent."""
 
@@ -86,7 +105,7 @@ class Attempt:
     def __init__(self, job: Job, started: float) -> None:
         self.job = job
         self.started = started
-        self.stage = Stage.NEW
+        self.stage = _NEW
         self.content: Sequence[bytes] | None = None
         self.envelope = b""
         self.blocks: Sequence[bytes] = ()
@@ -112,7 +131,11 @@ class Pipeline:
         self._current: Attempt | None = None
         self._next: Attempt | None = None
         self._over: asyncio.Future[None] = self._loop.create_future()
-        self._idle_timer: asyncio.TimerHandle | None = None
+        self._is_secure = connection.is_secure
+        self._extensions = connection.extensions
+        self._command_s, self._dot_s = connection.timeouts.command_s, connection.timeouts.dot_s
+        self._end_bytes = SEALED_TEXT_BYTES_MAX - len(FINAL_DOT) if self._is_secure else PIECE_BYTES
+        self._stuffer = DotStuffer()  # a text that ends with CRLF leaves it as new
 
     async def run(self) -> list[Attempt]:
         """Deliver until a message needs the slow path. Return the unfinished attempts, in order.
@@ -151,17 +174,18 @@ class Pipeline:
         """Handle a reply timeout. Return whether to keep waiting."""
         connection, behind = self._connection, self._next
         if self._current is None:
-            return True  # no reply is expected
+            self._leave()  # it was idle for `idle_timeout_s`
+            return True
         if behind is None:
             return False
         self._next = None
         self._source.taken_ahead -= 1
-        if behind.stage is Stage.ENVELOPE:
+        if behind.stage is _ENVELOPE:
             connection.is_spent = True  # the server has its envelope, but no text will follow
             connection.next_has_begun = False
         self._source.put_back(behind.job, first=True)
         self._source.kick(self._queue)
-        connection.expect(max(0.0, connection.timeouts.dot_s - PATIENCE_S))
+        connection.expect(max(0.0, self._dot_s - PATIENCE_S))
         return True
 
     def _go_on(self) -> bool:
@@ -172,14 +196,14 @@ class Pipeline:
             return False
         if attempt is None:
             return False
-        if attempt.stage is Stage.TEXT:
+        if attempt.stage is _TEXT:
             if replies:  # the server has not waited for the end of the text
                 self._leave()
             else:
                 self._send_text(attempt)
             return False
         recipient_count = len(attempt.job.recipients)
-        if attempt.stage is Stage.DOT:
+        if attempt.stage is _DOT:
             count = self._connection.result_count(recipient_count)
             if len(replies) < count:
                 if replies and replies[-1].code >= 300:
@@ -210,30 +234,32 @@ class Pipeline:
         else:
             self._connection.write(attempt.envelope)
             self._has_begun(attempt)
-            self._connection.expect(self._connection.timeouts.command_s)
+            self._connection.expect(self._command_s)
 
     def _has_begun(self, attempt: Attempt) -> None:
-        attempt.stage = Stage.ENVELOPE
+        attempt.stage = _ENVELOPE
         self._connection.messages += 1
         self._connection.in_transaction = True
 
     def _begin_text(self, attempt: Attempt) -> None:
         """Stuff the text and start sending it, now that the whole envelope is accepted."""
         replies = self._connection.replies
-        stuffer = DotStuffer()
-        pieces = [*map(stuffer.block, attempt.blocks), stuffer.end()]
-        text = b"".join(filter(None, pieces))  # a lone piece is not copied
+        blocks, stuffer = attempt.blocks, self._stuffer
+        if len(blocks) == 1 and blocks[0].endswith(b"\r\n"):
+            text = stuffer.block(blocks[0])
+        else:
+            stuffer = DotStuffer()
+            text = b"".join([*map(stuffer.block, blocks), stuffer.end()])
         if stuffer.replaced or len(replies) > len(attempt.job.recipients) + 2:
             self._leave()
             return
         replies.clear()
-        attempt.stage, attempt.text = Stage.TEXT, text
+        attempt.stage, attempt.text = _TEXT, text
         self._send_text(attempt)
 
     def _send_text(self, attempt: Attempt) -> None:
         """Send as much of the text as the kernel takes. Its end goes with the final dot, once nothing is buffered."""
-        connection = self._connection
-        end_bytes = SEALED_TEXT_BYTES_MAX - len(FINAL_DOT) if connection.is_secure else PIECE_BYTES
+        connection, end_bytes = self._connection, self._end_bytes
         while len(attempt.text) > end_bytes and not connection.is_paused:
             text = memoryview(attempt.text)
             cut = min(PIECE_BYTES, len(text) - end_bytes)
@@ -252,27 +278,28 @@ class Pipeline:
         if len(queue.ready) >= queue.connections and connection.result_count(len(attempt.job.recipients)) == 1:
             behind = self._next = self._taken()
             self._source.taken_ahead += behind is not None
-        text, attempt.text = b"".join((attempt.text, FINAL_DOT)), b""
-        data = connection.sealed(text + behind.envelope if behind is not None else text)
+        following = b"" if behind is None else behind.envelope
+        data = connection.sealed(b"".join((attempt.text, FINAL_DOT, following)))
+        attempt.text = b""
         if not data:
             connection.abort()
             self._leave()
             return
         # The server can use no part of a TLS record before its last byte.
-        last = len(data) if connection.is_secure else len(text)
+        last = len(data) if self._is_secure else len(data) - len(following)
         sent = connection.write_dot(data, self._may_complete) or 0
-        if behind is not None and behind.envelope and (sent >= last or connection.is_secure):
+        if behind is not None and behind.envelope and (sent >= last or self._is_secure):
             connection.next_has_begun = True
             self._has_begun(behind)
         if sent < last:
             attempt.unsent = data[sent:last]
             self._leave()
             return
-        attempt.stage = Stage.DOT
+        attempt.stage = _DOT
         connection.unseal()
-        if not connection.is_secure:
+        if sent < len(data):
             connection.write(data[sent:])
-        connection.expect(connection.timeouts.dot_s if behind is None else min(PATIENCE_S, connection.timeouts.dot_s))
+        connection.expect(self._dot_s if behind is None else min(PATIENCE_S, self._dot_s))
 
     def _may_complete(self) -> bool:
         assert self._current is not None
@@ -285,17 +312,17 @@ class Pipeline:
         self._current, self._next = behind, None
         self._source.taken_ahead -= behind is not None
         connection.next_has_begun = False
-        connection.in_transaction = behind is not None and behind.stage is Stage.ENVELOPE
+        connection.in_transaction = behind is not None and behind.stage is _ENVELOPE
         assert attempt.content is not None
-        answered = list(zip(attempt.job.recipients, cycle(answers)))
+        answered = [(each, answers[place % reply_count]) for place, each in enumerate(attempt.job.recipients)]
         self._source.conclude(attempt.job, answered, attempt.content, self._peer, self._loop.time() - attempt.started)
         self._source.session_worked(self._queue)
         if behind is None:
             self._begin()
-        elif behind.stage is Stage.NEW:
+        elif behind.stage is _NEW:
             self._leave()
         else:
-            connection.expect(connection.timeouts.command_s)
+            connection.expect(self._command_s)
 
     # --- Messages
 
@@ -305,31 +332,45 @@ class Pipeline:
         if job is None:
             return None
         attempt = Attempt(job, self._loop.time())
-        with suppress(Exception):  # the slow path hits the same error, and reports it
+        try:
             self._prepare(attempt)
+        except Exception:
+            attempt.envelope = b""  # the slow path hits the same error, and reports it
         return attempt
 
     def _prepare(self, attempt: Attempt) -> None:
         """Fill in the attempt's envelope and content, if the message and the connection qualify for the fast path."""
         job, connection, source = attempt.job, self._connection, self._source
-        info, extensions = job.item.info, connection.extensions
+        info = job.item.info
         if not is_simple(job) or connection.messages >= self._messages_max:
             return
         if self._current is None and (not connection.usable or connection.in_transaction):
             return
         content = source.body_in_memory(info)
-        if content is None or not is_quick_to_examine(content):
-            return
-        text = MailText(content, info.smtputf8)
-        form = text.form(extensions.eight_bit, extensions.smtputf8)
-        if form is None:
+        if content is None:
             return
         addresses = [recipient.address for recipient in job.recipients]
-        mail = OutgoingMail(info.id, info.sender, addresses, text, source.may_send(job), source.in_contact)
-        commands = EnvelopePlan(mail, form, extensions, connection.peer).commands
-        envelope = b"".join(commands) + b"DATA\r\n"
-        if len(commands) == 1 + len(addresses) and len(envelope) <= ENVELOPE_BYTES_MAX:
-            attempt.content, attempt.blocks, attempt.envelope = content, form.blocks, envelope
+        attempt.content = attempt.blocks = content
+        envelope = b""
+        if texts.suits_all(content):
+            envelope = plain_envelope(info.sender, addresses, len(content[0]), self._extensions)
+        envelope = envelope or self._planned_envelope(attempt, addresses)
+        if len(envelope) <= ENVELOPE_BYTES_MAX:
+            attempt.envelope = envelope
+
+    def _planned_envelope(self, attempt: Attempt, addresses: list[str]) -> bytes:
+        """Examine a message that is not plain, and set its blocks. Return its envelope, or b"" for the slow path."""
+        info, extensions, source = attempt.job.item.info, self._extensions, self._source
+        if not texts.is_quick_to_examine(attempt.blocks):
+            return b""
+        text = texts.MailText(attempt.blocks, info.smtputf8)
+        form = text.form(extensions.eight_bit, extensions.smtputf8)
+        if form is None:
+            return b""
+        attempt.blocks = form.blocks
+        mail = OutgoingMail(info.id, info.sender, addresses, text, source.may_send(attempt.job), source.in_contact)
+        commands = EnvelopePlan(mail, form, extensions, self._connection.peer).commands
+        return b"".join(commands) + b"DATA\r\n" if len(commands) == 1 + len(addresses) else b""
 
     # --- Idling
 
@@ -343,7 +384,7 @@ class Pipeline:
             self._leave()
             return
         self._queue.idle.append(self._wake)
-        self._idle_timer = self._loop.call_later(self._source.settings.idle_timeout_s, self._leave)
+        connection.expect(self._source.settings.idle_timeout_s)
 
     def _wake(self) -> None:
         """Look for work in the next iteration of the loop, not inside the caller."""
@@ -359,8 +400,5 @@ class Pipeline:
             self._over.set_exception(error)
 
     def _end_idling(self) -> None:
-        if self._idle_timer is not None:
-            self._idle_timer.cancel()
-            self._idle_timer = None
         if self._wake in self._queue.idle:
             self._queue.idle.remove(self._wake)

@@ -16,8 +16,7 @@ from smtpraft.cluster.commands.proposals import Proposals
 from smtpraft.cluster.node import Node
 from smtpraft.config import Config, ConfigError
 from smtpraft.delivery import Delivery
-from smtpraft.delivery.destination import DestinationQueue
-from smtpraft.delivery.schedule import Job
+from smtpraft.delivery.destination import DestinationQueue, Job
 from smtpraft.errors import Stopped
 from smtpraft.node.document.files import with_placeholders
 from smtpraft.node.document.host import DocumentHost

@@ -293,7 +293,7 @@ CLUSTER: Final = (
     Bug(
         "a message is sent again before its report is answered",
         "delivery/schedule.py",
-        "            if job.state not in IN_PROGRESS or job.state is JobState.COUNTED:\n",
+        "            if job.state not in IN_PROGRESS or job.state is _COUNTED:\n",
         "            if True:\n",
         needs="exile",
     ),

@@ -190,8 +190,8 @@ LANE: Final = (
     Bug(
         "the pipeline stuffs no dots",
         _PIPELINE,
-        "attempt.text = Stage.TEXT, text\n",
-        'attempt.text = Stage.TEXT, text.replace(b"\\r\\n..", b"\\r\\n.")\n',
+        "attempt.text = _TEXT, text\n",
+        'attempt.text = _TEXT, text.replace(b"\\r\\n..", b"\\r\\n.")\n',
         quick=True,
         needs="mail",
     ),
@@ -221,8 +221,8 @@ LANE: Final = (
     Bug(
         "the pipeline sends the text of the message behind",
         _PIPELINE,
-        'b"".join((attempt.text, FINAL_DOT))',
-        'b"".join((*(behind and behind.blocks or [attempt.text]), FINAL_DOT))',
+        'b"".join((attempt.text, FINAL_DOT, following))',
+        'b"".join((*(behind and behind.blocks or [attempt.text]), FINAL_DOT, following))',
         needs="backlog",
     ),
 )

@@ -10,9 +10,9 @@ from msgspec.structs import replace
 from smtpraft.config import RouteSettings
 from smtpraft.delivery import schedule as schedule_module
 from smtpraft.delivery.backlog import ById, ByNumber, ByTime, Search
-from smtpraft.delivery.destination import DestinationQueue
+from smtpraft.delivery.destination import DestinationQueue, Job
 from smtpraft.delivery.routes import Routes
-from smtpraft.delivery.schedule import Job, Schedule
+from smtpraft.delivery.schedule import Schedule
 from smtpraft.spool import types as spool
 from smtpraft.spool.types import (
     Changes,

@@ -9,9 +9,9 @@ from smtpraft.config import RouteSettings
 from smtpraft.delivery import backlog as backlog_module
 from smtpraft.delivery import schedule as schedule_module
 from smtpraft.delivery.backlog import ById, ByNumber, ByTime
-from smtpraft.delivery.destination import DestinationQueue
+from smtpraft.delivery.destination import DestinationQueue, Job
 from smtpraft.delivery.routes import Routes
-from smtpraft.delivery.schedule import Job, Schedule
+from smtpraft.delivery.schedule import Schedule
 from smtpraft.spool import types as spool
 from smtpraft.spool.types import (
     Changes,

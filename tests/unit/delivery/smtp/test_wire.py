@@ -3,21 +3,24 @@
 from __future__ import annotations
 
 import re
+from itertools import chain, product
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smtpraft.delivery.attempt import Reply
-from smtpraft.delivery.smtp.client import DotStuffer
-from smtpraft.delivery.smtp.session import (
+from smtpraft.delivery.attempt import Answer, OutgoingMail, Reply, Verdict, answer_of
+from smtpraft.delivery.content.text import Form, MailText
+from smtpraft.delivery.smtp.channel import (
     REPLY_BYTES_MAX,
     REPLY_LINE_BYTES_MAX,
     REPLY_LINES_MAX,
-    Extensions,
     MalformedReply,
     ReplyParser,
 )
+from smtpraft.delivery.smtp.client import DotStuffer, EnvelopePlan
+from smtpraft.delivery.smtp.pipeline import plain_envelope
+from smtpraft.delivery.smtp.session import Extensions
 
 LINES = st.lists(st.sampled_from([b".", b"..", b"", b"text", b".x", b"a.b", b"."]), max_size=8)
 NASTY = st.lists(st.sampled_from([b"\r", b"\n", b".", b"\r\n", b"x", b"\0", b"\r\n.\r\n", b"\n.\n"]), max_size=20)
@@ -160,3 +163,33 @@ def test_extensions_are_read_without_regard_to_case() -> None:
     assert Extensions.parse(Reply(250, "PIPELINING")) == Extensions()  # the first line is a name
     assert Extensions.parse(Reply(250, "mx\nSIZE")).size_bytes_max == 0
     assert Extensions.parse(Reply(250, "mx\nSIZE many")).size_bytes_max == 0
+
+
+def test_codes_are_read_as_their_grammar_says() -> None:
+    """RFC 5321 §4.2 and RFC 3463 §2."""
+    for line in map(bytes, chain(*(product(b"/125609: -\t\xb2", repeat=count) for count in range(5)))):
+        expected = [Reply(int(line[:3]), "")] if re.fullmatch(rb"[2-5][0-9][0-9][ \t]?", line) else []
+        assert ReplyParser().feed(line + b"\r\n") == expected
+    numbers = ("", "0", "123", "1234", "²")
+    for text in map("".join, product("2345", ".-", numbers, (".", ""), numbers, ("", " ok", "\nok", ".", "x"))):
+        for code in (250, 354, 550):
+            match = re.match(r"([245]\.[0-9]{1,3}\.[0-9]{1,3})(?:[ \n]|$)", text)
+            assert Reply(code, text).enhanced == (match[1] if match and text[0] == str(code)[0] else "")
+
+
+def test_a_positive_reply_gives_a_whole_answer() -> None:
+    assert answer_of(Reply(250, "2.6.0 Ok"), "DATA") == Answer(Verdict.DELIVERED, 250, "2.6.0", "2.6.0 Ok", "DATA")
+
+
+@pytest.mark.parametrize("extensions", [Extensions(), Extensions(True, True, True, True, 100, dsn=True)])
+def test_the_plain_envelope_is_the_planned_one_or_none(extensions: Extensions) -> None:
+    plain = "a+b@example.org"
+    addresses = (plain, "", '"a b"@example.org', "zoë@example.org", "a@b>\r\nRSET", "a@b\n")
+    for sender, recipient, count, size_bytes in product(addresses, addresses, (1, 2), (100, 101)):
+        recipients = [recipient, "other@example.org"][:count]
+        mail = OutgoingMail("", sender, recipients, MailText(()), bool, bool)
+        planned = EnvelopePlan(mail, Form((), size_bytes, False, False), extensions, "peer").commands
+        expected = (
+            b"".join([*planned, b"DATA\r\n"]) if planned and recipient == plain and sender in (plain, "") else b""
+        )
+        assert plain_envelope(sender, recipients, size_bytes, extensions) == expected
