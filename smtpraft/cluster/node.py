@@ -348,9 +348,14 @@ class Node:
 
     def entry_in_memory(self, index: int, start: int = 0, stop: int | None = None) -> bytes | None:
         """Return the command at `index`, or its slice `start:stop`, without waiting. None unless it is in memory."""
+        view = self.view_in_memory(max(index, 0), start, stop)
+        return None if view is None else bytes(view)
+
+    def view_in_memory(self, index: int, start: int = 0, stop: int | None = None) -> memoryview | None:
+        """Like `entry_in_memory`, without a copy. The view keeps a whole block of the log in memory."""
         try:
-            [entry] = self._driver.entries.spans(max(index, 0), max(index, 0))
-            return bytes(self._command_of(index, entry[fastlog.ENTRY_HEADER_BYTES :])[start:stop])
+            [entry] = self._driver.entries.spans(index, index)
+            return self._command_of(index, entry[fastlog.ENTRY_HEADER_BYTES :])[start:stop]
         except LookupError:
             return None
 
@@ -388,7 +393,7 @@ class Node:
 
     def lease_valid(self, margin_s: float = 0.0) -> bool:
         """True if this node may work on what it owns for at least `margin_s` more seconds."""
-        return self.lease_expires_in_s() > margin_s
+        return self._is_running() and self._driver.contact.lease_expires_in_s(self._driver.leads) > margin_s
 
     def lease_expires_in_s(self) -> float:
         """Return the seconds until this node's lease expires, or 0 if it holds none."""

@@ -148,7 +148,7 @@ def answer_of(reply: Reply, command: str) -> Answer:
     code, text = reply.code, reply.text
     text = text[:TEXT_CHARS_MAX]
     if code < 300:
-        status = _enhanced(code, text) or "2.0.0"
+        status = success_status(code, text)
         return _new_tuple(Answer, (_DELIVERED, code, status, text, command, _MESSAGE, False, None))
     concern = concern_of(reply.code, reply.enhanced, command)
     if reply.code >= 500:
@@ -156,6 +156,11 @@ def answer_of(reply: Reply, command: str) -> Answer:
     if reply.code >= 400:
         return Answer(Verdict.DEFERRED, reply.code, reply.enhanced or "4.0.0", text, command, concern)
     return Answer(Verdict.DEFERRED, reply.code, "4.5.0", f"unexpected reply: {text}", command, Concern.SESSION)
+
+
+def success_status(code: int, text: str) -> str:
+    """Return the enhanced status code of a positive reply."""
+    return _enhanced(code, text) or "2.0.0"
 
 
 def _enhanced(code: int, text: str) -> str:

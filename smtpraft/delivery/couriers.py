@@ -56,6 +56,7 @@ class WorkSource(Protocol):
     body: Callable[[MessageInfo], Awaitable[list[bytes]]]
     """Returns a message's content. Raises MessageNotFound."""
     body_in_memory: Callable[[MessageInfo], list[bytes] | None]
+    body_view: Callable[[int, int, int], memoryview | None]
     """Returns a message's content if it is a single block in memory, otherwise None."""
 
     def take(self, queue: DestinationQueue) -> Job | None:
@@ -80,6 +81,9 @@ class WorkSource(Protocol):
         self, job: Job, answered: Answered, content: Sequence[bytes], peer: RemoteHost, seconds: float
     ) -> None:
         """End an attempt, and report its result to the cluster."""
+
+    def conclude_plain(self, job: Job, code: int, text: str, peer: RemoteHost, seconds: float) -> None:
+        """Like `conclude`, for a plain job whose final dot got this positive reply."""
 
     def report_deliveries(self, job: Job, answered: Answered, peer: RemoteHost) -> None:
         """Report the deliveries of an attempt that goes on, and remove them from `answered`."""

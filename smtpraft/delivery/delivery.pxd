@@ -10,7 +10,7 @@ from smtpraft.delivery.schedule cimport Schedule
 cdef class Delivery:
     cdef dict __dict__
     cdef object __weakref__
-    cdef public object settings, body_in_memory, conclude
+    cdef public object settings, body_in_memory, body_view, conclude, conclude_plain
     cdef public bint draining
     cdef public Py_ssize_t taken_ahead
     cdef readonly object _client, _node, _guard, _discarder, _timer
@@ -20,6 +20,8 @@ cdef class Delivery:
 
     cpdef _follow(self)
     cdef _set_timer(self, object now_ms)
+    cdef _kick_woken(self)
+    @cython.locals(job=Job)
     cpdef Job take(self, DestinationQueue queue)
     @cython.locals(ready_count=Py_ssize_t)
     cdef Job _take_due(self, DestinationQueue queue)

@@ -2,6 +2,8 @@
 
 import cython
 
+cdef object _IDLE
+
 
 @cython.final
 cdef class Ready:
@@ -12,6 +14,8 @@ cdef class Ready:
     cdef readonly long long popped
 
     cpdef append(self, Job job)
+    @cython.locals(job=Job)
+    cpdef bint begins_plain(self) except -1
     cpdef Job popleft(self)
 
 
@@ -43,11 +47,16 @@ cdef class Item:
 
 @cython.final
 cdef class Job:
-    cdef readonly Item item
+    cdef Item _item
+    cdef tuple _recipients
     cdef readonly DestinationQueue queue
-    cdef public tuple ordinals, recipients
+    cdef public tuple ordinals
     cdef public object state, due_ms, epoch, outcome
     cdef public dict reported
+    cdef public bint is_plain, has_ended
+    cdef public str id, sender, address, client
+    cdef public object offset, size_bytes, accepted_ms, origin, unfold
 
+    cpdef Py_ssize_t recipient_count(self) except -1
     cpdef tuple due(self, object now_ms, Py_ssize_t count_max)
     cpdef next_due_ms(self)

@@ -12,7 +12,7 @@ import heapq
 from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from smtpraft.delivery.attempt import Answer, Concern
 from smtpraft.delivery.pace import Pace
@@ -20,7 +20,7 @@ from smtpraft.delivery.routes import Destination
 from smtpraft.delivery.smtp.blame import Evidence
 from smtpraft.delivery.smtp.login import AUTH
 from smtpraft.delivery.smtp.servers import ServerSet, servers_of
-from smtpraft.spool.types import MessageInfo, Outcome, Recipient
+from smtpraft.spool.types import Announced, MessageId, MessageInfo, Recipient, Reportable
 
 PROBE_S_MIN: Final = 1.0
 PROBE_S_MAX: Final = 60.0
@@ -249,11 +249,14 @@ class Ready:
     def append(self, job: Job) -> None:
         """Put a job behind those of its sender."""
         self._count += 1
-        info = job.item.info
-        if info.is_bounce:
-            self._bounces.append(job)
-            return
-        sender = info.auth or info.client_host
+        if job.is_plain:
+            sender = job.client
+        else:
+            info = job.item.info
+            if info.is_bounce:
+                self._bounces.append(job)
+                return
+            sender = info.auth or info.client_host
         if (jobs := self._senders.get(sender)) is None:
             self._senders[sender] = deque((job,))
         else:
@@ -282,6 +285,15 @@ class Ready:
         """Put back a job that has already had its turn. Such jobs are taken first, in the order of these calls."""
         self._count += 1
         self._resumed.append(job)
+
+    def begins_plain(self) -> bool:
+        """True if `popleft` is sure to return a plain job. Such a job is always due."""
+        if self._resumed or self._bounces:
+            return False
+        for jobs in self._senders.values():
+            job = jobs[0]
+            return job.is_plain
+        return False
 
     def popleft(self) -> Job:
         """Remove and return the job whose turn it is."""
@@ -339,6 +351,9 @@ class JobState(enum.Enum):
     GONE = enum.auto()
 
 
+_IDLE: Final = JobState.IDLE  # in compiled code a C variable; a look-up in the enum is slow
+
+
 class Item:
     """A message in memory."""
 
@@ -360,28 +375,77 @@ class Item:
 
 
 class Job:
-    """The recipients of one message at one destination. A job has at most one running attempt."""
+    """The recipients of one message at one destination. A job has at most one running attempt.
 
-    __slots__ = ("due_ms", "epoch", "item", "ordinals", "outcome", "queue", "recipients", "reported", "state")
+    A *plain* job is all that delivery has of a new message for one recipient, from its commit to its result. Reading
+    `item` or `recipients` unfolds it into an ordinary job in the same state, so only the fast path knows of plain jobs.
+    """
 
-    def __init__(self, item: Item, queue: DestinationQueue, ordinals: tuple[int, ...]) -> None:
-        self.item = item
+    __slots__ = (
+        *("_item", "_recipients", "due_ms", "epoch", "is_plain", "ordinals", "outcome", "queue", "reported", "state"),
+        *("accepted_ms", "address", "client", "has_ended", "id", "offset", "origin", "sender", "size_bytes", "unfold"),
+    )
+
+    if TYPE_CHECKING:  # only a plain job has these; see `PlainMessage`. Its `epoch` is its log index.
+        id: MessageId
+        sender: str
+        address: str
+        client: str
+        offset: int
+        size_bytes: int
+        accepted_ms: int
+        has_ended: bool  # as `Item.gone`
+        origin: Announced
+        unfold: Callable[[Job], None]
+
+    def __init__(self, item: Item | None, queue: DestinationQueue, ordinals: tuple[int, ...]) -> None:
+        """Without `item` the job is plain, and the caller sets its fields."""
+        self._item = item
+        self.is_plain = item is None
         self.queue = queue
         self.ordinals = ordinals
         """The indexes of the job's recipients in the message, in order. Some may be final by now."""
-        self.state = JobState.IDLE
+        self.state = _IDLE
         self.due_ms = 0
         self.epoch = 0
-        self.recipients: tuple[Recipient, ...] = ()
-        """While BUSY: the recipients of the running attempt."""
+        self._recipients: tuple[Recipient, ...] = ()
         self.reported: dict[int, int] = {}
         """The reported attempt number of each recipient, by ordinal. While BUSY: of the deliveries reported so far."""
-        self.outcome: Outcome | None = None
+        self.outcome: Reportable | None = None
         """The last reported outcome, until the cluster answers. It may be applied, and the job retried, before that."""
+
+    @property
+    def item(self) -> Item:
+        """The job's message."""
+        if self.is_plain:
+            self.unfold(self)
+        assert self._item is not None
+        return self._item
+
+    @item.setter
+    def item(self, item: Item) -> None:
+        self._item, self.is_plain = item, False
+
+    @property
+    def recipients(self) -> tuple[Recipient, ...]:
+        """While BUSY: the recipients of the running attempt."""
+        if self.is_plain:
+            self.unfold(self)
+        return self._recipients
+
+    @recipients.setter
+    def recipients(self, recipients: tuple[Recipient, ...]) -> None:
+        self._recipients = recipients
+
+    def recipient_count(self) -> int:
+        """Return the length of `recipients`, without unfolding the job."""
+        return 1 if self.is_plain else len(self._recipients)
 
     @property
     def current(self) -> bool:
         """True if the running attempt may continue: the message is known to be ours, in the attempt's epoch."""
+        if self.is_plain:
+            return not self.has_ended  # any other change of its message unfolds it
         item = self.item
         return not item.gone and not item.unsure and item.info.epoch == self.epoch
 

@@ -2,9 +2,14 @@
 
 import cython
 
-cdef object _IS_DELIVERED, _DELIVERED
+from smtpraft.delivery.destination cimport Job
+
+cdef object _IS_DELIVERED, _DELIVERED, _DELIVERED_NUMBER, _encode
 cdef dict _SHAPES
 
+cpdef plain_delivery(Job job, object code, str text, object peer, object metrics)
+cdef str _with_security(str reply, str security)
+cdef _count_delivery(object metrics, str security)
 cdef _server_name(object destination, object peer)
 cdef str _reply_text(object answer)
 cpdef log_result(

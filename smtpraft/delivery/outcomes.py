@@ -23,10 +23,21 @@ from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
+from msgspec import Raw, msgpack
 from msgspec.structs import replace
 
 from smtpraft.delivery import bounce
-from smtpraft.delivery.attempt import LOOKUP_STATUS, Answer, RemoteHost, Verdict, clipped, deferred
+from smtpraft.delivery.attempt import (
+    END_OF_DATA,
+    LOOKUP_STATUS,
+    TEXT_CHARS_MAX,
+    Answer,
+    RemoteHost,
+    Verdict,
+    clipped,
+    deferred,
+    success_status,
+)
 from smtpraft.delivery.bounce import Action
 from smtpraft.delivery.destination import Job
 from smtpraft.delivery.retry import RetrySchedule
@@ -38,6 +49,7 @@ from smtpraft.mail.benchdomain import is_bench_address
 from smtpraft.runtime.counters import counter, gauge, histograms, labelled
 from smtpraft.runtime.histogram import Histogram
 from smtpraft.spool import types as spool
+from smtpraft.spool.commands import SERVER_CHARS_MAX, STATE_NUMBERS
 from smtpraft.spool.messagelog import (
     BOUNCE,
     DEAD_LETTER,
@@ -48,7 +60,16 @@ from smtpraft.spool.messagelog import (
     event_writer,
     log_event,
 )
-from smtpraft.spool.types import DsnRequest, MessageInfo, Outcome, Recipient, RecipientState, Result
+from smtpraft.spool.types import (
+    ORDINAL_BITS,
+    DsnRequest,
+    MessageInfo,
+    Outcome,
+    Recipient,
+    RecipientState,
+    Reportable,
+    Result,
+)
 from smtpraft.types import NodeId
 
 log = logging.getLogger("smtpraft.delivery.records")
@@ -66,10 +87,10 @@ message. The wait adds to the results that a crash may repeat, within `UNREPORTE
 """
 GATHER_LONE_S: Final = 0.01  # in its place after a pause of `GATHER_S`, when more results are unlikely
 
-Report = Callable[[Sequence[Outcome], Callable[[int], object]], Awaitable[Sequence[bool]]]
+Report = Callable[[Sequence[Reportable], Callable[[int], object]], Awaitable[Sequence[bool]]]
 """Reports outcomes, calls back with counts as they commit, and returns which counted. See `SpoolClient.report`."""
 
-Answered = Callable[["Job | None", Outcome, bool], None]
+Answered = Callable[["Job | None", Reportable, bool], None]
 """Called with the job (None if the message was not in memory), its outcome, and whether the outcome counted."""
 
 RESULTS: Final = ("delivered", "deferred", "bounced", "expired")
@@ -77,6 +98,8 @@ DURATION_BUCKETS_S: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25,
 
 _IS_DELIVERED: Final = Verdict.DELIVERED
 _DELIVERED: Final = RecipientState.DELIVERED
+_DELIVERED_NUMBER: Final = STATE_NUMBERS[_DELIVERED]
+_encode: Final = msgpack.Encoder().encode
 _SHAPES: Final = {
     RecipientState.DELIVERED: DELIVERY,
     RecipientState.DEFERRED: TRANSIENT_FAILURE,
@@ -163,7 +186,7 @@ class Concluder:
         """Return the moment from which a message's age counts."""
         return info.accepted_ms + self._jumped_since(info.accepted_ms)
 
-    def plain_outcome(self, job: Job, answered: Sequence[tuple[Recipient, Answer]], peer: RemoteHost) -> Outcome | None:
+    def all_delivered(self, job: Job, answered: Sequence[tuple[Recipient, Answer]], peer: RemoteHost) -> Outcome | None:
         """Like `outcome`, for nearly all mail: all recipients have it, and no notice can be due. Otherwise None."""
         info, destination = job.item.info, job.queue.destination
         for _, answer in answered:
@@ -287,13 +310,8 @@ class Concluder:
         self, info: MessageInfo, recipient: Recipient, answer: Answer, destination: Destination, peer: RemoteHost
     ) -> Result:
         """Log and count a successful delivery, and return its result."""
-        reply = _reply_text(answer)
-        if peer.security not in ("", PLAIN_TEXT):  # shown in the message's trace
-            reached = f" [{peer.security}]"
-            reply = clipped(reply, REPLY_BYTES_MAX - len(reached)) + reached
-        if peer.security:
-            self._metrics.security[peer.security.rpartition(" ")[2]] += 1
-        self._metrics.recipients["delivered"] += 1
+        reply = _with_security(_reply_text(answer), peer.security)
+        _count_delivery(self._metrics, peer.security)
         log_result(info, recipient, destination, _DELIVERED, answer, peer, 0)
         ordinal, attempt, server = recipient.ordinal, recipient.attempts + 1, _server_name(destination, peer)
         return Result(ordinal, attempt, _DELIVERED, 0, answer.status, reply, server, peer.security)
@@ -336,6 +354,36 @@ class Concluder:
         if lost := sum(one.action is Action.FAILED for one in recipients):
             self._metrics.dead_letters += lost
             log_dead_letter(info, lost)
+
+
+def plain_delivery(job: Job, code: int, text: str, peer: RemoteHost, metrics: DeliveryMetrics) -> Raw:
+    """Log and count a plain job whose final dot got a positive reply. Return its `FullOutcomeHeader`, encoded."""
+    destination, security = job.queue.destination, peer.security
+    text = text[:TEXT_CHARS_MAX]
+    status = success_status(code, text)
+    _count_delivery(metrics, security)
+    if log.isEnabledFor(logging.INFO):  # as in `log_result`
+        what = (job.id, job.sender, job.address, destination.name, peer.host or destination.site, job.size_bytes)
+        how = (code, status, text, END_OF_DATA, peer.address or "-", 1, 0.0, security or "-")
+        log_event(log, MessageEvent(DELIVERY, what + how))
+    reply = _with_security(clipped(f"{code} {text}", REPLY_BYTES_MAX), security)
+    server = clipped(_server_name(destination, peer), SERVER_CHARS_MAX)
+    result = (0, 1, _DELIVERED_NUMBER, 0, status, reply, server, security)
+    return Raw(_encode((job.epoch << ORDINAL_BITS, job.epoch, (result,), 0, 0, ())))
+
+
+def _with_security(reply: str, security: str) -> str:
+    """Return a stored reply with the connection's TLS level, which the message's trace shows."""
+    if security in ("", PLAIN_TEXT):
+        return reply
+    reached = f" [{security}]"
+    return clipped(reply, REPLY_BYTES_MAX - len(reached)) + reached
+
+
+def _count_delivery(metrics: DeliveryMetrics, security: str) -> None:
+    if security:
+        metrics.security[security[security.rfind(" ") + 1 :]] += 1
+    metrics.recipients["delivered"] += 1
 
 
 def _beginning(content: Sequence[bytes]) -> list[bytes]:
@@ -443,7 +491,7 @@ class Outbox:
         self._report = report
         self._answered = answered
         self._room = room
-        self._waiting: list[tuple[Job | None, Outcome]] = []
+        self._waiting: list[tuple[Job | None, Reportable]] = []
         self._wanted = asyncio.Event()
         self._empty = asyncio.Event()
         self._empty.set()
@@ -460,11 +508,11 @@ class Outbox:
         """True if no further delivery may begin."""
         return self.unreported >= UNREPORTED_MAX
 
-    def put(self, job: Job, outcome: Outcome) -> None:
+    def put(self, job: Job, outcome: Reportable) -> None:
         """Queue `outcome` for reporting, even if the outbox is full: the attempt has already happened."""
         self.put_all((outcome,), job)
 
-    def put_all(self, outcomes: Sequence[Outcome], job: Job | None = None) -> None:
+    def put_all(self, outcomes: Sequence[Reportable], job: Job | None = None) -> None:
         """Queue several outcomes. `job` is None for messages that are not in the schedule."""
         if not self._waiting:
             self._empty.clear()
@@ -509,7 +557,7 @@ class Outbox:
         self._gathered.clear()
         self._busy_until = loop.time() + GATHER_S
 
-    async def _record(self, batch: Sequence[tuple[Job | None, Outcome]], all_committed: asyncio.Event) -> None:
+    async def _record(self, batch: Sequence[tuple[Job | None, Reportable]], all_committed: asyncio.Event) -> None:
         """Report `batch`. `all_committed` is set when it is committed, or the node stops."""
         progress = _Progress(len(batch), self._committed, all_committed)
         try:

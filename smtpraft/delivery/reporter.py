@@ -21,12 +21,20 @@ from smtpraft.delivery.attempt import NO_HOST, Answer, RemoteHost, Verdict
 from smtpraft.delivery.couriers import Answered, WorkSource
 from smtpraft.delivery.destination import Job
 from smtpraft.delivery.interfaces import FindRecipients, MailQueue, QueueSigner
-from smtpraft.delivery.outcomes import UNREPORTED_MAX, Concluder, Notice, Outbox, asks_for_notice, notification
+from smtpraft.delivery.outcomes import (
+    UNREPORTED_MAX,
+    Concluder,
+    Notice,
+    Outbox,
+    asks_for_notice,
+    notification,
+    plain_delivery,
+)
 from smtpraft.delivery.routes import RouteKind
 from smtpraft.delivery.schedule import Schedule
 from smtpraft.runtime.sandbox import StepFailed
 from smtpraft.spool.reports import fits_one_command
-from smtpraft.spool.types import MessageId, MessageNotFound, Outcome, RecipientState, Result
+from smtpraft.spool.types import MessageId, MessageNotFound, Outcome, RecipientState, Reportable, Result, index_of
 
 log = logging.getLogger("smtpraft.delivery.delivery")
 
@@ -107,8 +115,8 @@ class Reporter:
         """End an attempt: turn its answers into an outcome, and report that to the cluster."""
         self._metrics.observe(job.queue.transport_name, seconds)
         try:
-            plain = self._concluder.plain_outcome(job, answered, peer)
-            if plain is None:
+            delivered = self._concluder.all_delivered(job, answered, peer)
+            if delivered is None:
                 outcome, notice = self._concluder.outcome(
                     job.item.info,
                     job.epoch,
@@ -124,8 +132,8 @@ class Reporter:
             failure = StepFailed("recording an attempt raised an error", traceback.format_exc())
             self._start_task(self._hold_and_put_back(job, failure), "delivery-hold")
             return
-        if plain is not None:
-            self._report(job, plain)
+        if delivered is not None:
+            self._report(job, delivered)
             return
         if job.queue.destination.transport in (RouteKind.LMTP, RouteKind.SMTP) and not job.queue.destination.mx:
             for recipient, answer in answered:
@@ -135,6 +143,11 @@ class Reporter:
             self._report(job, outcome)
         else:
             self._begin_notice(job, outcome, notice)
+
+    def conclude_plain(self, job: Job, code: int, text: str, peer: RemoteHost, seconds: float) -> None:
+        """Like `conclude`, for a plain job whose final dot got this positive reply."""
+        self._metrics.observe(job.queue.transport_name, seconds)
+        self._report(job, plain_delivery(job, code, text, peer, self._metrics))
 
     def _begin_notice(self, job: Job, outcome: Outcome, notice: Notice) -> None:
         named = {one.ordinal for one in notice.recipients}
@@ -163,7 +176,7 @@ class Reporter:
         while self._notices and self.notices_weight * 2 >= UNREPORTED_MAX:  # leave room for deliveries
             await asyncio.wait(self._notices, return_when=asyncio.FIRST_COMPLETED)
 
-    def _report(self, job: Job, outcome: Outcome) -> None:
+    def _report(self, job: Job, outcome: Reportable) -> None:
         self._schedule.reported(job, outcome)
         self.outbox.put(job, outcome)
 
@@ -242,12 +255,20 @@ class Reporter:
                 outcome = signed
         self._report(job, _addressed(outcome, recipients) if outcome.bounce else outcome)
 
-    def _on_answered(self, job: Job | None, outcome: Outcome, counted: bool) -> None:
+    def _on_answered(self, job: Job | None, outcome: Reportable, counted: bool) -> None:
         if not counted:
             self._metrics.stale_reports += 1
-            log.info("late delivery result ignored id=%s epoch=%d", outcome.message, outcome.epoch)
+            log.info("late delivery result ignored id=%s epoch=%d", *_subject(job, outcome))
         if self._schedule.answered(job, outcome, counted):
-            self._reread(outcome.message)
+            self._reread(_subject(job, outcome)[0])
+
+
+def _subject(job: Job | None, outcome: Reportable) -> tuple[MessageId, int]:
+    """Return the message and the epoch of an outcome."""
+    if isinstance(outcome, Outcome):
+        return outcome.message, outcome.epoch
+    assert job is not None, "only a plain job has an encoded outcome"
+    return job.id, index_of(job.id)
 
 
 def _deliveries(outcome: Outcome) -> list[Result]:

@@ -528,6 +528,11 @@ class Routes:
             raise ValueError(f"no destination is called {name!r}; there are: {listed}")
         return known[name]
 
+    @property
+    def goes_by_sender(self) -> bool:
+        """True if a route names a sender. Otherwise the result of `find` depends only on the recipient's domain."""
+        return bool(self._by_sender)
+
     def find(self, address: str, sender: str | None = None) -> Destination | None:
         """Return the destination for `address`, or None if no route matches.
 

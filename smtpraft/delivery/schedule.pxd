@@ -12,7 +12,7 @@ cdef class Schedule:
     cdef object _revoke, _on_rerouted, _node, _routes, _to_regroup, _make_queue, _order
     cdef object _level_ms, _refill_ms, _time_ms, _look_ms
     cdef Py_ssize_t _routing, _loaded_max
-    cdef readonly dict _items, _needs_refill
+    cdef readonly dict _items, _plain, _needs_refill
     cdef readonly list _waiting
     cdef set _touched
     cdef bint _overtaken, _time_is_next
@@ -22,7 +22,11 @@ cdef class Schedule:
     cdef public set deferring
 
     cpdef load_committed(self, object infos, object now_ms)
+    @cython.locals(count=Py_ssize_t, at_domain=str, address=str, plain=tuple, queue=DestinationQueue, job=Job)
+    cpdef Py_ssize_t load_plain(self, list messages, object now_ms) except -1
     @cython.locals(item=Item)
+    cpdef _unfold(self, Job job)
+    @cython.locals(item=Item, job=Job)
     cpdef load(self, object info, object now_ms, bint noted=*)
     @cython.locals(item=Item, job=Job)
     cdef _take_in(self, object info, object now_ms, bint noted)
@@ -36,7 +40,7 @@ cdef class Schedule:
     cpdef next_due_ms(self, object now_ms)
     @cython.locals(_=Py_ssize_t)
     cpdef promote_due(self, object now_ms)
-    @cython.locals(moves_left=Py_ssize_t)
+    @cython.locals(moves_left=Py_ssize_t, job=Job, found=Job)
     cpdef Job take(self, DestinationQueue queue, object now_ms)
     cpdef reported(self, Job job, object outcome)
     cpdef bint answered(self, Job job, object outcome, bint counted) except -1

@@ -9,6 +9,8 @@ that result. So a slow report never causes a duplicate.
 Invariant: after a change of routes, a message is regrouped only while none of its jobs is in progress. So a recipient
 is never in an attempt at its old destination and in one at its new destination.
 
+Invariant: a plain job (see `Job`) is unfolded before anything but its delivery changes its message or its route.
+
 Only `_level_out`, which runs once in hundreds of messages, takes longer with more destinations.
 """
 
@@ -20,10 +22,22 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
+from msgspec.structs import replace
+
 from smtpraft.delivery.backlog import NOTED_MAX, Backlog, ById, ByNumber, ByTime, Search
 from smtpraft.delivery.destination import DestinationQueue, Item, Job, JobState
 from smtpraft.delivery.routes import NO_ROUTE, Destination, Routes
-from smtpraft.spool.types import TIME_MAX_MS, Changes, MessageId, MessageInfo, Outcome, Recipient, number_of
+from smtpraft.spool.types import (
+    TIME_MAX_MS,
+    Announced,
+    Changes,
+    MessageId,
+    MessageInfo,
+    Outcome,
+    Recipient,
+    Reportable,
+    number_of,
+)
 from smtpraft.types import NodeId
 
 NOT_FOUND_RETRY_MS: Final = 10_000
@@ -80,6 +94,7 @@ class Schedule:
         self._loaded_max = loaded_max
         self._make_queue = make_queue
         self._items: dict[MessageId, Item] = {}
+        self._plain: dict[MessageId, Job] = {}  # no message is both here and in `_items`
         self._waiting: list[tuple[int, int, Job]] = []
         self._order = itertools.count()
         self._touched: set[MessageId] | None = None
@@ -97,7 +112,7 @@ class Schedule:
         self.woken: dict[DestinationQueue, None] = {}  # destinations with newly due jobs; the caller empties it
 
     def __len__(self) -> int:
-        return len(self._items)
+        return len(self._items) + len(self._plain)
 
     # --- Changes of the replicated queue
 
@@ -114,7 +129,7 @@ class Schedule:
         for messages in (changes.held, changes.done, changes.deleted, changes.moved_away):
             if self._touched is not None:
                 self._touched.update(messages)
-            for message in filter(self._items.__contains__, messages):
+            for message in messages:
                 self._remove(message)
 
     def load_committed(self, infos: Iterable[MessageInfo], now_ms: int) -> None:
@@ -131,6 +146,12 @@ class Schedule:
         """Load a message or update its state. If it does not fit, it goes to `backlog`; `noted` means it came from
         there.
         """
+        job = self._plain.get(info.id)
+        if job is not None:
+            if info.epoch == job.epoch and not (info.held or info.recipients[0].attempts or job.has_ended):
+                job.accepted_ms = info.accepted_ms
+                return
+            self._unfold(job)
         item = self._items.get(info.id)
         if item is None:
             if info.owner == self._node and not info.held and self.ended.get(info.id) != info.epoch:
@@ -244,10 +265,64 @@ class Schedule:
         job.queue.ready.append(job)
         self.woken[job.queue] = None
 
+    # --- Plain jobs
+
+    def load_plain(self, messages: list[Announced], now_ms: int) -> int:
+        """Like `load_committed`, as plain jobs. Stop at the first message that is not plain; return how many were.
+
+        A job is plain only while memory is less than half full, and its destination has a session open.
+        """
+        routes, unfold = self._routes, self._unfold
+        if routes.has_gaps:
+            return 0
+        goes_by_sender = routes.goes_by_sender
+        count, at_domain = 0, ""
+        queue: DestinationQueue | None = None
+        for origin in messages:
+            plain = origin.plain()
+            if plain is None or (self.loaded + 1) * 2 > self._loaded_max:
+                break
+            message, index, sender, address, client, offset, size_bytes = plain
+            if goes_by_sender or not at_domain or not address.endswith(at_domain):
+                queue = self.queues.get(routes.find(address, sender) or NO_ROUTE)
+                at_domain = address[address.rfind("@") :] if "@" in address else ""
+            if queue is None or not queue.connections or message in self._items or message in self._plain:
+                break
+            job = self._plain[message] = Job(None, queue, (0,))
+            job.id, job.epoch, job.sender, job.address, job.client = message, index, sender, address, client
+            job.offset, job.size_bytes, job.accepted_ms, job.has_ended = offset, size_bytes, now_ms, False
+            job.origin, job.unfold = origin, unfold
+            if self._touched is not None:
+                self._touched.add(message)
+            self.loaded += 1
+            queue.loaded += 1
+            self._make_ready(job)
+            count += 1
+        return count
+
+    def _unfold(self, job: Job) -> None:
+        """Turn a plain job into the ordinary one that it would be by now."""
+        item = job.item = Item(replace(job.origin.info(), accepted_ms=job.accepted_ms), self._routing)
+        item.gone = job.has_ended
+        if job.state is _GONE:
+            return
+        del self._plain[job.id]
+        self._items[job.id] = item
+        item.jobs[job.queue] = job
+        if job.state is _BUSY:
+            job.recipients = item.info.recipients
+        elif job.state is not _READY:
+            job.reported = {0: 1}
+
+    def _unfold_all(self) -> None:
+        for job in list(self._plain.values()):
+            self._unfold(job)
+
     # --- A change of routes
 
     def reroute(self, routes: Routes, now_ms: int) -> None:
         """Begin attempts only by `routes` from now on. Then call `regroup_some` until it returns False."""
+        self._unfold_all()
         self._routes = routes
         self._routing += 1
         self._to_regroup = deque(self._items.values())
@@ -326,6 +401,9 @@ class Schedule:
             job = ready.popleft()
             if job.state is not _READY:
                 continue
+            if job.is_plain:
+                job.state, found = _BUSY, job
+                break
             job.recipients = job.due(now_ms, ATTEMPT_RECIPIENTS_MAX)
             if job.item.unsure:
                 job.state = _IDLE  # until the message has been read again
@@ -348,6 +426,8 @@ class Schedule:
 
     def put_back(self, job: Job, now_ms: int, *, first: bool = False) -> None:
         """Take back a job whose attempt has no result; with `first`, at the front of its queue."""
+        if job.is_plain:
+            self._unfold(job)
         assert job.state is _BUSY
         assert not job.reported, "see `end_after_parts`"
         job.recipients = ()
@@ -383,12 +463,14 @@ class Schedule:
         item.unsure = True
         self._revoke(item.info.id)
 
-    def reported(self, job: Job, outcome: Outcome) -> None:
+    def reported(self, job: Job, outcome: Reportable) -> None:
         """Record that the job's attempt has ended and `outcome` is being reported."""
         assert job.state is _BUSY
         job.state = _REPORTED
-        job.recipients = ()
-        job.reported = {result.ordinal: result.attempt for result in outcome.results}
+        if not job.is_plain:
+            assert isinstance(outcome, Outcome)
+            job.recipients = ()
+            job.reported = {result.ordinal: result.attempt for result in outcome.results}
         job.outcome = outcome
 
     def reported_part(self, job: Job, outcome: Outcome) -> None:
@@ -413,9 +495,10 @@ class Schedule:
             self._arrange(job.item, now_ms)  # the message may show it already
         return False
 
-    def answered(self, job: Job | None, outcome: Outcome, counted: bool) -> bool:
+    def answered(self, job: Job | None, outcome: Reportable, counted: bool) -> bool:
         """Record the cluster's answer to a report. Return whether the message must be read again (`end_rereading`)."""
         if job is None:  # discarded at commit
+            assert isinstance(outcome, Outcome)
             if self._touched is not None:
                 self._touched.add(outcome.message)
             del self.ended[outcome.message]
@@ -424,7 +507,7 @@ class Schedule:
         job.outcome = None
         if job.state is not _REPORTED:
             return False
-        if job.item.gone:
+        if job.has_ended if job.is_plain else job.item.gone:
             self._release(job)
             return False
         if counted:
@@ -440,6 +523,7 @@ class Schedule:
         """Drop everything, because any message may have changed. Running attempts wait for a reread before their last
         step.
         """
+        self._unfold_all()
         self._overtaken = True
         for item in list(self._items.values()):
             for job in list(item.jobs.values()):
@@ -460,13 +544,20 @@ class Schedule:
     @property
     def unrecorded(self) -> list[MessageId]:
         """The messages with a running attempt, or with a result that the cluster has not accepted yet."""
-        return [
+        return [message for message, job in self._plain.items() if job.state in (_BUSY, _REPORTED)] + [
             message
             for message, item in self._items.items()
             if any(job.state in (_BUSY, _REPORTED) for job in item.jobs.values())
         ]
 
     def _remove(self, message: MessageId) -> None:
+        job = self._plain.get(message)
+        if job is not None:
+            job.has_ended = True
+            if job.state is _COUNTED:
+                self._release(job)
+            elif job.state is not _REPORTED:
+                self._unfold(job)
         item = self._items.get(message)
         if item is None:
             return
@@ -482,6 +573,12 @@ class Schedule:
 
     def _release(self, job: Job) -> None:
         """Drop a job whose item was kept only for its attempt."""
+        if job.is_plain:
+            job.state = _GONE
+            del self._plain[job.id]
+            job.queue.loaded -= 1
+            self.loaded -= 1
+            return
         self._drop_job(job)
         if not job.item.jobs:
             self._drop(job.item)
@@ -670,7 +767,7 @@ class Schedule:
             self._level_out(needed, now_ms, kept)
         if self.loaded + needed > self._loaded_max:
             self._level_ms = now_ms + SEARCH_PAUSE_MS
-            return not self._items
+            return not len(self)
         return True
 
     def _waits_elsewhere(self, info: MessageInfo, due_ms: int) -> bool:

@@ -12,8 +12,8 @@ from smtpraft import compiled
 COMPILED: Final = compiled.load("smtpraft.mail._fastbody") is not None
 
 if TYPE_CHECKING or not COMPILED:
-    from smtpraft.mail._purebody import collapsed, stuffed, survey
+    from smtpraft.mail._purebody import collapsed, is_wire_ready, stuffed, survey
 else:
-    from smtpraft.mail._fastbody import collapsed, stuffed, survey
+    from smtpraft.mail._fastbody import collapsed, is_wire_ready, stuffed, survey
 
-__all__ = ["COMPILED", "collapsed", "stuffed", "survey"]
+__all__ = ["COMPILED", "collapsed", "is_wire_ready", "stuffed", "survey"]

@@ -493,10 +493,11 @@ def outcome_bytes(header: OutcomeHeader) -> int:
     return len(_encode_header(header)) + header.bounce_bytes
 
 
-def encode_outcomes(headers: Sequence[OutcomeHeader], bounces: Sequence[bytes]) -> bytes:
+def encode_outcomes(headers: Sequence[OutcomeHeader | msgspec.Raw], bounces: Sequence[bytes]) -> bytes:
     """Return an OUTCOMES command. `bounces` has the non-empty bounces, in the order of the outcomes."""
-    is_full = any(isinstance(header, FullOutcomeHeader) for header in headers)
-    return _encode(OUTCOMES, OutcomesHeader(list(headers)), bounces, _FULL_VERSION if is_full else 0)
+    is_full = not {FullOutcomeHeader, msgspec.Raw}.isdisjoint(map(type, headers))
+    listed: list[Any] = list(headers)  # msgspec copies a `Raw` into its output
+    return _encode(OUTCOMES, OutcomesHeader(listed), bounces, _FULL_VERSION if is_full else 0)
 
 
 def encode_operator(op: int, numbers: Sequence[int] | None, after: int = 0, to: int = 0, limit: int = 0) -> bytes:

@@ -28,6 +28,7 @@ from smtpraft.spool.types import (
     DsnRequest,
     Forwarded,
     MessageInfo,
+    PlainMessage,
     Recipient,
     RecipientState,
     id_of_number,
@@ -66,6 +67,13 @@ class QueuedMessage(msgspec.Struct, gc=False):
     dsn: DsnRequest | None = None
     """`dsn` and `forwarded` are immutable. They are stored in table `extras` if `FLAG_EXTRAS` is set."""
     forwarded: Forwarded | None = None
+
+    def plain(self) -> PlainMessage | None:
+        """See `Announced`. Only for a result of `accepted` without chunks."""
+        if len(self.recipients) != 1 or self.flags & FLAG_EXTRAS:
+            return None
+        address, client = self.recipients[0].address, self.auth or self.client_host
+        return id_of_number(self.number), self.epoch, self.sender, address, client, self.body_offset, self.body_bytes
 
     def info(self) -> MessageInfo:
         """Return an immutable `MessageInfo` of the message's current state."""

@@ -8,7 +8,7 @@ higher ordinals are the bounces in an OUTCOMES entry. Ids are unique within a cl
 from __future__ import annotations
 
 import enum
-from typing import Final, NamedTuple, NewType
+from typing import Final, NamedTuple, NewType, Protocol
 
 import msgspec
 
@@ -302,6 +302,20 @@ class MessageInfo(msgspec.Struct, frozen=True, gc=False):
         return parts.get(state, state == self.state)
 
 
+PlainMessage = tuple[MessageId, int, str, str, str, int, int]
+"""(id, log index, sender, recipient, the client's login or else its address, the body's offset and size)."""
+
+
+class Announced(Protocol):
+    """A message of this node that is committed, and not applied yet."""
+
+    def info(self) -> MessageInfo:
+        """Return the message's metadata for delivery."""
+
+    def plain(self) -> PlainMessage | None:
+        """Return what the first attempt needs. None if it has several recipients, DSN parameters, or is forwarded."""
+
+
 class Result(msgspec.Struct, frozen=True, gc=False):
     """The result of one delivery attempt for one recipient. See `delivered`, `deferred`, `failed` and `expired`.
 
@@ -364,6 +378,10 @@ class Outcome(msgspec.Struct, frozen=True, gc=False):
     bounce_smtputf8: bool = False
     warns: bool = False
     bounce_recipients: tuple[str, ...] = ()
+
+
+Reportable = Outcome | msgspec.Raw
+"""An outcome, or one that is encoded already: a `commands.FullOutcomeHeader` without a bounce."""
 
 
 class EndedMessage(msgspec.Struct, frozen=True, gc=False):

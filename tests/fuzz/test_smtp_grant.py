@@ -133,3 +133,6 @@ async def test_delivery_learns_the_user_at_the_commit() -> None:
     for packet in message():
         await side.hear(packet)
     assert announced[1].info().auth == ANN
+    info = announced[1].info()
+    [recipient], [part] = info.recipients, info.parts
+    assert announced[1].plain() == (info.id, info.epoch, info.sender, recipient.address, ANN, part.offset, part.length)

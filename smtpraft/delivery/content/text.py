@@ -48,13 +48,15 @@ def suits_all(content: Sequence[bytes]) -> bool:
     Such a message is ASCII, in one block, has no line over 998 octets, and begins with our trace fields and a
     header that `mending.mended` would not change.
     """
-    if len(content) != 1:
-        return False
-    message = content[0]
-    if not message.startswith((b"Received:", b"Authentication-Results:")):
+    return len(content) == 1 and has_sound_header(content[0]) and not any(survey(content))
+
+
+def has_sound_header(message: bytes | memoryview) -> bool:
+    """The part of `suits_all` that concerns the header."""
+    if not bytes(message[:32]).startswith((b"Received:", b"Authentication-Results:")):
         return False
     found = mending.END_OR_MENDED.search(message, 0, mending.QUICK_SEARCH_BYTES)
-    return found is not None and found[1] is not None and not any(survey(content))
+    return found is not None and found[1] is not None
 
 
 class MailText:

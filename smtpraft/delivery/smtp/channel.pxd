@@ -7,8 +7,8 @@ cdef object _new_tuple
 
 @cython.final
 cdef class ReplyParser:
-    cdef bytes _rest
-    cdef list _lines
+    cdef bytes _rest, _group_data
+    cdef list _lines, _group
     cdef Py_ssize_t _line_count, _size
     cdef int _code
     cdef bint _has_bare_line
@@ -35,7 +35,7 @@ cdef class ServerChannel:
     cpdef Py_ssize_t result_count(self, Py_ssize_t accepted) except -1
     cpdef bytes sealed(self, bytes data)
     cpdef unseal(self)
-    cpdef write_dot(self, object data, object may_complete)
+    cpdef write_dot(self, object data, object may_complete, object text=*)
     cpdef write(self, object data)
     cpdef expect(self, double timeout_s)
     cpdef _watch(self)

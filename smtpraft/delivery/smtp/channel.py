@@ -126,21 +126,26 @@ class ServerChannel:
         if self._layer is not None:
             self._layer.unseal()
 
-    def write_dot(self, data: bytes, may_complete: Callable[[], bool]) -> int | None:
+    def write_dot(self, data: bytes, may_complete: Callable[[], bool], text: bytes | memoryview = b"") -> int | None:
         """Check the lease, and write `data`, which holds a final dot, to the kernel. Every final dot is sent here.
 
         `data` is the result of `sealed`. Return None if `may_complete` returns False, otherwise the number of bytes
         written: 0 if the socket buffer is full, or if this process was paused after the check (`laststep`). Nothing is
         buffered in the transport, unless it has no descriptor; then it gets all of `data` if its buffer is empty.
+
+        Without TLS, `text` may be given. It goes before `data` in the same write, and is counted too.
         """
         assert self._socket is not None
         deadline = laststep.deadline()
         if not may_complete():
             return None
-        if self._fd >= 0:
+        if self._fd >= 0 and not text:
             return laststep.write(self._socket, self._fd, data, deadline)
         if self._socket.is_closing() or self._socket.get_write_buffer_size():
             return 0
+        if self._fd >= 0:
+            return laststep.write_both_before(self._fd, text, data, deadline)
+        data = b"".join((text, data))
         self._socket.write(data)
         return len(data)
 
@@ -278,6 +283,9 @@ class ReplyParser:
         """True if a line of text between replies is an error."""
         self._cached: dict[bytes, Reply] = {}
         """A cache of single-line replies: a server sends the same ones for each MAIL, RCPT and DATA."""
+        self._group_data = b""
+        self._group: list[Reply] = []
+        """The last single-line replies that came in one piece, `_group_data`, as those to an envelope do."""
 
     @property
     def is_empty(self) -> bool:
@@ -290,6 +298,9 @@ class ReplyParser:
         Raises:
             MalformedReply: the data is invalid, and the connection must be closed.
         """
+        is_between_replies = not self._rest and not self._line_count
+        if is_between_replies and data == self._group_data:
+            return self._group[:]
         if len(data) > LINES_AT_ONCE_MAX and data.count(b"\n") > LINES_AT_ONCE_MAX:
             raise MalformedReply(f"more than {LINES_AT_ONCE_MAX} reply lines at once")
         if self._rest:
@@ -308,6 +319,8 @@ class ReplyParser:
         self._rest = rest[:REPLY_LINE_BYTES_MAX] if rest else b""
         if rest and len(self._rest) == REPLY_LINE_BYTES_MAX and not _code_of(self._rest):
             raise MalformedReply(f"reply line without a code: {self._rest[:80]!a}")
+        if is_between_replies and not rest and 1 < len(replies) == len(lines) and len(data) <= REPLY_LINE_BYTES_MAX:
+            self._group_data, self._group = data, replies[:]
         return replies
 
     def _line(self, line: bytes) -> Reply | None:

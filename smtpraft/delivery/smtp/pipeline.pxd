@@ -15,7 +15,7 @@ cpdef bytes plain_envelope(str sender, list recipients, Py_ssize_t size_bytes, o
 cdef class Attempt:
     cdef public Job job
     cdef public double started
-    cdef public object stage, content, blocks, text
+    cdef public object stage, content, blocks, text, view
     cdef public bytes envelope, unsent
 
 
@@ -42,6 +42,7 @@ cdef class Pipeline:
     cdef _delivered(self, Attempt attempt, Py_ssize_t reply_count)
     cdef Attempt _taken(self)
     cdef _prepare(self, Attempt attempt)
+    cdef bint _prepare_plain(self, Attempt attempt) except -1
     cdef bytes _planned_envelope(self, Attempt attempt, list addresses)
     cdef _idle(self)
     cdef _end_idling(self)

@@ -36,6 +36,7 @@ from smtpraft.delivery.smtp.client import (
     Stage,
 )
 from smtpraft.delivery.smtp.session import Extensions
+from smtpraft.mail.body import is_wire_ready
 from smtpraft.spool.types import MessageInfo
 from smtpraft.tls.layer import RECORD_BYTES_MAX
 
@@ -60,6 +61,7 @@ class PipelineSource(Protocol):
     draining: bool
     taken_ahead: int
     body_in_memory: Callable[[MessageInfo], list[bytes] | None]
+    body_view: Callable[[int, int, int], memoryview | None]
 
     def take(self, queue: DestinationQueue) -> Job | None: ...
     def may_send(self, job: Job) -> Callable[[], bool]: ...
@@ -69,12 +71,15 @@ class PipelineSource(Protocol):
     def conclude(
         self, job: Job, answered: Answered, content: Sequence[bytes], peer: RemoteHost, seconds: float
     ) -> None: ...
+    def conclude_plain(self, job: Job, code: int, text: str, peer: RemoteHost, seconds: float) -> None: ...
     def session_worked(self, queue: DestinationQueue) -> None: ...
     def kick(self, queue: DestinationQueue) -> None: ...
 
 
 def is_simple(job: Job) -> bool:
     """True if the job's size and envelope qualify for the fast path. Its text and the connection may still not."""
+    if job.is_plain:
+        return job.size_bytes <= SMALL_BYTES
     info = job.item.info
     return (
         info.size_bytes <= SMALL_BYTES  # a larger one must wait for its share of memory
@@ -100,13 +105,15 @@ def plain_envelope(sender: str, recipients: list[str], size_bytes: int, extensio
 class Attempt:
     """One message in the pipeline. If `envelope` is empty, it needs the slow path and nothing of it has been sent."""
 
-    __slots__ = ("blocks", "content", "envelope", "job", "stage", "started", "text", "unsent")
+    __slots__ = ("blocks", "content", "envelope", "job", "stage", "started", "text", "unsent", "view")
 
     def __init__(self, job: Job, started: float) -> None:
         self.job = job
         self.started = started
         self.stage = _NEW
         self.content: Sequence[bytes] | None = None
+        self.view: memoryview | None = None
+        """For a plain job, in place of `content`: its text in the log's block, which can be sent as it is."""
         self.envelope = b""
         self.blocks: Sequence[bytes] = ()
         """The content as it is sent, before dot-stuffing."""
@@ -114,6 +121,12 @@ class Attempt:
         """From the reply to DATA on: the dot-stuffed text that is not written yet, without the final dot."""
         self.unsent = b""
         """The bytes that remain after a partial write."""
+
+
+def _copy_content(attempt: Attempt) -> None:
+    """Give an attempt that began with a plain job the `content` that other code needs."""
+    if attempt.view is not None:
+        attempt.content, attempt.view, attempt.text = [bytes(attempt.view)], None, bytes(attempt.text)
 
 
 class Pipeline:
@@ -152,7 +165,10 @@ class Pipeline:
             connection.on_event = connection.on_late = None  # or the two would be a reference cycle
             self._source.taken_ahead -= self._next is not None
             self._end_idling()
-        return [attempt for attempt in (self._current, self._next) if attempt is not None]
+        left = [attempt for attempt in (self._current, self._next) if attempt is not None]
+        for attempt in left:
+            _copy_content(attempt)
+        return left
 
     def _leave(self) -> None:
         """Leave the fast path: make `run` return."""
@@ -202,7 +218,7 @@ class Pipeline:
             else:
                 self._send_text(attempt)
             return False
-        recipient_count = len(attempt.job.recipients)
+        recipient_count = attempt.job.recipient_count()
         if attempt.stage is _DOT:
             count = self._connection.result_count(recipient_count)
             if len(replies) < count:
@@ -245,12 +261,15 @@ class Pipeline:
         """Stuff the text and start sending it, now that the whole envelope is accepted."""
         replies = self._connection.replies
         blocks, stuffer = attempt.blocks, self._stuffer
-        if len(blocks) == 1 and blocks[0].endswith(b"\r\n"):
+        text: bytes | memoryview
+        if attempt.view is not None:
+            text = attempt.view
+        elif len(blocks) == 1 and blocks[0].endswith(b"\r\n"):
             text = stuffer.block(blocks[0])
         else:
             stuffer = DotStuffer()
             text = b"".join([*map(stuffer.block, blocks), stuffer.end()])
-        if stuffer.replaced or len(replies) > len(attempt.job.recipients) + 2:
+        if stuffer.replaced or len(replies) > attempt.job.recipient_count() + 2:
             self._leave()
             return
         replies.clear()
@@ -275,19 +294,26 @@ class Pipeline:
         connection, queue = self._connection, self._queue
         behind = None
         # Nothing follows a dot that gets several replies: if one were missing, the reply to MAIL would pass for it.
-        if len(queue.ready) >= queue.connections and connection.result_count(len(attempt.job.recipients)) == 1:
+        if len(queue.ready) >= queue.connections and connection.result_count(attempt.job.recipient_count()) == 1:
             behind = self._next = self._taken()
             self._source.taken_ahead += behind is not None
         following = b"" if behind is None else behind.envelope
+        uncopied: bytes | memoryview = b""
+        if attempt.view is not None and not self._is_secure:
+            uncopied, attempt.text = attempt.text, b""
         data = connection.sealed(b"".join((attempt.text, FINAL_DOT, following)))
         attempt.text = b""
         if not data:
             connection.abort()
             self._leave()
             return
+        sent = connection.write_dot(data, self._may_complete, uncopied) or 0
+        if sent < len(uncopied):
+            data = b"".join((uncopied, data))
+        else:
+            sent -= len(uncopied)
         # The server can use no part of a TLS record before its last byte.
         last = len(data) if self._is_secure else len(data) - len(following)
-        sent = connection.write_dot(data, self._may_complete) or 0
         if behind is not None and behind.envelope and (sent >= last or self._is_secure):
             connection.next_has_begun = True
             self._has_begun(behind)
@@ -308,14 +334,20 @@ class Pipeline:
     def _delivered(self, attempt: Attempt, reply_count: int) -> None:
         """Conclude a message that the server has accepted for all recipients, and continue with the next one."""
         connection, behind = self._connection, self._next
-        answers = [answer_of(connection.replies.popleft(), END_OF_DATA) for _ in range(reply_count)]
         self._current, self._next = behind, None
         self._source.taken_ahead -= behind is not None
         connection.next_has_begun = False
         connection.in_transaction = behind is not None and behind.stage is _ENVELOPE
-        assert attempt.content is not None
-        answered = [(each, answers[place % reply_count]) for place, each in enumerate(attempt.job.recipients)]
-        self._source.conclude(attempt.job, answered, attempt.content, self._peer, self._loop.time() - attempt.started)
+        seconds = self._loop.time() - attempt.started
+        if attempt.job.is_plain:
+            reply = connection.replies.popleft()
+            self._source.conclude_plain(attempt.job, reply.code, reply.text, self._peer, seconds)
+        else:
+            _copy_content(attempt)
+            assert attempt.content is not None
+            answers = [answer_of(connection.replies.popleft(), END_OF_DATA) for _ in range(reply_count)]
+            answered = [(each, answers[place % reply_count]) for place, each in enumerate(attempt.job.recipients)]
+            self._source.conclude(attempt.job, answered, attempt.content, self._peer, seconds)
         self._source.session_worked(self._queue)
         if behind is None:
             self._begin()
@@ -341,11 +373,13 @@ class Pipeline:
     def _prepare(self, attempt: Attempt) -> None:
         """Fill in the attempt's envelope and content, if the message and the connection qualify for the fast path."""
         job, connection, source = attempt.job, self._connection, self._source
-        info = job.item.info
         if not is_simple(job) or connection.messages >= self._messages_max:
             return
         if self._current is None and (not connection.usable or connection.in_transaction):
             return
+        if job.is_plain and self._prepare_plain(attempt):
+            return
+        info = job.item.info
         content = source.body_in_memory(info)
         if content is None:
             return
@@ -357,6 +391,18 @@ class Pipeline:
         envelope = envelope or self._planned_envelope(attempt, addresses)
         if len(envelope) <= ENVELOPE_BYTES_MAX:
             attempt.envelope = envelope
+
+    def _prepare_plain(self, attempt: Attempt) -> bool:
+        """Prepare a plain job without unfolding it. Return False if its text or envelope needs a closer look."""
+        job = attempt.job
+        view = self._source.body_view(job.epoch, job.offset, job.size_bytes)
+        if view is None or not is_wire_ready(view) or not texts.has_sound_header(view):
+            return False
+        envelope = plain_envelope(job.sender, [job.address], job.size_bytes, self._extensions)
+        if not 0 < len(envelope) <= ENVELOPE_BYTES_MAX:
+            return False
+        attempt.view, attempt.envelope = view, envelope
+        return True
 
     def _planned_envelope(self, attempt: Attempt, addresses: list[str]) -> bytes:
         """Examine a message that is not plain, and set its blocks. Return its envelope, or b"" for the slow path."""

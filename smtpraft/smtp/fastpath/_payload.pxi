@@ -187,6 +187,22 @@ cdef class ProposedMessage(LaneProposal):
             self._session._front._log_event(MessageEvent(RECEPTION, (*values, self._message_id)))
         return 0
 
+    def plain(self):
+        """Return the `PlainMessage`, or None. Equal to `QueuedMessage.accepted(…).plain()`."""
+        cdef char id[12]
+        if len(self._recipients) != 1:
+            return None
+        write_id(id, self._index)
+        return (
+            PyUnicode_DecodeASCII(id, fmt.MESSAGE_ID_CHARS, NULL),
+            self._index,
+            self._sender.decode("ascii"),
+            (<bytes>self._recipients[0]).decode("ascii"),
+            self._origin.user or self._origin.client_host,
+            self._body_offset,
+            self._body_bytes,
+        )
+
     def info(self):
         """Return the committed message as delivery sees it. Equal to `QueuedMessage.accepted(…).info()`."""
         cdef char id[12]

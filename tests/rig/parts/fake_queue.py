@@ -8,8 +8,10 @@ from collections.abc import Callable, Sequence
 
 import msgspec
 
+from smtpraft.spool import commands
 from smtpraft.spool.types import (
     TIME_MAX_MS,
+    Announced,
     Changes,
     DsnRequest,
     Forwarded,
@@ -17,8 +19,11 @@ from smtpraft.spool.types import (
     MessageInfo,
     MessageNotFound,
     Outcome,
+    PlainMessage,
     Recipient,
     RecipientState,
+    Reportable,
+    Result,
     id_of_number,
     message_id,
     number_of,
@@ -57,6 +62,32 @@ class FakeNode:
         return self.contact
 
 
+class Committed:
+    """An `Announced` message."""
+
+    def __init__(self, info: MessageInfo) -> None:
+        self._info = info
+
+    def info(self) -> MessageInfo:
+        return self._info
+
+    def plain(self) -> PlainMessage | None:
+        info = self._info
+        if len(info.recipients) > 1:
+            return None
+        return info.id, info.epoch, info.sender, info.recipients[0].address, info.client_host, 0, info.size_bytes
+
+
+def _decoded(encoded: msgspec.Raw) -> Outcome:
+    header = msgspec.msgpack.decode(encoded, type=commands.FullOutcomeHeader)
+    [one] = header.results
+    state = commands.STATES[one.state]
+    result = Result(one.ordinal, one.attempt, state, one.delay_ms, one.status, one.reply, one.server, one.tls)
+    outcome = Outcome(id_of_number(header.number), header.epoch, (result,))
+    assert msgspec.msgpack.encode(commands.outcome_header(outcome, names_servers=True)) == bytes(encoded)
+    return outcome
+
+
 class FakeQueue:
     """What `Delivery` sees of `SpoolClient`. `offset_ms` moves its time, `jumped_ms` of which never passed."""
 
@@ -78,6 +109,9 @@ class FakeQueue:
         self.found = 0
         self._callbacks: list[Callable[[Changes], None]] = []
         self._committed_callbacks: list[Callable[[Sequence[MessageInfo]], None]] = []
+        self._take_plain: Callable[[list[Announced], int], int] = lambda messages, now_ms: 0
+        self.encoded = 0
+        """The number of outcomes that came from plain jobs."""
         self._index = 0
         self._changed = asyncio.Event()
         self._started_s: float | None = None
@@ -107,7 +141,15 @@ class FakeQueue:
         """Subscribe to the messages given to `commit`, which are announced before they are applied."""
         self._committed_callbacks.append(callback)
 
-    async def report(self, outcomes: Sequence[Outcome], committed: Callable[[int], object] | None = None) -> list[bool]:
+    def offer_plain(self, take: Callable[[list[Announced], int], int]) -> None:
+        self._take_plain = take
+
+    def body_view(self, index: int, offset: int, size_bytes: int) -> memoryview | None:
+        return memoryview(self.bodies[message_id(index)][0]) if self.in_memory else None
+
+    async def report(
+        self, outcomes: Sequence[Reportable], committed: Callable[[int], object] | None = None
+    ) -> list[bool]:
         self.reports += 1
         await asyncio.sleep(self.commit_s)
         if committed is not None:
@@ -212,11 +254,12 @@ class FakeQueue:
             self.tell(accepted=(info,))
         return info
 
-    def commit(self, recipients: Sequence[Sequence[str]]) -> list[MessageInfo]:
+    def commit(self, recipients: Sequence[Sequence[str]], content: bytes = CONTENT) -> list[MessageInfo]:
         """Queue messages whose commands are committed, and not applied yet as far as `Changes` tell."""
-        infos = [self.accept(each, silent=True) for each in recipients]
-        for callback in self._committed_callbacks:
-            callback(infos)
+        infos = [self.accept(each, content, silent=True) for each in recipients]
+        others = infos[self._take_plain([Committed(info) for info in infos], self.now_ms()) :]
+        for callback in self._committed_callbacks if others else ():
+            callback(others)
         return infos
 
     def move(self, info: MessageInfo, owner: NodeId) -> MessageInfo:
@@ -267,8 +310,11 @@ class FakeQueue:
         """Return when no message of this node is left."""
         await self.wait(lambda: not any(info.owner == ME for info in self.infos.values()), timeout_s)
 
-    def _apply(self, outcome: Outcome) -> bool:
+    def _apply(self, outcome: Reportable) -> bool:
         """By the rules of `Outcome`: all or nothing, current epoch, recipients open, attempts unrecorded."""
+        if not isinstance(outcome, Outcome):
+            self.encoded += 1
+            outcome = _decoded(outcome)
         self.outcomes.append(outcome)
         info = self.infos.get(outcome.message)
         if info is None or info.epoch != outcome.epoch or info.owner != ME:

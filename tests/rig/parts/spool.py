@@ -230,6 +230,10 @@ class Single:
     async def read_index(self, *, deadline_s: float | None = None) -> int:
         return len(self.bench.journal.items)
 
+    def view_in_memory(self, index: int, start: int, stop: int) -> memoryview | None:
+        piece = self.entry_in_memory(index, start, stop)
+        return None if piece is None else memoryview(piece)
+
     def entry_in_memory(self, index: int, start: int, stop: int) -> bytes | None:
         return None if index < self.first_index else self.bench.journal.read_entry(index)[start:stop]
 

@@ -191,7 +191,7 @@ LANE: Final = (
         "the pipeline stuffs no dots",
         _PIPELINE,
         "attempt.text = _TEXT, text\n",
-        'attempt.text = _TEXT, text.replace(b"\\r\\n..", b"\\r\\n.")\n',
+        'attempt.text = _TEXT, bytes(text).replace(b"\\r\\n..", b"\\r\\n.")\n',
         quick=True,
         needs="mail",
     ),
@@ -212,10 +212,10 @@ LANE: Final = (
     Bug(
         "the pipeline records a delivery for the message behind",
         _PIPELINE,
-        "        assert attempt.content is not None\n",
+        "        seconds = self._loop.time() - attempt.started\n",
         "        if behind is not None and behind.envelope:\n"
         "            attempt.job, behind.job = behind.job, attempt.job\n"
-        "        assert attempt.content is not None\n",
+        "        seconds = self._loop.time() - attempt.started\n",
         needs="backlog",
     ),
     Bug(

@@ -51,6 +51,7 @@ class OfferedJobs:
         self.draining = True  # so `Pipeline` returns when it has no job: the node keeps idle connections
         self.taken_ahead = 0
         self.body_in_memory: Callable[[MessageInfo], list[bytes] | None] = lambda info: contents.get(info.id)
+        self.body_view: Callable[[int, int, int], memoryview | None] = lambda index, offset, size_bytes: None
         self.in_contact = permits.in_contact
 
     def add(self, offer: calls.Offer, content: list[bytes]) -> bool:
@@ -115,6 +116,9 @@ class OfferedJobs:
         is_open = not (connection.is_broken or connection.is_spent)
         state = calls.ConnectionFacts(is_open, connection.allows_fast_path, connection.messages)
         self._tell(calls.Delivered(self._session, self._forget(job), answers, seconds, state))
+
+    def conclude_plain(self, job: Job, code: int, text: str, peer: RemoteHost, seconds: float) -> None:
+        raise AssertionError("a worker has no plain jobs")
 
     def session_worked(self, queue: DestinationQueue) -> None:
         """Do nothing: the node infers it from `Delivered`."""
