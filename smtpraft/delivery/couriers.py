@@ -17,7 +17,7 @@ from typing import Final, Protocol
 
 from smtpraft.config import DeliverySettings
 from smtpraft.delivery.addresses import BadAddress, split
-from smtpraft.delivery.attempt import NO_HOST, Answer, OutgoingMail, RemoteHost, Verdict, deferred, failed
+from smtpraft.delivery.attempt import NO_HOST, Answer, OutgoingMail, RemoteHost, Reply, Verdict, deferred, failed
 from smtpraft.delivery.content.text import SignAgain, examined
 from smtpraft.delivery.destination import DestinationQueue, FailureEffect, Job
 from smtpraft.delivery.discard import DISCARDED
@@ -82,8 +82,8 @@ class WorkSource(Protocol):
     ) -> None:
         """End an attempt, and report its result to the cluster."""
 
-    def conclude_plain(self, job: Job, code: int, text: str, peer: RemoteHost, seconds: float) -> None:
-        """Like `conclude`, for a plain job whose final dot got this positive reply."""
+    def conclude_plain(self, job: Job, replies: list[Reply], peer: RemoteHost, seconds: float) -> None:
+        """Like `conclude`, for a plain job with positive replies: one for all recipients, or one for each."""
 
     def report_deliveries(self, job: Job, answered: Answered, peer: RemoteHost) -> None:
         """Report the deliveries of an attempt that goes on, and remove them from `answered`."""

@@ -54,7 +54,8 @@ cdef class Job:
     cdef public object state, due_ms, epoch, outcome
     cdef public dict reported
     cdef public bint is_plain, has_ended
-    cdef public str id, sender, address, client
+    cdef public str id, sender, client
+    cdef public list addresses
     cdef public object offset, size_bytes, accepted_ms, origin, unfold
 
     cpdef Py_ssize_t recipient_count(self) except -1

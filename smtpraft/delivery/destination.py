@@ -377,19 +377,20 @@ class Item:
 class Job:
     """The recipients of one message at one destination. A job has at most one running attempt.
 
-    A *plain* job is all that delivery has of a new message for one recipient, from its commit to its result. Reading
-    `item` or `recipients` unfolds it into an ordinary job in the same state, so only the fast path knows of plain jobs.
+    *Plain* jobs are all that delivery has of a new message, from its commit to its results. Reading `item` or
+    `recipients` unfolds the message's jobs into ordinary ones in the same states, so only the fast path knows of them.
     """
 
     __slots__ = (
         *("_item", "_recipients", "due_ms", "epoch", "is_plain", "ordinals", "outcome", "queue", "reported", "state"),
-        *("accepted_ms", "address", "client", "has_ended", "id", "offset", "origin", "sender", "size_bytes", "unfold"),
+        *("accepted_ms", "addresses", "client", "has_ended", "id", "offset", "origin", "sender", "size_bytes"),
+        "unfold",
     )
 
     if TYPE_CHECKING:  # only a plain job has these; see `PlainMessage`. Its `epoch` is its log index.
         id: MessageId
         sender: str
-        address: str
+        addresses: list[str]  # in the order of `ordinals`
         client: str
         offset: int
         size_bytes: int
@@ -439,7 +440,7 @@ class Job:
 
     def recipient_count(self) -> int:
         """Return the length of `recipients`, without unfolding the job."""
-        return 1 if self.is_plain else len(self._recipients)
+        return len(self.ordinals) if self.is_plain else len(self._recipients)
 
     @property
     def current(self) -> bool:

@@ -7,7 +7,8 @@ from smtpraft.delivery.destination cimport Job
 cdef object _IS_DELIVERED, _DELIVERED, _DELIVERED_NUMBER, _encode
 cdef dict _SHAPES
 
-cpdef plain_delivery(Job job, object code, str text, object peer, object metrics)
+@cython.locals(place=Py_ssize_t, text=str)
+cpdef plain_delivery(Job job, list replies, object peer, object metrics)
 cdef str _with_security(str reply, str security)
 cdef _count_delivery(object metrics, str security)
 cdef _server_name(object destination, object peer)

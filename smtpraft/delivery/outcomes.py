@@ -33,6 +33,7 @@ from smtpraft.delivery.attempt import (
     TEXT_CHARS_MAX,
     Answer,
     RemoteHost,
+    Reply,
     Verdict,
     clipped,
     deferred,
@@ -356,20 +357,24 @@ class Concluder:
             log_dead_letter(info, lost)
 
 
-def plain_delivery(job: Job, code: int, text: str, peer: RemoteHost, metrics: DeliveryMetrics) -> Raw:
-    """Log and count a plain job whose final dot got a positive reply. Return its `FullOutcomeHeader`, encoded."""
+def plain_delivery(job: Job, replies: list[Reply], peer: RemoteHost, metrics: DeliveryMetrics) -> Raw:
+    """Log and count the deliveries of `Reporter.conclude_plain`. Return their `FullOutcomeHeader`, encoded."""
+    assert len(replies) in (1, len(job.addresses))
     destination, security = job.queue.destination, peer.security
-    text = text[:TEXT_CHARS_MAX]
-    status = success_status(code, text)
-    _count_delivery(metrics, security)
-    if log.isEnabledFor(logging.INFO):  # as in `log_result`
-        what = (job.id, job.sender, job.address, destination.name, peer.host or destination.site, job.size_bytes)
-        how = (code, status, text, END_OF_DATA, peer.address or "-", 1, 0.0, security or "-")
-        log_event(log, MessageEvent(DELIVERY, what + how))
-    reply = _with_security(clipped(f"{code} {text}", REPLY_BYTES_MAX), security)
     server = clipped(_server_name(destination, peer), SERVER_CHARS_MAX)
-    result = (0, 1, _DELIVERED_NUMBER, 0, status, reply, server, security)
-    return Raw(_encode((job.epoch << ORDINAL_BITS, job.epoch, (result,), 0, 0, ())))
+    results = []
+    for place, address in enumerate(job.addresses):
+        reply = replies[place % len(replies)]
+        code, text = reply.code, reply.text[:TEXT_CHARS_MAX]
+        status = success_status(code, text)
+        _count_delivery(metrics, security)
+        if log.isEnabledFor(logging.INFO):  # as in `log_result`
+            what = (job.id, job.sender, address, destination.name, peer.host or destination.site, job.size_bytes)
+            how = (code, status, text, END_OF_DATA, peer.address or "-", 1, 0.0, security or "-")
+            log_event(log, MessageEvent(DELIVERY, what + how))
+        stored = _with_security(clipped(f"{code} {text}", REPLY_BYTES_MAX), security)
+        results.append((job.ordinals[place], 1, _DELIVERED_NUMBER, 0, status, stored, server, security))
+    return Raw(_encode((job.epoch << ORDINAL_BITS, job.epoch, results, 0, 0, ())))
 
 
 def _with_security(reply: str, security: str) -> str:

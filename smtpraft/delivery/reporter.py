@@ -17,7 +17,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from smtpraft.delivery.attempt import NO_HOST, Answer, RemoteHost, Verdict
+from smtpraft.delivery.attempt import NO_HOST, Answer, RemoteHost, Reply, Verdict
 from smtpraft.delivery.couriers import Answered, WorkSource
 from smtpraft.delivery.destination import Job
 from smtpraft.delivery.interfaces import FindRecipients, MailQueue, QueueSigner
@@ -129,8 +129,7 @@ class Reporter:
                     reported=job.reported,
                 )
         except Exception:
-            failure = StepFailed("recording an attempt raised an error", traceback.format_exc())
-            self._start_task(self._hold_and_put_back(job, failure), "delivery-hold")
+            self._hold_unrecorded(job)
             return
         if delivered is not None:
             self._report(job, delivered)
@@ -144,10 +143,20 @@ class Reporter:
         else:
             self._begin_notice(job, outcome, notice)
 
-    def conclude_plain(self, job: Job, code: int, text: str, peer: RemoteHost, seconds: float) -> None:
-        """Like `conclude`, for a plain job whose final dot got this positive reply."""
+    def conclude_plain(self, job: Job, replies: list[Reply], peer: RemoteHost, seconds: float) -> None:
+        """Like `conclude`, for a plain job with positive replies: one for all recipients, or one for each."""
         self._metrics.observe(job.queue.transport_name, seconds)
-        self._report(job, plain_delivery(job, code, text, peer, self._metrics))
+        try:
+            outcome = plain_delivery(job, replies, peer, self._metrics)
+        except Exception:
+            self._hold_unrecorded(job)
+            return
+        self._report(job, outcome)
+
+    def _hold_unrecorded(self, job: Job) -> None:
+        """Hold the job's message as poison, because of the exception that is being handled."""
+        failure = StepFailed("recording an attempt raised an error", traceback.format_exc())
+        self._start_task(self._hold_and_put_back(job, failure), "delivery-hold")
 
     def _begin_notice(self, job: Job, outcome: Outcome, notice: Notice) -> None:
         named = {one.ordinal for one in notice.recipients}

@@ -4,7 +4,9 @@ import cython
 
 from smtpraft.delivery.destination cimport DestinationQueue, Item, Job
 
-cdef object _IDLE, _WAITING, _READY, _BUSY, _REPORTED, _COUNTED, _VOID, _GONE
+cdef object _IDLE, _WAITING, _READY, _BUSY, _REPORTED, _COUNTED, _VOID, _GONE, _DISCARD, _SMTP, _LMTP
+
+cdef bint _is_as_committed(object info, Job job) except -1
 
 
 @cython.final
@@ -22,10 +24,19 @@ cdef class Schedule:
     cdef public set deferring
 
     cpdef load_committed(self, object infos, object now_ms)
-    @cython.locals(count=Py_ssize_t, at_domain=str, address=str, plain=tuple, queue=DestinationQueue, job=Job)
+    @cython.locals(count=Py_ssize_t, addresses=list, plain=tuple, queue=DestinationQueue)
     cpdef Py_ssize_t load_plain(self, list messages, object now_ms) except -1
-    @cython.locals(item=Item)
-    cpdef _unfold(self, Job job)
+    @cython.locals(address=str)
+    cdef dict _grouped(self, object sender, list addresses, dict by_domain)
+    @cython.locals(addresses=list, ordinals=list, jobs=list, queue=DestinationQueue, job=Job)
+    cdef _take_in_plain(self, object origin, tuple plain, dict groups, object now_ms)
+    @cython.locals(job=Job)
+    cdef _end_plain(self, object message, list jobs)
+    @cython.locals(recipient_count=Py_ssize_t, other=Job)
+    cdef _release_plain(self, Job job)
+    @cython.locals(item=Item, job=Job)
+    cdef _unfold(self, object message)
+    cdef Item _item_for(self, Job job)
     @cython.locals(item=Item, job=Job)
     cpdef load(self, object info, object now_ms, bint noted=*)
     @cython.locals(item=Item, job=Job)
@@ -35,6 +46,7 @@ cdef class Schedule:
     @cython.locals(job=Job)
     cdef _place_each(self, Item item, list jobs, object now_ms)
     cdef DestinationQueue _queue_of(self, object info, object recipient)
+    cdef DestinationQueue _queue_at(self, object destination)
     cdef _place(self, Job job, object due_ms, object now_ms)
     cdef _make_ready(self, Job job)
     cpdef next_due_ms(self, object now_ms)

@@ -9,7 +9,8 @@ that result. So a slow report never causes a duplicate.
 Invariant: after a change of routes, a message is regrouped only while none of its jobs is in progress. So a recipient
 is never in an attempt at its old destination and in one at its new destination.
 
-Invariant: a plain job (see `Job`) is unfolded before anything but its delivery changes its message or its route.
+Invariant: a plain job (see `Job`) is unfolded before anything but its delivery changes its message or its route. The
+jobs of one message are unfolded together.
 
 Only `_level_out`, which runs once in hundreds of messages, takes longer with more destinations.
 """
@@ -26,7 +27,7 @@ from msgspec.structs import replace
 
 from smtpraft.delivery.backlog import NOTED_MAX, Backlog, ById, ByNumber, ByTime, Search
 from smtpraft.delivery.destination import DestinationQueue, Item, Job, JobState
-from smtpraft.delivery.routes import NO_ROUTE, Destination, Routes
+from smtpraft.delivery.routes import NO_ROUTE, Destination, RouteKind, Routes
 from smtpraft.spool.types import (
     TIME_MAX_MS,
     Announced,
@@ -34,6 +35,7 @@ from smtpraft.spool.types import (
     MessageId,
     MessageInfo,
     Outcome,
+    PlainMessage,
     Recipient,
     Reportable,
     number_of,
@@ -42,6 +44,7 @@ from smtpraft.types import NodeId
 
 NOT_FOUND_RETRY_MS: Final = 10_000
 ATTEMPT_RECIPIENTS_MAX: Final = 500  # per attempt: its results and its notification must fit into one log entry
+PLAIN_RECIPIENTS: Final = 20  # a message with more gets ordinary jobs
 WAITING_STALE_MAX: Final = 1000
 KEPT_SHARE: Final = 8  # an eviction keeps the earliest 1/8 of the waiting jobs
 LEVEL_SHARE: Final = 64  # levelling frees 1/64 of the capacity at once, which takes some milliseconds
@@ -66,6 +69,9 @@ _REPORTED: Final = JobState.REPORTED
 _COUNTED: Final = JobState.COUNTED
 _VOID: Final = JobState.VOID
 _GONE: Final = JobState.GONE
+_DISCARD: Final = RouteKind.DISCARD
+_SMTP: Final = RouteKind.SMTP
+_LMTP: Final = RouteKind.LMTP
 
 
 class Schedule:
@@ -94,7 +100,7 @@ class Schedule:
         self._loaded_max = loaded_max
         self._make_queue = make_queue
         self._items: dict[MessageId, Item] = {}
-        self._plain: dict[MessageId, Job] = {}  # no message is both here and in `_items`
+        self._plain: dict[MessageId, list[Job]] = {}  # no message is both here and in `_items`
         self._waiting: list[tuple[int, int, Job]] = []
         self._order = itertools.count()
         self._touched: set[MessageId] | None = None
@@ -146,12 +152,13 @@ class Schedule:
         """Load a message or update its state. If it does not fit, it goes to `backlog`; `noted` means it came from
         there.
         """
-        job = self._plain.get(info.id)
-        if job is not None:
-            if info.epoch == job.epoch and not (info.held or info.recipients[0].attempts or job.has_ended):
-                job.accepted_ms = info.accepted_ms
+        jobs = self._plain.get(info.id)
+        if jobs is not None:
+            if _is_as_committed(info, jobs[0]):
+                for job in jobs:
+                    job.accepted_ms = info.accepted_ms
                 return
-            self._unfold(job)
+            self._unfold(info.id)
         item = self._items.get(info.id)
         if item is None:
             if info.owner == self._node and not info.held and self.ended.get(info.id) != info.epoch:
@@ -244,6 +251,9 @@ class Schedule:
             destination = NO_ROUTE
         else:
             destination = routes.find(recipient.address, info.sender_for(recipient)) or NO_ROUTE
+        return self._queue_at(destination)
+
+    def _queue_at(self, destination: Destination) -> DestinationQueue:
         queue = self.queues.get(destination)
         if queue is None:
             queue = self.queues[destination] = self._make_queue(destination)
@@ -268,55 +278,121 @@ class Schedule:
     # --- Plain jobs
 
     def load_plain(self, messages: list[Announced], now_ms: int) -> int:
-        """Like `load_committed`, as plain jobs. Stop at the first message that is not plain; return how many were.
+        """Like `load_committed`, with plain jobs where possible. Return how many of the first messages are loaded.
 
-        A job is plain only while memory is less than half full, and its destination has a session open.
+        It stops when memory is half full, and at mail for `discard:`, which needs no job at all.
         """
-        routes, unfold = self._routes, self._unfold
-        if routes.has_gaps:
+        if self._routes.has_gaps:
             return 0
-        goes_by_sender = routes.goes_by_sender
-        count, at_domain = 0, ""
-        queue: DestinationQueue | None = None
-        for origin in messages:
+        goes_by_sender = self._routes.goes_by_sender
+        by_domain: dict[str, DestinationQueue] = {}
+        for count, origin in enumerate(messages):
             plain = origin.plain()
-            if plain is None or (self.loaded + 1) * 2 > self._loaded_max:
-                break
-            message, index, sender, address, client, offset, size_bytes = plain
-            if goes_by_sender or not at_domain or not address.endswith(at_domain):
-                queue = self.queues.get(routes.find(address, sender) or NO_ROUTE)
-                at_domain = address[address.rfind("@") :] if "@" in address else ""
-            if queue is None or not queue.connections or message in self._items or message in self._plain:
-                break
-            job = self._plain[message] = Job(None, queue, (0,))
-            job.id, job.epoch, job.sender, job.address, job.client = message, index, sender, address, client
+            if plain is None:
+                self.load_committed((origin.info(),), now_ms)
+                continue
+            message, _, sender, addresses, _, _, _ = plain
+            if len(addresses) > PLAIN_RECIPIENTS or message in self._items or message in self._plain:
+                self.load_committed((origin.info(),), now_ms)
+                continue
+            if (self.loaded + len(addresses)) * 2 > self._loaded_max:
+                return count
+            if goes_by_sender:
+                by_domain.clear()
+            groups = self._grouped(sender, addresses, by_domain)
+            kinds = [queue.destination.transport for queue in groups]
+            if _DISCARD in kinds:
+                return count
+            if kinds.count(_SMTP) + kinds.count(_LMTP) == len(kinds):
+                self._take_in_plain(origin, plain, groups, now_ms)
+            else:
+                self.load_committed((origin.info(),), now_ms)
+        return len(messages)
+
+    def _grouped(
+        self, sender: str, addresses: list[str], by_domain: dict[str, DestinationQueue]
+    ) -> dict[DestinationQueue, list[int]]:
+        """Return the ordinals of `addresses` by destination. `by_domain` caches the routes."""
+        groups: dict[DestinationQueue, list[int]] = {}
+        for ordinal, address in enumerate(addresses):
+            at_domain = address[max(0, address.rfind("@")) :]
+            queue = by_domain.get(at_domain)
+            if queue is None:
+                queue = by_domain[at_domain] = self._queue_at(self._routes.find(address, sender) or NO_ROUTE)
+            groups.setdefault(queue, []).append(ordinal)
+        return groups
+
+    def _take_in_plain(
+        self, origin: Announced, plain: PlainMessage, groups: dict[DestinationQueue, list[int]], now_ms: int
+    ) -> None:
+        """Add a message as one plain job for each destination."""
+        message, index, sender, addresses, client, offset, size_bytes = plain
+        jobs = self._plain[message] = []
+        for queue, ordinals in groups.items():
+            job = Job(None, queue, tuple(ordinals))
+            job.id, job.epoch, job.sender, job.client = message, index, sender, client
+            job.addresses = [addresses[ordinal] for ordinal in ordinals]
             job.offset, job.size_bytes, job.accepted_ms, job.has_ended = offset, size_bytes, now_ms, False
-            job.origin, job.unfold = origin, unfold
-            if self._touched is not None:
-                self._touched.add(message)
-            self.loaded += 1
+            job.origin, job.unfold = origin, self._unfold_job
+            jobs.append(job)
             queue.loaded += 1
             self._make_ready(job)
-            count += 1
-        return count
+        self.loaded += len(addresses)
+        if self._touched is not None:
+            self._touched.add(message)
 
-    def _unfold(self, job: Job) -> None:
-        """Turn a plain job into the ordinary one that it would be by now."""
-        item = job.item = Item(replace(job.origin.info(), accepted_ms=job.accepted_ms), self._routing)
-        item.gone = job.has_ended
-        if job.state is _GONE:
-            return
+    def _end_plain(self, message: MessageId, jobs: list[Job]) -> None:
+        """Begin `_remove` for a message with plain jobs. It is unfolded unless all of them have been delivered."""
+        is_delivered = True
+        for job in jobs:
+            job.has_ended = True
+            if job.state is _COUNTED:
+                self._release_plain(job)
+            elif job.state is _READY or job.state is _BUSY:
+                is_delivered = False
+        if not is_delivered:
+            self._unfold(message)
+
+    def _release_plain(self, job: Job) -> None:
+        """Drop a plain job, and its message if the other jobs are gone too."""
+        job.state = _GONE
+        job.queue.loaded -= 1
+        recipient_count = 0
+        for other in self._plain[job.id]:
+            if other.state is not _GONE:
+                return
+            recipient_count += len(other.ordinals)
         del self._plain[job.id]
-        self._items[job.id] = item
-        item.jobs[job.queue] = job
-        if job.state is _BUSY:
-            job.recipients = item.info.recipients
-        elif job.state is not _READY:
-            job.reported = {0: 1}
+        self.loaded -= recipient_count
+
+    def _unfold(self, message: MessageId) -> None:
+        """Turn the plain jobs of a message into the ordinary ones that they would be by now."""
+        jobs = self._plain.pop(message)
+        item = self._items[message] = self._item_for(jobs[0])
+        for job in jobs:
+            job.item = item
+            if job.state is _GONE:
+                continue
+            item.jobs[job.queue] = job
+            if job.state is _BUSY:
+                job.recipients = tuple([item.info.recipients[ordinal] for ordinal in job.ordinals])
+            elif job.state is not _READY:
+                job.reported = dict.fromkeys(job.ordinals, 1)
+
+    def _unfold_job(self, job: Job) -> None:
+        if job.state is _GONE:  # its message may have left the schedule
+            job.item = self._item_for(job)
+        else:
+            self._unfold(job.id)
 
     def _unfold_all(self) -> None:
-        for job in list(self._plain.values()):
-            self._unfold(job)
+        for message in list(self._plain):
+            self._unfold(message)
+
+    def _item_for(self, job: Job) -> Item:
+        item = Item(replace(job.origin.info(), accepted_ms=job.accepted_ms), self._routing)
+        item.gone = job.has_ended
+        return item
 
     # --- A change of routes
 
@@ -427,7 +503,7 @@ class Schedule:
     def put_back(self, job: Job, now_ms: int, *, first: bool = False) -> None:
         """Take back a job whose attempt has no result; with `first`, at the front of its queue."""
         if job.is_plain:
-            self._unfold(job)
+            self._unfold(job.id)
         assert job.state is _BUSY
         assert not job.reported, "see `end_after_parts`"
         job.recipients = ()
@@ -544,20 +620,13 @@ class Schedule:
     @property
     def unrecorded(self) -> list[MessageId]:
         """The messages with a running attempt, or with a result that the cluster has not accepted yet."""
-        return [message for message, job in self._plain.items() if job.state in (_BUSY, _REPORTED)] + [
-            message
-            for message, item in self._items.items()
-            if any(job.state in (_BUSY, _REPORTED) for job in item.jobs.values())
-        ]
+        plain = [message for message, jobs in self._plain.items() if _has_unrecorded(jobs)]
+        return plain + [message for message, item in self._items.items() if _has_unrecorded(item.jobs.values())]
 
     def _remove(self, message: MessageId) -> None:
-        job = self._plain.get(message)
-        if job is not None:
-            job.has_ended = True
-            if job.state is _COUNTED:
-                self._release(job)
-            elif job.state is not _REPORTED:
-                self._unfold(job)
+        jobs = self._plain.get(message)
+        if jobs is not None:
+            self._end_plain(message, jobs)
         item = self._items.get(message)
         if item is None:
             return
@@ -574,10 +643,7 @@ class Schedule:
     def _release(self, job: Job) -> None:
         """Drop a job whose item was kept only for its attempt."""
         if job.is_plain:
-            job.state = _GONE
-            del self._plain[job.id]
-            job.queue.loaded -= 1
-            self.loaded -= 1
+            self._release_plain(job)
             return
         self._drop_job(job)
         if not job.item.jobs:
@@ -833,6 +899,16 @@ class Schedule:
             self._drop(item)
         queue.ready.extend(reversed(kept))
         self.backlog.note_first(queue, sorted(numbers))
+
+
+def _is_as_committed(info: MessageInfo, job: Job) -> bool:
+    """True if nothing has happened to the message of a plain job since its commit."""
+    attempts = [recipient.attempts for recipient in info.recipients]
+    return info.epoch == job.epoch and not (info.held or job.has_ended or any(attempts))
+
+
+def _has_unrecorded(jobs: Iterable[Job]) -> bool:
+    return any(job.state in (_BUSY, _REPORTED) for job in jobs)
 
 
 def _is_applied(job: Job) -> bool:

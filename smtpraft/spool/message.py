@@ -70,10 +70,10 @@ class QueuedMessage(msgspec.Struct, gc=False):
 
     def plain(self) -> PlainMessage | None:
         """See `Announced`. Only for a result of `accepted` without chunks."""
-        if len(self.recipients) != 1 or self.flags & FLAG_EXTRAS:
+        if self.flags & FLAG_EXTRAS:
             return None
-        address, client = self.recipients[0].address, self.auth or self.client_host
-        return id_of_number(self.number), self.epoch, self.sender, address, client, self.body_offset, self.body_bytes
+        addresses, client = [recipient.address for recipient in self.recipients], self.auth or self.client_host
+        return id_of_number(self.number), self.epoch, self.sender, addresses, client, self.body_offset, self.body_bytes
 
     def info(self) -> MessageInfo:
         """Return an immutable `MessageInfo` of the message's current state."""

@@ -302,8 +302,8 @@ class MessageInfo(msgspec.Struct, frozen=True, gc=False):
         return parts.get(state, state == self.state)
 
 
-PlainMessage = tuple[MessageId, int, str, str, str, int, int]
-"""(id, log index, sender, recipient, the client's login or else its address, the body's offset and size)."""
+PlainMessage = tuple[MessageId, int, str, list[str], str, int, int]
+"""(id, log index, sender, recipients, the client's login or else its address, the body's offset and size)."""
 
 
 class Announced(Protocol):
@@ -313,7 +313,7 @@ class Announced(Protocol):
         """Return the message's metadata for delivery."""
 
     def plain(self) -> PlainMessage | None:
-        """Return what the first attempt needs. None if it has several recipients, DSN parameters, or is forwarded."""
+        """Return what the first attempt needs. None if the message has DSN parameters, or is forwarded."""
 
 
 class Result(msgspec.Struct, frozen=True, gc=False):

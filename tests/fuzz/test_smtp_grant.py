@@ -134,5 +134,5 @@ async def test_delivery_learns_the_user_at_the_commit() -> None:
         await side.hear(packet)
     assert announced[1].info().auth == ANN
     info = announced[1].info()
-    [recipient], [part] = info.recipients, info.parts
-    assert announced[1].plain() == (info.id, info.epoch, info.sender, recipient.address, ANN, part.offset, part.length)
+    addresses, [part] = [recipient.address for recipient in info.recipients], info.parts
+    assert announced[1].plain() == (info.id, info.epoch, info.sender, addresses, ANN, part.offset, part.length)

@@ -21,7 +21,7 @@ from collections.abc import Callable, Sequence
 from typing import Final, Protocol
 
 from smtpraft.config import DeliverySettings
-from smtpraft.delivery.attempt import END_OF_DATA, OutgoingMail, RemoteHost, answer_of
+from smtpraft.delivery.attempt import END_OF_DATA, OutgoingMail, RemoteHost, Reply, answer_of
 from smtpraft.delivery.content import text as texts
 from smtpraft.delivery.couriers import Answered
 from smtpraft.delivery.destination import SMALL_BYTES, DestinationQueue, Job
@@ -71,7 +71,7 @@ class PipelineSource(Protocol):
     def conclude(
         self, job: Job, answered: Answered, content: Sequence[bytes], peer: RemoteHost, seconds: float
     ) -> None: ...
-    def conclude_plain(self, job: Job, code: int, text: str, peer: RemoteHost, seconds: float) -> None: ...
+    def conclude_plain(self, job: Job, replies: list[Reply], peer: RemoteHost, seconds: float) -> None: ...
     def session_worked(self, queue: DestinationQueue) -> None: ...
     def kick(self, queue: DestinationQueue) -> None: ...
 
@@ -340,8 +340,8 @@ class Pipeline:
         connection.in_transaction = behind is not None and behind.stage is _ENVELOPE
         seconds = self._loop.time() - attempt.started
         if attempt.job.is_plain:
-            reply = connection.replies.popleft()
-            self._source.conclude_plain(attempt.job, reply.code, reply.text, self._peer, seconds)
+            replies = [connection.replies.popleft() for _ in range(reply_count)]
+            self._source.conclude_plain(attempt.job, replies, self._peer, seconds)
         else:
             _copy_content(attempt)
             assert attempt.content is not None
@@ -398,7 +398,7 @@ class Pipeline:
         view = self._source.body_view(job.epoch, job.offset, job.size_bytes)
         if view is None or not is_wire_ready(view) or not texts.has_sound_header(view):
             return False
-        envelope = plain_envelope(job.sender, [job.address], job.size_bytes, self._extensions)
+        envelope = plain_envelope(job.sender, job.addresses, job.size_bytes, self._extensions)
         if not 0 < len(envelope) <= ENVELOPE_BYTES_MAX:
             return False
         attempt.view, attempt.envelope = view, envelope

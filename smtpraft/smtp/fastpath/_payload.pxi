@@ -188,16 +188,14 @@ cdef class ProposedMessage(LaneProposal):
         return 0
 
     def plain(self):
-        """Return the `PlainMessage`, or None. Equal to `QueuedMessage.accepted(…).plain()`."""
+        """Return the `PlainMessage`. Equal to `QueuedMessage.accepted(…).plain()`."""
         cdef char id[12]
-        if len(self._recipients) != 1:
-            return None
         write_id(id, self._index)
         return (
             PyUnicode_DecodeASCII(id, fmt.MESSAGE_ID_CHARS, NULL),
             self._index,
             self._sender.decode("ascii"),
-            (<bytes>self._recipients[0]).decode("ascii"),
+            [(<bytes>address).decode("ascii") for address in self._recipients],
             self._origin.user or self._origin.client_host,
             self._body_offset,
             self._body_bytes,

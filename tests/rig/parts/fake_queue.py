@@ -73,17 +73,17 @@ class Committed:
 
     def plain(self) -> PlainMessage | None:
         info = self._info
-        if len(info.recipients) > 1:
-            return None
-        return info.id, info.epoch, info.sender, info.recipients[0].address, info.client_host, 0, info.size_bytes
+        addresses = [recipient.address for recipient in info.recipients]
+        return info.id, info.epoch, info.sender, addresses, info.client_host, 0, info.size_bytes
 
 
 def _decoded(encoded: msgspec.Raw) -> Outcome:
     header = msgspec.msgpack.decode(encoded, type=commands.FullOutcomeHeader)
-    [one] = header.results
-    state = commands.STATES[one.state]
-    result = Result(one.ordinal, one.attempt, state, one.delay_ms, one.status, one.reply, one.server, one.tls)
-    outcome = Outcome(id_of_number(header.number), header.epoch, (result,))
+    results = tuple(
+        Result(x.ordinal, x.attempt, commands.STATES[x.state], x.delay_ms, x.status, x.reply, x.server, x.tls)
+        for x in header.results
+    )
+    outcome = Outcome(id_of_number(header.number), header.epoch, results)
     assert msgspec.msgpack.encode(commands.outcome_header(outcome, names_servers=True)) == bytes(encoded)
     return outcome
 

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from smtpraft.config import DeliverySettings
-from smtpraft.delivery.attempt import NO_HOST, RemoteHost
+from smtpraft.delivery.attempt import NO_HOST, RemoteHost, Reply
 from smtpraft.delivery.couriers import Answered
 from smtpraft.delivery.destination import DestinationQueue, Item, Job
 from smtpraft.delivery.routes import NO_ROUTE
@@ -117,7 +117,7 @@ class OfferedJobs:
         state = calls.ConnectionFacts(is_open, connection.allows_fast_path, connection.messages)
         self._tell(calls.Delivered(self._session, self._forget(job), answers, seconds, state))
 
-    def conclude_plain(self, job: Job, code: int, text: str, peer: RemoteHost, seconds: float) -> None:
+    def conclude_plain(self, job: Job, replies: list[Reply], peer: RemoteHost, seconds: float) -> None:
         raise AssertionError("a worker has no plain jobs")
 
     def session_worked(self, queue: DestinationQueue) -> None:
