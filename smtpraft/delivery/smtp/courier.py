@@ -1,7 +1,7 @@
 """The courier for SMTP and LMTP destinations, which delivers messages over one connection at a time.
 
-On an open connection, `pipeline` is the fast path. The coroutines here send the first message, and all that the fast
-path declines.
+`pipeline` is the fast path. The coroutines here open the connection, and send all that the fast path declines. A
+connection's first message takes the fast path only if its job is plain.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from smtpraft.delivery.destination import DestinationQueue, FailureEffect, Job
 from smtpraft.delivery.internet.sites import SiteFull
 from smtpraft.delivery.smtp.blame import Course, Failure
 from smtpraft.delivery.smtp.client import RECIPIENTS_PER_TRANSACTION, SmtpConnection, Stage
-from smtpraft.delivery.smtp.pipeline import Attempt, Pipeline
+from smtpraft.delivery.smtp.pipeline import Attempt, Pipeline, is_simple
 from smtpraft.delivery.smtp.session import Server, Timeouts
 from smtpraft.runtime.sandbox import StepFailed
 from smtpraft.spool.types import DsnRequest, MessageInfo, MessageNotFound, Recipient
@@ -121,6 +121,9 @@ class SmtpCourier:
             await self._attempt(attempt.job, attempt.job.item.info, attempt.content, attempt)
 
     async def _work(self, job: Job) -> None:
+        if (content := self._content_if_first(job)) is not None:
+            await self._attempt_first(job, content)
+            return
         info = job.item.info
         await self._memory.acquire(info.size_bytes)
         try:
@@ -130,6 +133,32 @@ class SmtpCourier:
             self._source.doubt(job)
         finally:
             self._memory.release(info.size_bytes)
+
+    def _content_if_first(self, job: Job) -> list[bytes] | None:
+        """Return the content of a plain job that needs a new connection and may take the fast path, otherwise None."""
+        if not job.is_plain or not is_simple(job) or self._reusable_connection() is not None:
+            return None
+        if self._has_hung_up or self._queue.evidence.has_failures:
+            return None  # the slow path decides whether to connect at all
+        view = self._source.body_view(job.epoch, job.offset, job.size_bytes)
+        return None if view is None else [bytes(view)]  # a view would hold the log's block while a dead host is tried
+
+    async def _attempt_first(self, job: Job, content: Sequence[bytes]) -> None:
+        """Like `_attempt`, on a new connection and by the fast path as far as it goes."""
+        attempt = Attempt(job, self._loop.time())
+        try:
+            connection = await self._ready_connection(())
+        except Exception as error:
+            answered: Answered = []
+            crowded = await self._handle_error(job, error, job.recipients, answered)
+            self._end_attempt(job, answered, content, attempt.started, crowded=crowded)
+            return
+        attempt.is_first = True
+        pipeline = Pipeline(self._source, self._queue, connection, self._peer)
+        if not connection.allows_fast_path or await pipeline.run(attempt):
+            await self._attempt(job, job.item.info, content, attempt)
+        elif not connection.usable:
+            self._leave()
 
     async def _attempt(
         self, job: Job, info: MessageInfo, content: Sequence[bytes], begun: Attempt | None = None
@@ -147,26 +176,41 @@ class SmtpCourier:
             if delivered := _deliveries(answered):
                 self._source.conclude(job, delivered, content, self._peer, self._loop.time() - started)
             raise
-        except Abandoned:
-            self._source.metrics.abandoned += 1
-            log.info("abandoned id=%s destination=%s", info.id, self._queue.destination)
-        except DestinationFailed as error:
-            crowded = self._source.session_failed(self._queue, error.answer) is FailureEffect.CROWDED
-            if answered or job.reported or not crowded:
-                answered += [(recipient, error.answer) for recipient in pending]
-        except SiteFull as full:
-            self._queue.blocked = crowded = True
-            full.wait(self._unblock)
-        except Undeliverable as error:
-            answered += [(recipient, error.answer) for recipient in pending]
-            self._source.session_worked(self._queue)
-        except StepFailed as error:
-            await self._source.hold(job, error)
-        except Exception:
-            # A bug must not stop other mail, nor be retried in a tight loop.
-            log.exception("attempt failed id=%s destination=%s", info.id, self._queue.destination)
-            answered += [(recipient, INTERNAL_ERROR) for recipient in pending]
-            self._leave(politely=False)
+        except Exception as error:
+            crowded = await self._handle_error(job, error, pending, answered)
+        self._end_attempt(job, answered, content, started, crowded=crowded)
+
+    async def _handle_error(self, job: Job, error: Exception, pending: Sequence[Recipient], answered: Answered) -> bool:
+        """Add what `error` means for `pending` to `answered`. Return True if the job only lacks a free connection."""
+        crowded = False
+        match error:
+            case Abandoned():
+                self._source.metrics.abandoned += 1
+                log.info("abandoned id=%s destination=%s", job.item.info.id, self._queue.destination)
+            case DestinationFailed(answer=answer):
+                crowded = self._source.session_failed(self._queue, answer) is FailureEffect.CROWDED
+                if answered or job.reported or not crowded:
+                    answered += [(recipient, answer) for recipient in pending]
+            case SiteFull():
+                self._queue.blocked = crowded = True
+                error.wait(self._unblock)
+            case Undeliverable(answer=answer):
+                answered += [(recipient, answer) for recipient in pending]
+                self._source.session_worked(self._queue)
+            case StepFailed():
+                await self._source.hold(job, error)
+            case _:
+                # A bug must not stop other mail, nor be retried in a tight loop.
+                message, destination = job.item.info.id, self._queue.destination
+                log.error("attempt failed id=%s destination=%s", message, destination, exc_info=error)
+                answered += [(recipient, INTERNAL_ERROR) for recipient in pending]
+                self._leave(politely=False)
+        return crowded
+
+    def _end_attempt(
+        self, job: Job, answered: Answered, content: Sequence[bytes], started: float, *, crowded: bool
+    ) -> None:
+        """Report the answers, or give the job back if there are none."""
         if self._has_hung_up:
             answered = _deliveries(answered)
         if answered:
@@ -223,7 +267,7 @@ class SmtpCourier:
                 self._source.report_deliveries(job, course.answered, self._peer)
             if begun is not None:
                 assert self._connection is not None
-                connection, is_reused = self._connection, True
+                connection, is_reused = self._connection, not begun.is_first
             elif self._has_hung_up:
                 raise Abandoned
             else:
@@ -315,14 +359,19 @@ class SmtpCourier:
                 queue.servers.failed(server)  # no other server was asked, so the probe begins with one
             self._source.session_broke(queue, answer._replace(concern=Concern.SITE))
 
+    def _reusable_connection(self) -> SmtpConnection | None:
+        """Return the open connection, if it can take another message."""
+        connection = self._connection
+        if connection is None or not connection.usable:
+            return None
+        messages_max = self._queue.messages_per_connection or self._source.settings.messages_per_connection
+        return connection if connection.messages < messages_max else None
+
     async def _ready_connection(self, asked: Collection[Server]) -> SmtpConnection:
         """Return a connection that can take another message; a new one avoids the servers in `asked`."""
-        connection = self._connection
-        if connection is not None:
-            messages_max = self._queue.messages_per_connection or self._source.settings.messages_per_connection
-            if connection.usable and connection.messages < messages_max:
-                return connection
-            self._leave()
+        if (connection := self._reusable_connection()) is not None:
+            return connection
+        self._leave()
         try:
             connection = await self._queue.servers.connect(
                 hostname=self._source.hostname, timeouts=self._timeouts, tls=self._source.tls, avoided=asked

@@ -109,7 +109,7 @@ async def first_session(
     finally:
         for task in trying:
             task.cancel()
-        for result in await asyncio.gather(*trying, return_exceptions=True):
+        for result in await asyncio.gather(*trying, return_exceptions=True) if trying else ():
             if isinstance(result, SmtpConnection):
                 result.quit()
 

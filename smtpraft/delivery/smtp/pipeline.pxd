@@ -17,6 +17,7 @@ cdef class Attempt:
     cdef public double started
     cdef public object stage, content, blocks, text, view
     cdef public bytes envelope, unsent
+    cdef public bint is_first
 
 
 @cython.final
@@ -33,6 +34,8 @@ cdef class Pipeline:
     @cython.locals(place=Py_ssize_t, count=Py_ssize_t, recipient_count=Py_ssize_t)
     cdef bint _go_on(self) except -1
     cdef _begin(self)
+    cdef _begin_first(self, Attempt attempt)
+    cdef _send_envelope(self, Attempt attempt)
     cdef _has_begun(self, Attempt attempt)
     cdef _begin_text(self, Attempt attempt)
     @cython.locals(end_bytes=Py_ssize_t)
@@ -41,6 +44,7 @@ cdef class Pipeline:
     cdef _send_dot(self, Attempt attempt)
     cdef _delivered(self, Attempt attempt, Py_ssize_t reply_count)
     cdef Attempt _taken(self)
+    cdef _try_to_prepare(self, Attempt attempt)
     cdef _prepare(self, Attempt attempt)
     cdef bint _prepare_plain(self, Attempt attempt) except -1
     cdef bytes _planned_envelope(self, Attempt attempt, list addresses)

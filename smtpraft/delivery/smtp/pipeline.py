@@ -4,7 +4,8 @@
     ▶ text of message 2   .   MAIL   RCPT   DATA (message 3)       one write and one round trip per message
 
 RFC 2920 §3.1 lets the next envelope follow a final dot. That is done when at least as many messages wait as there are
-connections; otherwise another connection can take the next message sooner.
+connections; otherwise another connection can take the next message sooner. Nothing follows the dot of a connection's
+first message: its replies show whether the server sends stray lines (`ServerChannel.refuse_stray_lines`).
 
 The fast path handles messages of up to 256 KiB that are in memory and need no conversion, and positive replies.
 Anything else continues in the coroutines of `courier` and `client`, from the stage that it has reached and with its
@@ -105,12 +106,14 @@ def plain_envelope(sender: str, recipients: list[str], size_bytes: int, extensio
 class Attempt:
     """One message in the pipeline. If `envelope` is empty, it needs the slow path and nothing of it has been sent."""
 
-    __slots__ = ("blocks", "content", "envelope", "job", "stage", "started", "text", "unsent", "view")
+    __slots__ = ("blocks", "content", "envelope", "is_first", "job", "stage", "started", "text", "unsent", "view")
 
     def __init__(self, job: Job, started: float) -> None:
         self.job = job
         self.started = started
         self.stage = _NEW
+        self.is_first = False
+        """True if the connection was opened for this message."""
         self.content: Sequence[bytes] | None = None
         self.view: memoryview | None = None
         """For a plain job, in place of `content`: its text in the log's block, which can be sent as it is."""
@@ -150,16 +153,20 @@ class Pipeline:
         self._end_bytes = SEALED_TEXT_BYTES_MAX - len(FINAL_DOT) if self._is_secure else PIECE_BYTES
         self._stuffer = DotStuffer()  # a text that ends with CRLF leaves it as new
 
-    async def run(self) -> list[Attempt]:
+    async def run(self, first: Attempt | None = None) -> list[Attempt]:
         """Deliver until a message needs the slow path. Return the unfinished attempts, in order.
 
         The list is empty if the connection was idle for `idle_timeout_s`, or the server closed it while idle.
+        With `first`, only that message is sent, and the list is empty if it was delivered.
         """
         connection = self._connection
-        connection.refuse_stray_lines()
         connection.on_event, connection.on_late = self._on_event, self._on_late
         try:
-            self._begin()
+            if first is None:
+                connection.refuse_stray_lines()
+                self._begin()
+            else:
+                self._begin_first(first)
             await self._over
         finally:
             connection.on_event = connection.on_late = None  # or the two would be a reference cycle
@@ -245,7 +252,17 @@ class Pipeline:
         attempt = self._current = self._taken()
         if attempt is None:
             self._idle()
-        elif not attempt.envelope:
+        else:
+            self._send_envelope(attempt)
+
+    def _begin_first(self, attempt: Attempt) -> None:
+        if self._source.may_complete(attempt.job):  # the job was taken before connecting, which can take minutes
+            self._try_to_prepare(attempt)
+        self._current = attempt
+        self._send_envelope(attempt)
+
+    def _send_envelope(self, attempt: Attempt) -> None:
+        if not attempt.envelope:
             self._leave()
         else:
             self._connection.write(attempt.envelope)
@@ -259,6 +276,9 @@ class Pipeline:
 
     def _begin_text(self, attempt: Attempt) -> None:
         """Stuff the text and start sending it, now that the whole envelope is accepted."""
+        if attempt.is_first and not self._may_complete():
+            self._leave()
+            return
         replies = self._connection.replies
         blocks, stuffer = attempt.blocks, self._stuffer
         text: bytes | memoryview
@@ -294,7 +314,8 @@ class Pipeline:
         connection, queue = self._connection, self._queue
         behind = None
         # Nothing follows a dot that gets several replies: if one were missing, the reply to MAIL would pass for it.
-        if len(queue.ready) >= queue.connections and connection.result_count(attempt.job.recipient_count()) == 1:
+        may_follow = not attempt.is_first and connection.result_count(attempt.job.recipient_count()) == 1
+        if may_follow and len(queue.ready) >= queue.connections:
             behind = self._next = self._taken()
             self._source.taken_ahead += behind is not None
         following = b"" if behind is None else behind.envelope
@@ -349,7 +370,9 @@ class Pipeline:
             answered = [(each, answers[place % reply_count]) for place, each in enumerate(attempt.job.recipients)]
             self._source.conclude(attempt.job, answered, attempt.content, self._peer, seconds)
         self._source.session_worked(self._queue)
-        if behind is None:
+        if attempt.is_first:
+            self._leave()
+        elif behind is None:
             self._begin()
         elif behind.stage is _NEW:
             self._leave()
@@ -364,11 +387,14 @@ class Pipeline:
         if job is None:
             return None
         attempt = Attempt(job, self._loop.time())
+        self._try_to_prepare(attempt)
+        return attempt
+
+    def _try_to_prepare(self, attempt: Attempt) -> None:
         try:
             self._prepare(attempt)
         except Exception:
             attempt.envelope = b""  # the slow path hits the same error, and reports it
-        return attempt
 
     def _prepare(self, attempt: Attempt) -> None:
         """Fill in the attempt's envelope and content, if the message and the connection qualify for the fast path."""

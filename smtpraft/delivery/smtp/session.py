@@ -17,7 +17,7 @@ import logging
 import os
 import re
 import socket
-from collections.abc import Collection
+from collections.abc import Awaitable, Collection
 from dataclasses import dataclass
 from typing import Final, NamedTuple, Self
 
@@ -248,8 +248,8 @@ class OutgoingSession(ServerChannel, asyncio.Protocol):
             raise DestinationFailed(gone(text, command))
         return reply
 
-    async def _ask(self, data: bytes) -> Reply | None:
-        return await self._command(data, self.timeouts.command_s)
+    def _ask(self, data: bytes) -> Awaitable[Reply | None]:
+        return self._command(data, self.timeouts.command_s)
 
     def _refused(self, reply: Reply, command: str) -> DestinationFailed:
         text = f"{self.peer} refused to talk to us: {reply.code} {reply.text}"[:TEXT_CHARS_MAX]
