@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import AsyncExitStack
+import sys
+from collections.abc import AsyncIterator, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager
+from typing import Any
 
 import pytest
 
@@ -19,14 +22,25 @@ BOTH = ["a@example.org", "b@example.org"]
 either_protocol = pytest.mark.parametrize("lmtp", [False, True], ids=["SMTP", "LMTP"])
 
 
+@asynccontextmanager
+async def deliver(rig: DeliveryRig, sinks: Sequence[Sink], **settings: Any) -> AsyncIterator[None]:
+    """Deliver to the first of `sinks` that works. One message is discarded before: a node's first is never plain."""
+    async with rig.deliver(("void.test", "discard:"), RouteSettings("*", [sink.url for sink in sinks]), **settings):
+        rig.queue.commit([["a@void.test"]])
+        await rig.queue.wait_empty()
+        rig.queue.outcomes.clear()
+        yield
+
+
 async def assert_same_attempt(rig: DeliveryRig, *sinks: Sink, content: bytes = CONTENT) -> None:
-    """Compare the first attempts of an ordinary job and of a plain one. The route lists `sinks` in order."""
+    """Compare the first attempts of an ordinary job and of a plain one."""
     seen = []
     async with AsyncExitStack() as stack:
-        route = RouteSettings("*", [(await stack.enter_async_context(sink)).url for sink in sinks])
+        for sink in sinks:
+            await stack.enter_async_context(sink)
         for is_plain in (False, True):
             rig.queue = FakeQueue()
-            async with rig.deliver(route, retry_s=[3600], command_timeout_s=2.0):
+            async with deliver(rig, sinks, retry_s=[3600], command_timeout_s=2.0):
                 await tried(rig, rig.queue.commit([BOTH], content)[0] if is_plain else rig.queue.accept(BOTH, content))
                 await asyncio.sleep(3)  # until the idle connection is closed
             results = rig.queue.outcomes[0].results
@@ -76,16 +90,17 @@ async def test_a_text_is_sent_the_same(rig: DeliveryRig, lmtp: bool, extensions:
 @pytest.mark.parametrize("kind", ["SMTP", "TLS", "LMTP"])
 async def test_first_messages_stay_plain(rig: DeliveryRig, kind: str) -> None:
     sink = Sink(lmtp=kind == "LMTP", tls=context(Authority().issue("mx.example.org")) if kind == "TLS" else None)
-    async with sink, rig.deliver(("*", sink.url), connections_per_route=1, messages_per_connection=1):
+    async with sink, deliver(rig, [sink], connections_per_route=1, messages_per_connection=1):
         rig.queue.commit([BOTH] * 3)
         await rig.queue.wait_empty()
-    assert [(each.session, each.recipients) for each in sink.received] == [(number, BOTH) for number in range(3)]
-    assert rig.queue.encoded == (0 if rig.has_worker else 3)
+    arrived = [(each.session, address) for each in sink.received for address in each.recipients]
+    assert arrived == [(number, address) for number in range(3) for address in BOTH]
+    assert rig.queue.encoded == 3
 
 
 async def test_the_reply_to_the_next_envelope_cannot_pass_for_a_receipt(rig: DeliveryRig) -> None:
     sink = Sink(lambda what, said: "noise" if what == "dot" else OK)
-    async with sink, rig.deliver(("*", sink.url), connections_per_route=1, command_timeout_s=2.0):
+    async with sink, deliver(rig, [sink], connections_per_route=1, command_timeout_s=2.0):
         first, *_ = rig.queue.commit([BOTH] * 3)
         assert not any(recipient.state.final for recipient in await tried(rig, first))
     assert sink.sessions[0].got.count(b"MAIL FROM") == 1
@@ -101,8 +116,22 @@ async def test_nothing_more_is_sent_after_a_loss(rig: DeliveryRig, stage: str, u
             rig.queue.move(info, OTHER)
         return OK
 
-    async with Sink(rule) as sink, rig.deliver(("*", sink.url)):
+    async with Sink(rule) as sink, deliver(rig, [sink]):
         [info] = rig.queue.commit([BOTH])
         await sink.wait(lambda: bool(sink.sessions) and not sink.open_sessions)
     assert unsent not in sink.sessions[0].got
     assert not rig.queue.outcomes
+
+
+@pytest.mark.parametrize("stage", ["connect", "dot"])
+async def test_a_silent_server_keeps_no_large_block_in_memory(
+    rig: DeliveryRig, monkeypatch: pytest.MonkeyPatch, stage: str
+) -> None:
+    block = CONTENT + bytes(1024 * 1024)
+    monkeypatch.setattr(rig.queue, "body_view", lambda *_: memoryview(block)[: len(CONTENT)])
+    async with Sink(lambda what, said: HANG if what == stage else OK) as sink, deliver(rig, [sink]):
+        before = sys.getrefcount(block)
+        rig.queue.commit([BOTH])
+        await asyncio.sleep(20)
+        after = sys.getrefcount(block)
+    assert after == before

@@ -15,6 +15,7 @@ from smtpraft.delivery import addresses, maildir
 from smtpraft.delivery.attempt import OutgoingMail
 from smtpraft.delivery.content.text import MailText
 from smtpraft.delivery.smtp.client import DotStuffer, EnvelopePlan, wire_pieces
+from smtpraft.delivery.smtp.pipeline import plain_envelope
 from smtpraft.delivery.smtp.session import Extensions
 from smtpraft.spool.types import MessageInfo
 
@@ -33,6 +34,7 @@ def rehearsal(info: MessageInfo, content: Sequence[bytes]) -> Sequence[bytes]:
         mail = OutgoingMail(info.id, sender, recipients, text, bool, bool, info.dsn)
         for extensions in _SERVERS:
             EnvelopePlan(mail, form, extensions, _HOST)
+            plain_envelope(sender, recipients, form.size_bytes, extensions)
     for address in recipients:
         with contextlib.suppress(addresses.BadAddress):
             addresses.mailbox_pieces(address, _HOST)

@@ -116,7 +116,7 @@ class Attempt:
         """True if the connection was opened for this message."""
         self.content: Sequence[bytes] | None = None
         self.view: memoryview | None = None
-        """For a plain job, in place of `content`: its text in the log's block, which can be sent as it is."""
+        """For a plain job, in place of `content`: its text, which can be sent as it is."""
         self.envelope = b""
         self.blocks: Sequence[bytes] = ()
         """The content as it is sent, before dot-stuffing."""
@@ -427,6 +427,8 @@ class Pipeline:
         envelope = plain_envelope(job.sender, job.addresses, job.size_bytes, self._extensions)
         if not 0 < len(envelope) <= ENVELOPE_BYTES_MAX:
             return False
+        if memoryview(view.obj).nbytes > SMALL_BYTES:  # a silent server would keep that whole block in memory
+            view = memoryview(bytes(view))
         attempt.view, attempt.envelope = view, envelope
         return True
 
