@@ -91,10 +91,11 @@ def wire_name(name: str) -> bytes:
     Raises:
         ValueError: `name` is not a valid domain name.
     """
-    labels = [label.encode("ascii") for label in name.removesuffix(".").split(".")] if name else []
-    if not all(0 < len(label) < 64 for label in labels) or sum(map(len, labels)) + len(labels) > 254:
+    labels = name.removesuffix(".").encode("ascii").split(b".") if name else []
+    sizes = list(map(len, labels))
+    if 0 in sizes or max(sizes, default=0) > 63 or sum(sizes) + len(labels) > 254:
         raise ValueError(f"{name!r} is not a valid domain")
-    return b"".join(bytes((len(label),)) + label for label in labels) + b"\0"
+    return b"".join([bytes((len(label),)) + label for label in labels]) + b"\0"
 
 
 def read(message: bytes, id: int, name: str, type: str) -> DnsAnswer:

@@ -243,7 +243,7 @@ class Resolver:
 def absolute(name: str) -> dns.name.Name | None:
     """Return a domain in A-labels as an absolute DNS name, or None if it is not a valid name."""
     try:
-        return dns.name.Name([*(label.encode("ascii") for label in name.removesuffix(".").split(".")), b""])
+        return dns.name.Name([*name.removesuffix(".").encode("ascii").split(b"."), b""])
     except (dns.exception.DNSException, UnicodeError):
         return None
 
