@@ -280,6 +280,7 @@ def write_manual(folder: Path, epoch: str) -> None:
         environ = {"SOURCE_DATE_EPOCH": epoch, "PYTHONHASHSEED": "0"}
         run(sys.executable, "-m", "sphinx", *options, "docs", folder, environ=environ)
     (folder / ".buildinfo").unlink()
+    (folder / "_static/scripts/furo-extensions.js").unlink(missing_ok=True)  # empty and unused; lintian warns of it
 
 
 def _unit(name: str) -> str:
