@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from smtpraft.delivery import reporter
 from smtpraft.simulator.campaign import RunSpec, run_spec
 from smtpraft.simulator.mail.checker import MailChecker
 from smtpraft.simulator.mail.traffic import MailTraffic
@@ -66,6 +67,19 @@ def test_mail_without_faults_takes_the_fast_path_and_chunks_in_the_formats_of_le
     assert any(header.message_id.endswith("@client.example>") for header in accepted)
     assert any(header.outcomes[0].results[0].server for header in reported)
     assert accepted[-1].recipients[0] in check.arguments[1]
+
+
+def test_plain_jobs_deliver_messages_with_several_recipients(monkeypatch: pytest.MonkeyPatch) -> None:
+    ordinals = set()
+    deliver = reporter.plain_delivery
+
+    def watched(job, *arguments):
+        ordinals.update(job.ordinals)
+        return deliver(job, *arguments)
+
+    monkeypatch.setattr(reporter, "plain_delivery", watched)
+    history(RunSpec(2, nodes=3, only=frozenset({"mail"})))
+    assert ordinals > {0}
 
 
 def counted(method):
