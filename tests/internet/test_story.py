@@ -68,7 +68,8 @@ async def noting(servers: Servers, stage: Stage, earlier: Mapping[tuple[str, str
 async def test_mail_arrives_encrypted_and_signed_though_the_leader_dies(internet: Servers, tmp_path: Path) -> None:
     """0 lost, repeats only of what was in flight, DKIM `pass`, DANE verified."""
     keys = ",".join(f"demo.example={key.selector}:{key.file}" for key in internet.signing_keys)
-    settings = {"DELIVERY__ROUTES": "*=mx:", "DKIM__KEYS": keys}
+    # Each connection goes to one of the two servers at random. With 25 connections or more, both get mail.
+    settings = {"DELIVERY__ROUTES": "*=mx:", "DKIM__KEYS": keys, "DELIVERY__MESSAGES_PER_CONNECTION": "10"}
     earlier: dict[tuple[str, str], int] = {}
     async with Stage(tmp_path, settings=settings, start=False) as stage, noting(internet, stage, earlier):
         equip(stage.cluster, internet.authority.file)
