@@ -56,8 +56,9 @@ class WorkSource(Protocol):
     body: Callable[[MessageInfo], Awaitable[list[bytes]]]
     """Returns a message's content. Raises MessageNotFound."""
     body_in_memory: Callable[[MessageInfo], list[bytes] | None]
-    body_view: Callable[[int, int, int], memoryview | None]
     """Returns a message's content if it is a single block in memory, otherwise None."""
+    body_view: Callable[[int, int, int], memoryview | None]
+    """Returns a plain job's content without a copy, by log index, offset and size. None if it is not in memory."""
 
     def take(self, queue: DestinationQueue) -> Job | None:
         """Return a job to begin now, or None."""

@@ -40,7 +40,6 @@ KEY_FILE: Final = "join.key"
 ADMISSION_S: Final = 30.0  # for an election, or for another machine that joins at the same time
 _PAUSE_S: Final = 0.5
 _PROGRESS_S: Final = 2.0
-_NOT_REPLICATING: Final = "its log does not follow the leader's yet"  # the leader says this of every new node
 
 _Answer = TypeVar("_Answer", Welcome, Admitted)
 
@@ -179,8 +178,6 @@ class _Newcomer:
             self._report_at = time.monotonic() + _PROGRESS_S
             copy = self._get("/v1/status").get("receiving_snapshot")
             state = f"{copy['bytes']:,} of {copy['of_bytes']:,} bytes" if copy else own.get("waits_for")
-            if state == _NOT_REPLICATING:
-                state = "waiting for a copy of the cluster's data"
             progress(f"Catching up: {state or 'waiting for the leader'}")
         return False
 

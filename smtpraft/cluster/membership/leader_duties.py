@@ -117,7 +117,7 @@ class LeaderDuties:
         if row is None or not self._transport.connected(node):
             return "it cannot be reached"
         if row.state is not ProgressState.REPLICATE:
-            return "its log does not follow the leader's yet"
+            return "it is waiting for data from the leader"
         if row.match_index < self._entries.prev_index:
             return "it has not acknowledged all that the leader's log has forgotten"
         last = self._entries.last_index

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 import json
 import time
 
@@ -10,11 +9,10 @@ import pytest
 
 from smtpraft.cli import main
 from smtpraft.cli.members.invite import print_invitations
-from smtpraft.cli.members.join import _NOT_REPLICATING, _Newcomer
+from smtpraft.cli.members.join import _Newcomer
 from smtpraft.cli.people.commands import when
 from smtpraft.cli.settings.remote import print_result
 from smtpraft.client.api import ApiClient, HttpResponse
-from smtpraft.cluster.membership import leader_duties
 
 
 def answer(monkeypatch: pytest.MonkeyPatch, **facts: object) -> None:
@@ -40,10 +38,9 @@ def test_invitations_show_the_options_for_join(
 def test_join_reports_the_usual_wait_as_progress(
     nobody: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert _NOT_REPLICATING in inspect.getsource(leader_duties)
-    answer(monkeypatch, members=[{"id": "mx2", "waits_for": _NOT_REPLICATING}])
+    answer(monkeypatch, members=[{"id": "mx2", "waits_for": "it is waiting for data from the leader"}])
     assert not _Newcomer(ApiClient([nobody]), "mx2").has_caught_up()
-    assert "Catching up: waiting for a copy" in "".join(capsys.readouterr())
+    assert "Catching up: it is waiting for data from the leader" in "".join(capsys.readouterr())
 
 
 def test_block_says_when_the_entry_expires(
