@@ -9,13 +9,13 @@ import pytest
 
 from benches.system.tlsload import certificate, trusting_all
 from smtpraft.bench.sink import sink
-from smtpraft.runtime.ports import free_ports
+from tests.rig.ports import reserved_port
 
 pytestmark = pytest.mark.nodes
 
 
 def test_the_sink_accepts_mail_before_and_after_starttls(tmp_path: Path) -> None:
-    (port,) = free_ports(1)
+    port = reserved_port()
     content = b"Subject: sunk\r\n\r\n" + b"a line\r\n" * 50_000
     with sink(port, certificate(tmp_path)), smtplib.SMTP("127.0.0.1", port, "client.example", timeout=60) as client:
         assert client.sendmail("a@example.org", ["b@example.org"], content) == {}

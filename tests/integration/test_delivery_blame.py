@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 
 from smtpraft.delivery.smtp import servers
-from smtpraft.runtime.ports import free_port
 from smtpraft.spool.types import RecipientState
 from tests.integration.transactions import when
 from tests.rig.parts.delivery import A, DeliveryRig, tried
+from tests.rig.ports import reserved_port
 from tests.rig.servers.smtp_server import DISCONNECT, HANG, OK, Sink
 from tests.rig.waiting import until
 
@@ -38,7 +38,7 @@ async def test_one_odd_recipient_leaves_other_mail_at_the_first_server(
         Sink(lambda at, said: reply if at == "rcpt" and ODD in said else OK) as first,
         Sink(when("rcpt", "554 5.7.1 no relaying" if backup == "refuses" else OK)) as second,
     ):
-        resolve(monkeypatch, first.port, free_port() if backup == "is dead" else second.port)
+        resolve(monkeypatch, first.port, reserved_port() if backup == "is dead" else second.port)
         async with rig.deliver(RELAY, retry_s=[60.0]) as delivery:
             for number in range(4):
                 (odd,) = await tried(rig, rig.queue.accept([ODD], sender=f"s@d{number}.example"))

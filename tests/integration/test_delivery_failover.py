@@ -13,9 +13,9 @@ from smtpraft.delivery import names
 from smtpraft.delivery.smtp import servers
 from smtpraft.delivery.smtp.first_server import AVOIDED_S
 from smtpraft.delivery.smtp.servers import RETURN_S
-from smtpraft.runtime.ports import free_port
 from tests.integration.mailboxes import ANNA, EXISTS, MISSING, NOBODY, UNKNOWN, asking, known, knows_anna
 from tests.rig.parts.delivery import A, DeliveryRig, report_of
+from tests.rig.ports import reserved_port
 from tests.rig.servers.smtp_server import DISCONNECT, HANG, OK, Rule, Sink
 
 pytestmark = pytest.mark.virtual_time
@@ -115,7 +115,7 @@ async def test_a_slow_server_keeps_its_session_if_it_answers_a_new_one_or_no_oth
 
 
 async def test_steady_mail_returns_to_a_server_that_was_restarted(tmp_path: Path) -> None:
-    rig, port = DeliveryRig(tmp_path), free_port()
+    rig, port = DeliveryRig(tmp_path), reserved_port()
     async with Sink() as second, rig.deliver(RouteSettings("*", [f"smtp://127.0.0.1:{port}", second.url])):
         await send(rig, 2, pause_s=1)
         async with Sink(port=port) as first:

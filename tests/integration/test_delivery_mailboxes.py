@@ -10,8 +10,8 @@ from smtpraft.config import DeliverySettings, RouteSettings
 from smtpraft.delivery.smtp import mailboxes
 from smtpraft.delivery.smtp.mailboxes import Mailboxes
 from smtpraft.mail.mailboxstate import MailboxState
-from smtpraft.runtime.ports import free_port
 from tests.integration.mailboxes import ANNA, EXISTS, MISSING, NOBODY, UNKNOWN, asking, known, knows_anna
+from tests.rig.ports import reserved_port
 from tests.rig.servers.smtp_server import DISCONNECT, HANG, OK, Sink
 
 pytestmark = pytest.mark.virtual_time
@@ -101,7 +101,7 @@ async def test_a_silent_or_unreachable_server_leaves_the_mailbox_unknown(monkeyp
     def rule(stage: str, said: str) -> str:
         return HANG if silent and stage == "rcpt" else knows_anna(stage, said)
 
-    port = free_port()
+    port = reserved_port()
     async with asking(f"lmtp://127.0.0.1:{port}") as found:
         assert await known(found, ANNA) == [UNKNOWN]
         async with Sink(rule, lmtp=True, port=port) as sink:

@@ -6,15 +6,15 @@ import asyncio
 
 import pytest
 
-from smtpraft.runtime.ports import free_port
 from smtpraft.spool.types import RecipientState
 from tests.rig.parts.delivery import A, DeliveryRig
+from tests.rig.ports import reserved_port
 from tests.rig.servers.smtp_server import DISCONNECT, HANG, OK, Sink
 
 
 @pytest.mark.virtual_time
 async def test_a_dead_destination_is_probed_and_does_not_stall_the_others(rig: DeliveryRig) -> None:
-    port = free_port()
+    port = reserved_port()
     async with (
         Sink() as alive,
         rig.deliver(("dead.example", f"smtp://127.0.0.1:{port}"), ("*", alive.url)) as delivery,
@@ -49,7 +49,7 @@ async def test_mail_for_a_destination_long_dead_goes_back_to_its_schedule(
 ) -> None:
     monkeypatch.setattr("smtpraft.delivery.destination.KEEP_WAITING_S", 0.1)
     monkeypatch.setattr("smtpraft.delivery.destination.PROBE_S_MIN", 0.15)
-    async with rig.deliver(("*", f"smtp://127.0.0.1:{free_port()}"), retry_s=[60.0]) as delivery:
+    async with rig.deliver(("*", f"smtp://127.0.0.1:{reserved_port()}"), retry_s=[60.0]) as delivery:
         infos = [rig.queue.accept([A]) for _ in range(300)]
         await rig.queue.wait(lambda: all(i.recipients[0].attempts == 1 for i in rig.queue.infos.values()))
         assert delivery.metrics.connections_failed <= 3
@@ -84,7 +84,7 @@ async def test_a_server_that_drops_every_session_is_left_alone(rig: DeliveryRig)
 
 @pytest.mark.virtual_time
 async def test_a_flush_retries_deferred_mail_and_dead_destinations_at_once(rig: DeliveryRig) -> None:
-    port = free_port()
+    port = reserved_port()
     async with rig.deliver(("*", f"smtp://127.0.0.1:{port}"), retry_s=[3600.0]):
         info = rig.queue.accept([A])
         rig.queue.accept([A])

@@ -14,9 +14,9 @@ from pathlib import Path
 
 import pytest
 
-from smtpraft.runtime.ports import free_port
 from tests.rig.certificates import Shop
 from tests.rig.cluster.served import served
+from tests.rig.ports import reserved_port
 from tests.rig.servers import dovecot
 from tests.rig.servers.dovecot import Dovecot
 from tests.rig.waiting import LIMIT_S, until_blocking
@@ -61,7 +61,7 @@ def test_with_one_dovecot_killed_logins_work_no_recipient_is_refused_and_no_mail
     files, trust = shop.files("mx.example.org"), shop.client()
     trust.check_hostname = False
     urls = [f"lmtp://127.0.0.1:{store.lmtp[1]}" for store in stores]
-    ports = {"user": free_port(), "stranger": free_port()}
+    ports = {"user": reserved_port(), "stranger": reserved_port()}
     settings = {
         "SMTP__LISTEN": f"submission=127.0.0.1:{ports['user']},mx=127.0.0.1:{ports['stranger']}",
         "SMTP__HOSTNAME": "mx.example.org",

@@ -19,7 +19,7 @@ import pytest
 
 from smtpraft.client.api import ApiClient
 from smtpraft.demo.nodes import DemoCluster, DemoNode
-from smtpraft.runtime.ports import free_ports
+from tests.rig.ports import reserved_port
 from tests.rig.programs import needed, screenshots
 from tests.rig.waiting import until
 
@@ -41,7 +41,7 @@ class Balanced(DemoCluster):
             "SMTPRAFT_SMTP__RELAY_NETWORKS": "127.0.0.0/8",
             "SMTPRAFT_DELIVERY__ROUTES": "*=discard:",
         }
-        (self.port,) = free_ports(1)
+        self.port = reserved_port()
         text = CONFIGURATION.read_text().replace("bind :25\n", f"bind 127.0.0.1:{self.port}\n")
         for number, node in enumerate(self.nodes, start=1):
             pattern = rf"server node-{number} 10\.0\.0\.{number}:2525 port 8025"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import random
 import socket
@@ -40,6 +41,21 @@ class PortBlock:
     def close(self) -> None:
         """Release the block."""
         self._gate.close()
+
+
+def _reserve() -> Iterator[int]:
+    for _ in _BLOCKS:
+        block = PortBlock()
+        atexit.register(block.close)
+        yield from block.ports
+
+
+_reserved: Final = _reserve()
+
+
+def reserved_port() -> int:
+    """Return a new port that stays reserved until this process ends. The product's `free_port` reserves nothing."""
+    return next(_reserved)
 
 
 def _is_free(port: int) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Coroutine, Iterator
 from typing import Any
 
@@ -10,8 +11,8 @@ import pytest
 import uvloop
 
 from smtpraft.cluster.network import link, transport
-from smtpraft.runtime.ports import free_ports
 from tests.rig.clock import HOUR_S
+from tests.rig.ports import PortBlock
 
 from .members import Run
 
@@ -39,6 +40,7 @@ def run(request: pytest.FixtureRequest) -> Run:
 
 
 @pytest.fixture
-def ports() -> Iterator[list[int]]:
-    """Ports that are free, and not of the ephemeral range, so that nobody's dialling takes them meanwhile."""
-    return iter([free_ports(3)])
+def ports() -> Iterator[Iterator[list[int]]]:
+    """Three ports that no other test takes meanwhile."""
+    with contextlib.closing(PortBlock()) as block:
+        yield iter([list(block.ports[:3])])

@@ -19,6 +19,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final, Self
 
+from tests.rig.ports import reserved_port
+
 START_S: Final = 30.0
 KEEPER: Final = "nobody"  # it refuses to keep mail as root
 
@@ -82,7 +84,7 @@ class Dovecot:
 
         `ports`: for LMTP and logins; None: free ones.
         """
-        lmtp, auth = ports or (_unused_port(address), _unused_port(address))
+        lmtp, auth = ports or (reserved_port(), reserved_port())
         self.lmtp = (address, lmtp)
         self.auth = (address, auth)
         self._directory = directory
@@ -162,9 +164,3 @@ class Dovecot:
         """Return Dovecot's log."""
         file = self._directory / "log"
         return file.read_text() if file.exists() else ""
-
-
-def _unused_port(address: str) -> int:
-    with socket.socket() as unused:
-        unused.bind((address, 0))
-        return int(unused.getsockname()[1])

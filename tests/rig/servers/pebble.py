@@ -12,8 +12,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Self
 
-from smtpraft.runtime.ports import free_ports
 from tests.rig.certificates import Authority
+from tests.rig.ports import reserved_port
 from tests.rig.programs import missing
 from tests.rig.waiting import until_blocking
 
@@ -44,7 +44,7 @@ class Pebble:
         if program is None:
             missing("apt-get install pebble")
         folder.mkdir(parents=True, exist_ok=True)
-        self._ports = port, management_port = free_ports(2)
+        self._ports = port, management_port = reserved_port(), reserved_port()
         self.directory = f"https://{host}:{port}/dir"
         self.ca_file = folder / "https-root.pem"
         """Verifies pebble's own HTTPS server: the value of `acme.ca_file`."""
