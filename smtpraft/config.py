@@ -75,11 +75,11 @@ class NodeSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """`[node]`: this node's name and data directory."""
 
     id: str = "node-1"
-    """Name of this node, unique in the cluster: 1 to 64 letters, digits, dots, dashes, underscores. A data directory
-    works only under the name that created it."""
+    """Name of this node, unique in the cluster: 1 to 64 letters, digits, dots, dashes, underscores. A node cannot use a
+    data directory that was created under another name."""
     data_dir: str = "./smtpraft-data"
-    """Holds the Raft log, the queue and, without routes, delivered mail. Use a local disk that honours fsync. Only one
-    node can use the directory."""
+    """Directory for the Raft log and the queue. If there are no routes, mail is delivered here too. Use a local disk
+    that honours fsync. Only one node can use the directory."""
     loop: Annotated[str, one_of("uvloop", "asyncio")] = "uvloop"
     """The event loop implementation."""
 
@@ -95,38 +95,40 @@ class ClusterSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """`"host:port"` at which the other nodes reach this node, if different from `listen`, as in containers or behind
     NAT."""
     peers: list[str] = []
-    """The *other* nodes of a new cluster, as `"id=host:port"`; `"host:port"` alone if the id is the host name. Read
-    only at the first start of the cluster; after that, `smtpraft member` changes the members."""
+    """The *other* nodes of a new cluster, as `"id=host:port"`. Omit `id=` if the id is the host name. Read only at the
+    first start of the cluster; after that, `smtpraft member` changes the members."""
     join: list[str] = []
-    """`listen` addresses of nodes of a running cluster. A node with an empty data directory then waits until `smtpraft
-    member add` admits it. Same as `serve --join`."""
+    """To join a running cluster, list the `cluster.listen` addresses of its nodes. A node with an empty data directory
+    then waits until `smtpraft member add` admits it. Same as `serve --join`."""
     found: bool = True
-    """`false`: with an empty data directory, this node never founds a cluster, but waits to be admitted to one.
-    `smtpraft init`, `join` and `restore` set it to `false`."""
+    """Whether this node may create a new cluster when its data directory is empty. With `false`, the node waits to be
+    admitted to a cluster. `smtpraft init`, `join` and `restore` write `false`."""
     secret_file: str = ""
     """File with the secret that all nodes share, at least 16 bytes. Required unless all addresses are on loopback. The
     secret is never sent."""
     tls: Annotated[str, one_of("on", "off")] = "on"
-    """Encrypt the connections between nodes with TLS 1.3, wherever `secret_file` is set; no certificate is needed.
-    `"off"` is for nodes that a tunnel connects. A connection is in clear text only if both of its nodes have `"off"`,
-    so you can switch node by node."""
+    """Encrypt the connections between nodes with TLS 1.3. This needs `secret_file`, but no certificate. Use `"off"` if
+    a tunnel already encrypts the traffic. A connection is in clear text only if both of its nodes have `"off"`, so you
+    can switch node by node."""
     election: Annotated[str, one_of("raft", "lowest-id")] = "raft"
     """`"lowest-id"` makes the reachable node with the lowest id the leader, without votes. This mode is unsafe in a
     network partition: for development only."""
     election_timeout_ms: Annotated[int, between(20, 60_000)] = 150
-    """A follower that receives nothing from the leader for this long, or up to twice as long, starts an election. A
-    multiple of `tick_ms`. Raise it for [distant nodes](scaling.md#timeouts)."""
+    """A follower that receives nothing from the leader for this long, or up to twice as long, starts an election. Must
+    be a multiple of `tick_ms`. Raise it for [distant nodes](scaling.md#timeouts)."""
     election_priority: Annotated[int, between(0, 100)] = 100
     """Nodes with a higher priority are preferred as leader. See [Who leads](#who-leads)."""
     heartbeat_interval_ms: Annotated[int, between(5, 30_000)] = 50
-    """Time between the leader's heartbeats. At most half of `election_timeout_ms`; a multiple of `tick_ms`."""
+    """Time between the leader's heartbeats. Must be a multiple of `tick_ms`, and at most half of
+    `election_timeout_ms`."""
     tick_ms: Annotated[int, between(1, 1000)] = 10
     """Resolution of `election_timeout_ms` and `heartbeat_interval_ms`."""
     lease_ms: Annotated[int, between(100, 600_000)] = 2000
     """A node that has had no contact with a majority for this long stops delivering, and the others deliver its
     messages. Must exceed twice `election_timeout_ms`."""
     max_log_entries: Annotated[int, between(10, 100_000_000)] = 10_000
-    """Applied log entries that are kept for lagging nodes. A node that needs older entries gets a snapshot."""
+    """Number of old log entries to keep, so that lagging nodes can catch up. A node that needs older entries gets a
+    snapshot."""
     snapshot_threshold: Annotated[int, between(10, 100_000_000)] = 5_000
     """The log is compacted after this many new entries, or after `snapshot_threshold_bytes` if that comes first."""
     snapshot_threshold_bytes: Annotated[int, between(MIB, 1 << 50)] = 256 * MIB
@@ -134,23 +136,23 @@ class ClusterSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     segment_bytes: Annotated[int, between(MIB, 4096 * MIB)] = 64 * MIB
     """Size of one file of the Raft log, a multiple of 4096. A node preallocates a few such files."""
     log_cache_bytes: Annotated[int, between(MIB, 1 << 40)] = 64 * MIB
-    """Recent log entries that are kept in memory, for delivery and for followers."""
+    """Memory for caching recent log entries, which delivery and replication read."""
     max_append_bytes: Annotated[int, between(64 * 1024, 4 * MIB)] = MIB  # must fit a frame of 8 MiB
-    """Limit on the log entries in one replication message."""
+    """Maximum total size of the log entries in one replication message."""
     max_inflight_bytes: Annotated[int, between(MIB, 1 << 40)] = 16 * MIB
     """Limit on log entries sent to one node and not yet acknowledged. At least `max_append_bytes`."""
     max_pending_bytes: Annotated[int, between(MIB, 1 << 40)] = 128 * MIB
     """Limit on this node's incoming mail that waits to be committed. Further mail is refused with 451."""
     max_uncommitted_bytes: Annotated[int, between(MIB, 1 << 40)] = 128 * MIB
     """Limit on log entries that the leader has written and not yet applied. The leader refuses further entries, and the
-    proposing nodes retry."""
+    nodes that sent them retry."""
     max_apply_bytes: Annotated[int, between(MIB, 1 << 40)] = 64 * MIB
     """Memory for committed entries that wait to be applied. Further entries wait on disk."""
     lease_reads: bool = False
     """`true`: the leader answers reads without asking a majority. See [Lease reads](#lease-reads)."""
     disk_reserve_bytes: Annotated[int, between(0, 1 << 40)] = 64 * MIB
     """With less free space than this for `data_dir`, the node refuses mail (`452 4.3.1`) and gives up leadership. The
-    node accepts mail again at 1.25 times this free space."""
+    node accepts mail again when free space reaches 1.25 times this value."""
     scrub_bytes_per_s: Annotated[int, between(0, 1 << 40)] = MIB
     """Speed at which log and queue are read back and verified in the background. 0: not at all."""
     snapshot_bytes_per_s: Annotated[int, between(0, 1 << 40)] = 64 * MIB
@@ -222,11 +224,12 @@ class SmtpSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """`[smtp]`: receiving mail."""
 
     listen: list[str] = msgspec.field(default_factory=lambda: ["127.0.0.1:2525"])
-    """Addresses for clients, each with an optional [role](#roles-of-listeners)."""
+    """Addresses on which the node accepts SMTP connections, each with an optional [role](#roles-of-listeners)."""
     hostname: Annotated[str, RELOADABLE] = "localhost"
     """Name of this server in its greeting, in `Received:` lines, and in EHLO when it delivers."""
     engine: Annotated[str, one_of(*ENGINES)] = ENGINE_FAST
-    """`"aiosmtpd"` turns the fast path off. The replies are the same. For aiosmtpd's handlers, see `handlers`."""
+    """The SMTP server implementation. `"aiosmtpd"` is slower, and gives the same replies. For aiosmtpd's handlers, see
+    `handlers`."""
     workers: Annotated[int, between(0, 64)] = 0
     """Processes that speak SMTP for the node ([Workers](scaling.md#workers)). 0: no separate processes."""
     # RFC 5321 §4.5.3.1.7: at least 64 KiB.
@@ -245,7 +248,7 @@ class SmtpSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         default_factory=lambda: ["127.0.0.0/8", "::1/128"]
     )
     """Clients that may send to any domain without a login, even with [faulty SMTP](relay.md#clients-with-faulty-smtp).
-    Other clients without a login, *strangers*, may send to `local_domains` and `hostname` only."""
+    Other clients that do not log in are *strangers*, and may send only to `local_domains` and `hostname`."""
     proxy_protocol: Annotated[list[str], RELOADABLE] = []
     """Networks of load balancers. A connection from there must begin with a PROXY header (v1 or v2), which names the
     client. From anywhere else such a header ends the session (421)."""
@@ -257,22 +260,23 @@ class SmtpSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     recipients: Annotated[str, one_of("auto", "known", "any"), RELOADABLE, SHARED, SERVICE] = "auto"
     """Whether unknown addresses in `local_domains` are refused with 550 ([Recipients](#recipients))."""
     postmaster: Annotated[str, RELOADABLE, SHARED, SERVICE] = ""
-    """Gets the mail for `postmaster` and `abuse` if a domain has no such mailbox. Also gets mail for `postmaster`
-    without a domain, or at the node's IP address. Empty: `postmaster` at the first name with a route, among `hostname`
-    and `local_domains`."""
+    """Address that receives mail for `postmaster` and `abuse` if a domain has no such mailbox. It also receives mail
+    for `<postmaster>` and `postmaster@[NODE_IP]`. Empty: `postmaster` at `hostname` if that name has a route, or else
+    at the first local domain that has a route."""
     recipient_delimiter: Annotated[str, RELOADABLE, SHARED, SERVICE] = "+"
     """The characters that begin the tag of a local address, as in `ann+shop@`: any of `+-_.=~`. Empty: no tags."""
     default_domain: Annotated[str, RELOADABLE] = ""  # the node's own, because `sendmail` reads it from the file
     """Domain appended to unqualified senders and recipients, such as `root` from `relay_networks` or from `sendmail`.
     Empty: `hostname`."""
     mx_logins: Annotated[bool, RELOADABLE, SHARED, SERVICE] = False
-    """`true`: users may also log in on port 25, and on other listeners that demand no login, after STARTTLS."""
+    """`true`: port 25 and other non-submission ports also offer a login, after STARTTLS."""
     submission_relay: Annotated[bool, RELOADABLE, SHARED, SERVICE] = False
-    """`true`: `relay_networks` need no login on ports 587 and 465, and on other submission listeners. TLS is still
+    """`true`: clients in `relay_networks` need no login on submission ports, such as 587 and 465. TLS is still
     required."""
     foreign_from: Annotated[str, one_of("unsigned", "refuse"), RELOADABLE, SHARED, SERVICE] = "unsigned"
-    """Applies if a user [may not send as](people.md#who-may-send-as-whom) the address in `From:`. `"unsigned"`: the
-    mail leaves without a DKIM signature. `"refuse"`: it gets `550`, even if the domain has no key."""
+    """What happens if a user is [not allowed to send as](people.md#who-may-send-as-whom) the address in `From:`.
+    `"unsigned"`: the mail leaves without a DKIM signature. `"refuse"`: the mail is refused with `550`, even if the
+    domain has no DKIM key."""
     hide_client_address: Annotated[bool, RELOADABLE, SHARED, SERVICE] = False
     """`true`: the `Received:` line of a logged-in user's mail has neither the client's IP address nor its EHLO name.
     The log and the queue keep both."""
@@ -294,17 +298,19 @@ class SmtpSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """[aiosmtpd handlers](filters.md#handlers) that check mail: `"package.module:Class"`, `"/path/file.py:Class"`, or a
     [table](filters.md#options-of-a-filter)."""
     filter_timeout_s: Annotated[float, between(0.1, 240), RELOADABLE] = 30.0
-    """Time for one step of one filter. A slower filter [has failed](filters.md#when-a-filter-fails)."""
+    """Timeout for each filter at each SMTP step. A timeout counts as a
+    [filter failure](filters.md#when-a-filter-fails)."""
     # The maximum leaves a sender's retries most of the day for which a first try is kept.
     greylist_s: Annotated[float, between(0, 3600), RELOADABLE, SHARED, SERVICE] = 0.0
-    """A stranger from a new network gets 451 until it tries again after this time, at any node
-    ([Greylist](filters.md#greylist)). 60 is a good value. 0: no greylist."""
+    """How long a greylisted client must wait before its retry is accepted ([Greylist](filters.md#greylist)). 60 is a
+    good value. 0: no greylist."""
     user_recipients_per_hour: Annotated[int, between(0, 100_000_000), RELOADABLE, SHARED, SERVICE] = 0
-    """Recipients per login and hour, [over all nodes](filters.md#limits). Further recipients get 451. 0: no limit."""
+    """Maximum recipients per hour for each user, [counted across all nodes](filters.md#limits). Further recipients get
+    451. 0: no limit."""
     client_recipients_per_hour: Annotated[int, between(0, 100_000_000), RELOADABLE, SHARED, SERVICE] = 0
-    """Recipients in an hour from one stranger's IPv4 address or IPv6 /64. 0: no limit."""
+    """Maximum recipients per hour from one stranger's IPv4 address or IPv6 /64. 0: no limit."""
     unlimited_users: Annotated[list[str], RELOADABLE, SHARED, SERVICE] = []
-    """Logins to which `user_recipients_per_hour` does not apply, as whole addresses."""
+    """Full addresses of the users who are exempt from `user_recipients_per_hour`."""
     rules: Annotated[list[RuleSettings], RELOADABLE, SHARED, SERVICE] = []
     """The table of [rules](rules.md): exceptions, refusals, copies and rewriting. Write each as `[[rules]]`."""
     command_timeout_s: Annotated[float, between(1, 86_400), RELOADABLE] = 300.0  # RFC 5321 §4.5.3.2.7
@@ -312,16 +318,16 @@ class SmtpSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     data_timeout_s: Annotated[float, between(1, 86_400), RELOADABLE] = 180.0  # RFC 5321 §4.5.3.2.5
     """A client that sends nothing for this long within a message is disconnected."""
     drain_delay_s: Annotated[float, between(0, 30), RELOADABLE] = 0.0
-    """When the node is told to stop, it takes new sessions for this long after `/readyz` has turned 503. Set it to two
+    """A stopping node answers `/readyz` with 503, but still accepts new sessions for this long. Set the delay to two
     probe intervals of your load balancer."""
     # The maximum stays well below the client's ten minutes (RFC 5321 §4.5.3.2.6).
     commit_timeout_s: Annotated[float, between(0.5, 300), RELOADABLE] = 10.0
-    """Timeout for committing a message after its final dot, plus a second per MiB. On timeout, the client gets 451 if
-    the message is certain not to be delivered; otherwise the connection closes without a reply."""
+    """Timeout for committing a message after its final dot. Each MiB of the message adds a second. On timeout, the
+    client gets 451. If the message might still be delivered, the node instead disconnects without a reply."""
     max_inflight_bytes: Annotated[int, between(MIB, 1 << 40)] = 128 * MIB
-    """Memory for messages that are being received. When it is used up, large messages are received one after another;
-    small ones still pass. A client that has to wait for more than a minute or two gets 452. Divided among `workers`,
-    with at least `max_message_bytes` for each."""
+    """Memory for messages that are being received. When it is used up, large messages are received one at a time, while
+    small messages still pass. A client that has to wait for more than a minute or two gets 452. The memory is divided
+    among `workers`, but each worker gets at least `max_message_bytes`."""
 
 
 class CertificateSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -337,10 +343,11 @@ class TlsSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     cert_file: Annotated[str, RELOADABLE] = ""
     """Certificate with its chain, PEM. Empty: no TLS for clients, unless `[acme]` is enabled."""
     key_file: Annotated[str, RELOADABLE] = ""
-    """The certificate's private key, PEM. Empty: it is in `cert_file`; with `[acme]`, the node makes one."""
+    """The certificate's private key, PEM. Empty: the node reads the key from `cert_file`, or generates a key if
+    `[acme]` is enabled."""
     min_version: Annotated[str, one_of("1.0", "1.1", "1.2", "1.3"), RELOADABLE] = "1.2"
-    """Oldest version of TLS that is accepted. Below 1.2, old ciphers are accepted too: only for devices that support
-    nothing newer."""
+    """Oldest version of TLS that is accepted. Below 1.2, old ciphers are accepted too. Lower it only for devices that
+    support nothing newer."""
     more: Annotated[list[CertificateSettings], RELOADABLE] = []
     """Further certificates, as `{ cert_file = "…", key_file = "…" }`: for other names, or for the same names with
     another key type (RSA, EC)."""
@@ -355,7 +362,7 @@ class AcmeSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     accept_terms: bool = False
     """`true`: you agree to the authority's terms of service. Required with `enabled`."""
     names: Annotated[list[str], RELOADABLE, SHARED] = []
-    """Names in the certificate besides `smtp.hostname`, such as the name that mail clients use for all nodes."""
+    """Names in the certificate besides `smtp.hostname`, such as a `mail.example.org` that points to all nodes."""
     contact: Annotated[str, RELOADABLE] = ""
     """Mail address at which the authority can reach you. Optional."""
     directory: Annotated[str, RELOADABLE, SHARED] = LETS_ENCRYPT
@@ -448,25 +455,25 @@ class DeliverySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     command_timeout_s: Annotated[float, between(0.1, 3600), RELOADABLE, SERVICE] = 300.0
     """Time for a destination to answer a command. The final dot gets twice this time."""
     tls: Annotated[str, one_of("auto", "off"), RELOADABLE, SHARED, SERVICE] = "auto"
-    """`"auto"`: opportunistic TLS; `"off"`: only where a route [requires it](#tls-and-login-at-a-mail-server)."""
+    """`"auto"`: opportunistic TLS. `"off"`: no TLS, unless a route [requires it](#tls-and-login-at-a-mail-server)."""
     idle_timeout_s: Annotated[float, between(0, 3600), RELOADABLE, SERVICE] = 5.0
     """An idle connection is closed after this long."""
     nameservers: list[str] = []
-    """Name servers for `mx:` routes, block lists, sender checks and the client names that milters get, as in
+    """Name servers for `mx:` routes, block lists, sender checks and reverse lookups for milters. Example:
     `["127.0.0.1", "10.0.0.53:5353"]`. Empty: those of `/etc/resolv.conf`."""
     dnssec: Annotated[str, one_of("auto", "on", "off")] = "auto"
-    """Whether to trust the name servers' DNSSEC validation, which [DANE](certificates.md#dane) needs.
-    `"auto"`: only if all of them are on this machine, and none is a known forwarder such as Docker's."""
+    """Whether to trust the name servers' DNSSEC validation, which [DANE](certificates.md#dane) needs. `"auto"`: trust
+    it only if all name servers are on this machine, and none is a known forwarder such as Docker's."""
     inet: Annotated[str, one_of("any", "ipv4", "ipv6")] = "any"
     """IP versions that `mx:` routes use. Some large providers refuse IPv6 without a PTR record."""
     source_address: list[str] = []
-    """This machine's address that SMTP connections leave from, or a list of one IPv4 and one IPv6 address ([Source
-    address](certificates.md#source-address)). Empty: the kernel chooses."""
+    """Local IP address for outgoing SMTP connections, or a list of one IPv4 and one IPv6 address
+    ([Source address](certificates.md#source-address)). Empty: the kernel chooses."""
     private_destinations: Annotated[bool, RELOADABLE, SHARED, SERVICE] = False
-    """Let `mx:` routes lead to private and loopback addresses too. With `false` such mail stays in the queue: anybody
-    can point an MX record into your network."""
+    """Let `mx:` routes lead to private and loopback addresses too. With `false` such mail stays in the queue, because
+    anybody can point an MX record into your network."""
     limits: Annotated[list[LimitSettings], RELOADABLE, SHARED, SERVICE] = []
-    """Limits on connections and messages per minute for relays and the domains of `mx:` routes ([Limits](#limits))."""
+    """Connection and rate limits, per relay or per recipient domain ([Limits](#limits))."""
 
 
 class DkimKeySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -493,26 +500,26 @@ class AdminSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """File with a token of at least 16 printable characters, which grants full access. A token or `tls_client_ca_file`
     is required unless `listen` is a loopback address."""
     read_token_file: str = ""
-    """File with a second token, which grants read-only access without the content of mail."""
+    """File with a second token, which grants read-only access. This token cannot read the content of mail."""
     socket: str = "admin.sock"
-    """Unix socket for commands on this machine, in the data directory unless the path is absolute. Only the node's own
-    user and root can open it. `""`: none."""
+    """Unix socket for commands on this machine. A relative path starts at the data directory. Only the node's own user
+    and root can open the socket. `""`: none."""
     tls_cert_file: str = ""
     """Certificate with its chain, PEM. `listen` then speaks HTTPS."""
     tls_key_file: str = ""
     """Key of the certificate, PEM. Empty: it is in `tls_cert_file`."""
     tls_client_ca_file: str = ""
-    """Clients with a certificate of this authority get read-only access."""
+    """Clients with a certificate from this CA get read-only access."""
     operators: list[str] = []
-    """Clients whose certificate has one of these common or DNS names get full access."""
+    """A client gets full access if its certificate's common name, or one of its DNS names, is listed here."""
 
 
 class HistorySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """`[history]`: what this node keeps for `smtpraft trace`."""
 
     keep_s: Annotated[int, between(0, 3650 * 86_400)] = 7 * 86_400
-    """How long this node keeps the envelopes and delivery attempts of mail, and its refusals. 0: turn the history off
-    and delete it."""
+    """How long this node keeps its history of envelopes, delivery attempts and refusals. 0: turn the history off and
+    delete it."""
     max_bytes: Annotated[int, between(MIB, 1 << 40)] = 1024 * MIB
     """[Disk space](queue.md#disk-space) for the history of accepted mail. When the space is used up, the oldest records
     are deleted early."""
