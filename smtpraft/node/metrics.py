@@ -106,9 +106,9 @@ def node_metrics(node: Node) -> Iterable[Metric]:
     yield labelled("network_peer_received_bytes", "Bytes received from a peer.", "peer", received, counts=True)
     yield labelled("network_peer_sent_failures", "Frames that could not be sent.", "peer", unsent, counts=True)
     bodies = node.bodies
-    yield counter("network_body_saved_bytes", "Bytes not sent, since a follower had them (leader).", bodies.saved_bytes)
-    yield counter("network_body_misses", "Times that a body came late, and the leader had to send it.", bodies.misses)
-    yield gauge("network_body_cache_bytes", "Bodies that wait for the leader's append.", bodies.cache.size_bytes)
+    yield counter("network_body_saved_bytes", "Bytes that the body cache saved the leader.", bodies.saved_bytes)
+    yield counter("network_body_misses", "Times that a follower's cache lacked a message body.", bodies.misses)
+    yield gauge("network_body_cache_bytes", "Size of the cache of message bodies.", bodies.cache.size_bytes)
     yield gauge("loop_lag_seconds", "How late the last tick of the event loop was.", node.loop_lag_s)
 
 
@@ -139,7 +139,7 @@ def certificate_metrics(certificates: Certificates | None, problem: str, now: fl
     left: dict[str, float] = {}
     for each in certificates.shown if certificates is not None else ():
         left[each.name] = min(each.until - now, left.get(each.name, math.inf))  # RSA and EC often share a name
-    yield labelled("certificate_expiry_seconds", "Time until a certificate shown to clients ends.", "name", left)
+    yield labelled("certificate_expiry_seconds", "Time until a server certificate expires.", "name", left)
     yield gauge("certificate_failed", "1 if the files of [tls] cannot be used; the log says why.", float(problem != ""))
 
 

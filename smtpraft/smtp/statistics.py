@@ -35,7 +35,7 @@ class SmtpStatistics:
     messages_signed: int = counter("messages_signed", "Messages signed (DKIM).")
     signing_failures: int = counter("signing_failures", "Messages left unsigned because of an error; see the log.")
     logins: int = counter("smtp_logins", "Sessions with a successful login.")
-    clients_gone: int = counter("smtp_clients_gone", "Messages queued whose client left before the 250.")
+    clients_gone: int = counter("smtp_clients_gone", "Queued messages whose client disconnected before the 250.")
     bytes_received: int = counter("messages_received_bytes", "Bytes of messages answered with 250.")
     messages_rejected: Counter[tuple[str, int]] = labelled(
         "messages_rejected", "Refused connections, commands and messages.", "stage", "code"

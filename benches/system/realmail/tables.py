@@ -14,13 +14,13 @@ PER_MACHINE: Final = "Postfix's CPU ÷ our busiest node's"
 
 _SYSTEMS: Final = {"smtpraft": "smtpraft, three nodes", "before": "the other build", "postfix": "Postfix"}
 _HEADLINES: Final = {
-    "mx.rate": "`mx`: from other servers to mailboxes, a TLS session each (messages/s)",
+    "mx.rate": "`mx`: incoming mail, with one new TLS session per message (messages/s)",
     "mx-clear.rate": "`mx-clear`: the same without TLS (messages/s)",
     "rspamd.rate": "`rspamd`: `mx-clear` through rspamd (messages/s)",
     "sender-checks.rate": "`sender-checks`: `mx-clear` with SPF, DKIM and DMARC (messages/s)",
     "submission.rate": "`submission`: from users, signed, to other servers with TLS (messages/s)",
     "signed.rate": "`signed`: the same, to servers without TLS (messages/s)",
-    "app.rate": "`app`: as `submission`, with a session and a login each (messages/s)",
+    "app.rate": "`app`: as `submission`, but with one login per message (messages/s)",
     "relay.rate": "`relay`: from a relay network to one server (messages/s)",
     "single.arrival_p50_ms": "`single`: a lone message until it is delivered (ms)",
     "sendmail.p50_ms": "`sendmail`: one call (ms)",
