@@ -19,39 +19,38 @@ PAGES: Final = (README, *sorted(page.name for page in ROOT.glob("docs/*.md")))
 MOVED: Final = ("metrics.md", "monitoring.md")
 """Pages that only say where their subject is: earlier releases point to them."""
 
-AT_ONE_NODE: Final = (
-    *("api.md", "certificates.md", "commands.md", "configuration.md", "filters.md", "from-postfix.md"),
-    *("people.md", "queue.md", "rules.md", "tasks.md", "troubleshooting.md"),
+TASK_PAGES: Final = (
+    *("troubleshooting.md", "api.md", "certificates.md", "commands.md", "configuration.md", "from-postfix.md"),
+    *("rules.md", "tasks.md", "queue.md", "filters.md", "people.md"),
 )
-"""Pages that are typed beside a node that `init` has made."""
+"""Pages that are typed on one cluster. In this order, no page leaves anything that hinders a later one."""
 TRIAL: Final = ("Install", "A first message", "Start three nodes", "Kill the leader", "Stop")
 """The sections of getting-started.md that are typed one after the other, on a machine without smtpraft."""
 WITHOUT_THE_PACKAGE: Final = "Without the Debian package"
 FROM_GIT: Final = "From a git URL"
 RUNBOOKS: Final = (
     *("Add a node", "Replace a node", "Remove a node", "Upgrade", "Back up", "Restore"),
-    *("A majority is lost for good", "A full disk", "A slow disk"),
+    *("A majority is lost for good", "A full disk", "A slow disk", "Change the cluster's secret"),
 )
 """The sections of operations.md that each get a cluster of their own."""
 CLONE: Final = "git clone URL "
 """The start of the one block of the README that `ops/test_clone.py` types. Its other blocks repeat lines of pages."""
 
-_AT_ONE_NODE: Final = "ops/test_runbooks.py::test_the_commands_of_a_page_are_answered"
-_NEW_USER: Final = "ops/test_runbooks.py::test_a_new_user_types_the_first_page"
+_TASK: Final = "ops/test_task_pages.py::test_the_commands_of_a_page_are_answered"
+_NEW_USER: Final = "ops/test_installation.py::test_a_new_user_types_the_first_page"
 _RUNBOOK: Final = "ops/test_runbooks.py::test_a_runbook_does_what_it_says_from_its_first_line"
 _PACKAGE: Final = "ops/test_one_machine.py::test_uninstalling_keeps_the_data_until_it_is_deleted"
 _DOMAIN: Final = "ops/test_domain.py::test_check_setup_finds_nothing"
 _STORE: Final = "ops/test_mail_store.py::test_gtube_and_unknown_recipients_are_refused"
 _RELAY: Final = "ops/test_one_machine.py::test_a_relay_is_set_up_as_its_page_says"
 _PROVIDER: Final = "ops/test_one_machine.py::test_the_route_and_the_password_of_a_provider_reach_the_other_nodes"
-_SECRETS: Final = "integration/test_secrets_nodes.py::test_keys_and_passwords_work_and_can_be_found_nowhere"
 
 TYPED_BY: Final[dict[str, dict[str | None, str]]] = {
     README: {None: "ops/test_clone.py::test_the_demo_and_the_tests_run_in_a_new_clone"},
-    **{page: {None: _AT_ONE_NODE} for page in AT_ONE_NODE},
+    **{page: {None: _TASK} for page in TASK_PAGES},
     "getting-started.md": {
         **dict.fromkeys((*TRIAL, WITHOUT_THE_PACKAGE), _NEW_USER),
-        FROM_GIT: "ops/test_runbooks.py::test_a_new_user_installs_from_a_git_url",
+        FROM_GIT: "ops/test_installation.py::test_a_new_user_installs_from_a_git_url",
         **dict.fromkeys(("The Debian package", "Uninstall"), _PACKAGE),
     },
     "domain.md": {
@@ -66,8 +65,11 @@ TYPED_BY: Final[dict[str, dict[str | None, str]]] = {
         "Root's mail": "ops/test_one_machine.py::test_mail_for_root_reaches_its_alias",
     },
     "containers.md": dict.fromkeys(("Begin a cluster", "Add a node", "Replace a node", "Restore a snapshot"), _RUNBOOK),
-    "operations.md": {**dict.fromkeys(("", *RUNBOOKS), _RUNBOOK), "Change the cluster's secret": _SECRETS},
-    "performance.md": {None: "ops/test_runbooks.py::test_the_benchmarks_run"},
+    "operations.md": dict.fromkeys(("", *RUNBOOKS), _RUNBOOK),
+    "performance.md": {
+        "Your own machine": "ops/test_installation.py::test_a_new_user_tries_the_benchmark",
+        "Your own cluster": "ops/test_task_pages.py::test_the_latency_of_the_cluster_is_measured",
+    },
 }
 """The test that types each section of a page. `None` stands for the whole page."""
 

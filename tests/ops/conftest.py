@@ -4,14 +4,19 @@ from __future__ import annotations
 
 import os
 import re
+import shutil
 import subprocess
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
 import pytest
 
+from tests.manual import to_type
 from tests.rig.programs import fetching, needed
+
+from .machine import Machine, machine
 
 ROOT: Final = Path(__file__).parents[2]
 
@@ -28,3 +33,14 @@ def package() -> Path:
     made = re.search(r"dist/(\S+\.deb)", done.stdout)
     assert made, done.stdout
     return ROOT / "dist" / made[1]
+
+
+@pytest.fixture(scope="module")
+def image(package: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machine]:
+    """A machine with the package installed, switched off. Copying its disk is faster than installing again."""
+    (install,) = to_type("getting-started.md", "The Debian package")
+    with machine(tmp_path_factory.mktemp("image")) as made:
+        shutil.copy(package, made.share)
+        made.type(f"cd /mnt; {install}")
+        made.switch_off()
+        yield made

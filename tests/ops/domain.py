@@ -188,7 +188,7 @@ class Domain:
     def has_certificate(self, node: str) -> bool:
         """True if the node shows a certificate of the authority, for the name in mail programs."""
         try:
-            with self._submission(node):
+            with self.submission(node):
                 return True
         except (OSError, smtplib.SMTPException):
             return False
@@ -206,7 +206,7 @@ class Domain:
 
     def send_as_user(self, node: str, subject: str) -> Message:
         """Log in at a node and write to example.net; return the message once it is in the mailbox there."""
-        with self._submission(node) as client:
+        with self.submission(node) as client:
             client.login(USER, PASSWORD)
             client.sendmail(USER, ["sam@example.net"], _message(USER, "sam@example.net", subject))
 
@@ -218,7 +218,8 @@ class Domain:
         return email.message_from_string(self.elsewhere.run("cat", arrived()[0]).stdout)
 
     @contextmanager
-    def _submission(self, node: str) -> Iterator[smtplib.SMTP]:
+    def submission(self, node: str) -> Iterator[smtplib.SMTP]:
+        """Connect to a node as a mail program does, up to the login."""
         with smtplib.SMTP(NODES[node], 587, "laptop.example.org", WAIT_S) as client:
             client._host = "mail.example.org"  # the name that `starttls` verifies
             client.starttls(context=self.trust)

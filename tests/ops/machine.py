@@ -18,6 +18,7 @@ from tests.rig.programs import needed
 BOOT: Final = Path(__file__).with_name("boot.sh")
 BOOT_S: Final = 60.0
 COMMAND_S: Final = 90.0
+SCRIPT_S: Final = 180.0  # a page promises no time, only that it ends
 # What outlasts a boot: the disk, the network namespace, and a cgroup that no other machine's systemd shares.
 _HARDWARE: Final = """\
 mount -t tmpfs tmpfs "$0/memory"
@@ -48,6 +49,8 @@ class Machine:
         self._first = 0  # the process id of its systemd, outside
         self._port = ""
         self.share = directory / "share"
+        self.disk = Path(f"/proc/{hardware}/root{directory}/memory/upper")
+        """What the machine has changed in its copy of `root`."""
 
     @property
     def is_on(self) -> bool:
@@ -101,16 +104,22 @@ class Machine:
         """Create or replace a file in it."""
         self.run("install", "-D", "-m", "644", "/dev/stdin", path, given=text)
 
-    def run(self, *command: str, check: bool = True, given: str = "") -> subprocess.CompletedProcess[str]:
+    def run(
+        self, *command: str, check: bool = True, given: str = "", limit_s: float = COMMAND_S
+    ) -> subprocess.CompletedProcess[str]:
         """Run a command in it."""
         assert self.is_on, "the machine is off"
         inside = ("nsenter", "-t", str(self._first), "-m", "-u", "-i", "-n", "-p", "-C", "--", "env", "-i")
         environ = ("PATH=/usr/sbin:/usr/bin:/sbin:/bin", "HOME=/root")
         done = subprocess.run(
-            [*inside, *environ, *command], input=given, capture_output=True, text=True, check=False, timeout=COMMAND_S
+            [*inside, *environ, *command], input=given, capture_output=True, text=True, check=False, timeout=limit_s
         )
         assert not check or done.returncode == 0, f"{command}: {done.returncode}\n{done.stdout}\n{done.stderr}"
         return done
+
+    def type(self, script: str) -> str:
+        """Run shell commands in root's home directory; return their stdout. The first that fails ends them."""
+        return self.run("bash", "-euxo", "pipefail", "-c", f"cd\n{script}", limit_s=SCRIPT_S).stdout
 
     def shown(self, unit: str, name: str) -> str:
         """Return a property of a unit."""
@@ -131,8 +140,11 @@ class Machine:
 
 
 @contextmanager
-def machine(directory: Path, root: Path = Path("/")) -> Iterator[Machine]:
-    """Boot a copy of `root`; end it and all that runs in it. `directory` exists and is empty."""
+def machine(directory: Path, root: Path = Path("/"), image: Machine | None = None) -> Iterator[Machine]:
+    """Boot a copy of `root`; end it and all that runs in it. `directory` exists and is empty.
+
+    The machine begins with a copy of the disk of `image`, which is switched off and has the same `root`.
+    """
     if os.geteuid() != 0:
         pytest.skip("a machine of its own takes root")
     needed("systemctl", "systemd")
@@ -144,6 +156,9 @@ def machine(directory: Path, root: Path = Path("/")) -> Iterator[Machine]:
         if (words := hardware.stdout.readline().decode()) != "ready\n":
             _give_up(words)
         made = Machine(hardware.pid, directory, root)
+        if image is not None:
+            subprocess.run(["cp", "-a", image.disk, made.disk], check=True)
+            (made.disk / "host").rmdir()  # boot.sh then makes a new machine id
         try:
             made.switch_on()
             yield made
