@@ -101,7 +101,11 @@ def type_blocks(made: Rack, *blocks: str) -> None:
         made.type_block(block)
 
 
-WITH_PROSE: Final = {"Upgrade": upgrade, "Change the cluster's secret": change_secret, "Restore a snapshot": restore_snapshot}
+WITH_PROSE: Final = {
+    "Upgrade": upgrade,
+    "Change the cluster's secret": change_secret,
+    "Restore a snapshot": restore_snapshot,
+}
 """The runbooks whose text asks for steps between the blocks."""
 
 
