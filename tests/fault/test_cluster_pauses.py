@@ -161,3 +161,23 @@ async def test_a_result_that_comes_after_the_lease_changes_nothing(directory: Pa
         assert {repeat.first.node for repeat in repeats} <= {leader.id}
         assert stage.journal.causes().by_own_record == repeats, "its log does not name them"
         figures.add("paused after the dot: repeats of as many under way", [len(repeats), under_way], "messages")
+
+
+async def test_a_paused_node_that_is_killed_repeats_only_what_it_had_not_recorded(directory: Path) -> None:
+    """Promise 4: the others repeat its last deliveries during the pause, and it never wakes to log the lost lease."""
+    async with Stage(directory) as stage:
+        witness = stage.witness
+        leader = await stage.cluster.leader()
+        witness.holds = lambda node, stage: stage == DOT and node == leader.id
+        async with stage.load([leader]) as load:
+            await load.wait_acknowledged(20)
+            await load.finish()
+        await until(lambda: len(witness.waiting(DOT)) > 0, "a final dot is under way")
+        stage.pause(leader)
+        await until(stage.journal.repeats, "the others repeat it")
+        witness.release()
+        (outage,) = stage.kill(leader)
+        await stage.restart(outage)
+        await stage.settle()
+        stage.check_mail()
+        assert {repeat.first.origin.pid for repeat in stage.journal.repeats()} == {outage.pid}

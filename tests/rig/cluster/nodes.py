@@ -227,6 +227,7 @@ class Stage:
         self.cluster = Cluster(directory, ports, count, settings or {}, forks=forks)
         self._expected = tuple(expected)
         self._start = start
+        self._paused_since: dict[int, float] = {}
 
     async def __aenter__(self) -> Self:
         try:
@@ -265,8 +266,10 @@ class Stage:
     # ---- faults ----
 
     def kill(self, *nodes: DemoNode) -> list[Outage]:
-        """SIGKILL these nodes at once."""
+        """SIGKILL these nodes at once. A paused process never runs again, so it counts as dead since its pause."""
         outages = [self.journal.outage(node.id, Fault.ENDS) for node in nodes]
+        for outage in outages:
+            outage.since = self._paused_since.pop(outage.pid, outage.since)
         for node in nodes:
             assert node.process is not None
             node.process.kill()
@@ -282,12 +285,14 @@ class Stage:
     def pause(self, node: DemoNode) -> Outage:
         """Pause a node with SIGSTOP. Its sockets stay open, and its clocks keep running."""
         outage = self.journal.outage(node.id, Fault.STANDS_STILL)
+        self._paused_since[outage.pid] = outage.since
         self._signal(node, signal.SIGSTOP)
         os.waitid(os.P_PID, outage.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
         return outage
 
     def resume(self, node: DemoNode) -> None:
         """SIGCONT."""
+        self._paused_since.pop(self.pid_of(node.id), None)
         self._signal(node, signal.SIGCONT)
 
     def terminate(self, *nodes: DemoNode) -> list[Outage]:
