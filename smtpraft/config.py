@@ -262,7 +262,7 @@ class SmtpSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     postmaster: Annotated[str, RELOADABLE, SHARED, SERVICE] = ""
     """Address that receives mail for `postmaster` and `abuse` if a domain has no such mailbox. It also receives mail
     for `<postmaster>` and `postmaster@[NODE_IP]`. Empty: `postmaster` at `hostname` if that name has a route, or else
-    at the first local domain that has a route."""
+    at the first local domain that has a route. A `*` route to a relay does not count as a route for `hostname`."""
     recipient_delimiter: Annotated[str, RELOADABLE, SHARED, SERVICE] = "+"
     """The characters that begin the tag of a local address, as in `ann+shop@`: any of `+-_.=~`. Empty: no tags."""
     default_domain: Annotated[str, RELOADABLE] = ""  # the node's own, because `sendmail` reads it from the file

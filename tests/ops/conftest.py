@@ -28,7 +28,7 @@ def package() -> Path:
     if given := os.environ.get("SMTPRAFT_DEB"):
         return Path(given)
     command = [sys.executable, "-m", "release.deb", "--source"]
-    done = subprocess.run(command, cwd=ROOT, env=fetching(), capture_output=True, text=True, check=False)
+    done = subprocess.run(command, cwd=ROOT, env=fetching(), capture_output=True, text=True, check=False, timeout=900)
     assert done.returncode == 0, done.stdout + done.stderr
     made = re.search(r"dist/(\S+\.deb)", done.stdout)
     assert made, done.stdout
