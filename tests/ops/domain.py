@@ -29,7 +29,7 @@ from typing import Final
 from tests.manual import blocks
 from tests.rig import debian_releases as releases
 from tests.rig import packages
-from tests.rig.namespace import own_network
+from tests.rig.namespace import ADD_BRIDGE, own_network
 from tests.rig.programs import needed
 from tests.rig.servers.names import SILENT, Kind, name_service
 from tests.rig.servers.pebble import Pebble
@@ -255,7 +255,7 @@ def domain(package: Path) -> Iterator[Domain]:
     for program, name in packages.DOMAIN.items():
         needed(program, name)
     own = [f"{RESOLVER}/24", f"{AUTHORITY}/24"]
-    wire = ["link add name wire type bridge", *(f"addr add {each} dev wire" for each in own), "link set wire up"]
+    wire = [ADD_BRIDGE, *(f"addr add {each} dev wire" for each in own), "link set wire up"]
     with ExitStack() as stack:
         base = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="smtpraft-domain-")))
         base.chmod(0o755)

@@ -25,7 +25,7 @@ from aiosmtpd.controller import Controller
 from aiosmtpd.smtp import SMTP, Envelope, Session
 
 from tests.rig import packages
-from tests.rig.namespace import own_network
+from tests.rig.namespace import ADD_BRIDGE, own_network
 from tests.rig.programs import needed
 from tests.rig.servers.pebble import Pebble
 from tests.rig.waiting import until_blocking
@@ -126,7 +126,7 @@ def internet() -> Iterator[Internet]:
         needed(program, name)
     addresses = [f"addr add {each}/24 dev wire" for each in (ELSEWHERE, RESOLVER, AUTHORITY, NEIGHBOUR)]
     with ExitStack() as stack:
-        stack.enter_context(own_network([], ["link add name wire type bridge", *addresses, "link set wire up"]))
+        stack.enter_context(own_network([], [ADD_BRIDGE, *addresses, "link set wire up"]))
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="smtpraft-store-")))
         pebble = stack.enter_context(Pebble(directory / "pebble", host=AUTHORITY, dns=f"{RESOLVER}:53"))
         made = Internet(directory, stack, pebble, ssl.create_default_context(cadata=pebble.root()))

@@ -16,6 +16,10 @@ import pytest
 
 _CLONE_NEWNET: Final = 0x40000000
 
+ADD_BRIDGE: Final = "link add name wire address 02:00:00:00:00:fe type bridge"
+"""A line for ip(8). Without a fixed address, a bridge takes the lowest address of its ports. Adding or removing a
+machine could then cut the others off from the bridge until their ARP entries expire."""
+
 
 @contextmanager
 def own_network(addresses: Sequence[str], more: Sequence[str] = ()) -> Iterator[None]:

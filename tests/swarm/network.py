@@ -14,6 +14,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
+from tests.rig.namespace import ADD_BRIDGE
 from tests.rig.waiting import until_blocking
 
 SERVICES: Final = "10.0.0.254"
@@ -47,8 +48,7 @@ def machines(count: int) -> list[Machine]:
     """Make the wire and the machines. They end with this process's namespaces."""
     assert not Path("/proc/net/route").read_text().splitlines()[1:], "not a network of its own"
     addresses = (f"addr add {address}/24 dev wire" for address in (SERVICES, EXCHANGER))
-    bridge = "link add name wire address 02:00:00:00:00:fe type bridge"
-    _ip([], "link set lo up", bridge, *addresses, "link set wire up", f"route add local {_CLIENTS} dev lo")
+    _ip([], "link set lo up", ADD_BRIDGE, *addresses, "link set wire up", f"route add local {_CLIENTS} dev lo")
     return [Machine(number) for number in range(1, count + 1)]
 
 
