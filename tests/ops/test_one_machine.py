@@ -84,7 +84,7 @@ def test_a_fourth_machine_joins_only_with_a_good_invitation(installed: Domain) -
         installed.type("mx4", "test ! -e /etc/smtpraft/secret")
     installed.type("mx2", "smtpraft member invite")
     printed = installed.printed
-    installed.type("mx4", f"smtpraft join INVITATION {option('mx4')}")
+    assert "MTA-STS policy, add mx4.example.org" in installed.type("mx4", f"smtpraft join INVITATION {option('mx4')}")
     assert voters(installed, "mx4") == [*NODES, "mx4"]
     assert "mx4.example.org" in installed.type("mx1", "smtpraft member remove mx4")
     installed.printed = printed  # its records are not to be published

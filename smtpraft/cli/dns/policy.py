@@ -45,7 +45,7 @@ async def check_policy(
     lacking = [host for host in exchangers if not policy.allows(host)]
     known = {*exchangers, *(others or ())}
     surplus = [host for host in policy.patterns if others is not None and "*" not in host and host not in known]
-    faults = [f"lacks {', '.join(lacking[:SHOWN_MAX])}, which gets no mail once it is enforced"] if lacking else []
+    faults = [f"lacks {', '.join(lacking[:SHOWN_MAX])}, which gets no mail in `mode: enforce`"] if lacking else []
     faults += [f"names {', '.join(surplus[:SHOWN_MAX])}, which is no node and no mail server"] if surplus else []
     if not faults:
         return [DnsRecord(name, "TXT", published, RecordState.RIGHT, purpose)]

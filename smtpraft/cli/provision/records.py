@@ -37,6 +37,8 @@ def print_records(config: Config, node: PlannedNode, keys: Mapping[str, str] | N
     if spf:
         terms = with_addresses(VERSION, node.public).removeprefix(VERSION).strip()
         print(f"Add {terms} to the SPF record of {spf[0] if len(spf) == 1 else 'each domain'}.")
+    if keys is None and any(record.type == "MX" for record in records):
+        print(f"If you publish an MTA-STS policy, add {node.hostname} to it before you add the MX record.")
     if any(record.type == "PTR" for record in records):
         print(f"At the provider of {' and '.join(node.public)}, set the reverse DNS (PTR) to {node.hostname}.")
     if config.acme.enabled:

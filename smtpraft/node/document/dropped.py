@@ -35,7 +35,8 @@ async def dropped_in_use(before: Config, after: Config, records: Records, client
         if await _has_mail(client, MailQuery(recipient=f"@{domain}")):
             has.append("waiting mail")
         if has:
-            refusals.append(f"smtp.local_domains: {domain} has {' and '.join(has)}; --force drops it all the same")
+            advice = "--force removes the domain anyway, and deletes no account or mail"
+            refusals.append(f"smtp.local_domains: {domain} has {' and '.join(has)}; {advice}")
         if len(refusals) == NAMED_MAX:
             break
     return refusals
