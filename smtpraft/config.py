@@ -262,7 +262,8 @@ class SmtpSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     postmaster: Annotated[str, RELOADABLE, SHARED, SERVICE] = ""
     """Address that receives mail for `postmaster` and `abuse` if a domain has no such mailbox. It also receives mail
     for `<postmaster>` and `postmaster@[NODE_IP]`. Empty: `postmaster` at `hostname` if that name has a route, or else
-    at the first local domain that has a route. A `*` route to a relay does not count as a route for `hostname`."""
+    at the first local domain that has a route. If recipient checks are on, a `*` route to a relay counts for `hostname`
+    only if `local_domains` lists that name."""
     recipient_delimiter: Annotated[str, RELOADABLE, SHARED, SERVICE] = "+"
     """The characters that begin the tag of a local address, as in `ann+shop@`: any of `+-_.=~`. Empty: no tags."""
     default_domain: Annotated[str, RELOADABLE] = ""  # the node's own, because `sendmail` reads it from the file

@@ -88,7 +88,6 @@ class Rack:
 def rack(directory: Path, image: Machine) -> Iterator[Rack]:
     """Enter the network. In the end, print the nodes' last lines for a failure's report, and destroy the machines."""
     wire = [ADD_BRIDGE, f"addr add {SERVICES}/24 dev wire", "link set wire up"]
-    wire.append("link set wire address 02:00:00:00:00:09")  # or it may change with each further machine
     with own_network([], wire), ExitStack() as stack:
         relay = Controller(_Deferring(), SERVICES, 2525, server_hostname="relay.example.net", ready_timeout=LIMIT_S)
         relay.start()

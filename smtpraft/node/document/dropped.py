@@ -35,8 +35,7 @@ async def dropped_in_use(before: Config, after: Config, records: Records, client
         if await _has_mail(client, MailQuery(recipient=f"@{domain}")):
             has.append("waiting mail")
         if has:
-            advice = "--force removes the domain anyway, and deletes no account or mail"
-            refusals.append(f"smtp.local_domains: {domain} has {' and '.join(has)}; {advice}")
+            refusals.append(f"smtp.local_domains: {domain} has {' and '.join(has)}; --force removes the domain anyway")
         if len(refusals) == NAMED_MAX:
             break
     return refusals
