@@ -10,10 +10,12 @@ import msgspec
 import pytest
 
 from smtpraft.cluster import Applied, Node, OutcomeUnknown
-from smtpraft.cluster.snapshot import snapshots
+from smtpraft.cluster.network.handshake import Channel
+from smtpraft.cluster.snapshot import sender, snapshots
 from smtpraft.cluster.upkeep import retention
 from smtpraft.consensus import ConfState
 from smtpraft.types import NodeId
+from tests.rig.clock import HOUR_S
 from tests.rig.waiting import until
 
 from .cluster import Cluster, SteadyCluster
@@ -83,6 +85,26 @@ async def test_a_member_that_was_away_catches_up_by_snapshot(cluster: Cluster, a
     assert node.status().first_index > 100
     await until(lambda: (status := node.status()).commit_index == status.applied_index == status.last_index)
     assert sorted(path.name for path in (cluster.folder / "n3" / "snapshot").iterdir()) == []
+
+
+async def test_a_request_for_chunks_that_was_lost_with_its_connection_is_sent_again(
+    cluster: Cluster, absent: set[NodeId], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """After a partition, the snapshot's new connection works while an older one is about to time out."""
+    answer, lost = snapshots.Snapshots._answer, []
+
+    def lose_the_first(self, peer, have):
+        if lost:
+            return answer(self, peer, have)
+        lost.append(have)
+        return self._transport.links[peer].outgoing[Channel.BULK].abort("no sign of life", tell=False)
+
+    monkeypatch.setattr(sender, "STALL_S", HOUR_S)
+    monkeypatch.setattr(snapshots.Snapshots, "_answer", lose_the_first)
+    await left_behind(cluster, N3, absent)
+    node = await cluster.start(N3)
+    await until(lambda: installs(node) == 1 and node.applied_index == leader(cluster).applied_index)
+    assert [have.offset for have in lost] == [0]
 
 
 async def test_a_node_restarts_from_the_installed_snapshot(cluster: Cluster, absent: set[NodeId]) -> None:

@@ -437,11 +437,13 @@ class Driver:
                 heartbeats.leader_heard(peer, self.now())
 
     def peer_connected(self, peer: NodeId) -> None:
-        """Handle a new connection to `peer`. If it is the leader, resend the pending proposals."""
+        """Handle a new connection to `peer`: resend what the old one may have lost."""
         log.info("connected peer=%s", peer)
         self._changed()
         if self._running and peer == self.core.leader_id:
             self.guard(self.proposals.retry_all)
+        if self._running:
+            self.snapshots.receiver.peer_connected(peer)
 
     def peer_lost(self, peer: NodeId, reset: bool) -> None:
         """Handle the loss of the connection to `peer`."""

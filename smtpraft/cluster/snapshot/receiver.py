@@ -66,6 +66,7 @@ class SnapshotReceiver:
         self._queued_bytes = 0
         self._part: Part | None = None
         self._term = 0
+        self._last_request: tuple[NodeId, Have] | None = None
         self.received_bytes = 0
         self.times = Durations(SNAPSHOT_BUCKETS_S)
         self._began = 0.0
@@ -102,6 +103,11 @@ class SnapshotReceiver:
             raise CorruptFrame(f"{self._queued_bytes} bytes of a snapshot that nobody asked for yet")
         self._queue.put_nowait((peer, 0, chunk))
 
+    def peer_connected(self, peer: NodeId) -> None:
+        """Ask `peer` again for the next chunks: the last request may have been lost with the old connection."""
+        if self._part is not None and self._last_request is not None and self._last_request[0] == peer:
+            self._answer(*self._last_request)
+
     async def _run(self) -> None:
         while True:
             peer, term, item = await self._queue.get()
@@ -124,6 +130,8 @@ class SnapshotReceiver:
     async def _begin(self, peer: NodeId, term: int, info: SnapshotInfo) -> None:
         wanted = self._wanted(term, info)
         if not wanted:
+            if self._last_request is not None and self._last_request[0] == peer:
+                self._last_request = None
             have = Have(bytes.fromhex(info.id), 0, HaveState.REFUSED if wanted is None else HaveState.DONE)
             self._answer(peer, have)
             return
@@ -154,7 +162,8 @@ class SnapshotReceiver:
         assert part is not None
         id = bytes.fromhex(part.info.id)
         if not part.complete:
-            self._answer(peer, Have(id, part.offset, HaveState.GO_ON))
+            self._last_request = peer, Have(id, part.offset, HaveState.GO_ON)
+            self._answer(*self._last_request)
             return
         self._part = None
         await self._on_disk(self._files.finish, part)
@@ -176,4 +185,5 @@ class SnapshotReceiver:
         return await asyncio.get_running_loop().run_in_executor(self._writer, work, *arguments)
 
     def _refuse(self, peer: NodeId, id: str | bytes) -> None:
+        self._last_request = None
         self._answer(peer, Have(bytes.fromhex(id) if isinstance(id, str) else id, 0, HaveState.REFUSED))

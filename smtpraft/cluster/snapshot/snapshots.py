@@ -410,7 +410,7 @@ class Snapshots:
         return await self._transport.open_channel(peer, Channel.SNAPSHOT)
 
     def _answer(self, peer: NodeId, have: Have) -> None:
-        self._transport.send(peer, *encode_have(have))  # if this is lost, the sender times out
+        self._transport.send(peer, *encode_have(have))  # if the final answer is lost, the sender times out
 
     # ---- follower ---------------------------------------------------------------------------------------------------
 
