@@ -320,12 +320,15 @@ class HistoryKeeper:
         if not future.set_running_or_notify_cancel():
             return
         try:
-            future.set_result(query())
+            try:
+                result = query()
+            finally:
+                self._accepted.end_reading()
+                self._refused.end_reading()
+            future.set_result(result)
         except Exception as error:
             log.exception("a search of the history failed; please report it")
             future.set_exception(Declined(f"the search failed: {error}"))
-        self._accepted.end_reading()
-        self._refused.end_reading()
 
     def _find(self, scan: Scan, accepted: bool, refused: bool) -> NodeFindings:
         kept_ms = self._now_ms() - self._keep_ms  # a file also has older records, until its newest one expires
