@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import gzip
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
@@ -118,10 +119,33 @@ async def test_any_other_response_yields_no_policy(authority: Authority, answer:
 
 
 async def test_an_invalid_certificate_yields_no_policy(authority: Authority) -> None:
-    for issuer, name in ((authority, "www.example.com"), (Authority(), NAME)):
+    for issuer, name, reason in (
+        (authority, "www.example.com", "is not valid: Hostname mismatch"),
+        (Authority(), NAME, "comes from no authority that this machine trusts"),
+    ):
         async with publishing(web.Response(text=TEXT), issuer, name) as fetcher:
-            with pytest.raises(BadPolicy, match="certificate"):
+            with pytest.raises(BadPolicy, match=f"txt: its certificate {reason}"):
                 await fetcher.fetch("example.com")
+
+
+@pytest.mark.parametrize(
+    ("reply", "reason"),
+    [
+        (None, "Connection refused$"),
+        (b"", "it left during the TLS handshake$"),
+        (b"HTTP/1.1 400 Bad Request\r\n\r\n", "the TLS handshake failed: [a-z ]+$"),
+    ],
+)
+async def test_a_failed_connection_is_explained(authority: Authority, reply: bytes | None, reason: str) -> None:
+    async def answer(reader, writer):
+        await reader.read(65536)
+        writer.write(reply)
+        writer.close()
+
+    async with await asyncio.start_server(answer, "127.0.0.1", 0, start_serving=reply is not None) as server:
+        fetcher = PolicyFetcher(Loopback(), private_destinations=True, port=server.sockets[0].getsockname()[1])
+        with pytest.raises(BadPolicy, match=f"txt: {reason}"):
+            await fetcher.fetch("example.com")
 
 
 async def test_the_common_name_of_the_web_server_does_not_count(authority: Authority) -> None:
@@ -131,5 +155,5 @@ async def test_the_common_name_of_the_web_server_does_not_count(authority: Autho
 
 
 async def test_a_private_address_is_not_asked() -> None:
-    with pytest.raises(BadPolicy, match="only private addresses"):
+    with pytest.raises(BadPolicy, match=f"txt: {NAME} has only private addresses$"):
         await PolicyFetcher(Loopback()).fetch("example.com")

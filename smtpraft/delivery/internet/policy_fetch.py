@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import errno
 import socket
 import ssl
 from typing import Final
@@ -19,8 +18,10 @@ from aiohttp.abc import AbstractResolver, ResolveResult
 from smtpraft.delivery.attempt import DestinationFailed
 from smtpraft.delivery.internet.policy import BadPolicy, Policy, parse_policy
 from smtpraft.delivery.internet.reserved import is_reserved
+from smtpraft.delivery.smtp.session import reason
 from smtpraft.delivery.smtp.source import ANY_SOURCE, SourceAddresses
 from smtpraft.delivery.tls.client import trusting_context
+from smtpraft.delivery.tls.failure import failure_of
 from smtpraft.dns.resolver import Dns
 
 TIMEOUT_S: Final = 60.0  # RFC 8461 §3.3
@@ -28,6 +29,7 @@ SIZE_BYTES_MAX: Final = 64 * 1024
 HEADERS_MAX: Final = 100
 HEADER_BYTES_MAX: Final = 8190
 ADDRESSES_MAX: Final = 5  # addresses tried per family
+QUOTED_CHARS_MAX: Final = 80
 CONTEXT_KEPT_S: Final = 86_400.0
 HTTPS_PORT: Final = 443
 
@@ -81,7 +83,7 @@ class PolicyFetcher:
                 # Not `answer.content_type`: the parser of the email package is slow on hostile parameters.
                 media_type = answer.headers.get("Content-Type", "").partition(";")[0].strip().lower()
                 if media_type != "text/plain":
-                    raise BadPolicy(f"{url} is {media_type[:80]!a}, not text/plain")
+                    raise BadPolicy(f"{url} is {media_type[:QUOTED_CHARS_MAX]!a}, not text/plain")
                 content = bytearray()
                 async for piece in answer.content.iter_any():
                     content += piece
@@ -92,7 +94,7 @@ class PolicyFetcher:
         except (aiohttp.ClientError, OSError, ValueError) as error:
             if isinstance(error, BadPolicy):
                 raise
-            raise BadPolicy(f"{url}: {error}") from None
+            raise BadPolicy(f"{url}: {_cause(error)}") from None
         return parse_policy(content.decode("utf-8", "replace"))
 
     def _new_socket(self, server: aiohttp.AddrInfoType) -> socket.socket:
@@ -115,6 +117,16 @@ class PolicyFetcher:
             self._context = await loop.run_in_executor(None, _https_context)
             self._context_until = loop.time() + CONTEXT_KEPT_S
         return self._context
+
+
+def _cause(error: Exception) -> str:
+    """Return why a request failed. The texts of aiohttp's errors show Python objects."""
+    if isinstance(error, aiohttp.ClientConnectorError) and isinstance(cause := error.__cause__, OSError):
+        # A reset during the handshake has neither a number nor a text.
+        return failure_of(cause).text if isinstance(cause, ssl.SSLError | ConnectionResetError) else reason(cause)
+    if isinstance(error, aiohttp.ClientResponseError):
+        return f"its answer is not valid HTTP: {' '.join(error.message.split())[:QUOTED_CHARS_MAX]!a}"
+    return "no complete HTTP answer" if isinstance(error, aiohttp.ClientPayloadError) else str(error)
 
 
 def _https_context() -> ssl.SSLContext:
@@ -143,7 +155,7 @@ class _Resolver(AbstractResolver):
         found = [address for answer in answers for address in answer.records[:ADDRESSES_MAX]]
         allowed = [address for address in found if self.private_destinations or not is_reserved(address)]
         if not allowed:
-            raise OSError(errno.EHOSTUNREACH, f"{host} has {'only private addresses' if found else 'no address'}")
+            raise OSError(f"{host} has {'only private addresses' if found else 'no address'}")
         return [
             ResolveResult(
                 hostname=host,
