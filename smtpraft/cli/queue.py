@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import contextlib
 import sys
 import time
 from argparse import Namespace
@@ -216,7 +217,11 @@ def show(client: ApiClient, arguments: Namespace) -> int:
 
 
 def _body(client: ApiClient, message_id: str) -> bytes:
-    answer = client.request("GET", f"/v1/queue/{message_id}/body")
+    path = f"/v1/queue/{message_id}/body"
+    answer = client.request("GET", path)
+    if answer.status == 404:  # that node may not have caught up
+        with contextlib.suppress(CommandError):
+            answer = client.request("GET", path, next_on=(404, 503))
     if answer.status == 404:
         raise CommandError(Exit.NO_SUCH, f"{message_id}: no such message in the queue")
     if answer.status != 200:

@@ -236,7 +236,10 @@ class MailSearch:
     # Asking the nodes.
 
     def _members(self) -> list[NodeId]:
+        """Return the nodes to ask. Raises NotReplicated on a joining node, whose empty result would look complete."""
         status = self._node.status()
+        if not status.voters:
+            raise NotReplicated("this node does not know the members yet; try again, or ask another node")
         return sorted({self._me, *status.voters, *(peer.id for peer in status.peers)}, key=node_order)
 
     async def _from_each(

@@ -52,12 +52,21 @@ def ignored_settings(file: Loaded, document: Config) -> list[str]:
 
 def missing_service(file: Loaded, document: Config) -> str:
     """Return what a node's file lacks to take the place of `document`, or "". A default that it spells out counts."""
-    written = {name for name, source in file.sources.items() if source != "default" and SETTINGS[name].service}
-    written.update(differing(file.config, with_placeholders(file.config)))  # a node without a file has no sources
+    written = _written_service(file)
     changed = differing(file.config, document)
     if changed and not written:
         return "the service's settings"
     return ROUTES if ROUTES in changed and ROUTES not in written else ""
+
+
+def relies_on_document(file: Loaded) -> bool:
+    """True for a file like those of `join` and `restore`: it founds no cluster, and has no service setting."""
+    return not file.config.cluster.found and not _written_service(file)
+
+
+def _written_service(file: Loaded) -> set[str]:
+    written = {name for name, source in file.sources.items() if source != "default" and SETTINGS[name].service}
+    return written.union(differing(file.config, with_placeholders(file.config)))  # a node without a file has no sources
 
 
 def differing(file: Config, document: Config) -> list[str]:

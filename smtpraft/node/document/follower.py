@@ -18,6 +18,7 @@ from prometheus_client.core import GaugeMetricFamily
 from smtpraft.cluster.node import Node
 from smtpraft.errors import NotReplicated, Stopped
 from smtpraft.node.document.confirmation import Confirmation
+from smtpraft.node.document.files import relies_on_document
 from smtpraft.node.document.host import DocumentHost
 from smtpraft.node.document.preparation import Preparation, reasons_of
 from smtpraft.node.gate import MailGate
@@ -71,6 +72,7 @@ class DocumentFollower:
         self._preparation = preparation
         self._gate = gate
         self._host = host
+        self._relies_on_document = host.file is not None and relies_on_document(host.file)
         self._can_commit = can_commit
         self._apply = apply
         self._tasks = Tasks(log, vital=True)
@@ -136,7 +138,9 @@ class DocumentFollower:
         Raises:
             NotReplicated: they are placeholders, or may be out of date. Another node can take the request.
         """
-        if not self._gate.view.has_document or self._gate.is_open or (may_be_stale and self._applied.revision):
+        # A joining node learns of the document only as it catches up.
+        needs_document = self._gate.view.has_document or (self._relies_on_document and not self._gate.has_opened)
+        if not needs_document or self._gate.is_open or (may_be_stale and self._applied.revision):
             return
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(CURRENT_S):

@@ -38,15 +38,23 @@ async def daemon(
         delivery=DeliverySettings(routes=[RouteSettings("*", "smtp://127.0.0.1:1")]),
         admin=AdminSettings(listen="127.0.0.1:0", read_token_file=read_token_file),
     )
-    node = Daemon(config, None, token, manager=ServiceManager({}))
+    async with started(config, token=token) as (node, session):
+        assert await node.node.wait_quorum(20)
+        await until(lambda: node.node.status().applied_index, "the founding is applied")
+        yield node, session
+
+
+@contextlib.asynccontextmanager
+async def started(
+    config: Config, secret: bytes | None = None, token: bytes = b""
+) -> AsyncIterator[tuple[Daemon, aiohttp.ClientSession]]:
+    """Run a node and a client of its API. Do not wait for a majority."""
+    node = Daemon(config, secret, token, manager=ServiceManager({}))
     node._build()
     async with contextlib.AsyncExitStack() as parts:
         parts.enter_context(logging_as_it_was())
         await node._start(parts)
-        assert await node.node.wait_quorum(20)
-        await until(lambda: node.node.status().applied_index, "the founding is applied")
-        host, port = node.admin.address
-        async with aiohttp.ClientSession(f"http://{host}:{port}") as session:
+        async with aiohttp.ClientSession(f"http://{endpoint(node)}") as session:
             yield node, session
 
 
