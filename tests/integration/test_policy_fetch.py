@@ -129,20 +129,24 @@ async def test_an_invalid_certificate_yields_no_policy(authority: Authority) -> 
 
 
 @pytest.mark.parametrize(
-    ("reply", "reason"),
+    ("has_tls", "reply", "reason"),
     [
-        (None, "Connection refused$"),
-        (b"", "it left during the TLS handshake$"),
-        (b"HTTP/1.1 400 Bad Request\r\n\r\n", "the TLS handshake failed: [a-z ]+$"),
+        (False, None, "Connection refused$"),
+        (False, b"", "it left during the TLS handshake$"),
+        (False, b"HTTP/1.1 400 Bad Request\r\n\r\n", "the TLS handshake failed: [a-z ]+$"),
+        (True, b"HTTP/1.1 200 OK\r\nX: y\r\n", "no complete HTTP answer$"),
     ],
 )
-async def test_a_failed_connection_is_explained(authority: Authority, reply: bytes | None, reason: str) -> None:
+async def test_a_failed_connection_is_explained(
+    authority: Authority, has_tls: bool, reply: bytes | None, reason: str
+) -> None:
     async def answer(reader, writer):
         await reader.read(65536)
         writer.write(reply)
         writer.close()
 
-    async with await asyncio.start_server(answer, "127.0.0.1", 0, start_serving=reply is not None) as server:
+    tls = context(authority.issue(NAME)) if has_tls else None
+    async with await asyncio.start_server(answer, "127.0.0.1", 0, ssl=tls, start_serving=reply is not None) as server:
         fetcher = PolicyFetcher(Loopback(), private_destinations=True, port=server.sockets[0].getsockname()[1])
         with pytest.raises(BadPolicy, match=f"txt: {reason}"):
             await fetcher.fetch("example.com")

@@ -126,7 +126,7 @@ def _cause(error: Exception) -> str:
         return failure_of(cause).text if isinstance(cause, ssl.SSLError | ConnectionResetError) else reason(cause)
     if isinstance(error, aiohttp.ClientResponseError):
         return f"its answer is not valid HTTP: {' '.join(error.message.split())[:QUOTED_CHARS_MAX]!a}"
-    return "no complete HTTP answer" if isinstance(error, aiohttp.ClientPayloadError) else str(error)
+    return "it is no valid URL" if isinstance(error, aiohttp.InvalidURL) else "no complete HTTP answer"
 
 
 def _https_context() -> ssl.SSLContext:
