@@ -61,7 +61,7 @@ def records_of(
             yield f"; its address under {submission_name or 'the name for mail programs'}"
         elif submission_name != name:
             yield from (in_zone(submission_name, "AAAA" if ":" in address else "A", address) for address in alone)
-        yield "; its PTR record"
+        yield f"; the PTR record of {' and '.join(alone) or 'its address'}"
     if not name:
         yield f'; the TXT record "{HELO_SPF}" of its host name'
     elif name not in (*staying, *domains):

@@ -53,7 +53,7 @@ def test_the_records_of_a_removed_member_are_listed() -> None:
     ]
     assert list(records_of("mx2", members, ["example.org"], "mail.example.org"))[3:] == [
         "mail.example.org. IN A 8.0.0.2",
-        "; its PTR record",
+        "; the PTR record of 8.0.0.2",
         'mx2.example.org. IN TXT "v=spf1 a -all"',
     ]
     unknown = records_of("mx3", [*members, member("mx3", None)], ["example.org"])
