@@ -236,7 +236,7 @@ class MailSearch:
     # Asking the nodes.
 
     def _members(self) -> list[NodeId]:
-        """Return the nodes to ask. Raises NotReplicated on a joining node, whose empty result would look complete."""
+        """Return the nodes to ask. Raises NotReplicated if they are unknown: an empty result would look complete."""
         status = self._node.status()
         if not status.voters:
             raise NotReplicated("this node does not know the members yet; try again, or ask another node")

@@ -131,8 +131,9 @@ class DocumentFollower:
             await self._has_tried.wait_for(lambda: self._tried.serial >= serial)
 
     async def wait_current(self, may_be_stale: bool = False) -> None:
-        """Wait until a request may be judged by the settings that the node runs. Without a document it always may.
+        """Wait until a request may be judged by the settings that the node runs.
 
+        A node without a document never waits, unless its file relies on one.
         With `may_be_stale`, any revision will do, so that a node without a majority still answers.
 
         Raises:
