@@ -18,14 +18,15 @@ from smtpraft.config import Config
 
 
 @pytest.fixture(autouse=True)
-def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+def machine(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch) -> Path:
     """A machine of its own: no configuration yet."""
-    monkeypatch.setattr(local_node, "ETC", tmp_path / "etc/smtpraft")
-    (tmp_path / "etc/smtpraft").mkdir(parents=True)
-    monkeypatch.chdir(tmp_path)
+    root = tmp_path_factory.mktemp("m")  # shorter than `tmp_path`: a socket's path has at most 107 bytes
+    monkeypatch.setattr(local_node, "ETC", root / "etc/smtpraft")
+    (root / "etc/smtpraft").mkdir(parents=True)
+    monkeypatch.chdir(root)
     for name in ("ENDPOINTS", "CONFIG", "TOKEN_FILE"):
         monkeypatch.delenv(f"SMTPRAFT_{name}", raising=False)
-    return tmp_path
+    return root
 
 
 @contextlib.contextmanager
