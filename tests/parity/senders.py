@@ -224,7 +224,8 @@ class Node(Sender):
     async def retry(self, queue_id: str, attempt_count: int) -> None:
         async def is_recorded() -> bool:
             message = json.loads(await self._ask("GET", f"/v1/queue/{queue_id}"))
-            return any(recipient["attempts"] == attempt_count for recipient in message["recipients"])
+            # The deliveries of an attempt may be recorded before its deferrals.
+            return ("deferred", attempt_count) in [(each["state"], each["attempts"]) for each in message["recipients"]]
 
         await until(is_recorded, f"the node defers {queue_id}", LIMIT_S)
         await self._ask("POST", "/v1/queue/flush", {"ids": [queue_id]})
