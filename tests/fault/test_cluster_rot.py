@@ -10,8 +10,8 @@ import asyncio
 import itertools
 import shutil
 from collections import Counter
-from collections.abc import Iterator
-from contextlib import suppress
+from collections.abc import Iterable, Iterator
+from contextlib import closing, suppress
 from pathlib import Path
 from random import Random
 from typing import Final
@@ -23,8 +23,9 @@ from smtpraft.demo.nodes import DemoNode
 from smtpraft.spool.database.scrub import check_all
 from smtpraft.spool.database.store import DAMAGE, Store
 from smtpraft.spool.errors import SpoolDamaged
+from tests.rig.cluster.commands import run
 from tests.rig.cluster.load import small_messages
-from tests.rig.cluster.nodes import Stage, log_of
+from tests.rig.cluster.nodes import PATIENT, Stage, log_of
 from tests.rig.waiting import until
 
 from .figures import Figures
@@ -206,9 +207,60 @@ async def start_again(stage: Stage, node: DemoNode, what: str) -> str:
         assert code in {69, 70, 78}, f"{what}: exit status {code}\n{said[-3000:]}"
         assert "AssertionError" not in said, f"{what}\n{said[-3000:]}"
         assert said.strip(), f"{what}: it ends without a word"
+        if "state diverged" in said and what.endswith("stale spool/queue.db"):  # an old page has valid checksums
+            rebuild_database(node)
+            assert await start_again(stage, node, f"{what}, moved aside") != "refuses"
+            return "rebuilt by hand"
         if start and "Traceback" not in said:
             return "refuses"
     raise AssertionError(f"{what}: it starts and ends again and again\n{node.log_tail(40)}")
+
+
+def rebuild_database(node: DemoNode) -> None:
+    """Apply the manual's cure for `state diverged`."""
+    shutil.rmtree(data_of(node) / "spool")
+
+
+async def test_a_node_whose_database_lost_a_write_stops_and_can_be_rebuilt(directory: Path) -> None:
+    """The old rows have valid checksums, so only the comparison with the leader finds them."""
+
+    def execute(statement: str, rows: Iterable[tuple] = ((),)) -> list[tuple]:
+        with closing(apsw.Connection(str(data_of(victim) / "spool" / "queue.db"))) as connection:
+            return list(connection.executemany(statement, rows))
+
+    async def is_attempted_again() -> bool:
+        assert (await run(leader, "queue", "flush")).returncode == 0
+        return execute(attempts) > before
+
+    attempts = "SELECT sum(attempts) FROM recipients"
+    async with Stage(directory, settings=SETTINGS | PATIENT, expected=(" ERROR ", "Traceback")) as stage:
+        await stage.witness.close()
+        async with stage.load(messages=large_messages()) as load:
+            await load.wait_acknowledged(300)
+            await until(lambda: compacted(stage), "the logs are compacted")
+            await load.finish()
+        leader = await stage.cluster.leader()
+        victim = stage.cluster.others(leader)[0]
+        index = await newest_applied(stage)
+        await until(lambda: whole(stage, victim, index), "it has all messages")
+        old_rows, before = execute("SELECT * FROM recipients"), execute(attempts)
+        await until(is_attempted_again, "a recipient's row changes")
+        stage.kill(victim)
+        execute(f"REPLACE INTO recipients VALUES ({','.join('?' * len(old_rows[0]))})", old_rows)  # noqa: S608
+        assert not rotten(victim)
+
+        stage.cluster.launch(victim)
+        await until(lambda: whole(stage, victim, index), "it starts")  # before the leader's log moves past it
+        await stage.witness.open()
+        assert (await run(leader, "queue", "flush")).returncode == 0
+        async with stage.load(stage.cluster.others(victim), messages=small_messages()) as load:
+            await until(lambda: not victim.running, "it stops")
+            assert "state diverged" in log_of(victim)
+            rebuild_database(victim)
+            assert await start_again(stage, victim, "without its database") != "refuses"
+            await load.finish()
+        await stage.settle()
+        stage.journal.check_mail()
 
 
 async def test_a_node_whose_database_lost_the_copies_it_had_made_gets_them_again(directory: Path) -> None:
