@@ -58,11 +58,13 @@ async def test_a_full_list_reaches_every_worker_without_an_election(tmp_path: Pa
 
         await until(has_lists)
         (outage,) = stage.kill(absent)
+        needed = leader.status()["last_index"] + 1
         elections = await cluster.elections([leader, follower])
         assert "100001 entries" in (await run(follower, "list", "import", "block", str(file))).stderr
         for words in (("delete", "block", "gone@spam.example"), ("import", "block", str(file), "--replace")):
             done = await run(follower, "list", *words)
             assert done.returncode == 0, done.stderr
+        await until(lambda: leader.status()["first_index"] > needed, "the log is no longer kept for the absent node")
         await stage.restart(outage)
         for node in cluster.nodes:
             assert (await verdict(node, LAST), await verdict(node, "gone@spam.example")) == (550, 250), node.id
