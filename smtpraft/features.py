@@ -53,3 +53,8 @@ class Feature:
     """The cluster stores the service's settings, sealed secrets, DKIM keys, invitations and the state of backups."""
     RECORD_BATCHES: Final = 4
     """One entry may change many records. The cluster stores lists, and imported records name their source."""
+
+    TOTAL: Final = 5
+    """The queue's database keeps the total of its rows' checksums, which reveals a stale page."""
+    MOVES: Final = 5
+    """An owner that cannot reach a destination may move a message to a node that can."""
