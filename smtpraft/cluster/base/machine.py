@@ -31,6 +31,13 @@ class StateDamaged(Fatal):
         raise NotImplementedError
 
 
+class StateUnproven(StateDamaged):
+    """Every part of the state is intact, but a checksum over the whole fails.
+
+    The cause is a lost write, or a bug in that checksum. So the node rebuilds the state only if a verified copy exists.
+    """
+
+
 class Command(msgspec.Struct, frozen=True, gc=False):
     """One replicated command, applied at most once however often it was proposed.
 
