@@ -3,7 +3,8 @@
 Each `apply` is one SQLite transaction. It updates the queue, the applied index, cluster time, the rolling digest and
 the cluster's notes atomically, so the state after a restart always corresponds to a prefix of the log.
 
-`counts`, `now_ms`, `digest_now` and `digest_at` are thread-safe. The other methods belong to the apply thread.
+`counts`, `now_ms`, `digest_now`, `digest_at`, `verify` and `begin_scrub` are thread-safe. The other methods belong to
+the apply thread.
 """
 
 from __future__ import annotations
@@ -19,13 +20,17 @@ import apsw
 from smtpraft import compiled
 from smtpraft.cluster.base.level import LEVEL
 from smtpraft.cluster.base.machine import Applied, Command, Item, NodeDown, NodeUp, Raised, Skipped
+from smtpraft.features import Feature
 from smtpraft.spool.commands import OF_NAMED_MESSAGES, NewerCommand
 from smtpraft.spool.counters import decode_counters
 from smtpraft.spool.database.checkpointer import Checkpointer
 from smtpraft.spool.database.reader import Reader
 from smtpraft.spool.database.snapshot import group_parts, put_bodies, replace_database, write_copy
 from smtpraft.spool.database.store import DAMAGE, Store
+from smtpraft.spool.database.total import TotalMismatch, recompute
+from smtpraft.spool.database.upgrade import add_total
 from smtpraft.spool.database.vacuum import shrink
+from smtpraft.spool.database.verify import Verifier
 from smtpraft.spool.digest import KIND_COMMAND, KIND_NODE_DOWN, KIND_NODE_UP, KIND_RAISED, KIND_SKIPPED, RollingDigest
 from smtpraft.spool.errors import SpoolDamaged, SpoolFull, SpoolNewer, forget_damaged
 from smtpraft.spool.journal import JournalBatch, JournalRecord
@@ -40,6 +45,15 @@ if TYPE_CHECKING or COMPILED:
     from smtpraft.spool._fastapply import Ledger, Run
 
 log = logging.getLogger(__name__)
+
+
+@contextmanager
+def _translate_failure(path: str) -> Iterator[None]:
+    """Raise SQLite's other errors as `OSError`: only the apply thread may declare the state unusable."""
+    try:
+        yield
+    except apsw.Error as error:
+        raise OSError(f"{path}: {error}") from error
 
 
 class SpoolMachine:
@@ -69,6 +83,10 @@ class SpoolMachine:
         rebuild of the database, it is called again for the same entries."""
         self.on_damage: Callable[[SpoolDamaged], object] | None = None
         """Called on the reading thread when a read finds corrupt data."""
+        self.on_scrubbed: Callable[[], object] | None = None
+        """Called on the event loop after each pass of the scrub that reported no damage."""
+        self.accepts_wrong_total = False
+        """If True, `open` and the scrub carry on where they would raise or report `TotalMismatch`."""
         self.reader = Reader(path, self._report_damage)
         """Runs queries against the committed state, on its own thread."""
         self.release_generation = 0
@@ -76,6 +94,7 @@ class SpoolMachine:
         self._path = path
         self._monotonic = monotonic
         self._store = Store(path)
+        self._verifier = Verifier(path, gently=background)
         self._background = background
         self._checkpointer = Checkpointer(path, background=background)
         self._queue: Queue
@@ -97,20 +116,21 @@ class SpoolMachine:
 
         Raises:
             SpoolDamaged: the database is corrupt. Call `put_aside` on the error, then open again.
+            TotalMismatch: only the total is wrong; see `accepts_wrong_total`.
             SpoolUnusable: the file is not a queue database.
             SpoolNewer: a newer release wrote the database.
         """
         try:
             with self._translate_damage():
                 meta = self._store.open()
+                self._verifier.resume()
+                self._verifier.verify_start(checks_total=not self.accepts_wrong_total)
                 needed = self._store.needed_from(meta.copied_index)
                 self._restore()
                 self.reader.open()
                 self._checkpointer.open()
         except BaseException:
-            self._checkpointer.close()
-            self.reader.suspend()
-            self._store.close()
+            self._release_file()
             raise
         on_changes = self.on_changes
         if self._installed and on_changes is not None:
@@ -118,6 +138,53 @@ class SpoolMachine:
         self._installed = False
         log.info("spool open path=%s applied_index=%d counters=%s", self._path, self._applied_index, meta.counters)
         return Applied(meta.applied_index, meta.notes, meta.applied_index if needed is None else needed - 1)
+
+    def _release_file(self) -> None:
+        self._verifier.suspend()
+        self._checkpointer.close()
+        self.reader.suspend()
+        self._store.close()
+
+    def verify(self) -> None:
+        """Verify the whole open database, as it is on the disk. This may take minutes. `on_damage` is not called.
+
+        Raises:
+            SpoolDamaged: the database is damaged. It is a `TotalMismatch` if all other checks pass.
+            Stopped: the database is closed, or was closed or replaced meanwhile.
+            OSError: the disk failed.
+        """
+        with _translate_failure(self._path), self._translate_damage():
+            self._verifier.verify(self.reader.refresh)
+
+    def begin_scrub(self) -> None:
+        """Begin a pass of the scrub: verify the structure and the total. Damage is reported, and then raised."""
+        try:
+            with self._translate_damage():
+                self._verifier.verify_pages(self.reader.refresh)
+        except SpoolDamaged as error:
+            if not (self.accepts_wrong_total and isinstance(error, TotalMismatch)):
+                self.reader.damaged(error)
+                raise
+
+    def end_scrub(self) -> None:
+        """Note that a pass of the scrub has reported no damage."""
+        if self.on_scrubbed is not None:
+            self.on_scrubbed()
+
+    def recompute_total(self) -> None:
+        """Accept the rows as they are, and make their sum the total. The digest does not change.
+
+        Raises:
+            SpoolFull: the disk is full.
+        """
+        if self._store.has_total:
+            try:
+                with self._translate_damage(), self._store.transaction():
+                    total = recompute(self._store.cursor())
+                self._sync()
+            except apsw.FullError as error:
+                raise SpoolFull(f"{self._path}: {error}") from error
+            log.warning("total recomputed path=%s total=%d", self._path, total)
 
     @contextmanager
     def _translate_damage(self) -> Iterator[None]:
@@ -236,7 +303,7 @@ class SpoolMachine:
         def apply_one(item: Item) -> object:
             now_ms = ledger.now_ms = max(ledger.now_ms, item.stamp)
             counters.ended = ledger.ended
-            if not (isinstance(item, Skipped) or (isinstance(item, Command) and item.data[:1] in OF_NAMED_MESSAGES)):
+            if not (type(item) is Skipped or (isinstance(item, Command) and item.data[:1] in OF_NAMED_MESSAGES)):
                 queue.take_over(ledger.hand_over())
             result, kind, effect = self._apply_one(item, now_ms)
             ledger.applied(item, kind, effect)
@@ -285,6 +352,10 @@ class SpoolMachine:
             case NodeDown():
                 result, effect = queue.node_down(item)
                 return result, KIND_NODE_DOWN, effect
+            case Raised() if item.level >= Feature.TOTAL and not self._store.has_total:
+                # The total in the digest exposes, once, a node whose rows already differ from the others'.
+                queue.write()
+                return None, KIND_RAISED, add_total(self._store).to_bytes(8, "big")
             case Raised():
                 return None, KIND_RAISED, b""
             case Skipped():
@@ -356,29 +427,31 @@ class SpoolMachine:
         shrink(self._store)
         forget_damaged(self._path)
 
-    def write_snapshot(self, path: str) -> Applied:
+    def write_snapshot(self, path: str, *, force: bool = False) -> Applied:
         """Write the applied state, including the bodies of all queued messages, to the new file `path`.
 
-        Runs on its own thread, concurrently with `apply`. The log must not be compacted meanwhile.
+        Runs on its own thread, concurrently with `apply`. The log must not be compacted meanwhile. The copy is
+        verified; with `force`, it may have a wrong total.
 
         Raises:
             SpoolFull: the disk is full.
             SpoolDamaged: the database or its copy is corrupt.
             OSError: another disk or SQLite error; a later attempt may succeed.
         """
-        try:
-            meta = write_copy(self._path, path, self._reader_of_entries(), gently=self._background)
-        except DAMAGE as error:
-            raise self.reader.damaged(error) from error
-        except apsw.Error as error:  # only the apply thread may declare the state unusable
-            raise OSError(f"{path}: {error}") from error
+        with _translate_failure(path):
+            try:
+                meta = write_copy(self._path, path, self._reader_of_entries(), gently=self._background, force=force)
+            except DAMAGE as error:
+                raise self.reader.damaged(error) from error
+            except TotalMismatch as error:
+                if not self.accepts_wrong_total:
+                    self.reader.damaged(error)
+                raise
         return Applied(meta.applied_index, meta.notes)
 
     def install_snapshot(self, path: str) -> None:
         """Replace the database with the snapshot file at `path`. The caller then calls `open`; see `StateMachine`."""
-        self._checkpointer.close()
-        self.reader.suspend()
-        self._store.close()
+        self._release_file()
         replace_database(self._path, path)
         self._installed = True
 
@@ -423,6 +496,7 @@ class SpoolMachine:
 
     def close(self) -> None:
         """Release files and threads."""
+        self._verifier.suspend()
         self._checkpointer.close()
         self.reader.close()
         self._store.close()

@@ -49,7 +49,7 @@ BATCH_RECORDS_MAX: Final = 500  # a few milliseconds to apply, and on the loop
 KEY_BYTES_MAX: Final = 1024
 VALUE_BYTES_MAX: Final = 64 * 1024
 
-_TABLE: Final = (
+RECORDS_TABLE: Final = (
     "CREATE TABLE IF NOT EXISTS records (space INTEGER NOT NULL, key TEXT NOT NULL, value BLOB NOT NULL,"
     " revision INTEGER NOT NULL, sum INTEGER, PRIMARY KEY (space, key)) STRICT"
 )
@@ -117,7 +117,7 @@ def change_record(
         check_record(key, value)
     except ValueError:
         return _refused(Refusal.MALFORMED)
-    cursor.execute(_TABLE)
+    cursor.execute(RECORDS_TABLE)
     revision = _revision(cursor, space, key)
     if expected is not None and expected != revision:
         return KeyResult(False, revision), [], _EFFECT.pack(0, revision, 0)
@@ -156,7 +156,7 @@ def change_records(
         return _refused(Refusal.MALFORMED)
     if space not in _BATCHED:
         return _refused(Refusal.MALFORMED)
-    cursor.execute(_TABLE)
+    cursor.execute(RECORDS_TABLE)
     new_count = 0
     for key, value, expected in changes:
         revision = _revision(cursor, space, key)
@@ -184,7 +184,7 @@ def _revision(cursor: apsw.Cursor, space: int, key: str) -> int:
 def put_record(cursor: apsw.Cursor, space: int, key: str, value: bytes, revision: int) -> Record:
     """Write a record without any check, and return the change."""
     columns = (int(space), key, value, revision)
-    cursor.execute(_TABLE)
+    cursor.execute(RECORDS_TABLE)
     cursor.execute("INSERT OR REPLACE INTO records VALUES (?, ?, ?, ?, ?)", (*columns, row_sum(columns)))
     return Record(*columns)
 

@@ -71,6 +71,7 @@ class Reader:
         self._path = path
         self._on_damage = on_damage
         self._fd = -1
+        self._fd_lock = threading.Lock()
         self._connection: apsw.Connection | None = None
         self.closed = False
         self._go_on = threading.Event()
@@ -91,6 +92,7 @@ class Reader:
         Call this from the thread that calls `open`.
         """
         if self._connection is None:
+            self._forget_file()
             return
         suspended = threading.Event()
         # Use a new event for each suspension. The file may be reopened and suspended again before the reader's thread
@@ -120,16 +122,17 @@ class Reader:
 
     def damaged(self, error: Exception) -> SpoolDamaged:
         """Report damage to the node, and return the exception to raise to the caller."""
-        damage = SpoolDamaged(self._path, f"damaged: {error}")
+        damage = error if isinstance(error, SpoolDamaged) else SpoolDamaged(self._path, f"damaged: {error}")
         log.error("found damage reason=%r", str(damage))
         self._on_damage(damage)
         return damage
 
     def refresh(self) -> None:
-        """Drop the file's clean pages from the page cache, so that the next reads come from the disk."""
-        if self._fd < 0:
-            # Keep this open as long as the database: closing it would release the process's POSIX locks on the file.
-            self._fd = os.open(self._path, os.O_RDONLY | os.O_CLOEXEC)
+        """Drop the file's clean pages from the page cache, so that the next reads come from the disk. Thread-safe."""
+        with self._fd_lock:
+            if self._fd < 0:
+                # Keep this open as long as the database: closing it would release the process's POSIX locks on it.
+                self._fd = os.open(self._path, os.O_RDONLY | os.O_CLOEXEC)
         os.posix_fadvise(self._fd, 0, 0, os.POSIX_FADV_DONTNEED)
 
     def _forget_file(self) -> None:

@@ -28,7 +28,7 @@ DRAFTS_KEPT: Final = 8  # a node that dies during a change leaves its draft behi
 NEWEST: Final = "newest"
 
 # A draft has the number 0. The text comes last, so that SQLite reads the other columns without it.
-_TABLE: Final = (
+REVISIONS_TABLE: Final = (
     "CREATE TABLE IF NOT EXISTS revisions (draft INTEGER PRIMARY KEY, number INTEGER NOT NULL, facts BLOB NOT NULL,"
     " sum INTEGER NOT NULL, text_sum INTEGER NOT NULL, text BLOB NOT NULL) STRICT"
 )
@@ -59,7 +59,7 @@ def change_revisions(
 
     The result of DRAFT is the draft's id. That of the others is the number that the draft has as a revision, or 0.
     """
-    cursor.execute(_TABLE)
+    cursor.execute(REVISIONS_TABLE)
     changed: list[Record] = []
     match header:
         case DraftHeader():

@@ -1,5 +1,6 @@
 -- The replicated mail queue, format 3. All nodes have the same rows, except for the table `bodies`, the columns
 -- `copied_index`, `syncs` and `copied_sum` of `meta`, and checksums that are null (see sums.py).
+-- A new database has this format too, until the cluster's level allows format 4: see upgrade.py.
 -- A message's id is `log index << 12 | ordinal`: see types.py.
 
 CREATE TABLE meta (
@@ -56,7 +57,7 @@ CREATE TABLE recipients (           -- final ones too, as long as their message 
     PRIMARY KEY (message, ordinal)
 ) STRICT, WITHOUT ROWID;
 
-CREATE TABLE extras (               -- what only few messages have; see _EXTRAS_TABLE in store.py
+CREATE TABLE extras (               -- what only few messages have; see EXTRAS_TABLE in store.py
     message INTEGER PRIMARY KEY,
     content BLOB NOT NULL,          -- MessagePack: [`DsnRequest` or nil, `Forwarded` or nil]
     sum INTEGER

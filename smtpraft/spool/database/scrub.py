@@ -1,8 +1,7 @@
 """Periodically reads the whole queue database and verifies every row, to find damage before the data is needed.
 
-The scrub works in pieces, each a short read transaction on the reader's thread, at a bounded rate. Damage stops the
-node if it has peers from which to restore the data; see `StateDamaged`. A snapshot is verified in the same way before
-it is sent.
+The scrub works in pieces, each a short read transaction on the reader's thread, at a bounded rate. Each pass begins
+with the checks that cannot be cut into pieces; see `verify`. Damage is reported to the node; see `StateDamaged`.
 """
 
 from __future__ import annotations
@@ -15,10 +14,12 @@ from typing import Final, cast
 import apsw
 import msgspec
 
+from smtpraft.errors import Stopped
 from smtpraft.spool.counters import decode_counters
 from smtpraft.spool.database.revisions import read_next_text, read_revisions
-from smtpraft.spool.database.store import CorruptRow, each_body, read_messages
-from smtpraft.spool.database.sums import row_sum
+from smtpraft.spool.database.store import CorruptRow, each_body, read_messages, read_meta, read_nodes
+from smtpraft.spool.database.sums import chunk_sum, row_sum
+from smtpraft.spool.database.total import has_total
 from smtpraft.spool.errors import SpoolDamaged
 from smtpraft.spool.message import QueuedMessage
 from smtpraft.spool.records import read_records
@@ -29,11 +30,13 @@ PIECE_BODIES: Final = 500
 PIECE_BYTES: Final = 1024 * 1024  # of bodies per piece; a single body may be this large
 ROW_BYTES: Final = 300  # the approximate size of a message's or a recipient's row
 REST_S: Final = 600.0
-FIRST_AFTER_S: Final = 15.0  # a small database was already checked at startup
+FIRST_AFTER_S: Final = 15.0  # the start has just checked what the node acts on first
 
 Place = tuple[str, int | str]
 """A scrub position: the table, and the last key read from it."""
 START: Final[Place] = ("messages", 0)
+AFTER_QUEUE: Final[Place] = ("chunks", 0)
+"""The position after the messages and their bodies."""
 
 
 def check_piece(cursor: apsw.Cursor, place: Place) -> tuple[Place | None, int]:
@@ -59,7 +62,10 @@ def check_piece(cursor: apsw.Cursor, place: Place) -> tuple[Place | None, int]:
                 size_bytes += ROW_BYTES + len(content)
                 if size_bytes >= PIECE_BYTES:
                     break
-            return (table, after) if size_bytes else ("keys", ""), size_bytes
+            return (table, after) if size_bytes else AFTER_QUEUE, size_bytes
+        case "chunks":
+            last = _check_chunks(cursor, after) if has_total(cursor) else None
+            return (("keys", ""), 0) if last is None else ((table, last), PIECE_ROWS * ROW_BYTES)
         case "keys":
             size_bytes = 0
             for *columns, found in cursor.execute(
@@ -79,18 +85,33 @@ def check_piece(cursor: apsw.Cursor, place: Place) -> tuple[Place | None, int]:
                 return (table, text[0]), ROW_BYTES + len(text[1])
             return ("meta", 0), ROW_BYTES * len(read_revisions(cursor))
         case _:
+            read_nodes(cursor)
             _check_counts(cursor)
             return None, 0
 
 
+def _check_chunks(cursor: apsw.Cursor, after: int | str) -> int | None:
+    """Verify the next chunks after the entry `after`. Return the entry of the last one, or None if there is none."""
+    last = None
+    for *columns, message, found in cursor.execute(
+        "SELECT entry, node, upload, number, stamp_ms, body_offset, body_bytes, message, sum FROM chunks"
+        " WHERE entry > ? ORDER BY entry LIMIT ?",
+        (after, PIECE_ROWS),
+    ):
+        last = cast(int, columns[0])
+        if found != chunk_sum(columns, message):
+            raise CorruptRow(f"the chunk in entry {last} is not what was written")
+    return last
+
+
 def _check_copies(cursor: apsw.Cursor, messages: Sequence[QueuedMessage]) -> None:
     """Check that every body part whose log entry may have been compacted has a copy in `bodies`."""
-    ((copied_index,),) = cursor.execute("SELECT copied_index FROM meta").fetchall()
+    copied_index = read_meta(cursor).copied_index
     wanted = {
         part.number
         for message in messages
         for part in message.parts
-        if part.length and part.number >> ORDINAL_BITS <= cast(int, copied_index)
+        if part.length and part.number >> ORDINAL_BITS <= copied_index
     }
     numbers = msgspec.json.encode(sorted(wanted)).decode()
     there = cursor.execute("SELECT part FROM bodies WHERE part IN (SELECT value FROM json_each(?))", (numbers,))
@@ -100,39 +121,42 @@ def _check_copies(cursor: apsw.Cursor, messages: Sequence[QueuedMessage]) -> Non
 
 def _check_counts(cursor: apsw.Cursor) -> None:
     """Compare the message count with the counters: checksums cannot detect rows that vanished or reappeared."""
-    ((counters_json,),) = cursor.execute("SELECT counters FROM meta").fetchall()
     ((count,),) = cursor.execute("SELECT count(*) FROM messages").fetchall()
-    counters = decode_counters(cast(str, counters_json).encode())
+    counters = decode_counters(read_meta(cursor).counters.encode())
     expected = counters.queued + counters.deferred + counters.held
     if count != expected:
         raise CorruptRow(f"the queue has {count} messages, and should have {expected}")
 
 
-def check_all(cursor: apsw.Cursor, rest: Callable[[], object]) -> None:
-    """Verify the whole database, calling `rest` after each piece. Raises the errors of `check_piece`."""
-    place: Place | None = START
+def check_all(cursor: apsw.Cursor, rest: Callable[[], object], start: Place = START) -> None:
+    """Verify all rows from `start` on, calling `rest` after each piece. Raises the errors of `check_piece`."""
+    place: Place | None = start
     while place is not None:
-        place, _ = check_piece(cursor, place)
+        with cursor.connection:
+            place, _ = check_piece(cursor, place)
         rest()
 
 
 async def scrub(
-    refresh: Callable[[], Awaitable[None]],
+    begin: Callable[[], Awaitable[None]],
     check: Callable[[Place], Awaitable[tuple[Place | None, int]]],
     bytes_per_s: int,
+    passed: Callable[[], object] = lambda: None,
 ) -> None:
     """Verify the whole database repeatedly, with a pause between passes, until cancelled.
 
-    `refresh` makes the next reads come from the disk. `check` runs `check_piece` on the reader's thread, and the reader
-    reports any damage to the node.
+    `begin` begins a pass; see `SpoolMachine.begin_scrub`. `check` runs `check_piece` on the reader's thread. Both
+    report any damage to the node. `passed` is called after each pass that found none.
     """
     await asyncio.sleep(FIRST_AFTER_S)
     while True:
-        await refresh()
         place: Place | None = START
-        # On damage, a node with peers stops. A single node carries on, and reports the damage on every pass.
+        # A node that carries on despite damage hears of it on every pass.
         with contextlib.suppress(SpoolDamaged):
+            with contextlib.suppress(Stopped):  # a snapshot replaces the file, and `open` verifies the new one
+                await begin()
             while place is not None:
                 place, size_bytes = await check(place)
                 await asyncio.sleep(size_bytes / bytes_per_s)
+            passed()
         await asyncio.sleep(REST_S)

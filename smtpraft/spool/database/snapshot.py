@@ -21,22 +21,27 @@ from smtpraft.runtime.files import sync_directory
 from smtpraft.spool.database.files import remove_mark, remove_sides
 from smtpraft.spool.database.scrub import check_all
 from smtpraft.spool.database.store import CorruptRow, Meta, Store
+from smtpraft.spool.database.total import TotalMismatch, adds_up
+from smtpraft.spool.database.verify import REST_S, check_structure
 from smtpraft.spool.errors import SpoolFull
 from smtpraft.spool.types import ORDINAL_BITS, BodyPart
 
 STEP_PAGES: Final = 256  # 1 MiB
-REST_S: Final = 0.002  # between two verified pieces, to let other threads take the GIL
 COPY_BYTES: Final = 4 * 1024 * 1024  # of bodies in one transaction: about 10 ms
 
 
-def write_copy(source: str, target: str, read_entry: Callable[[int], bytes], *, gently: bool = True) -> Meta:
+def write_copy(
+    source: str, target: str, read_entry: Callable[[int], bytes], *, gently: bool = True, force: bool = False
+) -> Meta:
     """Copy the live database `source` to the new file `target`; return the copy's `Meta`. Safe on any thread.
 
     Until this returns, the log must keep the entries whose bodies `source` has not copied. With `gently`, the copy
-    pauses half of the time to leave the disk to other work.
+    pauses half of the time to leave the disk to other work. With `force`, a wrong total is accepted, and stays
+    wrong in the copy.
 
     Raises:
         SpoolFull: the disk is full; `target` is incomplete and unusable.
+        TotalMismatch: only the total is wrong.
         apsw.Error, CorruptRow, UnicodeDecodeError: one of the files is damaged, or the disk failed.
     """
     pause = threading.Event()
@@ -59,14 +64,21 @@ def write_copy(source: str, target: str, read_entry: Callable[[int], bytes], *, 
     finally:
         live.close()
         copy.close()
-    return _complete(target, read_entry, pause if gently else None)
+    meta, is_total_right = _complete(target, read_entry, pause if gently else None)
+    if not (is_total_right or force):
+        raise TotalMismatch(source)
+    return meta
 
 
-def _complete(path: str, read_entry: Callable[[int], bytes], pause: threading.Event | None) -> Meta:
-    """Add the bodies that exist only in the log to the copy at `path`, and verify the copy."""
+def _complete(path: str, read_entry: Callable[[int], bytes], pause: threading.Event | None) -> tuple[Meta, bool]:
+    """Add the bodies that exist only in the log to the copy at `path`, and verify the copy.
+
+    Return its `Meta`, and whether its rows add up to the total.
+    """
     store = Store(path)
     try:
         meta = store.open_copy()
+        check_structure(store.cursor(), is_copy=True)  # before writing to it
         parts = store.parts_between(meta.copied_index, meta.applied_index)
         at = 0
         while at < len(parts):
@@ -81,11 +93,11 @@ def _complete(path: str, read_entry: Callable[[int], bytes], pause: threading.Ev
             store.set_copied(meta.applied_index)
         # The receiver may need this snapshot to repair its own damage, so the copy must not be damaged too.
         check_all(store.cursor(), (lambda: pause.wait(REST_S)) if pause is not None else (lambda: False))
+        return meta, adds_up(store.cursor())
     except apsw.FullError as error:
         raise SpoolFull(f"{path}: {error}") from error
     finally:
         store.close()
-    return meta
 
 
 def put_bodies(store: Store, parts: list[BodyPart], read_entry: Callable[[int], bytes]) -> None:

@@ -25,24 +25,24 @@ from smtpraft.runtime.files import sync_directory
 from smtpraft.spool.commands import FLAG_EXTRAS, STATE_NUMBERS, STATES
 from smtpraft.spool.database.checkpointer import move_pages
 from smtpraft.spool.database.files import noted_damage
-from smtpraft.spool.database.sums import body_sum, message_sum, owner_sum, row_sum
+from smtpraft.spool.database.sums import body_sum, chunk_sum, message_sum, owner_sum, row_sum
+from smtpraft.spool.database.total import FORMAT_WITH_TOTAL, has_total, keep_total
 from smtpraft.spool.errors import SpoolDamaged, SpoolNewer, SpoolUnusable
 from smtpraft.spool.message import QueuedMessage
 from smtpraft.spool.types import ORDINAL_BITS, BodyPart, DsnRequest, Forwarded, Recipient
 from smtpraft.types import NodeId
 
 APPLICATION_ID: Final = 0x736D7471  # "smtq"
-FORMAT: Final = 3
+FORMAT: Final = 4
 # older versions can corrupt a WAL database that has two connections and a checkpoint
 SQLITE_VERSION_MIN: Final = 3_051_003
 WAL_KEPT_BYTES: Final = 32 * 1024 * 1024
 BUSY_MS: Final = 10_000  # an operator may open the file with other tools
 CACHE_KIB: Final = 16 * 1024
-CHECK_BYTES_MAX: Final = 64 * 1024 * 1024  # a larger file is not checked at every start
 
 HISTORY_MESSAGES: Final = 10_000
 
-_UPGRADES: Final = {  # the SQL that upgrades each format to the next; schema.sql has the newest format
+_UPGRADES: Final = {  # the SQL that upgrades a format to the next when the file is opened; see also `upgrade`
     1: "CREATE TABLE keys (key TEXT PRIMARY KEY, value BLOB NOT NULL, revision INTEGER NOT NULL) STRICT;"
     " PRAGMA user_version = 2",
     2: "ALTER TABLE meta ADD COLUMN sum INTEGER; ALTER TABLE meta ADD COLUMN copied_sum INTEGER;"
@@ -53,7 +53,7 @@ _UPGRADES: Final = {  # the SQL that upgrades each format to the next; schema.sq
 
 # This table needs no new format: an older release ignores it, and rows are written only at level 2, when no older
 # release is left in the cluster.
-_EXTRAS_TABLE: Final = (
+EXTRAS_TABLE: Final = (
     "CREATE TABLE IF NOT EXISTS extras (message INTEGER PRIMARY KEY, content BLOB NOT NULL, sum INTEGER) STRICT"
 )
 _Extras = tuple[DsnRequest | None, Forwarded | None]
@@ -64,7 +64,7 @@ _MESSAGE_COLUMNS: Final = (
     "id, owner, epoch, held, due_ms, flags, accepted_ms, size_bytes, body_offset, body_bytes,"
     " accepted_by, sender, client_host, helo, auth"
 )
-_RECIPIENT_COLUMNS: Final = (
+RECIPIENT_COLUMNS: Final = (
     "message, ordinal, address, state, attempts, next_attempt_ms, last_attempt_ms, last_status, last_reply"
 )
 
@@ -84,6 +84,10 @@ HistoryRow = tuple[int, int, int, str, str, int, int, str, int, int, str]
 _UPSERT_MESSAGES: Final = _upserts("messages", 16)
 _UPSERT_RECIPIENTS: Final = _upserts("recipients", 10)
 _UPSERT_HISTORY: Final = _upserts("history", 11)
+_SET_META: Final = (
+    "UPDATE meta SET applied_index=?, stamp_ms=?, digest=?, point_index=?, point=?, counters=?, notes=?, sum=?"
+)
+_SET_META_AND_TOTAL: Final = _SET_META + ", total=(SELECT total FROM running)"
 
 
 class Meta(msgspec.Struct, array_like=True):
@@ -114,6 +118,8 @@ class Store:
         self.path = path
         self.wal_pages = 0
         """Pages in SQLite's write-ahead log after the last commit."""
+        self.has_total = False
+        """True if the database has format 4; see `total`."""
         self._connection: apsw.Connection | None = None
         self._cursor: apsw.Cursor
 
@@ -135,7 +141,7 @@ class Store:
             self._connection = connection
             self._cursor = connection.cursor()
             connection.set_busy_timeout(BUSY_MS)
-            self._check(created)
+            self._check_format()
             for pragma in (
                 "journal_mode = WAL",
                 "synchronous = NORMAL",
@@ -143,17 +149,21 @@ class Store:
                 f"cache_size = -{CACHE_KIB}",
                 "temp_store = MEMORY",
                 "trusted_schema = OFF",
+                "recursive_triggers = ON",
             ):
                 self._cursor.execute(f"PRAGMA {pragma}").fetchall()
             connection.set_wal_hook(self._committed)
             if self._pragma("application_id") == 0:
                 with self.transaction():
                     self._cursor.execute(_SCHEMA.read_text("utf-8"))
-            while (version := self._pragma("user_version")) < FORMAT:
+            while (version := self._pragma("user_version")) in _UPGRADES:
                 with self.transaction():
                     self._cursor.execute(_UPGRADES[version])
             meta = self.meta()
-        except (*DAMAGE, msgspec.ValidationError) as error:
+            self.has_total = has_total(self._cursor)
+            if self.has_total:
+                keep_total(self._cursor)
+        except DAMAGE as error:
             raise SpoolDamaged(self.path, f"damaged: {error}") from error
         if created:
             # The file's name lives in the directory, and SQLite does not sync that.
@@ -168,7 +178,7 @@ class Store:
         """
         self._connection = apsw.Connection(self.path, flags=apsw.SQLITE_OPEN_READWRITE)
         self._cursor = self._connection.cursor()
-        self._check(created=True)
+        self._check_format()
         for pragma in ("locking_mode = EXCLUSIVE", "journal_mode = MEMORY", "synchronous = OFF"):
             self._cursor.execute(f"PRAGMA {pragma}").fetchall()
         return self.meta()
@@ -180,18 +190,9 @@ class Store:
 
     def meta(self) -> Meta:
         """Return the verified `meta` row, which includes the applied index."""
-        row = self._cursor.execute(
-            "SELECT applied_index, stamp_ms, digest, point_index, point, counters, notes, copied_index,"
-            " sum, copied_sum FROM meta"
-        ).fetchall()
-        if len(row) != 1:
-            raise SpoolDamaged(self.path, f"table meta has {len(row)} rows")
-        *columns, copied_index, found, copied = row[0]
-        if found not in {None, row_sum(columns)} or copied not in {None, row_sum((copied_index,))}:
-            raise SpoolDamaged(self.path, "table meta is not what was written")
-        return msgspec.convert((*columns, copied_index), Meta)
+        return read_meta(self._cursor)
 
-    def _check(self, created: bool) -> None:
+    def _check_format(self) -> None:
         application, version = self._pragma("application_id"), self._pragma("user_version")
         if application == 0 and version == 0 and self._pragma("schema_version") == 0:
             return
@@ -199,10 +200,8 @@ class Store:
             raise SpoolUnusable(self.path, f"not a spool (application id {application:#x})")
         if version > FORMAT:
             raise SpoolNewer(self.path, f"format {version}, this version reads up to {FORMAT}: upgrade this node")
-        if not created and os.path.getsize(self.path) <= CHECK_BYTES_MAX:
-            result = self._cursor.execute("PRAGMA quick_check(1)").fetchall()[0][0]
-            if result != "ok":
-                raise SpoolDamaged(self.path, f"damaged: {result}")
+        if version < 1:
+            raise CorruptRow(f"format {version} does not exist")
 
     def _pragma(self, name: str) -> int:
         return cast(int, self._cursor.execute(f"PRAGMA {name}").fetchall()[0][0])
@@ -236,8 +235,10 @@ class Store:
 
     def rollback(self) -> None:
         """Roll the transaction back, unless an error has already done so."""
-        if self._connection is not None and self._connection.in_transaction:
-            self._cursor.execute("ROLLBACK")
+        if self._connection is not None:
+            if self._connection.in_transaction:
+                self._cursor.execute("ROLLBACK")
+            self.has_total = has_total(self._cursor)  # the transaction may have been the upgrade
 
     @contextlib.contextmanager
     def transaction(self) -> Iterator[None]:
@@ -282,8 +283,7 @@ class Store:
     ) -> None:
         columns = (applied_index, stamp_ms, digest, point[0], point[1], counters, notes)
         self._cursor.execute(
-            "UPDATE meta SET applied_index=?, stamp_ms=?, digest=?, point_index=?, point=?, counters=?, notes=?, sum=?",
-            (*columns, row_sum(columns)),
+            _SET_META_AND_TOTAL if self.has_total else _SET_META, (*columns, _meta_sum(columns, self.has_total))
         )
 
     # Messages
@@ -315,7 +315,7 @@ class Store:
     def insert_extras(self, messages: Sequence[QueuedMessage]) -> None:
         """Store the rarely used fields of `messages`: DSN parameters and forwarding information."""
         if messages:
-            self._cursor.execute(_EXTRAS_TABLE)
+            self._cursor.execute(EXTRAS_TABLE)
         for message in messages:
             columns = (message.number, msgspec.msgpack.encode((message.dsn, message.forwarded)))
             self._cursor.execute("INSERT OR REPLACE INTO extras VALUES (?, ?, ?)", (*columns, row_sum(columns)))
@@ -379,7 +379,11 @@ class Store:
 
     def insert_chunk(self, chunk: tuple[int, str, int, int, int, int, int]) -> None:
         """Insert a chunk, given as (entry, node, upload, number, stamp_ms, body_offset, body_bytes)."""
-        self._cursor.execute("INSERT INTO chunks VALUES (?, ?, ?, ?, NULL, ?, ?, ?)", chunk)
+        if self.has_total:
+            row = (*chunk, chunk_sum(chunk, None))
+            self._cursor.execute("INSERT INTO chunks VALUES (?, ?, ?, ?, NULL, ?, ?, ?, ?)", row)
+        else:
+            self._cursor.execute("INSERT INTO chunks VALUES (?, ?, ?, ?, NULL, ?, ?, ?)", chunk)
 
     def uploaded(self, node: str, upload: int) -> list[tuple[int, BodyPart]]:
         """Return (number, location) for each chunk of an unfinished upload, in order."""
@@ -391,8 +395,10 @@ class Store:
         return [(number, BodyPart(entry << ORDINAL_BITS, offset, size)) for number, entry, offset, size in rows]
 
     def tie_chunks(self, node: str, upload: int, message: int) -> None:
+        checksum = f", sum = sum + {row_sum((message,))}" if self.has_total else ""
         self._cursor.execute(
-            "UPDATE chunks SET message = ? WHERE message IS NULL AND node = ? AND upload = ?", (message, node, upload)
+            f"UPDATE chunks SET message = ?{checksum} WHERE message IS NULL AND node = ? AND upload = ?",
+            (message, node, upload),
         )
 
     def forget_uploads(self, condition: str, values: tuple[int | str, ...]) -> int:
@@ -417,13 +423,14 @@ class Store:
 
     def nodes(self) -> dict[NodeId, tuple[int, bool]]:
         """Return node -> (incarnation, up)."""
-        return {
-            NodeId(node): (incarnation, bool(up))
-            for node, incarnation, up in self._cursor.execute("SELECT node, incarnation, up FROM nodes ORDER BY node")
-        }
+        return read_nodes(self._cursor)
 
     def set_node(self, node: str, incarnation: int, up: bool) -> None:
-        self._cursor.execute("INSERT OR REPLACE INTO nodes VALUES (?, ?, ?)", (node, incarnation, int(up)))
+        columns = (node, incarnation, int(up))
+        if self.has_total:
+            self._cursor.execute("INSERT OR REPLACE INTO nodes VALUES (?, ?, ?, ?)", (*columns, row_sum(columns)))
+        else:
+            self._cursor.execute("INSERT OR REPLACE INTO nodes VALUES (?, ?, ?)", columns)
 
     # Keys and values
 
@@ -480,6 +487,44 @@ class Store:
         self._cursor.execute("UPDATE meta SET copied_index = ?, copied_sum = ?", (index, row_sum((index,))))
 
 
+def read_meta(cursor: apsw.Cursor) -> Meta:
+    """Return the row of `meta`.
+
+    Raises:
+        CorruptRow: the row is missing, or fails its checksum.
+    """
+    rows = cursor.execute(
+        "SELECT applied_index, stamp_ms, digest, point_index, point, counters, notes, copied_index, sum, copied_sum"
+        " FROM meta"
+    ).fetchall()
+    if len(rows) != 1:
+        raise CorruptRow(f"table meta has {len(rows)} rows")
+    *columns, copied_index, found, copied = rows[0]
+    allowed = {_meta_sum(columns, True)} if has_total(cursor) else {_meta_sum(columns, False), None}
+    if found in allowed and copied in {None, row_sum((copied_index,))}:
+        with contextlib.suppress(msgspec.ValidationError):
+            return msgspec.convert((*columns, copied_index), Meta)
+    raise CorruptRow("table meta is not what was written")
+
+
+def _meta_sum(columns: Sequence[object], with_total: bool) -> int:
+    return row_sum((*columns, FORMAT_WITH_TOTAL) if with_total else columns)
+
+
+def read_nodes(cursor: apsw.Cursor) -> dict[NodeId, tuple[int, bool]]:
+    """Return node -> (incarnation, up).
+
+    Raises:
+        CorruptRow: a row fails its checksum.
+    """
+    nodes = {}
+    for node, incarnation, up, *found in cursor.execute("SELECT * FROM nodes ORDER BY node").fetchall():
+        if found not in ([], [row_sum((node, incarnation, up))]):  # format 3 has no checksum here
+            raise CorruptRow(f"node {node!r} is not what was written")
+        nodes[cast(NodeId, node)] = cast(int, incarnation), bool(up)
+    return nodes
+
+
 def read_messages(cursor: apsw.Cursor, condition: str, values: tuple[int | str, ...]) -> list[QueuedMessage]:
     """Return the messages that meet `condition`, with recipients and chunks. It may end in ORDER BY and LIMIT.
 
@@ -499,7 +544,7 @@ def read_messages(cursor: apsw.Cursor, condition: str, values: tuple[int | str, 
     numbers = _json(list(by_number))
     states = STATES
     for *columns, found in cursor.execute(
-        f"SELECT {_RECIPIENT_COLUMNS}, sum FROM recipients"
+        f"SELECT {RECIPIENT_COLUMNS}, sum FROM recipients"
         " WHERE message IN (SELECT value FROM json_each(?)) ORDER BY message, ordinal",
         (numbers,),
     ):

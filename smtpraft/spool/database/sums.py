@@ -3,12 +3,14 @@
 SQLite does not verify what it reads, so a bit that the disk flips in an address, a reply or a body would go unnoticed.
 The rows that decide what is delivered to whom therefore carry a CRC-32C over their columns (encoded as MessagePack),
 which is checked on every read and by the scrub. NULL marks a row written by a release without checksums; it gets one
-when it is next written.
+when it is next written, or in the upgrade to format 4. That format adds those of `nodes` and `chunks`, and `total`.
 
-    meta        over all columns before `copied_index`, which has its own checksum in `copied_sum`
+    meta        over all columns before `copied_index`, which has its own checksum in `copied_sum`;
+                in format 4 also over that number, so that a stale first page cannot turn the total off
     messages    over the number of recipients, the locations of the chunks, and all columns but `owner` and `epoch`;
                 plus the CRC of the owner, plus the epoch, so that one statement can reassign all messages of a node
-    recipients, extras, keys    over the preceding columns
+    chunks      over all columns but `message`; plus the checksum of `message` once that is set
+    recipients, extras, nodes, keys, records    over the preceding columns
     bodies      over the content, with the part number as the initial CRC value
 """
 
@@ -25,7 +27,7 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 
 
 def row_sum(columns: Sequence[object]) -> int:
-    """Return the checksum of a row of `meta`, `recipients`, `extras`, `keys` or `records`."""
+    """Return the checksum of a row of `meta`, `recipients`, `extras`, `nodes`, `keys` or `records`."""
     return crc32c(_encode(columns))
 
 
@@ -37,6 +39,11 @@ def message_sum(columns: tuple[int, str, int, *tuple[object, ...]], recipients: 
 def owner_sum(owner: str) -> int:
     """Return the owner's contribution to the checksum of a message."""
     return crc32c(owner.encode())
+
+
+def chunk_sum(columns: Sequence[object], message: object) -> int:
+    """Return the checksum of a row of `chunks`. `columns` is the row without `message` and `sum`."""
+    return row_sum(columns) + (0 if message is None else row_sum((message,)))
 
 
 def body_sum(part: int, content: bytes | memoryview) -> int:

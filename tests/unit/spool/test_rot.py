@@ -87,7 +87,7 @@ def test_a_read_never_returns_corrupt_data(
     tmp_path: Path, how: str, monkeypatch: pytest.MonkeyPatch, places: int
 ) -> None:
     """Random places, without the check of small files at a start. What the log has more is applied again."""
-    monkeypatch.setattr("smtpraft.spool.database.store.CHECK_BYTES_MAX", 0)
+    monkeypatch.setattr("smtpraft.spool.database.verify.SMALL_BYTES_MAX", 0)
     bench, told = left(tmp_path, how)
     files = {file.name: file.read_bytes() for file in sorted((tmp_path / "image").iterdir())}
     path = tmp_path / "rot" / "queue.db"
