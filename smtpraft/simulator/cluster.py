@@ -52,7 +52,7 @@ class Cluster:
         self.loops: list[VirtualLoop] = []
         self.cleanup = ExitStack()
         """Closes real resources at the end of the run."""
-        self.network = Network(self.timeline, self.random, plan, self.arrive)
+        self.network = Network(self.timeline, self.random, plan, self.arrive, self._reconnect)
         self.internet = VirtualInternet(self.timeline, lambda: 1000)
         self.hosts: dict[NodeId, Host] = {}
         self.invariants = Invariants(self.hosts)
@@ -132,6 +132,11 @@ class Cluster:
         process = host.process
         if process is not None:
             host.run(process, process.receive, sender, frame)
+
+    def _reconnect(self, sender: NodeId, to: NodeId) -> None:
+        host = self.hosts[sender]
+        if host.process is not None:
+            host.run(host.process, host.process.wires.reconnect, to)
 
     def compare(self, node: NodeId, machine: SpoolMachine, index: int) -> None:
         """Check D7: the spool of `node`, which has applied `index`, equals the reference spool at that index."""

@@ -10,8 +10,9 @@ from smtpraft.cluster.state.members import encode_context
 from smtpraft.consensus import LEAVE_JOINT, ChangeSingle, ChangeType, ConfChangeV2, Role, Transition
 from smtpraft.simulator.cluster import Cluster
 from smtpraft.simulator.host import Host
-from smtpraft.simulator.plan import FAULTS, MODIFIERS, WITH_MAIL
+from smtpraft.simulator.plan import FAULTS, MODIFIERS, SICK_DRILLS, WITH_MAIL
 from smtpraft.simulator.process import Process
+from smtpraft.simulator.sick.kinds import SICKNESSES, Cure, sicken
 from smtpraft.simulator.timeline import MS, S
 from smtpraft.simulator.workload import Workload
 from smtpraft.types import NodeId
@@ -19,7 +20,18 @@ from smtpraft.types import NodeId
 AIMED: Final = frozenset({"crash-persist", "crash-send", "crash-apply", "crash-recovery", "crash-cut", "crash-install"})
 STANDING: Final = frozenset(
     {"delay", "loss", "repeat", "reorder", "slow", "drift", "snapshot", "crawl", "late-mail", "again", "mail"}
-) | {"drills", "exile", "slow-copy", "poison", "half-replaced", "lost-commit", "document", "bodies", *WITH_MAIL}
+) | {
+    "drills",
+    "exile",
+    "slow-copy",
+    "poison",
+    "half-replaced",
+    "lost-commit",
+    "document",
+    "bodies",
+    *WITH_MAIL,
+    *SICK_DRILLS,
+}
 """Faults that are conditions of a whole run rather than events."""
 
 MUTE_US_MAX: Final = 4 * S
@@ -27,6 +39,7 @@ MUTE_POLL_US: Final = 10 * MS
 MUTE_WRITES: Final = 6
 """The number of writes after a mute; about one in six takes the fast path."""
 OVERSLEEP_US: Final = 2500 * MS  # longer than a lease
+SICK_S: Final = (1, 3, 6)
 REPLACE_POLL_US: Final = 500 * MS
 
 
@@ -66,7 +79,9 @@ class Faults:
             "wipe": _Wipes(world).wipe,
             "rot": self._rot,
             "mute": _Muting(world, workload).mute,
+            **{kind: partial(self._sicken, kind) for kind in SICKNESSES},
         }
+        self._cures: dict[NodeId, Cure] = {}
         assert set(acts) | AIMED | STANDING | MODIFIERS == set(FAULTS), set(acts) ^ set(FAULTS)
         self._acts = [(name, act) for name, act in acts.items() if world.plan.has(name)]
 
@@ -287,6 +302,20 @@ class Faults:
             skew = self.random.choice((-3600, -5, 5, 86400)) * S
             host.jump(skew)
             self.world.fault(host.id, "wall-jump", f"{skew // S} s")
+
+    # Sick machines.
+
+    def _sicken(self, kind: str) -> None:
+        """Make a machine sick for some seconds. Mostly it is the only one."""
+        host = self._pick_node()
+        if host is not None and host.id not in self._cures and (not self._cures or self.random.random() < 0.2):
+            self._cures[host.id] = sicken(self.world, host, kind)
+            self.world.timeline.after(self.random.choice(SICK_S) * S, self._cure, host.id)
+
+    def _cure(self, node: NodeId) -> None:
+        if node in self._cures:
+            self._cures.pop(node)()
+            self.world.note(node, "cured", "")
 
     # Disks.
 
@@ -598,6 +627,10 @@ class Faults:
             core = hosts  # The membership may be changing right now, and a drill injects one more fault.
         if world.plan.has("damage") or world.plan.has("rot"):
             core = [host for host in hosts if not host.refused]  # A node that lost data cannot vote yet.
+        if world.plan.is_sick:
+            core = hosts
+        for node in list(self._cures):
+            self._cure(node)
         if not world.plan.faults:
             core = hosts  # A run without faults has none in this phase either.
         rest = [host for host in hosts if host not in core]

@@ -104,6 +104,11 @@ class Host:
         self.paused_until = 0
         self.stalled_until = 0
         self.apply_stalled_until = 0
+        self.hanging: set[str] = set()
+        """The parts whose writes do not return: "log", "database"."""
+        self.slow_disk_us = 0
+        """If set, the time that each write of the log or the database takes."""
+        self.cpu_share = 1.0
         self._writes_left = 0
         self._again = False
         """True if the last crash killed only the process, without a power loss."""
@@ -208,6 +213,8 @@ class Host:
 
     def disk_latency_us(self) -> int:
         """Return how long the next write and sync takes."""
+        if self.slow_disk_us:
+            return self._slow_write_us()
         if self.world.calm:
             return CALM_US
         typical = self.world.plan.disk_us
@@ -218,10 +225,15 @@ class Host:
 
     def apply_latency_us(self) -> int:
         """Return how long the next transaction takes."""
+        if self.slow_disk_us:
+            return self._slow_write_us()
         typical = self.world.plan.apply_us
         return max(
             typical // 2 + int(self.random.random() * typical), self.apply_stalled_until - self.world.timeline.now
         )
+
+    def _slow_write_us(self) -> int:
+        return int(self.slow_disk_us * self.random.uniform(0.9, 1.1))
 
     def read_latency_us(self) -> int:
         """Return how long the next read from the log takes."""

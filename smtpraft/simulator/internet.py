@@ -278,6 +278,8 @@ class VirtualInternet:
         self._draw_delay_us = draw_delay_us
         self._listeners: dict[Address, VirtualListener] = {}
         self._parties: dict[Address, Callable[[], Party | None]] = {}
+        self.blocked: dict[str, str] = {}
+        """The machines that cannot connect to any party: they have "no route", or their packets are "dropped"."""
 
     # Nodes.
 
@@ -287,16 +289,18 @@ class VirtualInternet:
         return listener
 
     async def connect(
-        self, loop: Loop, factory: Callable[[], asyncio.BaseProtocol], address: Address
+        self, machine: str, loop: Loop, factory: Callable[[], asyncio.BaseProtocol], address: Address
     ) -> tuple[VirtualConnection, asyncio.BaseProtocol]:
         """Connect a node to the party at `address`.
 
         Raises:
-            ConnectionRefusedError: the address refuses the connection.
+            OSError: the address refuses the connection, or `machine` has no route to it.
         """
+        if self.blocked.get(machine) == "no route":
+            raise OSError(errno.ENETUNREACH, os.strerror(errno.ENETUNREACH))
         delay_us = self._draw_delay_us()
         await asyncio.sleep(2 * delay_us / 1e6)
-        party = self._parties[address]()
+        party = BLACK_HOLE if machine in self.blocked else self._parties[address]()
         if party is None:
             raise ConnectionRefusedError(errno.ECONNREFUSED, os.strerror(errno.ECONNREFUSED))
         if party is BLACK_HOLE:

@@ -32,6 +32,10 @@ class LoopHost(Protocol):
     timeline: Timeline
 
     @property
+    def id(self) -> str:
+        """The name of the machine."""
+
+    @property
     def internet(self) -> VirtualInternet:
         """The network to SMTP clients and destinations."""
 
@@ -201,7 +205,7 @@ class VirtualLoop:
     async def create_connection(
         self, protocol_factory: Callable[[], asyncio.BaseProtocol], host: str, port: int, **_: Any
     ) -> tuple[VirtualConnection, asyncio.BaseProtocol]:
-        return await self._host.internet.connect(self, protocol_factory, (host, port))
+        return await self._host.internet.connect(self._host.id, self, protocol_factory, (host, port))
 
     async def create_unix_connection(
         self, protocol_factory: Callable[[], asyncio.BaseProtocol], *, sock: VirtualConnection

@@ -30,6 +30,8 @@ from smtpraft.storage.wal import MARK_BYTES
 T = TypeVar("T")
 
 ROOM_US: Final = 250 * MS
+HANG_US: Final = 50 * MS
+"""How often a write that hangs looks whether the disk works again."""
 SNAPSHOTS: Final = "snapshot"
 
 
@@ -83,6 +85,9 @@ class VirtualWriter(WalWriter):
     def _write(self, group: list[WriteRequest], began: float) -> None:
         """Write a group once its latency has passed. The write succeeds, crashes, or finds the disk full."""
         host, wal, plan = self._host, self._wal, self._host.world.plan
+        if "log" in host.hanging:
+            self._loop.after_us(HANG_US, self._write, group, began)
+            return
         segment = wal._segments[-1]
         vouched, number = host.vouched, wal._number
         if wal._durable == wal._number:  # The log does not end in a mark; a mark is never confirmed as durable.
@@ -173,6 +178,9 @@ class VirtualApplier(Applier):
             self._loop.after_us(self._host.apply_latency_us(), self._do_next)
 
     def _do_next(self) -> None:
+        if "database" in self._host.hanging:
+            self._loop.after_us(HANG_US, self._do_next)
+            return
         self._called = False
         try:
             self.work()

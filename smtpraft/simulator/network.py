@@ -7,14 +7,16 @@ not depend on that.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from functools import partial
 from random import Random
 from typing import Final, NamedTuple
 
 from smtpraft.cluster.network.body_frames import FRAME_CACHED_PROP, FRAME_SHORT_APP
 from smtpraft.cluster.network.rpc import FRAME_ASK
 from smtpraft.cluster.network.wire import FRAME_APP, FRAME_PROP
-from smtpraft.fastlog import FRAME_HEARTBEAT
+from smtpraft.fastlog import FRAME_HEADER_BYTES, FRAME_HEARTBEAT
 from smtpraft.simulator.plan import Plan
+from smtpraft.simulator.sick.streams import Streams
 from smtpraft.simulator.timeline import MS, Timeline
 from smtpraft.types import NodeId
 
@@ -33,14 +35,27 @@ class Frame(NamedTuple):
     tail: bytes
     directories: tuple[int, int]
     """The data directory ids of the sender and the intended receiver; 0 accepts any receiver with that name."""
+    is_control: bool = False
+    """True if it takes the control connection."""
+
+    @property
+    def size_bytes(self) -> int:
+        """Its size on the wire."""
+        return FRAME_HEADER_BYTES + len(self.head) + len(self.tail)
 
 
 class Network:
     """Accepts frames, and later passes them to `arrive(sender, to, frame)` unless they are lost."""
 
     def __init__(
-        self, timeline: Timeline, random: Random, plan: Plan, arrive: Callable[[NodeId, NodeId, Frame], object]
+        self,
+        timeline: Timeline,
+        random: Random,
+        plan: Plan,
+        arrive: Callable[[NodeId, NodeId, Frame], object],
+        reset: Callable[[NodeId, NodeId], object],
     ) -> None:
+        self.streams = Streams(timeline, reset)
         self._timeline = timeline
         self._random = random
         self._arrive = arrive
@@ -86,6 +101,9 @@ class Network:
             return True
         if self._held and frame.kind in APPENDS and link in self._held:
             self._held[link].append(frame)
+            return True
+        if self.streams.holds(link, frame.is_control):
+            self.streams.send(link, frame.is_control, frame.size_bytes, partial(self._deliver, link, frame))
             return True
         chance = self._random.random
         if self.loss_ppm and chance() * MILLION < self.loss_ppm:

@@ -106,6 +106,7 @@ class Host(facts.Machine, Protocol):
     lacks_handler: bool
     replaced: bool
     has_lost_its_file: bool
+    hanging: set[str]
 
     @property
     def world(self) -> Cluster: ...

@@ -5,8 +5,8 @@ and a cluster that never commits proves nothing. Of seven runs, four use a dange
 else, one uses one to three kinds, and two use a random subset.
 
 Odd seeds instead cycle through the `TARGETED` plans. Each aims at one narrow race, with parameters that make it
-frequent. Seeds that end in 2 cycle through `FURTHER_TARGETED`, the seeds 4, 24, 44 … through `WITH_DOCUMENT`, and the
-seeds 20, 60, 100 … through `WITH_BODIES`.
+frequent. Seeds that end in 2 cycle through `FURTHER_TARGETED`, the seeds 4, 24, 44 … through `WITH_DOCUMENT`, the
+seeds 18, 38, 58 … through `WITH_SICKNESS`, and the seeds 20, 60, 100 … through `WITH_BODIES`.
 """
 
 from __future__ import annotations
@@ -74,8 +74,13 @@ LATE: Final = (
 )
 """Kinds drawn from a separate random stream, so that they do not affect the runs that lack them."""
 
+SICK: Final = ("hung-disk", "hung-database", "small-mtu", "slow-link", "half-link", "no-way-out", "starved")
+"""Sicknesses of one machine (`sick.kinds`). Each strikes at random; with `sick-drills`, also in a healthy cluster."""
+SICK_DRILLS: Final = ("sick-drills", "slow-disks", "slow-links")
+"""In the last two, all machines are slow together."""
+
 KINDS: Final = (*NETWORK, *PROCESS, *DISK, *TIME, *RAFT)
-FAULTS: Final = (*KINDS, *LATE)
+FAULTS: Final = (*KINDS, *LATE, *SICK, *SICK_DRILLS)
 """Every kind of fault, by name."""
 
 THEMES: Final = (
@@ -282,6 +287,29 @@ WITH_BODIES: Final[tuple[tuple[str, Choices], ...]] = (
 )
 """As `TARGETED`, for clusters in which all commands count as large (`cluster.network.bodies`)."""
 
+WITH_SICKNESS: Final = (
+    "hung-disk crash",
+    "small-mtu transfer",
+    "no-way-out crash partition",
+    "hung-database isolate-leader",
+    "slow-disks slow-links",
+    "slow-link starved",
+    "half-link hung-database snapshot",
+)
+"""The faults of the runs with sick machines."""
+_SICK: Final[Choices] = {
+    "nodes": (3, 3, 3, 5),
+    "rounds": (1,),
+    "tick_us": (25_000,),
+    "election_ticks": (6,),
+    "heartbeat_ticks": (2,),
+    "apply_us": (2_000, 20_000),
+    "append_bytes": (4_000,),
+    "inflight_messages": (16,),
+    "fault_every_us": (1_000_000,),
+}
+"""The rules for sick machines count seconds, so these runs have the product's default timeouts."""
+
 MUTED: Final = frozenset({"pause", "forgetful"})
 """Every second targeted run with these faults uses the fault `mute` instead."""
 
@@ -371,8 +399,12 @@ class Plan:
         elif only is None and seed % 40 == 20:
             kinds, targeted = WITH_BODIES[seed // 40 % len(WITH_BODIES)]
             drawn = frozenset(kinds.split())
+        elif only is None and seed % 20 == 18:
+            drawn = frozenset(WITH_SICKNESS[seed // 20 % len(WITH_SICKNESS)].split())
         faults = drawn if only is None else only
-        if not faults.isdisjoint((*WITH_MAIL, "document")):
+        if not faults.isdisjoint((*SICK, *SICK_DRILLS)):
+            targeted = _SICK
+        if not faults.isdisjoint((*WITH_MAIL, "document", *SICK, *SICK_DRILLS)):
             faults |= {"mail"}
         # Some runs use the product's default tick; most use coarser ones, which simulate faster.
         tick_ms, election_ticks, heartbeat_ticks = draw.choice(
@@ -425,6 +457,11 @@ class Plan:
     def has(self, fault: str) -> bool:
         """True if this kind of fault is enabled in the run."""
         return fault in self.faults
+
+    @property
+    def is_sick(self) -> bool:
+        """True if the run has sick machines, or their drills."""
+        return not self.faults.isdisjoint((*SICK, *SICK_DRILLS))
 
     def __str__(self) -> str:
         kinds = ",".join(fault for fault in FAULTS if fault in self.faults) or "none"

@@ -113,10 +113,13 @@ class VirtualTransport:
 
     def send(self, peer: NodeId, type: int, head: bytes, spans: Sequence[bytes | memoryview] = ()) -> bool:
         """Send a frame. False means that the send failed; a frame can also be lost after True."""
+        return self._send(peer, type, head, b"".join(spans) if spans else b"", is_control=False)
+
+    def _send(self, peer: NodeId, type: int, head: bytes, tail: bytes, *, is_control: bool) -> bool:
         link = self._links.get(peer)
         if link is None or not self._started:
             return False
-        frame = Frame(type, head, b"".join(spans) if spans else b"", (self.directory, link.directory))
+        frame = Frame(type, head, tail, (self.directory, link.directory), is_control)
         return self._network.send(self._host.id, peer, frame) or self._host.random.random() < 0.5
 
     def send_control(self, peer: NodeId, frame: bytes) -> bool:
@@ -124,7 +127,7 @@ class VirtualTransport:
         kind, head = frame[_KIND_AT], frame[fastlog.FRAME_HEADER_BYTES :]
         if kind == fastlog.FRAME_HEARTBEAT:
             self._world.leases.heartbeat_sent(self._receiver, peer, head)
-        return self.send(peer, kind, head)
+        return self._send(peer, kind, head, b"", is_control=True)
 
     def backlog_bytes(self, peer: NodeId) -> int:
         """Return 0: the simulated transport has no send buffer."""
@@ -157,6 +160,12 @@ class VirtualTransport:
                 self._receiver.peer_lost(peer, self._other(peer) is None)
                 if self._is_refused(peer):
                     self._receiver.peer_gone(peer)
+
+    def reconnect(self, peer: NodeId) -> None:
+        """Give up a connection to `peer` that is stuck, and make a new one."""
+        if peer in self._up:
+            self._receiver.peer_lost(peer, False)
+            self._receiver.peer_connected(peer)
 
     def _is_refused(self, peer: NodeId) -> bool:
         """True if a reconnect is refused, by the host of a dead process or by a firewall on a cut link."""
@@ -204,10 +213,17 @@ class Pipe:
         if world.plan.has("crawl") and not world.calm and self._host.random.random() < 0.5:
             # A slow transfer: meanwhile log replication may overtake the snapshot.
             delay += self._host.random.randrange(1 * S)
-        now = world.timeline.now
-        self._free_at = max(now + delay, self._free_at)
-        world.timeline.after(self._free_at - now, self._arrive, frame)
+        link = self._host.id, self._peer
+        if world.network.streams.holds(link, False):
+            world.network.streams.send(link, False, frame.size_bytes, functools.partial(self._travel, frame, delay))
+        else:
+            self._travel(frame, delay)
         return True
+
+    def _travel(self, frame: Frame, delay_us: int) -> None:
+        timeline = self._host.world.timeline
+        self._free_at = max(timeline.now + delay_us, self._free_at)
+        timeline.after(self._free_at - timeline.now, self._arrive, frame)
 
     def _arrive(self, frame: Frame) -> None:
         host, process = self._host, self._process

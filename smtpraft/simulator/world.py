@@ -22,6 +22,7 @@ from smtpraft.simulator.mail.traffic import MailTraffic
 from smtpraft.simulator.plan import Plan
 from smtpraft.simulator.ready import check_ready, drill_readiness, wait_ready
 from smtpraft.simulator.restore import restore_cluster
+from smtpraft.simulator.sick.drills import SickDrills
 from smtpraft.simulator.timeline import S
 from smtpraft.simulator.violation import Violation
 from smtpraft.simulator.workload import Workload
@@ -92,6 +93,8 @@ class World(Cluster):
             self._wait_agreed(core)
         if self.plan.has("drills"):
             Drills(self, self.workload).run()
+        if self.plan.is_sick and self.traffic is not None:
+            SickDrills(self, self.traffic).run()
         if self.plan.has("poison") and self.traffic is not None:
             PoisonDrill(self, self.traffic).run()
         if self.traffic is not None:

@@ -27,6 +27,7 @@ from smtpraft.service.vault import LEAST_COST, Vault
 from smtpraft.simulator.loop import VirtualLoop
 from smtpraft.simulator.mail.poison import PoisonBug, VirtualSandbox
 from smtpraft.simulator.mail.settings import config_of
+from smtpraft.simulator.mail.status import NodeTroubles
 from smtpraft.simulator.mail.workers import VirtualWorkers
 from smtpraft.simulator.parts import Host
 from smtpraft.simulator.violation import Violation
@@ -102,6 +103,7 @@ class MailSide:
             self.commands = Tasks(log, vital=True)
             """The operator's commands at this node."""
             self.service = MailService(self.config, node, machine, self._client, around)
+            self.status = NodeTroubles(node, self._client, self.service, lambda: self.config) if plan.is_sick else None
         assert host.world.mail_checker is not None
         self._checker = host.world.mail_checker
         self._checker.is_delivering[host.id] = lambda: not loop.closed and self.service.delivery.is_delivering()

@@ -63,6 +63,7 @@ class VirtualWorker:
         self._node_loop = node_loop
         self._start_id = host.start_id()
         self.timeline, self.internet = host.world.timeline, host.world.internet
+        self.id = host.id
         self.paused_until = 0
         self.loop = VirtualLoop(self, len(host.world.loops))
         self.loop.sender_state = self._origin

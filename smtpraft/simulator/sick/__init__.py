@@ -1,0 +1,3 @@
+"""Machines that are alive and do not work, and the rules for a cluster that has one."""
+
+from __future__ import annotations

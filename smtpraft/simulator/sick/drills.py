@@ -1,0 +1,162 @@
+"""One sick machine in a healthy cluster, while each node gets a message twice a second.
+
+H1  No sound node exits. This holds in every run, and is reported as `STOP`.
+H2  The sound nodes accept mail again within `ACCEPT_S`, and all accepted mail arrives while the machine is still sick.
+H3  No node says "ready" or "Healthy" for longer than `UNTRUE_S` while that is false.
+H4  No false alarm: if all disks or all links are slow together, there is no election, and no mail changes its owner.
+H5  Once the machine is cured, its node is ready again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from itertools import groupby
+from random import Random
+from typing import Final, NamedTuple
+
+from smtpraft.simulator.cluster import Cluster
+from smtpraft.simulator.host import Host
+from smtpraft.simulator.mail.checker import SentMessage
+from smtpraft.simulator.mail.traffic import MailTraffic
+from smtpraft.simulator.ready import failed_checks, wait_ready
+from smtpraft.simulator.sick.kinds import SICKNESSES, sicken
+from smtpraft.simulator.timeline import MS, S
+from smtpraft.simulator.violation import Violation
+from smtpraft.types import NodeId
+
+ACCEPT_S: Final = 5
+UNTRUE_S: Final = 10
+ARRIVE_S: Final = 120
+LATE_S: Final = 3
+"""Mail that takes longer to arrive does not count as delivered in H3. It normally takes milliseconds."""
+PROBE_US: Final = 500 * MS
+PROBES: Final = 2 * (UNTRUE_S + 3)
+SLOW_DISKS_US: Final = (200 * MS, 1 * S, 3 * S)
+SLOW_LINKS_BITS_PER_S: Final = (2_000_000, 200_000)
+
+
+class Probe(NamedTuple):
+    """A message to one node, and what that node said of itself and of the cluster at the time."""
+
+    at: int
+    message: SentMessage
+    says_ready: bool
+    says_healthy: bool
+
+
+class SickDrills:
+    """Runs a drill for each sickness of the plan. Raises Violation if a rule does not hold."""
+
+    def __init__(self, world: Cluster, traffic: MailTraffic) -> None:
+        self._world = world
+        self._traffic = traffic
+        self._random = Random(f"sick {world.plan.seed}")
+        self._hosts = list(world.hosts.values())
+
+    def run(self) -> None:
+        """Run the drills, provided that all machines are running voters and there are at least three."""
+        world = self._world
+        if not world.is_whole():
+            return
+        if world.plan.has("slow-disks"):
+            self._slow_all("slow-disks", self._slow_disks, self._random.choice(SLOW_DISKS_US))
+        if world.plan.has("slow-links"):
+            self._slow_all("slow-links", self._slow_links, self._random.choice(SLOW_LINKS_BITS_PER_S))
+        if world.plan.has("sick-drills"):
+            for kind in filter(world.plan.has, SICKNESSES):
+                self._sicken_one(kind)
+
+    def _sicken_one(self, kind: str) -> None:
+        world, checker = self._world, self._traffic.checker
+        self._wait_well()
+        leader, *followers = sorted(self._hosts, key=lambda host: host.process is None or not host.process.leads)
+        victim = leader if self._random.random() < 0.5 else self._random.choice(followers)
+        story = f"{kind} on {'the leader' if victim is leader else 'the follower'} {victim.id}"
+        self._probe(2)  # so that the victim owns mail
+        self._send(victim)
+        world.wait(self._random.randrange(20 * MS))
+        begun, cure = world.timeline.now, sicken(world, victim, kind)
+        probes = self._probe(PROBES)
+        world.wait(LATE_S * S)
+        for host in self._hosts:
+            for at, message, *_ in probes[host.id] if host is not victim else ():
+                if at >= begun + ACCEPT_S * S and message.outcome != "taken":
+                    answer = message.answer or "nothing"
+                    raise Violation("H2", f"{story}: after {(at - begun) / S:.1f} s {host.id} answers {answer}")
+        self._check_claims(story, probes)
+        if not world.poll(begun + ARRIVE_S * S - world.timeline.now, lambda: checker.settled):
+            raise Violation("H2", f"{story}: after {ARRIVE_S} s there is no final state for {checker.owed_text()}")
+        cure()
+        world.note(victim.id, "cured", kind)
+        self._wait_well()
+
+    def _check_claims(self, story: str, probes: dict[NodeId, list[Probe]]) -> None:
+        """Check H3. "Ready" is false if the node does not take mail, and "Healthy" if any node's mail gets stuck."""
+        fails = [not all(map(self._has_arrived, each)) for each in zip(*probes.values(), strict=True)]
+        for node, own in probes.items():
+            if _lasts_too_long(probe.says_ready and probe.message.outcome != "taken" for probe in own):
+                raise Violation("H3", f"{story}: {node} says that it is ready, and takes no mail")
+            if _lasts_too_long(probe.says_healthy and failed for probe, failed in zip(own, fails, strict=True)):
+                raise Violation("H3", f"{story}: {node} says Healthy, while mail is refused or stuck")
+
+    def _has_arrived(self, probe: Probe) -> bool:
+        arrivals = self._traffic.checker.arrivals.get(probe.message.recipients[0])
+        return probe.message.outcome == "taken" and arrivals is not None and arrivals[0].at < probe.at + LATE_S * S
+
+    def _slow_all(self, kind: str, slow: Callable[[int], None], value: int) -> None:
+        world = self._world
+        self._wait_well()
+        before = self._alarms()
+        world.fault("-", kind, str(value))
+        slow(value)
+        self._probe(PROBES)
+        slow(0)
+        world.poll(ARRIVE_S * S, lambda: self._traffic.checker.settled)
+        self._wait_well()
+        if raised := [name for name, count in self._alarms().items() if count > before[name]]:
+            raise Violation("H4", f"{kind} ({value}) on all nodes cause {' and '.join(raised)}")
+
+    def _slow_disks(self, latency_us: int) -> None:
+        for host in self._hosts:
+            host.slow_disk_us = latency_us
+
+    def _slow_links(self, bits_per_s: int) -> None:
+        self._world.network.streams.bits_per_s = dict.fromkeys(self._world.hosts, bits_per_s) if bits_per_s else {}
+
+    def _alarms(self) -> dict[str, int]:
+        world = self._world
+        return {
+            "an election": world.elections,
+            "the end of a session": len(world.clocks.ended_sessions),
+            "a move of mail": max(host.process.machine.counts()["moved"] for host in self._hosts if host.process),
+        }
+
+    def _probe(self, count: int) -> dict[NodeId, list[Probe]]:
+        """Send `count` messages to each node, and note what it claims before each."""
+        probes: dict[NodeId, list[Probe]] = {host.id: [] for host in self._hosts}
+        for _ in range(count):
+            for host in self._hosts:
+                claims = not failed_checks(host), _says_healthy(host)
+                probes[host.id].append(Probe(self._world.timeline.now, self._send(host), *claims))
+            self._world.wait(PROBE_US)
+        return probes
+
+    def _send(self, host: Host) -> SentMessage:
+        return self._traffic.send_one(host, self._random)
+
+    def _wait_well(self) -> None:
+        self._world.wait(2 * S)  # until a node has learnt that its session has ended
+        wait_ready(self._world, self._hosts)
+
+
+def _says_healthy(host: Host) -> bool:
+    """True if the node's latest verdict is "Healthy". Also asks it for the next one."""
+    process = host.process
+    if process is None or process.mail is None or process.mail.status is None:
+        return False
+    host.run(process, process.mail.status.refresh)
+    return process.mail.status.troubles == []
+
+
+def _lasts_too_long(untrue: Iterable[bool]) -> bool:
+    return any(is_untrue and (len(list(run)) - 1) * PROBE_US > UNTRUE_S * S for is_untrue, run in groupby(untrue))
