@@ -292,7 +292,7 @@ WITH_SICKNESS: Final = (
     "small-mtu transfer",
     "no-way-out crash partition",
     "hung-database isolate-leader",
-    "slow-disks slow-links",
+    "slow-disks slow-links sick-drills",
     "slow-link starved",
     "half-link hung-database snapshot",
 )
