@@ -141,7 +141,7 @@ async def scrub(
     begin: Callable[[], Awaitable[None]],
     check: Callable[[Place], Awaitable[tuple[Place | None, int]]],
     bytes_per_s: int,
-    passed: Callable[[], object] = lambda: None,
+    passed: Callable[[], object],
 ) -> None:
     """Verify the whole database repeatedly, with a pause between passes, until cancelled.
 
