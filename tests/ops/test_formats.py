@@ -32,6 +32,7 @@ WRITERS = {
     "4d336be": "the first release",
     "d13857e": "level 2, notes 3, commands 3",
     "69cfb317": "level 3, commands 4; the first history, charts, member settings and ACME files",
+    "6f1245e8": "level 4, commands 5; the first backup file",
 }
 """Among them are all that the table in docs/reliability.md names."""
 ALIAS = {"name": "sales@example.org", "targets": ["ann@y.example"]}

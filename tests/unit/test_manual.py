@@ -184,5 +184,5 @@ def test_only_the_upgrade_steps_and_the_table_of_formats_name_older_releases() -
         text = read(page)
         if page in exempt:
             text = re.sub(rf"(?ms)^## {exempt[page]}\n.*?(?=^## |\Z)", "", text)
-        assert "69cfb317" not in text, page  # the one commit that is named by eight digits, like other ids
+        assert not re.findall("69cfb317|6f1245e8", text), page  # these commits have eight digits, like other ids
         assert set(re.findall(r"(?<![\w.])0\.\d+\.0(?!\.?\d)", text)) <= {__version__}, page

@@ -19,7 +19,7 @@ from tests.rig.waiting import until
 
 ROOT: Final = Path(__file__).resolve().parents[3]
 
-RELEASES: Final = {"4d336be": 1, "d13857e": 2, "69cfb317": 3}
+RELEASES: Final = {"4d336be": 1, "d13857e": 2, "69cfb317": 3, "6f1245e8": 4}
 """Their commits, oldest first, each with the level that it supports."""
 FIRST: Final = "4d336be"
 
