@@ -18,17 +18,21 @@ from typing import Final
 
 import apsw
 
+from smtpraft.cluster.base.machine import StateUnproven
 from smtpraft.spool.errors import SpoolDamaged
 
 FORMAT_WITH_TOTAL: Final = 4
 TABLES: Final = ("messages", "recipients", "extras", "chunks", "nodes", "keys", "records", "revisions")
 
 
-class TotalMismatch(SpoolDamaged):
+class TotalMismatch(SpoolDamaged, StateUnproven):
     """The rows do not add up to the total, and all other checks pass: a page is stale, or the total is wrong."""
 
     def __init__(self, path: str) -> None:
         super().__init__(path, "damaged: the checksums of the rows do not add up to their total")
+
+    def note(self) -> None:
+        """Write no marker: each start checks the total again, and a marker would keep the node from carrying on."""
 
 
 def _share(row: str) -> str:

@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 
 from smtpraft.cluster.base.machine import Item
 from smtpraft.spool import commands, queue
+from smtpraft.spool.database.total import adds_up
 from smtpraft.spool.errors import SpoolFull, SpoolNewer, SpoolUnusable
 from smtpraft.spool.machine import SpoolMachine
 from smtpraft.spool.types import (
@@ -60,6 +61,7 @@ class Historian:
         journal, machine = self.bench.journal, self.bench.machine
         journal.stamp += (two % 7 - 2) * 400  # a new leader's clock may be behind
         machine.apply([self._item(what, node, one, two)], b"notes")
+        assert adds_up(machine._store.cursor())
         self.seen += self.bench.queue()[-3:]
 
     def _item(self, what: str, owner: NodeId, one: int, two: int) -> Item:
@@ -167,6 +169,7 @@ def test_a_node_that_was_killed_replays_to_the_same_state(
             size = data.draw(st.integers(1, len(items) - applied), label="batch")
             machine.apply(items[applied : applied + size], b"notes")
             applied += size
+            machine.verify()
             match data.draw(st.sampled_from(["go on", "kill", "stop", "checkpoint", "compact"])):
                 case "kill":
                     # What a killed process leaves: its files as they are, nothing closed.

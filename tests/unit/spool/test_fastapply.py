@@ -246,6 +246,7 @@ def test_both_implementations_apply_a_log_alike(tmp_path: Path, seed: int) -> No
             assert compiled.machine.digest_now() == plain.machine.digest_now()
             assert compiled.machine.counts() == plain.machine.counts()
             assert tables(compiled.path) == tables(plain.path)
+            compiled.machine.verify()
             assert compiled.changes == plain.changes
             assert compiled.journals == plain.journals
             if chance.random() < 0.2:
@@ -256,6 +257,19 @@ def test_both_implementations_apply_a_log_alike(tmp_path: Path, seed: int) -> No
         for node in (plain, compiled):
             node.machine.close()
     writer.member.machine.close()
+
+
+def test_the_total_counts_the_messages_that_the_ledger_still_holds(tmp_path: Path) -> None:
+    writer = Writer(str(tmp_path / "alone.db"), 0)
+    for _ in range(4):
+        writer.accept(A, PLAIN)
+    writer.put(bytes((envelope.RAISE,)))
+    writer.deliver(2, ["250 ok"])
+    node = Node(str(tmp_path / "compiled.db"), A, compiled=True)
+    node.apply(writer.blocks)
+    assert node.machine._store.has_total
+    assert node.machine.digest_now() == writer.member.machine.digest_now()
+    assert tables(node.path) == tables(writer.member.path)
 
 
 def test_mail_that_is_delivered_at_once_is_never_stored_in_the_queue(
