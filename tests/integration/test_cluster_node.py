@@ -15,6 +15,7 @@ from time import monotonic
 import pytest
 
 from smtpraft.cluster import (
+    Declined,
     Node,
     NotReplicated,
     Stopped,
@@ -48,6 +49,29 @@ async def test_a_command_is_applied_by_every_node(cluster: Cluster) -> None:
     for node in nodes:
         await node.read_index()
         assert cluster.machines[node.id].get("colour") == "green"  # type: ignore[attr-defined]
+
+
+async def test_members_are_asked_by_the_name_of_a_query(cluster: Cluster) -> None:
+    """The first member answers at once, the second never, and the third does not know the query."""
+    first, *others = nodes = [node for _, node in sorted(cluster.nodes.items())]
+    await until(lambda: all(peer.reachable for node in nodes for peer in node.status().peers))
+    first.inquiries.answer("double", lambda arguments: asyncio.sleep(0, {"is": 2 * arguments["of"]}))
+    nothing = dict.fromkeys(cluster.nodes)
+    for node in nodes:
+        assert await node.ask_members("double", {"of": 2}, timeout_s=LIMIT_S) == nothing | {first.id: {"is": 4}}
+        assert all((await node.ask_members("clock", {}, timeout_s=LIMIT_S)).values())
+    if others:
+        slow, unaware = others
+        assert await slow.ask_member(first.id, "double", {"of": 3}, timeout_s=LIMIT_S) == {"is": 6}
+        with pytest.raises(Declined):
+            await first.ask_member(unaware.id, "double", {}, timeout_s=LIMIT_S)
+        slow.member_facts.answer("never", lambda _: asyncio.Event().wait())
+        with pytest.raises(OutcomeUnknown):
+            await first.ask_member(slow.id, "never", {}, timeout_s=0.01)
+        assert await slow.ask_members("never", {}, timeout_s=0.01) == nothing
+    await first.stop()
+    with pytest.raises(Stopped):
+        await first.ask_members("double", {"of": 2}, timeout_s=LIMIT_S)
 
 
 async def test_concurrent_commands_share_syncs(cluster: Cluster) -> None:

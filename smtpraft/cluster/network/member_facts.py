@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
 from typing import Any, Final
 
 import msgspec
@@ -39,6 +40,10 @@ class MemberFacts:
         """See `Members.serve`."""
         assert query.name not in self._served, query.name
         self._served[query.name] = query, handler
+
+    def answer(self, operation: str, answering: Callable[[Arguments], Awaitable[object]]) -> None:
+        """Like `serve`, for a query without types. See `Node.ask_members`."""
+        self.serve(Query[Any, object](operation, dict, object, timeout_s=0), answering)
 
     def knows(self, name: str) -> bool:
         """True if this node answers the query `name`."""
@@ -97,6 +102,25 @@ class MemberFacts:
             {member: found[member] for member in members if member in found},
             {member: missing[member] for member in members if member in missing},
         )
+
+    async def ask_all_untyped(self, operation: str, arguments: Arguments, timeout_s: float) -> dict[NodeId, object]:
+        """See `Node.ask_members`."""
+        requests = self._requests()
+
+        async def ask(member: NodeId) -> object:
+            with suppress(Declined, NotReplicated, OutcomeUnknown, TimeoutError):
+                if member != self._me:
+                    return await requests.ask(member, operation, arguments, timeout_s)
+                if self.knows(operation):
+                    async with asyncio.timeout(timeout_s):
+                        own = await self.carry_out(operation, arguments)
+                    return msgspec.to_builtins(
+                        own.value if isinstance(own, Shortenable) else own, builtin_types=(bytes,)
+                    )
+            return None
+
+        members = list(self._members())
+        return dict(zip(members, await asyncio.gather(*map(ask, members)), strict=True))
 
     async def _own_answer(self, query: Query[Request, Answer], request: Request) -> Answer:
         if self._is_closed:
