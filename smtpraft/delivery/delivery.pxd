@@ -4,6 +4,7 @@ import cython
 
 from smtpraft.delivery.destination cimport DestinationQueue, Job
 from smtpraft.delivery.dispatcher cimport Dispatcher
+from smtpraft.delivery.outcomes cimport Outbox
 from smtpraft.delivery.schedule cimport Schedule
 
 
@@ -17,6 +18,7 @@ cdef class Delivery:
     cdef bint _sends_dots
     cdef Schedule _schedule
     cdef Dispatcher _dispatcher
+    cdef Outbox _outbox
 
     cpdef _follow(self)
     cdef _set_timer(self, object now_ms)
@@ -27,4 +29,5 @@ cdef class Delivery:
     cdef Job _take_due(self, DestinationQueue queue)
     cpdef kick(self, DestinationQueue queue)
     cpdef may_complete(self, Job job)
+    cpdef in_contact(self)
     cpdef session_worked(self, DestinationQueue queue)

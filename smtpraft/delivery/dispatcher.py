@@ -1,6 +1,7 @@
 """Starts and wakes the couriers of destinations that have mail due, as far as the limits allow.
 
-No attempt begins without the node lease, contact with a majority, and room for one more uncommitted result.
+No attempt begins without the node lease, contact with a majority, and room for one more uncommitted result; nor
+while a result is overdue (`Outbox`).
 """
 
 from __future__ import annotations
@@ -96,7 +97,7 @@ class Dispatcher:
         """True if an attempt may begin now. If not, the destinations in `turns` are woken when that changes."""
         if self.room_for_results() <= 0 or (self.gate is not None and not self.gate()):
             return False
-        if not (self._node.lease_valid(LEASE_MARGIN_S) and self._node.in_contact()):
+        if not (self._node.lease_valid(LEASE_MARGIN_S) and self._node.in_contact()) or self._outbox.is_overdue():
             if self._lease_timer is None:
                 self._lease_timer = self._loop.call_later(LEASE_POLL_S, self._on_lease_timer)
             return False

@@ -20,11 +20,12 @@ cpdef log_result(
 
 @cython.final
 cdef class Outbox:
-    cdef object _report, _answered, _room, _wanted, _empty, _has_room, _gathered
-    cdef list _waiting
-    cdef double _busy_until
+    cdef object _report, _report_at_once, _loop, _answered, _room, _wanted, _empty, _has_room, _gathered
+    cdef list _waiting, _pending
+    cdef double _busy_until, _patience_s, _overdue_at
     cdef bint _stopped
     cdef readonly Py_ssize_t unreported
 
+    cpdef bint is_overdue(self) except -1
     cpdef put(self, object job, object outcome)
     cpdef put_all(self, object outcomes, object job=*)

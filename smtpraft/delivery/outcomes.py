@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import random
 from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
@@ -74,6 +75,7 @@ from smtpraft.spool.types import (
 from smtpraft.types import NodeId
 
 log = logging.getLogger("smtpraft.delivery.records")
+_delivery_log = logging.getLogger("smtpraft.delivery.delivery")
 
 REPLY_BYTES_MAX: Final = 300  # how much of a reply goes into a log entry; deferrals are frequent
 NOTICE_CONTENT_BYTES: Final = 1536 * 1024  # more than the longest header and the text that a notification returns
@@ -490,10 +492,20 @@ class Outbox:
     """Batches outcomes and reports them to the cluster.
 
     `answered` is called with the cluster's answer to each outcome. `room` is called when more attempts may begin.
+
+    A result is *overdue* once it has been uncommitted for `patience_s`. The node may then be about to lose its mail,
+    and the next owner repeats what is not recorded. So the node delivers nothing, and all waiting results go by
+    `report_at_once`: they may reach the log although this node sees no commit.
     """
 
-    def __init__(self, report: Report, *, answered: Answered, room: Callable[[], None]) -> None:
+    def __init__(
+        self, report: Report, report_at_once: Report, *, patience_s: float, answered: Answered, room: Callable[[], None]
+    ) -> None:
         self._report = report
+        self._report_at_once = report_at_once
+        self._patience_s = patience_s
+        self._pending: list[_Progress] = []  # the uncommitted reports, oldest first; then the one that is gathered
+        self._overdue_at = math.inf
         self._answered = answered
         self._room = room
         self._waiting: list[tuple[Job | None, Reportable]] = []
@@ -513,13 +525,24 @@ class Outbox:
         """True if no further delivery may begin."""
         return self.unreported >= UNREPORTED_MAX
 
+    def is_overdue(self) -> bool:
+        """True if a result is overdue. Thread-safe."""
+        return bool(self._pending) and self._loop.time() >= self._overdue_at
+
+    def overdue_in_s(self) -> float:
+        """Return the seconds until a result is overdue: negative if one is, infinite if all are committed."""
+        return self._overdue_at - self._loop.time() if self._pending else math.inf
+
     def put(self, job: Job, outcome: Reportable) -> None:
         """Queue `outcome` for reporting, even if the outbox is full: the attempt has already happened."""
         self.put_all((outcome,), job)
 
     def put_all(self, outcomes: Sequence[Reportable], job: Job | None = None) -> None:
-        """Queue several outcomes. `job` is None for messages that are not in the schedule."""
+        """Queue one or more outcomes. `job` is None for messages that are not in the schedule."""
         if not self._waiting:
+            self._loop = asyncio.get_running_loop()
+            self._pending.append(_Progress(self._loop.time() + self._patience_s, self._committed))
+            self._overdue_at = self._pending[0].overdue_at
             self._empty.clear()
             self._wanted.set()
         for outcome in outcomes:
@@ -531,7 +554,7 @@ class Outbox:
             self._has_room.clear()
 
     async def wait_room(self) -> None:
-        """Wait until the outbox is less than half full. Deferrals wait here, so that deliveries go first."""
+        """Wait until the outbox is less than half full, and nothing is overdue. Deferrals wait here."""
         await self._has_room.wait()
 
     async def wait_empty(self) -> None:
@@ -548,12 +571,16 @@ class Outbox:
                 while self._waiting and not self._stopped:
                     await self._wait_gathered()
                     batch, self._waiting = self._waiting, []
-                    committed = asyncio.Event()
-                    reports.create_task(self._record(batch, committed), name="delivery-report-one")
-                    await committed.wait()
+                    *earlier, progress = self._pending
+                    progress.left = len(batch)
+                    for other in earlier:
+                        other.is_overtaken = True
+                    report = self._report_at_once if earlier else self._report
+                    reports.create_task(self._record(report, batch, progress), name="delivery-report-one")
+                    await self._wait_committed(progress)
 
     async def _wait_gathered(self) -> None:
-        loop = asyncio.get_running_loop()
+        loop = self._loop
         timer = loop.call_later(GATHER_S if loop.time() < self._busy_until else GATHER_LONE_S, self._gathered.set)
         try:
             await self._gathered.wait()
@@ -562,27 +589,47 @@ class Outbox:
         self._gathered.clear()
         self._busy_until = loop.time() + GATHER_S
 
-    async def _record(self, batch: Sequence[tuple[Job | None, Reportable]], all_committed: asyncio.Event) -> None:
-        """Report `batch`. `all_committed` is set when it is committed, or the node stops."""
-        progress = _Progress(len(batch), self._committed, all_committed)
+    async def _wait_committed(self, progress: _Progress) -> None:
+        """Wait until a report is committed, or any result is overdue."""
+        timer = self._loop.call_later(max(0.0, min(self._patience_s, self.overdue_in_s())), progress.ended.set)
         try:
-            counted = await self._report([outcome for _, outcome in batch], progress.committed)
+            await progress.ended.wait()
+        finally:
+            timer.cancel()
+        if progress.left and not self._stopped:
+            if self._pending[0] is progress:
+                _delivery_log.warning("results are not committed, delivery pauses count=%d", self.unreported)
+            self._has_room.clear()  # a stream of deferrals would keep some result overdue for ever
+            if self._waiting:
+                self._gathered.set()
+
+    async def _record(
+        self, report: Report, batch: Sequence[tuple[Job | None, Reportable]], progress: _Progress
+    ) -> None:
+        """Report `batch`. `progress.ended` is set when it is committed, or the node stops."""
+        try:
+            counted = await report([outcome for _, outcome in batch], progress.committed)
         except Stopped:
             self._stopped = True
             return
         finally:
-            all_committed.set()
+            progress.ended.set()
         assert not progress.left, f"{progress.left} results are recorded, and were not committed"
         for (job, outcome), did in zip(batch, counted, strict=True):
             self._answered(job, outcome, did)
-        if not self.full:
-            self._room()
+        progress.is_overtaken = False
+        self._committed(progress, 0)
 
-    def _committed(self, count: int) -> None:
+    def _committed(self, progress: _Progress, count: int) -> None:
         self.unreported -= count
+        # The schedule relies on the order of an attempt's outcomes, so a report that may have lost its place counts
+        # until it is applied.
+        if not progress.left and not progress.is_overtaken and progress in self._pending:
+            self._pending.remove(progress)
+            self._overdue_at = self._pending[0].overdue_at if self._pending else math.inf
         if not self.unreported:
             self._empty.set()
-        if self.unreported * 2 < UNREPORTED_MAX:
+        if self.unreported * 2 < UNREPORTED_MAX and not self.is_overdue():
             self._has_room.set()
         if not self.full:
             self._room()
@@ -591,16 +638,19 @@ class Outbox:
 class _Progress:
     """Counts down the uncommitted results of one report. A closure in a compiled coroutine would be a cycle."""
 
-    def __init__(self, left: int, on_commit: Callable[[int], None], all_committed: asyncio.Event) -> None:
-        self.left = left
+    def __init__(self, overdue_at: float, on_commit: Callable[[_Progress, int], None]) -> None:
+        self.overdue_at = overdue_at
+        self.left = 0
+        self.is_overtaken = False
+        """True if a later report was proposed before this one was committed."""
+        self.ended = asyncio.Event()
         self._on_commit = on_commit
-        self._all_committed = all_committed
 
     def committed(self, count: int) -> None:
         self.left -= count
-        self._on_commit(count)
+        self._on_commit(self, count)
         if not self.left:
-            self._all_committed.set()
+            self.ended.set()
 
 
 @dataclass(slots=True)

@@ -57,6 +57,7 @@ class Reporter:
         schedule: Schedule,
         concluder: Concluder,
         *,
+        lease_s: float,
         start_task: Callable[[Coroutine[None, None, None], str], asyncio.Task[None]],
         reread: Callable[[MessageId], None],
         on_room: Callable[[], None],
@@ -79,7 +80,9 @@ class Reporter:
         self._slow_weight = 0
         self._notices: dict[asyncio.Task[None], tuple[Job, Outcome]] = {}
         self._is_closed = False
-        self.outbox = Outbox(client.report, answered=self._on_answered, room=on_room)
+        self.outbox = Outbox(
+            client.report, client.report_at_once, patience_s=lease_s / 2, answered=self._on_answered, room=on_room
+        )
         self.notices_weight = 0
         """How many unreported results the notifications that are being written count as."""
 

@@ -7,6 +7,7 @@ which server to try, and the caches of DNS answers and policies.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Protocol
 
 from smtpraft.config import DeliverySettings
@@ -35,6 +36,9 @@ class Network(Protocol):
 
     def smtp_courier(self, source: WorkSource, queue: DestinationQueue, timeouts: Timeouts) -> SmtpCourier:
         """Return a courier that delivers over the sessions of `open_session`."""
+
+    def limit_contact(self, left_s: Callable[[], float]) -> None:
+        """Let no final dot leave after the seconds that `left_s` returns, as if the node had lost its majority."""
 
     def revoke(self, message: MessageId) -> None:
         """Forbid the final dot of all running attempts for `message`, with effect before this call returns."""

@@ -156,6 +156,8 @@ class FakeQueue:
             committed(len(outcomes))
         return [self._apply(outcome) for outcome in outcomes]
 
+    report_at_once = report
+
     async def hold(self, ids: Sequence[MessageId]) -> int:
         for message in ids:
             self.operator_holds(self.infos[message])

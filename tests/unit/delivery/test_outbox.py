@@ -16,6 +16,8 @@ from tests.rig.waiting import until
 
 pytestmark = pytest.mark.virtual_time
 
+PATIENCE_S = 1.0
+
 
 class Cluster:
     """Commits and answers when it is told to."""
@@ -34,11 +36,18 @@ class Desk:
         self.cluster = Cluster()
         self.answered: list[tuple[str, bool]] = []
         self.rooms = 0
-        self.outbox = Outbox(self.cluster.report, answered=self._on_answered, room=self._on_room)
+        self.at_once = 0
+        self.outbox = Outbox(
+            self.cluster.report, self._at_once, patience_s=PATIENCE_S, answered=self._on_answered, room=self._on_room
+        )
         self.running = asyncio.create_task(self.outbox.run())
 
     def _on_answered(self, job: Job, outcome: Outcome, counted: bool) -> None:
         self.answered.append((outcome.message, counted))
+
+    async def _at_once(self, outcomes: Sequence[Outcome], committed: Callable[[int], object]) -> list[bool]:
+        self.at_once += 1
+        return await self.cluster.report(outcomes, committed)
 
     def _on_room(self) -> None:
         self.rooms += 1
@@ -111,6 +120,30 @@ async def test_a_lone_result_leaves_soon_and_those_behind_it_gather(desk: Desk, 
             await asyncio.wait_for(desk.outbox.wait_empty(), 0.05 * GATHER_S)
     await asyncio.sleep(0.05 * GATHER_S)
     assert len(desk.cluster.reports) == 2
+
+
+async def test_waiting_results_leave_at_once_when_one_is_overdue(desk: Desk) -> None:
+    desk.put(1, 1)
+    await desk.reported(1)
+    desk.put(2, 5)
+    await asyncio.sleep(0.9 * PATIENCE_S)
+    assert (len(desk.cluster.reports), desk.outbox.is_overdue()) == (1, False)
+    await asyncio.sleep(0.11 * PATIENCE_S)
+    assert (len(desk.cluster.reports), desk.outbox.is_overdue()) == (2, True)
+    desk.put(10, 2)
+    await desk.reported(3)
+    assert [count for count, _, _ in desk.cluster.reports] == [1, 5, 2]
+    assert desk.at_once == 2
+    room = asyncio.create_task(desk.outbox.wait_room())
+    for count, committed, _ in reversed(desk.cluster.reports):
+        committed(count)
+    await asyncio.sleep(0.01)
+    assert desk.outbox.is_overdue(), "a report that was overtaken counts until it is applied"
+    assert not room.done()
+    for count, _, answer in desk.cluster.reports:
+        answer.set_result([True] * count)
+    await room
+    assert not desk.outbox.is_overdue()
 
 
 async def test_the_outbox_ends_when_the_node_stops(desk: Desk) -> None:

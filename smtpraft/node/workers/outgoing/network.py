@@ -62,6 +62,7 @@ class WorkerNetwork:
         self._is_closed = False
         self.permits_fd = permits.fd
         self.revoke = permits.revoke
+        self.limit_contact = permits.limit_contact
         self.publish_deadlines = permits.publish
 
     # --- For the supervisor

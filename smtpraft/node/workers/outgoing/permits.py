@@ -13,6 +13,7 @@ a revocation takes effect at once, and `laststep` bounds how long an earlier che
 from __future__ import annotations
 
 import asyncio
+import math
 import mmap
 import os
 from collections.abc import Callable
@@ -46,6 +47,7 @@ class Permits:
         self._clock = clock
         self._lease_expires_in_s = lease_expires_in_s
         self._contact_expires_in_s = contact_expires_in_s
+        self._contact_limit_s: Callable[[], float] = lambda: math.inf
         self.fd = os.memfd_create("smtpraft-permits")
         os.ftruncate(self.fd, _TABLE_BYTES)
         table = memoryview(mmap.mmap(self.fd, _TABLE_BYTES))
@@ -83,12 +85,16 @@ class Permits:
         for ticket in self._by_message.get(message, ()):
             self._tickets[ticket % PLACES] = 0
 
+    def limit_contact(self, left_s: Callable[[], float]) -> None:
+        """End the contact after `left_s()` seconds at the latest. A new limit must be more than `RENEW_S` away."""
+        self._contact_limit_s = left_s
+
     def publish(self) -> None:
         """Write the node's current deadlines into the table."""
         if not self._is_ended:
             now = self._clock()  # first, so that a pause in between makes the deadlines earlier
             self._deadlines[_LEASE] = now + self._lease_expires_in_s()
-            self._deadlines[_CONTACT] = now + self._contact_expires_in_s()
+            self._deadlines[_CONTACT] = now + min(self._contact_expires_in_s(), self._contact_limit_s())
 
     async def end(self) -> None:
         """Forbid every final dot from now on. Return when no earlier check counts any more, even in a frozen worker."""
