@@ -101,6 +101,14 @@ groups:
           summary: "Commits of {{ $labels.instance }} take {{ $value | humanizeDuration }} (p99)"
           description: "A 250 takes at least that long. Compare sync and round-trip times to see which it is."
 
+      - alert: SmtpraftStalled
+        expr: smtpraft_raft_stalled == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} runs, but does not do its work: {{ $labels.cause }}"
+          description: "smtpraft status gives the remedy."
+
       - alert: SmtpraftDiskSlow
         expr: smtpraft_disk_slow == 1
         for: 1m

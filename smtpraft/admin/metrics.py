@@ -14,6 +14,7 @@ from prometheus_client.registry import Collector
 from smtpraft._version import __version__
 from smtpraft.admin.troubles.readiness import CHECKS
 from smtpraft.cluster.base.status import NodeStatus
+from smtpraft.cluster.network.progress import Cause
 from smtpraft.history.keeper import HistoryKeeper
 
 CONTENT_TYPE = CONTENT_TYPE_PLAIN_0_0_4
@@ -84,6 +85,12 @@ def raft_metrics(status: NodeStatus) -> list[Metric]:
         gauge("raft_is_learner", "1 if this node is a learner.", status.role == "learner"),
         gauge("raft_has_quorum", "1 if this node has contact with a majority.", status.has_quorum),
         gauge("raft_abstains", "1 if this node does not vote, because its disk lost part of the log.", status.abstains),
+        labelled(
+            "raft_stalled",
+            "1 with the cause if this node does not do its work: disk, database, link, cpu; or starved.",
+            "cause",
+            {cause.value: status.stalled.get(status.node_id) == cause for cause in Cause},
+        ),
         gauge("disk_slow", "1 if this node's disk is slow.", status.disk == "slow"),
         gauge(
             "disk_full",

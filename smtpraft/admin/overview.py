@@ -7,7 +7,9 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import dataclasses
+import math
 import os
 import time
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
@@ -319,12 +321,15 @@ class Overview(Handlers):
     async def _refresh_disk_space(self) -> None:
         now = time.monotonic()
         if self._data_dir and now - self._disk_space_at >= DISK_SPACE_S:
-            self._disk_space_at = now
-            try:
-                facts = await asyncio.to_thread(os.statvfs, self._data_dir)
-            except OSError:
-                return  # the disk state reports such errors
+            self._disk_space_at = math.inf  # a disk that hangs takes only one thread
+            # The node must answer even then, or it would count as missing.
+            await asyncio.wait([asyncio.get_running_loop().run_in_executor(None, self._read_disk_space)], timeout=0.1)
+
+    def _read_disk_space(self) -> None:
+        with contextlib.suppress(OSError):  # the disk state reports such errors
+            facts = os.statvfs(self._data_dir)
             self._disk_space = facts.f_bavail * facts.f_frsize, facts.f_blocks * facts.f_frsize
+        self._disk_space_at = time.monotonic()
 
     # ---- all members ------------------------------------------------------------------------------------------------
 
@@ -379,6 +384,11 @@ class Overview(Handlers):
             clocks={each.id: each.clock for each in facts.values() if each.clock is not UNSET},
             missing=[node for node in members if node not in facts],
             abstaining=[each.id for each in facts.values() if each.abstains],
+            stalled={
+                **{node: each.stall for node, each in conditions.items() if each.stall},
+                **{str(node): cause for node, cause in status.stalled.items()},
+            },
+            leader_id=status.leader_id,
             draining=[each.id for each in facts.values() if each.draining],
             disks={each.id: each.disk for each in facts.values()},
             conditions=conditions,

@@ -617,6 +617,7 @@ class Node:
             level=self.level,
             level_waits_for=driver.membership.leader_duties.known.waits_for,
             has_session=driver.proposals.session != 0,
+            stalled=driver.stalls.causes(),
         )
 
     @contextmanager

@@ -49,7 +49,7 @@ from smtpraft.consensus.messages import (
 from smtpraft.consensus.progress import Progress, ProgressState
 from smtpraft.consensus.raft import Raft
 from smtpraft.fastlog import ENTRY_CONF_CHANGE_V2, Log
-from smtpraft.types import NodeId
+from smtpraft.types import NO_NODE, NodeId
 
 APP, APP_RESP = MessageType.APP, MessageType.APP_RESP
 HEARTBEAT, HEARTBEAT_RESP = MessageType.HEARTBEAT, MessageType.HEARTBEAT_RESP
@@ -414,6 +414,11 @@ class RawNode:
     def transfer_leader(self, to: NodeId) -> None:
         """Ask the leader, this node or another, to hand over to `to`."""
         step.step(self.raft, Message(MessageType.TRANSFER_LEADER, sender=to))
+
+    def step_down(self) -> None:
+        """Stop leading without a successor, as after a failed quorum check. The followers then time out."""
+        if self.raft.role is Role.LEADER:
+            self.raft.become_follower(self.raft.term, NO_NODE)
 
     def forget_leader(self) -> None:
         """Forget a leader that is known to be down, so that another node can win an election at once."""

@@ -359,6 +359,7 @@ class Process(Driver):
     def receive(self, peer: NodeId, frame: Frame) -> None:
         """Deliver a frame from `peer`, if the handshake would admit that peer."""
         if self.wires.admits(peer, *frame.directories):
+            self.wires.received_bytes[peer] += len(frame.tail)
             self._puts_off = self._is_lazy()
             expires_at = self.heartbeats.holder.expires_at
             self.frames_received(peer, [(frame.kind, frame.head, frame.tail)])
@@ -450,6 +451,7 @@ def _runtime(host: Host, loop: VirtualLoop) -> Runtime:
     return Runtime(
         now=host.monotonic_s,
         wall=host.wall_s,
+        cpu_s=lambda: 0.0,
         start_id=host.start_id,
         random_bytes=host.random.randbytes,
         pool=pool,

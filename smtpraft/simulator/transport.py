@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Final
@@ -42,6 +43,7 @@ class VirtualTransport:
         self.removed: Mapping[tuple[NodeId, int], int] = {}
         self.on_removed: object = None
         self.describe: object = None
+        self.received_bytes: Counter[NodeId] = Counter()
         self._started = False
         self.identity = None
         self.is_listening = False
@@ -132,6 +134,10 @@ class VirtualTransport:
     def backlog_bytes(self, peer: NodeId) -> int:
         """Return 0: the simulated transport has no send buffer."""
         return 0
+
+    def bulk_bytes(self, peer: NodeId) -> int:
+        """Return the size of the frames' tails that have arrived from `peer`. Over a slow port, also in part."""
+        return self.received_bytes[peer] + self._network.streams.trickled_bytes[peer, self._host.id]
 
     async def open_channel(self, peer: NodeId, channel: Channel) -> Pipe | None:
         """Open a separate connection for a snapshot; return None if the peer is unreachable."""

@@ -89,7 +89,10 @@ class Watch:
         if now.role != before.role:
             self._publish("role", f"{me} is {now.role} in term {now.term}", node=me, role=now.role, term=now.term)
         if now.has_quorum != before.has_quorum:
-            text = f"{me} can commit" if now.has_quorum else f"{me} cannot commit: no majority in contact"
+            why = (
+                "it or its leader is stalled" if {me, now.leader_id} & now.stalled.keys() else "no majority in contact"
+            )
+            text = f"{me} can commit" if now.has_quorum else f"{me} cannot commit: {why}"
             self._publish("quorum", text, node=me, quorum=now.has_quorum)
         reached = {peer.id: peer.reachable for peer in before.peers}
         for peer in now.peers:

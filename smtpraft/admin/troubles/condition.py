@@ -63,6 +63,8 @@ class NodeCondition(Struct, kw_only=True):
     document_problem: str = ""
     """Why it cannot use the active revision. This may quote the document."""
     ignored_settings: list[str] = []
+    stall: str = ""
+    """Its own entry in `NodeStatus.stalled`."""
 
     def page_url(self, cluster_address: str) -> str | None:
         """Return the URL of the member's status page, or None if it listens only on another machine's loopback."""

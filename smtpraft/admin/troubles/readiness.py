@@ -8,10 +8,12 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple, Protocol
 
 from smtpraft.cluster.base.status import NodeStatus
+from smtpraft.cluster.network.progress import Cause
 from smtpraft.features import Feature
 
 log = logging.getLogger(__name__)
 
+LEASE_WAIT_S: Final = 3.0  # a lease normally follows a session within two heartbeats
 LEVEL_WAIT_S: Final = 3.0  # the level rises within a second of the last member's start, unless a member is older
 
 
@@ -30,6 +32,10 @@ CHECKS: Final = {
     "session": ReadyCheck(
         "it has no session in the cluster's log",
         "A node opens its session when it has caught up; `smtpraft status` shows how far it is. If it has, restart it.",
+    ),
+    "progress": ReadyCheck(
+        "it is stalled, or has had no lease for some seconds",
+        "Check that its network carries traffic to the leader, and that its machine is not overloaded.",
     ),
     "level": ReadyCheck("it waits for the cluster's level to rise", "This takes some seconds at most."),
     "settings": ReadyCheck(
@@ -69,6 +75,7 @@ class Readiness:
     lacks_document: Callable[[], bool] = lambda: False
     is_listening: Callable[[], bool] = lambda: True
     filters_work: Callable[[], bool] = lambda: True
+    _leaseless_since: float | None = None
     _session_since: float | None = None
     _logged: tuple[str, ...] | None = None
 
@@ -80,6 +87,7 @@ class Readiness:
             "room": status.disk not in ("full", "read-only"),
             "not-draining": not self.is_draining(),
             "session": status.has_session,
+            "progress": self._makes_progress(status),
             "level": not self._awaits_level(status),
             "settings": self.knows_settings(),
             "listening": self.is_listening(),
@@ -104,6 +112,16 @@ class Readiness:
             log.warning("not ready checks=%s reason=%r", ",".join(failed), reasons)
         else:
             log.info("ready")
+
+    def _makes_progress(self, status: NodeStatus) -> bool:
+        """False if the node is stalled, or hears a leader but gets no lease: its own frames may not arrive."""
+        if status.lease_held or not status.has_quorum or not status.has_session:
+            self._leaseless_since = None
+        elif self._leaseless_since is None:
+            self._leaseless_since = self.clock()
+        if self._leaseless_since is not None and self.clock() - self._leaseless_since >= LEASE_WAIT_S:
+            return False
+        return status.stalled.get(status.node_id, Cause.STARVED) == Cause.STARVED
 
     def _awaits_level(self, status: NodeStatus) -> bool:
         """True if the level is too low for a quarantine or a Message-ID, and is likely to rise in a moment."""

@@ -19,8 +19,10 @@ from smtpraft.admin.troubles.findings import CheckLevel, worst_level
 from smtpraft.admin.troubles.readiness import CHECKS
 from smtpraft.admin.troubles.service import ServiceFacts
 from smtpraft.admin.views import DifferenceView, choices, doc
+from smtpraft.cluster.network.progress import Cause
 
 KINDS: Final = (
+    "stalled",
     *("majority", "restored", "document", "store", "relay", "filter", "ready", "ageing", "poison", "certificate"),
     *("settings", "suspended", "disk", "node", "copies", "clock", "history", "task", "dkim", "secret"),
 )
@@ -53,6 +55,21 @@ _OUTAGES: Final = {
     ),
 }
 """The state and the remedy, by `ServerOutage.cause`."""
+_MORE_CPU: Final = "Find what takes its machine's processors, or raise its CPU quota."
+_STALLS: Final[Mapping[str, tuple[str, str]]] = {
+    Cause.DISK: ("cannot write to its disk", "Check the disk of its data directory, and the kernel's log."),
+    Cause.DATABASE: (
+        "cannot update its database",
+        "Check the disk of its data directory, and that no other program has the database open.",
+    ),
+    Cause.LINK: (
+        "has a link that drops large packets or is very slow",
+        "Check the MTU and the speed of the network between the nodes: `smtpraft check setup` tests each link.",
+    ),
+    Cause.CPU: ("gets too little processor time", _MORE_CPU),
+    Cause.STARVED: ("gets too little processor time", _MORE_CPU),
+}
+"""The state and the remedy, by the cause in `NodeStatus.stalled`."""
 _LOGIN_WITH_DOCUMENT: Final = "Correct the route's `user`, or its password with `smtpraft secret set`."
 
 
@@ -105,6 +122,9 @@ class ClusterFacts:
     missing: Sequence[str] = ()
     """The members that did not answer."""
     abstaining: Sequence[str] = ()
+    stalled: Mapping[str, str] = field(default_factory=dict)
+    """The cause for each member that does not do its work, as in `NodeStatus.stalled`. It need not have answered."""
+    leader_id: str | None = None
     draining: Sequence[str] = ()
     disks: Mapping[str, str] = field(default_factory=dict)
     conditions: Mapping[str, NodeCondition] = field(default_factory=dict)
@@ -131,8 +151,31 @@ def judge(facts: ClusterFacts) -> TroublesView:
     return TroublesView(troubles[0].level, troubles[0].title, troubles, facts.node_id, notices)
 
 
+def _stalls(facts: ClusterFacts) -> Iterator[TroubleView]:
+    for node, cause in facts.stalled.items():
+        state, remedy = _STALLS.get(cause, (cause, ""))
+        if cause == Cause.STARVED:
+            yield TroubleView("stalled", _WARNING, f"{node} {state}", ["It still takes mail, but slowly."], remedy)
+        elif cause == Cause.LINK and node == facts.leader_id:
+            title = "No mail is accepted: heartbeats pass between the nodes, but appends do not"
+            details = [f"{node} leads, and its links to a majority drop large packets or are very slow."]
+            yield TroubleView("stalled", _CRITICAL, title, [*details, *_unanswered(facts)], remedy)
+        else:
+            is_last = all(voter in facts.stalled or voter in facts.missing for voter in facts.voters)
+            details = ["It is not ready for mail.", *([] if is_last else ["The other nodes deliver its mail."])]
+            title = f"{node} is stalled: it {state}"
+            remedy += " The node returns by itself when it has caught up."
+            yield TroubleView("stalled", _CRITICAL if is_last else _WARNING, title, details, remedy)
+
+
+def _is_stalled(facts: ClusterFacts, node: str) -> bool:
+    """True if `_stalls` already says why `node` takes no mail."""
+    is_own = facts.stalled.get(node, Cause.STARVED) != Cause.STARVED
+    return is_own or facts.stalled.get(facts.leader_id or "") == Cause.LINK
+
+
 def _majority(facts: ClusterFacts) -> Iterator[TroubleView]:
-    if facts.has_quorum:
+    if facts.has_quorum or (facts.leader_id and _is_stalled(facts, facts.node_id)):
         return
     node, voters = facts.node_id, len(facts.voters)
     missing = [voter for voter in facts.voters if voter in facts.missing]
@@ -218,6 +261,8 @@ def _filters(facts: ClusterFacts) -> Iterator[TroubleView]:
 def _readiness(facts: ClusterFacts) -> Iterator[TroubleView]:
     """Yield the failed checks of `/readyz` that no other rule reports."""
     for node, condition in facts.conditions.items():
+        if _is_stalled(facts, node):
+            continue
         reported = {"filters"} if any(each.problem for each in condition.filters) else set()
         reported |= {"room", "not-draining", *(() if facts.has_quorum and node not in facts.abstaining else ["quorum"])}
         reported |= {"document"} if condition.document_problem else set()
@@ -359,6 +404,7 @@ def _settings(facts: ClusterFacts) -> Iterator[TroubleView]:
 
 def _document(facts: ClusterFacts) -> Iterator[TroubleView]:
     problems = {node: each.document_problem for node, each in facts.conditions.items() if each.document_problem}
+    problems = {node: problem for node, problem in problems.items() if not _is_stalled(facts, node)}
     if not problems:
         return
     revision = facts.service.revision
@@ -443,16 +489,17 @@ def _keys(facts: ClusterFacts) -> Iterator[TroubleView]:
 def _disks(facts: ClusterFacts) -> Iterator[TroubleView]:
     for node, state in facts.disks.items():
         title = f"The disk of {node} is {state}"
-        if state == "slow":
+        if state == "slow" and node not in facts.stalled:
             yield TroubleView("disk", _WARNING, title, [], "Move its data directory to a faster disk.")
-        elif state != "ok":
+        elif state not in ("ok", "slow"):
             yield TroubleView("disk", _CRITICAL, f"{title}: it refuses mail", [], "Make room, or repair the disk.")
 
 
 def _nodes(facts: ClusterFacts) -> Iterator[TroubleView]:
-    if facts.missing and facts.has_quorum:
-        title = f"Mail is accepted, but {', '.join(facts.missing)} {'is' if len(facts.missing) == 1 else 'are'} missing"
-        remedy = f"{_how_to_reach(facts.missing)} Meanwhile the other nodes deliver all mail."
+    missing = [node for node in facts.missing if node not in facts.stalled]
+    if missing and facts.has_quorum:
+        title = f"Mail is accepted, but {', '.join(missing)} {'is' if len(missing) == 1 else 'are'} missing"
+        remedy = f"{_how_to_reach(missing)} Meanwhile the other nodes deliver all mail."
         yield TroubleView("node", _WARNING, title, _unanswered(facts), remedy)
     for node in facts.abstaining:
         remedy = "Keep the other nodes running until it has copied the missing part from them, and check its disk."
@@ -479,7 +526,7 @@ def _tasks(facts: ClusterFacts) -> Iterator[TroubleView]:
 
 
 RULES: Final[list[Callable[[ClusterFacts], Iterator[TroubleView]]]] = [
-    *(_majority, _outages, _filters, _readiness, _queue, _certificates),
+    *(_stalls, _majority, _outages, _filters, _readiness, _queue, _certificates),
     *(_settings, _document, _restored, _copies, _keys, _disks, _nodes, _clocks, _tasks),
 ]
 

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, field
 
 from smtpraft.types import NodeId
 
@@ -69,3 +70,6 @@ class NodeStatus:
     """The members that keep the level from rising, because they run an older release or are down."""
     has_session: bool = True
     """True if the log has an open session of this process. Its commands wait for one."""
+    stalled: Mapping[NodeId, str] = field(default_factory=dict, hash=False)
+    """The nodes that do not do their work, each with its cause: `disk`, `database`, `link` or `cpu`. A node with the
+    cause `starved` gets too little processor time, but keeps up."""

@@ -27,6 +27,7 @@ cdef class Proposals:
     cdef public bytes _nonce
     cdef public double _open_at
     cdef public bint _wanted
+    cdef public bint is_stalled
     cdef public dict _down
     cdef public dict _foreseen
     cdef public dict _certain
@@ -40,6 +41,7 @@ cdef class Proposals:
     cpdef done_below(self)
     @cython.locals(size_bytes=Py_ssize_t)
     cpdef list take(self, double now, object leading_term=*, bint in_company=*)
+    cdef bint _wants_session(self) except -1
     cdef bint _is_time(self) except -1
     cpdef bint has_work(self, double now) except -1
     cpdef foresee(self, object seq, object index)

@@ -133,6 +133,8 @@ class Proposals:
         self._nonce = self._new_nonce()
         self._open_at = 0.0
         self._wanted = False
+        self.is_stalled = False
+        """True while this node must not open a session, because the leader would give it no lease."""
         self._down: dict[int, _Down] = {}
         self._foreseen: dict[int, tuple[int, object]] = {}
         """Commands with an early reply that are not applied yet, in log order: seq -> (index, predicted result)."""
@@ -155,7 +157,7 @@ class Proposals:
     @property
     def waiting(self) -> bool:
         """True if a caller waits for the machine's result (not just for the commit), or a session is being opened."""
-        return self._eager > 0 or (self._wanted and not self.session)
+        return self._eager > 0 or self._wants_session()
 
     @property
     def nonce(self) -> bytes:
@@ -166,6 +168,12 @@ class Proposals:
     def pending_bytes(self) -> int:
         """The total size of the pending commands."""
         return self._pending_bytes + self.lane.pending_bytes
+
+    @property
+    def first_began(self) -> float:
+        """The time at which the session's oldest pending command was proposed; infinity if there is none."""
+        first = next(iter(self._by_seq.values()), None)
+        return min(self.lane.first_began, math.inf if first is None else first.began)
 
     def submit(
         self,
@@ -259,7 +267,7 @@ class Proposals:
         payloads: list[bytes] = []
         size_bytes = 0
         self.has_more = False
-        if self._wanted and not self.session and now >= self._open_at:
+        if self._wants_session() and now >= self._open_at:
             self._open_at = now + OPEN_RETRY_S
             payloads.append(envelope.encode_open(self._nonce, self._node))
         for down in self._down.values():
@@ -306,12 +314,10 @@ class Proposals:
     @property
     def has_some(self) -> bool:
         """True if `take` may return something, now or later."""
-        return (
-            bool(self._outbox or self._down)
-            or self.lane.has_some
-            or self._mark_wanted
-            or (self._wanted and not self.session)
-        )
+        return bool(self._outbox or self._down) or self.lane.has_some or self._mark_wanted or self._wants_session()
+
+    def _wants_session(self) -> bool:
+        return self._wanted and not self.session and not self.is_stalled
 
     def hurry(self, then: Callable[[], object]) -> None:
         """Make any queued proposals due, and if there are some, call `then`. Call this after `PATIENCE_S`."""
@@ -331,7 +337,7 @@ class Proposals:
         """True if `take` has something to return now."""
         if self.session:
             return bool(self._down) or self._is_time()
-        return (self._wanted and now >= self._open_at) or bool(self._down)
+        return (self._wants_session() and now >= self._open_at) or bool(self._down)
 
     def retry_all(self) -> None:
         """Recover proposals that may have been lost in a leader change or a reconnect.

@@ -116,6 +116,8 @@ class LeaderDuties:
         row = self._core.progress(node)
         if row is None or not self._transport.connected(node):
             return "it cannot be reached"
+        if node in self._heartbeats.unfit:
+            return "it is stalled or short of processor time, or was a short while ago"
         if row.state is not ProgressState.REPLICATE:
             return "it is waiting for data from the leader"
         if row.match_index < self._entries.prev_index:

@@ -21,6 +21,8 @@ cdef class Heartbeats:
     cdef public unsigned long long retain_index
     cdef public dict disk_lag_ms
     cdef public set short_of_room
+    cdef public frozenset stalled
+    cdef public frozenset unfit
     cdef public dict applied
     cdef public dict round_trip_s
     cdef public set near

@@ -65,6 +65,10 @@ class Heartbeats:
         """As follower: the index up to which, according to the leader, no reachable member needs the log."""
         self.disk_lag_ms: dict[NodeId, int] = {}
         self.short_of_room: set[NodeId] = set()
+        self.stalled: frozenset[NodeId] = frozenset()
+        """The nodes that get no lease; see `replication/stalls.py`."""
+        self.unfit: frozenset[NodeId] = frozenset()
+        """As leader: the nodes that should not lead, because they are stalled or starved, or gave up leading lately."""
         self.applied: dict[NodeId, int] = {}
         self.round_trip_s: dict[NodeId, float] = {}
         self._sent_us: dict[NodeId, int] = {}
@@ -135,7 +139,7 @@ class Heartbeats:
     def encode(self, message: Message, now: float, retain_index: int, may_grant: bool) -> bytes:
         """Return the frame of the core's HEARTBEAT `message` to one peer."""
         nonce = session = 0
-        if may_grant and self.granter is not None:
+        if may_grant and self.granter is not None and message.to not in self.stalled:
             nonce = self.granter.grant(message.to, self.sessions.get(message.to), now, self.quorum_contact_at(now))
             session = self.sessions.get(message.to, 0)
         return fastlog.encode_heartbeat(

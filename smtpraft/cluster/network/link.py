@@ -114,6 +114,8 @@ class PeerLink:
     sent_frames: int = 0
     received_bytes: int = 0
     received_frames: int = 0
+    bulk_bytes: int = 0
+    """The bytes received on bulk and snapshot connections that are closed."""
 
     @property
     def connected(self) -> bool:
@@ -200,6 +202,7 @@ class PeerLink:
         self.sent_frames += connection.sent_frames
         self.received_bytes += connection.received_bytes
         self.received_frames += connection.received_frames
+        self.bulk_bytes += bulk_bytes_of(connection)
 
     def stats(self) -> PeerStats:
         sent_bytes, sent_frames = self.sent_bytes, self.sent_frames
@@ -229,6 +232,13 @@ class PeerLink:
             last_error=self.last_error,
             encrypted=encrypted if live else None,
         )
+
+
+def bulk_bytes_of(connection: Connection) -> int:
+    """Return the bytes received on `connection` if it is an incoming bulk or snapshot connection, else 0."""
+    who = connection.who
+    is_bulk = who is not None and not connection.dialled and who.channel in (Channel.BULK, Channel.SNAPSHOT)
+    return connection.received_bytes if is_bulk else 0
 
 
 class Quiet:

@@ -38,7 +38,7 @@ from smtpraft.cluster.network.handshake import (
     NodeIdentity,
     too_old,
 )
-from smtpraft.cluster.network.link import PeerLink, PeerStats, Quiet, Receiver
+from smtpraft.cluster.network.link import PeerLink, PeerStats, Quiet, Receiver, bulk_bytes_of
 from smtpraft.cluster.network.switchboard import Switchboard
 from smtpraft.cluster.network.unproven import Unproven
 from smtpraft.config import ConfigError
@@ -286,6 +286,11 @@ class Transport(Switchboard):
             KeyError: there is no such peer.
         """
         return self.links[peer].stats()
+
+    def bulk_bytes(self, peer: NodeId) -> int:
+        """Return the bytes of entries, proposals and snapshots received from `peer`, also of incomplete frames."""
+        link = self.links.get(peer)
+        return 0 if link is None else link.bulk_bytes + sum(map(bulk_bytes_of, link.incoming.values()))
 
     def traffic(self) -> dict[NodeId, PeerStats]:
         """Return the counters of every peer."""

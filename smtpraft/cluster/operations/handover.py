@@ -60,7 +60,8 @@ def _begin(driver: Driver, to: NodeId | None) -> NodeId | None:
     }
     if to is None:
         beats, limit_ms = driver.heartbeats, driver.options.election_timeout_ms // 2
-        slow = {node for node, lag_ms in beats.disk_lag_ms.items() if lag_ms >= limit_ms} | set(beats.short_of_room)
+        slow = {node for node, lag_ms in beats.disk_lag_ms.items() if lag_ms >= limit_ms}
+        slow |= beats.short_of_room | beats.unfit
         to = max(matched, key=lambda node: (node not in slow, matched[node]), default=None)
     elif to not in matched:
         raise SmtpRaftError(f"{to} is not another reachable voter of this cluster")

@@ -43,6 +43,7 @@ from smtpraft.cluster.network.bodies import Bodies
 from smtpraft.cluster.network.body_frames import BODY_FRAMES
 from smtpraft.cluster.network.heartbeats import Heartbeats
 from smtpraft.cluster.network.outbound import Outbound
+from smtpraft.cluster.network.progress import PROGRESS_FRAMES
 from smtpraft.cluster.network.rpc import Handler
 from smtpraft.cluster.network.transport import Transport
 from smtpraft.cluster.network.wire import (
@@ -57,6 +58,7 @@ from smtpraft.cluster.replication.leadership import Leadership
 from smtpraft.cluster.replication.quorum_contact import Contact
 from smtpraft.cluster.replication.reads import Reads
 from smtpraft.cluster.replication.rest import REST_S, Rest
+from smtpraft.cluster.replication.stalls import Stalls
 from smtpraft.cluster.replication.ticker import Ticker
 from smtpraft.cluster.snapshot.files import SnapshotFiles
 from smtpraft.cluster.snapshot.format import SNAPSHOT_FRAMES
@@ -66,6 +68,7 @@ from smtpraft.cluster.state.log_loss import initial_hard_state, note_loss, open_
 from smtpraft.cluster.state.runtime import REAL, Runtime
 from smtpraft.cluster.upkeep.disk_health import DiskHealth
 from smtpraft.cluster.upkeep.housekeeping import Housekeeping
+from smtpraft.cluster.upkeep.vitals import Vitals
 from smtpraft.consensus import InvalidMessage, LocalMessage, MessageType, PeerNotFound, ProposalDropped, Role
 from smtpraft.consensus.messages import APPEND_THREAD, APPLY_THREAD, Message
 from smtpraft.consensus.rawnode import RawNode
@@ -210,6 +213,8 @@ class Driver:
             clock=self.now,
         )
         self.transport = runtime.connections(options, identity, self, self.fail)
+        self._vitals = Vitals(options, self.writer, self.applier, runtime.cpu_s, self.now())
+        self.stalls = Stalls(options, core, beats, self.proposals, self.transport, self._vitals)
         self.rest = Rest(core, beats, options.heartbeat_ticks * self._tick_s, self.now())
         self.transport.is_idle = lambda: self.rest.is_steady(self.now())
         self.acknowledging = Acknowledging(self.transport, self.writer, self.waits_for_disk, self.fail)
@@ -326,7 +331,7 @@ class Driver:
 
     def has_quorum(self) -> bool:
         """See `Node.has_quorum`."""
-        if self.failed.done() or self.writer.waiting_for_room or self.core.abstains:
+        if self.failed.done() or self.writer.waiting_for_room or self.core.abstains or self.stalls.blocks_commits:
             return False
         return self.membership.roster.is_member and self.contact.has_quorum()
 
@@ -423,6 +428,8 @@ class Driver:
         elif self.fast_path is not None and self.fast_path.take(peer, kind, head, tail):
             if kind == FRAME_APP and core.raft.leader_id == peer:
                 heartbeats.leader_heard(peer, self.now())
+        elif kind in PROGRESS_FRAMES:
+            self.stalls.receive(peer, kind, head, self.now())
         elif kind in SNAPSHOT_FRAMES:
             self.snapshots.received(peer, kind, head, tail)
         else:
@@ -450,6 +457,8 @@ class Driver:
         log.info("lost peer=%s reset=%s", peer, reset)
         self.membership.lost(peer)
         self.bodies.lost(peer)
+        if not reset:
+            self.stalls.timed_out(peer)
         if self._rests and self._running:
             self.guard(self._call_watchers)  # they date the last contact, which may end now
         self._changed()
@@ -746,7 +755,7 @@ class Driver:
         self.applier.hurry_old(now)
         sweeps, stands_aside = self.ticker.sweep_due(now), now < self.leadership.stand_aside_until
         if sweeps or (self.ticker.check_due(now) and (stands_aside or self._watches_disk())):
-            self._run_guarded(lambda: self.disk.judge(now, stand_aside=stands_aside))
+            self._run_guarded(lambda: self.disk.judge(now, stand_aside=stands_aside, is_stalled=self.stalls.is_stalled))
         if sweeps:
             self.ticker.swept(now)
             self._run_guarded(lambda: self._sweep(now))
@@ -758,6 +767,8 @@ class Driver:
     def _sweep(self, now: float) -> None:
         self.core.stamp = self.clock.now_ms()  # for the entries that the core appends outside a turn
         self.proposals.sweep(now)
+        self._vitals.observe(now, min(self.core.commit_index, self.durable_index), self.ticker.late_s)
+        self.stalls.sweep(now)
         self.contact.judge_leases(now)
         self.snapshots.sweep(now)
         self.bodies.sweep(now)
@@ -769,7 +780,7 @@ class Driver:
         if self.clock.wants_saving(now):
             self.reader.submit(self.clock.save)
         is_well = not self.core.barred and self.contact.is_fresh() and self.contact.lease_expires_in_s(self.leads) > 0
-        self.rest.observe(now, is_well)
+        self.rest.observe(now, is_well and self.stalls.is_quiet)
         for poll in self.pollers:
             poll()
         self._call_watchers()

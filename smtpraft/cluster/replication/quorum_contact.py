@@ -61,7 +61,12 @@ class Contact:
         now = self._clock()
         # A leader grants no lease, even to itself, until it has applied the entries of earlier terms. One of them may
         # have ended its own session, and other nodes may have taken over its work.
-        if leads and self._core.role is Role.LEADER and self.up_to_date:
+        if (
+            leads
+            and self._core.role is Role.LEADER
+            and self.up_to_date
+            and self._core.id not in self._heartbeats.stalled
+        ):
             self._heartbeats.holder.granted_by_quorum(self._heartbeats.quorum_contact_at(now), session)
         return self._heartbeats.holder.remaining_s(now, session)
 
@@ -130,6 +135,8 @@ class Contact:
         if beats.granter is None or not self.up_to_date:
             return
         for node, session in beats.granter.expired(beats.sessions, self._core.id, now):
-            live = beats.granter.live(beats.sessions, self._core.id, now)
+            live = [
+                each for each in beats.granter.live(beats.sessions, self._core.id, now) if each not in beats.stalled
+            ]
             if self._proposals.propose_down(session, envelope.encode_down(session, live), self._core.term):
                 log.info("lease expired node=%s session=%d: the other nodes take over its work", node, session)

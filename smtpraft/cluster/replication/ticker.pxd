@@ -17,6 +17,7 @@ cdef class Ticker:
     cdef double _next_sweep
     cdef public long skipping
     cdef public double lag_s
+    cdef public double late_s
 
     @cython.locals(now="double", count="long")
     cpdef long advance(self) except -1

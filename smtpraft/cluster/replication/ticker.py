@@ -50,6 +50,8 @@ class Ticker:
         """The number of ticks before the one for which the timer is set. If not 0, `wake` must precede any event."""
         self.lag_s = 0.0
         """How late the last tick was."""
+        self.late_s = 0.0
+        """The total delay of all ticks."""
 
     def start(self, callback: Callable[[], None]) -> None:
         """Schedule the first tick."""
@@ -68,6 +70,7 @@ class Ticker:
         now = self._clock()
         count, self.skipping, self._handle = self.skipping + 1, 0, None
         self.lag_s = max(0.0, now - self._timer_at)
+        self.late_s += self.lag_s
         # Do not make up missed ticks after a pause: a burst of them would look like a silent leader.
         self._next_tick = max(self._timer_at + self._tick_s, now + self._tick_s / 2)
         return count

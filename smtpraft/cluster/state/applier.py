@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 import threading
+import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
@@ -198,6 +199,13 @@ class Applier:
         applied = self.applied_index
         waiting = self._submitted_index - max(self._summoned_index, applied)
         return max(0, commit_index - applied - max(0, waiting))
+
+    def cpu_s(self) -> float:
+        """Return the processor time that the apply thread has used; 0 if it does not run, or the system cannot tell."""
+        with self._lock:  # the thread takes the lock before it ends, so its id stays valid
+            if self._over or self._thread.ident is None or not hasattr(time, "pthread_getcpuclockid"):
+                return 0.0
+            return time.clock_gettime(time.pthread_getcpuclockid(self._thread.ident))
 
     def due_at(self) -> float:
         """Return the time at which `hurry_old` next has something to do, unless more work is submitted."""

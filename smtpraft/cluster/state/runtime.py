@@ -33,6 +33,8 @@ class Runtime:
     """Return the seconds since boot, including time spent suspended."""
     wall: Callable[[], float] = time.time
     """Return the seconds since the epoch by the machine's wall clock, which may jump."""
+    cpu_s: Callable[[], float] = time.process_time
+    """Return the processor time that this process has used."""
     start_id: Callable[[], str] = machine_start
     """Return an id that is unique to this boot of the host."""
     random_bytes: Callable[[int], bytes] = secrets.token_bytes

@@ -122,10 +122,10 @@ class DiskHealth:
 
     # ---- checks -----------------------------------------------------------------------------------------------------
 
-    def judge(self, now: float, *, stand_aside: bool = False) -> None:
+    def judge(self, now: float, *, stand_aside: bool = False, is_stalled: bool = False) -> None:
         """Check the disk, and bar campaigns or transfer leadership if needed. Call several times per election timeout.
 
-        `stand_aside` bars this node from campaigning even with a healthy disk.
+        `stand_aside` bars this node from campaigning even with a healthy disk. `is_stalled` counts like a slow disk.
         """
         self._judge_room(now)
         hangs = self._judge_pace(now)
@@ -136,7 +136,7 @@ class DiskHealth:
         unfit = self.state is not DiskState.OK
         patience = RECOVERING_PATIENCE_TIMEOUTS if unfit and self._recovering else PATIENCE_TIMEOUTS
         waited_in_vain = now - self._led_at > patience * self._timeout_s
-        core.barred = hangs or stand_aside or (unfit and not waited_in_vain)
+        core.barred = hangs or stand_aside or ((unfit or is_stalled) and not waited_in_vain)
         if unfit and core.role is Role.LEADER and now >= self._hand_over_at:
             self._hand_over_at = now + self._timeout_s
             self._hand_over()
@@ -226,6 +226,7 @@ class DiskHealth:
             if not row.is_learner
             and beats.disk_lag_ms.get(node, limit_ms) < limit_ms
             and node not in beats.short_of_room
+            and node not in beats.stalled
             and self._connected(node)
         ]
         if healthy:

@@ -76,6 +76,7 @@ class OwnCondition:
         admin_address: Callable[[], tuple[str, int]],
         failed_tasks: Callable[[], Sequence[str]] = tuple,
         document: Callable[[], DocumentState],
+        stall: Callable[[], str],
         on_outages: Callable[[Sequence[ServerOutage]], None],
     ) -> None:
         self._config = config
@@ -89,6 +90,7 @@ class OwnCondition:
         self._admin_address = admin_address
         self._failed_tasks = failed_tasks
         self._document = document
+        self._stall = stall
         self._on_outages = on_outages
         self._stores: tuple[Routes, dict[Destination, str]] | None = None
         self.filters = FilterFailures()
@@ -123,6 +125,7 @@ class OwnCondition:
             revision=document.revision,
             document_problem=cut(document.problem, REASON_BYTES_MAX),
             ignored_settings=document.ignored,
+            stall=self._stall(),
         )
 
     def observe_outages(self) -> list[ServerOutage]:

@@ -109,6 +109,7 @@ class Monitoring:
             admin_address=admin_address,
             failed_tasks=failed_tasks,
             document=document,
+            stall=lambda: node.status().stalled.get(node.id, ""),
             on_outages=self.activity.observe_outages,
         )
         self._ageing = QueueAgeing(client, self._condition.is_ours)

@@ -148,6 +148,10 @@ class SpecifiedNode(RawNode):
         self._by_itself()
         self._asks_again()
 
+    def step_down(self) -> None:
+        RawNode.step_down(self)
+        self._by_itself()
+
     def _asks_again(self) -> None:
         if self._at.role is PRE_CANDIDATE and not self.raft.tracker.votes:
             self._votes.clear()

@@ -9,13 +9,14 @@ from typing import Any
 import pytest
 
 from smtpraft.admin.troubles.condition import NodeCondition
-from smtpraft.admin.troubles.readiness import CHECKS, LEVEL_WAIT_S, Readiness
+from smtpraft.admin.troubles.readiness import CHECKS, LEASE_WAIT_S, LEVEL_WAIT_S, Readiness
 from smtpraft.admin.troubles.rules import ClusterFacts, judge
 from smtpraft.cluster.base.level import LEVEL
 
 
 def readiness_of(now: list[float] | None = None, **facts: Any) -> Readiness:
     status = SimpleNamespace(disk="ok", has_session=True, level=LEVEL, level_waits_for=(), peers=())
+    vars(status).update(node_id="b", has_quorum=True, lease_held=True, stalled={})
     parts = {name: facts.pop(name) for name in list(facts) if callable(facts[name])}
     vars(status).update(facts)
     node: Any = SimpleNamespace(status=lambda: status)
@@ -27,6 +28,7 @@ FAULTS: dict[str, dict[str, Any]] = {
     "room": {"disk": "read-only"},
     "not-draining": {"is_draining": lambda: True},
     "session": {"has_session": False},
+    "progress": {"stalled": {"b": "disk"}},
     "level": {"level": 1},
     "settings": {"knows_settings": lambda: False},
     "document": {"lacks_document": lambda: True},
@@ -61,6 +63,15 @@ def test_a_level_that_does_not_rise_keeps_no_node_from_service() -> None:
     assert upgrading.failed() == ()
     assert not readiness_of(level=1, level_waits_for=("b",), peers=(SimpleNamespace(id="b", reachable=False),)).failed()
     assert not readiness_of(level=3, level_waits_for=("b",)).failed()
+
+
+def test_a_node_that_hears_its_leader_but_gets_no_lease_is_not_ready() -> None:
+    now = [100.0]
+    readiness = readiness_of(now, lease_held=False)
+    assert readiness.failed() == ()
+    now[0] += LEASE_WAIT_S
+    assert readiness.failed() == ("progress",)
+    assert readiness_of(stalled={"a": "disk", "b": "starved"}).failed() == ()
 
 
 def test_changes_are_logged_from_the_first_readiness_on(caplog: pytest.LogCaptureFixture) -> None:

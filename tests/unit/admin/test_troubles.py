@@ -18,6 +18,7 @@ from smtpraft.node.monitoring.condition import FilterFailures
 DAY_S = 86_400
 INVITED = ServiceFacts(grows_by_invitation=True)
 STORE = NodeCondition(outages=[ServerOutage("store", "lmtp://store:24", "connection refused", 2)])
+BEHIND = NodeCondition(not_ready=["progress", "document"])
 BROKEN_FILTER = NodeCondition(filters=[FilterFailure("f", 0, False, "cannot connect")], not_ready=["filters"])
 
 
@@ -64,6 +65,12 @@ def certificates(days_left: float, **acme: Any) -> list[dict[str, Any]]:
         ),
         ({"now": 100, "clocks": {"a": 100, "b": 40}}, "warning", "The clock of b is 60 s behind the others"),
         ({"abstaining": ["b"]}, "warning", "b does not vote"),
+        ({"stalled": {"b": "disk"}, "disks": {"b": "slow"}}, "warning", "b is stalled: it cannot write to its disk"),
+        ({"stalled": {"b": "link"}, "missing": ["b"]}, "warning", "b is stalled: it has a link that drops large"),
+        ({"stalled": {"b": "database"}, "conditions": {"b": BEHIND}}, "warning", "b is stalled: it cannot update"),
+        ({"stalled": {"b": "starved"}}, "warning", "b gets too little processor time"),
+        ({"stalled": {"a": "link"}, "leader_id": "a", "has_quorum": False}, "critical", "No mail is accepted: heartb"),
+        ({"stalled": {"a": "disk"}, "voters": ["a"]}, "critical", "a is stalled"),
         ({"voters": ["a"]}, "ok", "Healthy"),
         ({"service": INVITED}, "ok", "Healthy"),
         ({"voters": ["a"], "service": INVITED}, "warning", "Mail has fewer copies"),

@@ -1,0 +1,90 @@
+"""Measures whether this node's log, state machine and event loop make progress. `replication/stalls.py` acts on it.
+
+Age alone says nothing about the state machine: moving a million messages takes seconds. So its thread also counts as
+making progress while it uses processor time, which a thread that waits for a disk or a lock does not.
+
+The node is *starved* if its event loop runs late most of the time although its process gets little processor time. A
+loop that is late from overload uses a whole core.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from math import inf
+from typing import Final
+
+from smtpraft.cluster.base.settings import NodeOptions
+from smtpraft.cluster.network.progress import Cause
+from smtpraft.cluster.state.applier import Applier
+from smtpraft.storage import WalWriter
+
+LIMIT_S_MIN: Final = 2.0  # a very short lease must not make a stall of an ordinary pause
+PAUSE_S: Final = 1.0  # a longer gap between two sweeps means that the whole process was paused
+SLOW_S: Final = 1.0  # twice the longest time for which entries are deferred on purpose
+WORK_S: Final = 0.02  # processor time that counts as progress; far more than waiting for a lock costs in a lease period
+WINDOW_S: Final = 1.0
+LATE_SHARE: Final = 0.7
+CORE_SHARE: Final = 0.25
+STARVED_WINDOWS: Final = 2  # one pause, however long, spoils only one window
+REMEMBERED_S: Final = 10.0  # a starved node that has lost its work looks well at once
+
+
+class Vitals:
+    """One node's measurements of itself. Event loop thread only; times are monotonic seconds."""
+
+    def __init__(
+        self, options: NodeOptions, writer: WalWriter, applier: Applier, cpu_s: Callable[[], float], now: float
+    ) -> None:
+        """`cpu_s` returns the processor time of this process."""
+        self._writer = writer
+        self._applier = applier
+        self._cpu_s = cpu_s
+        self.limit_s = max(LIMIT_S_MIN, options.lease_ms / 1000)
+        """A part is stuck after this long without progress."""
+        self._observed_at = self._awake_since = self._applied_at = now
+        self._applied = (0, 0.0)  # the applied index, and the apply thread's processor time
+        self._window = (now, cpu_s(), 0.0)  # its start, and the processor time and the loop's lateness then
+        self._starved_windows = 0
+        self._slow_at = self._starved_at = -inf
+        self.stuck: Cause | None = None
+        self.stuck_s = 0.0
+        """For how long the log or the state machine has made no progress."""
+        self.is_slow = self.is_starved = False
+
+    def observe(self, now: float, applicable_index: int, late_s: float) -> None:
+        """Update the measurements, in each sweep.
+
+        Entries up to `applicable_index` are committed and stored. `late_s` is the total delay of all ticks so far.
+        """
+        if now - self._observed_at > PAUSE_S:
+            self._awake_since = self._applied_at = now
+        self._observed_at = now
+        log_s = min(self._writer.write_age_s(), now - self._awake_since)
+        self.stuck_s = max(log_s, self._unapplied_s(now, applicable_index))
+        if self.stuck_s < self.limit_s:
+            self.stuck = None
+        else:
+            self.stuck = Cause.DISK if log_s >= SLOW_S or self._applier.waiting_for_room else Cause.DATABASE
+        if self.stuck_s >= SLOW_S:
+            self._slow_at = now
+        if now - self._window[0] >= WINDOW_S:
+            self._end_window(now, late_s)
+        self.is_slow = now - self._slow_at < REMEMBERED_S
+        self.is_starved = now - self._starved_at < REMEMBERED_S
+
+    def _unapplied_s(self, now: float, applicable_index: int) -> float:
+        index = self._applier.applied_index
+        if index >= applicable_index:
+            self._applied_at = now
+        elif (cpu_s := self._applier.cpu_s()) - self._applied[1] >= WORK_S or index != self._applied[0]:
+            self._applied_at, self._applied = now, (index, cpu_s)
+        return now - self._applied_at
+
+    def _end_window(self, now: float, late_s: float) -> None:
+        began, cpu_before_s, late_before_s = self._window
+        cpu_s, length_s = self._cpu_s(), now - began
+        self._window = now, cpu_s, late_s
+        starved = late_s - late_before_s > LATE_SHARE * length_s and cpu_s - cpu_before_s < CORE_SHARE * length_s
+        self._starved_windows = self._starved_windows + 1 if starved else 0
+        if self._starved_windows >= STARVED_WINDOWS:
+            self._starved_at = now

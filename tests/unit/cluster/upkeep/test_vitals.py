@@ -1,0 +1,63 @@
+"""What a node concludes about itself from its writes, its apply thread and its timers."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from smtpraft.cluster.network.progress import Cause
+from smtpraft.cluster.upkeep.vitals import REMEMBERED_S, Vitals
+
+
+class Machine:
+    """A node that has committed entry 1, and has not applied it."""
+
+    def __init__(self) -> None:
+        self.now = self.late_s = self.cpu_s = self.apply_cpu_s = self.write_age_s = 0.0
+        self.applier: Any = SimpleNamespace(applied_index=0, waiting_for_room=False, cpu_s=lambda: self.apply_cpu_s)
+        writer: Any = SimpleNamespace(write_age_s=lambda: self.write_age_s)
+        options: Any = SimpleNamespace(lease_ms=3000)
+        self.vitals = Vitals(options, writer, self.applier, lambda: self.cpu_s, self.now)
+
+    def run(self, seconds: float, *, step_s: float = 0.1, **shares: float) -> Vitals:
+        """Let time pass. Each named quantity grows by its share of that time."""
+        for _ in range(round(seconds / step_s)):
+            self.now += step_s
+            for name, share in shares.items():
+                setattr(self, name, getattr(self, name) + share * step_s)
+            self.vitals.observe(self.now, 1, self.late_s)
+        return self.vitals
+
+
+@pytest.mark.parametrize(
+    ("shares", "stuck"),
+    [
+        ({"write_age_s": 1.0}, Cause.DISK),
+        ({}, Cause.DATABASE),
+        ({"apply_cpu_s": 0.001}, Cause.DATABASE),  # it polls a lock
+        ({"apply_cpu_s": 0.1}, None),  # it moves a million messages
+    ],
+)
+def test_a_part_is_stuck_after_a_lease_period_without_work(shares: dict[str, float], stuck: Cause | None) -> None:
+    machine = Machine()
+    assert machine.run(2.5, **shares).stuck is None
+    assert machine.run(1, **shares).stuck is stuck
+    machine.applier.applied_index, machine.write_age_s = 1, 0.0
+    assert machine.run(0.1).stuck is None
+    assert machine.vitals.is_slow == (stuck is not None)
+
+
+def test_a_pause_of_the_whole_process_is_neither_a_hang_nor_starvation() -> None:
+    vitals = Machine().run(60, step_s=60, write_age_s=1.0, late_s=1.0)
+    assert (vitals.stuck, vitals.is_slow, vitals.is_starved) == (None, False, False)
+
+
+@pytest.mark.parametrize(("late_s", "cpu_s", "is_starved"), [(0.9, 0.05, True), (0.9, 0.9, False), (0.1, 0.05, False)])
+def test_a_late_loop_is_starved_only_if_it_gets_little_processor_time(
+    late_s: float, cpu_s: float, is_starved: bool
+) -> None:
+    machine = Machine()
+    assert machine.run(3, late_s=late_s, cpu_s=cpu_s).is_starved == is_starved
+    assert not machine.run(REMEMBERED_S + 2).is_starved
