@@ -108,6 +108,7 @@ class Host:
         """The parts whose writes do not return: "log", "database"."""
         self.slow_disk_us = 0
         """If set, the time that each write of the log or the database takes."""
+        self._cpu = (0, 0.0)  # when the processor time was last read, and its value then
         self.cpu_share = 1.0
         self._writes_left = 0
         self._again = False
@@ -192,6 +193,12 @@ class Host:
         """Return this machine's monotonic time in seconds. Its rate may drift from the other machines'."""
         now = self.timeline.now
         return (self._offset_us + (now * self._rate_ppm // MILLION if self._drifts else now)) / 1e6
+
+    def cpu_s(self) -> float:
+        """Return the node's processor time. It uses all that it gets, so a pause stands for a long turn of its loop."""
+        read_at, used_s = self._cpu
+        self._cpu = self.timeline.now, used_s + self.cpu_share * (self.timeline.now - read_at) / 1e6
+        return self._cpu[1]
 
     def wall_s(self) -> float:
         """Return this machine's wall-clock time in POSIX seconds."""

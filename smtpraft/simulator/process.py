@@ -451,7 +451,7 @@ def _runtime(host: Host, loop: VirtualLoop) -> Runtime:
     return Runtime(
         now=host.monotonic_s,
         wall=host.wall_s,
-        cpu_s=lambda: 0.0,
+        cpu_s=host.cpu_s,
         start_id=host.start_id,
         random_bytes=host.random.randbytes,
         pool=pool,

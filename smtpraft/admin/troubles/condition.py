@@ -42,7 +42,7 @@ class FilterFailure(Struct):
     """Why the filter does not work now. Only a filter that mail must pass has one."""
 
 
-class NodeCondition(Struct, kw_only=True):
+class NodeCondition(Struct, kw_only=True, omit_defaults=True):
     """A member's answer to `CONDITION`."""
 
     hostname: str = ""

@@ -2,8 +2,8 @@
 
 A cluster in which nothing waits sends none of them. The first two hold MessagePack, and use the control connection:
 
-    35 REPORT    follower to leader   `Report`
-    36 VERDICT   leader to follower   `Verdict`
+    35 REPORT    follower to leader   `ProgressReport`
+    36 VERDICT   leader to follower   `StallVerdict`
     37 PADDING   both ways            tail: `PADDING_BYTES` zeros, on the bulk connection. The receiver only counts them
 """
 
@@ -40,13 +40,13 @@ class Cause(StrEnum):
     """It gets too little processor time, but keeps up with the log."""
 
 
-class Report(msgspec.Struct, frozen=True, array_like=True):
+class ProgressReport(msgspec.Struct, frozen=True, array_like=True):
     """What a node knows of its own progress. A node that sends no report has the default values."""
 
     stuck: Cause | None = None
     """`DISK` or `DATABASE`, if that part has made no progress for a lease period."""
     is_slow: bool = False
-    """True if its disk or its database has paused lately. Such a node does not prove that another is worse."""
+    """True if its disk, database or event loop has paused lately. Such a node does not prove that another is worse."""
     is_starved: bool = False
     is_waiting: bool = False
     """True if one of its proposals is overdue."""
@@ -58,7 +58,7 @@ class Report(msgspec.Struct, frozen=True, array_like=True):
     """The bulk data that it has received from the leader."""
 
 
-class Verdict(msgspec.Struct, frozen=True, array_like=True):
+class StallVerdict(msgspec.Struct, frozen=True, array_like=True):
     """The leader's verdict on all nodes, and its requests to one follower."""
 
     term: int
@@ -67,12 +67,14 @@ class Verdict(msgspec.Struct, frozen=True, array_like=True):
     wants_padding: bool
 
 
-_Head = TypeVar("_Head", Report, Verdict)
+_Head = TypeVar("_Head", ProgressReport, StallVerdict)
 
 
-def encode(head: Report | Verdict) -> bytes:
+def encode(head: ProgressReport | StallVerdict) -> bytes:
     """Return the whole frame."""
-    return encode_frame(FRAME_REPORT if isinstance(head, Report) else FRAME_VERDICT, msgspec.msgpack.encode(head))
+    return encode_frame(
+        FRAME_REPORT if isinstance(head, ProgressReport) else FRAME_VERDICT, msgspec.msgpack.encode(head)
+    )
 
 
 def decode(kind: type[_Head], head: bytes) -> _Head:
@@ -84,4 +86,4 @@ def decode(kind: type[_Head], head: bytes) -> _Head:
     try:
         return msgspec.msgpack.decode(head, type=kind)
     except msgspec.DecodeError as error:
-        raise CorruptFrame(f"not a {kind.__name__.lower()}: {error}") from None
+        raise CorruptFrame(f"not a {kind.__name__}: {error}") from None

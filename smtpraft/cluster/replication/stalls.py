@@ -3,7 +3,7 @@
 The leader judges, because a follower cannot see how far it is behind. A node is *stalled* if
 
     disk, database   it has made no progress for a lease period (`vitals.py`), and a node without pauses is ahead of it
-    cpu              it is starved and a lease period behind, and another node is not starved
+    cpu              it is starved and a lease period behind, and another node is without pauses
     link             something waits, and its link fails the test (`link_test.py`). If the links that pass do not make a
                      majority, the verdict is on the leader instead
 
@@ -31,7 +31,7 @@ from smtpraft.cluster.base.settings import NodeOptions
 from smtpraft.cluster.commands.proposals import Proposals
 from smtpraft.cluster.network import progress
 from smtpraft.cluster.network.heartbeats import Heartbeats
-from smtpraft.cluster.network.progress import Cause, Report, Verdict
+from smtpraft.cluster.network.progress import Cause, ProgressReport, StallVerdict
 from smtpraft.cluster.network.transport import Transport
 from smtpraft.cluster.replication.link_test import LinkTest
 from smtpraft.cluster.upkeep.vitals import PAUSE_S, Vitals
@@ -39,7 +39,7 @@ from smtpraft.consensus import RawNode, Role
 from smtpraft.consensus.config import ELECTION_RAFT
 from smtpraft.types import NodeId
 
-log = logging.getLogger("smtpraft.cluster.stalls")
+log = logging.getLogger(__name__)
 
 STEP_S: Final = 0.15  # between two reports or verdicts: every other sweep
 OVERDUE_S: Final = 0.5  # an entry or proposal that waits this long starts a test of the links
@@ -50,7 +50,7 @@ SILENT_S: Final = 10.0  # a node that is silent for this long is down, not stall
 UNFIT_S: Final = 60.0
 UNFIT_S_MAX: Final = 3600.0
 
-_WELL: Final = Report()
+_WELL: Final = ProgressReport()
 _PADDING: Final = (bytes(progress.PADDING_BYTES),)
 
 
@@ -148,7 +148,7 @@ class Stalls:
         core = self._core
         self._follow_term()
         if kind == progress.FRAME_REPORT and (member := self._members.get(peer)) is not None:
-            member.report = report = progress.decode(Report, head)
+            member.report = report = progress.decode(ProgressReport, head)
             # An earlier leader's verdict on a link stands until a test passes.
             member.is_link_bad |= member.reported_at == -inf and report.cause is Cause.LINK
             member.reported_at = now
@@ -156,7 +156,7 @@ class Stalls:
             if (test := self._tests.get(peer)) is not None:
                 test.outward.count(report.received_bytes)
         elif kind == progress.FRAME_VERDICT:
-            verdict = progress.decode(Verdict, head)
+            verdict = progress.decode(StallVerdict, head)
             if (peer, verdict.term) == (core.leader_id, core.term):
                 self._take(verdict.causes)
                 if verdict.wants_report:
@@ -201,11 +201,13 @@ class Stalls:
         self._heartbeats.stalled = stalled
         self._proposals.is_stalled = self.is_stalled
 
-    def _own_report(self, now: float) -> Report:
+    def _own_report(self, now: float) -> ProgressReport:
         vitals = self._vitals
         is_waiting = now - self._proposals.first_began >= OVERDUE_S
         cause = self._causes.get(self._me)
-        return Report(vitals.stuck, vitals.is_slow, vitals.is_starved, is_waiting, now < self._unfit_until, cause)
+        return ProgressReport(
+            vitals.stuck, vitals.is_slow, vitals.is_starved, is_waiting, now < self._unfit_until, cause
+        )
 
     def _pad(self, peer: NodeId) -> None:
         if not self._transport.backlog_bytes(peer):
@@ -318,7 +320,7 @@ class Stalls:
         is_overtaken = any(other.applied_index > member.applied_index and not other.report.is_slow for other in present)
         if report.stuck is not None and is_overtaken:
             return report.stuck
-        is_starved = report.is_starved and not all(other.report.is_starved for other in present)
+        is_starved = report.is_starved and not all(other.report.is_slow for other in present)
         if is_starved and (member.is_link_bad or member.applying.seconds >= self._limit_s):
             return Cause.CPU
         if member.is_link_bad:
@@ -335,7 +337,7 @@ class Stalls:
                 continue
             test = self._tests.get(node)
             wants_padding = test is not None and pads and test.inward.take_padding()
-            verdict = Verdict(self._term, self._causes, test is not None and not test.passed, wants_padding)
+            verdict = StallVerdict(self._term, self._causes, test is not None and not test.passed, wants_padding)
             self._transport.send_control(node, progress.encode(verdict))
             if test is not None and pads and test.outward.take_padding():
                 self._pad(node)

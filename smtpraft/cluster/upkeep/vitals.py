@@ -86,5 +86,7 @@ class Vitals:
         self._window = now, cpu_s, late_s
         starved = late_s - late_before_s > LATE_SHARE * length_s and cpu_s - cpu_before_s < CORE_SHARE * length_s
         self._starved_windows = self._starved_windows + 1 if starved else 0
+        if starved:
+            self._slow_at = now  # a window earlier than any node is starved, in case the cause is common to all
         if self._starved_windows >= STARVED_WINDOWS:
             self._starved_at = now

@@ -24,6 +24,7 @@ EVERYTHING_WRONG: Final = ClusterFacts(
     clocks={"mx1": 0, "mx2": 60},
     missing=["mx2"],
     abstaining=["mx1"],
+    stalled={"mx4": "disk", "mx5": "starved"},
     draining=["mx1"],
     disks={"mx1": "slow", "mx2": "full", "mx3": "read-only"},
     conditions={

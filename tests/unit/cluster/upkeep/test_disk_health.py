@@ -44,7 +44,7 @@ class Bench:
             submit=self._submit,
         )
         self.applier = SimpleNamespace(waiting_for_room=False)
-        self.beats = SimpleNamespace(disk_lag_ms={N2: 0, N3: 0}, short_of_room=set(), leader_contact_at=0.0)
+        self.beats = SimpleNamespace(disk_lag_ms={N2: 0, N3: 0}, short_of_room=set(), stalled=(), leader_contact_at=0.0)
         self.files = ThreadPoolExecutor(1)
         options = NodeOptions(NodeId("n1"), str(folder), b"c" * 16, disk_reserve_bytes=0)
         self.health = DiskHealth(

@@ -51,7 +51,7 @@ def test_a_part_is_stuck_after_a_lease_period_without_work(shares: dict[str, flo
 
 def test_a_pause_of_the_whole_process_is_neither_a_hang_nor_starvation() -> None:
     vitals = Machine().run(60, step_s=60, write_age_s=1.0, late_s=1.0)
-    assert (vitals.stuck, vitals.is_slow, vitals.is_starved) == (None, False, False)
+    assert (vitals.stuck, vitals.is_starved) == (None, False)
 
 
 @pytest.mark.parametrize(("late_s", "cpu_s", "is_starved"), [(0.9, 0.05, True), (0.9, 0.9, False), (0.1, 0.05, False)])
