@@ -1,6 +1,6 @@
 """The Debian packages that the tests need.
 
-python -m tests.rig.packages mail|ops|faults      installs those that are missing, as root; no service is started
+python -m tests.rig.packages mail|ops|faults|power      installs those that are missing, as root; no service is started
 
 CI runs this before pytest is installed.
 """
@@ -56,7 +56,14 @@ OPS: Final = {
     "promtool": "prometheus",
 }
 FAULTS: Final = {"strace": "strace", "mkfs.ext4": "e2fsprogs", "fsfreeze": "util-linux"}
-GROUPS: Final = {"mail": MAIL, "ops": OPS, "faults": FAULTS}
+POWER: Final = {
+    "qemu-system-x86_64": "qemu-system-x86",
+    "nbdkit": "nbdkit",
+    "mkfs.ext4": "e2fsprogs",
+    "depmod": "kmod",
+    "ip": "iproute2",
+}
+GROUPS: Final = {"mail": MAIL, "ops": OPS, "faults": FAULTS, "power": POWER}
 """Each group maps programs to their packages."""
 
 

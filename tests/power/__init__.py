@@ -1,0 +1,1 @@
+"""Power cuts of real kernels: `make test-power`."""
