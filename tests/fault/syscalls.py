@@ -8,10 +8,8 @@ of a sync left after that sync; had it left before, it would stand above.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import re
-import shutil
-import signal
-import subprocess
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -20,10 +18,10 @@ from typing import Any, Final, Self
 import pytest
 
 from smtpraft.demo.nodes import DemoNode
+from tests.rig.strace import NoStrace, attached, injecting
 
 TRACED: Final = "fdatasync,fsync,pwrite64,pwritev,pwritev2,write,writev,sendto,sendmsg"
 STRING_BYTES: Final = 1 << 20  # a batch of the log is one string
-ATTACH_S: Final = 10.0
 SYNCS: Final = frozenset({"fdatasync", "fsync"})
 
 _LINE: Final = re.compile(r"^(\d+) +[\d.]+ (.*)$")
@@ -56,9 +54,9 @@ class Strace:
         self._path = path
         self._options = ["-s", str(STRING_BYTES), "-e", f"trace={TRACED}"]
         if inject:
-            self._options = ["-e", f"trace={inject.partition(':')[0]}", "-e", f"inject={inject}"]
-        for file in only:
-            self._options += ["-P", str(file)]
+            self._options = injecting(inject)
+        self._only = list(only)
+        self._attached = contextlib.ExitStack()
 
     async def __aenter__(self) -> Self:
         """Attach.
@@ -66,10 +64,6 @@ class Strace:
         Raises:
             pytest.skip.Exception: there is no strace, or it may not look.
         """
-        program = shutil.which("strace")
-        if program is None:
-            pytest.skip("strace is not installed")
-        command = [program, "-f", "-ttt", "-y", "-o", str(self._path), *self._options]
         pids = []
         for node in self._nodes:
             assert node.process is not None
@@ -77,32 +71,14 @@ class Strace:
             if self._traces_workers:
                 status: Any = await asyncio.to_thread(node.status)
                 pids += [worker["pid"] for worker in status.get("smtp_workers", ())]
-        command += [f"--attach={pid}" for pid in pids]
-        self._messages = self._path.with_suffix(".messages")
-        self._process = self._launch(command)
         try:
-            async with asyncio.timeout(ATTACH_S):
-                while self._messages.read_text().count(" attached") < len(pids):
-                    if self._process.poll() is not None:
-                        pytest.skip(f"strace may not look: {self._messages.read_text().strip()[-200:]}")
-                    await asyncio.sleep(0.02)
-        except BaseException:
-            self._process.kill()
-            raise
+            await asyncio.to_thread(self._attached.enter_context, attached(pids, self._path, self._options, self._only))
+        except NoStrace as error:
+            pytest.skip(str(error))
         return self
 
-    def _launch(self, command: list[str]) -> subprocess.Popen[bytes]:
-        with self._messages.open("wb") as messages:
-            return subprocess.Popen(command, stdin=subprocess.DEVNULL, stderr=messages, start_new_session=True)
-
     async def __aexit__(self, *_: object) -> None:
-        if self._process.poll() is None:
-            self._process.send_signal(signal.SIGINT)
-        try:
-            await asyncio.to_thread(self._process.wait, ATTACH_S)
-        finally:
-            self._process.kill()  # those it looked at go on by themselves
-            self._process.wait()
+        await asyncio.to_thread(self._attached.close)
 
 
 def read_trace(lines: Iterable[str]) -> list[Call]:

@@ -7,8 +7,9 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator
 from typing import Final
 
+from . import recovery
 from .descriptors import SEGMENTS
-from .ledger import Change, Copy, Ledger, Outage, Sent
+from .ledger import Change, Copy, Ledger, Outage, Sent, Sickness
 
 UNREPORTED_S: Final = 10.0
 """A copy counts as unreported for this long at most. A node reports within milliseconds, or after an election."""
@@ -24,7 +25,7 @@ PROCESSES_MAX: Final = 24  # of one node: two workers, filter processes during a
 SEGMENTS_MAX: Final = 3  # at rest in a soak: the log keeps up to 15,000 entries, and a segment holds some 13,700
 GROWTH_BYTES_MAX: Final = (1 << 20) / 10_000  # of one process for each message, in the second half of a soak
 
-_LOSES_REPORTS: Final = ("killed", "frozen", "minority", "link")
+_LOSES_REPORTS: Final = ("killed", "frozen", "minority", "link", "sick")
 
 
 def violations(ledger: Ledger) -> list[str]:
@@ -192,13 +193,40 @@ def fate_unknown(ledger: Ledger) -> Iterator[str]:
             has_gap |= began_s <= min(fate.since_s, oldest_disk_s)
             if fate.state != expected and not (has_gap and fate.state in ("", "unknown")):
                 yield f"{sent.message_id} was {expected}, and the search says {fate.state or 'nothing'}"
-        elif not ledger.is_soak:  # which searches for a sample
+        elif not (ledger.is_soak or ledger.is_trial):  # which search for a sample
             yield f"no answer for {sent.message_id}"
 
 
 def failed(ledger: Ledger) -> Iterator[str]:
     yield from ledger.tracebacks
     yield from ledger.failures
+
+
+def sound_exit(ledger: Ledger) -> Iterator[str]:
+    """No node ends by itself, unless it is the sick one."""
+    for each in ledger.exits:
+        if not any(x.node == each.node and x.kind == "sick" for x in _outages(ledger, each.at_s, each.at_s)):
+            yield f"{each.node} ended by itself with status {each.status} at {each.at_s:.2f}"
+
+
+def held_up(ledger: Ledger) -> Iterator[str]:
+    """With one sick node, the sound ones accept mail, and all mail arrives."""
+    for sickness in _evident(ledger):
+        for node in recovery.sound_nodes(ledger, sickness):
+            if (waited_s := recovery.acceptance_s(ledger, sickness, node)) > ledger.patience_s:
+                yield f"{_describe(sickness)}, {node} accepted no mail for {waited_s:.1f} s"
+        if (waited_s := recovery.arrival_s(ledger, sickness)) > ledger.arrival_s_max:
+            yield f"{_describe(sickness)}, accepted mail waited for {waited_s:.1f} s"
+
+
+def false_health(ledger: Ledger) -> Iterator[str]:
+    """No node says "Healthy" or "ready" for long while that is false, and the sound nodes name the sick one."""
+    for sickness in _evident(ledger):
+        for node in ledger.nodes:
+            if (lasted_s := recovery.unnamed_s(sickness, node)) > ledger.patience_s:
+                yield f"{_describe(sickness)}, the status of {node} hid it for {lasted_s:.1f} s"
+            if (lasted_s := recovery.falsely_ready_s(ledger, sickness, node)) > ledger.patience_s:
+                yield f"{_describe(sickness)}, {node} was ready and accepted no mail for {lasted_s:.1f} s"
 
 
 def unbounded(ledger: Ledger) -> Iterator[str]:
@@ -245,12 +273,15 @@ def idle(ledger: Ledger) -> Iterator[str]:
 
 RULES: Final[tuple[Callable[[Ledger], Iterator[str]], ...]] = (
     failed,
+    sound_exit,
     not_healed,
     idle,
     lost,
     damaged,
     stray,
     failover_error,
+    held_up,
+    false_health,
     minority_accepted,
     repeated,
     refused_but_delivered,
@@ -266,6 +297,14 @@ RULES: Final[tuple[Callable[[Ledger], Iterator[str]], ...]] = (
     unbounded,
     leaked,
 )
+
+
+def _evident(ledger: Ledger) -> list[Sickness]:
+    return [each for each in ledger.sicknesses if each.counts_from_s < math.inf]
+
+
+def _describe(sickness: Sickness) -> str:
+    return f"with {sickness.kind!r} on {sickness.node} from {sickness.counts_from_s:.2f}"
 
 
 def _blames_cluster(reply: str) -> bool:

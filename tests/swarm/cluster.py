@@ -27,7 +27,7 @@ from . import network
 from .addresses import BLOCKLIST, HOME, PAID
 from .descriptors import by_kind, targets_of
 from .far_side import LMTP_PORT, MILTER_PORT, RELAYS
-from .ledger import Ledger, Outage, Usage
+from .ledger import Exit, Ledger, Outage, Usage
 from .plan import Plan
 from .rules import RULES
 from .settings import FIRST_DOCUMENT, FIRST_SECRETS, SECRET, SIZE, TRUSTED
@@ -51,6 +51,7 @@ class Node:
         self.folder = directory / "setup" / self.name
         self.config = self.folder / f"{self.name}.toml"
         self.data = self.folder / "data"
+        self.database = self.data / "spool" / "queue.db"
         self.files = threading.Lock()
         """Held by whoever changes the node's folder."""
         self._token_file = directory / _TOKEN_FILE
@@ -60,6 +61,11 @@ class Node:
         self._managing = threading.RLock()
         self.has_lost_worker = False
         """A fault has killed a worker since the node's start."""
+
+    @property
+    def pid(self) -> int:
+        assert self._process is not None
+        return self._process.pid
 
     def start(self) -> None:
         command = [*self.machine.enter, _PROGRAM, "serve", "--config", str(self.config)]
@@ -85,6 +91,9 @@ class Node:
     def wait_alive(self) -> None:
         until_blocking(lambda: self.get("/livez") or time.sleep(0.3), f"{self.name} answers", LIMIT_S)
 
+    def wait_ready(self) -> None:
+        until_blocking(lambda: self.get("/readyz") or time.sleep(0.2), f"{self.name} is ready", LIMIT_S)
+
     def note_replaced(self) -> None:
         self._ledger.replaced_s[self.name] = time.monotonic()
 
@@ -100,7 +109,7 @@ class Node:
             if process is not self._process:
                 return
             if not self._is_spoiled_start(status):
-                self._ledger.failures.append(f"{self.name} ended by itself with status {status}")
+                self._ledger.exits.append(Exit(self.name, time.monotonic(), status))
             time.sleep(1)
             self.start()
         with self.outage("stopped"), contextlib.suppress(AssertionError):  # `not_healed` reports a node that stays away
@@ -181,6 +190,7 @@ class Cluster:
         self.authority = Shop(directory)
         self._ledger = ledger
         self._plan = plan
+        self.seed = plan.seed
         self.nodes = [Node(each, directory, ledger) for each in network.machines(plan.node_count)]
         self.has_document = plan.source == "init"
 
@@ -205,6 +215,18 @@ class Cluster:
             text = node.config.read_text().replace("/etc/smtpraft", str(node.folder))
             node.config.write_text(text.replace(f"/var/lib/smtpraft/{node.name}", str(node.data)))
             node.start()
+
+    def wait_ready(self) -> None:
+        for node in self.nodes:
+            node.wait_ready()
+
+    def wait_healthy(self) -> None:
+        for node in self.nodes:
+
+            def troubles(node: Node = node) -> object:
+                return (node.get("/v1/troubles") or {"troubles": "no answer"})["troubles"]
+
+            until_blocking(lambda: not troubles() or time.sleep(0.3), troubles)
 
     def invite(self, node: Node, *options: str) -> str:
         others = [each for each in self.nodes if each is not node]
@@ -304,23 +326,27 @@ class Cluster:
 
     def _settings(self, plan: Plan) -> dict[str, object]:
         certificate = self.authority.files(f"*.{HOME}", *(node.machine.public for node in self.nodes))
+        with Path(certificate.cert_file).open("ab") as chain:  # or else no node would ever say "Healthy"
+            chain.write(self.authority.pem)
         settings: dict[str, object] = {
             "acme.enabled": "false",
             "tls.cert_file": certificate.cert_file,
             "tls.key_file": certificate.key_file,
-            "cluster.election_timeout_ms": 500,  # all machines share a few cores
-            "cluster.lease_ms": 3000,
             "smtp.workers": plan.workers,
             "smtp.greylist_s": plan.greylist_s,
             "smtp.user_recipients_per_hour": 100_000_000,  # counted, and never reached
             "smtp.client_recipients_per_hour": 100_000_000,
             "smtp.blocklists": f'["{BLOCKLIST}"]',
-            "smtp.rules": RULES,
             "smtp.max_connections": 1000,  # the operator edits this line
             "delivery.nameservers": f'["{network.SERVICES}"]',
             "delivery.private_destinations": "true",
-            "delivery.retry_s": "[1, 2, 4]",
+            "smtp.relay_networks": f'["{TRUSTED}"]',
         }
+        if not plan.trial:
+            settings["smtp.rules"] = RULES
+            settings["cluster.election_timeout_ms"] = 500  # all machines share a few cores
+            settings["cluster.lease_ms"] = 3000
+            settings["delivery.retry_s"] = "[1, 2, 4]"
         if "milter" in plan.filters:
             settings["smtp.milters"] = f'["{network.SERVICES}:{MILTER_PORT}"]'
         if "handler" in plan.filters:
@@ -338,7 +364,7 @@ class Cluster:
                 f'[{{ domain = "{HOME}", to = "{_STORE}" }}, {{ domain = "{PAID}", to = "{min(RELAYS)}", {login} }}, '
                 '{ domain = "*", to = "mx:" }]'
             )
-            settings |= {"smtp.relay_networks": f'["{TRUSTED}"]', SIZE: FIRST_DOCUMENT[SIZE]}
+            settings[SIZE] = FIRST_DOCUMENT[SIZE]
         return settings
 
 

@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import dataclasses
 import functools
+import itertools
 import queue
 import ssl
 import textwrap
@@ -41,12 +42,13 @@ class FarSide:
         self._ledger = ledger
         self._records: dict[str, str] = {}
         self._names = _name_server()
+        self._zones = itertools.count()
         self._loop = loop = uvloop.new_event_loop()
         self._arrived: queue.Queue[tuple[bytes, str, list[str], Origin, float]] = queue.Queue()
         self._open: dict[str, asyncio.Server | asyncio.BaseTransport] = {}
         self._milter_sessions: set[asyncio.StreamWriter] = set()
         store = MailServer(STORE, self._take, lambda: "store" in self._open, None)
-        exchanger = MailServer(MX, self._take, lambda: "exchanger" in self._open, tls)
+        self._exchanger = exchanger = MailServer(MX, self._take, lambda: "exchanger" in self._open, tls)
         self._openers: dict[str, Callable[[], Awaitable[asyncio.Server | asyncio.BaseTransport]]] = {
             "store": lambda: asyncio.start_server(store.serve, SERVICES, LMTP_PORT),
             "exchanger": lambda: asyncio.start_server(exchanger.serve, EXCHANGER, 25),
@@ -68,6 +70,21 @@ class FarSide:
             yield
         finally:
             self._run(self._start(service))
+
+    def hang_up(self, node: str) -> None:
+        """Close the node's connections to the exchanger. Unlike all else here, that may lose a reply."""
+
+        async def close() -> None:
+            for writer in [writer for writer, origin in self._exchanger.sessions.items() if origin == node]:
+                writer.transport.abort()
+
+        self._run(close())
+
+    def new_mailboxes(self, kind: str = "box") -> list[str]:
+        """Return mailboxes at the exchanger, in domains that no node has looked up yet."""
+        zone, hosts = f"new{next(self._zones)}.test", FAR_HOSTS[:4]
+        self._names.add(Zone(zone, ";".join(f"{host} MX 10 mx.{FAR}." for host in hosts), {}, lambda line: None))
+        return [f"{kind}-probe@{host}.{zone}" for host in hosts]
 
     def publish(self, selector: str, record: str) -> None:
         """Put a DKIM key of the home domain into DNS, in place of the last. Copies are verified with any of them."""

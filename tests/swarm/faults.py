@@ -22,6 +22,8 @@ class Faults:
         """Held by whoever ends or freezes a node."""
         self.links = threading.Lock()
         """Held by whoever cuts links, or needs all of them."""
+        self._services = threading.Lock()
+        self._children = threading.Lock()
         self._cluster = cluster
         self._far_side = far_side
         self._child_hits: Counter[tuple[str, str]] = Counter()
@@ -30,17 +32,24 @@ class Faults:
         """Return what was hit, or "" if there was nothing to hit."""
         match step.action.split():
             case [service, "away"]:
-                with self._far_side.away(service):
+                with self._services, self._far_side.away(service):
                     time.sleep(step.length_s)
                 return service
             case [_, "child"]:
-                return self._hit_child(step)
+                with self._children:
+                    return self._hit_child(step)
             case ["kill" | "freeze", *_]:
                 with self.processes:
                     return self._hit_node(step)
             case _:
                 with self.links:
                     return self._partition(step)
+
+    @contextlib.contextmanager
+    def alone(self) -> Iterator[None]:
+        """Wait until all faults are healed, and hold up the next ones."""
+        with self.processes, self.links, self._services, self._children:
+            yield
 
     def _ordered(self, step: Step) -> list[Node]:
         """Return the nodes, the step's victim first."""
@@ -52,7 +61,7 @@ class Faults:
         nodes = self._ordered(step)
         count = {"kill all": len(nodes), "kill minority": len(nodes) // 2}.get(step.action, 1)
         if step.action.startswith("freeze"):
-            with nodes[0].outage("frozen"), _frozen(nodes[0].processes()):
+            with nodes[0].outage("frozen"), frozen(nodes[0].processes()):
                 time.sleep(step.length_s)
         else:
             kill(nodes[:count], step.length_s)
@@ -69,7 +78,7 @@ class Faults:
         self._child_hits[step.action, kind] += 1
         with node.outage("child"):
             if step.action.startswith("freeze"):
-                with _frozen([pid]):
+                with frozen([pid]):
                     time.sleep(step.length_s)
             else:
                 node.has_lost_worker |= kind == "node.worker"
@@ -108,7 +117,7 @@ def kill(nodes: Sequence[Node], length_s: float) -> None:
 
 
 @contextlib.contextmanager
-def _frozen(pids: Sequence[int]) -> Iterator[None]:
+def frozen(pids: Sequence[int]) -> Iterator[None]:
     _signal(pids, signal.SIGSTOP)
     try:
         yield

@@ -11,20 +11,26 @@ import sys
 from pathlib import Path
 from typing import Final
 
-from tests.manual import ROOT
+import msgspec
 
+from tests.manual import ROOT
+from tests.rig.waiting import until_blocking
+
+from .ledger import Ledger
 from .plan import Plan
+from .starving import group_of
 
 _UNSHARE: Final = ("unshare", "--net", "--pid", "--fork", "--kill-child", "--mount-proc")
 _INIT: Final = ("sh", "-c", '"$@"; exit $?', "init")  # as process 1, a shell collects the orphans of killed nodes
 _ENVIRONMENT: Final = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin"}
+_PROGRAMS: Final = {"ip": "iproute2", "unshare": "util-linux", "nsenter": "util-linux", "strace": "strace"}
 
 
 def obstacle() -> str:
     """Return why the swarm cannot run on this machine, or ""."""
     if os.geteuid() != 0:
         return "the swarm's namespaces need root"
-    for program, package in (("ip", "iproute2"), ("unshare", "util-linux"), ("nsenter", "util-linux")):
+    for program, package in _PROGRAMS.items():
         if not shutil.which(program, path=_ENVIRONMENT["PATH"]):
             return f"the swarm needs {program}: apt-get install {package}"
     tried = subprocess.run([*_UNSHARE, "true"], env=_ENVIRONMENT, capture_output=True, text=True, check=False)
@@ -35,11 +41,22 @@ def launch(plan: Plan, directory: Path) -> list[str]:
     """Run the plan in an empty directory, with progress on stdout, and return the violations."""
     (directory / "plan.json").write_text(json.dumps(dataclasses.asdict(plan)))
     command = ["setpriv", "--pdeathsig", "KILL", *_UNSHARE, *_INIT, sys.executable, "-m", "tests.swarm.run"]
-    status = subprocess.run([*command, str(directory)], cwd=ROOT, env=_ENVIRONMENT, check=False).returncode
+    try:
+        status = subprocess.run([*command, str(directory)], cwd=ROOT, env=_ENVIRONMENT, check=False).returncode
+    finally:
+        if (group := group_of(directory)) and group.exists():
+            until_blocking(lambda: not (group / "tasks").read_text(), "the starved processes end")
+            group.rmdir()
     if status != 0:
         return [f"the run itself ended with status {status}"]
     found: list[str] = json.loads((directory / "violations.json").read_text())
     return found
+
+
+def read_ledger(directory: Path) -> Ledger | None:
+    """Return the ledger of the run in `directory`, if that came to its end."""
+    file = directory / "ledger.json"
+    return msgspec.convert(json.loads(file.read_text()), Ledger, str_keys=True) if file.exists() else None
 
 
 def replay_hint(plan: Plan) -> str:

@@ -8,6 +8,10 @@ from __future__ import annotations
 import math
 import time
 from dataclasses import dataclass, field
+from typing import Final
+
+PATIENCE_S: Final = 10.0
+ARRIVAL_S_MAX: Final = 120.0
 
 
 @dataclass(slots=True)
@@ -40,6 +44,8 @@ class Sent:
     """The values that the replies have shown, by the names of `settings.py`."""
     is_marked: bool = False
     """A rule adds a header field to it."""
+    is_probe: bool = False
+    """Part of the steady stream of `watch.py`."""
 
     @property
     def is_acknowledged(self) -> bool:
@@ -101,12 +107,49 @@ class Outage:
     """A time in which a node was disturbed."""
 
     kind: str
-    """killed, frozen, minority (cut off from a majority), link (a link is cut), child, or stopped (in good order)."""
+    """killed, frozen, minority (cut off from a majority), link (a link is cut), child, sick, or stopped (in order)."""
     node: str
     began_s: float
     ended_s: float = math.inf
     certain_s: tuple[float, float] = (math.inf, math.inf)
     """Of a partition: after the last link was cut, and before the first was restored."""
+
+
+@dataclass(frozen=True, slots=True)
+class Look:
+    """What a node says at one moment. Without an answer, it has no headline and is not ready."""
+
+    node: str
+    at_s: float
+    headline: str = ""
+    titles: tuple[str, ...] = ()
+    """Of its troubles."""
+    is_ready: bool = False
+
+
+@dataclass(slots=True)
+class Sickness:
+    """A time in which one node was alive and did not work, and all others were sound."""
+
+    kind: str
+    node: str
+    is_leader: bool
+    began_s: float = math.inf
+    counts_from_s: float = math.inf
+    """The onset; the first failed attempt of a node without a way out; the scrub after damage that nothing touches."""
+    judged_until_s: float = -math.inf
+    """Mail that was begun before has to be accepted, and to arrive, while the node is sick."""
+    ended_s: float = math.inf
+    looks: list[Look] = field(default_factory=list)
+
+
+@dataclass(frozen=True, slots=True)
+class Exit:
+    """A node has ended by itself."""
+
+    node: str
+    at_s: float
+    status: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -143,9 +186,16 @@ class Ledger:
     nodes: list[str]
     filters: tuple[str, ...]
     is_soak: bool = False
+    is_trial: bool = False
+    patience_s: float = PATIENCE_S
+    """How long a sickness may keep a sound node from accepting mail, or stay hidden."""
+    arrival_s_max: float = ARRIVAL_S_MAX
+    """How long it may delay mail."""
     sent: list[Sent] = field(default_factory=list)
     copies: list[Copy] = field(default_factory=list)
     outages: list[Outage] = field(default_factory=list)
+    sicknesses: list[Sickness] = field(default_factory=list)
+    exits: list[Exit] = field(default_factory=list)
     replaced_s: dict[str, float] = field(default_factory=dict)
     """When each node last came back from the loss of its disk."""
     actions: list[str] = field(default_factory=list)
@@ -165,7 +215,7 @@ class Ledger:
     """Node and queue id of each log line that says that a message may arrive twice."""
     tracebacks: list[str] = field(default_factory=list)
     failures: list[str] = field(default_factory=list)
-    """Nodes that ended by themselves, and procedures that did not come to their end."""
+    """Procedures that did not come to their end."""
     serving: list[str] = field(default_factory=list)
     """The nodes that were ready and took mail after healing."""
     left_in_queue: list[str] = field(default_factory=list)

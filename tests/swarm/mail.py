@@ -56,6 +56,7 @@ class Caller:
     """Of a relay client."""
     is_listed: bool = False
     """All its recipients must be refused."""
+    is_probe: bool = False
 
     @property
     def is_user(self) -> bool:
@@ -69,6 +70,8 @@ _WATCHERS: Final = {
     Caller(f"box-watch@{HOME}", 25, client_in(TRUSTED), has_tls=False, network=TRUSTED): (*ROUTED, PAID),
 }
 """The clients whose mail shows the settings that change, and the domains to which they send."""
+_PROBER: Final = Caller(f"box-probe@{HOME}", 25, client_in(TRUSTED), has_tls=False, network=TRUSTED, is_probe=True)
+_PROBE_BYTES: Final = 4_000  # more than one packet
 
 
 class Mail:
@@ -111,14 +114,19 @@ class Mail:
 
     def wait_taken(self, machine: Machine, who: str, limit_s: float = LIMIT_S) -> None:
         """Return when the node has taken a message from a user, and one from a stranger."""
-        until_blocking(lambda: self._probe(machine) or time.sleep(1), f"{who} takes mail", limit_s)
+        until_blocking(lambda: self._try_both(machine) or time.sleep(1), f"{who} takes mail", limit_s)
+
+    def probe(self, machine: Machine, recipient: str, size_bytes: int = _PROBE_BYTES) -> bool:
+        """Try once to relay a message for a local mailbox and `recipient`. Return True if the node has taken it."""
+        body = _text_of(random.Random(recipient), size_bytes)
+        return not self._send(_PROBER, [Letter(_PROBER.sender, [_PROBER.sender, recipient], body)], machine)
 
     def try_sender(self, machine: Machine, sender: str, is_listed: bool) -> bool:
         """Send a stranger's message in a new session. Return True if the node has decided on it."""
         caller = Caller(sender, 25, client_address(0), has_tls=False, is_listed=is_listed)
         return not self._send(caller, [Letter(sender, [COPIED[0]], b"Hello\r\n")], machine)
 
-    def _probe(self, machine: Machine) -> bool:
+    def _try_both(self, machine: Machine) -> bool:
         for sender, port, domain in ((self.users[0], 587, FAR), (f"box-probe@{FAR}", 25, HOME)):
             letter = Letter(sender, [f"box-probe@{domain}"], b"Hello\r\n")
             if self._send(Caller(sender, port, client_address(0)), [letter], machine):
@@ -137,6 +145,7 @@ class Mail:
                     message_id, machine.name, caller.sender, caller.is_user, digest_of(content), time.monotonic()
                 )
                 sent.is_marked = caller.sender.startswith(MARKED)
+                sent.is_probe = caller.is_probe
                 self._ledger.sent.append(sent)
                 try:
                     if client is None:
@@ -171,8 +180,7 @@ class Mail:
         count = 1 if is_soak else _weighted(chance, _RECIPIENT_COUNTS)
         recipients = list(dict.fromkeys(self._recipient(chance, is_user=is_user) for _ in range(count)))
         size_bytes = _SOAK_BYTES if is_soak else _weighted(chance, _SIZES_BYTES)
-        text = base64.encodebytes(chance.randbytes(size_bytes * 57 // 78)).replace(b"\n", b"\r\n")
-        body = b".a line with a dot\r\n.\r\n" + text
+        body = b".a line with a dot\r\n.\r\n" + _text_of(chance, size_bytes)
         is_forged = not is_user and chance.random() < 0.1  # a forgery must not get our signature
         return Letter(self.users[0] if is_forged else caller.sender, recipients, body)
 
@@ -248,6 +256,10 @@ class Mail:
 
 def _watching(caller: Caller, kind: str) -> Letter:
     return Letter(caller.sender, [f"{kind}-watch@{domain}" for domain in _WATCHERS[caller]], b"Hello\r\n")
+
+
+def _text_of(chance: random.Random, size_bytes: int) -> bytes:
+    return base64.encodebytes(chance.randbytes(size_bytes * 57 // 78)).replace(b"\n", b"\r\n")
 
 
 def _quit(client: smtplib.SMTP) -> None:

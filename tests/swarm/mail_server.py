@@ -39,11 +39,17 @@ class MailServer:
     tls: ssl.SSLContext | None
     """None for the store, which speaks LMTP."""
     deferred: set[tuple[str, str]] = field(default_factory=set)
+    sessions: dict[asyncio.StreamWriter, str] = field(default_factory=dict)
+    """The node of each open connection."""
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with contextlib.closing(writer), contextlib.suppress(EOFError, OSError):
             if peer := writer.get_extra_info("peername"):
-                await self._talk(_Connection(reader, writer), node_at(peer[0]))
+                self.sessions[writer] = node = node_at(peer[0])
+                try:
+                    await self._talk(_Connection(reader, writer), node)
+                finally:
+                    del self.sessions[writer]
 
     async def _talk(self, connection: _Connection, node: str) -> None:
         say, tls = connection.replies.append, self.tls

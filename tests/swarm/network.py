@@ -8,9 +8,10 @@ It runs only in a network without any route, so no packet can leave.
 
 from __future__ import annotations
 
+import contextlib
 import os
 import subprocess
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -21,6 +22,8 @@ SERVICES: Final = "10.0.0.254"
 EXCHANGER: Final = "203.0.113.254"
 _CLIENTS: Final = "198.18.0.0/16"
 _NOBODY: Final = "02:00:00:00:00:00"
+_SMALL_MTU: Final = 1400
+_QUEUE_BYTES: Final = 16_000  # before a narrow link: ten packets
 
 
 class Machine:
@@ -31,7 +34,7 @@ class Machine:
         self.namespace = namespace_of(self.holder.pid)
         self.enter = ["nsenter", f"--net=/proc/{self.holder.pid}/ns/net"]
         """Put before a command, runs it on this machine."""
-        port = f"port{number}"
+        self._port = port = f"port{number}"
         _ip([], f"link add {port} type veth peer name wire netns {self.holder.pid}", f"link set {port} master wire up")
         addresses = (f"addr add {address}/24 dev wire" for address in (self.private, self.public))
         _ip(self.enter, "link set lo up", *addresses, "link set wire up", f"route add {_CLIENTS} via {EXCHANGER}")
@@ -42,6 +45,43 @@ class Machine:
 
     def restore(self) -> None:
         _ip(self.enter, "neigh flush dev wire nud permanent")
+
+    @contextlib.contextmanager
+    def dropping_large_packets(self, others: Sequence[Machine]) -> Iterator[None]:
+        """Give the machine's port of the switch a smaller MTU than the machines believe in."""
+        with _in_single_packets([self, *others]):
+            _ip([], f"link set {self._port} mtu {_SMALL_MTU}")
+            try:
+                yield
+            finally:
+                _ip([], f"link set {self._port} mtu 1500")
+
+    @contextlib.contextmanager
+    def narrowed(self, senders: Sequence[Machine], kbit_per_s: int) -> Iterator[None]:
+        """Limit what the machine gets from these machines together. Clients and servers are not affected."""
+        port = f"dev {self._port}"
+        with _in_single_packets(senders):
+            _batch(
+                ["tc"],
+                f"qdisc add {port} root handle 1: htb",
+                f"class add {port} parent 1: classid 1:1 htb rate {kbit_per_s}kbit quantum 1514",
+                f"qdisc add {port} parent 1:1 bfifo limit {_QUEUE_BYTES}",
+                *(f"filter add {port} parent 1: protocol ip u32 match ip src {x.private} flowid 1:1" for x in senders),
+            )
+            try:
+                yield
+            finally:
+                _batch(["tc"], f"qdisc del {port} root")
+
+    @contextlib.contextmanager
+    def without_route(self, port: int) -> Iterator[None]:
+        """Let the machine find no route to this port of any server."""
+        rules = [f"ipproto {protocol} dport {port} unreachable" for protocol in ("tcp", "udp")]
+        _ip(self.enter, *(f"rule add {rule}" for rule in rules))
+        try:
+            yield
+        finally:
+            _ip(self.enter, *(f"rule del {rule}" for rule in rules))
 
 
 def machines(count: int) -> list[Machine]:
@@ -65,5 +105,21 @@ def namespace_of(pid: int) -> str:
     return str(Path(f"/proc/{pid}/ns/net").readlink())
 
 
+@contextlib.contextmanager
+def _in_single_packets(senders: Sequence[Machine]) -> Iterator[None]:
+    """Without this, the kernel passes up to 64 KiB over a virtual wire as one packet, whatever the MTU."""
+    for each in senders:
+        _ip(each.enter, "link set wire gso_max_segs 1")
+    try:
+        yield
+    finally:
+        for each in senders:
+            _ip(each.enter, "link set wire gso_max_segs 65535")
+
+
 def _ip(enter: list[str], *lines: str) -> None:
-    subprocess.run([*enter, "ip", "-batch", "-"], input="\n".join(lines), text=True, check=True)
+    _batch([*enter, "ip"], *lines)
+
+
+def _batch(program: list[str], *lines: str) -> None:
+    subprocess.run([*program, "-batch", "-"], input="\n".join(lines), text=True, check=True)

@@ -28,9 +28,10 @@ class Operator:
         self._faults = faults
         self._numbers = itertools.count()
 
-    def prepare(self) -> None:
-        """Make the first user and the aliases."""
+    def add_first_user(self) -> None:
         self._add_user(f"box-ann@{HOME}")
+
+    def add_first_aliases(self) -> None:
         for name, targets in ALIASES.items():
             self._add_alias(name, targets)
 

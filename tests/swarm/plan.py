@@ -11,6 +11,13 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
+from .ledger import ARRIVAL_S_MAX, PATIENCE_S
+
+SICKNESSES: Final = (
+    *("stale page", "flipped page", "misdirected page", "hung disk", "hung database"),
+    *("small MTU", "slow link", "one-way link", "no way out", "no resolver", "starved"),
+)
+ROLES: Final = ("leader", "follower")
 LANES: Final = {
     "nodes": ("kill minority", "freeze", "kill leader", "freeze leader", "kill all"),
     "children": ("kill child", "freeze child"),
@@ -21,6 +28,7 @@ LANES: Final = {
     "document": ("domain", "route", "network", "size", "undo", "two edits"),
     "secrets": ("key", "password"),
     "lists": ("block", "import", "unlist"),
+    "sickness": SICKNESSES,
 }
 """The lanes run side by side. Each takes its actions in turn, so that a short run has as many kinds as possible."""
 CHANGING_LANES: Final = ("document", "secrets")
@@ -32,7 +40,9 @@ _PAUSES_S: Final = {
     "maintenance": (10, 50),
     "document": (1, 5),
     "lists": (4, 12),
+    "sickness": (10, 40),
 }
+_SICKNESS_FROM_S: Final = 120  # a sickness holds up all other faults for half a minute, so a shorter run has none
 _HURRIED_PAUSES_S: Final = {"document": (0.2, 1.5), "secrets": (0.5, 4)}
 _PAUSE_S: Final = (2, 8)
 _LENGTH_S: Final = (0.5, 6)  # on both sides of the election timeout and of the lease
@@ -69,14 +79,21 @@ class Plan:
     """If not 0, the run ends after so many changes of settings. Its faults hit only nodes and links."""
     soak_count: int = 0
     """If not 0, the run has no faults and no operator, and ends after so many messages of 4 KB."""
+    trial: str = ""
+    """If not empty, the run has default timeouts, no operator, and only this sickness."""
+    victim: str = ""
+    """Of the trial, one of `ROLES`."""
+    patience_s: float = PATIENCE_S
+    arrival_s_max: float = ARRIVAL_S_MAX
 
     @property
     def lanes(self) -> list[str]:
-        if self.soak_count:
+        if self.soak_count or self.trial:
             return []
         if self.change_count:
             return ["nodes", "network", "maintenance", *CHANGING_LANES]
-        return [lane for lane in LANES if self.source != "files" or lane not in CHANGING_LANES]
+        lanes = [lane for lane in LANES if self.source != "files" or lane not in CHANGING_LANES]
+        return [lane for lane in lanes if lane != "sickness" or self.seconds >= _SICKNESS_FROM_S]
 
     def steps(self, lane: str) -> Iterator[Step]:
         """Return a lane's steps, without end."""
@@ -121,6 +138,11 @@ def soak(seed: int, count: int) -> Plan:
         source="init",
         soak_count=count,
     )
+
+
+def trial(kind: str, victim: str) -> Plan:
+    """Return the plan for one row of the table."""
+    return Plan(0, 0, 3, workers=0, filters=(), greylist_s=0, log_entries=0, source="files", trial=kind, victim=victim)
 
 
 def _shuffled_rounds(actions: Sequence[str], chance: random.Random) -> Iterator[str]:

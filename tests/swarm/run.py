@@ -29,7 +29,7 @@ from tests.rig.waiting import until_blocking
 
 from .addresses import FAR
 from .changes import Changes
-from .checker import violations
+from .checker import sound_exit, violations
 from .cluster import LIMIT_S, Cluster, Node
 from .descriptors import SEGMENTS
 from .far_side import FarSide
@@ -40,12 +40,14 @@ from .mail import Mail
 from .operations import Operator
 from .plan import CHANGING_LANES, Plan, Step
 from .settings import FIRST_DOCUMENT, FIRST_SECRETS, KEY
+from .sickness import Sicknesses
 
 _CLIENT_COUNT: Final = 12  # enough that some go on while others wait for a node that is cut off
 _CHANGES_CLIENT_COUNT: Final = 4  # beside a watcher at each node
 _SOAK_CLIENT_COUNT: Final = 72  # so that batches form
 _PROGRESS_S: Final = 30
 _SOAK_SEARCHES: Final = 500
+_TRIAL_SEARCHES: Final = 9
 _REST_S: Final = 15  # idle connections to the far side are closed after 5 s
 
 
@@ -54,12 +56,15 @@ class Run:
         self._plan = plan
         self._began_s = time.monotonic()
         names = [f"mx{number}" for number in range(1, plan.node_count + 1)]
-        self.ledger = Ledger(names, tuple(plan.filters), is_soak=bool(plan.soak_count))
+        self.ledger = Ledger(
+            names, tuple(plan.filters), bool(plan.soak_count), bool(plan.trial), plan.patience_s, plan.arrival_s_max
+        )
         self._cluster = cluster = Cluster(plan, directory, self.ledger)
         self._far_side = FarSide(self.ledger, context(cluster.authority.issue(f"mx.{FAR}")))
         self._mail = Mail(self.ledger, [node.machine for node in cluster.nodes], cluster.authority.client())
         self._faults = Faults(cluster, self._far_side)
         self._operator = Operator(cluster, self._mail, self._faults)
+        self._sicknesses = Sicknesses(cluster, self._far_side, self._mail, self._faults, self.ledger)
         self._lists = Lists(cluster, self._mail)
         self._changes = Changes(cluster, self._far_side, self.ledger)
         if "document" in plan.lanes:
@@ -71,20 +76,23 @@ class Run:
         self._cluster.begin()
         self._far_side.publish(FIRST_SECRETS[KEY], self._cluster.signing_record())
         with self._noting("the run"):
-            for node in nodes:
-                self._wait_ready(node)
-            self._operator.prepare()
-            self._lists.prepare()
+            self._cluster.wait_ready()
+            self._operator.add_first_user()
+            if not self._plan.trial:
+                self._operator.add_first_aliases()
+                self._lists.prepare()
             self._say("the cluster is ready")
             if self._plan.soak_count:
                 self._soak()
+            elif self._plan.trial:
+                self._trial()
             else:
                 self._swarm()
             self.ledger.healed_s = time.monotonic()
             self._say("healed")
             for node in nodes:
                 with self._noting(node.name):
-                    self._wait_ready(node)
+                    node.wait_ready()
                     self._mail.wait_taken(node.machine, "a ready node")
                     self.ledger.serving.append(node.name)
                     if self.ledger.first_settings:
@@ -102,7 +110,8 @@ class Run:
             node.read_log()
         self._far_side.wait_recorded()
         self._say(self._progress())
-        self._say(", ".join(f"{count} x {action}" for action, count in sorted(Counter(self.ledger.actions).items())))
+        if actions := sorted(Counter(self.ledger.actions).items()):
+            self._say(", ".join(f"{count} x {action}" for action, count in actions))
 
     def _swarm(self) -> None:
         end_s = time.monotonic() + self._plan.seconds
@@ -113,6 +122,12 @@ class Run:
             self._load("mail", _CHANGES_CLIENT_COUNT, lambda: len(self.ledger.changes) >= count, jobs)
         else:
             self._load("mail", _CLIENT_COUNT, lambda: time.monotonic() > end_s, jobs)
+
+    def _trial(self) -> None:
+        self._cluster.wait_healthy()
+        step = Step(self._plan.trial, 0, 0, self._plan.seed)
+        self._say(f"{step.action}: {self._sicknesses.make_sick(step, is_leader=self._plan.victim == 'leader')}")
+        self._cluster.insist("queue", "flush")  # what is left is a violation already, and need not wait for its retry
 
     def _soak(self) -> None:
         """The first half is the warm-up, in which caches and pools fill."""
@@ -136,7 +151,7 @@ class Run:
         for thread in threads:
             thread.start()
         seconds = 0
-        while not is_enough() and not self.ledger.failures:
+        while not is_enough() and not self.ledger.failures and not any(sound_exit(self.ledger)):
             time.sleep(1)
             seconds += 1
             if seconds % (_PROGRESS_S if self.ledger.is_soak else 2) == 0:
@@ -153,6 +168,8 @@ class Run:
             act = self._changes.perform
         elif lane == "lists":
             act = self._lists.perform
+        elif lane == "sickness":
+            act = self._sicknesses.inflict
         elif lane not in ("operator", "maintenance"):
             act = self._faults.inflict
         for step in self._plan.steps(lane):
@@ -164,9 +181,6 @@ class Run:
             if target := act(step):
                 self.ledger.actions.append(step.action)
                 self._say(f"{step.action}: {target} (since {began_s - self._began_s:.1f})")
-
-    def _wait_ready(self, node: Node) -> None:
-        until_blocking(lambda: node.get("/readyz") or time.sleep(0.2), f"{node.name} is ready", LIMIT_S)
 
     def _drain(self) -> None:
         """Wait until the queue is empty, or has not changed for a long time."""
@@ -207,10 +221,10 @@ class Run:
         return found
 
     def _search(self) -> None:
-        """Ask the nodes in turn about each message; in a soak, about a sample."""
+        """Ask the nodes in turn about each message; in a soak or a trial, about a sample."""
         ids = [sent.message_id for sent in self.ledger.sent if sent.to_deliver or sent.to_return]
-        if self.ledger.is_soak:
-            ids = ids[:: 1 + len(ids) // _SOAK_SEARCHES]
+        if self.ledger.is_soak or self.ledger.is_trial:
+            ids = ids[:: 1 + len(ids) // (_SOAK_SEARCHES if self.ledger.is_soak else _TRIAL_SEARCHES)]
 
         def ask(number: int, message_id: str) -> None:
             node = self._cluster.nodes[number % len(self._cluster.nodes)]
@@ -257,7 +271,7 @@ class Run:
 def main(directory: Path) -> None:
     run = Run(Plan(**json.loads((directory / "plan.json").read_text())), directory)
     run.run()
-    (directory / "ledger.json").write_bytes(msgspec.json.encode(run.ledger))
+    (directory / "ledger.json").write_text(json.dumps(msgspec.to_builtins(run.ledger)))  # it has infinities
     (directory / "violations.json").write_text(json.dumps(violations(run.ledger), indent=1))
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import itertools
+import math
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -13,7 +14,7 @@ from smtpraft.smtp.gate import NOT_CURRENT
 
 from .checker import RULES, violations
 from .descriptors import by_kind
-from .ledger import Change, Copy, Edit, Fate, Ledger, Outage, Sent, Usage
+from .ledger import Change, Copy, Edit, Exit, Fate, Ledger, Look, Outage, Sent, Sickness, Usage
 from .plan import LANES, choose
 
 Doctoring = Callable[[Ledger], object]
@@ -22,6 +23,7 @@ NODES: Final = ["mx1", "mx2", "mx3"]
 OPEN: Final = ["socket:[71]", "pipe:[72]", "/log/1.wal"]
 USERS, STRANGERS, NOTIFICATION = 0, 1, 4
 """Places in `copies`; the first two also in `sent`."""
+NAMED: Final = "The disk of mx3 hangs"
 
 
 def sound() -> Ledger:
@@ -110,6 +112,55 @@ def one_more(ledger: Ledger) -> None:
     ledger.fates["<4>"] = Fate("delivered", "Q4")
 
 
+def sick(counts_from_s: float = 200) -> Doctoring:
+    """mx3 is sick from 200 s to 400 s. All nodes say so, and each accepts and delivers a probe every 4 s."""
+
+    def change(ledger: Ledger) -> None:
+        sickness = Sickness("hung disk", "mx3", True, 200, counts_from_s, counts_from_s + 20, 400)
+        ledger.sicknesses.append(sickness)
+        ledger.outages.append(Outage("sick", "mx3", 200, 400))
+        for at_s, node in itertools.product(range(200, 400, 4), NODES):
+            sickness.looks.append(Look(node, at_s, NAMED, (NAMED,), is_ready=True))
+            name = f"<{node} {at_s}>"
+            sent = Sent(name, node, "ann@home", True, "body", at_s, at_s, at_s + 1, "250 Ok", False, ["bob@far"])
+            ledger.sent.append(dataclasses.replace(sent, is_probe=True))
+            ledger.copies.append(dataclasses.replace(ledger.copies[USERS], message_id=name, node=node, at_s=at_s + 2))
+            ledger.fates[name] = Fate("delivered", name)
+
+    return change
+
+
+def says(node: str, began_s: float, ended_s: float, **changes: Any) -> Doctoring:
+    def change(ledger: Ledger) -> None:
+        looks = ledger.sicknesses[0].looks
+        for place, look in enumerate(looks):
+            if look.node == node and began_s <= look.at_s <= ended_s:
+                looks[place] = dataclasses.replace(look, **changes)
+
+    return change
+
+
+def says_healthy(node: str, began_s: float, ended_s: float) -> Doctoring:
+    return says(node, began_s, ended_s, headline="Healthy: mail is accepted and delivered", titles=())
+
+
+def defers(node: str, began_s: float, ended_s: float) -> Doctoring:
+    def change(ledger: Ledger) -> None:
+        for sent in ledger.sent:
+            if sent.is_probe and sent.node == node and began_s <= sent.began_s <= ended_s:
+                sent.reply = "452 4.3.1 Later"
+                ledger.copies[:] = [each for each in ledger.copies if each.message_id != sent.message_id]
+
+    return change
+
+
+def arrives(message_id: str, at_s: float) -> Doctoring:
+    def change(ledger: Ledger) -> None:
+        next(each for each in ledger.copies if each.message_id == message_id).at_s = at_s
+
+    return change
+
+
 CASES: Final[dict[str, list[list[Doctoring]]]] = {
     "": [
         [],
@@ -130,6 +181,37 @@ CASES: Final[dict[str, list[list[Doctoring]]]] = {
         [revisions(7, 7, 7, 7)],
         [fate(Fate("", since_s=120)), replaced(120, 140, 160)],
         [edit("sent", USERS, objections=[f"{NOT_CURRENT} (RCPT eve@far)"])],
+        [sick()],
+        [sick(), add("exits", Exit("mx3", 210, 70))],
+        [sick(), defers("mx1", 200, 204)],
+        [sick(), defers("mx3", 200, 400), says("mx3", 212, 400, is_ready=False)],
+        [sick(), arrives("<mx3 204>", 324)],
+        [sick(), says_healthy("mx1", 200, 208), says_healthy("mx1", 216, 220)],
+        [sick(), says("mx3", 200, 400, headline="No majority", titles=("No majority",))],
+        [sick(counts_from_s=240), says_healthy("mx1", 200, 248), arrives("<mx3 204>", 355)],
+        [sick(counts_from_s=math.inf), says_healthy("mx1", 200, 400)],
+        [again(USERS), outage("sick", "mx1", 101.5, 110)],
+    ],
+    "sound_exit": [
+        [add("exits", Exit("mx1", 210, 70))],
+        [sick(), add("exits", Exit("mx1", 210, 70))],
+        [sick(), add("exits", Exit("mx3", 410, 70))],
+        [outage("frozen", "mx3", 200, 400), add("exits", Exit("mx3", 210, 70))],
+    ],
+    "held_up": [
+        [sick(), defers("mx1", 200, 208), says("mx1", 200, 208, is_ready=False)],
+        [sick(), defers("mx2", 216, 400), says("mx2", 216, 400, is_ready=False)],
+        [sick(), arrives("<mx3 204>", 326)],
+        [sick(), arrives("<mx1 220>", 401)],
+        [sick(), arrives("<0>", 321)],
+    ],
+    "false_health": [
+        [sick(), says_healthy("mx1", 200, 212)],
+        [sick(), says_healthy("mx2", 300, 308)],
+        [sick(), says_healthy("mx3", 200, 212)],
+        [sick(), says("mx1", 200, 400, headline="mx2 is missing", titles=("mx2 is missing",))],
+        [sick(), defers("mx3", 200, 208)],
+        [sick(), defers("mx1", 300, 308)],
     ],
     "stale_verdict": [
         [answered_as("allowed")],
@@ -150,7 +232,7 @@ CASES: Final[dict[str, list[list[Doctoring]]]] = {
         [edits("made", "try again", kept=(0, 1))],
     ],
     "diverged": [[revisions(7, 7, 7, 6)], [revisions(7, 6, 6, 6)], [revisions(7, 7, 7)]],
-    "failed": [[add("tracebacks", "mx1.log:7")], [add("failures", "mx1 ended by itself")]],
+    "failed": [[add("tracebacks", "mx1.log:7")], [add("failures", "mx1 is not ready")]],
     "not_healed": [[lambda ledger: ledger.serving.pop()], [add("left_in_queue", "Q9")]],
     "idle": [[edit("sent", USERS, reply=""), drop(USERS)], [signed_with("s1"), changed("key", "s2", 110, 111)]],
     "lost": [[drop(USERS)], [edit("sent", USERS, to_deliver=["bob@far", "eve@far"])]],

@@ -1,0 +1,96 @@
+"""Damage to one page of a node's database that leaves a valid page: a lost write, a flipped bit, a misdirected write.
+
+The page holds an alias that no mail uses, and so it is the scrub or a start that has to find the damage.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+import apsw
+
+from tests.rig.waiting import until_blocking
+
+from .addresses import HOME
+from .cluster import Cluster, Node
+
+_TABLE: Final = "records"
+_INDEX: Final = "sqlite_autoindex_records_1"
+_OTHER_TABLE: Final = "nodes"
+_WAL_HEADER_BYTES, _FRAME_HEADER_BYTES = 32, 24
+
+_numbers: Final = itertools.count(1000)
+
+
+@dataclass(frozen=True, slots=True)
+class Damage:
+    database: Path
+    number: int
+    """Of the page, from 1."""
+    content: bytes
+
+    def write(self) -> None:
+        with self.database.open("r+b") as file:
+            file.seek((self.number - 1) * len(self.content))
+            file.write(self.content)
+
+    def is_there(self) -> bool:
+        """True unless the node has since written the page again, or replaced its database."""
+        with contextlib.suppress(FileNotFoundError), self.database.open("rb") as file:
+            file.seek((self.number - 1) * len(self.content))
+            return file.read(len(self.content)) == self.content and not self._is_in_wal()
+        return False
+
+    def _is_in_wal(self) -> bool:
+        """True if SQLite's own log has a frame of the page, with the salt of its header."""
+        wal = Path(f"{self.database}-wal")
+        data = wal.read_bytes() if wal.exists() else b""
+        frames = range(_WAL_HEADER_BYTES, len(data), _FRAME_HEADER_BYTES + len(self.content))
+        return any(data[x : x + 4] == self.number.to_bytes(4) and data[x + 8 : x + 16] == data[16:24] for x in frames)
+
+
+def prepare(kind: str, cluster: Cluster, node: Node) -> Damage:
+    """Make an alias, and return a "stale", "flipped" or "misdirected" page for it. Nothing is damaged yet."""
+    number = next(_numbers)
+    name, old, new = f"spare-{number}", f"box-old-{number}", f"box-new-{number}"
+
+    def put(target: str) -> _Image:
+        cluster.insist("alias", "put", f"{name}@{HOME}", f"{target}@{HOME}")
+        until_blocking(lambda: _Image(node.database).find(_TABLE, target), f"{node.name} has the alias")
+        return _Image(node.database)
+
+    image = put(old)
+    if kind == "stale":
+        page = put(new).find(_TABLE, new)
+        return Damage(node.database, page, image.page(page))
+    if kind == "flipped":
+        page = image.find(_INDEX, name)
+        flipped = name[:-1] + chr(ord(name[-1]) ^ 1)
+        return Damage(node.database, page, image.page(page).replace(name.encode(), flipped.encode()))
+    return Damage(node.database, image.find(_TABLE, old), image.page(image.find(_OTHER_TABLE, node.name)))
+
+
+class _Image:
+    """The pages of a running node's database at one moment."""
+
+    def __init__(self, database: Path) -> None:
+        self._numbers: dict[str, list[int]] = {}
+        with contextlib.closing(apsw.Connection(str(database), flags=apsw.SQLITE_OPEN_READONLY)) as connection:
+            connection.set_busy_timeout(10_000)
+            with connection:
+                for name in (_TABLE, _INDEX, _OTHER_TABLE):  # an index has keys in its inner pages, too
+                    query = "SELECT pageno FROM dbstat WHERE name = ? ORDER BY pagetype != 'leaf'"
+                    self._numbers[name] = [int(str(number)) for (number,) in connection.execute(query, (name,))]
+                self._page_bytes = int(connection.pragma("page_size"))
+                self._data = connection.serialize("main")
+
+    def page(self, number: int) -> bytes:
+        return self._data[(number - 1) * self._page_bytes : number * self._page_bytes].ljust(self._page_bytes, b"\0")
+
+    def find(self, name: str, text: str) -> int:
+        """Return the page of this table or index that holds the text, or 0."""
+        return next((number for number in self._numbers[name] if text.encode() in self.page(number)), 0)
