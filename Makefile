@@ -20,15 +20,15 @@ export PIP_ROOT_USER_ACTION := ignore
 unexport PYTHONDONTWRITEBYTECODE
 
 CHECKS := lint site demo test test-nodes test-faults test-swarm test-slow test-internet test-parity test-ops test-distance \
-	test-scale test-swarm-long test-soak simulate fuzz wheels deb
+	test-scale test-power test-swarm-long test-soak simulate fuzz wheels deb
 GROUPS := test interface bench peers lint ops release site
 # On uvloop the signal of pytest-timeout ends no test: faulthandler ends its process, and prints where it hung.
 BY_FILE := --dist loadfile --no-loadscope-reorder -o faulthandler_timeout=400 -o faulthandler_exit_on_timeout=true
 # Tests with nodes mostly wait, but their elections are real: more processes than cores are at your own risk.
 NODE_PROCESSES ?= 2
 
-.PHONY: $(CHECKS) test-aiosmtpd test-all rota lint-source simulate-again mail-programs ops-programs docs bench bench-peers \
-	bench-scale bench-distance lock clean
+.PHONY: $(CHECKS) test-aiosmtpd test-all rota lint-source simulate-again mail-programs ops-programs power-programs docs bench \
+	bench-peers bench-scale bench-distance lock clean
 .DELETE_ON_ERROR:
 
 demo: .venv/.run
@@ -118,6 +118,16 @@ test-scale: .venv/.test mail-programs
 test-distance: .venv/.test mail-programs
 	@test "$$(id -u)" = 0 || { echo "make test-distance makes a network of its own: run it as root"; exit 1; }
 	@$(BIN)/python -m pytest -m distance -s tests/distance $(ARGS)
+
+# Power cuts of three nodes in qemu, each with Debian's kernel and a disk whose write cache is lost: as root on Debian, where it
+# installs what is missing.
+test-power: .venv/.test power-programs
+	@test "$$(id -u)" = 0 || { echo "make test-power mounts file systems: run it as root"; exit 1; }
+	@SMTPRAFT_REQUIRE_PROGRAMS=1 $(BIN)/python -m pytest -m slow -s tests/power $(ARGS)
+
+power-programs: .venv/.test
+	@test "$$(id -u)" != 0 || $(BIN)/python -m tests.rig.packages power
+	@test "$$(id -u)" != 0 || $(BIN)/python -m tests.power.kernel
 
 # Fresh seeds for some minutes, then the planted bugs, with their table in tests/simulation/planted/README.md.
 simulate: .venv/.test
