@@ -13,6 +13,7 @@ from smtpraft.features import Feature
 
 log = logging.getLogger(__name__)
 
+COMMIT_WAIT_S: Final = 7.0  # at 2 Mbit/s, one part of a large message takes 4 s
 LEASE_WAIT_S: Final = 3.0  # a lease normally follows a session within two heartbeats
 LEVEL_WAIT_S: Final = 3.0  # the level rises within a second of the last member's start, unless a member is older
 
@@ -34,7 +35,7 @@ CHECKS: Final = {
         "A node opens its session when it has caught up; `smtpraft status` shows how far it is. If it has, restart it.",
     ),
     "progress": ReadyCheck(
-        "it is stalled, or has had no lease for some seconds",
+        "it is stalled, or has had no lease or no commit for some seconds",
         "Check that its network carries traffic to the leader, and that its machine is not overloaded.",
     ),
     "level": ReadyCheck("it waits for the cluster's level to rise", "This takes some seconds at most."),
@@ -76,6 +77,7 @@ class Readiness:
     is_listening: Callable[[], bool] = lambda: True
     filters_work: Callable[[], bool] = lambda: True
     _leaseless_since: float | None = None
+    _uncommitted: tuple[int, float] | None = None  # the commit index, and since when entries have waited at it
     _session_since: float | None = None
     _logged: tuple[str, ...] | None = None
 
@@ -87,7 +89,7 @@ class Readiness:
             "room": status.disk not in ("full", "read-only"),
             "not-draining": not self.is_draining(),
             "session": status.has_session,
-            "progress": self._makes_progress(status),
+            "progress": self._makes_progress(status) & self._sees_commits(status),
             "level": not self._awaits_level(status),
             "settings": self.knows_settings(),
             "listening": self.is_listening(),
@@ -122,6 +124,14 @@ class Readiness:
         if self._leaseless_since is not None and self.clock() - self._leaseless_since >= LEASE_WAIT_S:
             return False
         return status.stalled.get(status.node_id, Cause.STARVED) == Cause.STARVED
+
+    def _sees_commits(self, status: NodeStatus) -> bool:
+        """False if entries wait and none commits. No node need be stalled then, for none may do better."""
+        if status.last_index <= status.commit_index and not status.proposals_pending:
+            self._uncommitted = None
+        elif self._uncommitted is None or self._uncommitted[0] != status.commit_index:
+            self._uncommitted = status.commit_index, self.clock()
+        return self._uncommitted is None or self.clock() - self._uncommitted[1] < COMMIT_WAIT_S
 
     def _awaits_level(self, status: NodeStatus) -> bool:
         """True if the level is too low for a quarantine or a Message-ID, and is likely to rise in a moment."""

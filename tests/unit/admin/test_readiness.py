@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from smtpraft.admin.troubles.condition import NodeCondition
-from smtpraft.admin.troubles.readiness import CHECKS, LEASE_WAIT_S, LEVEL_WAIT_S, Readiness
+from smtpraft.admin.troubles.readiness import CHECKS, COMMIT_WAIT_S, LEASE_WAIT_S, LEVEL_WAIT_S, Readiness
 from smtpraft.admin.troubles.rules import ClusterFacts, judge
 from smtpraft.cluster.base.level import LEVEL
 
@@ -17,6 +17,7 @@ from smtpraft.cluster.base.level import LEVEL
 def readiness_of(now: list[float] | None = None, **facts: Any) -> Readiness:
     status = SimpleNamespace(disk="ok", has_session=True, level=LEVEL, level_waits_for=(), peers=())
     vars(status).update(node_id="b", has_quorum=True, lease_held=True, stalled={})
+    vars(status).update(last_index=5, commit_index=5, proposals_pending=0)
     parts = {name: facts.pop(name) for name in list(facts) if callable(facts[name])}
     vars(status).update(facts)
     node: Any = SimpleNamespace(status=lambda: status)
@@ -72,6 +73,17 @@ def test_a_node_that_hears_its_leader_but_gets_no_lease_is_not_ready() -> None:
     now[0] += LEASE_WAIT_S
     assert readiness.failed() == ("progress",)
     assert readiness_of(stalled={"a": "disk", "b": "starved"}).failed() == ()
+
+
+@pytest.mark.parametrize("waiting", [{"last_index": 9}, {"proposals_pending": 1}])
+def test_a_node_is_not_ready_while_entries_wait_and_none_commits(waiting: dict[str, int]) -> None:
+    now = [100.0]
+    readiness = readiness_of(now, **waiting)
+    assert readiness.failed() == ()
+    now[0] += COMMIT_WAIT_S
+    assert readiness.failed() == ("progress",)
+    vars(readiness.node.status()).update(commit_index=6)
+    assert readiness.failed() == ()
 
 
 def test_changes_are_logged_from_the_first_readiness_on(caplog: pytest.LogCaptureFixture) -> None:
