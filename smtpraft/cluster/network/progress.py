@@ -63,6 +63,8 @@ class StallVerdict(msgspec.Struct, frozen=True, array_like=True):
 
     term: int
     causes: dict[NodeId, Cause]
+    has_report: bool
+    """True if the leader has had a report from this follower."""
     wants_report: bool
     wants_padding: bool
 

@@ -158,7 +158,9 @@ class Stalls:
         elif kind == progress.FRAME_VERDICT:
             verdict = progress.decode(StallVerdict, head)
             if (peer, verdict.term) == (core.leader_id, core.term):
-                self._take(verdict.causes)
+                # This leader must first learn of an earlier leader's verdict on this node.
+                is_unheard = self._me in self._causes and not verdict.has_report
+                self._take(verdict.causes | ({self._me: self._causes[self._me]} if is_unheard else {}))
                 if verdict.wants_report:
                     self._report(now, is_asked=True)
                 if verdict.wants_padding:
@@ -332,12 +334,13 @@ class Stalls:
     def _send_verdicts(self, now: float) -> None:
         self._is_asked = False
         pads = now - self._tested_at >= PAD_AFTER_S
-        for node in self._members:
+        for node, member in self._members.items():
             if node == self._me or not self._reads_frames(node):
                 continue
             test = self._tests.get(node)
             wants_padding = test is not None and pads and test.inward.take_padding()
-            verdict = StallVerdict(self._term, self._causes, test is not None and not test.passed, wants_padding)
+            wants_report = test is not None and not test.passed
+            verdict = StallVerdict(self._term, self._causes, member.reported_at > -inf, wants_report, wants_padding)
             self._transport.send_control(node, progress.encode(verdict))
             if test is not None and pads and test.outward.take_padding():
                 self._pad(node)
@@ -350,7 +353,6 @@ class Stalls:
             for node in core.conf_state.voters
             if node in present and node not in self._heartbeats.unfit and node not in self._heartbeats.short_of_room
         ]
-        fit = [node for node in fit if not present[node].report.is_slow]
         if not fit or (cause is Cause.LINK and not self._is_majority(present.keys() - {self._me})):
             return
         self._resign_at = now + 2 * self._late_s  # proposals wait during a transfer, and it may fail
@@ -362,7 +364,9 @@ class Stalls:
         if cause is Cause.LINK:
             core.step_down()
         else:
-            core.transfer_leader(max(fit, key=lambda node: present[node].applied_index))
+            core.transfer_leader(
+                max(fit, key=lambda node: (not present[node].report.is_slow, present[node].applied_index))
+            )
 
     def _is_majority(self, nodes: Collection[NodeId]) -> bool:
         state = self._core.conf_state
