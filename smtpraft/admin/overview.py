@@ -32,6 +32,7 @@ from smtpraft.admin.troubles.service import ServiceFacts
 from smtpraft.admin.views import QUEUE_STATES, DifferenceView, DiskStateName, Time, doc
 from smtpraft.cluster.base.queries import NO_ARGUMENTS, Members, NoArguments, Query
 from smtpraft.cluster.base.status import NodeStatus
+from smtpraft.cluster.network.sightings import SIGHTINGS
 from smtpraft.types import NodeId
 
 ASK_S: Final = 0.7
@@ -360,9 +361,10 @@ class Overview(Handlers):
 
     async def _make(self) -> tuple[OverviewView, OverviewView]:
         """Return the overview for the role `read`, and that for an operator."""
-        answers, told, certificates, (age_s, aged) = await asyncio.gather(
+        answers, told, seen, certificates, (age_s, aged) = await asyncio.gather(
             self._node.ask_all(FACTS, NO_ARGUMENTS),
             self._node.ask_all(CONDITION, NO_ARGUMENTS),
+            self._node.ask_all(SIGHTINGS, NO_ARGUMENTS),
             member_certificates(self._node, ASK_S),
             self._ages(),
         )
@@ -392,6 +394,7 @@ class Overview(Handlers):
             draining=[each.id for each in facts.values() if each.draining],
             disks={each.id: each.disk for each in facts.values()},
             conditions=conditions,
+            seen={str(node): own for node, own in seen.by_node.items()},
             certificates=msgspec.to_builtins(certificates.nodes),
             differences=self._differences(),
             suspended=self._suspended(),

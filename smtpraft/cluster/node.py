@@ -34,10 +34,12 @@ from smtpraft.cluster.network.heartbeats import Heartbeats
 from smtpraft.cluster.network.link import PeerStats
 from smtpraft.cluster.network.member_facts import MemberFacts
 from smtpraft.cluster.network.rpc import Arguments, Requests
+from smtpraft.cluster.network.sightings import SIGHTINGS
 from smtpraft.cluster.operations.changes import MembershipChanges, role_of
 from smtpraft.cluster.operations.discovery import with_cluster
 from smtpraft.cluster.operations.handover import hand_over, hand_over_on_request
 from smtpraft.cluster.operations.identify import describe, encode_answer
+from smtpraft.cluster.operations.probe import PROBE, Prober
 from smtpraft.cluster.replication.driver import Driver
 from smtpraft.cluster.snapshot import snapshots
 from smtpraft.cluster.snapshot.files import SnapshotFiles
@@ -155,6 +157,8 @@ class Node:
             options, self._machine, entries, wal, hard_state, self._identity, self._carry_out, self._failed, files
         )
         driver.transport.describe = lambda: encode_answer(describe(driver))
+        self.serve(SIGHTINGS, driver.transport.sightings.answer)
+        self.serve(PROBE, Prober(driver.transport).answer)
         self.attach(driver, MembershipChanges(driver))
         log.info(
             "started node=%s cluster=%s term=%d last_index=%d applied_index=%d torn_bytes=%d",

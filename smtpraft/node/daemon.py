@@ -12,15 +12,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
-import errno
 import logging
-import os
 import random
 import secrets
 import signal
 import socket
 import time
-from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -46,14 +44,13 @@ from smtpraft.client.exits import CommandError, Exit
 from smtpraft.cluster import NodeStatus
 from smtpraft.cluster.base.clock import passed_s
 from smtpraft.cluster.node import Node
-from smtpraft.cluster.operations.discovery import CannotJoin
 from smtpraft.config import Config, ConfigError, configured_filters
 from smtpraft.delivery.delivery import Delivery
 from smtpraft.delivery.smtp.source import internet_sources
 from smtpraft.dkim.keys import DkimKey
-from smtpraft.errors import Fatal, NewerFormat, Removed, SmtpRaftError, Stopped
+from smtpraft.errors import Removed, SmtpRaftError, Stopped
 from smtpraft.history.node import NodeHistory
-from smtpraft.node import compiled_parts, garbage, logs, preflight, worker
+from smtpraft.node import compiled_parts, exits, garbage, logs, preflight, worker
 from smtpraft.node.certificates import ServerCertificates
 from smtpraft.node.document.files import remember_adopted, with_placeholders
 from smtpraft.node.document.host import DocumentHost
@@ -80,7 +77,7 @@ from smtpraft.node.workers.frames import NodeState
 from smtpraft.node.workers.outgoing.network import WorkerNetwork
 from smtpraft.node.workers.outgoing.permits import Permits
 from smtpraft.node.workers.outgoing.service import OutgoingService
-from smtpraft.node.workers.pool import NodeParts, SmtpWorkers, WorkersFailed
+from smtpraft.node.workers.pool import NodeParts, SmtpWorkers
 from smtpraft.runtime.sandbox import ForkServer, ProcessSandbox
 from smtpraft.runtime.tasks import Tasks, supervise
 from smtpraft.service.bundle import Bundle, read_bundle
@@ -92,7 +89,6 @@ from smtpraft.spool.client import SpoolClient
 from smtpraft.spool.database.revisions import Revision
 from smtpraft.spool.keyclient import KeyValues
 from smtpraft.spool.machine import SpoolMachine
-from smtpraft.storage.errors import DirectoryInUse, IdentityMismatch
 from smtpraft.tls.certificates import Certificates
 from smtpraft.types import NodeId
 
@@ -101,11 +97,6 @@ log = logging.getLogger("smtpraft.cli.daemon")
 DRAIN_S: Final = 6.0
 LINGER_S: Final = 1.0  # if all nodes stop at once, the others need this one for a majority while they drain
 NODE_STOP_S: Final = 5.0
-BIND_HINTS: Final = {
-    errno.EADDRINUSE: "another process has it open: stop that process, or choose another address",
-    errno.EADDRNOTAVAIL: "no network interface of this machine has that address",
-    errno.EACCES: "ports below 1024 need CAP_NET_BIND_SERVICE or a systemd socket; do not run as root",
-}
 
 
 class Daemon:
@@ -154,6 +145,8 @@ class Daemon:
         self._network: WorkerNetwork | None = None
         self._starting: asyncio.Task[None] | None = None
         self._supervisor = NodeSupervisor()
+        self.failure: BaseException | None = None
+        """The error for which `run` has returned a status other than 0."""
 
     async def run(self) -> int:
         """Run until SIGTERM or SIGINT; return the exit status.
@@ -179,7 +172,7 @@ class Daemon:
                     garbage.disable_full_collections()
                     await self._run_until_stopped()
                 except BaseException as reason:
-                    self._shutdown.arm_deadline(_status_after(reason))
+                    self._shutdown.arm_deadline(exits.status_after(reason))
                     raise
         except BaseExceptionGroup as group:
             error: BaseException = group
@@ -187,7 +180,8 @@ class Daemon:
                 error = error.exceptions[0]
             bug = None if isinstance(error, PartDied | SmtpRaftError) else error  # those are logged where they arise
             log.error("ended node=%s reason=%s: %s", self.config.node.id, type(error).__name__, error, exc_info=bug)
-            return _status_after(group)
+            self.failure = error
+            return exits.status_after(group)
         log.info("ended node=%s", self.config.node.id)
         return Exit.OK
 
@@ -196,7 +190,8 @@ class Daemon:
         extending = Tasks(log, vital=False).start(self._manager.extend_start_timeout(), "start-timeout")
         self._starting = asyncio.create_task(self._start(parts), name="start")
         try:
-            await self._starting
+            with exits.start_errors(self._data_dir):
+                await self._starting
         except asyncio.CancelledError:
             if not self._shutdown.requested.is_set():
                 raise
@@ -383,7 +378,7 @@ class Daemon:
         """Refuse to start if the clock is certainly wrong, or if the disk is too slow for the election timeout."""
         problem = preflight.clock_problem(time.time())
         if problem is not None:
-            raise CommandError(Exit.UNAVAILABLE, problem)
+            raise exits.WrongClock(Exit.UNAVAILABLE, problem)
         warning = preflight.clock_warning(self._data_dir, time.time())
         if warning is not None:
             log.warning("%s", warning)
@@ -396,7 +391,7 @@ class Daemon:
             return
         refusal, warning = preflight.check_disk(took_s, self.config.cluster.election_timeout_ms)
         if refusal is not None:
-            raise CommandError(Exit.CONFIG, refusal)
+            raise exits.SlowDisk(Exit.CONFIG, refusal)
         if warning is not None:
             log.warning("%s", warning)
 
@@ -406,20 +401,20 @@ class Daemon:
         await self.mail.load(self._keys)
         parts.push_async_callback(self.history.close)
         parts.push_async_callback(self._stop_node)
-        async with _start_errors("cluster.listen", config.cluster.listen):
+        with exits.listening("cluster.listen", config.cluster.listen):
             await self.node.start()
         self.history.keeper.start()
         logs.configure(logs.level_now(), config.log.format, self.mail.view.get_log_prefix)
         parts.callback(self._sandbox.close)
         await self.mail.start(parts)
-        async with _start_errors("smtp.listen", ", ".join(config.smtp.listen)):
+        with exits.listening("smtp.listen", ", ".join(config.smtp.listen)):
             await self.mail.listen()
         self.node.serve_guests(self._reception.answer)
         self.monitoring.start()
         parts.push_async_callback(self.admin.stop)
         parts.push_async_callback(self.monitoring.close)
         parts.callback(self.node.member_facts.close)  # the other members' queries must not reach closed parts
-        async with _start_errors("admin.listen", config.admin.listen):
+        with exits.listening("admin.listen", config.admin.listen):
             await self.admin.start()
         log.info(
             "serving node=%s data_dir=%s smtp=%s admin=%s:%d",
@@ -626,30 +621,3 @@ async def _try_filters(config: Config) -> list[str]:
     from smtpraft.smtp.external.process import try_filters
 
     return await try_filters(config.smtp, config.delivery.nameservers)
-
-
-@contextlib.asynccontextmanager
-async def _start_errors(setting: str, address: str) -> AsyncIterator[None]:
-    """Convert errors from starting the part that listens on `address` into a `CommandError` with an exit status."""
-    try:
-        yield
-    except OSError as error:
-        if error.filename is not None:
-            raise CommandError(Exit.UNAVAILABLE, f"{error.filename}: {error.strerror}") from None
-        number = error.errno or 0
-        # The event loops put a whole sentence, with the address, into `strerror`.
-        reason = os.strerror(number) if number > 0 else error.strerror or str(error)
-        hint = f"; {BIND_HINTS[number]}" if number in BIND_HINTS else ""
-        raise CommandError(Exit.UNAVAILABLE, f"{setting}: cannot listen on {address}: {reason}{hint}") from None
-    except (DirectoryInUse, CannotJoin, WorkersFailed) as error:
-        raise CommandError(Exit.UNAVAILABLE, str(error)) from None
-    except (IdentityMismatch, ConfigError, NewerFormat) as error:
-        raise CommandError(Exit.CONFIG, str(error)) from None
-    except Fatal as error:
-        raise CommandError(Exit.SOFTWARE, f"{type(error).__name__}: {error}") from None
-
-
-def _status_after(error: BaseException) -> Exit:
-    """Return the exit status after a failure. Data in a newer format is CONFIG, because a restart cannot help."""
-    newer = isinstance(error, BaseExceptionGroup) and error.subgroup(NewerFormat) is not None
-    return Exit.CONFIG if newer else Exit.SOFTWARE

@@ -20,7 +20,8 @@ from smtpraft._version import __version__
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.config import SETTINGS, Config, ConfigError
 from smtpraft.dkim.keys import read_keys
-from smtpraft.node import compiled_parts, confinement, logs, preflight
+from smtpraft.errors import Stopped
+from smtpraft.node import compiled_parts, confinement, exits, logs, preflight
 from smtpraft.node.daemon import Daemon
 from smtpraft.node.document.files import was_adopted
 from smtpraft.node.loops import loop_factory
@@ -64,11 +65,15 @@ def serve(arguments: Namespace) -> int:
         loaded = replace(loaded, warnings=tuple(each for each in loaded.warnings if not each.startswith(of_service)))
     try:
         secret, token = read_secrets(loaded.config)
+    except ConfigError as error:
+        raise CommandError(Exit.CONFIG, *error.problems) from None
+    try:
         keys, warnings = read_keys([] if has_document else loaded.config.dkim.keys)
         certificates = read_certificates(loaded.config.tls)
         factory = loop_factory(loaded.config.node.loop)
         sockets = inherited_sockets()
     except ConfigError as error:
+        asyncio.run(exits.report(error, loaded.config, secret, None))
         raise CommandError(Exit.CONFIG, *error.problems) from None
     parts = compiled_parts.parts()
     log.info(
@@ -97,31 +102,42 @@ def serve(arguments: Namespace) -> int:
             resource.getrlimit(resource.RLIMIT_NOFILE)[0],
             config.smtp.max_connections,
         )
+    with asyncio.Runner(loop_factory=factory) as runner:
+        runner.get_loop().set_default_executor(started_pool(THREADS, "smtpraft-any"))
+        daemon = Daemon(
+            config,
+            secret,
+            token,
+            manager=manager,
+            sockets=sockets,
+            keys=keys,
+            certificates=certificates,
+            forks=forks,
+            loaded=loaded,
+            reread=lambda: _reread(path, override),
+            was_adopted=has_document,
+        )
+        return runner.run(_run(daemon, secret))
+
+
+async def _run(daemon: Daemon, secret: bytes | None) -> int:
+    """Run `daemon`, and return the exit status. If it fails, log that, and tell the other members."""
     try:
-        with asyncio.Runner(loop_factory=factory) as runner:
-            runner.get_loop().set_default_executor(started_pool(THREADS, "smtpraft-any"))
-            return runner.run(
-                Daemon(
-                    config,
-                    secret,
-                    token,
-                    manager=manager,
-                    sockets=sockets,
-                    keys=keys,
-                    certificates=certificates,
-                    forks=forks,
-                    loaded=loaded,
-                    reread=lambda: _reread(path, override),
-                    was_adopted=has_document,
-                ).run()
-            )
+        status, failure = await daemon.run(), daemon.failure
     except CommandError as error:
         for line in error.lines:
             log.error("%s", line)
-        return error.status
-    except Exception:
+        status, failure = error.status, error
+    except Exception as error:
         log.exception("ended by a bug; please report it")
-        return Exit.SOFTWARE
+        status, failure = Exit.SOFTWARE, error
+    if failure is not None:
+        try:
+            last_status = daemon.node.status()
+        except (AttributeError, Stopped):  # the node was not built, or not started
+            last_status = None
+        await exits.report(failure, daemon.config, secret, last_status)
+    return status
 
 
 def _reread(path: str | None, override: dict[str, str]) -> Loaded:

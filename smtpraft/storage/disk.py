@@ -125,6 +125,13 @@ class RealFile:
         return os.fstat(self._fd).st_size
 
     def pread(self, length: int, offset: int) -> bytes:
+        try:
+            return self._read(length, offset)
+        except OSError as error:
+            error.filename = self._path
+            raise
+
+    def _read(self, length: int, offset: int) -> bytes:
         data = os.pread(self._fd, length, offset)
         if len(data) == length or not data:
             return data

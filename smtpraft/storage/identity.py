@@ -37,6 +37,11 @@ IDENTITY_FILE: Final = "identity.json"
 LOCK_FILE: Final = "lock"
 LOG_DIRECTORY: Final = "wal"
 
+_REPLACE: Final = (
+    "move the whole directory aside, keep it in case it has the only copy of some mail, and replace the member: "
+    "smtpraft member replace"
+)
+
 
 class Standing(enum.Enum):
     """How the node of a data directory may take part in the cluster. The module docstring describes the values."""
@@ -133,7 +138,7 @@ def claim_directory(disk: Disk, directory: str, wanted: Facts) -> Facts:
         if LOG_DIRECTORY in names:
             raise IdentityMismatch(
                 f"{directory} holds a log but no {IDENTITY_FILE}: nobody can tell whose it is. Restore the file, or "
-                "empty the whole directory and replace the member: smtpraft member replace"
+                f"{_REPLACE}"
             )
         facts = replace(wanted, incarnation=_new_incarnation(disk))
         _write(disk, directory, names, _encode(facts))
@@ -151,8 +156,8 @@ def claim_directory(disk: Disk, directory: str, wanted: Facts) -> Facts:
         _write(disk, directory, names, _encode(facts))
     elif facts.standing is not Standing.FRESH and not has_log and PROMISES_FILE not in names:
         raise IdentityMismatch(
-            f"{directory}: the log is gone, and with it what this node had promised. Restore {LOG_DIRECTORY}, or empty "
-            "the whole directory and replace the member: smtpraft member replace"
+            f"{directory}: the log is gone, and with it what this node had promised. Restore {LOG_DIRECTORY}, or "
+            f"{_REPLACE}"
         )
     return facts
 
@@ -208,9 +213,7 @@ def _new_incarnation(disk: Disk) -> int:
 
 
 def _damaged(path: str) -> IdentityMismatch:
-    return IdentityMismatch(
-        f"{path} is damaged; restore it, or empty the whole directory and replace the member: smtpraft member replace"
-    )
+    return IdentityMismatch(f"{path} is damaged; restore it, or {_REPLACE}")
 
 
 def _encode(facts: Facts) -> bytes:
@@ -317,11 +320,11 @@ def check_identity(facts: Facts, entries: Log, data_dir: str) -> None:
     """
     if facts.standing is Standing.REMOVED:
         raise IdentityMismatch(
-            f"{data_dir}: this node was removed from its cluster. To add it again, empty the whole "
-            f"directory, start it with --join, and run smtpraft member add {facts.node_id}=HOST:PORT on the cluster"
+            f"{data_dir}: this node was removed from its cluster. To add it again, move the whole directory "
+            f"aside, start it with --join, and run smtpraft member add {facts.node_id}=HOST:PORT on the cluster"
         )
     if facts.standing is Standing.FRESH and entries.last_index:
         raise IdentityMismatch(
             f"{data_dir}: identity.json is new, but the log is not: they do not belong together. Restore "
-            "both, or empty the whole directory and replace the member: smtpraft member replace"
+            f"both, or {_REPLACE}"
         )

@@ -12,6 +12,7 @@ from typing import Annotated, Any, Final
 
 from msgspec import Struct
 
+from smtpraft.admin.troubles import absence
 from smtpraft.admin.troubles.ageing import AgedMail
 from smtpraft.admin.troubles.certificates import ExpiryLimits, certificate_faults
 from smtpraft.admin.troubles.condition import FilterFailure, NodeCondition, ServerOutage
@@ -128,6 +129,7 @@ class ClusterFacts:
     draining: Sequence[str] = ()
     disks: Mapping[str, str] = field(default_factory=dict)
     conditions: Mapping[str, NodeCondition] = field(default_factory=dict)
+    seen: absence.Seen = field(default_factory=dict)
     certificates: Sequence[Mapping[str, Any]] = ()
     """As `/v1/certificates` lists them."""
     differences: Sequence[DifferenceView] = ()
@@ -210,7 +212,9 @@ def _majority(facts: ClusterFacts) -> Iterator[TroubleView]:
             f"{node} has no majority, and accepts no mail: it needs {voters // 2 + 1} of {voters} voters, and "
             f"cannot reach {', '.join(missing)}. Senders keep their mail and try again."
         )
-        yield TroubleView("majority", _CRITICAL, title, [reason, *_unanswered(facts)], _how_to_reach(facts.missing))
+        yield TroubleView(
+            "majority", _CRITICAL, title, [reason, *_unanswered(facts)], _how_to_reach(facts, facts.missing)
+        )
 
 
 def _outages(facts: ClusterFacts) -> Iterator[TroubleView]:
@@ -499,8 +503,11 @@ def _nodes(facts: ClusterFacts) -> Iterator[TroubleView]:
     missing = [node for node in facts.missing if node not in facts.stalled]
     if missing and facts.has_quorum:
         title = f"Mail is accepted, but {', '.join(missing)} {'is' if len(missing) == 1 else 'are'} missing"
-        remedy = f"{_how_to_reach(missing)} Meanwhile the other nodes deliver all mail."
-        yield TroubleView("node", _WARNING, title, _unanswered(facts), remedy)
+        strands_mail = any(each.strands_mail for each in _explained(facts).values())
+        remedy = _how_to_reach(facts, missing) + (
+            "" if strands_mail else " Meanwhile the other nodes deliver all mail."
+        )
+        yield TroubleView("node", _CRITICAL if strands_mail else _WARNING, title, _unanswered(facts), remedy)
     for node in facts.abstaining:
         remedy = "Keep the other nodes running until it has copied the missing part from them, and check its disk."
         yield TroubleView("node", _WARNING, f"{node} does not vote: its log is damaged", [], remedy)
@@ -511,6 +518,19 @@ def _nodes(facts: ClusterFacts) -> Iterator[TroubleView]:
             remedy = "Check its disk. Mail is not affected, but a search may miss some."
             title = f"{node} does not write its history"
             yield TroubleView("history", _WARNING, title, [condition.history_problem], remedy)
+
+
+def _sightings(facts: ClusterFacts) -> Iterator[TroubleView]:
+    if found := absence.outsiders(facts.seen):
+        yield TroubleView(
+            "restored", _CRITICAL, "Another cluster runs with the same secret", [found.cause], found.remedy
+        )
+    for node, found in absence.twins(facts.seen).items():
+        yield TroubleView("node", _CRITICAL, f"{node} runs twice", [found.cause], found.remedy)
+    for node, found in absence.returned(facts.seen).items():
+        if node not in facts.missing:
+            level = _CRITICAL if found.strands_mail else _NOTICE
+            yield TroubleView("node", level, f"{node} has failed within the last hour", [found.cause], found.remedy)
 
 
 def _tasks(facts: ClusterFacts) -> Iterator[TroubleView]:
@@ -527,7 +547,7 @@ def _tasks(facts: ClusterFacts) -> Iterator[TroubleView]:
 
 RULES: Final[list[Callable[[ClusterFacts], Iterator[TroubleView]]]] = [
     *(_stalls, _majority, _outages, _filters, _readiness, _queue, _certificates),
-    *(_settings, _document, _restored, _copies, _keys, _disks, _nodes, _clocks, _tasks),
+    *(_settings, _document, _restored, _copies, _keys, _disks, _sightings, _nodes, _clocks, _tasks),
 ]
 
 
@@ -535,16 +555,31 @@ def _reload(node: str) -> ActionView:
     return ActionView(f"Reload {node}", f"{node} reads its files again. Other nodes do not.", "/v1/reload", {})
 
 
+def _explained(facts: ClusterFacts) -> dict[str, absence.Explanation]:
+    """Return the missing members for which some member knows the cause."""
+    return {node: found for node in facts.missing if (found := absence.explain(node, facts.seen))}
+
+
 def _unanswered(facts: ClusterFacts) -> list[str]:
-    return [f"{node} does not answer at {facts.addresses[node]}." for node in facts.missing if node in facts.addresses]
+    explained = _explained(facts)
+    silent = [node for node in facts.missing if node in facts.addresses and node not in explained]
+    return [
+        *(each.cause for each in explained.values()),
+        *(f"{node} does not answer at {facts.addresses[node]}." for node in silent),
+    ]
 
 
-def _how_to_reach(missing: Sequence[str]) -> str:
-    commands = ", ".join(f"`systemctl start smtpraft@{node}`" for node in missing)
-    return (
-        f"Start {'it' if len(missing) == 1 else 'them'} ({commands}). If a node runs, open its port to the other "
-        "nodes and give it the same secret: its log says which."
-    )
+def _how_to_reach(facts: ClusterFacts, missing: Sequence[str]) -> str:
+    explained = _explained(facts)
+    remedies = list(dict.fromkeys(each.remedy for each in explained.values()))
+    if silent := [node for node in missing if node not in explained]:
+        commands = ", ".join(f"`systemctl start smtpraft@{node}`" for node in silent)
+        whom = ", ".join(silent) if explained else "it" if len(silent) == 1 else "them"
+        remedies.append(
+            f"Start {whom} ({commands}). If a node runs, open its port to the other nodes and give it the same "
+            "secret: its log says which."
+        )
+    return " ".join(remedies)
 
 
 def _reasons(name: str, by_node: Mapping[str, str]) -> list[str]:

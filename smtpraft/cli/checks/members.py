@@ -69,6 +69,22 @@ def answering_members(view: Mapping[str, Any]) -> list[CheckFinding]:
     return [ok(f"{cluster['up']} of {len(view['nodes'])} nodes answer, {cluster['leader_id']} leads")]
 
 
+def link_findings(view: Mapping[str, Any]) -> list[CheckFinding]:
+    """Return the links that lose large packets, and those that were not probed. `view` is `/v1/links`."""
+    found = [
+        critical(
+            f"from {link['sender']} to {link['receiver']}, packets of about {link['packet_bytes_max']} bytes arrive, "
+            "and larger ones do not: heartbeats pass, but mail does not; give the interfaces of both machines the MTU "
+            f"of the path between them (`ip link set DEVICE mtu {link['packet_bytes_max']}`), or repair that path"
+        )
+        for link in view["links"]
+        if link["state"] == "small"
+    ]
+    if silent := [f"{link['sender']} to {link['receiver']}" for link in view["links"] if link["state"] == "unknown"]:
+        found.append(unknown(f"not checked from {', '.join(silent)}: down, or of an older release"))
+    return found or ([ok("large frames pass between all nodes")] if view["links"] else [])
+
+
 def compared_clocks(view: Mapping[str, Any]) -> list[CheckFinding]:
     """Return whose clock was not compared, or else the finding for clocks without troubles."""
     nodes = view["nodes"]

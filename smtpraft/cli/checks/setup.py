@@ -33,6 +33,7 @@ from smtpraft.client.api import ApiClient, EndpointError
 from smtpraft.client.exits import CommandError
 from smtpraft.client.local_node import config_files, unit_variables
 from smtpraft.client.output import print_json, print_rows, printable
+from smtpraft.cluster.operations.probe import PROBE
 from smtpraft.mail.mailbox import canonical_address
 from smtpraft.node.preflight import clock_problem, trust_warning
 
@@ -150,7 +151,9 @@ class _Checkup:
             found["config"].append(unknown(f"{topics} not checked: {why}"))
             of_config = {"ports": self._ports}
         checks = of_cluster | of_config
+        links = await _limited(self._links)  # first: on a faulty link, the long answers to the others block all queries
         found |= dict(zip(checks, await asyncio.gather(*map(_limited, checks.values())), strict=True))
+        found["links"] = links
         for topic, troubles in self._troubles.items():
             # What was tried from here has worked, whatever the nodes report. Any other OK only denies a trouble.
             kept = [each for each in found.get(topic, ()) if each.level or topic not in of_cluster]
@@ -199,6 +202,13 @@ class _Checkup:
         if not unit_variables(path):
             start = f"`smtpraft serve{f' -c {path}' if path else ''}`"
         return [critical(f"the node does not run ({self._api.failure}); start it with {start}")]
+
+    async def _links(self) -> Findings:
+        timeout_s = max(self._api.arguments.command_timeout, PROBE.timeout_s + 1)
+        api = _LocalApi(Namespace(**vars(self._api.arguments) | {"command_timeout": timeout_s}))
+        if view := await asyncio.to_thread(api.get, "/v1/links"):
+            return members.link_findings(view)
+        return [] if api.is_down else [unknown(f"not checked: {api.failure}")]
 
     async def _differences(self) -> Findings:
         return members.compared_settings(await self._needed("/v1/settings/comparison"))

@@ -16,6 +16,12 @@ Channel 254 is for a *guest* (`guests.py`), from version 4 on and only inside TL
 of the cluster id, and a request after the node ids. Both proofs use the ticket's key in the place of the secret. Every
 member derives that key from the secret and the cluster id, so it is stored nowhere, and is void in any other cluster.
 
+Channel 253 is for a node that stops because of an error, from version 5 on. Its HELLO has the name of the error after
+the node ids, and a cluster id of zeros if it could not read its own.
+
+A member of another cluster is refused only after its proof, so that the acceptor learns whether it has the secret
+(`sightings.py`). Its CHALLENGE names the node and the directory that it asked for, or it would hang up before.
+
 - The secret is never sent. Each proof covers both nonces and all earlier messages, so it cannot be replayed, and no
   version, channel or id can be altered in transit. The labels differ by direction, so a node's proof cannot be
   reflected back to it.
@@ -38,7 +44,7 @@ import hmac
 import secrets
 import struct
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Final
 
 from smtpraft.cluster.base.level import LEVEL, UPGRADE
@@ -60,6 +66,11 @@ GUEST: Final = 254
 GUEST_VERSION_MIN: Final = 4
 TICKET_BYTES: Final = 16
 TICKET_KEY_BYTES: Final = 16
+
+EXIT: Final = 253
+"""A channel number with which the dialler only reports why it stops."""
+ANY_CLUSTER: Final = bytes(16)
+PROBE_VERSION_MIN: Final = 5
 
 HANDSHAKE_TIMEOUT_S: Final = 5.0  # two round trips; a slower peer could not take part in an election anyway
 
@@ -97,6 +108,8 @@ class Channel(enum.IntEnum):
     """The transfer of one snapshot. The connection is closed afterwards."""
     ACKNOWLEDGEMENT = 3
     """A follower's acknowledgements to its leader; from version 2 on. See `acknowledging.py`."""
+    PROBE = 4
+    """Large pings, from version 5 on. See `operations/probe.py`."""
 
 
 KEPT_CHANNELS: Final = (Channel.CONTROL, Channel.BULK)
@@ -140,6 +153,8 @@ class HandshakeRefused(SmtpRaftError):
         self.text = text
         self.by_peer = by_peer
         self.answer = answer
+        self.outsider: NodeId | None = None
+        """Acceptor only: the peer, if it takes part in another cluster, and has proven this cluster's secret."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -220,6 +235,8 @@ class Established:
     """True if the connection is inside TLS."""
     visit: Visit | None = None
     """Acceptor only: set if the peer is a guest. It has not proven the secret."""
+    exit_cause: str = ""
+    """Acceptor only: the name of the error, if the peer only reports that it stops, and may be of this cluster."""
 
 
 class Dialler:
@@ -306,7 +323,7 @@ class Dialler:
                 self._peer,
                 self._incarnation,
                 self._version,
-                Channel(self._channel) if self._channel not in (ASK, GUEST) else Channel.CONTROL,
+                Channel(self._channel) if self._channel not in (ASK, GUEST, EXIT) else Channel.CONTROL,
                 self._buffer,
                 self._directory,
                 self._takes_part,
@@ -354,6 +371,18 @@ class Asker(Dialler):
 
     def __init__(self, identity: NodeIdentity, *, random_bytes: Callable[[int], bytes] = secrets.token_bytes) -> None:
         super().__init__(identity, identity.node, ASK, random_bytes=random_bytes)
+
+    def _check_node(self, node: NodeId) -> None:
+        self._peer = node
+
+
+class ExitReporter(Dialler):
+    """A dialler that tells any node why it stops. `cause` is the name of an error, and is sent before any proof."""
+
+    def __init__(self, identity: NodeIdentity, cause: str) -> None:
+        assert not identity.directory
+        super().__init__(identity, identity.node, EXIT)
+        self._hello = _message(HandshakeKind.HELLO, self._hello[_HEADER.size :] + _pack_id(NodeId(cause)))
 
     def _check_node(self, node: NodeId) -> None:
         self._peer = node
@@ -414,6 +443,11 @@ class Acceptor:
         self._addresses = ("", "")
         self._asks = False
         self._visit: Visit | None = None
+        self._exit_cause = ""
+        self._foreign: HandshakeRefused | None = None
+        """The refusal for a member of another cluster, which waits for its proof."""
+        self._shown = identity
+        """The node and the directory that the CHALLENGE names."""
         self._removed_index = 0
         self._binding = b""
 
@@ -439,7 +473,7 @@ class Acceptor:
                 return b""
             self._check_hello(hello)
             self._hello = hello
-            own = self._identity
+            own = self._shown
             body = _CHALLENGE.pack(
                 self._version, own.auth, own.incarnation, self._random_bytes(_NONCE_BYTES)
             ) + _pack_id(own.node)
@@ -455,7 +489,11 @@ class Acceptor:
         transcript = (self._binding, self._hello, self._challenge)
         key = self._identity.secret if self._visit is None else self._identity.ticket_key(self._visit.ticket)
         expected = _prove(key, _DIALLER_LABEL, *transcript)
-        if not hmac.compare_digest(proof[_HEADER.size :], expected):
+        is_proven = hmac.compare_digest(proof[_HEADER.size :], expected)
+        if self._foreign is not None:
+            self._foreign.outsider = self.claimed if is_proven else None
+            raise self._foreign
+        if not is_proven:
             relay = ", or a relay between them ends TLS" if self._binding else ""
             if self._visit is not None:
                 raise refusal(Reason.SECRET, f"the cluster of {self._identity.node} did not invite this guest{relay}")
@@ -474,6 +512,7 @@ class Acceptor:
             removed_index=self._removed_index,
             encrypted=bool(self._binding),
             visit=self._visit,
+            exit_cause=self._exit_cause,
         )
         self._buffer = b""
         return _message(HandshakeKind.ACCEPT, _prove(key, _ACCEPTOR_LABEL, *transcript, proof))
@@ -502,7 +541,9 @@ class Acceptor:
             if not self._binding:
                 raise refusal(Reason.TLS_REQUIRED, f"{own.node} answers guests only inside TLS")
             self._visit = Visit(cluster_id, node, body[end:], self._binding)
-        if channel in (ASK, GUEST):
+        if channel == EXIT and cluster_id in (own.cluster_id, ANY_CLUSTER):
+            self._exit_cause, _ = _unpack_id(body, end)
+        if channel in (ASK, GUEST, EXIT):
             _check_level(own, version, node)
             self._asks = True
             return
@@ -510,15 +551,6 @@ class Acceptor:
             self._channel = Channel(channel)
         except ValueError:
             raise refusal(Reason.CHANNEL, f"{node} wants channel {channel}, which {own.node} does not have") from None
-        if cluster_id != own.cluster_id:
-            raise refusal(
-                Reason.CLUSTER,
-                f"{node} belongs to cluster {cluster_id.hex()}, {own.node} to {own.cluster_id.hex()} (cluster.name)",
-            )
-        if node == own.node:
-            raise refusal(Reason.SELF, f"{node} dialled itself, or two nodes are called so")
-        if wanted != own.node:
-            raise refusal(Reason.WRONG_NODE, f"{node} wants {wanted}, but this is {own.node}")
         directory, takes_part, end = _unpack_directory(body, end)
         wanted_directory = 0
         if directory:
@@ -526,6 +558,19 @@ class Acceptor:
                 raise refusal(Reason.GARBAGE, f"a hello of {len(body)} bytes")
             (wanted_directory,) = _U64.unpack_from(body, end)
             self._addresses = _unpack_addresses(body, end + _U64.size)
+        if cluster_id != own.cluster_id:
+            self._foreign = refusal(
+                Reason.CLUSTER,
+                f"{node} belongs to cluster {cluster_id.hex()}, {own.node} to {own.cluster_id.hex()} (cluster.name)",
+            )
+            if own.secret is None or not takes_part:
+                raise self._foreign
+            self._shown = replace(own, node=wanted, directory=wanted_directory or own.directory)
+            return
+        if node == own.node:
+            raise refusal(Reason.SELF, f"{node} dialled itself, or two nodes are called so")
+        if wanted != own.node:
+            raise refusal(Reason.WRONG_NODE, f"{node} wants {wanted}, but this is {own.node}")
         if wanted_directory and wanted_directory != own.directory:
             raise refusal(
                 Reason.DIRECTORY,

@@ -35,10 +35,12 @@ from smtpraft.cluster.network.handshake import (
     Channel,
     Dialler,
     Established,
+    HandshakeRefused,
     NodeIdentity,
     too_old,
 )
 from smtpraft.cluster.network.link import PeerLink, PeerStats, Quiet, Receiver, bulk_bytes_of
+from smtpraft.cluster.network.sightings import Sightings
 from smtpraft.cluster.network.switchboard import Switchboard
 from smtpraft.cluster.network.unproven import Unproven
 from smtpraft.config import ConfigError
@@ -111,11 +113,12 @@ class Transport(Switchboard):
         self._jitter = jitter if jitter is not None else random.Random()
         # Dial from the listening address, so that a firewall can identify a node by its source address.
         explicit = is_explicit(listen[0])
-        self._source = listen[0] if explicit and bind_source is not False else None
+        self.source = listen[0] if explicit and bind_source is not False else None
         assert len(self.links) == len(peers)
         assert node_id not in self.links
         self._unproven = Unproven()
         self.guests = Guests()
+        self.sightings = Sightings()
         self._tls_key: tls.TlsKey | None = None
         self.removed: Mapping[tuple[NodeId, int], int] = {}
         """Maps the (node, data directory) of former members to the index of their removal, which they are sent."""
@@ -220,6 +223,7 @@ class Transport(Switchboard):
         if link is None or not link.told(0, self.removed):
             return
         del self.links[node]
+        self.sightings.forget(node)
         for task in link.tasks:
             task.cancel()
         for connection in link.connections():
@@ -346,7 +350,7 @@ class Transport(Switchboard):
                 continue
             if connection.who is not None:
                 return connection
-            self._dial_failed(link, channel, connection.failure)
+            self._dial_failed(link, channel, connection.failure, connection.refusal)
         if refusals == len(addresses) and not link.connections() and not self._stopping:
             self._receiver.peer_gone(link.peer.id)
         return None
@@ -368,7 +372,7 @@ class Transport(Switchboard):
                     host,
                     link.peer.port,
                     family=family,
-                    local_addr=source_for(self._source, family, host),
+                    local_addr=source_for(self.source, family, host),
                 )
         finally:
             link.attempts.pop(channel, None)
@@ -379,7 +383,10 @@ class Transport(Switchboard):
             raise
         return connection
 
-    def _dial_failed(self, link: PeerLink, channel: Channel, error: str) -> None:
+    def _dial_failed(
+        self, link: PeerLink, channel: Channel, error: str, refusal: HandshakeRefused | None = None
+    ) -> None:
+        self.sightings.dial_failed(link.peer.id, refusal)
         link.failures += 1
         link.last_error = error
         if self._quiet.may_log((link.peer.id, error), self._loop.time()):
@@ -437,6 +444,9 @@ class Transport(Switchboard):
             self._unproven.discard(connection)
             self.guests.take(connection, who.visit)
             return False
+        if who.exit_cause and who.peer in self.links and not self.links[who.peer].connections():
+            # If the member is connected, the report is that of a second process, which could not start.
+            self.sightings.exited(who.peer, who.exit_cause, self._loop.time())
         if who.asks or who.removed_index:
             self._unproven.discard(connection)
             if who.removed_index:
@@ -465,6 +475,9 @@ class Transport(Switchboard):
             who.encrypted,
         )
         link.incarnation = who.incarnation
+        self.sightings.connected(
+            who.peer, who.incarnation, connection.host, self._loop.time(), dialled=connection.dialled
+        )
         if connection.dialled:
             was_connected = link.connected
             link.send_on(connection)
@@ -507,7 +520,7 @@ class Transport(Switchboard):
         if who is None:
             self._unproven.discard(connection)
             if not connection.dialled and connection.refusal is not None and not connection.tls_declined:
-                self._log_refusal(connection)
+                self._note_refusal(connection)
             return
         self._unproven.discard(connection)  # in case `established` rejected it
         link = self.links.get(who.peer)
@@ -561,9 +574,11 @@ class Transport(Switchboard):
         if self._on_failure is not None:
             self._on_failure(error)
 
-    def _log_refusal(self, connection: Connection) -> None:
+    def _note_refusal(self, connection: Connection) -> None:
         refusal = connection.refusal
         assert refusal is not None
+        if refusal.outsider is not None:
+            self.sightings.outsider(refusal.outsider, connection.host, self._loop.time())
         # Key on the host and reason code, not on the text, which a stranger could vary each time.
         key = (connection.host, refusal.reason)
         if self._quiet.may_log(key, self._loop.time()):

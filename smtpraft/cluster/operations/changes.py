@@ -347,7 +347,7 @@ class MembershipChanges:
             was = "was removed from this cluster" if (peer.id, answer.incarnation) in driver.transport.removed else ""
             raise Declined(
                 f"{peer.id} {was or 'has taken part in a cluster'} with the data directory that it has: stop it, "
-                "empty the directory, start it with `join`, and try again"
+                "move the directory aside, start it with `join`, and try again"
             )
         log.info(
             "asked node=%s address=%s:%d incarnation=%016x release=%s",

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import socket
 import ssl
 from collections.abc import AsyncIterator, Callable
 from typing import TYPE_CHECKING, Final
@@ -15,6 +16,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from smtpraft._version import __version__
+from smtpraft.cluster.base.addresses import source_for
 from smtpraft.cluster.network import tls
 from smtpraft.cluster.network.connection import FRAME_ANSWER
 from smtpraft.cluster.network.guests import VISIT_S
@@ -22,6 +24,7 @@ from smtpraft.cluster.network.handshake import (
     HANDSHAKE_TIMEOUT_S,
     Asker,
     Dialler,
+    ExitReporter,
     Guest,
     HandshakeRefused,
     NodeIdentity,
@@ -89,15 +92,15 @@ async def ask(identity: NodeIdentity, host: str, port: int, timeout_s: float = H
     Raises:
         NoAnswer: the message gives the reason.
     """
-    async with _asking(format_address(host, port), timeout_s):
-        stream = None if identity.secret is None else tls.dial(required=identity.requires_tls)
-        try:
-            answer = await _ask_once(Asker(identity), host, port, stream)
-        except HandshakeRefused as refused:
-            if stream is None or refused.reason is not Reason.TLS_DECLINED:
-                raise
-            answer = await _ask_once(Asker(identity), host, port, None)
-        return msgspec.msgpack.decode(answer, type=NodeAnswer)
+    async with conversation(lambda: Asker(identity), identity, host, port, timeout_s) as talk:
+        return msgspec.msgpack.decode(await talk.receive(FRAME_ANSWER), type=NodeAnswer)
+
+
+async def report_exit(identity: NodeIdentity, cause: str, host: str, port: int, timeout_s: float) -> None:
+    """Tell the node at `host:port`, if it answers, that this one stops because of the error named `cause`."""
+    with contextlib.suppress(NoAnswer):
+        async with conversation(lambda: ExitReporter(identity, cause), identity, host, port, timeout_s):
+            pass
 
 
 async def visit(guest: Guest, host: str, port: int) -> bytes:
@@ -107,11 +110,96 @@ async def visit(guest: Guest, host: str, port: int) -> bytes:
         NoAnswer: the message gives the reason.
     """
     async with _asking(format_address(host, port), HANDSHAKE_TIMEOUT_S) as limit:
-
-        def allow_more_time() -> None:
+        with contextlib.closing(await _open(guest, host, port, tls.dial(required=True))) as talk:
             limit.reschedule(asyncio.get_running_loop().time() + VISIT_S)
+            return await talk.receive(FRAME_ANSWER)
 
-        return await _ask_once(guest, host, port, tls.dial(required=True), allow_more_time)
+
+@contextlib.asynccontextmanager
+async def conversation(
+    dialler: Callable[[], Dialler],
+    identity: NodeIdentity,
+    host: str,
+    port: int,
+    timeout_s: float,
+    *,
+    source: str | None = None,
+) -> AsyncIterator[Conversation]:
+    """Connect to `host:port` from the address `source`, and shake hands; in clear text if TLS is declined.
+
+    Raises:
+        NoAnswer: the handshake or the conversation failed, or took more than `timeout_s`.
+    """
+    async with _asking(format_address(host, port), timeout_s):
+        stream = None if identity.secret is None else tls.dial(required=identity.requires_tls)
+        try:
+            talk = await _open(dialler(), host, port, stream, source)
+        except HandshakeRefused as refused:
+            if stream is None or refused.reason is not Reason.TLS_DECLINED:
+                raise
+            talk = await _open(dialler(), host, port, None, source)
+        with contextlib.closing(talk):
+            yield talk
+
+
+class Conversation:
+    """A short connection to a node, outside the transport."""
+
+    def __init__(
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, stream: tls.TlsStream | None
+    ) -> None:
+        self._reader, self._writer, self._stream = reader, writer, stream
+        self._decoder = FrameDecoder(ANSWER_BYTES_MAX)
+        self._rest = b""
+        self.is_ipv6 = len(writer.get_extra_info("sockname")) > 2
+        self.overhead_bytes = 0 if stream is None else tls.encrypted_size(1) - 1
+        """What TLS adds to a small frame."""
+
+    async def shake_hands(self, dialler: Dialler) -> None:
+        """Return when both sides have proven the secret. Raises HandshakeRefused."""
+        stream = self._stream
+        self._writer.write((stream or dialler).start())
+        while dialler.established is None:
+            data = await self._reader.read(READ_BYTES)
+            if not data:
+                raise ConnectionResetError("it closed the connection; a node of an older release cannot answer")
+            if answer := dialler.receive(data) if stream is None else stream.shake_hands(dialler, data):
+                self._writer.write(answer)
+        self._rest = dialler.established.rest
+
+    def send(self, frame: bytes) -> None:
+        """Send an encoded frame."""
+        self._writer.write(frame if self._stream is None else self._stream.encrypt(frame))
+
+    async def receive(self, wanted: int) -> bytes:
+        """Return the contents of the next frame of the type `wanted`."""
+        data, self._rest = self._rest, b""
+        while True:
+            for kind, head, tail in self._decoder.feed(data) if data else ():
+                if kind == wanted:
+                    return head + tail
+            data = await self._reader.read(READ_BYTES)
+            if not data:
+                raise ConnectionResetError("it closed the connection without an answer")
+            if self._stream is not None:
+                data = self._stream.decrypt(data)
+
+    def close(self) -> None:
+        """Close at once: a link that loses packets would never take what is still buffered."""
+        self._writer.transport.abort()
+
+
+async def _open(
+    dialler: Dialler, host: str, port: int, stream: tls.TlsStream | None, source: str | None = None
+) -> Conversation:
+    local = source_for(source, socket.AF_INET6 if ":" in host else socket.AF_INET, host)
+    talk = Conversation(*await asyncio.open_connection(host, port, local_addr=local), stream)
+    try:
+        await talk.shake_hands(dialler)
+    except BaseException:
+        talk.close()
+        raise
+    return talk
 
 
 @contextlib.asynccontextmanager
@@ -130,43 +218,3 @@ async def _asking(address: str, timeout_s: float) -> AsyncIterator[asyncio.Timeo
         raise NoAnswer(f"{address} refuses: {refused.text}", refused.reason) from None
     except (CorruptFrame, msgspec.DecodeError) as error:
         raise NoAnswer(f"{address} sent an invalid response: {error}", Reason.GARBAGE) from None
-
-
-async def _ask_once(
-    asker: Dialler, host: str, port: int, stream: tls.TlsStream | None, on_proven: Callable[[], None] = lambda: None
-) -> bytes:
-    reader, writer = await asyncio.open_connection(host, port)
-    try:
-        return await _converse(asker, stream, reader, writer, on_proven)
-    finally:
-        writer.close()
-        with contextlib.suppress(OSError):
-            await writer.wait_closed()
-
-
-async def _converse(
-    asker: Dialler,
-    stream: tls.TlsStream | None,
-    reader: asyncio.StreamReader,
-    writer: asyncio.StreamWriter,
-    on_proven: Callable[[], None],
-) -> bytes:
-    writer.write((stream or asker).start())
-    while asker.established is None:
-        data = await reader.read(READ_BYTES)
-        if not data:
-            raise ConnectionResetError("it closed the connection; a node of an older release cannot answer")
-        if answer := asker.receive(data) if stream is None else stream.shake_hands(asker, data):
-            writer.write(answer)
-    on_proven()
-    decoder = FrameDecoder(ANSWER_BYTES_MAX)
-    data = asker.established.rest
-    while True:
-        for kind, head, tail in decoder.feed(data) if data else ():
-            if kind == FRAME_ANSWER:
-                return head + tail
-        data = await reader.read(READ_BYTES)
-        if not data:
-            raise ConnectionResetError("it closed the connection without an answer")
-        if stream is not None:
-            data = stream.decrypt(data)

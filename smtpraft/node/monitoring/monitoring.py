@@ -24,6 +24,7 @@ from smtpraft.admin.events.feed import Feed
 from smtpraft.admin.events.history import SAMPLE_S, History, Sample
 from smtpraft.admin.events.watch import Watch
 from smtpraft.admin.identities import Identities
+from smtpraft.admin.links import LinkHandlers
 from smtpraft.admin.overview import Destination, Overview
 from smtpraft.admin.routes import Route
 from smtpraft.admin.site import StatusPages
@@ -142,6 +143,7 @@ class Monitoring:
             *self._charts.routes(),
             *self._domains.routes(),
             *self._tracing.routes(),
+            *LinkHandlers(node).routes(),
             *destinations.routes(),
             *self.activity.routes(),
             *SenderHandlers(history.keeper, client.to_wall_ms).routes(),

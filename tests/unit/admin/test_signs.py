@@ -13,6 +13,7 @@ from smtpraft.admin.troubles.condition import FilterFailure, NodeCondition, Serv
 from smtpraft.admin.troubles.rules import KINDS, ClusterFacts, judge
 from smtpraft.admin.troubles.service import NextKey, RetiredKey, ServiceFacts
 from smtpraft.admin.views import DifferenceView
+from smtpraft.cluster.network.sightings import Sighting
 from tests.manual import ROOT, read
 
 pytestmark = pytest.mark.skipif(not (ROOT / "Makefile").exists(), reason="not in a tree of the source")
@@ -45,6 +46,7 @@ EVERYTHING_WRONG: Final = ClusterFacts(
             ignored_settings=["smtp.local_domains"],
         )
     },
+    seen={"mx1": [Sighting("old", "outsider"), Sighting("mx1", "twins"), Sighting("mx1", "returned", "WalFailed")]},
     certificates=[{"id": "mx1", "answers": True, "problem": "why", "acme": None, "certificates": []}],
     differences=[DifferenceView("smtp.local_domains", ["mx1"], [], "why")],
     suspended={"example.net": "why"},

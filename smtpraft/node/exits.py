@@ -1,0 +1,126 @@
+"""The end of a node that fails: its message, its exit status, and the report of the cause to the other members.
+
+The report is a handshake of its own (`cluster/network/handshake.py`), so a node that cannot start can make it too. It
+holds only the name of the error, because a message may quote mail or settings.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import logging
+import os
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+from smtpraft.admin.troubles.absence import EXITS, explain_exit
+from smtpraft.client.exits import CommandError, Exit
+from smtpraft.cluster import NodeStatus
+from smtpraft.cluster.base.addresses import parse_peer
+from smtpraft.cluster.network.handshake import ANY_CLUSTER, NodeIdentity
+from smtpraft.cluster.operations.discovery import CannotJoin
+from smtpraft.cluster.operations.identify import report_exit
+from smtpraft.config import Config, ConfigError
+from smtpraft.consensus import LogConflict
+from smtpraft.errors import Fatal, NewerFormat
+from smtpraft.node.settings.loading import node_options
+from smtpraft.node.supervisor import PartDied
+from smtpraft.node.workers.pool import WorkersFailed
+from smtpraft.storage.disk import UNREADABLE
+from smtpraft.storage.errors import DirectoryInUse, IdentityMismatch
+
+log = logging.getLogger("smtpraft.cli.daemon")
+
+REPORT_S: Final = 1.0  # delays the restart, if a member does not answer
+BIND_HINTS: Final = {
+    errno.EADDRINUSE: "another process has it open: stop that process, or choose another address",
+    errno.EADDRNOTAVAIL: "no network interface of this machine has that address",
+    errno.EACCES: "ports below 1024 need CAP_NET_BIND_SERVICE or a systemd socket; do not run as root",
+}
+_DISK_ERRORS: Final = UNREADABLE | {errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EFBIG, errno.EISDIR, errno.ENOLCK}
+
+
+class CannotListen(CommandError):
+    """An address of the node cannot be bound."""
+
+
+class WrongClock(CommandError):
+    """The machine's clock is certainly wrong."""
+
+
+class SlowDisk(CommandError):
+    """The disk is too slow for the election timeout."""
+
+
+@contextlib.contextmanager
+def start_errors(data_dir: Path) -> Iterator[None]:
+    """Convert the errors of a node's start into a `CommandError` with an exit status."""
+    try:
+        yield
+    except OSError as error:
+        if not _is_of_disk(error):
+            raise
+        raise CommandError(Exit.UNAVAILABLE, f"{error.filename or data_dir}: {error.strerror}") from error
+    except (DirectoryInUse, CannotJoin, WorkersFailed) as error:
+        raise CommandError(Exit.UNAVAILABLE, str(error)) from error
+    except (IdentityMismatch, ConfigError, NewerFormat) as error:
+        raise CommandError(Exit.CONFIG, str(error)) from error
+    except Fatal as error:
+        raise CommandError(status_after(error), f"{type(error).__name__}: {error}") from error
+
+
+@contextlib.contextmanager
+def listening(setting: str, address: str) -> Iterator[None]:
+    """Convert the failure to bind `address` into `CannotListen`."""
+    try:
+        yield
+    except OSError as error:
+        if _is_of_disk(error):
+            raise
+        number = error.errno or 0
+        # The event loops put a whole sentence, with the address, into `strerror`.
+        reason = os.strerror(number) if number > 0 else error.strerror or str(error)
+        hint = f"; {BIND_HINTS[number]}" if number in BIND_HINTS else ""
+        raise CannotListen(Exit.UNAVAILABLE, f"{setting}: cannot listen on {address}: {reason}{hint}") from None
+
+
+def status_after(error: BaseException) -> Exit:
+    """Return the exit status after a failure. It is CONFIG, after which systemd starts no node, if that cannot help.
+
+    After a LogConflict a restart could even harm: a snapshot from the leader would replace the only copy of some mail.
+    """
+    group = error if isinstance(error, BaseExceptionGroup) else BaseExceptionGroup("", [error])
+    return Exit.SOFTWARE if group.subgroup((NewerFormat, LogConflict)) is None else Exit.CONFIG
+
+
+def cause_of(error: BaseException) -> str:
+    """Return the key of `EXITS` for the error that has ended the node."""
+    if isinstance(error, BaseExceptionGroup):
+        return cause_of(error.exceptions[0])
+    if type(error) in (CommandError, PartDied):
+        inner = error.__cause__ or error.__context__
+        return "ConfigError" if inner is None else cause_of(inner)
+    names = {each.__name__ for each in type(error).__mro__}
+    return next((name for name in EXITS if name in names), "Exception")
+
+
+async def report(error: BaseException, config: Config, secret: bytes | None, status: NodeStatus | None) -> None:
+    """Tell the members why this node stops. Without a `status`, the node knows only those in its configuration."""
+    cause = cause_of(error)
+    if (known := explain_exit(config.node.id, cause)).strands_mail:
+        log.error("%s %s", known.cause, known.remedy.replace("DATA_DIR", config.node.data_dir))
+    try:
+        options = node_options(config, secret)
+        peers = [parse_peer(f"{peer.id}={peer.address}") for peer in status.peers] if status else options.peers
+    except ConfigError:
+        return
+    addresses = {(peer.host, peer.port) for peer in peers} or set(options.join)
+    cluster_id = bytes.fromhex(status.cluster_id) if status else ANY_CLUSTER
+    me = NodeIdentity(options.node_id, cluster_id, 0, secret, requires_tls=options.requires_tls)
+    await asyncio.gather(*(report_exit(me, cause, host, port, REPORT_S) for host, port in addresses))
+
+
+def _is_of_disk(error: OSError) -> bool:
+    return error.filename is not None or error.errno in _DISK_ERRORS
