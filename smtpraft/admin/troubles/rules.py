@@ -269,6 +269,7 @@ def _readiness(facts: ClusterFacts) -> Iterator[TroubleView]:
             continue
         reported = {"filters"} if any(each.problem for each in condition.filters) else set()
         reported |= {"room", "not-draining", *(() if facts.has_quorum and node not in facts.abstaining else ["quorum"])}
+        reported |= {"session", "progress"} if node in facts.stalled else set()
         reported |= {"document"} if condition.document_problem else set()
         for name in condition.not_ready:
             if name in CHECKS and name not in reported:

@@ -35,9 +35,9 @@ class Cause(StrEnum):
     LINK = "link"
     """Its link carries heartbeats, but not `PADDING_BYTES` in both directions."""
     CPU = "cpu"
-    """It is starved, and has fallen behind."""
+    """It has been starved for long, or is starved and has fallen behind."""
     STARVED = "starved"
-    """It gets too little processor time, but keeps up with the log."""
+    """It has got too little processor time for a few seconds, but keeps up with the log."""
 
 
 class ProgressReport(msgspec.Struct, frozen=True, array_like=True):
@@ -47,7 +47,8 @@ class ProgressReport(msgspec.Struct, frozen=True, array_like=True):
     """`DISK` or `DATABASE`, if that part has made no progress for a lease period."""
     is_slow: bool = False
     """True if its disk, database or event loop has paused lately. Such a node does not prove that another is worse."""
-    is_starved: bool = False
+    starved_s: int = 0
+    """The length of its longest recent spell of starvation."""
     is_waiting: bool = False
     """True if one of its proposals is overdue."""
     gave_up: bool = False

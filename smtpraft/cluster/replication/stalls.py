@@ -3,7 +3,7 @@
 The leader judges, because a follower cannot see how far it is behind. A node is *stalled* if
 
     disk, database   it has made no progress for a lease period (`vitals.py`), and a node without pauses is ahead of it
-    cpu              it is starved and a lease period behind, and another node is without pauses
+    cpu              it is starved, and has been for long or is a lease period behind; and another node has no pauses
     link             something waits, and its link fails the test (`link_test.py`). If the links that pass do not make a
                      majority, the verdict is on the leader instead
 
@@ -47,6 +47,7 @@ PAD_AFTER_S: Final = 0.4
 TEST_S: Final = 2.0  # leaves the padding 1.6 s: a link fails below about 160 kbit/s
 FRESH_S: Final = 1.5  # an older report or heartbeat response is ignored
 SILENT_S: Final = 10.0  # a node that is silent for this long is down, not stalled; several reconnects fit in
+STARVED_S_MAX: Final = 5  # such a node accepts more mail than it can deliver, even if it keeps up with the log
 UNFIT_S: Final = 60.0
 UNFIT_S_MAX: Final = 3600.0
 
@@ -208,7 +209,7 @@ class Stalls:
         is_waiting = now - self._proposals.first_began >= OVERDUE_S
         cause = self._causes.get(self._me)
         return ProgressReport(
-            vitals.stuck, vitals.is_slow, vitals.is_starved, is_waiting, now < self._unfit_until, cause
+            vitals.stuck, vitals.is_slow, vitals.starved_s, is_waiting, now < self._unfit_until, cause
         )
 
     def _pad(self, peer: NodeId) -> None:
@@ -322,8 +323,9 @@ class Stalls:
         is_overtaken = any(other.applied_index > member.applied_index and not other.report.is_slow for other in present)
         if report.stuck is not None and is_overtaken:
             return report.stuck
-        is_starved = report.is_starved and not all(other.report.is_slow for other in present)
-        if is_starved and (member.is_link_bad or member.applying.seconds >= self._limit_s):
+        is_starved = report.starved_s > 0 and not all(other.report.is_slow for other in present)
+        is_behind = member.is_link_bad or member.applying.seconds >= self._limit_s
+        if is_starved and (is_behind or before is Cause.CPU or report.starved_s >= STARVED_S_MAX):
             return Cause.CPU
         if member.is_link_bad:
             return Cause.LINK

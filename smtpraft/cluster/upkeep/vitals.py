@@ -49,7 +49,9 @@ class Vitals:
         self.stuck: Cause | None = None
         self.stuck_s = 0.0
         """For how long the log or the state machine has made no progress."""
-        self.is_slow = self.is_starved = False
+        self.is_slow = False
+        self.starved_s = 0
+        """The length of the longest recent spell of starvation, or 0."""
 
     def observe(self, now: float, applicable_index: int, late_s: float) -> None:
         """Update the measurements, in each sweep.
@@ -70,7 +72,8 @@ class Vitals:
         if now - self._window[0] >= WINDOW_S:
             self._end_window(now, late_s)
         self.is_slow = now - self._slow_at < REMEMBERED_S
-        self.is_starved = now - self._starved_at < REMEMBERED_S
+        if now - self._starved_at >= REMEMBERED_S:
+            self.starved_s = 0
 
     def _unapplied_s(self, now: float, applicable_index: int) -> float:
         index = self._applier.applied_index
@@ -90,3 +93,4 @@ class Vitals:
             self._slow_at = now  # a window earlier than any node is starved, in case the cause is common to all
         if self._starved_windows >= STARVED_WINDOWS:
             self._starved_at = now
+            self.starved_s = max(self.starved_s, round(self._starved_windows * WINDOW_S))

@@ -51,7 +51,7 @@ def test_a_part_is_stuck_after_a_lease_period_without_work(shares: dict[str, flo
 
 def test_a_pause_of_the_whole_process_is_neither_a_hang_nor_starvation() -> None:
     vitals = Machine().run(60, step_s=60, write_age_s=1.0, late_s=1.0)
-    assert (vitals.stuck, vitals.is_starved) == (None, False)
+    assert (vitals.stuck, vitals.starved_s) == (None, 0)
 
 
 @pytest.mark.parametrize(("late_s", "cpu_s", "is_starved"), [(0.9, 0.05, True), (0.9, 0.9, False), (0.1, 0.05, False)])
@@ -59,5 +59,5 @@ def test_a_late_loop_is_starved_only_if_it_gets_little_processor_time(
     late_s: float, cpu_s: float, is_starved: bool
 ) -> None:
     machine = Machine()
-    assert machine.run(3, late_s=late_s, cpu_s=cpu_s).is_starved == is_starved
-    assert not machine.run(REMEMBERED_S + 2).is_starved
+    assert (machine.run(3.5, late_s=late_s, cpu_s=cpu_s).starved_s == 3) == is_starved
+    assert not machine.run(REMEMBERED_S + 2).starved_s
