@@ -20,7 +20,7 @@ import apsw
 from smtpraft.errors import Stopped
 from smtpraft.spool.database.scrub import AFTER_QUEUE, check_all
 from smtpraft.spool.database.store import BUSY_MS, CorruptRow
-from smtpraft.spool.database.total import TABLES, TotalMismatch, adds_up
+from smtpraft.spool.database.total import TABLES, TotalMismatch, adds_up, has_total
 
 SMALL_BYTES_MAX: Final = 64 * 1024 * 1024  # SQLite checks a file of this size in about half a second
 REST_S: Final = 0.002  # between two verified pieces, to let other threads take the GIL
@@ -45,7 +45,10 @@ def check_structure(cursor: apsw.Cursor, *, is_copy: bool = False, is_start: boo
     """
     size_bytes = cursor.execute("PRAGMA page_count").get * cursor.execute("PRAGMA page_size").get
     is_whole = is_copy or size_bytes <= SMALL_BYTES_MAX
-    present = {name for (name,) in cursor.execute("SELECT name FROM sqlite_schema")}
+    required = set(TABLES if has_total(cursor) else ())  # older formats create some tables with their first row
+    present = {name for (name,) in cursor.execute("SELECT name FROM sqlite_schema WHERE type = 'table'")}
+    if missing := required - present:
+        raise CorruptRow(f"table {min(missing)} is missing")
     skipped = _LARGE_TABLES if is_start and not is_whole else ()
     tables = [table for table in TABLES if table in present and table not in skipped]
     # The check of `sqlite_schema` includes the list of free pages. The argument 1 means all, up to the first error.

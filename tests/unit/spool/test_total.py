@@ -201,6 +201,12 @@ def test_an_entry_too_many_in_a_partial_index_is_found(path: Path) -> None:
         machine.open()
 
 
+def test_a_flipped_bit_in_the_name_of_a_table_is_found(life: Life, tmp_path: Path) -> None:
+    """SQLite ignores the case of a name, but readers would take the table for one that was not created yet."""
+    data = life.files[-1].replace(b"tablerecordsrecords", b"tableRecordsrecords")
+    assert life.is_found(tmp_path / "case", data, "the records are hidden")
+
+
 def test_one_damaged_message_does_not_stop_the_start(life: Life, path: Path) -> None:
     run_sql(path, "UPDATE messages SET sender = 'else@example.com' WHERE id = (SELECT max(id) FROM messages)")
     with closing(opened(path, life.journal)) as machine:
