@@ -2,6 +2,7 @@
 
 box     takes mail                                  gone   is refused at RCPT
 later   defers each message once, after its text    full   refuses each message after its text (at the store only)
+grey    is deferred at RCPT until a while after each node's first try, as by a greylist
 """
 
 from __future__ import annotations

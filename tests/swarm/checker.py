@@ -9,7 +9,7 @@ from typing import Final
 
 from . import recovery
 from .descriptors import SEGMENTS
-from .ledger import Change, Copy, Ledger, Outage, Sent, Sickness
+from .ledger import Change, Copy, Ledger, Outage, Sent, Sickness, Strain
 
 UNREPORTED_S: Final = 10.0
 """A copy counts as unreported for this long at most. A node reports within milliseconds, or after an election."""
@@ -229,6 +229,25 @@ def false_health(ledger: Ledger) -> Iterator[str]:
                 yield f"{_describe(sickness)}, {node} was ready and accepted no mail for {lasted_s:.1f} s"
 
 
+def false_alarm(ledger: Ledger) -> Iterator[str]:
+    """Hard times for all nodes alike cause no election, no rebuild and no move of mail."""
+    for strain in ledger.strains:
+        for what, count in alarms(ledger, strain).items():
+            if count:
+                yield f"{strain.kind}: {count} {what}"
+
+
+def alarms(ledger: Ledger, strain: Strain) -> dict[str, int]:
+    """Count what a strain has caused. Mail has also moved if it came from another node than the one that took it."""
+    pairs = list(zip(strain.before, strain.after, strict=True))
+    moved = {sent.message_id for sent, copy in _pairs(ledger) if copy.node != sent.node}
+    return {
+        "elections": max(after.term - before.term for before, after in pairs),
+        "rebuilds": sum(after.database_inode != before.database_inode for before, after in pairs),
+        "moved messages": max(len(moved), *(after.moved_count - before.moved_count for before, after in pairs)),
+    }
+
+
 def unbounded(ledger: Ledger) -> Iterator[str]:
     for node in ledger.nodes:
         samples = [each for each in (*ledger.usage, *ledger.rest_after) if each.node == node]
@@ -282,6 +301,7 @@ RULES: Final[tuple[Callable[[Ledger], Iterator[str]], ...]] = (
     failover_error,
     held_up,
     false_health,
+    false_alarm,
     minority_accepted,
     repeated,
     refused_but_delivered,

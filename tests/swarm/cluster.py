@@ -317,6 +317,13 @@ class Cluster:
     def leader(self) -> Node | None:
         return next((x for x in self.nodes if (x.get("/v1/status", 1) or {}).get("role") == "leader"), None)
 
+    def wait_leader(self) -> Node:
+        began_s = time.monotonic()
+        while (leader := self.leader()) is None:
+            assert has_time(began_s, None), "no node leads"
+            time.sleep(0.2)
+        return leader
+
     def signing_record(self) -> str:
         """Return the DKIM record to publish at the beginning."""
         if self.has_document:
@@ -346,7 +353,10 @@ class Cluster:
             settings["smtp.rules"] = RULES
             settings["cluster.election_timeout_ms"] = 500  # all machines share a few cores
             settings["cluster.lease_ms"] = 3000
+        if plan.trial in ("", "greylisting"):
             settings["delivery.retry_s"] = "[1, 2, 4]"
+        if plan.trial == "overload":  # `smtpraft bench latency` cannot choose its address
+            settings["smtp.relay_networks"] = f'["{TRUSTED}", "{network.EXCHANGER}/32"]'
         if "milter" in plan.filters:
             settings["smtp.milters"] = f'["{network.SERVICES}:{MILTER_PORT}"]'
         if "handler" in plan.filters:

@@ -144,6 +144,27 @@ class Sickness:
 
 
 @dataclass(frozen=True, slots=True)
+class Standing:
+    """What an election, a rebuild or a move of mail would change at a node."""
+
+    node: str
+    term: int
+    database_inode: int
+    moved_count: int
+
+
+@dataclass(slots=True)
+class Strain:
+    """A hard time in which no node was sick."""
+
+    kind: str
+    before: list[Standing]
+    after: list[Standing] = field(default_factory=list)
+    looks: list[Look] = field(default_factory=list)
+    note: str = ""
+
+
+@dataclass(frozen=True, slots=True)
 class Exit:
     """A node has ended by itself."""
 
@@ -195,6 +216,7 @@ class Ledger:
     copies: list[Copy] = field(default_factory=list)
     outages: list[Outage] = field(default_factory=list)
     sicknesses: list[Sickness] = field(default_factory=list)
+    strains: list[Strain] = field(default_factory=list)
     exits: list[Exit] = field(default_factory=list)
     replaced_s: dict[str, float] = field(default_factory=dict)
     """When each node last came back from the loss of its disk."""

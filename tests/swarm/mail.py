@@ -37,6 +37,7 @@ _WATCH_PAUSE_S: Final = 0.5
 _TRIES: Final = 4
 _RETRY_S: Final = 0.6  # the third try passes the greylist
 _TIMEOUT_S: Final = 90.0
+_PROBE_TIMEOUT_S: Final = 300.0  # 10 MB take minutes over narrow links
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,6 +58,10 @@ class Caller:
     is_listed: bool = False
     """All its recipients must be refused."""
     is_probe: bool = False
+
+    @property
+    def timeout_s(self) -> float:
+        return _PROBE_TIMEOUT_S if self.is_probe else _TIMEOUT_S
 
     @property
     def is_user(self) -> bool:
@@ -199,9 +204,9 @@ class Mail:
         name, source = f"client.{FAR}", (caller.address, 0)
         if caller.port == 465:
             return smtplib.SMTP_SSL(
-                machine.public, 465, name, timeout=_TIMEOUT_S, source_address=source, context=self._tls
+                machine.public, 465, name, timeout=caller.timeout_s, source_address=source, context=self._tls
             )
-        return smtplib.SMTP(machine.public, caller.port, name, _TIMEOUT_S, source)
+        return smtplib.SMTP(machine.public, caller.port, name, caller.timeout_s, source)
 
     def _greet(self, client: smtplib.SMTP, caller: Caller) -> None:
         _expect(client.ehlo())

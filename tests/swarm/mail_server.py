@@ -9,6 +9,7 @@ import asyncio
 import base64
 import contextlib
 import ssl
+import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final
@@ -19,6 +20,7 @@ from .network import node_at
 
 _END: Final = b"\r\n.\r\n"
 _READ_BYTES: Final = 1 << 20
+_GREYLIST_S: Final = 15.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,6 +41,7 @@ class MailServer:
     tls: ssl.SSLContext | None
     """None for the store, which speaks LMTP."""
     deferred: set[tuple[str, str]] = field(default_factory=set)
+    first_tries_s: dict[tuple[str, str], float] = field(default_factory=dict)
     sessions: dict[asyncio.StreamWriter, str] = field(default_factory=dict)
     """The node of each open connection."""
 
@@ -78,6 +81,8 @@ class MailServer:
                     return await connection.end("421 4.3.2 Shutting down")
                 case "RCPT" if not self._has(address):
                     say("550 5.1.1 No such mailbox")
+                case "RCPT" if kind_of(address) == "grey" and self._is_greylisted(node, address):
+                    say("450 4.2.0 Greylisted")
                 case "RCPT" if sender is not None:
                     mailboxes.append(address)
                     say("250 2.1.5 Ok")
@@ -98,7 +103,11 @@ class MailServer:
 
     def _has(self, address: str) -> bool:
         is_here = address.endswith(HOME) == (self.tls is None) or address.endswith(GUESTS)
-        return is_here and kind_of(address) in ("box", "later", "full", "postmaster")
+        return is_here and kind_of(address) in ("box", "later", "grey", "full", "postmaster")
+
+    def _is_greylisted(self, node: str, mailbox: str) -> bool:
+        now_s = time.monotonic()
+        return now_s < self.first_tries_s.setdefault((node, mailbox), now_s) + _GREYLIST_S
 
     def _store(self, content: bytes, sender: str, mailboxes: list[str], origin: Origin) -> str:
         replies = [self._reply(content, mailbox) for mailbox in mailboxes]

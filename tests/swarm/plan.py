@@ -17,6 +17,7 @@ SICKNESSES: Final = (
     *("stale page", "flipped page", "misdirected page", "hung disk", "hung database"),
     *("small MTU", "slow link", "one-way link", "no way out", "no resolver", "starved"),
 )
+STRAINS: Final = ("overload", "slow disks", "narrow links", "greylisting")
 ROLES: Final = ("leader", "follower")
 LANES: Final = {
     "nodes": ("kill minority", "freeze", "kill leader", "freeze leader", "kill all"),
@@ -80,9 +81,9 @@ class Plan:
     soak_count: int = 0
     """If not 0, the run has no faults and no operator, and ends after so many messages of 4 KB."""
     trial: str = ""
-    """If not empty, the run has default timeouts, no operator, and only this sickness."""
+    """If not empty, the run has default timeouts, no operator, and only this sickness or strain."""
     victim: str = ""
-    """Of the trial, one of `ROLES`."""
+    """Of that sickness: one of `ROLES`."""
     patience_s: float = PATIENCE_S
     arrival_s_max: float = ARRIVAL_S_MAX
 
@@ -140,7 +141,7 @@ def soak(seed: int, count: int) -> Plan:
     )
 
 
-def trial(kind: str, victim: str) -> Plan:
+def trial(kind: str, victim: str = "") -> Plan:
     """Return the plan for one row of the table."""
     return Plan(0, 0, 3, workers=0, filters=(), greylist_s=0, log_entries=0, source="files", trial=kind, victim=victim)
 

@@ -7,12 +7,27 @@ from __future__ import annotations
 
 import itertools
 import math
+import re
 from collections.abc import Callable, Iterator
 from typing import Final
 
 from .ledger import Ledger, Look, Sent, Sickness
 
 HEALTHY: Final = "Healthy"
+CAUSES: Final = {
+    "stale page": "database",
+    "flipped page": "database",
+    "misdirected page": "database",
+    "hung disk": "cannot write to its disk",
+    "hung database": "cannot update its database",
+    "small MTU": "drops large packets",
+    "slow link": "is very slow|is missing",
+    "one-way link": "is missing",
+    "no way out": "cannot reach",
+    "no resolver": "cannot reach",
+    "starved": "too little processor time",
+}
+"""By sickness, a pattern for the title of its trouble. A node whose answers do not arrive is "missing"."""
 
 
 def acceptance_s(ledger: Ledger, sickness: Sickness, node: str) -> float:
@@ -45,13 +60,13 @@ def arrival_s(ledger: Ledger, sickness: Sickness) -> float:
 def unnamed_s(sickness: Sickness, node: str) -> float:
     """Return the longest time for which the node's `status` hid the sickness.
 
-    A sound node has to name the sick one. The sick node only must not say that all is well.
+    A sound node has to name the sick one and the cause. The sick node only must not say that all is well.
     """
 
     def hides(look: Look) -> bool:
         if node == sickness.node:
             return look.headline.startswith(HEALTHY)
-        return not names(look, sickness.node)
+        return not names(look, sickness)
 
     spans = list(_spans(sickness, node, hides))
     return max((ended_s - began_s for began_s, ended_s in spans), default=0.0)
@@ -67,8 +82,13 @@ def falsely_ready_s(ledger: Ledger, sickness: Sickness, node: str) -> float:
     return longest_s
 
 
-def names(look: Look, node: str) -> bool:
-    return any(node in title for title in look.titles)
+def names(look: Look, sickness: Sickness) -> bool:
+    return any(is_diagnosis(title, sickness) for title in look.titles)
+
+
+def is_diagnosis(title: str, sickness: Sickness) -> bool:
+    """True if the title names the sick node and the cause."""
+    return sickness.node in title and re.search(CAUSES[sickness.kind], title) is not None
 
 
 def last_look(sickness: Sickness, node: str) -> Look:

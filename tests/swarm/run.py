@@ -38,16 +38,17 @@ from .ledger import Fate, Ledger, Usage
 from .lists import Lists
 from .mail import Mail
 from .operations import Operator
-from .plan import CHANGING_LANES, Plan, Step
+from .plan import CHANGING_LANES, STRAINS, Plan, Step
 from .settings import FIRST_DOCUMENT, FIRST_SECRETS, KEY
 from .sickness import Sicknesses
+from .strain import Strains
 
 _CLIENT_COUNT: Final = 12  # enough that some go on while others wait for a node that is cut off
 _CHANGES_CLIENT_COUNT: Final = 4  # beside a watcher at each node
 _SOAK_CLIENT_COUNT: Final = 72  # so that batches form
 _PROGRESS_S: Final = 30
 _SOAK_SEARCHES: Final = 500
-_TRIAL_SEARCHES: Final = 9
+_TRIAL_SEARCHES: Final = 3
 _REST_S: Final = 15  # idle connections to the far side are closed after 5 s
 
 
@@ -103,15 +104,18 @@ class Run:
             self._read_revisions()
             self.ledger.rest_after = self._at_rest()
             self._search()
-        for node in nodes:
-            with self._noting(f"stopping {node.name}"):
-                node.end(signal.SIGTERM)
-                until_blocking(lambda node=node: not node.processes(), "its children end")
-            node.read_log()
+        with ThreadPoolExecutor(len(nodes) if self._plan.trial else 1) as pool:  # a last node waits for a majority
+            list(pool.map(self._stop, nodes))
         self._far_side.wait_recorded()
         self._say(self._progress())
         if actions := sorted(Counter(self.ledger.actions).items()):
             self._say(", ".join(f"{count} x {action}" for action, count in actions))
+
+    def _stop(self, node: Node) -> None:
+        with self._noting(f"stopping {node.name}"):
+            node.end(signal.SIGTERM)
+            until_blocking(lambda: not node.processes(), "its children end")
+        node.read_log()
 
     def _swarm(self) -> None:
         end_s = time.monotonic() + self._plan.seconds
@@ -125,8 +129,12 @@ class Run:
 
     def _trial(self) -> None:
         self._cluster.wait_healthy()
-        step = Step(self._plan.trial, 0, 0, self._plan.seed)
-        self._say(f"{step.action}: {self._sicknesses.make_sick(step, is_leader=self._plan.victim == 'leader')}")
+        kind = self._plan.trial
+        if kind in STRAINS:
+            self._say(f"{kind}: {Strains(self._cluster, self._far_side, self._mail, self.ledger).inflict(kind)}")
+            return
+        victim = self._sicknesses.make_sick(Step(kind, 0, 0, self._plan.seed), is_leader=self._plan.victim == "leader")
+        self._say(f"{kind}: {victim}")
         self._cluster.insist("queue", "flush")  # what is left is a violation already, and need not wait for its retry
 
     def _soak(self) -> None:

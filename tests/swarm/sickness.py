@@ -21,7 +21,7 @@ from tests.rig.strace import attached, injecting
 from tests.rig.waiting import until_blocking
 
 from . import pages, recovery
-from .cluster import LIMIT_S, Cluster, Node
+from .cluster import Cluster, Node
 from .far_side import FarSide
 from .faults import Faults
 from .ledger import Ledger, Sickness
@@ -50,7 +50,7 @@ class Sicknesses:
     def make_sick(self, step: Step, *, is_leader: bool) -> str:
         with self._faults.alone():
             self._cluster.wait_ready()
-            leader = self._leader()
+            leader = self._cluster.wait_leader()
             node = leader if is_leader else next(x for x in self._cluster.beginning_at(step.pick) if x is not leader)
             sickness = Sickness(step.action, node.name, is_leader)
             recipients = self._far_side.new_mailboxes()
@@ -83,13 +83,6 @@ class Sicknesses:
     def _flush(self, node: Node) -> None:
         """Try once: whether the cluster can commit is for the checker to say."""
         self._cluster.command("queue", "flush", at=node)
-
-    def _leader(self) -> Node:
-        deadline_s = time.monotonic() + LIMIT_S
-        while (leader := self._cluster.leader()) is None:
-            assert time.monotonic() < deadline_s, "no node leads"
-            time.sleep(0.2)
-        return leader
 
     @contextlib.contextmanager
     def _sick(self, node: Node, sickness: Sickness, step: Step) -> Iterator[None]:
@@ -188,7 +181,7 @@ class Sicknesses:
             if node == sickness.node:
                 if look.headline.startswith(recovery.HEALTHY) or (look.is_ready and not accepts):
                     return False
-            elif not (accepts and recovery.names(look, sickness.node)):
+            elif not (accepts and recovery.names(look, sickness)):
                 return False
         return True
 

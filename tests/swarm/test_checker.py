@@ -14,7 +14,7 @@ from smtpraft.smtp.gate import NOT_CURRENT
 
 from .checker import RULES, violations
 from .descriptors import by_kind
-from .ledger import Change, Copy, Edit, Exit, Fate, Ledger, Look, Outage, Sent, Sickness, Usage
+from .ledger import Change, Copy, Edit, Exit, Fate, Ledger, Look, Outage, Sent, Sickness, Standing, Strain, Usage
 from .plan import LANES, choose
 
 Doctoring = Callable[[Ledger], object]
@@ -23,7 +23,7 @@ NODES: Final = ["mx1", "mx2", "mx3"]
 OPEN: Final = ["socket:[71]", "pipe:[72]", "/log/1.wal"]
 USERS, STRANGERS, NOTIFICATION = 0, 1, 4
 """Places in `copies`; the first two also in `sent`."""
-NAMED: Final = "The disk of mx3 hangs"
+NAMED: Final = "mx3 is stalled: it cannot write to its disk"
 
 
 def sound() -> Ledger:
@@ -161,6 +161,11 @@ def arrives(message_id: str, at_s: float) -> Doctoring:
     return change
 
 
+def strained(**changes: int) -> Doctoring:
+    before = [Standing(node, 3, 70, 5) for node in NODES]
+    return add("strains", Strain("overload", before, [*before[:2], dataclasses.replace(before[2], **changes)]))
+
+
 CASES: Final[dict[str, list[list[Doctoring]]]] = {
     "": [
         [],
@@ -181,6 +186,7 @@ CASES: Final[dict[str, list[list[Doctoring]]]] = {
         [revisions(7, 7, 7, 7)],
         [fate(Fate("", since_s=120)), replaced(120, 140, 160)],
         [edit("sent", USERS, objections=[f"{NOT_CURRENT} (RCPT eve@far)"])],
+        [strained()],
         [sick()],
         [sick(), add("exits", Exit("mx3", 210, 70))],
         [sick(), defers("mx1", 200, 204)],
@@ -191,6 +197,12 @@ CASES: Final[dict[str, list[list[Doctoring]]]] = {
         [sick(counts_from_s=240), says_healthy("mx1", 200, 248), arrives("<mx3 204>", 355)],
         [sick(counts_from_s=math.inf), says_healthy("mx1", 200, 400)],
         [again(USERS), outage("sick", "mx1", 101.5, 110)],
+    ],
+    "false_alarm": [
+        [strained(term=4)],
+        [strained(database_inode=71)],
+        [strained(moved_count=6)],
+        [strained(), edit("copies", USERS, node="mx2")],
     ],
     "sound_exit": [
         [add("exits", Exit("mx1", 210, 70))],
@@ -210,6 +222,7 @@ CASES: Final[dict[str, list[list[Doctoring]]]] = {
         [sick(), says_healthy("mx2", 300, 308)],
         [sick(), says_healthy("mx3", 200, 212)],
         [sick(), says("mx1", 200, 400, headline="mx2 is missing", titles=("mx2 is missing",))],
+        [sick(), says("mx1", 200, 400, headline="mx3 is missing", titles=("mx3 is missing",))],
         [sick(), defers("mx3", 200, 208)],
         [sick(), defers("mx1", 300, 308)],
     ],

@@ -1,4 +1,4 @@
-"""One minute of the swarm, and the short form of `--changes`. `python -m tests.swarm` runs other seeds, for longer."""
+"""One minute of the swarm, two with sick machines, and the short form of `--changes`. `__main__.py` runs others."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ pytestmark = [pytest.mark.swarm, pytest.mark.privileged, pytest.mark.nodes, pyte
 
 SEED: Final = 21
 CHANGES_SEED: Final = 200
+SICKNESS_SEED: Final = 1
 
 
 def test_the_promises_hold_with_everything_on_under_faults(tmp_path: Path) -> None:
@@ -28,6 +29,13 @@ def test_the_promises_hold_with_everything_on_under_faults(tmp_path: Path) -> No
 def test_all_nodes_follow_each_change_of_settings_under_faults(tmp_path: Path) -> None:
     plan = changing(CHANGES_SEED, 40)
     assert plan.source == "init", "choose another seed"
+    check(plan, tmp_path)
+
+
+@pytest.mark.slow
+def test_the_promises_hold_with_sick_machines_among_the_faults(tmp_path: Path) -> None:
+    plan = choose(SICKNESS_SEED, 120)
+    assert "sickness" in plan.lanes
     check(plan, tmp_path)
 
 
