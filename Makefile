@@ -20,7 +20,7 @@ export PIP_ROOT_USER_ACTION := ignore
 unexport PYTHONDONTWRITEBYTECODE
 
 CHECKS := lint site demo test test-nodes test-faults test-swarm test-slow test-internet test-parity test-ops test-distance \
-	test-scale test-power test-swarm-long test-soak simulate fuzz wheels deb
+	test-scale test-power test-sick test-swarm-long test-soak simulate fuzz wheels deb
 GROUPS := test interface bench peers lint ops release site
 # On uvloop the signal of pytest-timeout ends no test: faulthandler ends its process, and prints where it hung.
 BY_FILE := --dist loadfile --no-loadscope-reorder -o faulthandler_timeout=400 -o faulthandler_exit_on_timeout=true
@@ -28,7 +28,7 @@ BY_FILE := --dist loadfile --no-loadscope-reorder -o faulthandler_timeout=400 -o
 NODE_PROCESSES ?= 2
 
 .PHONY: $(CHECKS) test-aiosmtpd test-all rota lint-source simulate-again mail-programs ops-programs power-programs docs bench \
-	bench-peers bench-scale bench-distance lock clean
+	bench-peers bench-scale bench-distance bench-sick lock clean
 .DELETE_ON_ERROR:
 
 demo: .venv/.run
@@ -77,6 +77,11 @@ test-swarm: .venv/.test
 test-swarm-long: .venv/.test
 	@$(BIN)/python -m tests.swarm $(or $(strip $(ARGS)),--seed 1 --seeds 12 --seconds 300)
 	@$(if $(strip $(ARGS)),true,$(BIN)/python -m tests.swarm --changes 200)
+
+# Each kind of sick machine on the leader and on a follower, and the hard times that must raise no alarm: as root.
+test-sick: .venv/.test
+	@test "$$(id -u)" = 0 || { echo "make test-sick makes a network of its own: run it as root"; exit 1; }
+	@$(BIN)/python -m pytest -m slow tests/swarm/test_sick.py $(ARGS)
 
 # 200,000 messages through one cluster with everything on: memory, descriptors and threads must not grow.
 test-soak: .venv/.test
@@ -175,6 +180,10 @@ bench-scale:
 
 bench-distance:
 	@$(MAKE) --no-print-directory test-distance ARGS="--measure $(ARGS)"
+
+# The runs of test-sick as tables, with their times judged. ARGS='"hung disk" --on leader' is one row.
+bench-sick: .venv/.test
+	@$(BIN)/python -m tests.swarm.table $(or $(strip $(ARGS)),sicknesses strains)
 
 # Everything with peers beside it, as root on Debian: half an hour. ARGS=--quick, '--only real.mx,peers', '--write docs/performance.md'
 bench-peers: .venv/.peers
