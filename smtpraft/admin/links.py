@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, Final
 
 from msgspec import Struct
 
@@ -10,6 +10,8 @@ from smtpraft.admin.routes import AccessRole, Handlers, get
 from smtpraft.admin.views import choices, doc
 from smtpraft.cluster.base.queries import NO_ARGUMENTS, Members
 from smtpraft.cluster.operations.probe import FULL_BYTES, PROBE
+
+LINKS_S: Final = PROBE.timeout_s + 3  # a read first waits for the node to catch up
 
 
 class LinkView(Struct):
@@ -39,9 +41,9 @@ class LinkHandlers(Handlers):
     def __init__(self, members: Members) -> None:
         self._members = members
 
-    @get("/v1/links", AccessRole.READ)
+    @get("/v1/links", AccessRole.READ, timeout_s=LINKS_S)
     async def get_links(self) -> LinksView:
-        """Send a large frame over each link between the members. If one is faulty, this takes up to 11 s."""
+        """Send a large frame over each link between the members. If one is faulty, this takes several seconds."""
         answers = await self._members.ask_all(PROBE, NO_ARGUMENTS)
         return LinksView(
             [

@@ -11,20 +11,22 @@ import contextlib
 import errno
 import logging
 import os
+import sqlite3
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
 from smtpraft.admin.troubles.absence import EXITS, explain_exit
 from smtpraft.client.exits import CommandError, Exit
-from smtpraft.cluster import NodeStatus
+from smtpraft.cluster import NodeOptions, NodeStatus, Peer
 from smtpraft.cluster.base.addresses import parse_peer
 from smtpraft.cluster.network.handshake import ANY_CLUSTER, NodeIdentity
 from smtpraft.cluster.operations.discovery import CannotJoin
 from smtpraft.cluster.operations.identify import report_exit
+from smtpraft.cluster.state.sessions import Sessions
 from smtpraft.config import Config, ConfigError
 from smtpraft.consensus import LogConflict
-from smtpraft.errors import Fatal, NewerFormat
+from smtpraft.errors import Fatal, NewerFormat, SmtpRaftError
 from smtpraft.node.settings.loading import node_options
 from smtpraft.node.supervisor import PartDied
 from smtpraft.node.workers.pool import WorkersFailed
@@ -107,19 +109,32 @@ def cause_of(error: BaseException) -> str:
 
 
 async def report(error: BaseException, config: Config, secret: bytes | None, status: NodeStatus | None) -> None:
-    """Tell the members why this node stops. Without a `status`, the node knows only those in its configuration."""
+    """Tell the members why this node stops. There is no `status` if its start failed early."""
     cause = cause_of(error)
     if (known := explain_exit(config.node.id, cause)).strands_mail:
         log.error("%s %s", known.cause, known.remedy.replace("DATA_DIR", config.node.data_dir))
     try:
         options = node_options(config, secret)
-        peers = [parse_peer(f"{peer.id}={peer.address}") for peer in status.peers] if status else options.peers
+        peers = [parse_peer(f"{peer.id}={peer.address}") for peer in status.peers] if status else []
     except ConfigError:
         return
+    peers = peers or await asyncio.to_thread(_stored_peers, options) or list(options.peers)
     addresses = {(peer.host, peer.port) for peer in peers} or set(options.join)
     cluster_id = bytes.fromhex(status.cluster_id) if status else ANY_CLUSTER
     me = NodeIdentity(options.node_id, cluster_id, 0, secret, requires_tls=options.requires_tls)
     await asyncio.gather(*(report_exit(me, cause, host, port, REPORT_S) for host, port in addresses))
+
+
+def _stored_peers(options: NodeOptions) -> list[Peer]:
+    """Return the other members as of the database's last checkpoint, or none. No file is locked or changed."""
+    uri = Path(options.data_dir, "spool", "queue.db").as_uri()
+    try:
+        with contextlib.closing(sqlite3.connect(f"{uri}?mode=ro&immutable=1", uri=True)) as database:
+            (notes,) = database.execute("SELECT notes FROM meta").fetchone()
+        members = Sessions.decode(notes).members.by_id.values()
+    except (sqlite3.Error, SmtpRaftError, TypeError, ValueError):
+        return []
+    return [member.peer for member in members if member.id != options.node_id]
 
 
 def _is_of_disk(error: OSError) -> bool:

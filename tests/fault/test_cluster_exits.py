@@ -46,13 +46,15 @@ async def test_the_others_say_why_a_node_does_not_start_or_is_refused(directory:
     async with Stage(directory, settings=PATIENT, expected=("identity.json", "cannot listen")) as stage:
         cluster = stage.cluster
         first, _, last = cluster.nodes
-        stage.kill(last)
+        await wait_level(cluster)
+        await stop(stage, last)
         await wait_told(cluster, first, f"{last.id} does not answer")
 
         identity = last.directory / "data" / "identity.json"
         whole = identity.read_bytes()
         identity.write_bytes(whole[:-1])
-        assert (await cluster.fails_to_start(last))[0] == Exit.CONFIG
+        code, _ = await cluster.fails_to_start(last, CLUSTER__PEERS="[]")  # as after `init`
+        assert code == Exit.CONFIG
         await wait_told(cluster, first, f"{last.id} stopped with IdentityMismatch")
         identity.write_bytes(whole)
 

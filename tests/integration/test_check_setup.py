@@ -270,7 +270,7 @@ async def faults_of_nodes(site: Site) -> None:
     await site.expect(
         1,
         ("WARNING cluster", "mx3 does not answer at 127.0.0.1:5003", "`systemctl start smtpraft@mx3`"),
-        *((f"UNKNOWN {topic}", "mx3") for topic in ("clocks", "certificate", "dns", "ports")),
+        *((f"UNKNOWN {topic}", "mx3") for topic in ("clocks", "certificate", "dns", "ports", "links")),
     )
 
 

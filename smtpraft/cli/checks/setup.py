@@ -16,6 +16,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
+from smtpraft.admin.links import LINKS_S
 from smtpraft.admin.troubles.certificates import ExpiryLimits, certificate_faults, time_left
 from smtpraft.admin.troubles.findings import CheckFinding, CheckLevel, critical, ok, unknown, warning, worst_level
 from smtpraft.cli.checks import members, ports, servers
@@ -33,7 +34,6 @@ from smtpraft.client.api import ApiClient, EndpointError
 from smtpraft.client.exits import CommandError
 from smtpraft.client.local_node import config_files, unit_variables
 from smtpraft.client.output import print_json, print_rows, printable
-from smtpraft.cluster.operations.probe import PROBE
 from smtpraft.mail.mailbox import canonical_address
 from smtpraft.node.preflight import clock_problem, trust_warning
 
@@ -204,7 +204,7 @@ class _Checkup:
         return [critical(f"the node does not run ({self._api.failure}); start it with {start}")]
 
     async def _links(self) -> Findings:
-        timeout_s = max(self._api.arguments.command_timeout, PROBE.timeout_s + 1)
+        timeout_s = max(self._api.arguments.command_timeout, LINKS_S)
         api = _LocalApi(Namespace(**vars(self._api.arguments) | {"command_timeout": timeout_s}))
         if view := await asyncio.to_thread(api.get, "/v1/links"):
             return members.link_findings(view)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import inspect
 import re
 from collections.abc import Iterator
 from typing import Any
@@ -131,7 +132,7 @@ def syntax() -> Iterator[tuple[str, ast.AST]]:
 def test_every_kind_of_fatal_error_has_its_remedy_and_its_row() -> None:
     classes = [node for _, node in syntax() if isinstance(node, ast.ClassDef)]
     kinds = {each.name for each in classes if {Fatal.__name__, "CommandError"} & set(map(ast.unparse, each.bases))}
-    caught = ast.parse((ROOT / "smtpraft/node/exits.py").read_text("utf-8"))
+    caught = ast.parse(inspect.getsource(exits.start_errors))
     for handler in ast.walk(caught):
         if isinstance(handler, ast.ExceptHandler):
             kinds |= set(re.findall(r"\w+", ast.unparse(handler.type)))  # type: ignore[arg-type]

@@ -13,7 +13,7 @@ from smtpraft.admin.troubles.findings import CheckLevel, critical, ok, unknown, 
 from smtpraft.cli import main
 from smtpraft.cli.checks import setup
 from smtpraft.cli.checks.logins import login_findings
-from smtpraft.cli.checks.members import compared_clocks, compared_settings, trouble_findings
+from smtpraft.cli.checks.members import compared_clocks, compared_settings, link_findings, trouble_findings
 from smtpraft.cli.checks.servers import route_findings
 from smtpraft.client import local_node
 from smtpraft.config import AuthSettings, Config, DeliverySettings, RouteSettings
@@ -138,3 +138,15 @@ def test_the_overview_of_a_node_without_troubles_of_its_own_is_judged_by_the_sam
     assert (topic, disk.level, missing.level) == ("cluster", CheckLevel.CRITICAL, CheckLevel.WARNING)
     assert disk.text.startswith("The disk of b is full")
     assert "c does not answer at c:5000" in missing.text
+
+
+def test_a_link_that_carries_only_small_packets_is_named_with_its_mtu() -> None:
+    there = {"sender": "a", "receiver": "b", "state": "small", "packet_bytes_max": 1400}
+    back = {"sender": "b", "receiver": "a", "state": "unknown"}
+    small, silent = link_findings({"links": [there, back]})
+    assert (small.level.name, silent.level.name) == ("CRITICAL", "UNKNOWN")
+    assert small.text.startswith("from a to b, packets of about 1400 bytes arrive")
+    assert "mtu 1400" in small.text
+    assert "from b to a" in silent.text
+    assert link_findings({"links": [there | {"state": "ok"}]}) == [ok("large frames pass between all nodes")]
+    assert link_findings({"links": []}) == []
