@@ -18,8 +18,8 @@ from smtpraft.cluster import Node, NodeId
 from smtpraft.cluster.base import envelope
 from smtpraft.fastlog import crc32c
 from smtpraft.node.settings.loading import load, node_options, read_secrets
-from smtpraft.spool.database.store import FORMAT
-from smtpraft.spool.database.sums import row_sum
+from smtpraft.spool.database.store import FORMAT, meta_sum
+from smtpraft.spool.database.total import has_total
 from smtpraft.spool.machine import SpoolMachine
 from smtpraft.storage.hard_state_copy import SLOT_BYTES
 from smtpraft.storage.segments.segment import (
@@ -83,7 +83,8 @@ def newer_notes(data: Path) -> str:
     notes = msgspec.msgpack.decode(row[-1])
     assert notes[0] <= NOTES
     changed = (*row[:-1], msgspec.msgpack.encode([NOTES + 1, *notes[1:]]))
-    connection.execute("UPDATE meta SET notes = ?, sum = ?", (changed[-1], row_sum(changed)))
+    checksum = meta_sum(changed, has_total(connection.cursor()))
+    connection.execute("UPDATE meta SET notes = ?, sum = ?", (changed[-1], checksum))
     connection.close()
     return f"has format {NOTES + 1}; this program knows 1 to {NOTES}"
 

@@ -283,7 +283,7 @@ class Store:
     ) -> None:
         columns = (applied_index, stamp_ms, digest, point[0], point[1], counters, notes)
         self._cursor.execute(
-            _SET_META_AND_TOTAL if self.has_total else _SET_META, (*columns, _meta_sum(columns, self.has_total))
+            _SET_META_AND_TOTAL if self.has_total else _SET_META, (*columns, meta_sum(columns, self.has_total))
         )
 
     # Messages
@@ -500,14 +500,15 @@ def read_meta(cursor: apsw.Cursor) -> Meta:
     if len(rows) != 1:
         raise CorruptRow(f"table meta has {len(rows)} rows")
     *columns, copied_index, found, copied = rows[0]
-    allowed = {_meta_sum(columns, True)} if has_total(cursor) else {_meta_sum(columns, False), None}
+    allowed = {meta_sum(columns, True)} if has_total(cursor) else {meta_sum(columns, False), None}
     if found in allowed and copied in {None, row_sum((copied_index,))}:
         with contextlib.suppress(msgspec.ValidationError):
             return msgspec.convert((*columns, copied_index), Meta)
     raise CorruptRow("table meta is not what was written")
 
 
-def _meta_sum(columns: Sequence[object], with_total: bool) -> int:
+def meta_sum(columns: Sequence[object], with_total: bool) -> int:
+    """Return the checksum of the row of `meta`; see `sums`."""
     return row_sum((*columns, FORMAT_WITH_TOTAL) if with_total else columns)
 
 
