@@ -45,7 +45,13 @@ class StatusNode(Protocol):
 
     async def read_index(self, *, deadline_s: float = 10.0) -> int: ...
 
-    def snapshot(self) -> AbstractAsyncContextManager[Copy]: ...
+    def snapshot(self, *, force: bool = False) -> AbstractAsyncContextManager[Copy]: ...
+
+
+class SnapshotQuery(Struct):
+    """The query of `/v1/snapshot`."""
+
+    force: Annotated[str, choices("0", "1"), doc("1: also if the database is in dispute, or has a wrong total.")] = "0"
 
 
 class ReadyQuery(Struct):
@@ -284,11 +290,11 @@ class StatusHandlers(Handlers):
         return web.Response(body=text, headers={"Content-Type": CONTENT_TYPE})
 
     @get("/v1/snapshot", AccessRole.OPERATE, answers={200: {_BINARY: bytes}}, errors=(409,), timeout_s=None)
-    async def get_snapshot(self, request: web.Request) -> web.StreamResponse:
+    async def get_snapshot(self, request: web.Request, query: SnapshotQuery) -> web.StreamResponse:
         """Download the whole replicated state as a file, as `smtpraft snapshot save` does."""
         if request.method == "HEAD":  # RFC 9110 §9.3.2; the length is unknown until the snapshot is made
             return web.Response(headers={"Content-Type": _BINARY})
-        async with self.node.snapshot() as copy:
+        async with self.node.snapshot(force=query.force == "1") as copy:
             log.info("snapshot asked for index=%d bytes=%d", copy.info.index, copy.info.size_bytes)
             header = encode_file_header(copy.info)
             response = web.StreamResponse(headers={"Content-Type": _BINARY})

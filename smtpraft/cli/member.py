@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from argparse import Namespace
-from typing import Final
+from typing import Final, cast
 
 from smtpraft.client.api import ApiClient, HttpResponse, Json, warn_stale
 from smtpraft.client.exits import CommandError, Exit
@@ -17,6 +17,7 @@ _IN_DNS: Final = (
 _LASTING_REFUSALS: Final = (
     (r"is not a member; the members are", Exit.NO_SUCH),
     (r"the same node twice|has the address|at \S+ is \S+, not |Name the address of its cluster\.listen", Exit.USAGE),
+    (r"is already rebuilding|old databases: delete", Exit.FAILED),
     (r"is a (member|voter) already|nothing to replace|is a member with another data directory", Exit.FAILED),
     (r"leaves one copy|one failure from loss: of \d+ voters then, \d+ must be there \(", Exit.FAILED),
     (r"belongs to cluster|with the data directory that it has|does not accept peer connections", Exit.CONFIG),
@@ -75,6 +76,33 @@ def change(client: ApiClient, arguments: Namespace) -> int:
             what = f"Removed {names}; it stops by itself if it runs\n{in_dns}"
     print(what)
     return Exit.OK
+
+
+def rebuild(client: ApiClient, arguments: Namespace) -> int:
+    """Tell a node to give up its database, and to rebuild it."""
+    facts = _repair(client, "rebuild", {"node": arguments.node})
+    if arguments.write_out == "json":
+        print_json(facts)
+    else:
+        print(f"{arguments.node} now copies its database, and exits. It rebuilds the database at its next start.")
+    return Exit.OK
+
+
+def recompute(client: ApiClient, arguments: Namespace) -> int:
+    """Tell all nodes whose total is wrong to accept their databases as they are."""
+    facts = _repair(client, "recompute", {})
+    done, missing = (", ".join(map(str, cast(list[object], facts[name]))) for name in ("nodes", "missing"))
+    if arguments.write_out == "json":
+        print_json(facts)
+    else:
+        print(printable(f"Recomputed the total on {done}" if done else "No node that answered has a wrong total"))
+    if missing:
+        raise CommandError(Exit.TEMPFAIL, f"not done on {missing}", "see `smtpraft status`, and run this again")
+    return Exit.OK
+
+
+def _repair(client: ApiClient, operation: str, body: Json) -> Json:
+    return _facts(client.request_once("POST", f"/v1/members/{operation}", body))
 
 
 def _dns_advice(client: ApiClient, node: str) -> str:

@@ -22,6 +22,7 @@ from smtpraft.cluster.base.clock import passed_s
 from smtpraft.cluster.base.durations import COMMIT_BUCKETS_S, Durations
 from smtpraft.cluster.base.machine import StateDamaged, StateMachine
 from smtpraft.cluster.base.queries import NO_ARGUMENTS, Answer, Answers, Query, Request
+from smtpraft.cluster.base.repairs import StateReport
 from smtpraft.cluster.base.settings import NodeOptions
 from smtpraft.cluster.base.status import NodeStatus, PeerStatus
 from smtpraft.cluster.commands.lane import Lane
@@ -182,6 +183,7 @@ class Node:
         clock.on_set = self._publish_time
         if not self.member_facts.knows(timekeeping.CLOCK.name):
             self.serve(timekeeping.CLOCK, clock.answer)
+        driver.healing.attach(self.member_facts)
         self._started = True
 
     def _publish_time(self) -> None:
@@ -369,15 +371,17 @@ class Node:
         return self._command_of(index, fastlog.decode_entries(self._driver.read_entries_blocking(index, index))[0][4])
 
     @asynccontextmanager
-    async def snapshot(self) -> AsyncIterator[Copy]:
+    async def snapshot(self, *, force: bool = False) -> AsyncIterator[Copy]:
         """Write a snapshot of this node's current state to a file, which is removed when the context ends.
+
+        Without `force`, there is none of a state that differs from another member's, until a majority has decided.
 
         Raises:
             SnapshotUnavailable: a snapshot cannot be made now.
             Stopped: the node is not running.
         """
         self._check_running()
-        async with self._driver.snapshots.fresh() as copy:
+        async with self._driver.snapshots.fresh(force=force) as copy:
             yield copy
 
     def damaged(self, error: StateDamaged) -> None:
@@ -387,6 +391,15 @@ class Node:
         """
         if self._started:
             self._driver.damaged(error)
+
+    def compare_digests(self) -> None:
+        """Compare this node's state with the other members', in the background. Heartbeats miss the last entries."""
+        if self._is_running():
+            self._driver.healing.compare()
+
+    def state_report(self) -> StateReport:
+        """Return whether this node's state is damaged or in dispute, or was rebuilt recently."""
+        return self._driver.healing.report()
 
     def jumped_since(self, stamp_ms: int) -> int:
         """Return how many ms of cluster time since `stamp_ms` were skipped, by a clock jump or a full outage."""

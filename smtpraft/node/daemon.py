@@ -29,6 +29,7 @@ from smtpraft.admin.certificates import NodeCertificates
 from smtpraft.admin.identities import Identities
 from smtpraft.admin.loglevel import LogLevel
 from smtpraft.admin.metrics import build_info, history_metrics, queue_metrics, raft_metrics, readiness_metrics
+from smtpraft.admin.repairs import RepairHandlers
 from smtpraft.admin.routes import Route
 from smtpraft.admin.server import Admin
 from smtpraft.admin.service.backups import BackupHandlers
@@ -244,6 +245,7 @@ class Daemon:
             self._certificates.prepare_acme(config, self.node)
             self.machine.read_entry = self.node.read_entry_blocking
             self.machine.on_damage = self.node.damaged
+            self.machine.on_scrubbed = self.node.compare_digests
             self.client = SpoolClient(self.node, self.machine, level=lambda: self.node.level)
             self.history = NodeHistory(config, self._data_dir, self.node, self.machine, self.client)
             self.keys = KeyValues(self.node, self.machine)
@@ -313,6 +315,7 @@ class Daemon:
                     *self.identities.routes(),
                     *InvitationHandlers(invitations, self.mail.document, self.client.to_wall_ms).routes(),
                     *certificates.routes(),
+                    *RepairHandlers(self.node, lambda: [str(each["id"]) for each in self.node.members()]).routes(),
                     *self._secret_routes(),
                     *DomainChangeHandlers(self.mail.document, self.mail.dkim_keys, self.monitoring.check_dns).routes(),
                     *self.mail.accounts.routes(),

@@ -23,6 +23,7 @@ from smtpraft.cluster.base.machine import Applied, Command, Item, NodeDown, Node
 from smtpraft.features import Feature
 from smtpraft.spool.commands import OF_NAMED_MESSAGES, NewerCommand
 from smtpraft.spool.counters import decode_counters
+from smtpraft.spool.database.aside import STAND_IN_SUFFIX, only_put_aside, remove_stand_in
 from smtpraft.spool.database.checkpointer import Checkpointer
 from smtpraft.spool.database.reader import Reader
 from smtpraft.spool.database.snapshot import group_parts, put_bodies, replace_database, write_copy
@@ -127,7 +128,7 @@ class SpoolMachine:
                 self._verifier.verify_start(checks_total=not self.accepts_wrong_total)
                 needed = self._store.needed_from(meta.copied_index)
                 self._restore()
-                self.reader.open()
+                self.reader.open(self._store.path)
                 self._checkpointer.open()
         except BaseException:
             self._release_file()
@@ -425,7 +426,7 @@ class SpoolMachine:
     def give_back_room(self) -> None:
         """Free disk space: release the database's free pages, and delete any damaged database kept for inspection."""
         shrink(self._store)
-        forget_damaged(self._path)
+        forget_damaged(self._store.path)  # nothing while a stand-in is in use
 
     def write_snapshot(self, path: str, *, force: bool = False) -> Applied:
         """Write the applied state, including the bodies of all queued messages, to the new file `path`.
@@ -452,8 +453,30 @@ class SpoolMachine:
     def install_snapshot(self, path: str) -> None:
         """Replace the database with the snapshot file at `path`. The caller then calls `open`; see `StateMachine`."""
         self._release_file()
+        if self._store.path != self._path:
+            self.use_stand_in(False)
+            self.condemn("replaced by a snapshot").put_aside()
         replace_database(self._path, path)
         self._installed = True
+
+    def use_stand_in(self, is_used: bool) -> None:
+        """Switch to an empty database, or back to the real one. The caller then calls `open`; see `VerifiedMachine`."""
+        self._release_file()
+        remove_stand_in(self._path)
+        path = self._path + STAND_IN_SUFFIX if is_used else self._path
+        self._store = Store(path)
+        self._verifier = Verifier(path, gently=self._background)
+        self._checkpointer = Checkpointer(path, background=self._background)
+        self._installed = not is_used
+
+    def condemn(self, reason: str) -> SpoolDamaged:
+        """Return an error that declares the database damaged, although it may pass verification."""
+        return SpoolDamaged(self._path, reason)
+
+    def only_put_aside(self) -> list[str]:
+        """Return the ids of the messages that only the database that was put aside knows. Raises OSError."""
+        with _translate_failure(self._path):
+            return only_put_aside(self._path)
 
     def digest(self) -> tuple[int, int]:
         """Return (index, first 8 bytes of the digest) at the last applied index that is a multiple of 64, or (0, 0)."""

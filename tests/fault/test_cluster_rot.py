@@ -10,23 +10,25 @@ import asyncio
 import itertools
 import shutil
 from collections import Counter
-from collections.abc import Iterable, Iterator
-from contextlib import closing, suppress
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Final
 
-import apsw
 import pytest
 
+from smtpraft.client.api import ApiClient
 from smtpraft.demo.nodes import DemoNode
-from smtpraft.spool.database.scrub import check_all
 from smtpraft.spool.database.store import DAMAGE, Store
+from smtpraft.spool.database.verify import Verifier
+from smtpraft.spool.digest import POINT_INTERVAL
 from smtpraft.spool.errors import SpoolDamaged
 from tests.rig.cluster.commands import run
 from tests.rig.cluster.load import small_messages
-from tests.rig.cluster.nodes import PATIENT, Stage, log_of
-from tests.rig.waiting import until
+from tests.rig.cluster.nodes import Stage, log_of
+from tests.rig.waiting import LIMIT_S, until
 
 from .figures import Figures
 
@@ -96,16 +98,43 @@ def damage(path: Path, random: Random, older: Path) -> str:
 
 
 def rotten(node: DemoNode) -> bool:
-    """Is there anything in its database that nobody has read yet, and that is not what was written?"""
-    connection = apsw.Connection(str(data_of(node) / "spool" / "queue.db"), flags=apsw.SQLITE_OPEN_READONLY)
+    """True if the node's database has damage that only the scrub would find."""
     try:
-        with connection:
-            check_all(connection.cursor(), lambda: None)
-    except DAMAGE:
+        Verifier(str(data_of(node) / "spool" / "queue.db"), gently=False).verify(lambda: None)
+    except (*DAMAGE, SpoolDamaged):
         return True
-    finally:
-        connection.close()
     return False
+
+
+async def lead(stage: Stage, node: DemoNode) -> None:
+    """Make `node` the leader."""
+
+    async def leads() -> bool:
+        leader = await stage.cluster.leader()
+        if leader is not node:
+            await run(leader, "leader", "transfer", node.id)
+        return leader is node
+
+    await until(leads, f"{node.id} leads")
+
+
+async def change_people(node: DemoNode, seed: int) -> None:
+    """Add an account and change an alias, so that the pages of records differ from their older copies."""
+    ask = partial(ApiClient([], timeout_s=LIMIT_S).ask, f"127.0.0.1:{node.admin_port}", "POST")
+    for path, body in (
+        ("/v1/users/add", {"name": f"user{seed}@example.org", "password": "a long password"}),
+        ("/v1/aliases/put", {"name": "sales@example.org", "targets": [f"user{seed}@example.org"]}),
+    ):
+        answer = await asyncio.to_thread(ask, path, body)
+        assert answer.status == 200, answer.body
+
+
+async def check_people(stage: Stage, seed: int) -> None:
+    """Fail unless all nodes list the same accounts and aliases, with the changes of `change_people`."""
+    for path in ("/v1/users", "/v1/aliases"):
+        lists = [await stage.cluster.ask(node, path) for node in stage.cluster.nodes]
+        assert lists == lists[:1] * len(lists)
+        assert f"user{seed}@example.org".encode() in lists[0]
 
 
 async def newest_applied(stage: Stage) -> int:
@@ -117,8 +146,7 @@ async def newest_applied(stage: Stage) -> int:
 async def whole(stage: Stage, node: DemoNode, index: int) -> bool:
     """Does it take part, with all that the others had when it was started? Or has it ended?"""
     for other in stage.cluster.others(node):
-        if not other.running:  # damage of an earlier round was read only now: as a service manager would
-            stage.cluster.launch(other)
+        assert other.running, f"{other.id} has no damage, and has ended"
     if not node.running:
         return True
     status = await asyncio.to_thread(node.status)
@@ -139,18 +167,21 @@ async def test_a_node_heals_or_refuses_wherever_its_disk_was_damaged(
 ) -> None:
     """Mail waits in the queue all the time, so what is damaged is what will be delivered at the end."""
     outcomes: Counter[str] = Counter()
-    async with Stage(directory, settings=SETTINGS, expected=(" ERROR ", "Traceback")) as stage:
+    settings = SETTINGS | {"SMTP__LOCAL_DOMAINS": "example.org"}
+    async with Stage(directory, settings=settings, expected=(" ERROR ", "Traceback")) as stage:
         await stage.witness.close()
         async with stage.load(messages=small_messages()) as load:
             await load.wait_acknowledged(150)
             await load.finish()
         for seed in range(first, first + CHUNK):
             random = Random(seed)
-            victim = random.choice(stage.cluster.nodes)
+            leader = await stage.cluster.leader()
+            victim = leader if seed % 2 else random.choice(stage.cluster.others(leader))
             older = directory / "older"
             shutil.rmtree(older, ignore_errors=True)
             # The node runs, and renames and removes files of its own meanwhile.
             shutil.copytree(data_of(victim), older, ignore=sockets, copy_function=copy_if_there)
+            await change_people(victim, seed)
             others = stage.cluster.others(victim)
             if random.random() < 0.5:
                 (outage,) = stage.kill(victim)
@@ -178,8 +209,13 @@ async def test_a_node_heals_or_refuses_wherever_its_disk_was_damaged(
                     SpoolDamaged(str(data_of(victim) / "spool" / "queue.db"), "found by the scrub").note()
                     outcome = await start_again(stage, victim, f"seed {seed}: {did}, noted")
                 outcomes[outcome] += 1
+                if victim is leader:  # a wrong leader would harm the others
+                    await lead(stage, victim)
+                    await load.wait_acknowledged(POINT_INTERVAL)
                 await load.finish()
+            assert all(node.running for node in others)
             await stage.restart(outage) if not victim.running else None
+            await check_people(stage, seed)
         await stage.witness.open()
         await stage.settle()
         stage.journal.check_mail()
@@ -207,60 +243,9 @@ async def start_again(stage: Stage, node: DemoNode, what: str) -> str:
         assert code in {69, 70, 78}, f"{what}: exit status {code}\n{said[-3000:]}"
         assert "AssertionError" not in said, f"{what}\n{said[-3000:]}"
         assert said.strip(), f"{what}: it ends without a word"
-        if "state diverged" in said and what.endswith("stale spool/queue.db"):  # an old page has valid checksums
-            rebuild_database(node)
-            assert await start_again(stage, node, f"{what}, moved aside") != "refuses"
-            return "rebuilt by hand"
         if start and "Traceback" not in said:
             return "refuses"
     raise AssertionError(f"{what}: it starts and ends again and again\n{node.log_tail(40)}")
-
-
-def rebuild_database(node: DemoNode) -> None:
-    """Apply the manual's cure for `state diverged`."""
-    shutil.rmtree(data_of(node) / "spool")
-
-
-async def test_a_node_whose_database_lost_a_write_stops_and_can_be_rebuilt(directory: Path) -> None:
-    """The old rows have valid checksums, so only the comparison with the leader finds them."""
-
-    def execute(statement: str, rows: Iterable[tuple] = ((),)) -> list[tuple]:
-        with closing(apsw.Connection(str(data_of(victim) / "spool" / "queue.db"))) as connection:
-            return list(connection.executemany(statement, rows))
-
-    async def is_attempted_again() -> bool:
-        assert (await run(leader, "queue", "flush")).returncode == 0
-        return execute(attempts) > before
-
-    attempts = "SELECT sum(attempts) FROM recipients"
-    async with Stage(directory, settings=SETTINGS | PATIENT, expected=(" ERROR ", "Traceback")) as stage:
-        await stage.witness.close()
-        async with stage.load(messages=large_messages()) as load:
-            await load.wait_acknowledged(300)
-            await until(lambda: compacted(stage), "the logs are compacted")
-            await load.finish()
-        leader = await stage.cluster.leader()
-        victim = stage.cluster.others(leader)[0]
-        index = await newest_applied(stage)
-        await until(lambda: whole(stage, victim, index), "it has all messages")
-        old_rows, before = execute("SELECT * FROM recipients"), execute(attempts)
-        await until(is_attempted_again, "a recipient's row changes")
-        stage.kill(victim)
-        execute(f"REPLACE INTO recipients VALUES ({','.join('?' * len(old_rows[0]))})", old_rows)  # noqa: S608
-        assert not rotten(victim)
-
-        stage.cluster.launch(victim)
-        await until(lambda: whole(stage, victim, index), "it starts")  # before the leader's log moves past it
-        await stage.witness.open()
-        assert (await run(leader, "queue", "flush")).returncode == 0
-        async with stage.load(stage.cluster.others(victim), messages=small_messages()) as load:
-            await until(lambda: not victim.running, "it stops")
-            assert "state diverged" in log_of(victim)
-            rebuild_database(victim)
-            assert await start_again(stage, victim, "without its database") != "refuses"
-            await load.finish()
-        await stage.settle()
-        stage.journal.check_mail()
 
 
 async def test_a_node_whose_database_lost_the_copies_it_had_made_gets_them_again(directory: Path) -> None:
@@ -312,35 +297,6 @@ async def test_a_node_with_a_damaged_install_marker_recovers_from_the_others(dir
         await stage.witness.open()
         await stage.settle()
         stage.journal.check_mail()
-
-
-async def test_a_majority_whose_databases_are_damaged_stops_and_keeps_its_logs(directory: Path) -> None:
-    """What their logs have forgotten only the third may have; what that lacks may be in theirs: so they are kept."""
-    async with Stage(directory, settings=SETTINGS, expected=(" ERROR ", "Traceback")) as stage:
-        await stage.witness.close()
-        async with stage.load(messages=large_messages()) as load:
-            await load.wait_acknowledged(300)
-            await until(lambda: compacted(stage), "the logs are compacted")
-            await load.finish()
-        stage.terminate(*stage.cluster.nodes)  # so that SQLite's own log is gone, and hides nothing
-        for node in stage.cluster.nodes:
-            assert node.process is not None
-            await asyncio.to_thread(node.process.wait, 30)
-        victims, whole_one = stage.cluster.nodes[:2], stage.cluster.nodes[2]
-        for node in victims:
-            with (data_of(node) / "spool" / "queue.db").open("r+b") as file:
-                file.seek(100)
-                file.write(bytes(2000))
-        for node in stage.cluster.nodes:
-            stage.cluster.launch(node)
-        for node in victims:
-            await until(lambda node=node: "If a majority of the members lost" in log_of(node), "it says so")
-            assert list((data_of(node) / "wal").glob("*.lost"))
-            assert (data_of(node) / "spool" / "queue.db.damaged").exists()
-        for _, status in await stage.cluster.statuses():
-            assert status is not None
-            assert status["role"] != "leader"
-        assert not await asyncio.to_thread(whole_one.ready)
 
 
 def compacted(stage: Stage) -> bool:

@@ -65,6 +65,8 @@ UNMAKING: Final = (
     ("/v1/secrets/rekey", {"secret": "c2Vj" * 8}, 403),
     ("/v1/secrets/rekey/finish", {}, 403),
     ("/v1/members/promote", {"node": "nobody"}, 409),
+    ("/v1/members/rebuild", {"node": "nobody"}, 409),
+    ("/v1/members/recompute", {}, 200),
     ("/v1/certificates/renew", {}, 409),
     ("/v1/config", {"text": ""}, 409),
     *((f"/v1/domains/{change}", {"name": "example.net"}, 409) for change in ("add", "remove")),

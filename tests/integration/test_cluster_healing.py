@@ -6,12 +6,13 @@ import asyncio
 import logging
 from collections import Counter
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from random import Random
 
 import pytest
 
-from smtpraft.cluster import Node, NodeOptions, Peer
+from smtpraft.cluster import Node, NodeOptions, Peer, SmtpRaftError
 from smtpraft.cluster.base.settings import derive_cluster_id
 from smtpraft.cluster.state import log_loss
 from smtpraft.cluster.state.log_loss import Abstention
@@ -235,7 +236,7 @@ async def test_a_rolled_back_disk_is_recorded_before_the_node_exits(tmp_path: Pa
 
 @pytest.mark.nodes
 async def test_a_state_machine_that_was_lost_comes_back_as_a_snapshot(tmp_path: Path) -> None:
-    """What it would need of its own log is compacted."""
+    """What it would need of its own log is compacted. It keeps that log and its vote, so it needs no third node."""
     cluster = Cluster(tmp_path, 3, max_log_entries=10, snapshot_threshold=10)
     await cluster.start_all()
     told: list[int] = []
@@ -248,10 +249,34 @@ async def test_a_state_machine_that_was_lost_comes_back_as_a_snapshot(tmp_path: 
     await cluster.stop(N1)
     for suffix in ("", "-wal", "-shm"):
         (tmp_path / f"n1.db{suffix}").unlink(missing_ok=True)
+    await cluster.stop(N3)
     node = await cluster.start(N1)
-    assert node.status().abstains
-    await until(lambda: not node.status().abstains)
+    assert not node.status().abstains
+    assert node.status().first_index > 20
+    await load(cluster, 5, told)
     await holds(cluster, N1, told)
+    await until(lambda: "it is damaged, or lost" in node.state_report().rebuilt)
+    await cluster.close()
+
+
+@pytest.mark.nodes
+@pytest.mark.parametrize("leads", [True, False])
+async def test_only_the_node_that_a_majority_outvotes_stops(tmp_path: Path, leads: bool) -> None:
+    """A library user's machine cannot be rebuilt without its owner."""
+    cluster = Cluster(tmp_path, 3, election_timeout_ms=1000, lease_ms=10_000)
+    await cluster.start_all()
+    leader = await cluster.leader()
+    wrong = leader if leads else next(node for node in cluster.nodes.values() if node is not leader)
+    for node_id, machine in cluster.machines.items():
+        digest = 1 if node_id == wrong.id else 2
+        vars(machine).update(digest=lambda digest=digest: (1, digest), digest_at={1: digest}.get)
+    with suppress(SmtpRaftError):
+        await load(cluster, 1, [])
+    async with asyncio.timeout(LIMIT_S):
+        assert "state diverged" in str(await wrong.wait_failed())
+    await cluster.stop(wrong.id)
+    await load(cluster, 5, [])
+    assert not any(node._failed.done() for node in cluster.nodes.values())
     await cluster.close()
 
 

@@ -101,6 +101,7 @@ CLUSTER_LAYERS: Final = (
     "membership",
     "snapshot",
     "upkeep",
+    "healing",
     "replication",
     "operations",
 )

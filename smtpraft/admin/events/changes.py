@@ -37,6 +37,8 @@ CHANGES: Final = {
     "/v1/imports/finish": "Import of {table} from {source}",
     "/v1/members/add": "Members added",
     "/v1/members/promote": "{node} promoted",
+    "/v1/members/rebuild": "Rebuild of the database of {node} requested",
+    "/v1/members/recompute": "Databases with a wrong total accepted",
     "/v1/members/remove": "{node} removed",
     "/v1/members/replace": "{node} replaced",
     "/v1/leader/transfer": "Leadership transferred",

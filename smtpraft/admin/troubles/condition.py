@@ -7,6 +7,7 @@ from typing import Final, Literal
 from msgspec import Struct
 
 from smtpraft.cluster.base.queries import NoArguments, Query
+from smtpraft.cluster.base.repairs import StateReport
 from smtpraft.runtime.addresses import host_of, is_loopback
 
 # With these limits, an answer fits in 12 KiB: release 0.2.0 cannot fetch a longer one.
@@ -65,6 +66,8 @@ class NodeCondition(Struct, kw_only=True, omit_defaults=True):
     ignored_settings: list[str] = []
     stall: str = ""
     """Its own entry in `NodeStatus.stalled`."""
+    database: StateReport | None = None
+    """Set if its database is damaged or in dispute, or was rebuilt recently."""
 
     def page_url(self, cluster_address: str) -> str | None:
         """Return the URL of the member's status page, or None if it listens only on another machine's loopback."""

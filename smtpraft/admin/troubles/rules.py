@@ -23,7 +23,7 @@ from smtpraft.admin.views import DifferenceView, choices, doc
 from smtpraft.cluster.network.progress import Cause
 
 KINDS: Final = (
-    "stalled",
+    *("database", "stalled"),
     *("majority", "restored", "document", "store", "relay", "filter", "ready", "ageing", "poison", "certificate"),
     *("settings", "suspended", "disk", "node", "copies", "clock", "history", "task", "dkim", "secret"),
 )
@@ -155,6 +155,8 @@ def judge(facts: ClusterFacts) -> TroublesView:
 
 def _stalls(facts: ClusterFacts) -> Iterator[TroubleView]:
     for node, cause in facts.stalled.items():
+        if _awaits_snapshot(facts, node):
+            continue
         state, remedy = _STALLS.get(cause, (cause, ""))
         if cause == Cause.STARVED:
             yield TroubleView("stalled", _WARNING, f"{node} {state}", ["It still takes mail, but slowly."], remedy)
@@ -178,6 +180,8 @@ def _is_stalled(facts: ClusterFacts, node: str) -> bool:
 
 def _majority(facts: ClusterFacts) -> Iterator[TroubleView]:
     if facts.has_quorum or (facts.leader_id and _is_stalled(facts, facts.node_id)):
+        return
+    if _awaits_snapshot(facts, facts.node_id):
         return
     node, voters = facts.node_id, len(facts.voters)
     missing = [voter for voter in facts.voters if voter in facts.missing]
@@ -265,7 +269,7 @@ def _filters(facts: ClusterFacts) -> Iterator[TroubleView]:
 def _readiness(facts: ClusterFacts) -> Iterator[TroubleView]:
     """Yield the failed checks of `/readyz` that no other rule reports."""
     for node, condition in facts.conditions.items():
-        if _is_stalled(facts, node):
+        if _is_stalled(facts, node) or _awaits_snapshot(facts, node):
             continue
         reported = {"filters"} if any(each.problem for each in condition.filters) else set()
         reported |= {"room", "not-draining", *(() if facts.has_quorum and node not in facts.abstaining else ["quorum"])}
@@ -491,6 +495,65 @@ def _keys(facts: ClusterFacts) -> Iterator[TroubleView]:
         yield TroubleView("secret", _NOTICE, "The old cluster secret still opens keys and passwords", [], remedy)
 
 
+def _databases(facts: ClusterFacts) -> Iterator[TroubleView]:
+    reports = {node: each.database for node, each in facts.conditions.items() if each.database is not None}
+    for node, report in reports.items():
+        if report.awaited:
+            title = f"The database of {node} is damaged: it takes no mail until it has a snapshot"
+            remedy = (
+                f"Keep the other members running, and start those that are down. Do not replace {node} or empty its "
+                "data directory: it still votes, and its log may hold the only copy of recent mail. If no member has a "
+                "sound database, copy all data directories away, and run `smtpraft restore` with a backup."
+            )
+            yield TroubleView("database", _CRITICAL, title, [report.damage, f"Now, {report.awaited}."], remedy)
+        elif report.damage:
+            remedy = "Do not restart it while it still delivers mail. Then run `smtpraft restore` with a backup."
+            title = f"The database of {node} is damaged, and cannot be rebuilt"
+            yield TroubleView("database", _CRITICAL, title, [report.damage], remedy)
+        elif report.rebuilt:
+            remedy = "Check its disk and memory: a disk that lost one write will lose more. This ends after a day."
+            yield TroubleView(
+                "database", _WARNING, f"{node} has rebuilt its damaged database", [report.rebuilt], remedy
+            )
+        if report.outvoted:
+            more = ", …" if report.unmatched_count > len(report.unmatched) else ""
+            only = f"Only the old database knows {_count(report.unmatched_count, 'message', 'messages')}"
+            yield TroubleView(
+                "database",
+                _WARNING,
+                f"{node} keeps an old database that passed verification",
+                [*report.outvoted, *([f"{only}: {', '.join(report.unmatched)}{more}"] if report.unmatched else [])],
+                "Report this as a bug. If mail is missing, `smtpraft snapshot restore` opens the file as a separate "
+                "cluster. Otherwise delete the file.",
+            )
+    if disputes := {node: report for node, report in reports.items() if report.dispute}:
+        yield TroubleView(
+            "database",
+            _CRITICAL,
+            f"The database of {', '.join(disputes)} differs from another node's, and no majority agrees with it",
+            [f"{node}: {report.dispute}" for node, report in disputes.items()]
+            + [f"{node} is not rebuilt: {report.obstacle}" for node, report in disputes.items() if report.obstacle],
+            "Start the voters that are down: a majority decides by itself. If this stays, compare the nodes' queues "
+            "and accounts, and run `smtpraft member rebuild NODE` for the wrong one. Report this as a bug. Until then, "
+            "these nodes send no snapshot, so a member that is far behind must wait, and a backup needs `--force`.",
+        )
+    if unproven := [node for node, report in reports.items() if report.has_wrong_total]:
+        yield TroubleView(
+            "database",
+            _CRITICAL,
+            f"The database of {', '.join(unproven)} has a wrong total, and no node has a verified copy",
+            ["Mail flows. Either a disk has lost a write and some rows are out of date, or smtpraft has a bug."],
+            "Start the members that are down: one may have a sound copy. Otherwise save `smtpraft backup --force`, "
+            "check accounts and aliases, and run `smtpraft member recompute` to accept the databases as they are.",
+        )
+
+
+def _awaits_snapshot(facts: ClusterFacts, node: str) -> bool:
+    """True if `node` has no database. It then knows no voters, and is not ready: `_databases` says why."""
+    report = facts.conditions.get(node, NodeCondition()).database
+    return report is not None and bool(report.awaited)
+
+
 def _disks(facts: ClusterFacts) -> Iterator[TroubleView]:
     for node, state in facts.disks.items():
         title = f"The disk of {node} is {state}"
@@ -548,7 +611,7 @@ def _tasks(facts: ClusterFacts) -> Iterator[TroubleView]:
 
 RULES: Final[list[Callable[[ClusterFacts], Iterator[TroubleView]]]] = [
     *(_stalls, _majority, _outages, _filters, _readiness, _queue, _certificates),
-    *(_settings, _document, _restored, _copies, _keys, _disks, _sightings, _nodes, _clocks, _tasks),
+    *(_settings, _document, _restored, _copies, _keys, _databases, _disks, _sightings, _nodes, _clocks, _tasks),
 ]
 
 

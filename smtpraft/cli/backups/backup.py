@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import BinaryIO, Final
 
 from smtpraft.cli.backups.format import encode_head, read_head
-from smtpraft.cli.backups.snapshot import MAKE_S, facts, new_file
+from smtpraft.cli.backups.snapshot import MAKE_S, facts, new_file, snapshot_path
 from smtpraft.cli.secrets.requests import on_socket
 from smtpraft.client.api import ApiClient
 from smtpraft.client.exits import CommandError, Exit
@@ -34,11 +34,11 @@ def backup(client: ApiClient, arguments: Namespace) -> int:
     client = replace(client, endpoints=on_socket(client).endpoints[:1], timeout_s=max(client.timeout_s, MAKE_S))
     try:
         if target is None:
-            info, size_bytes = _download(client, sys.stdout.buffer, is_stale=arguments.stale)
+            info, size_bytes = _download(client, sys.stdout.buffer, is_stale=arguments.stale, force=arguments.force)
             sys.stdout.buffer.flush()
         else:
             with new_file(target, _verify) as file:
-                info, size_bytes = _download(client, file, is_stale=arguments.stale)
+                info, size_bytes = _download(client, file, is_stale=arguments.stale, force=arguments.force)
             if arguments.keep:
                 _prune(target, arguments.keep)
     except BadSnapshotFile as error:
@@ -89,13 +89,13 @@ class Meter:
             print(f"  {self.size_bytes / 1e6:.0f} MB", file=sys.stderr)
 
 
-def _download(client: ApiClient, file: BinaryIO, *, is_stale: bool) -> tuple[SnapshotInfo, int]:
+def _download(client: ApiClient, file: BinaryIO, *, is_stale: bool, force: bool) -> tuple[SnapshotInfo, int]:
     """Write the backup to `file`; return the snapshot's description and the number of bytes."""
     print("Copying the cluster's state", file=sys.stderr)
     bundle, check = _bundle(client, is_stale=is_stale), SnapshotCheck("the snapshot")
     head_bytes = file.write(encode_head(bundle))
     meter = Meter(check.write, file.write)
-    client.fetch("/v1/snapshot", meter)
+    client.fetch(snapshot_path(force=force), meter)
     if _bundle(client, is_stale=True) != bundle:  # after a `config detach`, neither part would have the settings
         raise CommandError(Exit.TEMPFAIL, "the node's settings changed during the backup: run it again")
     return check.finish(), head_bytes + meter.size_bytes

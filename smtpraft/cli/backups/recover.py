@@ -94,7 +94,7 @@ def _report(salvage: Salvage) -> dict[str, object]:
             "last_index": each.last_index,
             "commit_index": each.commit_index,
             "applied_index": each.applied_index,
-            "problem": each.problem or each.damage,
+            "problem": each.problem or each.damage or each.doubt,
         }
         for each in salvage.survivors
     ]

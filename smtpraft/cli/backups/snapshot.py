@@ -32,6 +32,11 @@ _ALONE: Final = (
 )
 
 
+def snapshot_path(*, force: bool) -> str:
+    """Return the route of a snapshot. It names `force` only if set, because older releases refuse the option."""
+    return "/v1/snapshot?force=1" if force else "/v1/snapshot"
+
+
 def save(client: ApiClient, arguments: argparse.Namespace) -> int:
     """Save a snapshot from the first node that answers. The file appears only once complete, verified and synced."""
     target = Path(arguments.file)
@@ -39,7 +44,7 @@ def save(client: ApiClient, arguments: argparse.Namespace) -> int:
     verified: list[SnapshotInfo] = []
     try:
         with new_file(target, lambda part: verified.append(check_file(part)[0])) as file:
-            endpoint = slow_client.fetch("/v1/snapshot", file)
+            endpoint = slow_client.fetch(snapshot_path(force=arguments.force), file)
     except BadSnapshotFile as error:
         raise CommandError(Exit.UNAVAILABLE, f"the downloaded snapshot is corrupt: {error}") from None
     except OSError as error:

@@ -68,6 +68,23 @@ def member(commands: Commands) -> None:
                 "address", metavar="HOST:PORT", nargs="?", type=named, help="the new address, if it has changed"
             )
         action.add_argument("--force", action="store_true", help="make a change that was refused as unsafe")
+    actions.add(
+        "rebuild",
+        "cli.member:rebuild",
+        "make a node replace its database",
+        remote,
+        details="Use it if `status` says that the databases differ, and no majority decides. The node keeps a copy of "
+        "its database and exits. At its next start, it rebuilds the database from its log or from another member.",
+        examples=["smtpraft member rebuild mx2"],
+    ).add_argument("node", metavar="NODE", help="its id, as `member list` shows it")
+    actions.add(
+        "recompute",
+        "cli.member:recompute",
+        "accept the databases that have a wrong total",
+        slow_remote(15.0),
+        details="Use it if `status` says that no node has a verified copy. Rows that are out of date stay so.",
+        examples=["smtpraft member recompute"],
+    )
 
 
 def leader(commands: Commands) -> None:
@@ -106,13 +123,15 @@ def snapshot(commands: Commands) -> None:
         "save, verify and restore snapshots",
         "A backup holds the queued mail, the accounts and the aliases, but no configuration files and no mailboxes.",
     )
-    actions.add(
+    save = actions.add(
         "save",
         "cli.backups.snapshot:save",
         "save a backup from a running node",
         remote,
         examples=["smtpraft snapshot save /backup/mail.snap"],
-    ).add_argument("file", metavar="FILE", help="the file to create")
+    )
+    save.add_argument("file", metavar="FILE", help="the file to create")
+    save.add_argument("--force", action="store_true", help="save a database that is in dispute, or has a wrong total")
     actions.add(
         "status",
         "cli.backups.snapshot:status",

@@ -7,7 +7,7 @@ Methods are called one at a time on a single worker thread, never on the event l
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Protocol
+from typing import Protocol, runtime_checkable
 
 import msgspec
 
@@ -188,6 +188,7 @@ class StateMachine(Protocol):
         """Return (index, first 8 bytes of the state's digest) for the newest digest point, or (0, 0).
 
         Digest points are indexes that every node chooses alike, such as every 64th, so that nodes can compare states.
+        A node stops if a majority of the voters agrees on another digest.
         """
 
     def digest_at(self, index: int) -> int | None:
@@ -195,3 +196,38 @@ class StateMachine(Protocol):
 
     def close(self) -> None:
         """Release the machine's files. No method is called afterwards."""
+
+
+@runtime_checkable
+class VerifiedMachine(StateMachine, Protocol):
+    """A machine that can verify its stored state. `healing/` does more for it than for others.
+
+    Its *total* is the checksum over the whole state. If only that fails, it raises `StateUnproven`.
+    """
+
+    accepts_wrong_total: bool
+    """If True, `open` does not raise `StateUnproven`."""
+
+    def verify(self) -> None:
+        """Read and check the whole state, on any thread. Raises `StateDamaged`; `Stopped` or OSError if it cannot."""
+
+    def recompute_total(self) -> None:
+        """Accept the state as it is. The digest does not change."""
+
+    def write_snapshot(self, path: str, *, force: bool = False) -> Applied:
+        """See `StateMachine`. The copy is verified; with `force`, its total may be wrong."""
+
+    def digest_now(self) -> tuple[str, int]:
+        """Return the digest in hex, and the last applied index. Called from any thread."""
+
+    def condemn(self, reason: str) -> StateDamaged:
+        """Return an error that declares the state damaged, although it may pass verification."""
+
+    def use_stand_in(self, is_used: bool) -> None:
+        """Switch to an empty state, or back to the real one, which stays untouched. `open` is called next.
+
+        `install_snapshot` switches back too, after it has put the real state aside.
+        """
+
+    def only_put_aside(self) -> Sequence[str]:
+        """Name what the state that was put aside holds, and the current one has no trace of. Called from any thread."""

@@ -10,7 +10,7 @@ cdef class Heartbeats:
     cdef public double _quorum_contact_s
     cdef public list _voter_sets
     cdef public double _grant_window_s
-    cdef public object _digest_at
+    cdef public object on_digest
     cdef public HeldLease holder
     cdef public LeaseGranter granter
     cdef public dict _sessions
@@ -37,4 +37,3 @@ cdef class Heartbeats:
     cpdef encode(self, Message message, double now, object retain_index, bint may_grant)
     cpdef encode_response(self, Message message, double now, object applied_index, object disk)
     cpdef Message decode_response(self, object sender, object head, object term, double now)
-    cdef _compare(self, object sender, object index, object digest)

@@ -17,7 +17,6 @@ from smtpraft import fastlog
 from smtpraft.cluster.base.durations import ROUND_TRIP_BUCKETS_S, Durations
 from smtpraft.cluster.network.lease import HeldLease, LeaseGranter
 from smtpraft.consensus.messages import ConfState, Message, MessageType
-from smtpraft.errors import Fatal
 from smtpraft.types import NodeId
 
 NO_ROOM_BIT: Final = 1 << 63
@@ -39,7 +38,6 @@ class Heartbeats:
         *,
         lease_s: float,
         grant_window_s: float,
-        digest_at: Callable[[int], int | None],
     ) -> None:
         self._me = me
         self._contact_at: dict[NodeId, float] = {}
@@ -50,7 +48,8 @@ class Heartbeats:
         """True if `near` is not empty and forms a majority together with this leader."""
         self.set_voters(voters)
         self._grant_window_s = grant_window_s
-        self._digest_at = digest_at
+        self.on_digest: Callable[[NodeId, int, int], None] = lambda peer, index, digest: None
+        """Called with the digest in each heartbeat or response that counts."""
         self.holder = HeldLease(lease_s)
         self.granter: LeaseGranter | None = None
         self._sessions: dict[NodeId, int] = {}
@@ -174,7 +173,7 @@ class Heartbeats:
             self.retain_index = retain_index
             if nonce:
                 self.holder.granted(nonce, session)
-            self._compare(sender, digest_index, digest)
+            self.on_digest(sender, digest_index, digest)
 
         return message, accepted
 
@@ -193,7 +192,7 @@ class Heartbeats:
     def decode_response(self, sender: NodeId, head: bytes, term: int, now: float) -> Message:
         """Decode a heartbeat response, and record its data if it is for `term`. Pass 0 if this node is not leader."""
         fields = fastlog.decode_heartbeat_response(head)
-        answer_term, context, nonce, applied_index, _, _, disk, sent_us = fields
+        answer_term, context, nonce, applied_index, digest_index, digest, disk, sent_us = fields
         if answer_term == term and self.granter is not None:
             self.granter.asked(sender, nonce)
             sent_at = sent_us / 1e6
@@ -207,6 +206,7 @@ class Heartbeats:
             self._contact_at[sender] = max(self._contact_at.get(sender, 0.0), min(sent_at, now))
             self._contact()
             self.applied[sender] = applied_index
+            self.on_digest(sender, digest_index, digest)
             self.disk_lag_ms[sender] = disk & ~NO_ROOM_BIT
             if disk & NO_ROOM_BIT:
                 self.short_of_room.add(sender)
@@ -219,14 +219,3 @@ class Heartbeats:
             term=answer_term,
             context=context.to_bytes(8, "big") if context else b"",
         )
-
-    def _compare(self, sender: NodeId, index: int, digest: int) -> None:
-        """Raise `Fatal` if our state digest at `index` differs from the leader's: the state machines have diverged."""
-        if not index:
-            return
-        mine = self._digest_at(index)
-        if mine is not None and mine != digest:
-            raise Fatal(
-                f"state diverged: at index {index} this node's digest is {mine:016x}, leader {sender}'s {digest:016x}. "
-                "It stops. Keep its data directory; do not start it with an empty one, it would forget its votes"
-            )

@@ -30,12 +30,14 @@ from typing import Final, Protocol
 from smtpraft import compiled, fastlog
 from smtpraft.cluster.base.clock import newest_stamp
 from smtpraft.cluster.base.level import known_with, mark
-from smtpraft.cluster.base.machine import StateMachine
+from smtpraft.cluster.base.machine import StateDamaged, StateMachine
 from smtpraft.cluster.base.settings import NodeOptions
 from smtpraft.cluster.base.timekeeping import Timekeeper
 from smtpraft.cluster.commands.commit_replies import CommitReplies
 from smtpraft.cluster.commands.forwarding import Proposing
 from smtpraft.cluster.commands.proposals import Proposals
+from smtpraft.cluster.healing.healing import Healing
+from smtpraft.cluster.healing.rebuild import Rebuild
 from smtpraft.cluster.membership.admission import first_members
 from smtpraft.cluster.membership.membership import OwnMembership
 from smtpraft.cluster.network.acknowledging import Acknowledging
@@ -64,13 +66,13 @@ from smtpraft.cluster.snapshot.files import SnapshotFiles
 from smtpraft.cluster.snapshot.format import SNAPSHOT_FRAMES
 from smtpraft.cluster.snapshot.snapshots import Snapshots
 from smtpraft.cluster.state.applier import ApplyResult, Batch
-from smtpraft.cluster.state.log_loss import initial_hard_state, note_loss, open_machine
+from smtpraft.cluster.state.log_loss import note_loss
 from smtpraft.cluster.state.runtime import REAL, Runtime
 from smtpraft.cluster.upkeep.disk_health import DiskHealth
 from smtpraft.cluster.upkeep.housekeeping import Housekeeping
 from smtpraft.cluster.upkeep.vitals import Vitals
 from smtpraft.consensus import InvalidMessage, LocalMessage, MessageType, PeerNotFound, ProposalDropped, Role
-from smtpraft.consensus.messages import APPEND_THREAD, APPLY_THREAD, Message
+from smtpraft.consensus.messages import APPEND_THREAD, APPLY_THREAD, ConfState, Message
 from smtpraft.consensus.rawnode import RawNode
 from smtpraft.errors import Removed, Stopped
 from smtpraft.storage import HardState, Identity, Wal
@@ -168,27 +170,31 @@ class Driver:
         )
         self._had_peers = identity.facts.company
         alone = not (options.has_company or self._had_peers)
-        sessions = open_machine(self.applier, entries, alone=alone)
-        hard_state = initial_hard_state(entries, wal, stored, self.applier, alone=alone)
-        self._commit_replies.begin_at(self.applier.applied_index)
+        rebuild = Rebuild(machine, self.applier, entries, snapshot_files, runtime.wall)
+        hard_state, sessions = rebuild.open(wal, stored, alone=alone)
+        begin_index = max(self.applier.applied_index, entries.prev_index)
+        self._commit_replies.begin_at(begin_index)
         conf_state, members = first_members(options, identity.facts, self.applier.members)
+        if self.applier.is_held:
+            conf_state = ConfState()  # the founders may no longer be the voters; without any, it never campaigns
         self.heartbeats = Heartbeats(
             self.id,
             conf_state,
             lease_s=options.lease_ms / 1000,
             grant_window_s=options.contact_window_s,
-            digest_at=machine.digest_at,
         )
         self.heartbeats.sessions = sessions
         self.snapshots = Snapshots(
-            snapshot_files, machine, self.applier, entries, wal, self.writer, options, self, runtime
+            snapshot_files, machine, self.applier, entries, wal, self.writer, options, self, rebuild, runtime
         )
+        self.healing = Healing(self, machine, rebuild, snapshot_files, runtime.wall)
+        self.heartbeats.on_digest = self.healing.comparison.heard
         self.core = runtime.core(
             options.core_config,
             entries,
             conf_state,
             hard_state,
-            self.applier.applied_index,
+            begin_index,
             Random(runtime.random_bytes(8)),
             self.snapshots.provide,
             abstains_through=wal.abstain_term,
@@ -275,6 +281,7 @@ class Driver:
         self._running = True
         self.ticker.start(self._tick)
         self.guard(self.membership.start)
+        self.healing.start()
 
     async def close(self) -> None:
         """Stop the node and fail all waiting callers. Writes and applies in progress are finished first."""
@@ -286,6 +293,7 @@ class Driver:
         self.outbound.close()
         self._awaiting_bodies.clear()
         self.acknowledging.close()
+        self.healing.close()
         await self.snapshots.close()
         self.membership.close()
         await self.transport.close()
@@ -827,7 +835,7 @@ class Driver:
         if not self.failed.done():
             if not isinstance(error, Removed):
                 log.error("failed node=%s reason=%s: %s", self.id, type(error).__name__, error, exc_info=error)
-            if self.membership.roster.has_others:
+            if self.membership.roster.has_others or (isinstance(error, StateDamaged) and not self.entries.prev_index):
                 note_loss(error, self.wal, self.core.term)
             self.failed.set_result(error)
             self._rests = False
@@ -837,8 +845,10 @@ class Driver:
             self._wake_turn_waiters()
 
     def damaged(self, error: BaseException) -> None:
-        """Report log damage, from any thread. The node stops, to repair itself at restart, only if it has peers."""
-        if self.membership.roster.has_others:
+        """Report damage, from any thread. A damaged log stops the node only if it has peers to repair it from."""
+        if isinstance(error, StateDamaged):
+            self._loop.call_soon_threadsafe(self.healing.damaged, error)
+        elif self.membership.roster.has_others:
             self._fail_threadsafe(error)
 
     def _fail_threadsafe(self, error: BaseException) -> None:

@@ -16,7 +16,7 @@ from typing import BinaryIO, Final
 
 from smtpraft import fastlog
 from smtpraft.cluster.base.level import known_with
-from smtpraft.cluster.base.machine import Command, Skipped, StateMachine
+from smtpraft.cluster.base.machine import Applied, Command, Skipped, StateMachine, StateUnproven, VerifiedMachine
 from smtpraft.cluster.base.settings import NodeOptions
 from smtpraft.cluster.snapshot.format import FILE_HEADER, INFO_BYTES_MAX, SnapshotInfo, decode_file_header
 from smtpraft.cluster.state.members import Members
@@ -200,9 +200,21 @@ def state_file(path: str) -> Iterator[BinaryIO]:
         os.fsync(out.fileno())
 
 
+def _open(machine: StateMachine) -> Applied:
+    """Open the restored state. If it has a wrong total, the operator has insisted on saving it: recompute the total."""
+    try:
+        return machine.open()
+    except StateUnproven:
+        assert isinstance(machine, VerifiedMachine)
+        machine.accepts_wrong_total = True
+        applied = machine.open()
+        machine.recompute_total()
+        return applied
+
+
 def _reset_members(info: SnapshotInfo, machine: StateMachine, command: bytes) -> tuple[int, int]:
     """Remove the old cluster's members from the state; return the index and term after which the new log starts."""
-    applied = machine.open()
+    applied = _open(machine)
     try:
         if applied.index != info.index:
             raise BadSnapshotFile(f"holds the state after index {applied.index}, and says {info.index}")

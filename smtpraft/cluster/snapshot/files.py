@@ -5,6 +5,8 @@
                                        show which chunks reached the disk, so the transfer can resume
     install.snap                       completely received, verified and synced
     install.json                       the mark: an install is in progress
+    rebuild.json                       the record of the last rebuild of the state; see `healing/rebuild.py`
+    outvoted-INDEX.snap                a verified state that this node gave up; only the operator deletes it
 
 Invariant: while `install.json` exists, the state machine and the log are each either wholly old or wholly new, and a
 starting node makes both new before it uses them. The mark is removed once both are new.
@@ -15,13 +17,15 @@ from __future__ import annotations
 import contextlib
 import errno
 import hashlib
+import itertools
 import logging
 import struct
+from collections.abc import Iterable
 from typing import Final
 
 import msgspec
 
-from smtpraft.cluster.snapshot.format import SnapshotInfo, decode_info, encode_info
+from smtpraft.cluster.snapshot.format import SnapshotInfo, decode_info, encode_file_header, encode_info
 from smtpraft.fastlog import crc32c
 from smtpraft.storage import Disk, File, HardState, WalFull
 
@@ -33,6 +37,8 @@ SUMS: Final = f"{INCOMING}.sums"
 DESCRIPTION: Final = f"{INCOMING}.json"
 READY: Final = "install.snap"
 MARK: Final = "install.json"
+RECORD: Final = "rebuild.json"
+OUTVOTED: Final = "outvoted-"
 SYNC_BYTES: Final = 8 * 1024 * 1024  # sync at this interval, so that neither the last sync nor the WAL's is slow
 NO_SPACE: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
 
@@ -243,6 +249,27 @@ class SnapshotFiles:
         """Delete the completely received snapshot, if it exists."""
         self.remove(self.ready_path)
 
+    # Rebuilding
+
+    def read_record(self) -> bytes | None:
+        """Return what `write_record` stored, or None."""
+        return self._read(RECORD) if RECORD in self._disk.list_directory(self.directory) else None
+
+    def write_record(self, record: bytes) -> None:
+        """Durably store the record of a rebuild."""
+        self._write(RECORD, record)
+
+    def keep_outvoted(self, info: SnapshotInfo, path: str) -> None:
+        """Durably store the copy at `path` in the format of `smtpraft snapshot save`, so that it can be restored."""
+        with open(path, "rb") as file:
+            blocks = itertools.chain([encode_file_header(info)], iter(lambda: file.read(SYNC_BYTES), b""))
+            self._write_blocks(f"{OUTVOTED}{info.index}.snap", blocks)
+
+    def outvoted(self) -> list[str]:
+        """Return the paths of the files that `keep_outvoted` wrote."""
+        names = sorted(self._disk.list_directory(self.directory))
+        return [self._path(name) for name in names if name.startswith(OUTVOTED) and name.endswith(".snap")]
+
     # Helpers
 
     def _path(self, name: str) -> str:
@@ -256,13 +283,23 @@ class SnapshotFiles:
             file.close()
 
     def _write(self, name: str, data: bytes) -> None:
+        self._write_blocks(name, [data])
+
+    def _write_blocks(self, name: str, blocks: Iterable[bytes]) -> None:
         """Write a file atomically and durably: under a temporary name, then synced and renamed."""
         temporary = self._path(f"{name}.tmp")
         self.remove(temporary)
         file = self._disk.create(temporary)
         try:
-            file.pwritev([data], 0)
-            file.sync()
+            offset = 0
+            for block in blocks:
+                file.pwritev([block], offset)
+                file.sync()
+                offset += len(block)
+        except OSError:
+            with contextlib.suppress(OSError):
+                self.remove(temporary)  # it may have filled the disk
+            raise
         finally:
             file.close()
         self._disk.rename(temporary, self._path(name))

@@ -9,6 +9,7 @@ A snapshot is one opaque file that the state machine wrote: its state after `ind
 
 BEGIN and the chunks are sent in order on a dedicated connection, starting at the offset in the first HAVE. HAVE returns
 on the receiver's bulk connection. A chunk begins at a multiple of `chunk_bytes`; only the last is shorter.
+The term is `FOR_REBUILD` if the receiver has asked for the snapshot itself. Any member may then be the sender.
 
 A backup file, as `smtpraft snapshot save` writes it:
 
@@ -33,6 +34,8 @@ FRAME_SNAPSHOT_BEGIN: Final = 48
 FRAME_SNAPSHOT_CHUNK: Final = 49
 FRAME_SNAPSHOT_HAVE: Final = 50
 SNAPSHOT_FRAMES: Final = frozenset({FRAME_SNAPSHOT_BEGIN, FRAME_SNAPSHOT_CHUNK, FRAME_SNAPSHOT_HAVE})
+
+FOR_REBUILD: Final = 0  # no leader has this term
 
 CHUNK_BYTES: Final = 256 * 1024  # costs the event loop about 0.2 ms at each end
 CHUNK_BYTES_MAX: Final = 4 * 1024 * 1024

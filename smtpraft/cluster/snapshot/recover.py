@@ -25,10 +25,10 @@ from typing import Final
 
 from smtpraft import fastlog
 from smtpraft.cluster.base import envelope
-from smtpraft.cluster.base.machine import StateMachine
+from smtpraft.cluster.base.machine import StateDamaged, StateMachine, StateUnproven, VerifiedMachine
 from smtpraft.cluster.snapshot.files import SnapshotFiles
 from smtpraft.cluster.snapshot.format import ID_BYTES, SnapshotInfo, encode_file_header
-from smtpraft.cluster.snapshot.snapshots import restart_log, resume_install
+from smtpraft.cluster.snapshot.snapshots import restart_log, resume_install, write_snapshot
 from smtpraft.cluster.state.applier import Applier, Batch
 from smtpraft.consensus import ConfState
 from smtpraft.errors import SmtpRaftError
@@ -54,6 +54,8 @@ class Survivor:
     directory: str
     problem: str = ""
     damage: str = ""
+    doubt: str = ""
+    """Why its state may be stale, although it can be used."""
     node_id: str = ""
     cluster_id: str = ""
     term: int = 0
@@ -89,6 +91,7 @@ class Salvage:
         self._workspace = workspace
         self._make_machine = make_machine
         self._opened: list[_Opened] = []
+        self._without_state: list[Survivor] = []  # their logs are intact
         self.survivors: list[Survivor] = []
         try:
             for number, directory in enumerate(directories):
@@ -141,11 +144,13 @@ class Salvage:
     def _base(self) -> _Opened:
         if not self._opened:
             raise CannotRecover("none of the directories is of any use")
-        best = max(self._opened, key=lambda each: (each.found.last_term, each.found.last_index))
+        best = max(self._opened, key=lambda each: (each.found.last_term, each.found.last_index, not each.found.doubt))
         _replay(best)
         members = best.applier.members  # as of its last entry, whether or not that is known to be committed
         voters = best.found.voters = members.conf_state.voters if members.founded else best.found.voters
         sound = {each.found.node_id for each in self._opened if not each.found.damage}
+        # A node with an intact log still votes, and gets its state from the base if that reaches the log's beginning.
+        sound |= {each.node_id for each in self._without_state if each.first_index <= best.found.commit_index + 1}
         here = [node for node in voters if node in sound]
         if len(here) > len(voters) // 2:
             raise CannotRecover(
@@ -195,15 +200,17 @@ class Salvage:
                 on_failure=_raise,
                 read_entries=lambda first, last: wal.read(first, last, None),
             )
-            applied, _ = applier.open(background=False)
+            opened = _Opened(found, wal, entries, applier, machine)
+            found.term, found.commit_index = state.term, state.commit
+            found.first_index, found.last_index = entries.first_index, entries.last_index
+            found.last_term = entries.last_term
+            applied = _open_state(opened)
         except (SmtpRaftError, ValueError) as error:
             found.problem = f"{type(error).__name__}: {error}"
+            if isinstance(error, StateDamaged) and found.last_index and not found.damage:
+                self._without_state.append(found)
             return found
-        opened = _Opened(found, wal, entries, applier, machine)
-        found.term, found.commit_index = state.term, max(state.commit, applied)
-        found.first_index, found.last_index = entries.first_index, entries.last_index
-        found.last_term = entries.last_term
-        found.applied_index = applied
+        found.commit_index, found.applied_index = max(state.commit, applied), applied
         found.voters = tuple(sorted(map(NodeId, facts.founders), key=node_order))
         if not entries.prev_index <= applied <= entries.last_index:
             log_range = f"{entries.first_index} to {entries.last_index}"
@@ -226,7 +233,7 @@ class Salvage:
         base = self._base()
         last = base.entries.last_index
         state = os.path.join(self._workspace, "state")
-        applied = base.machine.write_snapshot(state)
+        applied = write_snapshot(base.machine, state, force=True)
         assert applied.index == last, (applied.index, last)
         members = base.applier.members
         voters = base.found.voters or (NodeId(base.found.node_id),)
@@ -251,6 +258,25 @@ class Salvage:
         os.rename(part, path)
         RealDisk().sync_directory(os.path.dirname(os.path.abspath(path)))
         return info
+
+
+def _open_state(opened: _Opened) -> int:
+    """Open the copy's state, and return its applied index. A damaged state is replayed if the log is complete.
+
+    Raises:
+        StateDamaged: the log is compacted, and more than the total is wrong.
+    """
+    try:
+        return opened.applier.open(background=False)[0]
+    except StateDamaged as error:
+        if not opened.entries.prev_index and not opened.found.damage:
+            error.put_aside()
+        elif isinstance(error, StateUnproven) and isinstance(opened.machine, VerifiedMachine):
+            opened.machine.accepts_wrong_total = True
+            opened.found.doubt = "its database has a wrong total, so some rows may be out of date"
+        else:
+            raise
+    return opened.applier.open(background=False)[0]
 
 
 def _replay(opened: _Opened) -> None:

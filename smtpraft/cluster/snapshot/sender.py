@@ -2,6 +2,7 @@
 
 The core starts a transfer with a SNAP message, and gets the result through `report`. If a transfer fails, the core asks
 again and the follower reports the offset to resume from. So this module does not retry; it only adds a growing delay.
+A member that rebuilds its state takes the core's place: it asks, and asks again, and the core learns nothing.
 
 The file is read chunk by chunk on a thread. Memory use is one window of chunks per follower, in the connection's
 buffer.
@@ -19,7 +20,7 @@ from typing import Final, Protocol
 
 from smtpraft.cluster.base.clock import passed_s
 from smtpraft.cluster.base.durations import SNAPSHOT_BUCKETS_S, Durations
-from smtpraft.cluster.snapshot.format import Have, HaveState, SnapshotInfo, encode_begin, encode_chunk
+from smtpraft.cluster.snapshot.format import FOR_REBUILD, Have, HaveState, SnapshotInfo, encode_begin, encode_chunk
 from smtpraft.fastlog import crc32c
 from smtpraft.runtime.tasks import Tasks
 from smtpraft.types import NodeId
@@ -110,7 +111,7 @@ class SnapshotSender:
         self._reader = reader
         self._pace = pace
         self._report = report
-        self._is_current = is_current
+        self._is_current: Callable[[int], bool] = lambda term: term == FOR_REBUILD or is_current(term)
         self._tasks = Tasks(log, vital=True, on_failure=lambda _, error: on_failure(error))
         self._transfers: dict[NodeId, _Transfer] = {}
         self._failures: dict[NodeId, int] = {}
@@ -134,7 +135,7 @@ class SnapshotSender:
         """Start sending `copy` to `peer`, at the core's request. The result goes to `report`."""
         old = self._transfers.pop(peer, None)
         if old is not None and old.task is not None:
-            old.task.cancel()  # it is from an earlier term: the core requests one transfer per peer at a time
+            old.task.cancel()  # it is for a rebuild, or of an earlier term: the core wants one per peer at a time
         transfer = _Transfer(copy, term)
         self._transfers[peer] = transfer
         copy.users += 1
@@ -198,7 +199,8 @@ class SnapshotSender:
             )
         else:
             log.warning("snapshot not sent peer=%s index=%d reason=%r", peer, info.index, ended)
-        self._report(peer, not ended)
+        if transfer.term != FOR_REBUILD:
+            self._report(peer, not ended)
 
     async def _stream(self, peer: NodeId, transfer: _Transfer, pipe: SnapshotConnection) -> str:
         """Send the chunks that the peer lacks; return the reason for a failure, or "" on success."""

@@ -13,6 +13,9 @@
     core: appends what follows ◀──────────── APP_RESP ──
 
 A crash before the mark leaves the old state. After the mark, `resume_install` completes the install at the next start.
+
+A node that rebuilds its state gets a snapshot through the same sender and receiver, but from any member, and keeps its
+log. `healing/rebuild.py` decides about such a snapshot, and the core never sees it.
 """
 
 from __future__ import annotations
@@ -24,16 +27,17 @@ import logging
 from collections.abc import AsyncIterator, Callable
 from concurrent.futures import Executor
 from contextlib import asynccontextmanager
-from typing import Final, Protocol
+from typing import Final, Protocol, TypeVar
 
 from smtpraft import fastlog
 from smtpraft.cluster.base.durations import SNAPSHOT_BUCKETS_S, Durations
-from smtpraft.cluster.base.machine import Applied, StateMachine
+from smtpraft.cluster.base.machine import Applied, StateMachine, VerifiedMachine
 from smtpraft.cluster.base.settings import NodeOptions
 from smtpraft.cluster.network.handshake import Channel
 from smtpraft.cluster.network.transport import Transport
 from smtpraft.cluster.snapshot.files import MarkDamaged, SnapshotFiles
 from smtpraft.cluster.snapshot.format import (
+    FOR_REBUILD,
     FRAME_SNAPSHOT_HAVE,
     ID_BYTES,
     Have,
@@ -62,6 +66,7 @@ MAKE_AGAIN_S: Final = 5.0  # the delay after a failed attempt
 APPLIED_S: Final = 2.0  # how long to wait for committed entries to be applied; normally milliseconds
 _READ_BYTES: Final = 1024 * 1024
 
+_T = TypeVar("_T")
 
 Interrupted = tuple[SnapshotInfo, HardState]
 """An install that a crash interrupted: its snapshot and its hard state."""
@@ -69,6 +74,13 @@ Interrupted = tuple[SnapshotInfo, HardState]
 
 class SnapshotUnavailable(SmtpRaftError):
     """A snapshot cannot be made now. The message gives the reason."""
+
+
+def write_snapshot(machine: StateMachine, path: str, *, force: bool) -> Applied:
+    """Have any machine write a copy of its state. With `force`, a wrong total is accepted."""
+    if force and isinstance(machine, VerifiedMachine):
+        return machine.write_snapshot(path, force=True)
+    return machine.write_snapshot(path)
 
 
 def install(
@@ -168,6 +180,16 @@ class SnapshotHost(Protocol):
     def fail(self, error: BaseException) -> None: ...
 
 
+class Rebuilder(Protocol):
+    """The part of `healing.Rebuild` that this module uses."""
+
+    def wants(self, term: int, info: SnapshotInfo) -> bool:
+        """True if a transfer that the core has no objection to may begin. It replaces any snapshot received before."""
+
+    def received(self, info: SnapshotInfo) -> bool:
+        """Take a completely received snapshot of `FOR_REBUILD`. Return False if it is no longer needed."""
+
+
 class Snapshots:
     """One node's snapshot handling. Methods run on the event loop, unless they name another thread."""
 
@@ -181,8 +203,12 @@ class Snapshots:
         writer: WalWriter,
         options: NodeOptions,
         driver: SnapshotHost,
+        rebuilder: Rebuilder,
         runtime: Runtime,
     ) -> None:
+        self.withheld: Callable[[], str] = str
+        """Returns why this node's state must not be copied unless an operator insists, or ""."""
+        self._rebuilder = rebuilder
         self._files = files
         self._machine = machine
         self._applier = applier
@@ -202,6 +228,7 @@ class Snapshots:
         self._copy: Copy | None = None
         self._renewing = Tasks(log, vital=True, on_failure=lambda _, error: driver.fail(error))
         self._make_at = 0.0
+        self._make_failure = ""
         self._ready: SnapshotInfo | None = None
         self.sender = SnapshotSender(
             connect=self._connect,
@@ -217,7 +244,7 @@ class Snapshots:
             self._disk,
             answer=self._answer,
             wanted=self._wanted,
-            complete=lambda peer, term, info: self._guard(lambda: self._offer_to_core(peer, term, info)),
+            complete=self._complete,
             on_failure=driver.fail,
             clock=self._clock,
         )
@@ -256,7 +283,12 @@ class Snapshots:
         return self._copy.info.size_bytes if self._copy is not None else 0
 
     def hold_index(self, now: float) -> int | None:
-        """Return the index of a snapshot in transit, whose receiver needs the entries after it; otherwise None."""
+        """Return the index of a snapshot in transit, whose receiver needs the entries after it; otherwise None.
+
+        While snapshots are withheld, a member that returns needs all entries that the log still has.
+        """
+        if self.withheld():
+            return self._entries.prev_index
         copy = self._copy
         if copy is not None and (copy.users or now - copy.used_at < HOLD_S):
             return copy.info.index
@@ -269,11 +301,33 @@ class Snapshots:
 
         The core calls this again after each heartbeat response.
         """
+        copy = self._copy_from(self._entries.prev_index)
+        if copy is None:
+            return None
+        return SnapshotMeta(copy.info.index, copy.info.term, copy.info.conf_state, bytes.fromhex(copy.info.id))
+
+    def send_for_rebuild(self, peer: NodeId, index_min: int) -> str:
+        """Take the next step to send `peer` a snapshot that reaches `index_min`; return why there is none, or "".
+
+        Any node may do this. The peer repeats its request until it has the snapshot.
+        """
+        if self.sender.progress(peer) is not None:
+            return ""
+        if self._applier.applied_index < index_min:
+            return f"it has applied only {self._applier.applied_index} entries, and {index_min} are needed"
+        if (copy := self._copy_from(index_min)) is not None:
+            self.sender.start(peer, FOR_REBUILD, copy)
+            return ""
+        return self.withheld() or self._make_failure
+
+    def _copy_from(self, index_min: int) -> Copy | None:
+        """Return a copy that reaches `index_min`. If there is none, start making one and return None."""
+        if self._applier.is_held or self.withheld():
+            return None
         copy = self._copy
-        if copy is not None and copy.info.index >= self._entries.prev_index and self._has_all_members(copy):
-            info = copy.info
+        if copy is not None and copy.info.index >= index_min and self._has_all_members(copy):
             copy.used_at = self._clock()
-            return SnapshotMeta(info.index, info.term, info.conf_state, bytes.fromhex(info.id))
+            return copy
         if not self._renewing.running and self._clock() >= self._make_at:
             self._renewing.start(self._renew(), "snapshot-make")
         return None
@@ -306,39 +360,64 @@ class Snapshots:
     async def _renew(self) -> None:
         try:
             copy = await self._make()
-            old, self._copy = self._copy, copy
+            old, self._copy, self._make_failure = self._copy, copy, ""
             if old is not None and not old.users:
                 self._remove(old.path)
             elif old is not None:
                 asyncio.get_running_loop().call_later(COPY_IDLE_S, self._remove, old.path)
         except SnapshotUnavailable as error:
-            self._make_at = self._clock() + MAKE_AGAIN_S
+            self._make_at, self._make_failure = self._clock() + MAKE_AGAIN_S, str(error)
             log.warning("no snapshot made reason=%r", str(error))
 
     # ---- making -----------------------------------------------------------------------------------------------------
 
     @asynccontextmanager
-    async def fresh(self) -> AsyncIterator[Copy]:
+    async def fresh(self, *, force: bool = False) -> AsyncIterator[Copy]:
         """Make a private copy that includes all earlier acknowledged commands. It is deleted when the context ends.
+
+        With `force`, it is made although the state is in dispute, or has a wrong total.
 
         Raises:
             SnapshotUnavailable: the copy cannot be made.
             Stopped: the node is stopping.
         """
+        if self._applier.is_held:
+            raise SnapshotUnavailable("this node is rebuilding its database: ask another node")
+        if not force and (reason := self.withheld()):
+            raise SnapshotUnavailable(
+                f"{reason}; see `smtpraft status`. With --force, this node's state is saved anyway"
+            )
         with contextlib.suppress(TimeoutError):  # a full disk pauses applying, but a backup must still work
             async with asyncio.timeout(APPLIED_S):
                 await asyncio.wrap_future(self._applier.run(lambda: None))
-        copy = await self._make()
+        copy = await self._make(force)
         try:
             yield copy
         finally:
             self._remove(copy.path)
 
+    async def keep_outvoted(self) -> None:
+        """Store a verified copy of the state for the operator, although other nodes have another.
+
+        Raises:
+            SnapshotUnavailable: the copy cannot be made. Its cause is a `StateDamaged` if verification failed.
+            OSError: it cannot be stored.
+        """
+        copy = await self._make()
+        try:
+            await self.run(lambda: self._files.keep_outvoted(copy.info, copy.path))
+        finally:
+            self._remove(copy.path)
+
+    async def run(self, job: Callable[[], _T]) -> _T:
+        """Run a long `job` on the thread that makes copies."""
+        return await asyncio.get_running_loop().run_in_executor(self._maker, job)
+
     def _remove(self, path: str) -> None:
         with contextlib.suppress(RuntimeError):  # the pool is shut down; the next start deletes the file
             self._maker.submit(self._files.remove, path)
 
-    async def _make(self) -> Copy:
+    async def _make(self, force: bool = False) -> Copy:
         """Have the machine write a copy, on a thread and while applying continues. One copy is made at a time."""
         loop = asyncio.get_running_loop()
         async with self._making:
@@ -346,7 +425,7 @@ class Snapshots:
             path = self._files.copy_path(id)
             began = self._clock()
             self._freezes += 1
-            work = loop.run_in_executor(self._maker, self._write, path)
+            work = loop.run_in_executor(self._maker, self._write, path, force)
             work.add_done_callback(self._thaw)  # only when the thread is done, even if this task is cancelled
             try:
                 applied, size_bytes, sha256 = await asyncio.shield(work)
@@ -372,9 +451,9 @@ class Snapshots:
             log.info("snapshot made index=%d bytes=%d seconds=%.2f", info.index, size_bytes, self._clock() - began)
             return Copy(info, path, used_at=self._clock())
 
-    def _write(self, path: str) -> tuple[Applied, int, str]:
+    def _write(self, path: str, force: bool) -> tuple[Applied, int, str]:
         """Write a copy to `path`; return its position, size and SHA-256. Runs on the snapshot thread."""
-        applied = self._machine.write_snapshot(path)
+        applied = write_snapshot(self._machine, path, force=force)
         digest = hashlib.sha256()
         size_bytes = 0
         with open(path, "rb") as file:
@@ -415,9 +494,17 @@ class Snapshots:
     # ---- follower ---------------------------------------------------------------------------------------------------
 
     def _wanted(self, term: int, info: SnapshotInfo) -> bool | None:
-        if term < self._core.term or self._ready is not None:
+        if FOR_REBUILD < term < self._core.term or self._ready is not None:
             return None
-        return info.index > self._core.commit_index
+        if term != FOR_REBUILD and info.index <= self._core.commit_index:
+            return False
+        return self._rebuilder.wants(term, info) or None
+
+    def _complete(self, peer: NodeId, term: int, info: SnapshotInfo) -> None:
+        if term != FOR_REBUILD:
+            self._guard(lambda: self._offer_to_core(peer, term, info))
+        elif not self._rebuilder.received(info):
+            self._disk.submit(self._files.drop_ready)
 
     def _offer_to_core(self, peer: NodeId, term: int, info: SnapshotInfo) -> None:
         """Offer a completely received snapshot to the core, which decides whether to restore from it."""

@@ -16,6 +16,7 @@ cdef class Applier:
     cdef public object _is_urgent
     cdef public Py_ssize_t _lazy_bytes_max
     cdef public object _work
+    cdef public object _held
     cdef public Py_ssize_t _work_bytes
     cdef public object _lock
     cdef public object _summon

@@ -120,6 +120,8 @@ class Applier:
         self._on_failure = on_failure
         self._read_entries = read_entries
         self._work: deque[Batch | Callable[[], None]] = deque()
+        self._held: list[Batch] | None = None  # the batches that wait for a state; see `hold`
+        self._held_after = 0
         self._jobs: deque[Future[Any]] = deque()  # the futures of the jobs in `_work`, in the same order
         self._over = False
         self._work_bytes = 0
@@ -170,6 +172,20 @@ class Applier:
         assert index <= self._machine_index
         self.applied_index = index
 
+    def hold(self, index: int) -> None:
+        """Disregard the machine's state, and keep the entries after `index` waiting until `resume` or `install`.
+
+        Meanwhile `applied_index` is 0, so no read is served and nothing is compacted. Call this before `submit`.
+        """
+        self._held, self._held_after = [], index
+        self._sessions = Sessions()
+        self.applied_index = self._machine_index = 0
+
+    @property
+    def is_held(self) -> bool:
+        """True while entries wait for a state to which they can be applied."""
+        return self._held is not None
+
     def submit(self, batch: Batch, urgent: bool = True) -> None:
         """Queue `batch`, which must directly follow the previous one.
 
@@ -179,6 +195,9 @@ class Applier:
         if not urgent and self._is_urgent is not None:
             urgent = any(map(self._is_urgent, batch.spans or ()))
         with self._lock:
+            if self._held is not None:
+                self._held.append(batch)
+                return
             self._work.append(batch)
             self._work_bytes += batch.size_bytes
             self._submitted_index = batch.last
@@ -263,10 +282,34 @@ class Applier:
     def install(self, path: str) -> None:
         """Replace the machine's state with the snapshot file `path`, and report that to the loop. Apply thread only."""
         self._machine.install_snapshot(path)
+        result = self._reopen(None)
+        with self._lock:
+            result.batches, self._held = len(self._held or ()), None  # the snapshot includes their entries
+        self._deliver(lambda: self._on_result(result))
+
+    def resume(self, replace: Callable[[], None]) -> None:
+        """End `hold` with the state that `replace` gives the machine, unless `install` did. Apply thread only.
+
+        The log must hold the state's last entry, or begin right after it. The entries up to there are skipped.
+        """
+        if self._held is None:
+            return
+        replace()
+        result = self._reopen(self._held_after)
+        self._deliver(lambda: self._on_result(result))
+        with self._lock:
+            held, self._held = self._held, None
+            self._work.extendleft(reversed(held))  # before a waiting `install`
+            self._work_bytes += sum(batch.size_bytes for batch in held)
+            self._submitted_index = self._summoned_index = held[-1].last if held else self.applied_index
+
+    def _reopen(self, next_after: int | None) -> ApplyResult:
+        """Open a state that was replaced. Entries will follow `next_after`, or else the state's own index."""
         applied = self._machine.open()
         self._sessions = Sessions.decode(applied.notes, known_with(self._machine))
-        self.applied_index = self._machine_index = applied.index
-        result = ApplyResult(applied.index, applied.index, nodes_changed=True, digest=self._machine.digest())
+        self._machine_index = applied.index
+        index = self.applied_index = applied.index if next_after is None else next_after
+        result = ApplyResult(index, index, nodes_changed=True, digest=self._machine.digest())
         result.open_sessions = self._sessions.open_sessions()
         members = self._sessions.members
         if members.founded:
@@ -277,7 +320,7 @@ class Applier:
         else:
             result.opened = (own.id, own.nonce)
             result.overtaken = (own.id, own.done_below, frozenset(own.done))
-        self._deliver(lambda: self._on_result(result))
+        return result
 
     def close(self) -> None:
         """Finish the submitted work, close the machine and stop the thread."""

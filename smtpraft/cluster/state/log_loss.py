@@ -48,33 +48,24 @@ def note_loss(error: BaseException, wal: Wal, term: int) -> None:
         log.error("cannot record the loss of log entries reason=%r", str(reason))
 
 
-def open_machine(applier: Applier, entries: Log, *, alone: bool) -> dict[NodeId, int]:
-    """Open the state machine, starting with an empty one if it is damaged; return the open sessions.
-
-    Raises:
-        StateDamaged: the state cannot be rebuilt, because the log is compacted and there are no peers.
-    """
-    try:
-        _, sessions = applier.open()
-    except StateDamaged as error:
-        if alone and entries.prev_index:
-            log.error(
-                "the state machine is damaged, and its entries are compacted: restore a snapshot of it "
-                "(`smtpraft snapshot restore`); nothing is changed"
-            )
-            raise
-        log.error("the state machine is damaged; it is put aside and rebuilt from the log or other nodes: %s", error)
-        error.put_aside()
-        _, sessions = applier.open()
-    return sessions
-
-
 def put_log_aside(entries: Log, wal: Wal) -> StoredHardState:
     """Set the whole log aside and abstain, to get everything from the peers. Return the new hard state."""
     state = StoredHardState(wal.abstain().term)
     wal.restart(0, 0, state, keep=True)
     entries.restore(0, 0)
     return state
+
+
+def gap_before_log(entries: Log, applier: Applier) -> str:
+    """Return what the machine lacks of the entries that the log has compacted, or "" if it lacks nothing."""
+    applied, copied = applier.applied_index, applier.copied_index
+    if applied < entries.prev_index:
+        return f"the log begins after {entries.prev_index}, the state machine has applied {applied}"
+    if copied is not None and copied < entries.prev_index:
+        # If the disk lost the machine's last transactions, the applied index may look fine, but the copies that those
+        # transactions made of compacted entries are gone.
+        return f"the log begins after {entries.prev_index}, the state machine has copies up to {copied} only"
+    return ""
 
 
 def initial_hard_state(entries: Log, wal: Wal, stored: StoredHardState, applier: Applier, *, alone: bool) -> HardState:
@@ -90,10 +81,7 @@ def initial_hard_state(entries: Log, wal: Wal, stored: StoredHardState, applier:
     applied, copied = applier.applied_index, applier.copied_index
     lost = applied > entries.last_index and not wal.abstain_term
     behind = applied < entries.prev_index
-    # If the disk lost the machine's last transactions, the applied index may look fine, but the copies that those
-    # transactions made of compacted entries are gone.
-    bare = copied is not None and copied < entries.prev_index and not behind
-    if bare and alone:
+    if alone and not behind and gap_before_log(entries, applier):
         raise Fatal(
             f"the state machine has copies of what it needs of entries up to {copied}, the log begins at "
             f"{entries.first_index}: what was synced is gone. Restore a snapshot (`smtpraft snapshot restore`); "
@@ -111,12 +99,6 @@ def initial_hard_state(entries: Log, wal: Wal, stored: StoredHardState, applier:
             "the log ends at %d, the state machine has applied %d: what was synced is gone", entries.last_index, applied
         )
         stored = wal.abstain()
-    if behind or bare:
-        # The machine lost state that the compacted log cannot restore, so it needs a snapshot from the leader. A node
-        # with an intact log would not accept one. So set the log aside too, which means abstaining for a while.
-        begins, has = entries.prev_index, f"copies up to {copied} only" if bare else f"applied {applied}"
-        log.error("the log begins after %d, the state machine has %s: it is damaged, or lost", begins, has)
-        stored = put_log_aside(entries, wal)
     commit = stored.commit if wal.abstain_term else max(stored.commit, applied)
     commit = max(entries.prev_index, min(commit, entries.last_index))
     applier.begin_at(min(applied, commit))

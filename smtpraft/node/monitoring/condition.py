@@ -23,6 +23,7 @@ from smtpraft.admin.troubles.condition import (
 )
 from smtpraft.admin.troubles.rules import FILTER_WINDOW_S
 from smtpraft.cluster.base.queries import NoArguments
+from smtpraft.cluster.base.repairs import StateReport
 from smtpraft.config import Config, configured_filters
 from smtpraft.delivery.attempt import Answer
 from smtpraft.delivery.delivery import Delivery
@@ -75,6 +76,7 @@ class OwnCondition:
         wall_ahead_ms: Callable[[], int],
         admin_address: Callable[[], tuple[str, int]],
         failed_tasks: Callable[[], Sequence[str]] = tuple,
+        database: Callable[[], StateReport] = StateReport,
         document: Callable[[], DocumentState],
         stall: Callable[[], str],
         on_outages: Callable[[Sequence[ServerOutage]], None],
@@ -89,6 +91,7 @@ class OwnCondition:
         self._wall_ahead_ms = wall_ahead_ms
         self._admin_address = admin_address
         self._failed_tasks = failed_tasks
+        self._database = database
         self._document = document
         self._stall = stall
         self._on_outages = on_outages
@@ -126,6 +129,7 @@ class OwnCondition:
             document_problem=cut(document.problem, REASON_BYTES_MAX),
             ignored_settings=document.ignored,
             stall=self._stall(),
+            database=None if (database := self._database()) == StateReport() else database,
         )
 
     def observe_outages(self) -> list[ServerOutage]:

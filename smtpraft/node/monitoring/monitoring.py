@@ -109,6 +109,7 @@ class Monitoring:
             wall_ahead_ms=client.wall_ahead_ms,
             admin_address=admin_address,
             failed_tasks=failed_tasks,
+            database=node.state_report,
             document=document,
             stall=lambda: node.status().stalled.get(node.id, ""),
             on_outages=self.activity.observe_outages,

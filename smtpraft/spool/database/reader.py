@@ -77,8 +77,12 @@ class Reader:
         self._go_on = threading.Event()
         self.executor = started_pool(1, "spool-reader")
 
-    def open(self) -> None:
-        """Open the database, which the writer must have opened already, and resume any suspended queries."""
+    def open(self, path: str = "") -> None:
+        """Open the database, or from now on the one at `path`, and resume any suspended queries.
+
+        The writer must have opened it already.
+        """
+        self._path = path or self._path
         connection = apsw.Connection(self._path, flags=apsw.SQLITE_OPEN_READONLY)
         connection.set_busy_timeout(10_000)
         connection.execute("PRAGMA trusted_schema = OFF").fetchall()

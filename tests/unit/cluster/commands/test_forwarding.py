@@ -45,7 +45,7 @@ class Bench:
         self.now = 100.0
         self.proposed: list[list[bytes]] = []
         self.core: Any = Core(self.proposed.append)
-        self.beats = Beats(N1, ConfState((N1, N2)), lease_s=2.0, grant_window_s=1.0, digest_at=lambda index: None)
+        self.beats = Beats(N1, ConfState((N1, N2)), lease_s=2.0, grant_window_s=1.0)
         self.beats.near.add(N2)
         self.sent: list[Any] = []
         self.outbound: Any = Sending(self.sent.append)

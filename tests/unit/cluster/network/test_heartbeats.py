@@ -11,7 +11,7 @@ A, B, C = NodeId("node-1"), NodeId("node-2"), NodeId("node-3")
 
 
 def side(me: NodeId) -> Heartbeats:
-    return Heartbeats(me, ConfState((A, B, C)), lease_s=2.0, grant_window_s=0.3, digest_at=lambda index: None)
+    return Heartbeats(me, ConfState((A, B, C)), lease_s=2.0, grant_window_s=0.3)
 
 
 def sent(beats: Heartbeats, to: NodeId, term: int, now: float) -> bytes:

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from smtpraft.cluster.state.log_loss import Abstention, initial_hard_state
+from smtpraft.cluster.state.log_loss import Abstention, gap_before_log, initial_hard_state
 from smtpraft.errors import Fatal
 from smtpraft.fastlog import Log
 from smtpraft.storage import HardState
@@ -48,16 +48,9 @@ def test_a_state_machine_that_lost_its_copies_counts_as_incomplete() -> None:
     begun: list[int] = []
     with pytest.raises(Fatal, match="entries up to 161, the log begins at 561"):
         initial_hard_state(entries, wal, HardState(5), applier, alone=True)  # type: ignore[arg-type]
-    restarted: list[tuple[int, int]] = []
-    wal.abstain = lambda: HardState(5)
-    wal.restart = lambda index, term, state, *, keep: restarted.append((index, term))
-    wal.abstain_term = 5
-    initial_hard_state(entries, wal, HardState(5), applier, alone=False)  # type: ignore[arg-type]
-    assert restarted == [(0, 0)]
-    assert entries.prev_index == 0
-    assert begun == [0]
-    begun.clear()
+    assert "copies up to 161 only" in gap_before_log(entries, applier)  # type: ignore[arg-type]
     entries.restore(160, 5)
+    assert not gap_before_log(entries, applier)  # type: ignore[arg-type]
+    wal.abstain_term = 5
     initial_hard_state(entries, wal, HardState(5, commit=160), applier, alone=False)  # type: ignore[arg-type]
-    assert restarted == [(0, 0)]
     assert begun == [160]

@@ -1,0 +1,36 @@
+"""What an operator learns of a damaged or disputed state, and can ask a member to do about it. See `healing/`."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec import Struct
+
+from smtpraft.cluster.base.queries import NoArguments, Query
+
+REBUILD: Final[Query[NoArguments, None]] = Query("rebuild-state", NoArguments, type(None), timeout_s=3.0)
+"""The member keeps a copy of its state, stops, and rebuilds the state at its next start. It answers before that."""
+RECOMPUTE: Final = Query("recompute-total", NoArguments, bool, timeout_s=10.0)
+"""The member accepts its state as it is, and answers True, if only the total was wrong."""
+
+
+class StateReport(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The health of one node's state. All fields are empty if nothing is or was wrong."""
+
+    damage: str = ""
+    """What is wrong with the state now."""
+    awaited: str = ""
+    """Set while the node waits for a snapshot to replace the damaged state: how far that is."""
+    has_wrong_total: bool = False
+    """True if the node carries on with a state that passes all checks but the total."""
+    dispute: str = ""
+    """The members' digests, if they differ and no majority agrees with this node."""
+    obstacle: str = ""
+    """Why the node does not rebuild its state, although it is outvoted or was told to."""
+    rebuilt: str = ""
+    """Why the state was rebuilt within the last day."""
+    outvoted: list[str] = []
+    """The snapshot files of states that the node gave up, although they passed verification."""
+    unmatched: list[str] = []
+    """The first few of the `unmatched_count` things that only the newest of those files holds."""
+    unmatched_count: int = 0

@@ -1,0 +1,318 @@
+"""Decides when a running node gives up its state. It then stops, and its next start rebuilds the state (`rebuild.py`).
+
+    it finds damage             it stops; without peers, only if its log is complete
+    only its total is wrong     it stops once a member has verified its own state; until then it carries on
+    it is outvoted              it keeps a copy if its state passes verification, and stops
+    it is in dispute            it verifies its state, and carries on if that passes; an operator may choose it
+
+A node only ever condemns itself. In a dispute it gives its state to nobody: a copy of the wrong state would be a second
+vote against the only right one. A machine that cannot verify itself is not rebuilt: if outvoted, its node only stops.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Callable, Coroutine
+from math import inf
+from typing import Any, Final
+
+import msgspec
+from msgspec import Struct
+
+from smtpraft.cluster.base.machine import NoRoom, StateDamaged, StateMachine, StateUnproven, VerifiedMachine
+from smtpraft.cluster.base.queries import NoArguments, Query
+from smtpraft.cluster.base.repairs import REBUILD, RECOMPUTE, StateReport
+from smtpraft.cluster.healing.digests import DIGESTS, Difference, DigestComparison, Digests
+from smtpraft.cluster.healing.host import Host
+from smtpraft.cluster.healing.rebuild import SNAPSHOT, Rebuild, SnapshotOffer, SnapshotRequest
+from smtpraft.cluster.network.member_facts import MemberFacts
+from smtpraft.cluster.network.rpc import Declined
+from smtpraft.cluster.snapshot.files import SnapshotFiles
+from smtpraft.cluster.snapshot.snapshots import SnapshotUnavailable
+from smtpraft.errors import Fatal, Stopped
+from smtpraft.runtime.tasks import Tasks
+from smtpraft.types import NodeId
+
+log = logging.getLogger("smtpraft.cluster.healing")
+
+AGAIN_S: Final = 0.5
+RETRY_S: Final = 5.0
+DISPUTE_SHOWN_AFTER_S: Final = 2.0  # a voter that merely lags decides it sooner
+REBUILD_SHOWN_S: Final = 86_400  # a disk that lost one write will lose more
+OUTVOTED_MAX: Final = 3  # a bug that recurs after each rebuild must not fill the disk
+UNMATCHED_MAX: Final = 10
+TEXT_MAX: Final = 400  # SQLite may quote a damaged row at any length
+
+
+class _Proof(Struct, frozen=True):
+    """Asks whether the member has verified its state at `index` or later, within the last `age_s`."""
+
+    index: int
+    age_s: float
+
+
+_VERIFIED: Final = Query("state-verified", _Proof, bool, timeout_s=1.0)
+
+
+class Healing:
+    """Watches over one node's state. Event loop thread only."""
+
+    def __init__(
+        self, host: Host, machine: StateMachine, rebuild: Rebuild, files: SnapshotFiles, wall: Callable[[], float]
+    ) -> None:
+        self._host = host
+        self._machine = machine if isinstance(machine, VerifiedMachine) else None
+        self._rebuild = rebuild
+        self._files = files
+        self._wall = wall
+        self._members: MemberFacts
+        self._tasks = Tasks(log, vital=True, on_failure=lambda _, error: host.fail(error))
+        self._running: dict[str, asyncio.Task[None]] = {}
+        self._is_closed = self._is_comparison_due = False
+        self.comparison = DigestComparison(host, machine, self.compare)
+        self._disputed_at = inf
+        self._verified_at, self._verified_index = -inf, 0  # when the last verification that passed began
+        self._damage = ""  # with which a node without peers carries on
+        self._obstacle = ""
+        self._outvoted = files.outvoted()
+        host.snapshots.withheld = self._withheld
+
+    def attach(self, members: MemberFacts) -> None:
+        """Answer the other members' queries from now on, and ask through `members`."""
+        self._members = members
+        if not members.knows(DIGESTS.name):
+            members.serve(DIGESTS, self.comparison.answer)
+            members.serve(SNAPSHOT, self._offer_snapshot)
+            members.serve(_VERIFIED, self._is_verified)
+            members.serve(REBUILD, self._rebuild_on_request)
+            members.serve(RECOMPUTE, self._recompute)
+
+    def start(self) -> None:
+        """Go on with what the node's start has found."""
+        rebuild = self._rebuild
+        if rebuild.reason or rebuild.unproven or rebuild.record.outcome == "unknown" or self._outvoted:
+            self._run("rebuild", self._finish_rebuild)
+
+    def close(self) -> None:
+        """Cancel all work."""
+        self._is_closed = True
+        self._tasks.cancel()
+
+    def report(self) -> StateReport:
+        """Return what an operator should know."""
+        rebuild, record, dispute = self._rebuild, self._rebuild.record, self.comparison.dispute
+        is_shown = dispute is not None and self._host.now() - self._disputed_at > DISPUTE_SHOWN_AFTER_S
+        return StateReport(
+            damage=(rebuild.reason or self._damage)[:TEXT_MAX],
+            awaited=(rebuild.awaited[:TEXT_MAX] or "it is asking the members") if rebuild.reason else "",
+            has_wrong_total=self._has_wrong_total,
+            dispute=str(dispute) if is_shown else "",
+            obstacle=self._obstacle[:TEXT_MAX] if is_shown else "",
+            rebuilt=record.reason[:TEXT_MAX] if self._wall() - record.at < REBUILD_SHOWN_S else "",
+            outvoted=self._outvoted,
+            unmatched=list(record.unmatched) if self._outvoted else [],
+            unmatched_count=record.unmatched_count if self._outvoted else 0,
+        )
+
+    def _run(self, name: str, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        """Start `work`, unless the task `name` is still running."""
+
+        async def until_stopped() -> None:
+            with contextlib.suppress(Stopped):
+                await work()
+
+        if not self._is_closed and (name not in self._running or self._running[name].done()):
+            self._running[name] = self._tasks.start(until_stopped(), f"healing-{name}")
+
+    # ---- damage -----------------------------------------------------------------------------------------------------
+
+    def damaged(self, error: StateDamaged) -> None:
+        """Act on damage that a read or a verification has found."""
+        rebuild = self._rebuild
+        if self._host.applier.is_held:
+            return
+        may_replay = self._machine is not None and rebuild.can_replay and rebuild.record.outcome == "verified"
+        has_others = self._host.membership.roster.has_others
+        if may_replay and not has_others:
+            self._host.fail(error)
+        elif isinstance(error, StateUnproven) and self._machine is not None:
+            # A bug in the total would hit all nodes at once. They must not all stop, not even to replay their logs.
+            self._machine.accepts_wrong_total, rebuild.unproven = True, error
+            self._run("total", self._await_verified_member)
+        elif has_others:
+            self._host.fail(error)
+        else:
+            self._damage = str(error)
+
+    @property
+    def _has_wrong_total(self) -> bool:
+        return self._rebuild.unproven is not None and not self._rebuild.reason
+
+    def _total_is_right(self) -> None:
+        assert self._machine is not None
+        self._machine.accepts_wrong_total, self._rebuild.unproven = False, None
+
+    async def _await_verified_member(self) -> None:
+        host = self._host
+        began, index, installed_count = host.now(), host.applier.applied_index, host.snapshots.installed_count
+        log.error("the total is wrong; this node carries on unless a member has a verified state")
+        while self._has_wrong_total and host.membership.roster.has_others:
+            # A member that lags, or that verified its state earlier, may not have met the bug yet.
+            answers = await self._members.ask_all(_VERIFIED, _Proof(index, host.now() - began))
+            if host.snapshots.installed_count != installed_count:
+                self._total_is_right()
+            elif any(answers.by_node.values()) and (error := self._rebuild.unproven) is not None:
+                host.fail(error)
+            await asyncio.sleep(AGAIN_S if host.now() - began < 60 else RETRY_S)
+
+    async def _is_verified(self, proof: _Proof) -> bool:
+        if self._has_wrong_total or self._host.applier.applied_index < max(1, proof.index):
+            return False
+        if self._verified_index >= proof.index and self._host.now() - self._verified_at <= proof.age_s:
+            return True
+        self._run("verify", self._verify)
+        return False
+
+    async def _verify(self) -> None:
+        if self._machine is None:
+            return
+        began, index = self._host.now(), self._host.applier.applied_index
+        try:
+            await asyncio.to_thread(self._machine.verify)
+        except StateDamaged as error:
+            log.error("verification found damage reason=%r", str(error))
+            self.damaged(error)
+        except (OSError, Stopped) as error:
+            log.warning("verification did not finish reason=%r", str(error))
+        else:
+            self._verified_at, self._verified_index = began, index
+            self._total_is_right()
+
+    # ---- digests ----------------------------------------------------------------------------------------------------
+
+    def compare(self) -> None:
+        """Compare this node's digests with those of all members, soon."""
+        self._is_comparison_due = True
+        self._run("compare", self._compare)
+
+    async def _compare(self) -> None:
+        while self._is_comparison_due or self.comparison.dispute is not None:
+            self._is_comparison_due = False
+            outvoted = await self.comparison.ask(self._members)
+            if self.comparison.dispute is None:
+                self._disputed_at, self._obstacle = inf, ""
+            elif self._disputed_at == inf:
+                self._disputed_at = self._host.now()
+                if outvoted is None:
+                    self._run("verify", self._verify)
+            if outvoted is not None:
+                self._outvote(outvoted)
+            await asyncio.sleep(AGAIN_S)
+        self._disputed_at = inf
+
+    def _outvote(self, difference: Difference) -> None:
+        if self._machine is None:
+            raise Fatal(
+                f"state diverged: a majority has another digest than this node: {difference}. It stops. Keep its data "
+                "directory; do not start it with an empty one, it would forget its votes"
+            )
+        self._run("condemn", lambda: self._condemn(f"a majority has another digest: {difference}"))
+
+    async def _condemn(self, reason: str) -> None:
+        """Stop for a rebuild. A state that passes verification is copied first: two wrong nodes are a majority too."""
+        assert self._machine is not None
+        try:
+            if len(self._outvoted) >= OUTVOTED_MAX:
+                await asyncio.to_thread(self._machine.verify)
+                raise SnapshotUnavailable(f"it already keeps {len(self._outvoted)} copies, which must be deleted first")
+            await self._host.snapshots.keep_outvoted()
+        except (StateDamaged, SnapshotUnavailable, OSError) as error:
+            if not isinstance(error, StateDamaged) and not isinstance(error.__cause__, StateDamaged):
+                self._obstacle = str(error)
+                log.error("the state is not rebuilt, because no copy of it can be kept reason=%r", self._obstacle)
+                await asyncio.sleep(RETRY_S)
+                return
+            reason += "; and it fails verification"
+        self._host.fail(self._machine.condemn(reason))
+
+    def _withheld(self) -> str:
+        if self.comparison.dispute is not None:
+            return "its database differs from another member's, and no majority says which is right"
+        return "its database has a wrong total" if self._has_wrong_total else ""
+
+    # ---- rebuilding -------------------------------------------------------------------------------------------------
+
+    async def _offer_snapshot(self, request: SnapshotRequest) -> SnapshotOffer:
+        if self._host.applier.is_held or self._has_wrong_total:
+            return SnapshotOffer("its own database is damaged", is_damaged=True)
+        return SnapshotOffer(self._host.snapshots.send_for_rebuild(NodeId(request.node), request.index))
+
+    async def _finish_rebuild(self) -> None:
+        """Get a snapshot if one is needed, verify the new state, and watch for the deletion of outvoted copies."""
+        host, rebuild = self._host, self._rebuild
+        last_index = host.durable_index  # the old state was no further
+        if rebuild.reason:
+            await rebuild.fetch(host, self._members)
+        if rebuild.unproven is not None:
+            self._run("total", self._await_verified_member)
+        if rebuild.record.outcome == "unknown":
+            while host.applier.applied_index < last_index:  # noqa: ASYNC110 -- an event would cost every apply
+                await asyncio.sleep(AGAIN_S)
+            await self._verify()
+            unmatched = await host.snapshots.run(self._unmatched)
+            await self._record(
+                outcome="failed" if self._has_wrong_total or self._damage else "verified",
+                unmatched=tuple(unmatched[:UNMATCHED_MAX]) or rebuild.record.unmatched,
+                unmatched_count=len(unmatched) or rebuild.record.unmatched_count,
+            )
+        while self._outvoted:
+            await asyncio.sleep(RETRY_S)
+            with contextlib.suppress(OSError):
+                self._outvoted = await host.snapshots.run(self._files.outvoted)
+
+    def _unmatched(self) -> list[str]:
+        with contextlib.suppress(OSError):
+            if self._outvoted and self._machine is not None:
+                return list(self._machine.only_put_aside())
+        return []
+
+    async def _record(self, **changes: object) -> None:
+        record = msgspec.structs.replace(self._rebuild.record, **changes)
+        await self._host.snapshots.run(lambda: self._rebuild.store(record))
+
+    # ---- the operator's commands ------------------------------------------------------------------------------------
+
+    async def _rebuild_on_request(self, _: NoArguments) -> None:
+        me = self._host.id
+        if self._machine is None:
+            raise Declined(f"the state machine of {me} cannot be rebuilt")
+        if self._host.applier.is_held:
+            raise Declined(f"{me} is already rebuilding its database; see `smtpraft status`")
+        if len(self._outvoted) >= OUTVOTED_MAX:
+            raise Declined(f"{me} keeps {len(self._outvoted)} old databases: delete those that `smtpraft status` names")
+        if not self._rebuild.can_replay:
+            answers = await self._members.ask_all(DIGESTS, Digests([]))
+            if not any(answer.has_state for node, answer in answers.by_node.items() if node != me):
+                raise Declined(f"the log of {me} is compacted, and no other member that answers has a database")
+        self._run("condemn", lambda: self._condemn("an operator has asked for a rebuild"))
+
+    async def _recompute(self, _: NoArguments) -> bool:
+        machine = self._machine
+        if machine is None or not self._has_wrong_total:
+            return False
+
+        def recompute() -> NoRoom | None:
+            try:
+                machine.recompute_total()
+            except NoRoom as error:  # any exception would end the apply thread
+                return error
+            return None
+
+        if (error := await asyncio.wrap_future(self._host.applier.run(recompute))) is not None:
+            raise error
+        self._total_is_right()
+        if self._rebuild.record.outcome == "failed":
+            await self._record(outcome="verified")
+        return True

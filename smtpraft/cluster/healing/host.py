@@ -1,0 +1,40 @@
+"""What the parts of this folder use of their node."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final, Protocol
+
+from smtpraft.cluster.membership.membership import OwnMembership
+from smtpraft.cluster.network.heartbeats import Heartbeats
+from smtpraft.cluster.network.transport import Transport
+from smtpraft.cluster.snapshot.snapshots import Snapshots
+from smtpraft.cluster.state.applier import Applier
+from smtpraft.consensus import RawNode
+from smtpraft.types import NodeId
+
+QUERIES_LEVEL: Final = 5
+
+
+class Host(Protocol):
+    """The part of `Driver` that healing uses."""
+
+    id: NodeId
+    now: Callable[[], float]
+    core: RawNode
+    applier: Applier
+    heartbeats: Heartbeats
+    snapshots: Snapshots
+    transport: Transport
+    membership: OwnMembership
+
+    @property
+    def durable_index(self) -> int: ...
+
+    def fail(self, error: BaseException) -> None: ...
+
+
+def is_older(host: Host, peer: NodeId) -> bool:
+    """True if `peer` is connected, and runs a release that knows none of this folder's queries."""
+    who = host.transport.who(peer)
+    return who is not None and who.version < QUERIES_LEVEL

@@ -1,0 +1,282 @@
+"""Replaces a damaged state after a start. That never costs the node its log or its vote.
+
+    the log is complete       the state is put aside, and the log is applied again
+    it is compacted           the node asks the members for a snapshot that reaches the log's beginning
+    there are no members      the node does not start, and changes nothing
+
+While it waits for a snapshot, the node stores entries and votes, so that the others can elect a leader and commit. It
+applies nothing, has no session, and does not campaign, because only the state names the voters. Any member may send
+the snapshot: without this node's log, there may be no leader. The damaged state stays in place until the snapshot has
+arrived. The log must hold the snapshot's last entry, and keeps the entries after it (Raft §7).
+
+If only the total is wrong, and no member has a verified state either, the node carries on with its own.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Callable
+from math import inf
+from typing import Final, Literal
+
+import msgspec
+from msgspec import Struct
+
+from smtpraft.cluster.base.machine import StateDamaged, StateMachine, StateUnproven, VerifiedMachine
+from smtpraft.cluster.base.queries import Members, Query
+from smtpraft.cluster.healing.host import Host, is_older
+from smtpraft.cluster.snapshot.files import SnapshotFiles
+from smtpraft.cluster.snapshot.format import FOR_REBUILD, SnapshotInfo
+from smtpraft.cluster.state.applier import Applier
+from smtpraft.cluster.state.log_loss import gap_before_log, initial_hard_state, put_log_aside
+from smtpraft.consensus import HardState
+from smtpraft.errors import Fatal, SmtpRaftError
+from smtpraft.fastlog import Log
+from smtpraft.storage import HardState as StoredHardState
+from smtpraft.storage import Wal
+from smtpraft.types import NO_NODE, NodeId, node_order
+
+log = logging.getLogger("smtpraft.cluster.rebuild")
+
+AGAIN_S: Final = 0.1
+CONNECT_S: Final = 2.0  # by then, every running member has dialled this node again
+SAY_EVERY_S: Final = 10.0
+
+
+class SnapshotRequest(Struct, frozen=True):
+    """`node` needs a snapshot that includes the entry at `index`."""
+
+    node: str
+    index: int
+
+
+class SnapshotOffer(Struct, frozen=True):
+    """A member's answer. Without a `problem`, it is making or sending the snapshot."""
+
+    problem: str = ""
+    is_damaged: bool = False
+    """True if the member has no verified state itself."""
+
+
+SNAPSHOT: Final = Query("snapshot-for-rebuild", SnapshotRequest, SnapshotOffer, timeout_s=1.0)
+
+
+class RebuildRecord(Struct, frozen=True):
+    """The last rebuild, as `rebuild.json` stores it. Mail is safe without this file."""
+
+    reason: str = ""
+    at: float = 0.0
+    """In seconds since the epoch."""
+    outcome: Literal["unknown", "verified", "failed"] = "verified"
+    """Of the new state's first verification. After "failed", another replay would only repeat a bug."""
+    drops_log: bool = False
+    """True if the next start must give up the log, to get a snapshot from a leader of an older release."""
+    unmatched: tuple[str, ...] = ()
+    """The first few things that only an outvoted state holds."""
+    unmatched_count: int = 0
+
+
+class Rebuild:
+    """Opens one node's state, and replaces it if it is damaged. Event loop thread only."""
+
+    def __init__(
+        self, machine: StateMachine, applier: Applier, entries: Log, files: SnapshotFiles, wall: Callable[[], float]
+    ) -> None:
+        self._machine = machine
+        self._verified = machine if isinstance(machine, VerifiedMachine) else None
+        self._applier = applier
+        self._entries = entries
+        self._files = files
+        self._wall = wall
+        self._source = NO_NODE
+        self._received: SnapshotInfo | None = None
+        self._is_installing = False
+        self._voters: tuple[NodeId, ...] = ()  # according to a state with a wrong total
+        self.record = RebuildRecord()
+        with contextlib.suppress(OSError, ValueError, msgspec.DecodeError):
+            self.record = msgspec.json.decode(files.read_record() or b"{}", type=RebuildRecord)
+        self.reason = ""
+        """Why the node waits for a snapshot, or ""."""
+        self.awaited = ""
+        """What keeps the snapshot from arriving."""
+        self.unproven: StateUnproven | None = None
+        """Set if the state has a wrong total, and can be used in spite of that."""
+
+    @property
+    def can_replay(self) -> bool:
+        """True if the log holds all entries."""
+        return not self._entries.prev_index
+
+    # ---- at the start -----------------------------------------------------------------------------------------------
+
+    def open(self, wal: Wal, stored: StoredHardState, *, alone: bool) -> tuple[HardState, dict[NodeId, int]]:
+        """Open the machine; return the core's hard state and the open sessions. The applier may be held afterwards.
+
+        Raises:
+            Fatal: the state is damaged or does not fit the log, and there are no peers.
+        """
+        applier, entries, drops_log = self._applier, self._entries, self.record.drops_log and not alone
+        try:
+            _, sessions = applier.open()
+        except StateDamaged as error:
+            self._set_aside(error, alone=alone, at_once=drops_log)
+            _, sessions = applier.open()
+        gap = gap_before_log(entries, applier)
+        if drops_log:
+            self.store(RebuildRecord(self.record.reason, self._wall(), "unknown"))
+        if drops_log and gap:
+            log.error("%s: the log is put aside, and all comes from the leader", gap)
+            stored, gap = put_log_aside(entries, wal), ""
+        hard_state = initial_hard_state(entries, wal, stored, applier, alone=alone)
+        if gap:
+            self.reason, self.unproven = self.reason or f"{gap}: it is damaged, or lost", None
+        if not self.reason:
+            return hard_state, sessions
+        log.error("the state machine is damaged; this node keeps its log, and waits for a snapshot: %s", self.reason)
+        self._voters = applier.members.conf_state.voters
+        if self._verified is not None:
+            self._verified.use_stand_in(True)
+            self._verified.open()
+        applier.hold(entries.prev_index)
+        return hard_state, {}
+
+    def _set_aside(self, error: StateDamaged, *, alone: bool, at_once: bool) -> None:
+        """Let the machine's next `open` succeed."""
+        machine = self._verified
+        replays = at_once or self.can_replay
+        if isinstance(error, StateUnproven) and machine and (not replays or self.record.outcome == "failed"):
+            machine.accepts_wrong_total = True
+            self.reason, self.unproven = "" if alone else str(error), error
+        elif replays:
+            log.error("the state machine is damaged; it is put aside and rebuilt from the log: %s", error)
+            self.store(RebuildRecord(str(error), self._wall(), "unknown"))
+            error.put_aside()
+        elif alone:
+            log.error(
+                "the state machine is damaged, and its entries are compacted: restore a snapshot of it "
+                "(`smtpraft snapshot restore`); nothing is changed"
+            )
+            raise error
+        elif machine is None:
+            self.reason = str(error)
+            error.put_aside()  # such a machine has no other way to open
+        else:
+            self.reason = str(error)
+            machine.use_stand_in(True)
+
+    def store(self, record: RebuildRecord) -> None:
+        """Replace `record`. This blocks on the disk, and may run on another thread."""
+        self.record = record
+        try:
+            self._files.write_record(msgspec.json.encode(record))
+        except OSError as error:
+            log.warning("cannot record the rebuild error=%s", error)
+
+    # ---- for the receiver of snapshots ------------------------------------------------------------------------------
+
+    def wants(self, term: int, info: SnapshotInfo) -> bool:
+        """See `Rebuilder`."""
+        is_asked_for = info.node_id == self._source and info.index >= self._entries.prev_index and not self._received
+        if self._is_installing or (term == FOR_REBUILD and not (self._applier.is_held and is_asked_for)):
+            return False
+        self._received = None
+        return True
+
+    def received(self, info: SnapshotInfo) -> bool:
+        """See `Rebuilder`."""
+        if self._applier.is_held and not self._is_installing:
+            self._received = info
+        return self._received is info
+
+    # ---- waiting for a snapshot -------------------------------------------------------------------------------------
+
+    async def fetch(self, host: Host, members: Members) -> None:
+        """Return once the applier has a state: a member's snapshot, or the node's own with `unproven` still set."""
+        began, said_at = host.now(), -inf
+        while self._applier.is_held:
+            if (info := self._received) is None:
+                offers = await self._ask(host, members)
+                if host.now() - began > CONNECT_S and await self._do_without(host, offers):
+                    return
+            elif info.index <= host.durable_index and self._entries.term(info.index) == info.term:
+                await self._resume(self._install)
+                log.info("installed a snapshot index=%d term=%d from=%s", info.index, info.term, info.node_id)
+                break
+            else:
+                self.awaited = f"a leader must send the log up to entry {info.index}"
+            if host.now() - began > CONNECT_S and host.now() - said_at > SAY_EVERY_S:
+                said_at = host.now()
+                log.warning("waiting for a snapshot that reaches index %d: %s", self._entries.prev_index, self.awaited)
+            await asyncio.sleep(AGAIN_S if host.now() - began < SAY_EVERY_S else 5 * AGAIN_S)
+        self.record = record = RebuildRecord(self.reason, self._wall(), "unknown")
+        self.reason, self.unproven = "", None
+        if self._verified is not None:
+            self._verified.accepts_wrong_total = False
+        log.warning("the state machine is rebuilt from a snapshot")
+        await host.snapshots.run(lambda: self.store(record))
+
+    async def _ask(self, host: Host, members: Members) -> dict[NodeId, SnapshotOffer]:
+        """Ask one connected member after another until one sends a snapshot; return their answers.
+
+        The leader comes first. It may have to send a snapshot anyway, and two transfers would displace each other.
+        """
+        peers = sorted(filter(host.transport.connected, host.transport.traffic()), key=node_order)
+        peers.sort(key=lambda peer: (peer != host.core.leader_id, peer != self._source))
+        offers: dict[NodeId, SnapshotOffer] = {}
+        for peer in peers:
+            if is_older(host, peer):
+                offers[peer] = SnapshotOffer("its release is too old: upgrade it")
+                continue
+            source, self._source = self._source, peer  # the transfer may begin before the answer arrives
+            try:
+                offers[peer] = await members.ask(peer, SNAPSHOT, SnapshotRequest(host.id, self._entries.prev_index))
+            except SmtpRaftError as error:
+                offers[peer] = SnapshotOffer(str(error))
+            if not offers[peer].problem:
+                self.awaited = f"{peer} is sending one"
+                return offers
+            self._source = source
+        problems = [f"{peer} has none to send, because {offer.problem}" for peer, offer in offers.items()]
+        self.awaited = "; ".join(problems) or "no other member is connected"
+        return offers
+
+    async def _do_without(self, host: Host, offers: dict[NodeId, SnapshotOffer]) -> bool:
+        """Act if no member will send a snapshot. Return True if the node carries on with its own state.
+
+        Raises:
+            Fatal: the node must restart, to get a snapshot from a leader of an older release.
+        """
+        machine = self._verified
+        is_hopeless = all(offer.is_damaged for offer in offers.values()) and (offers or self._voters == (host.id,))
+        if self.unproven is not None and machine is not None and is_hopeless and not self._received:
+            if await self._resume(lambda: machine.use_stand_in(False)):
+                self.reason = ""
+                return True
+        # Only if the older members can elect a leader while this node abstains.
+        elif len(offers) > 1 and host.core.leader_id in offers and all(is_older(host, peer) for peer in offers):
+            await host.snapshots.run(lambda: self.store(RebuildRecord(self.reason, drops_log=True)))
+            raise Fatal(
+                "the state machine is damaged, and the other members run a release that sends a snapshot only to a "
+                "node without a log. Start this node again: it then puts its log aside, and gets all from the leader"
+            )
+        return False
+
+    async def _resume(self, replace: Callable[[], None]) -> bool:
+        """Let the applier go on with the state of `replace`. Return False if the leader's snapshot came first."""
+
+        def job() -> bool:
+            was_held = self._applier.is_held
+            self._applier.resume(replace)
+            return was_held
+
+        self._is_installing = True
+        try:
+            return await asyncio.wrap_future(self._applier.run(job))
+        finally:
+            self._is_installing, self._received = False, None
+
+    def _install(self) -> None:
+        self._machine.install_snapshot(self._files.ready_path)
+        self._files.drop_ready()
