@@ -29,7 +29,6 @@ from smtpraft.admin.certificates import NodeCertificates
 from smtpraft.admin.identities import Identities
 from smtpraft.admin.loglevel import LogLevel
 from smtpraft.admin.metrics import build_info, history_metrics, queue_metrics, raft_metrics, readiness_metrics
-from smtpraft.admin.repairs import RepairHandlers
 from smtpraft.admin.routes import Route
 from smtpraft.admin.server import Admin
 from smtpraft.admin.service.backups import BackupHandlers
@@ -40,6 +39,7 @@ from smtpraft.admin.service.invitations import InvitationHandlers
 from smtpraft.admin.service.secrets import SecretHandlers
 from smtpraft.admin.settings import ReloadView, SettingsHandlers
 from smtpraft.admin.tracing.explain import ExplainHandlers
+from smtpraft.admin.troubles.repairs import RepairHandlers
 from smtpraft.admin.views import QUEUE_STATES
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.cluster import NodeStatus
