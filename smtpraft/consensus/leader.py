@@ -286,6 +286,8 @@ def on_append_response(raft: Raft, message: Message) -> None:
             maybe_send_append(raft, progress, if_empty=True)
         return
     if index > raft.raftlog.last_index:
+        # The peer may have committed entries that a majority has lost. An empty probe cannot show it the conflict.
+        progress.probed = False
         raise InvalidMessage(f"{message.sender} has stored {index}, the log ends at {raft.raftlog.last_index}")
     if not progress.update(index) and not _confirms_probe(raft, progress, index):
         return

@@ -182,6 +182,22 @@ def test_a_leader_that_contradicts_what_is_committed_stops_the_node() -> None:
         solo.receive(APP, term=2, index=2, log_term=2)
 
 
+def test_a_peer_that_has_committed_more_than_the_leader_has_gets_an_entry_to_compare() -> None:
+    """The probe with the leader's first entry is lost. Later ones are empty, and their previous entry may match."""
+    solo = Solo(terms=[1, 1], hard_state=HardState(1))
+    solo.lead()
+
+    def probe_has_entries() -> bool:
+        solo.receive(MessageType.HEARTBEAT_RESP, N3)
+        (probe,) = of_type(solo.outputs(), APP, N3)
+        return bool(probe.entries)
+
+    assert not probe_has_entries()
+    with pytest.raises(InvalidMessage):
+        solo.ack(9, N3)
+    assert probe_has_entries()
+
+
 @pytest.mark.parametrize(
     ("ours", "prev", "prev_term", "hint", "hint_term"),
     [
