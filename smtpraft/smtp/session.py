@@ -705,8 +705,10 @@ class SmtpSession(ClientConnection):
         self._submit(envelope, refusal)
 
     def _commit_limit_s(self, envelope: Transaction) -> float:
-        commit_s: float = self._settings.commit_timeout_s + envelope.size_bytes // COMMIT_BYTES_PER_S
-        return commit_s + OVERDUE_COMMIT_S
+        """A large message commits in parts, and each has the deadline anew. So the backstop grows with each MiB."""
+        mebibytes: int = envelope.size_bytes // COMMIT_BYTES_PER_S
+        commit_s: float = self._settings.commit_timeout_s + mebibytes
+        return commit_s + OVERDUE_COMMIT_S * (1 + mebibytes)
 
     def _submit(self, envelope: Transaction, refusal: str) -> None:
         if refusal:

@@ -364,6 +364,22 @@ async def test_waiting_for_the_commit_does_not_count_against_the_clients_timeout
     assert peer.server.statistics.connections == 0
 
 
+async def test_a_large_message_may_take_as_long_as_a_narrow_link_between_the_nodes_needs() -> None:
+    """Its parts keep committing. A client that is cut off would send it again and again, and each copy would arrive."""
+    peer = Peer(commit_timeout_s=10.0)
+    await peer.say(b"EHLO c\r\n" + MAIL + RCPT + b"DATA\r\n")
+    peer.gate = peer.loop.create_future()
+    await peer.say(b"x: y\r\n\r\n" + (b"x" * 998 + b"\r\n") * 4000)
+    peer.hear(b".\r\n")
+    await peer.wait_committing()
+    peer.session.check_time(peer.loop.time() + 4_000_000 * 8 / 300_000, False)  # at 300 kbit/s
+    assert not peer.transport.aborted
+    peer.gate.set_result(None)
+    await peer.wait_committing()
+    assert peer.transport.writes[-1].startswith(b"250 ")
+    await peer.finish()
+
+
 async def test_draining_ends_idle_sessions_and_finishes_messages() -> None:
     idle = Peer()
     await idle.say(b"EHLO c\r\n" + MAIL)
