@@ -13,6 +13,7 @@ from smtpraft.admin.troubles.condition import FilterFailure, NodeCondition, Serv
 from smtpraft.admin.troubles.rules import KINDS, ClusterFacts, judge
 from smtpraft.admin.troubles.service import NextKey, RetiredKey, ServiceFacts
 from smtpraft.admin.views import DifferenceView
+from smtpraft.cluster.base.repairs import StateReport
 from smtpraft.cluster.network.sightings import Sighting
 from tests.manual import ROOT, read
 
@@ -44,7 +45,10 @@ EVERYTHING_WRONG: Final = ClusterFacts(
             failed_tasks=["charts"],
             document_problem="why",
             ignored_settings=["smtp.local_domains"],
-        )
+            database=StateReport(rebuilt="why", outvoted=["file"], dispute="digests", has_wrong_total=True),
+        ),
+        "mx6": NodeCondition(database=StateReport(damage="why")),
+        "mx7": NodeCondition(database=StateReport(damage="why", awaited="mx1 is sending one")),
     },
     seen={"mx1": [Sighting("old", "outsider"), Sighting("mx1", "twins"), Sighting("mx1", "returned", "WalFailed")]},
     certificates=[{"id": "mx1", "answers": True, "problem": "why", "acme": None, "certificates": []}],
