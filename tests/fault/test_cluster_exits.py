@@ -128,4 +128,4 @@ async def test_the_only_copy_of_some_mail_is_delivered_by_the_remedy(directory: 
         trouble = await wait_told(cluster, only, f"{others[0].id} at 127.0.0.1")
         assert trouble["title"] == "Another cluster runs with the same secret"
         await wait_told(cluster, others[0], "it runs in another cluster")
-        (only.directory / "log").unlink()  # the two clusters count their terms separately
+        (only.directory / "log").unlink()  # it has led in a term of the old cluster, which counts its own

@@ -9,17 +9,23 @@ import asyncio
 import json
 import os
 import re
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 from cryptography.x509 import load_pem_x509_certificate
 
+from smtpraft.cli.backups.format.py
+smtpraft.cluster.snapshot.backup import read_head
 from smtpraft.client.api import ApiClient
 from smtpraft.demo.nodes import DemoNode
 from tests.rig.cluster.acme import acme_cluster, presented
+from tests.rig.cluster.commands import smtpraft
 from tests.rig.cluster.nodes import Stage
 from tests.rig.cluster.previous import RELEASES, ROOT, launch_previous, unbuilt, wait_level
 from tests.rig.cluster.search import search, send_with_id
+from tests.rig.cluster.settings import config_of
 from tests.rig.smtp_client import Line, send
 from tests.rig.waiting import LIMIT_S, until
 
@@ -143,6 +149,24 @@ async def test_the_first_acme_files_are_used_without_a_new_order(
             assert await presented(node.smtp_port, client) == load_pem_x509_certificate(before["certificate.pem"])
             assert before == {name: (folder / name).read_bytes() for name in before}
         assert acme.pebble.issued == 3
+
+
+@pytest.mark.nodes
+async def test_the_first_backup_file_is_verified_and_read(tmp_path: Path, tmp_path_factory: pytest.TempPathFactory) -> None:
+    old, file = unbuilt("6f1245e8", tmp_path_factory), tmp_path / "first.backup"
+    async with Stage(tmp_path, count=1, start=False) as stage:
+        cluster, (node,) = stage.cluster, stage.cluster.nodes
+        launch_previous(node, old)
+        await cluster.wait_ready(node)
+        await wait_level(cluster, 4)
+        backup = [sys.executable, "-m", "smtpraft", "backup", str(file), "--config", str(config_of(node))]
+        await asyncio.to_thread(subprocess.run, backup, env=os.environ | old, check=True, timeout=LIMIT_S)
+    code, _, complaint = await smtpraft("snapshot", "status", file)
+    assert code == 0, complaint
+    with file.open("rb") as opened:
+        bundle, info = read_head(opened, file.name)
+    assert bundle is not None
+    assert (bundle.secret, info.node_id) == ((tmp_path / "secret").read_bytes(), node.id)
 
 
 async def offers_dsn(node: DemoNode) -> bool:
