@@ -16,8 +16,7 @@ from pathlib import Path
 import pytest
 from cryptography.x509 import load_pem_x509_certificate
 
-from smtpraft.cli.backups.format.py
-smtpraft.cluster.snapshot.backup import read_head
+from smtpraft.cli.backups.format import read_head
 from smtpraft.client.api import ApiClient
 from smtpraft.demo.nodes import DemoNode
 from tests.rig.cluster.acme import acme_cluster, presented
@@ -152,7 +151,7 @@ async def test_the_first_acme_files_are_used_without_a_new_order(
 
 
 @pytest.mark.nodes
-async def test_the_first_backup_file_is_verified_and_read(tmp_path: Path, tmp_path_factory: pytest.TempPathFactory) -> None:
+async def test_the_first_backup_file_is_read(tmp_path: Path, tmp_path_factory: pytest.TempPathFactory) -> None:
     old, file = unbuilt("6f1245e8", tmp_path_factory), tmp_path / "first.backup"
     async with Stage(tmp_path, count=1, start=False) as stage:
         cluster, (node,) = stage.cluster, stage.cluster.nodes
