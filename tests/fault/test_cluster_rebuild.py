@@ -11,6 +11,7 @@ from typing import Final
 
 import apsw
 import pytest
+from msgspec.json import encode
 
 from smtpraft.cluster.base.level import LEVEL
 from smtpraft.cluster.snapshot.backup import check_file
@@ -18,9 +19,11 @@ from smtpraft.demo.nodes import DemoNode
 from smtpraft.spool.database.store import Store
 from smtpraft.spool.database.sums import row_sum
 from smtpraft.spool.digest import POINT_INTERVAL
+from smtpraft.spool.types import number_of
 from tests.rig.cluster.commands import run, smtpraft
 from tests.rig.cluster.nodes import PATIENT, Stage, log_of
 from tests.rig.cluster.previous import launch_previous, levels, unbuilt
+from tests.rig.cluster.state import at_one_index, read_state
 from tests.rig.waiting import LIMIT_S, until
 
 pytestmark = [pytest.mark.fault, pytest.mark.timeout(200)]
@@ -120,13 +123,21 @@ def break_pages(node: DemoNode) -> None:
         file.write(bytes(2000))
 
 
-def diverge(node: DemoNode) -> None:
-    """Give a stopped node another digest, as a bug would. Its database still passes verification."""
+def diverge(node: DemoNode, loses: int = 0) -> None:
+    """Give a stopped node another digest, as a bug would. Its database still passes verification.
+
+    `loses` is the number of a held message that the bug drops.
+    """
     with closing(Store(str(database(node)))) as store:
         meta = store.open()
         with store.transaction():
+            counters = json.loads(meta.counters)
+            if loses:
+                counters["held"] -= 1
+                store.cursor().execute("DELETE FROM messages WHERE id = ?", (loses,))
+                store.cursor().execute("DELETE FROM recipients WHERE message = ?", (loses,))
             point = meta.point_index, meta.point
-            store.set_meta(meta.applied_index, meta.stamp_ms, bytes(32), point, meta.counters, meta.notes)
+            store.set_meta(meta.applied_index, meta.stamp_ms, bytes(32), point, encode(counters).decode(), meta.notes)
 
 
 async def test_with_one_node_down_and_a_damaged_database_on_another_mail_flows(directory: Path) -> None:
@@ -156,11 +167,19 @@ async def test_with_one_node_down_and_a_damaged_database_on_another_mail_flows(d
 
 @pytest.mark.slow
 async def test_two_damaged_databases_come_back_from_the_third(directory: Path) -> None:
+    """`recover` knows that too. If a database with a wrong total were all that is left, it would accept that."""
     async with with_waiting_mail(directory) as stage:
         nodes = stage.cluster.nodes
         stage.kill(*nodes)
         break_pages(nodes[0])
         break_total(nodes[1])
+        folders = [database(node).parents[1] for node in nodes]
+        alone = await smtpraft("recover", folders[1], "--save", directory / "recovered", "--accept-data-loss")
+        assert (alone.returncode, "wrong total" in alone.stdout) == (0, True)
+        assert (
+            "Start these nodes"
+            in (await smtpraft("recover", folders[0], folders[2], "--save", directory / "no")).stderr
+        )
         await stage.cluster.start()
         for node in nodes[:2]:
             await says(stage, nodes[2], f"{node.id} has rebuilt")
@@ -227,6 +246,31 @@ async def test_a_dispute_stops_nobody_and_spreads_nothing_until_the_operator_cho
         await restarts(stage, wrong)
         await says(stage, right, f"{wrong.id} keeps an old database")
         assert (await run(right, "snapshot", "save", str(directory / "agreed"))).returncode == 0
+
+
+@pytest.mark.slow
+async def test_the_messages_that_only_an_outvoted_database_holds_are_named(directory: Path) -> None:
+    """Two wrong nodes are a majority too: here they have lost the same message."""
+    async with Stage(directory, settings=PATIENT | SMALL_LOG, expected=ERRORS) as stage:
+        await until(lambda: has_total(stage), "the level rises")
+        await queue_mail(stage, compacts=True)
+        right, *wrong = stage.cluster.nodes
+        lost = str((await stage.cluster.queue(right))[0]["id"])
+        assert (await run(right, "queue", "hold", lost)).returncode == 0
+        await until(lambda: at_one_index([read_state(node) for node in stage.cluster.nodes]), "all have the hold")
+        stage.kill(*stage.cluster.nodes)
+        for node in wrong:
+            diverge(node, loses=number_of(lost))
+        await stage.cluster.start()
+        await stage.witness.open()
+        async with stage.load(wrong, clients_per_node=1) as load:
+            await restarts(stage, right)
+            await load.finish()
+
+        async def names_it() -> bool:
+            return f"1 message: {lost}" in str(await says(stage, wrong[0], f"{right.id} keeps an old database"))
+
+        await until(names_it, "the trouble names the message")
 
 
 async def test_a_wrong_total_on_all_nodes_stops_nobody(directory: Path) -> None:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import closing
 from pathlib import Path
 
+import apsw
 import pytest
 
 from smtpraft.cluster.base import envelope
@@ -121,3 +123,16 @@ def test_a_node_that_runs_is_not_touched(tmp_path: Path) -> None:
         salvaged(tmp_path, directory)
     identity.close()
     assert not (tmp_path / "workspace").exists()
+
+
+def test_a_damaged_database_is_replayed_from_a_complete_log(tmp_path: Path) -> None:
+    directory = node_directory(tmp_path, "n1", COMMON, commit=3)
+    machine = make_machine(directory, NodeId("n1"), lambda index: b"")
+    machine.open()
+    machine.close()
+    with closing(apsw.Connection(f"{directory}/spool/queue.db")) as connection:
+        connection.execute("DELETE FROM meta")
+    before = Path(directory, "spool", "queue.db").read_bytes()
+    with closing(salvaged(tmp_path, directory)) as salvage:
+        assert salvage.save(str(tmp_path / "file")).index == 3
+    assert Path(directory, "spool", "queue.db").read_bytes() == before
