@@ -100,6 +100,8 @@ class Answer(NamedTuple):
     """True if the next server will notify the sender itself."""
     peer: RemoteHost | None = None
     """The server that gave the answer, as an attempt may talk to several. None means the attempt's last server."""
+    no_way_out: bool = False
+    """True if no server has replied at all, so that the fault may be this machine's: see `wayout`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -149,7 +151,7 @@ def answer_of(reply: Reply, command: str) -> Answer:
     text = text[:TEXT_CHARS_MAX]
     if code < 300:
         status = success_status(code, text)
-        return _new_tuple(Answer, (_DELIVERED, code, status, text, command, _MESSAGE, False, None))
+        return _new_tuple(Answer, (_DELIVERED, code, status, text, command, _MESSAGE, False, None, False))
     concern = concern_of(reply.code, reply.enhanced, command)
     if reply.code >= 500:
         return Answer(Verdict.FAILED, reply.code, reply.enhanced or "5.0.0", text, command, concern)
@@ -212,6 +214,11 @@ def gone(text: str, command: str) -> Answer:
 def deferred(status: str, text: str, command: str = "") -> Answer:
     """Return a temporary failure that is not a server's reply."""
     return Answer(Verdict.DEFERRED, 0, status, text, command)
+
+
+def unreached(status: str, text: str, command: str) -> Answer:
+    """Return the temporary failure for a missing source address, a failed lookup or a failed connection."""
+    return Answer(Verdict.DEFERRED, 0, status, text, command, no_way_out=True)
 
 
 def failed(status: str, text: str, command: str = "") -> Answer:

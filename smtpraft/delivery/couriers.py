@@ -98,6 +98,9 @@ class WorkSource(Protocol):
     def session_failed(self, queue: DestinationQueue, answer: Answer) -> FailureEffect:
         """Record that no session could be opened. Return what that means for the destination."""
 
+    def suspect(self, recipient: str, sender: str = "") -> None:
+        """Find out whether only other nodes reach the destination of such mail, although no attempt has failed."""
+
     def session_broke(self, queue: DestinationQueue, answer: Answer) -> None:
         """Record that a session broke during a transaction."""
 

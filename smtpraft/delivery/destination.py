@@ -112,6 +112,8 @@ class DestinationQueue:
         """The destination's limits. Routes to one relay share them."""
         self._turn_at: float | None = None
         self.strikes = 0
+        self.transactions = 0
+        """How many have ended normally."""
         self._connections_max = connections_max
         self._crowded_at = 0
         self._crowded_until = 0.0
@@ -189,6 +191,7 @@ class DestinationQueue:
     def succeeded(self) -> bool:
         """Record a transaction that ended normally, whatever its result. Return whether that ends an outage."""
         self.strikes = 0
+        self.transactions += 1
         if self.evidence.has_failures:
             self.evidence.clear()
         ended = self.outage is not None
@@ -200,6 +203,10 @@ class DestinationQueue:
         self.evidence.end_pauses()
         if self.outage is not None:
             self.outage = Outage(self.outage.since, self.outage.answer, 0, 0.0)
+
+    def pause(self, answer: Answer, now: float, pause_s: float) -> None:
+        """Count as down, and allow no attempt for `pause_s`. The caller probes the destination meanwhile."""
+        self.outage = Outage(now if self.outage is None else self.outage.since, answer, 1, now + pause_s)
 
     def should_defer(self, now: float) -> bool:
         """True if the destination has been down so long that its mail should be deferred."""

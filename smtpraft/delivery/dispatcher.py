@@ -54,7 +54,7 @@ class Dispatcher:
         self._paced: dict[DestinationQueue, asyncio.TimerHandle] = {}
         self._lease_timer: asyncio.TimerHandle | None = None
         self._growth = ConnectionGrowth(self.kick)
-        self._sessions: set[SmtpCourier] = set()
+        self._sessions: dict[SmtpCourier, None] = {}
         self.couriers: set[asyncio.Task[None]] = set()
         self.turns = Turns(self._begin)
         self.gate: Callable[[], bool] | None = None
@@ -77,6 +77,11 @@ class Dispatcher:
         """Drop all connections to servers; see `SmtpCourier.hang_up`."""
         for session in list(self._sessions):
             session.hang_up()
+
+    def cut(self, queue: DestinationQueue) -> None:
+        """Drop the connections of one destination."""
+        for session in list(self._sessions):
+            session.cut(queue)
 
     async def wait_couriers(self, timeout_s: float) -> None:
         """Wait up to `timeout_s` until the couriers have ended."""
@@ -174,11 +179,12 @@ class Dispatcher:
             else:
                 settings = self._source.settings
                 timeouts = Timeouts(settings.connect_timeout_s, settings.command_timeout_s)
-                self._sessions.add(session := self._smtp_courier(self._source, queue, timeouts))
+                session = self._smtp_courier(self._source, queue, timeouts)
+                self._sessions[session] = None
                 try:
                     await session.run()
                 finally:
-                    self._sessions.remove(session)
+                    del self._sessions[session]
         finally:
             queue.slots -= 1
         self.kick(queue)  # a job may have become due while this courier was exiting

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Protocol
 
+from smtpraft.cluster.base.queries import Members
 from smtpraft.spool.records import Space
 from smtpraft.spool.types import Announced, Changes, MessageId, MessageInfo, Reportable
 from smtpraft.types import NodeId
@@ -21,6 +22,7 @@ class MailQueue(Protocol):
     ) -> list[bool]: ...
     async def hold(self, ids: Sequence[MessageId]) -> int: ...
     async def hold_poison(self, message: MessageId, epoch: int, reason: str) -> None: ...
+    async def give_away(self, messages: Sequence[MessageInfo], to: NodeId) -> bool: ...
     async def get(self, message: MessageId, *, linearizable: bool = True) -> MessageInfo | None: ...
     async def body(self, message: MessageId | MessageInfo) -> list[bytes]: ...
 
@@ -50,6 +52,13 @@ class LeaseHolder(Protocol):
 
     def in_contact(self) -> bool:
         """True if this node reaches a majority, so that a result can be recorded. Thread-safe."""
+
+
+class Peers(Members, Protocol):
+    """The cluster's members, and the means to ask them. `cluster.Node` has it."""
+
+    def members(self) -> Sequence[Mapping[str, object]]:
+        """Return the members, this node included, each with its `id`."""
 
 
 FindRecipients = Callable[[str, Callable[[Sequence[str] | None], None]], None]

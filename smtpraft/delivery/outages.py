@@ -63,7 +63,12 @@ class Outages:
             outage.answer.text,
         )
         self._set_probe_timer(queue, outage.retry_at - now)
-        if queue.should_defer(now) and queue not in self._schedule.deferring:
+        if queue.should_defer(now):
+            self.defer(queue)
+
+    def defer(self, queue: DestinationQueue) -> None:
+        """Defer the due mail of a destination that is down."""
+        if queue not in self._schedule.deferring:
             self._schedule.deferring.add(queue)
             self._dead.put_nowait(queue)
 

@@ -79,6 +79,7 @@ _delivery_log = logging.getLogger("smtpraft.delivery.delivery")
 
 REPLY_BYTES_MAX: Final = 300  # how much of a reply goes into a log entry; deferrals are frequent
 NOTICE_CONTENT_BYTES: Final = 1536 * 1024  # more than the longest header and the text that a notification returns
+REPRIEVE_MS: Final = 60_000  # the longest retry delay of mail that has expired, and waits for a peer's probe
 UNREPORTED_MAX: Final = 128
 """The limit on uncommitted results. These and the attempts in flight may be sent twice if this node crashes."""
 
@@ -210,11 +211,13 @@ class Concluder:
         now_ms: int,
         double_bounces: bool = False,
         reported: Collection[int] = (),
+        awaits_peer: bool = False,
     ) -> tuple[Outcome, Notice | None]:
         """Return the outcome of an attempt, and the notice for its sender if one is due; see `with_notification`.
 
         `content` is the message's content. With `double_bounces`, a failed notification gives a notice too, which is
-        for the postmaster. `reported` are the ordinals whose delivery in this attempt has been reported already.
+        for the postmaster. `reported` are the ordinals whose delivery in this attempt has been reported already. With
+        `awaits_peer`, a recipient without a way out does not expire: another node may still deliver it.
         """
         results: list[Result] = []
         lost: list[bounce.ReportedRecipient] = []
@@ -238,6 +241,8 @@ class Concluder:
             else:
                 retry = self._domains_retry if destination.mx else self._retry
                 wait_ms = self._wait_ms(retry, delays, info, recipient.attempts + 1, now_ms)
+                if wait_ms is None and awaits_peer and answer.no_way_out:
+                    wait_ms = min(retry.delay_ms(1), REPRIEVE_MS)
                 if wait_ms is None:
                     result = spool.expired(recipient, reply)
                     lost.append(_report_entry(info, recipient, answer, result.status, site, expired=True))

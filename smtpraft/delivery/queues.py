@@ -151,21 +151,15 @@ class DestinationQueues:
         connections_max = self._settings.connections_per_route
         if destination.transport is RouteKind.MAILDIR:
             connections_max = min(connections_max, MAILDIR_THREADS)
-        servers: ServerSet
         if destination.mx:
-            assert self._domains is not None
-            connections_max, servers = connections(self._settings)[1], self._domains.servers(destination)
-        else:
-            servers = servers_of(
-                destination, SourceAddresses(self._settings.source_address), open_session=self._open_session
-            )
+            connections_max = connections(self._settings)[1]
         queue = DestinationQueue(
             destination,
             connections_max=connections_max,
             probe_s=self._settings.retry_s[0],
             jitter=lambda: 1 + 0.2 * self._rng.uniform(-1, 1),
             probe_s_min=lambda: max(PROBE_S if destination.mx else PROBE_S_MIN, self._down_count() / PROBES_PER_S),
-            servers=servers,
+            servers=self.servers(destination),
             budget=self.budget,
         )
         if destination.mx:
@@ -173,6 +167,13 @@ class DestinationQueues:
         queue.pace = self._pace(destination)
         queue.suspended = str(destination) in self.suspended
         return queue
+
+    def servers(self, destination: Destination) -> ServerSet:
+        """Return a new means to connect to `destination`."""
+        if destination.mx:
+            assert self._domains is not None
+            return self._domains.servers(destination)
+        return servers_of(destination, SourceAddresses(self._settings.source_address), open_session=self._open_session)
 
     def _pace(self, destination: Destination) -> Pace | None:
         if destination.mx:

@@ -34,7 +34,16 @@ from smtpraft.delivery.routes import RouteKind
 from smtpraft.delivery.schedule import Schedule
 from smtpraft.runtime.sandbox import StepFailed
 from smtpraft.spool.reports import fits_one_command
-from smtpraft.spool.types import MessageId, MessageNotFound, Outcome, RecipientState, Reportable, Result, index_of
+from smtpraft.spool.types import (
+    MessageId,
+    MessageNotFound,
+    Outcome,
+    Recipient,
+    RecipientState,
+    Reportable,
+    Result,
+    index_of,
+)
 
 log = logging.getLogger("smtpraft.delivery.delivery")
 
@@ -62,10 +71,14 @@ class Reporter:
         reread: Callable[[MessageId], None],
         on_room: Callable[[], None],
         on_store_refusal: Callable[[str], None],
+        on_no_way_out: Callable[[Job, Recipient], bool],
         find_recipients: FindRecipients | None = None,
         signer: QueueSigner | None = None,
     ) -> None:
-        """`reread` is called for a message whose result did not count, `on_room` when more attempts may begin."""
+        """`reread` is called for a message whose result did not count, `on_room` when more attempts may begin.
+
+        `on_no_way_out` is `Moves.note`.
+        """
         self._source = source
         self._metrics = source.metrics
         self._client = client
@@ -75,6 +88,7 @@ class Reporter:
         self._reread = reread
         self._on_room = on_room
         self._on_store_refusal = on_store_refusal
+        self._on_no_way_out = on_no_way_out
         self._find_recipients = find_recipients
         self._signer = signer
         self._slow_weight = 0
@@ -120,6 +134,7 @@ class Reporter:
         try:
             delivered = self._concluder.all_delivered(job, answered, peer)
             if delivered is None:
+                unreached = [recipient for recipient, answer in answered if answer.no_way_out]
                 outcome, notice = self._concluder.outcome(
                     job.item.info,
                     job.epoch,
@@ -130,6 +145,7 @@ class Reporter:
                     now_ms=self._client.now_ms(),
                     double_bounces=self._source.settings.double_bounces == "postmaster",
                     reported=job.reported,
+                    awaits_peer=bool(unreached) and self._on_no_way_out(job, unreached[0]),
                 )
         except Exception:
             self._hold_unrecorded(job)

@@ -21,7 +21,7 @@ cdef class Schedule:
     cdef readonly object backlog
     cdef readonly dict queues, ended, woken
     cdef readonly Py_ssize_t loaded
-    cdef public set deferring
+    cdef public set deferring, leaving
 
     cpdef load_committed(self, object infos, object now_ms)
     @cython.locals(count=Py_ssize_t, addresses=list, plain=tuple, queue=DestinationQueue)
@@ -46,7 +46,7 @@ cdef class Schedule:
     @cython.locals(job=Job)
     cdef _place_each(self, Item item, list jobs, object now_ms)
     cdef DestinationQueue _queue_of(self, object info, object recipient)
-    cdef DestinationQueue _queue_at(self, object destination)
+    cpdef DestinationQueue queue_at(self, object destination)
     cdef _place(self, Job job, object due_ms, object now_ms)
     cdef _make_ready(self, Job job)
     cpdef next_due_ms(self, object now_ms)

@@ -12,6 +12,8 @@ is never in an attempt at its old destination and in one at its new destination.
 Invariant: a plain job (see `Job`) is unfolded before anything but its delivery changes its message or its route. The
 jobs of one message are unfolded together.
 
+Invariant: no attempt begins for a message in `leaving`.
+
 Only `_level_out`, which runs once in hundreds of messages, takes longer with more destinations.
 """
 
@@ -20,7 +22,7 @@ from __future__ import annotations
 import heapq
 import itertools
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 from typing import Final
 
 from msgspec.structs import replace
@@ -115,6 +117,7 @@ class Schedule:
         """The number of recipients in memory."""
         self.ended: dict[MessageId, int] = {}  # epochs of messages discarded at commit, until the report is answered
         self.deferring: set[DestinationQueue] = set()  # destinations whose jobs are being deferred; set by the caller
+        self.leaving: set[MessageId] = set()  # messages whose move may commit: see `end_leaving`; set by the caller
         self.woken: dict[DestinationQueue, None] = {}  # destinations with newly due jobs; the caller empties it
 
     def __len__(self) -> int:
@@ -129,7 +132,7 @@ class Schedule:
         for infos in (changes.accepted, changes.moved_here, changes.deferred, changes.released, changes.flushed):
             self.load_committed(infos, now_ms)
         for info in changes.flushed:
-            for queue in {self._queue_of(info, recipient) for recipient in info.open_recipients}:
+            for queue in self.queues_of(info):
                 queue.probe_now()
                 self.woken[queue] = None
         for messages in (changes.held, changes.done, changes.deleted, changes.moved_away):
@@ -251,9 +254,10 @@ class Schedule:
             destination = NO_ROUTE
         else:
             destination = routes.find(recipient.address, info.sender_for(recipient)) or NO_ROUTE
-        return self._queue_at(destination)
+        return self.queue_at(destination)
 
-    def _queue_at(self, destination: Destination) -> DestinationQueue:
+    def queue_at(self, destination: Destination) -> DestinationQueue:
+        """Return the queue of a destination, which is made if there is none."""
         queue = self.queues.get(destination)
         if queue is None:
             queue = self.queues[destination] = self._make_queue(destination)
@@ -318,7 +322,7 @@ class Schedule:
             at_domain = address[max(0, address.rfind("@")) :]
             queue = by_domain.get(at_domain)
             if queue is None:
-                queue = by_domain[at_domain] = self._queue_at(self._routes.find(address, sender) or NO_ROUTE)
+                queue = by_domain[at_domain] = self.queue_at(self._routes.find(address, sender) or NO_ROUTE)
             groups.setdefault(queue, []).append(ordinal)
         return groups
 
@@ -481,8 +485,8 @@ class Schedule:
                 job.state, found = _BUSY, job
                 break
             job.recipients = job.due(now_ms, ATTEMPT_RECIPIENTS_MAX)
-            if job.item.unsure:
-                job.state = _IDLE  # until the message has been read again
+            if job.item.unsure or job.item.info.id in self.leaving:
+                job.state = _IDLE  # until the message has been read again, or `end_leaving`
             elif not job.recipients:
                 job.state = _IDLE
                 self._arrange(job.item, now_ms)
@@ -592,6 +596,36 @@ class Schedule:
         job.state = _VOID
         self._mark_unsure(job.item)
         return True
+
+    # --- Moves to another node
+
+    def messages_at(self, queues: Container[DestinationQueue]) -> list[tuple[DestinationQueue, MessageInfo]]:
+        """Return the messages in memory that wait for a retry at one of `queues`, each with that queue."""
+        return [
+            (job.queue, job.item.info) for _, _, job in self._waiting if job.queue in queues and job.state is _WAITING
+        ]
+
+    def at_rest(self, info: MessageInfo) -> MessageInfo | None:
+        """Return the newest known state of a message, or None while an attempt is running or is not applied."""
+        item = self._items.get(info.id)
+        if item is None:
+            return None if info.id in self._plain else info
+        for job in item.jobs.values():
+            if job.state in IN_PROGRESS:
+                return None
+        return None if item.unsure else item.info
+
+    def queues_of(self, info: MessageInfo) -> list[DestinationQueue]:
+        """Return the destinations of a message's open recipients."""
+        return list({self._queue_of(info, recipient): None for recipient in info.open_recipients})
+
+    def end_leaving(self, now_ms: int) -> None:
+        """Let the messages in `leaving` that are still here be taken again."""
+        leaving, self.leaving = self.leaving, set()
+        for message in sorted(leaving):
+            item = self._items.get(message)
+            if item is not None and not (item.gone or item.unsure):
+                self._arrange(item, now_ms)
 
     # --- Forgetting
 

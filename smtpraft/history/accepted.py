@@ -26,7 +26,7 @@ from smtpraft.history.scanning import (
 )
 from smtpraft.history.story import FAILURES, Acceptance, Story, StoryEvent
 from smtpraft.spool import commands
-from smtpraft.spool.commands import ACCEPT, HOLD_POISON, OUTCOMES, STATE_NUMBERS, STATES, FullAcceptHeader
+from smtpraft.spool.commands import ACCEPT, HOLD_POISON, MOVE, OUTCOMES, STATE_NUMBERS, STATES, FullAcceptHeader
 from smtpraft.spool.journal import EXPIRED, JournalBatch, JournalRecord
 from smtpraft.spool.queue import EFFECT_BOUNCED, EFFECT_DONE
 from smtpraft.spool.selection import MailQuery
@@ -50,6 +50,7 @@ _decode_accept: Final = msgspec.msgpack.Decoder(commands.JudgedAcceptHeader).dec
 _decode_outcomes: Final = msgspec.msgpack.Decoder(commands.FullOutcomesHeader).decode
 _decode_operator: Final = msgspec.msgpack.Decoder(commands.OperatorHeader).decode
 _decode_poison: Final = msgspec.msgpack.Decoder(commands.PoisonHeader).decode
+_decode_move: Final = msgspec.msgpack.Decoder(commands.MoveHeader).decode
 
 
 # Writing
@@ -107,6 +108,8 @@ def _block(records: Sequence[JournalRecord]) -> NewBlock:
             ]
         elif record.op == HOLD_POISON:
             numbers.append(_decode_poison(record.header).number)
+        elif record.op == MOVE:
+            numbers += [number for number, _ in _decode_move(record.header).messages]
         else:
             changed = _decode_operator(record.header).numbers or []
             numbers += changed
@@ -231,6 +234,11 @@ def _add_record(stories: dict[int, Story], record: JournalRecord, wanted: MailQu
         poison = _decode_poison(record.header)
         if (story := stories.get(poison.number)) is not None:
             story.add(StoryEvent(index, 0, record.at_ms, record.node, "held", poison.reason))
+    elif record.op == MOVE:
+        move = _decode_move(record.header)
+        why = f"{record.node} cannot reach the destination; {move.to} can"
+        for number in stories.keys() & dict(move.messages).keys():
+            stories[number].add(StoryEvent(index, 0, record.at_ms, record.node, "moved", why))
     else:
         why = "its quarantine has expired" if record.effects == EXPIRED else ""
         for number in stories.keys() & (_decode_operator(record.header).numbers or ()):

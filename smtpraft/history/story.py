@@ -41,7 +41,7 @@ class StoryEvent(msgspec.Struct, array_like=True, frozen=True, order=True):
     at_ms: int
     node: str
     what: str
-    """A `RecipientState`, or `notified`, `done`, `held`, `released`, `flushed` or `deleted`."""
+    """A `RecipientState`, or `notified`, `done`, `held`, `released`, `flushed`, `moved` or `deleted`."""
     reply: str = ""
     ordinals: tuple[int, ...] = ()
     """The recipients for which an attempt had this result."""

@@ -97,7 +97,8 @@ def source_problems(settings: DeliverySettings) -> list[str]:
         if not is_local(str(address)):
             problems.append(
                 f"delivery.source_address: this machine does not have the address {address}, so mail that needs it "
-                "waits; write one that `ip address` lists (behind NAT the private one), or leave the setting out"
+                "waits, or leaves by another node; write one that `ip address` lists (behind NAT the private "
+                "one), or leave the setting out"
             )
     return problems
 

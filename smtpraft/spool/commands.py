@@ -31,17 +31,19 @@ an offset into the command, and applying a command does not parse it.
     ABANDON         draft                                          -
     RECORD_BATCH    space; for each record its key, value (nil:    -
                     delete) and revision it must be at (nil: any)
+    MOVE            the new owner; each id with its present epoch  -
 
 The proposer enforces the limits. Applying checks only for what would break the state machine: a malformed command is
 refused, identically on every node. A command from a newer release (an unknown op, or a higher version) stops the node
 until it is upgraded.
 
-KEY_PUT and KEY_DELETE have version 2, RECORD has 3, HOLD_POISON has 4, those after it have 5, and all others 1.
+KEY_PUT and KEY_DELETE have version 2, RECORD has 3, HOLD_POISON has 4, those after it have 5, MOVE has 6, and all
+others 1.
 ACCEPT also exists in version 3, for a message whose sender asked for notifications or that an alias forwards. ACCEPT
 and OUTCOMES also exist in version 4, which a cluster uses from level 3 on. Version 5 of ACCEPT is only for mail that
 has one of its fields.
 A new command gets the version of the next release, and is proposed only once the cluster has reached that release's
-level (`cluster/base/level.py`): version 3 from level 2, version 4 from level 3, version 5 from level 4.
+level (`cluster/base/level.py`): version 3 from level 2, version 4 from level 3, version 5 from level 4, and so on.
 
 The compiled fast path also writes and reads versions 1 and 4 of ACCEPT, and reads those of OUTCOMES: see
 `_formats.pxd`.
@@ -87,6 +89,7 @@ DRAFT: Final = 14
 ACTIVATE: Final = 15
 ABANDON: Final = 16
 RECORD_BATCH: Final = 17
+MOVE: Final = 18
 OPERATOR_OPS: Final = (HOLD, RELEASE, DELETE, FLUSH)
 OF_NAMED_MESSAGES: Final = frozenset(
     bytes((op,)) for op in (ACCEPT, CHUNK, FORGET_UPLOAD, OUTCOMES, KEY_PUT, KEY_DELETE)
@@ -242,6 +245,12 @@ class PoisonHeader(msgspec.Struct, array_like=True, frozen=True, gc=False):
     reason: Annotated[str, msgspec.Meta(max_length=REASON_CHARS_MAX)]
 
 
+class MoveHeader(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    to: str
+    messages: Annotated[list[tuple[_I63, _I63]], msgspec.Meta(max_length=OPERATOR_BATCH_MAX)]
+    """The number and the epoch of each."""
+
+
 class DraftHeader(msgspec.Struct, array_like=True, frozen=True, gc=False):
     pass
 
@@ -269,6 +278,7 @@ Header = (
     | RecordHeader
     | RecordBatchHeader
     | PoisonHeader
+    | MoveHeader
     | RevisionHeader
 )
 
@@ -291,6 +301,7 @@ _decoders: Final[dict[int, msgspec.msgpack.Decoder[Header]]] = {
     ACTIVATE: msgspec.msgpack.Decoder(ActivateHeader),
     ABANDON: msgspec.msgpack.Decoder(AbandonHeader),
     RECORD_BATCH: msgspec.msgpack.Decoder(RecordBatchHeader),
+    MOVE: msgspec.msgpack.Decoder(MoveHeader),
 }
 _VERSIONS: Final = dict.fromkeys(_decoders, 1) | {
     KEY_PUT: 2,
@@ -302,6 +313,7 @@ _VERSIONS: Final = dict.fromkeys(_decoders, 1) | {
     ACTIVATE: 5,
     ABANDON: 5,
     RECORD_BATCH: 5,
+    MOVE: 6,
 }
 _MORE_VERSION: Final = 3
 _FULL_VERSION: Final = 4
@@ -509,6 +521,11 @@ def encode_operator(op: int, numbers: Sequence[int] | None, after: int = 0, to: 
 def encode_hold_poison(number: int, epoch: int, reason: str) -> bytes:
     """Return the command with which a message's owner holds it as poison."""
     return _encode(HOLD_POISON, PoisonHeader(number, epoch, _utf8(reason[:REASON_CHARS_MAX])))
+
+
+def encode_move(to: str, messages: list[tuple[int, int]]) -> bytes:
+    """Return the command with which an owner gives messages, each as (number, epoch), to the node `to`."""
+    return _encode(MOVE, MoveHeader(to, messages))
 
 
 def encode_key(op: int, key: str, expected: int | None, value: bytes) -> bytes:

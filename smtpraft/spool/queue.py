@@ -35,9 +35,11 @@ from smtpraft.spool.commands import (
     HOLD,
     HOLD_POISON,
     KEY_PUT,
+    MOVE,
     OUTCOMES,
     PREFIX_BYTES,
     RELEASE,
+    REPLY_CHARS_MAX,
     STATE_NUMBERS,
     AbandonHeader,
     AcceptHeader,
@@ -48,6 +50,7 @@ from smtpraft.spool.commands import (
     FullOutcomeHeader,
     FullOutcomesHeader,
     KeyHeader,
+    MoveHeader,
     OperatorHeader,
     OutcomeHeader,
     OutcomesHeader,
@@ -150,6 +153,8 @@ class Queue:
                 return self._operate(item, op, header)
             case PoisonHeader():
                 return self._hold_poison(item, header)
+            case MoveHeader():
+                return self._give_away(item, header)
             case KeyHeader():
                 return self._change_key(item, op, header, body_offset)
             case RecordHeader():
@@ -417,6 +422,49 @@ class Queue:
         self._change(message, message.note(POISON_STATUS, header.reason, self.now_ms))
         self._note(HOLD_POISON, item, commands.encode_header(header))
         return True, _COUNT.pack(1)
+
+    def _give_away(self, item: Command, header: MoveHeader) -> tuple[object, bytes]:
+        """Give the proposer's messages to another node, due at once. The result is False if that node cannot take mail.
+
+        The messages get a new epoch even then, so that an earlier try of the command cannot move them later.
+        """
+        to = NodeId(header.to)
+        is_taken = to != item.node and self._nodes.get(to, (0, False))[1] and to not in self._unfit
+        self._fetch(number for number, _ in header.messages)
+        moved = []
+        for number, epoch in header.messages:
+            message = self._messages.get(number)
+            if message is None or (message.owner, message.epoch) != (item.node, epoch):
+                continue
+            message.epoch = item.index
+            if is_taken:
+                self._hand_over(message, to)
+                moved.append((number, epoch))
+            else:
+                self._change(message, ())
+                if message.owner == self._node:
+                    self._changes.deferred[number] = None
+        if moved:
+            self._note(MOVE, item, commands.encode_header(MoveHeader(to, moved)))
+        return is_taken, _COUNT.pack(len(moved))
+
+    def _hand_over(self, message: QueuedMessage, to: NodeId) -> None:
+        if self._node in (message.owner, to):
+            (self._changes.moved_here if to == self._node else self._changes.moved_away)[message.number] = None
+        self.counters.add(message, -1)
+        why = f"moved from {message.owner}, which had no way out: "
+        changed = [
+            msgspec.structs.replace(each, next_attempt_ms=0, last_reply=(why + each.last_reply)[:REPLY_CHARS_MAX])
+            for each in message.recipients
+            if each.state is RecipientState.DEFERRED
+        ]
+        for recipient in changed:
+            message.recipients[recipient.ordinal] = recipient
+        message.owner = to
+        message.reschedule()
+        self._change(message, changed)
+        self.counters.add(message)
+        self.counters.moved += 1
 
     def _change(self, message: QueuedMessage, recipients: Sequence[Recipient]) -> None:
         self._dirty[message.number] = message

@@ -430,9 +430,9 @@ class Changes(msgspec.Struct, frozen=True, gc=False):
     accepted: tuple[MessageInfo, ...] = ()
     """New messages for this node to deliver, including bounces."""
     moved_here: tuple[MessageInfo, ...] = ()
-    """Taken over from a node that went down, each with its new epoch."""
+    """Taken over from a node that went down or has no way out, each with its new epoch."""
     moved_away: tuple[MessageId, ...] = ()
-    """Reassigned because this node was declared down. This node must stop delivering them."""
+    """Reassigned because this node was declared down, or gave them away. This node must stop delivering them."""
     deferred: tuple[MessageInfo, ...] = ()
     """Messages that still have open recipients after an attempt, with their new schedules."""
     held: tuple[MessageId, ...] = ()

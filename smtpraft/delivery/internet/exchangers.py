@@ -21,7 +21,7 @@ import random
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from smtpraft.delivery.attempt import LOOKUP_STATUS, DestinationFailed, Undeliverable, deferred, failed
+from smtpraft.delivery.attempt import LOOKUP_STATUS, DestinationFailed, Undeliverable, failed, unreached
 from smtpraft.dns.resolver import Dns, Exchanger, Found, Kind
 
 HOSTS_MAX: Final = 100  # the zone is untrusted, and may list any number
@@ -60,7 +60,7 @@ async def plan(dns: Dns, domain: str, *, is_us: Callable[[str], bool], rng: rand
     match found.kind:
         case Kind.FAILED:
             text = f"cannot find the mail servers of {domain}: {found.reason}"
-            raise DestinationFailed(deferred(LOOKUP_STATUS, text, COMMAND))
+            raise DestinationFailed(unreached(LOOKUP_STATUS, text, COMMAND))
         case Kind.NO_NAME if found.secure or not await _may_have_address(dns, domain):
             raise Undeliverable(failed("5.1.2", f"there is no domain {domain}", COMMAND))
         case Kind.NO_NAME | Kind.NO_DATA:

@@ -24,7 +24,7 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 
 from smtpraft.config import DeliverySettings
-from smtpraft.delivery.attempt import LOOKUP_STATUS, DestinationFailed, Undeliverable, deferred, failed
+from smtpraft.delivery.attempt import LOOKUP_STATUS, DestinationFailed, Undeliverable, deferred, failed, unreached
 from smtpraft.delivery.interfaces import RecordStore
 from smtpraft.delivery.internet.exchangers import COMMAND, HostOrder, mail_loop, plan
 from smtpraft.delivery.internet.policies import Policies
@@ -33,7 +33,7 @@ from smtpraft.delivery.internet.reserved import ip_address_in, is_reserved
 from smtpraft.delivery.internet.sites import Sites, SiteSlots
 from smtpraft.delivery.internet.tls_policy import StrictPolicy, demand_of, tightened
 from smtpraft.delivery.smtp.client import SmtpConnection
-from smtpraft.delivery.smtp.first_server import Candidate, Failures, first_session
+from smtpraft.delivery.smtp.first_server import SILENCE_S, Candidate, Failures, first_session
 from smtpraft.delivery.smtp.network import Network
 from smtpraft.delivery.smtp.servers import OpenSession
 from smtpraft.delivery.smtp.session import Server, Timeouts
@@ -145,6 +145,7 @@ class DomainServers:
         """
         internet = self._internet
         found = await plan(internet.dns, self._domain, is_us=internet.is_us, rng=internet.rng)
+        began = asyncio.get_running_loop().time()
         slots = SiteSlots(internet.sites, frozenset(host.host for host in found.hosts), self)
         try:
             connection = await self._connected(found, slots, hostname, timeouts, tls, avoided)
@@ -152,6 +153,8 @@ class DomainServers:
             slots.leave()
             if isinstance(error, DestinationFailed) and error.answer.command != BIND and not avoided:
                 await slots.refused()
+                if error.answer.no_way_out and asyncio.get_running_loop().time() - began >= SILENCE_S:
+                    slots.site.fail_waiting(error.answer)
             raise
         slots.keep(connection.server.host)
         connection.site = slots
@@ -314,7 +317,7 @@ class DomainServers:
         failure = next((answer for answer in answers if answer.kind is Kind.FAILED), None)
         if not addresses and failure is not None:
             text = f"cannot find the address of {host}: {failure.reason}"
-            raise DestinationFailed(deferred(LOOKUP_STATUS, text, COMMAND))
+            raise DestinationFailed(unreached(LOOKUP_STATUS, text, COMMAND))
         return addresses, [answer for answer in answers if answer.kind is Kind.FOUND]
 
 

@@ -7,7 +7,8 @@ cluster-wide, so each node gets a share.
 Domains with different MX names may still share a server. A server has no limit until it refuses a session while it
 serves another of ours. Then it is full and not down, and its limit is the number of connections that it has.
 
-A destination that finds its site or its server full waits, and is called back in FIFO order.
+A destination that finds its site or its server full waits, and is called back in FIFO order. If a whole site stays
+silent, those that wait share that failure, rather than each waiting for the same timeouts in turn.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ import math
 from collections.abc import Awaitable, Callable, Hashable
 from typing import Final, NamedTuple, TypeVar
 
-from smtpraft.delivery.attempt import DestinationFailed
+from smtpraft.delivery.attempt import Answer, DestinationFailed
 from smtpraft.errors import SmtpRaftError
 
 log = logging.getLogger(__name__)
@@ -59,6 +60,7 @@ class Site:
         self._most = most
         self._waiting: dict[Hashable, Callable[[], None]] = {}
         self._reserved: dict[Hashable, float] = {}
+        self._silence: tuple[float, Answer] | None = None  # the failure, and until when it is shared
         self.connections = 0
 
     @property
@@ -81,8 +83,11 @@ class Site:
 
         Raises:
             SiteFull: no slot is free, or other destinations are already waiting.
+            DestinationFailed: see `fail_waiting`.
         """
         now = asyncio.get_running_loop().time()
+        if self._silence is not None and now < self._silence[0]:
+            raise DestinationFailed(self._silence[1])
         self._reserved = {guest: until for guest, until in self._reserved.items() if until > now}
         if self._reserved.pop(who, None) is None and (
             self._waiting or self.connections + len(self._reserved) >= self.limit
@@ -95,6 +100,14 @@ class Site:
         self._waiting.setdefault(who, call)
         self._reserve_slots()
 
+    def fail_waiting(self, answer: Answer) -> None:
+        """Call back all that wait, and give them `answer` in the place of a slot."""
+        waiting, self._waiting = self._waiting, {}
+        if waiting:
+            self._silence = asyncio.get_running_loop().time() + RESERVED_S, answer
+        for call in waiting.values():
+            call()
+
     def leave(self) -> None:
         """Free the slot of a closed connection."""
         self.connections -= 1
@@ -103,6 +116,7 @@ class Site:
     def succeeded(self) -> None:
         """Record a successful session, which raises the limit by one."""
         self._limit = min(self._limit + 1, self._most)
+        self._silence = None
         self._reserve_slots()
 
     def refused(self) -> None:
@@ -178,18 +192,19 @@ class SiteSlots:
 
         Raises:
             SiteFull: there is none.
+            DestinationFailed: the site has just been silent.
         """
         self._sites = sites
         self._who = who
-        self._site = sites.of(hosts)
+        self.site = sites.of(hosts)
         self._servers: list[ServerLoad] = []
         self._refusals: list[_Refusal] = []
-        self._site.enter(who)
+        self.site.enter(who)
 
     @property
     def is_wanted(self) -> bool:
         """True if destinations wait for one of the slots, so that the connection should be closed when it is idle."""
-        return self._site.is_wanted or self._servers[0].is_wanted
+        return self.site.is_wanted or self._servers[0].is_wanted
 
     async def open(self, address: str, open_session: Callable[[], Awaitable[T]]) -> T:
         """Take a slot at the server `address`, and return the result of `open_session`.
@@ -224,7 +239,7 @@ class SiteSlots:
         self._servers.remove(kept)
         self._leave_servers()
         self._servers.append(kept)
-        self._site.succeeded()
+        self.site.succeeded()
 
     async def refused(self) -> None:
         """Record that no server gave a session. Call it after `leave`.
@@ -232,7 +247,7 @@ class SiteSlots:
         Raises:
             SiteFull: one of them was only full, so the destination is not down.
         """
-        self._site.refused()
+        self.site.refused()
         # A full server refuses at once, before the connections that it has accepted are past EHLO.
         undecided = [ended for refusal in self._refusals for ended in refusal.opening]
         if undecided and not any(refusal.is_for_load for refusal in self._refusals):
@@ -246,7 +261,7 @@ class SiteSlots:
     def leave(self) -> None:
         """Free all slots."""
         self._leave_servers()
-        self._site.leave()
+        self.site.leave()
 
     def _leave_servers(self) -> None:
         while self._servers:

@@ -20,7 +20,7 @@ import logging
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final, Protocol
 
-from smtpraft.delivery.attempt import LOOKUP_STATUS, DestinationFailed, deferred
+from smtpraft.delivery.attempt import LOOKUP_STATUS, DestinationFailed, deferred, unreached
 from smtpraft.delivery.internet.exchangers import COMMAND, HostOrder
 from smtpraft.delivery.tls.demand import MTA_STS, Check, TlsDemand, Use, records_to_check
 from smtpraft.dns.message import Tlsa
@@ -106,4 +106,4 @@ async def _base_domains(dns: Dns, host: str, addresses: Sequence[Found[str]]) ->
 
 def _unknown(host: str, reason: str) -> DestinationFailed:
     text = f"cannot find out which certificate {host} must show: {reason}"
-    return DestinationFailed(deferred(LOOKUP_STATUS, text, COMMAND))
+    return DestinationFailed(unreached(LOOKUP_STATUS, text, COMMAND))

@@ -57,6 +57,11 @@ class SmtpCourier:
         if self._connection is not None:
             self._connection.abort()
 
+    def cut(self, queue: DestinationQueue) -> None:
+        """Drop the connection if it is one of `queue`. The running attempt goes on as after any lost connection."""
+        if queue is self._queue and self._connection is not None:
+            self._connection.abort()
+
     async def run(self) -> None:
         """Work until there is nothing to do."""
         try:
@@ -191,6 +196,8 @@ class SmtpCourier:
                 crowded = self._source.session_failed(self._queue, answer) is FailureEffect.CROWDED
                 if answered or job.reported or not crowded:
                     answered += [(recipient, answer) for recipient in pending]
+                if crowded and answer.no_way_out and pending:  # the open sessions may be dead too
+                    self._source.suspect(pending[0].address, job.item.info.sender_for(pending[0]))
             case SiteFull():
                 self._queue.blocked = crowded = True
                 error.wait(self._unblock)

@@ -117,4 +117,5 @@ async def first_session(
 def _summary(refusals: Sequence[Answer]) -> Answer:
     text = "; ".join(refusal.text for refusal in refusals)
     last = next((refusal for refusal in refusals if refusal.concern is Concern.SITE), refusals[-1])
-    return Answer(Verdict.DEFERRED, 0, last.status, text[:TEXT_CHARS_MAX], last.command, last.concern)
+    answer = Answer(Verdict.DEFERRED, 0, last.status, text[:TEXT_CHARS_MAX], last.command, last.concern)
+    return answer._replace(no_way_out=all(refusal.no_way_out for refusal in refusals))

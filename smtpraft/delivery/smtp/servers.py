@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Collection, Coroutine, Iterable, Sequ
 from functools import partial
 from typing import Final, Protocol
 
-from smtpraft.delivery.attempt import LOOKUP_STATUS, DestinationFailed, deferred
+from smtpraft.delivery.attempt import LOOKUP_STATUS, DestinationFailed, unreached
 from smtpraft.delivery.names import look_up
 from smtpraft.delivery.routes import Destination, RouteKind
 from smtpraft.delivery.smtp.client import SmtpConnection
@@ -226,7 +226,7 @@ class Servers:
                 found = await look_up(destination.host, destination.port)
         except (OSError, TimeoutError) as error:
             text = f"cannot find the address of {destination.site}: {reason(error)}"
-            raise DestinationFailed(deferred(LOOKUP_STATUS, text, "connect")) from None
+            raise DestinationFailed(unreached(LOOKUP_STATUS, text, "connect")) from None
         return list(dict.fromkeys(Server(int(family), str(at[0]), int(at[1])) for family, _, _, _, at in found))
 
 

@@ -32,6 +32,7 @@ from smtpraft.delivery.attempt import (
     Verdict,
     deferred,
     gone,
+    unreached,
 )
 from smtpraft.delivery.internet.sites import SiteSlots
 from smtpraft.delivery.smtp.channel import ReplyParser, ServerChannel
@@ -155,7 +156,7 @@ class OutgoingSession(ServerChannel, asyncio.Protocol):
                     )
         except (OSError, TimeoutError) as error:
             text = f"connect to {server}{f' from {local[0]}' if local else ''}: {reason(error)}"
-            raise DestinationFailed(deferred(CONNECT_STATUS, text, "connect")) from None
+            raise DestinationFailed(unreached(CONNECT_STATUS, text, "connect")) from None
         return session
 
     async def _begin(self, hostname: bytes, tls: TlsClient, demand: TlsDemand) -> None:
@@ -245,7 +246,7 @@ class OutgoingSession(ServerChannel, asyncio.Protocol):
         reply = await self._ask(data)
         if reply is None:
             text = f"{self.peer}: {self._why} while waiting for the answer to {command}"
-            raise DestinationFailed(gone(text, command))
+            raise DestinationFailed(gone(text, command)._replace(no_way_out=command == "connect"))
         return reply
 
     def _ask(self, data: bytes) -> Awaitable[Reply | None]:

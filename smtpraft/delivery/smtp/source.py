@@ -6,8 +6,8 @@
     LMTP                                     the kernel's choice
     HTTPS for an MTA-STS policy              as for `mx:`; the kernel's choice while the machine lacks the address
 
-Mail waits while the machine lacks a configured address, as with Postfix's `smtp_bind_address_enforce`: from another
-address it would fail SPF, and bounce.
+No mail leaves while the machine lacks a configured address, as with Postfix's `smtp_bind_address_enforce`: from another
+address it would fail SPF, and bounce. It waits, or moves to another node.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
 from smtpraft.config import DeliverySettings
-from smtpraft.delivery.attempt import DestinationFailed, deferred
+from smtpraft.delivery.attempt import DestinationFailed, unreached
 
 BIND: Final = "bind"
 """The `Answer.command` of a connection that was not tried for lack of its source address. No server is at fault."""
@@ -55,7 +55,7 @@ class SourceAddresses:
             return None
         if not is_local(str(source)):
             text = f"delivery.source_address: this machine does not have the address {source}"
-            raise DestinationFailed(deferred(MISSING_STATUS, text, BIND))
+            raise DestinationFailed(unreached(MISSING_STATUS, text, BIND))
         return f"::ffff:{source}" if mapped else str(source), 0
 
 

@@ -17,7 +17,7 @@ from smtpraft.cluster.base.clock import passed_s
 from smtpraft.cluster.base.level import LEVEL
 from smtpraft.config import DeliverySettings, RouteSettings
 from smtpraft.delivery import Delivery
-from smtpraft.delivery.interfaces import FindRecipients, QueueSigner
+from smtpraft.delivery.interfaces import FindRecipients, Peers, QueueSigner
 from smtpraft.node.workers.outgoing.network import WorkerNetwork
 from smtpraft.node.workers.outgoing.permits import PermitReader, Permits
 from smtpraft.node.workers.outgoing.service import OutgoingService
@@ -37,6 +37,7 @@ class DeliveryRig:
         self.level = LEVEL
         self.find_recipients: FindRecipients | None = None
         self.signer: QueueSigner | None = None
+        self.peers: Peers | None = None
         self.has_worker = False
         """True to send through the code that a node with `smtp.workers` uses."""
         self.permits_ahead_s = 0.0
@@ -67,6 +68,7 @@ class DeliveryRig:
             find_recipients=self.find_recipients,
             signer=self.signer,
             network=network,
+            peers=self.peers,
         )
         await delivery.start()
         try:

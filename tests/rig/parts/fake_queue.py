@@ -98,6 +98,7 @@ class FakeQueue:
         self.bounces: list[tuple[MessageId, bytes]] = []
         self.ended: dict[MessageId, MessageInfo] = {}
         self.poison: dict[MessageId, str] = {}
+        self.others: dict[NodeId, FakeQueue] = {}
         self.offset_ms = 0
         self.jumped_ms = 0
         self.wall_ahead_ms = 0
@@ -166,6 +167,16 @@ class FakeQueue:
     async def hold_poison(self, message: MessageId, epoch: int, reason: str) -> None:
         self.poison[message] = reason
         self.operator_holds(self.infos[message])
+
+    async def give_away(self, messages: Sequence[MessageInfo], to: NodeId) -> bool:
+        """Move the messages into `others[to]`: the queue as that node sees it, in which it is `ME` too."""
+        self.reports += 1
+        await asyncio.sleep(self.commit_s)
+        for info in messages:
+            if info.id in self.infos and (self.infos[info.id].owner, self.infos[info.id].epoch) == (ME, info.epoch):
+                moved = self.move(info, OTHER)
+                self.others[to].accept([each.address for each in moved.open_recipients], self.bodies[info.id])
+        return True
 
     async def get(self, message: MessageId, *, linearizable: bool = True) -> MessageInfo | None:
         self.reads += 1

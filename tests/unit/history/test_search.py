@@ -183,6 +183,16 @@ async def test_a_held_message_has_no_next_attempt(cluster: Cluster) -> None:
     assert "operator" not in text, "a reload that changes the route flushes too"
 
 
+async def test_the_story_tells_a_move(cluster: Cluster) -> None:
+    message = cluster.accept("bob@example.net")
+    cluster.report(message, "deferred")
+    cluster.journal.up(B)
+    cluster.do(commands.encode_move(B, [(number_of(message), index_of(message))]))
+    steps = await steps_of(cluster.a, message)
+    assert [what for what, _ in steps] == ["accepted", "deferred", "moved", "taken over"]
+    assert steps[2][1] == "a cannot reach the destination; b can"
+
+
 async def test_a_held_message_is_found_after_its_history_has_expired(cluster: Cluster) -> None:
     old, gone = cluster.accept("bob@example.net", held="a virus"), cluster.accept("bob@example.net")
     cluster.report(gone, "delivered")
