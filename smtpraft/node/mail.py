@@ -189,6 +189,8 @@ class MailService(Generic[_Server]):
             flush=client.flush,
             tokens=self.accounts.tokens,
             delimiters=config.smtp.recipient_delimiter,
+            lease_s=node.options.lease_ms / 1000,
+            peers=node,
         )
         self.own_routes = self.delivery.routes
         """The routes of this node's settings, without those that it has learnt from other members."""

@@ -33,6 +33,14 @@ class ServerOutage(Struct):
     """If the server itself answers: `login`, `tls` or `refusal`. `token`: XOAUTH2 fails."""
 
 
+class NoWayOut(Struct):
+    """A destination that `peer` reaches, and this node does not. Without `peer`, the node lacks its source address."""
+
+    site: str
+    reason: str
+    peer: str = ""
+
+
 class FilterFailure(Struct):
     """A filter that has failed recently, or does not work now."""
 
@@ -48,6 +56,8 @@ class NodeCondition(Struct, kw_only=True, omit_defaults=True):
 
     hostname: str = ""
     outages: list[ServerOutage] = []
+    no_way_out: list[NoWayOut] = []
+    """Empty below level `Feature.MOVES`."""
     filters: list[FilterFailure] = []
     not_ready: list[str] = []
     """The checks of `/readyz` that fail."""

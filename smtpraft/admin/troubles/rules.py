@@ -25,7 +25,7 @@ from smtpraft.cluster.network.progress import Cause
 KINDS: Final = (
     *("database", "stalled"),
     *("majority", "restored", "document", "store", "relay", "filter", "ready", "ageing", "poison", "certificate"),
-    *("settings", "suspended", "disk", "node", "copies", "clock", "history", "task", "dkim", "secret"),
+    *("way-out", "settings", "suspended", "disk", "node", "copies", "clock", "history", "task", "dkim", "secret"),
 )
 """In the order in which troubles of one level are listed."""
 FILTER_WINDOW_S: Final = 300
@@ -240,6 +240,22 @@ def _outages(facts: ClusterFacts) -> Iterator[TroubleView]:
             f"{remedy.format(what)} No mail is lost meanwhile; `smtpraft queue flush` then sends what waits.",
             [_RETRY] if waiting else [],
         )
+
+
+def _ways_out(facts: ClusterFacts) -> Iterator[TroubleView]:
+    for node, condition in facts.conditions.items():
+        if ways := condition.no_way_out:
+            first = ways[0]
+            yield TroubleView(
+                "way-out",
+                _WARNING,
+                f"{node} cannot reach {first.site}; {first.peer} can"
+                if first.peer
+                else f"{node} lacks its source address",
+                [f"{way.site}, from {node}: {way.reason}" if way.peer else way.reason for way in ways],
+                f"Check the addresses, routes, firewall and resolver of {node}, and its `delivery.source_address`. "
+                "Meanwhile that mail leaves by another node.",
+            )
 
 
 def _filters(facts: ClusterFacts) -> Iterator[TroubleView]:
@@ -610,7 +626,7 @@ def _tasks(facts: ClusterFacts) -> Iterator[TroubleView]:
 
 
 RULES: Final[list[Callable[[ClusterFacts], Iterator[TroubleView]]]] = [
-    *(_stalls, _majority, _outages, _filters, _readiness, _queue, _certificates),
+    *(_stalls, _majority, _outages, _ways_out, _filters, _readiness, _queue, _certificates),
     *(_settings, _document, _restored, _copies, _keys, _databases, _disks, _sightings, _nodes, _clocks, _tasks),
 ]
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -18,6 +19,7 @@ from smtpraft.admin.troubles.condition import (
     TASKS_MAX,
     FilterFailure,
     NodeCondition,
+    NoWayOut,
     ServerOutage,
     cut,
 )
@@ -31,6 +33,7 @@ from smtpraft.delivery.routes import NO_ROUTE, Destination, RouteKind, Routes
 from smtpraft.delivery.smtp.login import REFUSED_STATUS
 from smtpraft.delivery.smtp.mailboxes import Mailboxes
 from smtpraft.delivery.smtp.session import STARTTLS
+from smtpraft.node.preflight import source_problems
 from smtpraft.service.document import DocumentState
 
 DESTINATIONS_MAX: Final = 1000  # the busiest
@@ -117,6 +120,7 @@ class OwnCondition:
         return NodeCondition(
             hostname=config.smtp.hostname,
             outages=sorted(self.observe_outages(), key=lambda outage: -outage.waiting)[:OUTAGES_MAX],
+            no_way_out=self._no_way_out(),
             filters=sorted(filters, key=lambda each: not each.problem)[:FILTERS_MAX],
             not_ready=list(self._not_ready()),
             wall_ahead_s=self._wall_ahead_ms() // 1000,
@@ -158,9 +162,24 @@ class OwnCondition:
                 cause = "token" if cause == "login" and _has_oauth(queue.destination) else cause
                 down[queue.destination] = queue.outage.answer.text, waiting, cause
         for destination, (reason, waiting, cause) in down.items():
+            if self._delivery.moves.is_own_fault(destination):
+                continue
             if (kind := self._kind(destination)) and (name := str(destination)) not in self._delivery.suspended:
                 reason = cut(reason or "no connection", REASON_BYTES_MAX)
                 yield ServerOutage(kind, cut(name, NAME_BYTES_MAX), reason, waiting, cause)
+
+    def _no_way_out(self) -> list[NoWayOut]:
+        """Return the first destinations that only other nodes reach, the operator's own before other domains."""
+        delivery = self._delivery
+        stranded = sorted(delivery.moves.stranded, key=lambda each: each.destination.mx)[:OUTAGES_MAX]
+        found = [
+            NoWayOut(cut(to.site, NAME_BYTES_MAX), cut(why, PROBLEM_BYTES_MAX), peer) for to, why, peer in stranded
+        ]
+        sends_smtp = any(each.transport is RouteKind.SMTP for each in delivery.routes.destinations)
+        if not found and sends_smtp and delivery.moves.others():
+            with contextlib.suppress(OSError):  # no descriptor is left for the test
+                return [NoWayOut("", problem) for problem in source_problems(delivery.settings)]
+        return found
 
     def _failed_lookups(self) -> dict[Destination, str]:
         """Return the stores that could not be asked for a recipient, and why."""
@@ -168,11 +187,12 @@ class OwnCondition:
         return {store: reason for store, reason in failed.items() if store in self._postmasters()}
 
     def _probe_stores(self) -> None:
-        """Ask those stores again, to see them return."""
+        """Ask those stores again, to see them return, and find out whether other nodes reach them."""
         if time.monotonic() - self._probed_at >= PROBE_S:
             for store in self._failed_lookups():
                 self._probed_at = time.monotonic()
                 self._mailboxes.ask(self._postmasters()[store], lambda _: None)
+                self._delivery.suspect(self._postmasters()[store])
 
     def _postmasters(self) -> dict[Destination, str]:
         """Return the destinations of the local domains, each with an address that is routed there."""

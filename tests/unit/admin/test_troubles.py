@@ -9,7 +9,7 @@ import pytest
 
 from smtpraft.admin.troubles import condition
 from smtpraft.admin.troubles.ageing import AgedMail, OldMessage, aged_mail
-from smtpraft.admin.troubles.condition import FilterFailure, NodeCondition, ServerOutage, cut
+from smtpraft.admin.troubles.condition import FilterFailure, NodeCondition, NoWayOut, ServerOutage, cut
 from smtpraft.admin.troubles.readiness import CHECKS
 from smtpraft.admin.troubles.rules import FILTER_WINDOW_S, ClusterFacts, TroublesView, judge
 from smtpraft.admin.troubles.service import NextKey, RetiredKey, ServiceFacts
@@ -110,6 +110,19 @@ def test_a_store_that_several_nodes_cannot_reach_is_one_trouble() -> None:
     (trouble,) = judged(conditions={"a": STORE, "b": NodeCondition(), "c": STORE}).troubles
     assert trouble.title == "The mail store is down: 4 messages wait"
     assert trouble.details == ["lmtp://store:24, from a, c: connection refused"]
+
+
+@pytest.mark.parametrize(
+    ("way", "title"),
+    [
+        (NoWayOut("smtp.example.net", "No route to host", "a"), "c cannot reach smtp.example.net; a can"),
+        (NoWayOut("", "this machine does not have the address 192.0.2.3"), "c lacks its source address"),
+    ],
+)
+def test_a_node_without_a_way_out_is_named_with_the_cause(way: NoWayOut, title: str) -> None:
+    (trouble,) = judged(conditions={"c": NodeCondition(no_way_out=[way])}).troubles
+    assert (trouble.title, trouble.level) == (title, "warning")
+    assert trouble.details[0].endswith(way.reason)
 
 
 def test_a_relay_that_refuses_the_login_is_not_called_down() -> None:
