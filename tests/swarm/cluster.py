@@ -41,6 +41,8 @@ _CRASH: Final = re.compile(
     r"Traceback \(most recent call last\)|Fatal Python error|Exception ignored|Task was destroyed"
     r"|was never (awaited|retrieved)|please report it"
 )
+_DAMAGE: Final = re.compile(r" cluster\.driver failed node=\w+ reason=SpoolDamaged: ")
+"""Its traceback is no crash. The node ends, and the checker asks whether it was the sick one."""
 
 
 class Node:
@@ -167,9 +169,11 @@ class Node:
 
     def read_log(self) -> None:
         """Enter tracebacks and announced repeats in the ledger."""
+        is_damage = False
         with self.log.open(errors="replace") as log:
             for number, line in enumerate(log, 1):
-                if _CRASH.search(line):
+                is_damage = is_damage if line.startswith(" ") else _DAMAGE.search(line) is not None
+                if _CRASH.search(line) and not is_damage:
                     self._ledger.tracebacks.append(f"{self.log}:{number}: {line[:200].strip()}")
                 if found := re.search(r" id=(\w+): .*may arrive twice", line):
                     self._ledger.announced_repeats.append((self.name, found[1]))

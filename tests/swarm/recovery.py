@@ -15,9 +15,9 @@ from .ledger import Ledger, Look, Sent, Sickness
 
 HEALTHY: Final = "Healthy"
 CAUSES: Final = {
-    "stale page": "database",
-    "flipped page": "database",
-    "misdirected page": "database",
+    "stale page": "damaged",
+    "flipped page": "damaged",
+    "misdirected page": "damaged",
     "hung disk": "cannot write to its disk",
     "hung database": "cannot update its database",
     "small MTU": "drops large packets",

@@ -42,6 +42,9 @@ class Sicknesses:
     def __init__(self, cluster: Cluster, far_side: FarSide, mail: Mail, faults: Faults, ledger: Ledger) -> None:
         self._cluster, self._far_side, self._mail, self._faults, self._ledger = cluster, far_side, mail, faults, ledger
         self._steps = itertools.count()
+        self._damage: pages.Damage | None = None
+        """Of the present sickness, if only the scrub at `_scrub_s` can find it."""
+        self._scrub_s = math.inf
 
     def inflict(self, step: Step) -> str:
         """Return the victim. It is the leader at every second step."""
@@ -66,6 +69,7 @@ class Sicknesses:
                     self._wait_coped(sickness)
                 finally:
                     sickness.ended_s = time.monotonic()
+            assert not (self._damage and self._damage.is_there()), f"{node.name} keeps its {step.action}"
             self._cluster.wait_ready()
         return f"{node.name}, {'the leader' if is_leader else 'a follower'}"
 
@@ -88,7 +92,7 @@ class Sicknesses:
     def _sick(self, node: Node, sickness: Sickness, step: Step) -> Iterator[None]:
         machine = node.machine
         others = [each.machine for each in self._cluster.nodes if each is not node]
-        self._damage: pages.Damage | None = None
+        self._damage = None
         with contextlib.ExitStack() as stack:
             if step.action not in _NO_WAY_OUT:  # a move of mail excuses no repeat
                 stack.enter_context(node.outage("sick"))

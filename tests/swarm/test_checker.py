@@ -161,9 +161,9 @@ def arrives(message_id: str, at_s: float) -> Doctoring:
     return change
 
 
-def strained(**changes: int) -> Doctoring:
+def strained(kind: str = "overload", **changes: int) -> Doctoring:
     before = [Standing(node, 3, 70, 5) for node in NODES]
-    return add("strains", Strain("overload", before, [*before[:2], dataclasses.replace(before[2], **changes)]))
+    return add("strains", Strain(kind, before, [*before[:2], dataclasses.replace(before[2], **changes)]))
 
 
 CASES: Final[dict[str, list[list[Doctoring]]]] = {
@@ -187,6 +187,7 @@ CASES: Final[dict[str, list[list[Doctoring]]]] = {
         [fate(Fate("", since_s=120)), replaced(120, 140, 160)],
         [edit("sent", USERS, objections=[f"{NOT_CURRENT} (RCPT eve@far)"])],
         [strained()],
+        [strained(), edit("sent", USERS, is_cut=True)],
         [sick()],
         [sick(), add("exits", Exit("mx3", 210, 70))],
         [sick(), defers("mx1", 200, 204)],
@@ -254,6 +255,8 @@ CASES: Final[dict[str, list[list[Doctoring]]]] = {
     "failover_error": [
         [edit("sent", USERS, is_cut=True), outage("killed", "mx2", 99, 110), outage("child", "mx3", 99, 110)],
         [edit("sent", USERS, is_cut=True)],
+        [strained("slow disks"), edit("sent", USERS, is_cut=True)],
+        [sick(), edit("sent", -2, is_cut=True)],
         [edit("sent", USERS, objections=[NOT_CURRENT])],
         [edit("sent", USERS, objections=["451 4.3.0 No leader"]), outage("killed", "mx2", 99, 110)],
     ],
