@@ -634,6 +634,7 @@ class Node:
             level=self.level,
             level_waits_for=driver.membership.leader_duties.known.waits_for,
             has_session=driver.proposals.session != 0,
+            proposal_age_s=max(0.0, driver.now() - driver.proposals.first_began),
             stalled=driver.stalls.causes(),
         )
 

@@ -126,12 +126,13 @@ class Readiness:
         return status.stalled.get(status.node_id, Cause.STARVED) == Cause.STARVED
 
     def _sees_commits(self, status: NodeStatus) -> bool:
-        """False if entries wait and none commits. No node need be stalled then, for none may do better."""
+        """False if entries wait and none commits, or if this node's own commit too late. No node need be stalled."""
         if status.last_index <= status.commit_index and not status.proposals_pending:
             self._uncommitted = None
         elif self._uncommitted is None or self._uncommitted[0] != status.commit_index:
             self._uncommitted = status.commit_index, self.clock()
-        return self._uncommitted is None or self.clock() - self._uncommitted[1] < COMMIT_WAIT_S
+        waited_s = 0.0 if self._uncommitted is None else self.clock() - self._uncommitted[1]
+        return max(waited_s, status.proposal_age_s) < COMMIT_WAIT_S
 
     def _awaits_level(self, status: NodeStatus) -> bool:
         """True if the level is too low for a quarantine or a Message-ID, and is likely to rise in a moment."""

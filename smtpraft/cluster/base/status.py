@@ -70,6 +70,8 @@ class NodeStatus:
     """The members that keep the level from rising, because they run an older release or are down."""
     has_session: bool = True
     """True if the log has an open session of this process. Its commands wait for one."""
+    proposal_age_s: float = 0.0
+    """For how long the oldest pending command has waited."""
     stalled: Mapping[NodeId, str] = field(default_factory=dict, hash=False)
     """The nodes that do not do their work, each with its cause: `disk`, `database`, `link` or `cpu`. A node with the
     cause `starved` gets too little processor time, but keeps up."""

@@ -17,7 +17,7 @@ from smtpraft.cluster.base.level import LEVEL
 def readiness_of(now: list[float] | None = None, **facts: Any) -> Readiness:
     status = SimpleNamespace(disk="ok", has_session=True, level=LEVEL, level_waits_for=(), peers=())
     vars(status).update(node_id="b", has_quorum=True, lease_held=True, stalled={})
-    vars(status).update(last_index=5, commit_index=5, proposals_pending=0)
+    vars(status).update(last_index=5, commit_index=5, proposals_pending=0, proposal_age_s=0.0)
     parts = {name: facts.pop(name) for name in list(facts) if callable(facts[name])}
     vars(status).update(facts)
     node: Any = SimpleNamespace(status=lambda: status)
@@ -84,6 +84,7 @@ def test_a_node_is_not_ready_while_entries_wait_and_none_commits(waiting: dict[s
     assert readiness.failed() == ("progress",)
     vars(readiness.node.status()).update(commit_index=6)
     assert readiness.failed() == ()
+    assert readiness_of(proposal_age_s=COMMIT_WAIT_S).failed() == ("progress",)
 
 
 def test_changes_are_logged_from_the_first_readiness_on(caplog: pytest.LogCaptureFixture) -> None:
