@@ -15,6 +15,12 @@ from tests.rig.servers.smtp_server import Sink
 pytestmark = [pytest.mark.virtual_time, pytest.mark.parametrize("has_worker", [False, True])]
 
 
+@pytest.fixture
+def rig(rig: DeliveryRig) -> DeliveryRig:
+    rig.lease_s = LEASE_S
+    return rig
+
+
 async def test_no_attempt_begins_and_no_dot_leaves_while_a_result_is_overdue(
     rig: DeliveryRig, has_worker: bool
 ) -> None:

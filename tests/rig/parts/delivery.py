@@ -38,6 +38,7 @@ class DeliveryRig:
         self.find_recipients: FindRecipients | None = None
         self.signer: QueueSigner | None = None
         self.peers: Peers | None = None
+        self.lease_s = LEASE_S
         self.has_worker = False
         """True to send through the code that a node with `smtp.workers` uses."""
         self.permits_ahead_s = 0.0
@@ -63,6 +64,7 @@ class DeliveryRig:
             rng=random.Random(7),
             on_failure=lambda _, error: self.failures.append(error),
             loaded_max=loaded_max,
+            lease_s=self.lease_s,
             sandbox=self.sandbox,
             level=lambda: self.level,
             find_recipients=self.find_recipients,
