@@ -237,7 +237,7 @@ async def start_again(stage: Stage, node: DemoNode, what: str) -> str:
         await until(lambda before=before: " serving node=" in log_of(node)[before:] or not node.running, what)
         said = log_of(node)[before:]
         if node.running:
-            return "healed" if start or "damaged" in said or "torn" in said else "unharmed"
+            return "healed" if start or "damaged" in said or "torn" in said.replace("torn_bytes=0", "") else "unharmed"
         assert node.process is not None
         code = node.process.returncode
         assert code in {69, 70, 78}, f"{what}: exit status {code}\n{said[-3000:]}"
