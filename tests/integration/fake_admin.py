@@ -115,7 +115,7 @@ class FakeNode:
             raise NotReplicated("no majority confirmed the read in time")
         return 42
 
-    def snapshot(self) -> AbstractAsyncContextManager[Copy]:
+    def snapshot(self, *, force: bool = False) -> AbstractAsyncContextManager[Copy]:
         raise SnapshotUnavailable("nothing was applied yet")
 
     async def change_members(self, operation: str, **arguments: object) -> object:
