@@ -89,12 +89,13 @@ class Readiness:
             "room": status.disk not in ("full", "read-only"),
             "not-draining": not self.is_draining(),
             "session": status.has_session,
-            "progress": self._makes_progress(status) & self._sees_commits(status),
             "level": not self._awaits_level(status),
             "settings": self.knows_settings(),
             "listening": self.is_listening(),
             "filters": self.filters_work(),
         }
+        if not self._makes_progress(status) & self._sees_commits(status):  # both keep times, so both must run
+            results["progress"] = False
         if self.lacks_document():
             results["document"] = False
         return {name: good for name, good in results.items() if results["quorum"] or name not in _NEED_QUORUM}
