@@ -296,7 +296,8 @@ class Stalls:
                 present[node].is_link_bad = node in failed and node in suspects
         elif suspects and not self._is_majority(present.keys() - failed):  # even if all untested links are good
             for node, member in present.items():
-                member.is_link_bad = node == self._me
+                # A node that has failed as the leader stays stalled, so that one which has not is elected.
+                member.is_link_bad = node == self._me or (member.is_link_bad and member.report.gave_up)
         self._timed_out -= self._tests.keys()
         self._tests = {}
 
