@@ -30,6 +30,7 @@ from smtpraft.simulator.records import Committed
 from smtpraft.simulator.timeline import MS, Timeline
 from smtpraft.simulator.violation import Violation
 from smtpraft.smtp import SmtpStatistics
+from smtpraft.spool import commands
 from smtpraft.spool.machine import SpoolMachine
 from smtpraft.types import NodeId
 
@@ -140,7 +141,8 @@ class Cluster:
 
     def compare(self, node: NodeId, machine: SpoolMachine, index: int) -> None:
         """Check D7: the spool of `node`, which has applied `index`, equals the reference spool at that index."""
-        self.reference.compare(node, machine, index)
+        if not self.hosts[node].has_wrong_database:
+            self.reference.compare(node, machine, index)
 
     # Events that the nodes report.
 
@@ -178,6 +180,9 @@ class Cluster:
                 match entry.payload[0]:
                     case envelope.DOWN:
                         self._down(envelope.decode_down(entry.payload)[0])
+                    case envelope.COMMAND if self.mail_checker is not None:
+                        if entry.payload[envelope.COMMAND_HEADER_BYTES] == commands.MOVE:
+                            self.mail_checker.moved(envelope.unpack_command(entry.payload)[1])
                     case envelope.OPEN if self.mail_checker is not None:
                         nonce, node = envelope.decode_open(entry.payload)
                         if self._opened.get(node, (b"", 0))[0] != nonce:  # Otherwise it is a duplicate OPEN.

@@ -12,7 +12,7 @@ from smtpraft.simulator.cluster import Cluster
 from smtpraft.simulator.host import Host
 from smtpraft.simulator.plan import FAULTS, MODIFIERS, SICK_DRILLS, WITH_MAIL
 from smtpraft.simulator.process import Process
-from smtpraft.simulator.sick.kinds import SICKNESSES, Cure, sicken
+from smtpraft.simulator.sick.kinds import ONLY_IN_DRILLS, SICKNESSES, Cure, sicken
 from smtpraft.simulator.timeline import MS, S
 from smtpraft.simulator.workload import Workload
 from smtpraft.types import NodeId
@@ -20,18 +20,7 @@ from smtpraft.types import NodeId
 AIMED: Final = frozenset({"crash-persist", "crash-send", "crash-apply", "crash-recovery", "crash-cut", "crash-install"})
 STANDING: Final = frozenset(
     {"delay", "loss", "repeat", "reorder", "slow", "drift", "snapshot", "crawl", "late-mail", "again", "mail"}
-) | {
-    "drills",
-    "exile",
-    "slow-copy",
-    "poison",
-    "half-replaced",
-    "lost-commit",
-    "document",
-    "bodies",
-    *WITH_MAIL,
-    *SICK_DRILLS,
-}
+) | {"drills", "exile", "slow-copy", "poison", "half-replaced", "lost-commit", "document", "bodies", *WITH_MAIL}
 """Faults that are conditions of a whole run rather than events."""
 
 MUTE_US_MAX: Final = 4 * S
@@ -79,10 +68,11 @@ class Faults:
             "wipe": _Wipes(world).wipe,
             "rot": self._rot,
             "mute": _Muting(world, workload).mute,
-            **{kind: partial(self._sicken, kind) for kind in SICKNESSES},
+            **{kind: partial(self._sicken, kind) for kind in SICKNESSES if kind not in ONLY_IN_DRILLS},
         }
         self._cures: dict[NodeId, Cure] = {}
-        assert set(acts) | AIMED | STANDING | MODIFIERS == set(FAULTS), set(acts) ^ set(FAULTS)
+        known = {*acts, *AIMED, *STANDING, *MODIFIERS, *SICK_DRILLS, *ONLY_IN_DRILLS}
+        assert known == set(FAULTS), known ^ set(FAULTS)
         self._acts = [(name, act) for name, act in acts.items() if world.plan.has(name)]
 
     def start(self) -> None:

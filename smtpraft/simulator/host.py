@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Final, cast
 
-from smtpraft.cluster.base.machine import StateMachine
+from smtpraft.cluster.base.machine import StateDamaged, StateMachine
 from smtpraft.cluster.operations.identify import NoAnswer, NodeAnswer
 from smtpraft.cluster.snapshot.format import SnapshotInfo
 from smtpraft.cluster.state.members import Member
@@ -110,6 +110,8 @@ class Host:
         """If set, the time that each write of the log or the database takes."""
         self._cpu = (0, 0.0)  # when the processor time was last read, and its value then
         self.cpu_share = 1.0
+        self.has_wrong_database = False
+        """True from damage to the database until a drill has seen it healed."""
         self._writes_left = 0
         self._again = False
         """True if the last crash killed only the process, without a power loss."""
@@ -331,6 +333,8 @@ class Host:
             raise Crash("eio", power=False)
         if isinstance(error, LogLost) and (self.damaged or self.rotten):
             raise Crash("lost", power=False)
+        if isinstance(error, StateDamaged) and self.has_wrong_database:
+            raise Crash("wrong-database", power=False)
         self.world.stopped(self.id, error)
 
     # Crashes.
@@ -599,6 +603,9 @@ class Host:
 
     def reopened(self, machine: StateMachine, applied: int) -> None:
         """Check the applied index and the contents of a spool that was just opened (R6, D7)."""
+        if self.has_wrong_database:  # it may be put aside, or a stand-in, and a stale page may hold an older index
+            self.applied = self.mirror.applied_durable = applied
+            self.spool.replaced()
         vouched = self.mirror.applied_durable
         if applied > self.applied or applied < vouched or (self._killed and applied != self.applied):
             text = f"{self.id}: its spool is at {applied}; it had applied {self.applied}, synced {vouched}"

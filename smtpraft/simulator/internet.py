@@ -280,6 +280,8 @@ class VirtualInternet:
         self._parties: dict[Address, Callable[[], Party | None]] = {}
         self.blocked: dict[str, str] = {}
         """The machines that cannot connect to any party: they have "no route", or their packets are "dropped"."""
+        self.is_down_until = 0
+        """Until then, no machine has a route."""
 
     # Nodes.
 
@@ -296,7 +298,7 @@ class VirtualInternet:
         Raises:
             OSError: the address refuses the connection, or `machine` has no route to it.
         """
-        if self.blocked.get(machine) == "no route":
+        if self.blocked.get(machine) == "no route" or self._timeline.now < self.is_down_until:
             raise OSError(errno.ENETUNREACH, os.strerror(errno.ENETUNREACH))
         delay_us = self._draw_delay_us()
         await asyncio.sleep(2 * delay_us / 1e6)

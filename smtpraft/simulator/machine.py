@@ -172,6 +172,12 @@ class VirtualApplier(Applier):
         self._host.replays_to = self.applied_index if index < self.applied_index else 0
         super().begin_at(index)
 
+    def resume(self, replace: Callable[[], None]) -> None:
+        if self.is_held:
+            super().resume(replace)
+            self._host.put_in_place(self._machine_index)
+            self._host.replays_to = self._machine_index
+
     def _come(self) -> None:
         if not self._called:
             self._called = True

@@ -74,7 +74,11 @@ LATE: Final = (
 )
 """Kinds drawn from a separate random stream, so that they do not affect the runs that lack them."""
 
-SICK: Final = ("hung-disk", "hung-database", "small-mtu", "slow-link", "half-link", "no-way-out", "starved")
+WRONG_DATABASE: Final = ("bad-row", "stale-page", "wrong-digest")
+SICK: Final = (
+    *("hung-disk", "hung-database", "small-mtu", "slow-link", "half-link", "no-way-out", "starved"),
+    *WRONG_DATABASE,
+)
 """Sicknesses of one machine (`sick.kinds`). Each strikes at random; with `sick-drills`, also in a healthy cluster."""
 SICK_DRILLS: Final = ("sick-drills", "slow-disks", "slow-links")
 """In the last two, all machines are slow together."""
@@ -291,12 +295,14 @@ WITH_SICKNESS: Final = (
     "hung-disk crash",
     "small-mtu transfer",
     "no-way-out crash partition",
-    "hung-database isolate-leader",
-    "slow-disks slow-links sick-drills",
+    "bad-row crash power snapshot crawl",
+    "slow-disks slow-links",
     "slow-link starved",
     "half-link hung-database snapshot",
+    "stale-page wrong-digest",
+    "no-way-out hung-database workers",
 )
-"""The faults of the runs with sick machines."""
+"""The faults of the runs with sick machines. Each run ends with their drills."""
 _SICK: Final[Choices] = {
     "nodes": (3, 3, 3, 5),
     "rounds": (1,),
@@ -400,7 +406,7 @@ class Plan:
             kinds, targeted = WITH_BODIES[seed // 40 % len(WITH_BODIES)]
             drawn = frozenset(kinds.split())
         elif only is None and seed % 20 == 18:
-            drawn = frozenset(WITH_SICKNESS[seed // 20 % len(WITH_SICKNESS)].split())
+            drawn = frozenset(WITH_SICKNESS[seed // 20 % len(WITH_SICKNESS)].split()) | {"sick-drills"}
         faults = drawn if only is None else only
         if not faults.isdisjoint((*SICK, *SICK_DRILLS)):
             targeted = _SICK

@@ -277,7 +277,8 @@ class Process(Driver):
         self.world.note(self.id, "refused", f"{message.type.name} of {message.sender}: {error}")
 
     def _take_result(self, result: ApplyResult) -> None:
-        self.world.invariants.digest(self.id, *result.digest)
+        if not self.host.has_wrong_database:
+            self.world.invariants.digest(self.id, *result.digest)
         self.forgets = result.overtaken is not None
         super()._take_result(result)
         self.forgets = False

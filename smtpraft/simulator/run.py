@@ -24,6 +24,7 @@ from smtpraft.simulator.timeline import S
 from smtpraft.simulator.violation import Violation
 from smtpraft.simulator.world import World
 from smtpraft.spool import commands, uploads
+from smtpraft.spool.database import scrub
 
 TRACE_SHOWN: Final = 60
 VFS: Final = "unix-excl"
@@ -38,6 +39,9 @@ _SOONER: Final = (
     (snapshot_sender, "PAUSE_MAX_S", 0.5),
 )
 """Shorter timeouts for log retention and snapshot transfer, because runs with snapshot faults are short."""
+
+_SCRUBS: Final = ((scrub, "FIRST_AFTER_S", 1.0), (scrub, "REST_S", 2.0))
+"""The rules for sick machines count from the scrub, so it runs often."""
 
 _SMALLER: Final = ((commands, "ONE_ENTRY_BYTES_MAX", 800), (uploads, "CHUNK_BYTES", 400))
 """Smaller size limits for runs with mail, so that one message in twelve is uploaded in chunks."""
@@ -104,6 +108,7 @@ def run_one(plan: Plan, directory: str | None = None) -> RunResult:
     apsw.set_default_vfs(VFS)
     changed = [*(_SOONER if plan.has("snapshot") else ()), *(_SMALLER if plan.has("mail") else ())]
     changed += _BODIES if plan.has("bodies") else ()
+    changed += _SCRUBS if plan.is_sick else ()
     saved = [(module, name, getattr(module, name)) for module, name, _ in changed]
     for module, name, value in changed:
         setattr(module, name, value)

@@ -16,6 +16,7 @@ from typing import Final
 import apsw
 
 from smtpraft.simulator.machine import ObservedMachine
+from smtpraft.spool.database.files import MARK_SUFFIX
 from smtpraft.spool.machine import SpoolMachine
 from smtpraft.types import NodeId
 
@@ -68,6 +69,8 @@ class SpoolFile:
         old = self.path
         salt, end = self._extent()
         self._generation += 1
+        if os.path.exists(old + MARK_SUFFIX):
+            os.rename(old + MARK_SUFFIX, self.path + MARK_SUFFIX)
         if not os.path.exists(old):
             return
         os.rename(old, self.path)

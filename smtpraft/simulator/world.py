@@ -81,7 +81,7 @@ class World(Cluster):
                 exchange.check(core)
             for host in core:
                 if host.process is not None:
-                    self.reference.compare(host.id, host.process.machine, host.applied)
+                    self.compare(host.id, host.process.machine, host.applied)
         if len(core) == len(self.hosts) and self.is_whole() and self.traffic is not None:
             for exchange in self._exchanges:
                 exchange.drill()

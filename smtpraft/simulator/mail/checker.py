@@ -94,6 +94,8 @@ class MailChecker:
         self.is_delivering: dict[str, Callable[[], bool]] = {}
         """For each node: True if it runs, and has an attempt that is not recorded."""
         self._notifications: dict[str, list[Arrival]] = {}
+        self.misled: set[str] = set()
+        """The nodes whose database has had a stale page. Until it is found, they may repeat a delivery."""
 
     # Reports from clients.
 
@@ -150,6 +152,8 @@ class MailChecker:
 
     def begun(self, speaker: MailOrigin, recipient: str) -> None:
         """Record a node's RCPT, and check that no other node is delivering to that recipient (M4)."""
+        if speaker.node in self.misled:
+            return
         if speaker.worker is not None:
             return  # A worker that stood still may send an old envelope: only its final dot needs a permit.
         before = self._working.get(recipient)
@@ -244,6 +248,10 @@ class MailChecker:
             raise Violation("C7", f"{node} gives its mail away during an attempt")
         self._working = {recipient: origin for recipient, origin in self._working.items() if origin.node != node}
 
+    def moved(self, session: int) -> None:
+        """Record that the node of `session` has given mail to another. `completed` sees it if both then deliver."""
+        self._working = {recipient: origin for recipient, origin in self._working.items() if origin.session != session}
+
     def _has_ended(self, before: MailOrigin, speaker: MailOrigin) -> bool:
         """True if `speaker` may take over from `before`: they are the same, or `before` died or lost its session."""
         if before.process == speaker.process and before.session == speaker.session:
@@ -265,6 +273,8 @@ class MailChecker:
 
     def _check_duplicate(self, recipient: str, before: Arrival, again: Arrival, recorded: set[int]) -> None:
         one, rule = before.speaker, "M4" if again.speaker.worker is None else "W1"
+        if again.speaker.node in self.misled:
+            return
         if one.worker is not None and self._died.get(one.worker, NEVER) <= again.at:
             return
         if before.was_read and one.session in recorded:

@@ -30,6 +30,7 @@ from smtpraft.simulator.mail.settings import config_of
 from smtpraft.simulator.mail.status import NodeTroubles
 from smtpraft.simulator.mail.workers import VirtualWorkers
 from smtpraft.simulator.parts import Host
+from smtpraft.simulator.plan import WRONG_DATABASE
 from smtpraft.simulator.violation import Violation
 from smtpraft.smtp import Services, SmtpServer
 from smtpraft.spool import SpoolClient
@@ -105,6 +106,8 @@ class MailSide:
             self.service = MailService(self.config, node, machine, self._client, around)
             self.status = NodeTroubles(node, self._client, self.service, lambda: self.config) if plan.is_sick else None
         assert host.world.mail_checker is not None
+        self._scrubs = not plan.faults.isdisjoint(WRONG_DATABASE)
+        machine.on_damage, machine.on_scrubbed = node.damaged, node.compare_digests
         self._checker = host.world.mail_checker
         self._checker.is_delivering[host.id] = lambda: not loop.closed and self.service.delivery.is_delivering()
         self.service.records.subscribe(self._on_records)
@@ -121,6 +124,8 @@ class MailSide:
             await self.workers.start()
         await self.service.listen()
         self.service.allow_delivery()
+        if self._scrubs:
+            self.commands.start(self._client.scrub(self.config.cluster.scrub_bytes_per_s), "queue-scrub")
         self.has_started.set()
         await self.reloads.serve(self._reload)
 

@@ -8,6 +8,7 @@ from typing import Final
 
 from smtpraft.simulator.cluster import Cluster
 from smtpraft.simulator.host import Host
+from smtpraft.simulator.sick import database
 from smtpraft.simulator.timeline import MS
 
 Cure = Callable[[], object]
@@ -23,8 +24,10 @@ def _hang(world: Cluster, host: Host, *, parts: frozenset[str]) -> Cure:
 
 
 def _lower_mtu(world: Cluster, host: Host) -> Cure:
-    world.network.streams.small_mtu.add(host.id)
-    return partial(world.network.streams.small_mtu.discard, host.id)
+    outward, inward = [(host.id, other) for other in world.hosts], [(other, host.id) for other in world.hosts]
+    links = world.random.choice((outward, inward, outward + inward))
+    world.network.streams.small_mtu.update(links)
+    return partial(world.network.streams.small_mtu.difference_update, links)
 
 
 def _slow_link(world: Cluster, host: Host) -> Cure:
@@ -55,6 +58,14 @@ def _starve(world: Cluster, host: Host) -> Cure:
     return partial(setattr, host, "cpu_share", 1.0)
 
 
+def _damage(world: Cluster, host: Host, *, how: Callable[[Cluster, Host], None]) -> Cure:
+    hurt = [other for other in world.hosts.values() if other.has_wrong_database or other is host]
+    if 2 * len(hurt) < len(world.hosts) and host.process is not None and host.process.machine._store.has_total:
+        host.has_wrong_database = True
+        how(world, host)
+    return lambda: None  # the node must heal itself
+
+
 SICKNESSES: Final[dict[str, Callable[[Cluster, Host], Cure]]] = {
     "hung-disk": partial(_hang, parts=frozenset({"log", "database"})),
     "hung-database": partial(_hang, parts=frozenset({"database"})),
@@ -63,8 +74,13 @@ SICKNESSES: Final[dict[str, Callable[[Cluster, Host], Cure]]] = {
     "half-link": _cut_one_way,
     "no-way-out": _block_way_out,
     "starved": _starve,
+    "bad-row": partial(_damage, how=database.flip_row),
+    "stale-page": partial(_damage, how=database.lose_write),
+    "wrong-digest": partial(_damage, how=database.flip_digest),
 }
 """By the name of the fault."""
+ONLY_IN_DRILLS: Final = ("stale-page", "wrong-digest")
+"""Until they are found, the first gives clients wrong answers, and a snapshot may spread the second."""
 
 
 def sicken(world: Cluster, host: Host, kind: str) -> Cure:

@@ -40,7 +40,8 @@ class Streams:
         self._timeline = timeline
         self._reset = reset
         self._streams: dict[tuple[Link, bool], _Stream] = {}
-        self.small_mtu: set[NodeId] = set()
+        self.small_mtu: set[Link] = set()
+        """The links that drop large packets."""
         self.bits_per_s: dict[NodeId, int] = {}
         """The rate of each slow port, for each of its connections."""
         self.trickled_bytes: Counter[Link] = Counter()
@@ -50,7 +51,7 @@ class Streams:
         """True if frames of this connection must go through `send`."""
         if not (self._streams or self.small_mtu or self.bits_per_s):
             return False
-        return (link, is_control) in self._streams or any(x in self.small_mtu or x in self.bits_per_s for x in link)
+        return (link, is_control) in self._streams or link in self.small_mtu or any(map(self.bits_per_s.get, link))
 
     def send(self, link: Link, is_control: bool, size_bytes: int, deliver: Callable[[], object]) -> None:
         """Call `deliver` once the frame has passed."""
@@ -85,7 +86,7 @@ class Streams:
             del self._streams[link, is_control]
 
     def _is_stuck(self, link: Link, size_bytes: int) -> bool:
-        return size_bytes > MTU_BYTES and not self.small_mtu.isdisjoint(link)
+        return size_bytes > MTU_BYTES and link in self.small_mtu
 
     def _step_bytes(self, link: Link) -> int:
         return min(self.bits_per_s.get(node, 1 << 40) for node in link) * STEP_US // (8 * S)

@@ -36,8 +36,8 @@ CLUSTER: Final = (
     Bug(
         "a leader works before it knows what its predecessors left",
         "cluster/replication/quorum_contact.py",
-        "        if leads and self._core.role is Role.LEADER and self.up_to_date:",
-        "        if leads and self._core.role is Role.LEADER:",
+        "            and self.up_to_date\n",
+        "",
     ),
     Bug(
         "a new leader grants leases for sessions that its log has ended",
@@ -259,22 +259,22 @@ CLUSTER: Final = (
     Bug(
         "a final dot leaves without a lease",
         "delivery/delivery.py",
-        "        return self._node.lease_valid(laststep.VALID_S) and job.current and self._node.in_contact()",
+        "        return self._node.lease_valid(laststep.VALID_S) and job.current and self.in_contact()",
         "        return job.current",
         needs="exile",
     ),
     Bug(
         "a final dot leaves for a message that is another node's by now",
         "delivery/delivery.py",
-        "        return self._node.lease_valid(laststep.VALID_S) and job.current and self._node.in_contact()",
-        "        return self._node.lease_valid(laststep.VALID_S) and self._node.in_contact()",
+        "        return self._node.lease_valid(laststep.VALID_S) and job.current and self.in_contact()",
+        "        return self._node.lease_valid(laststep.VALID_S) and self.in_contact()",
         needs="exile",
     ),
     Bug(
         "deliveries begin without a lease",
         "delivery/dispatcher.py",
-        "        if not (self._node.lease_valid(LEASE_MARGIN_S) and self._node.in_contact()):",
-        "        if not self._node.in_contact():",
+        "if not (self._node.lease_valid(LEASE_MARGIN_S) and self._node.in_contact())",
+        "if not self._node.in_contact()",
         needs="exile",
     ),
     Bug(

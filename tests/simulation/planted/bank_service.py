@@ -185,9 +185,8 @@ SERVICE: Final = (
     Bug(
         "the deadlines in the permits outlast the lease",
         _PERMITS,
-        "now + self._lease_expires_in_s()\n            self._deadlines[_CONTACT] = now + self._contact_expires_in_s()",
-        "now + 60 * self._lease_expires_in_s()\n"
-        "            self._deadlines[_CONTACT] = now + 60 * self._contact_expires_in_s()",
+        "now + self._lease_expires_in_s()\n            self._deadlines[_CONTACT] = now + min(",
+        "now + 60 * self._lease_expires_in_s()\n            self._deadlines[_CONTACT] = now + 60 * min(",
         needs="workers",
     ),
     Bug(
