@@ -272,6 +272,7 @@ class Cluster:
             capture_output=True,
             text=True,
             timeout=limit_s,
+            start_new_session=True,  # the kernel shares the cores among sessions, and `join` runs a node
             check=False,
         )
         with (self.directory / "commands.log").open("a") as log:

@@ -27,7 +27,7 @@ from .faults import Faults
 from .ledger import Ledger, Sickness
 from .mail import Mail
 from .plan import Step
-from .starving import starved
+from .starving import group_of, starved
 from .watch import watching
 
 _JUDGED_S: Final = 8.0  # probes of so many seconds have to be accepted, and to arrive
@@ -115,7 +115,7 @@ class Sicknesses:
                         stack.callback(sender.restore)
                         sender.cut(receivers)
                 case "starved":
-                    stack.enter_context(starved(node.processes(), self._cluster.directory))
+                    stack.enter_context(starved(node.processes(), group_of(self._cluster.directory)))
                 case _:
                     stack.enter_context(machine.without_route(_NO_WAY_OUT[step.action]))
                     if step.action == "no way out":

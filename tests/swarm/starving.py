@@ -29,8 +29,7 @@ def group_of(directory: Path) -> Path | None:
     return None
 
 
-def starved(pids: Sequence[int], directory: Path) -> contextlib.AbstractContextManager[None]:
-    group = group_of(directory)
+def starved(pids: Sequence[int], group: Path | None) -> contextlib.AbstractContextManager[None]:
     return _limited(pids, group) if group else _interrupted(pids)
 
 
