@@ -48,6 +48,8 @@ def handle_append(raft: Raft, message: Message) -> None:
         raft.acknowledge(message.sender, raftlog.commit_index)
         return
     if prev > raftlog.last_index or log.term(prev) != message.log_term:
+        if prev == raftlog.commit_index:
+            _check_committed(raft, message)
         # Hint at the highest index that can match. Later entries are missing, or have a higher term than the leader's
         # entry at `prev`.
         hint, hint_term = log.find_conflict_by_term(min(prev, log.last_index), message.log_term)
@@ -61,7 +63,7 @@ def handle_append(raft: Raft, message: Message) -> None:
 
 
 def _check_committed(raft: Raft, message: Message) -> None:
-    """Check that a stale append agrees with our committed entries, so that a conflict cannot go unnoticed.
+    """Check that an append agrees with our committed entries, so that a conflict cannot go unnoticed.
 
     Raises:
         LogConflict: it does not. Election by votes rules this out (Leader Completeness, Raft §5.4.3).

@@ -180,6 +180,8 @@ def test_a_leader_that_contradicts_what_is_committed_stops_the_node() -> None:
         solo.append(3, [2], prev_term=1, term=2)
     with pytest.raises(LogConflict):
         solo.receive(APP, term=2, index=2, log_term=2)
+    with pytest.raises(LogConflict):
+        solo.receive(APP, term=2, index=3, log_term=2)
 
 
 def test_a_peer_that_has_committed_more_than_the_leader_has_gets_an_entry_to_compare() -> None:
