@@ -256,7 +256,7 @@ def read_records(cursor: apsw.Cursor, after: int = 0, limit: int = -1) -> list[t
         (after, limit),
     ):
         if written != row_sum((space, key, value, revision)):
-            raise CorruptRow(f"record {key!r} is not what was written")
+            raise CorruptRow(f"record {row} is not what was written")  # not its name: any reader of `status` sees this
         found.append(
             (cast(int, row), Record(cast(int, space), cast(str, key), cast(bytes, value), cast(int, revision)))
         )

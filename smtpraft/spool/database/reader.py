@@ -399,7 +399,7 @@ class Reader:
 
 def _checked_key(key: str, value: bytes, revision: int, stored_sum: int | None) -> KeyValue:
     if stored_sum not in {None, row_sum((key, value, revision))}:
-        raise CorruptRow(f"key {key!r} is not what was written")
+        raise CorruptRow(f"the key of revision {revision!r} is not what was written")
     return KeyValue(key, value, revision)
 
 

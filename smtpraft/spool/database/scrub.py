@@ -72,7 +72,7 @@ def check_piece(cursor: apsw.Cursor, place: Place) -> tuple[Place | None, int]:
                 "SELECT key, value, revision, sum FROM keys WHERE key > ? ORDER BY key LIMIT ?", (after, PIECE_ROWS)
             ):
                 if found not in {None, row_sum(columns)}:
-                    raise CorruptRow(f"key {columns[0]!r} is not what was written")
+                    raise CorruptRow(f"the key of revision {columns[2]!r} is not what was written")
                 after = cast(str, columns[0])
                 size_bytes += ROW_BYTES + len(cast(bytes, columns[1]))
             return (table, after) if size_bytes else ("records", 0), size_bytes
