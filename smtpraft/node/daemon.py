@@ -378,7 +378,8 @@ class Daemon:
         await asyncio.get_running_loop().create_unix_connection(lambda: service, sock=line)
 
     async def _run_preflight_checks(self) -> None:
-        """Refuse to start if the clock is certainly wrong, or if the disk is too slow for the election timeout."""
+        """Refuse to start after a conflict of the logs, with a clock that is certainly wrong, or on too slow a disk."""
+        exits.check_no_conflict(self._data_dir)
         problem = preflight.clock_problem(time.time())
         if problem is not None:
             raise exits.WrongClock(Exit.UNAVAILABLE, problem)

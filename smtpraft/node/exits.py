@@ -35,6 +35,7 @@ from smtpraft.storage.errors import DirectoryInUse, IdentityMismatch
 
 log = logging.getLogger("smtpraft.cli.daemon")
 
+CONFLICT_FILE: Final = "conflict"
 REPORT_S: Final = 1.0  # delays the restart, if a member does not answer
 BIND_HINTS: Final = {
     errno.EADDRINUSE: "another process has it open: stop that process, or choose another address",
@@ -88,6 +89,12 @@ def listening(setting: str, address: str) -> Iterator[None]:
         raise CannotListen(Exit.UNAVAILABLE, f"{setting}: cannot listen on {address}: {reason}{hint}") from None
 
 
+def check_no_conflict(data_dir: Path) -> None:
+    """Raise LogConflict if the node has stopped with one. Containers and reboots start it whatever its exit status."""
+    if (mark := data_dir / CONFLICT_FILE).exists():
+        raise LogConflict(f"{mark} says that this node has stopped with this error before; delete it to start anyway")
+
+
 def status_after(error: BaseException) -> Exit:
     """Return the exit status after a failure. It is CONFIG, after which systemd starts no node, if that cannot help.
 
@@ -112,6 +119,8 @@ async def report(error: BaseException, config: Config, secret: bytes | None, sta
     """Tell the members why this node stops. There is no `status` if its start failed early."""
     cause = cause_of(error)
     if (known := explain_exit(config.node.id, cause)).strands_mail:
+        with contextlib.suppress(OSError):
+            await asyncio.to_thread(Path(config.node.data_dir, CONFLICT_FILE).touch)
         log.error("%s %s", known.cause, known.remedy.replace("DATA_DIR", config.node.data_dir))
     try:
         options = node_options(config, secret)

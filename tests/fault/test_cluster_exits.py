@@ -99,6 +99,7 @@ async def test_the_only_copy_of_some_mail_is_delivered_by_the_remedy(directory: 
         for node in others:
             shutil.rmtree(node.directory / "data")
             (node.directory / "earlier").rename(node.directory / "data")
+            (node.directory / "log").unlink()  # its terms begin again, and may get other leaders
             cluster.launch(node)
         for node in others:
             await cluster.wait_ready(node)
@@ -114,6 +115,9 @@ async def test_the_only_copy_of_some_mail_is_delivered_by_the_remedy(directory: 
         assert code == Exit.CONFIG, "systemd must not start it again"
         data = only.directory / "data"
         assert f"smtpraft recover {data} --save FILE --accept-data-loss" in said
+        code, said = await cluster.fails_to_start(only)
+        assert code == Exit.CONFIG
+        assert "has stopped with this error before" in said, "a container is started again anyway"
         trouble = await wait_told(cluster, others[0], f"{only.id} stopped with LogConflict")
         assert trouble["level"] == "critical"
 
