@@ -11,8 +11,8 @@ So if all nodes are slow together, none is stalled. A stalled node gets no lease
 work. Until it has caught up, it opens no session, and campaigns only if the cluster stays without a leader.
 
 A leader that is stalled or starved hands over. With a bad link it steps down instead, because no follower can get its
-last entries. It then counts as unfit for a while, so that leaders do not step down in turn. The last one stays, and all
-nodes report that nothing commits.
+last entries. It then counts as unfit for a while, so that leaders do not step down in turn. The last one stays for
+`UNFIT_S`, and all nodes report that nothing commits.
 
 No verdict affects safety: withholding a lease, handing over and stepping down are allowed at any time. Members of older
 releases are not judged. Event loop thread only; times are monotonic seconds.
@@ -112,6 +112,7 @@ class Stalls:
         self._tests: dict[NodeId, LinkTest] = {}
         self._timed_out: set[NodeId] = set()
         self._tested_at = self._stepped_at = self._resign_at = self._unfit_until = -inf
+        self._well_at = 0.0  # when this node last was no leader with a verdict on itself
         self._unfit_s = UNFIT_S
         self._is_asked = False  # a report has arrived; the answer corrects a follower that has missed a verdict
         self._reported = _WELL
@@ -178,6 +179,7 @@ class Stalls:
         if self._core.role is Role.LEADER:
             self._lead(now)
         else:
+            self._well_at = now
             self._report(now, is_asked=False)
 
     def _follow_term(self) -> None:
@@ -247,7 +249,9 @@ class Stalls:
         )
         if is_due:
             self._send_verdicts(now)
-        if self._me in causes and self._may_resign and now >= self._resign_at:
+        if self._me not in causes:
+            self._well_at = now
+        elif self._may_resign and now >= self._resign_at:
             self._resign(now, causes[self._me], present)
 
     def _observe(self, now: float) -> dict[NodeId, _Member]:
@@ -303,7 +307,7 @@ class Stalls:
 
     def _is_suspect(self, node: NodeId, member: _Member) -> bool:
         """True if something waits for the link of `node`, or the link has failed before."""
-        if node == self._me or member.is_link_bad:
+        if node == self._me or member.is_link_bad or not self._reads_frames(node):
             return member.is_link_bad
         is_late = member.storing.seconds >= OVERDUE_S or self._heartbeats.round_trip_s.get(node, 0.0) > self._late_s
         return is_late or member.report.is_waiting or node in self._timed_out
@@ -351,13 +355,18 @@ class Stalls:
     def _resign(self, now: float, cause: Cause, present: Mapping[NodeId, _Member]) -> None:
         """Give up leading, if another voter may do better."""
         core = self._core
-        fit = [
-            node
-            for node in core.conf_state.voters
-            if node in present and node not in self._heartbeats.unfit and node not in self._heartbeats.short_of_room
-        ]
-        if not fit or (cause is Cause.LINK and not self._is_majority(present.keys() - {self._me})):
-            return
+        beats = self._heartbeats
+        able = [node for node in core.conf_state.voters if node in present and node not in beats.short_of_room]
+        fit = [node for node in able if node not in beats.unfit]
+        if cause is Cause.LINK:
+            # The links between the others may have been repaired, which this node cannot see.
+            is_due = fit or now - self._well_at >= UNFIT_S
+            if not is_due or not self._is_majority(present.keys() - {self._me}):
+                return
+        elif not fit:
+            fit = [node for node in able if node not in self._causes and self.is_stalled]
+            if not fit:
+                return
         self._resign_at = now + 2 * self._late_s  # proposals wait during a transfer, and it may fail
         if now >= self._unfit_until:
             is_relapse = now - self._unfit_until < UNFIT_S_MAX
