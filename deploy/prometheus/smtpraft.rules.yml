@@ -34,7 +34,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} cannot commit"
-          description: "No majority in contact, or its disk is full or not healed yet: see smtpraft status."
+          description: "No majority in contact, or it is stalled, or its disk is full or not healed yet: see smtpraft status."
 
       - alert: SmtpraftNotReady
         # The checks that are left out have alerts of their own, or are part of a stop.

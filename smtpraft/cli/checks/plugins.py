@@ -84,7 +84,9 @@ def _majority(view: dict[str, Any]) -> Finding:
     up = sum(node["state"] == "up" and node["voter"] for node in nodes)
     perf: Perf = {"voters": (voters, ""), "up": (up, ""), "term": (cluster["term"], "")}
     if not cluster["has_quorum"] or not cluster["leader_id"]:
-        return CheckLevel.CRITICAL, f"no majority in contact: {up} of {voters} voters answer", perf
+        stalls = [each["title"] for each in view.get("health", {}).get("troubles", ()) if each["kind"] == "stalled"]
+        reason = stalls[0] if stalls and up > voters // 2 else "no majority in contact"
+        return CheckLevel.CRITICAL, f"{reason}: {up} of {voters} voters answer", perf
     missing = [node["id"] for node in nodes if node["state"] != "up"]
     if up == voters // 2 + 1 and voters > 1:
         return (

@@ -8,9 +8,9 @@ from msgspec import Struct
 
 from smtpraft.cluster.base.queries import NoArguments, Query
 
-REBUILD: Final[Query[NoArguments, None]] = Query("rebuild-state", NoArguments, type(None), timeout_s=3.0)
+REBUILD: Final[Query[NoArguments, None]] = Query("smtpraft.rebuild-state", NoArguments, type(None), timeout_s=3.0)
 """The member keeps a copy of its state, stops, and rebuilds the state at its next start. It answers before that."""
-RECOMPUTE: Final = Query("recompute-total", NoArguments, bool, timeout_s=10.0)
+RECOMPUTE: Final = Query("smtpraft.recompute-total", NoArguments, bool, timeout_s=10.0)
 """The member accepts its state as it is, and answers True, if only the total was wrong."""
 
 

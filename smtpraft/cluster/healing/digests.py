@@ -40,7 +40,7 @@ class Digests(Struct, frozen=True):
     """False while the node waits for a snapshot to replace its state."""
 
 
-DIGESTS: Final = Query("digests", Digests, Digests, timeout_s=1.0)
+DIGESTS: Final = Query("smtpraft.digests", Digests, Digests, timeout_s=1.0)
 
 
 class Difference(NamedTuple):

@@ -53,7 +53,7 @@ class _Proof(Struct, frozen=True):
     age_s: float
 
 
-_VERIFIED: Final = Query("state-verified", _Proof, bool, timeout_s=1.0)
+_VERIFIED: Final = Query("smtpraft.state-verified", _Proof, bool, timeout_s=1.0)
 
 
 class Healing:

@@ -60,7 +60,7 @@ class SnapshotOffer(Struct, frozen=True):
     """True if the member has no verified state itself."""
 
 
-SNAPSHOT: Final = Query("snapshot-for-rebuild", SnapshotRequest, SnapshotOffer, timeout_s=1.0)
+SNAPSHOT: Final = Query("smtpraft.snapshot-for-rebuild", SnapshotRequest, SnapshotOffer, timeout_s=1.0)
 
 
 class RebuildRecord(Struct, frozen=True):
@@ -250,12 +250,12 @@ class Rebuild:
         """
         machine = self._verified
         is_hopeless = all(offer.is_damaged for offer in offers.values()) and (offers or self._voters == (host.id,))
+        others_suffice = 2 * len(offers) > len(host.transport.traffic()) + 1  # to elect while this node abstains
         if self.unproven is not None and machine is not None and is_hopeless and not self._received:
             if await self._resume(lambda: machine.use_stand_in(False)):
                 self.reason = ""
                 return True
-        # Only if the older members can elect a leader while this node abstains.
-        elif len(offers) > 1 and host.core.leader_id in offers and all(is_older(host, peer) for peer in offers):
+        elif others_suffice and host.core.leader_id in offers and all(is_older(host, peer) for peer in offers):
             await host.snapshots.run(lambda: self.store(RebuildRecord(self.reason, drops_log=True)))
             raise Fatal(
                 "the state machine is damaged, and the other members run a release that sends a snapshot only to a "

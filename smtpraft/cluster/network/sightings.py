@@ -47,7 +47,7 @@ class Sighting(Struct, frozen=True, array_like=True):
     age_s: int = 0
 
 
-SIGHTINGS: Final = Query("sightings", NoArguments, list[Sighting], timeout_s=0.7)
+SIGHTINGS: Final = Query("smtpraft.sightings", NoArguments, list[Sighting], timeout_s=0.7)
 
 
 class Sightings:

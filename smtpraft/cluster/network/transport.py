@@ -205,6 +205,8 @@ class Transport(Switchboard):
         if not link.told(directory, self.removed):
             return
         moved = (link.peer.host, link.peer.port) != (peer.host, peer.port)
+        if link.directory not in (0, directory):
+            self.sightings.forget(peer.id)  # it was replaced
         link.peer, link.directory = peer, directory
         if moved:
             link.addresses.clear()

@@ -24,7 +24,7 @@ PACKET_BYTES: Final = (576, 1200, 1280, 1380, 1400, 1420, 1450, 1480, 1492, 1500
 STEP_S: Final = 2.0  # the kernel repeats a lost packet three times within this
 PROBE_S: Final = 10.0
 
-PROBE: Final = Query("links", NoArguments, dict[NodeId, int], timeout_s=PROBE_S + 1)
+PROBE: Final = Query("smtpraft.links", NoArguments, dict[NodeId, int], timeout_s=PROBE_S + 1)
 """The answer has the size of the largest packet or frame that reached each peer; `FULL_BYTES` if all did."""
 
 _TCP_HEADER_BYTES: Final = 32  # with time stamps
