@@ -78,10 +78,10 @@ class Dispatcher:
         for session in list(self._sessions):
             session.hang_up()
 
-    def cut(self, queue: DestinationQueue) -> None:
-        """Drop the connections of one destination."""
+    def cut(self, queue: DestinationQueue, silent_s: float) -> None:
+        """Drop a destination's connections that have been silent for `silent_s`, and have sent no final dot."""
         for session in list(self._sessions):
-            session.cut(queue)
+            session.cut(queue, silent_s)
 
     async def wait_couriers(self, timeout_s: float) -> None:
         """Wait up to `timeout_s` until the couriers have ended."""

@@ -161,7 +161,29 @@ async def test_mail_for_many_domains_leaves_by_a_peer(
         assert not three.nodes[ME].moves.stranded, "a domain without mail is not probed for ever"
 
 
-async def test_mail_leaves_although_dead_sessions_are_still_open(three: Three) -> None:
+@pytest.mark.parametrize("has_worker", [False, True])
+@pytest.mark.parametrize("is_plain", [False, True])
+async def test_a_session_that_awaits_the_reply_to_its_dot_is_not_ended(
+    three: Three, is_plain: bool, has_worker: bool
+) -> None:
+    """The server takes long over a message, and refuses a second connection from the same address."""
+    three.rigs[ME].has_worker = has_worker
+    async with Sink(delay_s={"dot": 2 * CUT_S}) as sink, three.deliver(("*", sink.url)):
+        if is_plain:
+            three.first.commit([["first@example.org"]])
+        else:
+            three.first.accept(["first@example.org"])
+        await asyncio.sleep(1)
+        three.fault = only(ME)
+        three.first.accept([A])
+        await asyncio.sleep(1000)
+        assert sorted(mail.recipients[0] for mail in sink.received) == [A, "first@example.org"]
+
+
+@pytest.mark.parametrize("has_worker", [False, True])
+async def test_mail_leaves_although_dead_sessions_are_still_open(three: Three, has_worker: bool) -> None:
+    three.rigs[ME].has_worker = has_worker
+
     def rule(stage: str, said: str) -> str:
         if stage == "rcpt" and "stuck" in said and three.fault(ME) is None:
             three.fault = only(ME)
@@ -169,11 +191,14 @@ async def test_mail_leaves_although_dead_sessions_are_still_open(three: Three) -
         return OK
 
     async with Sink(rule) as sink, three.deliver(("*", sink.url)):
+        for _ in range(2):  # over one connection; the second takes the fast path
+            three.first.accept([A])
+            await three.first.wait_empty()
         three.first.accept(["stuck@example.org"])
         await asyncio.sleep(1)
         three.first.accept([A])
-        await sink.wait_received(1, 10)
-        await sink.wait_received(2, CUT_S + 20)
+        await sink.wait_received(3, 10)
+        await sink.wait_received(4, CUT_S + 20)
 
 
 @pytest.mark.parametrize(

@@ -30,7 +30,7 @@ cdef class ServerChannel:
     cdef public int _fd
     cdef public Py_ssize_t _uncounted_bytes, _wanted, messages
     cdef public double _patience_s, _deadline, _timer_at
-    cdef public bint _lmtp, _paused, in_transaction, next_has_begun, is_spent
+    cdef public bint _lmtp, _paused, in_transaction, awaits_results, next_has_begun, is_spent
 
     cpdef Py_ssize_t result_count(self, Py_ssize_t accepted) except -1
     cpdef bytes sealed(self, bytes data)

@@ -58,6 +58,8 @@ class ServerChannel:
         """With `on_event`: called on a timeout. To keep waiting, it calls `expect` again and returns True."""
         self.in_transaction = False
         """True if the server has an envelope that no message has followed yet."""
+        self.awaits_results = False
+        """True from the write of a final dot until all its replies have come."""
         self.next_has_begun = False
         """True if the next transaction's envelope was sent, so that replies to it may be buffered."""
         self.is_spent = False
@@ -97,6 +99,11 @@ class ServerChannel:
         self._broken = self._broken or "closed"
         if self._transport is not None:
             self._transport.abort()
+
+    def abort_if_silent(self, silent_s: float) -> None:
+        """Abort after `silent_s` without progress; but never after a final dot: the server may have the message."""
+        if not self.awaits_results and self._loop.time() - (self._deadline - self._patience_s) >= silent_s:
+            self.abort()
 
     def _close(self, why: str) -> None:
         self._broken = self._broken or why
@@ -139,6 +146,7 @@ class ServerChannel:
         deadline = laststep.deadline()
         if not may_complete():
             return None
+        self.awaits_results = True
         if self._fd >= 0 and not text:
             return laststep.write(self._socket, self._fd, data, deadline)
         if self._socket.is_closing() or self._socket.get_write_buffer_size():

@@ -302,7 +302,7 @@ class SmtpConnection(OutgoingSession):
             del replies[odd[0] :]  # it is neither a refusal nor a receipt
         answers = [answer_of(reply, END_OF_DATA) for reply in replies]
         if len(answers) == wanted:
-            self.in_transaction = False
+            self.in_transaction = self.awaits_results = False
         else:
             text = f"{self.peer}: {self._why} while waiting for the answer to the message"
             # The server may have the message, so no other server is tried before the next retry (RFC 1047).

@@ -57,10 +57,10 @@ class SmtpCourier:
         if self._connection is not None:
             self._connection.abort()
 
-    def cut(self, queue: DestinationQueue) -> None:
-        """Drop the connection if it is one of `queue`. The running attempt goes on as after any lost connection."""
+    def cut(self, queue: DestinationQueue, silent_s: float) -> None:
+        """Call `abort_if_silent` on the connection, if it is one of `queue`."""
         if queue is self._queue and self._connection is not None:
-            self._connection.abort()
+            self._connection.abort_if_silent(silent_s)
 
     async def run(self) -> None:
         """Work until there is nothing to do."""

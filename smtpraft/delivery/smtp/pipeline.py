@@ -357,7 +357,7 @@ class Pipeline:
         connection, behind = self._connection, self._next
         self._current, self._next = behind, None
         self._source.taken_ahead -= behind is not None
-        connection.next_has_begun = False
+        connection.next_has_begun = connection.awaits_results = False
         connection.in_transaction = behind is not None and behind.stage is _ENVELOPE
         seconds = self._loop.time() - attempt.started
         if attempt.job.is_plain:

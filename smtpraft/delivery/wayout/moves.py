@@ -47,7 +47,7 @@ ASK_PAUSES_S: Final = (1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 0.0)  # while no peer can
 REST_S: Final = 60.0
 PATIENCE_S: Final = 2.0  # this node's probe may take this long, plus twice what the peer's took
 CUT_S: Final = 2 * SMTP_PERIOD_S
-"""Sessions that were open when the way was lost would hold their mail for minutes. They end as by `smtp.watchdog`."""
+"""Sessions that were open when the way was lost would hold their mail for minutes. They end after this silence."""
 ROUTE_ROUND_S: Final = 5.0
 DOMAIN_ROUND_S: Final = 30.0  # other people's servers are probed less often
 WATCHED_DOMAINS: Final = 4
@@ -101,9 +101,9 @@ class Moves:
         level: Callable[[], int],
         tasks: Tasks,
         follow: Callable[[], None],
-        cut: Callable[[DestinationQueue], None],
+        cut: Callable[[DestinationQueue, float], None],
     ) -> None:
-        """`follow` is called when jobs may have become due. `cut` drops a destination's connections."""
+        """`follow` is called when jobs may have become due. `cut` is `Dispatcher.cut`."""
         self._cut = cut
         self._node = node
         self._client = client
@@ -190,7 +190,7 @@ class Moves:
 
     async def _watch(self, queue: DestinationQueue, way: _Way) -> None:
         """Keep `queue` stranded for as long as a peer reaches it, and this node does not."""
-        destination, transactions, began = queue.destination, queue.transactions, _now()
+        destination, transactions = queue.destination, queue.transactions
         if queue.connections:
             await asyncio.sleep(PATIENCE_S)  # if they work, the server only wants no more of them
         while queue.transactions == transactions and (found := await self._find_helper(queue, way)) is not None:
@@ -204,8 +204,8 @@ class Moves:
                 break
             if not self._is_routed(queue, way):
                 break
-            if queue.connections and _now() - began >= CUT_S:
-                self._cut(queue)
+            if queue.connections:
+                self._cut(queue, CUT_S)
             if queue not in self._stranded:
                 text = "no way out, mail leaves by another node destination=%s node=%s reason=%r"
                 log.warning(text, destination, peer, failure.text)

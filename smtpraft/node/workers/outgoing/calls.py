@@ -85,6 +85,8 @@ class Cut(_Frame, frozen=True):
     """A call of `abort`. The session's attempts end as after any lost connection, and report their answers."""
 
     session: int
+    silent_s: float | None = None
+    """If set, a call of `abort_if_silent`."""
 
 
 class Close(_Frame, frozen=True):

@@ -94,7 +94,10 @@ class OutgoingService(Link):
                 self._close(call.session, politely=True)
             case calls.Cut():
                 if (connection := self._sessions[call.session].connection) is not None:
-                    connection.abort()
+                    if call.silent_s is None:
+                        connection.abort()
+                    else:
+                        connection.abort_if_silent(call.silent_s)
             case calls.Ask():
                 self._start(self._answer(call.number, partial(self._ask, call)))
             case calls.Fetch():

@@ -120,6 +120,11 @@ class RemoteConnection(SmtpConnection):
             self.link.tell(calls.Cut(self.number))
         self._break("closed")
 
+    def abort_if_silent(self, silent_s: float) -> None:
+        """Leave the decision to the worker, which knows how far the session has come."""
+        if self.number in self.link.sessions:
+            self.link.tell(calls.Cut(self.number, silent_s))
+
     def take_event(self, event: Event) -> None:
         if isinstance(event, calls.Broken):
             self._is_usable = False
