@@ -88,7 +88,8 @@ class SickDrills:
         self._probe(2)
         up = [host for host in self._hosts if host not in down]
         leader, *followers = sorted(up, key=lambda host: host.process is None or not host.process.leads)
-        victim = leader if self._random.random() < 0.5 else self._random.choice(followers)
+        is_leader = (world.plan.seed + world.plan.seed // 20) % 2  # by turns, also if only every 20th seed is sick
+        victim = leader if is_leader else self._random.choice(followers)
         sound = [host for host in up if host is not victim]
         story = f"{kind} on {'the leader' if victim is leader else 'the follower'} {victim.id}"
         story += "".join(f", while {host.id} is down" for host in down)

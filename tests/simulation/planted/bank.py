@@ -13,6 +13,7 @@ from .bank_cluster import CLUSTER
 from .bank_distance import DISTANCE
 from .bank_lane import LANE
 from .bank_service import SERVICE
+from .bank_sick import SICK
 from .bug import Bug
 
 BANK: Final = (
@@ -589,4 +590,5 @@ BANK: Final = (
     *LANE,
     *SERVICE,
     *BODIES,
+    *SICK,
 )

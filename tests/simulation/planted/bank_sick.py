@@ -1,0 +1,85 @@
+"""Bugs by which one sick machine harms the others, or by which sound machines are taken for sick."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from .bug import Bug
+
+_STALLS, _READINESS = "cluster/replication/stalls.py", "admin/troubles/readiness.py"
+_DIGESTS, _REBUILD = "cluster/healing/digests.py", "cluster/healing/rebuild.py"
+
+SICK: Final = (
+    Bug(
+        "a node believes its leader's digest",
+        _DIGESTS,
+        "majority = majority_digest(digests, self._host.core.conf_state)",
+        "majority = digests.get(self._host.core.leader_id)",
+        needs="wrong-digest",
+    ),
+    Bug(
+        "a stalled node keeps its lease",
+        _STALLS,
+        "self._heartbeats.stalled = stalled",
+        "self._heartbeats.stalled = frozenset()",
+        needs="hung-disk",
+    ),
+    Bug("a leader whose appends are lost leads on", _STALLS, "core.step_down()", "pass", needs="small-mtu"),
+    Bug(
+        "mail stays with an owner that has no way out",
+        "delivery/wayout/moves.py",
+        "if self._lacks_any_way(info, queue):",
+        "if False:",
+        needs="no-way-out",
+    ),
+    Bug(
+        "a node that makes no progress says that it is ready",
+        _READINESS,
+        "self._makes_progress(status) & self._sees_commits(status)",
+        "True",
+        needs="half-link",
+    ),
+    Bug(
+        "a cluster with a majority is healthy",
+        "admin/troubles/rules.py",
+        "    if not troubles:\n",
+        "    if not troubles or facts.has_quorum:\n",
+        needs="hung-disk",
+    ),
+    Bug(
+        "a slow node is stalled, although no other does better",
+        _STALLS,
+        "if report.stuck is not None and is_overtaken:",
+        "if report.stuck is not None:",
+        needs="slow-disks",
+    ),
+    Bug(
+        "the total of the checksums is not checked",
+        "spool/database/verify.py",
+        "        if not adds_up(cursor):\n            check_structure(cursor)",
+        "        if False:\n            check_structure(cursor)",
+        needs="bad-row",
+    ),
+    Bug(
+        "an outvoted node keeps its database",
+        _DIGESTS,
+        "outvoted = outvoted or Difference(index, digests)",
+        "pass",
+        needs="wrong-digest",
+    ),
+    Bug("a damaged database costs the log", _REBUILD, "if drops_log and gap:", "if gap:", needs="bad-row"),
+    Bug(
+        "a rebuild gets no snapshot",
+        "cluster/snapshot/snapshots.py",
+        "self.sender.start(peer, FOR_REBUILD, copy)",
+        "pass",
+        needs="bad-row",
+    ),
+    Bug(
+        "leaders forget that they have stepped down",
+        _STALLS,
+        "self._unfit_until = now + self._unfit_s",
+        "self._unfit_until = now",
+        needs="small-mtu",
+    ),
+)
