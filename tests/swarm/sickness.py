@@ -44,7 +44,7 @@ class Sicknesses:
         self._steps = itertools.count()
         self._damage: pages.Damage | None = None
         """Of the present sickness, if only the scrub at `_scrub_s` can find it."""
-        self._scrub_s = math.inf
+        self._scrub_s, self._inode = math.inf, 0
 
     def inflict(self, step: Step) -> str:
         """Return the victim. It is the leader at every second step."""
@@ -135,11 +135,11 @@ class Sicknesses:
         if is_at_rest:
             return
         self._scrub_s = time.monotonic() + FIRST_AFTER_S - 0.5  # the node has answered a little after its start
+        self._damage, self._inode = damage, node.database.stat().st_ino
+        damage.write()  # at once: on a busy machine, the scrub may come before the node leads
         self._cluster.wait_ready()
         if sickness.is_leader:
             self._cluster.insist("leader", "transfer", node.name)
-        damage.write()
-        self._damage = damage
 
     def _wait_evident(self, sickness: Sickness) -> float:
         """Return the moment from which the times count; infinity if the sickness has gone unnoticed, by chance."""
@@ -154,14 +154,13 @@ class Sicknesses:
             return min(accepted_s(), default=sickness.began_s)
         if self._damage is None:
             return sickness.began_s
-        node = next(each for each in self._cluster.nodes if each.name == sickness.node)
-        inode = node.database.stat().st_ino
+        database = self._damage.database
         while time.monotonic() < self._scrub_s:
             if not self._damage.is_there():
-                is_rebuilt = not node.database.exists() or node.database.stat().st_ino != inode
+                is_rebuilt = not database.exists() or database.stat().st_ino != self._inode
                 return time.monotonic() if is_rebuilt else math.inf
             time.sleep(0.2)
-        return self._scrub_s
+        return max(self._scrub_s, sickness.began_s)
 
     def _wait_coped(self, sickness: Sickness) -> None:
         ledger = self._ledger
