@@ -87,8 +87,8 @@ def names(look: Look, sickness: Sickness) -> bool:
 
 
 def is_diagnosis(title: str, sickness: Sickness) -> bool:
-    """True if the title names the sick node and the cause."""
-    return sickness.node in title and re.search(CAUSES[sickness.kind], title) is not None
+    """True if the title names the sick node, before any other node, and the cause."""
+    return re.findall(r"mx\d", title)[:1] == [sickness.node] and re.search(CAUSES[sickness.kind], title) is not None
 
 
 def last_look(sickness: Sickness, node: str) -> Look:

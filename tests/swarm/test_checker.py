@@ -224,6 +224,7 @@ CASES: Final[dict[str, list[list[Doctoring]]]] = {
         [sick(), says_healthy("mx3", 200, 212)],
         [sick(), says("mx1", 200, 400, headline="mx2 is missing", titles=("mx2 is missing",))],
         [sick(), says("mx1", 200, 400, headline="mx3 is missing", titles=("mx3 is missing",))],
+        [sick(), says("mx1", 200, 400, titles=("mx2 cannot write to its disk; mx3 can",))],
         [sick(), defers("mx3", 200, 208)],
         [sick(), defers("mx1", 300, 308)],
     ],
