@@ -226,7 +226,7 @@ class SickDrills:
     def _wait_healed(self) -> None:
         world = self._world
         for host in self._hosts:
-            if host.has_wrong_database:
+            if host.has_wrong_database and world.is_member(host):
                 if not world.poll(HEAL_S * S, partial(self._is_healed, host), every_us=1 * S):
                     raise Violation("H5", f"after {HEAL_S} s the database of {host.id} is still wrong")
                 host.has_wrong_database = False
