@@ -94,7 +94,7 @@ _WRONG_ADDRESS: Final = Explanation(
 REFUSALS: Final = {
     "SECRET": Explanation(
         "it runs with another secret",
-        "Give all nodes the same `cluster.secret_file`, and restart those on which you have changed it.",
+        "Copy the file `cluster.secret_file` from a node of the majority to the node that differs, and restart it.",
     ),
     "CLUSTER": Explanation(
         "it runs in another cluster",

@@ -20,6 +20,7 @@ from smtpraft.admin.troubles.findings import CheckLevel, worst_level
 from smtpraft.admin.troubles.readiness import CHECKS
 from smtpraft.admin.troubles.service import ServiceFacts
 from smtpraft.admin.views import DifferenceView, choices, doc
+from smtpraft.cluster.base.repairs import REQUESTED
 from smtpraft.cluster.network.progress import Cause
 
 KINDS: Final = (
@@ -514,6 +515,7 @@ def _keys(facts: ClusterFacts) -> Iterator[TroubleView]:
 def _databases(facts: ClusterFacts) -> Iterator[TroubleView]:
     reports = {node: each.database for node, each in facts.conditions.items() if each.database is not None}
     for node, report in reports.items():
+        was_requested = report.rebuilt.endswith(REQUESTED)
         if report.awaited:
             title = f"The database of {node} is damaged: it takes no mail until it has a snapshot"
             remedy = (
@@ -526,7 +528,7 @@ def _databases(facts: ClusterFacts) -> Iterator[TroubleView]:
             remedy = "Do not restart it while it still delivers mail. Then run `smtpraft restore` with a backup."
             title = f"The database of {node} is damaged, and cannot be rebuilt"
             yield TroubleView("database", _CRITICAL, title, [report.damage], remedy)
-        elif report.rebuilt:
+        elif report.rebuilt and not was_requested:
             remedy = "Check its disk and memory: a disk that lost one write will lose more. This ends after a day."
             yield TroubleView(
                 "database", _WARNING, f"{node} has rebuilt its damaged database", [report.rebuilt], remedy
@@ -539,8 +541,9 @@ def _databases(facts: ClusterFacts) -> Iterator[TroubleView]:
                 _WARNING,
                 f"{node} keeps an old database that passed verification",
                 [*report.outvoted, *([f"{only}: {', '.join(report.unmatched)}{more}"] if report.unmatched else [])],
-                "Report this as a bug. If mail is missing, `smtpraft snapshot restore` opens the file as a separate "
-                "cluster. Otherwise delete the file.",
+                ("" if was_requested else "Report this as a bug. ")
+                + "If mail is missing, `smtpraft snapshot restore` opens the file as a separate cluster. Otherwise "
+                "delete the file.",
             )
     if disputes := {node: report for node, report in reports.items() if report.dispute}:
         yield TroubleView(
@@ -608,7 +611,8 @@ def _sightings(facts: ClusterFacts) -> Iterator[TroubleView]:
     for node, found in absence.twins(facts.seen).items():
         yield TroubleView("node", _CRITICAL, f"{node} runs twice", [found.cause], found.remedy)
     for node, found in absence.returned(facts.seen).items():
-        if node not in facts.missing:
+        is_told = "StateDamaged" in found.cause and facts.conditions.get(node, NodeCondition()).database is not None
+        if node not in facts.missing and not is_told:
             level = _CRITICAL if found.strands_mail else _NOTICE
             yield TroubleView("node", level, f"{node} has failed within the last hour", [found.cause], found.remedy)
 

@@ -13,6 +13,9 @@ REBUILD: Final[Query[NoArguments, None]] = Query("smtpraft.rebuild-state", NoArg
 RECOMPUTE: Final = Query("smtpraft.recompute-total", NoArguments, bool, timeout_s=10.0)
 """The member accepts its state as it is, and answers True, if only the total was wrong."""
 
+REQUESTED: Final = "an operator has asked for a rebuild"
+"""The end of `StateReport.rebuilt` after `REBUILD`, unless the old state failed verification."""
+
 
 class StateReport(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The health of one node's state. All fields are empty if nothing is or was wrong."""

@@ -26,7 +26,7 @@ from smtpraft.cluster.healing.host import Host, is_older
 from smtpraft.consensus import ConfState
 from smtpraft.types import NodeId, node_order
 
-log = logging.getLogger("smtpraft.cluster.digests")
+log = logging.getLogger(__name__)
 
 Votes = Mapping[NodeId, Mapping[int, int]]
 """Each node's digests, by index."""

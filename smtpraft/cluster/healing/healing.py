@@ -23,7 +23,7 @@ from msgspec import Struct
 
 from smtpraft.cluster.base.machine import NoRoom, StateDamaged, StateMachine, StateUnproven, VerifiedMachine
 from smtpraft.cluster.base.queries import NoArguments, Query
-from smtpraft.cluster.base.repairs import REBUILD, RECOMPUTE, StateReport
+from smtpraft.cluster.base.repairs import REBUILD, RECOMPUTE, REQUESTED, StateReport
 from smtpraft.cluster.healing.digests import DIGESTS, Difference, DigestComparison, Digests
 from smtpraft.cluster.healing.host import Host
 from smtpraft.cluster.healing.rebuild import SNAPSHOT, Rebuild, SnapshotOffer, SnapshotRequest
@@ -35,7 +35,7 @@ from smtpraft.errors import Fatal, Stopped
 from smtpraft.runtime.tasks import Tasks
 from smtpraft.types import NodeId
 
-log = logging.getLogger("smtpraft.cluster.healing")
+log = logging.getLogger(__name__)
 
 AGAIN_S: Final = 0.5
 RETRY_S: Final = 5.0
@@ -296,7 +296,7 @@ class Healing:
             answers = await self._members.ask_all(DIGESTS, Digests([]))
             if not any(answer.has_state for node, answer in answers.by_node.items() if node != me):
                 raise Declined(f"the log of {me} is compacted, and no other member that answers has a database")
-        self._run("condemn", lambda: self._condemn("an operator has asked for a rebuild"))
+        self._run("condemn", lambda: self._condemn(REQUESTED))
 
     async def _recompute(self, _: NoArguments) -> bool:
         machine = self._machine

@@ -38,7 +38,7 @@ from smtpraft.storage import HardState as StoredHardState
 from smtpraft.storage import Wal
 from smtpraft.types import NO_NODE, NodeId, node_order
 
-log = logging.getLogger("smtpraft.cluster.rebuild")
+log = logging.getLogger(__name__)
 
 AGAIN_S: Final = 0.1
 CONNECT_S: Final = 2.0  # by then, every running member has dialled this node again

@@ -237,8 +237,10 @@ class Monitoring:
         return {str(queue.destination): queue.outage.retry_at + since for queue, _ in busiest if queue.outage}
 
     def _destinations(self) -> list[Destination]:
-        found = []
+        found, stranded = [], {each.destination for each in self._delivery.moves.stranded}
         for queue, waiting in self._delivery.busiest(overview.DESTINATIONS_MAX):
             down = (queue.outage.answer.text or "no connection") if queue.outage is not None else ""
+            if down and queue.destination in stranded:
+                down = f"from {self._node.id}, but not from another node: {down}"
             found.append((str(queue.destination), waiting, queue.connections, down))
         return found

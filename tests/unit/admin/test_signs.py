@@ -9,7 +9,7 @@ from typing import Final
 import pytest
 
 from smtpraft.admin.troubles.ageing import AgedMail
-from smtpraft.admin.troubles.condition import FilterFailure, NodeCondition, ServerOutage
+from smtpraft.admin.troubles.condition import FilterFailure, NodeCondition, NoWayOut, ServerOutage
 from smtpraft.admin.troubles.rules import KINDS, ClusterFacts, judge
 from smtpraft.admin.troubles.service import NextKey, RetiredKey, ServiceFacts
 from smtpraft.admin.views import DifferenceView
@@ -40,6 +40,7 @@ EVERYTHING_WRONG: Final = ClusterFacts(
             ],
             filters=[FilterFailure("rspamd", 1, is_optional=False)],
             not_ready=["session"],
+            no_way_out=[NoWayOut("smtp.example.net", "why", "mx2")],
             wall_ahead_s=3600,
             history_problem="why",
             failed_tasks=["charts"],

@@ -13,6 +13,8 @@ from smtpraft.admin.troubles.condition import FilterFailure, NodeCondition, NoWa
 from smtpraft.admin.troubles.readiness import CHECKS
 from smtpraft.admin.troubles.rules import FILTER_WINDOW_S, ClusterFacts, TroublesView, judge
 from smtpraft.admin.troubles.service import NextKey, RetiredKey, ServiceFacts
+from smtpraft.cluster.base.repairs import REQUESTED, StateReport
+from smtpraft.cluster.network.sightings import Sighting
 from smtpraft.node.monitoring.condition import FilterFailures
 
 DAY_S = 86_400
@@ -123,6 +125,15 @@ def test_a_node_without_a_way_out_is_named_with_the_cause(way: NoWayOut, title: 
     (trouble,) = judged(conditions={"c": NodeCondition(no_way_out=[way])}).troubles
     assert (trouble.title, trouble.level) == (title, "warning")
     assert trouble.details[0].endswith(way.reason)
+
+
+def test_a_rebuild_that_an_operator_asked_for_is_neither_damage_nor_a_bug() -> None:
+    report = StateReport(rebuilt=f"queue.db: {REQUESTED}", outvoted=["outvoted-7.snap"])
+    seen = {"a": [Sighting("b", "returned", "StateDamaged")]}
+    view = judged(conditions={"b": NodeCondition(database=report)}, seen=seen)
+    (trouble,) = [*view.troubles, *view.notices]
+    assert trouble.details == ["outvoted-7.snap"]
+    assert "bug" not in trouble.remedy
 
 
 def test_a_relay_that_refuses_the_login_is_not_called_down() -> None:

@@ -198,7 +198,7 @@ def test_a_leader_that_needs_another_site_for_a_commit_keeps_nothing_back(bench:
 )
 def test_a_majority_is_near_by_the_answers_of_this_term(voters, outgoing, near, expected) -> None:
     members = ConfState(voters=tuple(voters), voters_outgoing=tuple(outgoing))
-    beats = Heartbeats("a", members, lease_s=2.0, grant_window_s=1.0, digest_at=lambda index: None)
+    beats = Heartbeats("a", members, lease_s=2.0, grant_window_s=1.0)
     beats.lead(50.0)
     head = encode_heartbeat_response(1, 0, 0, 0, 0, 0, 0, 100_000_000)[FRAME_HEADER_BYTES:]
     for peer in "bcdel":
