@@ -66,7 +66,7 @@ async def test_the_others_say_why_a_node_does_not_start_or_is_refused(directory:
         (directory / "other").write_text("another secret, of enough characters")
         cluster.launch(last, CLUSTER__SECRET_FILE=str(directory / "other"))
         trouble = await wait_told(cluster, first, "it runs with another secret")
-        assert str(trouble["remedy"]).startswith("Give all nodes the same `cluster.secret_file`")
+        assert str(trouble["remedy"]).startswith("Copy the file `cluster.secret_file`")
 
         stage.kill(last)
         await cluster.restart(last)
