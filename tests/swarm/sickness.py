@@ -170,7 +170,6 @@ class Sicknesses:
         sickness.judged_until_s = began_s + _JUDGED_S
         time.sleep(max(0.0, began_s + _LENGTH_S_MIN - time.monotonic()))
         while (waited_s := time.monotonic() - sickness.judged_until_s) < ledger.arrival_s_max:
-            self._far_side.wait_recorded()
             has_arrived = recovery.arrival_s(ledger, sickness) < math.inf
             if has_arrived and (waited_s > ledger.patience_s or self._all_cope(sickness)):
                 return
