@@ -326,7 +326,7 @@ class Host:
         """
         if isinstance(error, ENDS):
             raise error
-        self.world.note(self.id, "stop", str(error))
+        self.world.note(self.id, "stop", str(error).replace(self.directory, ""))  # each run has another directory
         if isinstance(error, Removed):
             raise Crash("removed", power=False, back=False)
         if self.write_failed and isinstance(error, WalFailed):

@@ -24,6 +24,9 @@ QUICK: Final = (2, 3, 4, 5, 8, 9, 12, 22)
 FURTHER: Final = (*range(32), *range(314_159_265, 314_159_270), *range(161_803_398, 161_803_403))
 """The last ten are as large as those of `smtpraft simulate --fresh`."""
 
+SICK: Final = (58, 118, 258, 338)
+"""Moves of mail, slow links, and rebuilds."""
+
 DIGESTS: Final = """
 import sys
 from smtpraft.simulator.campaign import RunSpec, run_spec
@@ -89,7 +92,9 @@ def assert_same_in_pure_python(seeds: Sequence[int], python: str = sys.executabl
     assert done.stdout.splitlines() == [f"{each.digest} {each.events} {each.commits}" for each in here], python
 
 
-@pytest.mark.parametrize("seeds", [QUICK[:2], pytest.param(QUICK[2:], marks=pytest.mark.slow)], ids=["two", "more"])
+@pytest.mark.parametrize(
+    "seeds", [QUICK[:2], pytest.param((*QUICK[2:], *SICK), marks=pytest.mark.slow)], ids=["two", "more"]
+)
 def test_a_seed_has_the_same_history_in_pure_python_and_under_another_hash_seed(seeds: Sequence[int]) -> None:
     """Otherwise a failure could not be reproduced."""
     assert_same_in_pure_python(seeds)
