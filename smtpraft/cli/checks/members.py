@@ -81,7 +81,7 @@ def link_findings(view: Mapping[str, Any]) -> list[CheckFinding]:
         if link["state"] == "small"
     ]
     if silent := [f"{link['sender']} to {link['receiver']}" for link in view["links"] if link["state"] == "unknown"]:
-        found.append(unknown(f"not checked from {', '.join(silent)}: down, or of an older release"))
+        found.append(unknown(f"not checked from {', '.join(silent)}: a node did not answer, or is of an older release"))
     return found or ([ok("large frames pass between all nodes")] if view["links"] else [])
 
 
