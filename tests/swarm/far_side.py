@@ -12,7 +12,9 @@ import dataclasses
 import functools
 import itertools
 import queue
+import socket
 import ssl
+import struct
 import textwrap
 import threading
 import time
@@ -33,6 +35,7 @@ from .settings import MX, SECRET, STORE
 LMTP_PORT: Final = 24
 MILTER_PORT: Final = 11332
 RELAYS: Final = {f"smtp://{SERVICES}:{port}": port for port in range(2601, 2606)}
+_RESET: Final = struct.pack("ii", 1, 0)
 
 
 class FarSide:
@@ -72,10 +75,14 @@ class FarSide:
             self._run(self._start(service))
 
     def hang_up(self, node: str) -> None:
-        """Close the node's connections to the exchanger. Unlike all else here, that may lose a reply."""
+        """Reset the node's connections to the exchanger. Unlike all else here, that may lose a reply."""
 
         async def close() -> None:
-            for writer in [writer for writer, origin in self._exchanger.sessions.items() if origin == node]:
+            for writer in [
+                x for x, origin in self._exchanger.sessions.items() if origin == node and not x.is_closing()
+            ]:
+                with contextlib.suppress(OSError):  # a mere FIN would not end a session that is sending
+                    writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET)
                 writer.transport.abort()
 
         self._run(close())
