@@ -201,6 +201,24 @@ async def test_mail_leaves_although_dead_sessions_are_still_open(three: Three, h
         await sink.wait_received(4, CUT_S + 20)
 
 
+async def test_domains_do_not_wait_for_a_slot_that_a_dead_session_holds(three: Three) -> None:
+    """A failed connection beside an open session looks like a server that is full."""
+
+    def rule(stage: str, said: str) -> str:
+        if stage == "rcpt" and "stuck" in said and three.fault(ME) is None:
+            three.fault = only(ME)
+            return HANG
+        return OK
+
+    async with Sink(rule) as sink, three.deliver(("*", "mx:")):
+        lead_domains(three, sink)
+        three.first.accept(["stuck@d.example"])
+        await asyncio.sleep(1)
+        for number in range(10):
+            three.first.accept([f"u@d{number}.example"])
+        await sink.wait_received(10, 20)
+
+
 @pytest.mark.parametrize(
     ("stage", "reply"), [("rcpt", "450 4.7.1 greylisted"), ("connect", "421 4.3.2 busy"), ("dot", HANG)]
 )

@@ -45,6 +45,11 @@ class SiteFull(SmtpRaftError):
         self._site = site
         self._who = who
 
+    @property
+    def is_doubtful(self) -> bool:
+        """True if the site may only seem full, as it does when this node has lost its way there."""
+        return self._site.is_doubtful
+
     def wait(self, call: Callable[[], None]) -> None:
         """Register a callback for when the full site has a free connection again."""
         self._site.wait(self._who, call)
@@ -61,6 +66,8 @@ class Site:
         self._waiting: dict[Hashable, Callable[[], None]] = {}
         self._reserved: dict[Hashable, float] = {}
         self._silence: tuple[float, Answer] | None = None  # the failure, and until when it is shared
+        self.is_doubtful = False
+        """True if a connection got no SMTP reply at all, and none has succeeded since."""
         self.connections = 0
 
     @property
@@ -108,6 +115,14 @@ class Site:
         for call in waiting.values():
             call()
 
+    def doubt(self) -> None:
+        """Set `is_doubtful`. Those that wait are called back, so that they learn of it."""
+        if not self.is_doubtful:
+            self.is_doubtful = True
+            waiting, self._waiting = self._waiting, {}
+            for call in waiting.values():
+                call()
+
     def leave(self) -> None:
         """Free the slot of a closed connection."""
         self.connections -= 1
@@ -116,7 +131,7 @@ class Site:
     def succeeded(self) -> None:
         """Record a successful session, which raises the limit by one."""
         self._limit = min(self._limit + 1, self._most)
-        self._silence = None
+        self._silence, self.is_doubtful = None, False
         self._reserve_slots()
 
     def refused(self) -> None:
@@ -164,6 +179,7 @@ class ServerLoad(Site):
     def succeeded(self) -> None:
         """Record a successful session."""
         self.opened += 1
+        self.is_doubtful = False
         self._limit += 1 / SESSIONS_PER_RAISE
         self._reserve_slots()
 
@@ -223,6 +239,9 @@ class SiteSlots:
             del server.opening[ended]
             server.leave()
             if isinstance(error, DestinationFailed) and error.answer.command in _BEFORE_TLS:
+                if error.answer.no_way_out and had_sessions:
+                    server.doubt()
+                    self.site.doubt()
                 others = list(itertools.islice(server.opening, OPENING_WATCHED))
                 self._refusals.append(_Refusal(address, server, had_sessions, opened_before, others))
             raise

@@ -201,6 +201,8 @@ class SmtpCourier:
             case SiteFull():
                 self._queue.blocked = crowded = True
                 error.wait(self._unblock)
+                if error.is_doubtful and pending:  # dead sessions may hold the slots
+                    self._source.suspect(pending[0].address, job.item.info.sender_for(pending[0]))
             case Undeliverable(answer=answer):
                 answered += [(recipient, answer) for recipient in pending]
                 self._source.session_worked(self._queue)
