@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import itertools
 import tracemalloc
 from types import ModuleType
@@ -168,6 +169,7 @@ def test_memory_is_bounded_by_the_limit_however_the_message_comes(scan: ModuleTy
     line = b"0123456789" * 7 + b"\r\n"
     source = line * (chunk_bytes // len(line) + 2)
     reader = scan.ContentReader(size_max_bytes)
+    gc.collect()  # the finalizers of earlier tests' garbage would count too
     tracemalloc.start()
     try:
         sent = 0

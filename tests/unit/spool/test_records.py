@@ -135,9 +135,9 @@ def test_a_corrupt_record_is_detected(bench: Bench) -> None:
     connection = apsw.Connection(bench.machine.reader._path)
     connection.execute("UPDATE records SET value = x'00'")
     connection.close()
-    with pytest.raises(SpoolDamaged, match="record 'k'"):
+    with pytest.raises(SpoolDamaged, match="record 1 "):
         bench.machine.reader.records()
-    with pytest.raises(SpoolDamaged, match="record 'k'"):
+    with pytest.raises(SpoolDamaged, match="record 1 "):
         bench.machine.reader.scrub(("records", 0))
 
 
