@@ -371,8 +371,8 @@ class Stalls:
         if now >= self._unfit_until:
             is_relapse = now - self._unfit_until < UNFIT_S_MAX
             self._unfit_s = min(2 * self._unfit_s, UNFIT_S_MAX) if is_relapse else UNFIT_S
-            self._unfit_until = now + self._unfit_s
             log.warning("giving up leadership cause=%s unfit_s=%d", cause.value, self._unfit_s)
+        self._unfit_until = now + self._unfit_s
         if cause is Cause.LINK:
             core.step_down()
         else:
