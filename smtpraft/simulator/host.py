@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import errno
 import os
+import re
 from asyncio import _set_running_loop as set_running_loop
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
@@ -326,7 +327,8 @@ class Host:
         """
         if isinstance(error, ENDS):
             raise error
-        self.world.note(self.id, "stop", str(error).replace(self.directory, ""))  # each run has another directory
+        # Each run has another directory. Digests cover the entries' bytes, which the SMTP fast path writes in its way.
+        self.world.note(self.id, "stop", re.sub(r"\b[0-9a-f]{16}\b", "…", str(error).replace(self.directory, "")))
         if isinstance(error, Removed):
             raise Crash("removed", power=False, back=False)
         if self.write_failed and isinstance(error, WalFailed):
