@@ -24,6 +24,8 @@ class Explanation(NamedTuple):
     """True if the node may run again after a restart alone, although the cause remains."""
     strands_mail: bool = False
     """True if the node may have the only copy of acknowledged mail."""
+    is_about_database: bool = False
+    """True if the node reports the same in `NodeCondition.database` once it runs again."""
 
 
 _SAVE: Final = (
@@ -44,7 +46,7 @@ EXITS: Final = {
     "NewerFormat": Explanation("its data is from a newer release", "Upgrade {node}, and start it."),
     "LogLost": Explanation("its disk has lost entries that were synced", _HEALS, may_pass=True),
     "WalCorrupt": Explanation("its log is damaged", f"{_HEALS} If it stops again, {_REPLACE}.", may_pass=True),
-    "StateDamaged": Explanation("its database is damaged", _HEALS, may_pass=True),
+    "StateDamaged": Explanation("its database is damaged", _HEALS, may_pass=True, is_about_database=True),
     "WalFailed": Explanation(
         "its disk failed to write", "Check the disk of {node} before you start it again.", may_pass=True
     ),

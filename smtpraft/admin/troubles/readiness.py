@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple, Protocol
 
 from smtpraft.cluster.base.status import NodeStatus
-from smtpraft.cluster.network.progress import Cause
+from smtpraft.cluster.network.progress import is_stall
 from smtpraft.features import Feature
 
 log = logging.getLogger(__name__)
@@ -124,7 +124,7 @@ class Readiness:
             self._leaseless_since = self.clock()
         if self._leaseless_since is not None and self.clock() - self._leaseless_since >= LEASE_WAIT_S:
             return False
-        return status.stalled.get(status.node_id, Cause.STARVED) == Cause.STARVED
+        return not is_stall(status.stalled.get(status.node_id))
 
     def _sees_commits(self, status: NodeStatus) -> bool:
         """False if entries wait and none commits, or if this node's own commit too late. No node need be stalled."""

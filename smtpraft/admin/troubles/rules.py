@@ -21,7 +21,7 @@ from smtpraft.admin.troubles.readiness import CHECKS
 from smtpraft.admin.troubles.service import ServiceFacts
 from smtpraft.admin.views import DifferenceView, choices, doc
 from smtpraft.cluster.base.repairs import REQUESTED
-from smtpraft.cluster.network.progress import Cause
+from smtpraft.cluster.network.progress import Cause, is_stall
 
 KINDS: Final = (
     *("database", "stalled"),
@@ -159,7 +159,7 @@ def _stalls(facts: ClusterFacts) -> Iterator[TroubleView]:
         if _awaits_snapshot(facts, node):
             continue
         state, remedy = _STALLS.get(cause, (cause, ""))
-        if cause == Cause.STARVED:
+        if not is_stall(cause):
             yield TroubleView("stalled", _WARNING, f"{node} {state}", ["It still takes mail, but slowly."], remedy)
         elif cause == Cause.LINK and node == facts.leader_id:
             title = "No mail is accepted: heartbeats pass between the nodes, but appends do not"
@@ -175,8 +175,7 @@ def _stalls(facts: ClusterFacts) -> Iterator[TroubleView]:
 
 def _is_stalled(facts: ClusterFacts, node: str) -> bool:
     """True if `_stalls` already says why `node` takes no mail."""
-    is_own = facts.stalled.get(node, Cause.STARVED) != Cause.STARVED
-    return is_own or facts.stalled.get(facts.leader_id or "") == Cause.LINK
+    return is_stall(facts.stalled.get(node)) or facts.stalled.get(facts.leader_id or "") == Cause.LINK
 
 
 def _majority(facts: ClusterFacts) -> Iterator[TroubleView]:
@@ -611,7 +610,7 @@ def _sightings(facts: ClusterFacts) -> Iterator[TroubleView]:
     for node, found in absence.twins(facts.seen).items():
         yield TroubleView("node", _CRITICAL, f"{node} runs twice", [found.cause], found.remedy)
     for node, found in absence.returned(facts.seen).items():
-        is_told = "StateDamaged" in found.cause and facts.conditions.get(node, NodeCondition()).database is not None
+        is_told = found.is_about_database and facts.conditions.get(node, NodeCondition()).database is not None
         if node not in facts.missing and not is_told:
             level = _CRITICAL if found.strands_mail else _NOTICE
             yield TroubleView("node", level, f"{node} has failed within the last hour", [found.cause], found.remedy)

@@ -40,6 +40,11 @@ class Cause(StrEnum):
     """It has got too little processor time for a few seconds, but keeps up with the log."""
 
 
+def is_stall(cause: str | None) -> bool:
+    """True if a node with this cause is stalled. A cause of a newer release counts, too."""
+    return cause is not None and cause != Cause.STARVED
+
+
 class ProgressReport(msgspec.Struct, frozen=True, array_like=True):
     """What a node knows of its own progress. A node that sends no report has the default values."""
 

@@ -200,7 +200,7 @@ class Stalls:
         if self._me in self._causes and self._me not in causes:
             log.info("node does its work again node=%s", self._me)
         self._causes = causes
-        stalled = frozenset(node for node, cause in causes.items() if cause is not Cause.STARVED)
+        stalled = frozenset(node for node, cause in causes.items() if progress.is_stall(cause))
         self.is_stalled = self._me in stalled
         self.blocks_commits = self.is_stalled or causes.get(self._core.leader_id) is Cause.LINK
         self._heartbeats.stalled = stalled
@@ -334,7 +334,7 @@ class Stalls:
             return Cause.CPU
         if member.is_link_bad:
             return Cause.LINK
-        if before not in (None, Cause.STARVED) and is_overtaken and member.applying.seconds >= self._limit_s / 2:
+        if progress.is_stall(before) and is_overtaken and member.applying.seconds >= self._limit_s / 2:
             return before  # it has not caught up yet
         return Cause.STARVED if is_starved else None
 
