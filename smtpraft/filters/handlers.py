@@ -147,14 +147,15 @@ class _HandlerSession(FilterSession):
         self._added = {}
         self._sender = mail.sender or _NULL_SENDER
         envelope.smtp_utf8 = "SMTPUTF8" in mail.options
-        decision = _decision("handle_MAIL", await self._call("handle_MAIL", self._sender, list(mail.options)))
+        options = _in_capitals(mail.options)
+        decision = _decision("handle_MAIL", await self._call("handle_MAIL", self._sender, list(options)))
         if envelope.mail_from is None:
             envelope.mail_from = self._sender
-            envelope.mail_options += [option for option in mail.options if option not in envelope.mail_options]
+            envelope.mail_options += [option for option in options if option not in envelope.mail_options]
         return decision
 
     async def rcpt(self, mail: FilteredMail, address: str, options: list[str]) -> Decision:
-        envelope = self._server.envelope
+        envelope, options = self._server.envelope, _in_capitals(options)
         before = list(envelope.rcpt_tos)
         decision = _decision("handle_RCPT", await self._call("handle_RCPT", address, options))
         if decision is not PASSED:
@@ -217,6 +218,11 @@ class _HandlerSession(FilterSession):
         self._progress()  # the parent must know the filter before it can block or end the process
         reply = await hook(self._server, self._server.session, self._server.envelope, *arguments)
         return _HUNG_UP if self._server.transport.is_closing() else reply
+
+
+def _in_capitals(options: Sequence[str]) -> list[str]:
+    """Return the parameters of MAIL or RCPT as aiosmtpd gives them to a handler: values in capitals too."""
+    return [option.upper() for option in options]
 
 
 def _text(reply: object) -> str:

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from smtpraft.cli.configuration import check
 from smtpraft.config import FilterSettings, parse_milter
-from smtpraft.filters.frames import FILTER_FAILED
+from smtpraft.filters.frames import FILTER_FAILED, DataStep, MailStep, RcptStep
 from smtpraft.filters.handlers import HandlerFilter, load_handler
 from smtpraft.filters.interface import ClientFacts, FilterFailed
 from smtpraft.node.settings.loading import examine, load
@@ -55,6 +55,15 @@ async def test_a_handler_gets_the_session_and_the_envelope_of_aiosmtpd() -> None
     assert (session.authenticated, session.auth_data, session.ssl["cipher"][:2]) == (True, "ann@d", ("AES", "TLSv1.3"))
     assert (envelope.mail_from, envelope.mail_options, envelope.rcpt_tos) == ("<>", ["SIZE=20"], ["c@d"])
     assert envelope.content == envelope.original_content == MESSAGE
+
+
+async def test_a_handler_gets_parameters_in_capitals_as_from_aiosmtpd() -> None:
+    seen = []
+    run = Run(hooks(DATA=lambda _, envelope, __: seen.append(envelope) or "250 OK"))
+    await run.filters.mail(MailStep(1, run.client, "id", "a@b", ["BODY=8bitmime"], []))
+    await run.filters.rcpt(RcptStep(1, "c@d", ["ORCPT=rfc822;c@d"]))
+    await run.filters.message(DataStep(1, ["c@d"]), MESSAGE)
+    assert [(each.mail_options, each.rcpt_options) for each in seen] == [(["BODY=8BITMIME"], ["ORCPT=RFC822;C@D"])]
 
 
 @pytest.mark.parametrize("verb", ["MAIL", "RCPT", "DATA"])
