@@ -26,7 +26,7 @@ from smtpraft.smtp.checks.authors import AuthorCheck
 from smtpraft.smtp.checks.builtin import CHECKS, FULL, LateSenderCheck
 from smtpraft.smtp.checks.chain import INTERNAL_ERROR, CheckChain, SmtpCheck
 from smtpraft.smtp.checks.gate import GateCheck
-from smtpraft.smtp.checks.readdress import Readdress
+from smtpraft.smtp.checks.readdress import Readdress, recipient_key
 from smtpraft.smtp.checks.rules import EnvelopeRules, MessageRules, RuleEdits
 from smtpraft.smtp.command import NO_DSN, original_recipient
 from smtpraft.smtp.completion import Completion, completion_of, inserted
@@ -458,6 +458,8 @@ class MailHandler:
         """Submit the finished message to the cluster."""
         has_details = self.keeps_details()
         has_verdicts = (envelope.sender_results or envelope.rules) and self._services.level() >= Feature.VERDICTS
+        if envelope.sender_outside and self._has_chosen_sender(client, envelope):
+            envelope.sender_outside = ""
         mail = Envelope(
             sender=envelope.mail_from or "",
             recipients=tuple(envelope.rcpt_tos),
@@ -479,6 +481,13 @@ class MailHandler:
         reception = Reception(self, session, envelope, trace, mail, content, deadline_s)
         envelope.handed_over = True
         self._services.submit(reception)
+
+    def _has_chosen_sender(self, client: Client, envelope: Transaction) -> bool:
+        """True if the operator chose the sender, by a rule, a filter or `smtp.default_domain`. SRS must not undo it."""
+        domain, written = (recipient_key(each)[1] for each in (envelope.mail_from or "", envelope.written_sender))
+        matched = envelope.decision.matched if envelope.decision else 0
+        is_set = matched & self.rules.table.having["set_sender"] != 0 or domain == client.rights.home_domain.lower()
+        return domain != written or (client.rights.relay and is_set)
 
     def reply_to_failed(self, reception: Reception, error: Exception | None) -> str:
         """Return the reply to a message whose commit failed, or "" if it may still have been committed."""

@@ -90,6 +90,36 @@ async def test_rules_run_between_sender_checks_and_milters_and_skip_filters_by_n
     assert [content.count(b"Authentication-Results") for _, content in server.accepted] == [1, 1, 0]
 
 
+@pytest.mark.parametrize(
+    ("settings", "domain"),
+    [
+        ({"local_domains": ["example.org"]}, "example.org"),
+        ({"local_domains": ["example.org", "mx.test"]}, "mx.test"),
+        ({"local_domains": ["example.org"], "default_domain": "example.net"}, "example.net"),
+    ],
+)
+async def test_a_name_that_a_milter_adds_gets_a_domain_with_mailboxes(settings: dict[str, Any], domain: str) -> None:
+    async with (
+        ScriptedMilter({"E": [say("+", "<archive>") + say("a")]}).listening() as address,
+        running(milters=[FilterSettings(f"127.0.0.1:{address[1]}")], **settings) as server,
+    ):
+        await (await greeted(server)).send(b"\r\n", b"a@far.example", b"ann@example.org")
+    ((mail, _),) = server.accepted
+    assert mail.recipients == ("ann@example.org", f"archive@{domain}")
+
+
+async def test_forwarding_keeps_the_sender_that_a_milter_has_set() -> None:
+    people = People(later=True)
+    people.aliases["out@mx.test"] = RecipientAnswer(addresses=("x@far.example",), sender="SRS0=a@mx.test")
+    async with (
+        ScriptedMilter({"E": [say("e", "<alerts@shop.example>") + say("a")]}).listening() as address,
+        running(milters=[FilterSettings(f"127.0.0.1:{address[1]}")], people=people, relay_networks=[]) as server,
+    ):
+        await (await greeted(server)).send(b"\r\n", b"a@far.example", b"out@mx.test")
+    ((mail, _),) = server.accepted
+    assert (mail.sender, mail.forwarded) == ("alerts@shop.example", None)
+
+
 async def test_a_new_sender_and_a_hidden_copy_leave_the_recipients_as_they_are() -> None:
     people = People(later=True)
     people.aliases["team@mx.test"] = RecipientAnswer(addresses=(ANN, "bert@mx.test"))

@@ -187,7 +187,7 @@ class ExternalFilters(SmtpCheck):
         if (change := result.change) is None:
             return PASS
         change_content(envelope, head, change)
-        domain = self._handler.policy.rights_of_users.home_domain
+        domain = self._domain_of_names()
         takes_dsn = self.services.level() >= Feature.NOTICES
         try:
             change_envelope(envelope, _accepted(conversation, envelope), change, domain, takes_dsn=takes_dsn)
@@ -195,6 +195,12 @@ class ExternalFilters(SmtpCheck):
             log.error("filters left an unusable envelope trace=%s reason=%r", envelope.trace, str(error))
             return FILTER_FAILED
         return PASS
+
+    def _domain_of_names(self) -> str:
+        """Return the domain for a name that a filter writes without one. The host's own name rarely has mailboxes."""
+        settings, home = self.settings, self._handler.policy.rights_of_users.home_domain
+        is_named = settings.default_domain or home.lower() in map(str.lower, settings.local_domains)
+        return home if is_named else next(iter(settings.local_domains), home)
 
     def _named(self, skips: frozenset[str]) -> list[int]:
         """Return the indexes of these filters. The sender checks always run, if only to remove forged results."""

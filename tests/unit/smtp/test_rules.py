@@ -149,6 +149,27 @@ async def test_a_redirect_grants_no_relaying_precedes_aliases_and_is_not_matched
     assert envelope.forwarded.sender == "SRS0=x@mx.test"
 
 
+@pytest.mark.parametrize(
+    ("host", "written", "leaving"),
+    [
+        ("127.0.0.1", "root@db.lan", "alerts@shop.example"),
+        ("127.0.0.1", "alerts@shop.example", "alerts@shop.example"),
+        ("127.0.0.1", "cron@office.example", "cron@office.example"),
+        ("127.0.0.1", "joe@far.example", "SRS0=x@mx.test"),
+        (STRANGER, "alerts@shop.example", "SRS0=x@mx.test"),
+        (STRANGER, "cron@office.example", "SRS0=x@mx.test"),
+    ],
+)
+async def test_forwarding_keeps_a_sender_that_the_operator_chose(host: str, written: str, leaving: str) -> None:
+    people = People()
+    people.aliases["root@mx.test"] = RecipientAnswer(addresses=("admin@far.example",), sender="SRS0=x@mx.test")
+    rule = 'sender = ["root@", "alerts@"], set_sender = "alerts@shop.example"'
+    peer = await greeted(rule, host=host, people=people, default_domain="office.example")
+    assert await send(peer, written, "root@mx.test") == TAKEN
+    [(envelope, _)] = peer.accepted
+    assert (envelope.forwarded or envelope).sender == leaving
+
+
 async def test_copies_add_up_and_a_refused_recipient_causes_neither_copy_nor_hold() -> None:
     people = People()
     people.aliases = {each: RecipientAnswer(addresses=(each,)) for each in ("one@mx.test", "two@mx.test")}
