@@ -403,6 +403,8 @@ class RouteSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     oauth_scope: str = ""
     refresh_token_file: str = ""  # holds the first refresh token; without one, the grant is client credentials
     refresh_token_secret: str = ""  # in the cluster's document, for `refresh_token_file`
+    send_as: str = ""  # the address that replaces the envelope sender, and the one in `From:`
+    defer_replies: list[str] = []  # permanent replies that count as temporary
 
     @property
     def urls(self) -> list[str]:
@@ -412,6 +414,11 @@ class RouteSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 ROUTE_SECRETS: Final = {"password_file": "password_secret", "refresh_token_file": "refresh_token_secret"}
 """The fields of a route that name a secret: in a node's file, and in the cluster's document."""
+
+LATER_KEYS: Final[dict[str, dict[str, int]]] = {
+    "delivery.routes": dict.fromkeys(("send_as", "defer_replies"), Feature.SEND_AS),
+}
+"""The keys in a setting's entries that are newer than the setting, each with the level that a document needs for it."""
 
 
 class LimitSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

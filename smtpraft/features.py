@@ -56,5 +56,7 @@ class Feature:
 
     TOTAL: Final = 5
     """The queue's database keeps the total of its rows' checksums, which reveals a stale page."""
+    SEND_AS: Final = 5
+    """A route in the document may have `send_as` and `defer_replies`."""
     MOVES: Final = 5
     """An owner that cannot reach a destination may move a message to a node that can."""

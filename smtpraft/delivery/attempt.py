@@ -67,6 +67,8 @@ class Concern(enum.Enum):
     """This server has a problem, whatever the message."""
     SITE = "site"
     """All servers of the destination have the problem, so the destination is down."""
+    ACCOUNT = "account"
+    """The smart host has taken our login, but takes no mail from that account now."""
     SENDER = "sender"
     MESSAGE = "message"
     RECIPIENT = "recipient"

@@ -34,12 +34,13 @@ from smtpraft.delivery.smtp.login import Login, OAuthClient
 from smtpraft.delivery.tls import fingerprints
 from smtpraft.delivery.tls.demand import PLAIN, Check, TlsDemand, Use
 from smtpraft.mail.benchdomain import BENCH_DOMAIN
-from smtpraft.mail.mailbox import TAG_DELIMITER, canonical_address, without_tag
+from smtpraft.mail.mailbox import TAG_DELIMITER, canonical_address, dns_name, without_tag
 from smtpraft.runtime.addresses import is_loopback
 
 SMTP_PORT: Final = 25
 SMTPS_PORT: Final = 465
 LMTP_PORT: Final = 24
+LOCAL_PART_CHARS_MAX: Final = 64  # RFC 5321 §4.5.3.1.1
 _CACHED_BYTES_MAX: Final = 8 * 1024 * 1024
 _CACHE_ENTRY_BYTES: Final = 400  # overhead per entry: a dictionary slot and, for `mx:`, a destination
 _SCHEMES: Final = "smtp://, smtps://, lmtp://, lmtp+unix:///, maildir:///, mx:, discard:"
@@ -48,6 +49,8 @@ _PLACEHOLDERS: Final = frozenset({"domain", "local_part"})
 _NEXT_URL: Final = re.compile(r"[,; ](?:smtps?|lmtp|lmtp\+unix)://")
 _NULL_SENDER: Final = "<>"
 _SENDER: Final = re.compile(r"(?:[^\s@*<>,]+@|@)?[^\s@*<>,./{}][^\s@*<>,/{}]*")
+_LOCAL_PART: Final = re.compile(r"[A-Za-z0-9#$&'*+/=^_`{|}~-]+(?:\.[A-Za-z0-9#$&'*+/=^_`{|}~-]+)*")
+_REPLY: Final = re.compile(r"\D|5\d\d(?: |$)|5\.\d{1,3}\.\d{1,3}(?: |$)")
 _TLS_CHECKS: Final = {"auto": None, "required": Check.NAMES, "unchecked": Check.NOTHING}
 
 
@@ -82,6 +85,10 @@ class Destination:
     """The SHA-256 digests for `Check.PINNED`."""
     fallbacks: tuple[Destination, ...] = ()
     """The other servers of the route, in order. The fields above describe the first."""
+    send_as: str = ""
+    """If set, all mail leaves from this address (`smtp.sendas`)."""
+    defer_replies: tuple[str, ...] = ()
+    """The permanent replies that count as temporary, in lower case."""
     name: str = field(init=False, repr=False, compare=False)
     """The destination as an operator writes it."""
     site: str = field(init=False, repr=False, compare=False)
@@ -188,6 +195,42 @@ def parse_destination(url: str, login: Login | None = None) -> Destination:
 
 
 def _destination(route: RouteSettings, secrets: Mapping[str, bytes] | None = None) -> Destination:
+    """Parse a route's servers and options."""
+    destination = _servers(route, secrets)
+    if not route.send_as and not route.defer_replies:
+        return destination
+    if route.send_as and destination.transport is not RouteKind.SMTP:
+        raise ConfigError(f"route to {route.to!r}: send_as belongs to smtp://, smtps:// and mx: only; remove it")
+    if destination.transport not in (RouteKind.SMTP, RouteKind.LMTP):
+        raise ConfigError(f"route to {route.to!r}: no server replies there; remove defer_replies")
+    return replace(destination, send_as=_send_as(route), defer_replies=_defer_replies(route))
+
+
+def _send_as(route: RouteSettings) -> str:
+    """Return a route's `send_as` in ASCII, so that it suits every server and needs no quoting in a header."""
+    if not route.send_as:
+        return ""
+    local_part, domain = split(route.send_as)
+    if not (_LOCAL_PART.fullmatch(local_part) and len(local_part) <= LOCAL_PART_CHARS_MAX and dns_name(domain)):
+        raise ConfigError(
+            f"route to {route.to!r}: send_as {route.send_as!r} must be one address such as relay@example.org, without "
+            "a name or brackets, and in ASCII before the @"
+        )
+    return f"{local_part}@{dns_name(domain)}"
+
+
+def _defer_replies(route: RouteSettings) -> tuple[str, ...]:
+    entries = tuple(" ".join(entry.lower().split()) for entry in route.defer_replies)
+    for entry in entries:
+        if not _REPLY.match(entry):
+            raise ConfigError(
+                f"route to {route.to!r}: defer_replies: {entry!r} matches no permanent reply; write its start, as in "
+                '"550 5.4.6" or "5.4.6", or words of its text, as in "rate exceeded"'
+            )
+    return entries
+
+
+def _servers(route: RouteSettings, secrets: Mapping[str, bytes] | None) -> Destination:
     """Parse a route's servers, with its login and its TLS settings."""
     if any(_NEXT_URL.search(url) for url in route.urls):
         raise ConfigError(f'route to {route.to!r}: write several servers as a list, as in ["smtp://a", "smtp://b"]')
@@ -613,6 +656,10 @@ def described(route: RouteSettings) -> str:
         words.append(f"tls={','.join(pinned) or ('unchecked' if check is Check.NOTHING else 'required')}")
     if route.oauth_url:
         words.append(f"oauth={route.oauth_url},{route.oauth_client_id},{quote(route.oauth_scope, ':/')}")
+    if destination.send_as:
+        words.append(f"as {destination.send_as}")
+    if destination.defer_replies:
+        words.append(f"defer={','.join(sorted(map(quote, destination.defer_replies)))}")
     return " ".join(words)
 
 

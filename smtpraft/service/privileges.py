@@ -39,7 +39,7 @@ SOCKET_SETTINGS: Final = {
     "auth.users": "that server gets the users' passwords",
     "dkim.keys": "it names files on the nodes",
 }
-TOKEN_ROUTE_FIELDS: Final = frozenset({"domain", "sender", "to", "tls", "tls_fingerprints"})
+TOKEN_ROUTE_FIELDS: Final = frozenset({"domain", "sender", "to", "tls", "tls_fingerprints", "send_as", "defer_replies"})
 """A route that sets any other field needs the socket as a whole: its servers, its TLS and its token endpoint decide who
 gets a password or a token."""
 

@@ -30,6 +30,7 @@ from smtpraft.runtime.tasks import Tasks
 
 log = logging.getLogger(__name__)
 
+NO_TOKEN_STATUS: Final = "4.7.0"  # noqa: S105 - RFC 4954 §6: a temporary failure; the credentials may be right
 LIFE_S_DEFAULT: Final = 600  # if the endpoint does not say
 LIFE_S_MAX: Final = 86_400
 PAUSE_MS: Final = 1000  # between renewals, so that the addresses of one relay share one

@@ -29,6 +29,7 @@ from smtpraft.cluster.base.level import LEVEL
 from smtpraft.cluster.base.settings import NodeOptions, derive_cluster_id
 from smtpraft.cluster.network.secret import check_secret_policy, read_secret
 from smtpraft.config import (
+    LATER_KEYS,
     ROUTE_SECRETS,
     SECTIONS,
     SETTINGS,
@@ -370,8 +371,16 @@ class _RawDocument(_RawSettings):
             self._reject(name, "the cluster stores the keys apart from the document; use `smtpraft dkim`", where)
         elif SETTINGS[name].service_level > self._level:
             self._reject(name, "a member runs a release that does not know it; finish the upgrade first", where)
+        elif key := self._later_key(name, given):
+            self._reject(name, f"a member runs a release that does not know `{key}`; finish the upgrade first", where)
         else:
             super()._set(name, given, where)
+
+    def _later_key(self, name: str, given: object) -> str:
+        """Return a key in the entries of a setting that needs a higher level than the cluster's, or ""."""
+        entries = [each for each in (given if isinstance(given, list) else [given]) if isinstance(each, dict)]
+        later = (key for key, level in LATER_KEYS.get(name, {}).items() if level > self._level)
+        return next((key for key in later if any(key in entry for entry in entries)), "")
 
 
 def _character_problem(value: object, *, is_path: bool) -> str:

@@ -189,6 +189,8 @@ def _route(given: object) -> dict[str, object]:
     route = {str(key): value for key, value in given.items()}
     if "tls_fingerprints" in route:
         route["tls_fingerprints"] = _items(route["tls_fingerprints"])
+    if isinstance(route.get("defer_replies"), str):  # a reply may have commas
+        route["defer_replies"] = [route["defer_replies"]]
     return route
 
 
@@ -201,7 +203,7 @@ def _route_problems(given: Mapping[object, object]) -> Iterator[str]:
     yield from (f"`{key}` is not a known key" for key in given if key not in known)
     for key in known:
         value = given.get(key, "")
-        if key not in ("to", "tls_fingerprints"):
+        if key not in ("to", "tls_fingerprints", "defer_replies"):
             if not _is_text(value):
                 yield f"`{key}` must be text"
         elif not all(map(_is_text, value if isinstance(value, list) else [value])):

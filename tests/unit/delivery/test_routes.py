@@ -400,3 +400,29 @@ def test_the_first_route_that_matches_both_recipient_and_sender_wins() -> None:
 def test_a_sender_route_that_can_never_match_is_refused(first: tuple[str, str], second: tuple[str, str]) -> None:
     with pytest.raises(ConfigError, match=r"move it before|appears twice"):
         Routes([RouteSettings(domain, "smtp://relay", sender=sender) for domain, sender in (first, second)])
+
+
+def test_a_routes_address_is_in_ascii_and_belongs_to_each_domain_of_mx() -> None:
+    found = Routes([RouteSettings("*", "mx:", send_as="Relay@Bücher.example")]).find("ann@far.example")
+    assert found is not None
+    assert (found.name, found.send_as) == ("mx:far.example", "Relay@xn--bcher-kva.example")
+
+
+@pytest.mark.parametrize(
+    ("route", "error"),
+    [
+        *(
+            (RouteSettings("*", "smtp://relay", send_as=address), "must be one address")
+            for address in ("relay", "@a.example", "<r@a.example>", "R r@a.example", "r@a.example\r\nX: y", "ä@a.b")
+        ),
+        (RouteSettings("*", "lmtp://store", send_as="r@a.example"), "send_as belongs to smtp"),
+        (RouteSettings("*", "discard:", defer_replies=["550"]), "remove defer_replies"),
+        *(
+            (RouteSettings("*", "smtp://relay", defer_replies=[entry]), "matches no permanent reply")
+            for entry in (" ", "5", "5xx", "451", "4.7.1", "5.7.*")
+        ),
+    ],
+)
+def test_an_option_that_cannot_work_is_refused(route: RouteSettings, error: str) -> None:
+    with pytest.raises(ConfigError, match=error):
+        Routes([route])

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from smtpraft.config import (
+    LATER_KEYS,
     SETTINGS,
     Config,
     ConfigError,
@@ -72,8 +73,22 @@ def test_a_document_may_have_only_what_every_member_knows() -> None:
 def test_nothing_is_added_to_the_documents_of_a_level() -> None:
     """A member that is down cannot refuse a draft. So what a later release adds must wait for that release's level."""
     assert sum(setting.service_level == Feature.SERVICE for setting in SETTINGS.values()) == 41
-    tables = (RouteSettings, FilterSettings, LimitSettings, RuleSettings)
-    assert [len(table.__struct_fields__) for table in tables] == [13, 7, 3, 28]
+    tables = {
+        "delivery.routes": RouteSettings,
+        "smtp.milters": FilterSettings,
+        "delivery.limits": LimitSettings,
+        "smtp.rules": RuleSettings,
+    }
+    counts = [len({*table.__struct_fields__} - {*LATER_KEYS.get(name, ())}) for name, table in tables.items()]
+    assert counts == [13, 7, 3, 28]
+
+
+@pytest.mark.parametrize("line", ['send_as = "a@example.org"', 'send_as = ""', 'defer_replies = "Sorry, not today"'])
+def test_a_new_key_of_a_route_waits_for_its_level(line: str) -> None:
+    text = ROUTE.format("*", "smtp://relay") + line
+    assert f"`{line.split()[0]}`; finish the upgrade" in problems(text, Feature.SEND_AS - 1)[0]
+    (route,) = with_document(Config(), text, level=Feature.SEND_AS).delivery.routes
+    assert route.defer_replies in ([], ["Sorry, not today"])
 
 
 def test_only_what_a_node_sets_and_the_document_contradicts_counts_as_ignored(tmp_path: Path) -> None:
