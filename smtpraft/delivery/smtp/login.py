@@ -24,7 +24,10 @@ AUTH: Final = "AUTH"
 REFUSED_STATUS: Final = "4.7.8"  # RFC 4954 §6 has 5.7.8, but our configuration is at fault, not the mail
 LINE_BYTES_MAX: Final = 512  # RFC 4954 §4: the limit of a command with its initial response
 QUOTED_BYTES_MIN: Final = 8  # a shorter password may be a word of the reply, and masking that would reveal it
-PIECE_CHARS: Final = 12  # a word that has this much of a token is masked
+PIECE_CHARS: Final = 12  # this much of a secret is masked, also across line breaks
+MASK: Final = "(secret)"
+
+_REPEATED_STATUS: Final = re.compile(r"\n[45]\.\d{1,3}\.\d{1,3} ")  # RFC 2034 §4: each line begins with it
 
 
 class OAuthClient(NamedTuple):
@@ -130,21 +133,36 @@ async def log_in(
         if reply is None:
             raise DestinationFailed(gone(f"{peer}: no answer to our login", AUTH))
         if not (reply.is_positive if number == len(lines) else reply.is_intermediate):
-            said = without_secrets(f"{reply.text} {details}", response, password) if login.is_token else reply.text
-            for sent in (response, b64encode(password), password):  # some servers quote the line that they refuse
-                if len(sent) >= QUOTED_BYTES_MIN:
-                    said = said.replace(sent.decode("utf-8", "replace"), "(password)")
+            sent = response, b64encode(password), password  # some servers quote the line that they refuse
+            said = without_secrets(f"{reply.text} {details}", *sent, mask=MASK if login.is_token else "(password)")
             text = f"{peer} refused the login of {login.user!r}: {reply.code} {said}"[:TEXT_CHARS_MAX]
             concern = Concern.SITE if reply.code >= 500 else Concern.SESSION
             raise DestinationFailed(Answer(Verdict.DEFERRED, reply.code, REFUSED_STATUS, text, AUTH, concern))
 
 
-def without_secrets(said: str, *sent: bytes) -> str:
-    """Return the start of a server's text as one line of ASCII, without the words that quote a part of `sent`."""
-    hidden = [each.decode("utf-8", "replace") for each in sent if len(each) >= QUOTED_BYTES_MIN]
+def without_secrets(said: str, *sent: bytes, mask: str = MASK) -> str:
+    """Return the start of a server's text as one line of ASCII, with `mask` for the words that quote a part of `sent`.
 
-    def masked(word: str) -> str:
-        pieces = {word[start : start + PIECE_CHARS] for start in range(len(word) - PIECE_CHARS + 1)}
-        return "(secret)" if any(each in word or any(piece in each for piece in pieces) for each in hidden) else word
-
-    return " ".join(map(masked, re.findall("[!-~]+", said[:TEXT_CHARS_MAX])))
+    The server may have cut its quotation short, or wrapped it. So white space is ignored in the comparison.
+    """
+    words = _REPEATED_STATUS.sub(" ", said[: 2 * TEXT_CHARS_MAX]).split()  # more than is shown: a cut hides a match
+    text = "".join(words)
+    quoted: set[int] = set()
+    for each in sent:
+        secret = "".join(each.decode("utf-8", "replace").split())
+        size = min(len(secret), PIECE_CHARS) if len(each) >= QUOTED_BYTES_MIN else 0
+        pieces = {secret[start : start + size] for start in range(len(secret) - size + 1)}
+        for start in range(len(text)):
+            if text[start : start + size] in pieces:
+                quoted.update(range(start, start + size))
+    shown: list[str] = []
+    start = 0
+    for word in words:
+        if quoted.isdisjoint(range(start, start + len(word))):
+            shown += re.findall("[!-~]+", word)
+        elif shown[-1:] != [mask]:
+            shown.append(mask)
+        start += len(word)
+        if start >= TEXT_CHARS_MAX:
+            break
+    return " ".join(shown)[:TEXT_CHARS_MAX]

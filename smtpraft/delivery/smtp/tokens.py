@@ -63,6 +63,8 @@ class _Account:
     failure: Answer | None = None
     renewal: asyncio.Task[None] | None = None
     tried_at_ms: int = -EARLY_PAUSE_MS
+    pause_ms: int = 0
+    """What the endpoint has asked for at `tried_at_ms`."""
 
 
 class AccessTokens:
@@ -111,7 +113,8 @@ class AccessTokens:
     async def _wait_usable(self, account: _Account, login: Login, client: OAuthClient) -> _Tokens:
         tokens, now_ms = self._usable(account), self._now_ms()
         is_due = tokens is None or now_ms >= tokens.renew_at_ms
-        is_paused = account.failure and now_ms - account.tried_at_ms < (EARLY_PAUSE_MS if tokens else PAUSE_MS)
+        pause_ms = max(account.pause_ms, EARLY_PAUSE_MS if tokens else PAUSE_MS)
+        is_paused = account.failure and now_ms - account.tried_at_ms < pause_ms
         if is_due and not is_paused and account.renewal is None:
             account.renewal = self._tasks.start(self._renew(account, login, client), "token-renewal")
         if tokens is None and account.renewal is not None:
@@ -122,11 +125,14 @@ class AccessTokens:
         return tokens
 
     async def _renew(self, account: _Account, login: Login, client: OAuthClient) -> None:
+        account.pause_ms = 0
         try:
             account.tokens, account.failure = await self._obtain(login, client, account.refused), None
             log.info("access token renewed user=%r", login.user)
         except (NoToken, ConfigError, SmtpRaftError) as error:
             account.failure = _failure(error)
+            if isinstance(error, NoToken):
+                account.pause_ms = round(error.pause_s * 1000)
             log.warning("access token not renewed user=%r reason=%r", login.user, str(error))
         finally:
             account.renewal, account.tried_at_ms = None, self._now_ms()
@@ -144,7 +150,7 @@ class AccessTokens:
             return msgpack.encode(await self._request(client, secret, tokens.refresh if tokens else first))
 
         if self._share is None:
-            raise NoToken("only a node may use a refresh token")
+            raise NoToken("only a node may use a refresh token", is_refusal=True)
         return msgpack.decode(await self._share(first, renewed), type=_Tokens)
 
     async def _request(self, client: OAuthClient, secret: bytes, refresh: bytes) -> _Tokens:
@@ -162,4 +168,6 @@ class AccessTokens:
 
 def _failure(error: Exception) -> Answer:
     answer = deferred(REFUSED_STATUS, f"no access token: {error}"[:TEXT_CHARS_MAX], AUTH)
-    return answer._replace(concern=Concern.SITE) if isinstance(error, NoToken) and error.is_refusal else answer
+    if isinstance(error, NoToken) and error.is_refusal:
+        return answer._replace(concern=Concern.SITE)
+    return answer if isinstance(error, ConfigError) else answer._replace(status=NO_TOKEN_STATUS)

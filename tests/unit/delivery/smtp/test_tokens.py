@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
+import textwrap
 from base64 import b64decode, b64encode
 from collections.abc import AsyncIterator
 from typing import Any
@@ -13,11 +14,11 @@ from aiohttp import web
 from msgspec.structs import replace
 
 from smtpraft.config import Config, ConfigError, DeliverySettings, RouteSettings
-from smtpraft.delivery.attempt import DestinationFailed, Reply, Verdict
+from smtpraft.delivery.attempt import Answer, DestinationFailed, Reply, Verdict
 from smtpraft.delivery.routes import Routes
-from smtpraft.delivery.smtp.login import Login, OAuthClient, log_in
+from smtpraft.delivery.smtp.login import REFUSED_STATUS, Login, OAuthClient, log_in
 from smtpraft.delivery.smtp.session import Server
-from smtpraft.delivery.smtp.tokens import AccessTokens
+from smtpraft.delivery.smtp.tokens import NO_TOKEN_STATUS, AccessTokens
 from smtpraft.errors import NotReplicated
 from smtpraft.service.privileges import needs_socket
 from smtpraft.service.tokens import CLAIM_MS, SharedTokens
@@ -58,10 +59,13 @@ class Sender:
         return self._token
 
     async def failure(self) -> str:
+        return (await self.deferral()).text
+
+    async def deferral(self) -> Answer:
         with pytest.raises(DestinationFailed) as caught:
             await self.token()
         assert caught.value.answer.verdict is Verdict.DEFERRED
-        return caught.value.answer.text
+        return caught.value.answer
 
     async def wait_renewed(self) -> None:
         await until(lambda: not self._tokens._tasks.running)
@@ -103,6 +107,42 @@ async def test_a_token_outlasts_a_short_absence_of_the_endpoint(site: Site, endp
     endpoint.fault = None
     site.now_ms += 1000
     assert await node.token() != first
+
+
+@pytest.mark.parametrize(
+    ("after", "pause_s"),
+    [("120", 120), ("Mon, 01 Jan 2001 00:02:00 GMT", 120), ("9" * 400, 3600), ("soon", 1)],
+    ids=lambda x: str(x)[:4],
+)
+async def test_a_busy_endpoint_is_left_alone_and_the_secret_is_not_blamed(
+    site: Site, endpoint: TokenEndpoint, after: str, pause_s: int
+) -> None:
+    node = Sender(site, endpoint)
+    fields = {"Retry-After": after, "Date": "Mon, 01 Jan 2001 00:00:00 GMT"}
+    endpoint.fault = lambda: web.Response(status=429, headers=fields)
+    assert (await node.deferral()).status == NO_TOKEN_STATUS
+    endpoint.fault = lambda: web.json_response({"error": "invalid_grant"}, status=400)
+    site.now_ms += pause_s * 1000 - 1
+    assert (await node.failure()).endswith("answered 429")
+    assert endpoint.requests == 1
+    site.now_ms += 1
+    assert (await node.deferral()).status == REFUSED_STATUS
+
+
+@pytest.mark.parametrize("mechanism", ["PLAIN", "LOGIN"])
+@pytest.mark.parametrize(("chars", "width"), [(45, 200), (200, 7), (200, 50)])
+async def test_a_password_that_is_quoted_in_part_or_wrapped_is_masked(mechanism: str, chars: int, width: int) -> None:
+    password = b"correct horse battery staple, 12 times over"
+
+    async def ask(line: bytes) -> Reply:
+        if mechanism == "LOGIN" and line != b64encode(password) + b"\r\n":
+            return Reply(334, "")
+        quoted = (line.split()[-1].decode()[:chars], password.decode()[:20])
+        rows = ["not", *textwrap.wrap(quoted[0], width), "nor", *textwrap.wrap(quoted[1], width)]
+        return Reply(500, "\n".join(f"5.5.1 {row}" for row in rows))
+
+    with pytest.raises(DestinationFailed, match=r"500 5\.5\.1 not \(password\) nor \(password\)$"):
+        await log_in(Login("me", ""), password, [mechanism], ask, "relay")
 
 
 async def test_nodes_use_each_refresh_token_once_and_store_it_sealed(site: Site, endpoint: TokenEndpoint) -> None:
