@@ -24,6 +24,8 @@ class Explanation(NamedTuple):
     """True if the node may run again after a restart alone, although the cause remains."""
     strands_mail: bool = False
     """True if the node may have the only copy of acknowledged mail."""
+    brief: str = ""
+    """The table's cause, for a title, once `cause` has become a sentence about one node."""
     is_about_database: bool = False
     """True if the node reports the same in `NodeCondition.database` once it runs again."""
 
@@ -182,7 +184,7 @@ def outsiders(seen: Seen) -> Explanation | None:
 
 def _about(node: str, known: Explanation, sentence: str) -> Explanation:
     remedy = known.remedy.format(node=node, log=f"`journalctl -u smtpraft@{node}`")
-    return known._replace(cause=sentence, remedy=remedy)
+    return known._replace(cause=sentence, remedy=remedy, brief=known.cause)
 
 
 def _all(seen: Seen) -> Iterator[Sighting]:

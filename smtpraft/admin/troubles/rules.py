@@ -585,7 +585,10 @@ def _nodes(facts: ClusterFacts) -> Iterator[TroubleView]:
     missing = [node for node in facts.missing if node not in facts.stalled]
     if missing and facts.has_quorum:
         title = f"Mail is accepted, but {', '.join(missing)} {'is' if len(missing) == 1 else 'are'} missing"
-        strands_mail = any(each.strands_mail for each in _explained(facts).values())
+        explained = _explained(facts)
+        if len(missing) == 1 and missing[0] in explained:
+            title += f": {explained[missing[0]].brief}"
+        strands_mail = any(each.strands_mail for each in explained.values())
         remedy = _how_to_reach(facts, missing) + (
             "" if strands_mail else " Meanwhile the other nodes deliver all mail."
         )

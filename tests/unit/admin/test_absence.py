@@ -49,6 +49,11 @@ def test_a_known_cause_takes_the_place_of_the_advice_to_start(sighting: Sighting
     assert "--replace" not in trouble.remedy or "aside, keep that" in trouble.remedy
 
 
+def test_the_headline_says_why_a_member_has_stopped() -> None:
+    view = judged(Sighting("c", "exited", "StateDamaged"))
+    assert view.headline == "Mail is accepted, but c is missing: its database is damaged"
+
+
 def test_a_handshake_that_timed_out_explains_nothing() -> None:
     (trouble,) = judged(Sighting("c", "refused", Reason.UNSPECIFIED.name)).troubles
     assert trouble.remedy.startswith("Start it")
