@@ -26,7 +26,9 @@ WINDOW_S: Final = 1.0
 LATE_SHARE: Final = 0.7
 CORE_SHARE: Final = 0.25
 STARVED_WINDOWS: Final = 2  # one pause, however long, spoils only one window
-REMEMBERED_S: Final = 10.0  # a starved node that has lost its work looks well at once
+# A starved node that has lost its work looks well at once. With a last window and a new session, a node that is really
+# well again still takes mail within 10 s.
+REMEMBERED_S: Final = 7.0
 
 
 class Vitals:
