@@ -60,3 +60,5 @@ class Feature:
     """A route in the document may have `send_as` and `defer_replies`."""
     MOVES: Final = 5
     """An owner that cannot reach a destination may move a message to a node that can."""
+    KEPT: Final = 5
+    """Mail of users and trusted clients is kept if it fails and its sender is not told: see `spool/kept.py`."""

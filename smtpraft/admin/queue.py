@@ -251,8 +251,8 @@ class QueueHandlers(Handlers):
     async def release_messages(self, body: _Selection) -> QueueChangeView:
         """Release held messages.
 
-        A `filter` skips quarantined and poison messages unless its `state` names them, and those of a disabled login
-        unless it has `user`. `ids` and `all` release any.
+        A kept message goes to the recipients that failed. A `filter` skips quarantined and poison messages unless its
+        `state` names them, and those of a disabled login unless it has `user`. `ids` and `all` release any.
         """
         return await self._change("release", commands.RELEASE, body)
 

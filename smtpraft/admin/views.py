@@ -62,7 +62,10 @@ class MessageView(Struct):
     index: Annotated[int, doc("The index of the log entry that created the message.")]
     state: Annotated[str, choices(*QUEUE_STATES)]
     is_poison: Annotated[bool, doc("True if the message is held because processing it fails; see `last_reply`.")]
-    held_as: Annotated[str | None, doc("Why it is held: `operator`, `quarantined`, `poison`, or a `disabled` login.")]
+    held_as: Annotated[
+        str | None,
+        doc("Why it is held: `operator`, `quarantined`, `poison`, a `disabled` login, `kept`, or `notifying`."),
+    ]
     is_user_disabled: Annotated[bool, doc("True if the login that sent it is disabled.")]
     owner: Annotated[str, doc("The node that delivers the message.")]
     epoch: Annotated[int, doc("The log index at which that node became the owner.")]

@@ -22,6 +22,7 @@ from smtpraft.client.output import as_json, print_json, print_rows, printable, w
 
 _HEADER: Final = "-Queue ID-    --Size-- ----Arrival Time---- -Sender/Recipient-------"
 _OPEN: Final = ("queued", "deferred")
+_NOTIFYING: Final = "failed; stays until its notification is delivered"
 IDS_PER_REQUEST: Final = 1000
 _DONE: Final = {
     "delete": "Deleted",
@@ -145,6 +146,8 @@ def _print_postqueue(messages: Iterable[Json], if_none: str) -> None:
         name = f"{message['id']}{'!' if message['state'] == 'held' else ''}"
         sender = printable(str(message["sender"])) or "MAILER-DAEMON"
         print(f"{name:<13} {size:>8} {_when(message['arrival_time'], '%a %b %e %H:%M:%S'):<20} {sender}")
+        if message.get("held_as") == "notifying":
+            print(f"{'(' + _NOTIFYING + ')':>{len(_HEADER)}}")
         for recipient in _list(message, "recipients"):
             assert isinstance(recipient, dict)
             if recipient["state"] not in _OPEN:
@@ -200,6 +203,8 @@ def show(client: ApiClient, arguments: Namespace) -> int:
         print(f"*** ENVELOPE RECORDS {message['state']}/{message['id']} ***")
         for key in ("owner", "size_bytes", "index"):
             print(f"{key}: {'-' if message.get(key) is None else message[key]}")
+        if held_as := message.get("held_as"):
+            print(f"held_as: {printable(str(held_as))}{f' ({_NOTIFYING})' if held_as == 'notifying' else ''}")
         print(f"arrival_time: {_when(message['arrival_time'])}")
         print(f"sender: {printable(str(message['sender']))}")
         for recipient in _list(message, "recipients"):

@@ -20,6 +20,7 @@ import asyncio
 import logging
 import math
 import random
+import re
 from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
@@ -48,6 +49,7 @@ from smtpraft.delivery.tls.demand import PLAIN_TEXT, PROOFS
 from smtpraft.errors import Stopped
 from smtpraft.features import Feature
 from smtpraft.mail.benchdomain import is_bench_address
+from smtpraft.mail.header import section_of
 from smtpraft.runtime.counters import counter, gauge, histograms, labelled
 from smtpraft.runtime.histogram import Histogram
 from smtpraft.spool import types as spool
@@ -62,6 +64,7 @@ from smtpraft.spool.messagelog import (
     event_writer,
     log_event,
 )
+from smtpraft.spool.origins import Origins
 from smtpraft.spool.types import (
     ORDINAL_BITS,
     DsnRequest,
@@ -100,6 +103,9 @@ Answered = Callable[["Job | None", Reportable, bool], None]
 RESULTS: Final = ("delivered", "deferred", "bounced", "expired")
 DURATION_BUCKETS_S: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 300, 600)
 
+_AUTOMATIC_REPLY: Final = re.compile(
+    rb"(?im)^(?:auto-submitted:\s{0,9}auto-replied|content-type:\s{0,9}multipart/report)"  # RFC 3834 §5, RFC 6522
+)
 _IS_DELIVERED: Final = Verdict.DELIVERED
 _DELIVERED: Final = RecipientState.DELIVERED
 _DELIVERED_NUMBER: Final = STATE_NUMBERS[_DELIVERED]
@@ -164,6 +170,7 @@ class Concluder:
         self._jumped_since = jumped_since
         self._to_wall_ms = to_wall_ms
         self._level = level
+        self.origins = Origins()
         self.configure(retry, domains_retry or retry, delay_notice_s)
 
     def configure(self, retry: RetrySchedule, domains_retry: RetrySchedule, delay_notice_s: float) -> None:
@@ -188,7 +195,8 @@ class Concluder:
 
     def _counts_from_ms(self, info: MessageInfo) -> int:
         """Return the moment from which a message's age counts."""
-        return info.accepted_ms + self._jumped_since(info.accepted_ms)
+        since_ms = info.released_ms or info.accepted_ms
+        return since_ms + self._jumped_since(since_ms)
 
     def all_delivered(self, job: Job, answered: Sequence[tuple[Recipient, Answer]], peer: RemoteHost) -> Outcome | None:
         """Like `outcome`, for nearly all mail: all recipients have it, and no notice can be due. Otherwise None."""
@@ -266,14 +274,24 @@ class Concluder:
             self._dead_letter(info, recipients)
         elif recipients:
             notice = self._notice(info, recipients, content, now_ms)
-        return Outcome(info.id, epoch, tuple(results), warns=warns and notice is not None), notice
+        is_own = bool(recipients) and self._is_own(info, content)
+        return Outcome(info.id, epoch, tuple(results), warns=warns and notice is not None, is_own=is_own), notice
+
+    def _is_own(self, info: MessageInfo, content: Sequence[bytes]) -> bool:
+        """True if the message is to be kept in case its sender does not hear of a failure.
+
+        The bounces and vacation replies of a trusted mail store are not: like ours, they may go to forged senders.
+        """
+        if info.is_bounce or self._level() < Feature.KEPT or not self.origins.is_own(info):
+            return False
+        return info.sender != "" or not _AUTOMATIC_REPLY.search(section_of(content, bounce.HEADER_BYTES_MAX))
 
     def with_notification(self, info: MessageInfo, outcome: Outcome, notice: Notice, written: bytes) -> Outcome:
         """Return `outcome` with its notification; `written` is the result of the step `notification`, or empty."""
         if not written or not info.sender:
             self._dead_letter(info, notice.recipients)
         if not written:
-            return Outcome(outcome.message, outcome.epoch, outcome.results)
+            return replace(outcome, warns=False)
         self._metrics.bounces += 1
         return replace(outcome, bounce=written[1:], bounce_smtputf8=bool(written[0]))
 
@@ -440,8 +458,7 @@ def _report_entry(
 
 def _wants(info: MessageInfo, told: bounce.ReportedRecipient, what: str) -> bool:
     """True if the recipient's NOTIFY parameter includes `what`, or is absent (RFC 3461 §4.1)."""
-    notify = info.dsn.notify(told.ordinal) if info.dsn is not None else ""
-    return not notify or what in notify
+    return info.dsn is None or info.dsn.wants(told.ordinal, what)
 
 
 def asks_for_notice(info: MessageInfo, recipient: Recipient, answer: Answer) -> bool:

@@ -173,6 +173,8 @@ class Schedule:
         item.info = info
         if info.epoch != before.epoch:
             self._revoke(info.id)
+        if info.released_ms != before.released_ms:
+            item.routing = -1  # regroup it: its jobs may lack the recipients that were kept
         if info.owner != self._node or info.held:
             self._remove(info.id)
         elif item.gone or item.unsure or info.epoch != before.epoch:

@@ -27,12 +27,13 @@ from smtpraft.history.scanning import (
 from smtpraft.history.story import FAILURES, Acceptance, Story, StoryEvent
 from smtpraft.spool import commands
 from smtpraft.spool.commands import ACCEPT, HOLD_POISON, MOVE, OUTCOMES, STATE_NUMBERS, STATES, FullAcceptHeader
-from smtpraft.spool.journal import EXPIRED, JournalBatch, JournalRecord
+from smtpraft.spool.journal import EXPIRED, FATES, Fate, JournalBatch, JournalRecord
 from smtpraft.spool.queue import EFFECT_BOUNCED, EFFECT_DONE
 from smtpraft.spool.selection import MailQuery
 from smtpraft.spool.types import ORDINAL_BITS, ORDINAL_MAX, RecipientState
 
 _GROUP_BITS: Final = ORDINAL_BITS + 6  # the messages of 64 log entries share a term
+_FATES_PLACE: Final = 1 << 20  # after all other events of the log entry
 _MARKS: Final = {"returned": 1, "deleted": 2}
 _FAILED_FROM: Final = STATE_NUMBERS[RecipientState.FAILED]
 assert tuple(state.value for state in STATES[_FAILED_FROM:]) == FAILURES
@@ -51,6 +52,7 @@ _decode_outcomes: Final = msgspec.msgpack.Decoder(commands.FullOutcomesHeader).d
 _decode_operator: Final = msgspec.msgpack.Decoder(commands.OperatorHeader).decode
 _decode_poison: Final = msgspec.msgpack.Decoder(commands.PoisonHeader).decode
 _decode_move: Final = msgspec.msgpack.Decoder(commands.MoveHeader).decode
+_decode_fates: Final = msgspec.msgpack.Decoder(list[Fate]).decode
 
 
 # Writing
@@ -110,6 +112,10 @@ def _block(records: Sequence[JournalRecord]) -> NewBlock:
             numbers.append(_decode_poison(record.header).number)
         elif record.op == MOVE:
             numbers += [number for number, _ in _decode_move(record.header).messages]
+        elif record.op == FATES:
+            fates = _decode_fates(record.header)
+            numbers += [fate.number for fate in fates]
+            marks += [(_MARKS["deleted"], fate.number) for fate in fates if fate.what == "deleted"]
         else:
             changed = _decode_operator(record.header).numbers or []
             numbers += changed
@@ -239,6 +245,11 @@ def _add_record(stories: dict[int, Story], record: JournalRecord, wanted: MailQu
         why = f"{record.node} cannot reach the destination; {move.to} can"
         for number in stories.keys() & dict(move.messages).keys():
             stories[number].add(StoryEvent(index, 0, record.at_ms, record.node, "moved", why))
+    elif record.op == FATES:
+        for place, fate in enumerate(_decode_fates(record.header), _FATES_PLACE):
+            if (story := stories.get(fate.number)) is not None:
+                event = StoryEvent(index, place, record.at_ms, record.node, fate.what, fate.reason, fate.ordinals)
+                story.add(event, is_brief=wanted is not None and story.acceptance is not None)
     else:
         why = "its quarantine has expired" if record.effects == EXPIRED else ""
         for number in stories.keys() & (_decode_operator(record.header).numbers or ()):

@@ -93,7 +93,7 @@ class FoundMessage(NamedTuple):
 
     @property
     def _has_failure(self) -> bool:
-        return self.story.has_failure or any(each.state.value in FAILURES for each in self.queued_recipients)
+        return self.story.is_returned or any(each.state.value in FAILURES for each in self.queued_recipients)
 
 
 class SearchResults(msgspec.Struct):

@@ -41,10 +41,10 @@ class StoryEvent(msgspec.Struct, array_like=True, frozen=True, order=True):
     at_ms: int
     node: str
     what: str
-    """A `RecipientState`, or `notified`, `done`, `held`, `released`, `flushed`, `moved` or `deleted`."""
+    """A `RecipientState`, or `notified`, `done`, `held`, `released`, `flushed`, `moved`, `kept` or `deleted`."""
     reply: str = ""
     ordinals: tuple[int, ...] = ()
-    """The recipients for which an attempt had this result."""
+    """The recipients for which an attempt had this result, or which were kept."""
     attempt: int = 0
     status: str = ""
     server: str = ""
@@ -114,14 +114,27 @@ class Story(msgspec.Struct, array_like=True):
     @property
     def is_settled(self) -> bool:
         """True if some recipients are asked for, and all of them have their final result."""
-        return self.asked is not None and self.finished >= self.asked.ordinals
+        if self.asked is None or not self.finished >= self.asked.ordinals:
+            return False
+        kept_count = self._count("kept")
+        return not kept_count or self._count(*_FINAL) - kept_count >= len(self.asked.ordinals)
+
+    @property
+    def is_returned(self) -> bool:
+        """True if a recipient has failed for good. Keeping the message takes a failure back."""
+        kept_count = self._count("kept")
+        return self.has_failure and (not kept_count or self._count(*FAILURES) > kept_count)
+
+    def _count(self, *what: str) -> int:
+        """Return how many recipients the events of these kinds have."""
+        return sum(len(event.ordinals) + event.more_count for event in self.events if event.what in what)
 
     @property
     def end(self) -> str:
         """`delivered`, `returned`, `deleted` or `unknown`; "" if the story has no end."""
         last = self.events[-1].what if self.events else ""
         if last == "done" or self.is_settled:
-            return "returned" if self.has_failure else "unknown" if self._lacks_results else "delivered"
+            return "returned" if self.is_returned else "unknown" if self._lacks_results else "delivered"
         return last if last == "deleted" else ""
 
     @property
@@ -131,5 +144,5 @@ class Story(msgspec.Struct, array_like=True):
             return not self.is_settled
         if self.acceptance is None:
             return True
-        count = sum(len(event.ordinals) + event.more_count for event in self.events if event.what in _FINAL)
+        count = self._count(*_FINAL) - self._count("kept")
         return count < len(self.acceptance.header.recipients) and not self.omitted_count

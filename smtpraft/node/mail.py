@@ -192,6 +192,7 @@ class MailService(Generic[_Server]):
             lease_s=node.options.lease_ms / 1000,
             peers=node,
         )
+        self.delivery.origins.use(config.smtp.relay_networks)
         self.own_routes = self.delivery.routes
         """The routes of this node's settings, without those that it has learnt from other members."""
         self._handover = Handover(
@@ -319,7 +320,7 @@ class MailService(Generic[_Server]):
         self._follow_members()
 
     async def expire_quarantine(self) -> None:
-        """Delete the quarantined messages that have expired, until cancelled."""
+        """Delete the quarantined and kept messages that have expired, until cancelled."""
 
         def expire_s() -> float:
             """Return 0, for never, unless the members agree: a slip in one file must not delete mail."""
@@ -338,6 +339,7 @@ class MailService(Generic[_Server]):
         self._config = config = prepared.change.merged
         self.preparation.note_applied(prepared)
         self.delivery.use_hostname(config.smtp.hostname)
+        self.delivery.origins.use(config.smtp.relay_networks)
         self._profile = prepared.profile.profile
         if any(name.startswith(DELIVERY_PREFIXES) for name in prepared.change.live):
             self.own_routes = prepared.routes

@@ -133,7 +133,7 @@ MAIL_SHARE: Final = 0.5
 """The share of untargeted runs that have mail traffic."""
 
 POISON_SHARE: Final = 0.25
-"""The share of runs with mail that end with a poison message."""
+"""The share of runs with mail that end with a poison message, and with mail that is kept."""
 
 WITH_MAIL: Final = ("settings", "greylist", "readiness", "workers", "backlog")
 """Kinds that imply `mail`. An untargeted run with mail has each with the probability `WITH_MAIL_SHARE`."""

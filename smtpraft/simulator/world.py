@@ -16,6 +16,7 @@ from smtpraft.simulator.faults import Faults
 from smtpraft.simulator.host import Host
 from smtpraft.simulator.mail.document import DocumentChanges
 from smtpraft.simulator.mail.greylist import Greylisting
+from smtpraft.simulator.mail.kept_drill import KeptDrill
 from smtpraft.simulator.mail.poison_drill import PoisonDrill
 from smtpraft.simulator.mail.reloads import DomainChanges
 from smtpraft.simulator.mail.traffic import MailTraffic
@@ -97,6 +98,7 @@ class World(Cluster):
             SickDrills(self, self.traffic).run()
         if self.plan.has("poison") and self.traffic is not None:
             PoisonDrill(self, self.traffic).run()
+            KeptDrill(self, self.traffic).run()
         if self.traffic is not None:
             wait_ready(self, self.serving(core))
             check_ready(self, core, self.traffic)

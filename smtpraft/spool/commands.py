@@ -32,13 +32,14 @@ an offset into the command, and applying a command does not parse it.
     RECORD_BATCH    space; for each record its key, value (nil:    -
                     delete) and revision it must be at (nil: any)
     MOVE            the new owner; each id with its present epoch  -
+    EXPIRE_KEPT     ids; drops those that are kept                 -
 
 The proposer enforces the limits. Applying checks only for what would break the state machine: a malformed command is
 refused, identically on every node. A command from a newer release (an unknown op, or a higher version) stops the node
 until it is upgraded.
 
-KEY_PUT and KEY_DELETE have version 2, RECORD has 3, HOLD_POISON has 4, those after it have 5, MOVE has 6, and all
-others 1.
+KEY_PUT and KEY_DELETE have version 2, RECORD has 3, HOLD_POISON has 4, those after it have 5, MOVE and
+EXPIRE_KEPT have 6, and all others 1.
 ACCEPT also exists in version 3, for a message whose sender asked for notifications or that an alias forwards. ACCEPT
 and OUTCOMES also exist in version 4, which a cluster uses from level 3 on. Version 5 of ACCEPT is only for mail that
 has one of its fields.
@@ -90,6 +91,7 @@ ACTIVATE: Final = 15
 ABANDON: Final = 16
 RECORD_BATCH: Final = 17
 MOVE: Final = 18
+EXPIRE_KEPT: Final = 19
 OPERATOR_OPS: Final = (HOLD, RELEASE, DELETE, FLUSH)
 OF_NAMED_MESSAGES: Final = frozenset(
     bytes((op,)) for op in (ACCEPT, CHUNK, FORGET_UPLOAD, OUTCOMES, KEY_PUT, KEY_DELETE)
@@ -104,6 +106,8 @@ FLAG_CHUNKED: Final = 8
 FLAG_EXTRAS: Final = 16
 FLAG_WARNED: Final = 32
 FLAG_DOUBLE_BOUNCE: Final = 64
+FLAG_OWN: Final = 128  # of an outcome, and of its notification: the mail is from a user or a trusted client
+FLAG_FAILURE: Final = 256  # of a notification: it reports a failure to a sender
 FLAGS_FROM_CLIENT: Final = FLAG_SMTPUTF8 | FLAG_8BITMIME
 
 STATES: Final = tuple(RecipientState)
@@ -302,6 +306,7 @@ _decoders: Final[dict[int, msgspec.msgpack.Decoder[Header]]] = {
     ABANDON: msgspec.msgpack.Decoder(AbandonHeader),
     RECORD_BATCH: msgspec.msgpack.Decoder(RecordBatchHeader),
     MOVE: msgspec.msgpack.Decoder(MoveHeader),
+    EXPIRE_KEPT: msgspec.msgpack.Decoder(OperatorHeader),
 }
 _VERSIONS: Final = dict.fromkeys(_decoders, 1) | {
     KEY_PUT: 2,
@@ -314,6 +319,7 @@ _VERSIONS: Final = dict.fromkeys(_decoders, 1) | {
     ABANDON: 5,
     RECORD_BATCH: 5,
     MOVE: 6,
+    EXPIRE_KEPT: 6,
 }
 _MORE_VERSION: Final = 3
 _FULL_VERSION: Final = 4
@@ -479,6 +485,8 @@ def outcome_header(outcome: Outcome, *, names_servers: bool = False) -> OutcomeH
         flags |= FLAG_8BITMIME
     if outcome.warns:
         flags |= FLAG_WARNED
+    if outcome.is_own:
+        flags |= FLAG_OWN
     fields = (number_of(outcome.message), outcome.epoch, results, len(outcome.bounce), flags)
     if is_full:
         return FullOutcomeHeader(*fields, outcome.bounce_recipients if outcome.bounce else ())
@@ -491,7 +499,7 @@ def outcome_headers(outcomes: Sequence[Outcome], *, names_servers: bool = False)
     kind: type[OutcomeHeader] = FullOutcomeHeader if names_servers else OutcomeHeader
     shared = None
     for outcome in outcomes:
-        is_plain = not (outcome.bounce or outcome.bounce_smtputf8 or outcome.warns)
+        is_plain = not (outcome.bounce or outcome.bounce_smtputf8 or outcome.warns or outcome.is_own)
         if is_plain and outcome.results is shared:
             headers.append(kind(number_of(outcome.message), outcome.epoch, headers[-1].results, 0, 0))
         else:
@@ -514,7 +522,7 @@ def encode_outcomes(headers: Sequence[OutcomeHeader | msgspec.Raw], bounces: Seq
 
 def encode_operator(op: int, numbers: Sequence[int] | None, after: int = 0, to: int = 0, limit: int = 0) -> bytes:
     """Return an operator's command: for the messages in `numbers`, or for up to `limit` of those in (after, to]."""
-    assert op in (*OPERATOR_OPS, EXPIRE_QUARANTINE), f"op {op}"
+    assert op in (*OPERATOR_OPS, EXPIRE_QUARANTINE, EXPIRE_KEPT), f"op {op}"
     return _encode(op, OperatorHeader(None if numbers is None else list(numbers), after, to, limit))
 
 

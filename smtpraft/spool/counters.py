@@ -6,13 +6,15 @@ from typing import Final
 
 import msgspec
 
-from smtpraft.spool.message import HELD_AS_POISON, QueuedMessage
+from smtpraft.spool.message import HELD_AS_KEPT, HELD_AS_NOTIFYING, HELD_AS_POISON, QueuedMessage
+from smtpraft.spool.types import Loss
 
 
 class Counters(msgspec.Struct, omit_defaults=True):
     """The queue's statistics, stored with each batch.
 
-    The first five fields, `owners`, `keys`, `key_bytes` and `poison` are gauges. The others only grow.
+    The first five fields, `owners`, `keys`, `key_bytes`, and those from `poison` to `notifying_bytes` are gauges. The
+    other numbers only grow.
     """
 
     queued: int = 0
@@ -34,12 +36,30 @@ class Counters(msgspec.Struct, omit_defaults=True):
     key_bytes: int = 0
     poison: int = 0
     """How many of the held messages are held as poison."""
+    kept: int = 0
+    kept_bytes: int = 0
+    notifying: int = 0
+    notifying_bytes: int = 0
+    notifying_cut: int = 0
+    """The highest number of a notifying message that had to go because of the bound."""
+    kept_dropped: int = 0
+    """Own messages that are gone although their sender was not told: after their week, or because of the bound."""
+    lost: int = 0
+    """Failures of strangers' mail whose notification failed too."""
+    losses: dict[str, Loss] = {}
+    """The newest case of `kept`, `kept_dropped` and `lost`, by those names."""
 
     def add(self, message: QueuedMessage, sign: int = 1) -> None:
         """Add a message to the gauges. With `sign=-1`, subtract it: do that before changing or removing it."""
         if message.held:
             self.held += sign
             self.poison += sign * (message.held == HELD_AS_POISON)
+            if message.held == HELD_AS_KEPT:
+                self.kept += sign
+                self.kept_bytes += sign * message.size_bytes
+            elif message.held == HELD_AS_NOTIFYING:
+                self.notifying += sign
+                self.notifying_bytes += sign * message.size_bytes
         elif message.due_ms:
             self.deferred += sign
         else:

@@ -12,6 +12,19 @@ import msgspec
 
 EXPIRED: Final = b"x"
 """The `effects` of a DELETE that stands for EXPIRE_QUARANTINE."""
+FATES: Final = 255
+"""The `op` of the record that follows all others of a command that has decided about failed own mail; see `kept`."""
+
+
+class Fate(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """What became of an own message that had failed."""
+
+    number: int
+    what: str
+    """`kept`, `done` or `deleted`."""
+    reason: str = ""
+    ordinals: tuple[int, ...] = ()
+    """For `kept`: the recipients that are open again."""
 
 
 class JournalRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -21,6 +34,7 @@ class JournalRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
     ACCEPT                             the command's; for a notification, one that is made for it
     OUTCOMES, HOLD_POISON              the command's
     HOLD, RELEASE, DELETE, FLUSH       an `OperatorHeader` with the messages that changed
+    FATES                              a list of `Fate`
     """
 
     op: int

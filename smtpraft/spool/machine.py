@@ -3,8 +3,8 @@
 Each `apply` is one SQLite transaction. It updates the queue, the applied index, cluster time, the rolling digest and
 the cluster's notes atomically, so the state after a restart always corresponds to a prefix of the log.
 
-`counts`, `now_ms`, `digest_now`, `digest_at`, `verify` and `begin_scrub` are thread-safe. The other methods belong to
-the apply thread.
+`counts`, `losses`, `now_ms`, `digest_now`, `digest_at`, `verify` and `begin_scrub` are thread-safe. The other methods
+belong to the apply thread.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from smtpraft.spool.digest import KIND_COMMAND, KIND_NODE_DOWN, KIND_NODE_UP, KI
 from smtpraft.spool.errors import SpoolDamaged, SpoolFull, SpoolNewer, forget_damaged
 from smtpraft.spool.journal import JournalBatch, JournalRecord
 from smtpraft.spool.queue import Queue
-from smtpraft.spool.types import ORDINAL_BITS, Changes
+from smtpraft.spool.types import ORDINAL_BITS, Changes, Loss
 from smtpraft.types import NodeId
 
 COMPILED: Final = compiled.load("smtpraft.spool._fastapply", fast_path=True) is not None
@@ -234,6 +234,7 @@ class SpoolMachine:
             else:
                 results, digest, points, stamp_ms = self._apply_runs(items, self._ledger)
             self._queue.write()
+            self._queue.complete_journal()
             counters_json = self._queue.counters.encode()
             newest = points[-1] if points else self._digest.newest_point()
             applied_index = items[-1].index if items else self._applied_index
@@ -496,11 +497,16 @@ class SpoolMachine:
     def counts(self) -> dict[str, int]:
         """Return the counters as of the last applied batch; see `SpoolClient.counts`."""
         counters = decode_counters(self._counters_json)
-        counts = {name: getattr(counters, name) for name in counters.__struct_fields__ if name != "owners"}
+        names = [name for name in counters.__struct_fields__ if name not in ("owners", "losses", "notifying_cut")]
+        counts = {name: getattr(counters, name) for name in names}
         counts["bytes"] = counts.pop("size_bytes")
         counts["messages"] = counters.queued + counters.deferred + counters.held
         counts["owned"] = counters.owners.get(self.node_id, 0)
         return counts
+
+    def losses(self) -> dict[str, Loss]:
+        """Return `Counters.losses` as of the last applied batch."""
+        return decode_counters(self._counters_json).losses
 
     def owners(self) -> dict[NodeId, int]:
         """Return how many messages each node owns, as of the last applied batch."""

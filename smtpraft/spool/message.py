@@ -12,8 +12,10 @@ from smtpraft.spool.commands import (
     FLAG_BOUNCE,
     FLAG_DOUBLE_BOUNCE,
     FLAG_EXTRAS,
+    FLAG_OWN,
     FLAG_SMTPUTF8,
     FLAG_WARNED,
+    REPLY_CHARS_MAX,
     STATES,
     AcceptHeader,
     AcceptMoreHeader,
@@ -21,12 +23,14 @@ from smtpraft.spool.commands import (
     OutcomeHeader,
     message_flags,
 )
+from smtpraft.spool.kept import Custody
 from smtpraft.spool.types import (
     ORDINAL_BITS,
     QUARANTINE_STATUS,
     BodyPart,
     DsnRequest,
     Forwarded,
+    Loss,
     MessageInfo,
     PlainMessage,
     Recipient,
@@ -36,6 +40,16 @@ from smtpraft.spool.types import (
 from smtpraft.types import NodeId
 
 HELD_AS_POISON: Final = 2
+HELD_AS_NOTIFYING: Final = 3
+HELD_AS_KEPT: Final = 4
+
+
+class Extras(msgspec.Struct, frozen=True, gc=False, array_like=True):
+    """The fields that only few messages have, as table `extras` stores them."""
+
+    dsn: DsnRequest | None
+    forwarded: Forwarded | None
+    custody: Custody | None = None
 
 
 class QueuedMessage(msgspec.Struct, gc=False):
@@ -45,7 +59,10 @@ class QueuedMessage(msgspec.Struct, gc=False):
     owner: NodeId
     epoch: int
     held: int
-    """0: not held. 1: held by an operator or a filter. `HELD_AS_POISON`: its owner could not process it."""
+    """0: not held. 1: held by an operator or a filter. `HELD_AS_POISON`: its owner could not process it.
+
+    For `HELD_AS_NOTIFYING` and `HELD_AS_KEPT`, see `kept`.
+    """
     due_ms: int
     """The cluster time of the earliest next attempt; 0 if a recipient is due immediately."""
     flags: int
@@ -67,6 +84,8 @@ class QueuedMessage(msgspec.Struct, gc=False):
     dsn: DsnRequest | None = None
     """`dsn` and `forwarded` are immutable. They are stored in table `extras` if `FLAG_EXTRAS` is set."""
     forwarded: Forwarded | None = None
+    custody: Custody | None = None
+    """Stored with those two; see `change_custody`."""
 
     def plain(self) -> PlainMessage | None:
         """See `Announced`. Only for a result of `accepted` without chunks."""
@@ -101,6 +120,9 @@ class QueuedMessage(msgspec.Struct, gc=False):
             self.forwarded,
             flags & FLAG_DOUBLE_BOUNCE != 0,
             self.held == HELD_AS_POISON,
+            self.held == HELD_AS_KEPT,
+            flags & FLAG_OWN != 0,
+            0 if self.custody is None else self.custody.released_ms,
         )
 
     @classmethod
@@ -251,6 +273,56 @@ class QueuedMessage(msgspec.Struct, gc=False):
         for recipient in changed:
             self.recipients[recipient.ordinal] = recipient
         return changed
+
+    def failures_to_report(self, changed: Sequence[Recipient]) -> tuple[int, ...]:
+        """Return the ordinals of those of `changed` that have failed or expired, if the sender wants to hear of it."""
+        return tuple(
+            each.ordinal
+            for each in changed
+            if each.state in (RecipientState.FAILED, RecipientState.EXPIRED)
+            and (self.dsn is None or self.dsn.wants(each.ordinal, "FAILURE"))
+        )
+
+    def change_custody(self, **fields: object) -> None:
+        """Set some fields of `custody`, which the message gets if it has none."""
+        self.custody = msgspec.structs.replace(self.custody or Custody(), **fields)
+        self.flags |= FLAG_EXTRAS
+
+    def await_notifications(self, count: int) -> None:
+        """Add `count`, which may be negative, to the notifications that the message stays for."""
+        self.change_custody(awaited_count=(self.custody or Custody()).awaited_count + count)
+
+    def note_unreported(self, ordinals: Sequence[int], reason: str) -> None:
+        """Note that the sender will not hear of the failure of these recipients."""
+        self.change_custody(unreported=(*(self.custody or Custody()).unreported, *ordinals), reason=reason)
+
+    def keep(self, epoch: int, now_ms: int) -> list[Recipient]:
+        """Hold the message as kept, open the recipients again whose failure was not reported, and return them.
+
+        The new epoch voids repeated reports of those failures. An expiry now counts as an attempt, so that the owner
+        sees its result as recorded.
+        """
+        assert self.custody is not None
+        assert not self.open_count
+        changed = []
+        for ordinal in sorted(self.custody.unreported):
+            failed = self.recipients[ordinal]
+            attempts = failed.attempts + (failed.state is RecipientState.EXPIRED)
+            reply = f"{failed.last_reply}; kept, because {self.custody.reason}"[:REPLY_CHARS_MAX]
+            self.recipients[ordinal] = Recipient(
+                ordinal, failed.address, RecipientState.DEFERRED, attempts, 0, now_ms, failed.last_status, reply
+            )
+            changed.append(self.recipients[ordinal])
+        self.change_custody(unreported=(), reason="")
+        self.held, self.epoch, self.open_count = HELD_AS_KEPT, epoch, len(changed)
+        return changed
+
+    def loss(self, now_ms: int) -> Loss:
+        """Describe a failure: an unreported one if there is any, else that of an open recipient, or of the first."""
+        unreported = () if self.custody is None else self.custody.unreported
+        ordinals = (*unreported, *(each.ordinal for each in self.recipients if not each.state.final), 0)
+        recipient = self.recipients[ordinals[0]]
+        return Loss(now_ms, self.sender, recipient.address, recipient.last_reply)
 
     def reschedule(self) -> None:
         """Recompute `due_ms` from the recipients."""

@@ -23,12 +23,15 @@ from smtpraft.spool.changes import CHANGES_MAX, ChangeSet
 from smtpraft.spool.commands import (
     ACCEPT,
     DELETE,
+    EXPIRE_KEPT,
     EXPIRE_QUARANTINE,
     FLAG_8BITMIME,
     FLAG_BOUNCE,
     FLAG_CHUNKED,
     FLAG_DOUBLE_BOUNCE,
     FLAG_EXTRAS,
+    FLAG_FAILURE,
+    FLAG_OWN,
     FLAG_SMTPUTF8,
     FLAG_WARNED,
     FLUSH,
@@ -63,12 +66,14 @@ from smtpraft.spool.commands import (
 from smtpraft.spool.counters import Counters
 from smtpraft.spool.database.revisions import change_revisions
 from smtpraft.spool.database.store import HISTORY_MESSAGES, HistoryRow, Store, recipient_row
-from smtpraft.spool.journal import EXPIRED, JournalRecord
+from smtpraft.spool.journal import EXPIRED, FATES, Fate, JournalRecord
+from smtpraft.spool.kept import KEPT_BYTES_MAX, KEPT_MESSAGES_MAX
 from smtpraft.spool.keyvalues import ABSENT, KEYS_MAX, MAP_BYTES_MAX, VALUE_BYTES_MAX, KeyResult, key_problem
-from smtpraft.spool.message import HELD_AS_POISON, QueuedMessage
+from smtpraft.spool.message import HELD_AS_KEPT, HELD_AS_NOTIFYING, HELD_AS_POISON, QueuedMessage
 from smtpraft.spool.records import Space, change_record, change_records, disabled_logins, marked_keys
 from smtpraft.spool.types import (
     ORDINAL_BITS,
+    ORDINAL_MAX,
     Changes,
     Recipient,
     RecipientState,
@@ -83,6 +88,7 @@ HISTORY_RECIPIENTS: Final = 20  # recipients kept per message in the history, fa
 
 DONE: Final = "done"
 DELETED: Final = "deleted"
+DROPPED: Final = "dropped"
 
 # The bits of an outcome's effect, which is part of the digest.
 EFFECT_RECORDED: Final = 1
@@ -93,6 +99,7 @@ _COUNT: Final = struct.Struct(">I")
 _KEY_EFFECT: Final = struct.Struct(">BQ")  # done | revision
 _REFUSED: Final = {refusal: b"\x00" + bytes([refusal]) for refusal in Refusal}
 _APPLIED: Final = b"\x01"
+_NO_ORDINALS: Final[tuple[int, ...]] = ()
 _DELIVERED: Final = STATE_NUMBERS[RecipientState.DELIVERED]
 
 
@@ -128,6 +135,7 @@ class Queue:
         self.journal: list[JournalRecord] | None = None
         """If set, a record is appended for each command that changes a message."""
         self._notifications: list[JournalRecord] = []  # they follow the record of the command that queues them
+        self._fates: dict[tuple[int, int, NodeId], list[Fate]] = {}  # by the index, time and node of their command
         self.from_ledger: Callable[[Iterable[int]], Iterable[QueuedMessage]] | None = None
         """Callback that takes message numbers, and hands over those of the messages that the compiled ledger has."""
 
@@ -206,6 +214,21 @@ class Queue:
             self.journal.append(JournalRecord(op, number, self.now_ms, item.node, header, size_bytes, effects))
             self.journal += self._notifications
         self._notifications.clear()
+
+    def _note_fate(self, item: Command, fate: Fate) -> None:
+        if self.journal is not None:
+            self._fates.setdefault((item.index, self.now_ms, item.node), []).append(fate)
+
+    def complete_journal(self) -> None:
+        """Add the batch's fates to the journal. Each follows the record of its command, which the ledger may write."""
+        if self._fates:
+            assert self.journal is not None
+            self.journal += [
+                JournalRecord(FATES, index << ORDINAL_BITS | ORDINAL_MAX, at_ms, node, msgspec.msgpack.encode(fates))
+                for (index, at_ms, node), fates in self._fates.items()
+            ]
+            self.journal.sort(key=lambda record: record.number)
+            self._fates.clear()
 
     def _add(self, message: QueuedMessage) -> None:
         number = message.number
@@ -291,6 +314,10 @@ class Queue:
                     counters.expired += 1
                     gave_up = True
         effect = EFFECT_RECORDED
+        is_own, failures = False, _NO_ORDINALS
+        if item.level >= Feature.KEPT and not message.flags & FLAG_BOUNCE:
+            is_own = outcome.bounce_flags & FLAG_OWN != 0
+            failures = message.failures_to_report(changed) if gave_up else ()
         # Never notify a null reverse-path: that would be a bounce of a bounce (RFC 5321 §6.1).
         if outcome.bounce_bytes and (
             (gave_up or _is_notice(item, message, outcome))
@@ -298,17 +325,23 @@ class Queue:
             else gave_up and _is_double_bounce(item, message, outcome)
         ):
             effect |= EFFECT_BOUNCED
-            self._bounce(item, message, outcome, ordinal, offset)
+            bounce = self._bounce(item, message, outcome, ordinal, offset)
+            bounce.flags |= (FLAG_OWN if is_own else 0) | (FLAG_FAILURE if failures else 0)
+            if is_own and failures:
+                bounce.change_custody(original=number, reported=failures)
+                message.await_notifications(1)
+        elif is_own and failures:
+            message.note_unreported(failures, "its sender cannot be notified")
         if message.open_count:
             self._change(message, changed)
             self.counters.add(message)
             if message.owner == self._node:
                 self._changes.deferred[number] = None
         else:
-            effect |= EFFECT_DONE
-            self._end(item, message, DONE)
             if message.owner == self._node:
                 self._changes.done[number] = None
+            if self._finish(item, message, changed):
+                effect |= EFFECT_DONE
         return effect
 
     def _record_delivered(self, item: Command, message: QueuedMessage, result: ResultHeader) -> int:
@@ -326,7 +359,9 @@ class Queue:
             self._changes.done[message.number] = None
         return EFFECT_RECORDED | EFFECT_DONE
 
-    def _bounce(self, item: Command, about: QueuedMessage, outcome: OutcomeHeader, ordinal: int, offset: int) -> None:
+    def _bounce(
+        self, item: Command, about: QueuedMessage, outcome: OutcomeHeader, ordinal: int, offset: int
+    ) -> QueuedMessage:
         number = item.index << ORDINAL_BITS | ordinal
         flags = FLAG_BOUNCE | (outcome.bounce_flags & (FLAG_SMTPUTF8 | FLAG_8BITMIME))
         if not about.sender:
@@ -347,6 +382,84 @@ class Queue:
         self._notifications.append(
             JournalRecord(ACCEPT, number, self.now_ms, item.node, header, outcome.bounce_bytes, cause=about.number)
         )
+        return bounce
+
+    # Own mail that has failed: see `kept`
+
+    def _finish(self, item: Command, message: QueuedMessage, changed: Sequence[Recipient]) -> bool:
+        """End a message without open recipients and return True, or hold it. It is not in the counters now."""
+        custody = message.custody
+        if custody is None or not (custody.awaited_count or custody.unreported):
+            self._end(item, message, DONE)
+            return True
+        message.held, message.due_ms = HELD_AS_NOTIFYING, 0
+        self._change(message, changed)
+        if not custody.awaited_count:
+            self.counters.losses["kept"] = message.loss(self.now_ms)
+            self._change(message, message.keep(item.index, self.now_ms))
+            self._note_fate(item, Fate(message.number, "kept", custody.reason, tuple(sorted(custody.unreported))))
+        self.counters.add(message)
+        self._trim(item)
+        return False
+
+    def _settle(self, item: Command, notification: QueuedMessage, how: str) -> None:
+        """Decide about the message whose failure `notification` reports. The notification has just left the queue."""
+        counters, link = self.counters, notification.custody
+        is_heard = any(each.state is RecipientState.DELIVERED for each in notification.recipients)
+        if link is not None:
+            self._fetch((link.original,))
+        if link is None or (original := self._messages.get(link.original)) is None:
+            if how == DONE and not is_heard and link is None:
+                counters.lost += 1
+                counters.losses["lost"] = notification.loss(self.now_ms)
+            elif how == DONE and not is_heard and link is not None and link.original <= counters.notifying_cut:
+                self._count_dropped(notification)  # a later message is gone only if an operator has deleted it
+            return
+        original.await_notifications(-1)
+        if not is_heard:
+            fate = "was deleted" if how == DELETED else f"failed too: {notification.recipients[0].last_reply}"
+            original.note_unreported(link.reported, f"its notification {fate}")
+        if original.open_count:
+            self._change(original, ())
+            return
+        counters.add(original, -1)
+        if self._finish(item, original, ()):
+            self._note_fate(item, Fate(original.number, DONE, "left the queue: its notification was delivered"))
+
+    def _trim(self, item: Command) -> None:
+        """Remove the oldest kept and notifying messages, until each kind is within the bounds."""
+        counters = self.counters
+        while counters.kept > KEPT_MESSAGES_MAX or counters.kept_bytes > KEPT_BYTES_MAX:
+            self._drop(item, self._oldest(HELD_AS_KEPT), "too much mail was kept")
+        while counters.notifying > KEPT_MESSAGES_MAX or counters.notifying_bytes > KEPT_BYTES_MAX:
+            message = self._oldest(HELD_AS_NOTIFYING)
+            assert message.custody is not None
+            if message.custody.unreported:
+                self._count_dropped(message)
+            else:
+                counters.notifying_cut = max(counters.notifying_cut, message.number)
+            counters.add(message, -1)
+            self._end(item, message, DONE)
+            why = "left the queue before its notification: too many messages waited for theirs"
+            self._note_fate(item, Fate(message.number, DONE, why))
+
+    def _oldest(self, held: int) -> QueuedMessage:
+        self.write()
+        number = self._store.oldest_held(held)
+        self._fetch((number,))
+        return self._messages[number]
+
+    def _drop(self, item: Command, message: QueuedMessage, reason: str) -> None:
+        self._count_dropped(message)
+        self.counters.add(message, -1)
+        self._end(item, message, DROPPED)
+        self._note_fate(item, Fate(message.number, DELETED, reason))
+
+    def _count_dropped(self, message: QueuedMessage) -> None:
+        self.counters.kept_dropped += 1
+        self.counters.losses["kept_dropped"] = message.loss(self.now_ms)
+
+    # Operators, and owners that hold or move mail
 
     def _operate(self, item: Command, op: int, header: OperatorHeader) -> tuple[object, bytes]:
         """Apply an operator command. The result is (messages changed, number to resume after or 0 if finished)."""
@@ -367,13 +480,18 @@ class Queue:
             message = self._messages.get(number)
             if message is not None and self._operate_one(item, op, message):
                 changed.append(number)
-        if changed:
+        if changed and op != EXPIRE_KEPT:
             self._note(op, item, commands.encode_header(OperatorHeader(changed)), effects=effects)
         return (len(changed), resume_after), _COUNT.pack(len(changed))
 
     def _operate_one(self, item: Command, op: int, message: QueuedMessage) -> bool:
         changes, number = self._changes, message.number
         ours = message.owner == self._node
+        if op == EXPIRE_KEPT:  # an operator may have released the message since it was selected
+            if message.held != HELD_AS_KEPT:
+                return False
+            self._drop(item, message, "it was kept for a week, and nobody released it")
+            return True
         if op == DELETE:
             self.counters.add(message, -1)
             self._end(item, message, DELETED)
@@ -396,9 +514,12 @@ class Queue:
         else:
             assert op in (HOLD, RELEASE), f"op {op}"
             held = int(op == HOLD)
-            if bool(message.held) == held:
+            if bool(message.held) == held or message.held == HELD_AS_NOTIFYING:
                 return False
             self.counters.add(message, -1)
+            if message.held == HELD_AS_KEPT:
+                message.change_custody(released_ms=self.now_ms)
+                changes.done.pop(number, None)
             message.held = held
             self.has_released |= not held
             was_quarantined = item.level >= Feature.QUARANTINE_ENDS and message.is_quarantined
@@ -413,7 +534,7 @@ class Queue:
         """Hold a message, with the reason as the last reply of its open recipients. Only its owner may."""
         self._fetch((header.number,))
         message = self._messages.get(header.number)
-        if message is None or (message.owner, message.epoch) != (item.node, header.epoch):
+        if message is None or (message.owner, message.epoch) != (item.node, header.epoch) or not message.open_count:
             return False, _COUNT.pack(0)
         self._operate_one(item, HOLD, message)
         self.counters.add(message, -1)
@@ -504,6 +625,8 @@ class Queue:
             )
         )
         self.counters.ended += 1
+        if message.flags & FLAG_FAILURE:
+            self._settle(item, message, how)
 
     # The key-value map
 
@@ -632,7 +755,7 @@ class Queue:
                     for (number, _), recipient in self._recipients.items()
                     if number in dirty
                 ]
-            store.insert_extras([m for m in messages if m.flags & FLAG_EXTRAS and not m.stored])
+            store.insert_extras([m for m in messages if m.flags & FLAG_EXTRAS and (m.custody or not m.stored)])
             store.upsert_messages(messages)
             store.upsert_recipients(rows)
             for message in messages:

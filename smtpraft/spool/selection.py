@@ -23,8 +23,8 @@ from smtpraft.mail.mailbox import (
     split,
 )
 from smtpraft.spool.commands import STATES
-from smtpraft.spool.message import HELD_AS_POISON
-from smtpraft.spool.types import QUARANTINE_STATUS, TIME_MAX_MS, DsnRequest, Forwarded
+from smtpraft.spool.message import HELD_AS_KEPT, HELD_AS_NOTIFYING, HELD_AS_POISON, Extras
+from smtpraft.spool.types import QUARANTINE_STATUS, TIME_MAX_MS
 
 NULL_SENDER: Final = "<>"
 SCANNED_MESSAGES: Final = 10_000  # in one transaction: some milliseconds
@@ -42,10 +42,12 @@ _STATE_CONDITIONS: Final = {
     "held": "held > 0",
     "quarantined": IS_QUARANTINED,
     "poison": f"held = {HELD_AS_POISON}",
+    "kept": f"held = {HELD_AS_KEPT}",
 }
+_HELD_AS: Final = {HELD_AS_POISON: "poison", HELD_AS_NOTIFYING: "notifying", HELD_AS_KEPT: "kept"}
 STATES_IN_QUEUE: Final = tuple(_STATE_CONDITIONS)
 _OPEN_STATES: Final = ", ".join(str(number) for number, state in enumerate(STATES) if not state.final)
-_decode_extras: Final = msgspec.msgpack.Decoder(tuple[DsnRequest | None, Forwarded | None]).decode
+_decode_extras: Final = msgspec.msgpack.Decoder(Extras).decode
 
 
 class MailQuery(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -178,11 +180,11 @@ def _is_in_network(client_host: str, network: str) -> bool:
 
 
 def hold_reason(held: int, is_quarantined: bool, user: str, disabled_logins: Collection[str]) -> str | None:
-    """Return why a row of `messages` is held: `operator`, `quarantined`, `poison` or `disabled`; None if it is not."""
+    """Return why a row of `messages` is held, as the API's `held_as` says it; None if it is not."""
     if not held:
         return None
-    if held == HELD_AS_POISON:
-        return "poison"
+    if held in _HELD_AS:
+        return _HELD_AS[held]
     return "quarantined" if is_quarantined else "disabled" if user in disabled_logins else "operator"
 
 
@@ -190,11 +192,11 @@ def why_skipped(reason: str | None, is_user_disabled: bool, *, state: str, user:
     """Return why a release skips a message that is held for `reason`, or "". `state` and `user` are of its filter.
 
     A release by domain or filter is everyday work, and must not deliver viruses or what a thief has sent. So it frees
-    only what an operator has held, unless its filter names each other reason.
+    only kept mail and what an operator has held, unless its filter names each other reason.
     """
-    if reason is None:
+    if reason is None or reason == "notifying":  # there is nothing to release
         return ""
-    if reason not in ("operator", "disabled", state):
+    if reason not in ("operator", "disabled", "kept", state):
         return reason
     return "disabled" if is_user_disabled and not user else ""
 
@@ -252,7 +254,7 @@ def register_functions(connection: apsw.Connection) -> None:
 def _aliased(key: str, extras: bytes) -> list[int]:
     """Return the ordinals of the recipients that were named by an address that `key` covers."""
     try:
-        dsn, _ = _decode_extras(extras)
+        dsn = _decode_extras(extras).dsn
     except msgspec.DecodeError as error:
         raise apsw.CorruptError(f"extras: {error}") from None
     given = {} if dsn is None else dsn.given_addresses()

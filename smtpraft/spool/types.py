@@ -126,6 +126,11 @@ class DsnRequest(msgspec.Struct, frozen=True, gc=False, array_like=True):
         """Return NOTIFY of a recipient; "" = not given."""
         return self.recipients[ordinal][0] if ordinal < len(self.recipients) else ""
 
+    def wants(self, ordinal: int, what: str) -> bool:
+        """True if a recipient's NOTIFY includes `what`, or is absent (RFC 3461 §4.1)."""
+        notify = self.notify(ordinal)
+        return not notify or what in notify
+
     def original(self, ordinal: int) -> str:
         """Return ORCPT of a recipient; "" = not given."""
         return self.recipients[ordinal][1] if ordinal < len(self.recipients) else ""
@@ -263,6 +268,12 @@ class MessageInfo(msgspec.Struct, frozen=True, gc=False):
     """True for the report about a notification that failed. Its own failure is never reported."""
     is_poison: bool = False
     """True if the message is held because its owner could not process it."""
+    is_kept: bool = False
+    """True if the message is held because it has failed and its sender was not told; see `kept`."""
+    notifies_own: bool = False
+    """True for a notification about mail of a user or of a trusted client. Set from level `Feature.KEPT` on."""
+    released_ms: int = 0
+    """The cluster time at which it was last released as kept mail; its lifetime begins anew then. 0 = never."""
 
     def sender_for(self, recipient: Recipient) -> str:
         """Return the reverse-path to use when delivering to `recipient`."""
@@ -298,8 +309,8 @@ class MessageInfo(msgspec.Struct, frozen=True, gc=False):
 
     def has_state(self, state: str) -> bool:
         """True if the filter `state` matches; see `selection.STATES_IN_QUEUE`."""
-        parts = {"waiting": not self.held, "quarantined": self.is_quarantined, "poison": self.is_poison}
-        return parts.get(state, state == self.state)
+        holds = {"quarantined": self.is_quarantined, "poison": self.is_poison, "kept": self.is_kept}
+        return not self.held if state == "waiting" else holds.get(state, state == self.state)
 
 
 PlainMessage = tuple[MessageId, int, str, list[str], str, int, int]
@@ -369,6 +380,9 @@ class Outcome(msgspec.Struct, frozen=True, gc=False):
     `bounce_recipients` get the notification in place of the sender, for example the members of an alias. They may be
     set only from cluster level 3 on. With them, the failure of one of our own notifications can be reported too: that
     report is a double bounce.
+
+    `is_own` says that the message is from a user or a trusted client, so that it is kept if its sender does not hear of
+    a failure (see `kept`). It may be set only from level `Feature.KEPT` on.
     """
 
     message: MessageId
@@ -378,6 +392,7 @@ class Outcome(msgspec.Struct, frozen=True, gc=False):
     bounce_smtputf8: bool = False
     warns: bool = False
     bounce_recipients: tuple[str, ...] = ()
+    is_own: bool = False
 
 
 Reportable = Outcome | msgspec.Raw
@@ -389,7 +404,7 @@ class EndedMessage(msgspec.Struct, frozen=True, gc=False):
 
     id: MessageId
     how: str
-    """`done` (every recipient is final) or `deleted` (by an operator)."""
+    """`done` (every recipient is final), `deleted` (by an operator) or `dropped` (kept mail that nobody released)."""
     accepted_ms: int
     ended_ms: int
     ended_index: int
@@ -399,6 +414,15 @@ class EndedMessage(msgspec.Struct, frozen=True, gc=False):
     size_bytes: int
     is_bounce: bool
     recipients: tuple[Recipient, ...]
+
+
+class Loss(msgspec.Struct, frozen=True, gc=False):
+    """A failure of which no sender has heard, with one of its recipients and the reply for that recipient."""
+
+    at_ms: int
+    sender: str
+    recipient: str
+    reply: str
 
 
 TIME_MAX_MS: Final = (1 << 63) - 1
@@ -423,7 +447,7 @@ class Changes(msgspec.Struct, frozen=True, gc=False):
 
     If `resync` is set, too many messages changed to list (as in a large takeover). The message lists are then empty,
     and the subscriber must discard its state and read `SpoolClient.owned` again. A message may be in several lists;
-    `done`, `deleted` and `moved_away` take precedence.
+    `done`, `deleted` and `moved_away` take precedence. A message in `done` returns in `released` if it was kept.
     """
 
     applied_index: int

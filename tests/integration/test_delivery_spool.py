@@ -10,11 +10,12 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from smtpraft.config import DeliverySettings, RouteSettings
 from smtpraft.delivery import Delivery
 from smtpraft.spool.client import SpoolClient
-from smtpraft.spool.types import CHUNK_BYTES, Envelope
+from smtpraft.spool.types import CHUNK_BYTES, DsnRequest, Envelope
 from tests.rig.clock import HOUR_S, limit_s
 from tests.rig.parts.fake_queue import FakeNode
 from tests.rig.parts.spool import START_MS, A, B, Bench, Single
@@ -47,7 +48,9 @@ class DeliveryRig:
             hostname="mx.example.org",
             data_dir=str(self._tmp_path),
             rng=random.Random(1),
+            level=lambda: self.bench.journal.level,
         )
+        delivery.origins.use(["10.0.0.0/8", "::1/128"])
         await delivery.start()
         try:
             yield delivery
@@ -101,6 +104,70 @@ async def test_an_undeliverable_bounce_is_dropped(rig: DeliveryRig) -> None:
         await rig.wait_counts(lambda counts: counts["messages"] == 0 and counts["failed"] == 2)
         assert delivery.metrics.dead_letters == 1
         assert rig.client.counts()["bounces"] == 1
+
+
+def refuses_all(stage: str, said: str) -> str | None:
+    return "554 5.2.252 not allowed to send as that" if stage == "dot" else OK
+
+
+TRUSTED = replace(A_TO_B, client_host="10.1.2.3")
+NULL_SENDER = replace(TRUSTED, sender="")
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize(
+    ("envelope", "field", "kept", "lost"),
+    [
+        pytest.param(TRUSTED, b"", 1, 0, id="trusted client"),
+        pytest.param(replace(A_TO_B, client_host="IPv6:::1"), b"", 1, 0, id="local program"),
+        pytest.param(replace(A_TO_B, client_host="192.0.2.1", auth="alice@example.org"), b"", 1, 0, id="user"),
+        pytest.param(replace(TRUSTED, sender="a\x01b@example.org"), b"", 1, 0, id="unusable sender"),
+        pytest.param(NULL_SENDER, b"Auto-Submitted: auto-generated\r\n", 1, 0, id="null sender"),
+        pytest.param(NULL_SENDER, b"Auto-Submitted: auto-replied (vacation)\r\n", 0, 0, id="vacation reply"),
+        pytest.param(NULL_SENDER, b"Content-Type:\r\n Multipart/Report; a=b\r\n", 0, 0, id="a store's bounce"),
+        pytest.param(replace(TRUSTED, dsn=DsnRequest(recipients=(("NEVER", ""),))), b"", 0, 0, id="NOTIFY=NEVER"),
+        pytest.param(replace(A_TO_B, client_host="192.0.2.1"), b"", 0, 1, id="stranger"),
+        pytest.param(replace(NULL_SENDER, client_host="unknown"), b"", 0, 0, id="a stranger's bounce"),
+    ],
+)
+async def test_only_our_own_peoples_mail_is_kept_and_one_release_sends_it(
+    rig: DeliveryRig, envelope: Envelope, field: bytes, kept: int, lost: int
+) -> None:
+    rig.bench.raise_level()
+    content = field + b"Subject: x\r\n\r\nhello\r\n"
+    async with Sink(refuses_all) as sink, rig.deliver(sink.url) as delivery:
+        await rig.client.accept(envelope, [content], deadline_s=HOUR_S)
+        await rig.wait_counts(lambda counts: counts["messages"] == counts["kept"])
+        assert (rig.client.counts()["kept"], rig.client.counts()["lost"]) == (kept, lost)
+        assert delivery.metrics.dead_letters == (envelope.dsn is None)
+        sink.rule = lambda stage, said: OK
+        if envelope.sender.isprintable():
+            assert await rig.client.release(None) == kept
+            await rig.wait_counts(lambda counts: counts["messages"] == 0)
+            assert [(each.sender, each.content) for each in sink.received] == [(envelope.sender, content)] * kept
+
+
+@pytest.mark.virtual_time
+async def test_expired_mail_is_kept_and_has_a_new_lifetime_after_its_release(rig: DeliveryRig) -> None:
+    rig.bench.raise_level()
+    envelope = replace(TRUSTED, recipients=("bob@example.net", "carol@example.net"))
+    async with Sink() as sink, rig.deliver(sink.url, retry_s=[20.0], expire_s=100.0):
+        sink.rule = lambda stage, said: "451 4.3.0 later" if stage == "rcpt" and said != "carol@example.net" else OK
+        message = await rig.client.accept(envelope, [b"Subject: x\r\n\r\n"], deadline_s=HOUR_S)
+
+        async def let_time_pass_until(name: str, count: int) -> None:
+            while rig.client.counts()[name] < count:
+                await asyncio.sleep(10)
+                rig.bench.journal.stamp = max(rig.bench.journal.stamp, rig.client.now_ms())
+
+        await let_time_pass_until("kept", 1)
+        deferrals = rig.client.counts()["deferrals"]
+        await rig.client.release([message])
+        await let_time_pass_until("deferrals", deferrals + 2)
+        sink.rule = lambda stage, said: OK
+        await let_time_pass_until("delivered", 2)
+        assert [each.recipients for each in sink.received] == [["carol@example.net"], ["bob@example.net"]]
+        assert (rig.client.counts()["expired"], rig.client.counts()["messages"]) == (2, 0)
 
 
 @pytest.mark.virtual_time

@@ -1,4 +1,4 @@
-"""A message that crashes or freezes the node that delivers it, in the simulator (rule M9)."""
+"""A message that crashes or freezes the node that delivers it, in the simulator (rule M9). Kept mail follows (M11)."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import pytest
 
 from smtpraft.delivery.poison.guard import PoisonGuard
 from smtpraft.simulator.campaign import RunSpec, run_spec
+from smtpraft.spool.origins import Origins
 
 SLOW = pytest.mark.slow
 
@@ -29,3 +30,9 @@ def test_without_rehearsals_a_poison_message_stops_one_node_after_another(
 ) -> None:
     monkeypatch.setattr(PoisonGuard, "intercepts", lambda *_: False)
     assert poison_run(seed).rule == "M9"
+
+
+@SLOW
+def test_mail_that_vanishes_with_its_notification_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Origins, "is_own", lambda *_: False)
+    assert poison_run(2).rule == "M11"

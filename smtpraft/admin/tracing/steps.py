@@ -28,6 +28,7 @@ _OPERATOR_TEXTS: Final = {
     "flushed": "retried early, after a flush or a change of its route",
     "deleted": "deleted by an operator",
     "done": "left the queue",
+    "dropped": "dropped: it was kept for a week, or too much mail was kept",
 }
 _STAGES: Final = {"mail": "MAIL", "rcpt": "RCPT", "data": "the end of the message"}
 
@@ -137,16 +138,20 @@ def _taken_over_steps(before: str, owner: str, epoch: int) -> list[TraceStepView
 
 def _event_step(event: StoryEvent, addresses: Sequence[str]) -> TraceStepView:
     step = _step(event.at_ms, event.what, event.node, event.reply, index=event.index)
+    recipients = [addresses[at] if at < len(addresses) else f"recipient {at + 1}" for at in event.ordinals]
+    more = f" and {event.more_count} more" if event.more_count else ""
     if event.notification:
         step.text = f"the notification is {id_of_number(event.notification)}"
     elif not event.ordinals:
         step.text = event.reply or _OPERATOR_TEXTS[event.what]
+    elif event.what == "kept":
+        step.recipients = recipients
+        step.text = f"on hold for <{'>, <'.join(recipients)}>{more}, because {event.reply}"
     else:
-        step.recipients = [addresses[at] if at < len(addresses) else f"recipient {at + 1}" for at in event.ordinals]
+        step.recipients = recipients
         step.attempts, step.status = event.attempt, event.status
         step.reply = event.reply.removesuffix(f" [{event.tls}]")
         step.server, step.tls = event.server or UNSET, event.tls or UNSET
-        more = f" and {event.more_count} more" if event.more_count else ""
         server = f" (at {', '.join(filter(None, (event.server, event.tls)))})" if event.server else ""
         reply = _with_status(event.status, step.reply if server else event.reply)
         step.text = f"<{'>, <'.join(step.recipients)}>{more}: {reply}{server}"
@@ -180,7 +185,9 @@ def _queued_steps(story: Story, info: MessageInfo) -> list[TraceStepView]:
     steps += _omitted_steps(len(due) - EVENTS_FIRST)
     holds = [event.what for event in story.events if event.what in ("held", "released")]
     is_quarantined = not holds and story.acceptance is not None and story.acceptance.header.reason != ""
-    if info.held and waiting and holds[-1:] != ["held"] and not is_quarantined:
+    if not info.open_recipients:
+        steps.append(_step(0, "held", info.owner, "stays until its notification is delivered"))
+    elif info.held and waiting and (info.is_kept or (holds[-1:] != ["held"] and not is_quarantined)):
         steps.append(_step(0, "held", info.owner, "not delivered until it is released"))
     return steps
 

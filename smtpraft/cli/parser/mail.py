@@ -7,7 +7,7 @@ from typing import Final
 from smtpraft.cli.parser.declaration import Commands, Parser
 from smtpraft.cli.parser.options import named, positive, remote, slow_remote
 
-_QUEUE_STATES: Final = ("waiting", "queued", "deferred", "held", "quarantined", "poison")
+_QUEUE_STATES: Final = ("waiting", "queued", "deferred", "held", "quarantined", "poison", "kept")
 _ID: Final = "00000000N000"
 _DOMAIN: Final = "mail from this domain, and also mail to it"
 _DOMAIN_TO_DELETE: Final = "mail to this domain; refused if mail from it matches too"

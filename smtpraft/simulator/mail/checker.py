@@ -84,6 +84,8 @@ class MailChecker:
         self._working: dict[str, MailOrigin] = {}
         self._refused: set[str] = set()
         """Recipients that a destination has refused permanently."""
+        self.unwanted: set[str] = set()
+        """The addresses that every destination refuses for now, also as recipients of a notification."""
         self._returned: dict[str, str] = {}
         """The Message-ID of the bounce for each recipient that has bounced."""
         self._owed: dict[str, None] = {}

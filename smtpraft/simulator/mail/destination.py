@@ -123,6 +123,10 @@ class _Session(Party):
 
     def _rcpt(self, line: bytes) -> None:
         recipient = _address(line)
+        if recipient in self._checker.unwanted:
+            self._checker.refused(recipient)
+            self._send(REFUSED)
+            return
         if not self._notifies:
             self._checker.begun(self._speaker, recipient)
             self._destination.on_recipient(self._speaker.node, recipient)

@@ -6,32 +6,27 @@ M9  The message causes at most two restarts, and never stops two nodes at once. 
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from random import Random
 from typing import Final
 
 from smtpraft.simulator.cluster import Cluster
 from smtpraft.simulator.mail.checker import SentMessage
+from smtpraft.simulator.mail.drill import HoldDrill
 from smtpraft.simulator.mail.traffic import MailTraffic
 from smtpraft.simulator.process import Process
 from smtpraft.simulator.timeline import S
 from smtpraft.simulator.violation import Violation
-from smtpraft.spool import commands
 from smtpraft.types import NodeId
 
-HELD_S: Final = 90
 WATCHDOG_S: Final = 15  # WatchdogSec of the systemd unit
 RESTARTS_MAX: Final = 2
 OTHER_MAIL_S: Final = 4
 
 
-class PoisonDrill:
+class PoisonDrill(HoldDrill):
     """Runs the poison message scenario on one cluster. `run` raises Violation if M9 does not hold."""
 
     def __init__(self, world: Cluster, traffic: MailTraffic) -> None:
-        self._world = world
-        self._traffic = traffic
-        self._random = Random(f"poison {world.plan.seed}")
+        super().__init__(world, traffic, "poison", "M9")
         self._struck: list[Process] = []
 
     def run(self) -> None:
@@ -81,23 +76,3 @@ class PoisonDrill:
             if (counts.get("poison"), counts.get("held")) != (count, count):
                 return False
         return self._traffic.checker.owed == set(owed)
-
-    def _release(self) -> None:
-        """Do what `smtpraft queue release ALL` does, and wait until it has had an effect."""
-        host = self._random.choice(list(self._world.hosts.values()))
-        assert host.process is not None
-        answers: list[object] = []
-        command = commands.encode_operator(commands.RELEASE, None, 0, 2**63 - 1, commands.OPERATOR_BATCH_MAX)
-        host.run(host.process, host.process.node.propose, command, lambda answer, _: answers.append(answer))
-        self._expect("the release is not applied", lambda: bool(answers))
-        self._wait(1)
-
-    def _expect(self, otherwise: str, condition: Callable[[], bool]) -> None:
-        for _ in range(HELD_S):
-            if condition():
-                return
-            self._wait(1)
-        raise Violation("M9", f"after {HELD_S} s {otherwise}")
-
-    def _wait(self, seconds: int) -> None:
-        self._world.timeline.run_until(self._world.timeline.now + seconds * S)

@@ -20,14 +20,14 @@ CREATE TABLE meta (
 
 INSERT INTO meta VALUES (1, 0, 0, zeroblob(32), 0, zeroblob(32), '{}', x'', 0, 0, NULL, NULL);
 
-CREATE TABLE messages (             -- a row goes when its last recipient is final
+CREATE TABLE messages (             -- a row goes when its last recipient is final; but see kept.py
     id INTEGER PRIMARY KEY,
     owner TEXT NOT NULL,            -- the node that may deliver it
     epoch INTEGER NOT NULL,         -- log index at which the owner became the owner
-    held INTEGER NOT NULL,          -- 0 no, 1 by an operator, 2 as poison
+    held INTEGER NOT NULL,          -- 0 no, 1 by an operator, 2 as poison, 3 notifying, 4 kept: see kept.py
     due_ms INTEGER NOT NULL,        -- the earliest next attempt; 0: one may be made now
     flags INTEGER NOT NULL,         -- 1 SMTPUTF8, 2 8BITMIME, 4 bounce, 8 has chunks, 16 is in `extras`, 32 warned,
-                                    -- 64 double bounce
+                                    -- 64 double bounce, 128 notifies our own people, 256 notifies of a failure
     accepted_ms INTEGER NOT NULL,
     size_bytes INTEGER NOT NULL,    -- of the whole body
     body_offset INTEGER NOT NULL,   -- where the body, or what follows its chunks, is in the command of entry `id >> 12`
@@ -59,7 +59,7 @@ CREATE TABLE recipients (           -- final ones too, as long as their message 
 
 CREATE TABLE extras (               -- what only few messages have; see EXTRAS_TABLE in store.py
     message INTEGER PRIMARY KEY,
-    content BLOB NOT NULL,          -- MessagePack: [`DsnRequest` or nil, `Forwarded` or nil]
+    content BLOB NOT NULL,          -- MessagePack: [`DsnRequest` or nil, `Forwarded` or nil], and maybe `Custody`
     sum INTEGER
 ) STRICT;
 

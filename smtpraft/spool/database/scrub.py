@@ -21,7 +21,7 @@ from smtpraft.spool.database.store import CorruptRow, each_body, read_messages, 
 from smtpraft.spool.database.sums import chunk_sum, row_sum
 from smtpraft.spool.database.total import has_total
 from smtpraft.spool.errors import SpoolDamaged
-from smtpraft.spool.message import QueuedMessage
+from smtpraft.spool.message import HELD_AS_NOTIFYING, QueuedMessage
 from smtpraft.spool.records import read_records
 from smtpraft.spool.types import ORDINAL_BITS
 
@@ -49,7 +49,7 @@ def check_piece(cursor: apsw.Cursor, place: Place) -> tuple[Place | None, int]:
     match table:
         case "messages":
             messages = read_messages(cursor, "id > ? ORDER BY id LIMIT ?", (after, PIECE_ROWS))
-            if any(message.open_count == 0 for message in messages):
+            if any(message.open_count == 0 and message.held != HELD_AS_NOTIFYING for message in messages):
                 raise CorruptRow("a message without open recipients is in the queue")
             _check_copies(cursor, messages)
             rows = sum(1 + len(message.recipients) for message in messages)

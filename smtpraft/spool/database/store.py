@@ -28,8 +28,8 @@ from smtpraft.spool.database.files import noted_damage
 from smtpraft.spool.database.sums import body_sum, chunk_sum, message_sum, owner_sum, row_sum
 from smtpraft.spool.database.total import FORMAT_WITH_TOTAL, has_total, keep_total
 from smtpraft.spool.errors import SpoolDamaged, SpoolNewer, SpoolUnusable
-from smtpraft.spool.message import QueuedMessage
-from smtpraft.spool.types import ORDINAL_BITS, BodyPart, DsnRequest, Forwarded, Recipient
+from smtpraft.spool.message import HELD_AS_NOTIFYING, Extras, QueuedMessage
+from smtpraft.spool.types import ORDINAL_BITS, BodyPart, Recipient
 from smtpraft.types import NodeId
 
 APPLICATION_ID: Final = 0x736D7471  # "smtq"
@@ -56,7 +56,8 @@ _UPGRADES: Final = {  # the SQL that upgrades a format to the next when the file
 EXTRAS_TABLE: Final = (
     "CREATE TABLE IF NOT EXISTS extras (message INTEGER PRIMARY KEY, content BLOB NOT NULL, sum INTEGER) STRICT"
 )
-_Extras = tuple[DsnRequest | None, Forwarded | None]
+IS_IN_CUSTODY: Final = f"held >= {HELD_AS_NOTIFYING}"
+CUSTODY_INDEX: Final = f"CREATE INDEX messages_custody ON messages (held) WHERE {IS_IN_CUSTODY}"  # since format 4
 
 _SCHEMA: Final = importlib.resources.files("smtpraft.spool.database").joinpath("schema.sql")
 
@@ -313,11 +314,12 @@ class Store:
                 left -= count
 
     def insert_extras(self, messages: Sequence[QueuedMessage]) -> None:
-        """Store the rarely used fields of `messages`: DSN parameters and forwarding information."""
+        """Store the rarely used fields of `messages`; see `Extras`."""
         if messages:
             self._cursor.execute(EXTRAS_TABLE)
         for message in messages:
-            columns = (message.number, msgspec.msgpack.encode((message.dsn, message.forwarded)))
+            extras = (message.dsn, message.forwarded, *filter(None, [message.custody]))  # older releases read two
+            columns = (message.number, msgspec.msgpack.encode(extras))
             self._cursor.execute("INSERT OR REPLACE INTO extras VALUES (?, ?, ?)", (*columns, row_sum(columns)))
 
     def delete_extras(self, numbers: Sequence[int]) -> None:
@@ -344,6 +346,15 @@ class Store:
 
     def numbers_between(self, after: int, to: int, limit: int) -> list[int]:
         return self._column("SELECT id FROM messages WHERE id > ? AND id <= ? ORDER BY id LIMIT ?", (after, to, limit))
+
+    def oldest_held(self, held: int) -> int:
+        """Return the number of the oldest message that is held as notifying, or as kept. The counters show one."""
+        numbers = self._column(
+            f"SELECT id FROM messages WHERE {IS_IN_CUSTODY} AND held = ? ORDER BY id LIMIT 1", (held,)
+        )
+        if not numbers:
+            raise CorruptRow("a held message is counted, and is missing")
+        return numbers[0]
 
     def move(self, owner: str, live: Sequence[str], epoch: int) -> None:
         """Reassign all messages of `owner` to the nodes in `live`, round-robin in id order."""
@@ -571,7 +582,7 @@ def read_messages(cursor: apsw.Cursor, condition: str, values: tuple[int | str, 
 
 
 def _read_extras(cursor: apsw.Cursor, messages: dict[int, QueuedMessage]) -> None:
-    """Load the DSN parameters and forwarding information of those `messages` that have any."""
+    """Load the `Extras` of those `messages` that have any."""
     wanted = {number for number, message in messages.items() if message.flags & FLAG_EXTRAS}
     for *columns, found in cursor.execute(
         "SELECT message, content, sum FROM extras WHERE message IN (SELECT value FROM json_each(?))",
@@ -580,7 +591,8 @@ def _read_extras(cursor: apsw.Cursor, messages: dict[int, QueuedMessage]) -> Non
         number, content = cast(tuple[int, bytes], columns)
         if found != row_sum(columns):
             raise CorruptRow(f"the extras of message {number:x} are not what was written")
-        messages[number].dsn, messages[number].forwarded = msgspec.msgpack.decode(content, type=_Extras)
+        message, extras = messages[number], msgspec.msgpack.decode(content, type=Extras)
+        message.dsn, message.forwarded, message.custody = extras.dsn, extras.forwarded, extras.custody
         wanted.discard(number)
     if wanted:
         raise CorruptRow(f"the extras of message {min(wanted):x} are missing")

@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import Final
 
 from smtpraft.spool.database.revisions import REVISIONS_TABLE
-from smtpraft.spool.database.store import EXTRAS_TABLE, RECIPIENT_COLUMNS, Store, read_messages
+from smtpraft.spool.database.store import CUSTODY_INDEX, EXTRAS_TABLE, RECIPIENT_COLUMNS, Store, read_messages
 from smtpraft.spool.database.sums import chunk_sum, row_sum
 from smtpraft.spool.database.total import FORMAT_WITH_TOTAL, keep_total, recompute
 from smtpraft.spool.records import RECORDS_TABLE
@@ -21,6 +21,7 @@ _SCHEMA_CHANGES: Final = (
     EXTRAS_TABLE,
     RECORDS_TABLE,
     REVISIONS_TABLE,
+    CUSTODY_INDEX,
     "ALTER TABLE nodes ADD COLUMN sum INTEGER",
     "ALTER TABLE chunks ADD COLUMN sum INTEGER",
     "ALTER TABLE meta ADD COLUMN total INTEGER NOT NULL DEFAULT 0",

@@ -19,7 +19,7 @@ import apsw
 
 from smtpraft.errors import Stopped
 from smtpraft.spool.database.scrub import AFTER_QUEUE, check_all
-from smtpraft.spool.database.store import BUSY_MS, CorruptRow
+from smtpraft.spool.database.store import BUSY_MS, IS_IN_CUSTODY, CorruptRow
 from smtpraft.spool.database.total import TABLES, TotalMismatch, adds_up, has_total
 
 SMALL_BYTES_MAX: Final = 64 * 1024 * 1024  # SQLite checks a file of this size in about half a second
@@ -29,6 +29,7 @@ _LARGE_TABLES: Final = ("messages", "recipients", "extras")
 # `integrity_check` finds a row that a partial index lacks, but not an entry too many.
 _PARTIAL_INDEXES: Final = {
     "messages_due": ("messages", "due_ms > 0"),
+    "messages_custody": ("messages", IS_IN_CUSTODY),
     "chunks_upload": ("chunks", "message IS NULL"),
     "chunks_message": ("chunks", "message IS NOT NULL"),
 }
@@ -58,7 +59,8 @@ def check_structure(cursor: apsw.Cursor, *, is_copy: bool = False, is_start: boo
     for index, (table, condition) in _PARTIAL_INDEXES.items():
         count = f"SELECT count(*) FROM {table} {{}} WHERE {condition}"
         is_equal = f"SELECT ({count.format('NOT INDEXED')}) = ({count.format(f'INDEXED BY {index}')})"
-        if table not in skipped and not cursor.execute(is_equal).get:
+        is_present = index != "messages_custody" or has_total(cursor)
+        if is_present and table not in skipped and not cursor.execute(is_equal).get:
             raise CorruptRow(f"index {index} does not match its table")
 
 

@@ -77,6 +77,21 @@ def test_a_reported_message_waits_until_its_result_shows() -> None:
     assert take(plan) is not None
 
 
+def test_a_release_that_overtakes_the_last_failure_schedules_all_kept_recipients() -> None:
+    plan = schedule()
+    kept = message(1, "a@example.org", "b@example.org", epoch=2, attempts=1)
+    failed_before = replace(kept.recipients[0], state=spool.RecipientState.FAILED)
+    plan.load(replace(kept, epoch=1, recipients=(failed_before, kept.recipients[1])), 0)
+    job = take(plan)
+    assert job is not None
+    plan.reported(job, outcome(job, lambda recipient: spool.failed(recipient, "550 no")))
+    recipients = (kept.recipients[0], replace(kept.recipients[1], attempts=2))
+    plan.change(Changes(3, released=(replace(kept, recipients=recipients, released_ms=1),)), 0)
+    job = take(plan)
+    assert job is not None
+    assert job.recipients == recipients
+
+
 def test_a_rejected_result_causes_a_reload() -> None:
     plan = schedule()
     plan.change(Changes(1, accepted=(message(1),)), 0)

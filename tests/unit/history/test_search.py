@@ -17,7 +17,16 @@ from smtpraft.history.keeper import NodeFindings
 from smtpraft.history.search import ONE_SPELLING, FoundMessage, MailSearch
 from smtpraft.spool import commands, selection
 from smtpraft.spool.selection import MailQuery, address_key
-from smtpraft.spool.types import DsnRequest, Outcome, RecipientState, Result, id_of_number, index_of, number_of
+from smtpraft.spool.types import (
+    DsnRequest,
+    Outcome,
+    RecipientState,
+    Result,
+    id_of_number,
+    index_of,
+    message_id,
+    number_of,
+)
 from tests.rig.parts.spool import A, B, outcomes_command
 
 from .cluster import Cluster, Member
@@ -64,6 +73,53 @@ async def test_each_state_finds_its_mail(cluster: Cluster) -> None:
         assert await cluster.a.find(state=name) == await cluster.a.find(state=name, domain="@example.net") == [found]
     assert await cluster.a.find(state="waiting") == [ids["deferred"], ids["queued"]]
     assert await cluster.a.find(state="held", message_id="<4@example.org>") == [ids["held"]]
+
+
+def fail_own(cluster: Cluster, message: str, ordinal: int = 0) -> str:
+    """Let a recipient of own mail fail, and return the id of the notification."""
+    result = Result(ordinal, 1, RecipientState.FAILED, 0, "5.2.252", "554 5.2.252 no")
+    cluster.do(outcomes_command(Outcome(message, index_of(message), (result,), b"bounce", is_own=True)))
+    return message_id(len(cluster.journal.items), 1)
+
+
+async def test_own_mail_is_returned_while_it_waits_for_its_notification(cluster: Cluster) -> None:
+    message = cluster.accept("bob@example.net")
+    notification = fail_own(cluster, message)
+    assert await cluster.b.find(state="returned") == [message]
+    assert (await steps_of(cluster.b, message))[-1] == ("held", "stays until its notification is delivered")
+    cluster.report(notification, "delivered")
+    assert await cluster.b.find(state="returned") == [message]
+    assert (await steps_of(cluster.b, message))[-1] == ("done", "left the queue: its notification was delivered")
+
+
+async def test_kept_mail_is_held_and_after_its_release_delivered(cluster: Cluster) -> None:
+    message = cluster.accept("bob@example.net", "carol@example.net")
+    cluster.report(message, "delivered")
+    cluster.report(fail_own(cluster, message, 1), "failed")
+    find, both = cluster.b.find, ({}, {"recipient": "carol@example.net"})
+    for wanted in both:
+        assert await find(state="kept", **wanted) == await find(state="held", **wanted) == [message]
+        assert message not in await find(state="returned", **wanted)
+        kept = ("kept", "on hold for <carol@example.net>, because its notification failed too: reply 1")
+        assert (await steps_of(cluster.b, message, **wanted))[-2] == kept
+    assert await find(state="delivered", recipient="bob@example.net") == [message]
+    cluster.do(commands.encode_operator(commands.RELEASE, [number_of(message)]))
+    assert await find(state="waiting", recipient="carol@example.net") == [message]
+    epoch = cluster.a.machine.reader.get(number_of(message)).epoch
+    cluster.do(outcomes_command(Outcome(message, epoch, (Result(1, 2, RecipientState.DELIVERED),))))
+    for wanted in both:
+        assert await find(state="delivered", **wanted) == [message]
+        steps = [what for what, _ in await steps_of(cluster.b, message, **wanted)]
+        assert steps[-6:] == ["failed", "notified", "kept", "released", "delivered", "done"]
+
+
+async def test_the_story_of_dropped_mail_says_why(cluster: Cluster) -> None:
+    message = cluster.accept("bob@example.net")
+    cluster.report(fail_own(cluster, message), "failed")
+    cluster.do(commands.encode_operator(commands.EXPIRE_KEPT, [number_of(message)]))
+    assert await cluster.b.find(state="deleted") == await cluster.b.find(state="deleted", sender="ann@example.org")
+    assert await cluster.b.find(state="deleted") == [message]
+    assert (await steps_of(cluster.b, message))[-1] == ("deleted", "it was kept for a week, and nobody released it")
 
 
 async def test_a_story_has_the_results_of_the_sender_checks_and_the_rules(cluster: Cluster) -> None:

@@ -115,7 +115,8 @@ def _outcome(info: MessageInfo, choice: int) -> Outcome:
             results.append(Result(recipient.ordinal, recipient.attempts + 1, state, choice * 10, "4.0.0", "é 451"))
     if not results:
         results.append(Result(0, 1, RecipientState.DELIVERED))
-    return Outcome(info.id, info.epoch, tuple(results), b"bounce" if choice % 4 else b"", warns=choice % 3 == 0)
+    bounce = b"bounce" if choice % 4 else b""
+    return Outcome(info.id, info.epoch, tuple(results), bounce, warns=choice % 3 == 0, is_own=choice % 7 < 5)
 
 
 def write_history(directory: Path, steps: list[tuple[str, NodeId, int, int]]) -> Bench:

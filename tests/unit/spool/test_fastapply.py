@@ -23,7 +23,7 @@ from smtpraft.cluster.base.level import LEVEL, Level, mark
 from smtpraft.cluster.base.machine import NoRoom
 from smtpraft.cluster.state.applier import LAZY_S, Applier, ApplyResult, Batch
 from smtpraft.cluster.state.members import Member, encode_found
-from smtpraft.spool import commands
+from smtpraft.spool import commands, queue
 from smtpraft.spool import machine as spool_machine
 from smtpraft.spool.journal import JournalBatch
 from smtpraft.spool.machine import SpoolMachine
@@ -232,6 +232,36 @@ def facts(result: ApplyResult) -> tuple[object, ...]:
 def test_both_implementations_apply_a_log_alike(tmp_path: Path, seed: int) -> None:
     writer = Writer(str(tmp_path / "alone.db"), seed)
     writer.write(60)
+    compare_implementations(tmp_path, writer, seed)
+
+
+@long_forms.seeds(range(6), short=1)
+def test_both_implementations_keep_mail_alike(tmp_path: Path, seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The ledger passes the delivery of a notification on to the queue, in the middle of a command of its own."""
+    monkeypatch.setattr(queue, "KEPT_MESSAGES_MAX", 3)
+    writer = Writer(str(tmp_path / "alone.db"), seed)
+    writer.put(bytes((envelope.RAISE,)))
+    chance, reader = writer.random, writer.member.machine.reader
+    for _ in range(60):
+        writer.accept(A, chance.choice((PLAIN, JUDGED)))
+        for info in [info for info in reader.page(0, 1000) if not info.held and chance.random() < 0.4]:
+            first = info.open_recipients[0]
+            if first.attempts or chance.random() < 0.6:
+                bounce = b"returned" * (chance.random() < 0.9)
+                results = (Attempt(first.ordinal, first.attempts + 1, RecipientState.FAILED, 0, "5.0.0", "550 no"),)
+                writer.say(A, outcomes_command(Outcome(info.id, info.epoch, results, bounce, is_own=True)))
+            else:
+                writer.accept(A, PLAIN)
+                writer.under_way = [writer.under_way[-1], info.id]
+                writer.deliver(2)
+        if chance.random() < 0.2 and (queued := reader.page(0, 1000)):
+            op = chance.choice((commands.RELEASE, commands.DELETE, commands.EXPIRE_KEPT))
+            writer.say(B, commands.encode_operator(op, [number_of(chance.choice(queued).id)]))
+    assert writer.member.machine.counts()["kept_dropped"] > 0
+    compare_implementations(tmp_path, writer, seed)
+
+
+def compare_implementations(tmp_path: Path, writer: Writer, seed: int) -> None:
     for name in (A, B):
         chance = random.Random(seed)
         plain = Node(str(tmp_path / f"plain-{name}.db"), name, compiled=False)

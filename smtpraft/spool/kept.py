@@ -1,0 +1,48 @@
+"""Kept mail: our own people's mail that has failed, and whose sender was not told. It waits on hold for an operator.
+
+    waiting ── fails ──▶ notifying ── the notification is delivered ──▶ gone
+       ▲         │           │ it fails, expires, or is deleted
+       │         │           ▼
+       │         └───────▶ kept ── a week, or the bound ──▶ dropped, and counted
+       │     no notification │
+       └───── release ───────┘
+
+The owner marks an outcome as one of own mail (`origins`); all else is decided when the log is applied. Keeping opens
+the recipients again whose failure was not reported. So a kept message is an ordinary held one, and a release sends it
+to just those. A recipient whose NOTIFY asks for no report of a failure is not kept: the sender wished that.
+
+A message is held only when none of its recipients waits any more, and all its notifications have ended. An earlier
+hold would stop mail that can still be delivered. A report to the postmaster does not count: the sender is not told.
+
+Invariant: only a message that is held as `HELD_AS_NOTIFYING` has no open recipient.
+
+The bounds apply once to the kept messages and once to the notifying ones, so that neither push the others out. They are
+part of the state machine: other values need a new level.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+KEPT_MS: Final = 7 * 24 * 3600 * 1000
+KEPT_MESSAGES_MAX: Final = 10_000
+KEPT_BYTES_MAX: Final = 1024**3
+
+
+class Custody(msgspec.Struct, frozen=True, gc=False, array_like=True):
+    """What links an own message that has failed with its notifications. It is stored in table `extras`."""
+
+    original: int = 0
+    """Of a notification: the number of the message that it is about."""
+    reported: tuple[int, ...] = ()
+    """Of a notification: the ordinals of that message's recipients whose failure it reports."""
+    awaited_count: int = 0
+    """The number of this message's notifications of failure that are still in the queue."""
+    unreported: tuple[int, ...] = ()
+    """The ordinals of the failed recipients of which the sender will not hear, until the message is kept."""
+    reason: str = ""
+    """Why the sender will not hear of them."""
+    released_ms: int = 0
+    """The cluster time at which the message was last released as kept mail."""
