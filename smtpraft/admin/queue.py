@@ -34,7 +34,7 @@ from smtpraft.history.scanning import NEWEST, Position
 from smtpraft.history.search import RESULTS_MAX, MailSearch
 from smtpraft.spool import commands
 from smtpraft.spool.client import RECIPIENTS_WHOLE, SpoolClient
-from smtpraft.spool.listing import Listing
+from smtpraft.spool.database.listing import Listing
 from smtpraft.spool.selection import STATES_IN_QUEUE, MailQuery, why_skipped
 from smtpraft.spool.types import NUMBER_END, MessageId, MessageNotFound, id_of_number, number_of, parse_message_id
 

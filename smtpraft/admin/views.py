@@ -39,7 +39,7 @@ class DifferenceView(Struct):
     text: Annotated[str, doc("The difference in one line, for people.")]
 
 
-# For speed, the JSON of these two is written by SQLite and `spool/listing.py`, and sent without being parsed.
+# For speed, the JSON of these two is written by SQLite and `spool/database/listing.py`, and sent unparsed.
 # tests/integration/test_admin_openapi.py checks that it has exactly these fields.
 
 

@@ -54,6 +54,7 @@ from smtpraft.runtime.counters import counter, gauge, histograms, labelled
 from smtpraft.runtime.histogram import Histogram
 from smtpraft.spool import types as spool
 from smtpraft.spool.commands import SERVER_CHARS_MAX, STATE_NUMBERS
+from smtpraft.spool.kept import Origins
 from smtpraft.spool.messagelog import (
     BOUNCE,
     DEAD_LETTER,
@@ -64,7 +65,6 @@ from smtpraft.spool.messagelog import (
     event_writer,
     log_event,
 )
-from smtpraft.spool.origins import Origins
 from smtpraft.spool.types import (
     ORDINAL_BITS,
     DsnRequest,

@@ -25,8 +25,8 @@ from smtpraft.errors import NotReplicated, SmtpRaftError
 from smtpraft.spool.bulk import BulkProgress
 from smtpraft.spool.client import RECIPIENTS_WHOLE, SpoolClient
 from smtpraft.spool.commands import FLAG_BOUNCE
+from smtpraft.spool.database.listing import Listing, read_listing
 from smtpraft.spool.database.store import Store, recipient_row
-from smtpraft.spool.listing import Listing, read_listing
 from smtpraft.spool.message import QueuedMessage
 from smtpraft.spool.types import (
     TIME_MAX_MS,

@@ -6,7 +6,7 @@ import pytest
 
 from smtpraft.delivery.poison.guard import PoisonGuard
 from smtpraft.simulator.campaign import RunSpec, run_spec
-from smtpraft.spool.origins import Origins
+from smtpraft.spool.kept import Origins
 
 SLOW = pytest.mark.slow
 

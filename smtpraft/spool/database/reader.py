@@ -18,13 +18,13 @@ import apsw
 import msgspec
 
 from smtpraft.runtime.threads import started_pool
+from smtpraft.spool.database.listing import read_listing
 from smtpraft.spool.database.revisions import Revision, read_next_text, read_revisions
 from smtpraft.spool.database.scrub import Place, check_piece
 from smtpraft.spool.database.store import DAMAGE, CorruptRow, read_bodies, read_messages
 from smtpraft.spool.database.sums import row_sum
 from smtpraft.spool.errors import SpoolDamaged
 from smtpraft.spool.keyvalues import KeyInfo, KeyValue
-from smtpraft.spool.listing import read_listing
 from smtpraft.spool.records import disabled_logins, read_records
 from smtpraft.spool.selection import IS_QUARANTINED, MailQuery, Selected, hold_reason, register_functions, select
 from smtpraft.spool.types import (
