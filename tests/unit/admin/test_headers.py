@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from smtpraft.admin.headers import FIELDS_MAX, _decoded, readable_fields
+from smtpraft.admin.headers import FIELDS_MAX, readable_fields
+from smtpraft.mail.words import decoded
 
 
 @pytest.mark.parametrize(
@@ -62,7 +63,7 @@ def test_time_grows_with_the_length_and_no_faster(unit: bytes) -> None:
             copied.append(len(range(len(self))[part]))
             return super().__getitem__(part)
 
-    _decoded(Counting(unit * 1000), {})
+    decoded(Counting(unit * 1000))
     assert copied
     assert sum(copied) <= len(unit) * 1000
     fields = readable_fields(b"Subject: " + unit * ((4 << 20) // len(unit)) + b"\r\n")
