@@ -54,6 +54,17 @@ class ConfirmedBook:
         """True if the node has caught up and `address` needs no lookup; see `result.Recipients`."""
         return self._records.has_caught_up and self._book.is_plain_mailbox(address)
 
+    def is_main_domain(self, domain: str) -> bool:
+        """True if the node has caught up and `domain` is no alias domain."""
+        return self._records.has_caught_up and self._book.is_main_domain(domain)
+
+    def main_addresses(self, address: str, found: Callable[[tuple[str, ...] | None], None]) -> None:
+        """Follow alias domains, once the node has caught up; see `result.Recipients`."""
+        if self._records.has_caught_up:
+            found(self._book.main_addresses(address))
+        else:
+            self._confirm(lambda is_current: found(self._book.main_addresses(address) if is_current else None))
+
     def is_own_address(self, user: str, address: str) -> bool:
         """True if the node has caught up and its records alone let `user` send as `address`."""
         return self._records.has_caught_up and self._book.is_own_address(user, address)

@@ -214,6 +214,20 @@ class AddressBook:
         else:
             self._find_others(key, address, sender, found, limited=self._is_limited(domain))
 
+    def is_main_domain(self, domain: str) -> bool:
+        """True if `domain` is no alias domain."""
+        return not self._is_alias_domain(canonical_domain(domain))
+
+    def main_addresses(self, address: str) -> tuple[str, ...]:
+        """Follow alias domains until the address is an alias, a user, or outside them. Return each step's address."""
+        local_part, domain = split(address)
+        steps = []
+        while self._named(canonical_address(address)) is None:
+            if not (domain := self._target_domain(canonical_domain(domain)) or ""):
+                break
+            steps.append(address := f"{local_part}@{domain}")
+        return tuple(steps)
+
     def remembers(self, address: str) -> bool:
         """True if the mail store has confirmed this mailbox, and that answer still counts."""
         return self._mailboxes.is_known(canonical_address(address))
@@ -263,17 +277,10 @@ class AddressBook:
         return self._target_domains[domain]
 
     def _target_address(self, address: str) -> str | None:
-        """Follow alias domains until the address is an alias, a user, or outside them. None if they lead nowhere."""
-        local_part, domain = split(address)
-        domain = canonical_domain(domain)
-        while self._named(canonical_address(address)) is None:
-            target = self._target_domain(domain)
-            if target is None:
-                return None
-            if not target:
-                break
-            domain, address = target, f"{local_part}@{target}"
-        return address
+        """Return the last of `main_addresses`, or else `address`. None if its alias domain leads nowhere."""
+        address = (address, *self.main_addresses(address))[-1]
+        key = canonical_address(address)
+        return address if self._named(key) is not None or self.is_main_domain(split(address)[1]) else None
 
     def _mailbox(self, address: str, name: str) -> str:
         """Return the address to deliver to for the mailbox `name`. A Maildir gets it without its `+tag`.

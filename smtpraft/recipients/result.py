@@ -60,6 +60,15 @@ class Recipients(Protocol):
         It does no I/O and has no side effects.
         """
 
+    def is_main_domain(self, domain: str) -> bool:
+        """True if `domain` is no alias domain. False also if in doubt. It does no I/O."""
+
+    def main_addresses(self, address: str, found: Callable[[tuple[str, ...] | None], None]) -> None:
+        """Report the address that `address` stands for in each domain to which alias domains lead it.
+
+        There is none for an alias or a user of its own. `found` gets None on a temporary failure.
+        """
+
     def is_own_address(self, user: str, address: str) -> bool:
         """True if `may_send_as` would answer True at once, without the mail store. False also if in doubt."""
 

@@ -116,6 +116,25 @@ class Find(NodeCall[RecipientAnswer], frozen=True):
         return self.address  # a mailbox is plain for every ASCII sender
 
 
+class MainAddresses(NodeCall[tuple[str, ...] | None], frozen=True):
+    """A call of `Recipients.main_addresses`."""
+
+    address: str
+
+    def run(self, node: Responder, done: Callable[[tuple[str, ...] | None], None]) -> None:
+        if node.people.recipients is None:
+            done(())
+        else:
+            node.people.recipients.main_addresses(self.address, done)
+
+    def may_cache(self, recipients: Recipients, result: tuple[str, ...] | None) -> bool:
+        return recipients.is_main_domain(self.address.rpartition("@")[2])
+
+    @property
+    def cache_key(self) -> Hashable:
+        return MainAddresses(self.address.rpartition("@")[2])  # it holds for the whole domain
+
+
 class MaySendAs(NodeCall[bool | None], frozen=True):
     """A call of `Recipients.may_send_as`."""
 
@@ -297,6 +316,14 @@ class NodePeople:
     def is_plain_mailbox(self, address: str) -> bool:
         """True if the node has said so in its response to a `find`, and that still holds."""
         return address in self._verdicts
+
+    def is_main_domain(self, domain: str) -> bool:
+        """True if the node has said so in its response to a `main_addresses`, and that still holds."""
+        return MainAddresses(domain) in self._verdicts
+
+    def main_addresses(self, address: str, found: Callable[[tuple[str, ...] | None], None]) -> None:
+        """Call `Recipients.main_addresses` in the node."""
+        self.ask(MainAddresses(address), found)
 
     def is_own_address(self, user: str, address: str) -> bool:
         """True if the node has said so in its response to a `may_send_as`, and that still holds."""

@@ -61,6 +61,7 @@ class People:
         self.ended = 0
         self.asked: list[Any] = []
         self.aliases: dict[str, RecipientAnswer] = {}
+        self.alias_domains: dict[str, str] = {}
 
     def answer(self, hears: Callable[[Any], None], what: Any) -> None:
         if self.later:
@@ -74,6 +75,13 @@ class People:
 
     def is_plain_mailbox(self, address: str) -> bool:
         return False
+
+    def is_main_domain(self, domain: str) -> bool:
+        return domain not in self.alias_domains
+
+    def main_addresses(self, address: str, found: Callable[[tuple[str, ...] | None], None]) -> None:
+        local_part, _, domain = address.rpartition("@")
+        self.answer(found, None if self.unavailable else (f"{local_part}@{self.alias_domains[domain]}",))
 
     def is_own_address(self, user: str, address: str) -> bool:
         return address == user

@@ -136,3 +136,12 @@ async def test_an_alias_domain_waits_for_level_3(records: Records, monkeypatch: 
 
 def test_an_alias_domain_is_imported() -> None:
     assert read_aliases("@example.com\t@example.org\n", "") == ({"@example.com": ["@example.org"]}, [])
+
+
+async def test_an_address_has_a_name_in_each_domain_of_a_chain_up_to_an_alias(records: Records) -> None:
+    rig = await rig_with(records, Store("smtp"))
+    await rig.alias("@mx.example.org", "@example.com")
+    await rig.alias("own@example.com", ANNA)
+    assert rig.book.main_addresses("Bert+x@MX.example.org") == ("Bert+x@example.com", "Bert+x@example.org")
+    assert rig.book.main_addresses("own+x@mx.example.org") == ("own+x@example.com",)
+    assert rig.book.main_addresses("own@example.com") == rig.book.main_addresses(ANNA) == ()
