@@ -206,8 +206,13 @@ class RuleSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit
     not_header: list[str] = []
     dmarc: list[str] = []
     not_dmarc: list[str] = []
+    spf: list[str] = []
+    not_spf: list[str] = []
+    tls: list[bool] = []
+    not_tls: list[bool] = []
 
     refuse: str = ""
+    discard: bool = False
     quarantine: bool | str = False  # a text is the reason
     skip: list[str] = []
     recipients_per_hour: int | None = None  # 0: no limit
@@ -417,6 +422,7 @@ ROUTE_SECRETS: Final = {"password_file": "password_secret", "refresh_token_file"
 
 LATER_KEYS: Final[dict[str, dict[str, int]]] = {
     "delivery.routes": dict.fromkeys(("send_as", "defer_replies"), Feature.SEND_AS),
+    "smtp.rules": dict.fromkeys(("discard", "spf", "not_spf", "tls", "not_tls"), Feature.RULE_ADDITIONS),
 }
 """The keys in a setting's entries that are newer than the setting, each with the level that a document needs for it."""
 

@@ -62,3 +62,5 @@ class Feature:
     """An owner that cannot reach a destination may move a message to a node that can."""
     KEPT: Final = 5
     """Mail of users and trusted clients is kept if it fails and its sender is not told: see `spool/kept.py`."""
+    RULE_ADDITIONS: Final = 5
+    """A rule in the document may have `discard`, `spf` and `tls`."""

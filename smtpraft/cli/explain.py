@@ -23,9 +23,11 @@ def explain(client: ApiClient, arguments: Namespace) -> int:
     """Print the steps and the outcome. The exit status is 0 whatever the outcome is."""
     body: dict[str, Any] = {
         name: value
-        for name in ("client", "sender", "recipients", "login", "listener", "helo", "dmarc")
+        for name in ("client", "sender", "recipients", "login", "listener", "helo", "dmarc", "spf")
         if (value := getattr(arguments, name)) is not None
     }
+    if arguments.no_tls:
+        body["no_tls"] = True
     if arguments.message is not None:
         body["message"], body["size_bytes"] = _read_message(arguments.message)
     if arguments.config:

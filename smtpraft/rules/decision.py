@@ -5,7 +5,7 @@ For each action the first rule of the table wins, whenever it has matched. Copie
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final
 
 from smtpraft.mail.header import fields
@@ -43,6 +43,8 @@ class RuleDecision:
         """The rules for the whole transaction. Those of `RuleTable.at_dot` join at the final dot."""
         self.recipients: dict[str, int] = {}
         """The further rules of each recipient that has any, even if it was refused."""
+        self.mains: dict[str, Sequence[str]] = {}
+        """What the sender and the recipients stand for, if they are in an alias domain."""
         self.header = b""
         """The `header_text` that conditions have seen."""
         self._acted = self._taken = 0
@@ -73,6 +75,11 @@ class RuleDecision:
         for name, rules in unsure.items():
             if rule := self._act(matched & rules):
                 raise RefusedByRule(rule, NO_SUCH_LIST, f"there is no list {name}; run `smtpraft list add {name}`")
+
+    def discarder(self, own: int = 0) -> str:
+        """Return the name of the rule that discards the mail, or "". Call it after `check`: a refusal wins."""
+        rule = self._first("discard", own)
+        return "" if rule is None else rule.name
 
     def skips(self, own: int = 0) -> frozenset[str]:
         """Return the names of the checks and filters to skip."""
@@ -125,7 +132,7 @@ class RuleDecision:
                 for target in rule.targets["copy_to"]:
                     source = (target.condition == "recipient" and recipient) or self.written_sender
                     try:
-                        copies[target.fill(source, is_copy=True)] = None
+                        copies[target.fill(source, mains=self.mains.get(source, ()), is_copy=True)] = None
                     except NoAddress as error:
                         lost(rule.name, str(error))
         return list(copies)
@@ -150,6 +157,6 @@ class RuleDecision:
 
     def _filled(self, rule: MailRule, action: str, address: str) -> str:
         try:
-            return rule.targets[action][0].fill(address, self.header)
+            return rule.targets[action][0].fill(address, self.header, mains=self.mains.get(address, ()))
         except NoAddress as error:
             raise RefusedByRule(rule, NOT_REWRITTEN, f"{action} makes no address of {address}: {error}") from None

@@ -8,6 +8,7 @@ from typing import Final
 
 from smtpraft.dkim.addresses import UnclearAuthor, authors_of
 from smtpraft.mail.header import NAME, name, value
+from smtpraft.mail.words import decoded
 
 _FOLDED_OR_OBSOLETE: Final = re.compile(rb"\n[!-9;-~]*+[ \t]")
 _FOLD: Final = re.compile(rb"\n(?=[ \t])")
@@ -28,6 +29,13 @@ def header_text(section: bytes) -> bytes:
         if _OBSOLETE_NAME.search(text):
             text = _OBSOLETE_NAME.sub(rb"\1", text)
     return text.strip(b"\n")
+
+
+def decoded_text(text: bytes) -> bytes:
+    """Return a `header_text` as people read it, in valid UTF-8. An encoded line end begins no further field."""
+    if b"=?" not in text:
+        return text if text.isascii() else text.decode(errors="replace").encode()
+    return "\n".join([decoded(field).replace("\n", " ").replace("\r", " ") for field in text.split(b"\n")]).encode()
 
 
 def with_author(fields: Sequence[bytes], sender: str, rewrite: Callable[[str], str]) -> list[bytes]:

@@ -32,6 +32,7 @@ STRANGERS: Final = "strangers"
 USERS: Final = "users"
 RELAY_NETWORKS: Final = "relay_networks"
 NULL_SENDER: Final = "<>"
+SPF_RESULTS: Final = ("pass", "fail", "softfail", "neutral", "none", "permerror")
 
 _FIELD: Final = re.compile(rf"({NAME.decode()})(?::[ \t]*+([^\x00-\x1f]*+))?")
 _MEANT_AS_PATTERN: Final = re.compile(r"/.+/i?|\.?\*(?!\*).*|.*[^*]\*")  # a run of stars is a spam filter's mark
@@ -122,6 +123,12 @@ def _policy(text: str) -> Pattern:
     return text
 
 
+def _spf_result(text: str) -> Pattern:
+    if text.lower() not in SPF_RESULTS:
+        raise ValueError(f"write one of {', '.join(SPF_RESULTS)}; after a DNS error, no condition on SPF holds")
+    return text.lower()
+
+
 def field_pattern(text: str) -> Expression:
     """Parse `Name`, `Name: value` or `/regex/`."""
     if text.startswith("/"):
@@ -159,5 +166,11 @@ CONDITIONS: Final[dict[str, Callable[[str], Pattern]]] = {
     "recipient": _or_list_or_expression(_address),
     "header": field_pattern,
     "dmarc": _policy,
+    "spf": _spf_result,
+    "tls": str,
 }
 """The parser of each condition's patterns."""
+SENDER_CHECKS: Final = ("dmarc", "spf")
+"""The conditions that need `smtp.sender_checks`."""
+AT_DOT: Final = ("header", *SENDER_CHECKS)
+"""The conditions that make a rule run at the final dot."""

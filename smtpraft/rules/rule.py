@@ -5,17 +5,25 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Final, TypeVar
 
 from smtpraft.config import RuleSettings, SmtpSettings
 from smtpraft.mail.header import NAME
-from smtpraft.rules.expressions import Expression
-from smtpraft.rules.patterns import CONDITIONS, PATTERN_CHARS_MAX, STRANGERS, Pattern, field_pattern
+from smtpraft.rules.expressions import Expression, TableRoom, TableTooLarge
+from smtpraft.rules.patterns import (
+    AT_DOT,
+    CONDITIONS,
+    PATTERN_CHARS_MAX,
+    SENDER_CHECKS,
+    STRANGERS,
+    Pattern,
+    field_pattern,
+)
 from smtpraft.rules.targets import AddressTemplate
 
 RULES_MAX: Final = 5000
 PATTERNS_MAX: Final = 100_000
-EXPRESSIONS_SIZE_MAX: Final = 200_000  # RE2's instructions, about one for each character
 NAME_CHARS_MAX: Final = 64
 REASON_CHARS_MAX: Final = 200
 LIMIT_MAX: Final = 100_000_000
@@ -30,8 +38,9 @@ BUILT_IN_CHECKS: Final = RECIPIENT_CHECKS | {"sender_checks", "sender_domain_che
 LIMITS: Final = ("recipients_per_hour", "recipients_per_day")
 OWN_CLIENT_ACTIONS: Final = ("set_sender", "set_from")
 _MESSAGE_ACTIONS: Final = (*OWN_CLIENT_ACTIONS, "remove_headers", "add_header")
-ACTIONS: Final = ("refuse", "quarantine", "skip", *LIMITS, "copy_to", "set_recipient", *_MESSAGE_ACTIONS)
-_CONDITION_KEYS: Final = tuple(prefix + name for name in CONDITIONS for prefix in ("", "not_"))
+ACTIONS: Final = ("refuse", "discard", "quarantine", "skip", *LIMITS, "copy_to", "set_recipient", *_MESSAGE_ACTIONS)
+CONDITION_KEYS: Final = tuple(prefix + name for name in CONDITIONS for prefix in ("", "not_"))
+PATTERN_KEYS: Final = (*CONDITION_KEYS, "remove_headers")
 
 _REFUSAL: Final = re.compile(r"(?P<code>[45][0-5][0-9]) (?:(?P<status>[0-9]\.[0-9]{1,3}\.[0-9]{1,3}) )?([ -~]{1,480})")
 _NEW_FIELD: Final = re.compile(rf"{NAME.decode()}:[\t -~]*+")
@@ -61,45 +70,44 @@ class MailRule:
 
 def rule_problems(smtp: SmtpSettings) -> Iterator[str]:
     """Yield the errors in `smtp.rules`. It is slow with many rules: call it on a thread."""
-    count = sum(len(getattr(rule, key)) for rule in smtp.rules for key in (*_CONDITION_KEYS, "remove_headers"))
+    count = sum(len(getattr(rule, key)) for rule in smtp.rules for key in PATTERN_KEYS)
     if len(smtp.rules) > RULES_MAX or count > PATTERNS_MAX:
         yield f"smtp.rules: at most {RULES_MAX} rules and {PATTERNS_MAX} patterns; put addresses into a `smtpraft list`"
         return
     skippable = {*BUILT_IN_CHECKS, *(entry.use for entry in (*smtp.milters, *smtp.handlers))}
-    size = 0
+    room = TableRoom()
     for number, settings in enumerate(smtp.rules, 1):
         place = f"smtp.rules: rule #{number}"
         try:
-            rule = parse_rule(settings, number)
+            rule = parse_rule(settings, number, room)
         except ValueError as error:
             yield f"{place}: {error}"
+            if isinstance(error, TableTooLarge):
+                return
             continue
-        if rule.has("dmarc") and not smtp.sender_checks:
-            yield f"{place}: `dmarc` needs smtp.sender_checks = true"
+        if not smtp.sender_checks:
+            yield from (
+                f"{place}: `{name}` needs smtp.sender_checks = true" for name in SENDER_CHECKS if rule.has(name)
+            )
         if unknown := set(settings.skip) - skippable - {SKIP_NOTHING}:
             yield f"{place}: skip: {min(unknown)!r} is no check or filter; there are {', '.join(sorted(skippable))}"
-        size += sum(x.size for patterns in rule.patterns.values() for x in patterns if isinstance(x, Expression))
-        if size > EXPRESSIONS_SIZE_MAX:
-            yield f"{place}: the expressions and header patterns up to here are too many; leave some to a milter"
-            return
 
 
 def named_lists(rules: Sequence[RuleSettings]) -> list[str]:
     """Return the names of the lists that valid rules use, sorted."""
-    patterns = (str(each) for rule in rules for key in _CONDITION_KEYS for each in getattr(rule, key))
+    patterns = (str(each) for rule in rules for key in CONDITION_KEYS for each in getattr(rule, key))
     return sorted({each.removeprefix("list:") for each in patterns if each.startswith("list:")})
 
 
-def parse_rule(settings: RuleSettings, number: int) -> MailRule:
-    """Return the rule at place `number` of a table, counted from 1.
+def parse_rule(settings: RuleSettings, number: int, room: TableRoom | None = None) -> MailRule:
+    """Return the rule at place `number` of a table, counted from 1. The rules of a table share one `room`.
 
     Raises:
         ValueError: it is invalid, whatever the other settings are.
     """
-    patterns: dict[str, Sequence[Pattern]] = {
-        key: _each(settings, key, CONDITIONS.get(key.removeprefix("not_"), field_pattern))
-        for key in (*_CONDITION_KEYS, "remove_headers")
-        if getattr(settings, key)
+    room = room or TableRoom()
+    patterns = {
+        key: _each(settings, key, partial(_pattern, key, room)) for key in PATTERN_KEYS if getattr(settings, key)
     }
     actions = frozenset(
         key for key in ACTIONS if (getattr(settings, key) is not None if key in LIMITS else getattr(settings, key))
@@ -130,6 +138,11 @@ def parse_rule(settings: RuleSettings, number: int) -> MailRule:
     return rule
 
 
+def _pattern(key: str, room: TableRoom, text: str) -> Pattern:
+    pattern = CONDITIONS.get(key.removeprefix("not_"), field_pattern)(text)
+    return room.take(pattern) if isinstance(pattern, Expression) else pattern
+
+
 def _each(settings: RuleSettings, key: str, parse: Callable[[str], _T]) -> list[_T]:
     given = getattr(settings, key)
     parsed = []
@@ -138,11 +151,17 @@ def _each(settings: RuleSettings, key: str, parse: Callable[[str], _T]) -> list[
             if len(text) > PATTERN_CHARS_MAX:
                 raise ValueError(f"it is longer than {PATTERN_CHARS_MAX} characters")
             parsed.append(parse(text))
+        except TableTooLarge:
+            raise
         except ValueError as error:
-            shown = text[:_SHOWN_CHARS_MAX]
-            quoted = f"'{shown}'" if shown.isprintable() else repr(shown)  # backslashes stay as they were written
-            raise ValueError(f"{key}: {quoted}: {error}") from None
+            raise ValueError(f"{key}: {quoted(text)}: {error}") from None
     return parsed
+
+
+def quoted(value: str) -> str:
+    """Return the start of a rule's value for a message. Backslashes stay as they were written."""
+    shown = value[:_SHOWN_CHARS_MAX]
+    return f"'{shown}'" if shown.isprintable() else repr(shown)
 
 
 def _refusal(text: str) -> str:
@@ -174,17 +193,21 @@ def _conflicts(rule: MailRule) -> Iterator[str]:
     actions, skips = rule.actions, set(rule.settings.skip) - {SKIP_NOTHING}
     if not actions:
         yield f"it has no action; add one of {', '.join(ACTIONS)}"
+    if "discard" in actions and not rule.has(*CONDITIONS):
+        yield "it would discard all mail; add a condition"
+    if "discard" in actions and len(actions) > 1:
+        yield f"`discard` cannot go with `{min(actions - {'discard'})}`: nothing else happens to discarded mail"
     if rule.has("recipient"):
         why = "all recipients share one message, so a sender could choose its treatment by adding one"
-        if rule.has("header", "dmarc"):
-            yield f"`recipient` cannot go with `header` or `dmarc`: {why}"
+        if rule.has(*AT_DOT):
+            yield f"`recipient` cannot go with `header`, `dmarc` or `spf`: {why}"
         for action in sorted(actions.intersection(_MESSAGE_ACTIONS)):
             yield f"`recipient` cannot go with `{action}`: {why}"
         if skips - RECIPIENT_CHECKS:
             yield f"with `recipient`, only greylist, blocklists and limits can be skipped: {why}"
-    if rule.has("header", "dmarc"):
+    if rule.has(*AT_DOT):
         for name in sorted(skips & BUILT_IN_CHECKS | actions.intersection(LIMITS)):
-            yield f"a rule with `header` or `dmarc` runs at the final dot, which is too late for `{name}`"
+            yield f"a rule with `header`, `dmarc` or `spf` runs at the final dot, which is too late for `{name}`"
     if rule.settings.client == [STRANGERS]:
         for action in sorted(actions.intersection(OWN_CLIENT_ACTIONS)):
             yield f"`{action}` acts only on users and relay networks, never on strangers"

@@ -2,9 +2,9 @@
 
 Each condition narrows a mask of rules, so the cost of a search hardly depends on their number:
 
-    client, listener, helo, login, sender ──▶ candidates ─┬─ `at_mail`
-                                                          ├─ `at_rcpt`, with recipient
-                                                          └─ `at_dot`, with header and dmarc
+    client, listener, tls, helo, login, sender ──▶ candidates ─┬─ `at_mail`
+                                                               ├─ `at_rcpt`, with recipient
+                                                               └─ `at_dot`, with header, dmarc and spf
 
 The lists `block` and `allow` are four rules at the top of every table.
 """
@@ -21,9 +21,10 @@ from weakref import WeakValueDictionary
 import msgspec
 
 from smtpraft.config import RuleSettings, SmtpSettings
+from smtpraft.rules.expressions import TableRoom
 from smtpraft.rules.index import ConditionIndex
 from smtpraft.rules.listindex import ALLOW, BLOCK, ListIndex
-from smtpraft.rules.patterns import CONDITIONS, RELAY_NETWORKS, STRANGERS, USERS, address_keys, host_keys
+from smtpraft.rules.patterns import AT_DOT, CONDITIONS, RELAY_NETWORKS, STRANGERS, USERS, address_keys, host_keys
 from smtpraft.rules.rule import ACTIONS, OWN_CLIENT_ACTIONS, REPUTATION_CHECKS, MailRule, parse_rule
 
 CACHED_MAX: Final = 2048  # clients, and as many senders and recipients
@@ -56,7 +57,8 @@ class RuleTable:
 
     def __init__(self, settings: Sequence[RuleSettings]) -> None:
         numbered = enumerate((*_BUILT_IN, *settings), 1 - len(_BUILT_IN))
-        self._rules = [parse_rule(each, number) for number, each in numbered]
+        room = TableRoom()
+        self._rules = [parse_rule(each, number, room) for number, each in numbered]
         self.conditions = {name: ConditionIndex(self._rules, name) for name in CONDITIONS}
         self.removals = ConditionIndex(self._rules, "remove_headers")
         weight = self.conditions["header"].weight + 2 * self.removals.weight  # a removal searches twice
@@ -69,7 +71,7 @@ class RuleTable:
                 self.having[action] |= 1 << number
         self.having["skip"] &= ~ALLOWING
         self.at_rcpt = self.conditions["recipient"].users
-        self.at_dot = self.conditions["header"].users | self.conditions["dmarc"].users
+        self.at_dot = self._where(lambda rule: rule.has(*AT_DOT))
         self.at_mail = self._where(lambda rule: True) & ~(self.at_rcpt | self.at_dot)
         self.only_removing = self._where(lambda rule: rule.actions == {"remove_headers"})
         self.for_strangers = self._where(lambda rule: not rule.actions.issubset(OWN_CLIENT_ACTIONS))
@@ -88,6 +90,11 @@ class RuleTable:
         """Return the rules of `at_dot` that hold after a failure under `policy`; "": none, None: unknown."""
         dmarc = self.conditions["dmarc"]
         return self.at_dot & (~dmarc.users if policy is None else dmarc.holding(dmarc.hits([policy])))
+
+    def for_spf(self, result: str) -> int:
+        """Return the rules of `at_dot` that hold for an SPF result; "" if the sender was not checked."""
+        spf = self.conditions["spf"]
+        return self.at_dot & (~spf.users if result in ("", "temperror") else spf.holding(spf.hits([result])))
 
     def for_header(self, text: bytes) -> int:
         """Return the rules that hold for a `header_text`."""
@@ -125,7 +132,7 @@ class RuleSearch:
                     self._unsure_hits[condition] |= hits
                     self.unsure[name] = self.unsure.get(name, 0) | index.rules_of(hits)
 
-    def _for_client(self, kind: str, address: str, port: int, helo: str, login: str) -> int:
+    def _for_client(self, kind: str, address: str, port: int, helo: str, login: str, has_tls: bool = False) -> int:
         """Return the rules that hold for a client. `kind` is `STRANGERS`, `USERS` or `RELAY_NETWORKS`."""
         conditions, lists = self._table.conditions, self._lists
         client, listener, host = conditions["client"], conditions["listener"], conditions["helo"]
@@ -136,14 +143,18 @@ class RuleSearch:
         rules = (
             client.holding(hits, self._unsure_hits["client"])
             & listener.holding(listener.hits([str(port)]))
+            & conditions["tls"].holding(conditions["tls"].hits([str(has_tls)]))
             & host.holding(host_hits, self._unsure_hits["helo"])
             & (self.for_address("login", login) if login else conditions["login"].holding(0))
         )
         return rules & self._table.for_strangers if kind == STRANGERS else rules
 
-    def _for_address(self, condition: str, address: str) -> int:
-        """Return the rules whose `login`, `sender` or `recipient` holds for an address."""
+    def _for_address(self, condition: str, *addresses: str) -> int:
+        """Return the rules whose `login`, `sender` or `recipient` holds for an address, given by all of its names."""
         index = self._table.conditions[condition]
         delimiters = "" if condition == "login" else self._delimiters  # `ann-marie` is another account than `ann`
-        lists = self._lists.of_address(address, delimiters) if index.lists and address else ()
-        return index.holding(index.hits(address_keys(address, delimiters), lists), self._unsure_hits[condition])
+        hits = 0
+        for address in addresses:
+            lists = self._lists.of_address(address, delimiters) if index.lists and address else ()
+            hits |= index.hits(address_keys(address, delimiters), lists)
+        return index.holding(hits, self._unsure_hits[condition])

@@ -45,16 +45,17 @@ class AddressTemplate:
         if highest and not 0 < len(self._expressions) == len(patterns):
             raise ValueError(rf"\{highest} needs `{condition}`, with only /regex/ patterns that have this group")
 
-    def fill(self, address: str, header: bytes = b"", *, is_copy: bool = False) -> str:
+    def fill(self, address: str, header: bytes = b"", *, mains: Sequence[str] = (), is_copy: bool = False) -> str:
         """Return what takes the place of `address`; that itself if no expression matches.
 
-        `header` is the text that `header` conditions see. For a copy, the client's text is made harmless rather than
-        refused, so that an odd address cannot escape an archive.
+        `header` is the text that `header` conditions see. `mains` are the names of an address in an alias domain: the
+        groups may come from those. For a copy, the client's text is made harmless rather than refused, so that an odd
+        address cannot escape an archive.
 
         Raises:
             NoAddress: the result is not an address.
         """
-        groups = self._groups(address, header)
+        groups = next((x for each in (address, *mains) if (x := self._groups(each, header)) is not None), None)
         if groups is None:
             return address
         taken = [unquoted(split(address)[0]), *groups]

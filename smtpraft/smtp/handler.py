@@ -2,8 +2,8 @@
 
 The reply to the final dot is a promise (RFC 5321 §4.2.5): after a 2yz the message is on the disks of a majority, and
 after a 4yz or 5yz it is never delivered. If neither can be promised, the connection is closed without a reply. The
-client then tries again: a duplicate is better than a loss. The one exception is a message that an operator's filter
-discards: its 250 has no queue id.
+client then tries again: a duplicate is better than a loss. The one exception is mail that an operator's filter or rule
+discards. If no recipient is left, the 250 has no queue id.
 
 Add no check here: the fast path does not call `MailHandler.commit`. A check is an `SmtpCheck` in `checks`.
 """
@@ -22,6 +22,7 @@ from smtpraft.features import Feature
 from smtpraft.history.refusals import RECIPIENTS_MAX, RefusedMail, encode_refusal
 from smtpraft.mail.benchdomain import BENCH_ADDRESS, DISCARDED, LEVEL_TOO_LOW
 from smtpraft.recipients.result import RecipientAnswer, forwarded
+from smtpraft.rules.patterns import SENDER_CHECKS
 from smtpraft.smtp.checks.authors import AuthorCheck
 from smtpraft.smtp.checks.builtin import CHECKS, FULL, LateSenderCheck
 from smtpraft.smtp.checks.chain import INTERNAL_ERROR, CheckChain, SmtpCheck
@@ -162,7 +163,7 @@ class MailHandler:
         """True if sessions must look at the gate and at `is_superseded`."""
         self.is_stale = False
         """True if this handler's grants must not begin or commit a message."""
-        self.rules = EnvelopeRules(settings, services, statistics)
+        self.rules = EnvelopeRules(settings, services, statistics, self.policy)
         self._filters: ExternalFilters | None = None
         if filter_process is not None:
             from smtpraft.smtp.external import stage
@@ -174,7 +175,7 @@ class MailHandler:
         settings, services, filters = self._settings, self._services, self._filters
         yield self.rules
         yield from (kind(settings, services, self._signing) for kind in CHECKS)
-        if filters is not None and self.rules.table.conditions["dmarc"].users:
+        if filters is not None and any(self.rules.table.conditions[name].users for name in SENDER_CHECKS):
             yield filters.sender_stage
         if settings.rules:
             yield MessageRules(self.rules)
@@ -286,16 +287,37 @@ class MailHandler:
         """Add a refusal to the history. `address` is the sender at the stage `mail`, and the recipient at `rcpt`."""
         if stage == "data":
             recipients = list(dict.fromkeys(envelope.originals.get(each, each) for each in envelope.rcpt_tos))
+            if reply != _DISCARDED:
+                recipients += [
+                    "@".join(filter(None, key)) for key in envelope.discarded.keys() - envelope.recipients_seen
+                ]
         else:
             recipients = [address] if stage == "rcpt" and address else []
+        sender = address if stage == "mail" else envelope.mail_from or ""
+        self._record(client, envelope, stage, reply, rule, sender, recipients)
+
+    def record_discarded(self, client: Client, envelope: Transaction) -> None:
+        """Log the recipients that rules have dropped from a message that got its 250, and add them to the history."""
+        by_rule: dict[str, list[str]] = {}
+        for key, name in envelope.discarded.items():
+            by_rule.setdefault(name, []).append("@".join(filter(None, key)))
+        sender, trace, host = envelope.written_sender, envelope.trace, client.client_host
+        for name, recipients in by_rule.items():
+            count = len(recipients)
+            log.info("discarded rule=%r trace=%s client=%s sender=%r recipients=%d", name, trace, host, sender, count)
+            self._record(client, envelope, "data", _DISCARDED, f"rule {name}", sender, recipients)
+
+    def _record(
+        self, client: Client, envelope: Transaction, stage: str, reply: str, rule: str, sender: str, to: list[str]
+    ) -> None:
         try:
             refusal = RefusedMail(
                 stage=stage,
                 reply=reply,
                 rule=rule,
-                sender=address if stage == "mail" else envelope.mail_from or "",
-                recipients=recipients[:RECIPIENTS_MAX],
-                recipient_count=len(recipients),
+                sender=sender,
+                recipients=to[:RECIPIENTS_MAX],
+                recipient_count=len(to),
                 client_host=client.client_host,
                 helo=client.host_name or "",
                 user=client.user,
@@ -412,10 +434,11 @@ class MailHandler:
         The reply goes to `session.answer_message`.
         """
         if envelope.is_discarded:
-            assert self._filters is not None, "only a filter discards"
             envelope.message_id = message_id_of(envelope.content_blocks)
             envelope.drop_content()
-            self.record_refusal(client, envelope, "data", _DISCARDED, self._filters.rule(client))
+            if not envelope.recipients_seen <= envelope.discarded.keys():
+                assert self._filters is not None, "no rule has discarded these recipients"
+                self.record_refusal(client, envelope, "data", _DISCARDED, self._filters.rule(client))
             session.answer_message(envelope, _DISCARDED)
             return
         signing = self._signing and self._signer_for(client, envelope)

@@ -454,22 +454,33 @@ class SmtpSession(ClientConnection):
             path = without_own_literal(path, self.transport.get_extra_info("sockname"))
         address = path.address
         key = (path.local_part, canonical_domain(path.domain))
-        if key in envelope.recipients_seen:
+        if key in envelope.recipients_seen or key in envelope.discarded:
             self._replies.append(b"250 2.1.5 Ok\r\n")
-        elif len(envelope.recipients_seen) >= self._settings.max_recipients:
+        elif len(envelope.recipients_seen) + len(envelope.discarded) >= self._settings.max_recipients:
             self._refuse_recipient(TOO_MANY_RECIPIENTS, address)
         elif refusal := handler.relay_refusal(client, address):
             self._refuse_recipient(refusal, address, "relay")
-        elif client.candidates and (refusal := handler.rules.recipient(client, envelope, key)):
+        elif client.candidates and (lookup := handler.rules.mains_lookup(client, key)):
+            self._ask(lookup, partial(self._rcpt_permitted, (address, key, dsn)), b"RCPT")
+        else:
+            self._rcpt_permitted((address, key, dsn), ())
+
+    def _rcpt_permitted(self, recipient: _Recipient, mains: tuple[str, ...] | None) -> None:
+        """Apply the rules to a recipient, and look it up. `mains` is the result of `Recipients.main_addresses`."""
+        client, envelope, handler = self.session, self.envelope, self._handler
+        address, key, _ = recipient
+        if client.candidates and (refusal := handler.rules.recipient(client, envelope, key, mains)):
             self._refuse_recipient(refusal, address)
+        elif key in envelope.discarded:
+            self._replies.append(b"250 2.1.5 Ok\r\n")
         elif envelope.redirected_to:
             lookup = partial(handler.find_target, client, envelope)
-            self._ask(lookup, partial(self._rcpt_resolved, (address, key, dsn)), b"RCPT")
-        elif handler.needs_lookup(path.domain, envelope.smtp_utf8 and not (envelope.mail_from + address).isascii()):
+            self._ask(lookup, partial(self._rcpt_resolved, recipient), b"RCPT")
+        elif handler.needs_lookup(key[1], envelope.smtp_utf8 and not (envelope.written_sender + address).isascii()):
             lookup = partial(handler.find_recipient, client, envelope, address)
-            self._ask(lookup, partial(self._rcpt_resolved, (address, key, dsn)), b"RCPT")
+            self._ask(lookup, partial(self._rcpt_resolved, recipient), b"RCPT")
         else:
-            self._rcpt_resolved((address, key, dsn), None)
+            self._rcpt_resolved(recipient, None)
 
     def _rcpt_resolved(self, recipient: _Recipient, found: RecipientAnswer | None) -> None:
         """Check a recipient to which the client may send. `found` is the result of its lookup, if it needed one."""
@@ -520,7 +531,7 @@ class SmtpSession(ClientConnection):
         envelope = self.envelope
         if envelope.chunks is not None:
             raise CommandRefused("503 5.5.1 Error: DATA after BDAT")
-        if not envelope.rcpt_tos:
+        if not envelope.has_recipients:
             raise CommandRefused(_no_recipients(envelope))
         self._loan.expected_bytes = envelope.size_declared_bytes
         if self._memory.try_take(self._loan, RESERVE_BYTES):
@@ -570,7 +581,7 @@ class SmtpSession(ClientConnection):
         if chunks is None:
             chunks = Chunks(self._settings.max_message_bytes, self._buffer)
             envelope.chunks = chunks
-            if not envelope.rcpt_tos:
+            if not envelope.has_recipients:
                 chunks.refuse(_no_recipients(envelope))
         chunks.begin(size_bytes, is_last=is_last)
         return chunks
@@ -767,6 +778,8 @@ class SmtpSession(ClientConnection):
             statistics.clients_gone += self._lost
             self._errors = self._junk_commands = self._recipients_refused = 0
             self._reply(reply)
+            if envelope.discarded:
+                self._handler.record_discarded(self.session, envelope)
         else:
             envelope.drop_content()
             self._refuse("data", reply, rule="cluster")

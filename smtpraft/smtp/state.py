@@ -97,6 +97,8 @@ class Client(Session):
     """The port of the listener; 0 if it has none."""
     candidates = 0
     """The rules whose conditions hold as far as the last MAIL shows, as a mask of the session's `RuleTable`."""
+    sender_mains: tuple[str, ...] = ()
+    """What the reverse-path of that MAIL stands for, if it is in an alias domain."""
     unsure: Mapping[str, int] = MappingProxyType({})
     """`RuleSearch.unsure` at that time."""
     mechanism = ""
@@ -169,18 +171,23 @@ class Transaction(Envelope):
     is_listed = False
     """True if a block list names the client."""
     is_discarded = False
+    """True if a filter or a rule has discarded the message for all of its recipients."""
     held = ""
     """The reason for which the message is quarantined, if it is."""
     filtered: Sequence[tuple[str, tuple[str, str]]] | None = None
     """The recipients with their DSN parameters, if the filters have changed them."""
     dmarc = ""
     """The DMARC policy under which the message has failed, if it has."""
+    spf = ""
+    """The SPF result, once the message is complete, if the sender was checked."""
     sender_results = ""
     """The results of the sender checks, as in `spf=pass dkim=none dmarc=fail`."""
 
     # Set from the rules.
     decision: RuleDecision | None = None
     """None while no rule has matched."""
+    discarded: Mapping[tuple[str, str], str] = MappingProxyType({})
+    """The rule that discards each such recipient, by a key as in `recipients_seen`, which lacks those of RCPT."""
     rewritten_sender = ""
     """The reverse-path that the rules make of the written one, as far as it is known. It may be empty if they agree."""
     is_sender_open = False
@@ -241,6 +248,11 @@ class Transaction(Envelope):
         on_end, self.on_end = self.on_end, None
         if on_end is not None:
             on_end(len(self.recipients_seen) if is_accepted else 0)
+
+    @property
+    def has_recipients(self) -> bool:
+        """True if a RCPT was answered with 250."""
+        return bool(self.rcpt_tos or self.discarded)
 
     def skips_for(self, address: str) -> frozenset[str]:
         """Return the checks and filters that `address`, the recipient of the current RCPT, skips."""

@@ -74,7 +74,7 @@ async def test_a_list_follows_its_file_and_keeps_what_was_added_by_hand(shell: S
     assert "--force" not in await shell.run(replace, "ERROR: no such table\n", Exit.DATA)
     for text in (" a | b\n---+---\n", f"{ANN}|{BOB}\n", f"{ANN}\t\\N\n"):
         assert "psql" in await shell.run(replace, text, Exit.DATA)
-    unreadable = f"0@\n{ANN} OK\n192.0.2.1 - 192.0.2.9\n{ANN}, {BOB}\n192.0.2.1 192.0.2.2"
+    unreadable = f"0@\n{ANN} OK\n192.0.2.1 - 192.0.2.9\n{ANN} {BOB}\n192.0.2.1 192.0.2.2"
     result = await shell.run(replace, "".join([*lines[1:], unreadable]), Exit.DATA)
     assert (effects(result), len(result["left_out"])) == ({}, 5), "nothing is deleted while a line cannot be read"
     text = "".join([*lines[2:], "1@example.net\n::1\n"])

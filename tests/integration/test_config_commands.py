@@ -129,6 +129,7 @@ async def change_settings(one: Shell, two: Shell, folder: Path) -> None:
     assert await offer(two.node, "bob@far.example", FRIEND) == "250"
     assert "unchanged" in await two(f"config add relay_networks {FRIEND}/32")
     assert "it has no" in await two("config remove relay_networks 10.0.0.1", 67)
+    assert "gets a second one" in await two("""config add smtp.rules '{add_header="Subject: x"}'""", 78)
     assert "must be 100 to 3000" in await two("config set smtp.max_recipients=1", 78)
     assert f"add smtp.relay_networks {FRIEND}" in await two("config history")
     assert "-relay_networks = []" in await two("config history 2")

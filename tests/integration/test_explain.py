@@ -36,17 +36,20 @@ pytestmark = pytest.mark.nodes
 ANN, NEIGHBOUR, STRANGER = "ann@shop.test", "127.0.0.1", "127.0.9.2"
 SENDERS = [ANN, ANN, "ann-news@shop.test", "bob@far.test", "cron@box.internal", "root", "spam@bad.test", ""]
 RECIPIENTS = [ANN, "Ann-x@Shop.test", "team@shop.test", "away@shop.test", "postmaster@shop.test", "eve@far.test"]
-FIELDS = ["Subject: offer", "User-Agent: mutt", "X-Spam: yes", "X-Long: one\r\n two"]
+RECIPIENTS += ["ann@store.test", "team@store.test"]
+FIELDS = ["Subject: offer", "User-Agent: mutt", "X-Spam: yes", "X-Long: one\r\n two", "X-Word: =?koi8-r?q?=C4=C1?="]
 CONDITIONS = {
     "client": ["strangers", "users", "relay_networks", "127.0.9.0/24", "list:some"],
     "helo": ["a.test", ".test", "/^b/"],
     "login": [ANN, "@far.test"],
     "sender": [ANN, "@far.test", ".internal", "<>", "list:some", "/^(.+)@box/"],
     "recipient": [ANN, "@shop.test", "@far.test", "/^(t.+)@/"],
-    "header": ["X-Spam", "Subject: offer", "/one two/"],
+    "header": ["X-Spam", "Subject: offer", "/one two/", "/[д-я]/"],
+    "tls": [True, False],
 }
 ACTIONS: dict[str, list[object]] = {
     "refuse": ["550 5.7.1 no", "451 4.7.1 later"],
+    "discard": [True],
     "quarantine": [True],
     "skip": [["greylist"], ["limits", "greylist"]],
     "recipients_per_hour": [0, 3, 20],
@@ -140,7 +143,8 @@ async def running(folder: Path, capsys: pytest.CaptureFixture[str], **variables:
         (key := folder / "dkim.pem").touch(0o600)
         key.write_bytes(key_pair("ed25519")[0])
         listen = [f"mx=127.0.0.1:{site.ports[0]}", f"submission=127.0.0.1:{site.ports[1]}"]
-        smtp = {"listen": listen, "local_domains": ["shop.test"], "relay_networks": [NEIGHBOUR], "mx_logins": True}
+        smtp = {"listen": listen, "relay_networks": [NEIGHBOUR], "mx_logins": True}
+        smtp["local_domains"] = ["shop.test", "store.test"]
         configure(
             site.node,
             cluster={"segment_bytes": 1 << 20},
@@ -157,6 +161,7 @@ async def running(folder: Path, capsys: pytest.CaptureFixture[str], **variables:
         site.password = (await site.ask("/v1/users/app-passwords/add", {"name": ANN, "label": "test"}))["password"]
         await site.run(f"alias add team@shop.test {ANN} bert@shop.test")
         await site.run("alias add away@shop.test home@far.test")
+        await site.run("alias add @store.test @shop.test")
         for command in ("list add some @far.test 127.0.9.3", "block spam@bad.test", "allow 127.0.9.3"):
             await site.run(command)
         yield site
@@ -183,6 +188,7 @@ def generated_mail(random: Random, ports: list[int]) -> Json:
         "listener": random.choice(ports) if login or random.random() < 0.1 else ports[0],
         "helo": random.choice(["a.test", "b.example"]),
         "login": login,
+        "no_tls": not login,
         "sender": random.choice(SENDERS[:5] if login else SENDERS),
         "recipients": random.sample(RECIPIENTS, random.choice([1, 1, 2, 3])),
         "message": "\r\n".join([*fields, "", "Text", ""]),
@@ -215,7 +221,44 @@ async def test_explain_says_what_the_node_then_does(
                 seen.update({said["outcome"], *(name for name in ("rules", "keys") if said[name])})
         fast = await site.stage.cluster.metric(site.node, "smtpraft_messages_in_lane_total")
     assert (fast > 0) == (LANE_COMPILED and "LANE" not in variables)
-    assert all(seen[name] >= 3 for name in ("accepted", "quarantined", "refused", "deferred", "rules", "keys")), seen
+    outcomes = ("accepted", "quarantined", "discarded", "refused", "deferred")
+    assert all(seen[name] >= 3 for name in (*outcomes, "rules", "keys")), seen
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("variables", [{}, {"SMTP__WORKERS": "1"}], ids=["fast", "workers"])
+async def test_rules_follow_an_alias_domain_as_it_changes_and_a_discard_is_traced(
+    tmp_path_factory: pytest.TempPathFactory, capsys: pytest.CaptureFixture[str], variables: dict[str, str]
+) -> None:
+    async with running(tmp_path_factory.mktemp("explain"), capsys, **variables) as site:
+        rules = [
+            {"sender": "boss@shop.test", "refuse": "550 5.7.1 forged"},
+            {"recipient": "team@shop.test", "refuse": "550 5.7.1 closed"},
+            {"name": "void", "recipient": "void@shop.test", "discard": True},
+        ]
+        configure(site.node, smtp={"rules": rules})
+        await site.ask("/v1/reload", {})
+
+        async def send(sender: str, *recipients: str) -> list[str]:
+            mail = {"client": STRANGER, "listener": site.ports[0], "helo": "a.test", "login": "", "message": "\r\n"}
+            replies = await asyncio.to_thread(site.send, mail | {"sender": sender, "recipients": recipients})
+            return [reply[10:] for reply in replies[1 : 1 + len(recipients)]]
+
+        assert await send("boss@store.test", ANN) == ["forged"]
+        assert await send("bob@far.test", "team@store.test", "void@store.test", ANN) == ["closed", "Ok", "Ok"]
+        await until(lambda: site.sinks[0].received)
+        assert [list(each.recipients) for each in site.sinks[0].received] == [[ANN]]
+
+        async def is_traced() -> bool:
+            return "by rule void" in await site.run("trace store.test")
+
+        await until(is_traced)
+        await site.run(f"alias add team@store.test {ANN}")
+        assert await send("bob@far.test", "team@store.test") == ["Ok"]
+        await site.run("alias delete @store.test")
+        assert await send("boss@store.test", ANN) == ["Ok"]
+        await site.run("alias add @store.test @shop.test")
+        assert await send("boss@store.test", ANN) == ["forged"]
 
 
 async def test_explain_leaves_no_trace_and_the_token_tries_only_what_it_may_change(

@@ -61,6 +61,29 @@ async def test_rules_match_between_sender_checks_and_handlers_and_rewrite_after_
     assert all(b"dmarc=pass" in content for _, content in server.accepted)
 
 
+async def test_spf_decides_at_the_final_dot_and_discarded_mail_reaches_no_handler(handler: FilterSettings) -> None:
+    rules = [
+        RuleSettings(recipient=["void@"], discard=True),
+        RuleSettings(spf=["softfail"], discard=True),
+        RuleSettings(not_spf=["pass", "softfail"], refuse="550 5.7.23 SPF"),
+    ]
+    settings = {"relay_networks": [], "local_domains": ["example.org"], "sender_checks": True, "handlers": [handler]}
+    records = {f"{name}.example": {"TXT": [f"v=spf1 {sign}all"]} for name, sign in zip("abc", "+~-", strict=True)}
+    async with serving(Zone(records)) as nameserver:
+        server = ServerRig(nameservers=(nameserver,), rules=rules, **settings)
+        await server.smtp.start()
+        try:
+            client = await server.connect()
+            await client.greet()
+            mails = [(b"b", b"ann"), (b"c", b"ann"), (b"a", b"void"), (b"a", b"ann")]
+            replies = [await client.send(b"\r\n", b"x@%b.example" % by, b"%b@example.org" % to) for by, to in mails]
+        finally:
+            await server.close()
+    assert replies[:3] == [b"250 2.0.0 Ok\r\n", b"550 5.7.23 SPF\r\n", b"250 2.0.0 Ok\r\n"]
+    assert len(server.accepted) == 1
+    assert server.smtp.statistics.filter_verdicts[handler.use, "message", "change"] == 1
+
+
 async def test_the_signature_follows_the_from_field_that_a_handler_leaves(
     handler: FilterSettings, caplog: pytest.LogCaptureFixture
 ) -> None:

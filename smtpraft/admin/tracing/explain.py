@@ -38,6 +38,10 @@ class ExplainRequest(Struct):
     message: Annotated[str, doc("The message, or its start. Empty: a From: field with the sender.")] = ""
     size_bytes: Annotated[int, Meta(ge=0, description="The size of the whole message.")] = 0
     dmarc: Annotated[Literal["", "none", "quarantine", "reject"], doc("The policy under which it fails DMARC.")] = ""
+    spf: Annotated[
+        Literal["", "pass", "fail", "softfail", "neutral", "none", "permerror"], doc("Its SPF result. Empty: unknown.")
+    ] = ""
+    no_tls: Annotated[bool, doc("The client does not use STARTTLS, even if the listener offers it.")] = False
     settings: Annotated[str | None, doc("A document or a node's file, in place of the running settings.")] = None
     settings_name: Annotated[str, doc("What errors call `settings`.")] = "settings"
 
@@ -86,7 +90,7 @@ class ExplainedDeliveryView(Struct):
 class ExplanationView(Struct):
     """What the node would do, provided that the filters in `not_run` pass the message unchanged."""
 
-    outcome: Annotated[str, choices("accepted", "quarantined", "refused", "deferred")]
+    outcome: Annotated[str, choices("accepted", "quarantined", "discarded", "refused", "deferred")]
     summary: str
     steps: list[ExplainedStepView]
     replies: list[ExplainedReplyView]

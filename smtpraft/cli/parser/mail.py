@@ -62,6 +62,9 @@ def explain(commands: Commands) -> None:
     add("--helo", metavar="NAME", type=named, help="the client's name in EHLO (client.invalid)")
     policies = ("none", "quarantine", "reject")
     add("--dmarc", metavar="POLICY", choices=policies, help="it fails DMARC under none, quarantine or reject")
+    results = ("pass", "fail", "softfail", "neutral", "none", "permerror")
+    add("--spf", metavar="RESULT", choices=results, help="its SPF result, such as pass or fail (unknown)")
+    add("--no-tls", action="store_true", help="the client does not use STARTTLS")
 
 
 def queue(commands: Commands) -> None:

@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
+import contextlib
 import re
 import time
 from argparse import Namespace
 from typing import Any, Final
 
-from smtpraft.cli.people.commands import change, listed, print_done, when
-from smtpraft.cli.people.sources import Import, InputRow, print_left_out, read_input
+from smtpraft.cli.people.commands import change, listed, print_done, warn, when
+from smtpraft.cli.people.sources import NAMED_MAX, Import, InputRow, print_left_out, read_input
 from smtpraft.client.api import ApiClient, Json
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.client.output import print_json, print_rows
-from smtpraft.rules.listindex import ALLOW, BLOCK, canonical_entry
+from smtpraft.rules.listindex import ALLOW, BLOCK, canonical_entry, is_network
 from smtpraft.rules.lists import COMMENT_CHARS_MAX, ENTRIES_MAX
 
 _EFFECTS: Final = {
@@ -23,6 +24,9 @@ _CONTRARY_ACTIONS: Final = {BLOCK: ("OK", "PERMIT", "DUNNO"), ALLOW: ("REJECT", 
 """Words of Postfix's access(5), whose tables look like lists with comments."""
 _SECOND_ENTRY: Final = re.compile(r"[^\s#;@]*+@|[0-9]++(?:\.[0-9]++){3}")
 _RANGE: Final = re.compile(r"- ?(?:[0-9]++\.[0-9]++\.[0-9]++\.|[0-9a-fA-F]{4}:)")
+_SEVERAL: Final = re.compile(r"[^\s;,]++(?:[;,] ?[^\s;,]++)++[;,]?")
+_NOWHERE: Final = ("0.0.0.0", "::")  # noqa: S104
+_LOOPBACK: Final = ("127.0.0.1", "::1")
 
 
 def add(client: ApiClient, arguments: Namespace) -> int:
@@ -77,7 +81,8 @@ def show(client: ApiClient, arguments: Namespace) -> int:
 
 def import_entries(client: ApiClient, arguments: Namespace) -> int:
     """Import a file into a list. Return DATA if a line could not be imported."""
-    rows, left_out = read_entries(read_input(arguments), arguments.name)
+    rows, left_out, doubts = read_entries(read_input(arguments), arguments.name)
+    warn([*doubts[:NAMED_MAX], *([f"and {len(doubts) - NAMED_MAX} more such lines"] if doubts[NAMED_MAX:] else [])])
     if not rows and not arguments.force:
         print_left_out(left_out)
         remedy = "to delete those of its source, add --force" if arguments.replace else "`list add` makes an empty list"
@@ -91,29 +96,69 @@ def import_entries(client: ApiClient, arguments: Namespace) -> int:
     return work.report()
 
 
-def read_entries(text: str, name: str) -> tuple[list[InputRow], list[str]]:
-    """Parse lines of `ENTRY [comment]`. Return the rows, and a message for each invalid line. Repeats are dropped."""
+def read_entries(text: str, name: str) -> tuple[list[InputRow], list[str], list[str]]:
+    """Return the rows without repeats, a message for each invalid line, and one for each line that may be misread.
+
+    ann@example.net any comment
+    ann@example.net; bob@example.net # comment      several of one kind, as mail programs copy them
+    0.0.0.0 example.net example.com # comment       the names of a hosts file
+    """
     rows: dict[str, InputRow] = {}
-    left_out = []
+    left_out, doubts = [], []
     for number, line in enumerate(text.split("\n"), 1):
         words = re.sub(r"^(\s*+[^\s;]++);", r"\1 ;", line).split()
         if not words or words[0].startswith(("#", ";")):
             continue
-        entry, rest = words[0].removesuffix(","), " ".join(words[1:])
-        try:
-            key = canonical_entry(entry)
-            if _RANGE.match(rest):
-                raise ValueError("write a range of addresses as a network, such as 192.0.2.0/28")
-            if _SECOND_ENTRY.match(rest):
-                raise ValueError("write one entry on each line, or begin the comment with #")
-            if rest.partition(" ")[0].upper() in _CONTRARY_ACTIONS.get(name, ()):
-                raise ValueError(f"{entry} has the action {words[1]}, which contradicts the list {name}")
-        except ValueError as error:
-            left_out.append(f"{number}: {error}")
-        else:
-            comment = rest.lstrip("#; ")[:COMMENT_CHARS_MAX]
-            rows.setdefault(key, InputRow(key, entry, [comment], f"{number}: "))
-    return list(rows.values()), left_out
+        before, _, rest = " ".join(line.split()).partition(" #")
+        if not (entries := _several(before, name)):
+            entry, rest = words[0].removesuffix(","), " ".join(words[1:])
+            try:
+                entries = {canonical_entry(entry): entry}
+                _check_comment(entry, rest, name)
+            except ValueError as error:
+                left_out.append(f"{number}: {error}")
+                continue
+            if other := _entry_in(rest):
+                advice = "write one entry on each line, or begin the comment with #"
+                doubts.append(f"line {number}: only {entry} is imported, and {other} is taken for a comment; {advice}")
+        for key, entry in entries.items():
+            rows.setdefault(key, InputRow(key, entry, [rest.lstrip("#; ")[:COMMENT_CHARS_MAX]], f"{number}: "))
+    return list(rows.values()), left_out, doubts
+
+
+def _several(text: str, name: str) -> dict[str, str]:
+    """Return the entries of a line that has several, or is from a hosts file, by their canonical forms. Else none."""
+    first, *others = text.split(" ")
+    is_from_hosts = first in _NOWHERE or (first in _LOOPBACK and name == BLOCK)  # elsewhere, loopback may be meant
+    if not is_from_hosts and not _SEVERAL.fullmatch(text):
+        return {}
+    try:
+        entries = {canonical_entry(each): each for each in (others if is_from_hosts else re.findall("[^;, ]+", text))}
+    except ValueError:
+        return {}
+    kinds = {"network" if is_network(key) else "domain" if key[0] in "@." else "address" for key in entries}
+    return entries if kinds == {"domain"} or (len(kinds) == 1 and not is_from_hosts) else {}
+
+
+def _check_comment(entry: str, comment: str, name: str) -> None:
+    """Raise ValueError if the comment shows that the line is meant otherwise."""
+    if _RANGE.match(comment):
+        raise ValueError("write a range of addresses as a network, such as 192.0.2.0/28")
+    if _SECOND_ENTRY.match(comment):
+        raise ValueError("write one entry on each line, or begin the comment with #")
+    if (action := comment.partition(" ")[0]).upper() in _CONTRARY_ACTIONS.get(name, ()):
+        raise ValueError(f"{entry} has the action {action}, which contradicts the list {name}")
+
+
+def _entry_in(comment: str) -> str:
+    """Return a word of a comment that may be meant as an entry: its first, one after `;` or `,`, or one in `<>`."""
+    for word in re.findall(
+        r"(?:^|[;,|<]) ?([^\s;,|<>]*[.:][^\s;,|<>]+)", comment.partition("#")[0][:COMMENT_CHARS_MAX]
+    ):
+        with contextlib.suppress(ValueError):
+            canonical_entry(word)
+            return str(word)
+    return ""
 
 
 def _check_room(client: ApiClient, arguments: Namespace, size: int, wanted: set[str], stored: set[str]) -> None:

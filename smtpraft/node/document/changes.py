@@ -32,6 +32,7 @@ from smtpraft.node.document.verdict import MAKE_EQUAL, judge
 from smtpraft.node.settings.comparison.comparison import Comparison
 from smtpraft.node.settings.loading import in_document, with_document
 from smtpraft.node.settings.reload import compare
+from smtpraft.rules.flaws import new_flaws
 from smtpraft.service.document import (
     DocumentChange,
     DocumentConflict,
@@ -124,7 +125,7 @@ class ClusterDocument:
         if expected not in (None, active.number):
             raise DocumentConflict
         packed = await asyncio.to_thread(pack, text)
-        before, after = await self._check(active, text, force=force, is_local=is_local)
+        before, after = await self._check(active, text, force=force, is_local=is_local, is_undo=is_undo)
         changed = list((await asyncio.to_thread(compare, before, after)).live)
         milters = () if force or is_undo else tuple(sorted(_required_milters(after) - _required_milters(before)))
         draft, warnings = await self._tried_draft(packed, DraftPurpose.CHANGE, milters=milters)
@@ -234,7 +235,9 @@ class ClusterDocument:
         with _refusing():
             return with_service(own, await asyncio.to_thread(with_document, roomy, text, level=self.records.level))
 
-    async def _check(self, active: Revision, text: str, *, force: bool, is_local: bool) -> tuple[Config, Config]:
+    async def _check(
+        self, active: Revision, text: str, *, force: bool, is_local: bool, is_undo: bool
+    ) -> tuple[Config, Config]:
         """Apply the rules that come before a draft, and return the old and the new settings. It touches no file."""
         after = await self._parse(text)
         try:
@@ -246,6 +249,8 @@ class ClusterDocument:
         if not is_local and (reasons := await asyncio.to_thread(needs_socket, before, after)):
             raise NeedsSocket(*reasons)
         refusals = [] if force else await dropped_in_use(before, after, self.records, self.client)
+        if not (force or is_undo):
+            refusals += await asyncio.to_thread(new_flaws, before.smtp.rules, after.smtp.rules)
         try:
             self.secrets.check(after.delivery)
         except ConfigError as error:

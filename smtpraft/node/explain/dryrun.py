@@ -24,6 +24,7 @@ from smtpraft.mail.lineends import crlf
 from smtpraft.runtime.addresses import Address
 from smtpraft.smtp import Services
 from smtpraft.smtp.admission import LocalCounts
+from smtpraft.smtp.checks.readdress import recipient_key
 from smtpraft.smtp.host import SessionHost
 from smtpraft.smtp.policy import MemberDomains
 from smtpraft.smtp.session import SessionProtocol
@@ -111,7 +112,7 @@ class DryRun:
                 self._session.connection_made(self._wire)
                 if await self._say("connect", request.address, b""):
                     self.client = self._session.session
-                    self.client.tls = "TLSv1.3 assumed" if has_tls else ""
+                    self.client.tls = "TLSv1.3 assumed" if has_tls and self._uses_tls(request) else ""
                     await self._converse(request, self.client)
             finally:
                 self._session.abandon()
@@ -119,6 +120,9 @@ class DryRun:
                 vars(self._host.handler).clear()
                 vars(self._host).clear()
                 del self._session
+
+    def _uses_tls(self, request: ExplainRequest) -> bool:
+        return not request.no_tls or self.role is ListenerRole.SUBMISSIONS
 
     async def _converse(self, request: ExplainRequest, client: Client) -> None:
         helo = request.helo.strip() or HELO
@@ -132,14 +136,16 @@ class DryRun:
         if not await self._say("MAIL", sender or "<>", mail.encode()):
             return
         for recipient in recipients:
-            if await self._say("RCPT", recipient, f"RCPT TO:<{recipient}>\r\n".encode()):
+            is_accepted = await self._say("RCPT", recipient, f"RCPT TO:<{recipient}>\r\n".encode())
+            if is_accepted and recipient_key(recipient) not in self.envelope.discarded:
                 self.exchanges[-1].skips = self.envelope.skips_for(recipient)
             if self._session.over:
                 return
-        if not self.envelope.rcpt_tos:
+        if not self.envelope.has_recipients:
             return
-        if FilterKind.SENDER_CHECKS.value in set(filters_for(self._host.settings, client)) - self.envelope.skips:
-            self.envelope.dmarc = request.dmarc
+        filters = set(filters_for(self._host.settings, client)) - self.envelope.skips
+        if FilterKind.SENDER_CHECKS.value in filters and self.envelope.rcpt_tos:
+            self.envelope.dmarc, self.envelope.spf = request.dmarc, request.spf
         text = request.message or (f"From: {self.envelope.mail_from}\n\n" if sender else "\n")
         self.message = await asyncio.to_thread(crlf, text.encode(errors="replace"))
         await self._say("DATA", "", b"BDAT %d LAST\r\n%b" % (len(self.message), self.message))
@@ -163,7 +169,8 @@ class DryRun:
         self._wire.replies.put_nowait(QUEUED)
 
     def _note_refusal(self, encoded: bytes) -> None:
-        self._refused_by = msgspec.msgpack.decode(encoded, type=RefusedMail).rule
+        refusal = msgspec.msgpack.decode(encoded, type=RefusedMail)
+        self._refused_by = "" if refusal.reply.startswith("2") else refusal.rule
 
 
 def filters_for(settings: SmtpSettings, client: Client) -> list[str]:

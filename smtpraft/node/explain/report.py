@@ -61,6 +61,7 @@ class DryRunReport:
             fields, keys = _without_our_fields(header.fields(header.section_of(run.submission.content)), sent)
             steps += self._message_steps(sent, fields, keys)
             steps += self._delivery_steps()
+        steps += [("discard", address, f"by rule {name}") for address, name in self._discarded()]
         outcome, summary = self._outcome()
         if not_run and run.submission is not None:
             summary += ", if the filters agree"
@@ -78,9 +79,17 @@ class DryRunReport:
             keys=keys,
         )
 
+    def _discarded(self) -> list[tuple[str, str]]:
+        """Return the recipients that rules drop from a message that gets its 250, each with the rule's name."""
+        last, discarded = self._run.exchanges[-1], self._run.envelope.discarded
+        is_taken = last.command == "DATA" and last.is_accepted
+        return [("@".join(filter(None, key)), name) for key, name in discarded.items()] if is_taken else []
+
     def _outcome(self) -> tuple[str, str]:
-        run = self._run
+        run, discarded = self._run, len(self._discarded())
         recipients = [each for each in run.exchanges if each.command == "RCPT"]
+        if run.submission is None and discarded:
+            return "discarded", "It would get 250, and be discarded"
         if run.submission is None:
             last = run.exchanges[-1]
             if last.command == "RCPT":  # the client tries again if one of them is deferred
@@ -88,9 +97,9 @@ class DryRunReport:
             outcome = "refused" if last.reply.startswith("5") else "deferred"
             return outcome, f"It would be {outcome} at {last.command}: {last.reply}"
         outcome = "quarantined" if run.submission.envelope.held else "accepted"
-        count = sum(each.is_accepted for each in recipients)
+        count = sum(each.is_accepted for each in recipients) - discarded
         share = f" for {count} of {len(recipients)} recipients" if count < len(recipients) else ""
-        return outcome, f"It would be {outcome}{share}"
+        return outcome, f"It would be {outcome}{share}" + (f", and discarded for {discarded}" if discarded else "")
 
     def _exchange_steps(self, exchange: DryCommand) -> Iterator[ReportLine]:
         run, reason = self._run, f" ({exchange.refused_by})" if exchange.refused_by else ""

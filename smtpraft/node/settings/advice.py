@@ -19,6 +19,7 @@ from smtpraft.delivery.routes import Destination, RouteKind, Routes
 from smtpraft.keyfiles.files import UnusableFile
 from smtpraft.keyfiles.secrets import read_password, read_shared_secret
 from smtpraft.mail.mailbox import canonical_domain
+from smtpraft.rules.flaws import rule_flaws
 from smtpraft.runtime.addresses import Address, is_loopback, parse_address
 from smtpraft.types import NodeId
 
@@ -47,6 +48,7 @@ def advise(config: Config) -> Iterator[str]:
     yield from _senders(config)
     yield from _routes(config)
     yield from _unknown_ports(config)
+    yield from map(str, rule_flaws(config.smtp.rules))
     yield from _invisible_in_secret(config)
 
 

@@ -150,11 +150,25 @@ def _read_document(text: str, name: str, level: int) -> tuple[str, _RawDocument]
 
 def in_document(problems: Sequence[str], text: str) -> list[str]:
     """Put `document:LINE` before each of these problems of `text`, which begin with a setting's name and a colon."""
-    located = []
+    located, rule_lines = [], _rule_lines(text)
     for problem in problems[:MISTAKES_MAX]:
         section, _, key = problem.partition(":")[0].partition(".")
-        located.append(_at_value(f"{DOCUMENT}{_line_of(text, section, key)}: {problem}", DOCUMENT, text))
+        at_setting = _at_value(f"{DOCUMENT}{_line_of(text, section, key)}: {problem}", DOCUMENT, text)
+        located.append(_at_rule(at_setting, rule_lines))
     return located
+
+
+def _rule_lines(text: str) -> list[int]:
+    lines = enumerate(text.split("\n"), 1) if "rules" in text else ()
+    return [number for number, line in lines if _RULE_HEADER.match(line)]
+
+
+def _at_rule(problem: str, rule_lines: Sequence[int]) -> str:
+    """Move the problem of one rule to the line of its `[[rules]]`."""
+    found = re.match(r"(.*?):\d+(: smtp\.rules: rule #(\d+):.*)", problem, re.DOTALL)
+    if found is None or int(found[3]) > len(rule_lines):
+        return problem
+    return f"{found[1]}:{rule_lines[int(found[3]) - 1]}{found[2]}"
 
 
 def _at_value(problem: str, name: str, text: str) -> str:
@@ -263,8 +277,7 @@ class _RawSettings:
 
     def read_table(self, path: str, text: str, document: Mapping[str, object]) -> None:
         """Add the settings from `document`, which was parsed from `text`."""
-        lines = enumerate(text.split("\n"), 1) if "rules" in text else ()
-        self._rule_lines = [number for number, line in lines if _RULE_HEADER.match(line)]
+        self._rule_lines = _rule_lines(text)
         for section, content in document.items():
             if len(self.problems) > _PROBLEMS_MAX:
                 return
@@ -347,10 +360,7 @@ class _RawSettings:
 
     def at_rule(self, problem: str) -> str:
         """Move the problem of one rule to the line of its `[[rules]]`."""
-        found = re.match(r"(.*?):\d+(: smtp\.rules: rule #(\d+):.*)", problem, re.DOTALL)
-        if found is None or int(found[3]) > len(self._rule_lines):
-            return problem
-        return f"{found[1]}:{self._rule_lines[int(found[3]) - 1]}{found[2]}"
+        return _at_rule(problem, self._rule_lines)
 
     def blames(self, text: str) -> bool:
         """True if the error `text` mentions a setting whose value was unreadable and was replaced by the default."""
@@ -371,10 +381,12 @@ class _RawDocument(_RawSettings):
             self._reject(name, "the cluster stores the keys apart from the document; use `smtpraft dkim`", where)
         elif SETTINGS[name].service_level > self._level:
             self._reject(name, "a member runs a release that does not know it; finish the upgrade first", where)
-        elif key := self._later_key(name, given):
-            self._reject(name, f"a member runs a release that does not know `{key}`; finish the upgrade first", where)
         else:
             super()._set(name, given, where)
+            section, _, setting = name.partition(".")
+            if key := self._later_key(name, self.tree[section].get(setting)):  # as parsed: a list may be given as text
+                advice = "finish the upgrade first"
+                self._reject(name, f"a member runs a release that does not know `{key}`; {advice}", where)
 
     def _later_key(self, name: str, given: object) -> str:
         """Return a key in the entries of a setting that needs a higher level than the cluster's, or ""."""

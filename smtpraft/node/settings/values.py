@@ -309,11 +309,18 @@ def _rules(items: list[object]) -> list[dict[str, object]]:
     return rules
 
 
-_RULE_SYNONYMS: Final = {"from": "sender", "to": "recipient", "user": "login", "reject": "refuse", "bcc": "copy_to"}
+_RULE_SYNONYMS: Final = {
+    "from": "sender",
+    "to": "recipient",
+    "user": "login",
+    "reject": "refuse",
+    "drop": "discard",
+    "bcc": "copy_to",
+}
 
 
 def _rule_value(key: str, given: object) -> object:
-    """One value stands for a list of it. Commas part nothing: an expression may have them."""
+    """One value stands for a list of it, and so does `"a, b"`."""
     known = RuleSettings.__struct_fields__
     if key not in known:
         near = difflib.get_close_matches(_RULE_SYNONYMS.get(key, key), known, n=1)
@@ -328,14 +335,25 @@ def _rule_value(key: str, given: object) -> object:
     if takes_list and given == []:
         raise ValueError(f"`{key}` is empty; fill it or leave it out")  # or the rule would match all mail
     values = given if takes_list and isinstance(given, list) else [given]
+    if takes_list and isinstance(given, str) and _has_separators(key, given):
+        values = [each for each in given.split(",") if each.strip()] or values
     try:
-        if key in (*LIMITS, "listener", "not_listener"):
+        if key in ("discard", "tls", "not_tls"):
+            values = [_boolean(each) for each in values]
+        elif key in (*LIMITS, "listener", "not_listener"):
             values = [_number(key, each, whole=True) for each in values]
         else:
             values = [_text("smtp.rules", each).strip() for each in values]
     except ValueError as error:
         raise ValueError(f"{key}: {error}") from None
     return values if takes_list else values[0]
+
+
+def _has_separators(key: str, text: str) -> bool:
+    """True if the commas in a rule's value separate items. Expressions, quotes, fields and paths may contain some."""
+    if "header" in key:
+        return re.fullmatch(r"[\w\s,-]+", text) is not None
+    return not (text.lstrip().startswith("/") or '"' in text or (key == "skip" and "/" in text))
 
 
 _NO_RULE: Final = RuleSettings()

@@ -5,6 +5,9 @@
 
 Invariant: the fast path takes a command only if no rule acts on it. Both paths leave `Client.candidates` at MAIL, so
 Python can take over at any later command.
+
+A sender or recipient in an alias domain matches under all of its names. Only the node knows those, so they are looked
+up first. A recipient that is discarded at RCPT joins neither `rcpt_tos` nor `recipients_seen`: no other check sees it.
 """
 
 from __future__ import annotations
@@ -13,7 +16,7 @@ import asyncio
 import contextlib
 import logging
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from functools import cache, partial
 from typing import Final, TypeVar
@@ -22,14 +25,16 @@ from smtpraft.config import SmtpSettings, configured_filters
 from smtpraft.features import Feature
 from smtpraft.mail.header import COLON, SECTION_BYTES_MAX, SECTION_LINES_MAX, section_of
 from smtpraft.mail.mending import delivered_end, fields_end
+from smtpraft.recipients.confirmed import UNCERTAIN
 from smtpraft.rules.decision import RefusedByRule, RuleDecision
 from smtpraft.rules.header import header_text
 from smtpraft.rules.patterns import RELAY_NETWORKS, STRANGERS, USERS
 from smtpraft.rules.table import RuleSearch, table_of
-from smtpraft.smtp.checks.chain import CANNOT_HOLD, PASS, SmtpCheck, Verdict
+from smtpraft.smtp.checks.chain import CANNOT_HOLD, PASS, SmtpCheck, Verdict, after_lookup
 from smtpraft.smtp.command import MailArguments
 from smtpraft.smtp.completion import completion_of, header_start
 from smtpraft.smtp.grant import Grant
+from smtpraft.smtp.policy import RelayPolicy
 from smtpraft.smtp.services import Services
 from smtpraft.smtp.state import Client, Transaction
 from smtpraft.smtp.statistics import SmtpStatistics
@@ -43,15 +48,21 @@ _FROM_FIELD: Final = re.compile(rb"From" + COLON)  # `From : …` only looks lik
 _CONTINUATION: Final = re.compile(rb"(?:[ \t][^\n]*+\n)++")
 
 _T = TypeVar("_T")
+_Mains = tuple[str, ...] | None  # see `Recipients.main_addresses`
+_MainsLookup = Callable[[Callable[[_Mains], None]], None]
 
 
 class EnvelopeRules(SmtpCheck):
     """Finds a transaction's rules at MAIL, and applies them to each recipient."""
 
-    def __init__(self, settings: SmtpSettings, services: Services, statistics: SmtpStatistics) -> None:
+    def __init__(
+        self, settings: SmtpSettings, services: Services, statistics: SmtpStatistics, policy: RelayPolicy
+    ) -> None:
         super().__init__(settings, services, None)
         self.table = table_of(settings)
         self._statistics = statistics
+        self._is_local = policy.is_local
+        self._names_senders = any(rule.sender or rule.not_sender for rule in settings.rules)
         self._lists = services.lists
         self._search = RuleSearch(self.table, services.lists, settings.recipient_delimiter)
         self._acting = self.table.at_mail & ~self.table.only_removing
@@ -66,54 +77,89 @@ class EnvelopeRules(SmtpCheck):
             grant.recipient_checks.append(self._is_plain_recipient)
         return True
 
-    def _is_plain_sender(self, client: Client, sender: str) -> bool:
-        """Set `client.candidates`. True if no rule acts on the transaction as a whole."""
+    def _is_plain_sender(self, client: Client, sender: str, mains: _Mains = None) -> bool:
+        """Set `client.candidates`. True if no rule acts on the transaction as a whole.
+
+        Without `mains`, it is False for a sender that needs `_sender_lookup`.
+        """
         search = self._search
         if search.version != self._lists.version:
             search.follow_lists()
         if not (self.settings.rules or search.has_entries):
             client.candidates = 0
             return True
+        if mains is None and self._sender_lookup(sender):
+            return False
+        client.sender_mains = mains = mains or ()
         kind = USERS if client.user else RELAY_NETWORKS if client.rights.relay else STRANGERS
-        rules = search.for_client(kind, client.bare_host, client.port, client.host_name or "", client.user)
-        client.candidates = rules = rules and rules & search.for_address("sender", sender)
+        helo, has_tls = client.host_name or "", client.tls != ""
+        rules = search.for_client(kind, client.bare_host, client.port, helo, client.user, has_tls)
+        client.candidates = rules = rules and rules & search.for_address("sender", sender, *mains)
         client.unsure = search.unsure
         return not rules & (self.table.at_mail if search.unsure else self._acting)
 
     def _is_plain_recipient(self, client: Client, address: str) -> bool:
-        return not self._rules_of(client, address)
+        return not self._rules_of(client, address)  # an address that an alias domain renames is no plain mailbox
 
-    def _rules_of(self, client: Client, recipient: str) -> int:
+    def _rules_of(self, client: Client, *names: str) -> int:
         search, rules = self._search, client.candidates & self.table.at_rcpt
         if search.version != self._lists.version:
             search.follow_lists()
-        return rules and rules & search.for_address("recipient", recipient)
+        return rules and rules & search.for_address("recipient", *names)
+
+    def mains_lookup(self, client: Client, key: tuple[str, str]) -> _MainsLookup | None:
+        """Return the lookup whose result `recipient` needs, or None if the recipient has no further name."""
+        return self._lookup(self.address_of(key)) if client.candidates & self.table.at_rcpt else None
+
+    def _sender_lookup(self, sender: str) -> _MainsLookup | None:
+        if self._search.version != self._lists.version:
+            self._search.follow_lists()
+        return self._lookup(sender) if sender and (self._names_senders or self._search.has_entries) else None
+
+    def _lookup(self, address: str) -> _MainsLookup | None:
+        recipients, domain = self.services.people.recipients, address.rpartition("@")[2]
+        if recipients is None or not (self._is_local(domain) and recipients.is_needed):
+            return None
+        return None if recipients.is_main_domain(domain) else partial(recipients.main_addresses, address)
 
     def mail(self, client: Client, envelope: Transaction, arguments: MailArguments) -> Verdict:
         sender = arguments.path.address
-        is_plain = self._is_plain_sender(client, sender)
+        if lookup := self._sender_lookup(sender):
+            return after_lookup(lookup, partial(self._mail, client, envelope, sender))
+        return self._mail(client, envelope, sender, ())
+
+    def _mail(self, client: Client, envelope: Transaction, sender: str, mains: _Mains) -> str:
+        if mains is None:
+            return UNCERTAIN.refusal
+        is_plain = self._is_plain_sender(client, sender, mains)
         if client.user and client.candidates & self.table.at_dot & self.table.having["set_sender"]:
             envelope.is_sender_open = True
         if is_plain:
             return PASS
         decision = self.decision(client, envelope, sender)
-        envelope.skips = self._filters  # if a refusal waits for RCPT, no filter may answer before it
+        envelope.skips = self._filters  # if a refusal or a discard waits for RCPT, no filter may answer before it
         with contextlib.suppress(RefusedByRule):
             self.check(client, decision)
             envelope.rewritten_sender = decision.sender()
-            envelope.skips = decision.skips()
+            if not decision.matched & self.table.having["discard"]:
+                envelope.skips = decision.skips()
         return PASS
 
-    def recipient(self, client: Client, envelope: Transaction, key: tuple[str, str]) -> str:
-        """Return the refusal of a recipient, or set what its lookup and its checks need. It runs before those."""
+    def recipient(self, client: Client, envelope: Transaction, key: tuple[str, str], mains: _Mains) -> str:
+        """Return the refusal of a recipient, discard it, or set what its lookup and its checks need."""
+        if mains is None:
+            return UNCERTAIN.refusal
         address = self.address_of(key)
-        own = self._rules_of(client, address)
+        own = self._rules_of(client, address, *mains)
         if not own and envelope.decision is None:
             return PASS
         decision = self.decision(client, envelope)
-        decision.recipients[address] = own
+        decision.recipients[address], decision.mains[address] = own, mains
         try:
             self.check(client, decision, own)
+            if name := decision.discarder(own):
+                self.discard(envelope, [key], name)
+                return PASS
             decision.sender()
             envelope.redirected_to = decision.target(address)
         except RefusedByRule as refused:
@@ -136,7 +182,15 @@ class EnvelopeRules(SmtpCheck):
         if envelope.decision is None:
             matched, sender = client.candidates & self.table.at_mail, envelope.written_sender or sender
             envelope.decision = RuleDecision(self.table, matched, sender, is_stranger=not client.rights.relay)
+            envelope.decision.mains[sender] = client.sender_mains
         return envelope.decision
+
+    def discard(self, envelope: Transaction, keys: Iterable[tuple[str, str]], name: str) -> None:
+        """Note that the rule `name` drops these recipients."""
+        if not isinstance(envelope.discarded, dict):
+            envelope.discarded = {}
+        envelope.discarded.update(dict.fromkeys(keys, name))
+        self.note(envelope)
 
     def check(self, client: Client, decision: RuleDecision, own: int = 0) -> None:
         """Raise RefusedByRule if a rule refuses. A list that was missing at MAIL counts as missing still."""
@@ -193,11 +247,11 @@ class _RulesAtDot(SmtpCheck):
 
 
 class MessageRules(_RulesAtDot):
-    """Matches the rules with `header` or `dmarc`, on the message as the client has sent it."""
+    """Matches the rules with `header`, `dmarc` or `spf`, on the message as the client has sent it."""
 
     def __init__(self, rules: EnvelopeRules) -> None:
         super().__init__(rules)
-        self._without_failure = self._table.for_dmarc("")
+        self._unchecked = self._table.for_dmarc("") & self._table.for_spf("")
         self._removing = self._table.at_mail & self._table.only_removing
 
     def allows_fast_path(self, grant: Grant) -> bool:
@@ -206,7 +260,7 @@ class MessageRules(_RulesAtDot):
         return True
 
     def _is_plain(self, client: Client, content: list[bytes]) -> bool:
-        rules, removing = client.candidates & self._without_failure, client.candidates & self._removing
+        rules, removing = client.candidates & self._unchecked, client.candidates & self._removing
         if not (rules or removing):
             return True
         section, start = _header_of(client, content)
@@ -218,9 +272,11 @@ class MessageRules(_RulesAtDot):
         return not (removing and removing & self._table.removals.text_hits(text))
 
     def message(self, client: Client, envelope: Transaction) -> Verdict:
-        table, rules = self._table, client.candidates & self._without_failure
-        if envelope.dmarc or "dmarc=temperror" in envelope.sender_results:
-            rules = client.candidates & table.for_dmarc(envelope.dmarc or None)
+        table, rules = self._table, client.candidates & self._unchecked
+        envelope.is_discarded = not envelope.rcpt_tos
+        if envelope.dmarc or envelope.spf:
+            policy = envelope.dmarc or (None if "dmarc=temperror" in envelope.sender_results else "")
+            rules = client.candidates & table.for_dmarc(policy) & table.for_spf(envelope.spf)
         if not rules:
             return PASS
         reads_header = rules & table.conditions["header"].users
@@ -239,8 +295,12 @@ class MessageRules(_RulesAtDot):
             decision.matched |= matched
             decision.header = text
             self._rules.check(client, decision)
-            envelope.skips |= decision.skips()
-            self._rules.note(envelope)
+            if name := decision.discarder():
+                envelope.is_discarded = True
+                self._rules.discard(envelope, sorted(envelope.recipients_seen), name)
+            else:
+                envelope.skips |= decision.skips()
+                self._rules.note(envelope)
         return PASS
 
 
@@ -255,6 +315,8 @@ class RuleEdits(_RulesAtDot):
         return True  # it has nothing to do within the terms of the other two checks
 
     def message(self, client: Client, envelope: Transaction) -> Verdict:
+        if envelope.discarded:
+            envelope.trace = envelope.trace or self._next_trace()
         if envelope.is_discarded or (envelope.decision is None and not client.candidates & self._table.at_mail):
             return PASS
         decision = self._rules.decision(client, envelope)

@@ -167,12 +167,16 @@ class ExternalFilters(SmtpCheck):
 
     async def first_half(self, client: Client, envelope: Transaction) -> str:
         """Run the built-in filters on a message. Their changes follow with those of the others, in `message`."""
+        if not envelope.rcpt_tos:
+            return PASS  # rules discard all recipients
         conversation = _conversation_of(client)
         conversation.drop_message_at_end(envelope)
         result, _ = await self._ask_about_message(conversation, envelope, is_first_half=True)
         return result.refusal
 
     async def message(self, client: Client, envelope: Transaction) -> str:
+        if envelope.is_discarded:
+            return PASS
         conversation = _conversation_of(client)
         self._skip(conversation, envelope.skips)
         if any(self._kinds[index] is FilterKind.MILTER for index in self._remaining(conversation)):
@@ -249,6 +253,7 @@ class ExternalFilters(SmtpCheck):
             envelope.content_blocks,
         )
         envelope.dmarc, envelope.sender_results = result.failed_policy, result.sender_results
+        envelope.spf = result.sender_results.partition(" ")[0].removeprefix("spf=")
         return result, head
 
     async def _ask(
@@ -351,7 +356,7 @@ class ExternalFilters(SmtpCheck):
 
 
 class SenderStage(SmtpCheck):
-    """Runs the sender checks of a message ahead of its milters, so that a check between them has `envelope.dmarc`."""
+    """Runs the sender checks of a message ahead of its milters, so that a check between them has their results."""
 
     is_external = True
 

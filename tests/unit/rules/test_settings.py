@@ -11,9 +11,12 @@ from smtpraft.cli.provision.text import settings_text
 from smtpraft.cli.settings.edits import with_items, with_value, without_items
 from smtpraft.config import Config, ConfigError, RuleSettings, SmtpSettings
 from smtpraft.delivery.routes import Routes
+from smtpraft.features import Feature
 from smtpraft.node.settings.advice import advise
 from smtpraft.node.settings.loading import load, with_document
 from smtpraft.node.settings.reload import prepare_service
+from smtpraft.rules import expressions
+from smtpraft.rules.flaws import new_flaws, rule_flaws
 from smtpraft.rules.rule import RULES_MAX, rule_problems
 from smtpraft.rules.table import table_of
 from smtpraft.service import editing
@@ -72,6 +75,12 @@ def rules_of(text: str) -> list[RuleSettings]:
         ("sender = '/(.+)@/'\nset_sender = '\\2@b.example'", "have this group"),
         ("sender = '/(.+)@/'\nset_sender = '$1@b.example'", "write a group as"),
         ('copy_to = "archive"', "write an address"),
+        ("discard = true", "add a condition"),
+        ('tls = false\ndiscard = true\ncopy_to = "a@b.example"', "cannot go with `copy_to`"),
+        ('tls = "1.3"' + HOLD, "neither true nor false"),
+        ('spf = "fail"' + HOLD, "needs smtp.sender_checks"),
+        ('spf = "temperror"' + HOLD, "no condition on SPF holds"),
+        ('recipient = "a@"\nspf = "fail"' + HOLD, "or `spf`"),
     ],
 )
 def test_an_error_names_its_rule_its_line_and_the_remedy(rule: str, problem: str) -> None:
@@ -101,6 +110,79 @@ def test_a_port_without_a_listener_gets_a_warning() -> None:
     config = with_document(Config(), "[[rules]]\nlistener = [2525, 588]" + HOLD)
     [warning] = (each for each in advise(config) if each.startswith("smtp.rules"))
     assert "rule #1 names port 588" in warning
+
+
+@pytest.mark.parametrize(
+    ("rule", "flaw", "is_certain"),
+    [
+        ("header = '/^From:(.*)/'\nadd_header = 'X-Was: \\1'", r"\1 stays as it is written", True),
+        ("sender = '/(.+)@/'\nrefuse = '550 not you, $1'", "$1 stays as it is written", True),
+        ('add_header = "Subject: [ext]"', "gets a second one", True),
+        ('add_header = "reply-to: a@b.example"', "gets a second one", False),
+        (r'header = "/\bpills/"' + HOLD, "use single quotes", True),
+        (r"header = '/\bжизнь/'" + HOLD, "only the letters of ASCII", True),
+        (r"header = '/\pL{50}/'" + HOLD, "matches bytes", True),
+        ("header = '/[я-д]/'" + HOLD, "matches bytes", True),
+        ("sender = '/@bücher/'" + HOLD, "Punycode", True),
+        ('sender = "a@"\nnot_sender = "a@, b@"' + HOLD, "matches no mail", True),
+        ('client = "strangers"\nlogin = "a@"' + HOLD, "matches no mail", True),
+        ('client = "users"\nnot_spf = "pass"' + HOLD, "matches no mail", True),
+        ('not_client = "users, relay_networks"\nset_sender = "a@b.example"', "never on strangers", True),
+        ('sender = "a@"\nrefuse = "550 no"\ncopy_to = "a@b.example"', "overrides `copy_to`", True),
+        ('refuse = "550 no"', "refuses all mail", False),
+    ],
+)
+def test_a_flawed_rule_loads_with_a_warning_and_is_refused_only_if_new(rule: str, flaw: str, is_certain: bool) -> None:
+    config = with_document(Config(), f"[smtp]\nsender_checks = true\n{FIRST}[[rules]]\n{rule}\n")
+    [warning] = (each for each in advise(config) if each.startswith("smtp.rules"))
+    assert warning.startswith("smtp.rules: rule #2: ")
+    assert flaw in warning
+    rules = config.smtp.rules
+    assert new_flaws(rules[:1], rules) == [warning] * is_certain
+    assert new_flaws(rules[1:], rules) == []
+
+
+@pytest.mark.parametrize(
+    "rule",
+    [
+        'add_header = "Subject: x"\nremove_headers = "subject"',
+        'add_header = "Message-ID: <a@b>"\nnot_header = "Message-ID"',
+        'add_header = "Content-Type: text/plain"\n[[rules]]\nremove_headers = "/^Content-/"',
+        'sender = "a@"\nrefuse = "550 that costs $1"',
+        "sender = '/^jürgen@|^jörg@/'" + HOLD,
+    ],
+)
+def test_a_rule_that_works_gets_no_warning(rule: str) -> None:
+    assert list(rule_flaws(rules_of(f"[[rules]]\n{rule}\n"))) == []
+
+
+def test_the_manual_has_no_flawed_rule() -> None:
+    texts = re.findall(r"```toml\n(.*?)```", (ROOT / "docs/rules.md").read_text(), re.DOTALL)
+    assert [list(rule_flaws(rules_of(text))) for text in texts] == [[], []]
+
+
+def test_commas_separate_patterns_unless_they_may_belong_to_one() -> None:
+    text = """sender = "a@x.example, @y.example,"\nlistener = "25,587"\nremove_headers = "X-A, X-B"
+    header = "Subject: a, b"\nnot_sender = '"a,b"@x.example'\nhelo = '/a{1,2}/'\nadd_header = "X: a, b"
+    """
+    [rule] = rules_of(f"[[rules]]\n{text}")
+    assert (rule.sender, rule.listener) == (["a@x.example", "@y.example"], [25, 587])
+    assert rule.remove_headers == ["X-A", "X-B"]
+    assert [len(each) for each in (rule.header, rule.not_sender, rule.helo, rule.add_header)] == [1] * 4
+
+
+@pytest.mark.parametrize("rule", ["tls = true" + HOLD, 'sender = "a@"\ndiscard = true', 'not_spf = "pass"' + HOLD])
+def test_a_document_has_the_newer_keys_only_once_all_members_know_them(rule: str) -> None:
+    text = f"[smtp]\nsender_checks = true\n{FIRST}[[rules]]\n{rule}\n"
+    assert with_document(Config(), text, level=Feature.RULE_ADDITIONS).smtp.rules[0] == RULE
+    with pytest.raises(ConfigError, match="finish the upgrade first"):
+        with_document(Config(), text, level=Feature.RULE_ADDITIONS - 1)
+
+
+def test_patterns_about_text_that_fitted_as_bytes_still_load(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(expressions, "TABLE_SIZE_MAX", 1000)
+    rules = rules_of(("[[rules]]\nheader = '/\\pL/'" + HOLD + "\n") * 2)
+    assert [(flaw.number, "too many" in flaw.text) for flaw in rule_flaws(rules)] == [(2, True)]
 
 
 def test_a_table_has_a_limit() -> None:

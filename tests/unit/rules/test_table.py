@@ -31,9 +31,11 @@ PATTERNS: dict[str, tuple[list[Any], list[Any]]] = {
     "recipient": (["ju\u0308rgen@xn--bcher-kva.example", "@bücher.example", "/^j.rgen@xn--/", "list:in"], ["j@"]),
     "header": (
         ["subject", "X-Flag: yes", r"/^Subject: cheap\spills . now$/", "/^x-flag:/", r"/[\x80-\xff]/", "/=C3/"],
-        ["Flag", "X-Flag: y", "/Jürgen/", r"/now\s+X/", "/(?s)now.X/", "/now[^a]X/", "/(?-i)subject/", "/^$/"],
+        ["Flag", "X-Flag: y", "/Jurgen/", r"/now\s+X/", "/(?s)now.X/", "/now[^a]X/", "/(?-i)subject/", "/^$/"],
     ),
     "dmarc": (["reject"], ["quarantine", "none"]),
+    "spf": (["fail"], ["pass", "softfail", "none"]),
+    "tls": ([True], [False]),
 }
 """For each condition, patterns that match the mail of `matching`, and patterns that do not."""
 
@@ -41,10 +43,10 @@ PATTERNS: dict[str, tuple[list[Any], list[Any]]] = {
 def matching(conditions: list[dict[str, Any]]) -> list[bool]:
     table = RuleTable([RuleSettings(quarantine=True, **each) for each in conditions])
     search = RuleSearch(table, LISTS, "+")
-    rules = search.for_client("users", "192.0.2.7", 587, "PC.example.org.", "ann@example.org")
+    rules = search.for_client("users", "192.0.2.7", 587, "PC.example.org.", "ann@example.org", True)
     rules &= search.for_address("sender", '"Ann+Shop"@Mail.Example.org')
     at_rcpt = table.at_rcpt & search.for_address("recipient", "JÜRGEN@Bücher.example")
-    at_dot = table.for_dmarc("reject") & table.for_header(header_text(HEADER))
+    at_dot = table.for_dmarc("reject") & table.for_spf("fail") & table.for_header(header_text(HEADER))
     names = {rule.name for rule in table.rules_in(rules & (table.at_mail | at_rcpt | at_dot))}
     return [f"#{number}" in names for number in range(1, len(conditions) + 1)]
 
@@ -59,7 +61,7 @@ def test_a_rule_matches_if_each_condition_has_a_match_and_no_negative_one_has(mo
     monkeypatch.setattr(expressions, "SET_SIZE_MAX", 300)
     random, rules, expected = Random(1), [], []
     for _ in range(400):
-        left_out = random.choice((["recipient"], ["header", "dmarc"]))
+        left_out = random.choice((["recipient"], ["header", "dmarc", "spf"]))
         keys = [(prefix, name) for name in PATTERNS if name not in left_out for prefix in ("", "not_")]
         rule, holds = {}, True
         for prefix, name in random.sample(keys, random.randrange(4)):
@@ -75,6 +77,38 @@ def test_an_unknown_dmarc_result_matches_neither_form() -> None:
     table = RuleTable([RuleSettings(quarantine=True, **{key: ["reject"]}) for key in ("dmarc", "not_dmarc")])
     found = [[rule.name for rule in table.rules_in(table.for_dmarc(each))] for each in ("reject", "", None)]
     assert found == [["#1"], ["#2"], []]
+
+
+def test_an_unknown_spf_result_matches_neither_form() -> None:
+    table = RuleTable([RuleSettings(quarantine=True, **{key: ["pass"]}) for key in ("spf", "not_spf")])
+    found = [[rule.name for rule in table.rules_in(table.for_spf(each))] for each in ("pass", "none", "temperror", "")]
+    assert found == [["#1"], ["#2"], [], []]
+
+
+@pytest.mark.parametrize(
+    ("pattern", "subject", "matches"),
+    [
+        ("/^Subject:.*[д-я]/", "Grüße aus dem Café".encode(), False),
+        ("/^Subject:.*[д-я]/", "ДА".encode(), True),
+        ("/^Subject:.*[д-я]/", b"=?KOI8-R?Q?=C4=C1?=", True),
+        ("/^Subject:.*[д-я]/", b"".join(b"=?x%d?q?a?= " % n for n in range(99)) + b"=?windows-1251?b?5OA=?=", True),
+        (r"/^Subject:.*\p{Greek}/", b"=?utf-8?b?zg==?=\r\n =?utf-8?b?sQ==?=", True),
+        (r"/^Subject:.*\p{Greek}/", b"alpha", False),
+        ("/^Subject:.*é$/", b"\xff =?iso-8859-1?q?caf=C9?=", True),
+        ("Subject: Grüße", b"=?utf-8?q?Gr=C3=BC=C3=9Fe?=", True),
+        ("/^X-Forged: é/", b"=?utf-8?q?=0AX-Forged:_=C3=A9?=", False),
+        ("/^Subject: cafe/", b"=?utf-8?q?cafe?=", False),
+        (r"/\xc3\xa9/", "é".encode(), True),
+        (r"/\\p|koi8-r/", b"=?koi8-r?q?a?=", True),
+        ("/[я-д]/", "я".encode(), True),  # valid only for bytes
+    ],
+)
+def test_a_pattern_about_text_matches_the_decoded_field(pattern: str, subject: bytes, matches: bool) -> None:
+    table = RuleTable([RuleSettings(header=[pattern], quarantine=True), RuleSettings(remove_headers=[pattern])])
+    section = b"To: a@b\r\nSubject: %b\r\n" % subject
+    assert bool(table.at_dot & table.for_header(header_text(section))) is matches
+    edited = RuleDecision(table, table.only_removing, "", is_stranger=True).edited(section)
+    assert edited == (b"To: a@b\r\n" if matches else section)
 
 
 def test_expressions_that_a_crafted_header_makes_slow_leave_the_loop_sooner() -> None:

@@ -7,9 +7,12 @@ import threading
 from typing import Any
 
 import pytest
+from msgspec import msgpack
 
 from smtpraft.cluster.base.level import LEVEL
 from smtpraft.config import Config, RuleSettings
+from smtpraft.errors import NotReplicated
+from smtpraft.history.refusals import RefusedMail
 from smtpraft.mail.header import fields, section_of
 from smtpraft.mail.mending import mended
 from smtpraft.node.settings.loading import with_document
@@ -287,3 +290,75 @@ async def test_a_stranger_cannot_continue_an_added_field_or_have_it_turn_text_in
     assert delivered_header(peer).count(b"X-External: yes\r\n") == 1
     assert b"Subject: hello\r\n" not in delivered_header(peer)
     assert peer.accepted[0][1].endswith(LETTER)
+
+
+def history_of(peer: Peer) -> list[tuple[str, str, list[str]]]:
+    """Return a list that gets the code, the rule and the recipients of each record for the history."""
+    records = []
+
+    def record(encoded: bytes) -> None:
+        refusal = msgpack.decode(encoded, type=RefusedMail)
+        records.append((refusal.reply[:3], refusal.rule, refusal.recipients))
+
+    object.__setattr__(peer.server.host.services, "record_refusal", record)
+    return records
+
+
+async def test_a_discard_drops_only_its_recipients_and_is_recorded_with_the_250() -> None:
+    rules = ('name = "void", recipient = "void@", discard = true', 'recipient = "void@", copy_to = "log@far.example"')
+    peer = await greeted(*rules, people=People())
+    history, void = history_of(peer), "void@mx.test"
+    assert await send(peer, "joe@far.example", ANN, void, void) == [250, 250, 250, 250, 354, 250]
+    assert await send(peer, "joe@far.example", void) == TAKEN
+    assert peer.output.endswith(b"250 2.0.0 Ok\r\n")
+    await peer.say(b"MAIL FROM:<>\r\nRCPT TO:<void@mx.test>\r\nBDAT 2 LAST\r\n\r\n")
+    assert [mail.recipients for mail, _ in peer.accepted] == [(ANN,)]
+    assert history == [("250", "rule void", [void])] * 3
+    peer.answer = NotReplicated
+    assert await send(peer, "joe@far.example", void, ANN) == [250, 250, 250, 354, 451]
+    assert history[3:] == [("451", "cluster", [ANN, void])]
+
+
+@pytest.mark.parametrize("condition", ['sender = "joe@"', 'header = "Subject: hello"'])
+async def test_a_discard_takes_the_whole_message_unless_a_rule_refuses_it(condition: str) -> None:
+    rules = (f"{condition}, discard = true", f'header = "X-Spam", {NO}', 'copy_to = "a@far.example"')
+    peer = await greeted(*rules)
+    history = history_of(peer)
+    assert await send(peer, "joe@far.example", ANN, "bob@mx.test") == [250, 250, 250, 354, 250]
+    assert await send(peer, content=b"X-Spam: 1\r\n" + LETTER) == [250, 250, 354, 550]
+    assert history == [("250", "rule #1", [ANN, "bob@mx.test"]), ("550", "rule #2", [ANN])]
+    assert not peer.accepted
+
+
+async def test_a_discard_allows_no_relaying_and_waits_for_its_list() -> None:
+    peer = await greeted('not_sender = "list:gone", discard = true', host=STRANGER)
+    assert [code // 100 for code in await send(peer, "joe@far.example", "a@far.example", ANN)] == [2, 5, 4]
+
+
+async def test_a_rule_asks_for_tls() -> None:
+    peer = await greeted('tls = false, refuse = "530 5.7.0 use STARTTLS"')
+    assert await send(peer) == [250, 530]
+    peer.session.session.tls = "TLSv1.3 some cipher"
+    assert await send(peer) == TAKEN
+    assert peer.server.statistics.messages_in_lane == (peer.server.host.front is not None)
+
+
+@pytest.mark.parametrize("later", [False, True])
+async def test_an_address_in_an_alias_domain_matches_under_both_names(later: bool) -> None:
+    people = People(later)
+    people.alias_domains["old.test"] = "mx.test"
+    people.aliases["ann@old.test"] = RecipientAnswer(addresses=(ANN,))
+    rules = (
+        f'recipient = "all@mx.test", {NO}',
+        f'sender = "boss@mx.test", {NO}',
+        f'recipient = "@old.test", not_recipient = "{ANN}", {NO}',
+        r"recipient = '/^(.+)@mx\.test$/', copy_to = '\1@archive.example'",
+    )
+    peer = await greeted(*rules, people=people, host=STRANGER, local_domains=["old.test"])
+    assert await send(peer, "joe@far.example", "all@old.test", "bob@old.test") == [250, 550, 550]
+    assert await send(peer, "boss@old.test") == [250, 550]
+    assert await send(peer, "joe@far.example", "ann@old.test") == TAKEN
+    assert peer.accepted[0][0].recipients == (ANN, "ann@archive.example")
+    people.unavailable = True
+    assert await send(peer, "joe@far.example", "all@old.test") == [250, 451]
+    assert await send(peer, "boss@old.test") == [451]

@@ -86,3 +86,14 @@ def test_a_bad_question_names_its_mistake(explain: Explain, words: list[str], er
     status, output = explain(*words)
     assert status == 64
     assert error in output
+
+
+def test_spf_tls_and_a_discard_are_explained(explain: Explain, tmp_path: Path) -> None:
+    with (tmp_path / "node.toml").open("a") as file:
+        file.write('[[rules]]\nnot_spf = "pass"\ndiscard = true\n')
+        file.write('[[rules]]\nrecipient = "void@"\ntls = false\ndiscard = true\n')
+    assert "It would get 250, and be discarded" in explain("--spf", "fail")[1]
+    assert "would be accepted" in explain("--spf", "fail", client="::1")[1]
+    output = explain("--spf", "pass", "--no-tls", "--to", "void@shop.test")[1]
+    assert "discard void@shop.test by rule #4" in output
+    assert "accepted for 1 of 2 recipients, and discarded for 1" in output

@@ -1,0 +1,41 @@
+"""What `smtpraft list import` makes of a line."""
+
+from __future__ import annotations
+
+import pytest
+
+from smtpraft.cli.people.lists import read_entries
+
+A, B = "a@x.example", "b@y.example"
+
+
+@pytest.mark.parametrize(
+    ("line", "keys", "comment"),
+    [
+        (f"{A}; {B};", [A, B], ""),
+        (f"{A},{B} # both", [A, B], "both"),
+        ("x.example;\t.y.example", ["@x.example", ".y.example"], ""),
+        ("192.0.2.1, 2001:db8::/32", ["192.0.2.1", "2001:db8::/32"], ""),
+        ("0.0.0.0\tx.example y.example # ads", ["@x.example", "@y.example"], "ads"),
+        ("127.0.0.1 x.example", ["@x.example"], ""),
+        ("127.0.0.1 localhost", ["127.0.0.1"], "localhost"),
+        ("192.0.2.0/24 ; SBL123", ["192.0.2.0/24"], "SBL123"),
+        (f"{A}; reported by {B}", [A], f"reported by {B}"),
+        (f"{A} # {B}", [A], B),
+        ('"a,b"@x.example', ["a,b@x.example"], ""),
+    ],
+)
+def test_all_entries_of_a_line_are_taken(line: str, keys: list[str], comment: str) -> None:
+    rows, left_out, doubts = read_entries(line, "block")
+    assert [(row.key, *row.values) for row in rows] == [(key, comment) for key in keys]
+    assert left_out == doubts == []
+
+
+@pytest.mark.parametrize(
+    "line",
+    [f"{A} ; {B}", f"{A}; {B}; ?", f"{A}; Bob <{B}>", "192.0.2.1; y.example", "x.example y.example", "::1 y.example"],
+)
+def test_a_comment_that_may_be_an_entry_stays_a_comment_and_is_named(line: str) -> None:
+    [row], left_out, [doubt] = read_entries(line, "allow")
+    assert (line.startswith(row.name), left_out) == (True, [])
+    assert "y.example is taken for a comment" in doubt
