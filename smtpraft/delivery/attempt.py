@@ -99,7 +99,7 @@ class Answer(NamedTuple):
     """The command that was answered, such as `RCPT TO`, or the step that we took."""
     concern: Concern = Concern.MESSAGE
     reports: bool = False
-    """True if the next server will notify the sender itself."""
+    """True if the next server will notify the sender of the delivery."""
     peer: RemoteHost | None = None
     """The server that gave the answer, as an attempt may talk to several. None means the attempt's last server."""
     no_way_out: bool = False

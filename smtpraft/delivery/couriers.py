@@ -23,6 +23,7 @@ from smtpraft.delivery.destination import DestinationQueue, FailureEffect, Job
 from smtpraft.delivery.discard import DISCARDED
 from smtpraft.delivery.maildir import Deposit, MaildirWriter, mailbox_path
 from smtpraft.delivery.outcomes import DeliveryMetrics
+from smtpraft.delivery.smtp.sendas import SenderRewriter
 from smtpraft.delivery.tls.client import TlsClient
 from smtpraft.runtime.sandbox import Sandbox, StepFailed
 from smtpraft.spool.types import MessageInfo, MessageNotFound, Recipient
@@ -49,6 +50,7 @@ class WorkSource(Protocol):
     tls: TlsClient
     sandbox: Sandbox
     sign_again: SignAgain | None
+    rewriter: SenderRewriter
     draining: bool
     """True once no new attempt may begin."""
     taken_ahead: int

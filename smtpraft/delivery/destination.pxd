@@ -27,7 +27,7 @@ cdef class DestinationQueue:
     cdef readonly list idle
     cdef public Py_ssize_t loaded, rehearsing, slots, connections, detours, messages_per_connection, strikes
     cdef public long long overdue_mark, transactions
-    cdef public bint suspended, blocked
+    cdef public bint suspended, blocked, rewrites
     cdef object _turn_at, _probe_s, _probe_s_min, _jitter
     cdef Py_ssize_t _connections_max, _crowded_at
     cdef double _crowded_until

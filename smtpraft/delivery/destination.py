@@ -80,6 +80,8 @@ class DestinationQueue:
         """
         self.destination = destination
         self.transport_name: str = destination.transport.value
+        self.rewrites = destination.send_as != ""
+        """True if the route changes every message, so that none takes the fast path."""
         self.servers: ServerSet = servers or servers_of(destination)
         """The servers to connect to, for SMTP and LMTP."""
         self.memory = MessageMemory(budget or ByteBudget(ALL_BYTES_MAX))

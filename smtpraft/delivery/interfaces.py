@@ -75,6 +75,9 @@ class QueueSigner(Protocol):
     async def signed(self, notification: bytes, time_s: float) -> bytes:
         """Return a notification with the signatures of its author's domain, if that has keys."""
 
+    async def signed_for(self, domain: str, message: Sequence[bytes], time_s: float) -> Sequence[bytes]:
+        """Return a message whose header is mended, with the signatures of `domain`, if that has keys."""
+
     async def signed_again(self, original: Sequence[bytes], converted: Sequence[bytes]) -> Sequence[bytes]:
         """Return `converted` with a new signature in place of each valid one of ours that `original` has."""
 

@@ -83,6 +83,19 @@ class DeliverySigner:
             log.exception("a notification goes unsigned")
             return notification
 
+    async def signed_for(self, domain: str, message: Sequence[bytes], time_s: float) -> Sequence[bytes]:
+        """Return a message whose header is mended, with the signatures of `domain`, if that has keys."""
+        signer = self._signer
+        keys = signer.keys_for(domain)
+        if not keys:
+            return message
+        try:
+            fields = await self._signatures(signer, keys, int(time_s), message)
+        except Exception:
+            log.exception("a message with a route's address goes unsigned")
+            return message
+        return [b"".join([*fields, message[0]]), *message[1:]]
+
     async def signed_again(self, original: Sequence[bytes], converted: Sequence[bytes]) -> Sequence[bytes]:
         """Return `converted` with a new signature in place of each valid one of ours that `original` has.
 
@@ -101,9 +114,7 @@ class DeliverySigner:
             ]
             if not ours:
                 return converted
-            keys, time_s = [draft.key for _, draft in ours], ours[0][1].time_s
-            reply = await self._sandbox.run(signature_drafts, (keys, time_s), converted)
-            renewed = await self._completed(signer, msgpack.decode(b"".join(reply), type=list[Draft]))
+            renewed = await self._signatures(signer, [draft.key for _, draft in ours], ours[0][1].time_s, converted)
         except Exception:
             log.exception("a converted message is not signed again")
             return converted
@@ -112,6 +123,12 @@ class DeliverySigner:
         for (old, _), new in zip(ours, renewed, strict=True):
             first = first.replace(old, new, 1)
         return [first, *converted[count:]]
+
+    async def _signatures(
+        self, signer: Signer, keys: list[KeyName], time_s: int, message: Sequence[bytes]
+    ) -> list[bytes]:
+        reply = await self._sandbox.run(signature_drafts, (keys, time_s), message)
+        return await self._completed(signer, msgpack.decode(b"".join(reply), type=list[Draft]))
 
     async def _completed(self, signer: Signer, found: Sequence[Draft]) -> list[bytes]:
         loop = asyncio.get_running_loop()

@@ -408,12 +408,12 @@ class EnvelopePlan:
     answer until the reply to the final dot: only that reply can mean delivery.
     """
 
-    __slots__ = ("_answers", "_asked", "_passes_dsn", "all_refused", "commands")
+    __slots__ = ("_answers", "_asked", "_passed_dsn", "all_refused", "commands")
 
     def __init__(self, transaction: OutgoingMail, form: Form, extensions: Extensions, peer: str) -> None:
         self._answers: list[Answer | None] = [None] * len(transaction.recipients)
         self._asked: list[int] = []
-        self._passes_dsn = extensions.dsn and transaction.dsn is not None
+        self._passed_dsn = transaction.dsn if extensions.dsn else None
         self.commands: list[bytes] = []
         self.all_refused = False
         """True if the server explicitly refused every RCPT."""
@@ -496,8 +496,11 @@ class EnvelopePlan:
         """Return all answers, in the order of the transaction's recipients."""
         answers = [answer for answer in self._answers if answer is not None]
         assert len(answers) == len(self._answers), "a recipient was accepted and never settled"
-        if self._passes_dsn:
-            return [answer._replace(reports=answer.verdict is Verdict.DELIVERED) for answer in answers]
+        if (dsn := self._passed_dsn) is not None:
+            return [
+                answer._replace(reports=answer.verdict is Verdict.DELIVERED and "SUCCESS" in dsn.notify(place))
+                for place, answer in enumerate(answers)
+            ]
         return answers
 
 

@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Collection, Sequence
+from collections.abc import Awaitable, Collection, Mapping, Sequence
 from functools import partial
 from typing import Final
 
 from smtpraft.delivery.attempt import (
     NO_HOST,
     Abandoned,
+    Answer,
     Concern,
     DestinationFailed,
     OutgoingMail,
@@ -26,9 +27,11 @@ from smtpraft.delivery.content.text import MailText, examined
 from smtpraft.delivery.couriers import INTERNAL_ERROR, Answered, WorkSource
 from smtpraft.delivery.destination import DestinationQueue, FailureEffect, Job
 from smtpraft.delivery.internet.sites import SiteFull
+from smtpraft.delivery.smtp import sendas
 from smtpraft.delivery.smtp.blame import Course, Failure
 from smtpraft.delivery.smtp.client import RECIPIENTS_PER_TRANSACTION, SmtpConnection, Stage
 from smtpraft.delivery.smtp.pipeline import Attempt, Pipeline, is_simple
+from smtpraft.delivery.smtp.providers import unless_for_account
 from smtpraft.delivery.smtp.session import Server, Timeouts
 from smtpraft.runtime.sandbox import StepFailed
 from smtpraft.spool.types import DsnRequest, MessageInfo, MessageNotFound, Recipient
@@ -240,6 +243,17 @@ class SmtpCourier:
     ) -> None:
         """Move recipients from `pending` to `answered`, at as many servers as `blame` allows."""
         queue = self._queue
+        if queue.rewrites:
+            rewriter, address = self._source.rewriter, queue.destination.send_as
+            addresses = (recipient.address for recipient in info.recipients)
+            _settle(sendas.loops(info.sender, addresses, info.dsn, address), pending, answered)
+            rewritten = await rewriter.content(info, content, address) if pending else None
+            if rewritten is None:
+                answered += [(recipient, sendas.HEADER_TOO_LONG) for recipient in pending]
+                pending.clear()
+                await asyncio.sleep(0)  # thousands of such messages may be due
+                return
+            info, content = rewriter.envelope(info, content, address), rewritten
         if queue.evidence.has_failures and begun is None and info.forwarded is None:
             refusal = queue.evidence.refusal_of(info.sender, self._loop.time())
             if refusal is not None:
@@ -301,7 +315,7 @@ class SmtpCourier:
                 answers = await connection.send(transaction)
             else:
                 answers, begun = await connection.send(transaction, begun.stage, begun.unsent), None
-            answers = [answer._replace(peer=self._peer) for answer in answers]
+            answers = [unless_for_account(each, self._queue.destination)._replace(peer=self._peer) for each in answers]
             if course.record(
                 server, answers, is_reused=is_reused, is_usable=connection.usable, preferred=connection.preferred
             ):
@@ -361,6 +375,9 @@ class SmtpCourier:
         if course.taken_at and server not in course.taken_at and queue.outage is None:
             if queue.evidence.passed_on(failure) is Concern.SERVER:
                 queue.servers.failed(server)
+        elif answer.concern is Concern.ACCOUNT and not course.taken_at:
+            self._leave()  # after a 530, a new login may help
+            self._source.session_broke(queue, answer)  # the third in a row pauses the destination
         elif course.served:
             self._source.session_worked(queue)
         elif queue.evidence.broke(failure, self._loop.time()) is Concern.SITE:
@@ -409,6 +426,12 @@ class SmtpCourier:
             connection.quit()
         else:
             connection.abort()
+
+
+def _settle(answers: Mapping[int, Answer], pending: list[Recipient], answered: Answered) -> None:
+    """Move the recipients whose ordinals are in `answers` from `pending` to `answered`."""
+    answered += [(recipient, answers[recipient.ordinal]) for recipient in pending if recipient.ordinal in answers]
+    pending[:] = [recipient for recipient in pending if recipient.ordinal not in answers]
 
 
 def _deliveries(answered: Answered) -> Answered:

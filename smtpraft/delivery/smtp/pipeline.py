@@ -79,6 +79,8 @@ class PipelineSource(Protocol):
 
 def is_simple(job: Job) -> bool:
     """True if the job's size and envelope qualify for the fast path. Its text and the connection may still not."""
+    if job.queue.rewrites:
+        return False
     if job.is_plain:
         return job.size_bytes <= SMALL_BYTES
     info = job.item.info

@@ -1,0 +1,116 @@
+"""Puts a route's own address into `From:`, and the author's into `Reply-To:`. No I/O.
+
+    From: Ann Lee <ann@lan.example>        From: Ann Lee <relay@example.org>
+                                           Reply-To: Ann Lee <ann@lan.example>
+    From: root (Cron Daemon)               From: Cron Daemon <relay@example.org>
+                                           Reply-To: Cron Daemon <the envelope's sender>
+
+Whatever the message had, the result has exactly one `From:` field, which is written anew and has no other address. So
+an `@` in the name becomes ` at `: parsers disagree on whether that is the address. `Sender:` is dropped, because
+providers judge it too. So are DKIM signatures: all of them cover `From:`, and some providers refuse a second one.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from itertools import groupby
+from typing import Final
+
+from smtpraft.delivery import addresses
+from smtpraft.delivery.content.header import folded
+from smtpraft.mail import header
+from smtpraft.mail.mailbox import ATOM, canonical_address, repaired, unquoted
+from smtpraft.mail.mending import mended, with_fields_only
+
+FIELD_BYTES_MAX: Final = 4096  # a longer `From:` counts as empty
+ADDRESS_CHARS_MAX: Final = 320
+SIGNED: Final = b"s"
+UNSIGNED: Final = b"u"
+
+_DROPPED: Final = (b"from", b"sender", b"dkim-signature")
+# A quote or a comment that is not closed takes the rest, so that no text is scanned twice.
+_QUOTED: Final = r'"(?:[^"\\]|\\.)*+"?'
+_TOKEN: Final = re.compile(
+    rf'\((?P<comment>(?:[^()\\]|\\.)*+)\)?|<(?P<angle>[^<>]*+)>?|(?P<word>(?:{_QUOTED}|[^"(<,;: ])++)'
+)
+_REST_OF_NAME: Final = re.compile(r"[^<(,;]{0,200}+<")
+_CONTROL: Final = re.compile(r"[\x00-\x1f\x7f]")
+_ATOMS: Final = re.compile(rf"(?:{ATOM}| )*+")
+_ENCODED_WORD: Final = re.compile(r"=\?[\w*-]++\?[bBqQ]\?[\w!*+/=.-]*+\?=", re.ASCII)
+
+
+def with_author(request: tuple[str, str], blocks: Sequence[bytes]) -> Sequence[bytes]:
+    """The sandbox step that rewrites the blocks with a message's header, for (the route's address, envelope sender).
+
+    The result begins with `SIGNED` if a DKIM signature is left, otherwise with `UNSIGNED`. It is empty if the header
+    is too long to be parsed.
+    """
+    text = b"".join(with_fields_only(mended(blocks)))
+    section_end, body_start = header.end_of(text)
+    if text and not body_start:
+        return ()
+    fields = header.fields(text[:section_end].removesuffix(b"\r\n") + b"\r\n") if section_end else []
+    fields = _rewritten(fields, *request)
+    return [SIGNED if b"dkim-signature" in map(header.name, fields) else UNSIGNED, *fields, text[section_end:]]
+
+
+def _rewritten(fields: list[bytes], address: str, sender: str) -> list[bytes]:
+    names = list(map(header.name, fields))
+    place = names.index(b"from") if b"from" in names else len(fields)
+    value = header.value(fields[place]) if b"from" in names else b""
+    name, authors = _parsed(value.decode("utf-8", "surrogateescape") if len(value) <= FIELD_BYTES_MAX else "")
+    is_ours = list(map(canonical_address, authors)) == [canonical_address(address)] and value.count(b"@") == 1
+    if is_ours and names.count(b"from") == 1 and b"sender" not in names:
+        return fields
+    written = [_field("From", name, [address])]
+    dropped: Sequence[bytes] = _DROPPED
+    if not any(header.value(field) for field, each in zip(fields, names, strict=True) if each == b"reply-to"):
+        dropped = (*dropped, b"reply-to")
+        authors = authors or _usable([sender])
+        if any(canonical_address(author) != canonical_address(address) for author in authors):
+            written.append(_field("Reply-To", name, authors))
+    kept = [b"" if each in dropped else field for field, each in zip(fields, names, strict=True)]
+    return [*kept[:place], *written, *kept[place:]]
+
+
+def _parsed(value: str) -> tuple[str, list[str]]:
+    """Return the first author's name, and the addresses that can take a reply. It is lenient, and never fails."""
+    value = _CONTROL.sub(" ", value)
+    tokens = list(_TOKEN.finditer(value))
+    found = list(filter(_is_address, tokens))
+    comments = [token["comment"] for token in tokens if token.lastgroup == "comment"]
+    before = value[: found[0].start()] if found else "" if comments else value
+    name = re.sub(_QUOTED, lambda quoted: unquoted(quoted[0]), before.strip(" ,;:")) or " ".join(comments[:1])
+    return name, _usable([token["angle"] or token[0] for token in found])
+
+
+def _is_address(token: re.Match[str]) -> bool:
+    """True for angle brackets, and for a word with an `@` that is no part of a name, as in `ann@lan <ann@lan>`."""
+    if token.lastgroup != "word":
+        return token.lastgroup == "angle"
+    return "@" in token[0] and not _REST_OF_NAME.match(token.string, token.end())
+
+
+def _usable(written: Sequence[str]) -> list[str]:
+    """Return the distinct addresses that have a domain and are safe between angle brackets."""
+    usable = []
+    for text in written:
+        try:
+            address = addresses.check(repaired(text)) if len(text) <= ADDRESS_CHARS_MAX else ""
+        except ValueError:
+            continue
+        if addresses.split(address)[1]:
+            usable.append(addresses.downgraded(address) or address)
+    return list(dict.fromkeys(usable))
+
+
+def _field(label: str, name: str, mailboxes: Sequence[str]) -> bytes:
+    """Return a field with these addresses, of which the first has `name`."""
+    phrase = []
+    words = filter(None, name.replace("@", " at ").split(" "))
+    for is_encoded, run in groupby(words, lambda word: _ENCODED_WORD.fullmatch(word) is not None):
+        text = " ".join(run)  # an encoded word is not decoded inside quotes (RFC 2047 §5)
+        phrase.append(text if is_encoded or _ATOMS.fullmatch(text) else '"' + re.sub(r'["\\]', r"\\\g<0>", text) + '"')
+    value = " ".join([*phrase, ", ".join(f"<{mailbox}>" for mailbox in mailboxes)])
+    return folded(f"{label}: {value}".encode("utf-8", "surrogateescape")) + b"\r\n"

@@ -1,0 +1,100 @@
+"""Makes mail leave from a route's own address, `send_as`. The queue keeps each message as it arrived.
+
+    mail                              envelope sender                signed
+    of a user or a trusted client     the address                    yes
+    forwarded for a stranger          the address                    no
+    from <>, of either                the address, and NOTIFY=NEVER  as above
+    our notification to own people    the address, and NOTIFY=NEVER  yes
+    our notification to a stranger    <>                             yes
+
+`From:` has the address in all of them (`content.author`).
+
+The null sender is what stops a bounce of a bounce (RFC 5321 §6.1), and a server may ignore NOTIFY=NEVER. So two more
+rules end every loop. Mail from <> to the address does not leave, nor to the targets of an alias of that name: its
+bounce would come to the address again. And a notification about a report keeps <>: the report may be that of a server
+which sends as one address too.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from typing import Final
+
+from msgspec.structs import replace
+
+from smtpraft.delivery.attempt import Answer, failed
+from smtpraft.delivery.content.author import UNSIGNED, with_author
+from smtpraft.delivery.interfaces import QueueSigner
+from smtpraft.mail.header import block_count
+from smtpraft.mail.mailbox import is_same_mailbox, split
+from smtpraft.runtime.sandbox import Sandbox
+from smtpraft.spool.types import DsnRequest, MessageInfo
+
+STEP: Final = "send_as"
+HEADER_TOO_LONG: Final = failed("5.6.0", "the header is too long to put the route's send_as address into it", STEP)
+
+_NEVER: Final = "NEVER"
+_REPORT: Final = b"\ncontent-type: multipart/report"  # RFC 6522
+
+
+class SenderRewriter:
+    """Gives mail the sender and the author that a route with `send_as` demands. One per node."""
+
+    def __init__(
+        self,
+        sandbox: Sandbox,
+        signer: QueueSigner | None,
+        *,
+        is_own: Callable[[MessageInfo], bool],
+        wall_ms: Callable[[], int],
+    ) -> None:
+        """`is_own` is `Origins.is_own`. `wall_ms` returns the time for signatures."""
+        self._sandbox = sandbox
+        self._signer = signer
+        self._is_own = is_own
+        self._wall_ms = wall_ms
+
+    def envelope(self, info: MessageInfo, content: Sequence[bytes], address: str) -> MessageInfo:
+        """Return `info` with the sender and the DSN parameters that the server gets."""
+        if info.is_bounce and not info.is_double_bounce:
+            is_about_report = sum(block.lower().count(_REPORT) for block in content) > 1
+            if is_about_report or not self._is_own(info):
+                return info
+        dsn = info.dsn
+        if not info.sender:
+            dsn = _with_notify(info, lambda _: _NEVER)
+        elif dsn is not None and not is_same_mailbox(info.sender, address):
+            dsn = _with_notify(info, _without_success)  # the server would tell `address`; we tell the sender
+        return replace(info, sender=address, forwarded=None, dsn=dsn)
+
+    async def content(self, info: MessageInfo, content: Sequence[bytes], address: str) -> Sequence[bytes] | None:
+        """Return the message with `address` in `From:`; None if its header is too long. Raises StepFailed."""
+        count = block_count(content)
+        reply = b"".join(await self._sandbox.run(with_author, (address, info.sender), content[:count]))
+        if not reply:
+            return None
+        rewritten = [reply[1:], *content[count:]]
+        if self._signer is None or reply[:1] != UNSIGNED or not (info.is_bounce or self._is_own(info)):
+            return rewritten
+        return await self._signer.signed_for(split(address)[1], rewritten, self._wall_ms() / 1000)
+
+
+def loops(sender: str, recipients: Iterable[str], dsn: DsnRequest | None, address: str) -> dict[int, Answer]:
+    """Return the failure of each recipient that must not leave by a route that sends as `address`, by ordinal."""
+    if sender:
+        return {}
+    ordinals = [ordinal for ordinal, each in enumerate(recipients) if is_same_mailbox(address, each)]
+    for given, targets in (dsn.given_addresses() if dsn is not None else {}).items():
+        ordinals += targets if is_same_mailbox(address, given) else ()
+    text = f"mail from <> to {address} could loop, because that is the route's send_as address"
+    return dict.fromkeys(ordinals, failed("5.4.6", text, STEP))  # RFC 3463: routing loop
+
+
+def _with_notify(info: MessageInfo, changed: Callable[[str], str]) -> DsnRequest:
+    dsn = info.dsn or DsnRequest()
+    wishes = [(changed(dsn.notify(each.ordinal)), dsn.original(each.ordinal)) for each in info.recipients]
+    return replace(dsn, recipients=tuple(wishes))
+
+
+def _without_success(notify: str) -> str:
+    return notify and (",".join(word for word in notify.split(",") if word != "SUCCESS") or _NEVER)
