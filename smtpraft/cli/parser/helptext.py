@@ -33,7 +33,8 @@ share. Change it on any node:
 To send through a provider's server, store the password:
   smtpraft secret set relay
 and give the route for "*" these keys:
-  to = "smtps://relay.example.net", user = "me", password_secret = "relay"
+  to = "smtps://relay.example.net", user = "me", password_secret = "relay",
+  send_as = "me@example.org"
 
 A node's own settings, such as addresses and certificates, are in its file, such
 as /etc/smtpraft/mx1.toml. Edit it, and run `smtpraft reload` on that machine.

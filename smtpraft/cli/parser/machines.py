@@ -26,6 +26,9 @@ def init(commands: Commands) -> None:
     parser.add_argument(
         "--relay", metavar="URL", type=named, help="send mail for other domains to this server, not by MX"
     )
+    parser.add_argument(
+        "--send-as", metavar="ADDRESS", type=named, help="with --relay: send all mail as this one, as providers demand"
+    )
     new_machine(parser, needs_node=False)
 
 

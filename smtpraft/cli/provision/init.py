@@ -88,11 +88,15 @@ def init(arguments: Namespace) -> int:
 def _plan(arguments: Namespace, machine: NewMachine) -> ClusterPlan:
     if arguments.relay and (arguments.from_postfix is not None or "delivery.routes" in machine.settings):
         raise CommandError(Exit.USAGE, "--relay goes with neither --from-postfix nor --set delivery.routes")
+    if arguments.send_as and not arguments.relay:
+        raise CommandError(Exit.USAGE, "--send-as needs --relay, as in --relay smtp://smtp.example.net:587")
     is_relay = arguments.relay and not any(getattr(arguments, name) for name in _DOMAIN_OPTIONS)
     if not arguments.node and (is_relay or arguments.from_postfix is not None):
         raise CommandError(Exit.USAGE, "--node must be given too, as in --node mx1.example.org=10.0.0.1")
     relay = [
-        RouteSettings("*", url if ":/" in url or url == "mx:" else f"smtp://{url}") for url in [arguments.relay] if url
+        RouteSettings("*", url if ":/" in url or url == "mx:" else f"smtp://{url}", send_as=arguments.send_as or "")
+        for url in [arguments.relay]
+        if url
     ]
     if is_relay:
         if "." not in arguments.node.partition("=")[0]:

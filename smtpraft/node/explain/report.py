@@ -15,6 +15,7 @@ from smtpraft.admin.tracing.explain import (
 )
 from smtpraft.config import Config
 from smtpraft.delivery.routes import NO_ROUTE, Destination, Routes
+from smtpraft.delivery.smtp.sendas import loops
 from smtpraft.delivery.tls.demand import Check, Use
 from smtpraft.mail import header
 from smtpraft.node.explain.dryrun import DryCommand, DryRun, filters_for
@@ -45,7 +46,8 @@ class DryRunReport:
             for ordinal, address in enumerate(mail.recipients):
                 sender = senders.get(ordinal, mail.sender)
                 found = None if routes.must_wait(address, is_taken_over=False) else routes.find(address, sender)
-                self._deliveries.append((address, sender, found or NO_ROUTE))
+                found = found or NO_ROUTE
+                self._deliveries.append((address, found.send_as or sender, found))
 
     def view(self, first: ReportLine) -> ExplanationView:
         """Return the explanation, with `first` as its first step."""
@@ -154,7 +156,19 @@ class DryRunReport:
             words += ["it waits"] if destination is NO_ROUTE else []
             yield "route", address, ", ".join(words)
         for destination in dict.fromkeys(destination for _, _, destination in self._deliveries):
+            yield from self._send_as_steps(destination)
             yield from (("TLS", server.site, self._tls(server)) for server in destination.servers if server.host)
+
+    def _send_as_steps(self, destination: Destination) -> Iterator[ReportLine]:
+        run, address = self._run, destination.send_as
+        if not address or run.submission is None or run.client is None:
+            return
+        signing = "signed if its domain has a key" if run.client.rights.relay else "not signed"
+        yield "send_as", address, f"replaces the sender, and the address in From:, as the mail leaves; then {signing}"
+        mail = run.submission.envelope
+        for ordinal, answer in loops(mail.sender, mail.recipients, mail.dsn, address).items():
+            if self._deliveries[ordinal][2] == destination:
+                yield "warning", mail.recipients[ordinal], f"it fails: {answer.text}"
 
     def _tls(self, server: Destination) -> str:
         demand = server.demand

@@ -69,6 +69,14 @@ def test_each_step_is_named(explain: Explain, tmp_path: Path) -> None:
         assert text in output
 
 
+def test_a_route_that_sends_as_one_address_says_so(explain: Explain, tmp_path: Path) -> None:
+    file = tmp_path / "node.toml"
+    file.write_text(file.read_text().replace('tls = "required"', 'send_as = "us@far.test"'))
+    output = explain("--to", "us@far.test", client="127.0.0.1")[1]
+    assert "route us@far.test mx:far.test, from <us@far.test>" in output
+    assert "send_as us@far.test replaces the sender, and the address in From:" in output
+
+
 def test_a_dmarc_failure_concerns_only_strangers(explain: Explain) -> None:
     assert "refused at DATA: 550 5.7.26" in explain("--dmarc", "reject")[1]
     assert "would be accepted" in explain("--dmarc", "reject", client="[IPv6:::1]")[1]
