@@ -16,6 +16,7 @@ import pytest
 
 from smtpraft.delivery import Delivery
 from smtpraft.delivery.attempt import CONNECT_STATUS, DestinationFailed, unreached
+from smtpraft.delivery.internet.sites import Sites
 from smtpraft.delivery.smtp.client import SmtpConnection
 from smtpraft.delivery.smtp.session import Server
 from smtpraft.delivery.smtp.source import SourceAddresses
@@ -217,6 +218,34 @@ async def test_domains_do_not_wait_for_a_slot_that_a_dead_session_holds(three: T
         for number in range(10):
             three.first.accept([f"u@d{number}.example"])
         await sink.wait_received(10, 20)
+
+
+async def test_a_busy_site_is_no_lost_way_and_its_only_slot_is_not_kept_for_ended_probes(three: Three) -> None:
+    """After a short fault of the resolver, a hundred domains and their probes want one connection."""
+
+    asked = set()
+
+    class Late(TwoHosts):
+        async def exchangers(self, domain: str) -> Found[Exchanger]:
+            if domain not in asked:
+                asked.add(domain)
+                return Found(Kind.FAILED, reason="timed out")
+            return await super().exchangers(domain)
+
+    async def open_slowly(server: Server, **options: Any) -> SmtpConnection:
+        await asyncio.sleep(0.1)
+        return await three.open_session(server, **options)
+
+    async with Sink() as sink, three.deliver(("*", "mx:"), retry_s=[30.0]):
+        lead_domains(three, sink)
+        domains = three.nodes[ME]._queues._domains
+        slow = lead_by_dns(three.nodes[ME], sink, Late())
+        domains._internet = replace(slow, open_session=open_slowly, sites=Sites(lambda: 1, first=1, most=1))
+        for number in range(100):
+            three.first.accept([f"u@d{number}.example"])
+        await sink.wait_received(100, 90)
+        assert three.moved == 0
+        assert not three.nodes[ME].moves.stranded
 
 
 @pytest.mark.parametrize(

@@ -44,14 +44,20 @@ class SiteFull(SmtpRaftError):
         super().__init__("the site has as many connections as it may have")
         self._site = site
         self._who = who
+        self._opened_before = site.opened
+
+    @property
+    def is_reached(self) -> bool:
+        """True if this node has opened a session there since it met the limit."""
+        return self._site.opened > self._opened_before
 
     @property
     def is_doubtful(self) -> bool:
         """True if the site may only seem full, as it does when this node has lost its way there."""
         return self._site.is_doubtful
 
-    def wait(self, call: Callable[[], None]) -> None:
-        """Register a callback for when the full site has a free connection again."""
+    def wait(self, call: Callable[[], bool]) -> None:
+        """Register a callback for when the full site has a free connection again; see `Site.wait`."""
         self._site.wait(self._who, call)
 
 
@@ -63,12 +69,14 @@ class Site:
         self._nodes = nodes
         self._limit = float(first)
         self._most = most
-        self._waiting: dict[Hashable, Callable[[], None]] = {}
+        self._waiting: dict[Hashable, Callable[[], bool]] = {}
         self._reserved: dict[Hashable, float] = {}
         self._silence: tuple[float, Answer] | None = None  # the failure, and until when it is shared
         self.is_doubtful = False
         """True if a connection got no SMTP reply at all, and none has succeeded since."""
         self.connections = 0
+        self.opened = 0
+        """The number of sessions that were opened so far."""
 
     @property
     def limit(self) -> int:
@@ -102,8 +110,11 @@ class Site:
             raise SiteFull(self, who)
         self.connections += 1
 
-    def wait(self, who: Hashable, call: Callable[[], None]) -> None:
-        """Call `call` when a slot is free for `who`. The slot is reserved until `enter`, or for `RESERVED_S`."""
+    def wait(self, who: Hashable, call: Callable[[], bool]) -> None:
+        """Call `call` when a slot is free for `who`. It returns True if `who` still wants the slot.
+
+        The slot is then reserved until `enter`, or for `RESERVED_S`.
+        """
         self._waiting.setdefault(who, call)
         self._reserve_slots()
 
@@ -130,6 +141,7 @@ class Site:
 
     def succeeded(self) -> None:
         """Record a successful session, which raises the limit by one."""
+        self.opened += 1
         self._limit = min(self._limit + 1, self._most)
         self._silence, self.is_doubtful = None, False
         self._reserve_slots()
@@ -145,8 +157,10 @@ class Site:
             call = self._waiting.pop(who)
             loop = asyncio.get_running_loop()
             self._reserved[who] = loop.time() + RESERVED_S
-            loop.call_later(RESERVED_S, self._expire, who)
-            call()
+            if call():
+                loop.call_later(RESERVED_S, self._expire, who)
+            else:
+                self._reserved.pop(who, None)
 
     def _expire(self, who: Hashable) -> None:
         until = self._reserved.get(who)
@@ -163,8 +177,6 @@ class ServerLoad(Site):
         self._limit = math.inf
         self.opening: dict[asyncio.Future[None], None] = {}
         """One future for each session that is being opened, the oldest first. It is done when that has ended."""
-        self.opened = 0
-        """The number of sessions that the server has accepted so far."""
 
     @property
     def limit(self) -> int:

@@ -95,9 +95,12 @@ class SmtpCourier:
         """Return the text to send. Overridden for connections in other processes."""
         return examined(content, info.smtputf8, self._source.sandbox, self._source.sign_again)
 
-    def _unblock(self) -> None:
-        self._queue.blocked = False
-        self._source.kick(self._queue)
+    def _unblock(self) -> bool:
+        """Let the destination connect again. Return True if it is going to."""
+        queue = self._queue
+        queue.blocked = False
+        self._source.kick(queue)
+        return bool(queue.ready) and not queue.suspended and queue.slots_allowed(self._loop.time()) > 0
 
     def _may_connect(self) -> bool:
         return self._queue.slots <= self._queue.slots_allowed(self._loop.time())

@@ -12,6 +12,7 @@ import asyncio
 import enum
 import logging
 from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 from msgspec import Struct
@@ -114,32 +115,46 @@ class SessionProber:
             del self._asked[destination]
 
     async def probe(self, destination: Destination, timeout_s: float) -> Answer | None:
-        """Return None if a session can be opened within `timeout_s`, otherwise the failure."""
+        """Return None if a session can be opened within `timeout_s`, otherwise the failure.
+
+        While the probe waits for a slot, a session of another domain at the same site counts, too.
+        """
+        waits: list[SiteFull] = []
         servers = self._queues.servers(destination)  # not the queue's: a site keeps one waiter for each such object
         try:
             async with asyncio.timeout(timeout_s):
-                await self._open_and_quit(servers)
+                await self._open_and_quit(servers, waits)
         except (DestinationFailed, Undeliverable) as error:
             return error.answer
         except TimeoutError:
+            if waits and waits[0].is_reached:
+                return None
             return unreached(CONNECT_STATUS, f"connect to {destination.site}: timed out", "connect")
         except Exception:
             log.exception("probe failed destination=%s", destination)  # a stranger's answer must not stop the node
             return INTERNAL_ERROR
         return None
 
-    async def _open_and_quit(self, servers: ServerSet) -> None:
+    async def _open_and_quit(self, servers: ServerSet, waits: list[SiteFull]) -> None:
         source = self._source
         timeouts = Timeouts(source.settings.connect_timeout_s, source.settings.command_timeout_s)
         while True:
             try:
                 connection = await servers.connect(hostname=source.hostname, timeouts=timeouts, tls=source.tls)
             except SiteFull as full:
-                is_free = asyncio.Event()
-                full.wait(is_free.set)
-                await is_free.wait()
+                waits.append(full)
+                is_free = asyncio.get_running_loop().create_future()
+                full.wait(partial(_wake, is_free))
+                await is_free
                 continue
             if connection.site is not None:
                 connection.site.leave()
             connection.quit()
             return
+
+
+def _wake(is_free: asyncio.Future[None]) -> bool:
+    if is_free.done():  # the probe has ended
+        return False
+    is_free.set_result(None)
+    return True

@@ -41,7 +41,7 @@ async def test_waiters_are_served_in_order() -> None:
     for who in ("b", "c"):
         with pytest.raises(SiteFull) as full:
             site.enter(who)
-        full.value.wait(lambda who=who: called.append(who))
+        full.value.wait(lambda who=who: called.append(who) or True)
     assert site.is_wanted
     site.leave()
     assert called == ["b"]
@@ -58,10 +58,20 @@ async def test_a_waiter_that_does_not_respond_loses_its_place(monkeypatch: pytes
     site.enter("a")
     with pytest.raises(SiteFull) as full:
         site.enter("b")
-    full.value.wait(lambda: None)
+    full.value.wait(lambda: True)
     site.leave()
     site.enter("a")
     site.leave()
+
+
+async def test_a_slot_that_a_waiter_no_longer_wants_goes_to_the_next() -> None:
+    site = Site(one_node, first=1, most=1)
+    site.enter("a")
+    site.wait("b", lambda: False)
+    site.wait("c", lambda: True)
+    site.leave()
+    site.enter("c")
+    assert site.connections == 1
 
 
 async def test_sites_without_connections_are_forgotten() -> None:
