@@ -6,18 +6,19 @@ from collections.abc import Iterator
 
 from smtpraft.admin.troubles.findings import CheckFinding, CheckLevel, critical, ok, unknown, warning
 from smtpraft.cli.dns.record import DnsRecord, RecordState
-from smtpraft.cli.dns.survey import DnsSurvey
+from smtpraft.cli.dns.survey import DnsSurvey, no_domain_advice
 
 
 def record_findings(survey: DnsSurvey) -> list[CheckFinding]:
     """Return the findings about DNS, or none if the configuration needs no record."""
-    if not survey.records:
+    if not survey.records and not survey.lacks_domain:
         return []
     found = [*map(critical, survey.nodes.problems), *_records(survey), *map(unknown, survey.nodes.doubts)]
     found += [
         warning(f"mail of {domain} is not signed, and many receivers refuse it; run `{survey.key_command} {domain}`")
         for domain in survey.unsigned
     ]
+    found += [warning(no_domain_advice(survey.key_command))] if survey.lacks_domain else []
     remarks = [
         ok(f"{record.type} {record.name} works, but {record.advice}")
         for record in survey.records

@@ -41,6 +41,8 @@ class DnsSurvey:
     """The public addresses of each node's host name. Empty if the nodes neither receive from nor send to others."""
     unsigned: list[str]
     """The domains whose mail the nodes send to the internet without a DKIM signature."""
+    lacks_domain: bool
+    """True if the nodes deliver by MX, but know no sender's domain: they sign nothing, and no SPF was checked."""
     is_closed: bool
     """True if a public domain is local, but no listener can be reached from another machine."""
     key_command: str
@@ -89,8 +91,18 @@ async def survey(
         wanted,
         needed.addresses,
         unsigned=[domain.name for domain in wanted if domain.sends_mail and not _is_within(domain.name, signed)],
+        lacks_domain=sends_mail(config) and not wanted and not signed,
         is_closed=not _is_open(config) and any(map(is_public_hostname, config.smtp.local_domains)),
         key_command=key_command,
+    )
+
+
+def no_domain_advice(key_command: str) -> str:
+    """Return the warning for `DnsSurvey.lacks_domain`."""
+    return (
+        "mail leaves by `mx:`, but no domain is known: nothing is signed (DKIM), and no sender's SPF record was "
+        f"checked. Many receivers refuse such mail; for each domain that you send as, run `{key_command} DOMAIN`, and "
+        "publish what `smtpraft dns DOMAIN` prints"
     )
 
 
@@ -167,7 +179,9 @@ def _hints(
     config: Config, wanted: Sequence[MailDomain], keys: Mapping[str, str], key_command: str = _NEW_KEY_FILE
 ) -> Iterator[str]:
     """Yield hints about gaps in the configuration, as opposed to gaps in DNS."""
-    if not wanted:
+    if not wanted and sends_mail(config):
+        yield no_domain_advice(key_command)
+    elif not wanted:
         yield "the configuration names no domain: set smtp.local_domains, or name one, as in `smtpraft dns example.org`"
     if config.smtp.local_domains and not _is_open(config):
         yield "smtp.listen has only loopback addresses: the node cannot receive outside mail, so no MX record is listed"

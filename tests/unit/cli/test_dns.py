@@ -8,6 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from smtpraft.admin.troubles.findings import CheckLevel
+from smtpraft.cli.checks.records import record_findings
 from smtpraft.cli.dns import survey
 from smtpraft.cli.dns.certified import Certificate, check_no_strays, check_submission_name, check_tlsa, common_name
 from smtpraft.cli.dns.needed import MailDomain, MailHost, RecordChecker
@@ -329,6 +331,24 @@ def test_a_domain_with_a_relay_of_its_own_needs_no_spf_for_the_nodes() -> None:
     wanted = list(survey.wanted_domains(config, {}, None))
     assert [domain.sends_mail for domain in wanted] == [True, False]
     assert sum("leaves through a relay" in hint for hint in survey._hints(config, wanted, {})) == 2
+
+
+@pytest.mark.parametrize(
+    ("hostname", "to", "is_warned"),
+    [("mx1.example.org", "mx:", True), ("localhost", "mx:", True), ("mx1.example.org", "smtp://relay.example", False)],
+)
+async def test_a_relay_that_delivers_by_mx_without_a_domain_is_told_to_sign(
+    monkeypatch: pytest.MonkeyPatch, hostname: str, to: str, is_warned: bool
+) -> None:
+    zone = Zone({**PUBLISHED, "TXT mx1.example.org": ["v=spf1 a -all"]})
+    monkeypatch.setattr(survey, "Resolver", lambda *_, **__: zone)
+    monkeypatch.setattr(survey, "internet_sources", lambda _: [Source("198.51.100.1", is_configured=False)])
+    config = Config(smtp=SmtpSettings(hostname=hostname), delivery=DeliverySettings([RouteSettings("*", to)]))
+    found = await survey.survey(config, {}, "", {})
+    findings = record_findings(found)
+    warnings = [each.text for each in findings if each.level is CheckLevel.WARNING]
+    assert ["`smtpraft dkim new DOMAIN`" in text and text in found.hints for text in warnings] == [True] * is_warned
+    assert CheckLevel.OK not in [each.level for each in findings]
 
 
 SHOWN = {node: [Certificate(("mx.test", "mail.example.org"), "aa" * 32, "bb" * 32)] for node in "ab"}
