@@ -526,6 +526,9 @@ class AdminSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Clients with a certificate from this CA get read-only access."""
     operators: list[str] = []
     """A client gets full access if its certificate's common name, or one of its DNS names, is listed here."""
+    backup_stale_s: Annotated[int, between(0, 3650 * 86_400), RELOADABLE] = 2 * 86_400
+    """The node warns if the cluster's newest [backup](operations.md#back-up) is older. 0: say nothing of an old or a
+    missing backup."""
 
 
 class HistorySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

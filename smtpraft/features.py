@@ -64,3 +64,5 @@ class Feature:
     """Mail of users and trusted clients is kept if it fails and its sender is not told: see `spool/kept.py`."""
     RULE_ADDITIONS: Final = 5
     """A rule in the document may have `discard`, `spf` and `tls`."""
+    BACKUP_RUNS: Final = 5
+    """The cluster stores how each node's last backup has ended."""

@@ -18,6 +18,29 @@ tests:
               description: "It answers 451 to its clients. Is a majority running, and can the nodes reach each other?"
       - {eval_time: 105s, alertname: SmtpraftNoLeader}
 
+  - name: a backup fails, and the newest one is too old; each alert comes once, not from every node
+    interval: 1m
+    input_series:
+      - {series: 'smtpraft_backup_failed{job="smtpraft", instance="a"}', values: "1x40"}
+      - {series: 'smtpraft_backup_failed{job="smtpraft", instance="b"}', values: "1x40"}
+      - {series: 'smtpraft_backup_stale{job="smtpraft", instance="a"}', values: "1x40"}
+      - {series: 'smtpraft_backup_stale{job="smtpraft", instance="b"}', values: "1x40"}
+    alert_rule_test:
+      - eval_time: 35m
+        alertname: SmtpraftBackupFailed
+        exp_alerts:
+          - exp_labels: {severity: warning, job: smtpraft}
+            exp_annotations:
+              summary: "A backup has failed"
+              description: "`smtpraft status` says on which node, and why."
+      - eval_time: 35m
+        alertname: SmtpraftBackupStale
+        exp_alerts:
+          - exp_labels: {severity: warning, job: smtpraft}
+            exp_annotations:
+              summary: "The newest backup is too old"
+              description: "Run `smtpraft backup FILE`, and check that smtpraft-backup.timer runs on a node."
+
   - name: one of three down is no loss of the majority, two of three are
     interval: 15s
     input_series:

@@ -235,6 +235,22 @@ groups:
           summary: "{{ $labels.instance }} cannot write its history of mail"
           description: "Mail is not affected, but `smtpraft trace` may miss some. The node's log says why."
 
+      - alert: SmtpraftBackupFailed
+        expr: max by (job) (smtpraft_backup_failed) == 1
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "A backup has failed"
+          description: "`smtpraft status` says on which node, and why."
+
+      - alert: SmtpraftBackupStale
+        expr: min by (job) (smtpraft_backup_stale) == 1
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "The newest backup is too old"
+          description: "Run `smtpraft backup FILE`, and check that smtpraft-backup.timer runs on a node."
+
       - alert: SmtpraftNotCompiled
         expr: smtpraft_build_info{compiled="no"} == 1
         labels: {severity: warning}

@@ -433,7 +433,7 @@ class Overview(Handlers):
             settings_differences=list(self._differences()),
             health=judge(judged),
             revision=judged.service.revision or None,
-            last_backup=judged.service.last_backup,
+            last_backup=judged.service.backups.last,
         )
         return view, replace(view, health=judge(dataclasses.replace(judged, is_for_operator=True)))
 

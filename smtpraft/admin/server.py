@@ -40,6 +40,7 @@ from smtpraft.history.search import MailSearch
 from smtpraft.runtime.addresses import parse_address
 from smtpraft.runtime.metering import metered
 from smtpraft.runtime.turns import LoopBudget
+from smtpraft.service.snapshot_room import SnapshotRoom
 from smtpraft.spool.client import SpoolClient
 from smtpraft.spool.keyclient import KeyValues
 from smtpraft.spool.types import MessageNotFound
@@ -90,6 +91,7 @@ class Admin:
         serves: Callable[[str], bool] = lambda domain: False,
         token: bytes = b"",
         data_dir: str = "",
+        room: SnapshotRoom | None = None,
         log_level: LogLevel | None = None,
         differences: Callable[[], Sequence[DifferenceView]] = list,
         on_change: ChangeObserver | None = None,
@@ -121,6 +123,7 @@ class Admin:
             metrics=metrics,
             data_dir=data_dir,
             differences=differences,
+            room=room,
         )
         self._routes = [
             *ProbeHandlers(node, readiness, draining=lambda: self.draining).routes(),

@@ -7,7 +7,7 @@ import contextlib
 import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Annotated, Final, Protocol
 
 import msgspec
@@ -24,6 +24,7 @@ from smtpraft.admin.views import QUEUE_STATES, DifferenceView, DiskStateName, Js
 from smtpraft.cluster.base.status import NodeStatus, PeerStatus
 from smtpraft.cluster.snapshot.format import encode_file_header
 from smtpraft.cluster.snapshot.sender import Copy
+from smtpraft.service.snapshot_room import SnapshotRoom
 from smtpraft.spool.client import SpoolClient
 
 log = logging.getLogger("smtpraft.admin.server")
@@ -233,6 +234,9 @@ class StatusHandlers(Handlers):
     metrics: Sequence[Callable[[], Iterable[Metric]]]
     data_dir: str
     differences: Callable[[], Sequence[DifferenceView]] = list
+    room: SnapshotRoom | None = None
+    _copying: asyncio.Lock = field(default_factory=asyncio.Lock)
+    """Held from the check of the room until the copy is made, so that two requests do not count on the same space."""
 
     @get("/v1/status", AccessRole.READ)
     async def get_status(self) -> StatusView:
@@ -294,7 +298,11 @@ class StatusHandlers(Handlers):
         """Download the whole replicated state as a file, as `smtpraft snapshot save` does."""
         if request.method == "HEAD":  # RFC 9110 §9.3.2; the length is unknown until the snapshot is made
             return web.Response(headers={"Content-Type": _BINARY})
-        async with self.node.snapshot(force=query.force == "1") as copy:
+        async with contextlib.AsyncExitStack() as stack:
+            async with self._copying:
+                if self.room is not None:
+                    (await self.room.facts()).require()
+                copy = await stack.enter_async_context(self.node.snapshot(force=query.force == "1"))
             log.info("snapshot asked for index=%d bytes=%d", copy.info.index, copy.info.size_bytes)
             header = encode_file_header(copy.info)
             response = web.StreamResponse(headers={"Content-Type": _BINARY})
@@ -304,6 +312,10 @@ class StatusHandlers(Handlers):
                 await response.prepare(request)
                 await response.write(header)
                 while block := await asyncio.to_thread(file.read, SNAPSHOT_BLOCK_BYTES):
+                    if self.room is not None and await self.room.is_short():
+                        log.warning("the download of a snapshot is ended, because the disk is short of room")
+                        response.force_close()
+                        break
                     await response.write(block)
             finally:
                 file.close()

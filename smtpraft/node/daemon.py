@@ -40,6 +40,7 @@ from smtpraft.admin.service.secrets import SecretHandlers
 from smtpraft.admin.settings import ReloadView, SettingsHandlers
 from smtpraft.admin.tracing.explain import ExplainHandlers
 from smtpraft.admin.troubles.repairs import RepairHandlers
+from smtpraft.admin.troubles.service import ServiceFacts
 from smtpraft.admin.views import QUEUE_STATES
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.cluster import NodeStatus
@@ -50,7 +51,7 @@ from smtpraft.delivery.delivery import Delivery
 from smtpraft.delivery.smtp.source import internet_sources
 from smtpraft.dkim.keys import DkimKey
 from smtpraft.errors import Removed, SmtpRaftError, Stopped
-from smtpraft.history.node import NodeHistory
+from smtpraft.history.node import NodeHistory, disk_limits
 from smtpraft.node import compiled_parts, exits, garbage, logs, preflight, worker
 from smtpraft.node.certificates import ServerCertificates
 from smtpraft.node.document.files import remember_adopted, with_placeholders
@@ -66,7 +67,7 @@ from smtpraft.node.metrics import (
     worker_metrics,
 )
 from smtpraft.node.monitoring.monitoring import Monitoring
-from smtpraft.node.monitoring.service import service_facts
+from smtpraft.node.monitoring.service import backup_metrics, service_facts
 from smtpraft.node.own_addresses import OwnAddresses
 from smtpraft.node.settings.loading import Loaded, node_options
 from smtpraft.node.settings.reload import Prepared, Reloads
@@ -85,6 +86,7 @@ from smtpraft.service.bundle import Bundle, read_bundle
 from smtpraft.service.document import DocumentRefused, NotAdopted
 from smtpraft.service.invitations import Invitations
 from smtpraft.service.reception import JoinResponder
+from smtpraft.service.snapshot_room import SnapshotRoom
 from smtpraft.smtp import Services, SmtpServer
 from smtpraft.spool.client import SpoolClient
 from smtpraft.spool.database.revisions import Revision
@@ -292,7 +294,7 @@ class Daemon:
                 failed_tasks=self._supervisor.failed_tasks,
                 not_ready=self.mail.readiness.failed,
                 admin_address=lambda: self.admin.address if self._serving else ("", 0),
-                service=lambda: service_facts(self.mail, self.config, self.client.to_wall_ms),
+                service=self._service_facts,
                 document=self.mail.document.state,
                 may_operate=lambda request: self.admin.may_operate(request),
             )
@@ -330,17 +332,29 @@ class Daemon:
                 wait_applied=self.node.wait_applied,
                 token=self._token,
                 data_dir=str(self._data_dir),
+                room=self._snapshot_room(),
                 log_level=LogLevel(logs.level_now, logs.set_level),
                 differences=lambda: self.mail.comparison.differences,
             )
         except ConfigError as error:
             raise CommandError(Exit.CONFIG, *error.problems) from None
 
+    def _service_facts(self) -> ServiceFacts:
+        members = [str(member["id"]) for member in self.node.members()]
+        return service_facts(self.mail, self.config, self.client.to_wall_ms, members)
+
+    def _snapshot_room(self) -> SnapshotRoom:
+        """The history is the first part to give way on a full disk. The slack is for the mail that arrives meanwhile."""
+        cluster = self.config.cluster
+        limits, slack = disk_limits(cluster.disk_reserve_bytes, cluster.segment_bytes), cluster.disk_reserve_bytes // 4
+        floor_bytes, ample_bytes = limits.keep_bytes + slack, limits.write_bytes + slack
+        return SnapshotRoom(str(self._data_dir), self.client.snapshot_bytes, floor_bytes, ample_bytes)
+
     def _secret_routes(self) -> list[Route]:
         document, records, keys = self.mail.document, self.mail.records, self.mail.dkim_keys
-        vault = self.mail.vault
+        vault, now_ms, room = self.mail.vault, self.client.now_ms, self._snapshot_room()
         return [
-            *BackupHandlers(self.node.id, records, self.client.now_ms, self._backup_bundle, document, vault).routes(),
+            *BackupHandlers(self.node.id, records, now_ms, self._backup_bundle, document, vault, room).routes(),
             *SecretHandlers(document, records, vault, self.mail.secrets, keys).routes(),
             *DkimHandlers(document, records, keys, self.client, self._known_settings).routes(),
         ]
@@ -496,6 +510,7 @@ class Daemon:
         yield from self.mail.comparison.metrics()
         yield from self.mail.follower.metrics()
         yield from history_metrics(self.history.keeper)
+        yield from backup_metrics(self._service_facts().backups)
         yield from self.monitoring.metrics()
 
     # ---- reload ----

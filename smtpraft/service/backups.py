@@ -1,4 +1,4 @@
-"""What the cluster records about backups: the last one, and whether it was restored and may not deliver yet.
+"""What the cluster records about backups: the last one, each node's last run, and whether it was restored.
 
 A restored cluster has the queue of the old one. While both run, both would deliver it. So `restore` puts a record into
 the state before any node runs: every node that has a restored message has that record too, until it is deleted.
@@ -6,6 +6,7 @@ the state before any node runs: every node that has a restored message has that 
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Final
 
 from msgspec import Struct, msgpack
@@ -15,7 +16,9 @@ from smtpraft.spool.commands import encode_record
 from smtpraft.spool.recordclient import Records
 from smtpraft.spool.records import Space
 
+PROBLEM_MAX: Final = 500
 _LAST: Final = "last"
+_RUN: Final = "run/"
 _RESTORED: Final = "restored"
 
 
@@ -27,6 +30,18 @@ class LastBackup(Struct, frozen=True):
     size_bytes: int
 
 
+class BackupRun(Struct, frozen=True):
+    """How the last `smtpraft backup` on a node has ended. `time_ms` is cluster time."""
+
+    time_ms: int
+    problem: str
+    """Why it failed, or ""."""
+    keep: int
+    """Its `--keep`, or 0."""
+    room_for: int
+    """How many backups are left, if that is fewer than `keep` for lack of room; otherwise 0."""
+
+
 def last_backup(records: Records) -> LastBackup | None:
     """Return the newest backup, or None if there was none."""
     value = records.of(Space.BACKUPS).get(_LAST)
@@ -36,6 +51,17 @@ def last_backup(records: Records) -> LastBackup | None:
 async def record_backup(records: Records, backup: LastBackup) -> None:
     """Record a backup. Raises the errors of `Records.write`."""
     await records.write(Space.BACKUPS, _LAST, msgpack.encode(backup), level=Feature.SERVICE)
+
+
+def last_runs(records: Records, members: Iterable[str]) -> dict[str, BackupRun]:
+    """Return the last run of each of `members` that has had one."""
+    values = {node: records.of(Space.BACKUPS).get(_RUN + node) for node in members}
+    return {node: msgpack.decode(value, type=BackupRun) for node, value in values.items() if value}
+
+
+async def record_run(records: Records, node: str, run: BackupRun) -> None:
+    """Record a run on `node`. Raises the errors of `Records.write`."""
+    await records.write(Space.BACKUPS, _RUN + node, msgpack.encode(run), level=Feature.BACKUP_RUNS)
 
 
 def restored_command() -> bytes:

@@ -679,7 +679,7 @@ def test_a_backup_has_an_age_and_its_restored_cluster_a_button(
     page: Page, adopted: PageCluster, tmp_path: Path, pictures: Path
 ) -> None:
     backup, folder = str(tmp_path / "backup"), tmp_path / "new"
-    page.wait_text("#leads", "There is no backup yet")
+    page.wait_text("#notices", "There is no backup yet")
     command(adopted, "backup", backup, at=1)
     page.wait_text("#leads", "The last backup is")
     assert main(["restore", backup, "--node", "new=127.0.0.4", "--no-install", "--folder", str(folder)]) == 0

@@ -16,11 +16,11 @@ function drawHeadline(tone, text) {
   setText($("verdict"), text);
   document.title = tone === "good" ? "smtpraft" : `⚠ ${$("verdict").textContent} · smtpraft`;
 }
-function drawHealth({ health, cluster, nodes, time, revision, last_backup: lastBackup }) {
+function drawHealth({ health, cluster, nodes, time, last_backup: lastBackup }) {
   drawHeadline(TONES[health.level], health.headline);
   const answering = nodes.length === 1 ? "One node, alone" : cluster.up === nodes.length ? `All ${nodes.length} nodes answer` : `${cluster.up} of ${nodes.length} nodes answer`;
   const leader = cluster.leader_id ? [el("b", {}, cluster.leader_id), cluster.leader_since ? ` has led for ${span(time - cluster.leader_since).replaceAll(" ", "\u00a0")}` : " leads"] : ["there is no leader"];
-  const backup = lastBackup ? [` The last backup is ${span(time - lastBackup).replaceAll(" ", "\u00a0")} old.`] : revision ? withCode(" There is no backup yet: `smtpraft backup FILE` makes one.") : [];
+  const backup = lastBackup ? [` The last backup is ${span(time - lastBackup).replaceAll(" ", "\u00a0")} old.`] : [];
   redraw("leads", [el("span", {}, answering, "; ", ...leader, ".", ...backup)]);
   redraw("troubles", health.troubles.map((trouble, place) => troubleItem(trouble, place > 0)));  // the first title is the headline
   redraw("notices", health.notices.map((notice) => troubleItem(notice, true)));

@@ -17,6 +17,7 @@ from smtpraft.config import ConfigError
 from smtpraft.service import backups
 from smtpraft.service.bundle import Bundle
 from smtpraft.service.document import Document
+from smtpraft.service.snapshot_room import SnapshotRoom
 from smtpraft.service.vault import Vault
 from smtpraft.spool.recordclient import Records
 
@@ -33,6 +34,24 @@ class BackupRequest(Struct):
     """A backup that was written and verified."""
 
     size_bytes: Annotated[int, Meta(ge=0, le=1 << 62)]
+
+
+class BackupRunRequest(Struct):
+    """How a run of `smtpraft backup` on this node has ended."""
+
+    problem: Annotated[str, Meta(max_length=backups.PROBLEM_MAX), doc("Why it failed.")] = ""
+    keep: Annotated[int, Meta(ge=0, le=1 << 62), doc("Its `--keep`.")] = 0
+    room_for: Annotated[int, Meta(ge=0, le=1 << 62), doc("The backups that are left, if too few for lack of room.")] = 0
+
+
+class BackupRoomView(Struct):
+    """What a snapshot needs, and what the file system of the data directory has."""
+
+    snapshot_bytes: Annotated[int, doc("An estimate.")]
+    free_bytes: int
+    disk_bytes: int
+    floor_bytes: Annotated[int, doc("A snapshot never leaves less free space.")]
+    ample_bytes: Annotated[int, doc("With this much free space, no part of the node is short of it.")]
 
 
 class FinishedRestoreView(Struct):
@@ -54,6 +73,7 @@ class BackupHandlers(Handlers):
     """Raises ConfigError."""
     document: Document
     vault: Vault
+    room: SnapshotRoom
 
     @get("/v1/backup/bundle", AccessRole.MACHINE, errors=(409,), timeout_s=ALL_NODES_S)
     async def get_backup_bundle(self, query: ReadQuery) -> BundleView:
@@ -70,6 +90,20 @@ class BackupHandlers(Handlers):
             return BundleView(msgpack.encode(await self.read_bundle()))
         except ConfigError as error:
             raise ApiError(409, str(error), "settings") from None
+
+    @get("/v1/backup/room", AccessRole.MACHINE, timeout_s=ALL_NODES_S)
+    async def get_backup_room(self) -> BackupRoomView:
+        """Get the size of a snapshot, and the room on this node's disk."""
+        return BackupRoomView(*await self.room.facts())
+
+    @post("/v1/backup/run", AccessRole.MACHINE, errors=(409,), timeout_s=ALL_NODES_S)
+    async def record_backup_run(self, body: BackupRunRequest) -> backups.BackupRun:
+        """Record how a backup on this node has ended, for the troubles."""
+        if body.problem:
+            log.warning("backup failed problem=%r", body.problem)
+        run = backups.BackupRun(self.now_ms(), body.problem, body.keep, body.room_for)
+        await backups.record_run(self.records, self.node, run)
+        return run
 
     @post("/v1/backup/record", AccessRole.MACHINE, errors=(409,), timeout_s=ALL_NODES_S)
     async def record_backup(self, body: BackupRequest) -> backups.LastBackup:

@@ -14,6 +14,7 @@ from msgspec import Struct
 
 from smtpraft.admin.troubles import absence
 from smtpraft.admin.troubles.ageing import AgedMail
+from smtpraft.admin.troubles.backups import backup_troubles
 from smtpraft.admin.troubles.certificates import ExpiryLimits, certificate_faults
 from smtpraft.admin.troubles.condition import FilterFailure, NodeCondition, ServerOutage
 from smtpraft.admin.troubles.findings import CheckLevel, worst_level
@@ -27,6 +28,7 @@ KINDS: Final = (
     *("database", "stalled"),
     *("majority", "restored", "document", "store", "relay", "filter", "ready", "ageing", "poison", "certificate"),
     *("way-out", "settings", "suspended", "disk", "node", "copies", "clock", "history", "task", "dkim", "secret"),
+    "backup",
 )
 """In the order in which troubles of one level are listed."""
 FILTER_WINDOW_S: Final = 300
@@ -462,6 +464,11 @@ def _restored(facts: ClusterFacts) -> Iterator[TroubleView]:
         )
 
 
+def _backups(facts: ClusterFacts) -> Iterator[TroubleView]:
+    for trouble in backup_troubles(facts.service.backups, facts.now):
+        yield TroubleView("backup", *trouble)
+
+
 def _copies(facts: ClusterFacts) -> Iterator[TroubleView]:
     voters = len(facts.voters)
     if facts.service.grows_by_invitation and 0 < voters < 3:
@@ -634,6 +641,7 @@ def _tasks(facts: ClusterFacts) -> Iterator[TroubleView]:
 RULES: Final[list[Callable[[ClusterFacts], Iterator[TroubleView]]]] = [
     *(_stalls, _majority, _outages, _ways_out, _filters, _readiness, _queue, _certificates),
     *(_settings, _document, _restored, _copies, _keys, _databases, _disks, _sightings, _nodes, _clocks, _tasks),
+    _backups,
 ]
 
 

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import NamedTuple
+
+from smtpraft.admin.troubles.backups import BackupFacts
 
 
 class NextKey(NamedTuple):
@@ -32,7 +34,7 @@ class ServiceFacts:
     """True if `init`, `join` or `restore` has made this node."""
     awaits_old_cluster: bool = False
     """True if the cluster was restored, and does not deliver yet."""
-    last_backup: float | None = None
+    backups: BackupFacts = field(default_factory=BackupFacts)
     has_two_secrets: bool = False
     next_keys: Sequence[NextKey] = ()
     retired_keys: Sequence[RetiredKey] = ()

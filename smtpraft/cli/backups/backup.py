@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import base64
-import contextlib
 import os
-import re
 import sys
 import time
 from argparse import Namespace
@@ -14,39 +12,37 @@ from dataclasses import replace
 from pathlib import Path
 from typing import BinaryIO, Final
 
-from smtpraft.cli.backups.format import encode_head, read_head
-from smtpraft.cli.backups.snapshot import MAKE_S, facts, new_file, snapshot_path
+from smtpraft.cli.backups import rotation
+from smtpraft.cli.backups.format import encode_head
+from smtpraft.cli.backups.snapshot import MAKE_S, facts, fetch_snapshot, new_file
 from smtpraft.cli.secrets.requests import on_socket
 from smtpraft.client.api import ApiClient
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.client.output import print_json, printable
-from smtpraft.cluster.snapshot.backup import BadSnapshotFile, SnapshotCheck, read_state
+from smtpraft.cluster.snapshot.backup import BadSnapshotFile, SnapshotCheck
 from smtpraft.cluster.snapshot.format import SnapshotInfo
+from smtpraft.service.backups import PROBLEM_MAX
+from smtpraft.service.snapshot_room import RoomFacts
 
-_NAME: Final = "smtpraft-%Y%m%dT%H%M%SZ.backup"
-_NAMES: Final = re.compile(r"smtpraft-\d{8}T\d{6}Z\.backup(?P<part>\.\w+\.part)?")
 _PROGRESS_S: Final = 2.0
 
 
 def backup(client: ApiClient, arguments: Namespace) -> int:
-    """Write a backup. A file appears only once it is complete, synced and verified."""
-    target = _target(arguments)
-    client = replace(client, endpoints=on_socket(client).endpoints[:1], timeout_s=max(client.timeout_s, MAKE_S))
+    """Write a backup, and tell the cluster how that went. A file appears only once complete, synced and verified."""
+    client = replace(client, endpoints=on_socket(client).endpoints[:1])
+    slow_client = replace(client, timeout_s=max(client.timeout_s, MAKE_S))
+    run: dict[str, object] = {"keep": arguments.keep or 0}
     try:
-        if target is None:
-            info, size_bytes = _download(client, sys.stdout.buffer, is_stale=arguments.stale, force=arguments.force)
-            sys.stdout.buffer.flush()
-        else:
-            with new_file(target, _verify) as file:
-                info, size_bytes = _download(client, file, is_stale=arguments.stale, force=arguments.force)
-            if arguments.keep:
-                _prune(target, arguments.keep)
-    except BadSnapshotFile as error:
-        raise CommandError(Exit.UNAVAILABLE, f"the backup is corrupt: {error}") from None
-    except OSError as error:
-        raise CommandError(Exit.FAILED, f"{target or 'stdout'}: {error.strerror or error}") from None
+        target = _target(arguments)
+        info, size_bytes, room_for = _write(slow_client, target, arguments)
+    except CommandError as error:
+        if error.status is not Exit.USAGE or arguments.keep:  # a timer's directory may be gone
+            _report(client, "run", run | {"problem": "; ".join(map(printable, error.lines))[:PROBLEM_MAX]})
+        raise
     if not arguments.stale:
-        _record(client, size_bytes)
+        if problem := _report(slow_client, "record", {"size_bytes": size_bytes}):
+            print(f"smtpraft: the backup is good, but `status` will not show it: {printable(problem)}", file=sys.stderr)
+        _report(slow_client, "run", run | {"room_for": room_for})  # an older node does not know this route
     if arguments.write_out == "json":
         print_json(facts(str(target), info) | {"file_bytes": size_bytes})
     else:
@@ -58,10 +54,31 @@ def backup(client: ApiClient, arguments: Namespace) -> int:
     return Exit.OK
 
 
+def _write(client: ApiClient, target: Path | None, arguments: Namespace) -> tuple[SnapshotInfo, int, int]:
+    """Return the snapshot's description, the backup's size, and `BackupRun.room_for`."""
+    bundle = _bundle(client, is_stale=arguments.stale)
+    try:
+        if target is None:
+            info, size_bytes = _download(client, bundle, sys.stdout.buffer, force=arguments.force)
+            sys.stdout.buffer.flush()
+            return info, size_bytes, 0
+        was_short = False
+        if room := _room(client):
+            was_short = rotation.make_room(target.parent, room, len(bundle), may_delete=bool(arguments.keep))
+        with new_file(target, rotation.verify) as file:
+            info, size_bytes = _download(client, bundle, file, force=arguments.force)
+        kept = rotation.prune(target, arguments.keep) if arguments.keep else 0
+        return info, size_bytes, kept if was_short and kept < arguments.keep else 0
+    except BadSnapshotFile as error:
+        raise CommandError(Exit.UNAVAILABLE, f"the backup is corrupt: {error}") from None
+    except OSError as error:
+        raise CommandError(Exit.FAILED, f"{target or 'stdout'}: {error.strerror or error}") from None
+
+
 def _target(arguments: Namespace) -> Path | None:
     """Return the file to create, or None for stdout."""
     if arguments.file != "-" and os.path.isdir(arguments.file):
-        return Path(arguments.file, time.strftime(_NAME, time.gmtime()))
+        return Path(arguments.file, rotation.new_name())
     if arguments.keep or arguments.file.endswith("/"):
         raise CommandError(Exit.USAGE, f"{arguments.file} is not a directory: name one that exists")
     if arguments.file != "-":
@@ -89,13 +106,13 @@ class Meter:
             print(f"  {self.size_bytes / 1e6:.0f} MB", file=sys.stderr)
 
 
-def _download(client: ApiClient, file: BinaryIO, *, is_stale: bool, force: bool) -> tuple[SnapshotInfo, int]:
+def _download(client: ApiClient, bundle: bytes, file: BinaryIO, *, force: bool) -> tuple[SnapshotInfo, int]:
     """Write the backup to `file`; return the snapshot's description and the number of bytes."""
     print("Copying the cluster's state", file=sys.stderr)
-    bundle, check = _bundle(client, is_stale=is_stale), SnapshotCheck("the snapshot")
+    check = SnapshotCheck("the snapshot")
     head_bytes = file.write(encode_head(bundle))
     meter = Meter(check.write, file.write)
-    client.fetch(snapshot_path(force=force), meter)
+    fetch_snapshot(client, meter, force=force)
     if _bundle(client, is_stale=True) != bundle:  # after a `config detach`, neither part would have the settings
         raise CommandError(Exit.TEMPFAIL, "the node's settings changed during the backup: run it again")
     return check.finish(), head_bytes + meter.size_bytes
@@ -113,33 +130,21 @@ def _bundle(client: ApiClient, *, is_stale: bool) -> bytes:
     return base64.b64decode(str(answer.json()["bundle"]))
 
 
-def _verify(path: str) -> None:
-    with open(path, "rb") as file:
-        os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)  # read the disk, not the cache
-        read_state(file, path, read_head(file, path)[1])
+def _room(client: ApiClient) -> RoomFacts | None:
+    """Return None if the node is of an older release."""
+    answer = client.request("GET", "/v1/backup/room")
+    if answer.status == 404:
+        return None
+    if answer.status != 200:
+        raise answer.failure()
+    view = answer.json()
+    return RoomFacts(*(int(view[name]) for name in RoomFacts._fields))
 
 
-def _prune(newest: Path, keep: int) -> None:
-    """Delete old backups beside `newest`, and what killed runs have left. Only names that we give are touched."""
-    older = []
-    for path in sorted(newest.parent.iterdir(), reverse=True):
-        if not (found := _NAMES.fullmatch(path.name)) or path == newest:
-            continue
-        if not found["part"]:
-            older.append(path)
-            continue
-        with contextlib.suppress(FileNotFoundError):
-            if time.time() - path.stat().st_mtime > 2 * MAKE_S:
-                path.unlink()
-    for path in older[keep - 1 :]:
-        path.unlink(missing_ok=True)
-
-
-def _record(client: ApiClient, size_bytes: int) -> None:
+def _report(client: ApiClient, route: str, body: dict[str, object]) -> str:
+    """Post `body` to a route of backups; return why that failed, or ""."""
     try:
-        answer = client.request("POST", "/v1/backup/record", {"size_bytes": size_bytes})
-        problem = "" if answer.status == 200 else answer.error()
+        answer = client.request("POST", f"/v1/backup/{route}", body)
     except CommandError as error:
-        problem = str(error)
-    if problem:
-        print(f"smtpraft: the backup is good, but `status` will not show it: {printable(problem)}", file=sys.stderr)
+        return str(error)
+    return "" if answer.status == 200 else answer.error()

@@ -22,9 +22,12 @@ from smtpraft.cluster.snapshot.format import SnapshotInfo
 from smtpraft.runtime.files import sync_directory
 
 if TYPE_CHECKING:
+    from _typeshed import SupportsWrite
+
     from smtpraft.cluster.base.settings import NodeOptions
 
 MAKE_S: Final = 600.0  # the node copies its state before it sends the first byte
+_CUT_SHORT: Final = "the node has stopped, or its disk is short of room: do not save to that disk, or make room there"
 _INVITED: Final = ("nothing was restored: with cluster.found = false, use `smtpraft restore FILE --node NAME=ADDRESS`",)
 _ALONE: Final = (
     "nothing was restored: with cluster.join and no cluster.peers, this node would become a cluster by itself",
@@ -32,9 +35,13 @@ _ALONE: Final = (
 )
 
 
-def snapshot_path(*, force: bool) -> str:
-    """Return the route of a snapshot. It names `force` only if set, because older releases refuse the option."""
-    return "/v1/snapshot?force=1" if force else "/v1/snapshot"
+def fetch_snapshot(client: ApiClient, target: SupportsWrite[bytes], *, force: bool) -> str:
+    """Download a snapshot, as `ApiClient.fetch` does. `force` is named only if set: older releases refuse it."""
+    try:
+        return client.fetch("/v1/snapshot?force=1" if force else "/v1/snapshot", target)
+    except CommandError as error:
+        advice = [_CUT_SHORT] if "bytes are missing" in str(error) else []
+        raise CommandError(error.status, *error.lines, *advice) from None
 
 
 def save(client: ApiClient, arguments: argparse.Namespace) -> int:
@@ -44,7 +51,7 @@ def save(client: ApiClient, arguments: argparse.Namespace) -> int:
     verified: list[SnapshotInfo] = []
     try:
         with new_file(target, lambda part: verified.append(check_file(part)[0])) as file:
-            endpoint = slow_client.fetch(snapshot_path(force=arguments.force), file)
+            endpoint = fetch_snapshot(slow_client, file, force=arguments.force)
     except BadSnapshotFile as error:
         raise CommandError(Exit.UNAVAILABLE, f"the downloaded snapshot is corrupt: {error}") from None
     except OSError as error:

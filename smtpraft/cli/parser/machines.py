@@ -44,7 +44,7 @@ def backup(commands: Commands) -> None:
         examples=["smtpraft backup /root/mail.backup", "smtpraft backup /var/backups/smtpraft --keep 7"],
     ).add_argument
     add("file", metavar="FILE", type=named, help="a new file; a directory, for a name with the time; or - for a pipe")
-    add("--keep", metavar="N", type=positive, help="in a directory: delete all but the newest N backups")
+    add("--keep", metavar="N", type=positive, help="in a directory: keep the newest N backups, or as many as fit")
     add("--stale", action="store_true", help="without a majority: save what this node has")
     add("--force", action="store_true", help="save a database that is in dispute, or has a wrong total")
 

@@ -21,6 +21,7 @@ from smtpraft.runtime.threads import started_pool
 from smtpraft.spool.database.listing import read_listing
 from smtpraft.spool.database.revisions import Revision, read_next_text, read_revisions
 from smtpraft.spool.database.scrub import Place, check_piece
+from smtpraft.spool.database.snapshot import copy_bytes
 from smtpraft.spool.database.store import DAMAGE, CorruptRow, read_bodies, read_messages
 from smtpraft.spool.database.sums import row_sum
 from smtpraft.spool.errors import SpoolDamaged
@@ -143,6 +144,12 @@ class Reader:
         if self._fd >= 0:
             os.close(self._fd)
             self._fd = -1
+
+    @_verified
+    def snapshot_bytes(self) -> int:
+        """Estimate the size of a snapshot."""
+        assert self._connection is not None, "the reader is open"
+        return copy_bytes(self._connection)
 
     @_verified
     def scrub(self, place: Place) -> tuple[Place | None, int]:

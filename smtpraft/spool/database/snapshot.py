@@ -50,7 +50,9 @@ def write_copy(
     try:
         # Use one read transaction for all pages, or a concurrent commit would restart the backup.
         live.execute("BEGIN").fetchall()
-        live.execute("SELECT applied_index FROM meta").fetchall()
+        size_bytes, free_bytes = copy_bytes(live), shutil.disk_usage(os.path.dirname(os.path.abspath(target))).free
+        if size_bytes > free_bytes:  # each attempt would fill the disk
+            raise SpoolFull(f"{target}: it needs {size_bytes} bytes, and {free_bytes} are free")
         copy.execute("PRAGMA journal_mode = OFF").fetchall()
         with copy.backup("main", live, "main") as backup:
             while not backup.done:
@@ -68,6 +70,18 @@ def write_copy(
     if not (is_total_right or force):
         raise TotalMismatch(source)
     return meta
+
+
+def copy_bytes(live: apsw.Connection) -> int:
+    """Estimate the size of a copy: the database, and the bodies that only the log has, which fill free pages first."""
+    page_bytes, pages, free_pages = (live.pragma(name) for name in ("page_size", "page_count", "freelist_count"))
+    ((body_bytes,),) = live.execute(
+        "SELECT total(body_bytes + min(body_bytes, ?1 / 2)) FROM ("  # a body may leave half of a page unused
+        "SELECT body_bytes FROM messages WHERE id >= (SELECT copied_index + 1 FROM meta) << ?2 UNION ALL "
+        "SELECT body_bytes FROM chunks WHERE entry > (SELECT copied_index FROM meta))",
+        (page_bytes, ORDINAL_BITS),
+    )
+    return int(pages * page_bytes + max(0, body_bytes - free_pages * page_bytes))
 
 
 def _complete(path: str, read_entry: Callable[[int], bytes], pause: threading.Event | None) -> tuple[Meta, bool]:

@@ -9,6 +9,7 @@ from typing import Final
 import pytest
 
 from smtpraft.admin.troubles.ageing import AgedMail
+from smtpraft.admin.troubles.backups import BackupFacts, LastRun
 from smtpraft.admin.troubles.condition import FilterFailure, NodeCondition, NoWayOut, ServerOutage
 from smtpraft.admin.troubles.rules import KINDS, ClusterFacts, judge
 from smtpraft.admin.troubles.service import NextKey, RetiredKey, ServiceFacts
@@ -60,6 +61,7 @@ EVERYTHING_WRONG: Final = ClusterFacts(
     service=ServiceFacts(
         grows_by_invitation=True,
         awaits_old_cluster=True,
+        backups=BackupFacts(-86_400, [LastRun("mx1", 0, "why"), LastRun("mx2", 0, "", 7, 2)], stale_s=1),
         has_two_secrets=True,
         next_keys=[NextKey("s2", 0, None), NextKey("s3", 0, 60)],
         retired_keys=[RetiredKey("s1", 0)],
