@@ -13,12 +13,13 @@ import logging
 import math
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Final, assert_never
 
 from smtpraft.acme import schedule
 from smtpraft.acme.challenges import Challenges
+from smtpraft.acme.early_retries import FOLLOW_UP_S, LOOK_S, EarlyRetries, Reach
 from smtpraft.acme.listener import ChallengeListener
 from smtpraft.acme.messages import (
     ChallengeProblem,
@@ -44,12 +45,13 @@ from smtpraft.types import NodeId
 log = logging.getLogger(__name__)
 
 SLEEP_MAX_S: Final = 3600.0  # the clock may be set, or the machine suspended
-POLL_S: Final = 2.0  # while the node waits for its port, for its disk, or for members
+POLL_S: Final = 2.0  # while the node waits for its port, for its disk, for its admission, or for members
 MEMBERS_NAMED_MAX: Final = 10
 _RENEW: Final = "run `smtpraft cert renew`"
 
 RunOrder = Callable[[OrderRequest, Report], Awaitable[IssuedChain | OrderFailure]]
 AskWindow = Callable[[WindowRequest], Awaitable[RenewalInfo | OrderFailure]]
+LookUp = Callable[[Sequence[str]], Awaitable[Reach]]
 
 
 class Renewal:
@@ -62,8 +64,14 @@ class Renewal:
         run_order: RunOrder,
         ask_window: AskWindow,
         clock: Callable[[], float] = time.time,
+        *,
+        is_admitted: Callable[[], bool] = lambda: True,
+        look_up: LookUp | None = None,
     ) -> None:
         """Read the key and the stored certificate. Blocks, so it must run before the node takes part in elections.
+
+        Until the node `is_admitted`, no member would serve its challenges, so it orders only on request. With
+        `look_up`, it watches the certificate's names after a failed validation.
 
         Raises:
             ConfigError: the key or `acme.ca_file` cannot be used.
@@ -77,6 +85,10 @@ class Renewal:
         self._run_order = run_order
         self._ask_window = ask_window
         self._clock = clock
+        self._is_admitted = is_admitted
+        self._look_up = look_up
+        self._early = EarlyRetries()
+        self._look_at = 0.0  # by the loop's clock
         self._window = RenewalWindow()
         self._open_order = self._store.load_order()
         self._woken = asyncio.Event()
@@ -146,7 +158,7 @@ class Renewal:
                 await self._listen()
                 if self._due_in_s() > 0:
                     self._forget_failures()
-                elif self.wait_s == 0 and self._listener.ports:
+                elif self.wait_s == 0 and self._may_order():
                     await self._order(changed)
                 await self._save()
                 if self._ask_in_s() <= 0:
@@ -154,6 +166,9 @@ class Renewal:
                 await self._sleep()
         finally:
             self._listener.close()
+
+    def _may_order(self) -> bool:
+        return bool(self._listener.ports) and (self._is_requested or self._is_admitted())
 
     def _resumable(self, settings: OrderSettings) -> OpenOrder | None:
         return self._open_order if self._open_order and self._open_order.subject == settings.subject else None
@@ -194,8 +209,12 @@ class Renewal:
         kind = self._failure.kind if self._failure is not None else None
         awaits_members = kind is FailureKind.CHALLENGE and bool(self.not_serving)
         sleep_s = min(self.wait_s, self._ask_in_s(), SLEEP_MAX_S)
+        if kind is FailureKind.CHALLENGE and self._look_up is not None:
+            sleep_s = min(sleep_s, LOOK_S)
         if awaits_members or self._listen_problem or self._save_problem:
-            sleep_s = min(sleep_s, POLL_S) if self._listener.ports else POLL_S
+            sleep_s = min(sleep_s, POLL_S)
+        if not self._may_order():
+            sleep_s = POLL_S
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(sleep_s):
                 await self._woken.wait()
@@ -204,8 +223,18 @@ class Renewal:
             self._is_reloaded, self._window.ask_at = False, 0.0
             if kind is not FailureKind.UNUSABLE:  # each such order counts against the weekly limit
                 self._retry_at = 0.0
-        elif awaits_members and not await self._challenges.share([]):
+        elif kind is FailureKind.CHALLENGE and await self._may_pass_now():
             self._retry_at = 0.0
+
+    async def _may_pass_now(self) -> bool:
+        """True if the missing members are back, or the names lead elsewhere than at the failed validations."""
+        now = asyncio.get_running_loop().time()
+        if self.not_serving and self._early.spare(now) >= 1 and not await self._challenges.share([]):
+            return True
+        if self._look_up is None or now < self._look_at:
+            return False
+        self._look_at = now + LOOK_S - POLL_S / 2  # a timer may fire a moment early
+        return self._early.is_worth_an_order(await self._look_up(self._settings.names), now)
 
     async def _order(self, changed: Callable[[], None]) -> None:
         settings, before = self._settings, self.certificate
@@ -277,6 +306,8 @@ class Renewal:
             case OrderPlaced():
                 await self._keep_order(OpenOrder(progress.url, self._clock(), settings.subject))
             case PendingChallenges():
+                if self._look_up is not None:
+                    self._early.note_validation(await self._look_up(settings.names))
                 self.not_serving = (await self._challenges.share(progress.authorizations))[:MEMBERS_NAMED_MAX]
             case ChallengeProblem():
                 self._challenge_problem = progress.problem
@@ -302,6 +333,8 @@ class Renewal:
         self.failures += 1
         issued = self.certificate if self.is_issued else None
         wait_s = schedule.retry_wait_s(failure, self.failures, failed_at - self._first_failure_at, issued, now)
+        if failure.kind is FailureKind.CHALLENGE and self._early.note_failure(failed_at):
+            wait_s = min(wait_s, FOLLOW_UP_S)
         self._retry_at = failed_at + wait_s
         log.warning(
             "order failed kind=%s failures=%d next_attempt=%s problem=%r",
@@ -313,6 +346,7 @@ class Renewal:
 
     def _forget_failures(self) -> None:
         self._failure, self.failures, self.not_serving, self._retry_at = None, 0, [], 0.0
+        self._early.forget()
 
     async def _save(self) -> None:
         """Store a new certificate. If that fails it is used from memory: ordering again would not help."""

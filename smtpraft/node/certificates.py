@@ -11,7 +11,8 @@ import asyncio
 import hashlib
 import logging
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -19,10 +20,12 @@ from prometheus_client import Metric
 
 from smtpraft.admin.metrics import labelled
 from smtpraft.config import Config, ConfigError, TlsSettings
+from smtpraft.dns.resolver import Resolver
 from smtpraft.tls.certificate import NAMES_REPORTED_MAX, client_facing_name
 from smtpraft.tls.certificates import Certificates, doubts, read_certificates
 
 if TYPE_CHECKING:
+    from smtpraft.acme.early_retries import Reach
     from smtpraft.acme.renewal import Renewal
     from smtpraft.cluster.base.queries import Members
 
@@ -32,6 +35,7 @@ CHECK_INTERVAL_S: Final = 60.0
 FACTS_BYTES_MAX: Final = 8 * 1024  # responses between nodes must be small
 PROBLEM_MAX: Final = 1000
 ACME_PROBLEM_BYTES_MAX: Final = 4096  # the authority's words, and ours around them
+LOOK_UP_S: Final = 3.0  # an order waits for it
 RETRY_S: Final = 5.0  # the certificate and its key are replaced one after the other
 
 
@@ -46,8 +50,10 @@ class ServerCertificates:
         self.problem = ""
         """The error from the last attempt to read the files, or "" if it succeeded."""
 
-    def prepare_acme(self, config: Config, node: Members) -> None:
+    def prepare_acme(self, config: Config, node: Members, members: Callable[[], Collection[str]] = tuple) -> None:
         """Add the certificate of `[acme]`, if that is enabled. Blocks; call it before any listener is set up.
+
+        `members` returns the ids of the members that the node knows.
 
         Raises:
             ConfigError: the key or `acme.ca_file` cannot be used.
@@ -56,7 +62,15 @@ class ServerCertificates:
             from smtpraft.acme.process import ask_window, run_order
             from smtpraft.acme.renewal import Renewal
 
-            self._renewal = Renewal(config, node, run_order, ask_window)
+            may_found = config.cluster.found and not config.cluster.join
+            self._renewal = Renewal(
+                config,
+                node,
+                run_order,
+                ask_window,
+                is_admitted=lambda: may_found or config.node.id in members(),
+                look_up=partial(_look_up, config.delivery.nameservers, members),
+            )
 
     @property
     def current(self) -> Certificates | None:
@@ -169,3 +183,22 @@ class ServerCertificates:
             for doubt in doubts(found, time.time()):
                 log.warning("%s", doubt)
         self._settings, self._from_files, self.problem = settings, found, ""
+
+
+async def _look_up(nameservers: Sequence[str], members: Callable[[], Collection[str]], names: Sequence[str]) -> Reach:
+    """Return the addresses of `names`, past the node's own cache. A lookup that fails finds none."""
+    from smtpraft.acme.early_retries import Reach
+
+    resolver = Resolver(nameservers, logs_failures=False)
+
+    async def addresses(name: str, *, ipv6: bool) -> tuple[str, ...]:
+        try:
+            return (await asyncio.wait_for(resolver.addresses(name, ipv6=ipv6), LOOK_UP_S)).records
+        except TimeoutError:
+            return ()
+
+    async def of(name: str) -> frozenset[str]:
+        ipv4, ipv6 = await asyncio.gather(addresses(name, ipv6=False), addresses(name, ipv6=True))
+        return frozenset(ipv4 + ipv6)
+
+    return Reach(tuple(await asyncio.gather(*map(of, names))), frozenset(members()))

@@ -244,7 +244,7 @@ class Daemon:
         try:
             self._options = node_options(config, self._secret)
             self.node = Node(self._options, self.machine)
-            self._certificates.prepare_acme(config, self.node)
+            self._certificates.prepare_acme(config, self.node, self._member_ids)
             self.machine.read_entry = self.node.read_entry_blocking
             self.machine.on_damage = self.node.damaged
             self.machine.on_scrubbed = self.node.compare_digests
@@ -317,7 +317,7 @@ class Daemon:
                     *self.identities.routes(),
                     *InvitationHandlers(invitations, self.mail.document, self.client.to_wall_ms).routes(),
                     *certificates.routes(),
-                    *RepairHandlers(self.node, lambda: [str(each["id"]) for each in self.node.members()]).routes(),
+                    *RepairHandlers(self.node, self._member_ids).routes(),
                     *self._secret_routes(),
                     *DomainChangeHandlers(self.mail.document, self.mail.dkim_keys, self.monitoring.check_dns).routes(),
                     *self.mail.accounts.routes(),
@@ -339,9 +339,11 @@ class Daemon:
         except ConfigError as error:
             raise CommandError(Exit.CONFIG, *error.problems) from None
 
+    def _member_ids(self) -> list[str]:
+        return [str(member["id"]) for member in self.node.members()]
+
     def _service_facts(self) -> ServiceFacts:
-        members = [str(member["id"]) for member in self.node.members()]
-        return service_facts(self.mail, self.config, self.client.to_wall_ms, members)
+        return service_facts(self.mail, self.config, self.client.to_wall_ms, self._member_ids())
 
     def _snapshot_room(self) -> SnapshotRoom:
         """The history is the first part to give way on a full disk. The slack is for the mail that arrives meanwhile."""

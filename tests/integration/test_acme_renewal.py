@@ -9,7 +9,7 @@ import itertools
 import socket
 import subprocess
 import sys
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -21,6 +21,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from msgspec import structs
 
 from smtpraft.acme import challenges, process
+from smtpraft.acme.early_retries import Reach
 from smtpraft.acme.messages import (
     ORDER_S,
     ChallengeProblem,
@@ -90,6 +91,9 @@ class Scene:
         self.issued: dict[str, bytes] = {}
         self.info: RenewalInfo | OrderFailure = RenewalInfo()
         self.asked_at: list[float] = []
+        self.is_admitted = True
+        self.reach: Reach | None = None
+        """What the node sees of DNS and of the members, if the test lets it look."""
 
     @property
     def waits_s(self) -> list[int]:
@@ -102,12 +106,16 @@ class Scene:
     @contextlib.asynccontextmanager
     async def running(self) -> AsyncIterator[Renewal]:
         self.members = Members()
-        renewal = Renewal(self.config, self.members, self._order, self._ask_window, now)
+        around = {"is_admitted": lambda: self.is_admitted, "look_up": self._look_up if self.reach else None}
+        renewal = Renewal(self.config, self.members, self._order, self._ask_window, now, **around)
         async with asyncio.TaskGroup() as tasks:
             task = tasks.create_task(renewal.run(self._changed))
             await asyncio.sleep(0.1)
             yield renewal
             task.cancel()
+
+    async def _look_up(self, names: Sequence[str]) -> Reach | None:
+        return self.reach
 
     def _changed(self) -> None:
         self.changes += 1
@@ -258,6 +266,56 @@ async def test_an_order_is_repeated_when_the_missing_member_is_back(scene: Scene
         scene.failure, scene.members.network.down = None, {"b"}
         await asyncio.sleep(renewal.wait_s + 1)
         assert (renewal.not_serving, renewal.problem) == ([], "")
+
+
+def reach(own: str, shared: str = "1 2", members: str = "a b") -> Reach:
+    return Reach((frozenset(own.split()), frozenset(shared.split())), frozenset(members.split()))
+
+
+@virtual_time
+async def test_a_node_orders_nothing_until_it_is_admitted(scene: Scene) -> None:
+    scene.is_admitted = False
+    async with scene.running() as renewal:
+        await asyncio.sleep(600)
+        assert scene.ordered_at == []
+        scene.is_admitted = True
+        await asyncio.sleep(3)
+        assert renewal.is_issued
+
+
+@virtual_time
+@pytest.mark.parametrize("right", [reach("9"), reach("1", shared="1"), reach("1", members="a b c")])
+async def test_an_order_is_repeated_soon_after_dns_or_the_members_have_changed(scene: Scene, right: Reach) -> None:
+    scene.failure, scene.reach = OrderFailure(FailureKind.CHALLENGE, "x"), reach("1")
+    async with scene.running() as renewal:
+        for scene.reach in (reach("1"), reach(""), reach("1")):  # without an address, an order would only fail
+            await asyncio.sleep(100)
+        assert len(scene.ordered_at) == 1
+        scene.failure, scene.reach = None, right
+        await asyncio.sleep(25)
+        assert (renewal.is_issued, len(scene.ordered_at)) == (True, 2)
+
+
+@virtual_time
+async def test_an_authority_that_sees_a_change_late_is_asked_once_more(scene: Scene) -> None:
+    scene.failure, scene.reach = OrderFailure(FailureKind.CHALLENGE, "x"), reach("1")
+    async with scene.running():
+        scene.reach = reach("9")
+        await asyncio.sleep(1000)
+    assert scene.waits_s == [20, 60, 900]
+
+
+@virtual_time
+async def test_dns_that_keeps_changing_stays_within_the_limits_of_the_authority(scene: Scene) -> None:
+    """Let's Encrypt allows five failed validations, and then one every twelve minutes."""
+    scene.failure, scene.reach = OrderFailure(FailureKind.CHALLENGE, "x"), reach("0")
+    async with scene.running():
+        for number in range(8 * 60):
+            scene.reach = reach(str(number))
+            await asyncio.sleep(60)
+    for (first, since), (last, until) in itertools.combinations(enumerate(scene.ordered_at), 2):
+        assert last - first + 1 <= 5 + (until - since) / 720 + 1e-6
+    assert min(scene.waits_s[-3:]) > 900
 
 
 @virtual_time

@@ -17,6 +17,7 @@ from typing import BinaryIO, Final
 from smtpraft.cli.backups.backup import Meter
 from smtpraft.cli.backups.format import read_head
 from smtpraft.cli.backups.snapshot import facts
+from smtpraft.cli.checks.remaining import what_is_left
 from smtpraft.cli.members.invite import print_invitations
 from smtpraft.cli.provision.founding import NewCluster
 from smtpraft.cli.provision.machine import NewMachine, answer, progress
@@ -101,6 +102,7 @@ def restore(arguments: Namespace) -> int:
             progress(_NO_SETTINGS.format(file=folder.file))
         if delivers := arguments.old_cluster_is_off and not lacks_settings:
             answer(client, _FINISH, "POST")
+        left = what_is_left(client, config, folder.node.public, stays_up=machine.installs)
         made = f"{printable(info.node_id)} at {facts(name, info)['made_at']}"
         print(f"\nRestored the state of {made}. Messages in the queue: {messages}.\n{_LACKS}")
         machine.print_result(folder)
@@ -110,11 +112,8 @@ def restore(arguments: Namespace) -> int:
             print_invitations(client, 2, installs=machine.installs)
         else:
             print(_FROM_FILES.format(file=printable(str(folder.file))))
-    # An order fails while the name that the nodes share leads to a machine that is not back yet.
-    renew = (
-        ["smtpraft cert renew    # on each machine, once DNS names only running nodes"] if config.acme.enabled else []
-    )
-    machine.print_commands(folder, [*renew, "smtpraft check setup"])
+    machine.print_commands(folder, ["smtpraft check setup"])
+    print(left, end="")
     if not delivers:
         print(_WAITS)
     return Exit.OK

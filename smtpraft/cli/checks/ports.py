@@ -180,6 +180,8 @@ class _Probe(NamedTuple):
             )
         setting = "smtp.listen" if self.service.role else "acme.listen"
         remedy = f"open the port in the firewall, and check {setting} of {', '.join(self.host.nodes)}"
+        if not self.host.known_as:
+            remedy += ", or correct the address in DNS if the node has moved"
         if why == "timed out" and self.service.role is ListenerRole.MX:
             remedy += " (or the provider of this machine blocks outgoing port 25)"
         return critical(f"{about}: {why}; {remedy}")

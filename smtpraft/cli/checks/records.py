@@ -38,13 +38,14 @@ def _records(survey: DnsSurvey) -> Iterator[CheckFinding]:
             # Mail passes without DMARC, and only notifications depend on the SPF record of a node's own name.
             is_minor = record.type == "TXT" and (record.name in hosts or record.name.startswith("_dmarc."))
             is_minor |= record.name in next_keys  # the old key signs until this one is published
-            yield CheckFinding(CheckLevel.WARNING if is_minor else CheckLevel.CRITICAL, _fault(record))
+            yield CheckFinding(CheckLevel.WARNING if is_minor else CheckLevel.CRITICAL, record_fault(record))
     for why, names in unchecked.items():
         remedy = "; check delivery.nameservers, or /etc/resolv.conf" if why.startswith("DNS did not") else ""
         yield unknown(f"{', '.join(names)} not checked: {why}{remedy}")
 
 
-def _fault(record: DnsRecord) -> str:
+def record_fault(record: DnsRecord) -> str:
+    """Return what is wrong with a record that is missing or different, and what to publish."""
     state = "is missing" if record.state is RecordState.MISSING else "is wrong"
     text = f"{record.type} {record.name} {state} ({record.purpose})" + (f": {record.advice}" if record.advice else "")
     values = " and ".join(f'"{value}"' if record.type == "TXT" else value for value in record.values)

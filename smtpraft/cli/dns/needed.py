@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import ipaddress
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final, TypeVar
 
@@ -49,6 +49,10 @@ class MailHost:
     known_as: tuple[str, ...] = ()
     """Public addresses of these nodes. They are suggested if the name has no address record."""
     sources: NodeSources = field(default_factory=dict)
+    is_up: bool = False
+    """True if all these nodes have just reported their addresses."""
+    is_here: bool = False
+    """True if one of them runs on this machine."""
 
     @property
     def purpose(self) -> str:
@@ -84,6 +88,8 @@ class RecordChecker:
     """The ids of nodes whose host names are unknown."""
     has_all_nodes: bool = True
     """False if the cluster may have members besides the checked hosts and `nameless`."""
+    leads_to: Callable[[MailHost, str], Awaitable[bool]] | None = None
+    """Returns True if an address leads to a host that is not known by it."""
     addresses: dict[str, list[str]] = field(default_factory=dict)
     """The reachable IP addresses of each host name; filled in by `check_host`."""
     _senders: dict[str, list[str]] = field(default_factory=dict)
@@ -122,10 +128,15 @@ class RecordChecker:
         answers = await asyncio.gather(*(self.dns.addresses(host.name, ipv6=ipv6) for ipv6 in (False, True)))
         found = [address for answer in answers for address in answer.records]
         usable = [address for address in found if self.private or not is_reserved(address)]
+        if former := await self._former(host, usable):
+            self._gone[""].update(former)
+            kept = [address for address in usable if address not in former]
+            lacking = _families(former) - _families(kept)
+            usable = kept + [address for address in host.known_as if _families([address]) <= lacking]
         self.addresses[host.name] = usable or list(host.known_as)
         self._senders[host.name] = sending_addresses(self.addresses[host.name], host.nodes, host.sources)
         if usable:
-            records = list(_published_addresses(host, usable, answers))
+            records = _without(host, former, _published_addresses(host, usable, answers))
         else:
             records = _unpublished_addresses(host, found, answers)
             if not host.known_as or records[0].state is RecordState.UNKNOWN:
@@ -133,6 +144,18 @@ class RecordChecker:
         if sends_mail:
             records += await asyncio.gather(*(self._pointer(host, address) for address in self._senders[host.name]))
         return records
+
+    async def _former(self, host: MailHost, published: Sequence[str]) -> list[str]:
+        """Return those of `published` that no longer lead to `host`.
+
+        That takes a known address of the same family, since a gateway (NAT) may have any. IPv6 has no such gateways.
+        """
+        if self.leads_to is None or not host.is_up:
+            return []
+        families = _families(host.known_as) | ({"AAAA"} if host.is_here and host.known_as else set())
+        doubtful = [each for each in published if each not in host.known_as and _families([each]) <= families]
+        answers = await asyncio.gather(*(self.leads_to(host, address) for address in doubtful))
+        return [address for address, is_there in zip(doubtful, answers, strict=True) if not is_there]
 
     async def _pointer(self, host: MailHost, address: str) -> DnsRecord:
         name = ipaddress.ip_address(address).reverse_pointer
@@ -352,6 +375,21 @@ def _published_addresses(host: MailHost, usable: Sequence[str], answers: Sequenc
             advice = f"no mail leaves from {_listed(unused)}: remove it from {host.name} if the node does not have it"
         if values := tuple(dict.fromkeys([*published, *(source.address for _, source in strays)])):
             yield DnsRecord(host.name, type, values, state, host.purpose, advice)
+
+
+def _without(host: MailHost, former: Sequence[str], records: Iterable[DnsRecord]) -> list[DnsRecord]:
+    """Return the A and AAAA `records` of `host`, as wrong where DNS also has some of the addresses `former`."""
+    by_type = {record.type: record for record in records}
+    for type, gone in by_family(former).items():
+        if gone:
+            values = by_type[type].values if type in by_type else ()
+            advice = f"DNS has {_listed(gone)}, where the node does not answer: delete that record"
+            by_type[type] = DnsRecord(host.name, type, values, RecordState.DIFFERENT, host.purpose, advice)
+    return list(by_type.values())
+
+
+def _families(addresses: Sequence[str]) -> set[str]:
+    return {type for type, found in by_family(addresses).items() if found}
 
 
 def _unpublished_addresses(host: MailHost, found: Sequence[str], answers: Sequence[Found[str]]) -> list[DnsRecord]:

@@ -58,11 +58,12 @@ def nodes_of(
     own_sources: Sequence[Source] | None = None,
     *,
     is_adopted: bool = False,
+    own_addresses: Sequence[str] = (),
 ) -> Nodes:
     """Return the nodes of `config`'s cluster. `identities` and `why` come from `fetch_identities`.
 
     `keys` are the DKIM records of `config`, and `own_sources` are its source addresses on this machine: None if it has
-    no `mx:` route.
+    no `mx:` route. `own_addresses` are its public addresses, if the operator has named them.
     """
     own = config.node.id
     peers = {str(peer.id): peer.host for peer in parse_peers(config.cluster.peers, NodeId(own))}
@@ -82,7 +83,12 @@ def nodes_of(
             f"the other nodes are not known, since none answers ({why}): run this while the cluster runs"
         )
     found.nameless = [node for node, name in names.items() if not name]
-    sources = {} if own_sources is None else _sources(found, own, rows, own_sources)
+    reported = {
+        str(row["id"]): [Source(each["address"], each["is_configured"], each["is_present"]) for each in row["sources"]]
+        for row in rows
+        if row.get("sources") is not None
+    }
+    sources = reported if own_sources is None else _sources(found, own, reported, own_sources)
     by_name: dict[str, list[str]] = {}
     for node, name in names.items():
         if is_public_hostname(name):
@@ -96,29 +102,27 @@ def nodes_of(
     for name, ids in sorted(by_name.items()):
         its_sources = {node: sources[node] for node in ids if node in sources}
         known_as = [place for node in ids if _is_public(place := places.get(node) or peers.get(node, ""))]
+        known_as += filter(_is_public, own_addresses if own in ids else ())
         sending = [source.address for _, source in public_sources(its_sources)]
         if known_as or any("." in address for address in sending):  # IPv6 alone would hide the missing A record
             known_as += sending
-        found.hosts.append(MailHost(name, tuple(ids), tuple(dict.fromkeys(known_as)), its_sources))
+        is_up = all(node in reported for node in ids)
+        sent_from = {} if own_sources is None else its_sources  # receivers see a relay's address, not the node's
+        found.hosts.append(MailHost(name, tuple(ids), tuple(dict.fromkeys(known_as)), sent_from, is_up, own in ids))
     if rows:
         _compare_keys(found, own, rows, identities.get("records") or {}, keys, is_adopted)
     return found
 
 
-def _sources(found: Nodes, own: str, rows: Sequence[Mapping[str, Any]], own_sources: Sequence[Source]) -> NodeSources:
+def _sources(found: Nodes, own: str, reported: NodeSources, own_sources: Sequence[Source]) -> NodeSources:
     """Return the source addresses that the nodes report, and `own_sources` for the node `own` if it reports none."""
-    reported = {
-        str(row["id"]): [Source(each["address"], each["is_configured"], each["is_present"]) for each in row["sources"]]
-        for row in rows
-        if row.get("sources") is not None
-    }
     running, wanted = (
         [source.address for source in sources if source.is_configured]
         for sources in (reported.get(own, own_sources), own_sources)
     )
     if running != wanted:
         found.problems.append(f"{own} runs with another delivery.source_address than its configuration has: restart it")
-    return {own: own_sources} | reported
+    return {own: own_sources, **reported}
 
 
 def _compare_keys(

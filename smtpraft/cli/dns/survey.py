@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Final
 
 from smtpraft.cli.dns.certified import Certificate, check_no_strays, check_submission_name, check_tlsa, common_name
 from smtpraft.cli.dns.needed import MailDomain, RecordChecker
 from smtpraft.cli.dns.nodes import Nodes, nodes_of
 from smtpraft.cli.dns.policy import check_policy
+from smtpraft.cli.dns.presence import leads_to
 from smtpraft.cli.dns.record import DnsRecord
 from smtpraft.cli.dns.sources import source_notes, source_problems
 from smtpraft.client.exits import CommandError, Exit
@@ -58,12 +60,14 @@ async def survey(
     *,
     is_adopted: bool = False,
     next_keys: Mapping[str, str] | None = None,
+    own_addresses: Sequence[str] = (),
 ) -> DnsSurvey:
     """Check the records of all domains, or those of the domain `only`, and the records of the nodes.
 
     `identities` is the answer of `/v1/identities`; if it is empty, `why` is the reason. `shown` has each node's
     certificates. The DKIM key files are read, unless the cluster `is_adopted`: it then has the keys that the node
-    reports, and `next_keys`, the records of those that do not sign yet.
+    reports, and `next_keys`, the records of those that do not sign yet. `own_addresses` are this node's public ones,
+    if the operator has named them.
 
     Raises:
         CommandError: `only` is not a public domain name.
@@ -71,7 +75,7 @@ async def survey(
     reported = identities.get("records") or {}
     keys, problems = (reported, []) if is_adopted else _keys(config, reported)
     sources = list(internet_sources(config.delivery)) if sends_mail(config) else None
-    nodes = nodes_of(config, identities, why, keys, sources, is_adopted=is_adopted)
+    nodes = nodes_of(config, identities, why, keys, sources, is_adopted=is_adopted, own_addresses=own_addresses)
     nodes.problems += problems
     for host in nodes.hosts:
         nodes.problems += source_problems(host.sources, private=config.delivery.private_destinations)
@@ -79,7 +83,11 @@ async def survey(
     delivery = config.delivery
     resolver = Resolver(delivery.nameservers, dnssec=delivery.dnssec)
     needed = RecordChecker(
-        resolver, private=delivery.private_destinations, nameless=nodes.nameless, has_all_nodes=nodes.is_complete
+        resolver,
+        private=delivery.private_destinations,
+        nameless=nodes.nameless,
+        has_all_nodes=nodes.is_complete,
+        leads_to=partial(leads_to, config, nodes.hosts),
     )
     records, more = await _check_records(config, nodes, wanted, shown, needed)
     signed = {*_by_domain(keys), *(canonical_domain(key.domain) for key in config.dkim.keys)}
@@ -223,6 +231,12 @@ async def _check_records(
     )
     for host in nodes.hosts if sends else ():
         hints += source_notes(host.name, needed.addresses[host.name], host.nodes, host.sources)
+    hints += [
+        f"{host.name} was not compared with the public address of its node, which is not known here, as behind NAT: "
+        "make sure that DNS has the present one"
+        for host in nodes.hosts
+        if not sends and needed.addresses.get(host.name) and not host.known_as
+    ]
     return [record for records in (*found, certified, greetings, *of_domains) for record in records], hints
 
 
@@ -248,8 +262,8 @@ async def _check_certificate_records(
     records: list[DnsRecord] = []
     hints: list[str] = []
     ordered = config.acme_names if config.acme.enabled else ()
-    name = (common_name(shown) or client_facing_name(ordered, "")) if _takes_logins(config) else ""
-    if _takes_logins(config) and len(nodes.hosts) > 1 and (shown or config.acme.enabled):
+    name = (common_name(shown) or client_facing_name(ordered, "")) if takes_logins(config) else ""
+    if takes_logins(config) and len(nodes.hosts) > 1 and (shown or config.acme.enabled):
         if name and name not in needed.addresses:
             records += await check_submission_name(needed, name)
         elif not name:
@@ -273,6 +287,7 @@ async def _check_certificate_records(
     return records, hints
 
 
-def _takes_logins(config: Config) -> bool:
+def takes_logins(config: Config) -> bool:
+    """True if a listener is for mail programs."""
     roles = (parse_listener(text).role_with(has_certificate=config.has_certificate) for text in config.smtp.listen)
     return any(role.takes_logins for role in roles)

@@ -18,6 +18,7 @@ from typing import Annotated, Any, Final, TypeVar
 
 import msgspec
 
+from smtpraft.cli.checks.remaining import what_is_left
 from smtpraft.cli.provision.founding import MARK_FILE
 from smtpraft.cli.provision.machine import NewMachine, NodeFolder, progress
 from smtpraft.cli.provision.records import print_records
@@ -74,9 +75,12 @@ def join(arguments: Namespace) -> int:
         newcomer = _Newcomer(client, folder.node.id)
         machine.wait("the node to catch up", newcomer.has_caught_up)
         machine.wait("the node to use the cluster's settings", newcomer.has_tried_document)
+        config = _with_service(folder, newcomer.document)
+        left = "" if newcomer.problem else what_is_left(client, config, folder.node.public, stays_up=machine.installs)
     machine.print_result(folder)
-    print_records(_with_service(folder, newcomer.document), folder.node)
+    print_records(config, folder.node)
     print(newcomer.summary())
+    print(left, end="")
     if newcomer.problem:
         advice = "it takes no mail until you have corrected that on this machine, and run `smtpraft reload`"
         raise CommandError(Exit.CONFIG, f"{folder.node.id} cannot use the settings: {newcomer.problem}", advice)

@@ -42,7 +42,7 @@ def print_records(config: Config, node: PlannedNode, keys: Mapping[str, str] | N
     if any(record.type == "PTR" for record in records):
         print(f"At the provider of {' and '.join(node.public)}, set the reverse DNS (PTR) to {node.hostname}.")
     if config.acme.enabled:
-        print("The node gets its certificate once DNS has these records; `smtpraft cert renew` tries at once.")
+        print("The node gets its certificate by itself, within a minute of DNS having these records.")
     print()
 
 

@@ -115,6 +115,7 @@ async def acme_cluster(
             cluster.key_file.write_bytes(new_key())
             for node in stage.cluster.nodes:
                 _configure(cluster, node, http_port)
+                configure(node, delivery={"nameservers": [dns]})
             cluster.ask_first(stage.cluster.nodes[-1])
             yield cluster
 

@@ -9,8 +9,9 @@ from pathlib import Path
 import pytest
 
 from smtpraft.admin.troubles.findings import CheckLevel
+from smtpraft.cli.checks import remaining
 from smtpraft.cli.checks.records import record_findings
-from smtpraft.cli.dns import survey
+from smtpraft.cli.dns import presence, survey
 from smtpraft.cli.dns.certified import Certificate, check_no_strays, check_submission_name, check_tlsa, common_name
 from smtpraft.cli.dns.needed import MailDomain, MailHost, RecordChecker
 from smtpraft.cli.dns.nodes import nodes_of
@@ -567,3 +568,85 @@ def test_the_primary_of_a_backup_mx_stays_in_mx_and_spf() -> None:
 
 def test_mx_records_are_unknown_while_no_node_has_a_name() -> None:
     assert needed({}, (), "a")["MX example.org"].state is RecordState.UNKNOWN
+
+
+# A node that has moved
+
+OLD, NEW = "198.51.100.2", "198.51.100.4"
+
+
+async def after_a_move(
+    monkeypatch: pytest.MonkeyPatch,
+    changes: Mapping[str, Sequence[str]],
+    *,
+    to: str = "smtp://relay.example",
+    asked: str = "a",
+    source: str | None = NEW,
+    answers_at: str = "",
+) -> survey.DnsSurvey:
+    """Run the survey on the node `asked`, after `b` has moved to `source`. Without a `source`, `b` is down."""
+
+    async def greeted_by(address: str, port: int) -> str:
+        return "mx2.example.org" if address == answers_at else ""
+
+    monkeypatch.setattr(survey, "Resolver", lambda *_, **__: Zone({**PUBLISHED, **changes}))
+    monkeypatch.setattr(survey, "internet_sources", lambda _: [])
+    monkeypatch.setattr(presence, "_greeted_by", greeted_by)
+    rows = [
+        {"id": node, "hostname": f"mx{number}.example.org", "address": place, "digest": "1", "keys": {}}
+        | {"sources": [{"address": at, "is_configured": False, "is_present": True}] if at else None}
+        for node, number, place, at in (
+            ("a", 1, "10.0.0.1:5001", "198.51.100.1"),
+            ("b", 2, "10.0.0.4:5001" if source else f"{NEW}:5001", source),
+        )
+    ]
+    smtp = SmtpSettings(hostname=f"mx{1 + (asked == 'b')}.example.org", listen=["0.0.0.0:25"], local_domains=["example.org"])
+    config = Config(node=NodeSettings(id=asked), smtp=smtp, delivery=DeliverySettings([RouteSettings("*", to)]))
+    return await survey.survey(config, {"nodes": rows}, "", {})
+
+
+def wrong(found: survey.DnsSurvey) -> dict[str, tuple[str, ...]]:
+    return {f"{each.type} {each.name}": each.values for each in found.records if each.state is RecordState.DIFFERENT}
+
+
+@pytest.mark.parametrize("asked", ["a", "b"])
+@pytest.mark.parametrize("published", [[OLD], [OLD, NEW]])
+async def test_the_former_address_of_a_node_with_a_smart_host_is_wrong(
+    monkeypatch: pytest.MonkeyPatch, asked: str, published: list[str]
+) -> None:
+    found = await after_a_move(monkeypatch, {"A mx2.example.org": published}, asked=asked)
+    assert wrong(found) == {"A mx2.example.org": (NEW,)}
+    assert found.addresses["mx2.example.org"] == [NEW]  # where `check setup` tries the ports
+    (step,) = remaining._dns_steps(found)
+    assert step.endswith(f"DNS has {OLD}, where the node does not answer: delete that record; publish {NEW}")
+
+
+async def test_spf_must_lose_the_former_address_of_a_node(monkeypatch: pytest.MonkeyPatch) -> None:
+    found = await after_a_move(monkeypatch, {"TXT example.org": [f"v=spf1 ip4:198.51.100.1 ip4:{OLD} -all"]}, to="mx:")
+    assert wrong(found) == {
+        "A mx2.example.org": (NEW,),
+        "TXT example.org": (f"v=spf1 ip4:198.51.100.1 ip4:{NEW} -all",),
+    }
+
+
+async def test_an_ipv6_address_that_the_new_machine_lacks_is_wrong(monkeypatch: pytest.MonkeyPatch) -> None:
+    changes = {"A mx2.example.org": [NEW], "AAAA mx2.example.org": ["2001:db8::2"]}
+    assert wrong(await after_a_move(monkeypatch, changes, asked="b")) == {"AAAA mx2.example.org": ()}
+
+
+async def test_an_address_is_not_wrong_if_the_node_answers_there_or_cannot_tell(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert wrong(await after_a_move(monkeypatch, {}, answers_at=OLD)) == {}
+    assert wrong(await after_a_move(monkeypatch, {}, source=None)) == {}
+    behind_nat = await after_a_move(monkeypatch, {}, source="10.0.0.4")
+    assert wrong(behind_nat) == {}
+    assert any(hint.startswith("mx2.example.org was not compared") for hint in behind_nat.hints)
+
+
+async def test_a_server_is_known_by_its_greeting(nobody: str) -> None:
+    async def greet(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writer.write(b"220 MX2.example.org ESMTP\r\n")
+        writer.close()
+
+    async with await asyncio.start_server(greet, "127.0.0.1", 0) as server:
+        assert await presence._greeted_by(*server.sockets[0].getsockname()) == "mx2.example.org"
+    assert await presence._greeted_by("127.0.0.1", int(nobody.rpartition(":")[2])) == ""
