@@ -1,0 +1,137 @@
+"""Backups of a node whose small file system also holds the backups, while mail arrives."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import shutil
+import smtplib
+from collections.abc import AsyncIterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+import pytest
+
+from smtpraft.cli import main
+from smtpraft.cli.backups import rotation
+from smtpraft.client.api import ApiClient
+from smtpraft.demo.nodes import DemoNode
+from tests.rig.cluster.nodes import PATIENT, Cluster, Stage, log_of
+from tests.rig.cluster.settings import configure, route_table
+from tests.rig.waiting import LIMIT_S, until
+
+from . import mounts
+
+pytestmark = [pytest.mark.fault, pytest.mark.privileged, pytest.mark.slow, pytest.mark.timeout(600)]
+
+SMALL: Final = {"CLUSTER__SEGMENT_BYTES": "4M", "CLUSTER__DISK_RESERVE_BYTES": "8M", **PATIENT}
+QUEUED_MIB: Final = 12
+
+
+@dataclass
+class Backups:
+    """A node with waiting mail, and a folder for backups on its disk."""
+
+    cluster: Cluster
+    node: DemoNode
+    output: pytest.CaptureFixture[str]
+
+    @property
+    def folder(self) -> Path:
+        return self.node.directory / "data/backups"
+
+    @property
+    def endpoint(self) -> str:
+        return f"unix:{self.node.directory}/data/admin.sock"
+
+    def names(self) -> list[str]:
+        return sorted(path.name for path in self.folder.iterdir())
+
+    def send(self, lines: int = 1) -> None:
+        with smtplib.SMTP("127.0.0.1", self.node.smtp_port, "client.example", LIMIT_S) as client:
+            client.sendmail("ann@demo.example", "bob@far.example", "Subject: a\n\n" + ("x" * 62 + "\n") * lines)
+
+    async def run(self, command: str, status: int = 0) -> str:
+        """Run a command while mail arrives, none of which may be refused. Return what it printed."""
+        running = asyncio.create_task(asyncio.to_thread(main, [*command.split(), "--endpoints", self.endpoint]))
+        while not running.done():
+            await asyncio.to_thread(self.send)
+            await asyncio.wait([running], timeout=0.1)
+        printed = "".join(self.output.readouterr())
+        assert running.result() == status, printed
+        return printed
+
+    def leave_room(self, copies: float, above: str) -> None:
+        """Resize the disk, so that so many copies of the state fit above the node's `floor_bytes` or `ample_bytes`."""
+        room = ApiClient([self.endpoint], LIMIT_S).request("GET", "/v1/backup/room").json()
+        size_bytes = shutil.disk_usage(self.folder).used + room[above] + int(copies * room["snapshot_bytes"])
+        mounts.run("mount", "-o", f"remount,size={size_bytes}", self.folder.parent)
+
+    async def titles(self, which: str) -> list[str]:
+        view = json.loads(await self.cluster.ask(self.node, "/v1/troubles"))
+        return [each["title"] for each in view[which] if each["kind"] == "backup"]
+
+
+@contextlib.asynccontextmanager
+async def backups(directory: Path, output: pytest.CaptureFixture[str]) -> AsyncIterator[Backups]:
+    with mounts.Mounts() as mounted:
+        async with Stage(directory, count=1, settings=SMALL, start=False) as stage:
+            (node,) = stage.cluster.nodes
+            nowhere = f"smtp://127.0.0.1:{stage.cluster.spare_ports[0]}"
+            configure(node, delivery={"routes": route_table({"*": nowhere})})
+            mounted.tmpfs(node.directory / "data", "size=256m")
+            await stage.cluster.start()
+            made = Backups(stage.cluster, node, output)
+            made.folder.mkdir()
+            for _ in range(QUEUED_MIB):
+                await asyncio.to_thread(made.send, mounts.MIB // 64)
+            yield made
+            await stage.cluster.wait_logged([node])
+            assert "history is deleted" not in log_of(node)
+
+
+async def test_thirty_nightly_backups_succeed_on_a_disk_with_room_for_three(
+    directory: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    nights = [f"smtpraft-202601{day:02}T030000Z.backup" for day in range(1, 31)]
+    monkeypatch.setattr(rotation, "new_name", iter(nights).__next__)
+    async with backups(directory, capsys) as made:
+        assert await made.titles("notices") == ["There is no backup yet"]
+        made.leave_room(3.8, "ample_bytes")
+        for night in range(30):
+            good = nights[max(0, night - 1)]
+            if night == 20:
+                (made.folder / good).write_bytes(bytes((made.folder / good).stat().st_size))
+                good = nights[night - 2]
+            await made.run(f"backup {made.folder} --keep 7")
+            assert {good, nights[night]} <= set(made.names())
+        kept = made.names()
+        assert kept == nights[-len(kept) :]
+        assert f"Fewer backups are kept than asked: {len(kept)} of 7" in await made.run("status")
+        assert await made.titles("troubles") == []
+        assert await made.cluster.metric(made.node, "smtpraft_history_lost_total") == 0
+
+
+async def test_a_backup_that_does_not_fit_is_refused_and_reported(
+    directory: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    async with backups(directory, capsys) as made:
+        await made.run(f"backup {made.folder} --keep 7")
+        before = made.names()
+        made.leave_room(0.5, "floor_bytes")
+        for command in ("snapshot save", "backup"):
+            assert "no room for a temporary copy" in await made.run(f"{command} {directory}/elsewhere", 75)
+        made.leave_room(1.5, "floor_bytes")  # the node's copy fits, but not a second one
+        assert "short of room" in await made.run(f"snapshot save {made.folder}/snapshot", 69)
+        await until(lambda: not list(made.folder.parent.glob("snapshot/copy-*")), "the node has deleted its copy")
+        assert "no room for a backup" in await made.run(f"backup {made.folder} --keep 1", 75)
+        assert made.names() == before
+
+        assert await made.titles("troubles") == ["The last backup on node-1 has failed"]
+        assert await made.cluster.metric(made.node, "smtpraft_backup_failed") == 1
+        assert "The last backup on node-1 has failed. no room for a backup" in await made.run("check setup", 2)
+        await made.run(f"backup {directory}/elsewhere")
+        assert await made.titles("troubles") == []
+        assert await made.cluster.metric(made.node, "smtpraft_backup_failed") == 0
