@@ -16,7 +16,7 @@ FOLLOW_UP_S: Final = 60.0  # the authority may see a change of DNS later than th
 CHANGES_MAX: Final = 20  # some names have other addresses at each lookup
 
 
-class Reach(NamedTuple):
+class ChallengeTargets(NamedTuple):
     """Where the authority is sent, and which machines can answer it."""
 
     addresses: tuple[frozenset[str], ...]
@@ -28,8 +28,8 @@ class EarlyRetries:
     """The failed validations of one node. Times are in seconds, by any monotonic clock."""
 
     def __init__(self) -> None:
-        self._tried: set[Reach] = set()
-        self._seen: Reach | None = None
+        self._tried: set[ChallengeTargets] = set()
+        self._seen: ChallengeTargets | None = None
         self._is_early = False
         self._forgiven_at = 0.0
 
@@ -37,10 +37,10 @@ class EarlyRetries:
         """Return how many more validations may fail now."""
         return FAILURES_MAX - max(0.0, self._forgiven_at - now) / FORGIVEN_S
 
-    def note_validation(self, reach: Reach) -> None:
+    def note_validation(self, targets: ChallengeTargets) -> None:
         """Record what a validation begins with."""
         if len(self._tried) < CHANGES_MAX:
-            self._tried.add(reach)
+            self._tried.add(targets)
 
     def note_failure(self, now: float) -> bool:
         """Record a failed validation. Return True if another should follow after `FOLLOW_UP_S`."""
@@ -48,11 +48,11 @@ class EarlyRetries:
         was_early, self._is_early = self._is_early, False
         return was_early and self.spare(now) >= 3  # leaves two for further changes
 
-    def is_worth_an_order(self, reach: Reach, now: float) -> bool:
-        """True if `reach` is new, and was the same at the last look: an operator changes one record at a time."""
-        is_steady, self._seen = reach == self._seen, reach
-        is_new = reach not in self._tried and len(self._tried) < CHANGES_MAX
-        self._is_early = is_steady and is_new and all(reach.addresses) and self.spare(now) >= 1
+    def is_worth_an_order(self, targets: ChallengeTargets, now: float) -> bool:
+        """True if `targets` are new, and were the same at the last look: an operator changes one record at a time."""
+        is_steady, self._seen = targets == self._seen, targets
+        is_new = targets not in self._tried and len(self._tried) < CHANGES_MAX
+        self._is_early = is_steady and is_new and all(targets.addresses) and self.spare(now) >= 1
         return self._is_early
 
     def forget(self) -> None:

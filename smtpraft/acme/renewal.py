@@ -19,7 +19,7 @@ from typing import Final, assert_never
 
 from smtpraft.acme import schedule
 from smtpraft.acme.challenges import Challenges
-from smtpraft.acme.early_retries import FOLLOW_UP_S, LOOK_S, EarlyRetries, Reach
+from smtpraft.acme.early_retries import FOLLOW_UP_S, LOOK_S, ChallengeTargets, EarlyRetries
 from smtpraft.acme.listener import ChallengeListener
 from smtpraft.acme.messages import (
     ChallengeProblem,
@@ -51,7 +51,7 @@ _RENEW: Final = "run `smtpraft cert renew`"
 
 RunOrder = Callable[[OrderRequest, Report], Awaitable[IssuedChain | OrderFailure]]
 AskWindow = Callable[[WindowRequest], Awaitable[RenewalInfo | OrderFailure]]
-LookUp = Callable[[Sequence[str]], Awaitable[Reach]]
+LookUp = Callable[[Sequence[str]], Awaitable[ChallengeTargets]]
 
 
 class Renewal:

@@ -25,7 +25,7 @@ from smtpraft.tls.certificate import NAMES_REPORTED_MAX, client_facing_name
 from smtpraft.tls.certificates import Certificates, doubts, read_certificates
 
 if TYPE_CHECKING:
-    from smtpraft.acme.early_retries import Reach
+    from smtpraft.acme.early_retries import ChallengeTargets
     from smtpraft.acme.renewal import Renewal
     from smtpraft.cluster.base.queries import Members
 
@@ -185,9 +185,11 @@ class ServerCertificates:
         self._settings, self._from_files, self.problem = settings, found, ""
 
 
-async def _look_up(nameservers: Sequence[str], members: Callable[[], Collection[str]], names: Sequence[str]) -> Reach:
+async def _look_up(
+    nameservers: Sequence[str], members: Callable[[], Collection[str]], names: Sequence[str]
+) -> ChallengeTargets:
     """Return the addresses of `names`, past the node's own cache. A lookup that fails finds none."""
-    from smtpraft.acme.early_retries import Reach
+    from smtpraft.acme.early_retries import ChallengeTargets
 
     resolver = Resolver(nameservers, logs_failures=False)
 
@@ -201,4 +203,4 @@ async def _look_up(nameservers: Sequence[str], members: Callable[[], Collection[
         ipv4, ipv6 = await asyncio.gather(addresses(name, ipv6=False), addresses(name, ipv6=True))
         return frozenset(ipv4 + ipv6)
 
-    return Reach(tuple(await asyncio.gather(*map(of, names))), frozenset(members()))
+    return ChallengeTargets(tuple(await asyncio.gather(*map(of, names))), frozenset(members()))

@@ -346,7 +346,7 @@ class Daemon:
         return service_facts(self.mail, self.config, self.client.to_wall_ms, self._member_ids())
 
     def _snapshot_room(self) -> SnapshotRoom:
-        """The history is the first part to give way on a full disk. The slack is for the mail that arrives meanwhile."""
+        """The history is the first part to give way on a full disk. The slack is for mail that arrives meanwhile."""
         cluster = self.config.cluster
         limits, slack = disk_limits(cluster.disk_reserve_bytes, cluster.segment_bytes), cluster.disk_reserve_bytes // 4
         floor_bytes, ample_bytes = limits.keep_bytes + slack, limits.write_bytes + slack

@@ -21,7 +21,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from msgspec import structs
 
 from smtpraft.acme import challenges, process
-from smtpraft.acme.early_retries import Reach
+from smtpraft.acme.early_retries import ChallengeTargets
 from smtpraft.acme.messages import (
     ORDER_S,
     ChallengeProblem,
@@ -92,7 +92,7 @@ class Scene:
         self.info: RenewalInfo | OrderFailure = RenewalInfo()
         self.asked_at: list[float] = []
         self.is_admitted = True
-        self.reach: Reach | None = None
+        self.targets: ChallengeTargets | None = None
         """What the node sees of DNS and of the members, if the test lets it look."""
 
     @property
@@ -106,7 +106,7 @@ class Scene:
     @contextlib.asynccontextmanager
     async def running(self) -> AsyncIterator[Renewal]:
         self.members = Members()
-        around = {"is_admitted": lambda: self.is_admitted, "look_up": self._look_up if self.reach else None}
+        around = {"is_admitted": lambda: self.is_admitted, "look_up": self._look_up if self.targets else None}
         renewal = Renewal(self.config, self.members, self._order, self._ask_window, now, **around)
         async with asyncio.TaskGroup() as tasks:
             task = tasks.create_task(renewal.run(self._changed))
@@ -114,8 +114,8 @@ class Scene:
             yield renewal
             task.cancel()
 
-    async def _look_up(self, names: Sequence[str]) -> Reach | None:
-        return self.reach
+    async def _look_up(self, names: Sequence[str]) -> ChallengeTargets | None:
+        return self.targets
 
     def _changed(self) -> None:
         self.changes += 1
@@ -268,8 +268,8 @@ async def test_an_order_is_repeated_when_the_missing_member_is_back(scene: Scene
         assert (renewal.not_serving, renewal.problem) == ([], "")
 
 
-def reach(own: str, shared: str = "1 2", members: str = "a b") -> Reach:
-    return Reach((frozenset(own.split()), frozenset(shared.split())), frozenset(members.split()))
+def targets(own: str, shared: str = "1 2", members: str = "a b") -> ChallengeTargets:
+    return ChallengeTargets((frozenset(own.split()), frozenset(shared.split())), frozenset(members.split()))
 
 
 @virtual_time
@@ -284,23 +284,25 @@ async def test_a_node_orders_nothing_until_it_is_admitted(scene: Scene) -> None:
 
 
 @virtual_time
-@pytest.mark.parametrize("right", [reach("9"), reach("1", shared="1"), reach("1", members="a b c")])
-async def test_an_order_is_repeated_soon_after_dns_or_the_members_have_changed(scene: Scene, right: Reach) -> None:
-    scene.failure, scene.reach = OrderFailure(FailureKind.CHALLENGE, "x"), reach("1")
+@pytest.mark.parametrize("right", [targets("9"), targets("1", shared="1"), targets("1", members="a b c")])
+async def test_an_order_is_repeated_soon_after_dns_or_the_members_have_changed(
+    scene: Scene, right: ChallengeTargets
+) -> None:
+    scene.failure, scene.targets = OrderFailure(FailureKind.CHALLENGE, "x"), targets("1")
     async with scene.running() as renewal:
-        for scene.reach in (reach("1"), reach(""), reach("1")):  # without an address, an order would only fail
+        for scene.targets in (targets("1"), targets(""), targets("1")):  # without an address, an order would only fail
             await asyncio.sleep(100)
         assert len(scene.ordered_at) == 1
-        scene.failure, scene.reach = None, right
+        scene.failure, scene.targets = None, right
         await asyncio.sleep(25)
         assert (renewal.is_issued, len(scene.ordered_at)) == (True, 2)
 
 
 @virtual_time
 async def test_an_authority_that_sees_a_change_late_is_asked_once_more(scene: Scene) -> None:
-    scene.failure, scene.reach = OrderFailure(FailureKind.CHALLENGE, "x"), reach("1")
+    scene.failure, scene.targets = OrderFailure(FailureKind.CHALLENGE, "x"), targets("1")
     async with scene.running():
-        scene.reach = reach("9")
+        scene.targets = targets("9")
         await asyncio.sleep(1000)
     assert scene.waits_s == [20, 60, 900]
 
@@ -308,10 +310,10 @@ async def test_an_authority_that_sees_a_change_late_is_asked_once_more(scene: Sc
 @virtual_time
 async def test_dns_that_keeps_changing_stays_within_the_limits_of_the_authority(scene: Scene) -> None:
     """Let's Encrypt allows five failed validations, and then one every twelve minutes."""
-    scene.failure, scene.reach = OrderFailure(FailureKind.CHALLENGE, "x"), reach("0")
+    scene.failure, scene.targets = OrderFailure(FailureKind.CHALLENGE, "x"), targets("0")
     async with scene.running():
         for number in range(8 * 60):
-            scene.reach = reach(str(number))
+            scene.targets = targets(str(number))
             await asyncio.sleep(60)
     for (first, since), (last, until) in itertools.combinations(enumerate(scene.ordered_at), 2):
         assert last - first + 1 <= 5 + (until - since) / 720 + 1e-6

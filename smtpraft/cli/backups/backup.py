@@ -10,13 +10,13 @@ from argparse import Namespace
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
-from typing import BinaryIO, Final
+from typing import Any, BinaryIO, Final
 
 from smtpraft.cli.backups import rotation
 from smtpraft.cli.backups.format import encode_head
 from smtpraft.cli.backups.snapshot import MAKE_S, facts, fetch_snapshot, new_file
 from smtpraft.cli.secrets.requests import on_socket
-from smtpraft.client.api import ApiClient
+from smtpraft.client.api import ApiClient, Json
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.client.output import print_json, printable
 from smtpraft.cluster.snapshot.backup import BadSnapshotFile, SnapshotCheck
@@ -31,7 +31,7 @@ def backup(client: ApiClient, arguments: Namespace) -> int:
     """Write a backup, and tell the cluster how that went. A file appears only once complete, synced and verified."""
     client = replace(client, endpoints=on_socket(client).endpoints[:1])
     slow_client = replace(client, timeout_s=max(client.timeout_s, MAKE_S))
-    run: dict[str, object] = {"keep": arguments.keep or 0}
+    run: Json = {"keep": arguments.keep or 0}
     try:
         target = _target(arguments)
         info, size_bytes, room_for = _write(slow_client, target, arguments)
@@ -137,11 +137,11 @@ def _room(client: ApiClient) -> RoomFacts | None:
         return None
     if answer.status != 200:
         raise answer.failure()
-    view = answer.json()
+    view: dict[str, Any] = answer.json()
     return RoomFacts(*(int(view[name]) for name in RoomFacts._fields))
 
 
-def _report(client: ApiClient, route: str, body: dict[str, object]) -> str:
+def _report(client: ApiClient, route: str, body: Json) -> str:
     """Post `body` to a route of backups; return why that failed, or ""."""
     try:
         answer = client.request("POST", f"/v1/backup/{route}", body)

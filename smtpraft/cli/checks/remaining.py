@@ -41,8 +41,10 @@ def what_is_left(client: ApiClient, config: Config, addresses: Sequence[str], *,
     steps = ["DNS does not answer: check it later with `smtpraft dns`"] if found is None else _dns_steps(found)
     if steps and found and len(identities.get("nodes", ())) < 3:
         steps.append("Records can stay if a machine that you are about to join takes them over")
-    will_wait = stays_up and found is not None and all(
-        record.state is RecordState.RIGHT for record in found.records if record.type in ("A", "AAAA")
+    will_wait = (
+        stays_up
+        and found is not None
+        and all(record.state is RecordState.RIGHT for record in found.records if record.type in ("A", "AAAA"))
     )
     steps += _certificate_steps(client, config, ORDER_S if will_wait else 0.0)
     if steps:

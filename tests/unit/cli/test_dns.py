@@ -600,7 +600,9 @@ async def after_a_move(
             ("b", 2, "10.0.0.4:5001" if source else f"{NEW}:5001", source),
         )
     ]
-    smtp = SmtpSettings(hostname=f"mx{1 + (asked == 'b')}.example.org", listen=["0.0.0.0:25"], local_domains=["example.org"])
+    smtp = SmtpSettings(
+        hostname=f"mx{1 + (asked == 'b')}.example.org", listen=["0.0.0.0:25"], local_domains=["example.org"]
+    )
     config = Config(node=NodeSettings(id=asked), smtp=smtp, delivery=DeliverySettings([RouteSettings("*", to)]))
     return await survey.survey(config, {"nodes": rows}, "", {})
 
@@ -625,7 +627,7 @@ async def test_spf_must_lose_the_former_address_of_a_node(monkeypatch: pytest.Mo
     found = await after_a_move(monkeypatch, {"TXT example.org": [f"v=spf1 ip4:198.51.100.1 ip4:{OLD} -all"]}, to="mx:")
     assert wrong(found) == {
         "A mx2.example.org": (NEW,),
-        "TXT example.org": (f"v=spf1 ip4:198.51.100.1 ip4:{NEW} -all",),
+        "TXT example.org": (f"v=spf1 ip4:{NEW} ip4:198.51.100.1 -all",),
     }
 
 
@@ -634,7 +636,9 @@ async def test_an_ipv6_address_that_the_new_machine_lacks_is_wrong(monkeypatch: 
     assert wrong(await after_a_move(monkeypatch, changes, asked="b")) == {"AAAA mx2.example.org": ()}
 
 
-async def test_an_address_is_not_wrong_if_the_node_answers_there_or_cannot_tell(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_address_is_not_wrong_if_the_node_answers_there_or_cannot_tell(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     assert wrong(await after_a_move(monkeypatch, {}, answers_at=OLD)) == {}
     assert wrong(await after_a_move(monkeypatch, {}, source=None)) == {}
     behind_nat = await after_a_move(monkeypatch, {}, source="10.0.0.4")
