@@ -1,14 +1,17 @@
-"""`make deb`: packages for Debian, in dist/. Needs dpkg-deb, and Debian's own Python for the wheel's tag.
+"""`make deb`: packages for Debian, in dist/. Needs dpkg-deb.
+
+A package fits one release of Debian, whose number ends its version. That is this machine's, unless `--debian` names
+another; a wheel for that release's Python is needed then.
 
 smtpraft, a node:
 
     /usr/bin/smtpraft                          Debian's python3, isolated, with what follows
     /usr/lib/smtpraft/                         smtpraft and all it needs: Debian has these too old, or not at all
-    /lib/systemd/system/smtpraft@.service      with .socket and a drop-in; nothing starts before `init` or `join`
-    /lib/systemd/system/smtpraft-backup.timer  with its service; not enabled
+    /usr/lib/systemd/system/                   the node's and the backup's units; nothing starts before `init` or `join`
     /usr/share/doc/smtpraft/html/              the manual
     /usr/share/doc/smtpraft/examples/          what `deploy/` and `docs/examples/` have
     /etc/smtpraft/                             empty: configuration, secret, admin-token and keys/ are the operator's
+    the user smtpraft                          runs the node, and owns /var/lib/smtpraft
     the group smtpraft-keys                    may read the node's keys
 
 smtpraft-sendmail, for a machine whose own programs send through it, instead of Postfix or Exim:
@@ -41,6 +44,8 @@ from release.lock import LOCK
 from release.wheels import DIST, ROOT, TOOLS, Wrong, run
 
 DEBIAN_PYTHON: Final = "/usr/bin/python3"
+PYTHONS: Final = {"12": "3.11", "13": "3.13"}
+"""The Python of each release of Debian."""
 UNITS: Final = (
     *("smtpraft@.service", "smtpraft@.socket", "smtpraft@.service.d/keys.conf"),
     *("smtpraft-backup.service", "smtpraft-backup.timer"),
@@ -65,7 +70,7 @@ LINKS: Final = {
     "usr/share/man/man8/sendmail.8.gz": "../man1/smtpraft.1.gz",
     "usr/share/man/man1/mailq.1.gz": "smtpraft.1.gz",
     "usr/share/man/man1/newaliases.1.gz": "smtpraft.1.gz",
-    "lib/systemd/system/multi-user.target.wants/smtpraft-kept.path": "../smtpraft-kept.path",
+    "usr/lib/systemd/system/multi-user.target.wants/smtpraft-kept.path": "../smtpraft-kept.path",
 }
 KEPT: Final = "smtpraft-kept.path"
 CONTROL: Final = """\
@@ -74,8 +79,8 @@ Version: {version}
 Architecture: {architecture}
 Maintainer: The authors of smtpraft <smtpraft@localhost.localdomain>
 Installed-Size: {size_kib}
-Depends: python3 (>= {python}), python3 (<< {next_python}), libc6 (>= 2.28), libcrypt1, libstdc++6, \
-ca-certificates, passwd
+Pre-Depends: passwd
+Depends: python3 (>= {python}), python3 (<< {next_python}), libc6 (>= 2.28), libcrypt1, libstdc++6, ca-certificates
 Recommends: openssl
 Suggests: haproxy, prometheus
 Section: mail
@@ -121,11 +126,12 @@ if [ "$1" = remove ] && [ -d /run/systemd/system ]; then
 fi
 exit 0
 """
+# Before the files are unpacked: if the upgrade is interrupted, the new unit must not be there without its user.
+PREINST: Final = (ROOT / "deploy/systemd/create-user").read_text("utf-8")
 POSTINST: Final = """\
 #!/bin/sh
 set -e
 if [ "$1" = configure ]; then
-    groupadd --force --system smtpraft-keys
     py3compile -p smtpraft /usr/lib/smtpraft || true
     if [ -d /run/systemd/system ]; then
         systemctl --system daemon-reload || true
@@ -213,14 +219,15 @@ def python_of_debian() -> str:
     return version
 
 
-def install(tree: Path, wheel: Path | None, epoch: str) -> str:
+def install(tree: Path, wheel: Path | None, python: str, epoch: str) -> str:
     """Put smtpraft and all it needs below `tree`/usr/lib/smtpraft; return smtpraft's version."""
     library = tree / "usr/lib/smtpraft"
     options = ("--disable-pip-version-check", "--no-compile", "--no-deps", "-q", "--target", library)
-    what = wheel if wheel is not None else ROOT
+    fitting = ("--only-binary=:all:", f"--python-version={python}")
+    what = (*fitting, wheel) if wheel is not None else (ROOT,)
     environ = {"SOURCE_DATE_EPOCH": epoch, "SMTPRAFT_REQUIRE_EXTENSIONS": "1"}
-    run(sys.executable, "-m", "pip", "install", *options, what, environ=environ)
-    run(sys.executable, "-m", "pip", "install", *options, "--require-hashes", "--only-binary=:all:", "-r", LOCK)
+    run(sys.executable, "-m", "pip", "install", *options, *what, environ=environ)
+    run(sys.executable, "-m", "pip", "install", *options, *fitting, "--require-hashes", "-r", LOCK)
     for name in NOT_NEEDED:
         shutil.rmtree(library / name, ignore_errors=True)
     for module in library.glob("smtpraft/**/*.so"):  # else it looks for libraries where this Python was built
@@ -258,7 +265,7 @@ def furnish(tree: Path, version: str, epoch: str) -> None:
     program.parent.mkdir(parents=True)
     program.write_text(PROGRAM)
     program.chmod(0o755)
-    units = tree / "lib/systemd/system"
+    units = tree / "usr/lib/systemd/system"
     for name in UNITS:
         (units / name).parent.mkdir(parents=True, exist_ok=True)
         (units / name).write_text(_unit(name))
@@ -291,7 +298,7 @@ def _unit(name: str) -> str:
 
 def furnish_sendmail(tree: Path, version: str, epoch: str) -> None:
     """Add the links, systemd units and documentation of smtpraft-sendmail to `tree`."""
-    units = tree / "lib/systemd/system"
+    units = tree / "usr/lib/systemd/system"
     units.mkdir(parents=True)
     for name in (KEPT, "smtpraft-kept.service"):
         (units / name).write_text(_unit(name))
@@ -359,18 +366,22 @@ def main() -> int:
         "--wheel", type=Path, help="the wheel to pack; default: dist/'s for this Python, else the source"
     )
     parser.add_argument("--source", action="store_true", help="pack the source as it is, whatever is in dist/")
+    parser.add_argument("--debian", choices=PYTHONS, help="the release to pack a wheel for; default: this machine's")
     arguments = parser.parse_args()
     epoch = os.environ.get("SOURCE_DATE_EPOCH") or run("git", "log", "-1", "--format=%ct").strip()
     if shutil.which("dpkg-deb") is None:
         raise Wrong("deb: no dpkg-deb here; apt-get install dpkg")
-    python = python_of_debian()
+    python = PYTHONS.get(arguments.debian) or python_of_debian()
     wheel = arguments.wheel or (None if arguments.source else find_wheel(python))
+    if arguments.debian and wheel is None:
+        raise Wrong(f"deb: --debian needs a wheel for Python {python}: run `make wheels` with that, or give --wheel")
+    suffix = next((f"+deb{release}" for release, its in PYTHONS.items() if its == python), "")
     major, minor = python.split(".")
     with tempfile.TemporaryDirectory(prefix="smtpraft-deb-") as name:
         tree, links = Path(name) / "tree", Path(name) / "links"
         for root in (tree, links):
             root.mkdir(mode=0o755)
-        version = install(tree, wheel, epoch)
+        version = install(tree, wheel, python, epoch) + suffix
         facts = {
             "version": version,
             "architecture": run("dpkg", "--print-architecture").strip(),
@@ -379,7 +390,7 @@ def main() -> int:
         }
         furnish(tree, version, epoch)
         furnish_sendmail(links, version, epoch)
-        scripts = {"postinst": POSTINST, "prerm": PRERM, "postrm": POSTRM}
+        scripts = {"preinst": PREINST, "postinst": POSTINST, "prerm": PRERM, "postrm": POSTRM}
         sendmail_scripts = {"postinst": SENDMAIL_POSTINST, "prerm": SENDMAIL_PRERM, "postrm": POSTRM}
         targets = [
             pack(tree, CONTROL, scripts, facts, epoch),

@@ -27,6 +27,7 @@ from smtpraft.cluster.state.sessions import Sessions
 from smtpraft.config import Config, ConfigError
 from smtpraft.consensus import LogConflict
 from smtpraft.errors import Fatal, NewerFormat, SmtpRaftError
+from smtpraft.keyfiles.files import UnusableFile
 from smtpraft.node.settings.loading import node_options
 from smtpraft.node.supervisor import PartDied
 from smtpraft.node.workers.pool import WorkersFailed
@@ -43,6 +44,9 @@ BIND_HINTS: Final = {
     errno.EACCES: "ports below 1024 need CAP_NET_BIND_SERVICE or a systemd socket; do not run as root",
 }
 _DISK_ERRORS: Final = UNREADABLE | {errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EFBIG, errno.EISDIR, errno.ENOLCK}
+_PASSING: Final = frozenset(
+    (errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EIO, errno.ESTALE, errno.ENOMEM, errno.ENFILE, errno.EAGAIN)
+)
 
 
 class CannotListen(CommandError):
@@ -104,8 +108,21 @@ def status_after(error: BaseException) -> Exit:
     return Exit.SOFTWARE if group.subgroup((NewerFormat, LogConflict)) is None else Exit.CONFIG
 
 
+def status_of(error: CommandError) -> Exit:
+    """Return the exit status of a failed start. A full or failing disk may look like a wrong setting, but can pass."""
+    return Exit.UNAVAILABLE if error.status == Exit.CONFIG and _may_pass(error) else error.status
+
+
+def _may_pass(error: BaseException | None) -> bool:
+    if isinstance(error, OSError):
+        return error.errno in _PASSING
+    return isinstance(error, CommandError | ConfigError | UnusableFile) and _may_pass(error.__context__)
+
+
 def cause_of(error: BaseException) -> str:
     """Return the key of `EXITS` for the error that has ended the node."""
+    if isinstance(error, ConfigError) and _may_pass(error):
+        return "OSError"
     if isinstance(error, BaseExceptionGroup):
         return cause_of(error.exceptions[0])
     if type(error) in (CommandError, PartDied):

@@ -45,6 +45,13 @@ def serve(arguments: Namespace) -> int:
     Raises:
         CommandError: the node cannot start. The status is CONFIG for a bad setting, UNAVAILABLE for a busy resource.
     """
+    try:
+        return _serve(arguments)
+    except CommandError as error:
+        raise CommandError(exits.status_of(error), *error.lines) from None
+
+
+def _serve(arguments: Namespace) -> int:
     if not __debug__:
         raise CommandError(Exit.CONFIG, "python -O removes the assertions that guard the queue: start without -O")
     path, join = arguments.config, arguments.join
@@ -117,17 +124,20 @@ def serve(arguments: Namespace) -> int:
             reread=lambda: _reread(path, override),
             was_adopted=has_document,
         )
-        return runner.run(_run(daemon, secret))
+        status, failure = runner.run(_run(daemon, secret))
+    if failure is not None and status != Exit.CONFIG:
+        manager.pause_before_retry(str(failure))
+    return status
 
 
-async def _run(daemon: Daemon, secret: bytes | None) -> int:
-    """Run `daemon`, and return the exit status. If it fails, log that, and tell the other members."""
+async def _run(daemon: Daemon, secret: bytes | None) -> tuple[int, BaseException | None]:
+    """Run `daemon`; return the exit status and the failure. If it fails, log that, and tell the other members."""
     try:
         status, failure = await daemon.run(), daemon.failure
     except CommandError as error:
         for line in error.lines:
             log.error("%s", line)
-        status, failure = error.status, error
+        status, failure = exits.status_of(error), error
     except Exception as error:
         log.exception("ended by a bug; please report it")
         status, failure = Exit.SOFTWARE, error
@@ -137,7 +147,7 @@ async def _run(daemon: Daemon, secret: bytes | None) -> int:
         except (AttributeError, Stopped):  # the node was not built, or not started
             last_status = None
         await exits.report(failure, daemon.config, secret, last_status)
-    return status
+    return status, failure
 
 
 def _reread(path: str | None, override: dict[str, str]) -> Loaded:

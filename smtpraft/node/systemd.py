@@ -29,6 +29,7 @@ FIRST_FD: Final = 3  # SD_LISTEN_FDS_START
 SOCKETS_MAX: Final = 64
 START_STEP_S: Final = 5.0
 START_EXTENSION_S: Final = 30.0
+RETRY_S: Final = 3.0  # the units of 0.3.0 and earlier give up after five starts within 10 s
 
 
 class ServiceManager:
@@ -39,6 +40,7 @@ class ServiceManager:
         self._address = _notify_address(environ.get("NOTIFY_SOCKET", ""))
         self._socket: socket.socket | None = None
         self._last_status = ""
+        self._was_ready = False
         self.watchdog_interval_s = _watchdog_interval_s(environ) if self._address else 0.0
         """The interval at which `alive` must be called, or 0 if the watchdog is off."""
         if self._address:
@@ -64,7 +66,14 @@ class ServiceManager:
 
     def ready(self) -> None:
         """Report that the start or a reload is complete."""
+        self._was_ready = True
         self._send("READY=1", f"MAINPID={os.getpid()}")
+
+    def pause_before_retry(self, reason: str) -> None:
+        """If the start has failed, show why, and block for a while: systemd restarts the node as soon as it exits."""
+        if self.listens and not self._was_ready:
+            self.status(f"cannot start yet, and keeps trying: {' '.join(reason.split())}")
+            time.sleep(RETRY_S)
 
     def reloading(self) -> None:
         """Report that a reload has begun; call `ready` when it ends. `Type=notify-reload` requires the timestamp."""

@@ -64,7 +64,7 @@ def test_the_debian_package_has_the_site_and_the_examples_and_is_the_same_each_t
     assert [name for name in first | second if first.get(name) != second.get(name)] == []
     assert [name for name, content in first.items() if bytes(DOCS) in content] == []
     assert HTML_MANUAL in first
-    assert f" file://{HTML_MANUAL}\n" in first["/lib/systemd/system/smtpraft@.service"].decode()
+    assert f" file://{HTML_MANUAL}\n" in first["/usr/lib/systemd/system/smtpraft@.service"].decode()
     named = {path for page in PAGES for path in re.findall(r"/(usr/share/doc/smtpraft/[\w/.-]*\w)", read(page))}
     assert named
     assert [path for path in named if not any((tmp_path / "first").glob(f"{path}*"))] == []

@@ -7,6 +7,7 @@ keys       generates keys, and writes private files
 text       formats a node's configuration file
 folders    writes a folder for each node
 install    copies a folder to /etc/smtpraft, and starts the node
+units      the systemd units that a machine lacks, or has from an earlier release
 moving     rewrites a node's settings for another name and address
 machine    the steps that make this machine a node, with systemd or without
 founding   begins a cluster with a random id

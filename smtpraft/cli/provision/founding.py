@@ -134,7 +134,7 @@ class NewCluster:
             sync_directory(self.directory)
 
     def _give_to_service(self) -> None:
-        """Give the files to the owner of the state directory. systemd does so only if that is not the service's yet."""
+        """Give the files to the owner of the state directory. The unit looks only at the node's directory itself."""
         with self._errors():
             owner = self.directory.parent.stat()
             # The service may write here. `fwalk` follows no link, not even the directory itself or one made meanwhile.

@@ -1,24 +1,23 @@
 """`smtpraft setup --install FOLDER`: makes this machine the node of a folder, under systemd.
 
 It checks first, and changes nothing if the folder is another machine's, a port is taken, or a file in /etc/smtpraft
-has other content. A second run with the same folder is harmless.
+has other content. A second run with the same folder is harmless. So FOLDER may be /etc/smtpraft, to renew the units.
 """
 
 from __future__ import annotations
 
 import errno
-import grp
 import os
 import socket
 import subprocess
-import sys
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
+from smtpraft.cli.provision import units
 from smtpraft.cli.provision.folders import create_all
-from smtpraft.cli.provision.keys import KEY_GROUP, SECRET_FILES, share_key_folder, share_with_unit
+from smtpraft.cli.provision.keys import SECRET_FILES, share_key_folder, share_with_unit
 from smtpraft.cli.provision.plan import KEYS
 from smtpraft.cli.sendmail.aliases import OWN_FILE
 from smtpraft.client.exits import CommandError, Exit
@@ -28,14 +27,8 @@ from smtpraft.delivery.internet.reserved import ip_address_in
 from smtpraft.delivery.smtp.source import is_local
 from smtpraft.node.settings.loading import load
 from smtpraft.runtime.addresses import Address, parse_address
+from smtpraft.runtime.files import replace_file
 
-UNITS: Final = Path(__file__).with_name("systemd")
-UNIT_FILES: Final = ("smtpraft@.service", "smtpraft@.socket", "smtpraft@.service.d/keys.conf")
-BACKUP_UNITS: Final = ("smtpraft-backup.service", "smtpraft-backup.timer")
-UNIT_PROGRAM: Final = "/opt/smtpraft/bin/smtpraft"
-"""The path of the program in the units as they are shipped."""
-_UNIT_FOLDERS: Final = tuple(Path(root, "systemd/system") for root in ("/etc", "/lib", "/usr/lib"))
-_HIDDEN: Final = ("/home", "/root", "/run/user", "/tmp", "/var/tmp")  # noqa: S108  # ProtectHome=, PrivateTmp=
 _OTHER_MACHINE: Final = (
     "install this folder on the machine that has it. If a gateway (NAT) has the public addresses, make new folders "
     "with --nat"
@@ -69,7 +62,7 @@ def install(folder: Path) -> Config:
         problems += port_problems(config)
     if problems:
         raise CommandError(Exit.CONFIG, *problems, "nothing was changed")
-    enable(unit, ETC / file.name, files | missing_units())
+    enable(unit, ETC / file.name, files)
     return config
 
 
@@ -84,8 +77,16 @@ def is_active(unit: str) -> bool:
 
 
 def enable(unit: str, file: Path, files: dict[Path, bytes]) -> None:
-    """Create `files`, then enable and start the unit that reads `file`. Raises CommandError."""
+    """Create `files`, the user and the units, then enable and start the unit that reads `file`. Raises CommandError."""
+    files = files | units.missing()
+    _run("sh", str(units.CREATE_USER))
     _copy(files)
+    try:
+        for path, content in units.renewed().items():
+            replace_file(path, content, sync=True)
+            path.chmod(0o644)
+    except OSError as error:
+        raise CommandError(Exit.FAILED, f"{error.filename}: {error.strerror}; correct that, and try again") from None
     _run("systemctl", "daemon-reload")
     _run("systemctl", "enable", unit)
     _start(unit, file)
@@ -146,35 +147,8 @@ def _taken(address: Address) -> bool:
     return False
 
 
-def missing_units(names: Sequence[str] = UNIT_FILES) -> dict[Path, bytes]:
-    """Return the unit files that this machine lacks, by path. The Debian package has installed all of them."""
-    missing = [name for name in names if not any((folder / name).exists() for folder in _UNIT_FOLDERS)]
-    texts = {name: (UNITS / name).read_text("utf-8") for name in missing}
-    return {
-        _UNIT_FOLDERS[0] / name: (text.replace(UNIT_PROGRAM, _program()) if UNIT_PROGRAM in text else text).encode()
-        for name, text in texts.items()
-    }
-
-
-def _program() -> str:
-    """Return the command that runs this installation of smtpraft, for `ExecStart=`."""
-    for path in (Path(__file__).resolve(), Path(sys.executable), Path(sys.executable).resolve()):
-        if hidden := next((folder for folder in _HIDDEN if path.is_relative_to(folder)), None):
-            raise CommandError(
-                Exit.CONFIG,
-                f"the service may not read {hidden}, where {path} is: install smtpraft with the system's Python in "
-                "/opt/smtpraft (python3 -m venv /opt/smtpraft), and run that",
-            )
-    script = Path(sys.executable).with_name("smtpraft")
-    return f'"{script}"' if script.exists() else f'"{sys.executable}" -m smtpraft'
-
-
 def _copy(files: dict[Path, bytes]) -> None:
-    """Create the files that are missing. Keys go to `KEY_GROUP`, secrets stay root's, and the rest is public."""
-    try:
-        grp.getgrnam(KEY_GROUP)
-    except KeyError:
-        _run("groupadd", "--system", KEY_GROUP)
+    """Create the files that are missing. Keys go to the unit's group, secrets stay root's, and the rest is public."""
     new = {path: content for path, content in files.items() if not path.exists()}
     folders = {path.parent for path in new if not path.parent.exists()}
     create_all(new)

@@ -28,7 +28,7 @@ from msgspec import structs
 from smtpraft.admin.server import SOCKET_PATH_BYTES_MAX
 from smtpraft.admin.troubles.findings import CheckLevel
 from smtpraft.cli.checks.servers import route_findings
-from smtpraft.cli.provision import install
+from smtpraft.cli.provision import install, units
 from smtpraft.cli.provision.folders import aliases_file, config_of
 from smtpraft.cli.provision.keys import SECRET_FILES, new_secret
 from smtpraft.cli.provision.moving import moved, on_loopback, service_files, unpacked
@@ -214,7 +214,7 @@ class NewMachine:
         if not folder.config.admin.socket or len(bytes(folder.socket)) > SOCKET_PATH_BYTES_MAX:
             problems.append(f"{folder.socket} cannot be the node's socket: give a short path, --set admin.socket=PATH")
         if self.installs:
-            install.missing_units()  # refuses a program that the service could not run
+            units.missing()  # refuses a program that the service could not run
         if not problems and not (install.is_active(folder.unit) if self.installs else _answers(_client(folder))):
             problems += install.port_problems(folder.config)
         if problems:
@@ -278,8 +278,7 @@ class NewMachine:
             if self.installs:
                 progress(f"Starting {folder.unit}")
                 install.stop(folder.unit)
-                units = install.missing_units((*install.UNIT_FILES, *install.BACKUP_UNITS))
-                install.enable(folder.unit, folder.file, units)
+                install.enable(folder.unit, folder.file, {})
             elif not _answers(client):
                 progress(f"Starting {folder.node.id} until this command ends")
                 self._check_child = stack.enter_context(_child(folder.file))
