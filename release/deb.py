@@ -322,8 +322,8 @@ def _explain(tree: Path, package: str, version: str, epoch: str, overrides: str)
     path.write_text(overrides)
 
 
-def pack(tree: Path, control_text: str, scripts: dict[str, str], facts: dict[str, str], epoch: str) -> Path:
-    """Write the package's own files and pack it; return its path in dist/."""
+def pack(tree: Path, control_text: str, scripts: dict[str, str], facts: dict[str, str], epoch: str, out: Path) -> Path:
+    """Write the package's own files and pack it; return its path in `out`."""
     files = sorted(path for path in tree.rglob("*") if path.is_file() and not path.is_symlink())
     for path in tree.rglob("*"):
         if not path.is_symlink():
@@ -345,8 +345,8 @@ def pack(tree: Path, control_text: str, scripts: dict[str, str], facts: dict[str
         (control / name).write_text(script)
         (control / name).chmod(0o755)
     named = dict(line.split(": ", 1) for line in text.splitlines() if re.match(r"\w+: ", line))
-    target = DIST / f"{named['Package']}_{named['Version']}_{named['Architecture']}.deb"
-    DIST.mkdir(exist_ok=True)
+    target = out / f"{named['Package']}_{named['Version']}_{named['Architecture']}.deb"
+    out.mkdir(parents=True, exist_ok=True)
     run("dpkg-deb", "--root-owner-group", "-Zxz", "--build", tree, target, environ={"SOURCE_DATE_EPOCH": epoch})
     return target
 
@@ -367,7 +367,9 @@ def main() -> int:
     )
     parser.add_argument("--source", action="store_true", help="pack the source as it is, whatever is in dist/")
     parser.add_argument("--debian", choices=PYTHONS, help="the release to pack a wheel for; default: this machine's")
+    parser.add_argument("--out", type=Path, default=DIST, help="the folder for the packages; default: dist/")
     arguments = parser.parse_args()
+    out = arguments.out.resolve()
     epoch = os.environ.get("SOURCE_DATE_EPOCH") or run("git", "log", "-1", "--format=%ct").strip()
     if shutil.which("dpkg-deb") is None:
         raise Wrong("deb: no dpkg-deb here; apt-get install dpkg")
@@ -393,13 +395,13 @@ def main() -> int:
         scripts = {"preinst": PREINST, "postinst": POSTINST, "prerm": PRERM, "postrm": POSTRM}
         sendmail_scripts = {"postinst": SENDMAIL_POSTINST, "prerm": SENDMAIL_PRERM, "postrm": POSTRM}
         targets = [
-            pack(tree, CONTROL, scripts, facts, epoch),
-            pack(links, SENDMAIL_CONTROL, sendmail_scripts, facts, epoch),
+            pack(tree, CONTROL, scripts, facts, epoch, out),
+            pack(links, SENDMAIL_CONTROL, sendmail_scripts, facts, epoch, out),
         ]
     origin = wheel.name if wheel else "the source"
     for target in targets:
         digest = hashlib.sha256(target.read_bytes()).hexdigest()
-        print(f"deb: {digest[:16]}  {target.stat().st_size:>9}  dist/{target.name}, of {origin}")
+        print(f"deb: {digest[:16]}  {target.stat().st_size:>9}  {os.path.relpath(target)}, of {origin}")
     if shutil.which("lintian"):
         checked = subprocess.run(
             ["lintian", "--allow-root", "--fail-on", "error,warning", *targets],

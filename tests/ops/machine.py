@@ -43,7 +43,7 @@ class Machine:
 
     def __init__(self, hardware: int, directory: Path, root: Path) -> None:
         self._hardware = hardware
-        self._root = root
+        self.root = root
         self._directory = directory
         self._process: subprocess.Popen[bytes] | None = None
         self._first = 0  # the process id of its systemd, outside
@@ -64,7 +64,7 @@ class Machine:
         inside = ["setpriv", "--pdeathsig", "KILL", "nsenter", "-t", str(self._hardware), "-m", "-n", "--"]
         log = self._directory / "boot.log"
         with log.open("wb") as file:
-            command = [*inside, "sh", "-ec", _POWER, str(BOOT), str(self._directory), str(self._root)]
+            command = [*inside, "sh", "-ec", _POWER, str(BOOT), str(self._directory), str(self.root)]
             self._process = process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=file, stderr=file)
         deadline = time.monotonic() + BOOT_S
         while time.monotonic() < deadline:
@@ -143,7 +143,7 @@ class Machine:
 def machine(directory: Path, root: Path = Path("/"), image: Machine | None = None) -> Iterator[Machine]:
     """Boot a copy of `root`; end it and all that runs in it. `directory` exists and is empty.
 
-    The machine begins with a copy of the disk of `image`, which is switched off and has the same `root`.
+    The machine begins with a copy of the disk of `image`, which is switched off, and has its `root`.
     """
     if os.geteuid() != 0:
         pytest.skip("a machine of its own takes root")
@@ -155,7 +155,7 @@ def machine(directory: Path, root: Path = Path("/"), image: Machine | None = Non
         assert hardware.stdout is not None
         if (words := hardware.stdout.readline().decode()) != "ready\n":
             _give_up(words)
-        made = Machine(hardware.pid, directory, root)
+        made = Machine(hardware.pid, directory, root if image is None else image.root)
         if image is not None:
             subprocess.run(["cp", "-a", image.disk, made.disk], check=True)
             (made.disk / "host").rmdir()  # boot.sh then makes a new machine id
