@@ -14,6 +14,7 @@ import os
 import platform
 import shutil
 import sys
+import sysconfig
 from functools import partial
 from pathlib import Path
 
@@ -176,6 +177,13 @@ def grammar_files() -> list[tuple[str, list[str]]]:
         path.write_text(text)
     return [(f"share/{Path(name).parent}", [str(share / name)]) for name in files]
 
+
+# pip would go on to compile google-re2, and fail with pages of the compiler's errors.
+if "musl" in (sysconfig.get_config_var("HOST_GNU_TYPE") or "") and not Path("/usr/include/re2/re2.h").exists():
+    raise SystemExit(
+        "smtpraft needs google-re2, which has no wheel for Alpine and other systems with musl. Use a system with "
+        "glibc, such as Debian, or the image that deploy/docker/Dockerfile builds."
+    )
 
 setup(
     ext_modules=extensions(),

@@ -21,6 +21,10 @@ __all__ = ["build_parser", "main"]
 
 _LINKS: Final = {"sendmail": ("sendmail",), "mailq": ("sendmail", "-bp"), "newaliases": ("sendmail", "-bi")}
 """The commands implied when the program is started through a link with one of these traditional names."""
+_RUN_NODES: Final = (
+    *("node.serve:serve", "cli.demo:demo", "bench.run:bench"),
+    *("cli.provision.init:init", "cli.members.join:join", "cli.backups.restore:restore"),
+)
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -68,6 +72,8 @@ def run(arguments: Namespace) -> int:
 
     from smtpraft.cli.endpoints import with_client
 
+    if arguments.command in _RUN_NODES and not sys.platform.startswith("linux"):
+        raise CommandError(Exit.CONFIG, "a node runs only on Linux: use a container or a virtual machine")
     function = resolve_name(f"smtpraft.{arguments.command}")
     if "endpoints" in arguments and "makes_own_client" not in arguments:
         function = with_client(function)

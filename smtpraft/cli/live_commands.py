@@ -3,20 +3,22 @@
 from __future__ import annotations
 
 import contextlib
-import curses
 import os
 import re
 import sys
 import time
 from argparse import Namespace
 from collections.abc import Callable, Iterator
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import urlencode
 
 from smtpraft.cli.queue import checked_text, filters_of
 from smtpraft.client.api import ApiClient, EndpointError, HttpResponse, require_filters
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.client.output import as_json, print_json, print_rows, printable
+
+if TYPE_CHECKING:
+    import curses
 
 REFRESH_S: Final = 1.0
 BARS: Final = " ▁▂▃▄▅▆▇█"
@@ -193,6 +195,10 @@ def top(client: ApiClient, arguments: Namespace) -> int:
     if arguments.once or not (sys.stdout.isatty() and sys.stdin.isatty()):
         print("\n".join(text for text, _ in lines_of(_overview(client), 100)))
         return Exit.OK
+    try:
+        import curses
+    except ImportError:
+        raise CommandError(Exit.UNAVAILABLE, "this Python lacks the module curses: use `smtpraft top --once`") from None
     with contextlib.suppress(KeyboardInterrupt):
         curses.wrapper(_show, lambda: _overview(client))
     return Exit.OK
@@ -206,6 +212,8 @@ def _overview(client: ApiClient) -> dict[str, Any]:
 
 
 def _show(screen: curses.window, overview: Callable[[], dict[str, Any]]) -> None:
+    import curses
+
     with contextlib.suppress(curses.error):
         curses.curs_set(0)
         curses.use_default_colors()

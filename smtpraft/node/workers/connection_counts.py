@@ -13,10 +13,11 @@ from __future__ import annotations
 
 import hashlib
 import mmap
-import os
 import secrets
 import struct
 from typing import Final, Self
+
+from smtpraft.node.workers.shared_memory import shared_memory
 
 ROWS: Final = 3
 ROW_PLACES: Final = 4096
@@ -44,8 +45,7 @@ class ConnectionCounts:
         Raises:
             OSError: the shared memory cannot be allocated.
         """
-        fd = os.memfd_create("smtpraft-census")
-        os.ftruncate(fd, workers * _REGION_BYTES)
+        fd = shared_memory("smtpraft-census", workers * _REGION_BYTES)
         return cls(fd, workers, secrets.token_bytes(KEY_BYTES))
 
     def add(self, client: int) -> None:

@@ -12,10 +12,11 @@ a change applies to the next command, as it does without workers.
 from __future__ import annotations
 
 import mmap
-import os
 from collections.abc import Callable, Hashable
 from time import monotonic
 from typing import Final, Self
+
+from smtpraft.node.workers.shared_memory import shared_memory
 
 VERDICTS_MAX: Final = 20_000  # about 5 MB; clients choose the addresses, so a full cache is emptied
 LIFETIME_S: Final = 300.0  # the node asks the mail store about a mailbox again only when it is asked itself
@@ -37,8 +38,7 @@ class Generation:
         Raises:
             OSError: the shared memory cannot be allocated.
         """
-        fd = os.memfd_create("smtpraft-generation")
-        os.ftruncate(fd, _GENERATION_BYTES)
+        fd = shared_memory("smtpraft-generation", _GENERATION_BYTES)
         return cls(fd)
 
     @property

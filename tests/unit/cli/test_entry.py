@@ -226,3 +226,16 @@ def test_setup_makes_what_is_missing_and_overwrites_nothing(tmp_path: Path, caps
         "admin.token_file": True,
     }
     assert secret.read_text() == before[0]
+
+
+def test_elsewhere_than_on_linux_a_node_is_refused_in_one_line(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(sys, "platform", "darwin")
+    assert main(["serve"]) == 78
+    assert capsys.readouterr().err == "smtpraft: a node runs only on Linux: use a container or a virtual machine\n"
+
+
+def test_only_the_screen_of_top_needs_curses() -> None:
+    program = "import sys; sys.modules['curses'] = None; from smtpraft.cli.live_commands import trace"
+    assert subprocess.run([sys.executable, "-c", program], check=False).returncode == 0

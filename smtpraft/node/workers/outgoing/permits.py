@@ -22,6 +22,7 @@ from typing import Final
 from smtpraft.cluster.base.clock import passed_s
 from smtpraft.delivery import laststep
 from smtpraft.delivery.dispatcher import COURIERS_MAX
+from smtpraft.node.workers.shared_memory import shared_memory
 
 OFFERED_MAX: Final = 3
 """Messages per connection: one at its final dot, the next one's envelope behind it, and one on its way there."""
@@ -48,8 +49,7 @@ class Permits:
         self._lease_expires_in_s = lease_expires_in_s
         self._contact_expires_in_s = contact_expires_in_s
         self._contact_limit_s: Callable[[], float] = lambda: math.inf
-        self.fd = os.memfd_create("smtpraft-permits")
-        os.ftruncate(self.fd, _TABLE_BYTES)
+        self.fd = shared_memory("smtpraft-permits", _TABLE_BYTES)
         table = memoryview(mmap.mmap(self.fd, _TABLE_BYTES))
         self._deadlines = table[:_DEADLINES_BYTES].cast("d")
         self._tickets = table[_DEADLINES_BYTES:].cast("Q")
