@@ -411,7 +411,7 @@ class Daemon:
             return
         refusal, warning = preflight.check_disk(took_s, self.config.cluster.election_timeout_ms)
         if refusal is not None:
-            raise exits.SlowDisk(Exit.CONFIG, refusal)
+            raise exits.SlowDisk(Exit.UNAVAILABLE, refusal)
         if warning is not None:
             log.warning("%s", warning)
 

@@ -181,6 +181,14 @@ def test_an_inherited_socket_that_does_not_listen_is_a_configuration_error(manag
     assert "FileDescriptorName=smtp" in manager.log_path.read_text()
 
 
+@pytest.mark.nodes
+def test_a_node_that_cannot_start_yet_tells_the_manager_why(manager: Manager) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        environ = {"SMTPRAFT_SMTP__LISTEN": f"127.0.0.1:{taken.getsockname()[1]}"}
+        with running(manager.start(environ=environ)):
+            manager.wait("STATUS=cannot start yet, and keeps trying: smtp.listen: cannot listen on 127.0.0.1")
+
+
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="systemd-analyze is not here")
 def test_the_units_are_sound_and_the_service_is_locked_down(tmp_path: Path) -> None:
     """Exposure at most 2.0 of 10: the unit is not to become laxer without being noticed."""

@@ -70,6 +70,7 @@ def review(path: str | None, connect: Callable[[], ApiClient] | None = None) -> 
     if loaded.path is not None and (unit := ServiceUnit.running(loaded.path)):
         if unit.is_installed:
             found.problems += unit.problems(config, loaded.path)
+            found.warnings += unit.warnings()
         elif os.geteuid() == 0:  # another user is likely the node's own, as in a container
             found.unit_doubts += unit.problems(config, loaded.path)
     return found

@@ -1,7 +1,7 @@
 """Works out which of a configuration's files a node under `smtpraft@.service` cannot read or write.
 
-`config check` usually runs as root, and the node as a user that exists only while it runs. So access is computed: from
-the unit and its drop-ins, and from the modes of the file and its directories. A file with an ACL counts as readable.
+`config check` usually runs as root, and the node as another user. So access is computed: from the unit and
+its drop-ins, and from the modes of the file and its directories. A file with an ACL counts as readable.
 """
 
 from __future__ import annotations
@@ -67,6 +67,14 @@ class ServiceUnit:
                 continue
             if (self.is_installed or setting not in _CREDENTIALS) and (why := self._obstacle(path)):
                 yield f"{setting}: a node under {UNIT} cannot read {path}: {why}"
+
+    def warnings(self) -> Iterator[str]:
+        """Yield a warning if the unit is that of 0.3.0 or earlier, which pip has not replaced."""
+        if self._values.get("DynamicUser", ["no"])[-1] in ("yes", "true"):
+            yield (
+                f"{UNIT} is from an earlier release: run `smtpraft setup --install {self._root / 'etc/smtpraft'}` to "
+                "renew it. If you have edited it, move it away first, and make your changes with `systemctl edit`"
+            )
 
     def write_obstacle(self, path: Path, existing: Path) -> str:
         """Return why the node cannot write below `path`, and the remedy, or "". `existing` is its part that exists."""

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import ast
+import errno
 import inspect
 import re
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -15,6 +17,7 @@ from smtpraft.admin.troubles.rules import ClusterFacts, TroublesView, judge
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.cluster.network.handshake import HandshakeRefused, Reason
 from smtpraft.cluster.network.sightings import OUTSIDERS_MAX, RECENT_S, RETURNED_S, Sighting, Sightings
+from smtpraft.config import ConfigError
 from smtpraft.consensus import LogConflict
 from smtpraft.errors import Fatal
 from smtpraft.node import exits
@@ -112,6 +115,22 @@ def wrapped(outer: Exception, inner: Exception) -> Exception:
 )
 def test_an_error_is_reported_by_its_innermost_cause(error: Exception, cause: str, status: Exit) -> None:
     assert (exits.cause_of(error), exits.status_after(error)) == (cause, status)
+
+
+@pytest.mark.parametrize(
+    ("number", "cause", "status"),
+    [
+        (errno.ENOSPC, "OSError", Exit.UNAVAILABLE),
+        (errno.EROFS, "OSError", Exit.UNAVAILABLE),
+        (errno.EACCES, "ConfigError", Exit.CONFIG),
+    ],
+)
+def test_a_full_or_failing_disk_is_no_wrong_setting(tmp_path: Path, number: int, cause: str, status: Exit) -> None:
+    error = ConfigError("acme: cannot write the key")
+    error.__context__ = OSError(number, "")
+    with pytest.raises(CommandError) as caught, exits.start_errors(tmp_path):
+        raise error
+    assert (exits.cause_of(caught.value), exits.status_of(caught.value)) == (cause, status)
 
 
 # ---- the code, the table of exits and the manual ----
