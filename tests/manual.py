@@ -65,7 +65,11 @@ TYPED_BY: Final[dict[str, dict[str | None, str]]] = {
         "Root's mail": "ops/test_one_machine.py::test_mail_for_root_reaches_its_alias",
     },
     "containers.md": dict.fromkeys(("Begin a cluster", "Add a node", "Replace a node", "Restore a snapshot"), _RUNBOOK),
-    "operations.md": dict.fromkeys(("", *RUNBOOKS), _RUNBOOK),
+    "operations.md": {
+        **dict.fromkeys(("", *RUNBOOKS), _RUNBOOK),
+        "Upgrade Debian": "ops/test_debian_upgrade.py::test_a_cluster_moves_to_this_release_and_debian_13_under_load",
+    },
+    "scaling.md": {"A disk for the data": "ops/test_hardware.py::test_the_data_lies_on_a_disk_of_its_own"},
     "performance.md": {
         "Your own machine": "ops/test_installation.py::test_a_new_user_tries_the_benchmark",
         "Your own cluster": "ops/test_task_pages.py::test_the_latency_of_the_cluster_is_measured",

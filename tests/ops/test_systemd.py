@@ -10,6 +10,7 @@ from typing import Final
 
 import pytest
 
+from tests.rig.cluster.previous import unpack
 from tests.rig.waiting import until_blocking
 
 from .machine import Machine, machine
@@ -54,7 +55,7 @@ def send(booted: Machine) -> None:
 
 
 def test_a_node_starts_serves_and_is_known_to_be_ready(booted: Machine) -> None:
-    """`Type=notify`, `DynamicUser`, `LoadCredential`, the capability for port 25, `StateDirectory`, `STATUS=`."""
+    """`Type=notify`, the user, `LoadCredential`, the capability for port 25, the data directory, `STATUS=`."""
     assert "compiled: yes" in booted.run("smtpraft", "version").stdout
     booted.run("systemctl", "start", NODE)  # returns when the node has said READY=1
     assert (booted.shown(NODE, "ActiveState"), booted.shown(NODE, "SubState")) == ("active", "running")
@@ -105,6 +106,11 @@ def test_a_node_that_is_killed_comes_back(booted: Machine) -> None:
     booted.wait(NODE, "NRestarts", "2")
     booted.wait(NODE, "SubState", "running")
     send(booted)
+
+
+def test_the_unit_outlives_a_child_that_the_kernel_kills(booted: Machine) -> None:
+    """A machine has no memory controller here, so only the setting can be shown."""
+    assert booted.shown(NODE, "OOMPolicy") == "continue"
 
 
 def test_a_stop_is_graceful(booted: Machine) -> None:
@@ -158,7 +164,7 @@ def test_socket_activation_queues_clients(booted: Machine) -> None:
 
 def test_programs_send_through_the_node_or_their_mail_waits_for_it(booted: Machine, package: Path) -> None:
     """`smtpraft-sendmail`: /usr/sbin/sendmail as any user calls it, without options or environment."""
-    (other,) = package.parent.glob("smtpraft-sendmail_*.deb")
+    other = package.with_name(f"smtpraft-sendmail_{package.name.split('_')[1]}_all.deb")
     shutil.copy(other, booted.share / "sendmail.deb")
     for agent in ("postfix", "exim4-daemon-light", "msmtp-mta"):  # this machine may have one
         booted.run("dpkg", "--remove", "--force-depends", agent, check=False)
@@ -186,17 +192,44 @@ def test_removing_the_package_keeps_queue_and_settings(booted: Machine) -> None:
     booted.run("dpkg", "--remove", "smtpraft")
     assert booted.shown(NODE, "ActiveState") == "inactive"
     assert booted.run("test", "-e", "/usr/lib/smtpraft", check=False).returncode == 1
-    booted.run("test", "-e", "/var/lib/private/smtpraft/node-1/identity.json")
+    booted.run("test", "-e", "/var/lib/smtpraft/node-1/identity.json")
     booted.run("test", "-e", "/etc/smtpraft/node-1.toml")
 
 
-def test_setup_installs_a_node_without_the_package(package: Path, tmp_path: Path) -> None:
-    """With what pip installs, in /opt/smtpraft: the unit and the group come from `setup --install`."""
+def install_as_pip_does(made: Machine, package: Path) -> None:
+    shutil.copy(package, made.share / "smtpraft.deb")
+    made.run("dpkg-deb", "--extract", "/mnt/smtpraft.deb", "/opt/unpacked")
+    made.run("/usr/bin/python3", "-m", "venv", "--without-pip", "/opt/smtpraft")
+    made.run("sh", "-c", "cd /opt/smtpraft/lib/*/site-packages; echo /opt/unpacked/usr/lib/smtpraft > all.pth")
+
+
+def test_a_node_runs_on_under_the_unit_of_0_3_0_until_setup_renews_that(package: Path, tmp_path: Path) -> None:
+    """Without the package. Its mail stays, and so does the owner of its files."""
+    old = unpack("6f1245e8", tmp_path, "deploy/systemd") / "deploy/systemd"
+    program = '"/opt/smtpraft/bin/python" -m smtpraft'
     with machine(tmp_path) as made:
-        shutil.copy(package, made.share / "smtpraft.deb")
-        made.run("dpkg-deb", "--extract", "/mnt/smtpraft.deb", "/opt/unpacked")
-        made.run("/usr/bin/python3", "-m", "venv", "--without-pip", "/opt/smtpraft")
-        made.run("sh", "-c", "cd /opt/smtpraft/lib/*/site-packages; echo /opt/unpacked/usr/lib/smtpraft > all.pth")
+        install_as_pip_does(made, package)
+        for name in ("smtpraft@.service", "smtpraft@.service.d/keys.conf"):
+            made.write(
+                f"/etc/systemd/system/{name}", (old / name).read_text().replace("/opt/smtpraft/bin/smtpraft", program)
+            )
+        made.write("/etc/smtpraft/node-1.toml", SETTINGS.replace("discard:", "smtp://127.0.0.1:1"))
+        made.type("for each in secret admin-token; do openssl rand -hex 32 > /etc/smtpraft/$each; done")
+        made.type(f"groupadd --system smtpraft-keys; systemctl daemon-reload; systemctl start {NODE}")
+        made.type(f"echo hello | {program} sendmail --servers 127.0.0.1:25 -i you@example.org")
+        owner = "stat -c %u /var/lib/smtpraft/node-1/identity.json"
+        before = made.type(owner)
+        assert "setup --install /etc/smtpraft" in made.type(f"{program} config check 2>&1")
+        made.type(f"{program} setup --install /etc/smtpraft; systemctl restart {NODE}")
+        assert "setup --install" not in made.type(f"{program} config check 2>&1")
+        assert (made.shown(NODE, "DynamicUser"), made.type(owner)) == ("no", before)
+        assert "you@example.org" in made.type(f"{program} queue list")
+
+
+def test_setup_installs_a_node_without_the_package(package: Path, tmp_path: Path) -> None:
+    """With what pip installs, in /opt/smtpraft: the unit, the user and the group come from `setup --install`."""
+    with machine(tmp_path) as made:
+        install_as_pip_does(made, package)
         program = ("sh", "-c", 'cd; umask 077; exec /opt/smtpraft/bin/python -m smtpraft "$@"', "sh", "setup")
         made.run("ip", "addr", "add", "203.0.113.1/32", "dev", "lo")
         common = ("--domain", "example.org", "--mailboxes", "127.0.0.1", "--acme", "https://127.0.0.1:1/")

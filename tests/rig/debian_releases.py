@@ -5,7 +5,6 @@ This machine stands for its own release. The others are made with debootstrap, o
 
 from __future__ import annotations
 
-import os
 import platform
 import shutil
 import subprocess
@@ -13,7 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from benches.system import debian
-from tests.rig.programs import missing
+from tests.rig.programs import fetching, missing
 
 RELEASES: Final = {12: "bookworm", 13: "trixie"}
 CACHE: Final = Path("/var/cache/smtpraft-tests")
@@ -21,6 +20,19 @@ ROOT_SHELL: Final = "apt-get() { shift 2; dpkg --status $* > /dev/null; }; PATH=
 """A prefix for the manual's commands, whose packages are installed already."""
 _PACKAGES: Final = ("dovecot-imapd", "dovecot-lmtpd", "certbot", "nftables", "iproute2")
 _COMPLETE: Final = "etc/smtpraft-test-packages"
+_MIRROR: Final = """\
+mount -t proc proc /proc
+apt-get update -qq
+apt-get install -qq -y --no-install-recommends python3 ca-certificates
+apt-get clean
+sed -i s/bookworm/trixie/ /etc/apt/sources.list
+apt-get update -qq
+apt-get full-upgrade -qq -y --download-only
+mkdir -p /srv/mirror/trixie
+mv /var/cache/apt/archives/*.deb /srv/mirror/trixie
+rm -r /var/lib/apt/lists/* /var/cache/apt/*.bin
+echo 'deb [trusted=yes] file:/srv/mirror bookworm/' > /etc/apt/sources.list
+"""
 
 
 def root_of(release: int) -> Path:
@@ -28,6 +40,22 @@ def root_of(release: int) -> Path:
     root = _place(release)
     if not _is_complete(root):
         missing(f"there is no Debian {release} in {CACHE}: `make ops-programs` makes it")
+    return root
+
+
+def upgradable_root() -> Path:
+    """Return the root directory of a minimal Debian 12 with Python. Its mirror, a folder, has the upgrade to 13.
+
+    The first call makes it, and needs root.
+    """
+    root = CACHE / "bookworm-to-trixie"
+    index = root / "srv/mirror/trixie/Packages"
+    if not index.exists():
+        shutil.rmtree(root, ignore_errors=True)
+        _bootstrap(RELEASES[12], root)
+        _run_in(root, _MIRROR)
+        debian.install([] if shutil.which("dpkg-scanpackages") else ["dpkg-dev"])
+        index.write_bytes(subprocess.check_output(["dpkg-scanpackages", "trixie"], cwd=index.parents[1]))
     return root
 
 
@@ -43,11 +71,15 @@ def install() -> None:
         policy.write_text("#!/bin/sh\nexit 101\n")
         policy.chmod(0o755)
         script = 'mount -t proc proc /proc; apt-get update -qq; apt-get install -qq -y --no-install-recommends "$@"'
-        command = ["unshare", "--mount", "chroot", str(root), "sh", "-ec", script, "sh", *_PACKAGES]
-        environ = os.environ | {"DEBIAN_FRONTEND": "noninteractive", "LC_ALL": "C"}
-        subprocess.run(command, check=True, stdout=subprocess.DEVNULL, env=environ)
+        _run_in(root, script, *_PACKAGES)
         policy.unlink()
         (root / _COMPLETE).write_text(" ".join(_PACKAGES))
+
+
+def _run_in(root: Path, script: str, *arguments: str) -> None:
+    command = ["unshare", "--mount", "chroot", str(root), "sh", "-ec", script, "sh", *arguments]
+    environ = fetching() | {"DEBIAN_FRONTEND": "noninteractive", "LC_ALL": "C"}
+    subprocess.run(command, check=True, stdout=subprocess.DEVNULL, env=environ)
 
 
 def _bootstrap(name: str, root: Path) -> None:
@@ -56,7 +88,7 @@ def _bootstrap(name: str, root: Path) -> None:
     shutil.rmtree(unfinished, ignore_errors=True)
     unfinished.mkdir(parents=True)
     command = ["unshare", "--mount", "debootstrap", "--variant=minbase", "--include=systemd,dbus", name]
-    subprocess.run([*command, str(unfinished)], check=True, stdout=subprocess.DEVNULL)
+    subprocess.run([*command, str(unfinished)], check=True, stdout=subprocess.DEVNULL, env=fetching())
     unfinished.rename(root)
 
 

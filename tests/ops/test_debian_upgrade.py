@@ -1,0 +1,145 @@
+"""Machines with the package of the previous release get this one, and then Debian 13 from a mirror on their disk.
+
+The previous package and the one for Debian 13 have no compiled modules, which would take minutes to build.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Final
+
+import pytest
+
+from tests.manual import ROOT, to_type
+from tests.rig.cluster.previous import unpack
+from tests.rig.debian_releases import root_of, upgradable_root
+from tests.rig.programs import fetching
+
+from .machine import Machine, machine
+from .rack import DOMAIN, Rack, rack, set_options
+from .steady_mail import SteadyMail
+
+pytestmark = [pytest.mark.ops, pytest.mark.nodes, pytest.mark.timeout(1800)]
+
+PREVIOUS: Final = "6f1245e8"  # the last release with DynamicUser=
+OPERATIONS: Final = "operations.md"
+INSTALL: Final = "apt-get install -y ./smtpraft_*.deb\n"
+PRIVATE_DISK: Final = """\
+mkdir -m 700 /mnt/disk
+echo /mnt/disk /var/lib/private none bind >> /etc/fstab
+systemctl daemon-reload
+mount /var/lib/private
+"""
+
+
+def plain_package(variable: str, source: Path, directory: Path, *options: str) -> Path:
+    """Return the package that the environment names, or else make one of `source` that ends up in `directory`."""
+    if given := os.environ.get(variable):
+        return Path(given)
+    environ = fetching() | {"SMTPRAFT_NO_EXTENSIONS": "1", "SOURCE_DATE_EPOCH": "1767225600"}
+    subprocess.run(
+        [sys.executable, "-m", "pip", "wheel", "-q", "--no-deps", "-w", directory, source], env=environ, check=True
+    )
+    (wheel,) = directory.glob("*.whl")
+    subprocess.run(
+        [sys.executable, "-m", "release.deb", "--wheel", wheel, *options], cwd=source, env=environ, check=True
+    )
+    (package,) = directory.glob("smtpraft_*.deb")
+    return package
+
+
+def hand_over(package: Path, to: Machine) -> None:
+    """Make `package` the only one in root's home directory."""
+    shutil.copy(package, to.share)
+    to.type(f"rm -f *.deb; mv /mnt/{package.name} .")
+
+
+@contextmanager
+def installed(directory: Path, root: Path, package: Path) -> Iterator[Machine]:
+    """Yield a machine that has the package, switched off."""
+    directory.mkdir()
+    with machine(directory, root) as made:
+        hand_over(package, made)
+        made.type(INSTALL)
+        made.switch_off()
+        yield made
+
+
+def reboot(made: Machine) -> None:
+    made.switch_off()
+    made.switch_on()
+
+
+def upgrade_smtpraft(made: Rack, mail: SteadyMail, package: Path) -> None:
+    """All machines get the package first, and restart later. The second loses power before its package is set up."""
+    check, restart = to_type(OPERATIONS, "Upgrade")
+    for number in (1, 2, 3):
+        hand_over(package, made[number])
+    for number in (1, 3):
+        unit = f"smtpraft@node-{number}"
+        before = made[number].shown(unit, "MainPID")
+        made.type(number, f"{INSTALL}{check}systemctl reload {unit}")  # there is no /bin/kill
+        mail.wait_more("acknowledged", 10, f"10.0.0.{number}")
+        assert made[number].shown(unit, "MainPID") == before
+    made.type(2, "dpkg --unpack smtpraft_*.deb")
+    reboot(made[2])
+    mail.wait_more("acknowledged", 10, "10.0.0.2")
+    made.type(2, "dpkg --configure -a; smtpraft check quorum --wait 120")
+    for number in (1, 3):
+        made.type(number, restart)
+        mail.wait_more("acknowledged", 10, f"10.0.0.{number}")
+    for number in (1, 2, 3):
+        process = made[number].shown(f"smtpraft@node-{number}", "MainPID")
+        user = made.type(
+            number, f"stat -c %u /proc/{process} /var/lib/smtpraft/; grep ^smtpraft: /etc/passwd | cut -d: -f3"
+        )
+        assert len(set(user.split())) == 1, user
+
+
+def upgrade_debian(made: Rack, mail: SteadyMail, package: Path) -> None:
+    upgrade, check = to_type(OPERATIONS, "Upgrade Debian")
+    for number in (1, 2, 3):
+        hand_over(package, made[number])
+        made.type(number, "sed -i s/bookworm/trixie/ /etc/apt/sources.list")
+        made[number].run("bash", "-ec", f"cd; export DEBIAN_FRONTEND=noninteractive\n{upgrade}", limit_s=600)
+        reboot(made[number])
+        assert made.type(number, f"cat /etc/debian_version\n{check}").startswith("13.")
+        mail.wait_more("acknowledged", 10, f"10.0.0.{number}")
+
+
+def test_a_cluster_moves_to_this_release_and_debian_13_under_load(
+    tmp_path: Path, tmp_path_factory: pytest.TempPathFactory, package: Path
+) -> None:
+    """Then a new machine with Debian 13 replaces one. The third machine has its data on a disk at /var/lib/private."""
+    source = unpack(PREVIOUS, tmp_path_factory.mktemp("previous"))
+    previous = plain_package("SMTPRAFT_DEB_PREVIOUS", source, source / "dist")
+    for_13 = plain_package("SMTPRAFT_DEB_13", ROOT, tmp_path / "13", "--debian=13", f"--out={tmp_path / '13'}")
+    with (
+        installed(tmp_path / "old", upgradable_root(), previous) as old,
+        installed(tmp_path / "new", root_of(13), for_13) as new,
+        rack(tmp_path, old) as made,
+    ):
+        mail = SteadyMail(tmp_path, made.stack, pause_s=0.5)
+        made.type(3, PRIVATE_DISK)
+        made.init_and_join(f"{DOMAIN} {set_options({})}")
+        upgrade_smtpraft(made, mail, package)
+        upgrade_debian(made, mail, for_13)
+        assert (made[3].share / "disk/smtpraft/node-3/identity.json").exists()
+
+        made.machines.pop(2).switch_off()
+        (tmp_path / "lost").mkdir()
+        made.image, made.directory = new, tmp_path / "lost"
+        for block in to_type(OPERATIONS, "Replace a node"):
+            made.type_block(block)
+        mail.wait_more("acknowledged", 10, "10.0.0.2")
+        mail.wait_more("delivered", 10, "10.0.0.2")
+        reboot(made[2])
+        mail.wait_more("acknowledged", 10, "10.0.0.2")
+        mail.finish()
+        print(f"{len(mail.lines('acknowledged'))} messages were acknowledged")
