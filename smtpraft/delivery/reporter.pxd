@@ -13,6 +13,7 @@ cdef class Reporter:
     cdef object _metrics, _concluder
     cdef Schedule _schedule
     cdef readonly Outbox outbox
+    cdef readonly object recent
     cdef readonly Py_ssize_t notices_weight
 
     cpdef conclude(self, Job job, object answered, object content, object peer, object seconds)

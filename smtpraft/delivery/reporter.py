@@ -32,6 +32,7 @@ from smtpraft.delivery.outcomes import (
 )
 from smtpraft.delivery.routes import RouteKind
 from smtpraft.delivery.schedule import Schedule
+from smtpraft.delivery.smtp.recent import RecentOutcomes
 from smtpraft.runtime.sandbox import StepFailed
 from smtpraft.spool.reports import fits_one_command
 from smtpraft.spool.types import (
@@ -91,6 +92,7 @@ class Reporter:
         self._on_no_way_out = on_no_way_out
         self._find_recipients = find_recipients
         self._signer = signer
+        self.recent = RecentOutcomes(client.now_ms, concluder.origins.is_own, has_routes=bool(source.settings.routes))
         self._slow_weight = 0
         self._notices: dict[asyncio.Task[None], tuple[Job, Outcome]] = {}
         self._is_closed = False
@@ -133,6 +135,8 @@ class Reporter:
         self._metrics.observe(job.queue.transport_name, seconds)
         try:
             delivered = self._concluder.all_delivered(job, answered, peer)
+            if delivered is None or self.recent.wants_deliveries:
+                self.recent.concluded(job.queue.destination, job.item.info, answered)
             if delivered is None:
                 unreached = [recipient for recipient, answer in answered if answer.no_way_out]
                 outcome, notice = self._concluder.outcome(
@@ -165,6 +169,8 @@ class Reporter:
     def conclude_plain(self, job: Job, replies: list[Reply], peer: RemoteHost, seconds: float) -> None:
         """Like `conclude`, for a plain job with positive replies: one for all recipients, or one for each."""
         self._metrics.observe(job.queue.transport_name, seconds)
+        if self.recent.wants_deliveries:
+            self.recent.delivered(job.queue.destination, job.sender)
         try:
             outcome = plain_delivery(job, replies, peer, self._metrics)
         except Exception:
