@@ -75,6 +75,10 @@ class DovecotLogins:
         """The mechanisms to offer; see `DovecotServers.mechanisms`."""
         return self._servers.mechanisms
 
+    def problem(self) -> str:
+        """Return why no server checks logins, or ""."""
+        return self._servers.problem()
+
     def start(self) -> None:
         """Connect to the servers, and reconnect whenever a connection ends."""
         self._servers.start()

@@ -34,6 +34,7 @@ FAILOVER_S: Final = 15.0  # replaces REPLY_S if another server can take the logi
 LATE_S: Final = 1.0  # a connection is checked this often while a reply is outstanding
 CHECK_S: Final = 2.0
 AVOID_S: Final = 30.0  # a server that failed a login is tried last for this long; then one login tests it
+FAILURE_S: Final = 300.0  # how long a failed login counts as a problem, unless a later one is answered
 
 
 @dataclass(eq=False, slots=True)
@@ -45,6 +46,18 @@ class DovecotServer:
     """The connection for new logins."""
     avoided_until_s: float | None = None
     """Set from a failed login until one is answered again, in the loop's time."""
+    disconnection: str = ""
+    """Why there is no connection; "" until the first attempt has failed."""
+    failure: tuple[str, float] | None = None
+    """Why the last login on this connection got no verdict, and when."""
+
+    def problem(self, now_s: float) -> str:
+        """Return why the server checks no logins, or "" if nothing is known against it."""
+        if self.link is None:
+            return self.disconnection
+        if not any(name in self.link.mechanisms for name in OFFERED):
+            return f"it offers none of {', '.join(OFFERED)}"
+        return self.failure[0] if self.failure is not None and now_s - self.failure[1] < FAILURE_S else ""
 
     def offers(self, mechanism: str) -> bool:
         """True if the server is connected and has announced `mechanism`. It hangs up on a request for another."""
@@ -73,6 +86,12 @@ class DovecotServers:
     async def close(self) -> None:
         """Close all connections."""
         await self._tasks.close()
+
+    def problem(self) -> str:
+        """Return why each server fails, if none checks logins; otherwise ""."""
+        now_s = asyncio.get_running_loop().time()
+        problems = {server.place: server.problem(now_s) for server in self._servers}
+        return "; ".join(f"{place}: {why}" for place, why in problems.items()) if all(problems.values()) else ""
 
     # --- Logins
 
@@ -126,6 +145,8 @@ class DovecotServers:
 
     def failed(self, server: DovecotServer, link: DovecotConnection, error: DovecotUnavailable) -> None:
         """Avoid `server`, which could not check a login on `link`. A lost connection is avoided until it is back."""
+        if link.is_open:
+            server.failure = str(error), asyncio.get_running_loop().time()
         if len(self._servers) > 1 and link.is_open:
             if server.avoided_until_s is None:
                 log.warning("dovecot fails logins: it is asked last place=%s reason=%r", server.place, str(error))
@@ -133,6 +154,7 @@ class DovecotServers:
 
     def answered(self, server: DovecotServer) -> None:
         """Record that `server` has accepted or refused a password."""
+        server.failure = None
         if server.avoided_until_s is not None:
             server.avoided_until_s = None
             log.info("dovecot checks logins again place=%s", server.place)
@@ -161,6 +183,7 @@ class DovecotServers:
                 if not serving.done():
                     continue
                 ended = serving.result()
+            server.disconnection, server.failure = ended, None
             self._set_link(server, None)
             if ended != logged:
                 effect = "others check logins" if any(each.link for each in self._servers) else "nobody can log in"

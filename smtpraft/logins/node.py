@@ -86,6 +86,10 @@ class NodeLogins:
             if old is not None:
                 self._retiring.start(old.retire(), "dovecot-retire")
 
+    def problem(self) -> str:
+        """Return why logins fail for want of Dovecot, or ""."""
+        return "" if self._dovecot is None else self._dovecot.problem()
+
     def start(self) -> None:
         """Connect to Dovecot, if it is the configured backend."""
         self._has_started = True

@@ -150,8 +150,10 @@ async def test_logins_fail_temporarily_while_dovecot_is_down(
     logins = ask(judge.socket)
     assert logins.mechanisms == ("PLAIN",)
     assert await plain(logins, "anna@example.org", "correct horse") == Step(LoginResult.UNAVAILABLE)
+    assert logins.problem().startswith(f"{judge.socket}: ")
     judge.start("plain login")
     await until(lambda: connected(logins) == [True])
+    assert logins.problem() == ""
     assert logins.mechanisms == ("PLAIN", "LOGIN")
     assert await plain(logins, "anna@example.org", "correct horse") == ANNA
     conversation = logins.converse("LOGIN", "192.0.2.1")
@@ -248,6 +250,21 @@ async def test_a_wrong_password_is_tried_once_although_its_refusal_is_late(
     assert "Error" not in judge.log()
 
 
+async def test_a_backend_that_is_down_is_a_problem_until_a_login_is_answered(judge: AuthServer, ask: Ask) -> None:
+    (judge.directory / "users").chmod(0)
+    judge.start("plain")
+    logins = ask(judge.socket)
+    assert await plain(logins, "anna@example.org", "correct horse") == Step(LoginResult.UNAVAILABLE)
+    assert "temporary failure" in logins.problem()
+    (judge.directory / "users").chmod(0o644)
+
+    async def is_back() -> bool:  # Dovecot looks at the file once a second
+        return await plain(logins, "anna@example.org", "correct horse") == ANNA
+
+    await until(is_back)
+    assert logins.problem() == ""
+
+
 async def test_a_server_whose_backend_is_down_is_avoided(
     judge: AuthServer, second: AuthServer, ask: Ask, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -255,6 +272,7 @@ async def test_a_server_whose_backend_is_down_is_avoided(
     (judge.directory / "users").chmod(0)
     logins = await both(judge, second, ask)
     assert await login(logins, "anna@example.org", "correct horse") == SECOND
+    assert logins.problem() == ""
     (judge.directory / "users").chmod(0o644)
     assert await plain(logins, "anna@example.org", "correct horse") == SECOND
     first = logins._servers._servers[0]
