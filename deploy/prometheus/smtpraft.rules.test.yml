@@ -209,3 +209,99 @@ tests:
             exp_annotations:
               summary: "a cannot order its certificate for mx.example.org"
               description: "It keeps trying. `smtpraft check cert` says why the order fails."
+
+  - name: a relay that refuses the sender, until the route is corrected and the kept mail is released
+    interval: 15s
+    input_series:
+      - {series: 'smtpraft_routes_refusing{instance="a", level="critical"}', values: "0 1 1 0 0"}
+      - {series: 'smtpraft_queue_kept_messages{job="smtpraft", instance="a"}', values: "0 25 25 25 0"}
+      - {series: 'smtpraft_queue_kept_messages{job="smtpraft", instance="b"}', values: "0 25 25 25 0"}
+    alert_rule_test:
+      - eval_time: 15s
+        alertname: SmtpraftRouteRefuses
+        exp_alerts:
+          - exp_labels: {severity: critical, instance: a, level: critical}
+            exp_annotations:
+              summary: "A route of a refuses nearly all mail"
+              description: "`smtpraft status` has the reply. If a relay refuses the sender, set `send_as` on its route. Then run `smtpraft queue release --state kept`."
+      - eval_time: 15s
+        alertname: SmtpraftMailKept
+        exp_alerts:
+          - exp_labels: {severity: warning, job: smtpraft}
+            exp_annotations:
+              summary: "Messages that failed, and whose senders could not be told: 25"
+              description: "They are kept for a week. If a relay refuses the sender, set `send_as` on its route. Then run `smtpraft queue release --state kept`."
+      - {eval_time: 45s, alertname: SmtpraftRouteRefuses}
+      - {eval_time: 1m, alertname: SmtpraftMailKept}
+
+  - name: bounces to forged senders fail, and nothing is critical
+    interval: 15s
+    input_series:
+      - {series: 'smtpraft_routes_refusing{instance="a", level="critical"}', values: "0x4"}
+      - {series: 'smtpraft_routes_refusing{instance="a", level="warning"}', values: "1x4"}
+      - {series: 'smtpraft_mail_lost_recently{job="smtpraft", instance="a", senders="users"}', values: "0x4"}
+      - {series: 'smtpraft_mail_lost_recently{job="smtpraft", instance="a", senders="strangers"}', values: "1x4"}
+    alert_rule_test:
+      - {eval_time: 1m, alertname: SmtpraftRouteRefuses}
+      - {eval_time: 1m, alertname: SmtpraftKeptMailDeleted}
+      - eval_time: 1m
+        alertname: SmtpraftRouteBounces
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: a, level: warning}
+            exp_annotations:
+              summary: "A route of a refuses nearly all recipients, or strangers' mail"
+              description: "`smtpraft status` has the reply. If a relay refuses the sender, set `send_as` on its route."
+      - eval_time: 1m
+        alertname: SmtpraftStrangersMailLost
+        exp_alerts:
+          - exp_labels: {severity: warning, job: smtpraft}
+            exp_annotations:
+              summary: "Mail from strangers failed, and no sender could be told"
+              description: "If a relay refuses the sender, set `send_as` on its route. If the senders are forged, refuse their mail when it arrives."
+
+  - name: a used-up quota, kept mail that is deleted, and mail without a route
+    interval: 15s
+    input_series:
+      - {series: 'smtpraft_routes_deferring{instance="a"}', values: "1 0"}
+      - {series: 'smtpraft_mail_lost_recently{job="smtpraft", instance="a", senders="users"}', values: "1 0"}
+      - {series: 'smtpraft_delivery_unrouted{instance="a"}', values: "1 0"}
+    alert_rule_test:
+      - eval_time: 0s
+        alertname: SmtpraftRelayDefers
+        exp_alerts:
+          - exp_labels: {severity: critical, instance: a}
+            exp_annotations:
+              summary: "A relay defers all mail of a, because of our quota or account"
+              description: "The mail waits. Wait until the quota is renewed, or have the provider raise it or unblock the account."
+      - eval_time: 0s
+        alertname: SmtpraftKeptMailDeleted
+        exp_alerts:
+          - exp_labels: {severity: critical, job: smtpraft}
+            exp_annotations:
+              summary: "Kept mail was deleted: it had waited for a week, or too much was kept"
+              description: "Its senders do not know. `smtpraft status` has the last reply, and `smtpraft trace` finds the messages."
+      - eval_time: 0s
+        alertname: SmtpraftNoRoute
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: a}
+            exp_annotations:
+              summary: "a puts mail for other domains into its own Maildirs"
+              description: "Add a route for `*` to `delivery.routes`, or add your own domains to `smtp.local_domains`."
+      - {eval_time: 15s, alertname: SmtpraftRelayDefers}
+      - {eval_time: 15s, alertname: SmtpraftKeptMailDeleted}
+      - {eval_time: 15s, alertname: SmtpraftNoRoute}
+
+  - name: a Dovecot that is down, beside one that restarts
+    interval: 15s
+    input_series:
+      - {series: 'smtpraft_logins_failing{instance="a"}', values: "0 1 1 1 0"}
+      - {series: 'smtpraft_logins_failing{instance="b"}', values: "0 0 0 1 0"}
+    alert_rule_test:
+      - eval_time: 45s
+        alertname: SmtpraftLoginsFail
+        exp_alerts:
+          - exp_labels: {severity: critical, instance: a}
+            exp_annotations:
+              summary: "Logins fail on a: Dovecot does not check them"
+              description: "Start or repair Dovecot, or correct `auth.users`. `smtpraft status` has the reason."
+      - {eval_time: 1m, alertname: SmtpraftLoginsFail}

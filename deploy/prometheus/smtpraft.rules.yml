@@ -165,6 +165,63 @@ groups:
           summary: "Messages held as poison: {{ $value }}"
           description: "Processing them fails. smtpraft queue list shows why; smtpraft queue release ID tries again."
 
+      - alert: SmtpraftRouteRefuses
+        expr: smtpraft_routes_refusing{level="critical"} > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "A route of {{ $labels.instance }} refuses nearly all mail"
+          description: "`smtpraft status` has the reply. If a relay refuses the sender, set `send_as` on its route. Then run `smtpraft queue release --state kept`."
+
+      - alert: SmtpraftRouteBounces
+        expr: smtpraft_routes_refusing{level="warning"} > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "A route of {{ $labels.instance }} refuses nearly all recipients, or strangers' mail"
+          description: "`smtpraft status` has the reply. If a relay refuses the sender, set `send_as` on its route."
+
+      - alert: SmtpraftRelayDefers
+        expr: smtpraft_routes_deferring > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "A relay defers all mail of {{ $labels.instance }}, because of our quota or account"
+          description: "The mail waits. Wait until the quota is renewed, or have the provider raise it or unblock the account."
+
+      - alert: SmtpraftMailKept
+        expr: max by (job) (smtpraft_queue_kept_messages) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "Messages that failed, and whose senders could not be told: {{ $value }}"
+          description: "They are kept for a week. If a relay refuses the sender, set `send_as` on its route. Then run `smtpraft queue release --state kept`."
+
+      - alert: SmtpraftKeptMailDeleted
+        expr: max by (job) (smtpraft_mail_lost_recently{senders="users"}) == 1
+        labels: {severity: critical}
+        annotations:
+          summary: "Kept mail was deleted: it had waited for a week, or too much was kept"
+          description: "Its senders do not know. `smtpraft status` has the last reply, and `smtpraft trace` finds the messages."
+
+      - alert: SmtpraftStrangersMailLost
+        expr: max by (job) (smtpraft_mail_lost_recently{senders="strangers"}) == 1
+        labels: {severity: warning}
+        annotations:
+          summary: "Mail from strangers failed, and no sender could be told"
+          description: "If a relay refuses the sender, set `send_as` on its route. If the senders are forged, refuse their mail when it arrives."
+
+      - alert: SmtpraftLoginsFail
+        expr: smtpraft_logins_failing == 1
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: "Logins fail on {{ $labels.instance }}: Dovecot does not check them"
+          description: "Start or repair Dovecot, or correct `auth.users`. `smtpraft status` has the reason."
+
+      - alert: SmtpraftNoRoute
+        expr: smtpraft_delivery_unrouted == 1
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} puts mail for other domains into its own Maildirs"
+          description: "Add a route for `*` to `delivery.routes`, or add your own domains to `smtp.local_domains`."
+
       - alert: SmtpraftOutcomesUnknown
         expr: increase(smtpraft_smtp_outcomes_unknown_total[15m]) > 0
         labels: {severity: warning}

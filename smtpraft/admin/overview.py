@@ -27,6 +27,7 @@ from smtpraft.admin.events.watch import Moment, Watch, epoch_of
 from smtpraft.admin.routes import AccessRole, Handlers, get
 from smtpraft.admin.troubles.ageing import AgedMail
 from smtpraft.admin.troubles.condition import CONDITION, NodeCondition, abridged
+from smtpraft.admin.troubles.losses import Losses
 from smtpraft.admin.troubles.rules import ClusterFacts, TroublesView, judge
 from smtpraft.admin.troubles.service import ServiceFacts
 from smtpraft.admin.views import QUEUE_STATES, DifferenceView, DiskStateName, Time, doc
@@ -235,6 +236,7 @@ class Overview(Handlers):
         history: History,
         *,
         counts: Callable[[], dict[str, int]],
+        losses: Callable[[], Losses],
         oldest_age_s: Callable[[], Awaitable[float]],
         aged: Callable[[float | None, float], Awaitable[AgedMail]],
         destinations: Callable[[], Sequence[Destination]],
@@ -253,6 +255,7 @@ class Overview(Handlers):
         self._watch = watch
         self._history = history
         self._counts = counts
+        self._losses = losses
         self._oldest_age_s = oldest_age_s
         self._aged = aged
         self._destinations = destinations
@@ -399,6 +402,7 @@ class Overview(Handlers):
             differences=self._differences(),
             suspended=self._suspended(),
             poison=counts.get("poison", 0),
+            losses=self._losses(),
             aged=aged,
             service=self._service(),
         )

@@ -296,6 +296,7 @@ class Daemon:
                 admin_address=lambda: self.admin.address if self._serving else ("", 0),
                 service=self._service_facts,
                 document=self.mail.document.state,
+                login_problem=self.mail.accounts.logins.problem,
                 may_operate=lambda request: self.admin.may_operate(request),
             )
             invitations = Invitations(self.node, self.mail.records, self.client.now_ms)
@@ -319,7 +320,12 @@ class Daemon:
                     *certificates.routes(),
                     *RepairHandlers(self.node, self._member_ids).routes(),
                     *self._secret_routes(),
-                    *DomainChangeHandlers(self.mail.document, self.mail.dkim_keys, self.monitoring.check_dns).routes(),
+                    *DomainChangeHandlers(
+                        self.mail.document,
+                        self.mail.dkim_keys,
+                        self.monitoring.check_dns,
+                        uses_dovecot=lambda: bool(self.mail.accounts.logins.elsewhere),
+                    ).routes(),
                     *self.mail.accounts.routes(),
                     *ExplainHandlers(Explainer(self.mail).explain).routes(),
                     *SettingsHandlers(self._wait_reloaded, self.mail.comparison.view).routes(),

@@ -121,7 +121,8 @@ async def test_users_cannot_be_added_when_dovecot_has_the_accounts(tmp_path: Pat
     async with daemon(tmp_path, users="dovecot:/run/nothing") as (_, session):
         status, facts = await ask(session, "/v1/users/add", {"name": ANN, "password": PASSWORD})
         assert (status, "dovecot:/run/nothing" in facts["error"]) == (400, True)
-        assert (await ask(session, "/v1/users"))[1]["users"] == []
+        _, page = await ask(session, "/v1/users")
+        assert (page["users"], page["at_dovecot"]) == ([], True)
 
 
 @pytest.mark.parametrize("users", ["cluster", "dovecot:/run/nothing"])

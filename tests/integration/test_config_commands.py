@@ -176,7 +176,10 @@ async def change_domains(one: Shell, two: Shell) -> None:
     assert f"s1._domainkey.{BOOKS}. IN TXT" in await one("domain add BÜCHER.Example.")
     assert await offer(two.node, f"postmaster@{BOOKS}") == "250"
     await one("config add local_domains c.example")  # as if `domain add` had ended before it made the key
-    await two("domain add c.example --no-dns")
+    assert "smtpraft user add NAME@c.example" in await two("domain add c.example --no-dns")
+    await one("config set auth.users dovecot:/run/nothing")
+    assert "its logins in Dovecot" in await two("domain add c.example --no-dns")
+    await one("config set auth.users cluster")
     listed = {each["name"]: each["selectors"] for each in json.loads(await two("domain list -w json"))}
     assert listed == {"a.example": ["old"], BOOKS: ["s1"], "c.example": ["s1"]}
     assert "s1._domainkey.c.example" in await two("domain remove C.example")

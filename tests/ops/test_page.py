@@ -26,7 +26,7 @@ from .page_cluster import AGED_S, OPERATOR_TOKEN, POISON, READ_TOKEN, PageCluste
 
 pytestmark = [pytest.mark.ops, pytest.mark.nodes, pytest.mark.timeout(240)]
 
-HEALTHY: Final = "Healthy: mail is accepted and delivered"
+HEALTHY: Final = "Healthy: mail is accepted, and no delivery problem is known"
 BUSY: Final = "451 4.2.1 the mailbox is locked"
 MARKUP: Final = "<img src=x onerror=window.hacked=1>"
 DESKTOP: Final = (1360, 900)

@@ -97,11 +97,11 @@ async def test_no_mail_is_lost_while_the_token_endpoint_is_away_and_no_token_is_
                 sent.append(f"to{len(sent)}@{domain}")
                 await asyncio.to_thread(send, node.smtp_port, USER, sent[-1])
 
-    async def send_until_trouble(cause: str) -> None:
+    async def send_until_trouble(cause: str, title: str = "needs a valid OAuth token") -> None:
         for _ in range(int(LIFE_S + 2 * LIMIT_S)):
             await send_through_all()
             shown.append((await stage.cluster.ask(nodes[0], "/v1/overview")).decode())
-            if "needs a valid OAuth token" in shown[-1] and cause in shown[-1]:
+            if title in shown[-1] and cause in shown[-1]:
                 return
             await asyncio.sleep(1)  # the pace of the mail
         pytest.fail(f"no trouble names {cause}: {shown[-1]}")
@@ -124,7 +124,7 @@ async def test_no_mail_is_lost_while_the_token_endpoint_is_away_and_no_token_is_
             await wait_delivered()
 
             endpoint.go_away()
-            await send_until_trouble("answered 503")
+            await send_until_trouble("answered 503", "token endpoint is down or busy")
             endpoint.fault = None
             await wait_delivered()
 

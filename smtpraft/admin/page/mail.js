@@ -2,7 +2,7 @@
 
 const QUEUE_EVERY_MS = 3000;
 const SENDERS_EVERY_MS = 30000;
-const STATE_TONES = { [FOR_NOW]: "warn", delivered: "good", deferred: "warn", waiting: "warn", held: "lead", returned: "bad", refused: "bad", poison: "bad", quarantined: "bad" };
+const STATE_TONES = { [FOR_NOW]: "warn", delivered: "good", deferred: "warn", waiting: "warn", held: "lead", returned: "bad", refused: "bad", poison: "bad", kept: "bad", notifying: "warn", quarantined: "bad" };
 const STEP_TONES = { [FOR_NOW]: "warn", delivered: "good", deferred: "warn", failed: "bad", expired: "bad", refused: "bad" };
 let search = null;  // the search that is shown: its query, results and last answer
 let story = null;  // the dialog's content: the queue id, the result, the header fields

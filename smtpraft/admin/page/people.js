@@ -19,7 +19,8 @@ async function showPeople() {
   if (failed) return;
   // Keep the keyboard focus on the same control.
   const held = document.activeElement.dataset.key;
-  fill("user-rows", rows(users, "users", userRow, 6, "Nobody can log in."));
+  $("add-user").hidden = Boolean(users.at_dovecot);
+  fill("user-rows", rows(users, "users", userRow, 6, users.at_dovecot ? "Dovecot has the accounts. Its users are listed here only if they have a grant, or are disabled." : "Nobody can log in."));
   fill("alias-rows", rows(aliases, "aliases", aliasRow, 3, "No address stands for another."));
   fill("ban-rows", rows(bans, "bans", banRow, 4, "Nobody is locked out."));
   const again = held && [...$("people").querySelectorAll("[data-key]")].find((button) => button.dataset.key === held);

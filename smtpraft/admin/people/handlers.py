@@ -268,6 +268,7 @@ class UserPageView(Struct):
 
     users: list[UserView]
     next: Cursor
+    at_dovecot: Annotated[bool, doc("True if Dovecot has the accounts: most users are not listed.")] | UnsetType = UNSET
 
 
 class AliasPageView(Struct):
@@ -327,7 +328,8 @@ class PeopleHandlers(Handlers):
         """List the users. Dovecot users are listed if they have a grant, or are disabled."""
         await self._catch_up_if_asked(query)
         names = (self._users.names(), self._grants.names(), self._disabled.names())
-        return UserPageView(*await self._page(query, "users", names, self._user_view))
+        users, cursor = await self._page(query, "users", names, self._user_view)
+        return UserPageView(users, cursor, bool(self._logins.elsewhere) or UNSET)
 
     @post("/v1/users/add", errors=(404, 409))
     async def add_user(self, body: AddUserRequest) -> AddedUserView:

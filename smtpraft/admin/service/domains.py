@@ -60,6 +60,7 @@ class DomainChangeView(Struct):
     keys: Annotated[list[str], doc("The DNS names of the DKIM keys that were made or retired.")]
     destination: Annotated[str, doc("Where the mail of an added domain goes.")] = ""
     dns: DnsCheckView | None = None
+    at_dovecot: Annotated[bool, doc("True if the logins of an added domain must be created in Dovecot.")] = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,6 +72,7 @@ class DomainChangeHandlers(Handlers):
     document: Document
     keys: DkimKeys
     check_dns: Callable[[str], Awaitable[DnsCheckView]]
+    uses_dovecot: Callable[[], bool]
     _changing: asyncio.Lock = field(default_factory=asyncio.Lock)
 
     @post("/v1/domains/add", errors=(409, 422), timeout_s=CHANGE_S)
@@ -86,7 +88,7 @@ class DomainChangeHandlers(Handlers):
             async with self._changing:
                 change, destination = await self._edit(request, body.author, DomainEdit("", name, body.mailboxes))
                 view = await self._result(name, change, self.keys.of(name), await self.keys.add(name))
-                view.destination = destination
+                view.destination, view.at_dovecot = destination, self.uses_dovecot()
                 view.dns = await self.check_dns(name) if body.dns else None
         return view
 

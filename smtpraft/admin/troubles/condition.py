@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Final, Literal
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from smtpraft.cluster.base.queries import NoArguments, Query
 from smtpraft.cluster.base.repairs import StateReport
@@ -14,6 +16,7 @@ from smtpraft.runtime.addresses import host_of, is_loopback
 OUTAGES_MAX: Final = 4
 FILTERS_MAX: Final = 5
 TASKS_MAX: Final = 10
+DOMAINS_MAX: Final = 3
 TASK_BYTES_MAX: Final = 40
 NAME_BYTES_MAX: Final = 300
 PROBLEM_BYTES_MAX: Final = 250
@@ -30,7 +33,20 @@ class ServerOutage(Struct):
     reason: str
     waiting: int
     cause: str = ""
-    """If the server itself answers: `login`, `tls` or `refusal`. `token`: XOAUTH2 fails."""
+    """If the server itself answers: `login`, `tls` or `refusal`. `token`: XOAUTH2 fails. `endpoint`: its token
+    endpoint is away or busy. `account`: the relay defers mail for our quota or account."""
+
+
+class RefusingRoute(Struct):
+    """A route that refuses nearly all mail. `count` is the number of messages since that began."""
+
+    kind: Literal["store", "relay", "mx"]
+    name: str
+    reason: str
+    count: int
+    is_about_sender: bool = False
+    stops_own_mail: bool = False
+    """True if it refuses mail of users or trusted clients, and not just for wrong addresses."""
 
 
 class NoWayOut(Struct):
@@ -78,6 +94,11 @@ class NodeCondition(Struct, kw_only=True, omit_defaults=True):
     """Its own entry in `NodeStatus.stalled`."""
     database: StateReport | None = None
     """Set if its database is damaged or in dispute, or was rebuilt recently."""
+    refusing: list[RefusingRoute] = []
+    login_problem: str = ""
+    """Why no Dovecot server checks its logins."""
+    stray_domains: list[str] = []
+    """Some of the foreign domains whose mail it has put into the default Maildirs."""
 
     def page_url(self, cluster_address: str) -> str | None:
         """Return the URL of the member's status page, or None if it listens only on another machine's loopback."""
@@ -91,7 +112,12 @@ class NodeCondition(Struct, kw_only=True, omit_defaults=True):
         return f"{'https' if self.admin_tls else 'http'}://{f'[{host}]' if ':' in host else host}:{self.admin_port}/"
 
 
-CONDITION: Final = Query("condition", NoArguments, NodeCondition, timeout_s=0.7)
+def _shorter(condition: NodeCondition) -> Iterator[NodeCondition]:
+    """Yield the condition without the fields that release 0.2.0 ignores, and that the limits do not allow for."""
+    yield replace(condition, refusing=[], login_problem="", stray_domains=[])
+
+
+CONDITION: Final = Query("condition", NoArguments, NodeCondition, timeout_s=0.7, shorter=_shorter)
 
 
 def abridged(text: str, size_bytes: int) -> str:

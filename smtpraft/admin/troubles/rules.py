@@ -16,8 +16,9 @@ from smtpraft.admin.troubles import absence
 from smtpraft.admin.troubles.ageing import AgedMail
 from smtpraft.admin.troubles.backups import backup_troubles
 from smtpraft.admin.troubles.certificates import ExpiryLimits, certificate_faults
-from smtpraft.admin.troubles.condition import FilterFailure, NodeCondition, ServerOutage
+from smtpraft.admin.troubles.condition import FilterFailure, NodeCondition, RefusingRoute, ServerOutage
 from smtpraft.admin.troubles.findings import CheckLevel, worst_level
+from smtpraft.admin.troubles.losses import FailedMail, Losses
 from smtpraft.admin.troubles.readiness import CHECKS
 from smtpraft.admin.troubles.service import ServiceFacts
 from smtpraft.admin.views import DifferenceView, choices, doc
@@ -26,11 +27,13 @@ from smtpraft.cluster.network.progress import Cause, is_stall
 
 KINDS: Final = (
     *("database", "stalled"),
-    *("majority", "restored", "document", "store", "relay", "filter", "ready", "ageing", "poison", "certificate"),
+    *("majority", "restored", "document", "store", "relay", "refusals", "logins", "filter", "ready"),
+    *("kept", "lost", "maildir", "ageing", "poison", "certificate"),
     *("way-out", "settings", "suspended", "disk", "node", "copies", "clock", "history", "task", "dkim", "secret"),
     "backup",
 )
 """In the order in which troubles of one level are listed."""
+HEALTHY: Final = "Healthy: mail is accepted, and no delivery problem is known"
 FILTER_WINDOW_S: Final = 300
 SUSPENSIONS_MAX: Final = 5
 KEYS_MAX: Final = 5
@@ -52,6 +55,14 @@ _OUTAGES: Final = {
             "refuses the token, correct the route's `user` or `oauth_scope`, or the client's permissions."
         ),
     ),
+    "endpoint": (
+        "cannot be used, because its OAuth token endpoint is down or busy",
+        "The nodes keep asking. If this stays, check the route's `oauth_url`, the firewall and the provider's status.",
+    ),
+    "account": (
+        "defers all mail, because of our quota or account",
+        "Its reply says why. Wait until the quota is renewed, or have the provider raise it or unblock the account.",
+    ),
     "tls": ("fails at TLS", "Repair the {}'s TLS or its certificate, or correct the route's `tls` setting."),
     "refusal": (
         "refuses our connections",
@@ -59,6 +70,17 @@ _OUTAGES: Final = {
     ),
 }
 """The state and the remedy, by `ServerOutage.cause`."""
+_REFUSALS: Final = {
+    "store": ("The mail store refuses", "Its reply says why. Check its log, and its list of mailboxes."),
+    "relay": ("The relay refuses", "Its reply says why. Let it relay for the nodes, or correct the route."),
+    "mx": (
+        "Other domains refuse",
+        "The replies say why. Check the DNS records with `smtpraft dns`, and whether block lists have the nodes.",
+    ),
+}
+"""The start of the title and the remedy, by `RefusingRoute.kind`."""
+_SEND_AS: Final = "set `send_as` on its route to the address that it allows"
+_RELEASE: Final = "`smtpraft queue release --state kept`"
 _MORE_CPU: Final = "Find what takes its machine's processors, or raise its CPU quota."
 _STALLS: Final[Mapping[str, tuple[str, str]]] = {
     Cause.DISK: ("cannot write to its disk", "Check the disk of its data directory, and the kernel's log."),
@@ -139,6 +161,7 @@ class ClusterFacts:
     suspended: Mapping[str, str] = field(default_factory=dict)
     """The reason, by destination."""
     poison: int = 0
+    losses: Losses = field(default_factory=Losses)
     aged: AgedMail = field(default_factory=AgedMail)
     service: ServiceFacts = field(default_factory=ServiceFacts)
     is_for_operator: bool = False
@@ -152,7 +175,7 @@ def judge(facts: ClusterFacts) -> TroublesView:
     troubles = [each for each in found if each.level != _NOTICE]
     notices = [each for each in found if each.level == _NOTICE]
     if not troubles:
-        return TroublesView("ok", "Healthy: mail is accepted and delivered", [], facts.node_id, notices)
+        return TroublesView("ok", HEALTHY, [], facts.node_id, notices)
     return TroublesView(troubles[0].level, troubles[0].title, troubles, facts.node_id, notices)
 
 
@@ -241,6 +264,88 @@ def _outages(facts: ClusterFacts) -> Iterator[TroubleView]:
             _reasons(name, {node: outage.reason for node, outage in seen.items()}),
             f"{remedy.format(what)} No mail is lost meanwhile; `smtpraft queue flush` then sends what waits.",
             [_RETRY] if waiting else [],
+        )
+
+
+def _refusals(facts: ClusterFacts) -> Iterator[TroubleView]:
+    routes: dict[tuple[str, str], dict[str, RefusingRoute]] = {}
+    for node, condition in facts.conditions.items():
+        for route in condition.refusing:
+            routes.setdefault((route.kind, route.name), {})[node] = route
+    for (kind, name), seen in routes.items():
+        who, remedy = _REFUSALS[kind]
+        if kind == "relay" and any(route.is_about_sender for route in seen.values()):
+            remedy = f"It refuses the sender: {_SEND_AS}."
+        if facts.losses.kept.messages:
+            remedy += f" Then {_RELEASE} sends the mail that was kept."
+        yield TroubleView(
+            "refusals",
+            _CRITICAL if any(route.stops_own_mail for route in seen.values()) else _WARNING,
+            f"{who} nearly all mail: {sum(route.count for route in seen.values())} messages have failed",
+            _reasons(name, {node: route.reason for node, route in seen.items()}),
+            f"{remedy} This ends when the route is changed or takes mail again, or an hour after its last refusal.",
+        )
+
+
+def _losses(facts: ClusterFacts) -> Iterator[TroubleView]:
+    kept, dropped, of_strangers = facts.losses
+    if dropped.messages:
+        yield TroubleView(
+            "lost",
+            _CRITICAL,
+            "Kept mail was deleted: it had waited for a week, or too much was kept",
+            [
+                f"{_count(dropped.messages, 'message', 'messages')} so far, of users or trusted clients.",
+                *_last(dropped),
+            ],
+            "Tell the senders: `smtpraft trace` still finds these messages. This ends an hour after the last one.",
+        )
+    if kept.messages:
+        effect = "All kept mail is sent again to the recipients that failed. Correct the cause first."
+        yield TroubleView(
+            "kept",
+            _WARNING,
+            f"{_count(kept.messages, 'message', 'messages')} failed, and no sender could be told: kept for a week",
+            _last(kept),
+            f"See why with `smtpraft queue list --state kept`. If a relay refuses the sender, {_SEND_AS}. Then run "
+            f"{_RELEASE}, or delete what is not wanted.",
+            [ActionView("Release", effect, "/v1/queue/release", {"filter": {"state": "kept"}})],
+        )
+    if of_strangers.messages:
+        yield TroubleView(
+            "lost",
+            _WARNING,
+            "Mail from strangers failed, and no sender could be told: it is not kept",
+            [f"{_count(of_strangers.messages, 'message', 'messages')} so far.", *_last(of_strangers)],
+            f"If a relay refuses the sender, {_SEND_AS}. If the senders are forged, refuse their mail when it arrives: "
+            "see `smtp.recipients`, and the filters. This ends an hour after the last such message.",
+        )
+
+
+def _last(failed: FailedMail) -> list[str]:
+    return [f"The last reply: {failed.reply}"] if failed.reply else []
+
+
+def _logins(facts: ClusterFacts) -> Iterator[TroubleView]:
+    if problems := {node: each.login_problem for node, each in facts.conditions.items() if each.login_problem}:
+        yield TroubleView(
+            "logins",
+            _CRITICAL,
+            f"Logins fail on {', '.join(problems)}: Dovecot does not check them",
+            _reasons("Dovecot", problems),
+            "Start or repair Dovecot, or correct `auth.users`. Meanwhile users get `454`, and cannot send.",
+        )
+
+
+def _maildirs(facts: ClusterFacts) -> Iterator[TroubleView]:
+    if stray := {node: each.stray_domains for node, each in facts.conditions.items() if each.stray_domains}:
+        yield TroubleView(
+            "maildir",
+            _WARNING,
+            "Mail for other domains does not leave: there is no route",
+            [f"{node} has put mail for {', '.join(domains)} into Maildirs." for node, domains in stray.items()],
+            "Add a route for `*` to `delivery.routes`, or add your own domains to `smtp.local_domains`. The mail so "
+            "far stays in the folder `mail` of the data directory.",
         )
 
 
@@ -640,6 +745,7 @@ def _tasks(facts: ClusterFacts) -> Iterator[TroubleView]:
 
 RULES: Final[list[Callable[[ClusterFacts], Iterator[TroubleView]]]] = [
     *(_stalls, _majority, _outages, _ways_out, _filters, _readiness, _queue, _certificates),
+    *(_refusals, _losses, _logins, _maildirs),
     *(_settings, _document, _restored, _copies, _keys, _databases, _disks, _sightings, _nodes, _clocks, _tasks),
     _backups,
 ]

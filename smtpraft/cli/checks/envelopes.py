@@ -20,8 +20,10 @@ from typing import Final, NamedTuple
 from smtpraft.admin.troubles.findings import CheckFinding, critical, ok, unknown, warning
 from smtpraft.config import Config, RouteSettings
 from smtpraft.delivery.attempt import MAIL, Answer, Verdict
-from smtpraft.delivery.routes import Destination, RouteKind, Routes
+from smtpraft.delivery.routes import Destination, RouteKind, Routes, parse_destination
 from smtpraft.delivery.smtp.mailboxes import SMTP_PROBES_MAX, meaning
+from smtpraft.delivery.smtp.providers import provider_of
+from smtpraft.delivery.smtp.recent import ABOUT_RELAYING, is_about_sender
 from smtpraft.mail.mailbox import canonical_address, canonical_domain, split, without_tag
 from smtpraft.mail.mailboxstate import MailboxState
 from smtpraft.recipients.expansion import ExpansionError, expanded
@@ -31,8 +33,6 @@ SHOWN_MAX: Final = 3
 OUTSIDE: Final = ("example.com", "example.net", "example.org")  # RFC 2606: nobody's domains
 
 _NEEDS_LOGIN: Final = re.compile(r"authenticat|log ?in|STARTTLS", re.IGNORECASE)
-_ABOUT_RELAYING: Final = re.compile(r"\brelay(ing)?\b(?![.-]\w)|rcpthosts", re.IGNORECASE)
-_ABOUT_SENDER: Final = re.compile(r"sender|not owned|not verified", re.IGNORECASE)
 _ABOUT_ACCESS: Final = re.compile(r"denied|prohibit|not (permitted|allowed|authori[sz]ed)", re.IGNORECASE)
 _CUT_DOMAIN: Final = (
     "if it has such mailboxes, it may look them up without their domain, as Dovecot on Debian 13 does: remove "
@@ -111,11 +111,12 @@ def envelopes(
             if destination is None or (tried := found.get(destination)) is None:
                 continue
             if destination.transport is RouteKind.SMTP and named not in tried:
-                tried.setdefault(address, TrialEnvelope(address, Purpose.RELAYED, sender))
+                tried.setdefault(address, TrialEnvelope(address, Purpose.RELAYED, route.send_as or sender))
             elif not tried:
                 tried[address] = TrialEnvelope(address, Purpose.ROLE)
             if destination in inbound and not route.sender:
-                tried.setdefault(inbound[destination], TrialEnvelope(inbound[destination], Purpose.INBOUND, sender))
+                address = inbound[destination]
+                tried.setdefault(address, TrialEnvelope(address, Purpose.INBOUND, route.send_as or sender))
     return {
         destination: list(tried.values())[
             : LMTP_PROBES_MAX if destination.transport is RouteKind.LMTP else SMTP_PROBES_MAX
@@ -182,6 +183,19 @@ def own_sender(config: Config) -> str:
     return f"postmaster@{canonical_domain(domains[0])}"
 
 
+def provider_findings(config: Config) -> Iterator[CheckFinding]:
+    """Warn of each route to a known provider that passes on any sender. No trial shows that: it ends before DATA."""
+    for route in config.delivery.routes:
+        is_for_one_sender = "@" in route.sender[1:]
+        providers = filter(None, (provider_of(parse_destination(url).host) for url in route.urls))
+        if not route.send_as and not is_for_one_sender and (provider := next(providers, "")):
+            address = route.user if "@" in route.user else "ADDRESS"
+            yield warning(
+                f"the route for {route.domain} leads to {provider}, which refuses or rewrites senders that the account "
+                f'does not own, also in forwarded mail and notifications; give the route send_as = "{address}"'
+            )
+
+
 # ---- the replies ----
 
 
@@ -207,6 +221,13 @@ def judged(
     if found:
         return found
     taken = [envelope.recipient for envelope, answer in answers.items() if answer.verdict is Verdict.DELIVERED]
+    if taken and (offered := next(iter(relayed | inbound), None)):
+        return [
+            ok(
+                f"{server} answers, and accepts the sender <{offered.sender}> and RCPT for {_some(taken)}; no message "
+                "was sent, so its checks of From:, content and quota were not tried"
+            )
+        ]
     return [ok(f"{server} answers" + (f", and takes mail for {_some(taken)}" if taken else ""))]
 
 
@@ -216,9 +237,9 @@ def _relay_fault(server: Destination, envelope: TrialEnvelope, answer: Answer) -
     about = f"the relay {server} refuses mail from <{envelope.sender}> to <{envelope.recipient}>: {_reply(answer)}"
     if not answer.code:
         return critical(f"{about}; its log says why")
-    if not (answer.code == 530 or _NEEDS_LOGIN.search(answer.text) or _ABOUT_RELAYING.search(answer.text)):
-        if answer.status[2:] in ("1.7", "1.8") or _ABOUT_SENDER.search(answer.text):
-            return warning(f"{about}; let it allow every address that you send from")
+    if not (answer.code == 530 or _NEEDS_LOGIN.search(answer.text) or ABOUT_RELAYING.search(answer.text)):
+        if is_about_sender(answer):
+            return warning(f"{about}; let it allow every address that you send from, or set the route's send_as to one")
         is_missing = meaning(answer) is MailboxState.MISSING and not _ABOUT_ACCESS.search(answer.text)
         if answer.command != MAIL and (is_missing or answer.status[2:3] == "1"):
             return None  # it would relay, if there were such a recipient
@@ -238,7 +259,7 @@ def _store_faults(
     about = f"the mail store {server}"
     for envelope, answer in answers.items():
         state = meaning(answer)
-        is_denied = answer.code >= 500 and (state is MailboxState.EXISTS or _ABOUT_RELAYING.search(answer.text))
+        is_denied = answer.code >= 500 and (state is MailboxState.EXISTS or ABOUT_RELAYING.search(answer.text))
         if state is MailboxState.UNKNOWN or (is_denied and answer.status[2:3] != "2"):
             remedy = (
                 "let it take this domain's mail from the nodes" if is_denied else "see its log, and its user database"

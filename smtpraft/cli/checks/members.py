@@ -17,6 +17,8 @@ from smtpraft.cli.older_nodes import MAIL_TROUBLES, is_older
 
 _TOPICS: Final = {
     **dict.fromkeys(("store", "relay", "ageing", "poison", "suspended", "restored"), "delivery"),
+    **dict.fromkeys(("refusals", "kept", "lost", "maildir"), "delivery"),
+    "logins": "logins",
     "filter": "filters",
     "certificate": "certificate",
     "settings": "settings",

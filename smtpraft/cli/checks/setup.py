@@ -20,7 +20,7 @@ from smtpraft.admin.links import LINKS_S
 from smtpraft.admin.troubles.certificates import ExpiryLimits, certificate_faults, time_left
 from smtpraft.admin.troubles.findings import CheckFinding, CheckLevel, critical, ok, unknown, warning, worst_level
 from smtpraft.cli.checks import members, ports, servers
-from smtpraft.cli.checks.envelopes import KnownAddresses
+from smtpraft.cli.checks.envelopes import KnownAddresses, provider_findings
 from smtpraft.cli.checks.filters import filter_findings
 from smtpraft.cli.checks.logins import login_findings
 from smtpraft.cli.checks.records import record_findings
@@ -280,7 +280,7 @@ class _Checkup:
             servers.route_findings(self._config, await self._people(), self._to or "", unit, passwords),
             asyncio.to_thread(trust_warning, self._config.delivery),
         )
-        return [*found, warning(no_trust)] if no_trust else found
+        return [*found, *provider_findings(self._config), *([warning(no_trust)] if no_trust else [])]
 
     async def _people(self) -> KnownAddresses:
         """Return the first users and aliases. A token that may not read them does not spoil the other checks."""

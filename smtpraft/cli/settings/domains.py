@@ -43,7 +43,8 @@ def add(client: ApiClient, arguments: Namespace) -> int:
         print(f"- Publish the records that `smtpraft dns {name}` prints.")
     elif any(record.state is not RecordState.RIGHT for record in records):
         print(f"- Publish these records before users send as the domain. `smtpraft dns {name}` checks them.")
-    print(f"- Create its mailboxes in the mail store, and its logins: smtpraft user add NAME@{name}")
+    logins = " in Dovecot." if result.get("at_dovecot") else f": smtpraft user add NAME@{name}"
+    print(f"- Create its mailboxes in the mail store, and its logins{logins}")
     return Exit.OK
 
 

@@ -1,4 +1,4 @@
-"""Reports the condition of this node's mail service: its mail stores, relays and filters."""
+"""Reports the condition of this node's mail service: its mail stores, relays, filters and logins."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from typing import Final, Literal
 
 from smtpraft.admin.domains import DomainView
 from smtpraft.admin.troubles.condition import (
+    DOMAINS_MAX,
     FILTERS_MAX,
     NAME_BYTES_MAX,
     OUTAGES_MAX,
@@ -20,6 +21,7 @@ from smtpraft.admin.troubles.condition import (
     FilterFailure,
     NodeCondition,
     NoWayOut,
+    RefusingRoute,
     ServerOutage,
     cut,
 )
@@ -27,12 +29,15 @@ from smtpraft.admin.troubles.rules import FILTER_WINDOW_S
 from smtpraft.cluster.base.queries import NoArguments
 from smtpraft.cluster.base.repairs import StateReport
 from smtpraft.config import Config, configured_filters
-from smtpraft.delivery.attempt import Answer
+from smtpraft.delivery.attempt import Answer, Concern
 from smtpraft.delivery.delivery import Delivery
 from smtpraft.delivery.routes import NO_ROUTE, Destination, RouteKind, Routes
-from smtpraft.delivery.smtp.login import REFUSED_STATUS
+from smtpraft.delivery.smtp.login import AUTH, REFUSED_STATUS
 from smtpraft.delivery.smtp.mailboxes import Mailboxes
+from smtpraft.delivery.smtp.recent import is_about_sender
 from smtpraft.delivery.smtp.session import STARTTLS
+from smtpraft.delivery.smtp.tokens import NO_TOKEN_STATUS
+from smtpraft.mail.mailbox import canonical_domain
 from smtpraft.node.preflight import source_problems
 from smtpraft.service.document import DocumentState
 
@@ -82,6 +87,7 @@ class OwnCondition:
         database: Callable[[], StateReport] = StateReport,
         document: Callable[[], DocumentState],
         stall: Callable[[], str],
+        login_problem: Callable[[], str],
         on_outages: Callable[[Sequence[ServerOutage]], None],
     ) -> None:
         self._config = config
@@ -97,6 +103,7 @@ class OwnCondition:
         self._database = database
         self._document = document
         self._stall = stall
+        self.login_problem = login_problem
         self._on_outages = on_outages
         self._stores: tuple[Routes, dict[Destination, str]] | None = None
         self.filters = FilterFailures()
@@ -134,7 +141,33 @@ class OwnCondition:
             ignored_settings=document.ignored,
             stall=self._stall(),
             database=None if (database := self._database()) == StateReport() else database,
+            refusing=self.refusing_routes()[:OUTAGES_MAX],
+            login_problem=cut(self.login_problem(), REASON_BYTES_MAX),
+            stray_domains=[cut(domain, NAME_BYTES_MAX) for domain in self.stray_domains()[-DOMAINS_MAX:]],
         )
+
+    def refusing_routes(self) -> list[RefusingRoute]:
+        """Return the routes that refuse nearly all mail, the most serious first."""
+        found = [
+            RefusingRoute(
+                "mx" if route.mx else self._kind(route) or "relay",
+                cut(str(route), NAME_BYTES_MAX),
+                cut(f"{run.answer.code} {run.answer.text}", REASON_BYTES_MAX),
+                run.count,
+                is_about_sender(run.answer),
+                run.stops_own_mail,
+            )
+            for route, run in self._delivery.recent.refusing().items()
+        ]
+        return sorted(found, key=lambda route: not route.stops_own_mail)
+
+    def stray_domains(self) -> list[str]:
+        """Return the foreign domains whose mail has gone into the default Maildirs, the latest last."""
+        if not (domains := self._delivery.recent.maildir_domains):
+            return []
+        smtp = self._config().smtp
+        local = {"", "localhost", *map(canonical_domain, (*smtp.local_domains, smtp.hostname))}
+        return [domain for domain in domains if domain not in local]
 
     def observe_outages(self) -> list[ServerOutage]:
         """Return the mail stores and relays that are down, and pass them to `on_outages`."""
@@ -157,6 +190,8 @@ class OwnCondition:
         down = {store: (reason, 0, "") for store, reason in self._failed_lookups().items()}
         for queue, waiting in self._delivery.busiest(DESTINATIONS_MAX):
             # Without waiting mail a destination is not probed, so its outage may be over.
+            if waiting and (refusal := self._delivery.recent.account_refusal(queue.destination)):
+                down[queue.destination] = f"{refusal.code} {refusal.text}", waiting, "account"
             if queue.outage is not None and waiting:
                 cause = _cause(queue.outage.answer)
                 cause = "token" if cause == "login" and _has_oauth(queue.destination) else cause
@@ -212,7 +247,7 @@ class OwnCondition:
             return "relay"
         if destination in self._postmasters():
             return "store"
-        return "relay" if _has_oauth(destination) else None
+        return "relay" if destination.login is not None else None
 
 
 def _has_oauth(destination: Destination) -> bool:
@@ -221,6 +256,10 @@ def _has_oauth(destination: Destination) -> bool:
 
 def _cause(answer: Answer) -> str:
     """Return the `ServerOutage.cause` of the answer that made a destination count as down."""
+    if answer.concern is Concern.ACCOUNT:
+        return "account"
+    if answer.status == NO_TOKEN_STATUS and answer.command == AUTH and not answer.code:
+        return "endpoint"
     if answer.status == REFUSED_STATUS and answer.code // 100 != 4:
         return "login"
     if answer.command == STARTTLS:

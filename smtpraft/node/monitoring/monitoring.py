@@ -25,6 +25,7 @@ from smtpraft.admin.events.history import SAMPLE_S, History, Sample
 from smtpraft.admin.events.watch import Watch
 from smtpraft.admin.identities import Identities
 from smtpraft.admin.links import LinkHandlers
+from smtpraft.admin.metrics import gauge, labelled
 from smtpraft.admin.overview import Destination, Overview
 from smtpraft.admin.routes import Route
 from smtpraft.admin.site import StatusPages
@@ -32,6 +33,7 @@ from smtpraft.admin.tracing import trace
 from smtpraft.admin.tracing.senders import SenderHandlers
 from smtpraft.admin.troubles import condition
 from smtpraft.admin.troubles.ageing import QueueAgeing
+from smtpraft.admin.troubles.losses import Losses, current_losses
 from smtpraft.admin.troubles.service import ServiceFacts
 from smtpraft.admin.views import DifferenceView
 from smtpraft.cluster.node import Node
@@ -81,6 +83,7 @@ class Monitoring:
         failed_tasks: Callable[[], Sequence[str]] = tuple,
         service: Callable[[], ServiceFacts] = ServiceFacts,
         document: Callable[[], DocumentState] = DocumentState,
+        login_problem: Callable[[], str] = str,
         idle_keys: Callable[[], Sequence[StoredKey] | None] = lambda: None,  # None without a document
         may_operate: Callable[[web.Request], bool] = lambda request: False,
     ) -> None:
@@ -112,6 +115,7 @@ class Monitoring:
             database=node.state_report,
             document=document,
             stall=lambda: node.status().stalled.get(node.id, ""),
+            login_problem=login_problem,
             on_outages=self.activity.observe_outages,
         )
         self._ageing = QueueAgeing(client, self._condition.is_ours)
@@ -121,6 +125,7 @@ class Monitoring:
             self._watch,
             self._history,
             counts=client.counts,
+            losses=self._losses,
             oldest_age_s=client.oldest_age_s,
             aged=self._ageing.current,
             destinations=self._destinations,
@@ -181,8 +186,30 @@ class Monitoring:
         self.feed.publish("cluster", "draining", f"{self._node.id} is stopping", node=self._node.id)
 
     def metrics(self) -> Iterable[Metric]:
-        """Yield the metrics of the event streams."""
-        return self._site.metrics()
+        """Yield the metrics of the event streams, and those of the troubles that are about outcomes."""
+        yield from self._site.metrics()
+        own, losses = self._condition, self._losses()
+        stops = [route.stops_own_mail for route in own.refusing_routes()]
+        yield labelled(
+            "routes_refusing",
+            "Routes that refuse nearly all mail; `critical` if that stops mail of users or trusted clients.",
+            "level",
+            {"critical": stops.count(True), "warning": stops.count(False)},
+        )
+        deferring = sum(outage.cause == "account" for outage in own.observe_outages())
+        yield gauge("routes_deferring", "Relays that defer all mail because of our quota or account.", deferring)
+        yield labelled(
+            "mail_lost_recently",
+            "1 for an hour after a failed message was deleted, and its sender could not be told.",
+            "senders",
+            {"users": bool(losses.dropped.messages), "strangers": bool(losses.of_strangers.messages)},
+        )
+        yield gauge("logins_failing", "1 while no Dovecot server checks logins.", bool(own.login_problem()))
+        text = "1 if mail for other domains has gone into the default Maildirs."
+        yield gauge("delivery_unrouted", text, bool(own.stray_domains()))
+
+    def _losses(self) -> Losses:
+        return current_losses(self._client.counts(), self._client.losses(), self._client.now_ms())
 
     async def _record_history(self) -> None:
         await self._charts.load()
@@ -197,6 +224,7 @@ class Monitoring:
         while True:
             await asyncio.sleep(KEEP_S)
             self._condition.observe_outages()
+            self._delivery.recent.refusing()
             with contextlib.suppress(Stopped):
                 await asyncio.gather(self._overview.keep(), self._charts.keep())
 

@@ -10,7 +10,8 @@ import pytest
 
 from smtpraft.admin.troubles.ageing import AgedMail
 from smtpraft.admin.troubles.backups import BackupFacts, LastRun
-from smtpraft.admin.troubles.condition import FilterFailure, NodeCondition, NoWayOut, ServerOutage
+from smtpraft.admin.troubles.condition import FilterFailure, NodeCondition, NoWayOut, RefusingRoute, ServerOutage
+from smtpraft.admin.troubles.losses import FailedMail, Losses
 from smtpraft.admin.troubles.rules import KINDS, ClusterFacts, judge
 from smtpraft.admin.troubles.service import NextKey, RetiredKey, ServiceFacts
 from smtpraft.admin.views import DifferenceView
@@ -36,10 +37,13 @@ EVERYTHING_WRONG: Final = ClusterFacts(
                 ServerOutage("store", "store", "why", 1),
                 *(
                     ServerOutage("relay", "relay", "why", 1, cause)
-                    for cause in ("", "login", "token", "tls", "refusal")
+                    for cause in ("", "login", "token", "endpoint", "account", "tls", "refusal")
                 ),
             ],
             filters=[FilterFailure("rspamd", 1, is_optional=False)],
+            refusing=[RefusingRoute(kind, "route", "why", 5) for kind in ("store", "relay", "mx")],
+            login_problem="why",
+            stray_domains=["example.net"],
             not_ready=["session"],
             no_way_out=[NoWayOut("smtp.example.net", "why", "mx2")],
             wall_ahead_s=3600,
@@ -57,6 +61,7 @@ EVERYTHING_WRONG: Final = ClusterFacts(
     differences=[DifferenceView("smtp.local_domains", ["mx1"], [], "why")],
     suspended={"example.net": "why"},
     poison=1,
+    losses=Losses(FailedMail(1), FailedMail(1), FailedMail(1)),
     aged=AgedMail(5),
     service=ServiceFacts(
         grows_by_invitation=True,

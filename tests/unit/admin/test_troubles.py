@@ -10,12 +10,14 @@ import pytest
 from smtpraft.admin.troubles import condition
 from smtpraft.admin.troubles.ageing import AgedMail, OldMessage, aged_mail
 from smtpraft.admin.troubles.condition import FilterFailure, NodeCondition, NoWayOut, ServerOutage, cut
+from smtpraft.admin.troubles.losses import LOSS_S, current_losses
 from smtpraft.admin.troubles.readiness import CHECKS
 from smtpraft.admin.troubles.rules import FILTER_WINDOW_S, ClusterFacts, TroublesView, judge
 from smtpraft.admin.troubles.service import NextKey, RetiredKey, ServiceFacts
 from smtpraft.cluster.base.repairs import REQUESTED, StateReport
 from smtpraft.cluster.network.sightings import Sighting
 from smtpraft.node.monitoring.condition import FilterFailures
+from smtpraft.spool.types import Loss
 
 DAY_S = 86_400
 INVITED = ServiceFacts(grows_by_invitation=True)
@@ -166,6 +168,16 @@ def test_the_steps_of_a_rotation_are_notices_and_leave_the_cluster_healthy() -> 
 def test_an_invited_node_without_its_disk_names_the_way_back() -> None:
     (trouble,) = judged(voters=[], has_quorum=False, node_id="a", service=INVITED).troubles
     assert "`smtpraft member invite --replace a`" in trouble.remedy
+
+
+@pytest.mark.parametrize(("name", "level"), [("kept_dropped", "critical"), ("lost", "warning")])
+def test_mail_that_is_gone_is_counted_for_an_hour_and_that_of_strangers_is_never_critical(
+    name: str, level: str
+) -> None:
+    counts, newest = {name: 50_000}, {name: Loss(0, "", "forged@example.net", "550 5.1.1 no such user")}
+    (trouble,) = judged(losses=current_losses(counts, newest, LOSS_S * 1000 - 1)).troubles
+    assert (trouble.level, trouble.details[0][:14]) == (level, "50000 messages")
+    assert judged(losses=current_losses(counts, newest, LOSS_S * 1000)).troubles == []
 
 
 def test_a_broken_filter_is_one_trouble_with_its_reason() -> None:

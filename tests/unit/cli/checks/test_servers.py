@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from smtpraft.cli.checks.envelopes import LMTP_PROBES_MAX, KnownAddresses, envelopes
+from smtpraft.cli.checks.envelopes import LMTP_PROBES_MAX, KnownAddresses, envelopes, provider_findings
 from smtpraft.cli.checks.servers import route_findings
 from smtpraft.config import Config, DeliverySettings, RouteSettings, SmtpSettings
 from tests.rig.certificates import Authority, context
@@ -113,7 +113,7 @@ def test_a_large_domain_does_not_crowd_out_a_small_one() -> None:
 @pytest.mark.parametrize(
     ("stage", "reply", "level", "said"),
     [
-        ("", "", "OK", "takes mail for postmaster@example.com"),
+        ("", "", "OK", "RCPT for postmaster@example.com; no message was sent"),
         ("rcpt", "556 5.1.10 Domain example.com does not accept mail", "OK", "answers"),
         ("rcpt", "550 Unrouteable address", "OK", "answers"),
         ("rcpt", "554 5.7.1 Relay access denied", "CRITICAL", "give the route a user and password_file"),
@@ -151,6 +151,28 @@ async def test_a_route_is_tried_with_its_own_sender_and_the_named_recipient() ->
     await lines(relay, lambda url: config_of(RouteSettings("*", url, sender=CARL)), KnownAddresses(), "far.example")
     said = [command.split(">")[0] for command in relay.sessions[0].commands if command.startswith(("MAIL", "RCPT"))]
     assert said == [f"MAIL FROM:<{CARL}", "RCPT TO:<postmaster@far.example"]
+
+
+async def test_a_route_that_sends_as_one_address_is_tried_with_it() -> None:
+    line = await lines(Sink(), lambda url: config_of(RouteSettings("*", url, send_as=CARL), postmaster=""))
+    assert f"accepts the sender <{CARL}>" in line
+
+
+@pytest.mark.parametrize(
+    ("host", "options", "is_warned"),
+    [
+        ("smtp.office365.com", {}, True),
+        ("smtp.gmail.com", {"sender": "@example.org"}, True),
+        ("smtp.office365.com", {"send_as": ANN}, False),
+        ("smtp.office365.com", {"sender": ANN}, False),
+        ("relay.example.net", {}, False),
+    ],
+)
+def test_a_route_to_a_known_provider_should_send_as_one_address(
+    host: str, options: dict[str, Any], is_warned: bool
+) -> None:
+    found = provider_findings(config_of(RouteSettings("*", f"smtp://{host}:587", ANN, "/password", **options)))
+    assert [(level.name, f'send_as = "{ANN}"' in text) for level, text in found] == [("WARNING", True)] * is_warned
 
 
 async def test_a_mail_server_that_is_taken_for_a_store_is_told_apart() -> None:
