@@ -22,6 +22,8 @@ log = logging.getLogger(__name__)
 
 NOT_SIMULATED: Final = ("clock", "certificate")
 """These troubles depend on the real clock, or on parts that a simulated node lacks."""
+ABOUT_OUTCOMES: Final = ("refusals", "kept", "lost")
+"""Simulated destinations refuse mail at random. These troubles would hide that a sick node is called healthy."""
 
 
 class NodeTroubles:
@@ -59,4 +61,4 @@ class NodeTroubles:
 
     async def _collect(self) -> None:
         view, _ = await self._overview._make()
-        self.troubles = [trouble for trouble in view.health.troubles if trouble.kind not in NOT_SIMULATED]
+        self.troubles = [each for each in view.health.troubles if each.kind not in (*NOT_SIMULATED, *ABOUT_OUTCOMES)]
