@@ -160,6 +160,7 @@ smtpd_reject_unlisted_sender = no
 mailbox_size_limit = 0
 mailbox_command =
 content_filter =
+luser_relay =
 smtpd_helo_restrictions = reject
 smtpd_helo_restrictions = warn_if_reject reject, permit, reject
 """

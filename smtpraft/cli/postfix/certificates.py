@@ -22,7 +22,9 @@ def carry_certificates(main: Parameters, plan: ClusterPlan) -> None:
             pair = read_key_pair(str(main.folder.locate(certificate)), str(main.folder.locate(key)))
         except UnusableFile as error:
             problem = problem_of(error)
-            main.report.urgent(main.where(name), f"{problem}; put it there and run again, or set [acme]")
+            # No client can verify Debian's placeholder, and each port that needs a certificate gets its own note.
+            note = main.report.different if "snakeoil" in certificate else main.report.urgent
+            note(main.where(name), f"{problem}; put it there and run again, or set [acme]")
             continue
         files.append(plan.add_key_file(f"tls{len(files) or ''}.pem", pair.pem))
         advice = "a copy is not renewed, and must have the nodes' names; set [acme], or replace it"

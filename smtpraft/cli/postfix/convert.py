@@ -10,7 +10,7 @@ from typing import Final
 from smtpraft.cli.postfix.certificates import carry_certificates
 from smtpraft.cli.postfix.domains import AddressClass, Routing, classify_domains
 from smtpraft.cli.postfix.folder import Folder
-from smtpraft.cli.postfix.headers import carry_header_checks
+from smtpraft.cli.postfix.headers import carry_header_checks, leaving_authors
 from smtpraft.cli.postfix.leftovers import report_leftovers
 from smtpraft.cli.postfix.limits import carry_limits
 from smtpraft.cli.postfix.listeners import carry_listeners, intakes_of
@@ -21,6 +21,7 @@ from smtpraft.cli.postfix.relaying import carry_restrictions
 from smtpraft.cli.postfix.report import Report
 from smtpraft.cli.postfix.rewriting import AddressMaps
 from smtpraft.cli.postfix.rulebook import RuleBook
+from smtpraft.cli.postfix.sendas import carry_send_as
 from smtpraft.cli.postfix.tables import take_tables
 from smtpraft.cli.postfix.transports import Transports
 from smtpraft.cli.provision.plan import ClusterPlan, PlannedNode
@@ -65,14 +66,16 @@ def plan_from_postfix(directory: Path, mailboxes: Sequence[str] = (), more_domai
     if AddressClass.ALIAS in domains.values():
         plan.comments["delivery.routes"] = "The first match is used. A local domain with `mx:` has only its aliases."
     origin = carry_origin(main, plan)
+    intakes = intakes_of(main, services, listeners)
+    maps = AddressMaps(main, domains, plan, origin)
+    has_send_as = carry_send_as(report, plan, maps.senders(intakes), leaving_authors(main))
     RecipientTables(main, domains, plan, origin).carry(virtual, listeners)
 
-    intakes = intakes_of(main, services, listeners)
     book = RuleBook(report, plan, (each.port for each in intakes))
     by_transport = list(routing.rules(plan.routes))
     carry_restrictions(report, listeners, plan, book)
-    carry_header_checks(main, intakes, plan, book)
-    AddressMaps(main, domains, plan, origin).carry(intakes, book)
+    carry_header_checks(main, intakes, plan, book, has_send_as=has_send_as)
+    maps.carry(intakes, book, has_send_as=has_send_as)
     book.add(by_transport)
     book.report_conflicts()
     carry_milters(main, listeners, plan)

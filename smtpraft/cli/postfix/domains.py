@@ -47,11 +47,9 @@ def classify_domains(main: Parameters, virtual: LookupTable, *, takes_strangers:
                 continue
             if row == virtual.get(domain) and not (domain in with_aliases or looks_like_domain(domain, row.value)):
                 continue  # an alias such as john.doe
-            if domain.partition(".")[0] == "localhost" and f"@{domain}" not in targets:
-                main.report.urgent(
-                    f"{domain} in {name}",
-                    "left out as a name of the old machine; give programs that write to it another address",
-                )
+            if _is_localhost(domain) and f"@{domain}" not in targets:
+                text = "left out as a name of the old machine; its mail goes to another domain of mydestination, if any"
+                main.report.different(f"{domain} in {name}", text)
             elif kind is AddressClass.RELAY and not takes_strangers:
                 advice = "if any client may send there, add it to smtp.local_domains, with a route"
                 main.report.urgent(row.where, f"Postfix took mail for {domain} from some clients only; {advice}")
@@ -109,13 +107,20 @@ class Routing:
         return [*routes, *(self._by_sender() if self._table.is_complete else ()), self._route("*")]
 
     def rules(self, routes: Sequence[RouteSettings]) -> Iterator[DraftRule]:
-        """Yield the rules for `error:`, which Postfix applies at RCPT, and for the `discard:` of single addresses."""
+        """Yield the rules for `localhost`, for `error:`, which applies at RCPT, and for `discard:` of addresses."""
+        earlier: list[str] = []
+        if home := next((name for name, kind in self._domains.items() if kind is AddressClass.LOCAL), ""):
+            names = take_domains(self._main, "mydestination")
+            earlier += (f"@{name}" for name in names if _is_localhost(name) and name not in self._domains)
+            where = self._main.where("mydestination")
+            yield from (
+                DraftRule(case, {"set_recipient": f"@{home}"}, where) for case in ALL.where("recipient", earlier)
+            )
         for row in self._addresses:
             transport, _, text = row.value.partition(":")
             is_error = self._transports.command(transport) == "error"
             actions = refusal("550", text) if is_error else {"set_recipient": DISCARDED}
             yield DraftRule(ALL.where("recipient", [address_pattern(row.key)])[0], actions, row.where)
-        earlier: list[str] = []
         senders = [route.sender for route in routes if route.sender]
         for domain in [route.domain for route in routes if not route.sender]:
             pattern = domain if domain.startswith(".") else f"@{domain}"
@@ -185,6 +190,10 @@ class Routing:
             yield self._transports.route(
                 "*", via, hop or (relay.value if relay else main.take("relayhost")), place, sender
             )
+
+
+def _is_localhost(domain: str) -> bool:
+    return domain.partition(".")[0] == "localhost"
 
 
 def _sender_row(table: LookupTable, sender: str) -> MapEntry | None:

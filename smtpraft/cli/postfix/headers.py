@@ -25,11 +25,13 @@ from smtpraft.cli.postfix.rulebook import (
     report_unapplied,
     split_action,
 )
+from smtpraft.cli.postfix.sendas import SEND_AS_ADVICE, SenderRewriting
 from smtpraft.cli.postfix.tables import UnreadTable, read_patterns
 from smtpraft.cli.provision.plan import ClusterPlan
 
 _START: Final = re.compile(r"/(?:\(\?-i\))?\^(?:\\s\*)?(?:\((?=[^|]*$))?((?:[\w:-](?![?*{]))*)")
 _NAMES: Final = re.compile(r"/\^(?:\\s\*)?[\w()|-]+:(?![?*{])")
+_ANY_FROM: Final = re.compile(r"(?i)/\^(\\s\*)?From:([ .*+?@()]|\\s|\[\[:space:\]\])*\$?/")
 _SINGLE: Final = ("subject:", "from:", "to:", "cc:", "date:", "message-id:", "reply-to:", "sender:", "mime-version:")
 _RECEIVED: Final = (
     "Received: from pc (pc.example [192.0.2.1]) {}by {} ({}) with {} id 1; Mon, 5 Jan 2026 10:00:00 +0000"
@@ -37,8 +39,23 @@ _RECEIVED: Final = (
 _MIME_VERSION: Final = "Mime-Version: 1.0 (a mail program)"
 
 
-def carry_header_checks(main: Parameters, intakes: Sequence[Intake], plan: ClusterPlan, book: RuleBook) -> None:
-    """Add the rules of each port's cleanup service, and those for mail that leaves by SMTP."""
+def leaving_authors(main: Parameters) -> SenderRewriting:
+    """Return what `smtp_header_checks` makes of `From:`."""
+    rules = [rule for rule in _rules(main, _lines(main, "smtp_header_checks")) if "set_from" in rule.actions]
+    return SenderRewriting(
+        [str(rule.actions["set_from"]) for rule in rules],
+        [main.where("smtp_header_checks")] if rules else [],
+        any(_ANY_FROM.fullmatch(rule.conditions.among["header"][0]) and not rule.conditions.without for rule in rules),
+    )
+
+
+def carry_header_checks(
+    main: Parameters, intakes: Sequence[Intake], plan: ClusterPlan, book: RuleBook, *, has_send_as: bool
+) -> None:
+    """Add the rules of each port's cleanup service, and those for mail that leaves by SMTP.
+
+    With `has_send_as`, the routes replace the `From:` of mail that leaves.
+    """
     checked = [each for each in intakes if "no_header_body_checks" not in each.options]
     arriving = [(each.port, _on_arrival(each, plan)) for each in checked]
     book.add_by_port(arriving)
@@ -49,9 +66,12 @@ def carry_header_checks(main: Parameters, intakes: Sequence[Intake], plan: Clust
             plan.settings["smtp.hide_client_address"] = True
             if not intake.has_users:
                 main.report.urgent(intake.smtpd.where("smtpd_hide_client_session"), "now hides only users' addresses")
-    edits = [
-        rule for rule in _rules(main, lines) if rule.actions.keys() <= {"remove_headers", "add_header", "set_from"}
-    ]
+    kinds = {"remove_headers", "add_header", *(() if has_send_as else ["set_from"])}
+    edits = [rule for rule in _rules(main, lines) if rule.actions.keys() <= kinds]
+    for rule in (*(rule for _, rules in arriving for rule in rules), *edits):
+        if "set_from" in rule.actions:
+            text = "only the address in From: is replaced, and not in bounces or in strangers' forwarded mail"
+            main.report.urgent(rule.where, f"{text}; {SEND_AS_ADVICE}")
     if edits and any(url.startswith(("lmtp", "maildir")) for route in plan.routes for url in route.urls):
         text = "now edits all mail of users and smtp.relay_networks, also for your own domains, and no forwarded mail"
         main.report.urgent(main.where("smtp_header_checks"), text)
@@ -123,6 +143,8 @@ def _rules(parameters: Parameters, lines: Sequence[PatternLine]) -> Iterator[Dra
             line = line._replace(among=line.among[-1:])
         try:
             pattern = _pattern(line)
+            if word == "REPLACE" and pattern != (pattern := _anchored(pattern, text.partition(":")[0])):
+                parameters.report.different(line.where, "other fields that contain this name are no longer replaced")
             start, removes = _start(pattern), word in ("IGNORE", "STRIP")
             # An earlier line that does the same needs no exception, unless the two would add up.
             effect = "IGNORE" if removes else word if word in ("HOLD", "DISCARD") else line.value
@@ -139,8 +161,6 @@ def _rules(parameters: Parameters, lines: Sequence[PatternLine]) -> Iterator[Dra
             parameters.report.urgent(line.where, "an earlier line that matches any field now exempts the whole message")
         if actions and lacks_exception:
             parameters.report.urgent(line.where, "an earlier line with a ! no longer exempts a field; see not_header")
-        if "set_from" in actions:
-            parameters.report.urgent(line.where, "only the address in From: is replaced, and not in strangers' mail")
         if removes and not exceptions:
             is_name = start.endswith(":") and re.fullmatch(r"/\^(\\s\*)?[\w-]+:(\.\*\$?)?/", pattern)
             removed.append(re.findall(r"[\w-]+(?=:)", pattern)[0] if is_name else pattern)
@@ -166,6 +186,12 @@ def _pattern(line: PatternLine) -> str:
     return pattern
 
 
+def _anchored(pattern: str, name: str) -> str:
+    """Return `/^From:.*/` for `/From:.*/` and `/^From.*/`, if the line writes a field of that `name`."""
+    found = re.match(rf"(?i)/(?:\^?\.\*|\^)?(\(?{re.escape(name)})(?::|(?=\.[*+]))", pattern)
+    return f"/^{found[1]}:{pattern[found.end() :]}" if found and not has_alternatives(pattern) else pattern
+
+
 def _may_meet(first: str, second: str) -> bool:
     """False if two patterns are about fields of different names."""
     for one, other in ((first, second), (second, first)):
@@ -187,13 +213,16 @@ def _actions(word: str, text: str, pattern: str) -> Actions:
         return {"remove_headers": [pattern]}
     if word == "REJECT":
         return refusal("451" if re.match(r"4\.[0-9]", text) else "550", substituted(text, ()) or "Content refused")
+    if word == "REPLACE" and _start(pattern) == "from:" == text[:5].lower():
+        # A group may stand for the display name, which `set_from` keeps.
+        address, other = (parseaddr(substituted(text[5:], [filler] * 10))[1] for filler in "ab")
+        if address == other:
+            return {"set_from": address}
     groups = search(pattern, _MIME_VERSION) if _start(pattern) == "mime-version:" else None  # it has only one value
     if word in ("REPLACE", "PREPEND", "REDIRECT", "BCC") and GROUP.search(text.replace("$$", "")) and not groups:
         raise Inexpressible("the action uses a part of the match")
     text = substituted(text, groups or ())
     if word == "REPLACE":
-        if _start(pattern) == "from:" == text[:5].lower():
-            return {"set_from": parseaddr(text[5:])[1]}
         return {"remove_headers": [pattern], "add_header": [text]}
     actions = {} if word == "OK" else common_action(word, text)
     if actions is None:

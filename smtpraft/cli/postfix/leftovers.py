@@ -92,7 +92,12 @@ _UNKNOWN: Final = "no setting corresponds to it; if you depend on it, see `smtpr
 _OFF: Final = re.compile(
     r"(append_dot_mydomain|soft_bounce|smtpd_reject_unlisted_sender|\w+_sasl_auth_enable"
     r")=no|(virtual_)?mailbox_(size_)?limit=0|\w+_(checks|filter|bcc|command|restrictions|milters|networks)="
-    r"|(?!local_recipient)\w+_maps=|relayhost="
+    r"|(?!local_recipient)\w+_maps="
+)
+_EMPTY_MATTERS: Final = re.compile(r"local_recipient_maps|authorized_submit_users|\w+_(options|protocols|classes)")
+"""Of the parameters above, those that an empty value does not turn off."""
+_WAS_TEMPORARY: Final = re.compile(
+    r"(unknown_(local_recipient|relay_recipient|virtual_\w+)|maps_rbl|non_fqdn|invalid_hostname)_reject_code=4\d\d"
 )
 
 
@@ -119,8 +124,14 @@ def _report(main: Parameters, name: str, setting: Assignment) -> None:
     if setting.is_taken:
         return
     report, where = main.report, f"{setting.where} {name}"
-    if _OFF.fullmatch(f"{name}={setting.value.lower()}"):
+    line = f"{name}={setting.value.lower()}"
+    is_empty = not setting.value and _first((*_URGENT, *_DIFFERENT), name) and not _EMPTY_MATTERS.fullmatch(name)
+    if name in ("smtp_header_checks", "smtp_generic_maps") and not setting.value and main.peek(name):
+        report.urgent(where, "the table of main.cf now applies to this transport's mail too; see the rules and send_as")
+    elif is_empty or _OFF.fullmatch(line):
         report.unneeded(name, Harmless.OFF)
+    elif _WAS_TEMPORARY.fullmatch(line):
+        report.urgent(where, "this mail is now refused for good, with 5xx")
     elif _OWN.fullmatch(name):
         report.unneeded(name, Harmless.OWN)
     elif advice := _first(_URGENT, name):

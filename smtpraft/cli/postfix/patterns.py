@@ -24,6 +24,7 @@ _REGEX: Final = re.compile(
 )
 _NETWORK: Final = re.compile(r"(?P<not>[!\s]*+)(?P<text>\S+)")
 _ANY: Final = re.compile(r"/(\^?(\.[*+]|\(\.[*+]\))\$?|\^?\.?)/")
+_ANY_ADDRESS: Final = re.compile(r"/(\^?(\.|\[\^@\])[*+])?\\?@((\.|\[\^@\])[*+]\$?)?/")
 _PCRE_ESCAPES: Final = {r"\A": "^", r"\z": "$", r"\Z": "$", r"\h": r"[ \t]"}
 _POSIX_ESCAPES: Final = {r"\<": r"\b", r"\>": r"\b", r"\`": "^", r"\'": "$"}
 
@@ -68,6 +69,11 @@ def matches_all(pattern: str) -> bool:
     return _ANY.fullmatch(pattern) is not None
 
 
+def matches_all_addresses(pattern: str) -> bool:
+    """True if `pattern` is one of the usual ways to match any address."""
+    return matches_all(pattern) or _ANY_ADDRESS.fullmatch(re.sub("[()]", "", pattern)) is not None
+
+
 def has_alternatives(pattern: str) -> bool:
     """True if `pattern` has a `|` outside of all groups."""
     depth = 0
@@ -106,7 +112,7 @@ def plain_key(line: PatternLine) -> str | None:
     if line.problem or line.without or len(line.among) != 1 or "$" in line.value:
         return None
     (pattern,) = line.among
-    if matches_all(pattern) or re.fullmatch(r"/(\^?\.[*+])?@(\.[*+]\$?)?/", pattern):
+    if matches_all_addresses(pattern):
         return ""
     found = re.fullmatch(r"/(?:\^((?:[\w-]|\\[.+])+)|\^?\.[*+]|)(\\?@(?:[\w-]|\\?\.)+)\$/", pattern)
     return "".join(found.groups("")).replace("\\", "").lower() if found else None

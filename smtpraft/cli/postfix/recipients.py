@@ -12,6 +12,7 @@ from smtpraft.cli.postfix.limits import carry_value
 from smtpraft.cli.postfix.listeners import Listening
 from smtpraft.cli.postfix.parameters import Parameters
 from smtpraft.cli.postfix.restrictions import take_owners
+from smtpraft.cli.postfix.sendas import SEND_AS_ADVICE
 from smtpraft.cli.postfix.syntax import words
 from smtpraft.cli.postfix.tables import ANY_KEY, LookupTable, MapEntry, take_tables
 from smtpraft.cli.provision.plan import ClusterPlan
@@ -42,6 +43,7 @@ class RecipientTables:
         verifies = any(rule.name == "reject_unverified_recipient" for e in listeners for rule in e.restrictions.reached)
         self._add_relay_recipients(verifies=verifies)
         self._write_aliases()
+        self._report_forwarding()
         self._write_grants(listeners)
 
     def _of_class(self, kind: AddressClass) -> list[str]:
@@ -149,6 +151,17 @@ class RecipientTables:
         if lines:
             self._plan.attachments[ALIASES_FILE] = "".join(lines).encode()
             self._plan.commands.append(f"smtpraft alias import {{directory}}/{ALIASES_FILE}")
+
+    def _report_forwarding(self) -> None:
+        """Report SRS. It matters first at a relay with a login, and beside tables that rewrite senders."""
+        route = self._plan.routes[-1]
+        tables = ("sender_canonical_maps", "canonical_maps", "smtp_generic_maps", "smtp_header_checks")
+        note = self._report.urgent if route.user or any(map(self._main.peek, tables)) else self._report.different
+        for targets, where in () if route.send_as else self._aliases.values():
+            if any(target.rpartition("@")[2].lower() not in self._domains for target in targets):
+                text = "forwarded mail from other domains now gets a sender in the alias's domain (SRS)"
+                note(where, f"{text}; {SEND_AS_ADVICE}")
+                return
 
     def _write_grants(self, listeners: Sequence[Listening]) -> None:
         home = str(self._plan.settings.get("auth.default_domain") or next(iter(self._domains), self._origin))

@@ -325,6 +325,14 @@ class Restrictions:
         else:
             if ALL not in self._exempt:
                 self.dns_checks.append(DnsCheck(name, step, list(self._exempt)))
+                if not is_blocklist:
+                    self._report_final(step, "unknown_address_reject_code", "smtp.sender_domain_check")
+
+    def _report_final(self, step: Restriction, code_name: str, setting: str) -> None:
+        """Report a check that answers 550, if Postfix gave its default of 450."""
+        if (code := self._parameters.take(code_name) or "450").startswith("4"):
+            text = f"now refuses for good, with 550 in place of {code}; see {setting}"
+            self._report.urgent(f"{step.where} {step}", text)
 
     def _leave_out(self, step: Restriction) -> None:
         """Report a restriction, or raise Inexpressible if it has a say in who may relay."""
@@ -337,6 +345,7 @@ class Restrictions:
             report.urgent(step.where, f"{step} is not applied; {advice}")
         elif name == "reject_unverified_recipient":
             report.different(f"{step.where} {step}", "only recipients in smtp.local_domains are verified")
+            self._report_final(step, "unverified_recipient_reject_code", "smtp.recipients")
         elif re.fullmatch(
             r"reject_(unknown|unlisted|unverified|rhsbl|multi|unauth_pipe)\w+|sleep|defer_if_reject", name
         ):

@@ -15,8 +15,16 @@ from smtpraft.cli.postfix.conditions import ALL, Conditions, Inexpressible
 from smtpraft.cli.postfix.domains import AddressClass, Domains
 from smtpraft.cli.postfix.listeners import Intake
 from smtpraft.cli.postfix.parameters import Parameters
-from smtpraft.cli.postfix.patterns import REGEX_KINDS, TOKEN, has_alternatives, search, substituted
+from smtpraft.cli.postfix.patterns import (
+    REGEX_KINDS,
+    TOKEN,
+    has_alternatives,
+    matches_all_addresses,
+    search,
+    substituted,
+)
 from smtpraft.cli.postfix.rulebook import DraftRule, RuleBook, refusal, report_unapplied
+from smtpraft.cli.postfix.sendas import SEND_AS_ADVICE, SenderRewriting
 from smtpraft.cli.postfix.syntax import words
 from smtpraft.cli.postfix.tables import ANY_KEY, MapEntry, UnreadTable, kind_of, read_patterns, read_rows, take_items
 from smtpraft.cli.provision.plan import ClusterPlan
@@ -69,15 +77,32 @@ class AddressMaps:
         self._own = list(dict.fromkeys([origin, *(name for name in domains if domains[name] is AddressClass.LOCAL)]))
         self._delimiters = main.peek("recipient_delimiter")
 
-    def carry(self, intakes: Sequence[Intake], book: RuleBook) -> None:
-        """Add the rules of each port."""
+    def senders(self, intakes: Sequence[Intake]) -> SenderRewriting:
+        """Return what the tables make of senders, on all ports together."""
+        results: dict[str, None] = {}
+        places: dict[str, None] = {}
+        covers_from, canonical = True, set()
+        for intake in intakes:
+            stages = [] if "no_address_mappings" in intake.options else self._stages(intake.cleanup)
+            envelope, header, generic = _of(stages, "envelope_sender"), _of(stages, "header_sender"), self._generic()
+            header = header if header and self._header_clients(intake) else []
+            chains = [_reached(self._chained([*each, generic])) for each in (envelope, header)]
+            results |= {line.result: None for chain in chains for line in chain}
+            places |= {intake.cleanup.where(each.name): None for each in (*envelope, *header, generic) if each.lines}
+            covers_from &= all(any(map(_takes_all, chain)) for chain in chains)
+            lines = [line for stage in envelope for line in stage.lines]
+            canonical.add("all" if any(map(_takes_all, lines)) else "some" if lines else "")
+        return SenderRewriting(results, list(places), covers_from, "some" if len(canonical) > 1 else canonical.pop())
+
+    def carry(self, intakes: Sequence[Intake], book: RuleBook, *, has_send_as: bool) -> None:
+        """Add the rules of each port. With `has_send_as`, the routes rewrite the senders."""
         for line in self._lines(self._main, "relocated_maps", is_address=False):
             reply = refusal("550", f"5.1.6 This user has moved to {line.result}")
             book.add(DraftRule(case, reply, line.where) for case in self._cases("recipient", line))
-        book.add_by_port((each.port, list(self._rules(each))) for each in intakes)
+        book.add_by_port((each.port, list(self._rules(each, has_send_as=has_send_as))) for each in intakes)
 
-    def _rules(self, intake: Intake) -> Iterator[DraftRule]:
-        parameters, is_mapped = intake.cleanup, "no_address_mappings" not in intake.options
+    def _stages(self, parameters: Parameters) -> list[MapStage]:
+        """Return the canonical tables and the masquerading of a cleanup service, in the order in which they apply."""
         stages = [
             MapStage(name, self._lines(parameters, name), parameters.take_list(name.replace("maps", "classes")))
             for name in ("sender_canonical_maps", "recipient_canonical_maps", "canonical_maps")
@@ -85,8 +110,15 @@ class AddressMaps:
         stages.append(
             MapStage("masquerade_domains", _masquerades(parameters), parameters.take_list("masquerade_classes"))
         )
-        stages = [stage for stage in stages if stage.lines]
-        generic = MapStage("smtp_generic_maps", self._lines(self._main, "smtp_generic_maps"), ())
+        return [stage for stage in stages if stage.lines]
+
+    def _generic(self) -> MapStage:
+        lines = self._lines(self._main, "smtp_generic_maps")
+        return MapStage("smtp_generic_maps", lines, ("envelope_sender", "header_sender"))
+
+    def _rules(self, intake: Intake, *, has_send_as: bool) -> Iterator[DraftRule]:
+        parameters, is_mapped = intake.cleanup, "no_address_mappings" not in intake.options
+        stages, generic = self._stages(parameters), self._generic()
         virtual = MapStage("virtual_alias_maps", self._virtual(), ())
         if not is_mapped:
             for stage in (each for each in (*stages, virtual) if each.lines):
@@ -94,32 +126,47 @@ class AddressMaps:
                 advice = "if it applied after a content filter, remove that option in a copy, and run again"
                 self._report.urgent(parameters.where(stage.name), f"{text}; {advice}")
             stages, virtual = [], virtual._replace(lines=[])
-
-        def of(kind: str) -> list[MapStage]:
-            return [stage for stage in stages if kind in stage.classes]
-
-        for line in self._chained([*of("envelope_sender"), generic]):
-            yield from (
-                DraftRule(case, {"set_sender": line.result}, line.where) for case in self._cases("sender", line)
-            )
         clients = self._header_clients(intake) if any("header" in "".join(each.classes) for each in stages) else []
-        if clients and of("header_sender"):
-            yield from self._from_rules(self._chained([*of("header_sender"), generic]), clients)
-        yield from self._from_rules(generic.lines, ())
-        yield from self._recipient_rules([*of("envelope_recipient"), virtual], generic)
+        if not has_send_as:
+            yield from self._sender_rules(stages, generic, clients)
+            self._report_senders(parameters, [*stages, generic])
+        yield from self._recipient_rules([*_of(stages, "envelope_recipient"), virtual], generic)
         if is_mapped:
             yield from self._copies(parameters, stages)
         else:
             self._report.urgent(intake.smtpd.where("receive_override_options"), "aliases now apply on every port")
-        for stage in stages:
+        for stage in (*(stages if clients else ()), generic):
+            if stage.lines and "header" in "".join(stage.classes):
+                text = "of the header, only From: is rewritten; for others, write a handler"
+                self._report.urgent(parameters.where(stage.name), text)
+
+    def _sender_rules(
+        self, stages: Sequence[MapStage], generic: MapStage, clients: Sequence[str]
+    ) -> Iterator[DraftRule]:
+        for line in self._chained([*_of(stages, "envelope_sender"), generic]):
+            yield from (
+                DraftRule(case, {"set_sender": line.result}, line.where) for case in self._cases("sender", line)
+            )
+        if clients and (header := _of(stages, "header_sender")):
+            yield from self._from_rules(self._chained([*header, generic]), clients)
+        yield from self._from_rules(generic.lines, ())
+
+    def _report_senders(self, parameters: Parameters, stages: Sequence[MapStage]) -> None:
+        """Report the mail that Postfix rewrote, and that rules do not."""
+        for stage in (each for each in stages if each.lines and "sender" in "".join(each.classes)):
             where = parameters.where(stage.name)
-            if "envelope_sender" in stage.classes and self._domains:
-                self._report.urgent(where, "the senders of strangers are no longer rewritten")
-            if clients and "header" in "".join(stage.classes):
-                self._report.urgent(where, "of the header, only From: is rewritten; for others, write a handler")
-        if generic.lines:
-            text = "now applies on arrival, also to local mail, but not to strangers' senders or to fields but From:"
-            self._report.urgent(self._main.where(generic.name), text)
+            if self._domains:
+                text = "the sender and From: of strangers are no longer rewritten"
+                self._report.urgent(where, f"{text}, so their forwarded mail and its bounces differ; {SEND_AS_ADVICE}")
+            # Postfix looks up the null sender as "".
+            own = ('""', f"MAILER-DAEMON@{self._origin}")
+            if any(_takes_all(line) or any(map(line.mapped, own)) for line in stage.lines):
+                text = "bounces are no longer rewritten: they have the sender <> and From: MAILER-DAEMON"
+                self._report.urgent(where, f"{text}; {SEND_AS_ADVICE}")
+            if stage.name == "smtp_generic_maps":
+                self._report.urgent(
+                    where, "now applies on arrival, so also to local mail; bounces go to the new sender"
+                )
 
     def _cases(self, field: str, line: MapLine, earlier: Sequence[str] = ()) -> list[Conditions]:
         return Conditions({field: [line.pattern]}).unless(field, [*line.without, *earlier])
@@ -139,6 +186,9 @@ class AddressMaps:
             for line in generic.lines:
                 cases = self._cases("recipient", line, local)
                 yield from (DraftRule(case, {"set_recipient": line.result}, line.where) for case in cases)
+                if cases:
+                    text = "the recipients of forwarded mail and of bounces are not rewritten"
+                    self._report.urgent(self._main.where(generic.name), text)
         elif generic.lines:
             self._report.urgent(self._main.where(generic.name), "recipients are not rewritten; see set_recipient")
 
@@ -287,6 +337,19 @@ def _masquerades(parameters: Parameters) -> list[MapLine]:
             lines.append(MapLine(rf"/^(.+)@.+\.{domain}$/", rf"\1@{word}", where, without=list(without)))
         without.append(f"/[@.]{domain}$/")
     return lines
+
+
+def _of(stages: Sequence[MapStage], kind: str) -> list[MapStage]:
+    return [stage for stage in stages if kind in stage.classes]
+
+
+def _takes_all(line: MapLine) -> bool:
+    return not line.without and matches_all_addresses(line.regex)
+
+
+def _reached(lines: Sequence[MapLine]) -> Sequence[MapLine]:
+    """Return `lines` up to the first that matches every address."""
+    return lines[: next((number for number, line in enumerate(lines, 1) if _takes_all(line)), None)]
 
 
 def _repeats(stage: MapStage) -> bool:

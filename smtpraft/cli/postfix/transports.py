@@ -20,7 +20,7 @@ from smtpraft.cli.postfix.syntax import words
 from smtpraft.cli.postfix.tables import LookupTable, MapEntry, kind_of, take_tables
 from smtpraft.cli.provision.plan import ClusterPlan
 from smtpraft.config import ConfigError, RouteSettings
-from smtpraft.delivery.routes import Routes
+from smtpraft.delivery.routes import LMTP_PORT, Routes
 from smtpraft.keyfiles.files import UnusableFile
 from smtpraft.runtime.addresses import Address, is_loopback
 
@@ -31,6 +31,7 @@ MX: Final = "mx:"
 OAUTH_FILE: Final = "/etc/sasl-xoauth2.conf"
 
 _NEXTHOP: Final = re.compile(r"(?i)(?:\[(?:ipv6:)?(?P<literal>[\w.:-]+)\]|(?P<name>[\w.-]+))(?::(?P<port>\w+))?")
+_STORE_SOCKET: Final = re.compile(r"dovecot|cyrus|imap")
 _TLS_MODES: Final = {"encrypt": "unchecked", "verify": "required", "secure": "required"}
 _OPTIONAL_TLS: Final = ("", "none", "may", "dane")
 
@@ -96,10 +97,10 @@ class Transports:
         is_here = nexthop.startswith("unix:") or (
             server is not None and is_loopback(server["literal"] or server["name"])
         )
-        if service.command == "lmtp" and is_here and self._mailboxes:
+        if service.command == "lmtp" and is_here and self._mailboxes and self._is_store(nexthop):
             return self.to_store(route, where, f"{transport} delivers on the old machine")
         if service.command == "lmtp" and nexthop.startswith("unix:"):
-            self._report.urgent(where, SOCKET_ADVICE.format(setting="--mailboxes lmtp://HOST:24"))
+            self._report.urgent(where, SOCKET_ADVICE.format(setting=self._lmtp_setting(nexthop)))
             found = msgspec.structs.replace(route, to=f"lmtp+unix://{service.socket_path(nexthop[5:])}")
         elif service.command == "smtp" and nexthop.lower() in ("", domain):
             return self._by_mx(route, service, where)
@@ -121,8 +122,10 @@ class Transports:
 
     def unset(self, route: RouteSettings, where: str, reason: str, to: str = UNSET_RELAY) -> RouteSettings:
         """Report that `route` has no destination yet, and return it with one at which mail waits."""
-        advice = "name the mail store with --mailboxes" if to == UNSET_STORE else "write its server there"
-        self._report.urgent(where, f"{reason}: mail for {route.domain} waits at the route to {UNSET_HOST}; {advice}")
+        mail, advice = f"mail for {route.domain}", "write its server there"
+        if to == UNSET_STORE:  # all domains share one line
+            where, mail, advice = f"{route.domain} ({where})", "that mail", "name the mail store with --mailboxes"
+        self._report.urgent(where, f"{reason}: {mail} waits at the route to {UNSET_HOST}; {advice}")
         return RouteSettings(route.domain, to, sender=route.sender)
 
     def login_senders(self, transport: str) -> list[str]:
@@ -157,6 +160,18 @@ class Transports:
             return msgspec.structs.replace(route, to=self._mailboxes)
         return self.unset(route, where, reason, UNSET_STORE)
 
+    def _is_store(self, nexthop: str) -> bool:
+        """True if an LMTP server of the old machine has the mailboxes. Others may be list servers, such as Mailman."""
+        place = nexthop.removeprefix("inet:")
+        usual = (self._main.peek(f"{name}_transport") for name in ("virtual", "mailbox", "local"))
+        if any(each.endswith(f":{place}") for each in usual):
+            return True
+        server = None if place.startswith("unix:") else _NEXTHOP.fullmatch(place)
+        return port_number(server["port"] or "lmtp") == LMTP_PORT if server else bool(_STORE_SOCKET.search(place))
+
+    def _lmtp_setting(self, nexthop: str) -> str:
+        return "--mailboxes lmtp://HOST:24" if self._is_store(nexthop) else "delivery.routes"
+
     def _unread(self, service: Service) -> str:
         """Return the parameter without which mail would lack its login or its TLS; "" if all were read."""
         if not self._passwords(service).is_complete:
@@ -189,7 +204,7 @@ class Transports:
             return self.unset(route, where, "the next hop is not HOST, [HOST] or [HOST]:PORT")
         host = found["literal"] or found["name"]
         if is_loopback(host):
-            setting = "--mailboxes" if kind == "lmtp" else "delivery.routes"
+            setting = self._lmtp_setting(nexthop) if kind == "lmtp" else "delivery.routes"
             self._report.urgent(where, LOOPBACK_ADVICE.format(host=host, setting=setting))
         elif kind == "smtp" and found["name"] and not host.replace(".", "").isdigit():
             advice = "if it has any, list those servers in the route"
@@ -257,6 +272,9 @@ class Transports:
             advice = f"copy it and {OAUTH_FILE}, and run again; or set the route's oauth_url and oauth_client_id"
             self._report.urgent(where, f"the token file for XOAUTH2 is not read; {advice}")
             return None
+        for name in (each for each in ("proxy", "ca_bundle_file", "ca_certs_dir") if given.get(each)):
+            advice = "each node must reach the token endpoint directly, and trust it by the system's CA store"
+            self._report.urgent(f"{OAUTH_FILE} {name}", f"not applied; {advice}")
         advice = "if the provider replaces a refresh token at each use, give the nodes their own while Postfix runs"
         self._report.urgent(where, f"{advice} (`smtpraft help manual relay`)")
         return msgspec.structs.replace(

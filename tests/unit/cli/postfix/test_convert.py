@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import subprocess
 from pathlib import Path
+from typing import Final
 
 import pytest
 from cryptography.hazmat.primitives import serialization
@@ -264,6 +265,8 @@ def test_a_token_file_does_not_become_a_password(convert: Convert) -> None:
     (route,) = result.config.delivery.routes
     assert (route.user, route.oauth_url, route.oauth_client_id) == ("me", "https://login.example/token", "app")
     assert result.plan.key_files[Path(route.refresh_token_file).name] == b"fresh\n"
+    result = convert(main, files={"me": '{"refresh_token": "fresh", "proxy": "http://me:hunter2@proxy.lan:3128"}'})
+    assert ("proxy: not applied" in result.first, "hunter2" in result.report) == (True, False)
 
 
 def test_a_setting_is_carried_whole_or_reported(convert: Convert) -> None:
@@ -288,3 +291,82 @@ def test_a_grant_that_fails_does_not_stop_the_others(convert: Convert) -> None:
 def test_a_folder_without_postfix_is_named(tmp_path: Path) -> None:
     with pytest.raises(CommandError, match=r"main\.cf cannot be read"):
         plan_from_postfix(tmp_path)
+
+
+DEBIAN: Final = """\
+smtpd_banner = $myhostname ESMTP $mail_name (Debian/GNU)
+biff = no
+append_dot_mydomain = no
+readme_directory = no
+smtpd_tls_cert_file = /etc/ssl/certs/ssl-cert-snakeoil.pem
+smtpd_tls_key_file = /etc/ssl/private/ssl-cert-snakeoil.key
+smtpd_tls_security_level = may
+smtp_tls_CApath = /etc/ssl/certs
+smtp_tls_security_level = may
+smtp_tls_session_cache_database = btree:${data_directory}/smtp_scache
+smtpd_relay_restrictions = permit_mynetworks permit_sasl_authenticated defer_unauth_destination
+alias_maps = hash:/etc/aliases
+alias_database = hash:/etc/aliases
+myorigin = /etc/mailname
+mydestination = $myhostname, example.org, mx.example.org, localhost.example.org, localhost
+relayhost =
+mynetworks = 127.0.0.0/8 [::ffff:127.0.0.0]/104 [::1]/128
+mailbox_size_limit = 0
+recipient_delimiter = +
+inet_interfaces = all
+inet_protocols = all
+"""
+DEBIAN_FILES: Final = {"../mailname": "example.org\n", "../aliases": "postmaster: root\nroot: admin@far.example\n"}
+DEBIAN_KINDS: Final = {
+    "Internet Site": "",
+    "Internet with smarthost": "relayhost = smtp.example.org",
+    "Satellite system": "relayhost = smtp.example.org\ninet_interfaces = loopback-only",
+    "Local only": "inet_interfaces = loopback-only\ndefault_transport = error\nrelay_transport = error",
+}
+
+
+@pytest.mark.parametrize("mailboxes", [[], ["lmtp://store"]])
+@pytest.mark.parametrize("kind", DEBIAN_KINDS)
+def test_what_debian_installs_needs_at_most_three_steps(convert: Convert, kind: str, mailboxes: list[str]) -> None:
+    result = convert(DEBIAN + DEBIAN_KINDS[kind], SMTP, DEBIAN_FILES, mailboxes=mailboxes)
+    assert len(result.first.splitlines()[1:]) <= 3
+    mail = Mail("127.0.0.1", to="root@localhost")
+    assert (result.refusal(mail), result.decision(mail).target(mail.to)) == ("", "root@mx.example.org")
+
+
+def test_an_empty_setting_needs_no_work_unless_its_default_is_not_empty(convert: Convert) -> None:
+    names = "luser_relay fallback_transport defer_transports smtp_bind_address smtp_tls_cert_file smtp_fallback_relay"
+    result = convert("".join(f"{name} =\n" for name in [*names.split(), "authorized_submit_users"]))
+    assert [name for name in names.split() if name not in result.report.partition("nothing to do")[2]] == []
+    assert "authorized_submit_users" in result.first
+
+
+@pytest.mark.parametrize(
+    ("main", "is_reported"),
+    [
+        ("smtpd_sender_restrictions = reject_unknown_sender_domain", True),
+        ("smtpd_sender_restrictions = reject_unknown_sender_domain\nunknown_address_reject_code = 550", False),
+        ("smtpd_recipient_restrictions = reject_unverified_recipient", True),
+        ("unknown_local_recipient_reject_code = 450", True),
+        ("unknown_local_recipient_reject_code = 550", False),
+    ],
+)
+def test_a_refusal_that_becomes_final_is_reported(convert: Convert, main: str, is_reported: bool) -> None:
+    assert ("for good" in convert(main).first) is is_reported
+
+
+@pytest.mark.parametrize(
+    ("nexthop", "is_store"),
+    [
+        ("[127.0.0.1]:8024", False),
+        ("unix:private/lists", False),
+        ("inet:localhost:2003", True),
+        ("[::1]", True),
+        ("unix:private/dovecot-lmtp", True),
+    ],
+)
+def test_a_list_server_is_not_taken_for_the_mail_store(convert: Convert, nexthop: str, is_store: bool) -> None:
+    main = "virtual_transport = lmtp:localhost:2003\nrelay_domains = lists.example.org\n"
+    result = convert(f"{main}transport_maps = inline:{{lists.example.org=lmtp:{nexthop}}}", mailboxes=["lmtp://store"])
+    assert (result.routes[0] == ("lists.example.org", ["lmtp://store"])) is is_store
+    assert ("in delivery.routes" in result.first) is not is_store
