@@ -13,7 +13,7 @@ from smtpraft.cli.postfix.conditions import ALL
 from smtpraft.cli.postfix.parameters import Parameters
 from smtpraft.cli.postfix.patterns import REGEX_KINDS
 from smtpraft.cli.postfix.report import Harmless
-from smtpraft.cli.postfix.rulebook import DISCARDED, DraftRule, refusal
+from smtpraft.cli.postfix.rulebook import DraftRule, refusal
 from smtpraft.cli.postfix.tables import ANY_KEY, LookupTable, MapEntry, kind_of, take_domains, take_tables
 from smtpraft.cli.postfix.transports import MX, Transports
 from smtpraft.config import ConfigError, RouteSettings
@@ -119,7 +119,7 @@ class Routing:
         for row in self._addresses:
             transport, _, text = row.value.partition(":")
             is_error = self._transports.command(transport) == "error"
-            actions = refusal("550", text) if is_error else {"set_recipient": DISCARDED}
+            actions = refusal("550", text) if is_error else {"discard": True}
             yield DraftRule(ALL.where("recipient", [address_pattern(row.key)])[0], actions, row.where)
         senders = [route.sender for route in routes if route.sender]
         for domain in [route.domain for route in routes if not route.sender]:

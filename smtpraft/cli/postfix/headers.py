@@ -28,6 +28,7 @@ from smtpraft.cli.postfix.rulebook import (
 from smtpraft.cli.postfix.sendas import SEND_AS_ADVICE, SenderRewriting
 from smtpraft.cli.postfix.tables import UnreadTable, read_patterns
 from smtpraft.cli.provision.plan import ClusterPlan
+from smtpraft.rules.expressions import is_about_text
 
 _START: Final = re.compile(r"/(?:\(\?-i\))?\^(?:\\s\*)?(?:\((?=[^|]*$))?((?:[\w:-](?![?*{]))*)")
 _NAMES: Final = re.compile(r"/\^(?:\\s\*)?[\w()|-]+:(?![?*{])")
@@ -159,6 +160,8 @@ def _rules(parameters: Parameters, lines: Sequence[PatternLine]) -> Iterator[Dra
             continue
         if actions and not all(start in _SINGLE and _start(each) == start for each in exceptions):
             parameters.report.urgent(line.where, "an earlier line that matches any field now exempts the whole message")
+        if actions and is_about_text(pattern):
+            parameters.report.urgent(line.where, "now matches letters in place of bytes, also in MIME-encoded fields")
         if actions and lacks_exception:
             parameters.report.urgent(line.where, "an earlier line with a ! no longer exempts a field; see not_header")
         if removes and not exceptions:

@@ -169,10 +169,10 @@ def _listening(entry: Service, services: Sequence[Service], *, has_certificate: 
         raise _Withheld("TLS from the first byte is only for clients that log in; give them logins, or use STARTTLS")
     else:
         role = ListenerRole.MX
-        if needs_tls:
-            report.urgent(
-                entry.where, "TLS is offered here, but cannot be required; to refuse clear text, use a handler"
-            )
+        if needs_tls and has_certificate:
+            restrictions.require_tls(entry.where)
+        elif needs_tls:
+            report.urgent(entry.where, "without a certificate, TLS is not required; add one, and refuse `tls = false`")
         elif has_certificate and not (level == "may" or (not level and uses_tls)):
             report.different(entry.where, "this port now offers STARTTLS, as all do once there is a certificate")
     hosts = _hosts(entry, [host] if host else parameters.take_list("inet_interfaces"))

@@ -12,6 +12,7 @@ from smtpraft.cli.postfix.limits import carry_value
 from smtpraft.cli.postfix.listeners import Listening
 from smtpraft.cli.postfix.parameters import Parameters
 from smtpraft.cli.postfix.restrictions import take_owners
+from smtpraft.cli.postfix.rulebook import RuleBook
 from smtpraft.cli.postfix.sendas import SEND_AS_ADVICE
 from smtpraft.cli.postfix.syntax import words
 from smtpraft.cli.postfix.tables import ANY_KEY, LookupTable, MapEntry, take_tables
@@ -45,6 +46,12 @@ class RecipientTables:
         self._write_aliases()
         self._report_forwarding()
         self._write_grants(listeners)
+
+    def report_alias_domains(self, book: RuleBook) -> None:
+        """Report the alias domains to which rules now apply. Postfix's tables saw only the address as written."""
+        for name, (targets, where) in self._aliases.items():
+            if name.startswith("@") and any(each.startswith("@") and book.names(each[1:]) for each in targets):
+                self._report.urgent(where, f"the rules for addresses in {targets[0]} now also hold for {name}")
 
     def _of_class(self, kind: AddressClass) -> list[str]:
         return [domain for domain, other in self._domains.items() if other is kind]

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 
 from smtpraft.cli.postfix.access import address_pattern, read_access
 from smtpraft.cli.postfix.conditions import ALL, Conditions, Inexpressible, both, minus
-from smtpraft.cli.postfix.networks import take_networks
+from smtpraft.cli.postfix.networks import LOOPBACK, take_networks
 from smtpraft.cli.postfix.parameters import Parameters
 from smtpraft.cli.postfix.patterns import matches_all
 from smtpraft.cli.postfix.report import Harmless
@@ -63,8 +63,10 @@ _FORMS: Final = {
         "HELO needs a valid host name",
     ),
 }
+_CLEAR: Final = Conditions({"tls": ["false"]})
+_USE_TLS: Final = "Use STARTTLS"
 _POLICY_ADVICE: Final = {
-    "spf": "set smtp.sender_checks = true, which reports SPF but refuses nothing",
+    "spf": 'set smtp.sender_checks = true; to refuse what fails, add a rule with spf = "fail"',
     "grey": "set smtp.greylist_s = 60",
     ":10023": "if this is postgrey, set smtp.greylist_s = 60",
     "quota": "the nodes ask the mail store about full mailboxes by LMTP",
@@ -152,6 +154,12 @@ class Restrictions:
             self._lacks_exceptions = False
             self._walk(source.take_list(name), source.where(name), [ALL], 0)
 
+    def require_tls(self, where: str) -> None:
+        """Refuse all mail without TLS, but for that of the machine itself: `sendmail` needed none."""
+        (mail,) = _CLEAR.unless("client", list(map(str, LOOPBACK)))
+        rule = DraftRule(mail, refusal("530", f"5.7.0 {_USE_TLS}"), where)
+        self.refusals.insert(0, RestrictedMail(rule, Restriction("encrypt", "", where)))
+
     def _walk(self, items: Sequence[str], where: str, scope: list[Conditions], depth: int) -> bool:
         """Apply restrictions to the mail in `scope`. Return True if they decide about all of it."""
         is_over = False
@@ -208,6 +216,10 @@ class Restrictions:
             self._look_up(step, scope, depth)
         elif form := _FORMS.get(name.replace("_helo_", "_")):
             self._refuse(step, both(scope, [form[0]]), refusal(form[1], f"5.5.2 {form[2]}"))
+        elif name == "reject_plaintext_session":
+            self._refuse(
+                step, both(scope, [_CLEAR]), refusal(parameters.take("plaintext_reject_code") or "450", _USE_TLS)
+            )
         elif re.fullmatch(r"reject_(unauthenticated_|known_)?sender_login_mismatch", name):
             self._require_logins(step, scope)
         elif name in ("reject_rbl_client", "reject_unknown_sender_domain"):
@@ -296,7 +308,7 @@ class Restrictions:
             kept = [{name: case.without[name] for name in case.without if name not in _BY_RECIPIENT} for case in cases]
             cases = both([ALL], [Conditions(case.among, own) for case, own in zip(cases, kept, strict=True)])
         self.effects += (DraftRule(case, actions, step.where) for case in cases)
-        if "set_recipient" in actions and any("recipient" in case.fields for case in cases):
+        if word in ("REDIRECT", "DISCARD") and any("recipient" in case.fields for case in cases):
             self._report.urgent(step.where, f"{word} now spares the other recipients of a message")
         if word == "DISCARD" and cases:
             self._report.urgent(step.where, "DISCARD no longer ends all checks, so such mail may be refused")

@@ -9,16 +9,17 @@ from typing import Final, NamedTuple
 import msgspec
 
 from smtpraft.cli.postfix.conditions import NOT_EMPTY, Conditions
-from smtpraft.cli.postfix.report import Report, problem_of
+from smtpraft.cli.postfix.report import Report
 from smtpraft.cli.provision.plan import ClusterPlan
 from smtpraft.client.exits import CommandError, Exit
-from smtpraft.config import RouteSettings, RuleSettings
+from smtpraft.config import RuleSettings
+from smtpraft.rules.flaws import rule_flaws
+from smtpraft.rules.patterns import RELAY_NETWORKS, STRANGERS, USERS
 from smtpraft.rules.rule import parse_rule
 
 LOGGED_IN: Final = Conditions({"login": [NOT_EMPTY]})
 TO_LOCAL: Final = Conditions({"destination": ["local"]})
 """Mail for the local domains, which are not yet known when restrictions are read. Only ever subtracted."""
-DISCARDED: Final = "discarded@discard.invalid"
 INLINE_PATTERNS_MAX: Final = 200
 
 Actions = Mapping[str, object]
@@ -38,8 +39,7 @@ class RuleBook:
 
     def __init__(self, report: Report, plan: ClusterPlan, ports: Iterable[int]) -> None:
         self._report, self._plan, self._ports = report, plan, sorted(set(ports))
-        self._rules: list[RuleSettings] = []
-        self._redirects: list[str] = []
+        self._rules: list[tuple[RuleSettings, str]] = []  # each with its place in Postfix's files
         self._name_counts: dict[str, int] = {}
         self._lists: dict[tuple[str, ...], str] = {}
 
@@ -59,11 +59,23 @@ class RuleBook:
             for draft in shared:
                 self._add(draft, {"listener": ports} if others and others[0] < ports[0] else {"not_listener": others})
 
-    def report_conflicts(self) -> None:
-        """Report rules that act together where one of their lines overrode the other. Call it after the last rule."""
-        if any(rule.copy_to for rule in self._rules):
-            for where in self._redirects:
+    def finish(self) -> None:
+        """Write the rules into the plan, without those of which `config check` would warn. Call it after the last."""
+        while flaws := {flaw.number: flaw for flaw in rule_flaws([rule for rule, _ in self._rules])}:
+            for number, flaw in flaws.items():
+                if not flaw.text.endswith("matches no mail"):
+                    self._leave_out(*self._rules[number - 1], flaw.text)
+            self._rules = [each for number, each in enumerate(self._rules, 1) if number not in flaws]
+        if self._rules:
+            self._plan.settings["smtp.rules"] = [rule for rule, _ in self._rules]
+        if any(rule.copy_to for rule, _ in self._rules):  # in Postfix, a REDIRECT overrode the copies
+            for where in (where for rule, where in self._rules if rule.set_recipient and not rule.recipient):
                 self._report.urgent(where, "this mail now also gets its hidden copies; exempt it in their rules")
+
+    def names(self, domain: str) -> bool:
+        """True if a rule's sender or recipient has an address in `domain`."""
+        patterns = ((*rule.sender, *rule.recipient) for rule, _ in self._rules)
+        return any(f"@{domain}" in each.replace("\\", "") for some in patterns for each in some)
 
     def _add(self, draft: DraftRule, ports: Mapping[str, list[int]]) -> None:
         fields = {name: list(patterns) for name, patterns in draft.conditions.among.items()}
@@ -77,22 +89,21 @@ class RuleBook:
         name = re.sub(r"[^\w.:/ -]", "", draft.where.replace(" -o ", " "), flags=re.ASCII)[:56].strip()
         count = self._name_counts[name] = self._name_counts.get(name, 0) + 1
         name += f" {count}" if count > 1 else ""
-        rule = msgspec.convert({"name": name, **ports, **fields, **draft.actions}, RuleSettings)
+        if not (fields or any(ports.values())) and draft.actions.keys() & {"refuse", "discard"}:
+            fields["client"] = [STRANGERS, USERS, RELAY_NETWORKS]  # these actions need a condition
+        rule = msgspec.convert({"name": name, **ports, **fields, **draft.actions}, RuleSettings, strict=False)
         try:
             parse_rule(rule, len(self._rules) + 1)
         except ValueError as error:
-            if rule.refuse and not rule.header:  # without it, a client might relay that Postfix refused
-                advice = "correct or remove that line in a copy, and run again; nothing was written"
-                raise CommandError(Exit.CONFIG, f"{draft.where}: {error}", advice) from None
-            report_unapplied(self._report, draft.where, problem_of(error))
-            return
-        self._rules.append(rule)
-        if rule.set_recipient and not rule.recipient:
-            self._redirects.append(draft.where)
-        self._plan.settings["smtp.rules"] = self._rules
-        route = RouteSettings(DISCARDED.partition("@")[2], "discard:")
-        if rule.set_recipient == DISCARDED and route not in self._plan.routes:
-            self._plan.routes.insert(0, route)
+            self._leave_out(rule, draft.where, str(error))
+        else:
+            self._rules.append((rule, draft.where))
+
+    def _leave_out(self, rule: RuleSettings, where: str, reason: str) -> None:
+        if rule.refuse and not rule.header:  # without it, a client might relay that Postfix refused
+            advice = "correct or remove that line in a copy, and run again; nothing was written"
+            raise CommandError(Exit.CONFIG, f"{where}: {reason}", advice)
+        report_unapplied(self._report, where, reason.partition(";")[0])
 
     def _listed(self, patterns: list[str]) -> list[str]:
         """Return `patterns` with a list in place of their addresses, domains and networks, if these are many."""
@@ -124,7 +135,7 @@ def refusal(code: str, text: str) -> Actions:
     code = "450" if code == "421" else code if re.fullmatch("[45][0-5][0-9]", code) else "554"
     found = re.match(r"[245](\.[0-9]{1,3}\.[0-9]{1,3})(?:\s+|$)", text)
     status, text = (found[1], text[found.end() :]) if found else (".7.1", text)
-    text = " ".join(re.sub(r"[^ -~]", " ", text[:200]).split())
+    text = " ".join(re.sub(r"[^ -~]|\\(?=[1-9])", " ", text[:200]).split())
     return {"refuse": f"{code} {code[0]}{status} {text or 'Access denied'}"}
 
 
@@ -132,7 +143,7 @@ def common_action(word: str, text: str) -> Actions | None:
     """Return what an action of both access(5) and header_checks(5) does to mail; None for any other."""
     actions: dict[str, Actions] = {
         "HOLD": {"quarantine": True},
-        "DISCARD": {"set_recipient": DISCARDED},
+        "DISCARD": {"discard": True},
         "REDIRECT": {"set_recipient": text},
         "BCC": {"copy_to": [text]},
         "PREPEND": {"add_header": [text]},

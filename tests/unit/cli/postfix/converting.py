@@ -13,6 +13,7 @@ from smtpraft.cli.provision.folders import planned_config
 from smtpraft.cli.provision.plan import ClusterPlan
 from smtpraft.config import Config
 from smtpraft.rules.decision import RefusedByRule, RuleDecision
+from smtpraft.rules.flaws import rule_flaws
 from smtpraft.rules.header import header_text
 from smtpraft.rules.listindex import ListIndex
 from smtpraft.rules.table import RuleSearch, RuleTable
@@ -111,6 +112,7 @@ def converter(tmp_path: Path) -> Convert:
             (tmp_path / "postfix" / name).write_text(text)
         plan = plan_from_postfix(tmp_path / "postfix", **options)
         config = planned_config(plan, plan.nodes[0])
+        assert list(rule_flaws(config.smtp.rules)) == []
         return Result(plan, config, "\n".join(plan.report), RuleTable(config.smtp.rules))
 
     return run

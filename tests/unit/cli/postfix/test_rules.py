@@ -9,6 +9,8 @@ from typing import Final
 
 import pytest
 
+from smtpraft.client.exits import CommandError
+
 from .converting import ANN, CERTIFICATE, FRIEND, OFFICE, SMTP, STRANGER, SUBMISSION, Convert, Mail
 
 DOMAIN: Final = """\
@@ -232,3 +234,51 @@ def test_a_header_line_that_loses_its_exception_is_reported(convert: Convert) ->
     result = convert(f"{DOMAIN}header_checks = pcre:/etc/postfix/fields", SMTP, {"fields": table})
     assert "fields:4: an earlier line with a !" in result.first
     assert "fields:5" not in result.first
+
+
+def test_discard_becomes_a_discarding_rule(convert: Convert) -> None:
+    main = "smtpd_sender_restrictions = inline:{noise.example=DISCARD}\nheader_checks = pcre:{{/^X-Junk:/ DISCARD}}"
+    result = convert(main)
+    assert [(rule.discard, rule.set_recipient) for rule in result.config.smtp.rules] == [(True, "")] * 2
+    assert result.routes == [("*", "mx:")]
+
+
+@pytest.mark.parametrize(
+    ("main", "code", "exempt"),
+    [
+        ("smtpd_tls_security_level = encrypt", "530", ["127.0.0.1/32", "::1/128"]),
+        ("smtpd_client_restrictions = permit_mynetworks reject_plaintext_session", "450", ["relay_networks"]),
+    ],
+)
+def test_a_port_that_required_tls_still_does(convert: Convert, main: str, code: str, exempt: list[str]) -> None:
+    (rule,) = convert(CERTIFICATE + main).config.smtp.rules
+    assert (rule.tls, rule.refuse[:3], rule.not_client) == ([False], code, exempt)
+
+
+@pytest.mark.parametrize(
+    ("main", "rule_count", "note"),
+    [
+        ("header_checks = pcre:{{/^X-A:/ PREPEND Subject: second}}", 0, "not applied: add_header"),
+        ("header_checks = pcre:{{/^X-A:(.*)/ PREPEND X-B: \\1}}", 0, "not applied: add_header"),
+        ("header_checks = pcre:{{/^Subject: old/ REPLACE Subject: new}}", 1, ""),
+        ("header_checks = pcre:{{/^Subject:.*café/ HOLD}}", 1, "now matches letters"),
+        ("smtpd_sender_restrictions = pcre:{{/^(spam)@/ REJECT not \\1}}", 1, ""),
+        ("smtpd_sender_restrictions = static:DISCARD", 1, ""),
+        ("default_transport = error", 1, ""),
+    ],
+)
+def test_a_rule_that_cannot_work_is_mended_or_reported(convert: Convert, main: str, rule_count: int, note: str) -> None:
+    """`convert` itself fails if `config check` would warn of a rule."""
+    result = convert(main)
+    assert (len(result.config.smtp.rules), note in result.first) == (rule_count, True)
+
+
+def test_a_refusal_that_cannot_work_is_not_dropped(convert: Convert) -> None:
+    with pytest.raises(CommandError, match="Punycode"):
+        convert("smtpd_sender_restrictions = pcre:{{/@bücher/ REJECT}}")
+
+
+def test_rules_that_now_hold_for_an_alias_domain_are_reported(convert: Convert) -> None:
+    main = f"{DOMAIN}virtual_alias_maps = inline:{{example.net=x, @example.net=@example.org}}\n"
+    assert "also hold" not in convert(main).first
+    assert "also hold for @example.net" in convert(f"{main}recipient_bcc_maps = inline:{{{ANN}=boss}}").first
