@@ -8,9 +8,9 @@ from ipaddress import ip_network
 from itertools import groupby
 from typing import Final
 
-from smtpraft.cli.postfix.conditions import Conditions, Inexpressible
+from smtpraft.cli.postfix.matching.conditions import Conditions, Inexpressible
+from smtpraft.cli.postfix.matching.patterns import GROUP, REGEX_KINDS, PatternLine, matches_all, search, substituted
 from smtpraft.cli.postfix.parameters import Parameters
-from smtpraft.cli.postfix.patterns import GROUP, REGEX_KINDS, PatternLine, matches_all, search, substituted
 from smtpraft.cli.postfix.tables import ANY_KEY, LookupTable, MapEntry, kind_of, read_patterns, read_rows
 from smtpraft.mail.mailbox import dns_name
 from smtpraft.rules.patterns import is_address

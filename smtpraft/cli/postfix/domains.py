@@ -9,9 +9,9 @@ from typing import Final
 
 from smtpraft.cli.people.aliasfile import looks_like_domain
 from smtpraft.cli.postfix.access import address_pattern
-from smtpraft.cli.postfix.conditions import ALL
+from smtpraft.cli.postfix.matching.conditions import ALL
+from smtpraft.cli.postfix.matching.patterns import REGEX_KINDS
 from smtpraft.cli.postfix.parameters import Parameters
-from smtpraft.cli.postfix.patterns import REGEX_KINDS
 from smtpraft.cli.postfix.report import Harmless
 from smtpraft.cli.postfix.rulebook import DraftRule, refusal
 from smtpraft.cli.postfix.tables import ANY_KEY, LookupTable, MapEntry, kind_of, take_domains, take_tables

@@ -12,10 +12,10 @@ from email.utils import parseaddr
 from functools import lru_cache
 from typing import Final
 
-from smtpraft.cli.postfix.conditions import ALL, Conditions, Inexpressible
 from smtpraft.cli.postfix.listeners import Intake
+from smtpraft.cli.postfix.matching.conditions import ALL, Conditions, Inexpressible
+from smtpraft.cli.postfix.matching.patterns import GROUP, PatternLine, has_alternatives, search, substituted
 from smtpraft.cli.postfix.parameters import Parameters
-from smtpraft.cli.postfix.patterns import GROUP, PatternLine, has_alternatives, search, substituted
 from smtpraft.cli.postfix.rulebook import (
     Actions,
     DraftRule,

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from smtpraft.cli.postfix.conditions import both
+from smtpraft.cli.postfix.matching.conditions import both
 from smtpraft.cli.postfix.networks import LOOPBACK
 from smtpraft.cli.postfix.parameters import Parameters, Service, port_number
 from smtpraft.cli.postfix.report import Harmless

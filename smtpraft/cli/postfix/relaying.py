@@ -10,8 +10,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from ipaddress import ip_network
 from typing import Final
 
-from smtpraft.cli.postfix.conditions import ALL, Conditions, both, is_network
 from smtpraft.cli.postfix.listeners import Listening
+from smtpraft.cli.postfix.matching.conditions import ALL, Conditions, both, is_network
 from smtpraft.cli.postfix.networks import LOOPBACK, PREFIX_BITS_MIN, Network, common, without
 from smtpraft.cli.postfix.report import Report
 from smtpraft.cli.postfix.restrictions import RestrictedMail

@@ -12,10 +12,10 @@ from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
 from smtpraft.cli.postfix.access import address_pattern, read_access
-from smtpraft.cli.postfix.conditions import ALL, Conditions, Inexpressible, both, minus
+from smtpraft.cli.postfix.matching.conditions import ALL, Conditions, Inexpressible, both, minus
+from smtpraft.cli.postfix.matching.patterns import matches_all
 from smtpraft.cli.postfix.networks import LOOPBACK, take_networks
 from smtpraft.cli.postfix.parameters import Parameters
-from smtpraft.cli.postfix.patterns import matches_all
 from smtpraft.cli.postfix.report import Harmless
 from smtpraft.cli.postfix.rulebook import (
     LOGGED_IN,

@@ -11,11 +11,10 @@ from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
 from smtpraft.cli.postfix.access import address_pattern
-from smtpraft.cli.postfix.conditions import ALL, Conditions, Inexpressible
 from smtpraft.cli.postfix.domains import AddressClass, Domains
 from smtpraft.cli.postfix.listeners import Intake
-from smtpraft.cli.postfix.parameters import Parameters
-from smtpraft.cli.postfix.patterns import (
+from smtpraft.cli.postfix.matching.conditions import ALL, Conditions, Inexpressible
+from smtpraft.cli.postfix.matching.patterns import (
     REGEX_KINDS,
     TOKEN,
     has_alternatives,
@@ -23,6 +22,7 @@ from smtpraft.cli.postfix.patterns import (
     search,
     substituted,
 )
+from smtpraft.cli.postfix.parameters import Parameters
 from smtpraft.cli.postfix.rulebook import DraftRule, RuleBook, refusal, report_unapplied
 from smtpraft.cli.postfix.sendas import SEND_AS_ADVICE, SenderRewriting
 from smtpraft.cli.postfix.syntax import words

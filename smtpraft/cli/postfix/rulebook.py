@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from smtpraft.cli.postfix.conditions import NOT_EMPTY, Conditions
+from smtpraft.cli.postfix.matching.conditions import NOT_EMPTY, Conditions
 from smtpraft.cli.postfix.report import Report
 from smtpraft.cli.provision.plan import ClusterPlan
 from smtpraft.client.exits import CommandError, Exit

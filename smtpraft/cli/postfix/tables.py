@@ -7,8 +7,8 @@ from collections.abc import Iterable, Iterator
 from itertools import takewhile
 from typing import Final, NamedTuple
 
+from smtpraft.cli.postfix.matching.patterns import REGEX_KINDS, PatternLine, parse_lines, plain_key
 from smtpraft.cli.postfix.parameters import Parameters
-from smtpraft.cli.postfix.patterns import REGEX_KINDS, PatternLine, parse_lines, plain_key
 from smtpraft.cli.postfix.report import Harmless, problem_of
 from smtpraft.cli.postfix.syntax import ungrouped, words
 from smtpraft.keyfiles.files import UnusableFile

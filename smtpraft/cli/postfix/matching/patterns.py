@@ -8,7 +8,7 @@ from functools import lru_cache
 from ipaddress import ip_network
 from typing import Final, NamedTuple
 
-from smtpraft.cli.postfix.conditions import ALL, Conditions, Inexpressible, both
+from smtpraft.cli.postfix.matching.conditions import ALL, Conditions, Inexpressible, both
 from smtpraft.rules.expressions import Expression
 
 REGEX_KINDS: Final = ("regexp", "pcre")
