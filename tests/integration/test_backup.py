@@ -304,11 +304,12 @@ def test_init_from_postfix_leaves_the_password_in_no_file(site: Site) -> None:
     (postfix / "main.cf").write_text(
         f"myhostname = old.example.org\nmydestination =\nrelayhost = {relay}\nsmtp_sasl_auth_enable = yes\n"
         "smtp_sasl_password_maps = hash:/etc/postfix/logins\n"
-        "myorigin = example.org\nheader_checks = regexp:{{/^X-Mailer:/ IGNORE}}\n"
+        "myorigin = example.org\nheader_checks = regexp:{{/^X-Mailer:/ IGNORE}, {/^X-Junk:/ DISCARD}}\n"
+        "sender_canonical_maps = static:ann@example.org\n"
     )
     site.run(f"init --from-postfix {postfix} {SMALL} {site.at(1)}")
     assert (site.root / "1/from-postfix/report.txt").exists()
     assert not [path for path in site.root.glob("1/**/*") if path.is_file() and b"swordfish" in path.read_bytes()]
     site.serve(1)
     assert "password_secret" in site.get(1, "/v1/config")["text"]
-    assert "X-Mailer" in site.get(1, "/v1/config")["text"]
+    assert all(word in site.get(1, "/v1/config")["text"] for word in ("X-Mailer", "discard", "send_as"))
