@@ -230,6 +230,9 @@ class Single:
     async def read_index(self, *, deadline_s: float | None = None) -> int:
         return len(self.bench.journal.items)
 
+    async def wait_applied(self, timeout_s: float) -> bool:
+        return True
+
     def view_in_memory(self, index: int, start: int, stop: int) -> memoryview | None:
         piece = self.entry_in_memory(index, start, stop)
         return None if piece is None else memoryview(piece)

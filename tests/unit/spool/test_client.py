@@ -16,6 +16,7 @@ from smtpraft.errors import NotReplicated, OutcomeUnknown, Stopped
 from smtpraft.spool import bulk, commands, reports, uploads
 from smtpraft.spool import client as client_module
 from smtpraft.spool.client import SpoolClient
+from smtpraft.spool.errors import SpoolDamaged
 from smtpraft.spool.types import (
     CHUNK_BYTES,
     Changes,
@@ -509,6 +510,29 @@ async def test_a_body_is_read_from_its_copy_once_the_log_forgot_it(
     node.first_index = 5
     assert b"".join(await client.body(long)) == content
     assert await client.body(short) == [b"short"]
+
+
+async def test_a_body_waits_for_the_snapshot_that_has_replaced_the_log(
+    client: SpoolClient, node: Single, bench: Bench
+) -> None:
+    message = await client.accept(ENVELOPE, [b"x"], deadline_s=5)
+    node.first_index, waits = 2, []
+
+    async def install_late(timeout_s: float) -> bool:
+        waits.append(timeout_s)
+        if len(waits) == 2:
+            bench.machine.before_compaction(1)  # the snapshot has the copy
+        return len(waits) == 2
+
+    node.wait_applied = install_late
+    assert await client.body(message) == [b"x"]
+
+
+async def test_a_body_without_entry_or_copy_is_damage(client: SpoolClient, node: Single) -> None:
+    message = await client.accept(ENVELOPE, [b"x"], deadline_s=5)
+    node.first_index = 2
+    with pytest.raises(SpoolDamaged, match="is missing"):
+        await client.body(message)
 
 
 async def test_the_body_of_a_message_that_left_is_gone(client: SpoolClient, node: Single, bench: Bench) -> None:
