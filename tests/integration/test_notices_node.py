@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from smtpraft.client.api import ApiClient
+from tests.rig.cluster.commands import typed
 from tests.rig.cluster.served import metrics_of, served
 from tests.rig.dkim import key_pair, verdicts
 from tests.rig.servers.smtp_server import OK, Sink
@@ -97,7 +98,8 @@ async def test_a_notification_that_fails_is_reported_to_the_postmaster_on_reques
             async def has_ended() -> bool:
                 metrics = await asyncio.to_thread(metrics_of, admin)
                 queued = sum(value for name, value in metrics.items() if name.startswith("smtpraft_queue_messages"))
-                return metrics["smtpraft_delivery_dead_letters_total"] == dead_letters and not queued
+                kept = metrics['smtpraft_queue_messages{state="held"}']  # both messages are a trusted client's
+                return (metrics["smtpraft_delivery_dead_letters_total"], queued, kept) == (dead_letters, 2, 2)
 
             await until(lambda: node.log.count(" DeadLetter ") == dead_letters, lambda: node.log)
             await until(lambda: len(world.received) == report_count, lambda: node.log)
@@ -109,3 +111,39 @@ async def test_a_notification_that_fails_is_reported_to_the_postmaster_on_reques
         assert b"\r\nFinal-Recipient: rfc822; forged@far.example\r\n" in report.content
         assert b"\r\nSubject: x\r\n" in report.content
         assert verdicts(report.content, {b"s1._domainkey.example.org.": record})[0]  # the other is the attachment's
+
+
+async def test_the_commands_tell_what_becomes_of_mail_whose_notification_waits_and_fails(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    replies = {GONE: "550 5.7.1 not from you", ANN: "451 4.3.0 later"}
+    async with Sink(lambda stage, said: replies.get(said, OK) if stage == "rcpt" else OK) as world:
+        with served(tmp_path, DELIVERY__ROUTES=f"*={world.url}") as node:
+            port, admin = await asyncio.to_thread(node.serving)
+
+            async def output(*words: str) -> str:
+                return (await typed(capsys, *words, "--endpoints", f"127.0.0.1:{admin}"))[1]
+
+            async def wait_listed(text: str) -> str:
+                async def is_listed() -> bool:
+                    return text in await output("queue", "list")
+
+                await until(is_listed, lambda: node.log)
+                return await output("queue", "list")
+
+            await until(lambda: " level=" in node.log, lambda: node.log)
+            await asyncio.to_thread(send, port, ANN, GONE)
+            listed = await wait_listed("451 4.3.0 later")
+            assert "(failed; stays until its notification is delivered)" in listed
+            message = listed.splitlines()[1].partition("!")[0]
+            assert "held_as: notifying (failed; " in await output("queue", "show", message)
+            assert await output("queue", "release", "ALL") == "Released from hold: 0 messages\n"
+            replies[ANN] = "550 5.1.1 unknown"
+            await output("queue", "flush")
+            await wait_listed("not from you; kept, because its notification failed too: 550 5.1.1 unknown")
+            assert f"{message}  held" in await output("trace", "--state", "kept")
+            replies.clear()
+            assert await output("queue", "release", "--state", "kept") == "Released from hold: 1 message\n"
+            await wait_listed("Mail queue is empty")
+            assert f"{message}  delivered" in await output("trace", "--sender", ANN)
+    assert [(mail.sender, mail.recipients) for mail in world.received] == [(ANN, [GONE])]

@@ -359,7 +359,8 @@ def test_single_messages_show_in_the_charts_and_outlive_restarts(page: Page, rig
     rig.restart(second)
     before = totals(first)
     deferred(rig)
-    wait_step(rig, rig.send(second, "nobody@example.net", sender=""), "done")
+    vacation = b"Auto-Submitted: auto-replied\r\n\r\naway\r\n"  # it gets no notification, and is not kept
+    wait_step(rig, rig.send(second, "nobody@example.net", sender="", rest=vacation), "done")
     rig.send(second, "bert@example.org")
     with pytest.raises(smtplib.SMTPRecipientsRefused):
         rig.send(second, "nobody@example.org")
