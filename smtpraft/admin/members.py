@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Annotated, Final, Protocol
 
 import msgspec
@@ -19,6 +19,7 @@ from smtpraft.admin.requests import FieldRule, ReadQuery
 from smtpraft.admin.routes import ALL_NODES_S, AccessRole, Handlers, get, post
 from smtpraft.admin.views import doc
 from smtpraft.cluster.base.status import NodeStatus
+from smtpraft.cluster.operations.moves import MoveResult
 from smtpraft.errors import OutcomeUnknown
 from smtpraft.types import NodeId
 
@@ -26,6 +27,7 @@ log = logging.getLogger(__name__)
 
 STEP_DOWN_S: Final = 10.0
 STEP_DOWN_S_MAX: Final = 3600
+MOVE_S: Final = 40.0  # addresses that are gone take seconds to time out, first here and then at each peer
 
 
 class MemberNode(Protocol):
@@ -36,6 +38,8 @@ class MemberNode(Protocol):
     def members(self) -> list[dict[str, object]]: ...
 
     async def change_members(self, operation: str, **arguments: object) -> object: ...
+
+    async def move(self, peers: Sequence[str] = ()) -> MoveResult: ...
 
     async def step_down(self, seconds: float) -> NodeId | None: ...
 
@@ -92,6 +96,15 @@ class ReplaceMemberRequest(MemberRequest):
     )
 
 
+class MoveMemberRequest(Struct):
+    """The confirmation of a move."""
+
+    old_machine_is_off: Annotated[
+        _Flag, doc("Must be true: no other copy of the node's data directory runs, and this one is the latest.")
+    ]
+    peers: Annotated[list[str], doc("The other members that have a new address, each as ID=HOST:PORT.")] = []
+
+
 class TransferRequest(Struct):
     """The new leader."""
 
@@ -134,6 +147,15 @@ class MembersChangedView(Struct):
     operation: str
     done: Annotated[object, doc("The id of the changed member; for `add`, a list of ids.")]
     members: list[MemberView]
+
+
+class MemberMovedView(Struct):
+    """The result of a move."""
+
+    node: str
+    address: str
+    accepted: Annotated[list[str], doc("The members that know the new address.")]
+    missing: Annotated[list[str], doc("The members that learn it when this node reaches them.")]
 
 
 class TransferView(Struct):
@@ -191,6 +213,14 @@ class MemberHandlers(Handlers):
     async def replace_member(self, body: ReplaceMemberRequest) -> MembersChangedView:
         """Admit a member that has lost its data directory and was started with a new one."""
         return await self._change("replace", body)
+
+    @post("/v1/members/move", AccessRole.MACHINE, errors=(409,), timeout_s=MOVE_S)
+    async def move_member(self, body: MoveMemberRequest) -> MemberMovedView:
+        """Make the cluster use the address in this node's configuration. It needs no majority."""
+        if not body.old_machine_is_off:
+            raise ApiError(400, "old_machine_is_off must be true: two copies of one node can lose mail")
+        moved = await self._node.move(body.peers)
+        return MemberMovedView(self._node.status().node_id, moved.address, [*moved.accepted], [*moved.missing])
 
     async def _change(self, operation: str, body: Struct) -> MembersChangedView:
         arguments = msgspec.to_builtins(body)

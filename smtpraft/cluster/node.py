@@ -9,7 +9,7 @@ import asyncio
 import logging
 import math
 import threading
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import replace
 from functools import partial
@@ -39,7 +39,8 @@ from smtpraft.cluster.network.sightings import SIGHTINGS
 from smtpraft.cluster.operations.changes import MembershipChanges, role_of
 from smtpraft.cluster.operations.discovery import with_cluster
 from smtpraft.cluster.operations.handover import hand_over, hand_over_on_request
-from smtpraft.cluster.operations.identify import describe, encode_answer
+from smtpraft.cluster.operations.identify import encode_answer
+from smtpraft.cluster.operations.moves import MemberMoves, MoveResult
 from smtpraft.cluster.operations.probe import PROBE, Prober
 from smtpraft.cluster.replication.driver import Driver
 from smtpraft.cluster.snapshot import snapshots
@@ -86,6 +87,7 @@ class Node:
         self._identity: Identity | None = None
         self._wal: Wal | None = None
         self._driver: Driver
+        self._moves: MemberMoves | None = None
         self._started = False
         self._tasks = Tasks(log, vital=True, on_failure=lambda _, error: self._driver.fail(error))
         self._started_at = passed_s()
@@ -157,8 +159,9 @@ class Node:
         driver = Driver(
             options, self._machine, entries, wal, hard_state, self._identity, self._carry_out, self._failed, files
         )
-        driver.transport.describe = lambda: encode_answer(describe(driver))
-        self.serve(SIGHTINGS, driver.transport.sightings.answer)
+        moves = self._moves = MemberMoves(driver, self._identity)
+        driver.transport.describe = lambda: encode_answer(moves.describe())
+        self.serve(SIGHTINGS, moves.sightings)
         self.serve(PROBE, Prober(driver.transport).answer)
         self.attach(driver, MembershipChanges(driver))
         log.info(
@@ -171,6 +174,7 @@ class Node:
             recovery.torn_bytes,
         )
         await driver.start()
+        moves.start()
         self._tasks.start(self._changes.seek(), "preference")
 
     def attach(self, driver: Driver, changes: MembershipChanges) -> None:
@@ -208,6 +212,8 @@ class Node:
             if self._driver.membership.roster.has_others and not self._failed.done():
                 await self._leave()
             await self._driver.close()
+            if self._moves is not None:
+                self._moves.close()
             await asyncio.to_thread(self._driver.clock.save)
         if self._wal is not None:
             await asyncio.to_thread(self._wal.close)
@@ -502,6 +508,27 @@ class Node:
         """
         self._check_running()
         return await self._changes.request(operation, arguments)
+
+    async def move(self, peers: Sequence[str] = ()) -> MoveResult:
+        """Make the cluster use the address of this node's options. This needs no majority, and may be repeated.
+
+        The caller confirms that no other copy of the data directory runs or will run, and that this one is the latest.
+        `peers` has "ID=HOST:PORT" for members that have a new address too. See `operations/moves.py`.
+
+        Raises:
+            Declined: the message gives the reason. If another copy was found running, this node stops for good.
+        """
+        self._check_running()
+        assert self._moves is not None
+        return await self._moves.move(peers)
+
+    def address_problem(self) -> str:
+        """Return what to do if the cluster knows this node by another address than its options have, or ""."""
+        return "" if self._moves is None else self._moves.problem()
+
+    def removals(self, node: str) -> dict[int, int]:
+        """Return the recently removed data directories of the member `node`, each with the index of its removal."""
+        return {directory: at for (name, directory), at in self._driver.transport.removed.items() if name == node}
 
     def members(self) -> list[dict[str, object]]:
         """Return the members according to this node's applied log. The leader's `list` has more detail."""

@@ -2,7 +2,8 @@
 
 The file is one JSON object: `format` (1), `cluster_id` (hex), `cluster_name`, `node_id`, `election` (`raft` or
 `lowest-id`), `incarnation` (hex), `standing`, `founders`, `company` (true if there are other members), and `sum`, a
-CRC-32C of the other fields.
+CRC-32C of the other fields. Once a member has changed its address, there are also `moves` and `hints`
+(`cluster/operations/moves.py`).
 
 Acknowledged entries can be lost if a node votes with another node's log, uses another election rule on a log that Raft
 wrote, or votes with an empty log after losing its own. So each directory has an *incarnation*, a random number that is
@@ -13,6 +14,7 @@ chosen when the directory is created and never changes, and a *standing*, which 
     upgraded            written by a release without incarnations; the configured members are the first voters
     restored            created offline, empty or from a snapshot; the configured members are the first voters
     any ────▶ removed   the cluster has removed this incarnation permanently
+    any ────▶ copy      another directory with this incarnation has taken part since this one was copied
 """
 
 from __future__ import annotations
@@ -22,9 +24,9 @@ import errno
 import fcntl
 import json
 import os
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Final
+from typing import Final, NamedTuple
 
 from smtpraft.fastlog import Log, crc32c
 from smtpraft.storage.disk import Disk, RealDisk
@@ -41,6 +43,10 @@ _REPLACE: Final = (
     "move the whole directory aside, keep it in case it has the only copy of some mail, and replace the member: "
     "smtpraft member replace"
 )
+COPY_ADVICE: Final = (
+    "to move {0}, stop it where it runs, and then copy its data directory again. If that is lost, move this one aside, "
+    "and run smtpraft member invite --replace {0} on a member"
+)
 
 
 class Standing(enum.Enum):
@@ -52,6 +58,17 @@ class Standing(enum.Enum):
     UPGRADED = "upgraded"
     RESTORED = "restored"
     REMOVED = "removed"
+    COPY = "copy"
+
+
+class StoredMove(NamedTuple):
+    """The address to which the member `node` with the incarnation `directory` has last moved."""
+
+    node: str
+    directory: int
+    chain: tuple[int, ...]
+    """The ids of its last moves, oldest first."""
+    address: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,6 +84,9 @@ class Facts:
     founders: Mapping[str, int] = field(default_factory=dict)
     company: bool = False
     """True if the node knows of other members, whatever its configuration says. It can then repair its log."""
+    moves: tuple[StoredMove, ...] = ()
+    hints: Mapping[str, str] = field(default_factory=dict)
+    """The addresses at which the operator expects members that have moved too."""
 
 
 class Identity:
@@ -118,6 +138,12 @@ class Identity:
             facts = replace(self.facts, company=company)
             _write(self._disk, self._directory, self._disk.list_directory(self._directory), _encode(facts))
             self.facts = facts
+
+    def record_moves(self, moves: Sequence[StoredMove], hints: Mapping[str, str]) -> None:
+        """Durably store the moves and the hints. Blocks for two syncs."""
+        facts = replace(self.facts, moves=tuple(moves), hints=dict(hints))
+        _write(self._disk, self._directory, self._disk.list_directory(self._directory), _encode(facts))
+        self.facts = facts
 
     def close(self) -> None:
         """Unlock the directory. Idempotent."""
@@ -217,7 +243,7 @@ def _damaged(path: str) -> IdentityMismatch:
 
 
 def _encode(facts: Facts) -> bytes:
-    content = {
+    content: dict[str, object] = {
         "format": IDENTITY,
         "cluster_id": facts.cluster_id.hex(),
         "cluster_name": facts.cluster_name,
@@ -228,6 +254,8 @@ def _encode(facts: Facts) -> bytes:
         "founders": {node: f"{incarnation:016x}" for node, incarnation in facts.founders.items()},
         "company": facts.company,
     }
+    if facts.moves or facts.hints:
+        content |= {"moves": facts.moves, "hints": dict(facts.hints)}
     return json.dumps({**content, "sum": _sum(content)}).encode()
 
 
@@ -236,9 +264,9 @@ def _sum(content: Mapping[str, object]) -> int:
 
 
 def _decode(found: dict[str, object]) -> Facts:
-    founders = found.get("founders", {})
-    if not isinstance(founders, dict):
-        raise TypeError("founders")
+    founders, moves, hints = found.get("founders", {}), found.get("moves", []), found.get("hints", {})
+    if not (isinstance(founders, dict) and isinstance(moves, list) and isinstance(hints, dict)):
+        raise TypeError("founders, moves or hints")
     return Facts(
         bytes.fromhex(_text(found["cluster_id"])),
         _text(found["node_id"]),
@@ -248,6 +276,8 @@ def _decode(found: dict[str, object]) -> Facts:
         Standing(found.get("standing", "fresh")),
         {_text(node): int(_text(incarnation), 16) for node, incarnation in founders.items()},
         found.get("company") is True,
+        tuple(StoredMove(_text(node), int(number), tuple(chain), _text(at)) for node, number, chain, at in moves),
+        {_text(node): _text(address) for node, address in hints.items()},
     )
 
 
@@ -323,6 +353,8 @@ def check_identity(facts: Facts, entries: Log, data_dir: str) -> None:
             f"{data_dir}: this node was removed from its cluster. To add it again, move the whole directory "
             f"aside, start it with --join, and run smtpraft member add {facts.node_id}=HOST:PORT on the cluster"
         )
+    if facts.standing is Standing.COPY:
+        raise IdentityMismatch(f"{data_dir} is an outdated copy: {COPY_ADVICE.format(facts.node_id)}")
     if facts.standing is Standing.FRESH and entries.last_index:
         raise IdentityMismatch(
             f"{data_dir}: identity.json is new, but the log is not: they do not belong together. Restore "

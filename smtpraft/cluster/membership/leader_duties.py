@@ -1,4 +1,4 @@
-"""The leader's automatic membership work: recording the founders, promoting learners and raising the level."""
+"""The leader's automatic membership work: recording founders and moves, promoting learners, raising the level."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from smtpraft.cluster.membership.admission import Admission
 from smtpraft.cluster.membership.roster import Roster
 from smtpraft.cluster.network.heartbeats import Heartbeats
 from smtpraft.cluster.network.transport import Transport
-from smtpraft.cluster.state.members import NO_DIRECTORY, KnownMembers, Member, encode_found
+from smtpraft.cluster.state.members import NO_DIRECTORY, KnownMembers, Member, encode_context, encode_found
 from smtpraft.consensus import ChangeSingle, ChangeType, ConfChangeV2, ProgressState, ProposalDropped, RawNode, Role
 from smtpraft.types import NodeId
 
@@ -92,6 +92,8 @@ class LeaderDuties:
         if not self._roster.founded:
             self._propose_at = now + RETRY_S
             self._found()
+        elif self._roster.unlogged and self._record_move():
+            self._propose_at = now + RETRY_S
         elif self._may_raise():
             self._propose_at = now + RETRY_S
             with contextlib.suppress(ProposalDropped):
@@ -145,6 +147,18 @@ class LeaderDuties:
             return False
         others = [self._transport.who(node) for node in self._roster.members if node != self._me]
         return all(who is not None and who.version >= common.cluster for who in others)
+
+    def _record_move(self) -> bool:
+        """Propose the new address of a member that is there. Return False if there is none, or it must wait."""
+        there = [node for node in self._roster.unlogged if node == self._me or self._transport.connected(node)]
+        if not there or self._core.conf_change_pending:
+            return False
+        change = ChangeSingle(ChangeType.UPDATE_NODE, there[0])
+        with contextlib.suppress(ProposalDropped):
+            self._core.propose_conf_change(
+                ConfChangeV2((change,), context=encode_context([self._roster.members[there[0]]]))
+            )
+        return True
 
     def _promote(self, now: float) -> None:
         """Promote the learner that has been caught up for the longest, and the next one if either needs a partner."""

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 
+from smtpraft.cluster.base.addresses import Peer
 from smtpraft.cluster.network.heartbeats import Heartbeats
 from smtpraft.cluster.network.transport import Transport
 from smtpraft.cluster.state.members import Changed, Member
@@ -44,6 +46,11 @@ class Roster:
         self._heartbeats = heartbeats
         self._transport = transport
         self.members: Mapping[NodeId, Member] = {}
+        """Each with the address to which it has last moved, even if the log has another."""
+        self.moved: Mapping[int, Peer] = {}
+        """The members that have moved, by data directory; see `operations/moves.py`."""
+        self.unlogged: tuple[NodeId, ...] = ()
+        """The members whose address the log does not have yet."""
         self.founded = founded
         # Not read from the core later: it has a snapshot's voters before the snapshot's members arrive here.
         self._knows_voters = bool(core.conf_state.voters)
@@ -68,6 +75,12 @@ class Roster:
         if self.is_member:
             self._on_joined()
         self.campaign_if_alone()
+
+    def relocate(self, moved: Mapping[int, Peer]) -> None:
+        """Use the addresses of `moved` from now on."""
+        if moved != self.moved:
+            self.moved = moved
+            self._set(self._logged, self._transport.removed)
 
     def campaign_if_alone(self) -> None:
         """Start an election at once if this node is the only voter."""
@@ -99,7 +112,16 @@ class Roster:
         if removed_index := changed.removed.get((self._me, self._incarnation)):
             self._on_removed(removed_index)
 
-    def _set(self, members: Mapping[NodeId, Member], removed: Mapping[tuple[NodeId, int], int]) -> None:
+    def _at_last_address(self, member: Member) -> Member:
+        for directory, peer in reversed(list(self.moved.items())):
+            if peer.id == member.id and member.incarnation in (0, directory):
+                return replace(member, host=peer.host, port=peer.port)
+        return member
+
+    def _set(self, logged: Mapping[NodeId, Member], removed: Mapping[tuple[NodeId, int], int]) -> None:
+        self._logged = logged
+        members = {node: self._at_last_address(member) for node, member in logged.items()}
+        self.unlogged = tuple(node for node, member in members.items() if member != logged[node])
         self._transport.removed = removed
         for node in self.members.keys() - members.keys():
             self._transport.drop_peer(node)

@@ -9,6 +9,9 @@ CHALLENGE are ignored, but the proofs cover them. A release without directory id
 that has lost its disk is a different member, even under the same id. So each side refuses a peer whose directory
 differs from the recorded one. A `wanted directory` of 0 accepts any.
 
+A node whose address has changed ends HELLO and CHALLENGE with its last moves: `"M" | count u8 | id u64 …`. Releases
+below version 5 ignore them. See `operations/moves.py`.
+
 Channel 255 asks for the acceptor's identity and cluster. A dialler that knows the secret gets them in one frame (see
 `identify.py`).
 
@@ -72,6 +75,9 @@ EXIT: Final = 253
 ANY_CLUSTER: Final = bytes(16)
 PROBE_VERSION_MIN: Final = 5
 
+ADDRESS_BYTES_MAX: Final = 100  # keeps a HELLO below the size limit; a longer address is omitted
+MOVES_MAX: Final = 8
+
 HANDSHAKE_TIMEOUT_S: Final = 5.0  # two round trips; a slower peer could not take part in an election anyway
 
 _MAGIC: Final = b"SMTPRAFT"
@@ -81,7 +87,7 @@ _HELLO: Final = struct.Struct(">HHBB16sQ32s")
 _CHALLENGE: Final = struct.Struct(">HBQ32s")
 _DIRECTORY: Final = struct.Struct(">QB")
 _U64: Final = struct.Struct(">Q")
-_ADDRESS_BYTES_MAX: Final = 100  # keeps a HELLO below the size limit; a longer address is omitted
+_MOVES_TAG: Final = b"M"
 _NONCE_BYTES: Final = 32
 _PROOF_BYTES: Final = 32
 _REFUSAL_TEXT_BYTES_MAX: Final = 240
@@ -140,6 +146,8 @@ class Reason(enum.IntEnum):
     TLS_REQUIRED = 10
     TLS_DECLINED = 11
     """Not a fault: the dialler tries again in clear text."""
+    ADDRESS = 12
+    """The dialler is not, or not yet, known to be the member's only process. Sent after its proof."""
     UNSPECIFIED = 255
     """Any other reason, including those that only a later version knows."""
 
@@ -177,6 +185,8 @@ class NodeIdentity:
     """A peer that speaks only older versions is told to upgrade."""
     requires_tls: bool = False
     """True if clear text is refused, except with a release that has no TLS."""
+    moves: tuple[int, ...] = ()
+    """The ids of the node's last moves, oldest first."""
 
     def __post_init__(self) -> None:
         if len(self.cluster_id) != 16:
@@ -237,6 +247,8 @@ class Established:
     """Acceptor only: set if the peer is a guest. It has not proven the secret."""
     exit_cause: str = ""
     """Acceptor only: the name of the error, if the peer only reports that it stops, and may be of this cluster."""
+    moves: tuple[int, ...] = ()
+    """The ids of the peer's last moves, oldest first."""
 
 
 class Dialler:
@@ -260,10 +272,12 @@ class Dialler:
         self._wanted = wanted
         self._directory = 0
         self._takes_part = False
+        self._moves: tuple[int, ...] = ()
         self._buffer = b""
         more = b""
         if identity.directory:
             more = _pack_directory(identity) + _U64.pack(wanted) + _pack_address(identity.address, dialled)
+            more += _pack_moves(identity)
         self._hello = _message(
             HandshakeKind.HELLO,
             _HELLO.pack(
@@ -328,6 +342,7 @@ class Dialler:
                 self._directory,
                 self._takes_part,
                 encrypted=bool(self._binding),
+                moves=self._moves,
             )
             self._buffer = b""
         return answer
@@ -350,7 +365,8 @@ class Dialler:
             raise refusal(Reason.GARBAGE, f"a challenge of {len(body)} bytes")
         version, auth, incarnation, _ = _CHALLENGE.unpack_from(body)
         node, end = _unpack_id(body, _CHALLENGE.size)
-        directory, takes_part, _ = _unpack_directory(body, end)
+        directory, takes_part, end = _unpack_directory(body, end)
+        self._moves = _unpack_moves(body, end) if directory else ()
         self._check_node(node)
         if not own.version_min <= version <= own.version_max:
             raise refusal(
@@ -413,7 +429,7 @@ class Acceptor:
     `peers` maps the nodes that may connect to their expected data directories (0 for any). An unknown node, or one with
     another directory, may connect if it names this node's directory. It can only have learned that from a log that is
     newer than ours. `removed` maps the (node, directory) of former members to the index of the entry that removed them;
-    they are accepted only to be told so.
+    they are accepted only to be told so. `objection` returns why a member that has proven the secret is refused, or "".
     """
 
     def __init__(
@@ -422,6 +438,7 @@ class Acceptor:
         peers: Mapping[NodeId, int],
         removed: Mapping[tuple[NodeId, int], int] | None = None,
         *,
+        objection: Callable[[Established], str] = lambda _: "",
         random_bytes: Callable[[int], bytes] = secrets.token_bytes,
     ) -> None:
         self.established: Established | None = None
@@ -430,6 +447,7 @@ class Acceptor:
         self._identity = identity
         self._peers = peers
         self._removed = removed or {}
+        self._objection = objection
         self._random_bytes = random_bytes
         self._buffer = b""
         self._hello = b""
@@ -441,6 +459,7 @@ class Acceptor:
         self._takes_part = False
         self._wanted = 0
         self._addresses = ("", "")
+        self._moves: tuple[int, ...] = ()
         self._asks = False
         self._visit: Visit | None = None
         self._exit_cause = ""
@@ -478,7 +497,7 @@ class Acceptor:
                 self._version, own.auth, own.incarnation, self._random_bytes(_NONCE_BYTES)
             ) + _pack_id(own.node)
             if own.directory:
-                body += _pack_directory(own)
+                body += _pack_directory(own) + _pack_moves(own)
             self._challenge = _message(HandshakeKind.CHALLENGE, body)
             # Whatever follows HELLO now was sent before our nonce was known, and so cannot be a valid proof.
             return self._challenge
@@ -498,7 +517,7 @@ class Acceptor:
             if self._visit is not None:
                 raise refusal(Reason.SECRET, f"the cluster of {self._identity.node} did not invite this guest{relay}")
             raise refusal(Reason.SECRET, f"{self.claimed} and {self._identity.node} do not have the same secret{relay}")
-        self.established = Established(
+        who = Established(
             self.claimed,
             self._incarnation,
             self._version,
@@ -513,7 +532,11 @@ class Acceptor:
             encrypted=bool(self._binding),
             visit=self._visit,
             exit_cause=self._exit_cause,
+            moves=self._moves,
         )
+        if not (who.asks or who.removed_index) and (objection := self._objection(who)):
+            raise refusal(Reason.ADDRESS, objection)
+        self.established = who
         self._buffer = b""
         return _message(HandshakeKind.ACCEPT, _prove(key, _ACCEPTOR_LABEL, *transcript, proof))
 
@@ -557,7 +580,8 @@ class Acceptor:
             if len(body) < end + _U64.size:
                 raise refusal(Reason.GARBAGE, f"a hello of {len(body)} bytes")
             (wanted_directory,) = _U64.unpack_from(body, end)
-            self._addresses = _unpack_addresses(body, end + _U64.size)
+            self._addresses, end = _unpack_addresses(body, end + _U64.size)
+            self._moves = _unpack_moves(body, end)
         if cluster_id != own.cluster_id:
             self._foreign = refusal(
                 Reason.CLUSTER,
@@ -703,12 +727,12 @@ def _pack_address(*addresses: str) -> bytes:
     packed = b""
     for address in addresses:
         text = address.encode("ascii", "ignore")
-        text = text if len(text) <= _ADDRESS_BYTES_MAX else b""
+        text = text if len(text) <= ADDRESS_BYTES_MAX else b""
         packed += bytes([len(text)]) + text
     return packed
 
 
-def _unpack_addresses(body: bytes, offset: int) -> tuple[str, str]:
+def _unpack_addresses(body: bytes, offset: int) -> tuple[tuple[str, str], int]:
     found = []
     for _ in range(2):
         end = offset + 1 + body[offset] if offset < len(body) else 0
@@ -716,7 +740,21 @@ def _unpack_addresses(body: bytes, offset: int) -> tuple[str, str]:
             raise refusal(Reason.GARBAGE, "an address that ends outside its message")
         found.append(body[offset + 1 : end].decode("ascii", "replace"))
         offset = end
-    return found[0], found[1]
+    return (found[0], found[1]), offset
+
+
+def _pack_moves(identity: NodeIdentity) -> bytes:
+    moves = identity.moves
+    return _MOVES_TAG + struct.pack(f">B{len(moves)}Q", len(moves), *moves) if moves else b""
+
+
+def _unpack_moves(body: bytes, offset: int) -> tuple[int, ...]:
+    if not body.startswith(_MOVES_TAG, offset):
+        return ()
+    start = offset + len(_MOVES_TAG) + 1
+    if len(body) < start or len(body) < start + body[start - 1] * _U64.size:
+        raise refusal(Reason.GARBAGE, "moves that end outside their message")
+    return struct.unpack_from(f">{body[start - 1]}Q", body, start)
 
 
 def _unpack_id(body: bytes, offset: int) -> tuple[NodeId, int]:

@@ -116,6 +116,8 @@ class PeerLink:
     received_frames: int = 0
     bulk_bytes: int = 0
     """The bytes received on bulk and snapshot connections that are closed."""
+    rival_bytes: int = 0
+    """What the control connection had received when another process last dialled under the peer's id."""
 
     @property
     def connected(self) -> bool:

@@ -27,6 +27,7 @@ EXITED: Final = "exited"
 RETURNED: Final = "returned"
 TWINS: Final = "twins"
 OUTSIDER: Final = "outsider"
+MISPLACED: Final = "misplaced"
 
 
 class Sighting(Struct, frozen=True, array_like=True):
@@ -38,6 +39,7 @@ class Sighting(Struct, frozen=True, array_like=True):
     returned   the same, but it has run since                     the error
     twins      two processes take turns under its id                             their hosts
     outsider   it has the secret, and belongs to another cluster                 its host
+    misplaced  it runs elsewhere than the cluster knows           that address   its own address
     """
 
     node: str

@@ -8,6 +8,9 @@
 
 With a secret, connections are encrypted (`tls.py`).
 
+A member is the process that answers at its address. While that one does, no other process may connect under its id, so
+a clone cannot displace it.
+
 The transport refuses unauthenticated peers (`handshake.py`) and oversized frames, and limits the connections that are
 still in their handshake. Its buffers are bounded: when one is full, `send` returns False and sends nothing. Frames can
 be lost when a connection goes down, which Raft tolerates, but one channel never duplicates or reorders them. The
@@ -37,6 +40,7 @@ from smtpraft.cluster.network.handshake import (
     Established,
     HandshakeRefused,
     NodeIdentity,
+    Reason,
     too_old,
 )
 from smtpraft.cluster.network.link import PeerLink, PeerStats, Quiet, Receiver, bulk_bytes_of
@@ -126,6 +130,10 @@ class Transport(Switchboard):
         """Returns the ANSWER frame for a dialler that asks for this node's identity."""
         self.on_removed: Callable[[int], None] | None = None
         """Called with the entry's index when a member reports that this node was removed."""
+        self.objection: Callable[[Established, bool], str] = lambda who, dialled: ""
+        """Returns why an authenticated peer is refused because of its moves, or ""."""
+        self.on_address_refused: Callable[[Peer], None] = lambda peer: None
+        """Called when a peer refuses this node with `Reason.ADDRESS`."""
         self.is_idle: Callable[[], bool] = lambda: False
         """Returns True if the node is healthy and has nothing to replicate."""
         self._skipped_watch = False
@@ -218,6 +226,29 @@ class Transport(Switchboard):
                 connection.abort("its address has changed")
         for wake in link.wake.values():
             wake.set()
+
+    def reconnect(self, peer: Peer) -> None:
+        """Close all connections to and from the known `peer`, because one side has moved, and dial it as given."""
+        link = self.links[peer.id]
+        link.peer = peer
+        link.addresses.clear()
+        for connection in link.connections():
+            connection.abort("an address has changed")
+        self._redial(link)
+
+    def announce(self, address: str, moves: tuple[int, ...]) -> None:
+        """Show in future handshakes that this node has moved to `address`."""
+        self._identity = replace(self._identity, address=address, moves=moves)
+
+    def rival_of(self, who: Established) -> Connection | None:
+        """Return the live connection to the address of the member `who`, if another process answers on it."""
+        link = self.links.get(who.peer)
+        control = link.outgoing.get(Channel.CONTROL) if link is not None else None
+        if control is None or control.who is None or control.failure or not control.answers(self._loop.time()):
+            return None
+        return (
+            control if control.who.directory == who.directory and control.who.incarnation != who.incarnation else None
+        )
 
     def drop_peer(self, node: NodeId) -> None:
         """Remove `node` from the peers, and close all connections to and from it."""
@@ -364,7 +395,8 @@ class Transport(Switchboard):
             TimeoutError, OSError: there is no TCP connection.
         """
         dialled = format_address(link.peer.host, link.peer.port)
-        dialler = Dialler(self._identity, link.peer.id, channel, wanted=link.directory, dialled=dialled)
+        identity = self._identity
+        dialler = Dialler(identity, link.peer.id, channel, wanted=link.directory, dialled=dialled)
         stream = tls.dial(required=self._identity.requires_tls) if with_tls else None
         connection = self._make(dialler, channel, stream)
         try:
@@ -383,12 +415,16 @@ class Transport(Switchboard):
         except asyncio.CancelledError:
             connection.abort("closed here", tell=False)
             raise
+        if identity.moves != self._identity.moves:
+            connection.abort("an address has changed")  # the peer has not seen the move
         return connection
 
     def _dial_failed(
         self, link: PeerLink, channel: Channel, error: str, refusal: HandshakeRefused | None = None
     ) -> None:
         self.sightings.dial_failed(link.peer.id, refusal)
+        if refusal is not None and refusal.reason is Reason.ADDRESS:
+            self.on_address_refused(link.peer)
         link.failures += 1
         link.last_error = error
         if self._quiet.may_log((link.peer.id, error), self._loop.time()):
@@ -410,12 +446,28 @@ class Transport(Switchboard):
             dropped.abort("too many unproven connections")
             self._unproven.discard(dropped)
         wanted = {node: link.directory for node, link in self.links.items()}
-        connection = self._make(Acceptor(self._identity, wanted, self.removed), Channel.CONTROL)
+        acceptor = Acceptor(self._identity, wanted, self.removed, objection=lambda who: self._vet(who, connection.host))
+        connection: Connection = self._make(acceptor, Channel.CONTROL)
         if self._stopping:
             connection.abort("closed here")
         else:
             self._unproven.add(connection)
         return connection
+
+    def _vet(self, who: Established, host: str) -> str:
+        """Return why the member `who`, which has dialled from `host`, is refused; "" if it is not."""
+        if self._stopping:
+            return ""  # `established` closes the connection
+        if (objection := self.objection(who, False)) or (rival := self.rival_of(who)) is None:
+            return objection
+        assert rival.who is not None
+        # After a restart the earlier process is silent. It takes its turn only if it has answered since the last time.
+        link, now = self.links[who.peer], self._loop.time()
+        if link.rival_bytes != rival.received_bytes:
+            link.rival_bytes = rival.received_bytes
+            self.sightings.connected(who.peer, rival.who.incarnation, rival.host, now, dialled=False)
+        self.sightings.connected(who.peer, who.incarnation, host, now, dialled=False)
+        return f"another process answers as {who.peer} at {format_address(link.peer.host, link.peer.port)}"
 
     def _make(self, handshake: Dialler | Acceptor, channel: Channel, stream: tls.TlsStream | None = None) -> Connection:
         return Connection(
@@ -458,6 +510,9 @@ class Transport(Switchboard):
             else:
                 words = self.describe() if self.describe is not None else b""
             connection.dismiss(words, "query answered")
+            return False
+        if connection.dialled and (objection := self.objection(who, True)):
+            connection.abort(objection)
             return False
         link = self.links.get(who.peer) or self._link_for_unknown(connection, who)
         if self._stopping or link is None:
@@ -506,7 +561,11 @@ class Transport(Switchboard):
                     who.incarnation,
                 )
             older.abort("replaced by a newer connection")
-        # The peer is up, so redial now: skip the back-off, and do not wait for the kernel to resend a lost SYN.
+        self._redial(link)
+        return True
+
+    def _redial(self, link: PeerLink) -> None:
+        """Dial a peer that is up: skip the back-off, and do not wait for the kernel to resend a lost SYN."""
         for wake in link.wake.values():
             wake.set()
         now = self._loop.time()
@@ -514,7 +573,6 @@ class Transport(Switchboard):
             ends_at = attempt.when()
             if ends_at is not None and not attempt.expired() and now > ends_at - CONNECT_TIMEOUT_S + STALE_ATTEMPT_S:
                 attempt.reschedule(now)
-        return True
 
     def lost(self, connection: Connection) -> None:
         """Forget a connection that is down."""

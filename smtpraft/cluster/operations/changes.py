@@ -343,6 +343,11 @@ class MembershipChanges:
                 raise Declined(f"{peer.id} is a member with another data directory: smtpraft member replace {peer.id}")
             if known.address == member.address:
                 raise Declined(f"{peer.id} is a member already")
+            who = driver.transport.who(peer.id) if self._is_reachable(peer.id) else None
+            if who is not None and answer.process not in (0, who.incarnation):
+                raise Declined(f"{peer.id} is a member already, and runs at {known.address}: this is a copy of it")
+            if answer.incarnation in driver.membership.roster.moved:
+                raise Declined(f"{peer.id} is a member already: to change its address, use smtpraft member move")
         elif known is None and answer.takes_part:
             was = "was removed from this cluster" if (peer.id, answer.incarnation) in driver.transport.removed else ""
             raise Declined(

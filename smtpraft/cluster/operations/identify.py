@@ -64,6 +64,14 @@ class NodeAnswer(msgspec.Struct, frozen=True):
     release: str
     members: list[Row] = []
     voters: list[str] = []
+    process: int = 0
+    """The incarnation of its process. Releases below level 5 leave out this field and the following."""
+    moves: dict[int, int] = {}
+    """The id of the last move that it has stored, by data directory; see `moves.py`."""
+    refused: list[int] = []
+    """The ids of the moves that it has refused."""
+    connected: dict[int, int] = {}
+    """The process that answers at each member's address, by data directory."""
 
 
 def describe(driver: Driver) -> NodeAnswer:

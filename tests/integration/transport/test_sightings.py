@@ -94,6 +94,7 @@ def test_a_clone_is_noticed_and_restarts_are_not(run: Run, ports: Iterator[list[
             )
             await until(lambda: seen(first) == {(TWO, "twins", "")})
             assert [each.text for each in first.sightings.current(0)] == ["127.0.0.1 and 127.0.0.2"]
+            assert (first.stats(TWO).incarnation, second.stats(ONE).reconnects) == (5, 0), "it displaces nothing"
 
     run(test())
 

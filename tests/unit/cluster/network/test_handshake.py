@@ -13,6 +13,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from smtpraft.cluster.network.handshake import (
+    ADDRESS_BYTES_MAX,
+    MOVES_MAX,
     Acceptor,
     Channel,
     Dialler,
@@ -324,3 +326,25 @@ def test_the_bytes_of_version_1_stay_what_they_are() -> None:
     names = ("HELLO", "CHALLENGE", "PROOF", "ACCEPT")
     written = dict(line.split() for line in GOLDEN.read_text().splitlines() if line and not line.startswith("#"))
     assert written == {name: message.hex() for name, message in zip(names, messages(), strict=True)}
+
+
+def test_the_longest_chain_of_moves_fits_beside_the_longest_names() -> None:
+    chain, address = tuple(range(2**63, 2**63 + MOVES_MAX)), "a" * ADDRESS_BYTES_MAX
+    one, two = (
+        replace(each, node=NodeId(each.node.rjust(64, "n")), directory=7, address=address, moves=chain[cut:])
+        for cut, each in enumerate((ONE, TWO))
+    )
+    dialler, acceptor = Dialler(one, two.node, Channel.BULK, dialled=address), accept(two, one.node)
+    shake(dialler, acceptor)
+    assert dialler.established is not None
+    assert acceptor.established is not None
+    assert (acceptor.established.moves, dialler.established.moves) == (chain, chain[1:])
+
+
+def test_only_a_dialler_that_has_proven_the_secret_meets_an_objection() -> None:
+    def objecting() -> Acceptor:
+        return Acceptor(TWO, {ONE.node: 0}, objection=lambda who: f"{who.peer} is a copy")
+
+    assert refused(dial(replace(ONE, secret=b"another secret!!")), objecting()).reason is Reason.SECRET
+    refusal = refused(dial(), objecting())
+    assert (refusal.reason, refusal.text) == (Reason.ADDRESS, "node-1 is a copy")
