@@ -68,6 +68,8 @@ class Invitations:
         Raises:
             InvitationRefused: the message gives the reason.
         """
+        if problem := self._node.address_problem():
+            raise InvitationRefused(problem)
         valid = await self.valid()
         if len(valid) >= INVITATIONS_MAX:
             raise InvitationRefused(f"there are {len(valid)} invitations: `smtpraft member withdraw` ends one")
@@ -114,6 +116,8 @@ class Invitations:
             is_spent = old.directory and (old.node != node or directory not in (0, old.directory))
             if is_spent or old.machine not in (b"", machine):
                 raise InvitationRefused(f"the invitation was used already, by {old.node} at {old.host}: {_ANOTHER}")
+            if self._was_removed(name, old):
+                raise InvitationRefused(f"the invitation was used by {old.node}, which was then removed: {_ANOTHER}")
             if not old.directory:
                 self._check_name(old, node)
             new = msgspec.structs.replace(
@@ -136,9 +140,15 @@ class Invitations:
         if not found:
             raise InvitationRefused(
                 "the cluster was founded without an address for other nodes (cluster.listen, cluster.advertise): "
-                "`smtpraft backup` and `smtpraft restore` make one that has an address"
+                "`smtpraft member move` gives this node one"
             )
         return tuple(found[:ADDRESSES_MAX])
+
+    def _was_removed(self, name: str, invitation: Invitation) -> bool:
+        """True if the node of the invitation's machine was removed after that machine had used the invitation."""
+        removals, used_at = self._node.removals(invitation.node), self._records.revision(Space.INVITATIONS, name)
+        # A replacement begins with the removal of the old directory, which is not this machine's.
+        return invitation.directory in removals or (not invitation.replaces and used_at < max([0, *removals.values()]))
 
     def _check_replaceable(self, node: str) -> None:
         if node == self._node.id:

@@ -1,1 +1,1 @@
-"""Machines that come and go: `member invite`, `join`, and the DNS records of a member that was removed."""
+"""Machines that come, move and go: `member invite`, `join`, `member move`, and the DNS records of a removed member."""

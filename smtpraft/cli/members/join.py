@@ -2,12 +2,14 @@
 
     fetch the bundle  →  check  →  write  →  start the node  →  have it admitted  →  wait until it has caught up
 
-A second run repeats these steps. Once the node is admitted, it skips those that need the invitation.
+A second run repeats these steps. Once the node is admitted, it skips those that need the invitation, and does not
+restart the node.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import dataclasses
 import secrets
 import sys
@@ -39,6 +41,7 @@ from smtpraft.types import NodeId
 
 KEY_FILE: Final = "join.key"
 ADMISSION_S: Final = 30.0  # for an election, or for another machine that joins at the same time
+_ASK_S: Final = 75.0
 _PAUSE_S: Final = 0.5
 _PROGRESS_S: Final = 2.0
 
@@ -69,7 +72,10 @@ def join(arguments: Namespace) -> int:
         progress("Showing the invitation to the cluster")
         welcome = inviters.ask(JoinRequest(), Welcome)
         folder = _write_folder(machine, welcome, inviters.addresses, force=arguments.force)
-    with machine.running(folder) as client:
+    client = ApiClient([f"unix:{folder.socket}"], _ASK_S)
+    # A node that is admitted and runs has nothing new to read, and a restart could cost the majority.
+    is_left_running = welcome is None and _Newcomer(client, folder.node.id).runs()
+    with contextlib.nullcontext(client) if is_left_running else machine.running(folder) as client:
         if welcome is not None:
             _get_admitted(inviters, folder, welcome)
         newcomer = _Newcomer(client, folder.node.id)
@@ -171,6 +177,10 @@ class _Newcomer:
         self.problem = ""
         """Why the node cannot use the document."""
 
+    def runs(self) -> bool:
+        """True if the node answers."""
+        return bool(self._get("/v1/status"))
+
     def has_caught_up(self) -> bool:
         """True if the node votes, or waits for nothing but a third node."""
         self._members = {row["id"]: row for row in self._get("/v1/members").get("members", [])}
@@ -251,6 +261,8 @@ def _refuse_used_directory(folder: NodeFolder) -> None:
         state = "an unfinished `smtpraft init` or `restore`, which is another cluster's. To join instead,"
     elif standing is Standing.REMOVED:
         state = "a node that was removed from its cluster. To join again,"
+    elif standing is Standing.COPY:
+        state = "an outdated copy of a member. To join,"
     else:
         state = "a member, which needs no invitation. If it is damaged, or its cluster is gone for good,"
     advice = "stop that node, move the directory away, and run this command again"

@@ -13,7 +13,7 @@ def member(commands: Commands) -> None:
     """Declare `member` and its actions."""
     actions = commands.group(
         "member",
-        "list, invite, replace and remove the nodes of the cluster",
+        "list, invite, move, replace and remove the nodes of the cluster",
         "A voter counts towards the majority. A learner only receives copies, until it has caught up.",
     )
     actions.add(
@@ -68,6 +68,24 @@ def member(commands: Commands) -> None:
                 "address", metavar="HOST:PORT", nargs="?", type=named, help="the new address, if it has changed"
             )
         action.add_argument("--force", action="store_true", help="make a change that was refused as unsafe")
+    move = actions.add(
+        "move",
+        "cli.members.move:move",
+        "give this machine's node a new address",
+        slow_remote(75.0),
+        details="Run it as root, once the machine has the address. It rewrites the node's file, restarts the node, and "
+        "needs no majority. If several nodes move, name them all, and run the same command on each machine. If this "
+        "node is not named, it moves to the address in its configuration.",
+        examples=[
+            "smtpraft member move mx2=203.0.113.2,10.1.0.2 --old-machine-is-off",
+            "smtpraft member move mx1=10.1.0.1 mx2=10.1.0.2 mx3=10.1.0.3 \\\n    --old-machine-is-off",
+        ],
+    ).add_argument
+    move("members", metavar="NAME=PUBLIC[,PRIVATE]", nargs="*", help="a node's new addresses; or NAME=HOST:PORT")
+    move(
+        "--old-machine-is-off", action="store_true", help="no other copy of the node runs, and this data is the latest"
+    )
+    move("--nat", action="store_true", help="the public IPv4 address is that of a gateway, not of this machine")
     actions.add(
         "rebuild",
         "cli.member:rebuild",

@@ -1,0 +1,198 @@
+"""`smtpraft member move NAME=ADDRESS… --old-machine-is-off`: gives this machine's node its new addresses.
+
+    check  →  rewrite the node's file  →  restart the node  →  the node moves  →  say what is left
+
+Each step can be repeated. The same command line serves all machines of a cluster that moves: each takes its own
+addresses from it, and looks for the other members at theirs. `cluster/operations/moves.py` says why a move is safe.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import ipaddress
+import os
+import re
+from argparse import Namespace
+from collections.abc import Collection, Iterator, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
+
+from smtpraft.cli.provision import install
+from smtpraft.cli.provision.machine import NewMachine, NodeFolder, answer, progress
+from smtpraft.cli.provision.moving import as_config, moved, on_loopback
+from smtpraft.cli.provision.options import parse_node
+from smtpraft.cli.provision.plan import PlannedNode
+from smtpraft.cli.provision.records import print_records
+from smtpraft.cli.secrets.requests import on_socket, result_of
+from smtpraft.cli.settings.files import rewrite, writing
+from smtpraft.cli.settings.remote import read
+from smtpraft.client.api import ApiClient, Json
+from smtpraft.client.exits import CommandError, Exit
+from smtpraft.client.local_node import ETC, config_files
+from smtpraft.client.output import escape_lines, print_json
+from smtpraft.cluster.base.addresses import Peer, parse_peer
+from smtpraft.config import SETTINGS, Config, ConfigError, parse_listener
+from smtpraft.delivery.internet.reserved import ip_address_in, is_reserved
+from smtpraft.node.settings.loading import load_or_fail, with_document
+from smtpraft.runtime.addresses import format_address, host_of, parse_address
+from smtpraft.service import editing
+
+_ADDRESS_SETTINGS: Final = (
+    *("cluster.listen", "cluster.advertise", "admin.listen", "smtp.listen", "smtp.proxy_listeners", "acme.listen"),
+    *("delivery.source_address", "delivery.inet"),
+)
+_NETWORK: Final = re.compile(r"(?<![\w.])(?:\d{1,3}(?:\.\d{1,3}){3}|[0-9a-f]{0,4}(?::[0-9a-f]{0,4}){2,7})(?:/\d{1,3})?")
+_LINES_SHOWN: Final = 10
+_NOT_HERE: Final = "give it that address first. If a gateway (NAT) has the public address, add --nat"
+
+
+def move(client: ApiClient, arguments: Namespace) -> int:
+    """Move this machine's node, and say what is left to do."""
+    entries = _parse_entries(arguments.members, is_behind_nat=arguments.nat)
+    if not arguments.old_machine_is_off:
+        raise CommandError(
+            Exit.USAGE,
+            "two copies of one node can lose mail. Make sure that this machine has the node's latest data, and that no "
+            "other copy runs or can start. Then add --old-machine-is-off",
+        )
+    file, before = _own_file(arguments.config)
+    own = entries.pop(before.node.id, None) if before else None
+    with contextlib.ExitStack() as stack:
+        folder, peers = None, [str(own)] if isinstance(own, Peer) else []
+        if file and before and isinstance(own, PlannedNode):
+            machine = _machine_of(file)
+            folder = _rewritten(file, before, own)
+            client = stack.enter_context(machine.running(folder))
+            peers = [f"{own.id}={folder.config.cluster.advertise or folder.config.cluster.listen}"]
+        client = on_socket(client)
+        old = {row["id"]: row["address"] for row in answer(client, "/v1/members?linearizable=0")["members"]}
+        peers += [_as_peer(entry, old) for entry in entries.values()]
+        progress("Making sure that the old address does not answer, and telling the members")
+        body: Json = {"old_machine_is_off": True, "peers": list(peers)}
+        result = result_of(client.request_once("POST", "/v1/members/move", body))
+        if arguments.write_out == "json":
+            print_json(result)
+            return Exit.OK
+        document = read(client, "/v1/config?linearizable=0", warns=False)["text"] or ""
+    print(escape_lines(_summary(result, old, entries)), end="\n\n")
+    new = {result["address"], *(peer.partition("=")[2] for peer in peers)}
+    gone = {host_of(old[node]) for node in (result["node"], *entries) if node in old}
+    kept = set(map(host_of, new))
+    if folder and before:
+        machine.print_result(folder)
+        with contextlib.suppress(ConfigError):  # `status` reports a document that the node cannot use
+            print_records(with_document(folder.config, document) if document else folder.config, folder.node)
+        gone, kept = gone | _hosts(before), kept | _hosts(folder.config)
+        document = document or folder.text
+    print(escape_lines("\n".join(_left_to_do(result["address"], document, gone - kept, kept))))
+    return Exit.OK
+
+
+def _parse_entries(texts: Sequence[str], *, is_behind_nat: bool) -> dict[str, PlannedNode | Peer]:
+    """Parse each `NAME=PUBLIC[,PRIVATE]` or `NAME=HOST:PORT`."""
+    entries: dict[str, PlannedNode | Peer] = {}
+    parse = partial(parse_node, domain="example.org", is_behind_nat=is_behind_nat)
+    for text in texts:
+        name, _, rest = (part.strip() for part in text.partition("="))
+        try:
+            has_port = re.fullmatch(r"(\[[^\]]*\]|[^:,]*):\d+", rest)
+            entry = parse_peer(text) if has_port else dataclasses.replace(parse(f"mx={rest}"), id=name)
+        except (ValueError, ConfigError):
+            form = "write NAME=ADDRESS, NAME=PUBLIC,PRIVATE or NAME=HOST:PORT, as in mx1=203.0.113.1,10.0.0.1"
+            raise CommandError(Exit.USAGE, f"{text!r} is not a node with its addresses: {form}") from None
+        if entries.setdefault(entry.id, entry) != entry:
+            raise CommandError(Exit.USAGE, f"{entry.id} is named twice")
+    return entries
+
+
+def _own_file(config: str | None) -> tuple[Path | None, Config | None]:
+    """Return the file of this machine's node and its settings, or None twice if variables configure the node."""
+    files = config_files(config, os.environ)
+    if len(files) > 1:
+        raise CommandError(Exit.USAGE, "this machine has several nodes: name the file of one with --config")
+    return (Path(os.path.abspath(files[0])), load_or_fail(files[0], as_unit=True).config) if files else (None, None)
+
+
+def _machine_of(file: Path) -> NewMachine:
+    installs = file.parent == ETC and install.has_systemd()
+    return NewMachine(Namespace(no_install=not installs, folder=str(file.parent), set=None))
+
+
+def _rewritten(file: Path, before: Config, node: PlannedNode) -> NodeFolder:
+    """Write the addresses of `node` into its file, and change nothing else."""
+    node = dataclasses.replace(node, hostname=before.smtp.hostname)
+    old: dict[str, Any] = {name: editing.plain(SETTINGS[name].value_in(before)) for name in _ADDRESS_SETTINGS}
+    if all(map(is_reserved, node.public)) and (public := [each for each in _hosts(before) if not is_reserved(each)]):
+        advice = f"name that too, or the new one: {node.id}=PUBLIC,PRIVATE"
+        raise CommandError(Exit.USAGE, f"{node.id} has the public address {min(public)}: {advice}")
+    new = on_loopback(moved(old, node), node)
+    text = editing.normalized(file.read_text("utf-8"))
+    for name in _ADDRESS_SETTINGS:
+        if not new.get(name):
+            text = editing.unset(text, name) if old[name] else text
+        elif new[name] != old[name]:
+            text = editing.set_value(text, name, new[name])
+    if problems := [*install.address_problems(as_config({"node.id": node.id, **new}), _NOT_HERE)]:
+        raise CommandError(Exit.CONFIG, *problems, "nothing was changed")
+    with writing():
+        if copy := rewrite(file, text):
+            progress(f"Wrote the new addresses into {file}; the old file is {copy}")
+    return NodeFolder(node, file, text, load_or_fail(str(file), as_unit=True).config, {}, is_kept=True)
+
+
+def _as_peer(entry: PlannedNode | Peer, addresses: dict[str, str]) -> str:
+    """Return ID=HOST:PORT of another member. Its port stays."""
+    if isinstance(entry, Peer):
+        return str(entry)
+    if entry.id not in addresses:
+        raise CommandError(Exit.NO_SUCH, f"{entry.id!r} is not a member; the members are {', '.join(addresses)}")
+    return f"{entry.id}={format_address(entry.private or entry.public[0], parse_address(addresses[entry.id]).port)}"
+
+
+def _hosts(config: Config) -> set[str]:
+    """Return the IP addresses of its machine that a node's settings name."""
+    listeners = (*config.smtp.listen, config.admin.listen, config.cluster.listen, config.cluster.advertise)
+    hosts = {*config.delivery.source_address, *(parse_listener(text).address.host for text in listeners if text)}
+    return {host for host in hosts if (address := ip_address_in(host)) is not None and not address.is_unspecified}
+
+
+def _summary(result: dict[str, Any], old: dict[str, str], named: Collection[str]) -> str:
+    lines = [f"{result['node']} is now at {result['address']}."]
+    if result["accepted"]:
+        lines.append(f"It is connected to {', '.join(result['accepted'])}.")
+    lines += (
+        f"{node} learns of it once this command has run on its machine too."
+        if node in named
+        else f"{node} does not answer at {old[node]}, and learns of it when it does. If it has a new address too, "
+        f"run this command again, and add {node}=ADDRESS."
+        for node in result["missing"]
+    )
+    return "\n".join(lines)
+
+
+def _left_to_do(address: str, settings: str, gone: Collection[str], kept: Collection[str]) -> Iterator[str]:
+    yield "Left to do:"
+    yield f"- In the firewalls, open {address} to the other nodes, and let this machine reach mail stores and relays."
+    if addresses := ", ".join(sorted(host for host in gone if ip_address_in(host) is not None)):
+        yield f"- Take {addresses} out of DNS (A, SPF, PTR), firewalls, load balancers and Prometheus."
+    if lines := [line.strip() for line in settings.splitlines() if _names_only(line, gone, kept)]:
+        yield "- These settings name an old address. Correct them, with `smtpraft config edit` if all nodes share them:"
+        yield from (f"      {line[:200]}" for line in lines[:_LINES_SHOWN])
+    yield "- Run `smtpraft check setup`."
+
+
+def _names_only(line: str, gone: Collection[str], kept: Collection[str]) -> bool:
+    """True if `line` has an address or a network that covers one of the hosts `gone`, and none of those `kept`."""
+
+    def covers(text: str, hosts: Collection[str]) -> bool:
+        try:
+            network = ipaddress.ip_network(text, strict=False)
+        except ValueError:
+            return False
+        return any(address is not None and address in network for address in map(ip_address_in, hosts))
+
+    return any(
+        covers(text, gone) and not covers(text, kept) for text in _NETWORK.findall(line.partition("#")[0].lower())
+    )
