@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from smtpraft.cluster.network.sightings import EXITED, OUTSIDER, REFUSED, RETURNED, TWINS, Sighting
+from smtpraft.cluster.network.sightings import EXITED, MISPLACED, OUTSIDER, REFUSED, RETURNED, TWINS, Sighting
 
 Seen = Mapping[str, Sequence[Sighting]]
 """The sightings of the members that answered, by member."""
@@ -117,6 +117,11 @@ REFUSALS: Final = {
         "it runs, and does not know this member",
         "Correct `cluster.peers` on {node}. If it is new to the cluster, start it with `smtpraft join`.",
     ),
+    "ADDRESS": Explanation(
+        "it does not take this node for the only copy of that member",
+        "After `smtpraft member move`, wait a few seconds. If this stays, another machine runs as this node: stop the "
+        "copy, and keep its data directory.",
+    ),
     "WRONG_NODE": _WRONG_ADDRESS,
     "SELF": _WRONG_ADDRESS,
     "GARBAGE": Explanation(
@@ -129,6 +134,11 @@ _TWINS: Final = Explanation(
     "two processes use its name and copies of one data directory",
     "Stop the copy at once, and keep it from starting: a node that votes twice can lose mail. Keep its data directory. "
     "To add that machine as a node, move the directory aside, and run `smtpraft member invite`.",
+)
+_MISPLACED: Final = Explanation(
+    "",
+    "If {node} has moved, and no other copy of it runs, run `smtpraft member move --old-machine-is-off` on its "
+    "machine. Otherwise correct its `cluster.listen` or `cluster.advertise`.",
 )
 
 
@@ -144,6 +154,8 @@ def explain(node: str, seen: Seen) -> Explanation | None:
     if refusal := by_kind.get(REFUSED):
         known = REFUSALS[refusal.cause]
         return _about(node, known, f"{node} cannot be connected: {known.cause} ({refusal.text}).")
+    if MISPLACED in by_kind:
+        return misplaced(seen)[node]
     return explain_exit(node, by_kind[EXITED].cause) if EXITED in by_kind else None
 
 
@@ -166,6 +178,17 @@ def twins(seen: Seen) -> dict[str, Explanation]:
         each.node: _about(each.node, _TWINS, f"They connect from {each.text}: {_TWINS.cause}.")
         for each in _all(seen)
         if each.kind == TWINS
+    }
+
+
+def misplaced(seen: Seen) -> dict[str, Explanation]:
+    """Return the members that run at another address than the cluster knows."""
+    return {
+        each.node: _about(
+            each.node, _MISPLACED, f"{each.node} runs at {each.text}; the cluster knows it at {each.cause}."
+        )
+        for each in _all(seen)
+        if each.kind == MISPLACED
     }
 
 

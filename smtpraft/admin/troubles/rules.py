@@ -206,7 +206,7 @@ def _is_stalled(facts: ClusterFacts, node: str) -> bool:
 def _majority(facts: ClusterFacts) -> Iterator[TroubleView]:
     if facts.has_quorum or (facts.leader_id and _is_stalled(facts, facts.node_id)):
         return
-    if _awaits_snapshot(facts, facts.node_id):
+    if _awaits_snapshot(facts, facts.node_id) or facts.node_id in absence.misplaced(facts.seen):
         return
     node, voters = facts.node_id, len(facts.voters)
     missing = [voter for voter in facts.voters if voter in facts.missing]
@@ -722,6 +722,10 @@ def _sightings(facts: ClusterFacts) -> Iterator[TroubleView]:
         yield TroubleView(
             "restored", _CRITICAL, "Another cluster runs with the same secret", [found.cause], found.remedy
         )
+    if found := absence.misplaced(facts.seen).get(facts.node_id):
+        kind, level = ("node", _WARNING) if facts.has_quorum else ("majority", _CRITICAL)
+        title = f"{facts.node_id} has an address that the cluster does not know"
+        yield TroubleView(kind, level, title, [found.cause], found.remedy)
     for node, found in absence.twins(facts.seen).items():
         yield TroubleView("node", _CRITICAL, f"{node} runs twice", [found.cause], found.remedy)
     for node, found in absence.returned(facts.seen).items():

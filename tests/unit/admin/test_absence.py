@@ -57,6 +57,15 @@ def test_the_headline_says_why_a_member_has_stopped() -> None:
     assert view.headline == "Mail is accepted, but c is missing: its database is damaged"
 
 
+@pytest.mark.parametrize(("judge_id", "missing"), [("c", ["a", "b"]), ("b", ["c"])])
+def test_a_changed_address_takes_the_place_of_the_advice_to_start(judge_id: str, missing: list[str]) -> None:
+    sighting = Sighting("c", "misplaced", "10.0.0.3:5001", "10.1.0.3:5001")
+    (trouble,) = judged(sighting, node_id=judge_id, missing=missing, has_quorum=len(missing) == 1).troubles
+    assert trouble.details == ["c runs at 10.1.0.3:5001; the cluster knows it at 10.0.0.3:5001."]
+    assert "smtpraft member move" in trouble.remedy
+    assert "systemctl" not in trouble.remedy
+
+
 def test_a_handshake_that_timed_out_explains_nothing() -> None:
     (trouble,) = judged(Sighting("c", "refused", Reason.UNSPECIFIED.name)).troubles
     assert trouble.remedy.startswith("Start it")

@@ -89,6 +89,7 @@ def test_the_table_has_exactly_the_alerts_that_are_shipped() -> None:
 def test_the_table_quotes_the_title_of_every_kind_of_trouble() -> None:
     """A quotation is the start of a title, with an ellipsis for the words that vary."""
     leaderless = [replace(EVERYTHING_WRONG, has_quorum=False, voters=voters) for voters in ([], ["mx1"], ["mx2"])]
+    leaderless += [replace(EVERYTHING_WRONG, node_id="mx1", seen={"mx1": [Sighting("mx1", "misplaced")]})]
     found = [each for view in map(judge, [EVERYTHING_WRONG, *leaderless]) for each in (*view.troubles, *view.notices)]
     assert {each.kind for each in found} == set(KINDS), "add the cause of the new kind to EVERYTHING_WRONG"
     quoted = [re.escape(words).replace("…", ".+") for words in re.findall(r'"(.+?)"', signs())]
