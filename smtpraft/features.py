@@ -66,3 +66,5 @@ class Feature:
     """A rule in the document may have `discard`, `spf` and `tls`."""
     BACKUP_RUNS: Final = 5
     """The cluster stores how each node's last backup has ended."""
+    ADMIN_TOKEN: Final = 5
+    """The cluster may store the admin token's hash. An older node would go on accepting the token of its file."""

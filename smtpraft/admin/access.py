@@ -16,11 +16,12 @@ changes something must always be JSON (against cross-site forms).
 
 from __future__ import annotations
 
+import hashlib
 import hmac
 import ipaddress
 import socket
 import ssl
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 from aiohttp import web
@@ -62,7 +63,15 @@ def server_context(settings: AdminSettings) -> ssl.SSLContext | None:
 class Access:
     """Checks the credentials of requests."""
 
-    def __init__(self, settings: AdminSettings, token: bytes, read_token: bytes) -> None:
+    def __init__(
+        self,
+        settings: AdminSettings,
+        token: bytes,
+        read_token: bytes,
+        stored_hash: Callable[[], bytes | None] = lambda: None,
+    ) -> None:
+        """`stored_hash` returns the SHA-256 of a token that the cluster uses in place of `token`, if there is one."""
+        self._stored_hash = stored_hash
         self._token = token
         self._read_token = read_token
         self._certificates = bool(settings.tls_client_ca_file)
@@ -102,9 +111,11 @@ class Access:
     def _check_role(self, request: web.Request, need: AccessRole) -> None:
         role = max(self._by_token(request), self._by_certificate(request))
         if role is AccessRole.NOBODY:
+            where = "admin.token_file, admin.tls_client_ca_file"
+            where = "the token that `smtpraft secret new-token` made last" if self._stored_hash() else f"see {where}"
             raise ApiError(
                 401,
-                "a bearer token or a client certificate is needed: see admin.token_file, admin.tls_client_ca_file",
+                f"a bearer token or a client certificate is needed: {where}",
                 headers={"WWW-Authenticate": 'Bearer realm="smtpraft"'},  # RFC 9110 §15.5.2, RFC 6750 §3
             )
         if role < need:
@@ -115,7 +126,8 @@ class Access:
         given = text.strip().encode("utf-8", "surrogateescape")
         if scheme.lower() != "bearer" or not given:
             return AccessRole.NOBODY
-        if self._token and hmac.compare_digest(given, self._token):
+        wanted = self._stored_hash() or hashlib.sha256(self._token).digest()
+        if self._token and hmac.compare_digest(hashlib.sha256(given).digest(), wanted):
             return AccessRole.OPERATE
         if self._read_token and hmac.compare_digest(given, self._read_token):
             return AccessRole.READ

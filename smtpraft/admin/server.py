@@ -90,6 +90,7 @@ class Admin:
         search: MailSearch | None = None,
         serves: Callable[[str], bool] = lambda domain: False,
         token: bytes = b"",
+        token_hash: Callable[[], bytes | None] = lambda: None,
         data_dir: str = "",
         room: SnapshotRoom | None = None,
         log_level: LogLevel | None = None,
@@ -102,7 +103,7 @@ class Admin:
         self._wait_settings = wait_settings
         address = parse_address(settings.listen)
         read_token = read_token_file(settings.read_token_file, "read_token_file") if settings.read_token_file else b""
-        self._access = Access(settings, token, read_token)
+        self._access = Access(settings, token, read_token, token_hash)
         if self._access.open_to_this_machine and not address.is_loopback:
             raise ConfigError(
                 f"admin.listen = {settings.listen!r} is reachable from other machines; set admin.token_file"

@@ -82,6 +82,7 @@ from smtpraft.node.workers.outgoing.service import OutgoingService
 from smtpraft.node.workers.pool import NodeParts, SmtpWorkers
 from smtpraft.runtime.sandbox import ForkServer, ProcessSandbox
 from smtpraft.runtime.tasks import Tasks, supervise
+from smtpraft.service.admin_token import admin_token_hash
 from smtpraft.service.bundle import Bundle, read_bundle
 from smtpraft.service.document import DocumentRefused, NotAdopted
 from smtpraft.service.invitations import Invitations
@@ -337,6 +338,7 @@ class Daemon:
                 wait_settings=self.mail.follower.wait_current,
                 wait_applied=self.node.wait_applied,
                 token=self._token,
+                token_hash=partial(admin_token_hash, self.mail.records),
                 data_dir=str(self._data_dir),
                 room=self._snapshot_room(),
                 log_level=LogLevel(logs.level_now, logs.set_level),

@@ -1,4 +1,4 @@
-"""The routes of the cluster's passwords and of its sealing keys. Only the Unix socket takes them."""
+"""The routes of the cluster's passwords, sealing keys and admin token. Only the Unix socket takes them."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from smtpraft.admin.routes import ALL_NODES_S, AccessRole, Handlers, get, post
 from smtpraft.admin.service.document import CHANGE_S, document_errors
 from smtpraft.admin.views import doc
 from smtpraft.cluster.network.secret import SECRET_BYTES_MAX, SECRET_BYTES_MIN
+from smtpraft.service.admin_token import new_admin_token
 from smtpraft.service.document import Document, NotAdopted
 from smtpraft.service.keys import DkimKeys, KeyState
 from smtpraft.service.secrets import Secrets, used_by
@@ -66,6 +67,12 @@ class RekeyView(Struct):
 
     changed: bool
     uses_new_secret: Annotated[bool, doc("True if this node runs with the new secret.")]
+
+
+class AdminTokenView(Struct):
+    """The new admin token. It cannot be read again."""
+
+    token: str
 
 
 class ExportedKeyView(Struct):
@@ -149,6 +156,13 @@ class SecretHandlers(Handlers):
         if changed := await self.vault.drop_old_secret():
             log.info("only the new cluster secret opens the stored secrets")
         return RekeyView(changed, uses_new_secret=True)
+
+    @post("/v1/secrets/admin-token", AccessRole.MACHINE, errors=(409,), timeout_s=ALL_NODES_S)
+    async def change_admin_token(self) -> AdminTokenView:
+        """Make a new admin token for all nodes. It takes the place of the token in their admin.token_file."""
+        token = await new_admin_token(self.records)
+        log.info("admin token changed")
+        return AdminTokenView(token)
 
     async def _check_adopted(self) -> None:
         await self.records.catch_up()

@@ -78,7 +78,7 @@ def secret(commands: Commands) -> None:
     """Declare `secret` and its actions."""
     actions = commands.group(
         "secret",
-        "store relays' passwords; change the cluster's secret",
+        "store relays' passwords; change the cluster's secret or the admin token",
         "Run these on a node, as root: the admin token does not allow them.",
     )
     add = actions.add(
@@ -105,6 +105,14 @@ def secret(commands: Commands) -> None:
         _ALL_NODES,
         examples=["smtpraft secret delete relay"],
     ).add_argument("name", metavar="NAME", type=named, help="as `secret list` shows it")
+    actions.add(
+        "new-token",
+        "cli.secrets.secret:new_token",
+        "change the admin token of all nodes, and print it",
+        _ALL_NODES,
+        details="The old token stops working at once, also the one in admin.token_file. No node is restarted.",
+        examples=["smtpraft secret new-token"],
+    )
     add = actions.add(
         "rekey",
         "cli.secrets.secret:rekey",

@@ -1,4 +1,4 @@
-"""`smtpraft secret`: the passwords of relays, and a change of the cluster's secret. No value is taken from argv."""
+"""`smtpraft secret`: relays' passwords, the cluster's secret and the admin token. No value is taken from argv."""
 
 from __future__ import annotations
 
@@ -71,6 +71,22 @@ def rekey(client: ApiClient, arguments: Namespace) -> int:
         "3. Run `smtpraft secret rekey --finish`."
     )
     return say(arguments, result, f"Both secrets open the keys and passwords now.\n{steps}")
+
+
+def new_token(client: ApiClient, arguments: Namespace) -> int:
+    """Change the admin token of all nodes. Only the token goes to stdout."""
+    client = on_socket(client)
+    result = result_of(client.request_once("POST", "/v1/secrets/admin-token", {}))
+    say(arguments, result, result["token"])
+    print(
+        "smtpraft: this is the admin token of all nodes now. Keep it: it is not shown again. The token in each node's "
+        "admin.token_file no longer works; replace it where scripts read that file.",
+        file=sys.stderr,
+    )
+    peers = result_of(client.request("GET", "/v1/status"))["peers"]
+    if away := printable(", ".join(node for node, peer in peers.items() if not peer["reachable"])):
+        print(f"smtpraft: the old token works on {away} until that is back in the cluster", file=sys.stderr)
+    return Exit.OK
 
 
 def _cluster_secret(path: str) -> tuple[bytes, bool]:
