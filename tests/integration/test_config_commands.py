@@ -14,6 +14,7 @@ import pytest
 
 from smtpraft.cli.provision.keys import new_dkim_key, write_private
 from smtpraft.demo.nodes import DemoNode
+from smtpraft.service import editing
 from tests.rig.cluster.accounts import FRIEND, offer
 from tests.rig.cluster.commands import typed, words_of
 from tests.rig.cluster.nodes import PATIENT, Stage
@@ -143,6 +144,9 @@ async def change_settings(one: Shell, two: Shell, folder: Path) -> None:
     assert "sets nothing" in await one(f"config apply {file}", 78)
     file.write_text("[smtp]\nworkers = 2\n")
     assert f"{file}:2: smtp.workers is each node's own" in await one(f"config apply {file}", 78)
+    file.write_text(editing.unset(text, "smtp.local_domains"))
+    assert "lacks the domain " in await one(f"config apply {file}", 78)
+    assert "-local_domains" in await one(f"config apply {file} --force --dry-run")
 
 
 async def edit(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -119,7 +119,7 @@ def _changing(actions: Commands) -> None:
         "replace the document with a file",
         *(remote, _dry_run, _force, _message),
         details="It prints the difference, or `unchanged`. A setting that the file lacks gets its default. "
-        "`smtpraft config show` with --document prints a file to begin with.",
+        "To drop a domain, add --force. `smtpraft config show` with --document prints a file to begin with.",
         examples=["smtpraft config apply service.toml --dry-run"],
     ).add_argument("file", metavar="FILE", type=named, help="the service's settings in TOML; - is stdin")
 

@@ -16,6 +16,7 @@ from smtpraft.client.exits import CommandError, Exit
 from smtpraft.client.local_node import config_files
 from smtpraft.client.output import print_json, print_rows
 from smtpraft.config import SETTINGS
+from smtpraft.mail.mailbox import canonical_domain
 from smtpraft.service import editing
 
 _MAY_HOLD_KEYS: Final = ("smtp.blocklists", "smtp.handlers")  # the read-only token sees summaries, in events
@@ -55,8 +56,19 @@ def apply(client: ApiClient, arguments: Namespace) -> int:
     """Make the text of a file the document."""
     path = "/dev/stdin" if arguments.file == "-" else arguments.file
     text = read_text(path, force=arguments.force)
+    document = remote.active_document(client)
     with remote.lines_of(path):
-        return _submit(client, arguments, remote.active_document(client), text, "", shows_diff=True)
+        if arguments.force or not (dropped := _dropped_domains(document["text"], text)):
+            return _submit(client, arguments, document, text, "", shows_diff=True)
+        remote.change(client, "/v1/config", text=text, dry_run=True)  # a mistake in the file may be the cause
+    if arguments.write_out != "json":
+        remote.print_diff(document["text"], text, f"revision {document['revision']}", "new")
+    more = f" and {len(dropped) - 1} more" if len(dropped) > 1 else ""
+    raise CommandError(
+        Exit.CONFIG,
+        f"{path} lacks the domain {dropped[0]}{more}, whose mail would then be refused; nothing was changed",
+        "if the file is outdated, `smtpraft config show --document` prints the present one; --force drops the domain",
+    )
 
 
 def history(client: ApiClient, arguments: Namespace) -> int:
@@ -107,6 +119,17 @@ def read_text(path: str, *, force: bool) -> str:
     if problems:
         raise CommandError(Exit.CONFIG, *problems, "nothing was changed")
     return editing.normalized(text)
+
+
+def _dropped_domains(before: str, after: str) -> list[str]:
+    """Return the local domains that only the document `before` has. The node reports an invalid list."""
+    try:
+        old, new = (editing.written(text, "smtp.local_domains") or [] for text in (before, after))
+    except ValueError:
+        return []
+    if not all(isinstance(names, list) and all(isinstance(name, str) for name in names) for names in (old, new)):
+        return []
+    return sorted({*map(canonical_domain, old)} - {*map(canonical_domain, new)})
 
 
 def _edit(client: ApiClient, arguments: Namespace, words: Sequence[str], edit: Callable[[str, str], str]) -> int:
