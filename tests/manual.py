@@ -41,6 +41,7 @@ _NEW_USER: Final = "ops/test_installation.py::test_a_new_user_types_the_first_pa
 _RUNBOOK: Final = "ops/test_runbooks.py::test_a_runbook_does_what_it_says_from_its_first_line"
 _PACKAGE: Final = "ops/test_one_machine.py::test_uninstalling_keeps_the_data_until_it_is_deleted"
 _DOMAIN: Final = "ops/test_domain.py::test_check_setup_finds_nothing"
+_MOVE: Final = "ops/test_addresses.py::test_a_clone_is_refused_and_one_node_and_then_all_move"
 _STORE: Final = "ops/test_mail_store.py::test_gtube_and_unknown_recipients_are_refused"
 _RELAY: Final = "ops/test_one_machine.py::test_a_relay_is_set_up_as_its_page_says"
 _PROVIDER: Final = "ops/test_one_machine.py::test_the_route_and_the_password_of_a_provider_reach_the_other_nodes"
@@ -65,7 +66,8 @@ TYPED_BY: Final[dict[str, dict[str | None, str]]] = {
         "Root's mail": "ops/test_one_machine.py::test_mail_for_root_reaches_its_alias",
     },
     "containers.md": dict.fromkeys(("Begin a cluster", "Add a node", "Replace a node", "Restore a snapshot"), _RUNBOOK),
-    "operations.md": {
+    "operations.md": {"Change addresses": _MOVE}
+    | {
         **dict.fromkeys(("", *RUNBOOKS), _RUNBOOK),
         "Upgrade Debian": "ops/test_debian_upgrade.py::test_a_cluster_moves_to_this_release_and_debian_13_under_load",
     },

@@ -100,6 +100,11 @@ class Machine:
         own = [*(f"addr add {address} dev wire" for address in addresses), "link set wire up"]
         _ip(own, "nsenter", "-t", str(self._hardware), "-n", "--")
 
+    def renumber(self, address: str) -> None:
+        """Replace its addresses, while it runs. It reaches all other subnets on the same wire."""
+        lines = ["addr flush dev wire", f"addr add {address} dev wire", "route add default dev wire"]
+        _ip(lines, "nsenter", "-t", str(self._hardware), "-n", "--")
+
     def write(self, path: str, text: str) -> None:
         """Create or replace a file in it."""
         self.run("install", "-D", "-m", "644", "/dev/stdin", path, given=text)

@@ -87,7 +87,7 @@ class Rack:
 @contextmanager
 def rack(directory: Path, image: Machine) -> Iterator[Rack]:
     """Enter the network. In the end, print the nodes' last lines for a failure's report, and destroy the machines."""
-    wire = [ADD_BRIDGE, f"addr add {SERVICES}/24 dev wire", "link set wire up"]
+    wire = [ADD_BRIDGE, f"addr add {SERVICES}/24 dev wire", "link set wire up", "route add 10.0.0.0/16 dev wire"]
     with own_network([], wire), ExitStack() as stack:
         relay = Controller(_Deferring(), SERVICES, 2525, server_hostname="relay.example.net", ready_timeout=LIMIT_S)
         relay.start()
