@@ -53,7 +53,11 @@ async def test_a_single_node_says_that_its_address_has_changed_and_is_joined_at_
     assert "is not a member" in await machines.at(1, f"member move mx7=127.0.0.7 {OFF}", Exit.NO_SUCH)
     assert "restart the node" in await machines.at(1, f"member move mx1=127.0.0.7:5001 {OFF}", Exit.FAILED)
     assert f"mx1 is now at {machines.host(1)}:5001" in await machines.at(1, f"member move {OFF}")
-    assert "member move" not in await said(machines, 1)
+
+    async def is_content() -> bool:
+        return "member move" not in await said(machines, 1)
+
+    await until(is_content)
     assert "has joined" in await machines.join(2, await machines.invite(1), "--force")
 
 

@@ -75,7 +75,9 @@ def move(client: ApiClient, arguments: Namespace) -> int:
         if arguments.write_out == "json":
             print_json(result)
             return Exit.OK
-        document = read(client, "/v1/config?linearizable=0", warns=False)["text"] or ""
+        document = ""
+        with contextlib.suppress(CommandError):  # the move is made, whatever happens here
+            document = read(client, warns=False)["text"] or ""
     print(escape_lines(_summary(result, old, entries)), end="\n\n")
     new = {result["address"], *(peer.partition("=")[2] for peer in peers)}
     gone = {host_of(old[node]) for node in (result["node"], *entries) if node in old}
