@@ -13,10 +13,10 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
-from functools import lru_cache
+from functools import lru_cache, partial
 from ipaddress import ip_address
 from typing import Final
-from weakref import WeakValueDictionary
+from weakref import WeakValueDictionary, proxy
 
 import msgspec
 
@@ -112,8 +112,9 @@ class RuleSearch:
         self._table = table
         self._lists = lists
         self._delimiters = delimiters
-        self.for_client = lru_cache(CACHED_MAX)(self._for_client)
-        self.for_address = lru_cache(2 * CACHED_MAX)(self._for_address)
+        weak = proxy(self)  # a cache of bound methods would be a cycle, which keeps the table: see `node/garbage.py`
+        self.for_client = lru_cache(CACHED_MAX)(partial(RuleSearch._for_client, weak))
+        self.for_address = lru_cache(2 * CACHED_MAX)(partial(RuleSearch._for_address, weak))
         self.follow_lists()
 
     def follow_lists(self) -> None:

@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from time import monotonic
 from typing import TYPE_CHECKING, Final, Protocol
+from weakref import proxy
 
 from smtpraft.config import SmtpSettings, configured_filters
 from smtpraft.errors import NotReplicated, OutcomeUnknown, Stopped
@@ -125,6 +126,9 @@ class MailHandler:
     """The policy of one server under one set of settings.
 
     A session keeps the handler with which it started. Under a document, it takes the newest for each transaction.
+
+    Invariant: its checks and grants refer to it only weakly. A node rarely collects cycles (`node/garbage.py`), so one
+    would keep the rules, keys and settings of every revision.
     """
 
     def __init__(
@@ -145,6 +149,7 @@ class MailHandler:
             postmaster=settings.postmaster,
             default_domain=settings.default_domain,
         )
+        self._weak: MailHandler = proxy(self)
         self._settings = settings
         self._terms = Terms.of(settings)
         self._filters_for_all = {entry.use for _, entry in configured_filters(settings) if entry.applies_to(False)}
@@ -168,7 +173,7 @@ class MailHandler:
         if filter_process is not None:
             from smtpraft.smtp.external import stage
 
-            self._filters = stage.ExternalFilters(settings, services, statistics, filter_process, self)
+            self._filters = stage.ExternalFilters(settings, services, statistics, filter_process, self._weak)
         self._checks = list(self._ordered_checks())
 
     def _ordered_checks(self) -> Iterator[SmtpCheck]:
@@ -176,7 +181,7 @@ class MailHandler:
         yield self.rules
         yield from (kind(settings, services, self._signing) for kind in CHECKS)
         if filters is not None and any(self.rules.table.conditions[name].users for name in SENDER_CHECKS):
-            yield filters.sender_stage
+            yield filters.sender_stage()
         if settings.rules:
             yield MessageRules(self.rules)
         if filters is not None:
@@ -186,7 +191,7 @@ class MailHandler:
             yield LateSenderCheck(settings, services, None)
         yield AuthorCheck(settings, services, self._signing)
         if settings.rules or filters is not None:
-            yield Readdress(settings, services, self)
+            yield Readdress(settings, services, self._weak)
 
     # The gate.
 
@@ -239,8 +244,8 @@ class MailHandler:
             recipients_max=self._settings.max_recipients,
             may_complete=rights.relay,
             covers_routes=rights.name_routes,
-            check_domain=partial(self._domain_verdict, rights),
-            message_checks=[self._has_no_key] if self._may_sign(rights) else [],
+            check_domain=partial(MailHandler._domain_verdict, self._weak, rights),
+            message_checks=[partial(MailHandler._has_no_key, self._weak)] if self._may_sign(rights) else [],
         )
 
     def forget_verdicts(self) -> None:

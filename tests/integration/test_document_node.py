@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
+import gc
+import weakref
 from pathlib import Path
 
 import pytest
@@ -9,6 +12,7 @@ import pytest
 from smtpraft.service.document import DocumentRefused, NeedsSocket
 from smtpraft.service.revisions import pack
 from tests.rig.cluster.daemon import ask, daemon
+from tests.rig.waiting import until
 
 from .api_requests import checked
 
@@ -57,6 +61,41 @@ async def test_a_backup_has_the_postmaster_of_a_revision_that_is_not_applied_yet
         await revisions.activate(await revisions.add_draft(pack(TEXT + 'smtp.postmaster = "ann@b.example"')), 0, "", "")
         assert node.config.smtp.postmaster != (await node._backup_bundle()).postmaster == "ann@b.example"
         assert (await node._join_bundle()).postmaster == "ann@b.example"
+
+
+async def test_the_rules_of_a_revision_are_freed_without_a_collection(tmp_path: Path) -> None:
+    """A leader collects cycles once a day."""
+    async with daemon(tmp_path) as (node, session):
+        document, host, tables = node.mail.document, node.mail.smtp.host, []
+        await document.revisions.activate(await document.revisions.add_draft(pack(TEXT)), 0, "", "")
+        gc.disable()
+        try:
+            for number in range(3):
+                await document.change(TEXT + f'[[rules]]\nheader = "X-{number}"\nrefuse = "550 no"\n', is_local=True)
+                tables.append(weakref.ref(host.handler.rules.table))
+                reader, writer = await asyncio.open_connection(*node.mail.smtp.addresses[0][:2])
+                await reader.readline()
+                writer.write(b"EHLO c\r\nMAIL FROM:<>\r\nRCPT TO:<a@b.example>\r\nQUIT\r\n")
+                assert b"250 2.1.5" in await reader.read()
+                writer.close()
+                mail = {"client": "::1", "sender": "", "recipients": ["a@b.example"]}
+                assert (await ask(session, "/v1/explain", mail))[0] == 200
+            await until(lambda: [table() is None for table in tables] == [True, True, False])
+        finally:
+            gc.enable()
+
+
+async def test_a_flawed_rule_needs_force_only_when_it_is_new(tmp_path: Path) -> None:
+    flawed = TEXT + '[[rules]]\nadd_header = "Subject: x"\n'
+    async with daemon(tmp_path) as (node, _):
+        document = node.mail.document
+        await document.revisions.activate(await document.revisions.add_draft(pack(TEXT)), 0, "", "")
+        with pytest.raises(DocumentRefused, match=r"document:2: smtp\.rules: rule #1: .*gets a second one"):
+            await document.change(flawed, is_local=True)
+        assert "gets a second one" in (await document.change(flawed, is_local=True, force=True)).warnings[0]
+        await document.change("smtp.greylist_s = 1\n" + flawed, is_local=True)
+        await document.change(TEXT, is_local=True)
+        assert (await document.undo(is_local=True)).revision == 5
 
 
 @pytest.mark.nodes

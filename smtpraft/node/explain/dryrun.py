@@ -117,7 +117,6 @@ class DryRun:
             finally:
                 self._session.abandon()
                 # A node rarely collects cycles, and these would keep the signer's threads and a table of rules.
-                vars(self._host.handler).clear()
                 vars(self._host).clear()
                 del self._session
 

@@ -130,7 +130,10 @@ class ExternalFilters(SmtpCheck):
         self._handler = handler
         self._entries = [entry for _, entry in configured_filters(settings)]
         self._kinds = [kind for kind, _ in configured_filters(settings)]
-        self.sender_stage = SenderStage(self)
+
+    def sender_stage(self) -> SenderStage:
+        """Return the check that runs the first half of a message's filters."""
+        return SenderStage(self)
 
     def applies_to(self, client: Client) -> bool:
         return any(entry.applies_to(not client.rights.relay, client.port) for entry in self._entries)
