@@ -13,9 +13,69 @@ from typing import Any, Final
 from smtpraft.keyfiles.files import wide_encoding
 
 MISTAKES_MAX: Final = 50
+KEY_PARTS_MAX: Final = 5  # no setting has more than three
+NAMES_MAX: Final = 10_000  # there are some hundred settings
+REREAD_CHARS_MAX: Final = 1024 * 1024  # each further mistake costs another pass over the text
 _HINTED_CHARS_MAX: Final = 1000  # matching takes more than linear time
 _AT: Final = re.compile(r" \(at (?:line (\d+), column \d+|end of document)\)$")
 _STATEMENT: Final = re.compile(r"""\s*([\w."'-]+)\s*([=:]?)\s*(.*?)\s*$""")
+_PART: Final = re.compile(r"""[A-Za-z0-9_-]++|"(?:[^"\\\n]|\\.)*+"?+|'[^'\n]*+'?+""")
+_TOKEN: Final = re.compile(
+    r"""#[^\n]*+|"{3}(?:[^"\\]|\\[\s\S]?|"(?!""))*+"{0,5}|'{3}(?:[^']|'(?!''))*+'{0,5}|"""
+    rf"(?P<header>^[ \t]*+\[\[?+[ \t]*+(?!\"\"\"|'''))?+"
+    rf"(?P<key>(?:{_PART.pattern})(?:[ \t]*+\.[ \t]*+(?:{_PART.pattern}))*+)(?P<equals>[ \t]*+=)?+",
+    re.MULTILINE,
+)
+_VALUE_PARTS_MAX: Final = 200  # an unquoted host name looks like a key, and deserves its own error
+
+
+class BeyondLimits(ValueError):
+    """A text is not parsed, because that would take too much time or memory. `line` is 0 if it is unknown."""
+
+    def __init__(self, reason: str, line: int = 0) -> None:
+        super().__init__(reason)
+        self.line = line
+
+
+def parse_toml(text: str) -> dict[str, Any]:
+    """Return `tomllib.loads(text)`, in linear time and memory. Use it for any text that has not passed it before.
+
+    For a key, tomllib takes the square of its parts in time and memory, and it keeps a KiB for each name in a table.
+
+    Raises:
+        tomllib.TOMLDecodeError, BeyondLimits: both are a ValueError.
+    """
+    headers: set[str] = set()
+    keys: set[str] = set()  # since the last new header: tables in an array repeat theirs
+    names = 0
+    for token in _TOKEN.finditer(text):
+        key, header, equals = token.group("key", "header", "equals")
+        if not (header or equals or (key and len(key) > _VALUE_PARTS_MAX)):
+            continue
+        parts = len(_PART.findall(key)) if "." in key else 1
+        if header and key not in headers:
+            headers.add(key)
+            keys.clear()
+            names += parts
+        elif equals:
+            names += parts - (key in keys)
+            keys.add(key)
+        if parts > (KEY_PARTS_MAX if header or equals else _VALUE_PARTS_MAX):
+            raise BeyondLimits("a key has too many dots; write it as section.key", _line_at(text, token))
+        if names > NAMES_MAX:
+            raise BeyondLimits(
+                f"there are more than {NAMES_MAX} different keys; is this a configuration?", _line_at(text, token)
+            )
+    try:
+        return tomllib.loads(text)
+    except tomllib.TOMLDecodeError:
+        raise
+    except (RecursionError, ValueError):
+        raise BeyondLimits("its brackets are nested too deeply, or a number is too long") from None
+
+
+def _line_at(text: str, token: re.Match[str]) -> int:
+    return text.count("\n", 0, token.start()) + 1
 
 
 def read_document(path: str) -> tuple[str, dict[str, Any], list[str]]:
@@ -42,22 +102,20 @@ def parse_document(text: str, path: str) -> tuple[str, dict[str, Any], list[str]
     problems: list[str] = []
     while True:
         try:
-            return text, _with_rules_in_smtp(tomllib.loads("\n".join(lines))), problems
+            return text, _with_rules_in_smtp(parse_toml("\n".join(lines))), problems
         except tomllib.TOMLDecodeError as error:
             found = _AT.search(str(error))
             number = int(found[1]) if found and found[1] else len(lines)
             wrong = lines[number - 1] if number <= len(lines) else ""
             hint = _hint(str(error), wrong)
             problems.append(f"{path}:{number}: not TOML: {error}{hint}")
-            if not _stands_alone(wrong) or len(problems) >= MISTAKES_MAX:
+            if not _stands_alone(wrong):
                 return text, {}, problems  # further errors would only be consequences of this one
+            if len(problems) >= MISTAKES_MAX or len(problems) * len(text) > REREAD_CHARS_MAX:
+                return text, {}, problems
             lines[number - 1] = ""
-        except (RecursionError, ValueError):
-            return (
-                text,
-                {},
-                [*problems, f"{path}: not TOML: its brackets are nested too deeply, or a number is too long"],
-            )
+        except BeyondLimits as error:
+            return text, {}, [*problems, f"{path}{f':{error.line}' if error.line else ''}: not TOML: {error}"]
 
 
 def _with_rules_in_smtp(tree: dict[str, Any]) -> dict[str, Any]:

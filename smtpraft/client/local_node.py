@@ -14,12 +14,11 @@ import contextlib
 import ipaddress
 import os
 import socket
-import tomllib
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from smtpraft.client.document import read_document
+from smtpraft.client.document import parse_toml, read_document
 from smtpraft.client.exits import CommandError, Exit
 
 PORT_DEFAULT: Final = 8025
@@ -68,8 +67,8 @@ class LocalNode(NamedTuple):
         """Return the value of a list setting listed in `DEFAULTS`."""
         given = self._given(name)
         if isinstance(given, str):
-            with contextlib.suppress(tomllib.TOMLDecodeError):
-                given = tomllib.loads(f"given = {given}")["given"]  # an array, as `config show` prints it
+            with contextlib.suppress(ValueError):
+                given = parse_toml(f"given = {given}")["given"]  # an array, as `config show` prints it
         return [item.strip() for item in (given.split(",") if isinstance(given, str) else map(str, given))]
 
     def _given(self, name: str) -> Any:

@@ -24,6 +24,7 @@ from smtpraft.rules.targets import AddressTemplate
 
 RULES_MAX: Final = 5000
 PATTERNS_MAX: Final = 100_000
+TOO_MANY: Final = f"at most {RULES_MAX} rules and {PATTERNS_MAX} patterns; put addresses into a `smtpraft list`"
 NAME_CHARS_MAX: Final = 64
 REASON_CHARS_MAX: Final = 200
 LIMIT_MAX: Final = 100_000_000
@@ -72,7 +73,7 @@ def rule_problems(smtp: SmtpSettings) -> Iterator[str]:
     """Yield the errors in `smtp.rules`. It is slow with many rules: call it on a thread."""
     count = sum(len(getattr(rule, key)) for rule in smtp.rules for key in PATTERN_KEYS)
     if len(smtp.rules) > RULES_MAX or count > PATTERNS_MAX:
-        yield f"smtp.rules: at most {RULES_MAX} rules and {PATTERNS_MAX} patterns; put addresses into a `smtpraft list`"
+        yield f"smtp.rules: {TOO_MANY}"
         return
     skippable = {*BUILT_IN_CHECKS, *(entry.use for entry in (*smtp.milters, *smtp.handlers))}
     room = TableRoom()

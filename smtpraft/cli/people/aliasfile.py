@@ -17,8 +17,10 @@ import re
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
+from smtpraft.cli.people.textfile import check_counts
 from smtpraft.cli.sendmail.addresses import read_list
 from smtpraft.mail.mailbox import canonical_address, complete
+from smtpraft.spool.records import KEPT_RECORDS_MAX
 
 _ENTRY: Final = re.compile(r'(?P<name>"[^"]*"(?:@[^\s:]+)?|[^\s:"]+)(?P<colon>\s*:)?(?P<targets>.*)', re.DOTALL)
 _PART: Final = re.compile(r'(?:[^",]|"(?:[^"\\]|\\.)*"?)+')
@@ -41,10 +43,12 @@ def read_aliases(text: str, domain: str) -> AliasFile:
     """Parse the aliases in `text`. Names without a domain get `domain`."""
     found = AliasFile({}, [])
     first_lines: dict[str, int] = {}
-    entries = [(number, line, _ENTRY.match(line)) for number, line in logical_lines(text)]
-    domains = {entry["name"].rpartition("@")[2].lower() for _, _, entry in entries if entry and "@" in entry["name"]}
+    entries = (_ENTRY.match(line) for _, line in logical_lines(text) if "@" in line)
+    domains = {entry["name"].rpartition("@")[2].lower() for entry in entries if entry and "@" in entry["name"]}
     domains.add(domain.lower())
-    for number, line, entry in entries:
+    for number, line in logical_lines(text):
+        entry = _ENTRY.match(line)
+        check_counts(len(found.aliases), len(found.left_out), KEPT_RECORDS_MAX, "aliases, the most for a cluster")
         if entry is not None and not entry["colon"] and entry["name"].lower() in domains:
             continue
         if entry is not None and not entry["colon"] and looks_like_domain(entry["name"], entry["targets"]):

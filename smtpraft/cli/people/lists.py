@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from smtpraft.cli.people.commands import change, listed, print_done, warn, when
 from smtpraft.cli.people.sources import NAMED_MAX, Import, InputRow, print_left_out, read_input
+from smtpraft.cli.people.textfile import check_counts
 from smtpraft.client.api import ApiClient, Json
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.client.output import print_json, print_rows
@@ -25,6 +26,7 @@ _CONTRARY_ACTIONS: Final = {BLOCK: ("OK", "PERMIT", "DUNNO"), ALLOW: ("REJECT", 
 _SECOND_ENTRY: Final = re.compile(r"[^\s#;@]*+@|[0-9]++(?:\.[0-9]++){3}")
 _RANGE: Final = re.compile(r"- ?(?:[0-9]++\.[0-9]++\.[0-9]++\.|[0-9a-fA-F]{4}:)")
 _SEVERAL: Final = re.compile(r"[^\s;,]++(?:[;,] ?[^\s;,]++)++[;,]?")
+_ENTRIES: Final = "entries, the most for one list"
 _NOWHERE: Final = ("0.0.0.0", "::")  # noqa: S104
 _LOOPBACK: Final = ("127.0.0.1", "::1")
 
@@ -104,8 +106,10 @@ def read_entries(text: str, name: str) -> tuple[list[InputRow], list[str], list[
     0.0.0.0 example.net example.com # comment       the names of a hosts file
     """
     rows: dict[str, InputRow] = {}
-    left_out, doubts = [], []
+    left_out: list[str] = []
+    doubts = []
     for number, line in enumerate(text.split("\n"), 1):
+        check_counts(len(rows), len(left_out), ENTRIES_MAX, _ENTRIES)
         words = re.sub(r"^(\s*+[^\s;]++);", r"\1 ;", line).split()
         if not words or words[0].startswith(("#", ";")):
             continue
@@ -130,10 +134,10 @@ def _several(text: str, name: str) -> dict[str, str]:
     """Return the entries of a line that has several, or is from a hosts file, by their canonical forms. Else none."""
     first, *others = text.split(" ")
     is_from_hosts = first in _NOWHERE or (first in _LOOPBACK and name == BLOCK)  # elsewhere, loopback may be meant
-    if not is_from_hosts and not _SEVERAL.fullmatch(text):
-        return {}
+    pieces = others if is_from_hosts else re.findall("[^;, ]+", text) if _SEVERAL.fullmatch(text) else []
+    check_counts(len(set(pieces)), 0, ENTRIES_MAX, _ENTRIES)
     try:
-        entries = {canonical_entry(each): each for each in (others if is_from_hosts else re.findall("[^;, ]+", text))}
+        entries = {canonical_entry(each): each for each in dict.fromkeys(pieces)}
     except ValueError:
         return {}
     kinds = {"network" if is_network(key) else "domain" if key[0] in "@." else "address" for key in entries}

@@ -14,7 +14,9 @@ import time
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
+from smtpraft.cli.people.textfile import check_counts
 from smtpraft.mail.mailbox import canonical_address, complete
+from smtpraft.spool.records import KEPT_RECORDS_MAX
 
 _SHADOW_DAYS: Final = re.compile(r"(?:(?:-1|[0-9]{0,9}):){6}[0-9]{0,20}")
 
@@ -40,6 +42,7 @@ def read_passwd(
     bar = on_barred or left_out.append
     first_lines: dict[str, int] = {}
     for number, line in enumerate(map(str.strip, text.split("\n")), 1):
+        check_counts(len(entries), len(left_out), KEPT_RECORDS_MAX, "accounts, the most for a cluster")
         if not line or line.startswith("#"):
             continue
         name, *fields = line.split(":", 7)

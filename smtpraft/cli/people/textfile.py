@@ -32,3 +32,11 @@ def read_text(path: str, bytes_max: int) -> str:
         return as_utf8(data).decode()
     except UnicodeDecodeError:
         raise CommandError(Exit.DATA, f"{where}: save it as UTF-8") from None
+
+
+def check_counts(count: int, left_out_count: int, count_max: int, what: str) -> None:
+    """Raise CommandError if an import has more records than fit, or has left out as many. Call it while reading."""
+    if count > count_max:
+        raise CommandError(Exit.DATA, f"nothing was changed: the input has more than {count_max} {what}; shorten it")
+    if left_out_count > count_max:
+        raise CommandError(Exit.DATA, f"nothing was changed: over {count_max} lines are invalid; is it the right file?")

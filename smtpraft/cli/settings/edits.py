@@ -7,13 +7,13 @@ from __future__ import annotations
 
 import contextlib
 import ipaddress
-import tomllib
 from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
 import msgspec
 from msgspec.structs import replace
 
+from smtpraft.client.document import parse_toml
 from smtpraft.config import SETTINGS, Config, FilterSettings, LimitSettings, RouteSettings
 from smtpraft.delivery.routes import NO_ROUTE, Routes
 from smtpraft.mail.mailbox import canonical_domain
@@ -263,8 +263,8 @@ def _typed(word: str) -> object:
     if is_address or not word.startswith(("{", "[", '"', "'")):
         return word
     try:
-        return tomllib.loads(f"value = {' '.join(word.splitlines()) if word[0] == '{' else word}")["value"]
-    except (ValueError, RecursionError):
+        return parse_toml(f"value = {' '.join(word.splitlines()) if word[0] == '{' else word}")["value"]
+    except ValueError:
         raise ValueError(f"{word} is not TOML; put each text in \"…\", and the whole in '…' for the shell") from None
 
 

@@ -12,7 +12,7 @@ from msgspec import structs
 
 from smtpraft.admin.tracing.explain import BadQuestion, ExplainRequest, ExplanationView
 from smtpraft.client.document import parse_document
-from smtpraft.config import SETTINGS, Config, ListenerRole, parse_listener, with_service
+from smtpraft.config import SETTINGS, Config, ConfigError, ListenerRole, parse_listener, with_service
 from smtpraft.delivery.routes import Routes, routes_of
 from smtpraft.delivery.smtp.tokens import AccessTokens
 from smtpraft.dkim.keys import DkimKey, read_keys
@@ -28,6 +28,7 @@ from smtpraft.recipients.lookup import AddressBook
 from smtpraft.runtime.addresses import Address
 from smtpraft.service.document import NeedsSocket
 from smtpraft.service.privileges import needs_socket
+from smtpraft.service.revisions import TEXT_BYTES_MAX
 from smtpraft.smtp import People, Services
 from smtpraft.smtp.policy import MemberDomains
 from smtpraft.spool.records import Space
@@ -55,6 +56,8 @@ class Explainer:
             NotReplicated: the node has no majority.
         """
         request.check()
+        if len(request.settings or "") > TEXT_BYTES_MAX:
+            raise ConfigError(f"{request.settings_name}: it is longer than a document may be, {TEXT_BYTES_MAX} bytes")
         mail = self._mail
         async with self._turn:
             await mail.records.catch_up()

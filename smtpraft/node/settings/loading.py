@@ -58,7 +58,9 @@ DOCUMENT: Final = "document"
 MARK_FILE: Final = "adopted"  # in the data directory; see `node/document/files.py`
 JOIN_VARIABLE: Final = "SMTPRAFT_CLUSTER__JOIN"
 _RULE_HEADER: Final = re.compile(r"\s*\[\[\s*(?:smtp\.)?rules\s*]]")
-_PROBLEMS_MAX: Final = 200  # each costs a search for its line
+_HEADER: Final = re.compile(r"\s*+\[\s*+([\w-]++)\s*+]")
+_ARRAY_HEADER: Final = re.compile(r"\s*+\[\[([\w-]++)\.([^]]*+)")
+_PROBLEMS_MAX: Final = 200  # each costs a search for a similar name
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,7 +116,7 @@ def examine(
     problems = given.problems + [_with_source(rule, given.sources) for rule in rules if not given.blames(rule)]
     if not problems:  # warnings about substituted defaults would be misleading
         given.warnings += [*find_warnings(config), *advice.advise(config)]
-    return Loaded(config, path, given.sources, tuple(given.warnings)), list(map(given.at_rule, problems))
+    return Loaded(config, path, given.sources, tuple(given.warnings)), list(map(given.lines.at_rule, problems))
 
 
 def with_document(own: Config, text: str, name: str = DOCUMENT, *, level: int = LEVEL) -> Config:
@@ -131,7 +133,7 @@ def with_document(own: Config, text: str, name: str = DOCUMENT, *, level: int = 
     rules = [*_password_files(config), *broken_rules(config)][:MISTAKES_MAX]
     located = [_at_value(_with_source(rule, given.sources), name, text) for rule in rules if not given.blames(rule)]
     if problems := given.problems + located:
-        raise ConfigError(*map(given.at_rule, problems))
+        raise ConfigError(*map(given.lines.at_rule, problems))
     return config
 
 
@@ -150,25 +152,12 @@ def _read_document(text: str, name: str, level: int) -> tuple[str, _RawDocument]
 
 def in_document(problems: Sequence[str], text: str) -> list[str]:
     """Put `document:LINE` before each of these problems of `text`, which begin with a setting's name and a colon."""
-    located, rule_lines = [], _rule_lines(text)
+    located, lines = [], _Lines(text)
     for problem in problems[:MISTAKES_MAX]:
         section, _, key = problem.partition(":")[0].partition(".")
-        at_setting = _at_value(f"{DOCUMENT}{_line_of(text, section, key)}: {problem}", DOCUMENT, text)
-        located.append(_at_rule(at_setting, rule_lines))
+        at_setting = _at_value(f"{DOCUMENT}{lines.of(section, key)}: {problem}", DOCUMENT, text)
+        located.append(lines.at_rule(at_setting))
     return located
-
-
-def _rule_lines(text: str) -> list[int]:
-    lines = enumerate(text.split("\n"), 1) if "rules" in text else ()
-    return [number for number, line in lines if _RULE_HEADER.match(line)]
-
-
-def _at_rule(problem: str, rule_lines: Sequence[int]) -> str:
-    """Move the problem of one rule to the line of its `[[rules]]`."""
-    found = re.match(r"(.*?):\d+(: smtp\.rules: rule #(\d+):.*)", problem, re.DOTALL)
-    if found is None or int(found[3]) > len(rule_lines):
-        return problem
-    return f"{found[1]}:{rule_lines[int(found[3]) - 1]}{found[2]}"
 
 
 def _at_value(problem: str, name: str, text: str) -> str:
@@ -263,7 +252,7 @@ class _RawSettings:
         self.problems: list[str] = []
         self.warnings: list[str] = []
         self._wrong: set[str] = set()
-        self._rule_lines: list[int] = []
+        self.lines = _Lines("")
 
     def read_file(self, path: str, text: str | None = None) -> None:
         """Add the settings from the file at `path`."""
@@ -277,11 +266,11 @@ class _RawSettings:
 
     def read_table(self, path: str, text: str, document: Mapping[str, object]) -> None:
         """Add the settings from `document`, which was parsed from `text`."""
-        self._rule_lines = _rule_lines(text)
+        self.lines = _Lines(text)
         for section, content in document.items():
             if len(self.problems) > _PROBLEMS_MAX:
                 return
-            where = f"{path}{_line_of(text, section, None)}"
+            where = f"{path}{self.lines.of(section, None)}"
             if section not in SECTIONS:
                 self.problems.append(f"{where}: {_unknown_section(section, content)}")
             elif not isinstance(content, dict):
@@ -290,7 +279,7 @@ class _RawSettings:
                 for key, value in content.items():
                     if len(self.problems) > _PROBLEMS_MAX:
                         return
-                    where = f"{path}{_line_of(text, section, key)}"
+                    where = f"{path}{self.lines.of(section, key)}"
                     if f"{section}.{key}" in SETTINGS:
                         self._set(f"{section}.{key}", value, where)
                     else:
@@ -357,10 +346,6 @@ class _RawSettings:
         self._wrong.add(name)
         message = f"{name}{'' if text.startswith('[') else ': '}{text}"
         self.problems.append(f"{where}: {text if where.startswith(ENVIRONMENT_PREFIX) else message}")
-
-    def at_rule(self, problem: str) -> str:
-        """Move the problem of one rule to the line of its `[[rules]]`."""
-        return _at_rule(problem, self._rule_lines)
 
     def blames(self, text: str) -> bool:
         """True if the error `text` mentions a setting whose value was unreadable and was replaced by the default."""
@@ -571,26 +556,40 @@ def key_name_problems(key: DkimKeySettings) -> Iterator[str]:
         yield f"dkim.keys: key_file = {shown(key.key_file)}: {message or 'must name the file of a private key'}"
 
 
-def _line_of(text: str, section: str, key: str | None) -> str:
-    """Return `:LINE` for a section or one of its keys, or "" if this simple search does not find it."""
-    current = None
-    for number, line in enumerate(text.splitlines(), start=1):
-        if "[" not in line and (section if key is None else key) not in line:
-            continue
-        if line.lstrip().startswith(f"[[{section}." if key is None else f"[[{section}.{key}]]"):
-            return f":{number}"
-        if key == "rules" and _RULE_HEADER.match(line):
-            return f":{number}"
-        if header := re.match(r"\s*\[\s*([\w-]+)\s*]", line):
-            current = header[1]
-            if key is None and current == section:
-                return f":{number}"
-        wanted, inside = (section, None) if key is None else (key, section)
-        if current == inside and re.match(rf"\s*[\"']?{re.escape(wanted)}[\"']?\s*=", line):
-            return f":{number}"
-        if key is not None and current is None and re.match(rf"\s*{re.escape(section)}\.{re.escape(key)}\s*=", line):
-            return f":{number}"
-    return ""
+class _Lines:
+    """Where the sections, keys and rules of a text are, as far as one simple pass over its lines finds them."""
+
+    def __init__(self, text: str) -> None:
+        self._first: dict[tuple[str, str | None], int] = {}
+        self._rules: list[int] = []
+        current = None
+        for number, line in enumerate(text.split("\n"), 1):
+            places: list[tuple[str, str | None]] = []
+            if _RULE_HEADER.match(line):
+                self._rules.append(number)
+                places.append(("smtp", "rules"))
+            if header := _HEADER.match(line):
+                current = header[1]
+                places.append((current, None))
+            elif header := _ARRAY_HEADER.match(line):
+                places += [(header[1], None), (header[1], header[2])]
+            elif "=" in line:
+                key = line.partition("=")[0].strip().strip("\"'")
+                section, _, inner = key.partition(".")
+                places += [(key, None), (section, inner)] if current is None else [(current, key)]
+            for place in places:
+                self._first.setdefault(place, number)
+
+    def of(self, section: str, key: str | None) -> str:
+        """Return `:LINE` for a section or one of its keys, or "" if it was not found."""
+        return f":{self._first[section, key]}" if (section, key) in self._first else ""
+
+    def at_rule(self, problem: str) -> str:
+        """Move the problem of one rule to the line of its `[[rules]]`."""
+        found = re.match(r"(.*?):\d+(: smtp\.rules: rule #(\d+):.*)", problem, re.DOTALL)
+        if found is None or int(found[3]) > len(self._rules):
+            return problem
+        return f"{found[1]}:{self._rules[int(found[3]) - 1]}{found[2]}"
 
 
 def _nearest(word: str, known: Mapping[str, object] | Sequence[str]) -> str:

@@ -9,13 +9,13 @@ from __future__ import annotations
 import difflib
 import json
 import re
-import tomllib
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from typing import Final
 
 import msgspec
 
+from smtpraft.client.document import MISTAKES_MAX, parse_toml
 from smtpraft.config import (
     SETTINGS,
     CertificateSettings,
@@ -25,7 +25,7 @@ from smtpraft.config import (
     RouteSettings,
     RuleSettings,
 )
-from smtpraft.rules.rule import LIMITS, SKIP_NOTHING
+from smtpraft.rules.rule import LIMITS, RULES_MAX, SKIP_NOTHING, TOO_MANY
 
 # Powers of 1024, as in Exim, Dovecot and nginx.
 SIZES: Final = {"": 1, "k": 1 << 10, "m": 1 << 20, "g": 1 << 30, "t": 1 << 40}
@@ -80,6 +80,8 @@ def value_of(name: str, given: object, kind: object) -> object:
             values.append(read(item))
         except ValueError as error:
             texts.append(f"[{place}]: {error}" if len(items) > 1 or isinstance(given, list) else str(error))
+            if len(texts) == MISTAKES_MAX:
+                break
     if texts:
         raise Mistakes(texts, values)
     return values
@@ -169,9 +171,9 @@ def _items(given: object) -> list[object]:
         return [given]
     if given.lstrip().startswith("["):
         try:
-            value = tomllib.loads(f"value = {given.strip()}")["value"]
-        except tomllib.TOMLDecodeError as error:
-            raise ValueError(f"{given!r} is not a TOML array: {error}") from None
+            value = parse_toml(f"value = {given.strip()}")["value"]
+        except ValueError as error:
+            raise ValueError(f"{given[:200]!r} is not a TOML array: {error}") from None
         return list(value) if isinstance(value, list) else [value]
     return [item.strip() for item in given.split(",") if item.strip()]
 
@@ -296,6 +298,8 @@ _FILTER_FORMS: Final[dict[str, tuple[object, str]]] = {
 
 
 def _rules(items: list[object]) -> list[dict[str, object]]:
+    if len(items) > RULES_MAX:
+        raise ValueError(TOO_MANY)
     rules, texts = [], []
     for number, item in enumerate(items, 1):
         try:
@@ -304,6 +308,8 @@ def _rules(items: list[object]) -> list[dict[str, object]]:
             rules.append({key: _rule_value(key, value) for key, value in item.items()})
         except ValueError as error:
             texts.append(f"rule #{number}: {error}")
+            if len(texts) == MISTAKES_MAX:
+                break
     if texts:
         raise Mistakes(texts, [])  # the errors of the other rules would have wrong numbers
     return rules

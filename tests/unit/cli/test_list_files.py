@@ -1,10 +1,12 @@
-"""What `smtpraft list import` makes of a line."""
+"""What `smtpraft list import` makes of a line, and when an import stops reading."""
 
 from __future__ import annotations
 
 import pytest
 
+from smtpraft.cli.people import aliasfile, lists, passwdfile
 from smtpraft.cli.people.lists import read_entries
+from smtpraft.client.exits import CommandError
 
 A, B = "a@x.example", "b@y.example"
 
@@ -39,3 +41,21 @@ def test_a_comment_that_may_be_an_entry_stays_a_comment_and_is_named(line: str) 
     [row], left_out, [doubt] = read_entries(line, "allow")
     assert (line.startswith(row.name), left_out) == (True, [])
     assert "y.example is taken for a comment" in doubt
+
+
+@pytest.mark.parametrize(
+    ("module", "limit", "read", "line"),
+    [
+        (lists, "ENTRIES_MAX", lambda text: read_entries(text, "block"), "u{}@x.example"),
+        (aliasfile, "KEPT_RECORDS_MAX", lambda text: aliasfile.read_aliases(text, "x.example"), "u{}: ann"),
+        (passwdfile, "KEPT_RECORDS_MAX", lambda text: passwdfile.read_passwd(text, "x.example", ""), "u{}:hash"),
+    ],
+)
+def test_an_import_stops_at_its_limit(module, limit: str, read, line: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(module, limit, 3)
+    fitting, excess = ("".join(f"{line.format(number)}\n" for number in range(count)) for count in (3, 5))
+    assert len(read(fitting * 2)[0]) == 3
+    with pytest.raises(CommandError, match="has more than 3"):
+        read(excess + "?\n" * 5)
+    with pytest.raises(CommandError, match="over 3 lines are invalid"):
+        read("?\n" * 5 + excess)

@@ -1,0 +1,74 @@
+"""A limit on settings applies before the work that it limits."""
+
+from __future__ import annotations
+
+import tomllib
+from typing import Any
+
+import pytest
+
+from smtpraft.client import document
+from smtpraft.client.document import NAMES_MAX, REREAD_CHARS_MAX, parse_document, parse_toml
+from smtpraft.config import Config, ConfigError
+from smtpraft.node.settings.loading import with_document
+from smtpraft.rules import expressions
+
+LONG = "a." * 1000 + "a"
+
+
+@pytest.fixture
+def parsed(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """The texts that reach tomllib."""
+    texts, loads = [], tomllib.loads
+    monkeypatch.setattr(document.tomllib, "loads", lambda text: texts.append(text) or loads(text))
+    return texts
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        f"{LONG} = 1",
+        LONG,
+        f"[[ {LONG} ]]",
+        f"x = [{{ b = '#', {LONG.replace('a', repr('a'))} = 1 }}]",
+        f'x = [\n["""\n"""", "\\""]]\n{LONG.replace(".", " . ")} = 1',
+        f"x = '''a''''' # '\n{LONG} = 1",
+        "".join(f"[t{number}]\nk = []\n" for number in range(NAMES_MAX)),
+        "[[t]]\na.b.c = 1\n" * NAMES_MAX,
+    ],
+    ids=range(8),
+)
+def test_costly_keys_do_not_reach_the_parser(text: str, parsed: list[str]) -> None:
+    with pytest.raises(ConfigError, match=r"document:\d+: not TOML: .*(too many dots|different keys)"):
+        with_document(Config(), text)
+    assert parsed == []
+
+
+@pytest.mark.parametrize("array", [f"[{{ {LONG} = 1 }}]", "[" * 5000], ids=["key", "brackets"])
+def test_an_array_in_a_string_has_the_same_limits(array: str) -> None:
+    with pytest.raises(ConfigError, match=r"too many dots|nested too deeply"):
+        with_document(Config(), f'smtp.local_domains = "{array}"')
+
+
+def test_values_comments_and_repeated_keys_are_not_limited() -> None:
+    text = f'# {LONG} =\na = \'{LONG} =\'\nb = """\n{LONG} = "\n[{LONG}]"""\n' + "[[c.d]]\ne = 1.5\n" * NAMES_MAX
+    assert parse_toml(text) == tomllib.loads(text)
+    assert "write text in quotes" in parse_document("hostname = a.b.c.d.e.example.org", "")[2][0]
+
+
+@pytest.mark.parametrize(("padding", "count"), [(0, 50), (REREAD_CHARS_MAX // 2, 2)])
+def test_a_long_text_is_parsed_again_for_fewer_mistakes(padding: int, count: int, parsed: list[str]) -> None:
+    assert len(parse_document("#" * padding + "\na = b" * 60, "")[2]) == len(parsed) == count
+
+
+def test_a_rule_is_compiled_only_up_to_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    compiled, options = [], expressions._options
+
+    def counted(*arguments: Any) -> Any:
+        compiled.append(arguments)
+        return options(*arguments)
+
+    monkeypatch.setattr(expressions, "_options", counted)
+    with pytest.raises(ConfigError, match="rule #1: the expressions and header patterns up to here are too many"):
+        with_document(Config(), f"[[rules]]\nquarantine = true\nheader = {['/a{1000}/'] * 1000}")
+    assert len(compiled) <= expressions.TABLE_SIZE_MAX // 1000
