@@ -1,4 +1,4 @@
-# A node. Build at the root of the source: docker build -f deploy/docker/Dockerfile -t smtpraft .
+# A node. Build at the root of the source: docker build -f deploy/docker/Dockerfile -t localhost/smtpraft .
 FROM python:3.13-slim-bookworm AS build
 SHELL ["/bin/bash", "-o", "pipefail", "-c"]
 # hadolint ignore=DL3008

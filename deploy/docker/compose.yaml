@@ -5,7 +5,8 @@ x-node: &node
   build:
     context: ../..
     dockerfile: deploy/docker/Dockerfile
-  image: smtpraft:latest
+  image: localhost/smtpraft:latest
+  pull_policy: never
   restart: on-failure
   stop_grace_period: 30s
   read_only: true

@@ -1,6 +1,6 @@
 # A mail domain on three labelled machines: a node and its rspamd on each, and Dovecot on one of them.
 # docs/containers.md has the commands that label them, and that store the files of `smtpraft setup --domain`.
-# Replace 10.0.0.1 to 10.0.0.3 below with the machines' private addresses.
+# Replace registry.invalid with your registry, and 10.0.0.1 to 10.0.0.3 with the machines' private addresses.
 #
 # A mail server is known by its address (PTR, SPF), and judges its clients by theirs. So the nodes use the network of
 # their machines, with no Service in front, and each stays on its machine.
@@ -30,7 +30,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       initContainers:
         - name: own-data  # fsGroup does not apply to a hostPath
-          image: smtpraft:latest
+          image: registry.invalid/smtpraft:latest
           command: [install, -d, -o, "2525", -g, "2525", -m, "0700", /var/lib/smtpraft]
           securityContext:
             runAsUser: 0
@@ -41,7 +41,7 @@ spec:
             - {name: data, mountPath: /var/lib/smtpraft}
       containers:
         - name: node
-          image: smtpraft:latest
+          image: registry.invalid/smtpraft:latest
           command: [serve-low-ports]
           env:
             - name: MACHINE
@@ -84,7 +84,7 @@ spec:
             - {name: secrets, mountPath: /run/smtpraft, readOnly: true}
             - {name: tmp, mountPath: /tmp}
         - name: rspamd
-          image: smtpraft-rspamd:latest
+          image: registry.invalid/smtpraft-rspamd:latest
           readinessProbe:
             tcpSocket: {host: 127.0.0.1, port: 11332}
           resources:
@@ -132,7 +132,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: dovecot
-          image: smtpraft-dovecot:latest
+          image: registry.invalid/smtpraft-dovecot:latest
           env:
             - name: PRIVATE_ADDRESS
               valueFrom: {fieldRef: {fieldPath: status.podIP}}

@@ -1,5 +1,5 @@
-# Three nodes: kubectl create secret generic smtpraft --from-literal=secret=$(openssl rand -hex 32) \
-#                --from-literal=admin-token=$(openssl rand -hex 32); kubectl apply -f smtpraft.yaml
+# A relay of three nodes. Replace registry.invalid with your registry. No pod starts without the Secret `smtpraft`, and
+# the ConfigMap `smtpraft`, whose relay.toml has delivery.routes. docs/containers.md has the commands that make both.
 #
 # Parallel: the first start needs all nodes. The headless Service publishes addresses before a node is ready, since
 # ready means "could commit", which takes the others. A pod that moves keeps its name and its volume, and so its vote.
@@ -66,7 +66,7 @@ spec:
                 matchLabels: {app.kubernetes.io/name: smtpraft}
       containers:
         - name: smtpraft
-          image: smtpraft:latest
+          image: registry.invalid/smtpraft:latest
           command: [/bin/sh, -c]
           args:
             - |
@@ -77,6 +77,7 @@ spec:
           env:
             - name: POD_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
+            - {name: SMTPRAFT_CONFIG, value: /etc/smtpraft/shared/relay.toml}
             - {name: SMTPRAFT_NODE__ID, value: $(POD_NAME)}
             - {name: SMTPRAFT_SMTP__HOSTNAME, value: $(POD_NAME).smtpraft-nodes}
             - {name: SMTPRAFT_SMTP__LISTEN, value: "0.0.0.0:2525"}
@@ -115,9 +116,12 @@ spec:
             capabilities: {drop: [ALL]}
           volumeMounts:
             - {name: data, mountPath: /var/lib/smtpraft}
+            - {name: settings, mountPath: /etc/smtpraft/shared, readOnly: true}
             - {name: secrets, mountPath: /run/smtpraft, readOnly: true}
             - {name: tmp, mountPath: /tmp}
       volumes:
+        - name: settings
+          configMap: {name: smtpraft}
         - name: secrets
           secret: {secretName: smtpraft, defaultMode: 0440}
         - name: tmp

@@ -121,8 +121,13 @@ def build_images(made: Machine, package: Path) -> dict[str, Image]:
     for service in yaml.safe_load(COMPOSE.read_text())["services"].values():
         build = service["build"] if isinstance(service["build"], dict) else {"context": service["build"]}
         context = (COMPOSE.parent / build["context"]).resolve()
-        images[service["image"]] = _build(made, context, build.get("dockerfile", "Dockerfile"))
+        images[_name(service)] = _build(made, context, build.get("dockerfile", "Dockerfile"))
     return images
+
+
+def _name(container: Mapping[str, Any]) -> str:
+    """Return the name of a container's image, without the registry."""
+    return container["image"].partition("/")[2]
 
 
 def _build(made: Machine, context: Path, dockerfile: str) -> Image:
@@ -160,7 +165,7 @@ def compose_up(made: Machine, images: Mapping[str, Image], variables: Mapping[st
             if source in composed["volumes"]:  # a new volume gets the content and the owner that the image has there
                 made.run("sh", "-c", f"[ -e {path} ] || cp -a {target} {path} || mkdir {path}")
             mounts.append((path, target, is_read_only))
-        image = images[service["image"]]
+        image = images[_name(service)]
         container = Container(
             made,
             f"container-{name}",
@@ -202,9 +207,9 @@ def kubectl_apply(
         for claim in document["spec"].get("volumeClaimTemplates", []):
             volumes[claim["metadata"]["name"]] = _empty_directory(made)
         for spec in pod.get("initContainers", []):
-            _pod_container(made, images[spec["image"]], spec, fields, volumes, group).start(wait=True)
+            _pod_container(made, images[_name(spec)], spec, fields, volumes, group).start(wait=True)
         for spec in pod["containers"]:
-            container = _pod_container(made, images[spec["image"]], spec, fields, volumes, group)
+            container = _pod_container(made, images[_name(spec)], spec, fields, volumes, group)
             container.start()
             yield container
 

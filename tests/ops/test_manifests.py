@@ -38,6 +38,12 @@ def test_the_manifests_fit_the_schemas_of_kubernetes() -> None:
     assert done.returncode == 0, done.stdout + done.stderr
 
 
+def test_no_image_is_named_so_that_a_public_registry_would_serve_it() -> None:
+    files = [*DEPLOY.glob("docker/**/*.yaml"), *DEPLOY.glob("kubernetes/*.yaml")]
+    images = [name for file in files for name in re.findall(r"\bimage: (\S+)", file.read_text())]
+    assert {name.partition("/")[0] for name in images} == {"localhost", "registry.invalid"}
+
+
 def check_settings(environ: dict[str, str], directory: Path) -> None:
     """What a container is given is a configuration that can be used."""
     for name, value in environ.items():
@@ -55,6 +61,7 @@ def test_the_settings_of_the_pods_are_accepted(tmp_path: Path) -> None:
     (stateful,) = (each for each in documents(DEPLOY / "kubernetes" / "smtpraft.yaml") if each["kind"] == "StatefulSet")
     (container,) = stateful["spec"]["template"]["spec"]["containers"]
     environ = {each["name"]: each["value"].replace("$(POD_NAME)", "smtpraft-1") for each in container["env"][1:]}
+    assert environ.pop("SMTPRAFT_CONFIG").endswith("/relay.toml")
     (tmp_path / "smtpraft").write_text('#!/bin/sh\necho "$1 $SMTPRAFT_CLUSTER__PEERS"\n')
     (tmp_path / "smtpraft").chmod(0o755)
     command = [*container["command"], *container["args"]]

@@ -8,6 +8,7 @@ name: smtpraft-mx
 x-container: &container
   # No NAT and no proxy: the containers see the clients' addresses, and mail leaves from the machine's address.
   network_mode: host
+  pull_policy: never
   restart: unless-stopped
   read_only: true
   cap_drop: [ALL]
@@ -18,7 +19,7 @@ services:
     build:
       context: ../../..
       dockerfile: deploy/docker/Dockerfile
-    image: smtpraft:latest
+    image: localhost/smtpraft:latest
     entrypoint: [serve-low-ports]
     cap_add: [NET_BIND_SERVICE]
     stop_grace_period: 30s
@@ -39,7 +40,7 @@ services:
   rspamd:
     <<: *container
     build: ../../rspamd
-    image: smtpraft-rspamd:latest
+    image: localhost/smtpraft-rspamd:latest
     security_opt: ["no-new-privileges:true"]
     volumes: ["rspamd:/var/lib/rspamd"]
     tmpfs: [/tmp]
@@ -48,7 +49,7 @@ services:
     <<: *container
     profiles: [mailboxes]
     build: ../../dovecot
-    image: smtpraft-dovecot:latest
+    image: localhost/smtpraft-dovecot:latest
     cap_add: [CHOWN, DAC_OVERRIDE, FOWNER, KILL, NET_BIND_SERVICE, SETGID, SETUID, SYS_CHROOT]
     security_opt: ["no-new-privileges:true"]
     environment:
