@@ -298,6 +298,9 @@ class Stalls:
             present[self._me].is_link_bad = False
             for node in self._tests.keys() & present.keys():
                 present[node].is_link_bad = node in failed and node in suspects
+            # A lost large packet can hold up heartbeats, too. A node that has shaken hands again since is not down.
+            for node in failed & self._timed_out & self._members.keys():
+                self._members[node].is_link_bad |= self._transport.connected(node)
         elif suspects and not self._is_majority(present.keys() - failed):  # even if all untested links are good
             for node, member in present.items():
                 # A node that has failed as the leader stays stalled, so that one which has not is elected.
@@ -318,7 +321,7 @@ class Stalls:
             if node in present:
                 cause = self._cause(node, member, present.values())
             else:
-                cause = self._causes.get(node) if member.is_link_bad else None
+                cause = self._causes.get(node, Cause.LINK) if member.is_link_bad else None
             if cause is not None:
                 causes[node] = cause
         return causes
