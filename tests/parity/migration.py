@@ -45,7 +45,7 @@ class Migration:
         async def is_settled() -> bool:
             lines = (await self._command(*SMTPRAFT, "queue", "list", "-w", "json")).splitlines()
             messages = list(map(json.loads, lines))
-            held.update(each["queue_id"] for each in messages if each["held_as"])
+            held.update(each["queue_id"] for each in messages if each["held_as"] not in (None, "notifying"))
             return len(held) == len(messages)
 
         await until(is_settled, "the node has delivered", LIMIT_S)
