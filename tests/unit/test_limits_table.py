@@ -17,7 +17,7 @@ from smtpraft.config import DeliverySettings, SmtpSettings
 PAGE = (Path(__file__).parents[2] / "docs" / "limits.md").read_text()
 ROWS = [[cell.strip() for cell in line.split("|")[1:-1]] for line in re.findall(r"(?m)^\| (?!What \|).*", PAGE)]
 LIMITS = {what: limit for what, limit, _ in ROWS}
-UNITS = {"": 1, "KiB": 1024, "MiB": 1024 * 1024, "ms": 0.001}
+UNITS = {"": 1, "KiB": 1024, "MiB": 1024**2, "GiB": 1024**3, "ms": 0.001}
 SECTIONS = {"smtp": SmtpSettings, "delivery": DeliverySettings}
 
 
@@ -26,7 +26,7 @@ def test_a_limit_is_a_constant_or_a_setting(what: str) -> None:
     shown, _, comment = LIMITS[what].partition("<!--")
     figures = [
         int(number.replace(",", "")) * UNITS[unit]
-        for number, unit in re.findall(r"(\d+(?:,\d{3})*)(?: (KiB|MiB|ms)\b)?", shown)
+        for number, unit in re.findall(r"(\d+(?:,\d{3})*)(?: (KiB|MiB|GiB|ms)\b)?", shown)
     ]
     constants, module = [], ""
     for path in comment.removesuffix("-->").split():
