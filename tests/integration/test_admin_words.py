@@ -213,16 +213,18 @@ async def test_every_command_exits_with_78_if_its_token_is_refused(
         ("snapshot", "save"): ["backup"],
         ("backup",): ["everything"],
         ("config", "apply"): ["settings"],
+        ("member", "move"): ["--old-machine-is-off"],
         ("secret", "rekey"): ["--finish"],
         ("dkim", "import"): ["example.org", "key", "--selector", "s1"],
     }
+    at_the_socket = ("dkim", "import"), ("member", "move")
     found = {}
     async with daemon(tmp_path / "data", token=b"r" * 32) as (node, _):
         port = "{}:{}".format(*node.admin.address)
         for command in COMMANDS:
             if command.connects and command.path[0] not in ("check", "dns", "health"):
                 line = [*command.path, *own[command.path]] if command.path in own else words_of(command.examples[0])
-                needs_socket = command.path[0] in ("secret", "backup") or command.path == ("dkim", "import")
+                needs_socket = command.path[0] in ("secret", "backup") or command.path in at_the_socket
                 at = ["--endpoints", "unix:data/admin.sock" if needs_socket else port, "--token-file", "token"]
                 status = await asyncio.to_thread(entry.main, [*line, *at])
                 found[command.name] = status, "check --token-file" in capsys.readouterr().err

@@ -92,7 +92,7 @@ async def test_one_node_and_then_all_move_with_mail_waiting(machines: Machines) 
         f"{machines.host(number)}:5001" for number in (1, 2, 3)
     ]
     with contextlib.closing(await machines.open_store()):
-        await machines.at(1, "queue flush --all")
+        await machines.at(1, "queue flush")
 
         async def is_delivered() -> bool:
             return "b@example.org" not in await machines.at(1, "queue list")

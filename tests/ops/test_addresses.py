@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shutil
 import smtplib
 from pathlib import Path
 from typing import Any
@@ -44,7 +45,10 @@ def test_a_clone_is_refused_and_one_node_and_then_all_move(tmp_path: Path, image
         made.init_and_join(f"{RELAY} {set_options({})}")
         send("10.0.0.1", "10.0.0.2", "10.0.0.3")
 
-        made.copy("/etc/smtpraft /var/lib/smtpraft", 4)
+        signal = "systemctl kill smtpraft@node-1 -s"  # as for a snapshot of a virtual machine
+        made.type(1, f"{signal} STOP; tar -cPf /mnt/clone.tar /etc/smtpraft /var/lib/smtpraft; {signal} CONT")
+        shutil.move(made[1].share / "clone.tar", made[4].share)
+        made.type(4, "tar -xPf /mnt/clone.tar")
         refusal = made.type(4, "! smtpraft member move node-1=10.0.0.4 --old-machine-is-off 2>&1")
         assert "outdated copy of node-1" in refusal
         assert "address=10.0.0.4" not in made.type(2, "journalctl -u smtpraft@node-2 | grep 'peer connected'")
@@ -73,5 +77,5 @@ def test_a_clone_is_refused_and_one_node_and_then_all_move(tmp_path: Path, image
         relay.start()
         made.stack.callback(relay.stop)
         made.type(1, "smtpraft config show --document | sed s/:2525/:2526/ | smtpraft config apply -")
-        made.type(1, "smtpraft queue flush --all")
+        made.type(1, "smtpraft queue flush")
         until_blocking(lambda: taken.arrived == sent, lambda: sent - taken.arrived, SCRIPT_S)

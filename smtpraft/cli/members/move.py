@@ -57,7 +57,8 @@ def move(client: ApiClient, arguments: Namespace) -> int:
             "two copies of one node can lose mail. Make sure that this machine has the node's latest data, and that no "
             "other copy runs or can start. Then add --old-machine-is-off",
         )
-    file, before = _own_file(arguments.config)
+    may_rewrite = not arguments.endpoints and any(isinstance(entry, PlannedNode) for entry in entries.values())
+    file, before = _own_file(arguments.config) if may_rewrite else (None, None)
     own = entries.pop(before.node.id, None) if before else None
     with contextlib.ExitStack() as stack:
         folder, peers = None, [str(own)] if isinstance(own, Peer) else []
@@ -167,7 +168,7 @@ def _summary(result: dict[str, Any], old: dict[str, str], named: Collection[str]
     lines += (
         f"{node} learns of it once this command has run on its machine too."
         if node in named
-        else f"{node} does not answer at {old[node]}, and learns of it when it does. If it has a new address too, "
+        else f"{node} does not answer at {old.get(node, 'its address')}, and learns of it when it does. If it has a new address too, "
         f"run this command again, and add {node}=ADDRESS."
         for node in result["missing"]
     )

@@ -463,6 +463,7 @@ class Transport(Switchboard):
         assert rival.who is not None
         # After a restart the earlier process is silent. It takes its turn only if it has answered since the last time.
         link, now = self.links[who.peer], self._loop.time()
+        rival.watch(now, was_asleep=False)  # a ping: a machine that has rebooted resets the connection
         if link.rival_bytes != rival.received_bytes:
             link.rival_bytes = rival.received_bytes
             self.sightings.connected(who.peer, rival.who.incarnation, rival.host, now, dialled=False)
