@@ -253,6 +253,8 @@ class Renewal:
             self._is_requested = False
             self._window.note_replaced(self._clock())
         if failure is not None:
+            if failure.kind is FailureKind.CHALLENGE and settings.subject == self._settings.subject:
+                self._is_reloaded = False  # a reload during the order, as by `init`, is no reason for another
             self._fail(failure)
         else:
             self._forget_failures()

@@ -99,6 +99,7 @@ async def test_thirty_nightly_backups_succeed_on_a_disk_with_room_for_three(
     monkeypatch.setattr(rotation, "new_name", iter(nights).__next__)
     async with backups(directory, capsys) as made:
         assert await made.titles("notices") == ["There is no backup yet"]
+        assert "There is no backup yet" in await made.run("check setup", 2)
         made.leave_room(3.8, "ample_bytes")
         for night in range(30):
             good = nights[max(0, night - 1)]

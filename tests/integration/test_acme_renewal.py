@@ -321,6 +321,15 @@ async def test_dns_that_keeps_changing_stays_within_the_limits_of_the_authority(
 
 
 @virtual_time
+async def test_a_reload_during_a_validation_costs_no_second_one(scene: Scene) -> None:
+    scene.failure, scene.validation_problem = OrderFailure(FailureKind.CHALLENGE, "x"), "not yet"
+    async with scene.running() as renewal:
+        renewal.configure(renewal.read_settings(scene.config))
+        await asyncio.sleep(600)
+    assert len(scene.ordered_at) == 1
+
+
+@virtual_time
 async def test_a_reload_repeats_a_failed_order_and_orders_a_new_name(scene: Scene) -> None:
     scene.failure = OrderFailure(FailureKind.CHALLENGE, "x")
     async with scene.running() as renewal:

@@ -228,14 +228,21 @@ async def faults_in_dns(site: Site) -> None:
     site.publish(f"mx3 A {NET}.3", f"mx3 A {OUTSIDE}")
     await site.expect(
         2,
-        ("CRITICAL dns A mx3.example.test is wrong",),
-        ("CRITICAL dns PTR 25.100.51.198",),
-        ("CRITICAL dns A mail.example.test is wrong",),
+        ("CRITICAL dns A mx3.example.test is wrong", f"DNS has {OUTSIDE}", f"publish {NET}.3"),
         ("WARNING dns TXT mx3.example.test",),
         ("CRITICAL dns TXT example.test",),
-        ("CRITICAL ports port 25 of mx3.example.test", "does not offer STARTTLS"),
-        ("CRITICAL ports port 465 of mx3.example.test", "refused; open the port in the firewall"),
-        ("CRITICAL ports port 587 of mx3.example.test", "refused; open the port in the firewall"),
+    )
+    site.publish(f"mx1 A {NET}.1", f"mx1 A {OUTSIDE}")  # the checking machine has it, but another server is there
+    await site.expect(
+        2,
+        ("CRITICAL dns A mx1.example.test is wrong",),
+        ("CRITICAL dns PTR 25.100.51.198",),
+        ("CRITICAL dns A mail.example.test is wrong",),
+        ("WARNING dns TXT mx1.example.test",),
+        ("CRITICAL dns TXT example.test",),
+        ("CRITICAL ports port 25 of mx1.example.test", "does not offer STARTTLS"),
+        ("CRITICAL ports port 465 of mx1.example.test", "refused; open the port in the firewall"),
+        ("CRITICAL ports port 587 of mx1.example.test", "refused; open the port in the firewall"),
     )
     site.publish()
 

@@ -32,16 +32,18 @@ def make_room(directory: Path, room: RoomFacts, head_bytes: int, *, may_delete: 
 
     The newest good backup stays. Nothing is deleted unless the new one then fits. On the node's own file system, the
     node's temporary copy must fit too, and backups go until the node has ample space. That file system is recognized
-    by its size, because subvolumes and overlays share its space under other device numbers.
+    by its size and free space, because subvolumes and overlays share those under other device numbers.
 
     Raises:
         CommandError: there is no room.
     """
+    disk = shutil.disk_usage(directory)
+    is_shared = disk.total == room.disk_bytes and abs(disk.free - room.free_bytes) < room.floor_bytes
     if may_delete:
         _delete_parts(directory)
-    disk = shutil.disk_usage(directory)
+        disk = shutil.disk_usage(directory)
     needed_bytes = wanted_bytes = room.snapshot_bytes + head_bytes
-    if is_shared := disk.total == room.disk_bytes:
+    if is_shared:
         needed_bytes += room.snapshot_bytes + room.floor_bytes
         wanted_bytes += room.snapshot_bytes + room.ample_bytes
     else:

@@ -24,22 +24,23 @@ _TOPICS: Final = {
     "settings": "settings",
     "document": "settings",
     "clock": "clocks",
+    "backup": "backups",
 }
 """By the kind of a trouble. Any other kind, also one of a newer release, belongs to `cluster`."""
 
 
 def trouble_findings(view: Mapping[str, Any]) -> dict[str, list[CheckFinding]]:
-    """Return one finding for each trouble, by topic. `view` is the answer of `/v1/overview`."""
+    """Return one finding for each trouble and each notice on backups, by topic. `view` is `/v1/overview`."""
     health = view.get("health", {})
     troubles = health.get("troubles", [])
     if is_older(health):
         own = [trouble for trouble in troubles if trouble["kind"] in MAIL_TROUBLES and trouble["kind"] != "suspended"]
         troubles = own + msgspec.to_builtins(judge(_facts_of_older(view)).troubles)
     found: dict[str, list[CheckFinding]] = {}
-    for trouble in troubles:
+    for trouble in (*troubles, *(each for each in health.get("notices", ()) if each["kind"] == "backup")):
         sentences = (trouble["title"], *trouble["details"], trouble["remedy"])
         text = " ".join(f"{sentence.removesuffix('.')}." for sentence in sentences)
-        finding = critical(text) if trouble["level"] == "critical" else warning(text)
+        finding = {"critical": critical, "notice": ok}.get(trouble["level"], warning)(text)
         found.setdefault(_TOPICS.get(trouble["kind"], "cluster"), []).append(finding)
     return found
 

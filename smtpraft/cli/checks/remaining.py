@@ -24,7 +24,6 @@ DNS_S: Final = 15.0
 ORDER_S: Final = 45.0  # an order usually takes a few seconds
 _POLL_S: Final = 0.5
 _NAMED_MAX: Final = 10
-_BY_ITSELF: Final = "It orders one by itself, within a minute of DNS being right"
 
 
 def what_is_left(client: ApiClient, config: Config, addresses: Sequence[str], *, stays_up: bool) -> str:
@@ -41,12 +40,10 @@ def what_is_left(client: ApiClient, config: Config, addresses: Sequence[str], *,
     steps = ["DNS does not answer: check it later with `smtpraft dns`"] if found is None else _dns_steps(found)
     if steps and found and len(identities.get("nodes", ())) < 3:
         steps.append("Records can stay if a machine that you are about to join takes them over")
-    will_wait = (
-        stays_up
-        and found is not None
-        and all(record.state is RecordState.RIGHT for record in found.records if record.type in ("A", "AAAA"))
+    is_dns_right = found is not None and all(
+        record.state is RecordState.RIGHT for record in found.records if record.type in ("A", "AAAA")
     )
-    steps += _certificate_steps(client, config, ORDER_S if will_wait else 0.0)
+    steps += _certificate_steps(client, config, is_dns_right=is_dns_right, stays_up=stays_up)
     if steps:
         lines = "".join(f"  - {printable(step.rstrip('.'))}.\n" for step in steps)
         return f"\nWhat is left to do for {node}; `smtpraft check setup` checks it:\n{lines}"
@@ -80,7 +77,8 @@ def _dns_steps(found: DnsSurvey) -> list[str]:
     return steps
 
 
-def _certificate_steps(client: ApiClient, config: Config, wait_s: float) -> list[str]:
+def _certificate_steps(client: ApiClient, config: Config, *, is_dns_right: bool, stays_up: bool) -> list[str]:
+    wait_s = ORDER_S if is_dns_right and stays_up else 0.0
     node, until = config.node.id, time.monotonic() + wait_s
     if wait_s and config.acme.enabled:
         print("Waiting for the certificate", file=sys.stderr)
@@ -93,8 +91,10 @@ def _certificate_steps(client: ApiClient, config: Config, wait_s: float) -> list
             break
         time.sleep(_POLL_S)
     if acme and not acme["issued"]:
-        why = f" Its last order has failed: {acme['problem']}" if acme["problem"] else ""
-        return [f"Mail programs refuse {node} until it has a certificate. {_BY_ITSELF}.{why}"]
+        how = "It orders one by itself, within a minute of DNS being right"
+        if is_dns_right and acme["problem"]:
+            how = f"Its order has failed: {acme['problem']}. After correcting that, run `smtpraft cert renew`"
+        return [f"Mail programs refuse {node} until it has a certificate. {how}"]
     faults = certificate_faults(rows, {node: config.smtp.hostname}, time.time(), ExpiryLimits())
     return [finding.text for finding in faults[node]]
 

@@ -1,4 +1,7 @@
-"""Compares all DNS records that a configuration needs with the published ones. It queries DNS, and prints nothing."""
+"""Compares all DNS records that a configuration needs with the published ones. It prints nothing.
+
+It queries DNS, and connects to a published address only if the node does not report that address.
+"""
 
 from __future__ import annotations
 
