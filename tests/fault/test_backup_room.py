@@ -10,7 +10,6 @@ import smtplib
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final
 
 import pytest
 
@@ -25,9 +24,6 @@ from tests.rig.waiting import LIMIT_S, until
 from . import mounts
 
 pytestmark = [pytest.mark.fault, pytest.mark.privileged, pytest.mark.slow, pytest.mark.timeout(600)]
-
-SMALL: Final = {"CLUSTER__SEGMENT_BYTES": "4M", "CLUSTER__DISK_RESERVE_BYTES": "8M", **PATIENT}
-QUEUED_MIB: Final = 12
 
 
 @dataclass
@@ -75,17 +71,20 @@ class Backups:
 
 
 @contextlib.asynccontextmanager
-async def backups(directory: Path, output: pytest.CaptureFixture[str]) -> AsyncIterator[Backups]:
+async def backups(
+    directory: Path, output: pytest.CaptureFixture[str], *, reserve: str = "8M", queued_mib: int = 12
+) -> AsyncIterator[Backups]:
+    settings = {"CLUSTER__SEGMENT_BYTES": "4M", "CLUSTER__DISK_RESERVE_BYTES": reserve, **PATIENT}
     with mounts.Mounts() as mounted:
-        async with Stage(directory, count=1, settings=SMALL, start=False) as stage:
+        async with Stage(directory, count=1, settings=settings, start=False) as stage:
             (node,) = stage.cluster.nodes
             nowhere = f"smtp://127.0.0.1:{stage.cluster.spare_ports[0]}"
             configure(node, delivery={"routes": route_table({"*": nowhere})})
-            mounted.tmpfs(node.directory / "data", "size=256m")
+            mounted.tmpfs(node.directory / "data", "size=512m")
             await stage.cluster.start()
             made = Backups(stage.cluster, node, output)
             made.folder.mkdir()
-            for _ in range(QUEUED_MIB):
+            for _ in range(queued_mib):
                 await asyncio.to_thread(made.send, mounts.MIB // 64)
             yield made
             await stage.cluster.wait_logged([node])
@@ -136,3 +135,20 @@ async def test_a_backup_that_does_not_fit_is_refused_and_reported(
         await made.run(f"backup {directory}/elsewhere")
         assert await made.titles("troubles") == []
         assert await made.cluster.metric(made.node, "smtpraft_backup_failed") == 0
+
+
+async def test_compaction_on_a_nearly_full_disk_leaves_the_reserve_alone(
+    directory: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """The waiting mail moves from the log to the database, and there is no room for all of it twice."""
+    async with backups(directory, capsys, reserve="64M", queued_mib=60) as made:
+        made.leave_room(0.2, "floor_bytes")
+        segments = made.folder.parent / "wal"
+
+        async def is_compacted() -> bool:
+            await asyncio.to_thread(made.send)
+            return len(list(segments.glob("*.wal"))) <= 2
+
+        await until(is_compacted, "the log is compacted")
+        await made.cluster.wait_logged([made.node])
+        assert "short of room" not in log_of(made.node)

@@ -9,7 +9,8 @@ entries and syncs, and only then does the log drop them. The work is done in ste
 held up for long. Compaction pauses while a snapshot is being written, which may need those entries.
 
 On a nearly full disk, the log keeps only the entries that a reachable member lacks. Once mail is being refused for lack
-of space, it drops those too: each segment goes as soon as all its entries are applied.
+of space, it drops those too: each segment goes as soon as all its entries are applied. A step then covers about one
+segment, because the machine's copies take new space before the log gives up the old.
 """
 
 from __future__ import annotations
@@ -32,6 +33,7 @@ from smtpraft.storage import Wal
 log = logging.getLogger("smtpraft.cluster.compaction")
 
 STEP_ENTRIES: Final = 5_000
+STEP_BYTES_MIN: Final = 4 * 1024 * 1024  # on a nearly full disk; each step costs a sync
 HELD_FACTOR: Final = 4
 """Limits the log kept for a slow member, as a multiple of `snapshot_threshold_bytes` or of the snapshot in transit."""
 HELD_INTERVAL_S: Final = 60.0
@@ -82,6 +84,9 @@ class Compaction:
         if to_index <= self._log.prev_index and self._disk.nearly_full:
             to_index = self._target_without_room(retain_index, now)
         if to_index > self._log.prev_index:
+            if self._disk.nearly_full:
+                step_bytes = max(self._options.segment_bytes, STEP_BYTES_MIN)
+                to_index = self._log.upto_bytes(self._log.first_index, to_index, step_bytes)
             self._begin_step(to_index, on_failure)
 
     def _begin_step(self, to_index: int, on_failure: Callable[[BaseException], None]) -> None:
