@@ -20,7 +20,6 @@ from prometheus_client import Metric
 
 from smtpraft.admin.metrics import labelled
 from smtpraft.config import Config, ConfigError, TlsSettings
-from smtpraft.dns.resolver import Resolver
 from smtpraft.tls.certificate import NAMES_REPORTED_MAX, client_facing_name
 from smtpraft.tls.certificates import Certificates, doubts, read_certificates
 
@@ -28,6 +27,7 @@ if TYPE_CHECKING:
     from smtpraft.acme.early_retries import ChallengeTargets
     from smtpraft.acme.renewal import Renewal
     from smtpraft.cluster.base.queries import Members
+    from smtpraft.dns.resolver import Resolver
 
 log = logging.getLogger(__name__)
 
@@ -61,7 +61,9 @@ class ServerCertificates:
         if config.acme.enabled:
             from smtpraft.acme.process import ask_window, run_order
             from smtpraft.acme.renewal import Renewal
+            from smtpraft.dns.resolver import Resolver
 
+            new_resolver = partial(Resolver, config.delivery.nameservers, logs_failures=False)
             may_found = config.cluster.found and not config.cluster.join
             self._renewal = Renewal(
                 config,
@@ -69,7 +71,7 @@ class ServerCertificates:
                 run_order,
                 ask_window,
                 is_admitted=lambda: may_found or config.node.id in members(),
-                look_up=partial(_look_up, config.delivery.nameservers, members),
+                look_up=partial(_look_up, new_resolver, members),
             )
 
     @property
@@ -186,12 +188,12 @@ class ServerCertificates:
 
 
 async def _look_up(
-    nameservers: Sequence[str], members: Callable[[], Collection[str]], names: Sequence[str]
+    new_resolver: Callable[[], Resolver], members: Callable[[], Collection[str]], names: Sequence[str]
 ) -> ChallengeTargets:
     """Return the addresses of `names`, past the node's own cache. A lookup that fails finds none."""
     from smtpraft.acme.early_retries import ChallengeTargets
 
-    resolver = Resolver(nameservers, logs_failures=False)
+    resolver = new_resolver()
 
     async def addresses(name: str, *, ipv6: bool) -> tuple[str, ...]:
         try:

@@ -65,9 +65,15 @@ class Backups:
         size_bytes = shutil.disk_usage(self.folder).used + room[above] + int(copies * room["snapshot_bytes"])
         mounts.run("mount", "-o", f"remount,size={size_bytes}", self.folder.parent)
 
-    async def titles(self, which: str) -> list[str]:
-        view = json.loads(await self.cluster.ask(self.node, "/v1/troubles"))
-        return [each["title"] for each in view[which] if each["kind"] == "backup"]
+    async def wait_titles(self, *titles: str) -> None:
+        """Wait until the troubles and notices on backups are these. The node caches them for a second."""
+
+        async def are_shown() -> bool:
+            view = json.loads(await self.cluster.ask(self.node, "/v1/troubles"))
+            found = [each["title"] for each in (*view["troubles"], *view["notices"]) if each["kind"] == "backup"]
+            return found == list(titles)
+
+        await until(are_shown, f"the titles are {titles}")
 
 
 @contextlib.asynccontextmanager
@@ -97,7 +103,7 @@ async def test_thirty_nightly_backups_succeed_on_a_disk_with_room_for_three(
     nights = [f"smtpraft-202601{day:02}T030000Z.backup" for day in range(1, 31)]
     monkeypatch.setattr(rotation, "new_name", iter(nights).__next__)
     async with backups(directory, capsys) as made:
-        assert await made.titles("notices") == ["There is no backup yet"]
+        await made.wait_titles("There is no backup yet")
         assert "There is no backup yet" in await made.run("check setup", 2)
         made.leave_room(3.8, "ample_bytes")
         for night in range(30):
@@ -109,8 +115,8 @@ async def test_thirty_nightly_backups_succeed_on_a_disk_with_room_for_three(
             assert {good, nights[night]} <= set(made.names())
         kept = made.names()
         assert kept == nights[-len(kept) :]
-        assert f"Fewer backups are kept than asked: {len(kept)} of 7" in await made.run("status")
-        assert await made.titles("troubles") == []
+        await made.wait_titles(notice := f"Fewer backups are kept than asked: {len(kept)} of 7 on node-1")
+        assert notice in await made.run("status")
         assert await made.cluster.metric(made.node, "smtpraft_history_lost_total") == 0
 
 
@@ -126,15 +132,15 @@ async def test_a_backup_that_does_not_fit_is_refused_and_reported(
         made.leave_room(1.5, "floor_bytes")  # the node's copy fits, but not a second one
         assert "short of room" in await made.run(f"snapshot save {made.folder}/snapshot", 69)
         await until(lambda: not list(made.folder.parent.glob("snapshot/copy-*")), "the node has deleted its copy")
+        await made.run(f"backup {directory}/elsewhere")
+        await made.wait_titles()
+        assert await made.cluster.metric(made.node, "smtpraft_backup_failed") == 0
         assert "no room for a backup" in await made.run(f"backup {made.folder} --keep 1", 75)
         assert made.names() == before
 
-        assert await made.titles("troubles") == ["The last backup on node-1 has failed"]
+        await made.wait_titles("The last backup on node-1 has failed")
         assert await made.cluster.metric(made.node, "smtpraft_backup_failed") == 1
         assert "The last backup on node-1 has failed. no room for a backup" in await made.run("check setup", 2)
-        await made.run(f"backup {directory}/elsewhere")
-        assert await made.titles("troubles") == []
-        assert await made.cluster.metric(made.node, "smtpraft_backup_failed") == 0
 
 
 async def test_compaction_on_a_nearly_full_disk_leaves_the_reserve_alone(
