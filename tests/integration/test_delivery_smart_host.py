@@ -130,6 +130,24 @@ async def test_mail_from_the_null_sender_to_the_address_or_its_alias_does_not_le
     assert [mail.recipients for mail in sink.received] == [[FAR], [OURS]]
 
 
+@pytest.mark.parametrize(
+    ("to", "fields", "sender"),
+    [
+        ([OURS, FAR], b"", ""),
+        ([FAR], b"To: Relay\r\n <Relay@example.org>\r\n", ""),
+        ([FAR], b"Delivered-To: relay@example.org\r\n", ""),
+        ([FAR], b"To: old-relay@example.org, relay@example.org.uk\r\nReply-To: relay@example.org\r\n", OURS),
+    ],
+    ids=["a hidden copy", "redirected by the mail store", "without To", "for others"],
+)
+async def test_a_copy_of_a_bounce_for_the_address_keeps_the_null_sender(
+    rig: DeliveryRig, to: list[str], fields: bytes, sender: str
+) -> None:
+    async with Sink() as sink, rig.deliver(as_us(sink)):
+        await tried(rig, queued(rig, to, TRACE + fields + MAIL, sender=""))
+    assert [(mail.sender, mail.recipients) for mail in sink.received] == [(sender, [FAR])]
+
+
 async def test_the_sender_hears_of_a_delivery_although_the_server_has_another_sender(rig: DeliveryRig) -> None:
     async with Sink(extensions=WITH_DSN) as sink, rig.deliver(as_us(sink)):
         queued(rig, [FAR], dsn=DsnRequest(recipients=(("SUCCESS,FAILURE", ""),)))

@@ -9,14 +9,16 @@
 
 `From:` has the address in all of them (`content.author`).
 
-The null sender is what stops a bounce of a bounce (RFC 5321 §6.1), and a server may ignore NOTIFY=NEVER. So two more
-rules end every loop. Mail from <> to the address does not leave, nor to the targets of an alias of that name: its
-bounce would come to the address again. And a notification about a report keeps <>: the report may be that of a server
-which sends as one address too.
+The null sender is what stops a bounce of a bounce (RFC 5321 §6.1), and a server may ignore NOTIFY=NEVER. So three more
+rules end the loops. Mail from <> to the address does not leave, nor to the targets of an alias of that name: its
+bounce would come to the address again. For the same reason, a copy of such mail keeps <>, be it a rule's, a filter's or
+a mail store's. And a notification about a report keeps <>: the report may be that of a server which sends as one
+address too.
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
@@ -25,7 +27,7 @@ from msgspec.structs import replace
 from smtpraft.delivery.attempt import Answer, failed
 from smtpraft.delivery.content.author import UNSIGNED, with_author
 from smtpraft.delivery.interfaces import QueueSigner
-from smtpraft.mail.header import block_count
+from smtpraft.mail.header import block_count, section_of
 from smtpraft.mail.mailbox import is_same_mailbox, split
 from smtpraft.runtime.sandbox import Sandbox
 from smtpraft.spool.types import DsnRequest, MessageInfo
@@ -33,6 +35,9 @@ from smtpraft.spool.types import DsnRequest, MessageInfo
 STEP: Final = "send_as"
 HEADER_TOO_LONG: Final = failed("5.6.0", "the header is too long to put the route's send_as address into it", STEP)
 
+_SEARCHED_BYTES_MAX: Final = 64 * 1024
+_RECIPIENT_FIELD: Final = re.compile(rb"^(?:delivered-)?to:(.*+(?:\n[ \t].*+)*+)", re.IGNORECASE | re.MULTILINE)
+_WORD: Final = re.compile(rb'[^\s<>(),;:"]++')
 _NEVER: Final = "NEVER"
 _REPORT: Final = b"\ncontent-type: multipart/report"  # RFC 6522
 
@@ -60,6 +65,8 @@ class SenderRewriter:
             is_about_report = sum(block.lower().count(_REPORT) for block in content) > 1
             if is_about_report or not self._is_own(info):
                 return info
+        elif not (info.sender or info.is_bounce) and _was_sent_to(address, info, content):
+            return info
         dsn = info.dsn
         if not info.sender:
             dsn = _with_notify(info, lambda _: _NEVER)
@@ -88,6 +95,14 @@ def loops(sender: str, recipients: Iterable[str], dsn: DsnRequest | None, addres
         ordinals += targets if is_same_mailbox(address, given) else ()
     text = f"mail from <> to {address} could loop, because that is the route's send_as address"
     return dict.fromkeys(ordinals, failed("5.4.6", text, STEP))  # RFC 3463: routing loop
+
+
+def _was_sent_to(address: str, info: MessageInfo, content: Sequence[bytes]) -> bool:
+    """True if mail from <> has come for `address`. After a mail store's redirect, only its header shows that."""
+    if loops("", (each.address for each in info.recipients), info.dsn, address):
+        return True
+    named = b" ".join(_RECIPIENT_FIELD.findall(section_of(content, _SEARCHED_BYTES_MAX)))
+    return address.lower().encode() in _WORD.findall(named.lower())
 
 
 def _with_notify(info: MessageInfo, changed: Callable[[str], str]) -> DsnRequest:
