@@ -75,6 +75,15 @@ async def test_own_mail_is_signed_anew_and_a_strangers_is_not(signing: DeliveryR
         assert (mail.sender, fields["From"], fields["Reply-To"]) == (OURS, f"Ann <{OURS}>", f"Ann <{ANN}>")
 
 
+@pytest.mark.parametrize("field", [b"X-Sieve-Redirected-From", b"Delivered-To"])
+async def test_mail_that_a_trusted_mail_store_redirects_is_not_signed(signing: DeliveryRig, field: bytes) -> None:
+    async with Sink() as sink, signing.deliver(as_us(sink)) as delivery:
+        delivery.origins.use(["10.0.0.0/8"])
+        queued(signing, [FAR], TRACE + field + b": bob@example.org\r\n" + MAIL, client_host="10.0.0.7")
+        await signing.queue.wait_empty()
+    assert [(mail.sender, verdicts(mail.content, ZONE)) for mail in sink.received] == [(OURS, [])]
+
+
 async def test_large_mail_in_utf8_stays_signed_for_a_server_without_extensions(signing: DeliveryRig) -> None:
     start = TRACE + "From: Jürgen <j@bücher.example>\r\nContent-Type: text/plain; charset=utf-8\r\n\r\n".encode()
     lines = ("ü" * 600 + "\r\n").encode() * 250

@@ -3,6 +3,7 @@
     mail                              envelope sender                signed
     of a user or a trusted client     the address                    yes
     forwarded for a stranger          the address                    no
+    redirected by a mail store        the address                    no: it may be a stranger's
     from <>, of either                the address, and NOTIFY=NEVER  as above
     our notification to own people    the address, and NOTIFY=NEVER  yes
     our notification to a stranger    <>                             yes
@@ -37,6 +38,7 @@ HEADER_TOO_LONG: Final = failed("5.6.0", "the header is too long to put the rout
 
 _SEARCHED_BYTES_MAX: Final = 64 * 1024
 _RECIPIENT_FIELD: Final = re.compile(rb"^(?:delivered-)?to:(.*+(?:\n[ \t].*+)*+)", re.IGNORECASE | re.MULTILINE)
+_REDIRECTED: Final = re.compile(rb"^(?:x-sieve-redirected-from|delivered-to):", re.IGNORECASE | re.MULTILINE)
 _WORD: Final = re.compile(rb'[^\s<>(),;:"]++')
 _NEVER: Final = "NEVER"
 _REPORT: Final = b"\ncontent-type: multipart/report"  # RFC 6522
@@ -81,9 +83,15 @@ class SenderRewriter:
         if not reply:
             return None
         rewritten = [reply[1:], *content[count:]]
-        if self._signer is None or reply[:1] != UNSIGNED or not (info.is_bounce or self._is_own(info)):
+        if self._signer is None or reply[:1] != UNSIGNED or not self._may_sign(info, content):
             return rewritten
         return await self._signer.signed_for(split(address)[1], rewritten, self._wall_ms() / 1000)
+
+    def _may_sign(self, info: MessageInfo, content: Sequence[bytes]) -> bool:
+        """A mail store is a trusted client, also for what it redirects. Its fields are above the author's."""
+        if info.is_bounce:
+            return True
+        return self._is_own(info) and not _REDIRECTED.search(section_of(content, _SEARCHED_BYTES_MAX))
 
 
 def loops(sender: str, recipients: Iterable[str], dsn: DsnRequest | None, address: str) -> dict[int, Answer]:
