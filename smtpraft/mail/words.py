@@ -38,7 +38,7 @@ def decoded(value: bytes) -> str:
         between = value[end : word.start()]
         if run_charset is None or between.strip() or charset != run_charset:
             if run_charset is not None:
-                texts.append(b"".join(run).decode(run_charset, "replace"))
+                texts.append(_text(b"".join(run), run_charset))
                 between = between if between.strip() else b""  # RFC 2047 §6.2: space between words is not shown
             texts.append(_plain(between))
             run.clear()
@@ -46,7 +46,7 @@ def decoded(value: bytes) -> str:
         run_charset = charset
         end = word.end()
     if run_charset is not None:
-        texts.append(b"".join(run).decode(run_charset, "replace"))
+        texts.append(_text(b"".join(run), run_charset))
     texts.append(_plain(value[end:]))
     return "".join(texts).encode("utf-8", "replace").decode()
 
@@ -82,6 +82,13 @@ def _is_for_text(codec: str) -> bool:
     except (LookupError, ValueError):  # such as `hex`
         return False
     return True
+
+
+def _text(content: bytes, codec: str) -> str:
+    try:
+        return content.decode(codec, "replace")
+    except RuntimeError:  # Python's iso2022_jp_2 raises it for some escape sequences
+        return _plain(content)
 
 
 def _plain(text: bytes) -> str:

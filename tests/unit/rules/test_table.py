@@ -98,6 +98,7 @@ def test_an_unknown_spf_result_matches_neither_form() -> None:
         ("Subject: Grüße", b"=?utf-8?q?Gr=C3=BC=C3=9Fe?=", True),
         ("/^X-Forged: é/", b"=?utf-8?q?=0AX-Forged:_=C3=A9?=", False),
         ("/^Subject: cafe/", b"=?utf-8?q?cafe?=", False),
+        ("/^Subject:.*é/", b"=?iso-2022-jp-2?q?=1B.J=1BNa?= =?utf-8?q?=C3=A9?=", True),
         (r"/\xc3\xa9/", "é".encode(), True),
         (r"/\\p|koi8-r/", b"=?koi8-r?q?a?=", True),
         ("/[я-д]/", "я".encode(), True),  # valid only for bytes
