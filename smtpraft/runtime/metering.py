@@ -34,3 +34,4 @@ def metered(turns: LoopBudget, work: Awaitable[_T]) -> Generator[Any, None, _T]:
                 yield from turns.next_turn(had_turn=awaited is None)
         except BaseException as raised:
             error = raised
+        del awaited  # a failed future and its traceback would form a cycle through this frame, and keep all others

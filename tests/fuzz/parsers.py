@@ -138,7 +138,7 @@ _HEADERS: Final = _each("Received: a\r\n…\r\n\r\nü\r\n", "From …\r\nTo: a\r
 
 _RULES: Final = RuleTable(
     [
-        RuleSettings(header=["/^(a+)+:.*b$/", "To: a"], quarantine=True),
+        RuleSettings(header=["/^(a+)+:.*b$/", "To: a", "/é.*b$/"], quarantine=True),
         RuleSettings(remove_headers=["a", "/(a|aa)*$/"], add_header=["A: 1"], set_from="@example.org"),
         RuleSettings(helo=[".a", "/(a*)*b/"], sender=["/^((.*)+)@/"], set_sender=r"\1@b", copy_to=[r"\1@b"]),
     ]

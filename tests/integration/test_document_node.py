@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from smtpraft.config import RuleSettings
 from smtpraft.service.document import DocumentRefused, NeedsSocket
 from smtpraft.service.revisions import pack
 from tests.rig.cluster.daemon import ask, daemon
@@ -81,6 +82,22 @@ async def test_the_rules_of_a_revision_are_freed_without_a_collection(tmp_path: 
                 mail = {"client": "::1", "sender": "", "recipients": ["a@b.example"]}
                 assert (await ask(session, "/v1/explain", mail))[0] == 200
             await until(lambda: [table() is None for table in tables] == [True, True, False])
+        finally:
+            gc.enable()
+
+
+async def test_settings_that_were_only_tried_are_freed_without_a_collection(tmp_path: Path) -> None:
+    text = TEXT + '[[rules]]\nname = "tried"\nquarantine = true\n'
+    async with daemon(tmp_path) as (node, session):
+        revisions = node.mail.document.revisions
+        await revisions.activate(await revisions.add_draft(pack(TEXT)), 0, "", "")
+        await node.mail.document.wait_in_use()
+        mail = {"client": "::1", "sender": "", "recipients": ["a@b.example"], "settings": text}
+        gc.disable()
+        try:
+            assert (await ask(session, "/v1/explain", mail))[0] == 200
+            assert (await ask(session, "/v1/config", {"text": "unknown = 1\n" + text}))[0] == 422
+            await until(lambda: not any(type(x) is RuleSettings and x.name == "tried" for x in gc.get_objects()))
         finally:
             gc.enable()
 

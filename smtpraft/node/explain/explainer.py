@@ -151,6 +151,7 @@ async def _explain(
     finally:
         recipients.close()
         await store.close()
+        vars(book).clear()  # its parts refer back to it, and such a cycle would keep the request's settings
     if run.exchanges[-1].command == "AUTH":
         run.exchanges[-1].refused_by = login.obstacle
     return await asyncio.to_thread(DryRunReport(run, config, setup.routes, records.of(Space.SUSPENDED)).view, first)
