@@ -176,11 +176,11 @@ async def test_without_send_as_mail_is_kept_until_the_route_is_corrected(directo
 
         async def troubles_by_kind() -> dict[str, str]:
             overview = json.loads(await cluster.ask(cluster.nodes[1], "/v1/overview"))
-            return {trouble["kind"]: json.dumps(trouble) for trouble in overview["troubles"]}
+            return {trouble["kind"]: json.dumps(trouble) for trouble in overview["health"]["troubles"]}
 
         async def is_on_the_page() -> bool:
             troubles = await troubles_by_kind()
-            return "kept" in troubles and "send_as" in troubles.get("refusals", "")
+            return {"kept", "lost"} <= troubles.keys() and "send_as" in troubles.get("refusals", "")
 
         await until(is_kept, provider.refusals.copy)
         await until(is_on_the_page)
@@ -188,7 +188,7 @@ async def test_without_send_as_mail_is_kept_until_the_route_is_corrected(directo
         status = await relay.type("status")
         assert "send_as" in status
         assert "Healthy" not in status
-        assert "stranger" in status
+        assert "Mail from strangers failed" in status
         alerts = (manual.ROOT / "deploy" / "prometheus" / "smtpraft.rules.yml").read_text()
         (alert,) = [text for text in alerts.split("- alert: ") if text.startswith("SmtpraftMailKept")]
         assert "smtpraft_queue_kept_messages" in alert

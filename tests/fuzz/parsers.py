@@ -28,7 +28,7 @@ from smtpraft.client.exits import CommandError
 from smtpraft.config import RuleSettings
 from smtpraft.delivery import addresses, bounce
 from smtpraft.delivery.attempt import Reply, answer_of
-from smtpraft.delivery.content import asciiheader, header, lines
+from smtpraft.delivery.content import asciiheader, author, header, lines
 from smtpraft.delivery.content.mime import ContentLimits, fitted
 from smtpraft.delivery.content.text import suits_all
 from smtpraft.delivery.internet.policy import BadPolicy, parse_policy, policy_id
@@ -449,6 +449,12 @@ PARSERS: Final[dict[str, Parser]] = {
     "notice": Parser(_notice, 25_000, _each(_MULTIPART, "To: …\r\n\r\n"), (*_PARTS, *_each("ü ", "a@ü,", '\\"'))),
     "notice-reply": Parser(
         lambda text: _notice(b"\r\n", text[:500], text), 10_000, (TEXT,), (*_ADDRESS, b"\n", b"+41"), prepare=_text
+    ),
+    "route-author": Parser(
+        lambda message: author.with_author(("a@example.org", ""), [message]),
+        author.FIELD_BYTES_MAX - 100,
+        _each("From: …\r\n\r\n", "From: … <a@b>\r\n\r\n"),
+        (*_ADDRESS, *_each("(", "\\(", "a@b ", "=?a?q?")),
     ),
     "signed-header": Parser(
         lambda message: _signer().signed(b"Received: a\r\n", [message], 0),

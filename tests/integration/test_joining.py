@@ -36,7 +36,10 @@ async def machines(capsys: pytest.CaptureFixture[str]) -> AsyncIterator[Machines
 
 
 async def test_an_invitation_admits_its_first_machine_and_nobody_else(machines: Machines) -> None:
-    first, second = await machines.init()
+    send_as = ("--send-as", "me@example.org")
+    assert "needs --relay" in await machines.run("init", *send_as, *machines.options(1), status=Exit.USAGE)
+    first, second = await machines.init(*send_as)
+    assert 'send_as = "me@example.org"' in await machines.at(1, "config show --document")
     short = await machines.invite(1, "--seconds 1")
     token = ["--endpoints", f"{machines.host(1)}:{machines.admin_port}", "--token-file"]
     assert "socket" in await machines.run(

@@ -65,7 +65,7 @@ class Machines:
     async def read(self, number: int, line: str) -> Any:
         return json.loads(await self.at(number, f"{line} -w json"))
 
-    async def init(self) -> list[str]:
+    async def init(self, *more: str) -> list[str]:
         """Start mx1, and return the invitations that `init` has printed."""
         settings = {
             "smtp.listen": f"127.0.0.1:{self.smtp_port}",
@@ -74,7 +74,7 @@ class Machines:
             "cluster.segment_bytes": 1 << 20,
             "cluster.election_timeout_ms": 500,
         }
-        given = [f"--set={name}={value}" for name, value in settings.items()]
+        given = [*more, *(f"--set={name}={value}" for name, value in settings.items())]
         output = await self.run("init", "--relay", f"smtp://127.0.0.1:{self.store_port}", *self.options(1), *given)
         assert f"export SMTPRAFT_CONFIG={self.file(1)}\n    smtpraft check setup\n" in output
         await self.serve(1)
