@@ -55,7 +55,7 @@ class Relay:
         """Run a command on the first node's machine, and return what it prints."""
         result = await smtpraft(*words, "--config", config_of(self.cluster.nodes[0]))
         assert result.returncode == 0 or words[0] == "status", result
-        return result.stdout
+        return result.stdout + result.stderr
 
     async def apply(self, route: str, store: str = "") -> None:
         """Use `route`, with this provider in place of Microsoft. `store` gets the mail for the local domain."""
