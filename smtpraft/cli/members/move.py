@@ -168,8 +168,8 @@ def _summary(result: dict[str, Any], old: dict[str, str], named: Collection[str]
     lines += (
         f"{node} learns of it once this command has run on its machine too."
         if node in named
-        else f"{node} does not answer at {old.get(node, 'its address')}, and learns of it when it does. If it has a new address too, "
-        f"run this command again, and add {node}=ADDRESS."
+        else f"{node} does not answer at {old.get(node, 'its address')}, and learns of it when it does. "
+        f"If it has a new address too, run this command again, and add {node}=ADDRESS."
         for node in result["missing"]
     )
     return "\n".join(lines)
