@@ -478,6 +478,17 @@ def test_the_headline_shows_a_dead_relay(page: Page, rig: PageCluster) -> None:
     wait_step(rig, name, "delivered")
 
 
+def test_the_headline_shows_kept_mail_and_releases_it(page: Page, rig: PageCluster) -> None:
+    rig.relay.rule = replying(dot="554 5.2.252 SendAsDenied")
+    rig.send(rig.nodes[2], "dora@example.net")
+    page.wait_text("#verdict.warn", "1 message failed, and no sender could be told")
+    assert "send_as" in page.text("#troubles .remedy")
+    page.wait_text("#held-rows .pill", "kept")
+    rig.relay.rule = replying()
+    use_remedy(page, "Release")
+    page.wait_text("#verdict.good", HEALTHY)
+
+
 def test_the_headline_shows_an_ageing_queue_but_not_one_dead_domain(
     page: Page, rig: PageCluster, pictures: Path
 ) -> None:

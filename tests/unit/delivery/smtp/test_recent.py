@@ -71,7 +71,7 @@ def test_the_one_sender_that_a_relay_allows_does_not_hide_the_others() -> None:
 
 def test_backscatter_does_not_count_and_the_mail_of_strangers_is_not_critical() -> None:
     node = Node()
-    assert node.gets(*[NO_RELAY, NO_USER] * 100, sender="") == []
+    assert node.gets(*[NO_RELAY, NO_USER] * 25_000, sender="") == []
     assert node.gets(*[NO_RELAY] * 100, sender=STRANGER) == [False]
 
 
