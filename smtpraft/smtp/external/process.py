@@ -248,13 +248,12 @@ class FilterProcess:
         self._is_retired = True
         if self._watching is not None:
             self._watching.cancel()
+            self._watching = None  # its traceback refers to this object, and the cycle would keep the settings
         self._stop_if_unused()
 
     async def close(self) -> None:
         """End the process, and wait for it. All sessions must have been closed."""
         self.retire()
-        if self._watching is not None:
-            await asyncio.wait([self._watching])
         await asyncio.gather(*self._tasks.running, return_exceptions=True)
 
     async def _keep_probing(self) -> None:
