@@ -29,6 +29,7 @@ STARVED_WINDOWS: Final = 2  # one pause, however long, spoils only one window
 # A starved node that has lost its work looks well at once. With a last window and a new session, a node that is really
 # well again still takes mail within 10 s.
 REMEMBERED_S: Final = 7.0
+SLOW_REMEMBERED_S: Final = 10.0  # nodes that share a cause pause at different moments
 
 
 class Vitals:
@@ -73,7 +74,7 @@ class Vitals:
             self._slow_at = now
         if now - self._window[0] >= WINDOW_S:
             self._end_window(now, late_s)
-        self.is_slow = now - self._slow_at < REMEMBERED_S
+        self.is_slow = now - self._slow_at < SLOW_REMEMBERED_S
         if now - self._starved_at >= REMEMBERED_S:
             self.starved_s = 0
 
