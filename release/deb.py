@@ -190,6 +190,8 @@ smtpraft: no-manual-page *
 smtpraft: embedded-javascript-library *
 # The examples of the manual are to be copied, not run in place.
 smtpraft: script-not-executable *smtpraft/documents/*
+# smtpraft runs this script with sh.
+smtpraft: script-not-executable *systemd/create-user*
 """
 
 
