@@ -40,7 +40,9 @@ CONFLICT_FILE: Final = "conflict"
 REPORT_S: Final = 1.0  # delays the restart, if a member does not answer
 BIND_HINTS: Final = {
     errno.EADDRINUSE: "another process has it open: stop that process, or choose another address",
-    errno.EADDRNOTAVAIL: "no network interface of this machine has that address",
+    errno.EADDRNOTAVAIL: (
+        "no network interface of this machine has that address. If it has a new one, see `smtpraft member move --help`"
+    ),
     errno.EACCES: "ports below 1024 need CAP_NET_BIND_SERVICE or a systemd socket; do not run as root",
 }
 _DISK_ERRORS: Final = UNREADABLE | {errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EFBIG, errno.EISDIR, errno.ENOLCK}
