@@ -513,6 +513,8 @@ async def test_the_route_that_renews_says_how_the_order_has_ended(
     scene.lifetime_s = 36_500 * DAY_S  # `shown` reads the real clock
     monkeypatch.setattr(process, "run_order", scene._order)
     monkeypatch.setattr(process, "ask_window", lambda _, request: scene._ask_window(request))
+    scene.targets = ChallengeTargets((), frozenset())
+    monkeypatch.setattr("smtpraft.node.certificates._look_up", lambda _, __, names: scene._look_up(names))
     shown.prepare_acme(scene.config, members)
     async with asyncio.TaskGroup() as tasks:
         watching = tasks.create_task(shown.watch(lambda: None))
