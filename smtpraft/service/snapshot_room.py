@@ -36,7 +36,7 @@ class RoomFacts(NamedTuple):
             raise NoSnapshotRoom(
                 f"the node's disk has no room for a temporary copy of {self.snapshot_bytes / 1e6:.0f} MB: "
                 f"{self.free_bytes / 1e6:.0f} MB are free, and {self.floor_bytes / 1e6:.0f} MB must stay free for "
-                "mail; make room there, or use another node"
+                "mail; make room there, use another node, or lower cluster.disk_reserve_bytes"
             )
 
 

@@ -51,6 +51,8 @@ def make_room(directory: Path, room: RoomFacts, head_bytes: int, *, may_delete: 
             room.require()
         except NoSnapshotRoom as error:
             raise CommandError(Exit.TEMPFAIL, str(error)) from None
+    if not disk.total:  # some FUSE and network file systems report no size
+        return False
     free_bytes, doomed = disk.free, []
     for path in _dispensable(directory) if may_delete and free_bytes < wanted_bytes else ():
         if free_bytes < wanted_bytes:

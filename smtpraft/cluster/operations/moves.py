@@ -271,6 +271,8 @@ class MemberMoves:
 
     async def _verify_refusal(self, peer: Peer) -> None:
         """Ask `peer` why it refuses this node, and stop if it proves this directory to be an outdated copy."""
+        if not await self._wait_replayed():
+            return  # the log may have this node's move; if not, the peer refuses it again
         for answer in await self._ask_all([format_address(peer.host, peer.port)]):
             chain, roster = self._chain(self._directory), self._roster
             is_logged = roster.founded and roster.is_member and self._driver.id not in roster.unlogged
