@@ -279,7 +279,7 @@ class MailHandler:
         if self._services.full():
             return FULL
         if not self._services.ready():
-            return "451 4.3.0 Error: this node reaches no leader that has a majority, try again later"
+            return "451 4.3.0 Error: this node reaches no leader that has a majority, or is stalled; try again later"
         return ""
 
     def keeps_details(self) -> bool:

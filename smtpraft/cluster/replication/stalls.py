@@ -3,7 +3,7 @@
 The leader judges, because a follower cannot see how far it is behind. A node is *stalled* if
 
     disk, database   it has made no progress for a lease period (`vitals.py`), and a node without pauses is ahead of it
-    cpu              it is starved, and has been for long or is a lease period behind; and another node has no pauses
+    cpu              it is starved, and has been for long or is a lease period behind; half of the others have no pauses
     link             something waits, and its link fails the test (`link_test.py`). If the links that pass do not make a
                      majority, the verdict is on the leader instead
 
@@ -53,6 +53,11 @@ UNFIT_S_MAX: Final = 3600.0
 
 _WELL: Final = ProgressReport()
 _PADDING: Final = (bytes(progress.PADDING_BYTES),)
+
+
+def are_half_well(reports: Collection[ProgressReport]) -> bool:
+    """True if at least half of these nodes have no pauses. One would not do: on a crowded host, one is often lucky."""
+    return 2 * sum(not report.is_slow for report in reports) >= len(reports) > 0
 
 
 class _Lag:
@@ -331,7 +336,7 @@ class Stalls:
         is_overtaken = any(other.applied_index > member.applied_index and not other.report.is_slow for other in present)
         if report.stuck is not None and is_overtaken:
             return report.stuck
-        is_starved = report.starved_s > 0 and not all(other.report.is_slow for other in present)
+        is_starved = report.starved_s > 0 and are_half_well([other.report for other in present if other is not member])
         is_behind = member.is_link_bad or member.applying.seconds >= self._limit_s
         if is_starved and (is_behind or before is Cause.CPU or report.starved_s >= STARVED_S_MAX):
             return Cause.CPU
