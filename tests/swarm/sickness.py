@@ -44,7 +44,7 @@ class Sicknesses:
         self._steps = itertools.count()
         self._damage: pages.Damage | None = None
         """Of the present sickness, if only the scrub at `_scrub_s` can find it."""
-        self._scrub_s, self._inode = math.inf, 0
+        self._scrub_s, self._logged_bytes = math.inf, 0
 
     def inflict(self, step: Step) -> str:
         """Return the victim. It is the leader at every second step."""
@@ -66,7 +66,7 @@ class Sicknesses:
                 try:
                     if self._ledger.is_trial:  # stands in for the minute until the first retry
                         self._flush(next(each for each in self._cluster.nodes if each is not node))
-                    self._wait_coped(sickness)
+                    self._wait_coped(node, sickness)
                 finally:
                     sickness.ended_s = time.monotonic()
             assert not (self._damage and self._damage.is_there()), f"{node.name} keeps its {step.action}"
@@ -135,13 +135,13 @@ class Sicknesses:
         if is_at_rest:
             return
         self._scrub_s = time.monotonic() + FIRST_AFTER_S - 0.5  # the node has answered a little after its start
-        self._damage, self._inode = damage, node.database.stat().st_ino
+        self._damage, self._logged_bytes = damage, node.log.stat().st_size
         damage.write()  # at once: on a busy machine, the scrub may come before the node leads
         self._cluster.wait_ready()
         if sickness.is_leader:
             self._cluster.insist("leader", "transfer", node.name)
 
-    def _wait_evident(self, sickness: Sickness) -> float:
+    def _wait_evident(self, node: Node, sickness: Sickness) -> float:
         """Return the moment from which the times count; infinity if the sickness has gone unnoticed, by chance."""
         if sickness.kind in _NO_WAY_OUT:  # the first attempt begins at the `250`, and fails at once
 
@@ -154,17 +154,16 @@ class Sicknesses:
             return min(accepted_s(), default=sickness.began_s)
         if self._damage is None:
             return sickness.began_s
-        database = self._damage.database
-        while time.monotonic() < self._scrub_s:
-            if not self._damage.is_there():
-                is_rebuilt = not database.exists() or database.stat().st_ino != self._inode
-                return time.monotonic() if is_rebuilt else math.inf
+        while (is_there := self._damage.is_there()) and time.monotonic() < self._scrub_s:
             time.sleep(0.2)
+        if not is_there:  # a node that catches up by a snapshot replaces its database too, and never sees the damage
+            is_found = b"damage" in node.log.read_bytes()[self._logged_bytes :]
+            return time.monotonic() if is_found else math.inf
         return max(self._scrub_s, sickness.began_s)
 
-    def _wait_coped(self, sickness: Sickness) -> None:
+    def _wait_coped(self, node: Node, sickness: Sickness) -> None:
         ledger = self._ledger
-        sickness.counts_from_s = began_s = self._wait_evident(sickness)
+        sickness.counts_from_s = began_s = self._wait_evident(node, sickness)
         if began_s == math.inf:
             return
         sickness.judged_until_s = began_s + _JUDGED_S
