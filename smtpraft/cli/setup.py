@@ -49,6 +49,7 @@ from smtpraft.mail.mailbox import canonical_domain
 from smtpraft.node.settings.values import shown
 from smtpraft.node.signing import public_records
 from smtpraft.runtime.addresses import is_loopback
+from smtpraft.runtime.manager import manager
 
 DIRECTORY: Final = "smtpraft-setup"
 ZONE_FILE: Final = "dns.zone"
@@ -61,6 +62,7 @@ _SETTINGS_OF: Final = {
 }
 """The settings through which an option takes effect."""
 
+_CONTAINER_PAGE: Final = "smtpraft help manual containers"
 _Value = TypeVar("_Value")
 
 
@@ -327,7 +329,10 @@ def _steps(
     command = "    smtpraft setup --install"
     installs = [f"{command} {shlex.quote(str(directory / first))}    # on {first}"]
     installs += [f"{command} {node}    # on {node}, after copying {directory / node} there" for node in others]
-    yield "Start each node on its machine, as root:", installs
+    if manager().is_container:
+        yield "Give each container its folder, and start it. The manual has the steps:", [f"    {_CONTAINER_PAGE}"]
+    else:
+        yield "Start each node on its machine, as root:", installs
     yield "When all nodes run:", [f"    {command}" for command in later_commands(plan, config, commands)]
 
 

@@ -11,6 +11,7 @@ from msgspec import Struct
 
 from smtpraft.config import Config
 from smtpraft.errors import SmtpRaftError
+from smtpraft.runtime.manager import manager
 from smtpraft.spool.database.revisions import Revision
 from smtpraft.types import NodeId
 
@@ -19,7 +20,7 @@ class NotAdopted(SmtpRaftError):
     """The cluster has no document."""
 
     def __init__(self) -> None:
-        super().__init__("this cluster runs from its nodes' files: edit those, or run `smtpraft config adopt` first")
+        super().__init__(f"this cluster runs from its nodes' files: {manager().adopt_or()}")
 
 
 class DocumentConflict(SmtpRaftError):

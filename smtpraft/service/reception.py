@@ -20,6 +20,7 @@ from smtpraft.cluster.network.handshake import Guest, Visit
 from smtpraft.cluster.node import Node
 from smtpraft.config import ConfigError
 from smtpraft.errors import SmtpRaftError
+from smtpraft.runtime.manager import manager
 from smtpraft.service.bundle import Bundle
 from smtpraft.service.document import Document
 from smtpraft.service.invitation_text import ID_BYTES, InvitationText, ticket_of
@@ -30,8 +31,8 @@ log = logging.getLogger(__name__)
 
 MACHINE_KEY_BYTES: Final = 32
 NOT_ADOPTED: Final = (
-    "this cluster runs from its nodes' files, which an invitation does not carry: run `smtpraft config adopt` first, "
-    "or use `smtpraft member add`"
+    "this cluster runs from its nodes' files, which an invitation does not carry: "
+    f"{manager().adopt_or('use `smtpraft member add`')}"
 )
 _SIGNATURE_END: Final = MACHINE_KEY_BYTES + 64
 

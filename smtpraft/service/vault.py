@@ -24,6 +24,7 @@ from msgspec import Struct, msgpack, structs
 from smtpraft.config import ConfigError
 from smtpraft.errors import SmtpRaftError
 from smtpraft.features import Feature
+from smtpraft.runtime.manager import manager
 from smtpraft.spool.keyvalues import KeyConflict
 from smtpraft.spool.recordclient import Records
 from smtpraft.spool.records import Space
@@ -187,7 +188,8 @@ class Vault:
     def _read(self) -> tuple[_Wrapped, int]:
         value = self._records.of(Space.SEALED).get(KEYS_RECORD)
         if value is None:
-            raise SecretError("this cluster runs from files, and stores no secrets; see `smtpraft config adopt`")
+            advice = manager().adopt_or("name a file in the route's `password_file`")
+            raise SecretError(f"this cluster runs from files, and stores no secrets: {advice}")
         return msgpack.decode(value, type=_Wrapped), self._records.revision(Space.SEALED, KEYS_RECORD)
 
     async def _write(self, wrapped: _Wrapped, revision: int, keys: bytes, wrapping_keys: list[bytes]) -> None:

@@ -24,6 +24,7 @@ from smtpraft.cli.checks.logins import login_findings
 from smtpraft.cli.checks.servers import route_findings
 from smtpraft.config import AuthSettings, Config, DeliverySettings, RouteSettings, SmtpSettings
 from smtpraft.dkim.keys import record_of
+from smtpraft.runtime.manager import manager
 from tests.rig.certificates import Authority
 from tests.rig.namespace import own_network
 from tests.rig.servers import dovecot
@@ -276,7 +277,7 @@ async def faults_of_nodes(site: Site) -> None:
     site.processes[3].kill()
     await site.expect(
         1,
-        ("WARNING cluster", "mx3 does not answer at 127.0.0.1:5003", "`systemctl start smtpraft@mx3`"),
+        ("WARNING cluster", "mx3 does not answer at 127.0.0.1:5003", manager().start.format(node="mx3")),
         *((f"UNKNOWN {topic}", "mx3") for topic in ("clocks", "certificate", "dns", "ports", "links")),
     )
 

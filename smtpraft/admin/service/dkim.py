@@ -19,6 +19,7 @@ from smtpraft.admin.views import Time, choices, doc
 from smtpraft.config import Config
 from smtpraft.dkim.keys import DkimKey, UnusableKey, check_key
 from smtpraft.mail.mailbox import DOMAIN_CHARS_MAX
+from smtpraft.runtime.manager import manager
 from smtpraft.service.document import Document
 from smtpraft.service.keys import ClusterClock, DkimKeys, KeyState, StoredKey
 from smtpraft.spool.recordclient import Records
@@ -28,9 +29,8 @@ log = logging.getLogger(__name__)
 WAIT_S_MAX: Final = 30 * 86_400
 PEM_BYTES_MAX: Final = 4096  # an RSA key of 4096 bits has 3,300
 _KEYS_PER_TURN: Final = 256
-_FROM_FILES: Final = (
-    "this cluster runs from its nodes' files, which name its DKIM keys. Either run `smtpraft config adopt` once, and "
-    "this command again; or make a key with `smtpraft dkim new DOMAIN --selector NEW`, and edit dkim.keys on each node"
+_FROM_FILES: Final = "this cluster runs from its nodes' files, which name its DKIM keys: " + manager().adopt_or(
+    "make a key with `smtpraft dkim new DOMAIN --selector NEW`, and edit dkim.keys on each node"
 )
 
 _Name = Annotated[str, Meta(min_length=1, max_length=DOMAIN_CHARS_MAX)]

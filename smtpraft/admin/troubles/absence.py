@@ -10,6 +10,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from smtpraft.cluster.network.sightings import EXITED, MISPLACED, OUTSIDER, REFUSED, RETURNED, TWINS, Sighting
+from smtpraft.runtime.manager import manager
 
 Seen = Mapping[str, Sequence[Sighting]]
 """The sightings of the members that answered, by member."""
@@ -86,7 +87,7 @@ EXITS: Final = {
         may_pass=True,
     ),
     "Exception": Explanation(
-        "it has met a bug", "Report the traceback that {log} shows. Start the node if it does not run.", may_pass=True
+        "it has met a bug", "{log} shows a traceback: report it. Start the node if it does not run.", may_pass=True
     ),
 }
 """By the name of the error's class, or of a base class. The first entry that fits an error counts."""
@@ -200,13 +201,13 @@ def outsiders(seen: Seen) -> Explanation | None:
     return Explanation(
         f"These nodes have this cluster's secret, and belong to another cluster: {', '.join(found)}. After a restore "
         "or a recovery, the old cluster delivers its queue again, and may accept mail.",
-        "Stop all nodes of the old cluster (`systemctl disable --now smtpraft@NAME`). Keep their data directories, "
+        f"Stop all nodes of the old cluster ({manager().stop.format(node='NAME')}). Keep their data directories, "
         f"which have the only copy of mail that they accepted and did not deliver. {_SAVE}",
     )
 
 
 def _about(node: str, known: Explanation, sentence: str) -> Explanation:
-    remedy = known.remedy.format(node=node, log=f"`journalctl -u smtpraft@{node}`")
+    remedy = known.remedy.format(node=node, log=manager().log.format(node=node))
     return known._replace(cause=sentence, remedy=remedy, brief=known.cause)
 
 

@@ -6,8 +6,9 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
+from smtpraft.runtime.manager import manager
+
 RUN_COUNTS_S: Final = 2 * 86_400  # a timer reports every night; one that is silent for longer was turned off
-_NIGHTLY: Final = "`systemctl enable --now smtpraft-backup.timer` makes one every night"
 
 
 class LastRun(NamedTuple):
@@ -55,6 +56,7 @@ class BackupFacts:
 def backup_troubles(facts: BackupFacts, now: float) -> Iterator[BackupTrouble]:
     """Yield the warnings and the notices."""
     failures = facts.failures(now)
+    back_up = f"Run `smtpraft backup FILE`. {manager().nightly_backup}"
     for run in failures:
         remedy = f"Correct that, and back up on {run.node} again. The timer also tries again by itself."
         yield BackupTrouble("warning", f"The last backup on {run.node} has failed", [run.problem], remedy)
@@ -64,11 +66,11 @@ def backup_troubles(facts: BackupFacts, now: float) -> Iterator[BackupTrouble]:
             "warning",
             f"The newest backup is {f'{hours // 24} days' if hours >= 48 else f'{hours} h'} old",
             [],
-            f"Run `smtpraft backup FILE`. {_NIGHTLY}; `journalctl -u smtpraft-backup` says why it fails. If you back "
-            "up less often, raise `admin.backup_stale_s`.",
+            f"{back_up}; {manager().backup_log} says why it fails. If you back up less often, raise "
+            "`admin.backup_stale_s`.",
         )
     elif facts.last is None and facts.stale_s and not failures:
-        yield BackupTrouble("notice", "There is no backup yet", [], f"Run `smtpraft backup FILE`. {_NIGHTLY}.")
+        yield BackupTrouble("notice", "There is no backup yet", [], f"{back_up}.")
     for run in facts.runs:
         if run.room_for and now - run.time < RUN_COUNTS_S:
             yield BackupTrouble(

@@ -24,6 +24,7 @@ from smtpraft.admin.troubles.service import ServiceFacts
 from smtpraft.admin.views import DifferenceView, choices, doc
 from smtpraft.cluster.base.repairs import REQUESTED
 from smtpraft.cluster.network.progress import Cause, is_stall
+from smtpraft.runtime.manager import manager
 
 KINDS: Final = (
     *("database", "stalled"),
@@ -777,7 +778,7 @@ def _how_to_reach(facts: ClusterFacts, missing: Sequence[str]) -> str:
     explained = _explained(facts)
     remedies = list(dict.fromkeys(each.remedy for each in explained.values()))
     if silent := [node for node in missing if node not in explained]:
-        commands = ", ".join(f"`systemctl start smtpraft@{node}`" for node in silent)
+        commands = ", ".join(dict.fromkeys(manager().start.format(node=node) for node in silent))
         whom = ", ".join(silent) if explained else "it" if len(silent) == 1 else "them"
         remedies.append(
             f"Start {whom} ({commands}). If a node runs, open its port to the other nodes and give it the same "

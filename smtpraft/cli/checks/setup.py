@@ -36,6 +36,7 @@ from smtpraft.client.local_node import config_files, unit_variables
 from smtpraft.client.output import print_json, print_rows, printable
 from smtpraft.mail.mailbox import canonical_address
 from smtpraft.node.preflight import clock_problem, trust_warning
+from smtpraft.runtime.manager import BY_HAND, manager
 
 LIMIT_S: Final = 45.0
 PEOPLE_MAX: Final = 1000  # one page of the admin API
@@ -197,11 +198,11 @@ class _Checkup:
         if not self._api.is_down:
             return [unknown(f"not checked: {self._api.failure}; run this check as root, or with --token-file")]
         path = self._review.loaded.path
-        unit = f"smtpraft@{self._config.node.id}"
-        start = f"`systemctl start {unit}`; `journalctl -u {unit}` says why it ended"
-        if not unit_variables(path):
+        how = manager()
+        start = f"{how.start}; {how.log} says why it ended".format(node=self._config.node.id)
+        if how is BY_HAND or not (how.is_container or unit_variables(path)):
             start = f"`smtpraft serve{f' -c {path}' if path else ''}`"
-        return [critical(f"the node does not run ({self._api.failure}); start it with {start}")]
+        return [critical(f"the node does not run ({self._api.failure}); start it: {start}")]
 
     async def _links(self) -> Findings:
         timeout_s = max(self._api.arguments.command_timeout, LINKS_S)

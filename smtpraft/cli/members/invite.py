@@ -10,6 +10,7 @@ from typing import Any
 from smtpraft.client.api import ApiClient, HttpResponse
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.client.output import print_json, print_rows
+from smtpraft.runtime.manager import manager
 
 
 def invite(client: ApiClient, arguments: Namespace) -> int:
@@ -23,7 +24,7 @@ def invite(client: ApiClient, arguments: Namespace) -> int:
             f"On the machine that takes the place of {replaces}, run this with its address", [made], replaces
         )
     else:
-        _print_commands("On the new machine, install the package, and run this with its name and address", [made])
+        _print_commands(f"On the new machine, {_first_step()}, and run this with its name and address", [made])
     return Exit.OK
 
 
@@ -31,9 +32,9 @@ def print_invitations(client: ApiClient, count: int, *, installs: bool) -> None:
     """Make `count` invitations at a node's Unix socket, and print their `join` commands. Raises CommandError."""
     made = [_create(client) for _ in range(count)]
     _print_commands(
-        "On each further machine, install the package, and run one of these with its name and address",
+        f"On each further machine, {_first_step()}, and run one of these with its name and address",
         made,
-        options="" if installs else " --no-install",
+        options="" if installs or manager().is_container else " --no-install",
     )
 
 
@@ -76,9 +77,13 @@ def _create(client: ApiClient, **body: Any) -> dict[str, Any]:
 def _print_commands(heading: str, made: list[dict[str, Any]], name: str = "NAME", options: str = "") -> None:
     print(f"{heading}:\n")
     for each in made:
-        print(f"  smtpraft join {shlex.quote(each['invitation'])} --node {name}=ADDRESS{options}")
+        print(f"  {manager().program} join {shlex.quote(each['invitation'])} --node {name}=ADDRESS{options}")
     print(f"\nIf the machine has a public and a private address, give both: --node {name}=PUBLIC,PRIVATE")
     print(f"An invitation admits one machine, until {_expiry(made[0])}. Keep it secret: it leads to all keys and mail.")
+
+
+def _first_step() -> str:
+    return "build the image" if manager().is_container else "install the package"
 
 
 def _expiry(row: dict[str, Any]) -> str:

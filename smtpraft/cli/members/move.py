@@ -37,6 +37,7 @@ from smtpraft.config import SETTINGS, Config, ConfigError, parse_listener
 from smtpraft.delivery.internet.reserved import ip_address_in, is_reserved
 from smtpraft.node.settings.loading import load_or_fail, with_document
 from smtpraft.runtime.addresses import format_address, host_of, parse_address
+from smtpraft.runtime.manager import has_systemd
 from smtpraft.service import editing
 
 _ADDRESS_SETTINGS: Final = (
@@ -119,7 +120,7 @@ def _own_file(config: str | None) -> tuple[Path | None, Config | None]:
 
 
 def _machine_of(file: Path) -> NewMachine:
-    installs = file.parent == ETC and install.has_systemd()
+    installs = file.parent == ETC and has_systemd()
     return NewMachine(Namespace(no_install=not installs, folder=str(file.parent), set=None))
 
 

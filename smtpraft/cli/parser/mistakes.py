@@ -8,6 +8,7 @@ from typing import Final
 
 from smtpraft.cli.grammar import Subcommand, walk
 from smtpraft.cli.parser.postfix import equivalents
+from smtpraft.runtime.manager import manager
 
 _SUGGESTIONS_MAX: Final = 3
 _SYNONYMS: Final = {
@@ -39,7 +40,8 @@ def unknown_command(parent: Subcommand, words: Sequence[str]) -> list[str]:
         width = max(len(theirs) for theirs, _ in rows)
         return [f"instead of {word}, use:", *(f"  {theirs:<{width}}  {ours}" for theirs, ours in rows)]
     if not parent.path and word in ("stop", "restart"):
-        return [f"unknown command {word!r}; use `systemctl {word} smtpraft@NODE`, or stop `serve` with SIGTERM"]
+        advice = f"use `systemctl {word} smtpraft@NODE`, or stop `serve` with SIGTERM"
+        return [f"unknown command {word!r}; {f'{word} the container' if manager().is_container else advice}"]
     if not parent.path and word in ("unblock", "unallow"):
         return [f"unknown command {word!r}; use `smtpraft list delete {word.removeprefix('un')} ENTRY`"]
     if not parent.path and word in ("doc", "docs"):

@@ -28,6 +28,7 @@ from smtpraft.delivery.smtp.source import is_local
 from smtpraft.node.settings.loading import load
 from smtpraft.runtime.addresses import Address, parse_address
 from smtpraft.runtime.files import replace_file
+from smtpraft.runtime.manager import has_systemd, manager
 
 _OTHER_MACHINE: Final = (
     "install this folder on the machine that has it. If a gateway (NAT) has the public addresses, make new folders "
@@ -43,6 +44,8 @@ def install(folder: Path) -> Config:
     Raises:
         CommandError: the node cannot be installed here, or did not start.
     """
+    if manager().is_container:
+        raise CommandError(Exit.UNAVAILABLE, "--install is not for containers: see `smtpraft help manual containers`")
     if os.geteuid() != 0:
         raise CommandError(Exit.CONFIG, "--install writes to /etc and starts a service: run it as root")
     file, files = _read_folder(folder)
@@ -64,11 +67,6 @@ def install(folder: Path) -> Config:
         raise CommandError(Exit.CONFIG, *problems, "nothing was changed")
     enable(unit, ETC / file.name, files)
     return config
-
-
-def has_systemd() -> bool:
-    """True if systemd runs this machine."""
-    return Path("/run/systemd/system").is_dir()
 
 
 def is_active(unit: str) -> bool:

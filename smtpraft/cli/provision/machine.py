@@ -2,7 +2,8 @@
 
     NewMachine(arguments)  →  rewrite or prepare  →  check  →  try_stores  →  write  →  running  →  print_result
 
-Nothing changes before `write`. With `--no-install` the node runs as a child for as long as the command needs it.
+Nothing changes before `write`. With `--no-install`, and in a container, the node runs as a child for as long as the
+command needs it.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ import asyncio
 import contextlib
 import logging
 import os
+import re
 import shlex
 import subprocess
 import sys
@@ -45,6 +47,7 @@ from smtpraft.config import SETTINGS, Config, RouteSettings
 from smtpraft.keyfiles.files import UnusableFile
 from smtpraft.keyfiles.secrets import read_shared_secret
 from smtpraft.runtime.files import replace_file, sync_directory
+from smtpraft.runtime.manager import has_systemd, manager
 from smtpraft.service import editing
 from smtpraft.service.bundle import Bundle
 
@@ -104,7 +107,7 @@ class NewMachine:
 
     def __init__(self, arguments: Namespace) -> None:
         self._arguments = arguments
-        self.installs = not arguments.no_install
+        self.installs = not (arguments.no_install or manager().is_container)
         self.folder = Path(os.path.abspath(arguments.folder or ETC))
         self.settings = given_settings(arguments.set)
         self._check_child: Callable[[], None] = lambda: None
@@ -117,7 +120,7 @@ class NewMachine:
         if os.geteuid() != 0:
             advice = "run it as root, or add --no-install --folder DIR"
             raise CommandError(Exit.CONFIG, f"this command writes to {ETC} and starts a service: {advice}")
-        if not install.has_systemd():
+        if not has_systemd():
             raise CommandError(Exit.UNAVAILABLE, "systemd does not run here: add --no-install")
 
     def node(self, bundle: Bundle | None = None) -> PlannedNode:
@@ -201,6 +204,8 @@ class NewMachine:
 
     def _places(self, node: PlannedNode) -> dict[str, object]:
         data_dir = STATE / node.id if self.folder == ETC else self.folder / "data"
+        if manager().is_container:  # the image's variable overrides the file when the container starts
+            data_dir = Path(os.environ.get("SMTPRAFT_NODE__DATA_DIR", data_dir))
         secrets = {setting: str(self.folder / name) for name, setting in SECRET_FILES.items()}
         return {"node.id": node.id, "node.data_dir": str(data_dir), **secrets}
 
@@ -302,6 +307,9 @@ class NewMachine:
         if self.installs:
             print(f"{folder.node.id} runs, and starts at boot. Its log: journalctl -u {folder.unit}\n")
             return
+        if (how := manager()).is_container:
+            print(f"{folder.node.id} is set up. Start it: {how.start}. Its log: {how.log}\n")
+            return
         file = printable(shlex.quote(str(folder.file)))
         print(f"{folder.node.id} is set up. Start it, and keep it running:\n\n    smtpraft serve {file}\n")
         if self.folder != ETC:
@@ -311,6 +319,7 @@ class NewMachine:
         """Print what is left to do on the first machine of a cluster."""
         if self.folder != ETC:
             commands = [f"export SMTPRAFT_CONFIG={shlex.quote(str(folder.file))}", *commands]
+        commands = [re.sub(r"^smtpraft(?= )", manager().program, text) for text in commands]
         timer = ["systemctl enable --now smtpraft-backup.timer    # a backup every night"] if self.installs else []
         print("\nThen, on this machine:\n", *(f"    {printable(text)}" for text in (*commands, *timer)), sep="\n")
 

@@ -24,6 +24,7 @@ from smtpraft.client.output import print_json, printable
 from smtpraft.config import ROUTE_SECRETS, SETTINGS, DkimKeySettings
 from smtpraft.node.settings.loading import ENVIRONMENT_PREFIX, Loaded, load_or_fail
 from smtpraft.runtime.files import sync_directory
+from smtpraft.runtime.manager import manager
 from smtpraft.service import editing
 
 _HEAD: Final = "# The settings that all nodes share. To change them: smtpraft config edit\n\n"
@@ -32,6 +33,8 @@ _HEAD: Final = "# The settings that all nodes share. To change them: smtpraft co
 def adopt_command(client: ApiClient, arguments: Namespace) -> int:
     """Adopt the settings of the local node, and with `--trim` remove them from its file."""
     client, path = _local_node(client, arguments)
+    if arguments.trim:
+        _refuse_unwritable(path)
     result = adopt(client, path)
     remote.print_warnings(result)
     if result["unchanged"]:
@@ -132,6 +135,14 @@ def _local_node(client: ApiClient, arguments: Namespace) -> tuple[ApiClient, str
         remote.note(f"this is {paths[0]}; name another file with --config")
         client = client_of(Namespace(**vars(arguments) | {"config": paths[0]}))
     return client, paths[0] if paths else None
+
+
+def _refuse_unwritable(path: str | None) -> None:
+    """Raise CommandError if `--trim` would fail after the cluster has adopted the settings."""
+    if path is None or not os.access(Path(path).resolve().parent, os.W_OK):
+        what = f"this command may not write beside {path}" if path else "this node has no file to trim"
+        advice = f"leave --trim out, or run `{manager().program} config adopt --trim` where it may write that file"
+        raise CommandError(Exit.CONFIG, f"{what}; nothing was changed", advice if path else "leave --trim out")
 
 
 def _member_file(path: str | None, document: remote.Answer) -> tuple[Path, Loaded]:

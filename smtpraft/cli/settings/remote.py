@@ -17,13 +17,13 @@ from typing import Any, Final
 from smtpraft.client.api import ApiClient, HttpResponse, warn_stale
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.client.output import print_json, printable
+from smtpraft.runtime.manager import manager
 
 Answer = dict[str, Any]
 
 CHANGE_S: Final = 190.0  # above the node's own limit for a change
 _READ_S: Final = 15.0  # the node waits for a majority, and then for each member's state
 _PATIENCE_S: Final = 2.0
-_FROM_FILES: Final = "edit the file of each node, and run `smtpraft reload` there"
 
 
 class ChangeConflict(CommandError):
@@ -65,7 +65,7 @@ def not_adopted() -> CommandError:
     return CommandError(
         Exit.CONFIG,
         "this cluster has no document: each node runs from its own file",
-        f"run `smtpraft config adopt` once, on any node; or {_FROM_FILES}",
+        manager().adopt_or(),
     )
 
 
@@ -141,7 +141,7 @@ def _content(answer: HttpResponse) -> Answer:
         raise CommandError(
             Exit.UNAVAILABLE,
             f"{answer.endpoint} runs an older release, which has no document",
-            f"upgrade all nodes, and run `smtpraft config adopt`; until then, {_FROM_FILES}",
+            f"upgrade all nodes, and run `smtpraft config adopt`; until then, {manager().edit}",
         )
     if answer.status == 404:
         raise CommandError(Exit.NO_SUCH, answer.error())

@@ -22,6 +22,7 @@ from smtpraft.consensus import LogConflict
 from smtpraft.errors import Fatal
 from smtpraft.node import exits
 from smtpraft.node.supervisor import PartDied
+from smtpraft.runtime.manager import manager
 from smtpraft.spool.errors import SpoolDamaged, SpoolNewer
 from smtpraft.types import NodeId
 from tests.manual import ROOT, read
@@ -46,8 +47,9 @@ def judged(*sightings: Sighting, **facts: Any) -> TroublesView:
 def test_a_known_cause_takes_the_place_of_the_advice_to_start(sighting: Sighting, has_quorum: bool) -> None:
     (trouble,) = judged(sighting, has_quorum=has_quorum, missing=["c"] if has_quorum else ["a", "c"]).troubles
     assert any((sighting.text or sighting.cause) in line for line in trouble.details)
-    assert "systemctl start smtpraft@c" not in trouble.remedy
-    assert ("Start a (`systemctl start smtpraft@a`)" in trouble.remedy) == (not has_quorum)
+    assert "Start it (" not in trouble.remedy
+    assert "Start them (" not in trouble.remedy
+    assert (f"Start a ({manager().start.format(node='a')})" in trouble.remedy) == (not has_quorum)
     assert "{" not in trouble.remedy
     assert "--replace" not in trouble.remedy or "aside, keep that" in trouble.remedy
 
@@ -63,7 +65,7 @@ def test_a_changed_address_takes_the_place_of_the_advice_to_start(judge_id: str,
     (trouble,) = judged(sighting, node_id=judge_id, missing=missing, has_quorum=len(missing) == 1).troubles
     assert trouble.details == ["c runs at 10.1.0.3:5001; the cluster knows it at 10.0.0.3:5001."]
     assert "smtpraft member move" in trouble.remedy
-    assert "systemctl" not in trouble.remedy
+    assert manager().start.format(node="c") not in trouble.remedy
 
 
 def test_a_handshake_that_timed_out_explains_nothing() -> None:
