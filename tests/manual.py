@@ -65,7 +65,12 @@ TYPED_BY: Final[dict[str, dict[str | None, str]]] = {
         **dict.fromkeys(("Send through your provider", "Passwords of relays"), _PROVIDER),
         "Root's mail": "ops/test_one_machine.py::test_mail_for_root_reaches_its_alias",
     },
-    "containers.md": dict.fromkeys(("Begin a cluster", "Add a node", "Replace a node", "Restore a snapshot"), _RUNBOOK),
+    "containers.md": dict.fromkeys(("Begin a cluster", "Add a node", "Replace a node", "Restore a snapshot"), _RUNBOOK)
+    | {
+        "A trial on one machine": "ops/test_docker.py::test_the_trial_relays_what_waited_on_the_volumes_of_a_release",
+        "A relay in Kubernetes": "ops/test_docker.py::test_the_pods_relay_and_a_lost_one_is_replaced",
+        **dict.fromkeys(("Three Docker hosts", "A domain in Kubernetes"), _STORE),
+    },
     "operations.md": {"Change addresses": _MOVE}
     | {
         **dict.fromkeys(("", *RUNBOOKS), _RUNBOOK),

@@ -1,5 +1,6 @@
 # Three nodes on one machine, to look at: docker compose -f deploy/docker/compose.yaml up --build
 # Mail goes in at 127.0.0.1:2525, 2526 and 2527, and into Maildirs of the node that delivers it.
+# With RELAY=smtp://HOST:PORT in the file .env, beside this one, it goes to that server instead.
 # First: openssl rand -hex 32 > deploy/docker/secret; openssl rand -hex 32 > deploy/docker/admin-token
 x-node: &node
   build:
@@ -23,6 +24,7 @@ x-settings: &settings
   SMTPRAFT_ADMIN__TOKEN_FILE: /run/secrets/admin-token
   SMTPRAFT_SMTP__LISTEN: 0.0.0.0:2525
   SMTPRAFT_SMTP__RELAY_NETWORKS: 127.0.0.0/8,172.16.0.0/12
+  SMTPRAFT_DELIVERY__ROUTES: ${RELAY:+*=}${RELAY:-}
 
 services:
   node-1:

@@ -1,4 +1,4 @@
-# The mail store of a domain: docker build -t smtpraft-dovecot deploy/dovecot
+# The mail store of a domain: docker build -t localhost/smtpraft-dovecot deploy/dovecot
 FROM debian:bookworm-slim
 # hadolint ignore=DL3008
 RUN apt-get update && apt-get install -y --no-install-recommends dovecot-imapd dovecot-lmtpd openssl \

@@ -46,6 +46,7 @@ spec:
           env:
             - name: MACHINE
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
+            - {name: SMTPRAFT_MANAGER, value: kubernetes}
             - {name: SMTPRAFT_CONFIG, value: /etc/smtpraft/machines/$(MACHINE).toml}
             - {name: SMTPRAFT_CLUSTER__SECRET_FILE, value: /run/smtpraft/secret}
             - {name: SMTPRAFT_ADMIN__TOKEN_FILE, value: /run/smtpraft/admin-token}

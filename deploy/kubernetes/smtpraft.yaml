@@ -77,6 +77,7 @@ spec:
           env:
             - name: POD_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
+            - {name: SMTPRAFT_MANAGER, value: kubernetes}
             - {name: SMTPRAFT_CONFIG, value: /etc/smtpraft/shared/relay.toml}
             - {name: SMTPRAFT_NODE__ID, value: $(POD_NAME)}
             - {name: SMTPRAFT_SMTP__HOSTNAME, value: $(POD_NAME).smtpraft-nodes}

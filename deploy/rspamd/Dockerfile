@@ -1,4 +1,4 @@
-# A node's spam filter, with a milter on localhost:11332: docker build -t smtpraft-rspamd deploy/rspamd
+# A node's spam filter, with a milter on localhost:11332: docker build -t localhost/smtpraft-rspamd deploy/rspamd
 FROM debian:bookworm-slim
 # hadolint ignore=DL3008
 RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates rspamd && rm -rf /var/lib/apt/lists/*

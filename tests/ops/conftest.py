@@ -16,6 +16,7 @@ import pytest
 from tests.manual import to_type
 from tests.rig.programs import fetching, needed
 
+from . import containers
 from .machine import Machine, machine
 
 ROOT: Final = Path(__file__).parents[2]
@@ -44,3 +45,11 @@ def image(package: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[M
         made.type(f"cd /mnt; {install}")
         made.switch_off()
         yield made
+
+
+@pytest.fixture(scope="session")
+def images(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
+    """The container images, for `containers.docker_host`."""
+    directory = tmp_path_factory.mktemp("images")
+    yield containers.build_images(directory)
+    shutil.rmtree(directory)  # a gigabyte

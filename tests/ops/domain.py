@@ -143,7 +143,7 @@ class Domain:
 
     def get_certificates(self) -> None:
         """Publish the records that were printed, and let the nodes that lack a certificate order it now."""
-        self.publish(_zones(self.printed))
+        self.publish(zones_in(self.printed))
         for node in NODES:
             if not self.has_certificate(node):
                 self.machines[node].run("smtpraft", "cert", "renew")
@@ -276,7 +276,7 @@ def domain(package: Path) -> Iterator[Domain]:
         made.use_store(max(releases.RELEASES))
         *commands, last = commands_of_page()
         assert last == ("mx1", "smtpraft check setup")
-        made.publish(_zones(""))
+        made.publish(zones_in(""))
         for node, command in commands:
             if command.startswith("smtpraft init"):
                 made.type(node, f"{command} --acme {pebble.directory}")
@@ -300,7 +300,7 @@ def _trust(made: Machine, certificates: str) -> None:
     made.run("tee", "-a", "/etc/ssl/certs/ca-certificates.crt", given=certificates)
 
 
-def _zones(printed: str) -> dict[str, str]:
+def zones_in(printed: str) -> dict[str, str]:
     """Return the zones of the internet, with the records and the reverse DNS that the commands have `printed`."""
     records = list(dict.fromkeys(re.findall(r"^\S+\. IN (?:TXT \(\n[^)]*\)|.*)$", printed, re.MULTILINE)))
     for terms in re.findall(r"Add (.*) to the SPF record", printed):

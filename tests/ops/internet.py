@@ -40,11 +40,15 @@ WAIT_S: Final = 120.0
 
 # Without a cache directory, rspamd does not spend its first minute on compiling patterns.
 _NO_HYPERSCAN: Final = 'disable_hyperscan = true;\nhs_cache_dir = "/nonexistent";\n'
-_JOURNAL: Final = "journalctl -q -o cat | grep -v rspamd_ | tail -n 30; tail -n 5 /var/log/rspamd/rspamd.log; true"
+_JOURNAL: Final = """\
+journalctl -q -o cat | grep -v rspamd_ | tail -n 30
+tail -n 5 /var/log/rspamd/rspamd.log /mnt/docker/containers/*/*.log || true
+"""
 _ZONE: Final = f"""\
 $TTL 60
 . SOA ns.test. hostmaster.test. 1 600 600 600 60
 imap.example.org. A 203.0.113.9
+relay.example.net. A {ELSEWHERE}
 example.net. MX 10 mx.example.net.
 example.net. TXT "v=spf1 mx -all"
 mx.example.net. A {ELSEWHERE}
@@ -76,6 +80,7 @@ class Internet:
     stack: ExitStack
     pebble: Pebble
     trust: ssl.SSLContext
+    name_server: ExitStack = field(default_factory=ExitStack)
     machines: list[Machine] = field(default_factory=list)
     received: list[tuple[str, bytes]] = field(default_factory=list)
     """The client's address and the message, for all mail that example.net got."""
@@ -98,11 +103,12 @@ class Internet:
         return made
 
     def publish(self, records: str) -> None:
-        """Start the name server, with the domain's `records`."""
+        """Start the name server, or start it anew, with the domain's `records`."""
+        self.name_server.close()
         (self.directory / "zone").write_text(_ZONE + records)
         (self.directory / "unbound.conf").write_text(_UNBOUND)
         command = ["setpriv", "--pdeathsig", "KILL", "unbound", "-d", "-p", "-c", "unbound.conf"]
-        self.stack.callback(self.stack.enter_context(subprocess.Popen(command, cwd=self.directory)).kill)
+        self.name_server.callback(self.name_server.enter_context(subprocess.Popen(command, cwd=self.directory)).kill)
         until_blocking(lambda: is_open(RESOLVER, 53))
 
     def until(self, condition: Callable[[], object]) -> None:
@@ -130,6 +136,7 @@ def internet() -> Iterator[Internet]:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="smtpraft-store-")))
         pebble = stack.enter_context(Pebble(directory / "pebble", host=AUTHORITY, dns=f"{RESOLVER}:53"))
         made = Internet(directory, stack, pebble, ssl.create_default_context(cadata=pebble.root()))
+        stack.enter_context(made.name_server)
         server = Controller(made, ELSEWHERE, 25, server_hostname="mx.example.net", ready_timeout=WAIT_S)
         server.start()
         stack.callback(server.stop)

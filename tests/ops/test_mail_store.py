@@ -9,6 +9,7 @@ internet.py has the rest of the network.
 from __future__ import annotations
 
 import imaplib
+import json
 import re
 import shlex
 import shutil
@@ -27,12 +28,13 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
-from tests.manual import to_type
+from tests.manual import ROOT, to_type
 from tests.rig.debian_releases import RELEASES, ROOT_SHELL, root_of
 
-from .containers import HOST, ROOT, Container, build_images, compose_up, kubectl_apply
+from . import kubernetes
+from .containers import COMPOSE, RUN, SURROUNDINGS, Container, docker_host
+from .domain import zones_in
 from .internet import ELSEWHERE, NEIGHBOUR, WAIT_S, Internet, internet, is_open, message, stranger
-from .machine import Machine
 
 pytestmark = [pytest.mark.ops, pytest.mark.nodes, pytest.mark.timeout(900)]
 
@@ -54,7 +56,7 @@ class Domain:
     imap_name: str
     containers: dict[str, Container] = field(default_factory=dict)
     """Those of mx1, by name."""
-    has_firewall: bool = True
+    is_kubernetes: bool = False
 
     def wait_ready(self) -> None:
         """Wait until Ann can log in everywhere, with verified certificates, and each node says that it is ready.
@@ -116,44 +118,60 @@ def blocks(page: str) -> list[str]:
     return re.findall(r"^```\w+\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
 
 
-def in_containers(net: Internet, package: Path, runtime: str) -> Domain:
-    """Follow docs/containers.md."""
-    lines = [line for block in blocks("containers.md") for line in block.splitlines()]
-    machines = {number: net.boot(number) for number in (1, 2, 3)}
-    images = {number: build_images(made, package) for number, made in machines.items()}
-    (options,) = (line.partition(" setup ")[2] for line in lines if "setup --domain" in line)
-    machines[1].run("sh", "-c", f"cd /mnt; smtpraft setup {options} --acme {net.pebble.directory}")
-    folders = machines[1].share / "smtpraft-setup"
-    net.publish((folders / "dns.zone").read_text())
-    domain = Domain(net, [f"203.0.113.{number}" for number in machines], 1, "mx1.example.org")
+def with_compose(net: Internet, images: Path) -> Domain:
+    """Follow "Three Docker hosts" in docs/containers.md."""
+    prepare, init, join, last = to_type("containers.md", "Three Docker hosts")
+    machines = {number: docker_host(net, number, images) for number in (1, 2, 3)}
+    (firewall,) = (block for block in blocks("domain.md") if "nftables.conf" in block)
+    machines[1].type(f"{firewall}systemctl restart docker")
+    mounts = {"volumes": [f"{path}:{path}:ro" for path in SURROUNDINGS]}
+    override = json.dumps({"services": dict.fromkeys(("smtpraft", "node", "rspamd"), mounts)})
     for number, made in machines.items():
-        if number != 1:
-            shutil.copytree(folders, made.share / folders.name)
-        if runtime == "compose":
-            started = list(compose_up(made, images[number], _prepare_for_compose(made, number)))
-        else:
-            fields = {"spec.nodeName": f"worker-{number}", "status.podIP": f"10.0.0.{number}"}
-            commands = [line for line in lines if line.startswith("kubectl") and "--from-literal" not in line]
-            started = list(kubectl_apply(made, images[number], fields, commands))
-            domain.has_firewall = False
-        if number == 1:
-            domain.containers = {each.name.removeprefix("container-"): each for each in started}
+        made.write(f"{COMPOSE}/compose.override.yaml", override)
+        made.type(f"cd {COMPOSE}\n" + prepare.replace("mx1", f"mx{number}").replace("0.0.1", f"0.0.{number}"))
+    net.publish("")
+    printed = machines[1].type(f"cd {COMPOSE}\n" + init.replace(" init ", f" init --acme {net.pebble.directory} "))
+    invitations = re.findall(
+        r"^  docker compose run --rm smtpraft join (\S+) --node NAME=ADDRESS$", printed, re.MULTILINE
+    )
+    net.publish(zones_in(printed)["example.org"] + "\n")
     net.until(lambda: is_open("203.0.113.1", 993))
-    domain.mail_user("set", ANN, given=f"{PASSWORD}\n")
+    for number, invitation in zip((2, 3), invitations, strict=True):
+        script = join.replace("mx2", f"mx{number}").replace(".2", f".{number}").replace("INVITATION", invitation)
+        printed += machines[number].type(f"cd {COMPOSE}\n{script}")
+        net.publish(zones_in(printed)["example.org"] + "\n")
+    assert not re.search("systemctl|journalctl|smtpraft serve|-install|the package", printed), printed
+    add_user, check = last.splitlines()[1:]
+    machines[1].run("sh", "-ec", f"cd {COMPOSE}; {add_user}", given=f"{PASSWORD}\n")
+    containers = {name: Container(machines[1], f"smtpraft-mx-{name}-1") for name in ("node", "dovecot")}
+    domain = Domain(net, [f"203.0.113.{number}" for number in machines], 1, "mx1.example.org", containers)
+    domain.wait_ready()
+    assert "SETUP OK" in machines[1].type(f"cd {COMPOSE}; {check}")
     return domain
 
 
-def _prepare_for_compose(made: Machine, number: int) -> dict[str, str]:
-    """Type the page's commands up to `docker compose up`; return the variables in `.env`."""
-    if number == 1:
-        (firewall,) = (block for block in blocks("domain.md") if "nftables.conf" in block)
-        made.run("bash", "-ec", firewall)
-    (block,) = (block for block in blocks("containers.md") if "> .env" in block)
-    *lines, _ = (line for line in block.splitlines() if number == 1 or "on mx1 only" not in line)
-    script = "\n".join(lines).replace("mx1", f"mx{number}").replace("10.0.0.1", f"10.0.0.{number}")
-    script = re.sub(r"/(etc|var/lib)/smtpraft", rf"{HOST}\g<0>", script)
-    written = made.run("bash", "-ec", f"mkdir -p {HOST}/etc {HOST}/var/lib; cd /mnt\n{script}\ncat .env").stdout
-    return dict(line.split("=") for line in written.splitlines())
+def with_kubernetes(net: Internet, images: Path) -> Domain:
+    """Follow "A domain in Kubernetes" in docs/containers.md."""
+    setup, apply = to_type("containers.md", "A domain in Kubernetes")
+    machines = {number: docker_host(net, number, images) for number in (1, 2, 3)}
+    printed = machines[1].type("cd /mnt\n" + setup.replace(" setup ", f" setup --acme {net.pebble.directory} "))
+    assert "--install" not in printed
+    folders = machines[1].share / "smtpraft-setup"
+    net.publish((folders / "dns.zone").read_text())
+    cluster = kubernetes.Kubernetes(net)
+    (cluster.directory / folders.name).symlink_to(folders)
+    cluster.type(apply)
+    store, *nodes = cluster.pods(4)
+    domain = Domain(net, [f"203.0.113.{number}" for number in machines], 1, "mx1.example.org", is_kubernetes=True)
+    for pod in nodes:
+        number = kubernetes.machine_of(pod)
+        node, _ = cluster.run(pod, machines[number], number)
+        if number == 1:
+            domain.containers["node"] = node
+    (domain.containers["dovecot"],) = cluster.run(store, machines[1], 1)
+    net.until(lambda: is_open("203.0.113.1", 993))
+    domain.mail_user("set", ANN, given=f"{PASSWORD}\n")
+    return domain
 
 
 def on_machines(net: Internet, package: Path, release: int) -> Domain:
@@ -179,10 +197,16 @@ def on_machines(net: Internet, package: Path, release: int) -> Domain:
 
 
 @pytest.fixture(scope="module", params=["compose", "kubernetes", *(f"debian-{each}" for each in RELEASES)])
-def domain(request: pytest.FixtureRequest, package: Path) -> Iterator[Domain]:
+def domain(request: pytest.FixtureRequest) -> Iterator[Domain]:
+    kind, _, release = request.param.partition("-")
+    software = request.getfixturevalue("package" if release else "images")
+    if kind == "kubernetes":
+        kubernetes.programs()
     with internet() as net:
-        kind, _, release = request.param.partition("-")
-        made = on_machines(net, package, int(release)) if release else in_containers(net, package, kind)
+        if release:
+            made = on_machines(net, software, int(release))
+        else:
+            made = (with_compose if kind == "compose" else with_kubernetes)(net, software)
         made.wait_ready()
         yield made
 
@@ -238,7 +262,7 @@ def test_nobody_relays_without_the_password(domain: Domain) -> None:
 def test_only_the_nodes_reach_lmtp_logins_and_the_milter(domain: Domain) -> None:
     for port in (24, 143, 12345):
         assert not is_open(f"203.0.113.{domain.store}", port)
-        assert not (domain.has_firewall and is_open(f"10.0.0.{domain.store}", port, NEIGHBOUR))
+        assert domain.is_kubernetes or not (is_open(f"10.0.0.{domain.store}", port, NEIGHBOUR))
     for port in (11332, 11333, 11334):
         assert not is_open("203.0.113.1", port)
         assert not is_open("10.0.0.1", port)
@@ -329,3 +353,37 @@ def test_mail_waits_while_dovecot_is_down(domain: Domain, containers: dict[str, 
     domain.wait_ready()
     containers["node"].exec("smtpraft", "queue", "flush")
     domain.internet.until(lambda: any(b"While it was down" in each for each in domain.inbox()))
+
+
+def test_a_killed_container_loses_no_mail(domain: Domain, containers: dict[str, Container]) -> None:
+    """The node dies right after its last 250, while the store is down. The others deliver its mail."""
+    bodies = [f"Before the kill, number {number}." for number in range(20)]
+    with stranger(domain.nodes[0]) as client:
+        client.sendmail(SAM, [ANN], message(SAM, ANN, "The node now knows this recipient"))
+        containers["dovecot"].stop()
+        for body in bodies:
+            client.sendmail(SAM, [ANN], message(SAM, ANN, body))
+    containers["node"].kill()
+    containers["dovecot"].start()
+    other = domain.internet.machines[1]
+    (name,) = other.run("docker", "ps", "--format", "{{.Names}}", "--filter", "name=node").stdout.split()
+
+    def have_arrived() -> bool:
+        Container(other, name).exec("smtpraft", "queue", "flush", check=False)
+        inbox = b"".join(domain.inbox())
+        return all(body.encode() in inbox for body in bodies)
+
+    domain.internet.until(have_arrived)
+    status = Container(other, name).exec("smtpraft", "status", check=False)
+    assert ("`kubectl describe pod" if domain.is_kubernetes else "`docker compose up") in " ".join(status.split())
+    containers["node"].start()
+    domain.wait_ready()
+
+
+def test_a_domain_is_added_in_the_way_of_this_cluster(domain: Domain, containers: dict[str, Container]) -> None:
+    said = containers["node"].exec("smtpraft", "domain", "add", "example.com", check=False)
+    if not domain.is_kubernetes:
+        assert "example.com" in domain.internet.machines[2].type(f"cd {COMPOSE}; {RUN} config show"), said
+        return
+    assert "edit the ConfigMap" in said
+    assert "adopt" not in said

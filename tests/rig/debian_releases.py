@@ -8,6 +8,7 @@ from __future__ import annotations
 import platform
 import shutil
 import subprocess
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
@@ -59,21 +60,31 @@ def upgradable_root() -> Path:
     return root
 
 
+def root_with(release: int, name: str, packages: Sequence[str]) -> Path:
+    """Return the root directory of a minimal release with `packages`. The first call makes it, and needs root."""
+    root = CACHE / name
+    if not _is_complete(root, packages):
+        _complete(root, RELEASES[release], packages)
+    return root
+
+
 def install() -> None:
     """Make the releases that are missing. Needs root."""
     for release, name in RELEASES.items():
-        root = _place(release)
-        if _is_complete(root):
-            continue
-        if not root.exists():
-            _bootstrap(name, root)
-        policy = root / "usr/sbin/policy-rc.d"  # no package starts its service
-        policy.write_text("#!/bin/sh\nexit 101\n")
-        policy.chmod(0o755)
-        script = 'mount -t proc proc /proc; apt-get update -qq; apt-get install -qq -y --no-install-recommends "$@"'
-        _run_in(root, script, *_PACKAGES)
-        policy.unlink()
-        (root / _COMPLETE).write_text(" ".join(_PACKAGES))
+        if not _is_complete(root := _place(release)):
+            _complete(root, name, _PACKAGES)
+
+
+def _complete(root: Path, name: str, packages: Sequence[str]) -> None:
+    if not root.exists():
+        _bootstrap(name, root)
+    policy = root / "usr/sbin/policy-rc.d"  # no package starts its service
+    policy.write_text("#!/bin/sh\nexit 101\n")
+    policy.chmod(0o755)
+    script = 'mount -t proc proc /proc; apt-get update -qq; apt-get install -qq -y --no-install-recommends "$@"'
+    _run_in(root, script, *packages)
+    policy.unlink()
+    (root / _COMPLETE).write_text(" ".join(packages))
 
 
 def _run_in(root: Path, script: str, *arguments: str) -> None:
@@ -97,9 +108,9 @@ def _place(release: int) -> Path:
     return Path("/") if is_own else CACHE / RELEASES[release]
 
 
-def _is_complete(root: Path) -> bool:
+def _is_complete(root: Path, packages: Sequence[str] = _PACKAGES) -> bool:
     note = root / _COMPLETE
-    return root == Path("/") or (note.exists() and note.read_text() == " ".join(_PACKAGES))
+    return root == Path("/") or (note.exists() and note.read_text() == " ".join(packages))
 
 
 if __name__ == "__main__":

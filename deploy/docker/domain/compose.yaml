@@ -1,5 +1,5 @@
 # One of the three machines of a mail domain: a node, its rspamd and, on one machine, Dovecot. See docs/containers.md.
-# /etc/smtpraft is this machine's folder from `smtpraft setup --domain`. The file .env, beside this one, has:
+# `init` or `join` fills /etc/smtpraft; a folder from `smtpraft setup` works too. The file .env, beside this one, has:
 #   NODE=mx1
 #   PRIVATE_ADDRESS=10.0.0.1
 #   COMPOSE_PROFILES=mailboxes      only on the machine with Dovecot
@@ -13,23 +13,39 @@ x-container: &container
   read_only: true
   cap_drop: [ALL]
 
+x-smtpraft: &smtpraft
+  <<: *container
+  image: localhost/smtpraft:latest
+  cap_add: [NET_BIND_SERVICE]
+  ulimits: {nofile: 65536}
+  environment:
+    SMTPRAFT_CONFIG: /etc/smtpraft/${NODE:?write NODE=mx1 or the like into .env}.toml
+    SMTPRAFT_MANAGER: compose
+  tmpfs: [/tmp]
+
 services:
+  # For commands: docker compose run --rm smtpraft status. Unlike the node, they may write /etc/smtpraft.
+  smtpraft:
+    <<: *smtpraft
+    profiles: [commands]
+    entrypoint: [smtpraft-low-ports]  # `init`, `join`, `restore` and `member move` run the node until they end
+    command: [help]
+    restart: "no"
+    volumes:
+      - /etc/smtpraft:/etc/smtpraft
+      - /var/lib/smtpraft:/var/lib/smtpraft
+    healthcheck: {disable: true}
+
   node:
-    <<: *container
+    <<: *smtpraft
     build:
       context: ../../..
       dockerfile: deploy/docker/Dockerfile
-    image: localhost/smtpraft:latest
     entrypoint: [serve-low-ports]
-    cap_add: [NET_BIND_SERVICE]
     stop_grace_period: 30s
-    ulimits: {nofile: 65536}
-    environment:
-      SMTPRAFT_CONFIG: /etc/smtpraft/${NODE:?write NODE=mx1 or the like into .env}.toml
     volumes:
       - /etc/smtpraft:/etc/smtpraft:ro
       - /var/lib/smtpraft:/var/lib/smtpraft
-    tmpfs: [/tmp]
     healthcheck:
       test:
         - CMD
