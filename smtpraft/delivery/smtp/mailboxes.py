@@ -182,7 +182,7 @@ class _Server:
         self._servers = servers_of(
             destination, SourceAddresses(settings.source_address), self._rules.silence_s, open_session
         )
-        self._tls = TlsClient()
+        self._tls = TlsClient(group=settings.tls_group)
         self._waiting: dict[str, list[Answered]] = {}
         self._tasks = Tasks(log, vital=False)
         self._task: asyncio.Task[None] | None = None

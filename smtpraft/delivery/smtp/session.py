@@ -40,7 +40,7 @@ from smtpraft.delivery.smtp.login import AUTH, REFUSED_STATUS, Login, log_in
 from smtpraft.delivery.smtp.source import ANY_SOURCE, SourceAddresses
 from smtpraft.delivery.tls.client import SUCCESS, TlsClient
 from smtpraft.delivery.tls.demand import PLAIN, PLAIN_TEXT, PROOFS, TlsDemand, Use
-from smtpraft.delivery.tls.failure import NOT_OFFERED, ResumptionFailed, TlsFailed
+from smtpraft.delivery.tls.failure import NOT_OFFERED, GroupFailed, ResumptionFailed, TlsFailed
 
 log = logging.getLogger(__name__)
 
@@ -118,9 +118,12 @@ class OutgoingSession(ServerChannel, asyncio.Protocol):
             if failure.is_lasting:
                 tls.failed(session.peer)
             log.info("mail goes without TLS server=%s reason=%r", server, failure.text)
-        except ResumptionFailed as failure:
+        except (ResumptionFailed, GroupFailed) as failure:
             session.abort()
-            log.info("TLS session not resumed, connecting again server=%s reason=%r", server, str(failure))
+            if isinstance(failure, GroupFailed):
+                log.info("preferred TLS group failed, connecting again server=%s reason=%r", server, str(failure))
+            else:
+                log.info("TLS session not resumed, connecting again server=%s reason=%r", server, str(failure))
             return await cls.open(
                 server,
                 lmtp=lmtp,
@@ -217,7 +220,7 @@ class OutgoingSession(ServerChannel, asyncio.Protocol):
         self._parser = ReplyParser()
         offer = tls.sessions.find(self.peer, demand)
         self._has_offered_session = offer is not None
-        layer = await tls.secure(self._socket, self, demand, self.timeouts.connect_s, offer)
+        layer = await tls.secure(self._socket, self, self.peer, demand, self.timeouts.connect_s, offer)
         self._transport = self._layer = layer
         self.security = f"{layer.version} {PROOFS[demand.check]}"
         tls.results[SUCCESS] += 1

@@ -19,11 +19,12 @@ from typing import Final
 
 from smtpraft.delivery.tls import fingerprints
 from smtpraft.delivery.tls.demand import PLAIN, Check, TlsDemand, Use
-from smtpraft.delivery.tls.failure import RESULTS, failure_of, other_name
+from smtpraft.delivery.tls.failure import RESULTS, GroupFailed, failure_of, other_name
 from smtpraft.delivery.tls.layer import ClientLayer, Resumable
 from smtpraft.delivery.tls.resumption import SessionCache
 from smtpraft.runtime.cache import put_bounded
 from smtpraft.tls.certificate import is_for
+from smtpraft.tls.groups import restrict
 from smtpraft.tls.layer import OLD_CIPHERS, shared_buffer
 
 log = logging.getLogger(__name__)
@@ -40,15 +41,17 @@ _SERVER_NAME: Final = re.compile(r"(?=.{1,253}\Z)[\w-]{1,63}(\.[\w-]{1,63})*", r
 class TlsClient:
     """Does the TLS handshakes of outgoing connections. One per node."""
 
-    def __init__(self, *, offered: bool = True, clock: Callable[[], float] = time.monotonic) -> None:
-        """If `offered` is False, TLS is used only where it is required."""
+    def __init__(self, *, offered: bool = True, group: str = "", clock: Callable[[], float] = time.monotonic) -> None:
+        """If `offered` is False, TLS is used only where it is required. `group` is `delivery.tls_group`."""
         self.offered = offered
+        self._group = group
+        self._group_failed_at: dict[str, float] = {}
         self._clock = clock
         self.failed_at: dict[str, float] = {}
         """When TLS last failed, by address and port. Normally empty, which lets callers skip the lookup."""
         self._threads = ThreadPoolExecutor(HANDSHAKE_THREADS, thread_name_prefix="tls")  # started on first use
         self._buffer = shared_buffer()
-        self._contexts: dict[Check | None, tuple[ssl.SSLContext, float]] = {}
+        self._contexts: dict[tuple[Check | None, str], tuple[ssl.SSLContext, float]] = {}
         self.sessions = SessionCache(clock)
         self.results: dict[str, int] = dict.fromkeys((SUCCESS, *RESULTS), 0)
         """The number of TLS attempts by result (RFC 8460 §4.3)."""
@@ -71,7 +74,9 @@ class TlsClient:
 
     def has_failed(self, peer: str) -> bool:
         """True if TLS with `peer` failed within the last hour."""
-        failed_at = self.failed_at.get(peer)
+        return self._is_recent(self.failed_at.get(peer))
+
+    def _is_recent(self, failed_at: float | None) -> bool:
         return failed_at is not None and self._clock() - failed_at < FAILED_KEPT_S
 
     # --- The handshake
@@ -80,6 +85,7 @@ class TlsClient:
         self,
         transport: asyncio.Transport,
         session: asyncio.Protocol,
+        peer: str,
         demand: TlsDemand,
         timeout_s: float,
         offer: Resumable | None = None,
@@ -90,13 +96,18 @@ class TlsClient:
 
         Raises:
             TlsFailed: the handshake or the check failed. The caller must close the connection.
+            GroupFailed: the caller must connect again. For an hour, `peer` is then offered the system's groups.
         """
-        context = await self._context(demand)
+        group = "" if self._is_recent(self._group_failed_at.get(peer)) else self._group
+        context = await self._context(demand, group)
         layer = ClientLayer(session, context, _server_name(demand), self._buffer, offer)
         try:
             async with asyncio.timeout(timeout_s):
                 await layer.shake_hands(transport, self._threads)
         except (OSError, TimeoutError) as error:  # SSLError is an OSError
+            if group:  # whatever the error: a server without the group may send an alert, hang up or fall silent
+                put_bounded(self._group_failed_at, peer, self._clock(), FAILED_MAX)
+                raise GroupFailed(failure_of(error).text) from None
             raise failure_of(error) from None
         match demand.check:
             case Check.DANE:
@@ -116,13 +127,15 @@ class TlsClient:
                 pass
         return layer
 
-    async def _context(self, demand: TlsDemand) -> ssl.SSLContext:
-        """Return the cached SSL context for `demand`."""
+    async def _context(self, demand: TlsDemand, group: str) -> ssl.SSLContext:
+        """Return the cached SSL context for `demand`, which offers only `group` unless that is ""."""
         kind = None if demand.use is Use.OFFERED else demand.check
-        context, made_at = self._contexts.get(kind, (None, 0.0))
+        context, made_at = self._contexts.get((kind, group), (None, 0.0))
         if context is None or (kind is Check.NAMES and self._clock() - made_at > TRUST_KEPT_S):
             context = await asyncio.get_running_loop().run_in_executor(None, _make_context, kind)
-            self._contexts[kind] = (context, self._clock())
+            if group:
+                restrict(context, group)
+            self._contexts[kind, group] = (context, self._clock())
         return context
 
 

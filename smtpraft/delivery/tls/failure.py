@@ -49,6 +49,10 @@ class ResumptionFailed(SmtpRaftError):
     """A connection failed after a TLS session was offered. One with a full handshake may still work."""
 
 
+class GroupFailed(SmtpRaftError):
+    """A handshake with only the preferred group failed. One with the system's groups may still work."""
+
+
 def failure_of(error: ssl.SSLError | OSError | TimeoutError) -> TlsFailed:
     """Convert the error of a handshake to a `TlsFailed`."""
     if isinstance(error, ssl.SSLCertVerificationError):

@@ -25,6 +25,7 @@ from smtpraft.config import (
 )
 from smtpraft.mail.mailbox import TAG_DELIMITERS_ALLOWED, dns_name
 from smtpraft.runtime.addresses import parse_address
+from smtpraft.tls.groups import group_problem
 from smtpraft.types import parse_node_id
 
 
@@ -126,6 +127,8 @@ def _mail_problems(config: Config) -> Iterator[str]:
         except ValueError as error:
             yield f"delivery.nameservers: {error}"
     yield from _source_problems(config)
+    if config.delivery.tls_group and (why := group_problem(config.delivery.tls_group)):
+        yield _problem(config, "delivery.tls_group", why)
     yield from _sender_check_problems(config)
     admin = config.admin
     if (admin.tls_key_file or admin.tls_client_ca_file) and not admin.tls_cert_file:

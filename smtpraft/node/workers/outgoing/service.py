@@ -110,7 +110,7 @@ class OutgoingService(Link):
         if not self._is_set_up:
             self._is_set_up = True
             self._source = SourceAddresses(call.settings.source_address)
-            self._tls = TlsClient()
+            self._tls = TlsClient(group=call.settings.tls_group)
             self._permits = self._read_permits(self._permits_fd, call.node_pid)
         self._setup = call
         self._timeouts = Timeouts(call.settings.connect_timeout_s, call.settings.command_timeout_s)
