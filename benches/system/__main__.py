@@ -32,6 +32,10 @@ ALL: Final = {
     "budget": budget.measure,
     **SUITES,
 }
+_REAL_MAIL: Final = (
+    *(tables.beside_postfix, tables.headlines, tables.by_cores),
+    *(tables.against_before, tables.cpu_against_before),
+)
 
 
 def main() -> int:
@@ -74,7 +78,8 @@ def _measure(arguments: argparse.Namespace) -> kept.Figures:
 
 
 def _print_real_mail(figures: kept.Figures, style: str) -> None:
-    for columns, lines in (tables.beside_postfix(figures), tables.headlines(figures), tables.against_before(figures)):
+    for table in _REAL_MAIL:
+        columns, lines = table(figures)
         if lines:
             print_rows(columns, lines, style)
             print()

@@ -98,6 +98,7 @@ def parts(figures: Figures, verdicts: Sequence[TargetResult]) -> dict[str, str]:
         "conditions": _conditions(figures),
         "targets": _targets(verdicts),
         "headlines": _real_mail(tables.headlines(figures)),
+        "cores": _real_mail(tables.by_cores(figures)),
         "real": _real_mail(tables.beside_postfix(figures)),
         "peers": _peers(figures),
         "tls": _tls(figures),

@@ -22,6 +22,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, Literal
 
+from benches.system.tlsload import tls_group
 from smtpraft.bench.cluster import RELAY_DOMAIN
 from smtpraft.bench.processes import cpu_seconds, process_tree
 from smtpraft.bench.suite import BenchFailed
@@ -185,7 +186,7 @@ class Postfix(Instance):
         """Relay to `sink_port`, and further domains to the ports in `more`. Present `certificate` to clients."""
         ports = {RELAY_DOMAIN: sink_port, **(more or {})}
         transports = " ".join(f"{{{domain} = smtp:[127.0.0.1]:{port}}}" for domain, port in ports.items())
-        main = _MAIN.format(directory=directory, transports=transports)
+        main = _MAIN.format(directory=directory, transports=transports) + preferred_group()
         if certificate is not None:
             main += f"smtpd_tls_security_level = may\nsmtpd_tls_chain_files = {certificate}\n"
         super().__init__(directory, main, _MASTER.format(port=port), ("127.0.0.1", port))
@@ -224,6 +225,12 @@ class PostfixTarget:
 
     def wait_delivered(self) -> None:
         self.postfix.wait_delivered()
+
+
+def preferred_group() -> str:
+    """Return the line of `main.cf` that puts the benchmark's TLS group before Postfix's other ones."""
+    groups = dict.fromkeys([tls_group(), "X25519", "X448", "P-256", "P-521", "P-384"])
+    return f"tls_eecdh_auto_curves = {' '.join(groups)}\n"
 
 
 def version() -> str:

@@ -9,7 +9,7 @@ from typing import Final
 from benches.system import postfix
 from benches.system.peers import relayed
 from benches.system.postfix import Postfix, PostfixTarget
-from benches.system.tlsload import Load, certificate, rate, trusting_all
+from benches.system.tlsload import Load, certificate, rate, tls_group, trusting_all
 from smtpraft.bench.cluster import RELAY_DOMAIN, BenchCluster, NodesTarget
 from smtpraft.bench.sink import sink
 from smtpraft.bench.suite import BenchPlan, Target
@@ -31,6 +31,7 @@ def relay_inside_tls(plan: BenchPlan) -> None:
         stack.enter_context(sink(tls_port, file := certificate(place)))
         routes = f"{RELAY_DOMAIN}=smtp://127.0.0.1:{plain_port},{TLS_DOMAIN}=smtp://127.0.0.1:{tls_port},*=discard:"
         environ = {"SMTPRAFT_DELIVERY__ROUTES": routes, "SMTPRAFT_TLS__CERT_FILE": str(file)}
+        environ["SMTPRAFT_DELIVERY__TLS_GROUP"] = tls_group()
         cluster = BenchCluster(place / "nodes", plain_port, environ=environ)
         stack.callback(cluster.kill)
         cluster.begin()

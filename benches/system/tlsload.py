@@ -19,6 +19,7 @@ from typing import Final
 
 from smtpraft.bench.load import SENDER, header_section
 from smtpraft.bench.suite import BenchFailed
+from smtpraft.tls import groups
 
 TIMEOUT_S: Final = 60.0
 _LINE: Final = b"x" * 78 + b"\r\n"
@@ -50,19 +51,24 @@ def certificate(directory: Path) -> Path:
     return path
 
 
+def tls_group() -> str:
+    """Return the key exchange group of the clients, and of both servers' outgoing connections.
+
+    That is X25519, OpenSSL's own default, or P-256 if Python cannot select it. A machine's policy may put P-384 first,
+    which costs five times as much: the nodes would follow it, and Postfix would not.
+    """
+    return groups.usable_groups()[0]
+
+
 def trusting_all() -> ssl.SSLContext:
     """Return a client TLS context that verifies no certificate, like most mail servers.
 
-    It offers X25519, OpenSSL's own default. A machine's policy may put P-384 first, which costs five times as much.
-    Debian 12's Python 3.11.2 cannot choose X25519, and offers P-256 instead.
+    It offers only `tls_group()`.
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
-    try:
-        context.set_ecdh_curve("X25519")
-    except ssl.SSLError:
-        context.set_ecdh_curve("prime256v1")
+    groups.restrict(context, tls_group())
     return context
 
 

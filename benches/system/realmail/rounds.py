@@ -10,6 +10,7 @@ import argparse
 import asyncio
 import itertools
 import os
+import resource
 import sys
 import time
 from collections.abc import Callable, Sequence
@@ -23,8 +24,9 @@ from benches.system.builds import THIS_BUILD, Measured, give_turn, record
 from benches.system.realmail import network
 from benches.system.realmail.clients import Clients, name_all_mailboxes
 from benches.system.realmail.receiver import Receiver, account
-from benches.system.realmail.systems import WITH_RULES, MailSystem, Nodes, PostfixWithHelpers
+from benches.system.realmail.systems import WITH_RULES, MailSystem, Nodes, PostfixWithHelpers, has_tls_group
 from benches.system.realmail.workloads import WORKLOADS, Filters, Letter, MailPath, Workload, header, letters, signed
+from benches.system.tlsload import tls_group
 from smtpraft.bench.figures import Figures, percentile
 from smtpraft.bench.processes import wait_idle
 from smtpraft.bench.session import SmtpServerAccess
@@ -33,8 +35,15 @@ from smtpraft.demo.nodes import NodeFailed
 from smtpraft.dkim.keys import DkimKey
 from smtpraft.dkim.signer import Signer
 
-ROWS: Final = ("idle", "sendmail", *WORKLOADS, "workers")
-"""In the order in which they run. `workers` is `mx-clear` on nodes that have an SMTP worker each."""
+WITH_WORKERS: Final = {
+    "mx-workers": ("mx", 2),
+    "submission-workers": ("submission", 2),
+    "relay-workers": ("relay", 2),
+    "workers": ("mx-clear", 1),
+}
+"""The rows whose nodes have SMTP workers, each with its workload and the number of workers on a node."""
+ROWS: Final = ("idle", "sendmail", *WORKLOADS, *WITH_WORKERS)
+"""In the order in which they run."""
 IDLE_S: Final = 10.0
 SETTLE_S: Final = 6.0  # a node is idle only some seconds after its last entry or pause
 SENDMAIL_CALLS: Final = 15
@@ -72,7 +81,7 @@ class Rounds:
         elif row == "sendmail":
             run = self._sendmail
         else:
-            workload = WORKLOADS["mx-clear" if row == "workers" else row]
+            workload = WORKLOADS[WITH_WORKERS[row][0] if row in WITH_WORKERS else row]
             count = plan.count(workload.messages, QUICK_MESSAGES)
             run = partial(self._mail, workload, count)
             for system in () if plan.quick else systems:
@@ -105,7 +114,9 @@ class Rounds:
         clients = Clients(workload, [*system.hosts[first:], *system.hosts[:first]])
         self._run(clients.connect())
         with system.costs(self._plan.figures.warnings) as spent:
+            began_s = time.thread_time()
             timings = self._run(clients.send(sent))
+            clients_s = time.thread_time() - began_s
             self._wait_delivered(system, sent)
         self._run(clients.quit())
         self._receiver.wait_disconnected()  # every run pays for its own outgoing connections
@@ -120,6 +131,7 @@ class Rounds:
             "p50_ms": percentile(waits_s, 50) * 1e3,
             "p99_ms": percentile(waits_s, 99) * 1e3,
             "arrival_p50_ms": percentile(transits_s, 50) * 1e3,
+            "clients_cpu_us": clients_s * 1e6 / count,
             **{name: cost / count for name, cost in spent.items()},
         }
 
@@ -137,15 +149,16 @@ class Rounds:
             Letter(number, sender, recipients, header(number, sender, recipients), b"The backup is done.\r\n")
             for number in self._next_numbers(self._plan.count(SENDMAIL_CALLS, 1))
         ]
-        calls_s = []
+        calls_s, calls_cpu_s = [], []
         for letter in sent:
             text = (letter.header + letter.body).decode().replace("\r\n", "\n")
-            began = time.monotonic()
+            began, before_s = time.monotonic(), _children_cpu_s()
             network.call(*system.sendmail, "-f", sender, *recipients, text=text)
             calls_s.append(time.monotonic() - began)
+            calls_cpu_s.append(_children_cpu_s() - before_s)
         self._wait_delivered(system, sent)
         account(sent, self._receiver.take(), signed=False, encrypted=False)
-        return {"p50_ms": percentile(sorted(calls_s), 50) * 1e3}
+        return {"p50_ms": percentile(sorted(calls_s), 50) * 1e3, "cpu_us": percentile(sorted(calls_cpu_s), 50) * 1e6}
 
     def _wait_delivered(self, system: MailSystem, sent: Sequence[Letter]) -> None:
         """Ask the receiver first, which costs the system nothing. Once its queue is empty, no repeat can follow."""
@@ -161,16 +174,19 @@ def measure(plan: BenchPlan, rows: Sequence[str], programs: dict[str, Path], *, 
     """Measure `rows` with a cluster for each of `programs`, and with Postfix. Only this build runs the filter rows."""
     keys = network.set_up(plan.directory)
     receiver = Receiver(keys.certificate)
+    plan.figures.facts["TLS group"] = preferred = tls_group()
+    if not all(map(has_tls_group, set(programs.values()))):
+        plan.figures.warnings.append("a build lacks delivery.tls_group, so all nodes follow the system's TLS groups")
+        preferred = ""
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         rounds = Rounds(plan, runner, receiver, keys)
         for group, ((workers, filters), in_group) in enumerate(itertools.groupby(rows, _setup_of)):
             chosen, place = list(in_group), plan.directory / str(group)
             place.mkdir()
             builds = programs if filters is Filters.NONE else {"smtpraft": programs["smtpraft"]}
+            nodes = partial(Nodes, workers=workers, filters=filters, tls_group=preferred, pauses=len(builds) > 1)
             clusters = [
-                Nodes(
-                    name, program, place / name, keys, number, workers=workers, filters=filters, pauses=len(builds) > 1
-                )
+                nodes(name, program, place / name, keys, number)
                 for number, (name, program) in enumerate(builds.items())
             ]
             has_peer = with_postfix and not set(chosen) <= {"idle", "workers"}
@@ -187,7 +203,14 @@ def measure(plan: BenchPlan, rows: Sequence[str], programs: dict[str, Path], *, 
 
 def _setup_of(row: str) -> tuple[int, Filters]:
     """Return the number of SMTP workers and the filters of a row. Rows that agree in both share their systems."""
-    return int(row == "workers"), WORKLOADS[row].filters if row in WORKLOADS else Filters.NONE
+    workers = WITH_WORKERS[row][1] if row in WITH_WORKERS else 0
+    return workers, WORKLOADS[row].filters if row in WORKLOADS else Filters.NONE
+
+
+def _children_cpu_s() -> float:
+    """Return the CPU time of the commands that have ended."""
+    usage = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return usage.ru_utime + usage.ru_stime
 
 
 def main() -> int:

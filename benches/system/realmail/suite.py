@@ -55,6 +55,7 @@ def measure(plan: BenchPlan, rows: Sequence[str] = rounds.ROWS, against: Path | 
     found = _run(plan, rows, [f"--against={against}"] * bool(against))
     plan.figures.values |= found.values
     plan.figures.warnings += dict.fromkeys(found.warnings)
+    plan.figures.facts |= found.facts
     plan.figures.facts["Postfix"] = postfix.version()
 
 

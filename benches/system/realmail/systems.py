@@ -12,7 +12,7 @@ from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 from typing import Final, Protocol
 
-from benches.system import postfix, rspamd
+from benches.system import launcher, postfix, rspamd
 from benches.system.builds import Build, Measured
 from benches.system.realmail import network, rules
 from benches.system.realmail.network import (
@@ -41,6 +41,7 @@ WITH_RULES: Final = "rules"
 RSPAMD_PORT: Final = 11332
 RSPAMD_WORKERS: Final = 2
 
+_TLS_GROUP: Final = "SMTPRAFT_DELIVERY__TLS_GROUP"
 _NODE: Final = f"""\
 [node]
 id = "{{node.id}}"
@@ -197,14 +198,18 @@ class Nodes(Build):
         *,
         workers: int,
         filters: Filters,
+        tls_group: str,
         pauses: bool,
     ) -> None:
-        """`number` selects the nodes' addresses."""
+        """`number` selects the nodes' addresses. If `tls_group` is "", the nodes follow the system."""
         self.hosts: Sequence[str] = [network.node_host(number, place) for place in range(3)]
-        self.sendmail: Sequence[str] = [str(program), "sendmail", "--servers", f"{self.hosts[0]}:{SMTP_PORT}"]
+        sendmail = launcher.sendmail_of(program, directory / "package")
+        self.sendmail: Sequence[str] = [*sendmail, "--servers", f"{self.hosts[0]}:{SMTP_PORT}"]
         self._program = program
         self._keys = keys
         environ = {"SMTPRAFT_DELIVERY__ROUTES": _ROUTES, "SMTPRAFT_SMTP__WORKERS": str(workers)}
+        if tls_group:
+            environ[_TLS_GROUP] = tls_group
         self._rspamd_directory = directory / "rspamd" if filters is Filters.RSPAMD else None
         self._helpers: list[subprocess.Popen[bytes]] = []
         if filters is Filters.RSPAMD:
@@ -258,7 +263,7 @@ class PostfixWithHelpers(postfix.Instance):
 
     def __init__(self, directory: Path, keys: Keys, filters: Filters) -> None:
         self._filters = filters
-        main = _POSTFIX_MAIN
+        main = _POSTFIX_MAIN + postfix.preferred_group()
         if filters is Filters.RSPAMD:  # our nodes look up the client's name for a milter, too
             main = main.replace("smtpd_peername_lookup = no", "smtpd_peername_lookup = yes")
         main += f"smtpd_milters = {_POSTFIX_MILTERS.get(filters, '')}\n"
@@ -312,6 +317,13 @@ class PostfixWithHelpers(postfix.Instance):
             if helper.poll() is not None or time.monotonic() > deadline:
                 raise BenchFailed(f"{program} did not start: {log.read_text().strip()}")
             time.sleep(0.05)
+
+
+def has_tls_group(program: Path) -> bool:
+    """True if the `smtpraft` executable `program` knows `delivery.tls_group`. Releases up to 0.3.0 do not."""
+    environ = os.environ | {_TLS_GROUP: "P-256"}
+    done = subprocess.run([program, "config", "check"], env=environ, capture_output=True, text=True, check=False)
+    return f"{_TLS_GROUP}: unknown setting" not in done.stderr
 
 
 def _start_rspamd(directory: Path, host: str) -> subprocess.Popen[bytes]:

@@ -11,6 +11,9 @@ from smtpraft.bench.figures import Figures, spread
 Table = tuple[list[str], list[list[str]]]
 
 PER_MACHINE: Final = "Postfix's CPU ÷ our busiest node's"
+CORES: Final = (2, 4, 8)
+README_CORES: Final = 4
+MAIN_CORES: Final = 2  # docs/scaling.md advises as many workers as a node has further cores
 
 _SYSTEMS: Final = {"smtpraft": "smtpraft, three nodes", "before": "the other build", "postfix": "Postfix"}
 _HEADLINES: Final = {
@@ -37,6 +40,7 @@ _QUANTITIES: Final = {
     "p99_ms": ("p99 (ms)", 1),
     "arrival_p50_ms": ("arrival, p50 (ms)", 1),
     "cpu_us": ("CPU (µs)", 0),
+    "leader_loop_us": ("of it the leader's loop (µs)", 0),
 }
 
 
@@ -47,9 +51,8 @@ def headlines(figures: Figures) -> Table:
         if medians := _medians(figures, figure):
             ours, theirs, ratio = medians
             digits = 0 if figure.endswith(".rate") else 1
-            cells = [f"{ours:.{digits}f}", f"{theirs:.{digits}f}", f"{ratio:.2f}"]
-            lines.append([label, *cells, per_machine(figures, f"real.{figure.split('.')[0]}")])
-    return ["", _SYSTEMS["smtpraft"], "Postfix", "ratio", PER_MACHINE], lines
+            lines.append([label, f"{ours:.{digits}f}", f"{theirs:.{digits}f}", f"{ratio:.2f}"])
+    return ["", _SYSTEMS["smtpraft"], "Postfix", "ratio"], lines
 
 
 def speed(figures: Figures) -> Table:
@@ -58,13 +61,50 @@ def speed(figures: Figures) -> Table:
     for figure, label in _SPEED.items():
         if medians := _medians(figures, figure):
             ours, theirs, ratio = medians
+            best = "no estimate"
             if figure.endswith(".rate"):
-                estimate = per_machine(figures, f"real.{figure.removesuffix('.rate')}")
-                cells = [f"{ours:,.0f}/s", f"{theirs:,.0f}/s", f"{ratio:.1f}x as fast", estimate and f"{estimate}x"]
+                cells = [f"{ours:,.0f}/s", f"{theirs:,.0f}/s", f"{ratio:.1f}x as fast"]
+                if found := _estimates(figures, figure.removesuffix(".rate"), README_CORES):
+                    has_workers = max(found, key=found.__getitem__)
+                    best = f"{found[has_workers]:.1f}x as fast{', with workers' * has_workers}"
             else:
-                cells = [f"{ours:.1f} ms", f"{theirs:.1f} ms", f"{ratio:.1f}x as long", "no estimate"]
-            lines.append([label, *cells])
-    return ["Messages", "Three nodes", "One Postfix", "On shared cores", "A machine per node (from CPU time)"], lines
+                cells = [f"{ours:.1f} ms", f"{theirs:.1f} ms", f"{ratio:.1f}x as long"]
+            lines.append([label, *cells, best])
+    return ["Messages", "Three nodes", "One Postfix", "On shared cores", f"{README_CORES} cores each (estimate)"], lines
+
+
+def by_cores(figures: Figures) -> Table:
+    """Return the estimates for machines with each number of `CORES`. Rows that were not measured are left out."""
+    lines = []
+    for row in (figure.removesuffix(".rate") for figure in _SPEED if figure.endswith(".rate")):
+        estimates = [_estimates(figures, row, cores) for cores in CORES]
+        for has_workers in (False, True):
+            cells = [f"{found[has_workers]:.1f}" if has_workers in found else "" for found in estimates]
+            if any(cells):
+                lines.append([f"`{row}`{', with workers' * has_workers}", *cells])
+    return ["estimated rate ÷ Postfix's", *(f"{cores} cores" for cores in CORES)], lines
+
+
+def _estimates(figures: Figures, row: str, cores: int) -> dict[bool, float]:
+    """Estimate our rate ÷ Postfix's if each node and Postfix has `cores` of its own: without workers, and with them.
+
+    Postfix uses all cores. Our rate is limited by the busiest node on all cores, by the leader's loop on one, and by
+    the leader's workers on the cores that the manual advises for them.
+    """
+    found = {}
+    for has_workers in (False, True) if cores > MAIN_CORES else (False,):
+        name = f"real.{row}{'-workers' * has_workers}"
+        spread_over = {"busiest_cpu_us": cores, "leader_loop_us": 1}
+        if has_workers:
+            spread_over["leader_workers_us"] = cores - MAIN_CORES
+        limits = [
+            [cost / count for cost in figures.values.get(f"smtpraft.{name}.{quantity}", ())]
+            for quantity, count in spread_over.items()
+        ]
+        theirs = [cost / cores for cost in figures.values.get(f"postfix.{name}.cpu_us", ())]
+        if ratios := _ratios(theirs, [max(each) for each in zip(*limits, strict=False)]):
+            found[has_workers] = median(ratios)
+    return found
 
 
 def per_machine(figures: Figures, row: str) -> str:
@@ -99,6 +139,27 @@ def against_before(figures: Figures) -> Table:
             ratios = _ratios(after, before)
             lines.append([figure, spread(before, 1), spread(after, 1), spread(ratios, 2) if ratios else ""])
     return ["", "the other build", "this build", "this ÷ the other"], lines
+
+
+def cpu_against_before(figures: Figures) -> Table:
+    """Return each row's CPU time ÷ the other build's, after dividing both by the CPU time of their run's clients.
+
+    The clients do the same work for both builds, so this takes out most changes of the machine's speed. `idle` and
+    `sendmail` have no clients, and compare plain CPU time.
+    """
+
+    def cost(system: str, row: str, quantity: str) -> list[float]:
+        values, clients = (
+            figures.values.get(f"{system}.real.{row}.{each}", []) for each in (quantity, "clients_cpu_us")
+        )
+        return _ratios(values, clients) if clients else values
+
+    lines = []
+    for row in dict.fromkeys(name.split(".")[2] for name in figures.values if name.startswith("before.real.")):
+        quantities = ("cpu_percent" if row == "idle" else "cpu_us", "leader_loop_us")
+        ratios = (_ratios(cost("smtpraft", row, quantity), cost("before", row, quantity)) for quantity in quantities)
+        lines.append([row, *(spread(each, 2) if each else "" for each in ratios)])
+    return ["CPU ÷ the clients' CPU: this build ÷ the other", "all processes", "the leader's loop"], lines
 
 
 def _medians(figures: Figures, figure: str) -> tuple[float, float, float] | None:

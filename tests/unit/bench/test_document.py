@@ -60,12 +60,14 @@ def test_real_mail_reaches_both_pages_and_the_readme(page: Path, tmp_path: Path)
     readme.write_text("<!-- speed -->\n<!-- /speed -->\n")
     found = Figures(values={"smtpraft.real.mx.rate": [10.0, 80.0, 90.0], "postfix.real.mx.rate": [5.0, 20.0, 30.0]})
     found.values |= {"smtpraft.real.mx.busiest_cpu_us": [200.0], "postfix.real.mx.cpu_us": [900.0]}
+    found.values |= {"smtpraft.real.mx.leader_loop_us": [150.0]}
     found.values |= {"smtpraft.real.single.arrival_p50_ms": [3.0], "postfix.real.single.arrival_p50_ms": [2.0]}
     document.write(page, found, [check_target(row, found) for row in rows()])
-    assert re.search(r"^\| `mx`: .*\| 80 +\| 20 +\| 3\.00 +\| 4\.5 +\|$", page.read_text("utf-8"), re.MULTILINE)
+    assert re.search(r"^\| `mx`: .*\| 80 +\| 20 +\| 3\.00 +\|$", page.read_text("utf-8"), re.MULTILINE)
+    assert "| `mx` | 3.0 | 1.5 | 0.8 |" in re.sub(" +", " ", page.read_text("utf-8"))
     assert "80 (10 to 90)" in (tmp_path / document.DETAILS).read_text("utf-8")
     speed = re.sub(" +", " ", readme.read_text("utf-8"))
-    assert "| 80/s | 20/s | 3.0x as fast | 4.5x |" in speed
+    assert "| 80/s | 20/s | 3.0x as fast | 1.5x as fast |" in speed
     assert "| 3.0 ms | 2.0 ms | 1.5x as long | no estimate |" in speed
 
 

@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+import subprocess
+from pathlib import Path
 from statistics import mean, median
 from typing import cast
 
 import pytest
 
+from benches.system.builds import THIS_BUILD
+from benches.system.launcher import sendmail_of
 from benches.system.realmail import network, tables
 from benches.system.realmail.receiver import Arrival, ReceivingSession, account
-from benches.system.realmail.rounds import ROWS
+from benches.system.realmail.rounds import ROWS, WITH_WORKERS
 from benches.system.realmail.workloads import SIZES_COUNT, WORKLOADS, letters
+from release.deb import PROGRAM
 from smtpraft.bench.figures import Figures
 from smtpraft.bench.suite import BenchFailed
 from smtpraft.bench.targets import rows
@@ -83,14 +88,40 @@ def test_a_run_is_invalid_unless_every_recipient_got_its_message_once() -> None:
 
 
 def test_every_row_has_a_target() -> None:
-    """`workers` only compares builds."""
-    assert {row.figure.split(".")[2] for row in rows() if ".real." in row.figure} == set(ROWS) - {"workers"}
+    """The rows with workers only compare builds, and feed the estimate by cores."""
+    assert {row.figure.split(".")[2] for row in rows() if ".real." in row.figure} == set(ROWS) - set(WITH_WORKERS)
 
 
 def test_postfix_is_compared_with_the_busiest_node() -> None:
     values = {"postfix.real.mx.cpu_us": [900.0, 1200.0], "smtpraft.real.mx.busiest_cpu_us": [300.0, 300.0]}
     assert tables.per_machine(Figures(values=values), "real.mx") == "3.5"
     assert tables.per_machine(Figures(values=values), "real.sendmail") == ""
+
+
+def test_the_estimate_by_cores_takes_the_tightest_limit_and_only_measured_rows() -> None:
+    values = {"postfix.real.mx.cpu_us": [2400.0], "smtpraft.real.mx.rate": [1.0], "postfix.real.mx.rate": [1.0]}
+    values |= {"smtpraft.real.mx.busiest_cpu_us": [1600.0], "smtpraft.real.mx.leader_loop_us": [600.0]}
+    assert tables.by_cores(Figures(values=values))[1] == [["`mx`", "1.5", "1.0", "0.5"]]
+    assert tables.speed(Figures(values=values))[1][0][-1] == "1.0x as fast"
+    values["postfix.real.mx-workers.cpu_us"] = [2400.0]
+    for quantity, cost in {"busiest_cpu_us": 1200.0, "leader_loop_us": 250.0, "leader_workers_us": 800.0}.items():
+        values[f"smtpraft.real.mx-workers.{quantity}"] = [cost]
+    assert tables.by_cores(Figures(values=values))[1][1] == ["`mx`, with workers", "", "1.5", "1.2"]
+    assert tables.speed(Figures(values=values))[1][0][-1] == "1.5x as fast, with workers"
+
+
+def test_a_slow_moment_of_the_machine_does_not_count_against_a_build() -> None:
+    values = {"before.real.sendmail.cpu_us": [50.0], "smtpraft.real.sendmail.cpu_us": [40.0]}
+    for system, costs in {"before": (100.0, 40.0, 10.0), "smtpraft": (180.0, 40.0, 20.0)}.items():
+        for quantity, cost in zip(("cpu_us", "leader_loop_us", "clients_cpu_us"), costs, strict=True):
+            values[f"{system}.real.mx.{quantity}"] = [cost]
+    assert tables.cpu_against_before(Figures(values=values))[1] == [["sendmail", "0.80", ""], ["mx", "0.90", "0.50"]]
+
+
+def test_sendmail_runs_through_the_launcher_of_the_package(tmp_path: Path) -> None:
+    (sendmail,) = map(Path, sendmail_of(THIS_BUILD, tmp_path / "package"))
+    assert sendmail.read_text().splitlines()[0].split()[1:] == PROGRAM.splitlines()[0].split()[1:]
+    assert subprocess.run([sendmail, "-bi"], capture_output=True, check=False).returncode == 0
 
 
 def test_two_builds_are_compared_within_each_round() -> None:
