@@ -97,7 +97,8 @@ def rack(directory: Path, image: Machine) -> Iterator[Rack]:
             yield made
         finally:
             for number, each in made.machines.items():
-                print(f"node-{number}:", *each.journal(f"smtpraft@node-{number}").splitlines()[-15:], sep="\n")
+                if each.is_on:
+                    print(f"node-{number}:", *each.journal(f"smtpraft@node-{number}").splitlines()[-15:], sep="\n")
 
 
 def set_options(settings: Mapping[str, object]) -> str:
