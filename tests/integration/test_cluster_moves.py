@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 
 from smtpraft.cluster import Command, MemoryMachine, Node, NodeId, NodeOptions, Peer, derive_cluster_id
+from smtpraft.cluster.network.link import PeerLink
 from smtpraft.cluster.network.rpc import Declined
 from smtpraft.cluster.operations import moves
 from smtpraft.cluster.operations.identify import NoAnswer, NodeAnswer, ask
@@ -220,6 +221,23 @@ async def test_the_peers_refuse_a_clone_that_could_not_ask(
     await site.wait_stopped_for_good("a2")
     await site.write(A)
     assert site.subnets(B) == site.subnets(C) == [0, 0, 0]
+
+
+@pytest.mark.slow
+async def test_busy_peers_with_connections_to_the_dead_process_only_postpone_a_move(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A peer whose timers are late blames itself for the silence, and keeps the connection."""
+    watch = PeerLink.watch
+    with contextlib.ExitStack() as unclosed:  # as after a power cut, no packet ends the connections
+        monkeypatch.setattr(PeerLink, "watch", lambda link, now, _: watch(link, now, True))
+        for link in site.nodes[A]._driver.transport.links.values():
+            for connection in link.incoming.values():
+                unclosed.callback(os.close, os.dup(connection._transport.get_extra_info("socket").fileno()))
+        with pytest.raises(Declined, match="silent connection to the old address; try again"):
+            await site.move(A, 1)
+    assert (await site.nodes[A].move()).accepted == (B, C)
+    await site.write(A)
 
 
 @pytest.mark.slow

@@ -72,6 +72,8 @@ class NodeAnswer(msgspec.Struct, frozen=True):
     """The ids of the moves that it has refused."""
     connected: dict[int, int] = {}
     """The process that answers at each member's address, by data directory."""
+    heard_bytes: dict[int, int] = {}
+    """The bytes received on each of these connections. They grow while that process answers pings."""
 
 
 def describe(driver: Driver) -> NodeAnswer:

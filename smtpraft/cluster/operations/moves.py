@@ -26,6 +26,8 @@ Invariant: a peer counts a process only if that shows exactly the last move that
   branch. The address plays no part in this order, so a move back is a move like any other.
 - **A clone of a running node** without a move is refused while the member's own process answers (`transport.py`). With
   a move it is refused if the old address answers as that member, to this peer or to any other that it can ask.
+- **An open connection proves nothing:** a busy peer may keep one to a dead process for long. Such a connection only
+  postpones the move. It refutes the move if the peer has heard from that process between two questions.
 - **A refused copy stops for good.** The member has run since the copy was made, so the copy lacks promises that the
   member has given. It must not slip in later, while the member restarts. A refusal is not authenticated, so the copy
   asks the peer first. Once the log has its address, it is the member, and a returning old machine cannot stop it.
@@ -95,7 +97,8 @@ class MoveVerdict(enum.Enum):
     UNOPPOSED = "nobody contradicts it"
     SUPERSEDED = "a member knows of a move that this data directory has not made"
     ANSWERS = "the old address still answers as that member"
-    CONNECTED = "a member is still connected to it at its old address"
+    CONNECTED = "a member still hears from it at its old address"
+    SILENT = "a member still has a silent connection to the old address"
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,8 +121,10 @@ def extended(chain: Sequence[int]) -> tuple[int, ...]:
     return (*chain, count << _RANDOM_BITS | secrets.randbits(_RANDOM_BITS))[-MOVES_MAX:]
 
 
-def judge_move(move: StoredMove, process: int, answers: Iterable[NodeAnswer]) -> MoveVerdict:
-    """Judge the `move` that `process` shows. `answers` are from nodes of this cluster, at any address."""
+def judge_move(
+    move: StoredMove, process: int, answers: Iterable[NodeAnswer], earlier: Iterable[NodeAnswer] = ()
+) -> MoveVerdict:
+    """Judge the `move` that `process` shows, by the `answers` of nodes of this cluster, and their `earlier` ones."""
     directory, last = move.directory, move.chain[-1]
     copies: list[NodeAnswer] = []
     others: list[NodeAnswer] = []
@@ -131,9 +136,11 @@ def judge_move(move: StoredMove, process: int, answers: Iterable[NodeAnswer]) ->
         return MoveVerdict.STORED
     if any(each.process != process and each.moves.get(directory) != last for each in copies):
         return MoveVerdict.ANSWERS
-    if any(each.connected.get(directory, process) != process for each in others):
+    connected = [each for each in others if each.connected.get(directory, process) != process]
+    heard = {each.process: each.heard_bytes.get(directory) for each in earlier}
+    if any(each.process in heard and each.heard_bytes.get(directory) != heard[each.process] for each in connected):
         return MoveVerdict.CONNECTED
-    return MoveVerdict.UNOPPOSED
+    return MoveVerdict.SILENT if connected else MoveVerdict.UNOPPOSED
 
 
 def differs(stored: str, configured: str) -> bool:
@@ -229,6 +236,8 @@ class MemberMoves:
             answers, moves = await self._ask_all(addresses), []
         else:
             verdict, answers = await self._inquire(move, self._transport.identity.incarnation, addresses)
+            if verdict is MoveVerdict.SILENT:
+                raise Declined(f"{verdict.value}; try again in a minute")
             if verdict is not MoveVerdict.UNOPPOSED:
                 raise Declined(self._stop_for_good(verdict.value))
             if older := [each.node for each in answers if not each.process]:
@@ -321,7 +330,7 @@ class MemberMoves:
         # After a refusal, silence is not enough: the member may only be restarting.
         if verdict is MoveVerdict.STORED or (verdict is MoveVerdict.UNOPPOSED and not was_refused):
             self._accept(move)
-        elif not was_refused:
+        elif verdict is not MoveVerdict.SILENT and not was_refused:
             self._refused[move.directory] = move.chain[-1]
             log.warning("move refused peer=%s to=%s reason=%r", move.node, move.address, verdict.value)
 
@@ -346,13 +355,12 @@ class MemberMoves:
         self, move: StoredMove, process: int, addresses: Iterable[str]
     ) -> tuple[MoveVerdict, list[NodeAnswer]]:
         """Judge `move` by the answers of `addresses`, and by what this node knows when the last has answered."""
-        for is_last in (False, True):
-            answers = await self._ask_all(addresses)
-            verdict = judge_move(move, process, [*answers, self.describe()])
-            if verdict is not MoveVerdict.CONNECTED or is_last:
-                break
-            await asyncio.sleep(SETTLE_S)  # the process may have ended without a word, as when its address went away
-        return verdict, answers
+        answers = [*await self._ask_all(addresses), self.describe()]
+        if (verdict := judge_move(move, process, answers)) is not MoveVerdict.SILENT:
+            return verdict, answers
+        await asyncio.sleep(SETTLE_S)  # the process may have ended without a word, as when its address went away
+        later = [*await self._ask_all(addresses), self.describe()]
+        return judge_move(move, process, later, answers), later
 
     async def _ask_all(self, addresses: Iterable[str]) -> list[NodeAnswer]:
         async def answer_of(address: str) -> NodeAnswer | None:
@@ -372,6 +380,7 @@ class MemberMoves:
             moves={move.directory: move.chain[-1] for move in self._identity.facts.moves},
             refused=list(self._refused.values()),
             connected={each.who.directory: each.who.incarnation for each in controls if each and each.who},
+            heard_bytes={each.who.directory: each.received_bytes for each in controls if each and each.who},
         )
 
     # ---- for the operator -------------------------------------------------------------------------------------------

@@ -45,13 +45,21 @@ def copy(process: int, chain: tuple[int, ...]) -> NodeAnswer:
         ([copy(MOVER, FIRST), member(connected={DIRECTORY: MOVER})], MoveVerdict.UNOPPOSED),  # both addresses lead here
         ([copy(MOVER + 5, SECOND)], MoveVerdict.UNOPPOSED),  # the same, and the mover has restarted
         ([copy(ORIGINAL, FIRST)], MoveVerdict.ANSWERS),
-        ([member(), member(connected={DIRECTORY: ORIGINAL})], MoveVerdict.CONNECTED),
+        ([member(), member(connected={DIRECTORY: ORIGINAL})], MoveVerdict.SILENT),
         ([copy(ORIGINAL, FIRST), member(moves={DIRECTORY: SECOND[-1]})], MoveVerdict.STORED),
         ([member(moves={DIRECTORY: BRANCH[-1]}), member(moves={DIRECTORY: SECOND[-1]})], MoveVerdict.SUPERSEDED),
     ],
 )
 def test_a_move_is_judged_by_the_old_address_and_all_members(answers: list[NodeAnswer], verdict: MoveVerdict) -> None:
     assert judge_move(StoredMove("a", DIRECTORY, SECOND, "10.1.0.1:5001"), MOVER, answers) is verdict
+
+
+def test_a_connection_refutes_a_move_only_if_it_has_received_something_since_the_first_question() -> None:
+    move = StoredMove("a", DIRECTORY, FIRST, "10.1.0.1:5001")
+    first, second = (member(connected={DIRECTORY: ORIGINAL}, heard_bytes={DIRECTORY: count}) for count in (100, 130))
+    assert judge_move(move, MOVER, [first], [first]) is MoveVerdict.SILENT
+    assert judge_move(move, MOVER, [second], [first]) is MoveVerdict.CONNECTED
+    assert judge_move(move, MOVER, [second], [member()]) is MoveVerdict.CONNECTED
 
 
 @pytest.mark.parametrize(
