@@ -52,6 +52,7 @@ from smtpraft.consensus.config import ELECTION_RAFT
 from smtpraft.errors import CommandFailed, NotReplicated, SmtpRaftError, Stopped
 from smtpraft.runtime.tasks import Tasks
 from smtpraft.storage import Identity, RealDisk, Wal, WalStats
+from smtpraft.storage.disk_space import Watermarks
 from smtpraft.storage.identity import check_identity
 from smtpraft.types import NodeId, node_order
 
@@ -139,6 +140,7 @@ class Node:
             log=entries,
             segment_bytes=options.segment_bytes,
             cache_bytes=options.log_cache_bytes,
+            keep_free_bytes=Watermarks(options.disk_reserve_bytes, options.segment_bytes).ample_bytes,
             promises=str(data_dir),
             heal=can_heal,
         )

@@ -12,6 +12,7 @@ from smtpraft.history.keeper import DiskLimits, HistoryKeeper
 from smtpraft.history.search import MailSearch
 from smtpraft.spool.client import SpoolClient
 from smtpraft.spool.machine import SpoolMachine
+from smtpraft.storage.disk_space import Watermarks
 from smtpraft.storage.identity import IDENTITY_FILE
 
 
@@ -41,11 +42,10 @@ def _replaced_at_ms(node: Node, client: SpoolClient, data_dir: Path) -> int:
 
 
 def disk_limits(reserve_bytes: int, segment_bytes: int) -> DiskLimits:
-    """Return the limits that keep the history out of the log's way; compare `cluster/upkeep/disk_health.py`.
+    """Return the limits that keep the history out of the log's way.
 
     It stops growing one segment before the disk counts as nearly full. It is deleted while the log could not begin
     another segment without using the reserve.
     """
-    return DiskLimits(
-        write_bytes=2 * (reserve_bytes + segment_bytes), keep_bytes=reserve_bytes * 5 // 4 + segment_bytes
-    )
+    marks = Watermarks(reserve_bytes, segment_bytes)
+    return DiskLimits(write_bytes=marks.ample_bytes, keep_bytes=marks.last_segment_bytes)

@@ -26,7 +26,7 @@ from smtpraft.spool.counters import decode_counters
 from smtpraft.spool.database.aside import STAND_IN_SUFFIX, only_put_aside, remove_stand_in
 from smtpraft.spool.database.checkpointer import Checkpointer
 from smtpraft.spool.database.reader import Reader
-from smtpraft.spool.database.snapshot import group_parts, put_bodies, replace_database, write_copy
+from smtpraft.spool.database.snapshot import group_parts, peak_bytes, put_bodies, replace_database, write_copy
 from smtpraft.spool.database.store import DAMAGE, Store
 from smtpraft.spool.database.total import TotalMismatch, recompute
 from smtpraft.spool.database.upgrade import add_total
@@ -399,6 +399,12 @@ class SpoolMachine:
         except apsw.FullError as error:
             self._copied = False
             log.warning("cannot copy message bodies before compaction: disk full path=%s error=%s", self._path, error)
+
+    def bytes_to_copy(self, to_index: int) -> int:
+        """Return the disk space that the copies of the bodies up to `to_index` need; see `StateMachine`."""
+        with self._translate_damage():
+            parts = self._store.parts_between(self._queue.copied_index, to_index)
+            return peak_bytes(self._store, parts) if parts else 0
 
     def _copy_up_to(self, to_index: int) -> None:
         parts = self._store.parts_between(self._queue.copied_index, to_index)

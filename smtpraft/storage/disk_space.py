@@ -41,6 +41,33 @@ class Room:
         return ""
 
 
+@dataclass(frozen=True, slots=True)
+class Watermarks:
+    """The amounts of free space at which a node changes its ways, from the highest down to `reserve_bytes`."""
+
+    reserve_bytes: int
+    segment_bytes: int
+
+    @property
+    def ample_bytes(self) -> int:
+        """One segment above `nearly_full_bytes`. What the node can do without never leaves less."""
+        return self.nearly_full_bytes + self.segment_bytes
+
+    @property
+    def nearly_full_bytes(self) -> int:
+        """Below this, the log keeps only what is needed."""
+        return 2 * self.reserve_bytes + self.segment_bytes
+
+    @property
+    def last_segment_bytes(self) -> int:
+        """Below this, the log could not begin another segment and stay clear of the reserve."""
+        return self.reserve_bytes * 5 // 4 + self.segment_bytes
+
+    def next_below(self, free_bytes: int) -> int:
+        """Return the next watermark at which the node would give up data or refuse mail, or 0 if it is past all."""
+        return next((mark for mark in (self.last_segment_bytes, self.reserve_bytes) if mark <= free_bytes), 0)
+
+
 def look(directory: str) -> Room:
     """Return the space available to this process. Blocks for as long as the disk does.
 

@@ -137,6 +137,7 @@ class Wal:
         segment_bytes: int = SEGMENT_BYTES,
         cache_bytes: int = CACHE_BYTES,
         background: bool = True,
+        keep_free_bytes: int = 0,
         promises: str = "",
         heal: bool = False,
     ) -> tuple[Wal, Recovery]:
@@ -145,7 +146,8 @@ class Wal:
         Everything that was replayed is durable on return. With `background=False` the caller must call
         `prepare_spares`. `promises` is the directory of the `promises` file; without that file, the loss of the log's
         end can go undetected. With `heal`, a damaged log is cut to its intact prefix and opens in a new term, and the
-        node must then abstain through `Recovery.abstain_term` (see `Raft.abstains`).
+        node must then abstain through `Recovery.abstain_term` (see `Raft.abstains`). No spare is made in the
+        background that would leave less than `keep_free_bytes` free.
 
         Raises:
             WalCorrupt: synced data is lost. Nothing was changed.
@@ -172,7 +174,7 @@ class Wal:
         torn_copy = wal._resume(state) if state is not None else wal._begin(log)
         wal._settle(found.hard_state, damaged=found.damage is not None)
         if background:
-            wal._spares.start()
+            wal._spares.start(keep_free_bytes)
         recovery = Recovery(
             wal._hard_state,
             wal.first_index,
@@ -549,6 +551,14 @@ class Wal:
             OSError: the disk failed.
         """
         self._spares.limit(count)
+
+    def drop_spares(self) -> None:
+        """Delete the spares that are ready, to use their space until `compact` makes new ones. Thread-safe.
+
+        Raises:
+            OSError: the disk failed.
+        """
+        self._spares.drop(0)
 
     def forget_damaged(self) -> None:
         """Delete the damaged segments and torn tails that are kept for inspection. Thread-safe.

@@ -7,6 +7,7 @@ import contextlib
 import json
 import shutil
 import smtplib
+import time
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -62,7 +63,10 @@ class Backups:
     def leave_room(self, copies: float, above: str) -> None:
         """Resize the disk, so that so many copies of the state fit above the node's `floor_bytes` or `ample_bytes`."""
         room = ApiClient([self.endpoint], LIMIT_S).request("GET", "/v1/backup/room").json()
-        size_bytes = shutil.disk_usage(self.folder).used + room[above] + int(copies * room["snapshot_bytes"])
+        self.resize(room[above] + int(copies * room["snapshot_bytes"]))
+
+    def resize(self, free_bytes: int) -> None:
+        size_bytes = shutil.disk_usage(self.folder).used + free_bytes
         mounts.run("mount", "-o", f"remount,size={size_bytes}", self.folder.parent)
 
     async def wait_titles(self, *titles: str) -> None:
@@ -78,9 +82,14 @@ class Backups:
 
 @contextlib.asynccontextmanager
 async def backups(
-    directory: Path, output: pytest.CaptureFixture[str], *, reserve: str = "8M", queued_mib: int = 12
+    directory: Path,
+    output: pytest.CaptureFixture[str],
+    *,
+    reserve: str = "8M",
+    segment: str = "4M",
+    queued_mib: int = 12,
 ) -> AsyncIterator[Backups]:
-    settings = {"CLUSTER__SEGMENT_BYTES": "4M", "CLUSTER__DISK_RESERVE_BYTES": reserve, **PATIENT}
+    settings = {"CLUSTER__SEGMENT_BYTES": segment, "CLUSTER__DISK_RESERVE_BYTES": reserve, **PATIENT}
     with mounts.Mounts() as mounted:
         async with Stage(directory, count=1, settings=settings, start=False) as stage:
             (node,) = stage.cluster.nodes
@@ -143,18 +152,38 @@ async def test_a_backup_that_does_not_fit_is_refused_and_reported(
         assert "The last backup on node-1 has failed. no room for a backup" in await made.run("check setup", 2)
 
 
-async def test_compaction_on_a_nearly_full_disk_leaves_the_reserve_alone(
-    directory: Path, capsys: pytest.CaptureFixture[str]
+@pytest.mark.parametrize(
+    ("segment_mib", "queued_mib", "free_mib", "kept_mib"),
+    [(4, 60, 100, 84), (16, 50, 102, 96)],
+    ids=["small segments", "a segment does not fit"],
+)
+async def test_compaction_on_a_nearly_full_disk_crosses_no_watermark(
+    directory: Path,
+    capsys: pytest.CaptureFixture[str],
+    segment_mib: int,
+    queued_mib: int,
+    free_mib: int,
+    kept_mib: int,
 ) -> None:
     """The waiting mail moves from the log to the database, and there is no room for all of it twice."""
-    async with backups(directory, capsys, reserve="64M", queued_mib=60) as made:
-        made.leave_room(0.2, "floor_bytes")
-        segments = made.folder.parent / "wal"
+    async with backups(directory, capsys, reserve="64M", segment=f"{segment_mib}M", queued_mib=queued_mib) as made:
+        disk = made.folder.parent
+        await until(lambda: len(list(disk.glob("wal/*.spare"))) == 2, "the spares are ready")
+        made.resize(free_mib * mounts.MIB)
+        seen = []
+
+        def watch() -> None:
+            for _ in range(20):
+                seen.append(shutil.disk_usage(disk).free)
+                time.sleep(0.002)
 
         async def is_compacted() -> bool:
-            await asyncio.to_thread(made.send)
-            return len(list(segments.glob("*.wal"))) <= 2
+            await asyncio.gather(asyncio.to_thread(made.send), asyncio.to_thread(watch))
+            return len(list(disk.glob("wal/*.wal"))) <= 2
 
         await until(is_compacted, "the log is compacted")
+        assert min(seen) >= kept_mib * mounts.MIB
         await made.cluster.wait_logged([made.node])
         assert "short of room" not in log_of(made.node)
+        made.resize(512 * mounts.MIB)
+        await made.run(f"backup {directory}/whole")  # it verifies that each waiting message has its body

@@ -140,6 +140,8 @@ class StateMachine(Protocol):
       nodes of two releases agree. See `level.py`.
     - `give_back_room()`, which releases unused space in the machine's files. It is called periodically while the disk
       is full.
+    - `bytes_to_copy(to_index)`, which returns the most disk space that `before_compaction(to_index)` would take, if it
+      is reached in pieces of a few MiB with this call before each. It is called only while the disk is tight.
     - `read_run(entries, start, sessions)`, for a machine that is faster with many commands at once. It decodes
       consecutive commands from offset `start` of the encoded entries, and admits them as `Sessions.admit_command` does.
       It returns a `Run` and the offset of the next entry, or None if the entry at `start` is not a command. `apply`

@@ -12,6 +12,8 @@ cdef class Compaction:
     cdef public object _options
     cdef public object _snapshots
     cdef public object _disk
+    cdef public object _headroom
+    cdef public object _recycled
     cdef public bint _running
     cdef public double _log_at
     cdef public double _not_before

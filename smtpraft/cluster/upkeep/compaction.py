@@ -9,8 +9,10 @@ entries and syncs, and only then does the log drop them. The work is done in ste
 held up for long. Compaction pauses while a snapshot is being written, which may need those entries.
 
 On a nearly full disk, the log keeps only the entries that a reachable member lacks. Once mail is being refused for lack
-of space, it drops those too: each segment goes as soon as all its entries are applied. A step then covers about one
-segment, because the machine's copies take new space before the log gives up the old.
+of space, it drops those too: each segment goes as soon as all its entries are applied.
+
+The machine's copies take new space before the log gives up the old. So a step covers a small share of the free space,
+or else about one segment, which `headroom` has copied in pieces.
 """
 
 from __future__ import annotations
@@ -19,6 +21,7 @@ import asyncio
 import logging
 from collections.abc import Callable
 from concurrent.futures import Executor, Future
+from functools import partial
 from typing import Final
 
 from smtpraft import fastlog
@@ -28,12 +31,15 @@ from smtpraft.cluster.base.settings import NodeOptions
 from smtpraft.cluster.snapshot.snapshots import Snapshots
 from smtpraft.cluster.state.applier import Applier
 from smtpraft.cluster.upkeep.disk_health import DiskHealth
+from smtpraft.cluster.upkeep.headroom import Headroom
 from smtpraft.storage import Wal
+from smtpraft.storage.disk_space import Watermarks, look
 
 log = logging.getLogger("smtpraft.cluster.compaction")
 
 STEP_ENTRIES: Final = 5_000
-STEP_BYTES_MIN: Final = 4 * 1024 * 1024  # on a nearly full disk; each step costs a sync
+STEP_BYTES_MIN: Final = 4 * 1024 * 1024  # of a step, and of a piece of one; each costs a sync
+STEP_SHARE: Final = 8  # of the free space; a database may write a copy twice, and the last look may be two steps old
 HELD_FACTOR: Final = 4
 """Limits the log kept for a slow member, as a multiple of `snapshot_threshold_bytes` or of the snapshot in transit."""
 HELD_INTERVAL_S: Final = 60.0
@@ -69,6 +75,9 @@ class Compaction:
         self._options = options
         self._snapshots = snapshots
         self._disk = disk
+        marks = Watermarks(options.disk_reserve_bytes, options.segment_bytes)
+        self._headroom = Headroom(machine, wal, marks, lambda: look(options.data_dir).free_bytes)
+        self._recycled: Future[int] | None = None
         self._running = False
         self._log_at = self._not_before = self._room_at = 0.0
         self.compacted_entries = 0
@@ -84,14 +93,22 @@ class Compaction:
         if to_index <= self._log.prev_index and self._disk.nearly_full:
             to_index = self._target_without_room(retain_index, now)
         if to_index > self._log.prev_index:
-            if self._disk.nearly_full:
-                step_bytes = max(self._options.segment_bytes, STEP_BYTES_MIN)
-                to_index = self._log.upto_bytes(self._log.first_index, to_index, step_bytes)
             self._begin_step(to_index, on_failure)
 
     def _begin_step(self, to_index: int, on_failure: Callable[[BaseException], None]) -> None:
+        entries, surplus_bytes = self._log, self._disk.surplus_bytes
+        least_bytes, share_bytes = max(self._options.segment_bytes, STEP_BYTES_MIN), (surplus_bytes or 0) // STEP_SHARE
+        to_index = entries.upto_bytes(entries.first_index, to_index, max(least_bytes, share_bytes))
+        if surplus_bytes is None or share_bytes >= least_bytes or self._disk.short_of_room:
+            prepare = partial(self._prepare, to_index)
+        elif self._recycled is None or self._recycled.done():
+            applied = self._applier.applied_index
+            log_bytes = entries.size_bytes(entries.first_index, applied)
+            prepare = partial(self._headroom.prepare, self._stops(to_index), applied, log_bytes)
+        else:
+            return  # The last step has yet to give its space back.
         self._running = True
-        done = self._applier.run(lambda: self._prepare(to_index))
+        done = self._applier.run(prepare)
         loop = asyncio.get_running_loop()
 
         def finish(future: Future[int]) -> None:
@@ -100,6 +117,13 @@ class Compaction:
                 loop.call_soon_threadsafe(self._cut, min(to_index, future.result()), on_failure)
 
         done.add_done_callback(finish)
+
+    def _stops(self, to_index: int) -> list[int]:
+        """Return the last index of each piece of a step."""
+        stops = [self._log.prev_index]
+        while stops[-1] < to_index:
+            stops.append(self._log.upto_bytes(stops[-1] + 1, to_index, STEP_BYTES_MIN))
+        return stops[1:]
 
     def _target(self, retain_index: int) -> int:
         """Return the index up to which the log may be compacted now; at most `prev_index` if no step is due."""
@@ -171,8 +195,8 @@ class Compaction:
             on_failure(error)
             return
         log.debug("compacted first_index=%d", self._log.first_index)
-        recycled = self._files.submit(self._wal.compact, to_index)
-        recycled.add_done_callback(lambda future: _report(future, on_failure))
+        self._recycled = self._files.submit(self._wal.compact, to_index)
+        self._recycled.add_done_callback(lambda future: _report(future, on_failure))
 
 
 def _report(future: Future[int], on_failure: Callable[[BaseException], None]) -> None:

@@ -20,6 +20,7 @@ cdef class DiskHealth:
     cdef public double _look_at
     cdef public str _short
     cdef public bint nearly_full
+    cdef public object _nearly_full_bytes
     cdef public double _slow_since
     cdef public double _led_at
     cdef public double _hand_over_at

@@ -26,7 +26,7 @@ from smtpraft.cluster.state.applier import Applier
 from smtpraft.cluster.state.runtime import REAL, Runtime
 from smtpraft.consensus import RawNode, Role
 from smtpraft.storage import WalWriter
-from smtpraft.storage.disk_space import READ_ONLY, Room
+from smtpraft.storage.disk_space import READ_ONLY, Room, Watermarks
 from smtpraft.types import NodeId
 
 log = logging.getLogger("smtpraft.cluster.disk_health")
@@ -80,6 +80,7 @@ class DiskHealth:
         self._short = ""
         self.nearly_full = False
         """True if space is low enough to drop all unneeded log entries. Set long before mail is refused."""
+        self._nearly_full_bytes = Watermarks(options.disk_reserve_bytes, options.segment_bytes).nearly_full_bytes
         self._slow_since = 0.0
         self._led_at = runtime.now()
         self._hand_over_at = 0.0
@@ -99,6 +100,11 @@ class DiskHealth:
     def short_of_room(self) -> bool:
         """True if there is too little room for new mail."""
         return bool(self._short)
+
+    @property
+    def surplus_bytes(self) -> int | None:
+        """How far the disk was from being nearly full at the last look. It may be negative; None before a look."""
+        return None if self._room is None else self._room.free_bytes - self._nearly_full_bytes
 
     @property
     def is_looking(self) -> bool:
@@ -160,9 +166,8 @@ class DiskHealth:
         elif self._applier.waiting_for_room:
             short = short or "the state machine has no room"
         if self._room is not None:
-            enough = 2 * self._options.disk_reserve_bytes + self._options.segment_bytes
-            enough += (SPARES_ROOM - 1) * self._options.segment_bytes if self.nearly_full else 0
-            self.nearly_full = bool(short) or self._room.free_bytes < enough
+            enough = (SPARES_ROOM - 1) * self._options.segment_bytes if self.nearly_full else 0
+            self.nearly_full = bool(short) or self._room.free_bytes - self._nearly_full_bytes < enough
         if bool(short) != bool(self._short) or (short == READ_ONLY) != (self._short == READ_ONLY):
             if short:
                 log.warning("disk short of room, no new mail is taken reason=%r directory=%s", short, self._directory)

@@ -84,6 +84,19 @@ def copy_bytes(live: apsw.Connection) -> int:
     return int(pages * page_bytes + max(0, body_bytes - free_pages * page_bytes))
 
 
+def peak_bytes(store: Store, parts: list[BodyPart]) -> int:
+    """Empty SQLite's WAL, and estimate the disk space that `parts` take while they are copied into the live database.
+
+    Each page is first written to the WAL. That holds one transaction at a time, unless a reader keeps it from emptying.
+    """
+    store.cut_log()
+    page_bytes, free_pages = map(store.cursor().connection.pragma, ("page_size", "freelist_count"))
+    body_bytes = sum(part.length + min(part.length, page_bytes // 2) for part in parts)  # as in `copy_bytes`
+    held_bytes = os.path.getsize(f"{store.path}-wal")
+    wal_bytes = held_bytes + body_bytes if held_bytes else min(body_bytes, 5 * COPY_BYTES // 4)
+    return int(wal_bytes + max(0, body_bytes - free_pages * page_bytes))
+
+
 def _complete(path: str, read_entry: Callable[[int], bytes], pause: threading.Event | None) -> tuple[Meta, bool]:
     """Add the bodies that exist only in the log to the copy at `path`, and verify the copy.
 

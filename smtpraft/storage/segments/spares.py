@@ -18,6 +18,7 @@ from typing import Final
 
 from smtpraft.storage.batch import BATCH_ALIGN_BYTES
 from smtpraft.storage.disk import Disk
+from smtpraft.storage.disk_space import look
 from smtpraft.storage.errors import WalFull
 
 log = logging.getLogger("smtpraft.storage.spares")
@@ -81,9 +82,9 @@ class SparePool:
         """True if the last attempt to create a spare failed for lack of disk space."""
         return self._full
 
-    def start(self) -> None:
-        """Start a thread that keeps `SPARES_WANTED` spares ready."""
-        self._thread = Thread(target=self._run, name="wal-spares", daemon=True)
+    def start(self, keep_free_bytes: int = 0) -> None:
+        """Start a thread that keeps `SPARES_WANTED` spares ready, as far as they leave `keep_free_bytes` free."""
+        self._thread = Thread(target=self._run, args=(keep_free_bytes,), name="wal-spares", daemon=True)
         self._thread.start()
 
     def close(self) -> None:
@@ -103,7 +104,12 @@ class SparePool:
         """
         with self._changed:
             self._wanted, self._max = (SPARES_WANTED, SPARES_MAX) if count is None else (count, count)
-            surplus, self._ready = self._ready[self._max :], self._ready[: self._max]
+        self.drop(self._max)
+
+    def drop(self, keep: int) -> None:
+        """Delete all spares but `keep`, once. Raises OSError."""
+        with self._changed:
+            surplus, self._ready = self._ready[keep:], self._ready[:keep]
             self._changed.notify_all()
         for name in surplus:
             self._disk.unlink(f"{self._directory}/{name}")
@@ -238,9 +244,16 @@ class SparePool:
             raise
         return True
 
-    def _run(self) -> None:
+    def _leaves(self, free_bytes: int) -> bool:
+        """True unless another spare would leave less free space than this."""
+        try:
+            return not free_bytes or look(self._directory).free_bytes - self._size_bytes >= free_bytes
+        except OSError:
+            return True  # `prepare` reports the disk's error
+
+    def _run(self, keep_free_bytes: int) -> None:
         while True:
-            again = self.prepare()
+            again = self._leaves(keep_free_bytes) and self.prepare()
             with self._changed:
                 if self._closed.is_set():
                     return

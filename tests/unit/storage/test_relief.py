@@ -10,13 +10,17 @@ import threading
 from pathlib import Path
 
 import apsw
+import pytest
 
 from smtpraft.runtime.threads import started_pool
 from smtpraft.spool.database.store import Store
 from smtpraft.spool.database.vacuum import shrink
 from smtpraft.storage.disk import File, RealDisk
+from smtpraft.storage.disk_space import Room
+from smtpraft.storage.segments import spares
 from smtpraft.storage.segments.spares import SPARES_WANTED, SparePool
 from smtpraft.storage.simdisk import SimulatedDisk
+from tests.rig.waiting import LIMIT_S
 
 MIB = 1024 * 1024
 
@@ -34,6 +38,23 @@ def test_spares_go_back_to_the_file_system_and_are_made_again_when_there_is_room
     pool.limit(None)
     pool.prepare()
     assert pool.count == SPARES_WANTED
+
+
+def test_no_spare_is_made_of_the_space_that_must_stay_free(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    looked = threading.Semaphore(0)
+
+    def look(directory: str) -> Room:
+        looked.release()
+        return Room(10 * MIB - MIB * len(os.listdir(directory)), 100, read_only=False)
+
+    monkeypatch.setattr(spares, "look", look)
+    monkeypatch.setattr(spares, "RETRY_S", 0.001)
+    pool = SparePool(RealDisk(), str(tmp_path), MIB, [])
+    pool.start(keep_free_bytes=9 * MIB)
+    has_retried = all(looked.acquire(timeout=LIMIT_S) for _ in range(3))
+    pool.close()
+    assert has_retried
+    assert pool.count == 1
 
 
 def test_a_log_that_is_closed_does_not_wait_for_a_spare_in_the_making(tmp_path: Path) -> None:
