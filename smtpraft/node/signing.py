@@ -11,6 +11,8 @@ import hmac
 import logging
 from collections.abc import Sequence
 from concurrent.futures import Executor
+from contextlib import AbstractContextManager
+from dataclasses import dataclass
 from functools import lru_cache
 
 from msgspec import msgpack
@@ -75,13 +77,11 @@ class DeliverySigner:
         keys = signer.keys_for(self._domain)
         if not keys:
             return notification
-        try:
+        with _LoggedFailure("a notification goes unsigned"):
             reply = await self._sandbox.run(notification_drafts, (keys, int(time_s)), [notification])
             found, leaving = msgpack.decode(b"".join(reply), type=tuple[list[Draft], bytes])
             return b"".join([*await self._completed(signer, found), leaving])
-        except Exception:
-            log.exception("a notification goes unsigned")
-            return notification
+        return notification
 
     async def signed_for(self, domain: str, message: Sequence[bytes], time_s: float) -> Sequence[bytes]:
         """Return a message whose header is mended, with the signatures of `domain`, if that has keys."""
@@ -89,12 +89,10 @@ class DeliverySigner:
         keys = signer.keys_for(domain)
         if not keys:
             return message
-        try:
+        with _LoggedFailure("a message with a route's address goes unsigned"):
             fields = await self._signatures(signer, keys, int(time_s), message)
-        except Exception:
-            log.exception("a message with a route's address goes unsigned")
-            return message
-        return [b"".join([*fields, message[0]]), *message[1:]]
+            return [b"".join([*fields, message[0]]), *message[1:]]
+        return message
 
     async def signed_again(self, original: Sequence[bytes], converted: Sequence[bytes]) -> Sequence[bytes]:
         """Return `converted` with a new signature in place of each valid one of ours that `original` has.
@@ -104,7 +102,7 @@ class DeliverySigner:
         signer = self._signer
         if not signer.has_keys:
             return converted
-        try:
+        with _LoggedFailure("a converted message is not signed again"):
             names = await asyncio.get_running_loop().run_in_executor(self._thread, lambda: signer.key_names)
             reply = await self._sandbox.run(claimed_signatures, names, original)
             claims = msgpack.decode(b"".join(reply), type=list[tuple[bytes, Draft]])
@@ -115,14 +113,12 @@ class DeliverySigner:
             if not ours:
                 return converted
             renewed = await self._signatures(signer, [draft.key for _, draft in ours], ours[0][1].time_s, converted)
-        except Exception:
-            log.exception("a converted message is not signed again")
-            return converted
-        count = block_count(converted)
-        first = b"".join(converted[:count])
-        for (old, _), new in zip(ours, renewed, strict=True):
-            first = first.replace(old, new, 1)
-        return [first, *converted[count:]]
+            count = block_count(converted)
+            first = b"".join(converted[:count])
+            for (old, _), new in zip(ours, renewed, strict=True):
+                first = first.replace(old, new, 1)
+            return [first, *converted[count:]]
+        return converted
 
     async def _signatures(
         self, signer: Signer, keys: list[KeyName], time_s: int, message: Sequence[bytes]
@@ -133,6 +129,18 @@ class DeliverySigner:
     async def _completed(self, signer: Signer, found: Sequence[Draft]) -> list[bytes]:
         loop = asyncio.get_running_loop()
         return [await loop.run_in_executor(self._thread, signer.completed, draft) for draft in found]
+
+
+@dataclass(frozen=True, slots=True)
+class _LoggedFailure(AbstractContextManager[object]):
+    """Logs any error in its block, and suppresses it: mail that cannot be signed is sent as it is."""
+
+    consequence: str
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> bool:
+        if isinstance(error, Exception):
+            log.error(self.consequence, exc_info=error)
+        return isinstance(error, Exception)
 
 
 def notification_drafts(request: tuple[list[KeyName], int], blocks: Sequence[bytes]) -> Sequence[bytes]:
