@@ -19,6 +19,9 @@ from smtpraft.rules.header import decoded_text
 SIZE_MAX: Final = 5000  # RE2's instructions for one expression
 TABLE_SIZE_MAX: Final = 200_000  # for all expressions of a table; about one instruction for each character
 SET_SIZE_MAX: Final = 20_000  # compiling a set holds the interpreter's lock, for some 10 ms at this size
+# RE2 holds the interpreter's lock for some 10 ms to parse a class such as \pL for bytes, and `size` does not show that.
+CLASSES_MAX: Final = 10  # in one expression
+TABLE_CLASSES_MAX: Final = 500
 _MEMORY_BYTES: Final = 512 * 1024  # makes RE2 give up early on an expression far above `SIZE_MAX`
 _SET_MEMORY_BYTES: Final = 16 * 1024 * 1024
 _ACROSS_LINES: Final = re.compile(r"(?:[^\\(]|\\[^AzC]|\((?!\?[a-zU]*+-[a-ln-zU]*+m))*+.", re.DOTALL)
@@ -101,6 +104,11 @@ class TableRoom:
 def is_about_text(source: str) -> bool:
     r"""True if a pattern has a character beyond ASCII, or a class `\p{…}`."""
     return _ABOUT_TEXT.match(source) is not None
+
+
+def class_count(source: str) -> int:
+    r"""Return how many classes `\p{…}` and `\P{…}` a pattern has, without compiling it."""
+    return source.replace("\\\\", "").lower().count("\\p")
 
 
 class ExpressionSet:

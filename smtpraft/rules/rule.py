@@ -10,7 +10,7 @@ from typing import Final, TypeVar
 
 from smtpraft.config import RuleSettings, SmtpSettings
 from smtpraft.mail.header import NAME
-from smtpraft.rules.expressions import Expression, TableRoom, TableTooLarge
+from smtpraft.rules.expressions import CLASSES_MAX, TABLE_CLASSES_MAX, Expression, TableRoom, TableTooLarge, class_count
 from smtpraft.rules.patterns import (
     AT_DOT,
     CONDITIONS,
@@ -92,6 +92,30 @@ def rule_problems(smtp: SmtpSettings) -> Iterator[str]:
             )
         if unknown := set(settings.skip) - skippable - {SKIP_NOTHING}:
             yield f"{place}: skip: {min(unknown)!r} is no check or filter; there are {', '.join(sorted(skippable))}"
+
+
+def cost_problem(before: Sequence[RuleSettings], after: Sequence[RuleSettings]) -> str:
+    """Return why a changed table would take too long to compile, or "". Nothing is compiled.
+
+    Earlier releases have no such limits, so they apply only to what a change adds.
+    """
+    known = [text for _, _, text in _expressions(before)]
+    room, old = max(TABLE_CLASSES_MAX, sum(map(class_count, known))), set(known)
+    for number, key, text in _expressions(after):
+        room -= (count := class_count(text))
+        if room < 0 or (count > CLASSES_MAX and text not in old):
+            return (
+                f"smtp.rules: rule #{number}: {key}: {quoted(text)}: at most {CLASSES_MAX} classes such as \\pL in one "
+                f"expression, and {TABLE_CLASSES_MAX} in all; write ranges such as [a-zäöü]"
+            )
+    return ""
+
+
+def _expressions(rules: Sequence[RuleSettings]) -> Iterator[tuple[int, str, str]]:
+    """Yield (rule number, key, text) for each /regex/."""
+    for number, rule in enumerate(rules, 1):
+        for key in PATTERN_KEYS:
+            yield from ((number, key, text) for text in map(str, getattr(rule, key)) if text.startswith("/"))
 
 
 def named_lists(rules: Sequence[RuleSettings]) -> list[str]:

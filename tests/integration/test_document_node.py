@@ -113,6 +113,8 @@ async def test_a_flawed_rule_needs_force_only_when_it_is_new(tmp_path: Path) -> 
         await document.change("smtp.greylist_s = 1\n" + flawed, is_local=True)
         await document.change(TEXT, is_local=True)
         assert (await document.undo(is_local=True)).revision == 5
+        with pytest.raises(DocumentRefused, match="at most 10 classes"):  # a limit is no flaw
+            await document.change(flawed + "header = '/" + r"\pN" * 11 + "/'\n", is_local=True, force=True)
 
 
 @pytest.mark.nodes

@@ -228,24 +228,25 @@ class ClusterDocument:
             return self.preparation.config
         return await self._parse(await self.revisions.text(revision.draft))
 
-    async def _parse(self, text: str) -> Config:
+    async def _parse(self, text: str, replaces: Config | None = None) -> Config:
         """Check what is wrong for every node. A conflict with this node's own settings is a matter of its trial."""
         own = self.preparation.config
         roomy = Config(smtp=SmtpSettings(hostname=own.smtp.hostname, max_inflight_bytes=1 << 40))
         with _refusing():
-            return with_service(own, await asyncio.to_thread(with_document, roomy, text, level=self.records.level))
+            parsed = await asyncio.to_thread(with_document, roomy, text, level=self.records.level, replaces=replaces)
+            return with_service(own, parsed)
 
     async def _check(
         self, active: Revision, text: str, *, force: bool, is_local: bool, is_undo: bool
     ) -> tuple[Config, Config]:
         """Apply the rules that come before a draft, and return the old and the new settings. It touches no file."""
-        after = await self._parse(text)
         try:
             before = await self._settings_of(active)
         except DocumentRefused:  # it must stay possible to replace a text that this release finds invalid
             if not is_local:
                 raise NeedsSocket(f"this node cannot read revision {active.number}") from None
             before = self.preparation.config
+        after = await self._parse(text, None if is_undo else before)
         if not is_local and (reasons := await asyncio.to_thread(needs_socket, before, after)):
             raise NeedsSocket(*reasons)
         refusals = [] if force else await dropped_in_use(before, after, self.records, self.client)

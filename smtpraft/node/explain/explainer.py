@@ -97,7 +97,7 @@ def _drafted(
     text, name, before = request.settings or "", request.settings_name, running.config
     has_own, has_service = written_kinds(request)
     if not has_own and (passwords is not None or not is_local):
-        config = structs.replace(with_document(before, text, name), dkim=before.dkim)
+        config = structs.replace(with_document(before, text, name, replaces=before), dkim=before.dkim)
         if not is_local and (reasons := needs_socket(before, config)):
             raise NeedsSocket(*reasons)
     elif is_local:

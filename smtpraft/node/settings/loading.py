@@ -46,7 +46,7 @@ from smtpraft.mail.mailbox import canonical_domain
 from smtpraft.node.settings import advice
 from smtpraft.node.settings.rules import find_problems, find_warnings
 from smtpraft.node.settings.values import Mistakes, shown, value_of
-from smtpraft.rules.rule import rule_problems
+from smtpraft.rules.rule import cost_problem, rule_problems
 from smtpraft.runtime.addresses import Address
 from smtpraft.smtp.command import AddressError, parse_path
 from smtpraft.types import NodeId, parse_node_id
@@ -119,18 +119,23 @@ def examine(
     return Loaded(config, path, given.sources, tuple(given.warnings)), list(map(given.lines.at_rule, problems))
 
 
-def with_document(own: Config, text: str, name: str = DOCUMENT, *, level: int = LEVEL) -> Config:
+def with_document(
+    own: Config, text: str, name: str = DOCUMENT, *, level: int = LEVEL, replaces: Config | None = None
+) -> Config:
     """Return the node's own settings of `own` with the service's settings of the document `text`.
 
     A service setting that `text` lacks has its default, whatever `own` says. No file is touched. `level` is the
-    cluster's.
+    cluster's. For a new text, `replaces` has the settings in force: further limits apply to what it adds.
 
     Raises:
         ConfigError: the document is invalid, or conflicts with `own`. Each problem begins with `name:LINE`.
     """
     text, given = _read_document(text, name, level)
     config = with_service(own, msgspec.convert(given.tree, Config))
-    rules = [*_password_files(config), *broken_rules(config)][:MISTAKES_MAX]
+    if replaces is not None and (problem := cost_problem(replaces.smtp.rules, config.smtp.rules)):
+        rules = [problem]
+    else:
+        rules = [*_password_files(config), *broken_rules(config)][:MISTAKES_MAX]
     located = [_at_value(_with_source(rule, given.sources), name, text) for rule in rules if not given.blames(rule)]
     if problems := given.problems + located:
         raise ConfigError(*map(given.lines.at_rule, problems))

@@ -72,3 +72,28 @@ def test_a_rule_is_compiled_only_up_to_the_limit(monkeypatch: pytest.MonkeyPatch
     with pytest.raises(ConfigError, match="rule #1: the expressions and header patterns up to here are too many"):
         with_document(Config(), f"[[rules]]\nquarantine = true\nheader = {['/a{1000}/'] * 1000}")
     assert len(compiled) <= expressions.TABLE_SIZE_MAX // 1000
+
+
+def table(*patterns: str) -> str:
+    return "".join(f"[[rules]]\nquarantine = true\nheader = '/{each}/'\n" for each in patterns)
+
+
+@pytest.mark.parametrize(
+    ("patterns", "number"),
+    [([r"\pL"] * 5000, 501), (["a", r"[\pL\PN]{0}" * 6], 2), ([r"\\\p{Any}" * 11], 1)],
+    ids=["many rules", "one expression", "after a backslash"],
+)
+def test_costly_classes_are_counted_before_a_change_is_compiled(
+    patterns: list[str], number: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delattr(expressions, "_options")
+    with pytest.raises(ConfigError, match=rf"document:\d+: .*rule #{number}: header: .*at most 10 classes"):
+        with_document(Config(), table(*patterns), replaces=Config())
+
+
+def test_a_stored_table_with_more_classes_loads_and_can_be_changed() -> None:
+    stored = table(*[r"\p{Ogham}" * 11] * 50)
+    before = with_document(Config(), stored)
+    assert len(with_document(Config(), stored + table(r"\\p" * 20), replaces=before).smtp.rules) == 51
+    with pytest.raises(ConfigError, match="rule #51"):
+        with_document(Config(), stored + table(r"\p{Ogham}"), replaces=before)
