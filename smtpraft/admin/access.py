@@ -69,8 +69,13 @@ class Access:
         token: bytes,
         read_token: bytes,
         stored_hash: Callable[[], bytes | None] = lambda: None,
+        lacks_state: Callable[[], bool] = lambda: False,
     ) -> None:
-        """`stored_hash` returns the SHA-256 of a token that the cluster uses in place of `token`, if there is one."""
+        """`stored_hash` returns the SHA-256 of a token that the cluster uses in place of `token`, if there is one.
+
+        While the node `lacks_state`, it cannot know whether the token was replaced. A token may then only read.
+        """
+        self._lacks_state = lacks_state
         self._stored_hash = stored_hash
         self._token = token
         self._read_token = read_token
@@ -91,7 +96,7 @@ class Access:
         """Check that the request has the role `need`.
 
         Raises:
-            ApiError: 401, 403 or 415.
+            ApiError: 401, 403, 415 or 503.
         """
         if need is AccessRole.NOBODY:
             return
@@ -109,7 +114,12 @@ class Access:
             raise ApiError(415, "send application/json")
 
     def _check_role(self, request: web.Request, need: AccessRole) -> None:
-        role = max(self._by_token(request), self._by_certificate(request))
+        role = self._by_certificate(request)
+        if need > max(role, AccessRole.READ) and "Authorization" in request.headers and self._lacks_state():
+            raise ApiError(
+                503, "this node cannot check a token until it has caught up: use another node, or its socket"
+            )
+        role = max(role, self._by_token(request))
         if role is AccessRole.NOBODY:
             where = "admin.token_file, admin.tls_client_ca_file"
             where = "the token that `smtpraft secret new-token` made last" if self._stored_hash() else f"see {where}"

@@ -91,6 +91,7 @@ class Admin:
         serves: Callable[[str], bool] = lambda domain: False,
         token: bytes = b"",
         token_hash: Callable[[], bytes | None] = lambda: None,
+        lacks_state: Callable[[], bool] = lambda: False,
         data_dir: str = "",
         room: SnapshotRoom | None = None,
         log_level: LogLevel | None = None,
@@ -103,7 +104,7 @@ class Admin:
         self._wait_settings = wait_settings
         address = parse_address(settings.listen)
         read_token = read_token_file(settings.read_token_file, "read_token_file") if settings.read_token_file else b""
-        self._access = Access(settings, token, read_token, token_hash)
+        self._access = Access(settings, token, read_token, token_hash, lacks_state)
         if self._access.open_to_this_machine and not address.is_loopback:
             raise ConfigError(
                 f"admin.listen = {settings.listen!r} is reachable from other machines; set admin.token_file"

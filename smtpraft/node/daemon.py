@@ -339,6 +339,7 @@ class Daemon:
                 wait_applied=self.node.wait_applied,
                 token=self._token,
                 token_hash=partial(admin_token_hash, self.mail.records),
+                lacks_state=self._lacks_state,
                 data_dir=str(self._data_dir),
                 room=self._snapshot_room(),
                 log_level=LogLevel(logs.level_now, logs.set_level),
@@ -346,6 +347,11 @@ class Daemon:
             )
         except ConfigError as error:
             raise CommandError(Exit.CONFIG, *error.problems) from None
+
+    def _lacks_state(self) -> bool:
+        """True if this node began empty in an existing cluster, and has yet to catch up. With a secret, it tries to."""
+        joins = not self.config.cluster.found or bool(self.config.cluster.join)
+        return joins and bool(self._secret) and self.machine.was_empty and not self.mail.records.has_caught_up
 
     def _member_ids(self) -> list[str]:
         return [str(member["id"]) for member in self.node.members()]

@@ -90,6 +90,8 @@ class SpoolMachine:
         """If True, `open` and the scrub carry on where they would raise or report `TotalMismatch`."""
         self.reader = Reader(path, self._report_damage)
         """Runs queries against the committed state, on its own thread."""
+        self.was_empty = False
+        """True if `open` has found a database with nothing applied."""
         self.release_generation = 0
         """Changes after a held message may have become a waiting one. Any thread may read it."""
         self._path = path
@@ -137,6 +139,7 @@ class SpoolMachine:
         if self._installed and on_changes is not None:
             on_changes(Changes(meta.applied_index, resync=True, is_snapshot=True))
         self._installed = False
+        self.was_empty |= not meta.applied_index
         log.info("spool open path=%s applied_index=%d counters=%s", self._path, self._applied_index, meta.counters)
         return Applied(meta.applied_index, meta.notes, meta.applied_index if needed is None else needed - 1)
 

@@ -8,9 +8,11 @@ import shutil
 from collections.abc import AsyncIterator
 from pathlib import Path
 
+import aiohttp
 import pytest
 
 from smtpraft.client.exits import Exit
+from smtpraft.node.settings.loading import load
 from tests.rig.cluster.machines import Machines, loopback_machines
 from tests.rig.waiting import until
 
@@ -128,3 +130,15 @@ async def test_one_command_changes_the_admin_token_on_all_nodes(machines: Machin
     for number in (1, 2, 3):
         await until(lambda number=number: works(number, new))
         assert not await works(number, old)
+
+    async def may_operate(token: str) -> int:
+        headers = {"Authorization": f"Bearer {token.strip()}"}
+        url = f"http://{machines.host(3)}:{machines.admin_port}/v1/snapshot"
+        async with aiohttp.request("HEAD", url, headers=headers) as answer:
+            return answer.status
+
+    assert (await may_operate(old.read_text()), await may_operate(new.read_text())) == (401, 200)
+    machines.kill(3)
+    shutil.rmtree(load(machines.file(3), {}).config.node.data_dir)
+    await machines.serve(3)
+    assert await may_operate(old.read_text()) == 503
