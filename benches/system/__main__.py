@@ -24,6 +24,7 @@ ALL: Final = {
     "real": realmail.measure,
     "rules": realmail.measure_rules,
     "sizes": builds.measure,
+    "writes": builds.measure_writes,
     "peers": peers.mail_beside_peers,
     "tls": tls.relay_inside_tls,
     "clients": tls.clients_inside_tls,
@@ -70,6 +71,7 @@ def _measure(arguments: argparse.Namespace) -> kept.Figures:
     compared = {
         "real": partial(realmail.measure, rows=real_rows, against=arguments.against),
         "sizes": partial(builds.measure, against=arguments.against),
+        "writes": partial(builds.measure_writes, against=arguments.against),
     }
     suites = choose(",".join(names), ALL | compared)
     figures = run(suites, rounds=arguments.rounds, quick=arguments.quick)
@@ -102,7 +104,9 @@ def _arguments() -> argparse.Namespace:
         metavar="SUITE,…",
         help=f"of {', '.join(ALL)}; real.ROW is one of {', '.join(ROWS)}; the others keep their figures",
     )
-    parser.add_argument("--against", metavar="PROGRAM", help="real and sizes also run on this smtpraft, in turn")
+    parser.add_argument(
+        "--against", metavar="PROGRAM", help="real, sizes and writes also run on this smtpraft, in turn"
+    )
     parser.add_argument("--rounds", type=int, default=5, help="rounds per comparison (default: 5)")
     parser.add_argument("--quick", action="store_true", help="a smoke test; the figures are not judged")
     parser.add_argument(

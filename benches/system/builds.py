@@ -12,12 +12,14 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Final
 
+from benches.system.launcher import python_of
 from benches.system.peers import HUNDRED, LARGE, ONE
-from smtpraft.bench import load
+from smtpraft.bench import load, logwrites
 from smtpraft.bench.cluster import BenchCluster, NodesTarget, metric
+from smtpraft.bench.logcluster import LogCluster
 from smtpraft.bench.mail import RUN_S, SIZES, Case
 from smtpraft.bench.processes import cpu_seconds, main_thread_seconds
-from smtpraft.bench.suite import BenchPlan
+from smtpraft.bench.suite import BenchFailed, BenchPlan
 
 THIS_BUILD: Final = Path(sys.executable).with_name("smtpraft")
 PAUSED_LEASE_MS: Final = 600_000  # longer than any pause, so that no node loses its messages
@@ -136,6 +138,30 @@ def measure(plan: BenchPlan, against: Path | None = None) -> None:
                     record(plan, f"{build.name}.sizes.{case.size}.{case.sessions}", _run(plan, build, case), number)
         for build in builds:
             build.end()
+
+
+def measure_writes(plan: BenchPlan, against: Path | None = None) -> None:
+    """Write to the Raft library of this build and of the executable `against`, with 100 clients and with one.
+
+    Raises:
+        BenchFailed: `against` is not in a virtual environment, or a node did not start.
+    """
+    if against is None:
+        plan.progress("writes: left out without --against")
+        return
+    if (python := python_of(against)) is None:
+        raise BenchFailed(f"{against} must be in a virtual environment")
+    with ExitStack() as stack:
+        place = stack.enter_context(plan.temp_dir("writes"))
+        clusters = {"smtpraft": LogCluster(place / "smtpraft"), "before": LogCluster(place / "before", python=python)}
+        for cluster in clusters.values():
+            stack.callback(cluster.end)
+            cluster.begin()
+            load.write_log(cluster.client_ports, 100, 256, seconds=plan.seconds(RUN_S))
+        for number in range(1, plan.rounds + 1):
+            for name in clusters if number % 2 else reversed(clusters):
+                for clients in (100, 1):
+                    logwrites.write(plan, f"{name}.writes", clusters[name], clients, 256, plan.seconds(RUN_S))
 
 
 def _run(plan: BenchPlan, build: Build, case: Case) -> Measured:

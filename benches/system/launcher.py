@@ -6,8 +6,8 @@ import subprocess
 from pathlib import Path
 from typing import Final
 
-from release.deb import DEBIAN_PYTHON, PROGRAM
-
+_ROOT: Final = Path(__file__).resolve().parents[2]
+_DEBIAN_PYTHON: Final = "/usr/bin/python3"
 _LIBRARY: Final = "/usr/lib/smtpraft"
 _WHERE: Final = "import smtpraft, sysconfig; print(*smtpraft.__path__, sysconfig.get_path('platlib'), sep='\\n')"
 _RUNS_ON: Final = "import sys; print(sys.implementation.cache_tag)"
@@ -29,13 +29,12 @@ def sendmail_of(program: Path, directory: Path) -> list[str]:
     library.mkdir(parents=True)
     for each in {path.name: path for path in (*dependencies.iterdir(), package)}.values():
         (library / each.name).symlink_to(each)
-    text = PROGRAM
-    if (package.parent / "release/deb.py").exists():  # each release has its own launcher
-        text = _ask(python, f"import sys; sys.path.insert(0, {str(package.parent)!r}); {_ITS_PROGRAM}")
+    tree = package.parent if (package.parent / "release/deb.py").exists() else _ROOT  # a release has its own launcher
+    text = _ask(python, f"import sys; sys.path.insert(0, {str(tree)!r}); {_ITS_PROGRAM}")
     assert _LIBRARY in text
     text = text.replace(_LIBRARY, str(library))
-    if not Path(DEBIAN_PYTHON).exists() or _ask(Path(DEBIAN_PYTHON), _RUNS_ON) != _ask(python, _RUNS_ON):
-        text = text.replace(DEBIAN_PYTHON, str(python.resolve()))
+    if not Path(_DEBIAN_PYTHON).exists() or _ask(Path(_DEBIAN_PYTHON), _RUNS_ON) != _ask(python, _RUNS_ON):
+        text = text.replace(_DEBIAN_PYTHON, str(python.resolve()))
     _ask(python, f"import compileall; compileall.compile_dir({str(package)!r}, quiet=1)")  # as the package does
     sendmail = directory / "sendmail"
     sendmail.write_text(text)

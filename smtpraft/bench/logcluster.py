@@ -24,7 +24,9 @@ STOP_S: Final = 15.0
 class LogCluster:
     """A cluster of `lognode` processes; `begin` starts it and `end` stops it."""
 
-    def __init__(self, directory: Path, count: int = 3) -> None:
+    def __init__(self, directory: Path, count: int = 3, python: Path | None = None) -> None:
+        """If `python` is given, the nodes run on that interpreter, with the smtpraft that is installed for it."""
+        self._python = [sys.executable] if python is None else [str(python), "-I"]
         ports = free_ports(2 * count)
         self.client_ports: Sequence[int] = ports[count:]
         peers = {f"n{number}": port for number, port in enumerate(ports[:count], start=1)}
@@ -48,7 +50,7 @@ class LogCluster:
         }
         for plan in self._plans:
             with (self._directory / f"{plan['id']}.log").open("wb") as log:
-                command = [sys.executable, "-m", "smtpraft.bench.lognode", json.dumps(plan)]
+                command = [*self._python, "-m", "smtpraft.bench.lognode", json.dumps(plan)]
                 self._running.append(
                     subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=log, env=environ)
                 )

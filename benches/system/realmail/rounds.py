@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import gc
 import itertools
 import os
 import resource
@@ -113,6 +114,7 @@ class Rounds:
         first = system.nodes.index(system.find_leader()) if isinstance(system, Nodes) else 0
         clients = Clients(workload, [*system.hosts[first:], *system.hosts[:first]])
         self._run(clients.connect())
+        gc.collect()  # between the runs only: see the function `measure`
         with system.costs(self._plan.figures.warnings) as spent:
             began_s = time.thread_time()
             timings = self._run(clients.send(sent))
@@ -174,6 +176,7 @@ def measure(plan: BenchPlan, rows: Sequence[str], programs: dict[str, Path], *, 
     """Measure `rows` with a cluster for each of `programs`, and with Postfix. Only this build runs the filter rows."""
     keys = network.set_up(plan.directory)
     receiver = Receiver(keys.certificate)
+    gc.disable()  # a collection within a run would count as the clients' CPU time, and delay them
     plan.figures.facts["TLS group"] = preferred = tls_group()
     if not all(map(has_tls_group, set(programs.values()))):
         plan.figures.warnings.append("a build lacks delivery.tls_group, so all nodes follow the system's TLS groups")

@@ -16,7 +16,6 @@ from benches.system.realmail import network, tables
 from benches.system.realmail.receiver import Arrival, ReceivingSession, account
 from benches.system.realmail.rounds import ROWS, WITH_WORKERS
 from benches.system.realmail.workloads import SIZES_COUNT, WORKLOADS, letters
-from release.deb import PROGRAM
 from smtpraft.bench.figures import Figures
 from smtpraft.bench.suite import BenchFailed
 from smtpraft.bench.targets import rows
@@ -119,8 +118,9 @@ def test_a_slow_moment_of_the_machine_does_not_count_against_a_build() -> None:
 
 
 def test_sendmail_runs_through_the_launcher_of_the_package(tmp_path: Path) -> None:
+    deb = pytest.importorskip("release.deb", reason="not in a tree of the source")
     (sendmail,) = map(Path, sendmail_of(THIS_BUILD, tmp_path / "package"))
-    assert sendmail.read_text().splitlines()[0].split()[1:] == PROGRAM.splitlines()[0].split()[1:]
+    assert sendmail.read_text().splitlines()[0].split()[1:] == deb.PROGRAM.splitlines()[0].split()[1:]
     assert subprocess.run([sendmail, "-bi"], capture_output=True, check=False).returncode == 0
 
 
