@@ -27,12 +27,18 @@ BY_FILE := --dist loadfile --no-loadscope-reorder -o faulthandler_timeout=400 -o
 # Tests with nodes mostly wait, but their elections are real: more processes than cores are at your own risk.
 NODE_PROCESSES ?= 2
 
-.PHONY: $(CHECKS) test-aiosmtpd test-all rota lint-source simulate-again mail-programs ops-programs power-programs docs bench \
+.PHONY: $(CHECKS) compile test-aiosmtpd test-all rota lint-source simulate-again mail-programs ops-programs power-programs docs bench \
 	bench-peers bench-scale bench-distance bench-sick lock clean
 .DELETE_ON_ERROR:
 
-demo: .venv/.run
-	@$(BIN)/smtpraft demo
+# Compiled if this tree has been compiled before. Otherwise in pure Python, so that mail flows within a minute.
+demo: .venv/.dependencies
+	@test ! -e .venv/.built || $(MAKE) --silent --no-print-directory compile
+	@if test -e .venv/.built; then $(BIN)/smtpraft demo; else \
+		echo "demo: nothing is compiled yet, so it runs in pure Python" && SMTPRAFT_PURE=1 $(BIN)/python -m smtpraft demo \
+		&& echo "demo: that was pure Python. The compiled build is faster, and takes some minutes: make compile demo"; fi
+
+compile: .venv/.run
 
 # What needs no real node and no server of others, and the main job (tests/suites.py). TESTS or ARGS choose others.
 test: .venv/.test
@@ -147,7 +153,8 @@ simulate-again: .venv/.test
 wheels: .venv/.release
 	@$(BIN)/python -m release.wheels $(ARGS)
 
-# Into dist/: a package for Debian with the units and the manual, of dist/'s wheel for Debian's Python if there is one, else of the source.
+# Into dist/: a package for Debian with the units and the manual, of dist/'s wheel for Debian's Python if there is one, else of the source,
+# with the modules that are already compiled.
 deb: .venv/.release .venv/.group-site
 	@$(BIN)/python -m release.deb $(ARGS)
 
@@ -220,7 +227,7 @@ lint: lint-source .venv/.lint
 
 .venv/.built: .venv/.made $(SOURCES)
 	@echo "venv: smtpraft"
-	@$(BIN)/python -m pip install -qq --no-deps --editable .
+	@$(BIN)/python -m release.building install --no-deps --editable .
 	@touch $@
 
 # compileall: a node that is started by hand under PYTHONDONTWRITEBYTECODE would compile all modules each time.

@@ -3,11 +3,13 @@
 SMTPRAFT_NO_EXTENSIONS=1       builds pure Python only.
 SMTPRAFT_REQUIRE_EXTENSIONS=1  makes a compiler failure an error; without it, the build falls back to pure Python.
 SMTPRAFT_ABI3=1                builds one wheel for CPython 3.12 and later, which creates Python objects more slowly.
+
+If the tree holds modules that were compiled in place from the same sources by the same Python, they are reused.
 """
 
 from __future__ import annotations
 
-import hashlib
+import itertools
 import json
 import multiprocessing
 import os
@@ -15,7 +17,7 @@ import platform
 import shutil
 import sys
 import sysconfig
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 
 from setuptools import Extension, setup
@@ -25,6 +27,7 @@ from setuptools.errors import CCompilerError, ExecError, PlatformError
 
 sys.path.insert(0, str(Path(__file__).resolve().parent))
 try:
+    from release import building
     from release.documents import FOLDER, documents
     from release.parts import EXTENSIONS, plain_modules
 finally:
@@ -46,35 +49,61 @@ def asked_for(name: str) -> bool:
 # The SHA-256 of each source of an in-place build. tests/conftest.py refuses to test stale modules.
 MADE_OF = Path("build", "compiled-from.json")
 SOURCE_SUFFIXES = (".pyx", ".pxi", ".pxd", ".h")
+# Read before the compile, so that an edit during it makes the modules stale.
+SOURCES = building.digests(
+    sorted(path for suffix in SOURCE_SUFFIXES for path in Path("smtpraft").rglob(f"*{suffix}"))
+    + [Path(*name.split(".")).with_suffix(".py") for name in sorted(plain_modules())]
+)
+OPTIONS = building.digests([Path("setup.py"), Path("release", "parts.py")])
 
+JOBS = building.jobs_count()
 METADATA = {"egg_info", "dist_info", "sdist"}
 
 REQUIRED = asked_for("SMTPRAFT_REQUIRE_EXTENSIONS")
 
 
+def recipe() -> dict[str, object]:
+    from Cython import __version__
+
+    return building.recipe_of(SOURCES | OPTIONS, __version__)
+
+
+@cache
+def reused() -> dict[str, Path]:
+    return building.reusable(recipe())
+
+
 class BuildExtensions(build_ext):
-    """Compiles two extensions at a time, and explains a failure if the extensions are required."""
+    """Compiles on all cores, or copies the modules of an equal in-place build. Reports its progress."""
 
     def finalize_options(self) -> None:
-        """Default to two parallel jobs, if there are two processors."""
+        """Default to as many parallel jobs as the machine allows."""
         super().finalize_options()
-        self.parallel = self.parallel or min(2, os.cpu_count() or 1)
+        self.parallel = self.parallel or JOBS
+        self._count = itertools.count(1)
+        self._has_failed = False
 
     def run(self) -> None:
-        """Compile all extensions. For an in-place build, also record the hashes of their sources."""
+        """Compile all extensions. For an in-place build, also record what they were made of."""
+        self.extensions.sort(key=lambda ext: -Path(ext.sources[0]).stat().st_size)  # so that no long job starts last
         super().run()
         if self.inplace or self.editable_mode:
-            files = sorted(path for suffix in SOURCE_SUFFIXES for path in Path("smtpraft").rglob(f"*{suffix}"))
-            files += sorted(Path(*extension.name.split(".")).with_suffix(".py") for extension in self.extensions)
-            made_of = {str(file): hashlib.sha256(file.read_bytes()).hexdigest() for file in files if file.exists()}
             MADE_OF.parent.mkdir(exist_ok=True)
-            MADE_OF.write_text(json.dumps(made_of, indent=1))
+            MADE_OF.write_text(json.dumps(SOURCES, indent=1))
+            if not self._has_failed:  # else an older module may still be in place
+                building.record(recipe(), {ext.name: Path(self.get_ext_filename(ext.name)) for ext in self.extensions})
 
     def build_extension(self, ext: Extension) -> None:
-        """Compile one extension."""
+        """Compile or copy one extension, and explain a failure if the extensions are required."""
+        if ext.name in reused():
+            target = Path(self.get_ext_fullpath(ext.name))
+            target.parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy(reused()[ext.name], target)
+            return
         try:
             super().build_extension(ext)
         except (CCompilerError, ExecError, PlatformError) as error:
+            self._has_failed = True
             if REQUIRED:
                 raise SystemExit(
                     f"\n{ext.name} cannot be compiled: {error}\n"
@@ -82,6 +111,7 @@ class BuildExtensions(build_ext):
                     "or set SMTPRAFT_NO_EXTENSIONS=1 instead of SMTPRAFT_REQUIRE_EXTENSIONS=1: correct, but slow.\n"
                 ) from None
             raise  # setuptools warns, and goes on without it
+        building.report(f"compiled {next(self._count)} of {len(self.extensions)} modules")
 
 
 class BuildPackage(build_py):
@@ -89,10 +119,11 @@ class BuildPackage(build_py):
 
     def run(self) -> None:
         """Copy the modules and their data, then the manual."""
+        # An earlier build may have left other pages, or a compiled module that would hide today's source.
+        shutil.rmtree(Path(self.build_lib, "smtpraft"), ignore_errors=True)
         super().run()
         if not self.editable_mode:
             folder = Path(self.build_lib, FOLDER)
-            shutil.rmtree(folder, ignore_errors=True)  # an earlier build may have had other pages
             for name in documents():
                 (folder / name).parent.mkdir(parents=True, exist_ok=True)
                 shutil.copyfile(name, folder / name)
@@ -140,8 +171,12 @@ def extensions() -> list[Extension]:
     ]
     if METADATA & set(sys.argv):
         return wanted + core  # pip asks for these before it builds: Cython would do all its work three times
+    if reused():
+        building.report("compiled modules are up to date")
+        return finished(wanted + core, abi3=bool(limited))
+    building.report(f"compiling {len(wanted + core)} modules, {JOBS} at a time; this takes some minutes")
     # Use worker processes only with fork: any other start method would run this file again.
-    workers = min(2, os.cpu_count() or 1) if multiprocessing.get_start_method() == "fork" else 0
+    workers = JOBS if multiprocessing.get_start_method() == "fork" else 0
     # force: a .c file from another version of Cython or of the source must never be compiled.
     translate = partial(cythonize, force=True, language_level=3, nthreads=workers)
     built: list[Extension] = translate(wanted)
@@ -149,9 +184,13 @@ def extensions() -> list[Extension]:
     for is_messages, given in ((True, MESSAGES_DIRECTIVES), (False, CORE_DIRECTIVES)):
         some = [extension for extension in core if extension.name.endswith(".messages") == is_messages]
         built += translate(some, build_dir="build/core", compiler_directives=given)
+    return finished(built, abi3=bool(limited))
+
+
+def finished(built: list[Extension], *, abi3: bool) -> list[Extension]:
     for extension in built:
         extension.optional = not REQUIRED  # cythonize() would drop this if it were set earlier
-        extension.py_limited_api = bool(limited)
+        extension.py_limited_api = abi3
     return built
 
 

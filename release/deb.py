@@ -40,8 +40,9 @@ import zipfile
 from pathlib import Path
 from typing import Final
 
+from release.building import run_pip
 from release.lock import LOCK
-from release.wheels import DIST, ROOT, TOOLS, Wrong, run
+from release.wheels import DIST, ROOT, TOOLS, Wrong, clean_environ, run
 
 DEBIAN_PYTHON: Final = "/usr/bin/python3"
 PYTHONS: Final = {"12": "3.11", "13": "3.13"}
@@ -224,12 +225,13 @@ def python_of_debian() -> str:
 def install(tree: Path, wheel: Path | None, python: str, epoch: str) -> str:
     """Put smtpraft and all it needs below `tree`/usr/lib/smtpraft; return smtpraft's version."""
     library = tree / "usr/lib/smtpraft"
-    options = ("--disable-pip-version-check", "--no-compile", "--no-deps", "-q", "--target", library)
+    options = ("--disable-pip-version-check", "--no-compile", "--no-deps", "--target", library)
     fitting = ("--only-binary=:all:", f"--python-version={python}")
     what = (*fitting, wheel) if wheel is not None else (ROOT,)
     environ = {"SOURCE_DATE_EPOCH": epoch, "SMTPRAFT_REQUIRE_EXTENSIONS": "1"}
-    run(sys.executable, "-m", "pip", "install", *options, *what, environ=environ)
-    run(sys.executable, "-m", "pip", "install", *options, *fitting, "--require-hashes", "-r", LOCK)
+    if run_pip(["install", *options, *what], clean_environ() | environ, ROOT):  # setup.py reuses what is compiled
+        raise Wrong("deb: smtpraft cannot be installed, for the reason above")
+    run(sys.executable, "-m", "pip", "install", "-q", *options, *fitting, "--require-hashes", "-r", LOCK)
     for name in NOT_NEEDED:
         shutil.rmtree(library / name, ignore_errors=True)
     for module in library.glob("smtpraft/**/*.so"):  # else it looks for libraries where this Python was built

@@ -84,12 +84,10 @@ def run(*command: str | Path, cwd: Path = ROOT, environ: Mapping[str, str] | Non
     Raises:
         Wrong: the tool failed; the message has its output.
     """
-    # The caller's build settings must not affect this build.
-    clean = {name: value for name, value in os.environ.items() if not name.startswith(("SMTPRAFT_", "PYTHON"))}
     done = subprocess.run(
         [str(part) for part in command],
         cwd=cwd,
-        env=clean | dict(environ or {}),
+        env=clean_environ() | dict(environ or {}),
         capture_output=True,
         text=True,
         check=False,
@@ -97,6 +95,11 @@ def run(*command: str | Path, cwd: Path = ROOT, environ: Mapping[str, str] | Non
     if done.returncode:
         raise Wrong(f"wheels: {' '.join(map(str, command))}\n{done.stdout[-3000:]}\n{done.stderr[-3000:]}")
     return done.stdout
+
+
+def clean_environ() -> dict[str, str]:
+    """Return the environment without the caller's build settings, which must not affect a release."""
+    return {name: value for name, value in os.environ.items() if not name.startswith(("SMTPRAFT_", "PYTHON"))}
 
 
 def pythons() -> list[Python]:

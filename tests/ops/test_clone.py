@@ -48,6 +48,7 @@ def tried(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, str]:
 
 def test_the_demo_and_the_tests_run_in_a_new_clone(tried: tuple[Path, str]) -> None:
     clone, printed = tried
+    assert printed.index("demo: that was pure Python") < printed.index("venv: smtpraft"), "only `make test` builds"
     assert f"rootdir: {clone}\n" in printed
     assert re.search(r"= \d+ passed in ", printed)
 
