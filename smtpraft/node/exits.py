@@ -43,7 +43,10 @@ BIND_HINTS: Final = {
     errno.EADDRNOTAVAIL: (
         "no network interface of this machine has that address. If it has a new one, see `smtpraft member move --help`"
     ),
-    errno.EACCES: "ports below 1024 need CAP_NET_BIND_SERVICE or a systemd socket; do not run as root",
+    errno.EACCES: (
+        "ports below 1024 need CAP_NET_BIND_SERVICE or a systemd socket; do not run as root. In a container, also use "
+        "the entrypoint `serve-low-ports`"
+    ),
 }
 _DISK_ERRORS: Final = UNREADABLE | {errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EFBIG, errno.EISDIR, errno.ENOLCK}
 _PASSING: Final = frozenset(

@@ -57,6 +57,7 @@ def previous(host: Machine, tmp_path: Path) -> None:
     """Put the source of the release into /mnt/old, and build its image, in pure Python."""
     shutil.move(unpack(PREVIOUS, tmp_path, "smtpraft", "deploy"), host.share / "old")
     host.run("docker", "build", "-t", "smtpraft:latest", "-f", "-", "/mnt/old", given=_OLD_IMAGE)
+    assert "0.3.0" in host.run("docker", "run", "--rm", "smtpraft:latest", "--version").stdout
 
 
 @pytest.fixture(scope="module")

@@ -21,7 +21,7 @@ async function followRevision() {
   drawEvents();
   $("add-domain").hidden = $("settings-parts").hidden = !hasDocument;
   fill("settings-status",
-    !last.revision ? withCode("Each node has its settings in its own file. `smtpraft config adopt` turns them into one document for all nodes.")
+    !last.revision ? withCode("Each node has its settings in its own file. `smtpraft config adopt` turns them into one document for all nodes. In Kubernetes, edit the ConfigMap instead.")
       : !mayOperate ? ["Only operators see the settings. ", button({ class: "link" }, "Log in as an operator", login)]
         : withCode("One document for all nodes. Change it with `smtpraft config edit`."));
   showRevision(hasDocument ? last.revision : 0);

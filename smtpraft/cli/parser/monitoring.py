@@ -117,7 +117,8 @@ def log(commands: Commands) -> None:
     actions = commands.group(
         "log",
         "change the log level of running nodes",
-        "To read the log, use `journalctl -u smtpraft@NODE`. To find a message, use `smtpraft trace`.",
+        "To read the log, use `journalctl -u smtpraft@NODE`, `docker compose logs node` or `kubectl logs POD`. To find "
+        "a message, use `smtpraft trace`.",
     )
     actions.add(
         "level",

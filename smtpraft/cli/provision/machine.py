@@ -268,7 +268,10 @@ class NewMachine:
         try:
             yield
         except OSError as error:
-            advice = "name a folder of yours with --folder" if isinstance(error, PermissionError) else "correct that"
+            advice = "correct that"
+            if isinstance(error, PermissionError):
+                chown = f"on the host, give the mounted folders to the user {os.geteuid()}"
+                advice = chown if manager().is_container else "name a folder of yours with --folder"
             text = f"{error.filename or self.folder}: {error.strerror or error}; {advice}, and run this command again"
             raise CommandError(Exit.FAILED, text) from None
 
