@@ -17,7 +17,6 @@ x-smtpraft: &smtpraft
   <<: *container
   image: localhost/smtpraft:latest
   cap_add: [NET_BIND_SERVICE]
-  ulimits: {nofile: 65536}
   environment:
     SMTPRAFT_CONFIG: /etc/smtpraft/${NODE:?write NODE=mx1 or the like into .env}.toml
     SMTPRAFT_MANAGER: compose
