@@ -70,10 +70,16 @@ spec:
           command: [/bin/sh, -c]
           args:
             - |
+              # The first three pods form the cluster. Any further pod waits for `smtpraft member add`.
               for node in smtpraft-0 smtpraft-1 smtpraft-2; do
                 [ "$node" = "$POD_NAME" ] || peers="$peers,$node=$node.smtpraft-nodes:5001"
+                join="$join,$node.smtpraft-nodes:5001"
               done
-              SMTPRAFT_CLUSTER__PEERS="${peers#,}" exec smtpraft serve
+              case $POD_NAME in
+                smtpraft-[012]) export SMTPRAFT_CLUSTER__PEERS="${peers#,}" ;;
+                *) export SMTPRAFT_CLUSTER__JOIN="${join#,}" ;;
+              esac
+              exec smtpraft serve
           env:
             - name: POD_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}

@@ -56,6 +56,7 @@ def host(net: Internet) -> Machine:
 def previous(host: Machine, tmp_path: Path) -> None:
     """Put the source of the release into /mnt/old, and build its image, in pure Python."""
     shutil.move(unpack(PREVIOUS, tmp_path, "smtpraft", "deploy"), host.share / "old")
+    host.run("sed", "-i", "/ulimits/d", "/mnt/old/deploy/docker/domain/compose.yaml")  # above some hosts' hard limit
     host.run("docker", "build", "-t", "smtpraft:latest", "-f", "-", "/mnt/old", given=_OLD_IMAGE)
     assert "0.3.0" in host.run("docker", "run", "--rm", "smtpraft:latest", "--version").stdout
 
