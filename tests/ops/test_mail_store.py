@@ -120,7 +120,7 @@ def blocks(page: str) -> list[str]:
 
 def with_compose(net: Internet, images: Path) -> Domain:
     """Follow "Three Docker hosts" in docs/containers.md."""
-    prepare, init, join, last = to_type("containers.md", "Three Docker hosts")
+    prepare, init, add_user, join, check = to_type("containers.md", "Three Docker hosts")
     machines = {number: docker_host(net, number, images) for number in (1, 2, 3)}
     (firewall,) = (block for block in blocks("domain.md") if "nftables.conf" in block)
     machines[1].type(f"{firewall}systemctl restart docker")
@@ -136,17 +136,16 @@ def with_compose(net: Internet, images: Path) -> Domain:
     )
     net.publish(zones_in(printed)["example.org"] + "\n")
     net.until(lambda: is_open("203.0.113.1", 993))
+    machines[1].run("sh", "-ec", f"cd {COMPOSE}\n{add_user}", given=f"{PASSWORD}\n")
     for number, invitation in zip((2, 3), invitations, strict=True):
         script = join.replace("mx2", f"mx{number}").replace(".2", f".{number}").replace("INVITATION", invitation)
         printed += machines[number].type(f"cd {COMPOSE}\n{script}")
         net.publish(zones_in(printed)["example.org"] + "\n")
     assert not re.search("systemctl|journalctl|smtpraft serve|-install|the package", printed), printed
-    add_user, check = last.splitlines()[1:]
-    machines[1].run("sh", "-ec", f"cd {COMPOSE}; {add_user}", given=f"{PASSWORD}\n")
     containers = {name: Container(machines[1], f"smtpraft-mx-{name}-1") for name in ("node", "dovecot")}
     domain = Domain(net, [f"203.0.113.{number}" for number in machines], 1, "mx1.example.org", containers)
     domain.wait_ready()
-    assert "SETUP OK" in machines[1].type(f"cd {COMPOSE}; {check}")
+    assert "SETUP OK" in machines[1].type(f"cd {COMPOSE}\n{check}")
     return domain
 
 
