@@ -140,12 +140,13 @@ def test_a_host_of_a_release_keeps_its_mail_and_adopts_the_document(net: Interne
     host.type(f"""
         cd {COMPOSE}
         docker compose stop node
-        rm -r /etc/smtpraft/* /var/lib/smtpraft/*
+        rm -r /var/lib/smtpraft/*
         {RUN} restore - --node mx1=203.0.113.1,10.0.0.7 --old-cluster-is-off < /mnt/backup
         docker compose up --detach node
     """)
     send(net, "127.0.0.1:25", "After the restore")
     wait_relayed(net, "After the restore")
+    host.run("test", "!", "-e", "/var/lib/smtpraft/mx1")  # in the file of the release; the image overrides it
 
 
 @pytest.mark.usefixtures("_kubernetes")

@@ -56,6 +56,7 @@ WAIT_S: Final = 600.0  # a node reads its whole queue when it starts
 _REQUEST_S: Final = 75.0
 _REMIND_S: Final = 10.0
 _LOG_LINES: Final = 10
+_DATA_DIR_VARIABLE: Final = "SMTPRAFT_NODE__DATA_DIR"
 _NOT_HERE: Final = "correct --node. If a gateway (NAT) has the public address, add --nat"
 
 
@@ -113,6 +114,8 @@ class NewMachine:
         self._check_child: Callable[[], None] = lambda: None
         if fixed := sorted(self.settings.keys() & {"cluster.found", "cluster.join", *SECRET_FILES.values()}):
             raise CommandError(Exit.USAGE, f"--set {fixed[0]}: this command sets it; leave it out")
+        if "node.data_dir" in self.settings and (place := _container_data_dir()):
+            raise CommandError(Exit.USAGE, f"--set node.data_dir: a container uses {place}; mount your folder there")
         if not self.installs:
             return
         if self.folder != ETC or "node.data_dir" in self.settings:
@@ -192,6 +195,7 @@ class NewMachine:
             raise CommandError(Exit.CONFIG, *problems)
         text = editing.unset(editing.unset(editing.normalized(text), "cluster.peers"), "cluster.join")
         forced = {**extra, "cluster.found": False, "cluster.name": new.config.cluster.name}
+        forced |= {"node.data_dir": place} if (place := _container_data_dir()) else {}
         for name, value in (self._places(new.node) | forced).items():
             if name in forced or self.installs or editing.written(text, name) is None:  # the unit sets the places
                 text = editing.set_value(text, name, value)
@@ -203,9 +207,7 @@ class NewMachine:
         return NodeFolder(new.node, new.file, text, config, files, is_kept=True)
 
     def _places(self, node: PlannedNode) -> dict[str, object]:
-        data_dir = STATE / node.id if self.folder == ETC else self.folder / "data"
-        if manager().is_container:  # the image's variable overrides the file when the container starts
-            data_dir = Path(os.environ.get("SMTPRAFT_NODE__DATA_DIR", data_dir))
+        data_dir = _container_data_dir() or (STATE / node.id if self.folder == ETC else self.folder / "data")
         secrets = {setting: str(self.folder / name) for name, setting in SECRET_FILES.items()}
         return {"node.id": node.id, "node.data_dir": str(data_dir), **secrets}
 
@@ -327,6 +329,11 @@ class NewMachine:
         print("\nThen, on this machine:\n", *(f"    {printable(text)}" for text in (*commands, *timer)), sep="\n")
 
 
+def _container_data_dir() -> str:
+    """Return the data directory that the image sets, or "" outside it. It overrides the one in the node's file."""
+    return os.environ.get(_DATA_DIR_VARIABLE, "") if manager().is_container else ""
+
+
 def _client(folder: NodeFolder) -> ApiClient:
     return ApiClient([f"unix:{folder.socket}"], _REQUEST_S)
 
@@ -343,6 +350,7 @@ def _answers(client: ApiClient) -> bool:
 def _child(file: Path) -> Iterator[Callable[[], None]]:
     """Run the node of `file`. Yield a function that raises CommandError if it has ended."""
     environ = {name: text for name, text in os.environ.items() if not (name.startswith("SMTPRAFT_") and "__" in name)}
+    environ |= {_DATA_DIR_VARIABLE: place} if (place := _container_data_dir()) else {}
     command = [sys.executable, "-P", "-m", "smtpraft.cli.provision.child", str(file)]
     with (
         tempfile.TemporaryFile() as log,
