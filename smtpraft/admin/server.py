@@ -14,7 +14,6 @@ import os
 import socket
 import stat
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from typing import Final, Protocol
 
 from aiohttp import web
@@ -45,7 +44,8 @@ from smtpraft.spool.client import SpoolClient
 from smtpraft.spool.keyclient import KeyValues
 from smtpraft.spool.types import MessageNotFound
 from smtpraft.tls.layer import shared_buffer
-from smtpraft.tls.server import HANDSHAKE_THREADS, ServerLayer
+from smtpraft.tls.server import ServerLayer
+from smtpraft.tls.threads import HandshakeThreads
 
 log = logging.getLogger(__name__)
 
@@ -146,7 +146,7 @@ class Admin:
         self._unix_listener: asyncio.Server | None = None
         self._slots = Slots()
         self._turns = LoopBudget()
-        self._tls_threads = ThreadPoolExecutor(HANDSHAKE_THREADS, thread_name_prefix="admin-tls")  # started on demand
+        self._tls_threads = HandshakeThreads("admin-tls")
         self._tls_buffer = shared_buffer()
         self._socket_inode = 0  # of the Unix socket, once it is created
 
@@ -233,7 +233,7 @@ class Admin:
             if listener is not None:
                 listener.close()
         self._slots.close_silent()
-        self._tls_threads.shutdown(wait=False, cancel_futures=True)
+        self._tls_threads.close()
         if self._runner is not None:
             await self._runner.cleanup()
         if self._socket_inode:

@@ -6,4 +6,5 @@ groups        the key exchange groups that outgoing connections may prefer
 issuers       finds out whether a certificate lacks its chain
 layer         a TLS transport for asyncio protocols
 server        selects a certificate by SNI and runs the server's handshake
+threads       computes the steps of handshakes
 """

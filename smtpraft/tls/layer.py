@@ -6,9 +6,12 @@
 `loop.start_tls` is not used: uvloop's TLS transport cannot half-close, bytes that arrive before its task runs are lost,
 and neither loop lets the caller write a sealed record to the kernel directly.
 
-Every handshake step runs on a thread, because the peer's segments, version and key shares decide which step computes
-the signature. The socket is not read during a step, while the session has paused reading, or while the layer waits for
-its share of loop time; data received by then is buffered here, 64 KiB at most.
+Handshake steps run on threads, because the peer's segments, version and key shares decide which step computes the
+signature. The peer cannot prolong two steps by much: our ClientHello (`ClientLayer`), and a server's last step in
+TLS 1.3 (`ServerLayer`). They run on the loop while it has time left, which saves two switches between threads.
+
+The socket is not read during a step, while the session has paused reading, or while the layer waits for its share of
+loop time; data received by then is buffered here, 64 KiB at most.
 """
 
 from __future__ import annotations
@@ -17,11 +20,11 @@ import asyncio
 import contextlib
 import ssl
 from collections.abc import Callable, Iterable
-from concurrent.futures import Executor
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from smtpraft.runtime import sockets
 from smtpraft.runtime.turns import LoopBudget
+from smtpraft.tls.threads import HandshakeThreads
 
 RECORD_BYTES_MAX: Final = 16_384  # RFC 8446 §5.1: the plaintext of one record
 RECEIVED_BYTES_MAX: Final = 64 * 1024
@@ -69,7 +72,7 @@ class TlsLayer(asyncio.Transport, asyncio.BufferedProtocol):
         self.connection = connection(self._incoming, self._outgoing)
         self._transport: asyncio.Transport
         self._fd = -1
-        self._threads: Executor
+        self._threads: HandshakeThreads
         self._agreed: Agreed | None = None
         self._unread = b""
         """Records that were received and that OpenSSL has not been given yet."""
@@ -85,8 +88,8 @@ class TlsLayer(asyncio.Transport, asyncio.BufferedProtocol):
 
     # --- The handshake
 
-    def begin(self, transport: asyncio.Transport, threads: Executor, agreed: Agreed) -> None:
-        """Take `transport` over from its current protocol, and start the handshake.
+    def begin(self, transport: asyncio.Transport, threads: HandshakeThreads, agreed: Agreed) -> None:
+        """Take `transport` over from its current protocol. A client must then start the first step.
 
         The cryptography takes milliseconds, so it runs in `threads`, mostly without the GIL. `agreed` is called with
         None on success, or with the error: ssl.SSLError or ConnectionError.
@@ -99,35 +102,47 @@ class TlsLayer(asyncio.Transport, asyncio.BufferedProtocol):
             transport.pause_reading()  # otherwise the loop keeps the read method that it chose for the old protocol
             transport.set_protocol(self)
             transport.resume_reading()
-        if not self.connection.server_side:
+
+    def _work_briefly(self, turns: LoopBudget | None) -> None:
+        """Run a short handshake step at once, and charge it to `turns`. If that is spent or None, use a thread."""
+        if turns is None or turns.is_spent:
             self._work()
+            return
+        turns.begin()
+        error = self._compute()
+        turns.end()
+        self._stepped(error)
 
     def _work(self) -> None:
         """Start the next handshake step on a thread."""
         self._is_working = True
         self._transport.pause_reading()
         try:
-            self._threads.submit(self._step)
-        except RuntimeError:  # the threads were shut down
+            self._threads.run(self._step)
+        except RuntimeError:  # no thread runs
             self._transport.abort()
 
     def _step(self) -> None:
         if self._agreed is None:
             return  # the connection ended while the step was queued
-        error: Exception | None = None
+        error = self._compute()
+        with contextlib.suppress(RuntimeError):  # the loop was closed meanwhile
+            self._loop.call_soon_threadsafe(self._stepped, error)
+
+    def _compute(self) -> Exception | None:
         try:
             self.connection.do_handshake()
         except Exception as raised:
-            error = raised.with_traceback(None)  # a traceback would form a cycle through this frame, and leak the layer
-        with contextlib.suppress(RuntimeError):  # the loop was closed meanwhile
-            self._loop.call_soon_threadsafe(self._stepped, error)
+            return raised.with_traceback(None)  # a traceback would form a cycle through this frame, and leak the layer
+        return None
 
     def _stepped(self, error: Exception | None) -> None:
         """Process the result of a handshake step, on the loop."""
         self._is_working = False
         if self._agreed is None:
             return  # the connection has ended
-        self._flush()  # alerts too, so that the peer can log why we closed
+        if self._outgoing.pending:
+            self._send_flight(self._outgoing.read())  # alerts too, so that the peer can log why we closed
         if error is None:
             self._is_secure = True
             self._unread = self._incoming.read() + self._unread  # data that arrived with the end of the handshake
@@ -143,6 +158,9 @@ class TlsLayer(asyncio.Transport, asyncio.BufferedProtocol):
             self._take_handshake(unread)
         elif not self._transport.is_closing():
             self._transport.resume_reading()
+
+    def _send_flight(self, records: bytes) -> None:
+        sockets.write(self._transport, self._fd, records)
 
     def _report_handshake(self, error: Exception | None) -> None:
         agreed, self._agreed = self._agreed, None
@@ -312,7 +330,8 @@ class TlsLayer(asyncio.Transport, asyncio.BufferedProtocol):
     def _read_text(self) -> None:
         """Pass all complete records to the session, until it pauses."""
         turns = self._turns
-        connection, incoming, session = self.connection, self._incoming, self._session
+        incoming, session = self._incoming, self._session
+        connection = cast(Any, self.connection)._sslobj  # the C object: its wrapper only adds two calls for each record
         is_over = False
         try:
             while not (self._is_paused or self._has_ended):

@@ -11,7 +11,6 @@ import asyncio
 import ssl
 import warnings
 from collections.abc import Callable, Sequence
-from concurrent.futures import Executor, ThreadPoolExecutor
 from functools import cache, partial
 from typing import Final, cast
 
@@ -19,11 +18,12 @@ from smtpraft.keyfiles.pem import load_pem
 from smtpraft.runtime.turns import LoopBudget
 from smtpraft.tls.certificate import is_for
 from smtpraft.tls.certificates import Certificates, ServerCertificate
-from smtpraft.tls.hello import is_partial_record, server_name
+from smtpraft.tls.hello import has_encrypted_record, is_partial_record, server_name
 from smtpraft.tls.layer import OLD_CIPHERS, TlsLayer, shared_buffer
+from smtpraft.tls.threads import HandshakeThreads
 
 HANDSHAKE_S: Final = 30.0
-HANDSHAKE_THREADS: Final = 2
+LAST_FLIGHT_BYTES_MAX: Final = 1024  # a client's Finished has 80 bytes, and its first command may come with it
 VERSIONS: Final = {
     "1.0": ssl.TLSVersion.TLSv1,
     "1.1": ssl.TLSVersion.TLSv1_1,
@@ -45,7 +45,7 @@ class TlsServer:
         Raises:
             ssl.SSLError: a certificate cannot be used.
         """
-        self._threads = ThreadPoolExecutor(HANDSHAKE_THREADS, thread_name_prefix="smtp-tls")  # started on demand
+        self._threads = HandshakeThreads("smtp-tls")
         self._buffer = shared_buffer()
         self._contexts: dict[_Choice, ssl.SSLContext] = {}
         self.use(certificates)
@@ -101,7 +101,7 @@ class TlsServer:
 
     def close(self) -> None:
         """Shut the handshake threads down, so that no further handshake starts."""
-        self._threads.shutdown(wait=False, cancel_futures=True)
+        self._threads.close()
 
 
 def _for_all(shown: Sequence[ServerCertificate], names: Sequence[str]) -> tuple[ServerCertificate, ...]:
@@ -132,14 +132,20 @@ def _make_context(shown: Sequence[ServerCertificate], min_version: str) -> ssl.S
 
 
 class ServerLayer(TlsLayer):
-    """The TLS layer of one client connection, for implicit TLS or STARTTLS."""
+    """The TLS layer of one client connection, for implicit TLS or STARTTLS.
+
+    In TLS 1.3, key exchange and signature are done once we have sent an encrypted record. Unless we have asked for a
+    certificate, the client can then only send its Finished, and the step that checks it and issues a ticket is short.
+    That step runs on the loop: once for each connection, and for `LAST_FLIGHT_BYTES_MAX` at most. In older versions the
+    last step has the key exchange, and after a HelloRetryRequest the signature is still to come.
+    """
 
     def __init__(
         self,
         session: asyncio.BaseProtocol,
         context: ssl.SSLContext,
         buffer: memoryview,
-        threads: Executor,
+        threads: HandshakeThreads,
         agreed: Agreed,
         turns: LoopBudget,
         without_sni: Callable[[], ssl.SSLContext] | None = None,
@@ -150,6 +156,7 @@ class ServerLayer(TlsLayer):
         self._threads = threads
         self._without_sni = without_sni
         self._hello: bytearray | None = bytearray()  # a copy of the client's first record, until it is complete
+        self._awaits_finished = False
         self._on_agreed = agreed
         self._timer: asyncio.TimerHandle | None = None
 
@@ -163,7 +170,16 @@ class ServerLayer(TlsLayer):
         self._timer = self._loop.call_later(HANDSHAKE_S, self._time_out)
         self.begin(transport, self._threads, self._handshake_ended)
 
+    def _send_flight(self, records: bytes) -> None:
+        super()._send_flight(records)
+        self._awaits_finished = has_encrypted_record(records) and self.connection.context.verify_mode == ssl.CERT_NONE
+
     def _take_handshake(self, data: bytes | memoryview) -> None:
+        is_last, self._awaits_finished = self._awaits_finished, False
+        if is_last and len(data) <= LAST_FLIGHT_BYTES_MAX:
+            self._incoming.write(data)
+            self._work_briefly(self._turns)
+            return
         if self._hello is not None and self._without_sni is not None:
             self._hello += data
             if not is_partial_record(self._hello):

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from concurrent.futures import Future, ThreadPoolExecutor, wait
 from pathlib import Path
-from typing import Any
+from threading import Event
 
 import pytest
 
 from smtpraft.delivery import laststep
+from smtpraft.tls.threads import HandshakeThreads
 from tests.integration.transactions import WITHOUT_PIPELINING
 from tests.rig.clock import HOUR_S
 from tests.rig.parts.delivery import DeliveryRig
@@ -25,14 +25,19 @@ def unhurried(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -
     """
     monkeypatch.setattr(laststep, "VALID_S", HOUR_S)
     if request.node.get_closest_marker("virtual_time"):
-        monkeypatch.setattr("smtpraft.delivery.tls.client.ThreadPoolExecutor", _AwaitedThreads)
+        monkeypatch.setattr("smtpraft.delivery.tls.client.HandshakeThreads", _AwaitedThreads)
 
 
-class _AwaitedThreads(ThreadPoolExecutor):
-    def submit(self, work: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
-        future = super().submit(work, *args, **kwargs)
-        wait([future])
-        return future
+class _AwaitedThreads(HandshakeThreads):
+    def run(self, step: Callable[[], None]) -> None:
+        done = Event()
+
+        def awaited() -> None:
+            step()
+            done.set()
+
+        super().run(awaited)
+        done.wait()
 
 
 _ALSO_WITH_A_WORKER = {

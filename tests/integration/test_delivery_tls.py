@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import os
 import socket
 import ssl
+import threading
 from collections.abc import AsyncIterator, Callable, Coroutine
 from pathlib import Path
 
@@ -25,6 +27,7 @@ from smtpraft.delivery.tls.client import TlsClient
 from smtpraft.delivery.tls.demand import IF_OFFERED, Check, TlsDemand, Use
 from smtpraft.dns.message import Tlsa
 from smtpraft.dns.resolver import Resolver
+from smtpraft.runtime.turns import PASS_S
 from tests.integration.tls_sessions import BY_NAME, NAME, TEXT, by_dane, mail, opened
 from tests.rig.certificates import Authority, context, tlsa
 from tests.rig.servers.smtp_server import DISCONNECT, OK, Rule, Sink
@@ -500,3 +503,61 @@ async def test_the_common_name_counts_for_a_smart_host_but_not_under_mta_sts(aut
         connection = await opened(sink, TlsDemand(Use.REQUIRED, Check.NAMES, (NAME,), source="route"))
         assert connection.security == "TLSv1.3 verified"
         connection.quit()
+
+
+# --- Where the steps of a handshake run
+
+
+@pytest.fixture
+def steps(monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, str]]:
+    """Records for each step of a client's handshake what it computes, and where. Each ClientHello counts as quick."""
+    found: list[tuple[str, str]] = []
+
+    class Watched(ssl.SSLObject):
+        step = "hello"
+
+        def do_handshake(self) -> None:
+            if not self.server_side:
+                found.append((self.step, "loop" if threading.current_thread() is threading.main_thread() else "thread"))
+                self.step = "answer"
+            super().do_handshake()
+
+    monkeypatch.setattr(ssl.SSLContext, "sslobject_class", Watched)
+    monkeypatch.setattr("smtpraft.delivery.tls.layer.QUICK_HELLO_S", math.inf)
+    return found
+
+
+@pytest.mark.parametrize("kind", ["TLS 1.3", "TLS 1.2", "a second hello", "a slow key share"])
+async def test_only_a_quick_first_hello_is_made_on_the_loop(
+    authority: Authority, steps: list[tuple[str, str]], monkeypatch: pytest.MonkeyPatch, kind: str
+) -> None:
+    """The server chooses the cost of all later steps, by its certificates and by the group that it asks for."""
+    offered, tls = context(authority.issue(NAME)), TlsClient()
+    if kind == "TLS 1.2":
+        offered.maximum_version = ssl.TLSVersion.TLSv1_2
+    elif kind == "a second hello":
+        offered.set_ecdh_curve("secp521r1")
+    elif kind == "a slow key share":
+        monkeypatch.setattr("smtpraft.delivery.tls.layer.QUICK_HELLO_S", 0.0)
+    await tls._context(BY_NAME, "")
+    assert set(steps) == {("hello", "thread")}, "the measurement"
+    steps.clear()
+    async with Sink(tls=offered) as sink:
+        (await opened(sink, BY_NAME, tls)).abort()
+    assert steps[0] == ("hello", "thread" if kind == "a slow key share" else "loop")
+    assert set(steps[1:]) == {("answer", "thread")}
+
+
+async def test_hellos_go_to_threads_once_they_have_used_up_the_pass(steps: list[tuple[str, str]]) -> None:
+    loop, tls = asyncio.get_running_loop(), TlsClient()
+    await tls._context(IF_OFFERED, "")
+    steps.clear()
+    tls._turns.start(loop, lambda: steps.count(("hello", "loop")) * PASS_S)
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        pairs = [await loop.create_connection(asyncio.Protocol, *silent.getsockname()) for _ in range(3)]
+        tasks = [asyncio.create_task(tls.secure(*pair, "peer", IF_OFFERED, LIMIT_S)) for pair in pairs]
+        await until(lambda: len(steps) == 3)
+        for transport, _ in pairs:
+            transport.abort()
+        await asyncio.gather(*tasks, return_exceptions=True)
+    assert [place for _, place in steps] == ["loop", "thread", "thread"]

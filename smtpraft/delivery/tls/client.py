@@ -20,18 +20,19 @@ from typing import Final
 from smtpraft.delivery.tls import fingerprints
 from smtpraft.delivery.tls.demand import PLAIN, Check, TlsDemand, Use
 from smtpraft.delivery.tls.failure import RESULTS, GroupFailed, failure_of, other_name
-from smtpraft.delivery.tls.layer import ClientLayer, Resumable
+from smtpraft.delivery.tls.layer import ClientLayer, Resumable, has_quick_hello
 from smtpraft.delivery.tls.resumption import SessionCache
 from smtpraft.runtime.cache import put_bounded
+from smtpraft.runtime.turns import LoopBudget
 from smtpraft.tls.certificate import is_for
 from smtpraft.tls.groups import restrict
 from smtpraft.tls.layer import OLD_CIPHERS, shared_buffer
+from smtpraft.tls.threads import HANDSHAKE_THREADS, HandshakeThreads
 
 log = logging.getLogger(__name__)
 
 FAILED_KEPT_S: Final = 3600.0  # a server with broken TLS costs one more connection in this time
 FAILED_MAX: Final = 10_000
-HANDSHAKE_THREADS: Final = 2
 TRUST_KEPT_S: Final = 86_400.0  # the system's CA certificates are reloaded this often, to pick up updates
 SUCCESS: Final = "success"
 _HASHED_NAME: Final = re.compile(r"[0-9a-f]{8}\.[0-9]+")  # a certificate's file name, see openssl-rehash(1)
@@ -49,9 +50,11 @@ class TlsClient:
         self._clock = clock
         self.failed_at: dict[str, float] = {}
         """When TLS last failed, by address and port. Normally empty, which lets callers skip the lookup."""
-        self._threads = ThreadPoolExecutor(HANDSHAKE_THREADS, thread_name_prefix="tls")  # started on first use
+        self._threads = HandshakeThreads("tls")
+        self._dane_threads = ThreadPoolExecutor(HANDSHAKE_THREADS, thread_name_prefix="dane")  # started on first use
+        self._turns = LoopBudget()  # many servers may answer STARTTLS in one pass of the loop
         self._buffer = shared_buffer()
-        self._contexts: dict[tuple[Check | None, str], tuple[ssl.SSLContext, float]] = {}
+        self._contexts: dict[tuple[Check | None, str], tuple[ssl.SSLContext, bool, float]] = {}
         self.sessions = SessionCache(clock)
         self.results: dict[str, int] = dict.fromkeys((SUCCESS, *RESULTS), 0)
         """The number of TLS attempts by result (RFC 8460 §4.3)."""
@@ -99,11 +102,11 @@ class TlsClient:
             GroupFailed: the caller must connect again. For an hour, `peer` is then offered the system's groups.
         """
         group = "" if self._is_recent(self._group_failed_at.get(peer)) else self._group
-        context = await self._context(demand, group)
+        context, is_quick = await self._context(demand, group)
         layer = ClientLayer(session, context, _server_name(demand), self._buffer, offer)
         try:
             async with asyncio.timeout(timeout_s):
-                await layer.shake_hands(transport, self._threads)
+                await layer.shake_hands(transport, self._threads, self._turns if is_quick else None)
         except (OSError, TimeoutError) as error:  # SSLError is an OSError
             if group:  # whatever the error: a server without the group may send an alert, hang up or fall silent
                 put_bounded(self._group_failed_at, peer, self._clock(), FAILED_MAX)
@@ -115,7 +118,7 @@ class TlsClient:
 
                 # In a thread: the server chooses the keys, and one signature may take milliseconds to verify.
                 await asyncio.get_running_loop().run_in_executor(
-                    self._threads, dane.check, demand.tlsa, layer.chain, demand.names, dt.datetime.now(dt.UTC)
+                    self._dane_threads, dane.check, demand.tlsa, layer.chain, demand.names, dt.datetime.now(dt.UTC)
                 )
             case Check.NAMES:
                 certified = layer.names(with_common_name=demand.accepts_common_name)
@@ -127,16 +130,19 @@ class TlsClient:
                 pass
         return layer
 
-    async def _context(self, demand: TlsDemand, group: str) -> ssl.SSLContext:
-        """Return the cached SSL context for `demand`, which offers only `group` unless that is ""."""
+    async def _context(self, demand: TlsDemand, group: str) -> tuple[ssl.SSLContext, bool]:
+        """Return the cached context for `demand`, and `has_quick_hello`. It offers only `group`, unless that is ""."""
         kind = None if demand.use is Use.OFFERED else demand.check
-        context, made_at = self._contexts.get((kind, group), (None, 0.0))
+        context, is_quick, made_at = self._contexts.get((kind, group), (None, False, 0.0))
         if context is None or (kind is Check.NAMES and self._clock() - made_at > TRUST_KEPT_S):
-            context = await asyncio.get_running_loop().run_in_executor(None, _make_context, kind)
+            loop = asyncio.get_running_loop()
+            self._turns.start(loop)
+            context = await loop.run_in_executor(None, _make_context, kind)
             if group:
                 restrict(context, group)
-            self._contexts[kind, group] = (context, self._clock())
-        return context
+            is_quick = await loop.run_in_executor(None, has_quick_hello, context)
+            self._contexts[kind, group] = (context, is_quick, self._clock())
+        return context, is_quick
 
 
 def _server_name(demand: TlsDemand) -> str:

@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import math
 import ssl
 import sys
 import time
-from concurrent.futures import Executor
 from functools import partial
 from typing import Any, Final, NamedTuple, cast
 
 from smtpraft.delivery.tls.demand import NAMES_MAX
+from smtpraft.runtime.turns import LoopBudget
 from smtpraft.tls.layer import RECORD_BYTES_MAX, TlsLayer
+from smtpraft.tls.threads import HandshakeThreads
 
+QUICK_HELLO_S: Final = 0.0004  # a ClientHello takes about 0.1 ms with an X25519 key share, and 1 ms with P-384
 _DER: Final = 2  # _ssl.ENCODING_DER
 
 
@@ -43,8 +46,13 @@ class ClientLayer(TlsLayer):
         super().__init__(asyncio.get_running_loop(), session, wrap, buffer)
         self._is_sealed = False
 
-    async def shake_hands(self, transport: asyncio.Transport, threads: Executor) -> None:
+    async def shake_hands(
+        self, transport: asyncio.Transport, threads: HandshakeThreads, turns: LoopBudget | None
+    ) -> None:
         """Take over `transport` from its protocol, and do the handshake.
+
+        With `turns`, the ClientHello is made on the loop. The server's only share in that is the ticket of a resumed
+        session, which is hashed and has 64 KiB at most. Its key share and certificates are always handled in `threads`.
 
         Raises:
             ssl.SSLError: the handshake failed, or the server's certificate was rejected.
@@ -52,6 +60,7 @@ class ClientLayer(TlsLayer):
         """
         over: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.begin(transport, threads, partial(_settle, over))
+        self._work_briefly(turns)
         try:
             await over
         finally:
@@ -111,6 +120,21 @@ class ClientLayer(TlsLayer):
     def _flush(self) -> None:
         if not self._is_sealed:
             super()._flush()
+
+
+def has_quick_hello(context: ssl.SSLContext) -> bool:
+    """True if `context` makes a ClientHello quickly enough for the event loop. Call it in a thread.
+
+    The time is measured, because the system's settings choose the key share, and `ssl` cannot read them.
+    """
+    for _ in range(3):  # the first use also initialises parts of OpenSSL
+        connection = context.wrap_bio(ssl.MemoryBIO(), ssl.MemoryBIO())
+        began = time.thread_time()
+        with contextlib.suppress(ssl.SSLError):
+            connection.do_handshake()
+        if time.thread_time() - began < QUICK_HELLO_S:
+            return True
+    return False
 
 
 def _settle(over: asyncio.Future[None], error: Exception | None) -> None:

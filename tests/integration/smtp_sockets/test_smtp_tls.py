@@ -23,6 +23,7 @@ from smtpraft.runtime.turns import PASS_S
 from smtpraft.smtp import COMPILED
 from smtpraft.tls import server as tls_server
 from smtpraft.tls.layer import OLD_CIPHERS
+from smtpraft.tls.server import LAST_FLIGHT_BYTES_MAX
 from tests.rig.certificates import Shop
 from tests.rig.clock import HOUR_S, Clock
 from tests.rig.parts.halves import plain_modules
@@ -258,41 +259,125 @@ async def test_a_slow_handshake_in_pieces(server: ServerRig, shop: Shop) -> None
     assert greeting.startswith(b"220 mx.test ")
 
 
-@pytest.mark.parametrize("kind", ["TLS 1.3", "TLS 1.2", "a second hello"])
-async def test_no_step_of_a_handshake_runs_on_the_loop(start_server: StartServer, shop: Shop, kind: str) -> None:
+class WatchedServer:
+    """A server with implicit TLS that records where each handshake step runs. Only those steps take time."""
+
+    def __init__(self, rig: ServerRig, step_s: float = 0.0) -> None:
+        assert rig.smtp.host.tls is not None
+        self.rig = rig
+        self.context = rig.smtp.host.tls._context
+        places: list[str] = []
+        self.places = places
+        rig.smtp.host.turns.start(asyncio.get_running_loop(), lambda: places.count("loop") * step_s)
+
+        class Watched(ssl.SSLObject):
+            def do_handshake(self) -> None:
+                places.append("loop" if threading.current_thread() is threading.main_thread() else "thread")
+                super().do_handshake()
+
+        self.context.sslobject_class = Watched
+
+
+class Handshaker:
+    """A client whose test decides how and when its records are sent."""
+
+    def __init__(self, client: Client, context: ssl.SSLContext) -> None:
+        self.client = client
+        self._incoming, self.outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self.tls = context.wrap_bio(self._incoming, self.outgoing, server_hostname=NAME)
+        self.heard = b""
+
+    async def next_flight(self, until_heard: bytes = b"220 ") -> bytes:
+        """Read until there are records to send, and return them; b"" once the server has said `until_heard`."""
+        while until_heard not in self.heard:
+            try:
+                self.heard += self.tls.read(1000)
+            except ssl.SSLWantReadError:
+                if flight := self.outgoing.read():
+                    return flight
+                async with asyncio.timeout(LIMIT_S):
+                    records = await self.client.reader.read(65536)
+                assert records, "the server has closed the connection"
+                self._incoming.write(records)
+        return b""
+
+    async def last_flight(self) -> bytes:
+        """Send the ClientHello of TLS 1.3, and return the Finished."""
+        await self.client.say(await self.next_flight())
+        return await self.next_flight()
+
+
+@pytest.fixture
+async def implicit(start_server: StartServer, shop: Shop) -> ServerRig:
+    return await start_server(certificates=shop.read(shop.files(NAME)), listen=["submissions=127.0.0.1:0"])
+
+
+@pytest.mark.parametrize(
+    ("kind", "is_cut", "places"),
+    [
+        ("TLS 1.3", False, "thread loop"),
+        ("TLS 1.3", True, "thread thread loop thread"),
+        ("TLS 1.2", False, "thread thread"),
+        ("TLS 1.2", True, "thread thread thread thread"),
+        ("a second hello", False, "thread thread loop"),
+        ("a second hello", True, "thread thread thread thread loop thread"),
+        ("a client's certificate", False, "thread thread"),
+    ],
+)
+async def test_only_one_step_after_our_signature_runs_on_the_loop(
+    implicit: ServerRig, shop: Shop, kind: str, is_cut: bool, places: str
+) -> None:
     """The client decides which step signs: by its segments, its version, and a key share that we do not take."""
-    server = await start_server(certificates=shop.read(shop.files(NAME)), listen=["submissions=127.0.0.1:0"])
-    threads: list[threading.Thread] = []
-
-    class Watched(ssl.SSLObject):
-        def do_handshake(self) -> None:
-            threads.append(threading.current_thread())
-            super().do_handshake()
-
-    assert server.smtp.host.tls is not None
-    server.smtp.host.tls._context.sslobject_class = Watched
-    context = shop.client()
+    server, context = WatchedServer(implicit), shop.client()
     if kind == "TLS 1.2":
         context.maximum_version = ssl.TLSVersion.TLSv1_2
     elif kind == "a second hello":
-        server.smtp.host.tls._context.set_ecdh_curve("secp521r1")
-    incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
-    tls = context.wrap_bio(incoming, outgoing, server_hostname=NAME)
-    client = await server.connect()
-    greeting = b""
-    while not greeting:
-        try:
-            greeting = tls.read(1000)
-        except ssl.SSLWantReadError:
-            if flight := outgoing.read():
-                steps = len(threads)
-                await client.say(flight[:10])
-                await until(lambda steps=steps: len(threads) > steps)
-                await client.say(flight[10:])
-            async with asyncio.timeout(LIMIT_S):
-                incoming.write(await client.reader.read(65536))
-    assert len(threads) >= (6 if kind == "a second hello" else 4)
-    assert threading.current_thread() not in threads
+        server.context.set_ecdh_curve("secp521r1")
+    elif kind == "a client's certificate":  # as the admin API may ask for; its chain can take long to check
+        server.context.sni_callback = None
+        server.context.verify_mode = ssl.CERT_OPTIONAL
+    peer = Handshaker(await implicit.connect(), context)
+    while flight := await peer.next_flight():
+        if is_cut:
+            steps = len(server.places)
+            await peer.client.say(flight[:10])
+            await until(lambda steps=steps: len(server.places) > steps)
+        await peer.client.say(flight[10:] if is_cut else flight)
+    assert server.places == places.split()
+
+
+@pytest.mark.parametrize(("count", "place"), [(1, "loop"), (LAST_FLIGHT_BYTES_MAX // 6, "thread")])
+async def test_a_long_last_flight_goes_to_a_thread_and_commands_in_either_are_answered(
+    implicit: ServerRig, shop: Shop, count: int, place: str
+) -> None:
+    server, peer = WatchedServer(implicit), Handshaker(await implicit.connect(), shop.client())
+    finished = await peer.last_flight()
+    peer.tls.write(b"EHLO client.example\r\n" + b"NOOP\r\n" * count)
+    await peer.client.say(finished + peer.outgoing.read())
+    peer.client.writer.write_eof()
+    await peer.next_flight(b"250 HELP")
+    assert peer.heard.startswith(b"220 ")
+    assert server.places == ["thread", place]
+
+
+async def test_a_last_step_goes_to_a_thread_when_others_have_used_up_the_pass(implicit: ServerRig, shop: Shop) -> None:
+    server = WatchedServer(implicit, step_s=PASS_S)
+    peers = [Handshaker(await implicit.connect(), shop.client()) for _ in range(3)]
+    flights = [await peer.last_flight() for peer in peers]
+    for peer, finished in zip(peers, flights, strict=True):
+        peer.client.writer.write(finished)
+    for peer in peers:
+        assert await peer.next_flight() == b""
+    assert server.places[3:] == ["loop", "thread", "thread"]
+
+
+async def test_a_wrong_finished_ends_the_connection(implicit: ServerRig, shop: Shop) -> None:
+    server, peer = WatchedServer(implicit), Handshaker(await implicit.connect(), shop.client())
+    finished = await peer.last_flight()
+    await peer.client.say(finished[:-1] + bytes([finished[-1] ^ 1]))
+    await peer.client.hear_all()
+    assert server.places == ["thread", "loop"]
+    assert (implicit.smtp.statistics.tls_failures, sum(implicit.smtp.statistics.tls_sessions.values())) == (1, 0)
 
 
 async def test_mail_over_tls_is_whole_when_every_step_uses_up_the_pass(server: ServerRig, shop: Shop) -> None:
