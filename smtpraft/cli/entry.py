@@ -28,7 +28,7 @@ _RUN_NODES: Final = (
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Run one command and return its exit status."""
+    """Run one command and return its exit status. Without `argv`, `sendmail` may end the process instead."""
     words = list(sys.argv[1:] if argv is None else argv)
     if argv is None:
         words = [*_LINKS.get(os.path.basename(sys.argv[0]), ()), *words]
@@ -41,6 +41,8 @@ def main(argv: Sequence[str] | None = None) -> int:
             status = run(build_parser(first).parse_args(words))
         if sys.stdout is not None:  # None if stdout is closed: `>&-`
             sys.stdout.flush()
+        if first == "sendmail" and argv is None:
+            os._exit(status)  # all is written, and the interpreter would take milliseconds to free its modules
         return status
     except CommandError as error:
         for line in error.lines:
@@ -81,7 +83,7 @@ def run(arguments: Namespace) -> int:
 
 
 def _sendmail(words: Sequence[str], *, owns_process: bool) -> int:
-    # Keep the garbage collector off the modules: to search them, while importing and at exit, takes a tenth of a call.
+    # Keep the garbage collector off the modules: to search them again and again takes up to a tenth of a call.
     if owns_process:
         gc.disable()
     from smtpraft.cli.sendmail.program import sendmail

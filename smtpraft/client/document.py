@@ -17,8 +17,8 @@ KEY_PARTS_MAX: Final = 5  # no setting has more than three
 NAMES_MAX: Final = 10_000  # there are some hundred settings
 REREAD_CHARS_MAX: Final = 1024 * 1024  # each further mistake costs another pass over the text
 _HINTED_CHARS_MAX: Final = 1000  # matching takes more than linear time
-_AT: Final = re.compile(r" \(at (?:line (\d+), column \d+|end of document)\)$")
-_STATEMENT: Final = re.compile(r"""\s*([\w."'-]+)\s*([=:]?)\s*(.*?)\s*$""")
+_AT: Final = r" \(at (?:line (\d+), column \d+|end of document)\)$"  # this and the next are compiled only for an error
+_STATEMENT: Final = r"""\s*([\w."'-]+)\s*([=:]?)\s*(.*?)\s*$"""
 _PART: Final = re.compile(r"""[A-Za-z0-9_-]++|"(?:[^"\\\n]|\\.)*+"?+|'[^'\n]*+'?+""")
 _TOKEN: Final = re.compile(
     r"""#[^\n]*+|"{3}(?:[^"\\]|\\[\s\S]?|"(?!""))*+"{0,5}|'{3}(?:[^']|'(?!''))*+'{0,5}|"""
@@ -104,7 +104,7 @@ def parse_document(text: str, path: str) -> tuple[str, dict[str, Any], list[str]
         try:
             return text, _with_rules_in_smtp(parse_toml("\n".join(lines))), problems
         except tomllib.TOMLDecodeError as error:
-            found = _AT.search(str(error))
+            found = re.search(_AT, str(error))
             number = int(found[1]) if found and found[1] else len(lines)
             wrong = lines[number - 1] if number <= len(lines) else ""
             hint = _hint(str(error), wrong)
@@ -146,7 +146,7 @@ def _hint(error: str, line: str) -> str:
         return ': write straight quotes, "like this"'
     if "\u00a0" in line:
         return ": the line has a no-break space (U+00A0); replace it with a space"
-    parts = _STATEMENT.match(line) if len(line) <= _HINTED_CHARS_MAX else None
+    parts = re.match(_STATEMENT, line) if len(line) <= _HINTED_CHARS_MAX else None
     if parts is None or not parts[3]:
         return ""
     key, sign, value = parts[1], parts[2], parts[3]

@@ -18,7 +18,6 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from smtpraft.client.document import parse_toml, read_document
 from smtpraft.client.exits import CommandError, Exit
 
 PORT_DEFAULT: Final = 8025
@@ -67,6 +66,8 @@ class LocalNode(NamedTuple):
         """Return the value of a list setting listed in `DEFAULTS`."""
         given = self._given(name)
         if isinstance(given, str):
+            from smtpraft.client.document import parse_toml
+
             with contextlib.suppress(ValueError):
                 given = parse_toml(f"given = {given}")["given"]  # an array, as `config show` prints it
         return [item.strip() for item in (given.split(",") if isinstance(given, str) else map(str, given))]
@@ -85,17 +86,15 @@ def local_nodes(config: str | None, environ: Mapping[str, str]) -> list[LocalNod
     Raises:
         CommandError: the given configuration file cannot be read.
     """
-    path = config or environ.get("SMTPRAFT_CONFIG", "")
-    if path:
-        _, document, problems = read_document(path)
-        if problems:
-            raise CommandError(Exit.CONFIG, *problems)
-        return [LocalNode(Path(path), document, environ)]
     found = []
-    for file in config_files(None, environ):
+    for file in config_files(config, environ):
+        from smtpraft.client.document import read_document  # not at the top: `tomllib` is a tenth of `sendmail`'s time
+
         _, document, problems = read_document(file)
         if not problems:
             found.append(LocalNode(Path(file), document, environ))
+        elif config or environ.get("SMTPRAFT_CONFIG"):
+            raise CommandError(Exit.CONFIG, *problems)
     return found or [LocalNode(None, {}, environ)]
 
 

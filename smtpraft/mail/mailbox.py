@@ -36,10 +36,12 @@ ATOM: Final = or_beyond_ascii("[A-Za-z0-9!#$%&'*+/=?^_`{|}~-]") + "+"
 QUOTED_STRING: Final = '"(?:' + or_beyond_ascii(r"[ !#-\[\]-~]") + r'|\\[ -~])*"'
 LABEL_CHARACTER: Final = or_beyond_ascii("[A-Za-z0-9_-]")  # no host name has an underscore, but real domains do
 
-_DOTS: Final = re.compile("[.\u3002\uff0e\uff61]")  # RFC 3490 §3.1: all of these separate labels
-_LABELS: Final = re.compile(or_beyond_ascii("[a-z0-9_.-]") + "*")
+# Only a domain beyond ASCII needs these three patterns, so they are compiled on first use.
+_DOTS: Final = "[.\u3002\uff0e\uff61]"  # RFC 3490 §3.1: all of these separate labels
+_LABELS: Final = or_beyond_ascii("[a-z0-9_.-]") + "*"
+_JOINER: Final = "[\u200c\u200d]"
+
 _DNS_NAME: Final = re.compile(r"[a-z0-9_-]{1,63}+(?:\.[a-z0-9_-]{1,63}+)*+")
-_JOINER: Final = re.compile("[\u200c\u200d]")
 _DIGITS: Final = "abcdefghijklmnopqrstuvwxyz0123456789"  # RFC 3492 §5
 _DOT_STRING: Final = re.compile(rf"{ATOM}(?:\.{ATOM})*")
 _QUOTED_STRING: Final = re.compile(QUOTED_STRING)
@@ -78,7 +80,7 @@ def dns_name(domain: str) -> str:
 def _converted(domain: str) -> str:
     if domain.startswith("["):
         return _canonical_literal(domain)
-    return (_a_labels(domain) or _DOTS.sub(".", domain).lower()).removesuffix(".")
+    return (_a_labels(domain) or re.sub(_DOTS, ".", domain).lower()).removesuffix(".")
 
 
 def _a_labels(domain: str) -> str:
@@ -94,7 +96,7 @@ def _a_labels(domain: str) -> str:
         mapped = idna.uts46_remap(domain, std3_rules=False)
     except UnicodeError:
         return ""
-    if len(mapped) > DOMAIN_CHARS_MAX or not _LABELS.fullmatch(mapped):  # the mapping can produce `>` or a space
+    if len(mapped) > DOMAIN_CHARS_MAX or not re.fullmatch(_LABELS, mapped):  # the mapping can produce `>` or a space
         return ""
     labels: list[str] = []
     room = DOMAIN_CHARS_MAX
@@ -112,7 +114,7 @@ def _a_label(label: str) -> str:
     if len(label) > LABEL_CHARS_MAX or label.startswith("xn--"):
         return label
     if not _has_valid_joiners(label):
-        label = unicodedata.normalize("NFC", _JOINER.sub("", label))  # as RFC 3491 §3 did with every joiner
+        label = unicodedata.normalize("NFC", re.sub(_JOINER, "", label))  # as RFC 3491 §3 did with every joiner
     return label if label.isascii() else f"xn--{_punycode(label)}"
 
 
@@ -121,7 +123,7 @@ def _has_valid_joiners(label: str) -> bool:
     from idna.core import valid_contextj
 
     try:
-        return all(valid_contextj(label, joiner.start()) for joiner in _JOINER.finditer(label))
+        return all(valid_contextj(label, joiner.start()) for joiner in re.finditer(_JOINER, label))
     except ValueError:  # next to a character that is missing from this Python's Unicode tables
         return False
 

@@ -15,7 +15,7 @@ import contextlib
 import re
 import socket
 from collections.abc import Sequence
-from typing import Final, NamedTuple, Self
+from typing import Any, Final, NamedTuple, Self
 
 from smtpraft.cli.sendmail.message import Mail
 from smtpraft.cli.sendmail.servers import SubmissionServer
@@ -29,7 +29,7 @@ TEXT_S: Final = 180.0  # RFC 5321 §4.5.3.2.5: per block
 DOT_S: Final = 660.0  # RFC 5321 §4.5.3.2.6: ten minutes, plus a margin
 _REPLY_LINE: Final = re.compile(rb"([2-5][0-9][0-9])(?:([ \t-])(.*))?\r?\n", re.DOTALL)
 _REPLY_BYTES_MAX: Final = 64 * 1024
-_NOTIFY: Final = re.compile("never|(?:success|failure|delay)(?:,(?:success|failure|delay))*", re.IGNORECASE)
+_NOTIFY: Final = "(?i)never|(?:success|failure|delay)(?:,(?:success|failure|delay))*"  # compiled only for `-N`
 _RELAYING_DENIED: Final = "Error: relaying denied"  # as in `smtp.policy`, which is too slow to import
 _PIPELINED: Final = 100  # commands sent before their replies are read
 
@@ -86,8 +86,9 @@ class SubmissionConnection:
         Raises:
             NoReply: the connection failed.
         """
+        host: Any = server.host.encode() if server.host.isascii() else server.host  # for text, `socket` imports IDNA
         try:
-            self.socket = socket.create_connection((server.host, server.port), min(CONNECT_S, patience_s))
+            self.socket = socket.create_connection((host, server.port), min(CONNECT_S, patience_s))
         except (OSError, UnicodeError) as error:
             raise NoReply(_reason(error)) from None
         # The final dot is a write of its own. Nagle's algorithm would hold it for the text's delayed ACK, 40 ms.
@@ -281,7 +282,7 @@ def _envelope(
             parameters.append(f"RET={reports.returned.upper()}")
         if reports.envelope_id:
             parameters.append(f"ENVID={_xtext(reports.envelope_id)}")
-        if _NOTIFY.fullmatch(reports.notify):
+        if reports.notify and re.fullmatch(_NOTIFY, reports.notify):
             notify = f" NOTIFY={reports.notify.upper()}"
     commands = [f"MAIL FROM:<{_safe(mail.sender)}> {' '.join(parameters)}".rstrip()]
     commands += [f"RCPT TO:<{_safe(recipient)}>{notify}" for recipient in recipients]
