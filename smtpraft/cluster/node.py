@@ -313,14 +313,16 @@ class Node:
         """The fast path for proposals, through which compiled code proposes without a Python object per command."""
         return self._driver.proposals.lane
 
-    async def read_index(self, *, deadline_s: float = 10.0) -> int:
+    async def read_index(self, *, deadline_s: float = 10.0, only_urgent: bool = False) -> int:
         """Wait until this node has applied every write that finished before this call (a linearizable read).
+
+        With `only_urgent`, writes for which the machine's `is_urgent` is False may still be unapplied.
 
         Raises:
             NotReplicated: no majority responded in time, so the local state may be stale.
         """
         self._check_running()
-        future = self._driver.reads.ask(self._loop)
+        future = self._driver.reads.ask(self._loop, only_urgent and self._driver.applier.knows_urgent)
         self._driver.want_turn()
         try:
             async with asyncio.timeout(deadline_s):

@@ -1,7 +1,7 @@
 """Authenticates the cluster's own users with PLAIN (RFC 4616), LOGIN or SCRAM-SHA-256.
 
 Each login reads the account linearizably, which takes a round trip to a majority but no log entry. A new user or
-password therefore takes effect on all nodes at once.
+password therefore takes effect on all nodes at once. The read does not wait for mail to be applied.
 
 Checking a password takes 25 ms. A correct one is cached until the account changes, as an HMAC under a random key of
 this process. So is a wrong one, because repeating it does not lead to a ban.
@@ -234,7 +234,7 @@ class ClusterLogins:
         return _welcome(name, used)
 
     async def _account(self, name: str) -> tuple[Account | None, int]:
-        await self._records.catch_up()
+        await self._records.catch_up(with_mail=False)
         value = self._records.of(Space.USERS).get(name)
         return (None if value is None else decode_account(value)), self._records.revision(Space.USERS, name)
 

@@ -35,8 +35,8 @@ class KeyReplicator(Protocol):
     async def replicate(self, command: bytes, *, deadline_s: float = 10.0) -> object:
         """Replicate `command` and return its result. Raises NotReplicated, OutcomeUnknown or Stopped."""
 
-    async def read_index(self, *, deadline_s: float = 10.0) -> int:
-        """Return once this node has applied everything that was committed when it was called."""
+    async def read_index(self, *, deadline_s: float = 10.0, only_urgent: bool = False) -> int:
+        """Return once this node has applied everything that was committed when it was called, or all but mail."""
 
 
 class KeyValues:

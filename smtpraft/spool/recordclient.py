@@ -116,8 +116,10 @@ class Records:
                 return False
         return True
 
-    async def catch_up(self, *, deadline_s: float = DEADLINE_S) -> None:
+    async def catch_up(self, *, deadline_s: float = DEADLINE_S, with_mail: bool = True) -> None:
         """Wait until `of` reflects every write that had completed, on any node, before this call.
+
+        So does the queue, unless `with_mail` is False. Mail then stays deferred, and is cheaper to apply.
 
         Raises:
             NotReplicated: no majority confirmed the read in time; the records may be stale.
@@ -125,7 +127,7 @@ class Records:
         """
         loop = asyncio.get_running_loop()
         until = loop.time() + deadline_s
-        await self._node.read_index(deadline_s=deadline_s)
+        await self._node.read_index(deadline_s=deadline_s, only_urgent=not with_mail)
         if not await self.wait_read(until - loop.time()):
             raise NotReplicated("the records were not read in time")
         if self._machine.reader.closed:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path
+from threading import Event
 from unittest.mock import ANY
 
 import pytest
@@ -16,12 +17,14 @@ from smtpraft.logins.failed_logins import A_MINUTE
 from smtpraft.logins.node import NodeLogins
 from smtpraft.logins.users import UserError
 from smtpraft.spool.client import SpoolClient
-from smtpraft.spool.machine import SpoolMachine
+from smtpraft.spool.machine import COMPILED, SpoolMachine
 from smtpraft.spool.recordclient import Records
+from smtpraft.spool.types import Envelope
 from smtpraft.types import NodeId
+from tests.rig.clock import HOUR_S
 from tests.rig.ports import PortBlock
 from tests.rig.sasl_client import login, plain, scram
-from tests.rig.waiting import until
+from tests.rig.waiting import LIMIT_S, until
 
 pytestmark = pytest.mark.nodes
 
@@ -93,6 +96,42 @@ async def test_a_change_at_one_node_applies_on_all_at_once(members: list[Member]
     with pytest.raises(UserError, match="exists"):
         await third.people.users.add(ANNA, "first password")
     assert await scram(first.logins, ANNA, "first password") == WELCOME
+
+
+async def test_a_login_applies_no_mail_where_the_machine_can_tell_it_from_accounts(
+    members: list[Member], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("smtpraft.cluster.state.applier.LAZY_S", HOUR_S)
+    await members[0].people.users.add(ANNA, "first password")
+    untouched: set[bool] = set()
+    for _ in range(10):  # an election, a new session or a periodic read may apply the mail of one round
+        await members[0].client.accept(Envelope(ANNA, (ANNA,)), [b"Subject: s\r\n\r\n"], deadline_s=LIMIT_S)
+        index = members[0].node.status().commit_index
+        for member in members:
+            assert await plain(member.logins, ANNA, "first password") == WELCOME
+            if member.node.applied_index < index:
+                untouched.add(member.node.is_leader)
+        await asyncio.gather(*(member.records.catch_up() for member in members))
+        assert all(member.node.applied_index >= index for member in members), "other reads wait for mail"
+    assert untouched == ({False, True} if COMPILED else set()), "on the leader and on a follower"
+
+
+async def test_a_login_waits_for_a_changed_password_between_deferred_mail(members: list[Member]) -> None:
+    await members[0].people.users.add(ANNA, "first password")
+    slow, other, _ = sorted(members, key=lambda member: member.node.is_leader)
+    assert await plain(slow.logins, ANNA, "first password") == WELCOME
+    mail, driver, go_on = (Envelope(ANNA, (ANNA,)), [b"Subject: s\r\n\r\n"]), slow.node._driver, Event()
+    driver.applier.run(go_on.wait)
+    try:
+        await other.client.accept(*mail, deadline_s=LIMIT_S)
+        await other.people.users.change_password(ANNA, "other password")
+        await other.client.accept(*mail, deadline_s=LIMIT_S)
+        attempt = asyncio.create_task(plain(slow.logins, ANNA, "first password"))
+        index = other.node.status().commit_index
+        await until(lambda: attempt.done() or (driver.reads.waiting and driver.applier._submitted_index >= index))
+    finally:
+        go_on.set()
+    assert await attempt == WRONG
 
 
 async def test_a_ban_holds_everywhere_and_outlives_its_node(members: list[Member]) -> None:

@@ -550,10 +550,12 @@ class Driver:
                 self._proposing.turn(self.leadership.since)
             for state in output.read_states:
                 self.reads.confirmed(state, self.applier.applied_index)
+                self.reads.settled(self.applier.settled_index())
             if self.reads.waiting:
                 self.writer.be_quiet(False)
                 self.writer.catch_up()
-                self.applier.hurry()
+                if self.reads.waiting_for_all:
+                    self.applier.hurry()
             for message in output.messages:  # start the disk write first
                 if message.to == APPEND_THREAD:
                     self.store(message, output.must_sync)
@@ -618,8 +620,12 @@ class Driver:
         except fastlog.NotCached:
             spans = None
         self._applying.append(message)
-        urgent = spans is None or self._commit_replies.urgent(first) or self.reads.waiting or self.proposals.waiting
+        has_readers = self.reads.waiting
+        is_awaited = self.proposals.waiting or (has_readers and self.reads.waiting_for_all)
+        urgent = spans is None or self._commit_replies.urgent(first) or is_awaited
         self.applier.submit(Batch(first, last, self.entries.size_bytes(first, last), spans), urgent)
+        if has_readers:
+            self.reads.settled(self.applier.settled_index())
 
     def _applied(self, result: ApplyResult) -> None:
         """Handle a result from the apply thread, and wake the callers that wait for it."""
@@ -648,6 +654,7 @@ class Driver:
             self.membership.change(changed)
         self._commit_replies.applied(result.last)
         self.reads.applied(result.last)
+        self.reads.settled(self.applier.settled_index())
         for _ in range(result.batches):
             for response in self._applying.popleft().responses:
                 self.core.step(response)

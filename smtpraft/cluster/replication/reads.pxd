@@ -7,6 +7,7 @@ cdef class Reads:
     cdef public list _new
     cdef public dict _rounds
     cdef public list _confirmed
+    cdef public list _confirmed_urgent
 
     cpdef applied(self, unsigned long long applied_index)
     cpdef bint has_work(self, double now) except -1

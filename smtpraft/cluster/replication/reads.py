@@ -2,6 +2,9 @@
 
 Reads that arrive together form a round, identified by a context. When the core returns the round's read index, its
 readers wait until this node has applied that index. A lost round is retried. Event loop thread only.
+
+A read of state that only urgent entries change is confirmed in the same way. It then waits only for those entries, so
+the others stay deferred (`Applier.settled_index`).
 """
 
 from __future__ import annotations
@@ -25,6 +28,10 @@ class _Round:
     waiters: list[asyncio.Future[int]] = field(default_factory=list)
 
 
+class _UrgentRead(asyncio.Future[int]):
+    """The future of a read that waits only for urgent entries."""
+
+
 class Reads:
     """The pending linearizable reads of one node."""
 
@@ -36,10 +43,11 @@ class Reads:
         self._new: list[asyncio.Future[int]] = []
         self._rounds: dict[bytes, _Round] = {}
         self._confirmed: list[tuple[int, asyncio.Future[int]]] = []
+        self._confirmed_urgent: list[tuple[int, asyncio.Future[int]]] = []
 
-    def ask(self, loop: asyncio.AbstractEventLoop) -> asyncio.Future[int]:
-        """Start a read. The future returns the read index once this node has applied it."""
-        future: asyncio.Future[int] = loop.create_future()
+    def ask(self, loop: asyncio.AbstractEventLoop, only_urgent: bool = False) -> asyncio.Future[int]:
+        """Start a read. The future returns the read index once that is `applied`, or with `only_urgent`, `settled`."""
+        future: asyncio.Future[int] = _UrgentRead(loop=loop) if only_urgent else loop.create_future()
         self._new.append(future)
         return future
 
@@ -77,24 +85,29 @@ class Reads:
         """Record the read index that the core has confirmed for the round `state.context`."""
         read = self._rounds.pop(state.context, None)
         if read is not None:
-            self._confirmed.extend((state.index, waiter) for waiter in read.waiters)
+            for waiter in read.waiters:
+                readers = self._confirmed_urgent if isinstance(waiter, _UrgentRead) else self._confirmed
+                readers.append((state.index, waiter))
             self.applied(applied_index)
 
     def applied(self, applied_index: int) -> None:
         """Wake the readers whose read index is at or below `applied_index`."""
-        if not self._confirmed:
-            return
-        still = []
-        for index, waiter in self._confirmed:
-            if index > applied_index:
-                still.append((index, waiter))
-            elif not waiter.done():
-                waiter.set_result(index)
-        self._confirmed = still
+        if self._confirmed:
+            self._confirmed = _wake(self._confirmed, applied_index)
+
+    def settled(self, settled_index: int) -> None:
+        """Wake the readers of urgent entries whose read index is at or below `settled_index`."""
+        if self._confirmed_urgent:
+            self._confirmed_urgent = _wake(self._confirmed_urgent, settled_index)
 
     @property
     def waiting(self) -> bool:
-        """True if a reader waits for this node to apply committed entries."""
+        """True if a reader waits for committed entries to reach the applier, or to be applied."""
+        return bool(self._confirmed or self._confirmed_urgent)
+
+    @property
+    def waiting_for_all(self) -> bool:
+        """True if a reader waits for this node to apply committed entries, urgent or not."""
         return bool(self._confirmed)
 
     @property
@@ -110,10 +123,21 @@ class Reads:
 
     def close(self, error: Exception) -> None:
         """Fail all pending reads with `error`."""
-        waiters = [*self._new, *(waiter for _, waiter in self._confirmed)]
+        waiters = [*self._new, *(waiter for _, waiter in self._confirmed + self._confirmed_urgent)]
         for read in self._rounds.values():
             waiters.extend(read.waiters)
         for waiter in waiters:
             if not waiter.done():
                 waiter.set_exception(error)
                 waiter.exception()
+
+
+def _wake(readers: list[tuple[int, asyncio.Future[int]]], reached_index: int) -> list[tuple[int, asyncio.Future[int]]]:
+    """Wake the readers whose read index is at or below `reached_index`, and return the others."""
+    still = []
+    for index, waiter in readers:
+        if index > reached_index:
+            still.append((index, waiter))
+        elif not waiter.done():
+            waiter.set_result(index)
+    return still

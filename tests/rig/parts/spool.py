@@ -227,7 +227,7 @@ class Single:
             assert foreseen(len(self.bench.journal.items)) == answer
         done(answer, None)
 
-    async def read_index(self, *, deadline_s: float | None = None) -> int:
+    async def read_index(self, *, deadline_s: float | None = None, only_urgent: bool = False) -> int:
         return len(self.bench.journal.items)
 
     async def wait_applied(self, timeout_s: float) -> bool:

@@ -289,8 +289,8 @@ BANK: Final = (
     Bug(
         "read answered before it is applied here",
         "cluster/replication/reads.py",
-        "            if index > applied_index:",
-        "            if False:",
+        "        if index > reached_index:",
+        "        if False:",
     ),
     # Node leases.
     Bug(

@@ -150,7 +150,7 @@ async def test_an_uncertain_login_fails_temporarily(site: Site, logins: ClusterL
     """Without a majority a password may be an old one."""
     await site.users.add(ANNA, PASSWORD)
 
-    async def read_index(*, deadline_s: float) -> int:
+    async def read_index(*, deadline_s: float, only_urgent: bool) -> int:
         raise NotReplicated
 
     with patch.object(logins._records._node, "read_index", read_index):

@@ -39,7 +39,7 @@ class Late(Node):
         self.is_cut_off = False
         self.rounds = 0
 
-    async def read_index(self, *, deadline_s: float | None = None) -> int:
+    async def read_index(self, *, deadline_s: float | None = None, only_urgent: bool = False) -> int:
         self.rounds += 1
         if self.is_cut_off:
             raise NotReplicated
