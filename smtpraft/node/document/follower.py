@@ -262,7 +262,7 @@ class DocumentFollower:
             return await self._preparation.from_files()
         if revision == self._applied.revision:
             return await self._preparation.with_new_secrets()
-        return await self._preparation.from_draft(revision.draft)
+        return await self._preparation.from_draft(revision.draft, may_keep_filters=self._applied.revision is not None)
 
     def _fail(self, revision: Revision | None, error: Exception) -> None:
         source = "its own file" if revision is None else f"revision {revision.number}"

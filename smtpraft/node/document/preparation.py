@@ -70,15 +70,21 @@ class Preparation:
         self._routes, self._passwords = prepared.routes, prepared.passwords
         self._ready = {}
 
-    async def from_draft(self, draft: int) -> Prepared:
-        """Prepare a draft, or the revision that it has become, with the stored keys and passwords."""
+    async def from_draft(self, draft: int, *, may_keep_filters: bool = False) -> Prepared:
+        """Prepare a draft, or the revision that it has become, with the stored keys and passwords.
+
+        With `may_keep_filters`, the filters are tried only if `smtp` changes, and so restarts them. Mail waits while
+        a node prepares a revision whose draft it has missed, and a trial can take seconds on a busy machine.
+        """
         # If other settings are applied meanwhile, the result is dropped with these.
         ready, warnings = self._ready, self._filter_warnings
         keys, passwords = await self._stored()
         prepared = ready.get(draft)
         if prepared is None or (prepared.keys, prepared.passwords) != (keys, passwords):
             config = await asyncio.to_thread(with_document, self.config, await self._revisions.text(draft))
-            prepared = await self._try_parts(await self._prepare(config, keys, passwords), warnings.get(draft))
+            prepared = await self._prepare(config, keys, passwords)
+            keeps_filters = may_keep_filters and prepared.change.merged.smtp == self.config.smtp
+            prepared = await self._try_parts(prepared, warnings.get(draft, [] if keeps_filters else None))
             ready[draft], warnings[draft] = prepared, list(prepared.warnings)
             for kept in (ready, warnings):
                 if len(kept) > READY_MAX:

@@ -24,7 +24,7 @@ class Parts:
         pass
 
     async def text(self, draft: int) -> str:
-        return f"[smtp]\ngreylist_s = {draft}\n"
+        return f"[smtp]\ngreylist_s = {draft % 10}\n[delivery]\nidle_timeout_s = {draft}\n"
 
     async def load(self) -> dict[str, bytes]:
         return {"relay": self.password}
@@ -50,3 +50,14 @@ async def test_a_new_password_between_trial_and_activation_does_not_try_the_filt
     preparation.note_applied(activated)
     await preparation.from_draft(2)
     assert parts.trial_count == 2
+
+
+async def test_a_revision_whose_draft_was_missed_tries_the_filters_only_if_it_restarts_them(tmp_path: Path) -> None:
+    parts: Any = Parts()
+    config, host = Config(smtp=SmtpSettings(hostname="mx.example")), DocumentHost(try_filters=parts.try_filters)
+    preparation = Preparation(config, parts, parts, parts, parts, host, tmp_path)
+    counts = []
+    for draft in (1, 11, 12):
+        preparation.note_applied(await preparation.from_draft(draft, may_keep_filters=True))
+        counts.append(parts.trial_count)
+    assert counts == [1, 1, 2]
