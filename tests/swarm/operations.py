@@ -111,7 +111,8 @@ class Operator:
                 node.end(signal.SIGKILL)
                 shutil.rmtree(node.data)
                 node.start()
-                self._type("member", "replace", node.name)
+                if self._type("member", "replace", node.name, is_done=_is_replaced_or_missing).returncode:
+                    self._type("member", "add", f"{node.name}={node.machine.private}:5001", is_done=_is_added)
                 self._wait_voter(node)
             # At once: the next restart would repair a node that takes no mail.
             self._mail.wait_taken(node.machine, f"the replaced {node.name}", LIMIT_S)
@@ -161,3 +162,12 @@ class Operator:
     def _add_alias(self, name: str, targets: Sequence[str]) -> None:
         self._type("alias", "add", name, *targets)
         self._mail.aliases[name] = tuple(targets)
+
+
+def _is_replaced_or_missing(status: int, output: str) -> bool:
+    """A fault between the two steps of an earlier try leaves the node removed. The runbook then says to add it."""
+    return status == 0 or "is not a member" in output
+
+
+def _is_added(status: int, output: str) -> bool:
+    return status == 0 or "is a member already" in output
