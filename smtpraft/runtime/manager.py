@@ -38,7 +38,7 @@ class Manager(NamedTuple):
 
 SYSTEMD: Final = Manager(
     start="`systemctl start smtpraft@{node}`",
-    stop="`systemctl disable --now smtpraft@{node}`",
+    stop="`systemctl disable --now smtpraft@{node} smtpraft@{node}.socket`",
     log="`journalctl -u smtpraft@{node}`",
     nightly_backup="`systemctl enable --now smtpraft-backup.timer` makes one every night",
     backup_log="`journalctl -u smtpraft-backup`",

@@ -60,7 +60,7 @@ class Rack:
 
     def type_block(self, block: str, default: int = 1) -> None:
         """Type a block of a runbook on the machines that its first line names, or else on `default`."""
-        named = re.match(r"# on (?:(each machine)|node-(\d)'s machine)\n", block)
+        named = re.match(r"# on (?:(each machine)(?:, in its turn)?|node-(\d)'s machine)\n", block)
         for number in (default,) if named is None else (1, 2, 3) if named[1] else (int(named[2]),):
             self.type(number, block.replace("-TIME.", "-*."))
 
