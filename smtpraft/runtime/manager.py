@@ -25,6 +25,7 @@ class Manager(NamedTuple):
     """Runs a command that may write the node's files."""
     nightly_backup: str = "Let cron do that every night"
     backup_log: str = "its output"
+    backup_again: str = "A nightly backup also tries again by itself"
     edit: str = "edit the file of each node, and run `smtpraft reload` there"
     """Changes a shared setting in a cluster that runs from files."""
     may_adopt: bool = True
@@ -42,6 +43,7 @@ SYSTEMD: Final = Manager(
     log="`journalctl -u smtpraft@{node}`",
     nightly_backup="`systemctl enable --now smtpraft-backup.timer` makes one every night",
     backup_log="`journalctl -u smtpraft-backup`",
+    backup_again="For the timer's backup, run `systemctl restart smtpraft-backup`",  # `start` waits for the retry
 )
 BY_HAND: Final = Manager(start="`smtpraft serve FILE`", stop="send them SIGTERM", log="The log of {node}")
 _NAMED: Final = {

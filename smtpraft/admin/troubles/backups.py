@@ -58,7 +58,7 @@ def backup_troubles(facts: BackupFacts, now: float) -> Iterator[BackupTrouble]:
     failures = facts.failures(now)
     back_up = f"Run `smtpraft backup FILE`. {manager().nightly_backup}"
     for run in failures:
-        remedy = f"Correct that, and back up on {run.node} again. A nightly backup also tries again by itself."
+        remedy = f"Correct that, and back up on {run.node} again. {manager().backup_again}."
         yield BackupTrouble("warning", f"The last backup on {run.node} has failed", [run.problem], remedy)
     if facts.last is not None and facts.is_stale(now):
         hours = int(now - facts.last) // 3600
