@@ -23,6 +23,8 @@ class Manager(NamedTuple):
     """True if the node runs in the image, which has no systemd and keeps the data of one node."""
     program: str = "smtpraft"
     """Runs a command that may write the node's files."""
+    backup: str = "`smtpraft backup FILE`"
+    """A file that a command writes inside a container would be lost with it."""
     nightly_backup: str = "Let cron do that every night"
     backup_log: str = "its output"
     backup_again: str = "A nightly backup also tries again by itself"
@@ -53,6 +55,7 @@ _NAMED: Final = {
         stop="`docker stop CONTAINER`",
         log="`docker logs CONTAINER`",
         is_container=True,
+        backup="`docker exec CONTAINER smtpraft backup - > FILE`",
         edit="change the variables or the file of each node, and start its container anew",
     ),
     "compose": Manager(
@@ -61,13 +64,14 @@ _NAMED: Final = {
         log="`docker compose logs node`",
         is_container=True,
         program="docker compose run --rm smtpraft",
+        backup="`docker compose run --rm -T smtpraft backup - > FILE`",
     ),
     "kubernetes": Manager(
         start="`kubectl describe pod POD` says why a pod does not run",
         stop="`kubectl delete -f MANIFEST`",
         log="`kubectl logs POD`",
         is_container=True,
-        nightly_backup="Let a CronJob do that every night",
+        backup="`kubectl exec POD -- smtpraft backup - > FILE`",
         edit="edit the ConfigMap, and restart the pods with `kubectl rollout restart`",
         may_adopt=False,
     ),

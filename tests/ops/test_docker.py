@@ -165,6 +165,8 @@ def test_the_pods_relay_and_a_lost_one_is_replaced(net: Internet, host: Machine)
         send(net, f"10.244.0.{number + 2}:2525", f"By way of pod {number}")
     wait_relayed(net, *(f"By way of pod {number}" for number in range(3)))
 
+    host.type(f"docker exec {first.name} smtpraft backup - > /mnt/backup; test -s /mnt/backup")
+
     host.type(f"docker rm --force {first.name}; rm -r /mnt/volumes/data-smtpraft-0")
     first = start(0)
     net.until(lambda: "smtpraft-0" in first.log())

@@ -56,7 +56,7 @@ class BackupFacts:
 def backup_troubles(facts: BackupFacts, now: float) -> Iterator[BackupTrouble]:
     """Yield the warnings and the notices."""
     failures = facts.failures(now)
-    back_up = f"Run `smtpraft backup FILE`. {manager().nightly_backup}"
+    back_up = f"Run {manager().backup}. {manager().nightly_backup}"
     for run in failures:
         remedy = f"Correct that, and back up on {run.node} again. {manager().backup_again}."
         yield BackupTrouble("warning", f"The last backup on {run.node} has failed", [run.problem], remedy)

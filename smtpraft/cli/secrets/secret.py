@@ -11,6 +11,7 @@ from smtpraft.cli.secrets.requests import on_socket, result_of, say
 from smtpraft.client.api import ApiClient, Json
 from smtpraft.client.exits import CommandError, Exit
 from smtpraft.client.output import print_json, print_rows, printable
+from smtpraft.runtime.manager import manager
 
 
 def set_secret(client: ApiClient, arguments: Namespace) -> int:
@@ -56,7 +57,7 @@ def rekey(client: ApiClient, arguments: Namespace) -> int:
     if arguments.finish:
         result = result_of(client.request("POST", "/v1/secrets/rekey/finish", {}))
         text = (
-            "Only the new secret opens the keys and passwords now. Make a new backup: `smtpraft backup FILE`.\n"
+            f"Only the new secret opens the keys and passwords now. Make a new backup: {manager().backup}.\n"
             "If the old secret has leaked, also rotate the DKIM keys and change the relays' passwords."
         )
         return say(arguments, result, text if result["changed"] else "No change of the secret is under way.")

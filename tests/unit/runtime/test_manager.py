@@ -29,6 +29,7 @@ def test_advice_names_the_tools_of_this_node(name: str, start: str, monkeypatch:
     (stale,) = backup_troubles(BackupFacts(last=0, stale_s=1), 7200)
     assert start in missing.remedy
     assert ("systemctl" in missing.remedy + stale.remedy) == (name == "systemd")
+    assert ("backup - > FILE" in stale.remedy) == (name != "systemd")
     assert ("config adopt" in str(not_adopted())) == (name != "kubernetes")
 
 
