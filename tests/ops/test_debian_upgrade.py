@@ -5,6 +5,7 @@ The previous package and the one for Debian 13 have no compiled modules, which w
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
 import subprocess
@@ -20,6 +21,7 @@ from tests.manual import ROOT, to_type
 from tests.rig.cluster.previous import unpack
 from tests.rig.debian_releases import root_of, upgradable_root
 from tests.rig.programs import fetching
+from tests.rig.waiting import until_blocking
 
 from .machine import Machine, machine
 from .rack import DOMAIN, Rack, rack, set_options
@@ -74,6 +76,12 @@ def installed(directory: Path, root: Path, package: Path) -> Iterator[Machine]:
 def reboot(made: Machine) -> None:
     made.switch_off()
     made.switch_on()
+
+
+def is_missed(made: Rack, node: str) -> bool:
+    """True if all machines have noticed that `node` is gone. Until then they refuse to replace it."""
+    views = (json.loads(each.type("smtpraft status -w json"))[0]["status"] for each in made.machines.values())
+    return not any(view["peers"][node]["reachable"] for view in views)
 
 
 def upgrade_smtpraft(made: Rack, mail: SteadyMail, package: Path) -> None:
@@ -133,6 +141,7 @@ def test_a_cluster_moves_to_this_release_and_debian_13_under_load(
         assert (made[3].share / "disk/smtpraft/node-3/identity.json").exists()
 
         made.machines.pop(2).switch_off()
+        until_blocking(lambda: is_missed(made, "node-2"), "the others notice the power cut")
         (tmp_path / "lost").mkdir()
         made.image, made.directory = new, tmp_path / "lost"
         for block in to_type(OPERATIONS, "Replace a node"):
