@@ -69,6 +69,9 @@ async def test_one_node_and_then_all_move_with_mail_waiting(machines: Machines) 
     for number in (1, 2, 3):
         await machines.wait_takes_mail(number)
 
+    slip = await machines.at(1, f"member move mx2=127.0.0.22 {OFF}", Exit.FAILED)
+    assert "this is mx1, which has not moved: run this command on the machine of mx2" in slip
+
     machines.kill(2)
     old = machines.host(2)
     machines.subnets[2] = 50

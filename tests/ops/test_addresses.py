@@ -58,6 +58,9 @@ def test_a_clone_is_refused_and_one_node_and_then_all_move(tmp_path: Path, image
             made[number].renumber(f"10.0.{1 if number == 2 else 0}.{number}/24")
         assert "It is connected to node-1, node-3." in made.type(2, one)
         made.type(2, check)
+        process = made[2].shown("smtpraft@node-2", "MainPID")
+        assert "It is connected to node-1, node-3." in made.type(2, one)
+        assert made[2].shown("smtpraft@node-2", "MainPID") == process, "a second run restarts nothing"
         send("10.0.1.2")
 
         for number in (1, 2, 3):

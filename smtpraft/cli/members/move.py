@@ -2,8 +2,9 @@
 
     check  →  rewrite the node's file  →  restart the node  →  the node moves  →  say what is left
 
-Each step can be repeated. The same command line serves all machines of a cluster that moves: each takes its own
-addresses from it, and looks for the other members at theirs. `cluster/operations/moves.py` says why a move is safe.
+Each step can be repeated, and a node that has read its file is not restarted. The same command line serves all machines
+of a cluster that moves: each takes its own addresses from it, and looks for the other members at theirs.
+`cluster/operations/moves.py` says why a move is safe.
 """
 
 from __future__ import annotations
@@ -66,14 +67,19 @@ def move(client: ApiClient, arguments: Namespace) -> int:
         if file and before and isinstance(own, PlannedNode):
             machine = _machine_of(file)
             folder = _rewritten(file, before, own)
-            client = stack.enter_context(machine.running(folder))
+            client = stack.enter_context(machine.running(folder, restarts=not _was_read(folder)))
             peers = [f"{own.id}={folder.config.cluster.advertise or folder.config.cluster.listen}"]
         client = on_socket(client)
-        old = {row["id"]: row["address"] for row in answer(client, "/v1/members?linearizable=0")["members"]}
+        old = _addresses(client)
         peers += [_as_peer(entry, old) for entry in entries.values()]
         progress("Making sure that the old address does not answer, and telling the members")
         body: Json = {"old_machine_is_off": True, "peers": list(peers)}
         result = result_of(client.request_once("POST", "/v1/members/move", body))
+        now, node = _addresses(client), result["node"]
+        elsewhere = [name for name, _, address in (peer.partition("=") for peer in peers) if now.get(name) != address]
+        if elsewhere and own is None and node not in entries and old.get(node) == result["address"]:
+            advice = f"run this command on the machine of {', '.join(elsewhere)}"
+            raise CommandError(Exit.FAILED, f"this is {node}, which has not moved: {advice}")
         if arguments.write_out == "json":
             print_json(result)
             return Exit.OK
@@ -82,7 +88,8 @@ def move(client: ApiClient, arguments: Namespace) -> int:
             document = read(client, warns=False)["text"] or ""
     print(escape_lines(_summary(result, old, entries)), end="\n\n")
     new = {result["address"], *(peer.partition("=")[2] for peer in peers)}
-    gone = {host_of(old[node]) for node in (result["node"], *entries) if node in old}
+    staying = set(elsewhere).intersection(result["accepted"])  # named, but connected at their old addresses
+    gone = {host_of(old[name]) for name in {node, *entries} - staying if name in old}
     kept = set(map(host_of, new))
     if folder and before:
         machine.print_result(folder)
@@ -144,6 +151,19 @@ def _rewritten(file: Path, before: Config, node: PlannedNode) -> NodeFolder:
         if copy := rewrite(file, text):
             progress(f"Wrote the new addresses into {file}; the old file is {copy}")
     return NodeFolder(node, file, text, load_or_fail(str(file), as_unit=True).config, {}, is_kept=True)
+
+
+def _was_read(folder: NodeFolder) -> bool:
+    """True if the node has started since its file was written. A needless restart could cost the majority."""
+    try:
+        return folder.socket.stat().st_mtime > folder.file.stat().st_mtime
+    except OSError:
+        return False
+
+
+def _addresses(client: ApiClient) -> dict[str, str]:
+    """Return the address of each member, as this node knows it."""
+    return {row["id"]: row["address"] for row in answer(client, "/v1/members?linearizable=0")["members"]}
 
 
 def _as_peer(entry: PlannedNode | Peer, addresses: dict[str, str]) -> str:

@@ -278,18 +278,19 @@ class NewMachine:
             raise CommandError(Exit.FAILED, text) from None
 
     @contextlib.contextmanager
-    def running(self, folder: NodeFolder) -> Iterator[ApiClient]:
+    def running(self, folder: NodeFolder, *, restarts: bool = True) -> Iterator[ApiClient]:
         """Start or restart the node, and yield a client of its socket once that answers.
 
-        With `--no-install` the node is stopped afterwards; one that was running already is used as it is.
+        With `--no-install` the node is stopped afterwards; one that was running already is used as it is, as it also
+        is without `restarts`.
         """
         client = _client(folder)
         with contextlib.ExitStack() as stack:
-            if self.installs:
+            if self.installs and (restarts or not _answers(client)):
                 progress(f"Starting {folder.unit}")
                 install.stop(folder.unit)
                 install.enable(folder.unit, folder.file, {})
-            elif not _answers(client):
+            elif not self.installs and not _answers(client):
                 progress(f"Starting {folder.node.id} until this command ends")
                 self._check_child = stack.enter_context(_child(folder.file))
             self.wait("the node to start", lambda: _answers(client))
