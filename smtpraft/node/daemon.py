@@ -554,20 +554,23 @@ class Daemon:
     async def _reload(self) -> ReloadView | Exception:
         """Read and check everything first, then reconfigure all parts within one pass of the event loop."""
         try:
+            trial = await self.mail.preparation.try_reload()
             async with self.mail.follower.reloading():
                 shown = self._certificates.current
-                prepared = await self.mail.preparation.for_reload()
+                prepared = await self.mail.preparation.for_reload(trial)
                 await self._certificates.reread(prepared.change.merged)  # last, because it installs them
                 await self.mail.announce(prepared)
                 self._apply_reload(prepared, has_new_certificates=shown != self._certificates.current)
         except ConfigError as error:
             for problem in error.problems:
                 log.error("not reloaded: %s", problem)
+            self.mail.follower.try_again()
             self._reloaded()
             self._manager.status("the settings cannot be used and were not reloaded; see the log")
             return error
         except Exception as error:  # all nodes are often reloaded together: an unexpected error must not stop them all
             log.exception("reload failed")
+            self.mail.follower.try_again()
             self._reloaded()
             return error
         warnings = [*prepared.warnings, *self.mail.follower.warnings()]

@@ -155,13 +155,13 @@ class DocumentFollower:
     async def reloading(self) -> AsyncIterator[None]:
         """Keep revisions back during a reload of the node's file. Afterwards, try again what the node could not use."""
         async with self._changing:
-            try:
-                yield
-            except Exception:
-                self._has_work.set()
-                raise
+            yield
             await self._try()
             await self._find_ignored()
+
+    def try_again(self) -> None:
+        """Try again soon what the node could not use. Call this after a reload that has failed."""
+        self._has_work.set()
 
     def warnings(self) -> list[str]:
         """Return what the operator must know after a reload."""

@@ -10,7 +10,7 @@ import logging
 from collections.abc import Mapping
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from smtpraft.config import Config, ConfigError
 from smtpraft.delivery.delivery import Delivery
@@ -32,6 +32,14 @@ log = logging.getLogger(__name__)
 READY_MAX: Final = 2  # of two changes at once, either may win
 REASONS_MAX: Final = 20
 REASON_CHARS_MAX: Final = 1000
+
+
+class ReloadTrial(NamedTuple):
+    """The node's file, prepared on top of the settings that `applied_count` identifies."""
+
+    prepared: Prepared
+    filter_warnings: list[str]
+    applied_count: int
 
 
 class Preparation:
@@ -59,6 +67,7 @@ class Preparation:
         self._ready: dict[int, Prepared] = {}  # by draft, so that mail hardly pauses when one is activated
         # By draft. These outlast a change of keys: a second trial would start a process while all nodes' mail waits.
         self._filter_warnings: dict[int, list[str]] = {}
+        self._applied_count = 0
         self.config = config
         self.keys: list[DkimKey] = []
 
@@ -69,6 +78,7 @@ class Preparation:
         self.config, self.keys = prepared.change.merged, prepared.keys
         self._routes, self._passwords = prepared.routes, prepared.passwords
         self._ready = {}
+        self._applied_count += 1
 
     async def from_draft(self, draft: int, *, may_keep_filters: bool = False) -> Prepared:
         """Prepare a draft, or the revision that it has become, with the stored keys and passwords.
@@ -104,11 +114,17 @@ class Preparation:
             raise ConfigError(*conflicts, "the file also has other settings than the node runs: restart the node")
         return await self._try_parts(prepared)
 
-    async def for_reload(self) -> Prepared:
+    async def try_reload(self) -> ReloadTrial:
+        """Do the slow part of a reload. Revisions may be applied meanwhile, because mail waits for them."""
+        await self._read_file()
+        count, prepared = self._applied_count, await self._prepare_file()
+        return ReloadTrial(prepared, await self._host.try_filters(prepared.change.merged), count)
+
+    async def for_reload(self, trial: ReloadTrial) -> Prepared:
         """Prepare the node's file. Under a document, the service's settings stay as they are."""
-        wanted = await self._read_file()
-        work = partial(prepare, keys=self.keys, routes=self._routes, data_dir=self._data_dir, passwords=self._passwords)
-        return await self._try_parts(await asyncio.to_thread(work, self.config, wanted))
+        prepared = trial.prepared if trial.applied_count == self._applied_count else await self._prepare_file()
+        is_tried = prepared.change.merged.smtp == trial.prepared.change.merged.smtp
+        return await self._try_parts(prepared, trial.filter_warnings if is_tried else None)
 
     async def ignored(self) -> list[str]:
         """Return the service settings that the node's file, as it was last read, has in vain."""
@@ -155,6 +171,10 @@ class Preparation:
         if self._host.read_file is not None:
             self._file = await asyncio.to_thread(self._host.read_file)
         return self._file.config
+
+    async def _prepare_file(self) -> Prepared:
+        work = partial(prepare, keys=self.keys, routes=self._routes, data_dir=self._data_dir, passwords=self._passwords)
+        return await asyncio.to_thread(work, self.config, self._file.config)
 
     async def _refuse_defaults(self) -> None:
         """Defaults never stand in for the document: they would refuse its domains, and deliver into Maildirs."""

@@ -61,3 +61,17 @@ async def test_a_revision_whose_draft_was_missed_tries_the_filters_only_if_it_re
         preparation.note_applied(await preparation.from_draft(draft, may_keep_filters=True))
         counts.append(parts.trial_count)
     assert counts == [1, 1, 2]
+
+
+async def test_a_reload_keeps_what_was_applied_during_its_trial_without_a_second_trial(tmp_path: Path) -> None:
+    parts: Any = Parts()
+    config, host = Config(smtp=SmtpSettings(hostname="mx.example")), DocumentHost(try_filters=parts.try_filters)
+    preparation = Preparation(config, parts, parts, parts, parts, host, tmp_path)
+    preparation.note_applied(await preparation.from_draft(1))
+    trial = await preparation.try_reload()
+    parts.password = b"new"
+    preparation.note_applied(await preparation.from_draft(11, may_keep_filters=True))
+
+    reloaded = await preparation.for_reload(trial)
+    assert (reloaded.change.merged.delivery.idle_timeout_s, reloaded.passwords) == (11, {"relay": b"new"})
+    assert (reloaded.warnings, parts.trial_count) == (["a warning"], 2)
