@@ -34,6 +34,7 @@ RUN: Final = "docker compose run --rm smtpraft"
 SURROUNDINGS: Final = ("/etc/ssl/certs/ca-certificates.crt", "/etc/rspamd/override.d")
 """What `Internet.boot` writes on a machine, and its containers need too."""
 _ENGINE: Final = ("docker.io", "docker-cli", "docker-compose", "docker-buildx", "iproute2", "nftables", "openssl")
+_HOST: Final = (*_ENGINE, "containernetworking-plugins")
 _BASE: Final = (
     *("python3-venv", "python-is-python3", "python3-dev", "gcc", "libc6-dev", "ca-certificates", "libcap2-bin"),
     *("dovecot-imapd", "dovecot-lmtpd", "openssl", "rspamd", "nano"),
@@ -105,7 +106,7 @@ class Container:
 
 def docker_host(net: Internet, number: int, images: Path) -> Machine:
     """Boot a machine whose engine has the images that `build_images` has left in `images`."""
-    made = net.boot(number, root_with(13, "docker-host", _ENGINE))
+    made = net.boot(number, root_with(13, "docker-host", _HOST))
     (made.share / "docker").mkdir()
     for part in (images / "docker").iterdir():  # no engine changes the files of a layer
         subprocess.run(["cp", "-al" if part.name == "overlay2" else "-a", part, made.share / "docker"], check=True)
@@ -119,7 +120,7 @@ def build_images(directory: Path) -> Path:
     if os.geteuid() != 0 or sys.version_info[:2] != (3, 11):
         pytest.skip("it takes root, and modules that are compiled for Debian 12's Python")
     base = root_with(12, "docker-base", _BASE)
-    with machine(directory, root_with(13, "docker-host", _ENGINE)) as made:
+    with machine(directory, root_with(13, "docker-host", _HOST)) as made:
         left_out = [f"--exclude=./{pattern}" for pattern in _NOT_IN_THE_BASE]
         subprocess.run(["tar", "-cf", made.share / "base.tar", "-C", base, *left_out, "."], check=True)
         source = made.share / "source"

@@ -1,7 +1,7 @@
-"""A real API server and its controllers make the pods of the manifests. Docker then runs them, as no kubelet does here.
+"""A real API server and its controllers make the pods of the manifests. Docker then runs them, or kubelet.py.
 
-A container gets its pod's command, environment, user, capabilities, mounts and name in DNS. A pod has the machine's
-network unless the test gives it another. Scheduling, limits, Services, host ports and network policies have no effect.
+In Docker, a container gets its pod's command, environment, user, capabilities, mounts and name in DNS, and the
+machine's network unless the test gives another. Scheduling, limits, Services, host ports and policies have no effect.
 """
 
 from __future__ import annotations
@@ -31,20 +31,21 @@ PROGRAMS: Final = CACHE / "kubernetes/bin"
 _SETUP: Final = """\
 openssl genrsa -out accounts.key 2048
 echo "$TOKEN,operator,1,system:masters" > tokens
-kubectl config set-cluster test --server https://127.0.0.1:6443 --certificate-authority "$PWD/tls/apiserver.crt"
+kubectl config set-cluster test --server https://localhost:6443 --certificate-authority "$PWD/tls/apiserver.crt"
 kubectl config set-credentials operator --token "$TOKEN"
 kubectl config set-context test --cluster test --user operator
 kubectl config use-context test
 """
 _API_SERVER: Final = (
-    f"kube-apiserver --etcd-servers http://127.0.0.1:2379 --bind-address 127.0.0.1 --advertise-address {NEIGHBOUR} "
+    f"kube-apiserver --etcd-servers http://127.0.0.1:2379 --bind-address 0.0.0.0 --advertise-address {NEIGHBOUR} "
     "--cert-dir tls --token-auth-file tokens --service-cluster-ip-range 10.96.0.0/24 --service-account-issuer test "
     "--service-account-key-file accounts.key --service-account-signing-key-file accounts.key "
+    "--kubelet-preferred-address-types InternalIP --watch-cache=false "  # the cache needs a newer etcd
     "--disable-admission-plugins TaintNodesByCondition"  # no kubelet reports a machine as ready
 )
 _CONTROLLERS: Final = (
     "kube-controller-manager --kubeconfig config --secure-port 0 --leader-elect=false "
-    "--controllers statefulset,daemonset,serviceaccount"
+    "--controllers statefulset,daemonset,serviceaccount,persistentvolume-binder"
 )
 
 
@@ -71,10 +72,10 @@ class Kubernetes:
             "REGISTRY": "localhost",
         }
         self.type(_SETUP)
-        self._start("etcd --unsafe-no-fsync")
-        self._start(_API_SERVER)
+        self.start("etcd --unsafe-no-fsync")
+        self.start(_API_SERVER)
         self._until("kubectl get --raw /readyz")
-        self._start(_CONTROLLERS)
+        self.start(_CONTROLLERS)
         self._until("kubectl get serviceaccount default")
         for number in (1, 2, 3):
             node = {"apiVersion": "v1", "kind": "Node", "metadata": {"name": f"worker-{number}"}}
@@ -146,7 +147,8 @@ class Kubernetes:
         log = self.directory / "log"
         until_blocking(lambda: self._run(script).returncode == 0, lambda: script + log.read_text()[-3000:], WAIT_S)
 
-    def _start(self, line: str) -> None:
+    def start(self, line: str) -> None:
+        """Start a program of the control plane."""
         command = ["setpriv", "--pdeathsig", "KILL", *line.split()]
         with Path(self.directory, "log").open("ab") as log:
             process = subprocess.Popen(command, cwd=self.directory, env=self._environ, stdout=log, stderr=log)

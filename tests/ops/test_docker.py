@@ -15,7 +15,7 @@ import pytest
 from tests.manual import to_type
 from tests.rig.cluster.previous import unpack
 
-from . import kubernetes
+from . import kubelet, kubernetes
 from .containers import COMPOSE, IMAGE, RUN, Container, docker_host
 from .internet import ELSEWHERE, Internet, internet, message
 from .machine import Machine
@@ -179,3 +179,20 @@ def test_the_pods_relay_and_a_lost_one_is_replaced(net: Internet, host: Machine)
     net.until(lambda: "smtpraft-3" in fourth.log())
     second.exec("smtpraft", "member", "add", "smtpraft-3=smtpraft-3.smtpraft-nodes:5001")
     fourth.wait_healthy()
+
+
+@pytest.mark.usefixtures("_kubernetes")
+def test_a_kubelet_runs_the_relay(net: Internet, host: Machine) -> None:
+    cluster = kubernetes.Kubernetes(net)
+    kubelet.start(cluster, host, volume_count=3)
+    (script,) = to_type("containers.md", "A relay in Kubernetes")
+    on_one_machine = f"sed 's/:latest/:{kubelet.TAG}/; s/topologyKey: .*/topologyKey: none/'"
+    cluster.type(script.replace("| kubectl apply", f"| {on_one_machine} | kubectl apply"))
+    net.until(lambda: all(pod["status"].get("podIP") for pod in cluster.pods(3)))
+    addresses = {pod["metadata"]["name"]: pod["status"]["podIP"] for pod in cluster.pods(3)}
+    net.publish("".join(f"{pod}.smtpraft-nodes.default.svc.cluster.local. A {ip}\n" for pod, ip in addresses.items()))
+    cluster.type("kubectl wait --for=condition=Ready pod --all --timeout=110s")
+    cluster.type("kubectl exec smtpraft-0 -- smtpraft check quorum --wait 80")
+    for pod, address in addresses.items():
+        send(net, f"{address}:2525", f"By way of {pod}")
+    wait_relayed(net, *(f"By way of {pod}" for pod in addresses))
