@@ -69,8 +69,8 @@ class Sicknesses:
                     self._wait_coped(node, sickness)
                 finally:
                     sickness.ended_s = time.monotonic()
+            self._cluster.wait_ready()  # a node that rebuilds keeps its old file until the snapshot is installed
             assert not (self._damage and self._damage.is_there()), f"{node.name} keeps its {step.action}"
-            self._cluster.wait_ready()
         return f"{node.name}, {'the leader' if is_leader else 'a follower'}"
 
     def _leave_deferred_mail(self, node: Node) -> None:
