@@ -24,7 +24,7 @@ POISON = CONTENT + b"poison\r\n"
 
 
 @pytest.fixture
-def rig(request, tmp_path) -> DeliveryRig:
+def rig(request, tmp_path, unhurried: None) -> DeliveryRig:
     rig = DeliveryRig(tmp_path)
     rig.has_worker = getattr(request, "param", False)
     rig.sandbox = Scripted()
