@@ -33,7 +33,7 @@ _HEAD: Final = "# The settings that all nodes share. To change them: smtpraft co
 def adopt_command(client: ApiClient, arguments: Namespace) -> int:
     """Adopt the settings of the local node, and with `--trim` remove them from its file."""
     client, path = _local_node(client, arguments)
-    if arguments.trim:
+    if arguments.trim and path:
         _refuse_unwritable(path)
     result = adopt(client, path)
     remote.print_warnings(result)
@@ -137,12 +137,11 @@ def _local_node(client: ApiClient, arguments: Namespace) -> tuple[ApiClient, str
     return client, paths[0] if paths else None
 
 
-def _refuse_unwritable(path: str | None) -> None:
+def _refuse_unwritable(path: str) -> None:
     """Raise CommandError if `--trim` would fail after the cluster has adopted the settings."""
-    if path is None or not os.access(Path(path).resolve().parent, os.W_OK):
-        what = f"this command may not write beside {path}" if path else "this node has no file to trim"
+    if not os.access(Path(path).resolve().parent, os.W_OK):
         advice = f"leave --trim out, or run `{manager().program} config adopt --trim` where it may write that file"
-        raise CommandError(Exit.CONFIG, f"{what}; nothing was changed", advice if path else "leave --trim out")
+        raise CommandError(Exit.CONFIG, f"this command may not write beside {path}; nothing was changed", advice)
 
 
 def _member_file(path: str | None, document: remote.Answer) -> tuple[Path, Loaded]:
