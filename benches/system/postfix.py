@@ -117,6 +117,7 @@ class Instance:
             (queue / name).mkdir()
             (queue / name).chmod(mode)
             shutil.chown(queue / name, "postfix", "postdrop")
+        (directory / "mail.log").touch()  # Postfix may greet before its log process has made the file
         (etc / "main.cf").write_text(_PLACE.format(directory=directory) + main, "ascii")
         (etc / "master.cf").write_text(master + _SERVICES, "ascii")
 
