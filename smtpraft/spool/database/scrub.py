@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
+import logging
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final, cast
 
@@ -25,11 +27,14 @@ from smtpraft.spool.message import HELD_AS_NOTIFYING, QueuedMessage
 from smtpraft.spool.records import read_records
 from smtpraft.spool.types import ORDINAL_BITS
 
+log = logging.getLogger(__name__)
+
 PIECE_ROWS: Final = 200
 PIECE_BODIES: Final = 500
 PIECE_BYTES: Final = 1024 * 1024  # of bodies per piece; a single body may be this large
 ROW_BYTES: Final = 300  # the approximate size of a message's or a recipient's row
 REST_S: Final = 600.0
+RETRY_S: Final = 15.0
 FIRST_AFTER_S: Final = 15.0  # the start has just checked what the node acts on first
 
 Place = tuple[str, int | str]
@@ -154,9 +159,21 @@ async def scrub(
         # A node that carries on despite damage hears of it on every pass.
         with contextlib.suppress(SpoolDamaged):
             with contextlib.suppress(Stopped):  # a snapshot replaces the file, and `open` verifies the new one
-                await begin()
+                await _begin_pass(begin)
             while place is not None:
                 place, size_bytes = await check(place)
                 await asyncio.sleep(size_bytes / bytes_per_s)
             passed()
         await asyncio.sleep(REST_S)
+
+
+async def _begin_pass(begin: Callable[[], Awaitable[None]]) -> None:
+    """Call `begin` until it can open the file. Clients may have all descriptors, which must not stop the node."""
+    while True:
+        try:
+            return await begin()
+        except (apsw.CantOpenError, apsw.BusyError, OSError) as error:
+            if isinstance(error, OSError) and error.errno not in (errno.EMFILE, errno.ENFILE):
+                raise
+            log.warning("scrub postponed: it cannot open the queue's database reason=%r", str(error))
+        await asyncio.sleep(RETRY_S)

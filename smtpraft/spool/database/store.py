@@ -194,15 +194,21 @@ class Store:
         return read_meta(self._cursor)
 
     def _check_format(self) -> None:
+        connection = self._cursor.connection
+        was_writable = not connection.readonly("main")  # SQLite has not read the file's header yet
         application, version = self._pragma("application_id"), self._pragma("user_version")
         if application == 0 and version == 0 and self._pragma("schema_version") == 0:
             return
         if application != APPLICATION_ID:
-            raise SpoolUnusable(self.path, f"not a spool (application id {application:#x})")
+            try:
+                self.meta()
+            except DAMAGE:
+                raise SpoolUnusable(self.path, f"not a spool (application id {application:#x})") from None
         if version > FORMAT:
             raise SpoolNewer(self.path, f"format {version}, this version reads up to {FORMAT}: upgrade this node")
-        if version < 1:
-            raise CorruptRow(f"format {version} does not exist")
+        check_header(self._cursor)
+        if was_writable and connection.readonly("main"):
+            raise CorruptRow("the header forbids writing")
 
     def _pragma(self, name: str) -> int:
         return cast(int, self._cursor.execute(f"PRAGMA {name}").fetchall()[0][0])
@@ -496,6 +502,15 @@ class Store:
 
     def set_copied(self, index: int) -> None:
         self._cursor.execute("UPDATE meta SET copied_index = ?, copied_sum = ?", (index, row_sum((index,))))
+
+
+def check_header(cursor: apsw.Cursor) -> None:
+    """Raise CorruptRow if a file that is known to be a queue of a supported format has another header."""
+    application, version = cursor.execute("PRAGMA application_id").get, cursor.execute("PRAGMA user_version").get
+    if application != APPLICATION_ID:
+        raise CorruptRow(f"the header has application id {application:#x}")
+    if not 1 <= version <= FORMAT:
+        raise CorruptRow(f"format {version} does not exist")
 
 
 def read_meta(cursor: apsw.Cursor) -> Meta:

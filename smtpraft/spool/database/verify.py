@@ -19,7 +19,7 @@ import apsw
 
 from smtpraft.errors import Stopped
 from smtpraft.spool.database.scrub import AFTER_QUEUE, check_all
-from smtpraft.spool.database.store import BUSY_MS, IS_IN_CUSTODY, CorruptRow
+from smtpraft.spool.database.store import BUSY_MS, IS_IN_CUSTODY, CorruptRow, check_header
 from smtpraft.spool.database.total import TABLES, TotalMismatch, adds_up, has_total
 
 SMALL_BYTES_MAX: Final = 64 * 1024 * 1024  # SQLite checks a file of this size in about half a second
@@ -36,7 +36,7 @@ _PARTIAL_INDEXES: Final = {
 
 
 def check_structure(cursor: apsw.Cursor, *, is_copy: bool = False, is_start: bool = False) -> None:
-    """Check SQLite's trees, and each index against its table.
+    """Check the header, SQLite's trees, and each index against its table.
 
     A small file or a copy is checked whole. In a large one, that would read all bodies in one transaction, so it is
     checked table by table; at a start, without the tables that grow with the queue.
@@ -44,6 +44,7 @@ def check_structure(cursor: apsw.Cursor, *, is_copy: bool = False, is_start: boo
     Raises:
         CorruptRow, apsw.Error, UnicodeDecodeError: the database is damaged.
     """
+    check_header(cursor)
     size_bytes = cursor.execute("PRAGMA page_count").get * cursor.execute("PRAGMA page_size").get
     is_whole = is_copy or size_bytes <= SMALL_BYTES_MAX
     required = set(TABLES if has_total(cursor) else ())  # older formats create some tables with their first row

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import resource
 import shutil
 import threading
 from collections.abc import Callable, Iterator
@@ -21,7 +22,7 @@ from smtpraft.spool import Result, commands
 from smtpraft.spool.client import SpoolClient
 from smtpraft.spool.database import scrub, vacuum, verify
 from smtpraft.spool.database.total import TABLES, TotalMismatch, adds_up
-from smtpraft.spool.errors import SpoolDamaged, SpoolFull, SpoolUnusable
+from smtpraft.spool.errors import SpoolDamaged, SpoolFull, SpoolNewer
 from smtpraft.spool.machine import SpoolMachine
 from smtpraft.spool.records import Space
 from smtpraft.spool.types import TIME_MAX_MS, BodyPart, DsnRequest, Envelope, RecipientState, number_of
@@ -29,6 +30,7 @@ from tests.rig import long_forms
 from tests.rig.parts.spool import A, B, Bench, C, Journal, Single, replay, tables
 
 PAGE = 4096
+FORMAT_FIELD = slice(60, 64)
 NODES = (A, B, C)
 ROUNDS = 4
 DSN = DsnRequest("HDRS", "id", (("SUCCESS", ""), ("", "")))
@@ -119,7 +121,7 @@ class Life:
         bench.machine.close()
 
     def is_found(self, directory: Path, data: bytes | bytearray, what: str) -> bool:
-        """True if a start or the scrub refuses the file `data`. Otherwise it must give the right answers."""
+        """True if a start or the scrub refuses the file `data`. Otherwise it must answer rightly, and take a write."""
         shutil.rmtree(directory, ignore_errors=True)
         directory.mkdir()
         (directory / "queue.db").write_bytes(data)
@@ -127,9 +129,13 @@ class Life:
             try:
                 machine.open()
                 scrub_once(machine)
-            except SpoolUnusable:
+            except SpoolDamaged:
+                return True
+            except SpoolNewer:
+                assert data[FORMAT_FIELD] != self.files[-1][FORMAT_FIELD], what
                 return True
             assert answers(machine) == self.answers, what
+            machine._store.sync()
         return False
 
 
@@ -182,6 +188,23 @@ def test_a_flipped_bit_is_found_or_changes_no_answer(life: Life, tmp_path: Path,
         data[at] ^= 1 << random.randrange(8)
         found += life.is_found(tmp_path / "case", data, f"seed {seed}")
     assert found > bits // 4
+
+
+@long_forms.sizes("bits", short=1, long=8)
+def test_a_flipped_bit_in_the_header_is_found_or_changes_no_answer(life: Life, tmp_path: Path, bits: int) -> None:
+    for at in range(16, 72):  # between SQLite's magic string and its unused bytes
+        for bit in range(bits):
+            data = bytearray(life.files[-1])
+            data[at] ^= 1 << bit
+            life.is_found(tmp_path / "case", data, f"bit {bit} of byte {at}")
+
+
+@pytest.mark.parametrize("field", ["application_id", "user_version"])
+def test_a_header_that_changes_under_a_running_node_is_damage(life: Life, path: Path, field: str) -> None:
+    with closing(opened(path, life.journal)) as machine:
+        run_sql(path, f"PRAGMA {field} = 68")
+        with pytest.raises(SpoolDamaged):
+            machine.begin_scrub()
 
 
 @pytest.mark.usefixtures("either_size")
@@ -389,6 +412,30 @@ async def test_each_pass_of_the_scrub_checks_the_total(tmp_path: Path, monkeypat
     finally:
         task.cancel()
         bench.machine.close()
+
+
+async def test_the_scrub_waits_for_a_free_descriptor(life: Life, path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(scrub, "FIRST_AFTER_S", 0)
+    monkeypatch.setattr(scrub, "RETRY_S", 0)
+    usual = resource.getrlimit(resource.RLIMIT_NOFILE)
+    limits = [(0, usual[1]), usual]
+
+    async def begin() -> None:
+        resource.setrlimit(resource.RLIMIT_NOFILE, limits.pop(0))
+        try:
+            machine.begin_scrub()
+        finally:
+            resource.setrlimit(resource.RLIMIT_NOFILE, usual)
+
+    async def check(place: scrub.Place) -> tuple[scrub.Place | None, int]:
+        return machine.reader.scrub(place)
+
+    def passed() -> None:
+        raise Stopped("one pass is enough")
+
+    with closing(opened(path, life.journal)) as machine, pytest.raises(Stopped, match="one pass"):
+        await scrub.scrub(begin, check, 1 << 30, passed)
+    assert not limits
 
 
 def verify_until_stopped(machine: SpoolMachine, passed: Callable[[], object], ended: list[Exception]) -> None:
