@@ -59,6 +59,8 @@ class Three:
         self.connects: Counter[str] = Counter()
         self.fault: Callable[[str], float | None] = lambda node: None
         """Returns the time after which a node's next connection fails, or None if it works."""
+        self.greeting_s: dict[str, float] = {}
+        """How long the servers keep a node waiting."""
         self.sound_port = 0
         """`fault` spares the server at this port."""
         for name, rig in self.rigs.items():
@@ -80,6 +82,8 @@ class Three:
         if server.port != self.sound_port and (after_s := self.fault(hostname)) is not None:
             await asyncio.sleep(after_s)
             raise DestinationFailed(unreached(CONNECT_STATUS, "Network is unreachable", "connect"))
+        if hostname in self.greeting_s:
+            await asyncio.sleep(self.greeting_s[hostname])
         return await SmtpConnection.open(server, hostname=hostname, **options)
 
     @property
@@ -274,6 +278,18 @@ async def test_a_message_stays_while_one_of_its_recipients_is_greylisted(three: 
         assert not three.moved
         await far.wait_received(1, 300)
         assert all(f"EHLO {ME}" in session.commands for session in grey.sessions)
+
+
+async def test_the_way_is_back_although_the_server_greets_this_node_late(three: Three) -> None:
+    three.fault = only(ME)
+    async with Sink() as sink, three.deliver(("*", sink.url)):
+        three.first.accept([A])
+        await sink.wait_received(1, SOON_S)
+        three.fault, three.greeting_s[ME] = only(""), 6.0  # as postscreen does
+        await until(lambda: not three.nodes[ME].moves.stranded, "the way back", SOON_S)
+        three.first.accept([A])
+        await sink.wait_received(2, SOON_S)
+        assert three.moved == 1
 
 
 async def test_a_destination_that_comes_back_for_all_moves_nothing(three: Three) -> None:

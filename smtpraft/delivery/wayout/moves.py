@@ -191,11 +191,15 @@ class Moves:
     async def _watch(self, queue: DestinationQueue, way: _Way) -> None:
         """Keep `queue` stranded for as long as a peer reaches it, and this node does not."""
         destination, transactions = queue.destination, queue.transactions
+        round_s = DOMAIN_ROUND_S if destination.mx else ROUTE_ROUND_S
         if queue.connections:
             await asyncio.sleep(PATIENCE_S)  # if they work, the server only wants no more of them
         while queue.transactions == transactions and (found := await self._find_helper(queue, way)) is not None:
             peer, took_s = found
-            failure = await self._prober.probe(destination, PATIENCE_S + 2 * took_s)
+            # A server may be slow for this node alone, as postscreen is for an unknown address. No mail waits for the
+            # later probes, so they may also use the pause between two rounds.
+            began, patience_s = _now(), PATIENCE_S + 2 * took_s
+            failure = await self._prober.probe(destination, patience_s + (round_s if queue in self._stranded else 0))
             if failure is None or not failure.no_way_out or queue.transactions != transactions:
                 if queue in self._stranded:
                     log.info("way out is back destination=%s", destination)
@@ -210,7 +214,7 @@ class Moves:
                 text = "no way out, mail leaves by another node destination=%s node=%s reason=%r"
                 log.warning(text, destination, peer, failure.text)
             self._strand(queue, way, failure, peer)
-            await asyncio.sleep(DOMAIN_ROUND_S if destination.mx else ROUTE_ROUND_S)
+            await asyncio.sleep(min(round_s, began + patience_s + round_s - _now()))
             if destination.mx and self._is_forgotten(queue, way):
                 break
         self._release(queue)
