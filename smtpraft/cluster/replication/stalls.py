@@ -56,8 +56,12 @@ _PADDING: Final = (bytes(progress.PADDING_BYTES),)
 
 
 def are_half_well(reports: Collection[ProgressReport]) -> bool:
-    """True if at least half of these nodes have no pauses. One would not do: on a crowded host, one is often lucky."""
-    return 2 * sum(not report.is_slow for report in reports) >= len(reports) > 0
+    """True if at least half of these nodes have no pauses. One would not do: on a crowded host, one is often lucky.
+
+    Stalled nodes are left out: they have no pauses because they have no work.
+    """
+    working = [report for report in reports if not progress.is_stall(report.cause)]
+    return 2 * sum(not report.is_slow for report in working) >= len(working) > 0
 
 
 class _Lag:
@@ -336,7 +340,8 @@ class Stalls:
         is_overtaken = any(other.applied_index > member.applied_index and not other.report.is_slow for other in present)
         if report.stuck is not None and is_overtaken:
             return report.stuck
-        is_starved = report.starved_s > 0 and are_half_well([other.report for other in present if other is not member])
+        others = [other.report for other in present if other is not member and not other.is_link_bad]
+        is_starved = report.starved_s > 0 and are_half_well(others)
         is_behind = member.is_link_bad or member.applying.seconds >= self._limit_s
         if is_starved and (is_behind or before is Cause.CPU or report.starved_s >= STARVED_S_MAX):
             return Cause.CPU
