@@ -314,7 +314,7 @@ class Stalls:
             for node, member in present.items():
                 # A node that has failed as the leader stays stalled, so that one which has not is elected.
                 member.is_link_bad = node == self._me or (member.is_link_bad and member.report.gave_up)
-        self._timed_out -= self._tests.keys()
+        self._timed_out -= passed  # a test that ends between two connections has decided nothing
         self._tests = {}
 
     def _is_suspect(self, node: NodeId, member: _Member) -> bool:
