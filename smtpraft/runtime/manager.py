@@ -48,6 +48,8 @@ SYSTEMD: Final = Manager(
     backup_again="For the timer's backup, run `systemctl restart smtpraft-backup`",  # `start` waits for the retry
 )
 BY_HAND: Final = Manager(start="`smtpraft serve FILE`", stop="send them SIGTERM", log="The log of {node}")
+# A backup holds secrets, and a failed one must not empty the last good file.
+_BACKUP_BY_PIPE: Final = "`(umask 077; {} smtpraft backup - > FILE.new) && mv FILE.new FILE`"
 _NAMED: Final = {
     "systemd": SYSTEMD,
     "container": Manager(
@@ -55,7 +57,7 @@ _NAMED: Final = {
         stop="`docker stop CONTAINER`",
         log="`docker logs CONTAINER`",
         is_container=True,
-        backup="`docker exec CONTAINER smtpraft backup - > FILE`",
+        backup=_BACKUP_BY_PIPE.format("docker exec CONTAINER"),
         edit="change the variables or the file of each node, and start its container anew",
     ),
     "compose": Manager(
@@ -64,14 +66,14 @@ _NAMED: Final = {
         log="`docker compose logs node`",
         is_container=True,
         program="docker compose run --rm smtpraft",
-        backup="`docker compose run --rm -T smtpraft backup - > FILE`",
+        backup=_BACKUP_BY_PIPE.format("docker compose run --rm -T"),
     ),
     "kubernetes": Manager(
         start="`kubectl describe pod POD` says why a pod does not run",
         stop="`kubectl delete -f MANIFEST`",
         log="`kubectl logs POD`",
         is_container=True,
-        backup="`kubectl exec POD -- smtpraft backup - > FILE`",
+        backup=_BACKUP_BY_PIPE.format("kubectl exec POD --"),
         edit="edit the ConfigMap, and restart the pods with `kubectl rollout restart`",
         may_adopt=False,
     ),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -31,6 +32,18 @@ def test_advice_names_the_tools_of_this_node(name: str, start: str, monkeypatch:
     assert ("systemctl" in missing.remedy + stale.remedy) == (name == "systemd")
     assert ("backup - > FILE" in stale.remedy) == (name != "systemd")
     assert ("config adopt" in str(not_adopted())) == (name != "kubernetes")
+
+
+@pytest.mark.parametrize("name", ["container", "compose", "kubernetes"])
+def test_the_advised_backup_is_private_and_a_failure_keeps_the_last_one(
+    name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv(VARIABLE, name)
+    for body in ("echo good", "false"):
+        script = f"umask 022; docker() {{ {body}; }}; kubectl() {{ docker; }}; {manager().backup.strip('`')}"
+        subprocess.run(["sh", "-c", script], cwd=tmp_path, check=False)
+        assert (tmp_path / "FILE").read_text() == "good\n"
+        assert (tmp_path / "FILE").stat().st_mode & 0o777 == 0o600
 
 
 @pytest.mark.parametrize(("is_booted", "has_unit"), [(True, True), (True, False), (False, True)])
