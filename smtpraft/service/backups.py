@@ -19,6 +19,7 @@ from smtpraft.spool.records import Space
 PROBLEM_MAX: Final = 500
 _LAST: Final = "last"
 _RUN: Final = "run/"
+_TIMED_RUN: Final = "timed-run/"  # apart, so that a typed backup does not hide that the timer fails
 _RESTORED: Final = "restored"
 
 
@@ -53,15 +54,16 @@ async def record_backup(records: Records, backup: LastBackup) -> None:
     await records.write(Space.BACKUPS, _LAST, msgpack.encode(backup), level=Feature.SERVICE)
 
 
-def last_runs(records: Records, members: Iterable[str]) -> dict[str, BackupRun]:
-    """Return the last run of each of `members` that has had one."""
-    values = {node: records.of(Space.BACKUPS).get(_RUN + node) for node in members}
-    return {node: msgpack.decode(value, type=BackupRun) for node, value in values.items() if value}
+def last_runs(records: Records, members: Iterable[str]) -> list[tuple[str, BackupRun]]:
+    """Return the last run with `--keep` and the last one without, of each of `members` that has had one."""
+    values = [(node, records.of(Space.BACKUPS).get(kind + node)) for node in members for kind in (_RUN, _TIMED_RUN)]
+    return [(node, msgpack.decode(value, type=BackupRun)) for node, value in values if value]
 
 
 async def record_run(records: Records, node: str, run: BackupRun) -> None:
     """Record a run on `node`. Raises the errors of `Records.write`."""
-    await records.write(Space.BACKUPS, _RUN + node, msgpack.encode(run), level=Feature.BACKUP_RUNS)
+    key = (_TIMED_RUN if run.keep else _RUN) + node
+    await records.write(Space.BACKUPS, key, msgpack.encode(run), level=Feature.BACKUP_RUNS)
 
 
 def restored_command() -> bytes:

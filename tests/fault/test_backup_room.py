@@ -150,6 +150,9 @@ async def test_a_backup_that_does_not_fit_is_refused_and_reported(
         await made.wait_titles("The last backup on node-1 has failed")
         assert await made.cluster.metric(made.node, "smtpraft_backup_failed") == 1
         assert "The last backup on node-1 has failed. no room for a backup" in await made.run("check setup", 2)
+        await until(lambda: not list(made.folder.parent.glob("snapshot/copy-*")), "the node has deleted its copy")
+        await made.run(f"backup {directory}/by-hand")
+        assert await made.cluster.metric(made.node, "smtpraft_backup_failed") == 1, "the timer still fails"
 
 
 @pytest.mark.parametrize(

@@ -45,12 +45,12 @@ class BackupFacts:
         return self.last is not None and 0 < self.stale_s < now - self.last
 
     def failures(self, now: float) -> list[LastRun]:
-        """Return the failed runs that matter. A backup on any node makes up for one that was typed, but not a timer's.
+        """Return one failed run per node. A backup on any node makes up for one that was typed, but not a timer's.
 
         Timers run on several machines so that the backups survive the loss of one.
         """
         failed = (run for run in self.runs if run.problem and now - run.time < RUN_COUNTS_S)
-        return [run for run in failed if run.keep or run.time > (self.last or 0)]
+        return list({run.node: run for run in failed if run.keep or run.time > (self.last or 0)}.values())
 
 
 def backup_troubles(facts: BackupFacts, now: float) -> Iterator[BackupTrouble]:

@@ -28,7 +28,7 @@ def service_facts(
     backup, is_adopted = last_backup(mail.records), mail.document.is_adopted
     runs = [
         LastRun(node, seconds(run.time_ms), run.problem, run.keep, run.room_for)
-        for node, run in last_runs(mail.records, members).items()
+        for node, run in last_runs(mail.records, members)
     ]
     keys = mail.rotation.not_signing if is_adopted else []
     return ServiceFacts(
