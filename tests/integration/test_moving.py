@@ -71,6 +71,9 @@ async def test_one_node_and_then_all_move_with_mail_waiting(machines: Machines) 
 
     slip = await machines.at(1, f"member move mx2=127.0.0.22 {OFF}", Exit.FAILED)
     assert "this is mx1, which has not moved: run this command on the machine of mx2" in slip
+    text = (machines.folder(2) / "mx2.toml").read_text()
+    assert "is not a member" in await machines.at(2, f"member move mx2=127.0.0.22 mx7=127.0.0.7 {OFF}", Exit.NO_SUCH)
+    assert (machines.folder(2) / "mx2.toml").read_text() == text
 
     machines.kill(2)
     old = machines.host(2)

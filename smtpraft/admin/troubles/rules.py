@@ -242,9 +242,10 @@ def _majority(facts: ClusterFacts) -> Iterator[TroubleView]:
             f"{node} has no majority, and accepts no mail: it needs {voters // 2 + 1} of {voters} voters, and "
             f"cannot reach {', '.join(missing)}. Senders keep their mail and try again."
         )
-        yield TroubleView(
-            "majority", _CRITICAL, title, [reason, *_unanswered(facts)], _how_to_reach(facts, facts.missing)
-        )
+        remedy = _how_to_reach(facts, facts.missing)
+        if up <= 1:
+            remedy += f" If the address of {node} has changed, run `smtpraft member move` here."
+        yield TroubleView("majority", _CRITICAL, title, [reason, *_unanswered(facts)], remedy)
 
 
 def _outages(facts: ClusterFacts) -> Iterator[TroubleView]:

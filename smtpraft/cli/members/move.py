@@ -36,6 +36,7 @@ from smtpraft.client.output import escape_lines, print_json
 from smtpraft.cluster.base.addresses import Peer, parse_peer
 from smtpraft.config import SETTINGS, Config, ConfigError, parse_listener
 from smtpraft.delivery.internet.reserved import ip_address_in, is_reserved
+from smtpraft.delivery.smtp.source import is_local
 from smtpraft.node.settings.loading import load_or_fail, with_document
 from smtpraft.runtime.addresses import format_address, host_of, parse_address
 from smtpraft.runtime.manager import has_systemd
@@ -65,6 +66,7 @@ def move(client: ApiClient, arguments: Namespace) -> int:
     with contextlib.ExitStack() as stack:
         folder, peers = None, [str(own)] if isinstance(own, Peer) else []
         if file and before and isinstance(own, PlannedNode):
+            _check_names(client, entries)
             machine = _machine_of(file)
             folder = _rewritten(file, before, own)
             client = stack.enter_context(machine.running(folder, restarts=not _was_read(folder)))
@@ -138,18 +140,20 @@ def _rewritten(file: Path, before: Config, node: PlannedNode) -> NodeFolder:
     if all(map(is_reserved, node.public)) and (public := [each for each in _hosts(before) if not is_reserved(each)]):
         advice = f"name that too, or the new one: {node.id}=PUBLIC,PRIVATE"
         raise CommandError(Exit.USAGE, f"{node.id} has the public address {min(public)}: {advice}")
-    new = on_loopback(moved(old, node), node)
+    # A further private address, such as that of a management network, does not move with the cluster's.
+    further = _hosts(before) - {host_of(before.cluster.listen), *before.delivery.source_address}
+    new = on_loopback(moved(old, node, [host for host in further if is_reserved(host) and is_local(host)]), node)
+    changed = {name: new.get(name) for name in _ADDRESS_SETTINGS if (new.get(name) or None) != (old[name] or None)}
     text = editing.normalized(file.read_text("utf-8"))
-    for name in _ADDRESS_SETTINGS:
-        if not new.get(name):
-            text = editing.unset(text, name) if old[name] else text
-        elif new[name] != old[name]:
-            text = editing.set_value(text, name, new[name])
+    for name, value in changed.items():
+        text = editing.set_value(text, name, value) if value else editing.unset(text, name)
     if problems := [*install.address_problems(as_config({"node.id": node.id, **new}), _NOT_HERE)]:
         raise CommandError(Exit.CONFIG, *problems, "nothing was changed")
     with writing():
         if copy := rewrite(file, text):
             progress(f"Wrote the new addresses into {file}; the old file is {copy}")
+            for name, value in changed.items():
+                progress(f"  {name}: {old[name] or 'unset'} -> {value or 'unset'}")
     return NodeFolder(node, file, text, load_or_fail(str(file), as_unit=True).config, {}, is_kept=True)
 
 
@@ -166,12 +170,27 @@ def _addresses(client: ApiClient) -> dict[str, str]:
     return {row["id"]: row["address"] for row in answer(client, "/v1/members?linearizable=0")["members"]}
 
 
+def _check_names(client: ApiClient, names: Collection[str]) -> None:
+    """Refuse a mistyped member before the restart, which takes a running node out of its cluster."""
+    try:
+        members = _addresses(on_socket(client)) if names else {}
+    except CommandError:
+        return  # the node is not running, and the names are checked once it is
+    for name in names if members else ():
+        _require_member(name, members)
+
+
+def _require_member(name: str, members: Collection[str]) -> None:
+    if name not in members:
+        advice = "run the command again with the right name"
+        raise CommandError(Exit.NO_SUCH, f"{name!r} is not a member; the members are {', '.join(members)}: {advice}")
+
+
 def _as_peer(entry: PlannedNode | Peer, addresses: dict[str, str]) -> str:
     """Return ID=HOST:PORT of another member. Its port stays."""
     if isinstance(entry, Peer):
         return str(entry)
-    if entry.id not in addresses:
-        raise CommandError(Exit.NO_SUCH, f"{entry.id!r} is not a member; the members are {', '.join(addresses)}")
+    _require_member(entry.id, addresses)
     return f"{entry.id}={format_address(entry.private or entry.public[0], parse_address(addresses[entry.id]).port)}"
 
 

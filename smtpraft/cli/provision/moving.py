@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from pathlib import Path
 
 import msgspec
@@ -66,8 +66,8 @@ def as_config(settings: Mapping[str, object]) -> Config:
         raise CommandError(Exit.DATA, f"this release cannot read the settings: {error}") from None
 
 
-def moved(settings: Mapping[str, object], node: PlannedNode) -> dict[str, object]:
-    """Return another node's `settings` with the name and the addresses of `node`. Ports stay.
+def moved(settings: Mapping[str, object], node: PlannedNode, kept: Collection[str] = ()) -> dict[str, object]:
+    """Return another node's `settings` with the name and the addresses of `node`. Ports stay, and listeners on `kept`.
 
     Raises:
         ValueError: an address in `settings` is invalid.
@@ -75,13 +75,13 @@ def moved(settings: Mapping[str, object], node: PlannedNode) -> dict[str, object
     old = as_config(settings)
     new = {name: value for name, value in settings.items() if name != "cluster.advertise"}
     new |= cluster_addresses(node, parse_address(old.cluster.listen).port)
-    new |= {"smtp.hostname": node.hostname, "admin.listen": _listener(old.admin.listen, node)}
+    new |= {"smtp.hostname": node.hostname, "admin.listen": _listener(old.admin.listen, node, kept)}
     for name, texts in (("smtp.listen", old.smtp.listen), ("smtp.proxy_listeners", old.smtp.proxy_listeners)):
-        listeners = [_listener(text, node) for text in texts]
+        listeners = [_listener(text, node, kept) for text in texts]
         if any(":" in address for address in node.public) and not any("[" in text for text in old.smtp.listen):
             listeners += [re.sub(r"(^|=)0\.0\.0\.0:", r"\1[::]:", text) for text in listeners]  # it gets an AAAA record
         new[name] = list(dict.fromkeys(listeners))
-    new["acme.listen"] = list(dict.fromkeys(_listener(text, node) for text in old.acme.listen))
+    new["acme.listen"] = list(dict.fromkeys(_listener(text, node, kept) for text in old.acme.listen))
     if old.delivery.source_address or old.delivery.inet != "any":
         new["delivery.source_address"] = list(node.own_public)
         if len(node.public) == 1:
@@ -102,10 +102,10 @@ def on_loopback(settings: Mapping[str, object], node: PlannedNode) -> dict[str, 
     return new
 
 
-def _listener(text: str, node: PlannedNode) -> str:
+def _listener(text: str, node: PlannedNode, kept: Collection[str] = ()) -> str:
     role, equals, rest = text.rpartition("=")
     address = parse_address(rest.strip())
-    return f"{role}{equals}{Address(_host(address.host, node), address.port)}"
+    return text if address.host in kept else f"{role}{equals}{Address(_host(address.host, node), address.port)}"
 
 
 def _host(old: str, node: PlannedNode) -> str:

@@ -31,6 +31,12 @@ def test_each_address_becomes_the_new_nodes_of_the_same_kind() -> None:
     }
 
 
+def test_a_listener_on_an_address_that_the_machine_keeps_stays() -> None:
+    node = parse_node("mx1=203.0.113.1,10.0.1.1", "example.org")
+    new = moved(OLD | {"admin.listen": "192.168.5.1:8025"}, node, ["192.168.5.1"])
+    assert (new["admin.listen"], new["cluster.listen"]) == ("192.168.5.1:8025", "10.0.1.1:6001")
+
+
 def test_a_private_listener_does_not_become_public_behind_a_gateway_or_without_one() -> None:
     for is_behind_nat, public in ((False, "203.0.113.2"), (True, "0.0.0.0")):  # noqa: S104
         new = moved(OLD, parse_node("mx2=203.0.113.2", "example.org", is_behind_nat=is_behind_nat))
