@@ -45,6 +45,7 @@ def plain_package(variable: str, source: Path, directory: Path, *options: str) -
     if given := os.environ.get(variable):
         return Path(given)
     environ = fetching() | {"SMTPRAFT_NO_EXTENSIONS": "1", "SOURCE_DATE_EPOCH": "1767225600"}
+    environ.pop("SMTPRAFT_REQUIRE_EXTENSIONS", None)  # CI sets it
     subprocess.run(
         [sys.executable, "-m", "pip", "wheel", "-q", "--no-deps", "-w", directory, source], env=environ, check=True
     )
