@@ -34,6 +34,12 @@ def steady(stage, nodes=None):
     return stage.load(nodes, clients_per_node=2, pace_s=0.02, messages=itertools.repeat(SMALL))
 
 
+def alarms(sites):
+    """Return the log lines by which a node has lost its mail or its database."""
+    alarm = re.compile(r"lease expired|does not do its work .*cause=(?!starved)|no way out|rebuil[dt]")
+    return [line for node in sites.cluster.nodes for line in log_of(node).splitlines() if alarm.search(line)]
+
+
 async def next_250_s(stage, since, nodes):
     """Return the time from `since` until the last of these nodes has answered a message that was sent after it."""
 
@@ -75,8 +81,9 @@ async def test_a_follower_answers_in_one_round_trip(builds, round_trip_ms, loss,
                 ]
                 waits = " / ".join(f"{load.p50_ms:.1f} ({load.p99_ms:.0f})" for load in loads)
                 print(f"{round_trip_ms} ms, {loss:.0%}, {name}, {place}: {waits} ms, {loads[-1].rate:.0f} messages/s")
-            elections = await sites.term() - term
+            elections, raised = await sites.term() - term, alarms(sites)
     assert elections == 0
+    assert not raised
     if is_benchmark and round_trip_ms >= 20:  # 2 ms measure the machine
         assert loads[0].p50_ms <= 1.2 * round_trip_ms
 
@@ -157,6 +164,7 @@ async def test_an_idle_cluster_on_a_lossy_line_keeps_its_leader(builds):
         sites.lines(80, loss=0.01)
         term = await sites.term()
         await asyncio.sleep(180 * SCALE)
+        assert not alarms(sites)
         assert await sites.term() == term
 
 
@@ -174,7 +182,9 @@ async def test_small_mail_overtakes_a_large_message_on_a_slow_link(builds, is_be
                 await load.finish()
             longest_s[name] = max(a.at - a.sent_at for a in stage.journal.answers if a.attempt != client.attempt)
             print(f"10 Mbit/s, {name}: {reply[:3]} to 5 MB after {took_s:.1f} s; small mail {longest_s[name]:.2f} s")
+            raised = alarms(sites)
     assert reply.startswith("250 ")
+    assert not raised
     if is_benchmark:
         assert longest_s["now"] < took_s / 8
 
