@@ -43,12 +43,10 @@ class _AwaitedThreads(HandshakeThreads):
 _ALSO_WITH_A_WORKER = {
     "test_delivery_blame",
     "test_delivery_failover",
-    "test_delivery_first_message",
     "test_delivery_forwarded",
     "test_delivery_outages",
     "test_delivery_ownership",
     "test_delivery_pipeline",
-    "test_delivery_plain",
     "test_delivery_poison",
     "test_delivery_senders",
     "test_delivery_service",

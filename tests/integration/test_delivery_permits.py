@@ -9,7 +9,6 @@ from collections.abc import Callable
 import pytest
 
 from smtpraft.delivery.poison.guard import WORKERS_LOST_MAX
-from smtpraft.node.workers.outgoing.sessions import RemoteConnection
 from tests.integration.failing_sandbox import EIGHT_BIT, Scripted
 from tests.integration.transactions import WITHOUT_PIPELINING
 from tests.rig.certificates import Authority, context
@@ -172,21 +171,3 @@ async def test_a_session_that_ends_around_a_failed_conversion_is_not_used_again(
         rig.queue.accept([A])
         await rig.queue.wait(lambda: bool(rig.queue.outcomes))
         assert [mail.content for mail in sink.received] == [CONTENT]
-
-
-async def test_a_plain_job_outlives_a_worker_that_ends_right_after_connecting(
-    rig: DeliveryRig, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async with Sink() as sink, rig.deliver(("void.test", "discard:"), ("*", sink.url)):
-        rig.queue.commit([["a@void.test"]])  # a node's first message is never plain
-        await rig.queue.wait_empty()
-        take_state = RemoteConnection.take_state
-        with monkeypatch.context() as patch:
-            patch.setattr(
-                RemoteConnection, "take_state", lambda self, state: (take_state(self, state), self.link.end())
-            )
-            rig.queue.commit([["a@example.org"]])
-            await sink.wait(lambda: bool(sink.sessions) and not sink.open_sessions)
-        await rig.replace_worker()
-        await rig.queue.wait_empty()
-    assert len(sink.received) == 1

@@ -51,7 +51,7 @@ async def test_result_and_log_line_are_those_of_an_ordinary_job(
         await open_session(rig)
         rig.queue.commit(RECIPIENTS[:1])
         await rig.queue.wait_empty()
-    assert rig.queue.encoded == 1
+    assert rig.queue.encoded == (0 if rig.has_worker else 1)
     ordinary, plain = rig.queue.outcomes
     assert plain.results == ordinary.results
     first, second = (line for line in caplog.messages if line.startswith("Delivery "))
@@ -182,7 +182,7 @@ async def compare_siblings(
 async def test_several_recipients_stay_plain(rig: DeliveryRig, caplog: pytest.LogCaptureFixture, is_lmtp: bool) -> None:
     quick = Sink(lambda what, said: f"250 2.1.5 for {said[:20]!r}" if what == "dot" else OK, lmtp=is_lmtp)
     assert await compare_siblings(rig, caplog, quick) == SIBLINGS
-    assert rig.queue.encoded == 2
+    assert rig.queue.encoded == (0 if rig.has_worker else 2)
 
 
 @pytest.mark.parametrize("change", CHANGES)
@@ -220,7 +220,7 @@ async def test_an_ordinary_message_keeps_its_place_among_plain_ones(rig: Deliver
         rig.queue.commit(batch)
         await rig.queue.wait_empty()
     assert [each.recipients for each in sink.received[1:]] == batch
-    assert rig.queue.encoded == 2
+    assert rig.queue.encoded == (0 if rig.has_worker else 2)
 
 
 async def test_an_error_while_recording_holds_the_message(rig: DeliveryRig, monkeypatch: pytest.MonkeyPatch) -> None:

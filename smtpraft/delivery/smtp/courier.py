@@ -87,9 +87,9 @@ class SmtpCourier:
             raise
         self._leave()
 
-    def _run_pipeline(self, connection: SmtpConnection, first: Attempt | None = None) -> Awaitable[list[Attempt]]:
-        """Call `Pipeline.run`. Overridden for connections in other processes."""
-        return Pipeline(self._source, self._queue, connection, self._peer).run(first)
+    def _run_pipeline(self, connection: SmtpConnection) -> Awaitable[list[Attempt]]:
+        """Run the fast path. Overridden for connections in other processes."""
+        return Pipeline(self._source, self._queue, connection, self._peer).run()
 
     def _examined(self, info: MessageInfo, content: Sequence[bytes]) -> Awaitable[MailText]:
         """Return the text to send. Overridden for connections in other processes."""
@@ -165,7 +165,8 @@ class SmtpCourier:
             self._end_attempt(job, answered, content, attempt.started, crowded=crowded)
             return
         attempt.is_first = True
-        if not connection.allows_fast_path or await self._run_pipeline(connection, attempt):
+        pipeline = Pipeline(self._source, self._queue, connection, self._peer)
+        if not connection.allows_fast_path or await pipeline.run(attempt):
             await self._attempt(job, job.item.info, content, attempt)
         elif not connection.usable:
             self._leave()

@@ -12,7 +12,7 @@ from smtpraft.delivery.couriers import Answered
 from smtpraft.delivery.destination import DestinationQueue, Item, Job
 from smtpraft.delivery.routes import NO_ROUTE
 from smtpraft.delivery.smtp.client import SmtpConnection
-from smtpraft.delivery.smtp.pipeline import PATIENCE_S, Attempt, Pipeline
+from smtpraft.delivery.smtp.pipeline import PATIENCE_S, Pipeline
 from smtpraft.node.workers.outgoing import calls
 from smtpraft.node.workers.outgoing.permits import PermitReader
 from smtpraft.spool.types import MessageInfo
@@ -73,7 +73,7 @@ class OfferedJobs:
             while self._waiting:
                 left = []
                 if connection.allows_fast_path:
-                    left = await Pipeline(self, self._queue, connection, NO_HOST).run(self._first_attempt())
+                    left = await Pipeline(self, self._queue, connection, NO_HOST).run()
                     if not left:
                         continue
                 self._stops += 1
@@ -83,14 +83,6 @@ class OfferedJobs:
         finally:
             for job in list(self._tickets):
                 self._forget(job)
-
-    def _first_attempt(self) -> Attempt | None:
-        """Take the next job if it is the connection's first message."""
-        if self._connection.messages or (job := self.take(self._queue)) is None:
-            return None
-        attempt = Attempt(job, self._loop.time())
-        attempt.is_first = True
-        return attempt
 
     def _forget(self, job: Job) -> int:
         if (timer := self._waiting.pop(job, None)) is not None:

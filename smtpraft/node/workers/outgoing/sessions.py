@@ -10,12 +10,11 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import AsyncIterator, Sequence
-from functools import partial
 from typing import Final
 
 import msgspec
 
-from smtpraft.delivery.attempt import Answer, OutgoingMail, RemoteHost, Reply
+from smtpraft.delivery.attempt import Answer, OutgoingMail, RemoteHost
 from smtpraft.delivery.content.text import MailText
 from smtpraft.delivery.couriers import Answered, WorkSource
 from smtpraft.delivery.destination import DestinationQueue, Job
@@ -159,17 +158,11 @@ class RemotePipeline:
         self._offered: dict[int, Attempt] = {}
         """By ticket, in order."""
         self._offered_max = OFFERED_MAX if queue.pace is None else 1  # a paced attempt begins at its turn
-        self._messages_max = queue.messages_per_connection or source.settings.messages_per_connection
         self._left: list[Attempt] = []
         self._over: asyncio.Future[None] = self._loop.create_future()
 
-    async def run(self, first: Attempt) -> list[Attempt]:
-        """Deliver `first` and the next jobs, until none is due or one needs the slow path. Return those unfinished.
-
-        No job follows a connection's first message.
-        """
-        if first.is_first:
-            self._offered_max = 0
+    async def run(self, first: Job) -> list[Attempt]:
+        """Deliver `first` and the next jobs, until none is due or one needs the slow path. Return those unfinished."""
         connection = self._connection
         connection.pipeline, connection.in_transaction = self, True
         try:
@@ -213,23 +206,15 @@ class RemotePipeline:
                 self.end()
 
     def _delivered(self, event: calls.Delivered) -> None:
-        job = self._offered[event.ticket].job
-        if len(event.answers) != job.recipient_count():
-            raise FrameError(f"{len(event.answers)} answers for {job.recipient_count()} recipients")
+        answered = list(zip(self._offered[event.ticket].job.recipients, event.answers, strict=True))
         attempt = self._withdraw(event.ticket)
         assert attempt.content is not None
         self._connection.take_state(event.state)
-        seconds = self._loop.time() - attempt.started if attempt.is_first else event.seconds  # with connecting
-        if job.is_plain:
-            replies = [Reply(answer.code, answer.text) for answer in event.answers]
-            self._source.conclude_plain(job, replies, self._peer, seconds)
-        else:
-            answered = list(zip(job.recipients, event.answers, strict=True))
-            self._source.conclude(job, answered, attempt.content, self._peer, seconds)
+        self._source.conclude(attempt.job, answered, attempt.content, self._peer, event.seconds)
         self._source.session_worked(self._queue)
-        self._offer_from(self._next_attempt())
+        self._offer_from(self._next_job())
 
-    def _next_attempt(self) -> Attempt | None:
+    def _next_job(self) -> Job | None:
         queue, count = self._queue, len(self._offered)
         if (
             not self._connection.usable
@@ -237,18 +222,21 @@ class RemotePipeline:
             or (count and len(queue.ready) < queue.connections)
         ):
             return None
-        job = self._source.take(queue)
-        return None if job is None else Attempt(job, self._loop.time())
+        return self._source.take(queue)
 
-    def _offer_from(self, attempt: Attempt | None) -> None:
+    def _offer_from(self, job: Job | None) -> None:
         source, queue, offered = self._source, self._queue, self._offered
-        while attempt is not None:
-            if self._offer(attempt):
-                attempt = self._next_attempt()
+        while job is not None:
+            attempt = Attempt(job, self._loop.time())
+            if is_simple(job) and not job.item.workers_lost:
+                attempt.content = source.body_in_memory(job.item.info)
+            if attempt.content is not None:
+                self._offer(attempt, attempt.content)
+                job = self._next_job()
                 continue
             if offered:
                 self._offered_max = 1  # it is taken again when the others have ended, or by another connection
-                source.put_back(attempt.job, first=True)
+                source.put_back(job, first=True)
                 source.kick(queue)
             else:
                 self._left.append(attempt)
@@ -256,29 +244,19 @@ class RemotePipeline:
         if not offered:
             self.end()
 
-    def _offer(self, attempt: Attempt) -> bool:
-        """Give the attempt to the worker. Return False if it needs the slow path."""
+    def _offer(self, attempt: Attempt, content: Sequence[bytes]) -> None:
         connection, job = self._connection, attempt.job
-        if not is_simple(job) or connection.messages >= self._messages_max:
-            return False
-        if not job.is_plain and job.item.workers_lost:
-            return False
-        info = _info_of(job)
-        attempt.content = content = self._source.body_in_memory(info)
-        if content is None:
-            return False
+        info = msgspec.structs.replace(job.item.info, recipients=job.recipients)
         ticket = connection.permits.issue(info.id, valid=job.current)
         self._source.taken_ahead += bool(self._offered)
         self._offered[ticket] = attempt
         offer = calls.Offer(connection.number, connection.stops, ticket, info, self._queue.messages_per_connection)
         connection.link.tell_with(offer, content)
-        return True
 
     def _withdraw(self, ticket: int) -> Attempt:
         attempt = self._offered.pop(ticket)
         self._source.taken_ahead -= bool(self._offered)
-        job = attempt.job
-        self._connection.permits.release(job.id if job.is_plain else job.item.info.id, ticket)
+        self._connection.permits.release(attempt.job.item.info.id, ticket)
         return attempt
 
 
@@ -289,17 +267,14 @@ class RemoteSmtpCourier(SmtpCourier):
         super().__init__(source, queue, timeouts)
         self._alone = alone
 
-    async def _run_pipeline(self, connection: SmtpConnection, first: Attempt | None = None) -> list[Attempt]:
+    async def _run_pipeline(self, connection: SmtpConnection) -> list[Attempt]:
         assert isinstance(connection, RemoteConnection)
-        pipeline = partial(RemotePipeline, self._source, self._queue, connection, self._peer)
-        if first is not None:  # a worker that has ended since it opened the session would answer no offer
-            return await pipeline().run(first) if connection.usable else [first]
         while connection.usable and connection.allows_fast_path and not self._source.draining:
             job = self._source.take(self._queue)
             if job is None:
                 if not await self._idle(connection):
                     break
-            elif left := await pipeline().run(Attempt(job, self._loop.time())):
+            elif left := await RemotePipeline(self._source, self._queue, connection, self._peer).run(job):
                 return left
         return []
 
@@ -328,14 +303,6 @@ class RemoteSmtpCourier(SmtpCourier):
             note_lost(job)
             raise
         job.item.workers_lost = 0  # a worker has survived it, so the earlier ones ended for other reasons
-
-
-def _info_of(job: Job) -> MessageInfo:
-    """Return the job's message with only the recipients of its attempt. A plain job stays plain."""
-    if not job.is_plain:
-        return msgspec.structs.replace(job.item.info, recipients=job.recipients)
-    info = job.origin.info()
-    return msgspec.structs.replace(info, recipients=tuple([info.recipients[ordinal] for ordinal in job.ordinals]))
 
 
 def note_lost(job: Job) -> None:
