@@ -11,6 +11,7 @@ Each step is a read transaction of its own, so the node keeps applying entries, 
 from __future__ import annotations
 
 import contextlib
+import os
 import threading
 from collections.abc import Callable, Iterator
 from typing import Final
@@ -122,6 +123,7 @@ class Verifier:
         with self._running:
             if self._interrupted.is_set():
                 raise Stopped("the queue is closed")
+            os.stat(self._path)  # SQLite has the same error for a deleted file as for a passing lack of descriptors
             connection = self._connection = apsw.Connection(self._path, flags=apsw.SQLITE_OPEN_READONLY)
             try:
                 connection.set_busy_timeout(BUSY_MS)

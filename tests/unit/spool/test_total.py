@@ -438,6 +438,13 @@ async def test_the_scrub_waits_for_a_free_descriptor(life: Life, path: Path, mon
     assert not limits
 
 
+async def test_the_scrub_does_not_wait_for_a_deleted_file(life: Life, path: Path) -> None:
+    with closing(opened(path, life.journal)) as machine:
+        await asyncio.to_thread(path.unlink)
+        with pytest.raises(FileNotFoundError):
+            await scrub._begin_pass(lambda: asyncio.to_thread(machine.begin_scrub))
+
+
 def verify_until_stopped(machine: SpoolMachine, passed: Callable[[], object], ended: list[Exception]) -> None:
     try:
         while True:
