@@ -141,7 +141,8 @@ def _rewritten(file: Path, before: Config, node: PlannedNode) -> NodeFolder:
         advice = f"name that too, or the new one: {node.id}=PUBLIC,PRIVATE"
         raise CommandError(Exit.USAGE, f"{node.id} has the public address {min(public)}: {advice}")
     # A further private address, such as that of a management network, does not move with the cluster's.
-    further = _hosts(before) - {host_of(before.cluster.listen), *before.delivery.source_address}
+    in_cluster = {host_of(text) for text in (before.cluster.listen, before.cluster.advertise) if text}
+    further = _hosts(before) - {*in_cluster, *before.delivery.source_address}
     new = on_loopback(moved(old, node, [host for host in further if is_reserved(host) and is_local(host)]), node)
     changed = {name: new.get(name) for name in _ADDRESS_SETTINGS if (new.get(name) or None) != (old[name] or None)}
     text = editing.normalized(file.read_text("utf-8"))
