@@ -278,7 +278,7 @@ class Moves:
         self._stranded[queue] = Stranded(queue.destination, failure.text, peer)
         self._last_helper = peer
         # A message in an attempt would wait for all its timeouts. So until `_release`, only probes connect.
-        queue.pause(failure, _now(), DOMAIN_ROUND_S + 2 * PROBE_S)
+        queue.pause(failure, _now(), 2 * DOMAIN_ROUND_S + 3 * PROBE_S + PATIENCE_S)  # the longest round
         way.outage, way.failed_at = queue.outage, _now()
         if queue.slots:
             way.mail_at = _now()
