@@ -58,7 +58,8 @@ def backup_troubles(facts: BackupFacts, now: float) -> Iterator[BackupTrouble]:
     failures = facts.failures(now)
     back_up = f"Run {manager().backup}. {manager().nightly_backup}"
     for run in failures:
-        remedy = f"Correct that, and back up on {run.node} again. {manager().backup_again}."
+        how = ", with `--keep`" if run.keep else ""
+        remedy = f"Correct that, and back up on {run.node} again{how}. {manager().backup_again}."
         yield BackupTrouble("warning", f"The last backup on {run.node} has failed", [run.problem], remedy)
     if facts.last is not None and facts.is_stale(now):
         hours = int(now - facts.last) // 3600
