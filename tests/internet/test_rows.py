@@ -64,7 +64,7 @@ def test_no_private_address_was_dialled(sent: Cluster, internet: Servers) -> Non
 
 def test_no_mail_is_sent_without_the_required_security(sent: Cluster, internet: Servers, workers: str) -> None:
     """Not even the sender's name: what fails, fails before MAIL."""
-    senders = re.findall(rf": info: MAIL from .* from=<([^@]*)-{workers}@", internet.postfix_log.read_text())
+    senders = re.findall(rf": info: MAIL from .* from=<([^@>]*)-{workers}@", internet.postfix_log.read_text())
     assert "dane" in senders
     assert not [row.name for row in ROWS if isinstance(row.expected, Waits) and row.name in senders]
 
