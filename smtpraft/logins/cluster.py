@@ -163,8 +163,11 @@ class ClusterLogins:
                 await self._renew(client, name, revision, partial(with_next_scram, account, used, password))
             return _welcome(name, used)
 
-        known_revision, known_proof = self._verified.get(name, (0, b""))
-        if kept is not None and revision == known_revision and hmac.compare_digest(proof, known_proof):
+        def is_verified() -> bool:
+            known_revision, known_proof = self._verified.get(name, (0, b""))
+            return revision == known_revision and hmac.compare_digest(proof, known_proof)
+
+        if kept is not None and is_verified():
             return await welcome(kept)
         if account is not None and (digest := app_digest(password)) is not None:
             for app in account.apps:
@@ -175,7 +178,9 @@ class ClusterLogins:
             async with self._hashing.turn(_queue_key(client)):
                 if self._failed_logins.refuses(client):  # it may have been banned while it waited
                     return self._refused(client, typed, BANNED)
-                right = await self._hashing.work(self._verification(name, password, kept))
+                # After a restart or a failover, many sessions of one program wait here with the same password.
+                if (revision, proof) not in self._rejected:
+                    right = is_verified() or await self._hashing.work(self._verification(name, password, kept))
         if kept is None or not right:
             put_bounded(self._rejected, (revision, proof), None, REMEMBERED_MAX)
             self._failed_logins.failed(client, proof)

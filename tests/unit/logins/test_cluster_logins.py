@@ -16,7 +16,7 @@ from smtpraft.logins.bans import FIRST_MS
 from smtpraft.logins.cluster import ClusterLogins
 from smtpraft.logins.conversation import LoginResult, Step
 from smtpraft.logins.failed_logins import A_DAY, A_MINUTE, FailedLogins
-from smtpraft.logins.hashing import OPERATOR, Busy, Hashing
+from smtpraft.logins.hashing import OPERATOR, THREADS, Busy, Hashing
 from smtpraft.logins.node import NodeLogins
 from smtpraft.logins.users import UserError
 from tests.rig.parts.records import Site
@@ -144,6 +144,16 @@ async def test_a_correct_password_is_hashed_once_and_cached_until_the_account_ch
         assert await plain(logins, ANNA, "another password") == WRONG
         assert len(judged) == 4
     assert "another" not in repr(vars(logins))
+
+
+@pytest.mark.parametrize(("password", "step"), [(PASSWORD, WELCOME), ("an old password", WRONG)])
+async def test_sessions_that_log_in_together_share_the_hashing(
+    site: Site, logins: ClusterLogins, password: str, step: Step
+) -> None:
+    await site.users.add(ANNA, PASSWORD)
+    with patch.object(cluster, "matches", side_effect=passwords.matches) as hashed:
+        assert await asyncio.gather(*(plain(logins, ANNA, password) for _ in range(20))) == [step] * 20
+    assert hashed.call_count <= THREADS
 
 
 async def test_an_uncertain_login_fails_temporarily(site: Site, logins: ClusterLogins) -> None:
