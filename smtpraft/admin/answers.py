@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import json
+from bisect import bisect_left
 from collections.abc import Mapping, Sequence
+from itertools import accumulate
 from typing import Annotated, Final
 
 import msgspec
@@ -71,14 +73,11 @@ async def stream(request: web.Request, parts: Sequence[bytes], content_type: str
     await response.prepare(request)
     if request.method == "HEAD":
         return response  # RFC 9110 §9.3.2: the header fields of GET, without the content
-    piece: list[bytes] = []
-    piece_bytes = 0
-    for part in parts:
-        piece.append(part)
-        piece_bytes += len(part)
-        if piece_bytes >= PIECE_BYTES:
-            await response.write(b"".join(piece))
-            piece, piece_bytes = [], 0
-            await asyncio.sleep(0)  # `write` does not yield while the client keeps up, and heartbeats would wait
-    await response.write(b"".join(piece))
+    offsets = [0, *accumulate(map(len, parts))]
+    first = 0
+    while (end := bisect_left(offsets, offsets[first] + PIECE_BYTES)) < len(offsets):
+        await response.write(b"".join(parts[first:end]))
+        first = end
+        await asyncio.sleep(0)  # `write` does not yield while the client keeps up, and heartbeats would wait
+    await response.write(b"".join(parts[first:]))
     return response
