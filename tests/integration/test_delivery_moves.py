@@ -252,6 +252,21 @@ async def test_a_busy_site_is_no_lost_way_and_its_only_slot_is_not_kept_for_ende
         assert not three.nodes[ME].moves.stranded
 
 
+async def test_probes_at_a_busy_site_neither_wait_behind_the_mail_nor_take_its_slot(three: Three) -> None:
+    three.greeting_s[ME] = 0.1
+    async with Sink() as sink, three.deliver(("*", "mx:")):
+        lead_domains(three, sink, sites=Sites(lambda: 1, first=1, most=1))
+        for number in range(100):
+            three.first.accept([f"u@d{number}.example"])
+        await sink.wait_received(5)
+        requests = [ProbeRequest(f"u@other{number}.example", "") for number in range(10)]
+        results = await asyncio.gather(*(three.network.members[OTHER].ask(ME, PROBE, each) for each in requests))
+        assert {each.finding for each in results} == {Finding.REACHED}
+        await sink.wait_received(100)
+        await asyncio.sleep(REST_S)
+        assert three.connects[ME] == 100
+
+
 @pytest.mark.parametrize(
     ("stage", "reply"), [("rcpt", "450 4.7.1 greylisted"), ("connect", "421 4.3.2 busy"), ("dot", HANG)]
 )

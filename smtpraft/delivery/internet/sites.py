@@ -44,12 +44,8 @@ class SiteFull(SmtpRaftError):
         super().__init__("the site has as many connections as it may have")
         self._site = site
         self._who = who
-        self._opened_before = site.opened
-
-    @property
-    def is_reached(self) -> bool:
-        """True if this node has opened a session there since it met the limit."""
-        return self._site.opened > self._opened_before
+        self.reached = site.next_session()
+        """Done when this node has opened a session there since it met the limit. Do not cancel it: it is shared."""
 
     @property
     def is_doubtful(self) -> bool:
@@ -72,6 +68,7 @@ class Site:
         self._waiting: dict[Hashable, Callable[[], bool]] = {}
         self._reserved: dict[Hashable, float] = {}
         self._silence: tuple[float, Answer] | None = None  # the failure, and until when it is shared
+        self._next_session: asyncio.Future[None] | None = None
         self.is_doubtful = False
         """True if a connection got no SMTP reply at all, and none has succeeded since."""
         self.connections = 0
@@ -118,6 +115,12 @@ class Site:
         self._waiting.setdefault(who, call)
         self._reserve_slots()
 
+    def next_session(self) -> asyncio.Future[None]:
+        """Return a future that is done when the next session has been opened."""
+        if self._next_session is None:
+            self._next_session = asyncio.get_running_loop().create_future()
+        return self._next_session
+
     def fail_waiting(self, answer: Answer) -> None:
         """Call back all that wait, and give them `answer` in the place of a slot."""
         waiting, self._waiting = self._waiting, {}
@@ -141,9 +144,15 @@ class Site:
 
     def succeeded(self) -> None:
         """Record a successful session, which raises the limit by one."""
-        self.opened += 1
         self._limit = min(self._limit + 1, self._most)
+        self._count_session()
+
+    def _count_session(self) -> None:
+        self.opened += 1
         self._silence, self.is_doubtful = None, False
+        if self._next_session is not None:
+            self._next_session.set_result(None)
+            self._next_session = None
         self._reserve_slots()
 
     def refused(self) -> None:
@@ -156,15 +165,14 @@ class Site:
             who = next(iter(self._waiting))
             call = self._waiting.pop(who)
             loop = asyncio.get_running_loop()
-            self._reserved[who] = loop.time() + RESERVED_S
+            self._reserved[who] = until = loop.time() + RESERVED_S
             if call():
-                loop.call_later(RESERVED_S, self._expire, who)
+                loop.call_later(RESERVED_S, self._expire, who, until)
             else:
                 self._reserved.pop(who, None)
 
-    def _expire(self, who: Hashable) -> None:
-        until = self._reserved.get(who)
-        if until is not None and until <= asyncio.get_running_loop().time():
+    def _expire(self, who: Hashable, until: float) -> None:
+        if self._reserved.get(who) == until:  # not by the clock: a timer may fire a moment early
             del self._reserved[who]
             self._reserve_slots()
 
@@ -190,10 +198,8 @@ class ServerLoad(Site):
 
     def succeeded(self) -> None:
         """Record a successful session."""
-        self.opened += 1
-        self.is_doubtful = False
         self._limit += 1 / SESSIONS_PER_RAISE
-        self._reserve_slots()
+        self._count_session()
 
     def refused(self) -> None:
         """Record that the server is full."""

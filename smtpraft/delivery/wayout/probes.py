@@ -117,35 +117,37 @@ class SessionProber:
     async def probe(self, destination: Destination, timeout_s: float) -> Answer | None:
         """Return None if a session can be opened within `timeout_s`, otherwise the failure.
 
-        While the probe waits for a slot, a session of another domain at the same site counts, too.
+        While the probe waits for a slot, any other session at the same site counts. So at a busy site, probes neither
+        wait behind the mail nor take its slots.
         """
-        waits: list[SiteFull] = []
         servers = self._queues.servers(destination)  # not the queue's: a site keeps one waiter for each such object
         try:
             async with asyncio.timeout(timeout_s):
-                await self._open_and_quit(servers, waits)
+                await self._open_and_quit(servers)
         except (DestinationFailed, Undeliverable) as error:
             return error.answer
         except TimeoutError:
-            if waits and waits[0].is_reached:
-                return None
             return unreached(CONNECT_STATUS, f"connect to {destination.site}: timed out", "connect")
         except Exception:
             log.exception("probe failed destination=%s", destination)  # a stranger's answer must not stop the node
             return INTERNAL_ERROR
         return None
 
-    async def _open_and_quit(self, servers: ServerSet, waits: list[SiteFull]) -> None:
+    async def _open_and_quit(self, servers: ServerSet) -> None:
         source = self._source
         timeouts = Timeouts(source.settings.connect_timeout_s, source.settings.command_timeout_s)
         while True:
             try:
                 connection = await servers.connect(hostname=source.hostname, timeouts=timeouts, tls=source.tls)
             except SiteFull as full:
-                waits.append(full)
                 is_free = asyncio.get_running_loop().create_future()
-                full.wait(partial(_wake, is_free))
-                await is_free
+                full.wait(partial(_wake, is_free, full))
+                try:
+                    await asyncio.wait([is_free, full.reached], return_when=asyncio.FIRST_COMPLETED)
+                finally:
+                    is_free.cancel()
+                if is_free.cancelled():
+                    return
                 continue
             if connection.site is not None:
                 connection.site.leave()
@@ -153,8 +155,8 @@ class SessionProber:
             return
 
 
-def _wake(is_free: asyncio.Future[None]) -> bool:
-    if is_free.done():  # the probe has ended
+def _wake(is_free: asyncio.Future[None], full: SiteFull) -> bool:
+    if is_free.done() or full.reached.done():  # the probe has ended
         return False
     is_free.set_result(None)
     return True
