@@ -62,7 +62,11 @@ class Sicknesses:
             with contextlib.ExitStack() as watch, self._sick(node, sickness, step):
                 sickness.began_s = time.monotonic()
                 self._ledger.sicknesses.append(sickness)
-                watch.enter_context(watching(self._cluster.nodes, self._mail, recipients, sickness.looks))
+                watch.enter_context(
+                    watching(
+                        self._cluster.nodes, self._mail, recipients, sickness.looks, is_busy=not self._ledger.is_trial
+                    )
+                )
                 try:
                     if self._ledger.is_trial:  # stands in for the minute until the first retry
                         self._flush(next(each for each in self._cluster.nodes if each is not node))
