@@ -23,6 +23,7 @@ from typing import Final, NamedTuple, TypeVar
 
 from smtpraft.delivery.attempt import Answer, DestinationFailed
 from smtpraft.errors import SmtpRaftError
+from smtpraft.runtime.cache import put_bounded
 
 log = logging.getLogger(__name__)
 
@@ -67,6 +68,7 @@ class Site:
         self._most = most
         self._waiting: dict[Hashable, Callable[[], bool]] = {}
         self._reserved: dict[Hashable, float] = {}
+        self._late: dict[Hashable, None] = {}  # the last few whose reservation has run out
         self._silence: tuple[float, Answer] | None = None  # the failure, and until when it is shared
         self._next_session: asyncio.Future[None] | None = None
         self.is_doubtful = False
@@ -100,7 +102,8 @@ class Site:
         now = asyncio.get_running_loop().time()
         if self._silence is not None and now < self._silence[0]:
             raise DestinationFailed(self._silence[1])
-        self._reserved = {guest: until for guest, until in self._reserved.items() if until > now}
+        for guest in [guest for guest, until in self._reserved.items() if until <= now]:
+            self._end_reservation(guest)
         if self._reserved.pop(who, None) is None and (
             self._waiting or self.connections + len(self._reserved) >= self.limit
         ):
@@ -110,8 +113,12 @@ class Site:
     def wait(self, who: Hashable, call: Callable[[], bool]) -> None:
         """Call `call` when a slot is free for `who`. It returns True if `who` still wants the slot.
 
-        The slot is then reserved until `enter`, or for `RESERVED_S`.
+        The slot is then reserved until `enter`, or for `RESERVED_S`. A destination that comes later than that, because
+        delivery was paused or its message is large, is the next in line.
         """
+        if who in self._late:
+            del self._late[who]
+            self._waiting = {who: call, **self._waiting}
         self._waiting.setdefault(who, call)
         self._reserve_slots()
 
@@ -173,8 +180,12 @@ class Site:
 
     def _expire(self, who: Hashable, until: float) -> None:
         if self._reserved.get(who) == until:  # not by the clock: a timer may fire a moment early
-            del self._reserved[who]
+            self._end_reservation(who)
             self._reserve_slots()
+
+    def _end_reservation(self, who: Hashable) -> None:
+        del self._reserved[who]
+        put_bounded(self._late, who, None, self._most)
 
 
 class ServerLoad(Site):

@@ -6,6 +6,7 @@ import pytest
 
 from smtpraft.delivery.internet import sites
 from smtpraft.delivery.internet.sites import CONNECTIONS_INITIAL, CONNECTIONS_MAX, Site, SiteFull, Sites
+from tests.rig.waiting import until
 
 
 def one_node() -> int:
@@ -52,7 +53,7 @@ async def test_waiters_are_served_in_order() -> None:
     assert called == ["b", "c"]
 
 
-async def test_a_waiter_that_does_not_respond_loses_its_place(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_waiter_that_does_not_respond_loses_its_slot(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sites, "RESERVED_S", 0.0)
     site = Site(one_node, first=1, most=1)
     site.enter("a")
@@ -62,6 +63,23 @@ async def test_a_waiter_that_does_not_respond_loses_its_place(monkeypatch: pytes
     site.leave()
     site.enter("a")
     site.leave()
+
+
+async def test_a_waiter_that_comes_too_late_is_the_next_in_line(monkeypatch: pytest.MonkeyPatch) -> None:
+    site, called = Site(one_node, first=1, most=1), []
+    site.enter("a")
+    for who in "bcd":
+        site.wait(who, lambda who=who: called.append(who) or True)
+    with monkeypatch.context() as patch:
+        patch.setattr(sites, "RESERVED_S", 0.0)
+        site.leave()
+    await until(lambda: "c" in called, "the reservation runs out")
+    site.enter("c")
+    with pytest.raises(SiteFull) as full:
+        site.enter("b")
+    full.value.wait(lambda: called.append("b") or True)
+    site.leave()
+    assert called == ["b", "c", "b"]
 
 
 async def test_a_slot_that_a_waiter_no_longer_wants_goes_to_the_next() -> None:
