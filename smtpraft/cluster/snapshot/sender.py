@@ -32,7 +32,7 @@ WINDOW_BYTES: Final = 12 * 1024 * 1024
 BURST_S: Final = 0.02  # the rate limiter makes up for this much time lost to reading or to a late timer
 STALL_S: Final = 10.0  # timeout for a response; the receiver syncs only 8 MiB at a time, and hashes as it goes
 PAUSE_FIRST_S: Final = 0.1
-PAUSE_MAX_S: Final = 5.0
+PAUSE_MAX_S: Final = 2.0  # a node whose disk works again takes no mail until it has its snapshot
 
 
 class SnapshotConnection(Protocol):
