@@ -46,7 +46,7 @@ from smtpraft.client.exits import CommandError, Exit
 from smtpraft.cluster import NodeStatus
 from smtpraft.cluster.base.clock import passed_s
 from smtpraft.cluster.node import Node
-from smtpraft.config import Config, ConfigError, configured_filters
+from smtpraft.config import Config, ConfigError, configured_filters, for_filters
 from smtpraft.delivery.delivery import Delivery
 from smtpraft.delivery.smtp.source import internet_sources
 from smtpraft.dkim.keys import DkimKey
@@ -593,15 +593,14 @@ class Daemon:
 
     def _apply(self, prepared: Prepared, *, renews_smtp: bool = False) -> None:
         """Give the parts for mail new settings, from a reload or from the cluster's document."""
+        keeps_filters = not renews_smtp and for_filters(prepared.change.merged.smtp) == for_filters(self.config.smtp)
         self.config = config = prepared.change.merged
         if prepared.keys != self._keys:
             self._keys = prepared.keys
             self._signer.use_keys(prepared.keys)
-        if renews_smtp or any(name.startswith("smtp.") for name in prepared.change.live):
-            self._configure_smtp()
-        elif "dkim.keys" in prepared.change.live:
-            # A rotation ends unattended, and without a trial of the handlers' files as they are by then.
-            self._configure_smtp(keeps_filters=True)
+        if renews_smtp or any(name.startswith(("smtp.", "dkim.keys")) for name in prepared.change.live):
+            # Mail would wait for a new filter process, which would load the handlers' files without a trial.
+            self._configure_smtp(keeps_filters=keeps_filters)
         self._signer.use_hostname(config.smtp.hostname)
         self.mail.reload(prepared)
 

@@ -19,7 +19,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
-from smtpraft.config import ConfigError, SmtpSettings, configured_filters
+from smtpraft.config import ConfigError, SmtpSettings, configured_filters, for_filters
 from smtpraft.errors import SmtpRaftError
 from smtpraft.filters.frames import (
     PART,
@@ -184,7 +184,7 @@ class FilterProcess:
     def __init__(
         self, settings: SmtpSettings, nameservers: Sequence[str], statistics: SmtpStatistics, *, is_trial: bool = False
     ) -> None:
-        self._settings = settings
+        self._settings = for_filters(settings)
         self._is_trial = is_trial
         self._nameservers = list(nameservers)
         self._statistics = statistics

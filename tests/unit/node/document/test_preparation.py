@@ -24,7 +24,7 @@ class Parts:
         pass
 
     async def text(self, draft: int) -> str:
-        return f"[smtp]\ngreylist_s = {draft % 10}\n[delivery]\nidle_timeout_s = {draft}\n"
+        return f"[smtp]\ngreylist_s = {draft % 10}\nmax_connections = {100 + draft}\n[delivery]\nidle_timeout_s = {draft}\n"
 
     async def load(self) -> dict[str, bytes]:
         return {"relay": self.password}
