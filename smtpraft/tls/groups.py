@@ -75,9 +75,10 @@ def _listed(groups: tuple[str, ...]) -> str:
 
 def _system_groups() -> tuple[int, ...]:
     """Return the groups in the ClientHello of a default context (RFC 8446 §4.1.2). `ssl` cannot list them."""
-    outgoing = ssl.MemoryBIO()
+    context, outgoing = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), ssl.MemoryBIO()
+    context.check_hostname = False  # there is no server
     with contextlib.suppress(ssl.SSLWantReadError):
-        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).wrap_bio(ssl.MemoryBIO(), outgoing).do_handshake()
+        context.wrap_bio(ssl.MemoryBIO(), outgoing).do_handshake()
     hello, at = outgoing.read(), _SESSION_ID_AT
     for width in (1, 2, 1):  # of the lengths of the session id, the cipher suites and the compression methods
         at += width + int.from_bytes(hello[at : at + width])
