@@ -281,7 +281,7 @@ async def test_defaults_never_stand_in_for_the_document(directory: Path) -> None
 
 @pytest.mark.slow
 @pytest.mark.parametrize("workers", [0, 1], indirect=True)
-async def test_a_new_key_does_not_load_a_handler_that_is_being_edited(directory: Path, workers: int) -> None:
+async def test_a_new_key_or_limit_does_not_load_the_handlers_again(directory: Path, workers: int) -> None:
     handler, arrived = directory / "check.py", []
     handler.write_text(HANDLER)
     async with Stage(directory, count=1, settings=PATIENT, start=False) as stage:
@@ -292,6 +292,10 @@ async def test_a_new_key_does_not_load_a_handler_that_is_being_edited(directory:
         await call(node, "config/adopt", {"text": document("a.example")})
         to, smtp = f"smtp://127.0.0.1:{stage.witness.port}", f'handlers = ["{handler}:Check"]'
         await call(node, "config", {"text": document("a.example", to=to, smtp=smtp)})
+        await send(node, "ann@far.example")
+
+        handler.write_text(HANDLER.replace("250 OK", "550 5.7.1 loaded again"))
+        await call(node, "config", {"text": document("a.example", to=to, smtp=f"{smtp}\nmax_recipients = 200")})
         await send(node, "ann@far.example")
 
         handler.write_text("class Check(")

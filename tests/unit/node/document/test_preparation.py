@@ -24,7 +24,8 @@ class Parts:
         pass
 
     async def text(self, draft: int) -> str:
-        return f"[smtp]\ngreylist_s = {draft % 10}\nmax_connections = {100 + draft}\n[delivery]\nidle_timeout_s = {draft}\n"
+        smtp = f"greylist_s = {draft % 10}\nmax_recipients = {100 + draft}"  # the filters use only the first
+        return f"[smtp]\n{smtp}\n[delivery]\nidle_timeout_s = {draft}\n"
 
     async def load(self) -> dict[str, bytes]:
         return {"relay": self.password}
