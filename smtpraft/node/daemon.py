@@ -593,13 +593,13 @@ class Daemon:
 
     def _apply(self, prepared: Prepared, *, renews_smtp: bool = False) -> None:
         """Give the parts for mail new settings, from a reload or from the cluster's document."""
+        # A needless new filter process would make mail wait, and would load the handlers' files without a trial.
         keeps_filters = not renews_smtp and for_filters(prepared.change.merged.smtp) == for_filters(self.config.smtp)
         self.config = config = prepared.change.merged
         if prepared.keys != self._keys:
             self._keys = prepared.keys
             self._signer.use_keys(prepared.keys)
         if renews_smtp or any(name.startswith(("smtp.", "dkim.keys")) for name in prepared.change.live):
-            # Mail would wait for a new filter process, which would load the handlers' files without a trial.
             self._configure_smtp(keeps_filters=keeps_filters)
         self._signer.use_hostname(config.smtp.hostname)
         self.mail.reload(prepared)

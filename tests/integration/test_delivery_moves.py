@@ -253,7 +253,7 @@ async def test_a_busy_site_is_no_lost_way_and_its_only_slot_is_not_kept_for_ende
 
 
 async def test_probes_at_a_busy_site_neither_wait_behind_the_mail_nor_take_its_slot(three: Three) -> None:
-    three.greeting_s[ME] = 0.1
+    three.greeting_s[ME] = 0.05
     async with Sink() as sink, three.deliver(("*", "mx:")):
         lead_domains(three, sink, sites=Sites(lambda: 1, first=1, most=1))
         for number in range(100):
@@ -262,6 +262,7 @@ async def test_probes_at_a_busy_site_neither_wait_behind_the_mail_nor_take_its_s
         requests = [ProbeRequest(f"u@other{number}.example", "") for number in range(10)]
         results = await asyncio.gather(*(three.network.members[OTHER].ask(ME, PROBE, each) for each in requests))
         assert {each.finding for each in results} == {Finding.REACHED}
+        assert min(each.took_s for each in results) >= three.greeting_s[ME]
         await sink.wait_received(100)
         await asyncio.sleep(REST_S)
         assert three.connects[ME] == 100

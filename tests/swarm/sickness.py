@@ -32,7 +32,7 @@ from .watch import watching
 
 _JUDGED_S: Final = 8.0  # probes of so many seconds have to be accepted, and to arrive
 _LENGTH_S_MIN: Final = 12.0  # or else a false "Healthy" or "ready" could not last for over 10 s
-_SLOW_KBIT_PER_S: Final = 64  # a sixth of what the probes need
+_SLOW_KBIT_PER_S: Final = 64  # a sixth of what a trial's probes need
 _FOR_GOOD_US: Final = 3_600_000_000  # until strace leaves
 _DISK_CALLS: Final = "pread64,preadv,preadv2,write,writev,pwrite64,pwritev,pwritev2,fsync,fdatasync"
 _NO_WAY_OUT: Final = {"no way out": 25, "no resolver": 53}  # the port that the node cannot reach

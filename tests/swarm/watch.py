@@ -18,7 +18,7 @@ _PROBES_MAX: Final = 100  # under way at one node
 _LOOK_PAUSE_S: Final = 0.4
 _LOOK_LIMIT_S: Final = 3.0
 _BUSY_PAUSE_S: Final = 1.0
-"""For both, beside the swarm's clients and operator. More would starve all nodes, and only one may be sick."""
+"""Between probes and between looks, beside the swarm's clients. A shorter pause would starve the sound nodes too."""
 
 
 @contextlib.contextmanager

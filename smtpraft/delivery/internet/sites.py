@@ -7,7 +7,7 @@ cluster-wide, so each node gets a share.
 Domains with different MX names may still share a server. A server has no limit until it refuses a session while it
 serves another of ours. Then it is full and not down, and its limit is the number of connections that it has.
 
-A destination that finds its site or its server full waits, and is called back in FIFO order. If a whole site stays
+A destination that finds its site or its server full waits, and is called back in turn. If a whole site stays
 silent, those that wait share that failure, rather than each waiting for the same timeouts in turn.
 """
 
@@ -32,6 +32,7 @@ T = TypeVar("T")
 CONNECTIONS_INITIAL: Final = 5
 CONNECTIONS_MAX: Final = 20
 RESERVED_S: Final = 5.0  # how long a slot is reserved for a destination that was called back
+LATE_MAX: Final = 100
 SESSIONS_PER_RAISE: Final = 10  # a full server is offered one more connection after this many sessions
 OPENING_WAIT_S: Final = 5.0  # how long a refused destination waits to see whether a server accepts older connections
 OPENING_WATCHED: Final = 3
@@ -46,7 +47,7 @@ class SiteFull(SmtpRaftError):
         self._site = site
         self._who = who
         self.reached = site.next_session()
-        """Done when this node has opened a session there since it met the limit. Do not cancel it: it is shared."""
+        """The site's `next_session`. Do not cancel it: it is shared."""
 
     @property
     def is_doubtful(self) -> bool:
@@ -68,9 +69,9 @@ class Site:
         self._most = most
         self._waiting: dict[Hashable, Callable[[], bool]] = {}
         self._reserved: dict[Hashable, float] = {}
-        self._late: dict[Hashable, None] = {}  # the last few whose reservation has run out
+        self._late: dict[Hashable, None] = {}  # those that have missed their slot once
         self._silence: tuple[float, Answer] | None = None  # the failure, and until when it is shared
-        self._next_session: asyncio.Future[None] | None = None
+        self._next_session: asyncio.Future[float] | None = None
         self.is_doubtful = False
         """True if a connection got no SMTP reply at all, and none has succeeded since."""
         self.connections = 0
@@ -108,22 +109,22 @@ class Site:
             self._waiting or self.connections + len(self._reserved) >= self.limit
         ):
             raise SiteFull(self, who)
+        self._late.pop(who, None)
         self.connections += 1
 
     def wait(self, who: Hashable, call: Callable[[], bool]) -> None:
         """Call `call` when a slot is free for `who`. It returns True if `who` still wants the slot.
 
         The slot is then reserved until `enter`, or for `RESERVED_S`. A destination that comes later than that, because
-        delivery was paused or its message is large, is the next in line.
+        delivery was paused or its message is large, is the next in line, but not twice in a row.
         """
         if who in self._late:
-            del self._late[who]
             self._waiting = {who: call, **self._waiting}
         self._waiting.setdefault(who, call)
         self._reserve_slots()
 
-    def next_session(self) -> asyncio.Future[None]:
-        """Return a future that is done when the next session has been opened."""
+    def next_session(self) -> asyncio.Future[float]:
+        """Return a future that is done when the next session has been opened, with the seconds that took."""
         if self._next_session is None:
             self._next_session = asyncio.get_running_loop().create_future()
         return self._next_session
@@ -149,16 +150,16 @@ class Site:
         self.connections -= 1
         self._reserve_slots()
 
-    def succeeded(self) -> None:
+    def succeeded(self, took_s: float = 0.0) -> None:
         """Record a successful session, which raises the limit by one."""
         self._limit = min(self._limit + 1, self._most)
-        self._count_session()
+        self._count_session(took_s)
 
-    def _count_session(self) -> None:
+    def _count_session(self, took_s: float) -> None:
         self.opened += 1
         self._silence, self.is_doubtful = None, False
         if self._next_session is not None:
-            self._next_session.set_result(None)
+            self._next_session.set_result(took_s)
             self._next_session = None
         self._reserve_slots()
 
@@ -185,7 +186,10 @@ class Site:
 
     def _end_reservation(self, who: Hashable) -> None:
         del self._reserved[who]
-        put_bounded(self._late, who, None, self._most)
+        if who in self._late:
+            del self._late[who]
+        else:
+            put_bounded(self._late, who, None, LATE_MAX)
 
 
 class ServerLoad(Site):
@@ -207,10 +211,10 @@ class ServerLoad(Site):
         """True if a connection is past the greeting and EHLO."""
         return self.connections > len(self.opening)
 
-    def succeeded(self) -> None:
+    def succeeded(self, took_s: float = 0.0) -> None:
         """Record a successful session."""
         self._limit += 1 / SESSIONS_PER_RAISE
-        self._count_session()
+        self._count_session(took_s)
 
     def refused(self) -> None:
         """Record that the server is full."""
@@ -245,6 +249,7 @@ class SiteSlots:
         self._servers: list[ServerLoad] = []
         self._refusals: list[_Refusal] = []
         self.site.enter(who)
+        self._began = asyncio.get_running_loop().time()
 
     @property
     def is_wanted(self) -> bool:
@@ -278,7 +283,7 @@ class SiteSlots:
             ended.set_result(None)
         del server.opening[ended]
         self._servers.append(server)
-        server.succeeded()
+        server.succeeded(asyncio.get_running_loop().time() - self._began)
         return session
 
     def keep(self, address: str) -> None:
@@ -287,7 +292,7 @@ class SiteSlots:
         self._servers.remove(kept)
         self._leave_servers()
         self._servers.append(kept)
-        self.site.succeeded()
+        self.site.succeeded(asyncio.get_running_loop().time() - self._began)
 
     async def refused(self) -> None:
         """Record that no server gave a session. Call it after `leave`.

@@ -118,28 +118,32 @@ class SessionProber:
         """Return None if a session can be opened within `timeout_s`, otherwise the failure.
 
         While the probe waits for a slot, any other session at the same site counts. So at a busy site, probes neither
-        wait behind the mail nor take its slots.
+        wait behind the mail nor take its slots. They then miss a fault of the domain's own TLS policy.
         """
+        waits: list[SiteFull] = []
         servers = self._queues.servers(destination)  # not the queue's: a site keeps one waiter for each such object
         try:
             async with asyncio.timeout(timeout_s):
-                await self._open_and_quit(servers)
+                await self._open_and_quit(servers, waits)
         except (DestinationFailed, Undeliverable) as error:
             return error.answer
         except TimeoutError:
+            if waits and waits[0].reached.done():
+                return None
             return unreached(CONNECT_STATUS, f"connect to {destination.site}: timed out", "connect")
         except Exception:
             log.exception("probe failed destination=%s", destination)  # a stranger's answer must not stop the node
             return INTERNAL_ERROR
         return None
 
-    async def _open_and_quit(self, servers: ServerSet) -> None:
+    async def _open_and_quit(self, servers: ServerSet, waits: list[SiteFull]) -> None:
         source = self._source
         timeouts = Timeouts(source.settings.connect_timeout_s, source.settings.command_timeout_s)
         while True:
             try:
                 connection = await servers.connect(hostname=source.hostname, timeouts=timeouts, tls=source.tls)
             except SiteFull as full:
+                waits.append(full)
                 is_free = asyncio.get_running_loop().create_future()
                 full.wait(partial(_wake, is_free, full))
                 try:
@@ -147,6 +151,7 @@ class SessionProber:
                 finally:
                     is_free.cancel()
                 if is_free.cancelled():
+                    await asyncio.sleep(full.reached.result())  # the owner's patience goes by a peer's time
                     return
                 continue
             if connection.site is not None:

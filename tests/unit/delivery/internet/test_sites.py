@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import pytest
 
 from smtpraft.delivery.internet import sites
@@ -80,6 +82,22 @@ async def test_a_waiter_that_comes_too_late_is_the_next_in_line(monkeypatch: pyt
     full.value.wait(lambda: called.append("b") or True)
     site.leave()
     assert called == ["b", "c", "b"]
+
+
+async def test_waiters_that_always_come_too_late_do_not_starve_the_others(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sites, "RESERVED_S", 0.0)
+    site, called = Site(one_node, first=1, most=1), []
+
+    def call(who: str) -> bool:
+        if called and "c" not in called and len(called) < 20:
+            site.wait(called[-1], partial(call, called[-1]))
+        called.append(who)
+        return True
+
+    for who in "abc":
+        site.wait(who, partial(call, who))
+    await until(lambda: "c" in called, "c has its turn")
+    assert called[:5] == [*"ababc"]
 
 
 async def test_a_slot_that_a_waiter_no_longer_wants_goes_to_the_next() -> None:
