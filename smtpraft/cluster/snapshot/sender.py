@@ -167,7 +167,7 @@ class SnapshotSender:
         ended = "given up: this node leads no longer"
         try:
             if failures:
-                await asyncio.sleep(min(PAUSE_FIRST_S * 2 ** (failures - 1), PAUSE_MAX_S))
+                await asyncio.sleep(min(PAUSE_FIRST_S * 2 ** min(failures - 1, 10), PAUSE_MAX_S))
             pipe = await self._connect(peer)
             if pipe is None:
                 ended = "not connected"
