@@ -3,7 +3,8 @@
 The leader judges, because a follower cannot see how far it is behind. A node is *stalled* if
 
     disk, database   it has made no progress for a lease period (`vitals.py`), and a node without pauses is ahead of it
-    cpu              it is starved, and has been for long or is a lease period behind; half of the others have no pauses
+    cpu              it is starved, and has been for long as a follower or is a lease period behind; half of the others
+                     have no pauses
     link             something waits, and its link fails the test (`link_test.py`). If the links that pass do not make a
                      majority, the verdict is on the leader instead
 
@@ -122,6 +123,7 @@ class Stalls:
         self._timed_out: set[NodeId] = set()
         self._tested_at = self._stepped_at = self._resign_at = self._unfit_until = -inf
         self._well_at = 0.0  # when this node last was no leader with a verdict on itself
+        self._led_at = 0.0
         self._unfit_s = UNFIT_S
         self._is_asked = False  # a report has arrived; the answer corrects a follower that has missed a verdict
         self._reported = _WELL
@@ -219,9 +221,8 @@ class Stalls:
         vitals = self._vitals
         is_waiting = now - self._proposals.first_began >= OVERDUE_S
         cause = self._causes.get(self._me)
-        return ProgressReport(
-            vitals.stuck, vitals.is_slow, vitals.starved_s, is_waiting, now < self._unfit_until, cause
-        )
+        starved_s = vitals.starved_s_since(self._led_at)  # a leader has the most work: handing over may be enough
+        return ProgressReport(vitals.stuck, vitals.is_slow, starved_s, is_waiting, now < self._unfit_until, cause)
 
     def _pad(self, peer: NodeId) -> None:
         if not self._transport.backlog_bytes(peer):
@@ -248,6 +249,7 @@ class Stalls:
     # ---- as the leader ----------------------------------------------------------------------------------------------
 
     def _lead(self, now: float) -> None:
+        self._led_at = now
         present = self._observe(now)
         self._test_links(now, present)
         causes = self._judge(present)
@@ -377,7 +379,8 @@ class Stalls:
             if not is_due or not self._is_majority(present.keys() - {self._me}):
                 return
         elif not fit:
-            fit = [node for node in able if node not in self._causes and self.is_stalled]
+            is_urgent = self.is_stalled or self._vitals.starved_s >= STARVED_S_MAX
+            fit = [node for node in able if node not in self._causes and is_urgent]
             if not fit:
                 return
         self._resign_at = now + 2 * self._late_s  # proposals wait during a transfer, and it may fail

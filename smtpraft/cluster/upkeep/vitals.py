@@ -78,6 +78,10 @@ class Vitals:
         if now - self._starved_at >= REMEMBERED_S:
             self.starved_s = 0
 
+    def starved_s_since(self, since: float) -> int:
+        """Return `starved_s`, as if a spell that began before `since` had only just been noticed then."""
+        return min(self.starved_s, round(STARVED_WINDOWS * WINDOW_S + max(0.0, self._starved_at - since)))
+
     def _unapplied_s(self, now: float, applicable_index: int) -> float:
         index = self._applier.applied_index
         if index >= applicable_index:

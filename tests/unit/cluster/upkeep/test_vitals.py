@@ -61,3 +61,11 @@ def test_a_late_loop_is_starved_only_if_it_gets_little_processor_time(
     machine = Machine()
     assert (machine.run(3.5, late_s=late_s, cpu_s=cpu_s).starved_s == 3) == is_starved
     assert not machine.run(REMEMBERED_S + 2).starved_s
+
+
+def test_a_long_spell_before_a_hand_over_counts_as_a_short_one() -> None:
+    machine = Machine()
+    vitals = machine.run(8.5, late_s=0.9, cpu_s=0.05)
+    led_at = machine.now
+    assert (vitals.starved_s_since(0.0), vitals.starved_s_since(led_at)) == (8, 2)
+    assert machine.run(3.5, late_s=0.9, cpu_s=0.05).starved_s_since(led_at) == 5
