@@ -32,7 +32,7 @@ from .watch import watching
 
 _JUDGED_S: Final = 8.0  # probes of so many seconds have to be accepted, and to arrive
 _LENGTH_S_MIN: Final = 12.0  # or else a false "Healthy" or "ready" could not last for over 10 s
-_SLOW_KBIT_PER_S: Final = 64  # a sixth of what a trial's probes need
+_SLOW_KBIT_PER_S: Final = 64  # a sixth of what the probes need
 _FOR_GOOD_US: Final = 3_600_000_000  # until strace leaves
 _DISK_CALLS: Final = "pread64,preadv,preadv2,write,writev,pwrite64,pwritev,pwritev2,fsync,fdatasync"
 _NO_WAY_OUT: Final = {"no way out": 25, "no resolver": 53}  # the port that the node cannot reach
@@ -62,11 +62,7 @@ class Sicknesses:
             with contextlib.ExitStack() as watch, self._sick(node, sickness, step):
                 sickness.began_s = time.monotonic()
                 self._ledger.sicknesses.append(sickness)
-                watch.enter_context(
-                    watching(
-                        self._cluster.nodes, self._mail, recipients, sickness.looks, is_busy=not self._ledger.is_trial
-                    )
-                )
+                watch.enter_context(watching(self._cluster.nodes, self._mail, recipients, sickness.looks))
                 try:
                     if self._ledger.is_trial:  # stands in for the minute until the first retry
                         self._flush(next(each for each in self._cluster.nodes if each is not node))

@@ -17,14 +17,10 @@ _PROBE_PAUSE_S: Final = 0.25
 _PROBES_MAX: Final = 100  # under way at one node
 _LOOK_PAUSE_S: Final = 0.4
 _LOOK_LIMIT_S: Final = 3.0
-_BUSY_PAUSE_S: Final = 1.0
-"""Between probes and between looks, beside the swarm's clients. A shorter pause would starve the sound nodes too."""
 
 
 @contextlib.contextmanager
-def watching(
-    nodes: Sequence[Node], mail: Mail, recipients: Sequence[str], looks: list[Look], *, is_busy: bool = False
-) -> Iterator[None]:
+def watching(nodes: Sequence[Node], mail: Mail, recipients: Sequence[str], looks: list[Look]) -> Iterator[None]:
     """Send probes, to each of the recipients in turn, and add to `looks`. In the end, wait for all replies."""
     is_over = threading.Event()
 
@@ -36,7 +32,7 @@ def watching(
             if len(sessions) < _PROBES_MAX:
                 sessions.append(threading.Thread(target=mail.probe, args=(node.machine, recipient), daemon=True))
                 sessions[-1].start()
-            if is_over.wait(_BUSY_PAUSE_S if is_busy else _PROBE_PAUSE_S):
+            if is_over.wait(_PROBE_PAUSE_S):
                 break
         for each in sessions:
             each.join()
@@ -47,7 +43,7 @@ def watching(
             titles = tuple(each["title"] for each in view["troubles"])
             is_ready = node.get("/readyz", _LOOK_LIMIT_S) is not None
             looks.append(Look(node.name, time.monotonic(), view["headline"], titles, is_ready))
-            is_over.wait(_BUSY_PAUSE_S if is_busy else _LOOK_PAUSE_S)
+            is_over.wait(_LOOK_PAUSE_S)
 
     threads = [threading.Thread(target=job, args=(node,), daemon=True) for job in (probe, look) for node in nodes]
     for thread in threads:
