@@ -6,6 +6,7 @@ import hashlib
 import re
 from collections.abc import Mapping
 from email.parser import BytesHeaderParser
+from typing import Final
 
 import dkim
 
@@ -13,6 +14,8 @@ from .addresses import HOME
 from .ledger import Copy
 from .rules import MARK
 from .settings import KEY
+
+UNVERIFIED: Final = "unverified"
 
 
 def digest_of(content: bytes) -> str:
@@ -26,7 +29,10 @@ def message_id_of(content: bytes) -> str:
 
 
 def read(content: bytes, sender: str, node: str, records: Mapping[str, str]) -> Copy:
-    """Return the copy, without its mailbox and time. `records` has the published keys, by selector."""
+    """Return the copy, without its mailbox and time. `records` has the published keys, by selector.
+
+    A signature that names one of those keys is `UNVERIFIED`; see `verify`.
+    """
     head, _, body = content.partition(b"\r\n\r\n")
     fields = BytesHeaderParser().parsebytes(head)
     copy = Copy(message_id_of(head), "", node, 0.0, sender, digest_of(content))
@@ -36,9 +42,12 @@ def read(content: bytes, sender: str, node: str, records: Mapping[str, str]) -> 
     if signatures := fields.get_all("DKIM-Signature", ()):
         copy.settings[KEY] = selector = re.findall(r"[;\s]s=([\w-]+);", signatures[0])[0]
         is_ours = len(signatures) == 1 and f"d={HOME};" in signatures[0] and selector in records
-        is_valid = is_ours and dkim.verify(content, dnsfunc=lambda name, timeout=0: records[selector].encode())
-        copy.signature = "valid" if is_valid else "invalid"
+        copy.signature = UNVERIFIED if is_ours else "invalid"
     if fields.get_content_type() == "multipart/report":
         copy.about = message_id_of(body)
         copy.returned = tuple(each.decode() for each in re.findall(rb"(?m)^Final-Recipient: rfc822; ?(\S+)", body))
     return copy
+
+
+def verify(content: bytes, record: str) -> str:
+    return "valid" if dkim.verify(content, dnsfunc=lambda name, timeout=0: record.encode()) else "invalid"

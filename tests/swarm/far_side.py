@@ -15,6 +15,7 @@ import queue
 import socket
 import ssl
 import struct
+import sys
 import textwrap
 import threading
 import time
@@ -27,10 +28,10 @@ from tests.rig.servers.dns_server import NameServer, Zone
 
 from . import copies, milter
 from .addresses import BLOCKLIST, FAR, FAR_HOSTS, GUESTS, HOME, PAID, ROUTED
-from .ledger import Ledger
+from .ledger import Copy, Ledger
 from .mail_server import MailServer, Origin
 from .network import EXCHANGER, SERVICES
-from .settings import MX, SECRET, STORE
+from .settings import KEY, MX, SECRET, STORE
 
 LMTP_PORT: Final = 24
 MILTER_PORT: Final = 11332
@@ -48,6 +49,7 @@ class FarSide:
         self._zones = itertools.count()
         self._loop = loop = uvloop.new_event_loop()
         self._arrived: queue.Queue[tuple[bytes, str, list[str], Origin, float]] = queue.Queue()
+        self._unverified: dict[tuple[bytes, str], list[Copy]] = {}  # by content and key
         self._open: dict[str, asyncio.Server | asyncio.BaseTransport] = {}
         self._milter_sessions: set[asyncio.StreamWriter] = set()
         store = MailServer(STORE, self._take, lambda: "store" in self._open, None)
@@ -61,6 +63,7 @@ class FarSide:
         for url, port in RELAYS.items():
             relay = MailServer(url, self._take, lambda: True, tls)
             self._openers[url] = functools.partial(asyncio.start_server, relay.serve, SERVICES, port)
+        sys.setswitchinterval(0.0005)  # uvloop waits this long for the GIL in each callback, if another thread is busy
         threading.Thread(target=loop.run_forever, name="far side", daemon=True).start()
         threading.Thread(target=self._record, name="copies", daemon=True).start()
         for service in self._openers:
@@ -100,8 +103,9 @@ class FarSide:
         self._names.add(Zone(HOME, f"{selector}._domainkey TXT {texts}", {}, lambda line: None))
 
     def wait_recorded(self) -> None:
-        """Return when all copies that have arrived are in the ledger."""
+        """Return when all copies that have arrived are in the ledger, with the verdicts on their signatures."""
         self._arrived.join()
+        self._verify()
 
     def _run(self, work: Coroutine[Any, Any, None]) -> None:
         asyncio.run_coroutine_threadsafe(work, self._loop).result()
@@ -142,8 +146,21 @@ class FarSide:
             else:
                 for mailbox in mailboxes:
                     settings = copy.settings | _settings_shown(mailbox.rpartition("@")[2], origin)
-                    self._ledger.copies.append(dataclasses.replace(copy, mailbox=mailbox, at_s=at_s, settings=settings))
+                    each = dataclasses.replace(copy, mailbox=mailbox, at_s=at_s, settings=settings)
+                    self._ledger.copies.append(each)
+                    if each.signature == copies.UNVERIFIED:
+                        self._unverified.setdefault((content, self._records[settings[KEY]]), []).append(each)
+            if self._ledger.is_soak:  # it has too much mail to keep
+                self._verify()
             self._arrived.task_done()
+
+    def _verify(self) -> None:
+        """This holds the GIL for long. Under load, the servers would be too late to accept their connections."""
+        while self._unverified:
+            signed, waiting = self._unverified.popitem()
+            verdict = copies.verify(*signed)
+            for each in waiting:
+                each.signature = verdict
 
 
 def _settings_shown(domain: str, origin: Origin) -> dict[str, str]:

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import os
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -29,14 +31,16 @@ _numbers: Final = itertools.count(1000)
 @dataclass(frozen=True, slots=True)
 class Damage:
     database: Path
+    inode: int
     number: int
     """Of the page, from 1."""
     content: bytes
 
     def write(self) -> None:
         with self.database.open("r+b") as file:
-            file.seek((self.number - 1) * len(self.content))
-            file.write(self.content)
+            if os.fstat(file.fileno()).st_ino == self.inode:  # in a snapshot's file, the page may be unused
+                file.seek((self.number - 1) * len(self.content))
+                file.write(self.content)
 
     def is_there(self) -> bool:
         """True unless the node has since written the page again, or replaced its database."""
@@ -53,8 +57,8 @@ class Damage:
         return any(data[x : x + 4] == self.number.to_bytes(4) and data[x + 8 : x + 16] == data[16:24] for x in frames)
 
 
-def prepare(kind: str, cluster: Cluster, node: Node) -> Damage:
-    """Make an alias, and return a "stale", "flipped" or "misdirected" page for it. Nothing is damaged yet."""
+def prepare(kind: str, cluster: Cluster, node: Node) -> Callable[[], Damage]:
+    """Make an alias. The result returns a "stale", "flipped" or "misdirected" page for where the alias then is."""
     number = next(_numbers)
     name, old, new = f"spare-{number}", f"box-old-{number}", f"box-new-{number}"
 
@@ -63,21 +67,28 @@ def prepare(kind: str, cluster: Cluster, node: Node) -> Damage:
         until_blocking(lambda: _Image(node.database).find(_TABLE, target), f"{node.name} has the alias")
         return _Image(node.database)
 
-    image = put(old)
-    if kind == "stale":
-        page = put(new).find(_TABLE, new)
-        return Damage(node.database, page, image.page(page))
-    if kind == "flipped":
-        page = image.find(_INDEX, name)
-        flipped = name[:-1] + chr(ord(name[-1]) ^ 1)
-        return Damage(node.database, page, image.page(page).replace(name.encode(), flipped.encode()))
-    return Damage(node.database, image.find(_TABLE, old), image.page(image.find(_OTHER_TABLE, node.name)))
+    before = put(old)
+    put(new)
+
+    def aim() -> Damage:
+        image = _Image(node.database)
+        page = image.find(_INDEX, name) if kind == "flipped" else image.find(_TABLE, new)
+        if kind == "stale":
+            content = before.page(before.find(_TABLE, old))
+        elif kind == "flipped":
+            content = image.page(page).replace(name.encode(), (name[:-1] + chr(ord(name[-1]) ^ 1)).encode())
+        else:
+            content = image.page(image.find(_OTHER_TABLE, node.name))
+        return Damage(node.database, image.inode, page, content)
+
+    return aim
 
 
 class _Image:
     """The pages of a running node's database at one moment."""
 
     def __init__(self, database: Path) -> None:
+        self.inode = database.stat().st_ino
         self._numbers: dict[str, list[int]] = {}
         with contextlib.closing(apsw.Connection(str(database), flags=apsw.SQLITE_OPEN_READONLY)) as connection:
             connection.set_busy_timeout(10_000)

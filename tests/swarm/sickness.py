@@ -124,7 +124,8 @@ class Sicknesses:
 
     def _damage_page(self, node: Node, sickness: Sickness, step: Step) -> None:
         """Restart the node, because a scrub comes soon only after a start. A follower may be damaged meanwhile."""
-        damage = pages.prepare(step.action.split()[0], self._cluster, node)
+        aim = pages.prepare(step.action.split()[0], self._cluster, node)
+        damage = aim()
         is_at_rest = not sickness.is_leader and step.tosses("at rest")
         with node.outage("stopped"):
             node.end(signal.SIGTERM)
@@ -135,6 +136,7 @@ class Sicknesses:
         if is_at_rest:
             return
         self._scrub_s = time.monotonic() + FIRST_AFTER_S - 0.5  # the node has answered a little after its start
+        damage = aim()  # the node may have caught up by a snapshot, which has other pages
         self._damage, self._logged_bytes = damage, node.log.stat().st_size
         damage.write()  # at once: on a busy machine, the scrub may come before the node leads
         self._cluster.wait_ready()
@@ -172,7 +174,7 @@ class Sicknesses:
             has_arrived = recovery.arrival_s(ledger, sickness) < math.inf
             if has_arrived and (waited_s > ledger.patience_s or self._all_cope(sickness)):
                 return
-            time.sleep(0.5)
+            time.sleep(0.5 if ledger.is_trial else 3.0)  # each pass reads the whole ledger
 
     def _all_cope(self, sickness: Sickness) -> bool:
         """True if the sound nodes accept mail and name the sick one, and that one accepts mail or is not ready."""

@@ -79,7 +79,7 @@ class Vitals:
             self.starved_s = 0
 
     def starved_s_since(self, since: float) -> int:
-        """Return `starved_s`, as if a spell that began before `since` had only just been noticed then."""
+        """Return `starved_s`, but count at most `STARVED_WINDOWS` of the time before `since`."""
         return min(self.starved_s, round(STARVED_WINDOWS * WINDOW_S + max(0.0, self._starved_at - since)))
 
     def _unapplied_s(self, now: float, applicable_index: int) -> float:
