@@ -40,7 +40,7 @@ _RESET: Final = struct.pack("ii", 1, 0)
 
 
 class FarSide:
-    """Runs on a thread of its own until the process ends."""
+    """Runs on threads of its own until the process ends."""
 
     def __init__(self, ledger: Ledger, tls: ssl.SSLContext) -> None:
         self._ledger = ledger
@@ -48,6 +48,8 @@ class FarSide:
         self._names = _name_server()
         self._zones = itertools.count()
         self._loop = loop = uvloop.new_event_loop()
+        # Each SMTP session connects to the milter, and uvloop accepts only one connection in each pass.
+        self._milter_loop = asyncio.SelectorEventLoop()
         self._arrived: queue.Queue[tuple[bytes, str, list[str], Origin, float]] = queue.Queue()
         self._unverified: dict[tuple[bytes, str], list[Copy]] = {}  # by content and key
         self._open: dict[str, asyncio.Server | asyncio.BaseTransport] = {}
@@ -65,17 +67,18 @@ class FarSide:
             self._openers[url] = functools.partial(asyncio.start_server, relay.serve, SERVICES, port)
         sys.setswitchinterval(0.0005)  # uvloop waits this long for the GIL in each callback, if another thread is busy
         threading.Thread(target=loop.run_forever, name="far side", daemon=True).start()
+        threading.Thread(target=self._milter_loop.run_forever, name="milter", daemon=True).start()
         threading.Thread(target=self._record, name="copies", daemon=True).start()
         for service in self._openers:
-            self._run(self._start(service))
+            self._run(self._start(service), service)
 
     @contextlib.contextmanager
     def away(self, service: str) -> Iterator[None]:
-        self._run(self._stop(service))
+        self._run(self._stop(service), service)
         try:
             yield
         finally:
-            self._run(self._start(service))
+            self._run(self._start(service), service)
 
     def hang_up(self, node: str) -> None:
         """Reset the node's connections to the exchanger. Unlike all else here, that may lose a reply."""
@@ -107,8 +110,8 @@ class FarSide:
         self._arrived.join()
         self._verify()
 
-    def _run(self, work: Coroutine[Any, Any, None]) -> None:
-        asyncio.run_coroutine_threadsafe(work, self._loop).result()
+    def _run(self, work: Coroutine[Any, Any, None], service: str = "") -> None:
+        asyncio.run_coroutine_threadsafe(work, self._milter_loop if service == "milter" else self._loop).result()
 
     async def _start(self, service: str) -> None:
         self._open[service] = await self._openers[service]()
