@@ -739,12 +739,6 @@ def configured_filters(smtp: SmtpSettings) -> list[tuple[FilterKind, FilterSetti
     ]
 
 
-def for_filters(smtp: SmtpSettings) -> SmtpSettings:
-    """Return the settings that the filter process gets. A change of the others needs no new process."""
-    names = ("hostname", "local_domains", "authserv_id", "max_message_bytes", "greylist_s", "filter_timeout_s")
-    return SmtpSettings(**{name: getattr(smtp, name) for name in (*names, *(kind.value for kind in FilterKind))})
-
-
 def shown_zone(entry: str) -> str:
     """Return a block list's entry with the last three labels of its zone. Those before them may be a customer's key."""
     zone, equals, answers = entry.partition("=")

@@ -34,6 +34,12 @@ class ConfiguredFilter:
             self._instance = self._create()
         return self._instance
 
+    def update(self, settings: SmtpSettings) -> None:
+        """Give new sessions these settings. A handler keeps its object, so none of its code runs."""
+        self._settings = settings
+        if self.is_built_in:
+            self._instance = None
+
     def _create(self) -> MailFilter:
         smtp = self._settings
         match self.kind:
@@ -61,7 +67,7 @@ class ConfiguredFilter:
             case FilterKind.HANDLER:
                 from smtpraft.filters.handlers import HandlerFilter, load_handler
 
-                return HandlerFilter(load_handler(self.entry.use, self.entry.args), smtp)
+                return HandlerFilter(load_handler(self.entry.use, self.entry.args), lambda: self._settings)
             case _:
                 assert_never(self.kind)
 

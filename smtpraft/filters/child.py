@@ -155,6 +155,10 @@ class _Service:
     def _set_up(self, setup: FilterSetup) -> None:
         logging.getLogger().setLevel(setup.log_level)
         self._settings = setup.settings
+        if self._catalog:
+            for configured in self._catalog:
+                configured.update(setup.settings)
+            return
         self._catalog = catalog_of(setup.settings, setup.nameservers)
         if setup.is_trial:
             self._tasks.start(self._try_filters(), "filter-trial")

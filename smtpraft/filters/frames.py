@@ -38,7 +38,7 @@ class _Value(msgspec.Struct, array_like=True, frozen=True, tag=True):
 
 
 class FilterSetup(_Value, frozen=True):
-    """What the filter process needs to create its filters."""
+    """What the filter process needs to create its filters. A later one has other settings for the same filters."""
 
     settings: SmtpSettings
     nameservers: list[str]

@@ -93,12 +93,12 @@ class _Parser(argparse.ArgumentParser):
 class HandlerFilter(MailFilter):
     """An aiosmtpd handler."""
 
-    def __init__(self, handler: object, settings: SmtpSettings | None = None) -> None:
+    def __init__(self, handler: object, settings: Callable[[], SmtpSettings] = SmtpSettings) -> None:
         self._handler = handler
-        self._settings = settings or SmtpSettings()
+        self._settings = settings
 
     def open(self, client: ClientFacts, progress: Callable[[], None]) -> FilterSession:
-        return _HandlerSession(ServerStandIn(self._handler, client, self._settings), client, progress)
+        return _HandlerSession(ServerStandIn(self._handler, client, self._settings()), client, progress)
 
     async def probe(self) -> list[str]:
         names = [f"handle_{verb}" for verb in _OTHER_HOOKS] + [x for x in dir(self._handler) if x.startswith("auth_")]

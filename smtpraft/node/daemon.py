@@ -46,7 +46,7 @@ from smtpraft.client.exits import CommandError, Exit
 from smtpraft.cluster import NodeStatus
 from smtpraft.cluster.base.clock import passed_s
 from smtpraft.cluster.node import Node
-from smtpraft.config import Config, ConfigError, configured_filters, for_filters
+from smtpraft.config import Config, ConfigError, configured_filters
 from smtpraft.delivery.delivery import Delivery
 from smtpraft.delivery.smtp.source import internet_sources
 from smtpraft.dkim.keys import DkimKey
@@ -594,7 +594,7 @@ class Daemon:
     def _apply(self, prepared: Prepared, *, renews_smtp: bool = False) -> None:
         """Give the parts for mail new settings, from a reload or from the cluster's document."""
         # A needless new filter process would make mail wait, and would load the handlers' files without a trial.
-        keeps_filters = not renews_smtp and for_filters(prepared.change.merged.smtp) == for_filters(self.config.smtp)
+        keeps_filters = not renews_smtp and prepared.has_filters_of(self.config)
         self.config = config = prepared.change.merged
         if prepared.keys != self._keys:
             self._keys = prepared.keys

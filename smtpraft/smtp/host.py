@@ -81,6 +81,8 @@ class SessionHost:
             self._signing = Signing(self.services.signer_of(keys), self.statistics) if keys else None
         if not keeps_filters:
             self._renew_filter_process()
+        elif self._filter_process is not None:
+            self._filter_process.update(settings)
         self._renew_handler()
         self._follow_cluster()
         self.activity.set()

@@ -89,7 +89,7 @@ class SmtpServer:
         """Apply new settings to new sessions. Open sessions keep theirs, unless the node has a document.
 
         `listen` and `max_inflight_bytes` change only at a restart. With `keeps_filters`, which is for unchanged
-        `for_filters(settings)`, the handlers are not loaded again.
+        `configured_filters(settings)`, the handlers are not loaded again.
         """
         self.host.configure(settings, keys, certificates, keeps_filters=keeps_filters)
         self._balancers = [ipaddress.ip_network(text) for text in settings.proxy_protocol]

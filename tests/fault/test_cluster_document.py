@@ -28,6 +28,14 @@ from tests.rig.waiting import until
 pytestmark = [pytest.mark.fault, pytest.mark.timeout(300)]
 
 HANDLER = "class Check:\n    async def handle_DATA(self, server, session, envelope):\n        return '250 OK'\n"
+COUNTING_HANDLER = """
+class Check:
+    count = 0
+    async def handle_DATA(self, server, session, envelope):
+        self.count += 1
+        envelope.content += b"message %d, limit %d\\r\\n" % (self.count, server.data_size_limit)
+        return "250 OK"
+"""
 NOWHERE = "smtp://127.0.0.1:1"
 LOGIN = f'{{ domain = "relayed.example", to = "{NOWHERE}", user = "u", password_secret = "relay" }},'
 
@@ -283,7 +291,7 @@ async def test_defaults_never_stand_in_for_the_document(directory: Path) -> None
 @pytest.mark.parametrize("workers", [0, 1], indirect=True)
 async def test_a_new_key_or_limit_does_not_load_the_handlers_again(directory: Path, workers: int) -> None:
     handler, arrived = directory / "check.py", []
-    handler.write_text(HANDLER)
+    handler.write_text(COUNTING_HANDLER)
     async with Stage(directory, count=1, settings=PATIENT, start=False) as stage:
         (node,) = stage.cluster.nodes
         stage.witness.arrived = lambda origin, recipients, content: arrived.append(content)
@@ -294,11 +302,12 @@ async def test_a_new_key_or_limit_does_not_load_the_handlers_again(directory: Pa
         await call(node, "config", {"text": document("a.example", to=to, smtp=smtp)})
         await send(node, "ann@far.example")
 
-        handler.write_text(HANDLER.replace("250 OK", "550 5.7.1 loaded again"))
-        await call(node, "config", {"text": document("a.example", to=to, smtp=f"{smtp}\nmax_recipients = 200")})
-        await send(node, "ann@far.example")
-
         handler.write_text("class Check(")
+        smtp += "\nmax_message_bytes = 123456"
+        await call(node, "config", {"text": document("a.example", "b.example", to=to, smtp=smtp)})
+        await send(node, "ann@far.example")
+        await until(lambda: any(b"message 2, limit 123456" in each for each in arrived), "the handler has the limit")
+
         await call(node, "dkim/rotate", {"domain": "a.example", "now": True})
         await send(node, "ann@far.example")
         await until(lambda: any(b"s=s2-" in content for content in arrived), "the new key signs")

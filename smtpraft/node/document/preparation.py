@@ -12,7 +12,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from smtpraft.config import Config, ConfigError, for_filters
+from smtpraft.config import Config, ConfigError
 from smtpraft.delivery.delivery import Delivery
 from smtpraft.dkim.keys import DkimKey
 from smtpraft.errors import SmtpRaftError
@@ -73,7 +73,7 @@ class Preparation:
 
     def note_applied(self, prepared: Prepared) -> None:
         """Record what the node runs from now on."""
-        if not _has_same_filters(prepared, self.config):
+        if not prepared.has_filters_of(self.config):
             self._filter_warnings = {}
         self.config, self.keys = prepared.change.merged, prepared.keys
         self._routes, self._passwords = prepared.routes, prepared.passwords
@@ -83,8 +83,8 @@ class Preparation:
     async def from_draft(self, draft: int, *, may_keep_filters: bool = False) -> Prepared:
         """Prepare a draft, or the revision that it has become, with the stored keys and passwords.
 
-        With `may_keep_filters`, the filters are tried only if new settings restart them. Mail waits while
-        a node prepares a revision whose draft it has missed, and a trial can take seconds on a busy machine.
+        With `may_keep_filters`, the filters are tried only if the new settings restart them: a trial can take seconds
+        on a busy machine.
         """
         # If other settings are applied meanwhile, the result is dropped with these.
         ready, warnings = self._ready, self._filter_warnings
@@ -93,7 +93,7 @@ class Preparation:
         if prepared is None or (prepared.keys, prepared.passwords) != (keys, passwords):
             config = await asyncio.to_thread(with_document, self.config, await self._revisions.text(draft))
             prepared = await self._prepare(config, keys, passwords)
-            keeps_filters = may_keep_filters and _has_same_filters(prepared, self.config)
+            keeps_filters = may_keep_filters and prepared.has_filters_of(self.config)
             prepared = await self._try_parts(prepared, warnings.get(draft, [] if keeps_filters else None))
             ready[draft], warnings[draft] = prepared, list(prepared.warnings)
             for kept in (ready, warnings):
@@ -123,7 +123,7 @@ class Preparation:
     async def for_reload(self, trial: ReloadTrial) -> Prepared:
         """Prepare the node's file. Under a document, the service's settings stay as they are."""
         prepared = trial.prepared if trial.applied_count == self._applied_count else await self._prepare_file()
-        is_tried = _has_same_filters(prepared, trial.prepared.change.merged)
+        is_tried = prepared.has_filters_of(trial.prepared.change.merged)
         return await self._try_parts(prepared, trial.filter_warnings if is_tried else None)
 
     async def ignored(self) -> list[str]:
@@ -206,10 +206,6 @@ class Preparation:
         prepared.warnings.extend(filter_warnings)
         self._delivery.prepare(prepared.routes)
         return prepared
-
-
-def _has_same_filters(prepared: Prepared, config: Config) -> bool:
-    return for_filters(prepared.change.merged.smtp) == for_filters(config.smtp)
 
 
 def reasons_of(error: Exception) -> list[str]:

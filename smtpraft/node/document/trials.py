@@ -101,7 +101,8 @@ class DraftTrials:
 
     async def _try_text(self, request: TrialRequest) -> TrialResult:
         preparation = self._preparation
-        prepared = await preparation.from_draft(request.draft)
+        is_routine = request.purpose is DraftPurpose.CHANGE and not self._follower.problem
+        prepared = await preparation.from_draft(request.draft, may_keep_filters=is_routine)
         running, wanted = preparation.config, prepared.change.merged
         needed = tuple(each.place(FilterKind.MILTER) for each in wanted.smtp.milters if each.use in request.milters)
         if failures := [text for text in prepared.warnings if text.startswith(needed)]:

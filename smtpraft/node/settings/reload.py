@@ -16,7 +16,7 @@ from typing import Final, Generic, TypeVar
 
 import msgspec
 
-from smtpraft.config import SETTINGS, Config, ConfigError, with_service
+from smtpraft.config import SETTINGS, Config, ConfigError, configured_filters, with_service
 from smtpraft.delivery.queues import load_libraries
 from smtpraft.delivery.routes import Routes, routes_of
 from smtpraft.dkim.keys import DkimKey, read_keys
@@ -84,6 +84,10 @@ class Prepared:
     """The cluster's passwords if the service's settings are those of its document, else None."""
     rules: RuleTable | None = None
     """Held so that `table_of` finds it, and the loop compiles nothing."""
+
+    def has_filters_of(self, config: Config) -> bool:
+        """True if a filter process for `config` can take these settings without a restart."""
+        return configured_filters(self.change.merged.smtp) == configured_filters(config.smtp)
 
 
 def prepare(

@@ -1,4 +1,4 @@
-"""Starts and supervises the filter process for one set of settings, and sends it the steps of the sessions.
+"""Starts and supervises the filter process for one list of filters, and sends it the steps of the sessions.
 
 The process enforces `smtp.filter_timeout_s` itself. If a step has no result `GRACE_S` after that, a filter is blocking
 the process's event loop: the process is killed, and the next step starts another.
@@ -19,7 +19,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
-from smtpraft.config import ConfigError, SmtpSettings, configured_filters, for_filters
+from smtpraft.config import ConfigError, FilterKind, SmtpSettings, configured_filters
 from smtpraft.errors import SmtpRaftError
 from smtpraft.filters.frames import (
     PART,
@@ -85,7 +85,7 @@ class FilterLink(Link):
         self.started = Started()
         """What the process reported when it was ready."""
         self.ended = asyncio.Event()
-        self.is_blocked = False
+        self.is_blocked = self.is_set_up = False
         self.sessions: set[int] = set()
         self._timeout_s = timeout_s
         self._requests: dict[int, _Request] = {}
@@ -179,12 +179,12 @@ class FilterLink(Link):
 
 
 class FilterProcess:
-    """The filter process of one server under one set of settings. It is started again whenever it is needed."""
+    """The filter process of one server and one list of filters. It is started again whenever it is needed."""
 
     def __init__(
         self, settings: SmtpSettings, nameservers: Sequence[str], statistics: SmtpStatistics, *, is_trial: bool = False
     ) -> None:
-        self._settings = for_filters(settings)
+        self._settings = _for_filters(settings)
         self._is_trial = is_trial
         self._nameservers = list(nameservers)
         self._statistics = statistics
@@ -215,6 +215,12 @@ class FilterProcess:
         # If creating a filter has ended the last process, create it within a step, where it can be named and skipped.
         self._tasks.start(self._run(link, is_eager=last is None or last.ready.result()), "filter-process")
         return link
+
+    def update(self, settings: SmtpSettings) -> None:
+        """Give new sessions these settings, which must have the same `configured_filters`."""
+        before, self._settings = self._settings, _for_filters(settings)
+        if self._settings != before and self._link is not None and self._link.is_set_up and not self._link.lost:
+            self._set_up(self._link, is_eager=False)
 
     def watch(self) -> None:
         """Start the process, and probe its filters until it is retired."""
@@ -255,6 +261,11 @@ class FilterProcess:
         """End the process, and wait for it. All sessions must have been closed."""
         self.retire()
         await asyncio.gather(*self._tasks.running, return_exceptions=True)
+
+    def _set_up(self, link: FilterLink, *, is_eager: bool) -> None:
+        level = min(logging.getLogger().level, logging.INFO)
+        link.send(value_frame(FilterSetup(self._settings, self._nameservers, level, is_eager, self._is_trial)))
+        link.is_set_up = True
 
     async def _keep_probing(self) -> None:
         while True:
@@ -309,8 +320,7 @@ class FilterProcess:
             await process.connect(link)
             self._statistics.filter_processes += 1
             self.on_statistics()
-            level = min(logging.getLogger().level, logging.INFO)
-            link.send(value_frame(FilterSetup(self._settings, self._nameservers, level, is_eager, self._is_trial)))
+            self._set_up(link, is_eager=is_eager)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(START_S):
                     await link.ended.wait()
@@ -329,6 +339,12 @@ class FilterProcess:
                     log.error("filter process killed pid=%d reason='a filter blocked its event loop'", process.pid)
                 elif is_unexpected:
                     log.error("filter process ended pid=%d status=%d", process.pid, status)
+
+
+def _for_filters(smtp: SmtpSettings) -> SmtpSettings:
+    """Return the settings that the filter process gets."""
+    names = ("hostname", "local_domains", "authserv_id", "max_message_bytes", "greylist_s", "filter_timeout_s")
+    return SmtpSettings(**{name: getattr(smtp, name) for name in (*names, *(kind.value for kind in FilterKind))})
 
 
 async def try_filters(settings: SmtpSettings, nameservers: Sequence[str]) -> list[str]:

@@ -24,7 +24,7 @@ class Parts:
         pass
 
     async def text(self, draft: int) -> str:
-        smtp = f"greylist_s = {draft % 10}\nmax_recipients = {100 + draft}"  # the filters use only the first
+        smtp = f"milters = ['127.0.0.1:{draft % 10}']\ngreylist_s = {draft}"  # only the first restarts the filters
         return f"[smtp]\n{smtp}\n[delivery]\nidle_timeout_s = {draft}\n"
 
     async def load(self) -> dict[str, bytes]:
