@@ -50,4 +50,7 @@ def read(content: bytes, sender: str, node: str, records: Mapping[str, str]) -> 
 
 
 def verify(content: bytes, record: str) -> str:
-    return "valid" if dkim.verify(content, dnsfunc=lambda name, timeout=0: record.encode()) else "invalid"
+    try:
+        return "valid" if dkim.verify(content, dnsfunc=lambda name, timeout=0: record.encode()) else "invalid"
+    except Exception as error:
+        return f"unreadable: {error!r}"

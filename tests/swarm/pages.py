@@ -73,6 +73,7 @@ def prepare(kind: str, cluster: Cluster, node: Node) -> Callable[[], Damage]:
     def aim() -> Damage:
         image = _Image(node.database)
         page = image.find(_INDEX, name) if kind == "flipped" else image.find(_TABLE, new)
+        assert page, f"{node.name} has lost the alias {name}"
         if kind == "stale":
             content = before.page(before.find(_TABLE, old))
         elif kind == "flipped":

@@ -125,18 +125,17 @@ class Sicknesses:
     def _damage_page(self, node: Node, sickness: Sickness, step: Step) -> None:
         """Restart the node, because a scrub comes soon only after a start. A follower may be damaged meanwhile."""
         aim = pages.prepare(step.action.split()[0], self._cluster, node)
-        damage = aim()
         is_at_rest = not sickness.is_leader and step.tosses("at rest")
         with node.outage("stopped"):
             node.end(signal.SIGTERM)
             if is_at_rest:
-                damage.write()
+                aim().write()
             node.start()
             node.wait_alive()
         if is_at_rest:
             return
         self._scrub_s = time.monotonic() + FIRST_AFTER_S - 0.5  # the node has answered a little after its start
-        damage = aim()  # the node may have caught up by a snapshot, which has other pages
+        damage = aim()  # only now: the node may have caught up by a snapshot, which has other pages
         self._damage, self._logged_bytes = damage, node.log.stat().st_size
         damage.write()  # at once: on a busy machine, the scrub may come before the node leads
         self._cluster.wait_ready()
