@@ -609,7 +609,7 @@ class Daemon:
         if not (self._reloads.is_wanted or self._shutdown.requested.is_set()):
             self._manager.ready()
 
-    def _configure_smtp(self, *, keeps_filters: bool = False) -> None:
+    def _configure_smtp(self, *, keeps_filters: bool = True) -> None:
         self.mail.smtp.configure(self.config.smtp, self._keys, self._certificates.current, keeps_filters=keeps_filters)
 
     # ---- stop ----

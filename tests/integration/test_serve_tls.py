@@ -125,6 +125,25 @@ def test_openssl_sends_mail(tmp_path: Path, shop: Shop) -> None:
             assert [line[:4] for line in heard] == [b"250 ", b"221 "]
 
 
+@pytest.mark.nodes
+def test_a_renewal_does_not_load_a_handler_that_is_being_edited(tmp_path, shop, monkeypatch):
+    (tmp_path / "sitecustomize.py").write_text("import smtpraft.node.certificates as c; c.CHECK_INTERVAL_S = 0.1")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
+    files, handler = shop.files("localhost"), tmp_path / "check.py"
+    handler.write_text("class Check: pass")
+    with served(tmp_path, SMTP__HANDLERS=f"{handler}:Check", **settings_of(files)) as node:
+
+        def send():
+            with smtplib.SMTP("localhost", node.serving()[0], timeout=20) as client:
+                return client.sendmail("a@example.org", ["b@example.org"], TEXT)
+
+        send()
+        handler.write_text("class Check(")
+        replace(files, shop.files("localhost"))
+        until_blocking(lambda: "certificates changed" in node.log)
+        assert send() == {}
+
+
 async def test_a_renewed_file_is_found_without_a_signal(
     shop: Shop, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

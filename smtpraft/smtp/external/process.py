@@ -217,7 +217,7 @@ class FilterProcess:
         return link
 
     def update(self, settings: SmtpSettings) -> None:
-        """Give new sessions these settings, which must have the same `configured_filters`."""
+        """Give new sessions these settings, which must have the same `configured_filters` and `filter_timeout_s`."""
         before, self._settings = self._settings, _for_filters(settings)
         if self._settings != before and self._link is not None and self._link.is_set_up and not self._link.lost:
             self._set_up(self._link, is_eager=False)
