@@ -87,6 +87,21 @@ async def test_a_member_that_was_away_catches_up_by_snapshot(cluster: Cluster, a
     assert sorted(path.name for path in (cluster.folder / "n3" / "snapshot").iterdir()) == []
 
 
+async def test_compaction_gets_no_turn_between_making_a_snapshot_and_holding_its_entries(cluster, absent, monkeypatch):
+    """The member would need a second snapshot."""
+    thaw, is_kept = snapshots.Snapshots._thaw, []
+
+    def look(self, work):
+        thaw(self, work)
+        is_kept.append(self.frozen or self.hold_index(self._clock()) is not None)
+
+    monkeypatch.setattr(snapshots.Snapshots, "_thaw", look)
+    await left_behind(cluster, N3, absent)
+    node = await cluster.start(N3)
+    await until(lambda: installs(node))
+    assert is_kept == [True]
+
+
 async def test_a_request_for_chunks_that_was_lost_with_its_connection_is_sent_again(
     cluster: Cluster, absent: set[NodeId], monkeypatch: pytest.MonkeyPatch
 ) -> None:

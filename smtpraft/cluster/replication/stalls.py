@@ -249,7 +249,8 @@ class Stalls:
     # ---- as the leader ----------------------------------------------------------------------------------------------
 
     def _lead(self, now: float) -> None:
-        self._led_at = now
+        if now - self._well_at < STARVED_S_MAX:  # a leader that cannot hand over is then judged like a follower
+            self._led_at = now
         present = self._observe(now)
         self._test_links(now, present)
         causes = self._judge(present)
@@ -373,13 +374,15 @@ class Stalls:
         beats = self._heartbeats
         able = [node for node in core.conf_state.voters if node in present and node not in beats.short_of_room]
         fit = [node for node in able if node not in beats.unfit]
+        is_urgent = self.is_stalled or self._vitals.starved_s >= STARVED_S_MAX
+        if not is_urgent and any(row.id in present and row.match_index < core.log.prev_index for row in core.members()):
+            return  # making that member's snapshot may be the cause, and the next leader would begin it again
         if cause is Cause.LINK:
             # The links between the others may have been repaired, which this node cannot see.
             is_due = fit or now - self._well_at >= UNFIT_S
             if not is_due or not self._is_majority(present.keys() - {self._me}):
                 return
         elif not fit:
-            is_urgent = self.is_stalled or self._vitals.starved_s >= STARVED_S_MAX
             fit = [node for node in able if node not in self._causes and is_urgent]
             if not fit:
                 return

@@ -275,7 +275,7 @@ class Snapshots:
     @property
     def frozen(self) -> bool:
         """True while a copy is being made. It may need entries from the log, so compaction must wait."""
-        return self._freezes > 0
+        return self._freezes > 0 or bool(self._renewing.running)  # `hold_index` begins only after the thread has ended
 
     @property
     def copy_bytes(self) -> int:

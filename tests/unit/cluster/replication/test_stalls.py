@@ -1,9 +1,13 @@
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
 
 from smtpraft.cluster.network.progress import Cause, ProgressReport
-from smtpraft.cluster.replication.stalls import are_half_well
+from smtpraft.cluster.replication.stalls import Stalls, are_half_well
+from smtpraft.cluster.upkeep.vitals import Vitals
+from smtpraft.consensus import Role
 
 
 @pytest.mark.parametrize(
@@ -18,3 +22,32 @@ def test_a_starved_node_is_judged_only_if_half_of_the_others_have_no_pauses(well
 def test_a_node_that_is_idle_because_it_is_stalled_is_no_measure_for_the_busy_ones(cause):
     assert not are_half_well([ProgressReport(cause=cause), ProgressReport(is_slow=True)])
     assert are_half_well([ProgressReport(cause=cause), ProgressReport()])
+
+
+def starve_leader(*, compacted_index=0):
+    """Return the leader's verdicts by time, and the times at which it tries, in vain, to hand over."""
+    now, transfers = 0.0, []
+    options = SimpleNamespace(node_id="a", election="raft", contact_window_s=0.3, lease_ms=3000)
+    rows = [SimpleNamespace(id=name, match_index=0) for name in "abc"]
+    core = SimpleNamespace(role=Role.LEADER, term=1, leader_id="a", applied_index=0, commit_index=0)
+    core.members, core.log = lambda: rows, SimpleNamespace(last_index=0, prev_index=compacted_index)
+    core.conf_state, core.transfer_leader = SimpleNamespace(voters="abc"), lambda node: transfers.append(now)
+    beats = SimpleNamespace(contact_at=lambda node: now, round_trip_s={}, applied={}, short_of_room=())
+    vitals = Vitals(options, SimpleNamespace(write_age_s=lambda: 0.0), core, lambda: 0.05 * now, now)
+    stalls = Stalls(options, core, beats, SimpleNamespace(first_began=1e9), SimpleNamespace(who={}.get), vitals)
+    causes = {}
+    while (now := now + 0.25) <= 10:
+        vitals.observe(now, 0, late_s=0.9 * now)
+        stalls.sweep(now)
+        causes[now] = stalls.causes()
+    return causes, transfers
+
+
+@pytest.mark.parametrize(("compacted_index", "first_s"), [(0, 2), (1, 5)])
+def test_a_starved_leader_stays_a_little_longer_for_a_member_that_needs_a_snapshot(compacted_index, first_s):
+    assert starve_leader(compacted_index=compacted_index)[1][0] == first_s
+
+
+def test_a_starved_leader_that_cannot_hand_over_is_stalled_in_the_end():
+    causes, _ = starve_leader()
+    assert (causes[1], causes[6], causes[10]) == ({}, {"a": "starved"}, {"a": "cpu"})
