@@ -104,6 +104,7 @@ class Child:
         self._link: Link | None = None
 
     async def __aenter__(self) -> Self:
+        _lower_priority(self.pid, os.getpid())  # at once: most of the work of a child for one call is its imports
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -284,10 +285,14 @@ def yield_to_node() -> None:
 
     The node has warned at its start if this is forbidden (`node/confinement.py`).
     """
-    with contextlib.suppress(OSError):
-        os.nice(NICENESS)
+    _lower_priority(0, os.getppid())
     with contextlib.suppress(OSError):
         Path(OOM_SCORE).write_text("1000")
+
+
+def _lower_priority(pid: int, parent: int) -> None:
+    with contextlib.suppress(OSError):
+        os.setpriority(os.PRIO_PROCESS, pid, os.getpriority(os.PRIO_PROCESS, parent) + NICENESS)
 
 
 def _decline(ours: str, theirs: str) -> int:

@@ -149,3 +149,8 @@ def test_only_the_runtime_starts_the_processes_of_a_node() -> None:
     )
     found = {path.relative_to(package).parts[0] for path in package.rglob("*.py") if starts.search(path.read_text())}
     assert found - {"cli", "bench", "demo", "simulator"} == {"runtime"}
+
+
+async def test_a_child_for_one_call_yields_before_it_imports_anything():
+    async with Child([sys.executable, "-c", "import signal; signal.pause()"]) as child:
+        assert os.getpriority(os.PRIO_PROCESS, child.pid) == min(19, os.getpriority(os.PRIO_PROCESS, 0) + NICENESS)
