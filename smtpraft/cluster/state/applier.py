@@ -140,6 +140,8 @@ class Applier:
         """`Applied.copied_index`, as returned when the machine was opened."""
         self._machine_index = 0
         self.waiting_for_room = False
+        self.is_awaited = False
+        """True while the WAL writer's thread waits in `do`."""
 
     def open(
         self, *, background: bool = True, summon: Callable[[], object] | None = None
@@ -292,7 +294,11 @@ class Applier:
 
     def do(self, job: Callable[[], T]) -> T:
         """Like `run`, but block until the result is ready. Never call this on the event loop or the apply thread."""
-        return self.run(job).result()
+        self.is_awaited = True
+        try:
+            return self.run(job).result()
+        finally:
+            self.is_awaited = False
 
     def install(self, path: str) -> None:
         """Replace the machine's state with the snapshot file `path`, and report that to the loop. Apply thread only."""

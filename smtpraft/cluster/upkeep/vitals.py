@@ -69,7 +69,8 @@ class Vitals:
         if self.stuck_s < self.limit_s:
             self.stuck = None
         else:
-            self.stuck = Cause.DISK if log_s >= SLOW_S or self._applier.waiting_for_room else Cause.DATABASE
+            is_writing = log_s >= SLOW_S and not self._applier.is_awaited  # an install makes the log wait
+            self.stuck = Cause.DISK if is_writing or self._applier.waiting_for_room else Cause.DATABASE
         if self.stuck_s >= SLOW_S:
             self._slow_at = now
         if now - self._window[0] >= WINDOW_S:

@@ -17,6 +17,7 @@ class Machine:
     def __init__(self) -> None:
         self.now = self.late_s = self.cpu_s = self.apply_cpu_s = self.write_age_s = 0.0
         self.applier: Any = SimpleNamespace(applied_index=0, waiting_for_room=False, cpu_s=lambda: self.apply_cpu_s)
+        self.applier.is_awaited = False
         writer: Any = SimpleNamespace(write_age_s=lambda: self.write_age_s)
         options: Any = SimpleNamespace(lease_ms=3000)
         self.vitals = Vitals(options, writer, self.applier, lambda: self.cpu_s, self.now)
@@ -47,6 +48,12 @@ def test_a_part_is_stuck_after_a_lease_period_without_work(shares: dict[str, flo
     machine.applier.applied_index, machine.write_age_s = 1, 0.0
     assert machine.run(0.1).stuck is None
     assert machine.vitals.is_slow == (stuck is not None)
+
+
+def test_a_log_that_waits_for_the_database_to_install_a_snapshot_does_not_blame_the_disk() -> None:
+    machine = Machine()
+    machine.applier.is_awaited = True
+    assert machine.run(3.5, write_age_s=1.0).stuck is Cause.DATABASE
 
 
 def test_a_pause_of_the_whole_process_is_neither_a_hang_nor_starvation() -> None:
