@@ -166,6 +166,8 @@ class DocumentChanges:
         count = config.delivery.messages_per_connection + revision // 3  # this replaces delivery's queues
         delivery = msgspec.structs.replace(config.delivery, messages_per_connection=count)
         text = _text_of(msgspec.structs.replace(config, delivery=delivery))
+        if revision > 1:  # only other filters are tried, and so found missing on an unfit node
+            text += f'smtp.handlers = [{{use = "handlers:Revision{revision}", failure = "accept"}}]\n'
         return text.replace(f"{MOVING}:{PORT}", f"{MOVING}:{PORT + revision - 1}")
 
     def _break(self, host: Host) -> None:

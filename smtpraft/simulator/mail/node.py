@@ -12,9 +12,11 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
+import msgspec
+
 from smtpraft.cluster.commands.proposals import Proposals
 from smtpraft.cluster.node import Node
-from smtpraft.config import Config, ConfigError
+from smtpraft.config import Config, ConfigError, SmtpSettings
 from smtpraft.delivery import Delivery
 from smtpraft.delivery.destination import DestinationQueue, Job
 from smtpraft.errors import Stopped
@@ -54,6 +56,13 @@ class _CheckedDelivery(Delivery):
             self.bug.strike(self._node.node_id)
             return None
         return job
+
+
+class _UnfilteredServer(SmtpServer):
+    """Leaves out the document's handlers, which would need a real process."""
+
+    def configure(self, settings: SmtpSettings, *arguments: Any, **options: Any) -> None:
+        super().configure(msgspec.structs.replace(settings, handlers=[]), *arguments, **options)
 
 
 class MailSide:
@@ -168,7 +177,7 @@ class MailSide:
         # The fast path ages its cache by the real clock.
         host = self._host
         services = replace(services, submit=self._submit, ready_cache_s=0.0, clock=host.wall_s, instance=host.id)
-        return SmtpServer(self.config.smtp, services)
+        return _UnfilteredServer(self.config.smtp, services)
 
     def _build_delivery(self, *arguments: Any, **options: Any) -> Delivery:
         delivery = _CheckedDelivery(*arguments, **options)
