@@ -249,7 +249,8 @@ class Stalls:
     # ---- as the leader ----------------------------------------------------------------------------------------------
 
     def _lead(self, now: float) -> None:
-        if now - self._well_at < STARVED_S_MAX:  # a leader that cannot hand over is then judged like a follower
+        # Beyond both limits the leader has failed to hand over, and is judged like a follower.
+        if now - self._well_at < STARVED_S_MAX or self._vitals.starved_s <= STARVED_S_MAX:
             self._led_at = now
         present = self._observe(now)
         self._test_links(now, present)

@@ -52,6 +52,7 @@ class DocumentChanges:
         self._new_domains = (f"d{number}.example" for number in itertools.count())
         self._domains = [HOME_DOMAIN]
         """The domains whose changes are done."""
+        self._handler_number = 0
         self._done: dict[int, int] = {}
         """For each revision that is done, the number of the first message after it."""
         self._commands: list[MailSide] = []
@@ -166,12 +167,13 @@ class DocumentChanges:
         count = config.delivery.messages_per_connection + revision // 3  # this replaces delivery's queues
         delivery = msgspec.structs.replace(config.delivery, messages_per_connection=count)
         text = _text_of(msgspec.structs.replace(config, delivery=delivery))
-        if revision > 1:  # only other filters are tried, and so found missing on an unfit node
-            text += f'smtp.handlers = [{{use = "handlers:Revision{revision}", failure = "accept"}}]\n'
+        if self._handler_number:
+            text += f'smtp.handlers = [{{use = "handlers:Check{self._handler_number}", failure = "accept"}}]\n'
         return text.replace(f"{MOVING}:{PORT}", f"{MOVING}:{PORT + revision - 1}")
 
     def _break(self, host: Host) -> None:
         host.lacks_handler = True
+        self._handler_number += 1  # a node tries its filters only if a revision changes them
         self._world.fault(host.id, "unfit")
 
     def _repair(self, host: Host) -> None:

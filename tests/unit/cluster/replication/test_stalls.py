@@ -24,9 +24,9 @@ def test_a_node_that_is_idle_because_it_is_stalled_is_no_measure_for_the_busy_on
     assert are_half_well([ProgressReport(cause=cause), ProgressReport()])
 
 
-def starve_leader(*, compacted_index=0):
+def starve_leader(*, compacted_index=0, well_seconds=()):
     """Return the leader's verdicts by time, and the times at which it tries, in vain, to hand over."""
-    now, transfers = 0.0, []
+    now, late_s, transfers = 0.0, 0.0, []
     options = SimpleNamespace(node_id="a", election="raft", contact_window_s=0.3, lease_ms=3000)
     rows = [SimpleNamespace(id=name, match_index=0) for name in "abc"]
     core = SimpleNamespace(role=Role.LEADER, term=1, leader_id="a", applied_index=0, commit_index=0)
@@ -36,8 +36,9 @@ def starve_leader(*, compacted_index=0):
     vitals = Vitals(options, SimpleNamespace(write_age_s=lambda: 0.0), core, lambda: 0.05 * now, now)
     stalls = Stalls(options, core, beats, SimpleNamespace(first_began=1e9), SimpleNamespace(who={}.get), vitals)
     causes = {}
-    while (now := now + 0.25) <= 10:
-        vitals.observe(now, 0, late_s=0.9 * now)
+    while (now := now + 0.25) <= 15:
+        late_s += 0.0 if int(now - 0.1) in well_seconds else 0.225
+        vitals.observe(now, 0, late_s)
         stalls.sweep(now)
         causes[now] = stalls.causes()
     return causes, transfers
@@ -51,3 +52,8 @@ def test_a_starved_leader_stays_a_little_longer_for_a_member_that_needs_a_snapsh
 def test_a_starved_leader_that_cannot_hand_over_is_stalled_in_the_end():
     causes, _ = starve_leader()
     assert (causes[1], causes[6], causes[10]) == ({}, {"a": "starved"}, {"a": "cpu"})
+
+
+def test_short_spells_of_starvation_do_not_stall_a_leader_before_it_tries_to_hand_over():
+    causes, transfers = starve_leader(compacted_index=1, well_seconds=(3, 7))
+    assert (transfers[0], causes[14]) == (13, {"a": "starved"})
