@@ -24,9 +24,11 @@ cdef class DiskHealth:
     cdef public double _slow_since
     cdef public double _led_at
     cdef public double _hand_over_at
+    cdef public object _proof_index
     cdef public bint _probing
 
     cpdef report(self)
     cdef _judge_room(self, double now)
+    cdef bint _hangs(self, double age_s) except -1
     @cython.locals(pace=WriteTimes, limit_s=double, age_s=double, hangs=bint)
     cdef bint _judge_pace(self, double now) except -1

@@ -33,6 +33,7 @@ log = logging.getLogger("smtpraft.cluster.disk_health")
 
 LOOK_EVERY_S: Final = 0.5
 HANG_TIMEOUTS: Final = 1.5  # election timeouts until a write counts as hanging; leaves 0.5 of 2 for the transfer
+PROOF_TIMEOUTS: Final = 3  # until a write has hung for so long, a follower's report may predate a pause of all disks
 SLOW_WRITES: Final = 3  # consecutive writes that each take over half an election timeout; one alone may be chance
 QUICK_WRITES: Final = 6
 SPARES_ROOM: Final = 4  # the most segments that the log allocates as spares once there is space again
@@ -84,6 +85,7 @@ class DiskHealth:
         self._slow_since = 0.0
         self._led_at = runtime.now()
         self._hand_over_at = 0.0
+        self._proof_index = 0  # the log's end when the running write became slow; whoever stores it has a working disk
         self._probing = False
 
     # ---- properties -------------------------------------------------------------------------------------------------
@@ -144,8 +146,7 @@ class DiskHealth:
         waited_in_vain = now - self._led_at > patience * self._timeout_s
         core.barred = hangs or stand_aside or ((unfit or is_stalled) and not waited_in_vain)
         if unfit and core.role is Role.LEADER and now >= self._hand_over_at:
-            self._hand_over_at = now + self._timeout_s
-            self._hand_over()
+            self._hand_over(now)
 
     def _judge_room(self, now: float) -> None:
         if self._look is not None and self._look.done():
@@ -184,7 +185,9 @@ class DiskHealth:
         pace, limit_s = self._writer.pace, self._timeout_s / 2
         # A write that waits for disk space does not count as slow.
         age_s = 0.0 if self._writer.waiting_for_room else self._writer.write_age_s()
-        hangs = age_s > HANG_TIMEOUTS * self._timeout_s
+        hangs = self._hangs(age_s)
+        needs_proof = limit_s < age_s < PROOF_TIMEOUTS * self._timeout_s
+        self._proof_index = (self._proof_index or self._core.log.last_index) if needs_proof else 0
         if hangs or pace.last_at_least(SLOW_WRITES, limit_s):
             if not self._slow_since:
                 log.warning("disk is slow writing_for_ms=%d usual_write_ms=%d", age_s * 1000, pace.median_s * 1000)
@@ -198,6 +201,9 @@ class DiskHealth:
                 self._slow_since = 0.0
                 log.warning("disk keeps up again usual_write_ms=%d", pace.median_s * 1000)
         return hangs
+
+    def _hangs(self, age_s: float) -> bool:
+        return age_s > HANG_TIMEOUTS * self._timeout_s
 
     def _is_quick(self, age_s: float) -> bool:
         limit_s = self._timeout_s / 2
@@ -213,7 +219,7 @@ class DiskHealth:
     def _probed(self) -> None:
         self._probing = False
 
-    def _hand_over(self) -> None:
+    def _hand_over(self, now: float) -> None:
         """Transfer leadership to the most up-to-date voter with a healthy disk.
 
         If our disk is only slow, the target must be clearly faster: its worst latency under half of our best. A leader
@@ -222,19 +228,22 @@ class DiskHealth:
         if self._recovering:
             return  # An idle follower reports 0 ms, and would look better than any disk.
         beats, core = self._heartbeats, self._core
-        own_ms = max(self._writer.write_age_s(), self._writer.pace.least_s(SLOW_WRITES)) * 1000
+        age_s = self._writer.write_age_s()
+        own_ms = max(age_s, self._writer.pace.least_s(SLOW_WRITES)) * 1000
         limit_ms = own_ms / 2 if self.state is DiskState.SLOW else self._timeout_s * 1000 * HANG_TIMEOUTS
         progress = core.status().progress
         healthy = [
             node
             for node, row in progress.items()
             if not row.is_learner
+            and (row.match_index >= self._proof_index or not self._hangs(age_s))
             and beats.disk_lag_ms.get(node, limit_ms) < limit_ms
             and node not in beats.short_of_room
             and node not in beats.stalled
             and self._connected(node)
         ]
         if healthy:
+            self._hand_over_at = now + self._timeout_s
             to = max(healthy, key=lambda node: progress[node].match_index)
             log.warning("disk is not fit to lead state=%s, handing over to=%s", self.state.value, to)
             core.transfer_leader(to)

@@ -226,8 +226,8 @@ CLUSTER: Final = (
     Bug(
         "a leader whose disk hangs leads on",
         "cluster/upkeep/disk_health.py",
-        "            self._hand_over_at = now + self._timeout_s\n            self._hand_over()\n",
-        "            self._hand_over_at = now + self._timeout_s\n",
+        "            self._hand_over(now)\n",
+        "            pass\n",
         needs="stall",
     ),
     # Long messages.

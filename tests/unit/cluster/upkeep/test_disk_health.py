@@ -28,12 +28,13 @@ class Bench:
         self.age_s = 0.0
         self.handed_to: list[NodeId] = []
         self.probes = 0
-        row = SimpleNamespace(match_index=5, is_learner=False)
+        self.rows = {node: SimpleNamespace(match_index=5, is_learner=False) for node in (N2, N3)}
         self.core = SimpleNamespace(
             leader_id=NodeId("n1"),
             role=Role.LEADER,
             barred=False,
-            status=lambda: SimpleNamespace(progress={N2: row, N3: row}),
+            log=SimpleNamespace(last_index=5),
+            status=lambda: SimpleNamespace(progress=self.rows),
             transfer_leader=self.handed_to.append,
         )
         self.writer = SimpleNamespace(
@@ -127,6 +128,20 @@ def test_a_hanging_write_is_enough(bench: Bench) -> None:
     bench.age_s = 1.6 * TIMEOUT_S
     assert bench.judge() is DiskState.SLOW
     assert bench.handed_to == [N2]
+
+
+@pytest.mark.parametrize(("stored", "timeouts", "successors"), [(8, 2.9, []), (9, 1.9, [N3]), (8, 3.1, [N3])])
+def test_a_pause_of_all_disks_hands_nothing_over_before_the_followers_can_report_it(
+    bench: Bench, stored, timeouts, successors
+) -> None:
+    bench.age_s, bench.core.log.last_index = TIMEOUT_S, 9
+    bench.judge()
+    bench.age_s, bench.core.log.last_index = 1.6 * TIMEOUT_S, 12
+    assert bench.judge() is DiskState.SLOW
+    assert bench.handed_to == []
+    bench.age_s, bench.rows[N3].match_index = timeouts * TIMEOUT_S, stored
+    bench.judge(0.01)
+    assert bench.handed_to == successors
 
 
 def test_a_slow_disk_leads_if_nobody_else_does_and_a_hanging_one_does_not(bench: Bench) -> None:
