@@ -158,7 +158,7 @@ class FarSide:
             self._arrived.task_done()
 
     def _verify(self) -> None:
-        """This holds the GIL for long. Under load, the servers would be too late to accept their connections."""
+        """Verify the signatures collected so far. Not under load: it holds the GIL, and so delays the servers."""
         while self._unverified:
             signed, waiting = self._unverified.popitem()
             verdict = copies.verify(*signed)

@@ -58,7 +58,10 @@ class Damage:
 
 
 def prepare(kind: str, cluster: Cluster, node: Node) -> Callable[[], Damage]:
-    """Make an alias. The result returns a "stale", "flipped" or "misdirected" page for where the alias then is."""
+    """Create an alias, and return a function that plans damage to its page: "stale", "flipped" or "misdirected".
+
+    Call it just before doing the damage, because the alias may move to another page.
+    """
     number = next(_numbers)
     name, old, new = f"spare-{number}", f"box-old-{number}", f"box-new-{number}"
 

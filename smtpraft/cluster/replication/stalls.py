@@ -123,7 +123,7 @@ class Stalls:
         self._timed_out: set[NodeId] = set()
         self._tested_at = self._stepped_at = self._resign_at = self._unfit_until = -inf
         self._well_at = 0.0  # when this node last was no leader with a verdict on itself
-        self._led_at = 0.0
+        self._excused_until = 0.0  # for starving as the leader, which has the most work: handing over may be enough
         self._unfit_s = UNFIT_S
         self._is_asked = False  # a report has arrived; the answer corrects a follower that has missed a verdict
         self._reported = _WELL
@@ -221,7 +221,7 @@ class Stalls:
         vitals = self._vitals
         is_waiting = now - self._proposals.first_began >= OVERDUE_S
         cause = self._causes.get(self._me)
-        starved_s = vitals.starved_s_since(self._led_at)  # a leader has the most work: handing over may be enough
+        starved_s = vitals.starved_s_since(self._excused_until)
         return ProgressReport(vitals.stuck, vitals.is_slow, starved_s, is_waiting, now < self._unfit_until, cause)
 
     def _pad(self, peer: NodeId) -> None:
@@ -251,7 +251,7 @@ class Stalls:
     def _lead(self, now: float) -> None:
         # Beyond both limits the leader has failed to hand over, and is judged like a follower.
         if now - self._well_at < STARVED_S_MAX or self._vitals.starved_s <= STARVED_S_MAX:
-            self._led_at = now
+            self._excused_until = now
         present = self._observe(now)
         self._test_links(now, present)
         causes = self._judge(present)
