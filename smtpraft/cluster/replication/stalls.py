@@ -123,7 +123,7 @@ class Stalls:
         self._timed_out: set[NodeId] = set()
         self._tested_at = self._stepped_at = self._resign_at = self._unfit_until = -inf
         self._well_at = 0.0  # when this node last was no leader with a verdict on itself
-        self._excused_until = 0.0  # for starving as the leader, which has the most work: handing over may be enough
+        self._excused_until = 0.0  # earlier starvation is not counted: a leader may recover by handing over
         self._unfit_s = UNFIT_S
         self._is_asked = False  # a report has arrived; the answer corrects a follower that has missed a verdict
         self._reported = _WELL
@@ -249,7 +249,7 @@ class Stalls:
     # ---- as the leader ----------------------------------------------------------------------------------------------
 
     def _lead(self, now: float) -> None:
-        # Beyond both limits the leader has failed to hand over, and is judged like a follower.
+        # A leader that is still here after `STARVED_S_MAX` has failed to hand over, and is judged like a follower.
         if now - self._well_at < STARVED_S_MAX or self._vitals.starved_s <= STARVED_S_MAX:
             self._excused_until = now
         present = self._observe(now)

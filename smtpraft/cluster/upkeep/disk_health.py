@@ -6,10 +6,10 @@
     slow        a write hangs, or the last few were all slow; probed until several in a row are fast
 
 A leader with a bad disk still sends heartbeats, so Raft alone would keep it in office while it holds up the cluster.
-Such a leader therefore transfers leadership to a follower with a healthy disk, within two election timeouts, and does
-not campaign until its disk recovers. If no other node becomes leader it campaigns anyway, unless its disk hangs: a slow
-leader is better than none. It waits only briefly if its disk is already fast again, because one stall of shared storage
-marks the disks of all nodes as slow.
+Such a leader therefore transfers leadership to a follower with a healthy disk, within two election timeouts if that
+follower keeps up, and does not campaign until its disk recovers. If no other node becomes leader it campaigns anyway,
+unless its disk hangs: a slow leader is better than none. It waits only briefly if its disk is already fast again,
+because one stall of shared storage marks the disks of all nodes as slow.
 """
 
 from __future__ import annotations
@@ -85,7 +85,7 @@ class DiskHealth:
         self._slow_since = 0.0
         self._led_at = runtime.now()
         self._hand_over_at = 0.0
-        self._proof_index = 0  # the log's end when the running write became slow; whoever stores it has a working disk
+        self._proof_index = 0  # the log's end when the running write became slow; a successor must have stored it
         self._probing = False
 
     # ---- properties -------------------------------------------------------------------------------------------------
@@ -223,7 +223,8 @@ class DiskHealth:
         """Transfer leadership to the most up-to-date voter with a healthy disk.
 
         If our disk is only slow, the target must be clearly faster: its worst latency under half of our best. A leader
-        accepts no proposals during a transfer, and the new one would face the same load.
+        accepts no proposals during a transfer, and the new one would face the same load. While a write has hung for
+        less than `PROOF_TIMEOUTS`, the target must also have reached `_proof_index`.
         """
         if self._recovering:
             return  # An idle follower reports 0 ms, and would look better than any disk.
