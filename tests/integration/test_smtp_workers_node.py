@@ -38,12 +38,13 @@ from smtpraft.spool.types import Envelope, MessageId
 from tests.rig.waiting import until
 
 HAND_ON = """
-import socket, sys, time
+import os, socket, sys
 path, fd = sys.argv[1:]
 with socket.socket(socket.AF_UNIX) as there:
     there.connect(path)
     socket.send_fds(there, [b"x"], [int(fd)])
-    there.recv(1)  # until the test lets it go
+    if there.recv(1):  # until the test lets it go
+        os.kill(os.getpid(), 9)
 """
 ENVELOPE = Envelope("a@b", ("c@d",))
 MIB = 1 << 20
@@ -79,6 +80,10 @@ class Played:
 
     async def say(self, kind: FrameKind, body: bytes = b"") -> None:
         await self._loop.sock_sendall(self.line, frame(kind, body))
+
+    def be_killed(self) -> None:
+        self._process.send(b"x")
+        self.die()
 
     def die(self) -> None:
         self.line.close()
@@ -414,6 +419,25 @@ async def test_workers_that_cannot_start_are_an_error_of_the_start(stage_of: Cal
     async with asyncio.timeout(20):
         with pytest.raises(WorkersFailed, match="SMTP worker 0 ended at its start: exit 0"):
             await starting
+
+
+async def test_a_worker_that_is_killed_during_the_start_is_replaced(stage_of: Callable[..., Stage]) -> None:
+    stage = stage_of()
+    starting = asyncio.create_task(stage.workers.start())
+    (await stage.meet()).be_killed()
+    worker = await stage.meet()
+    await worker.say(FrameKind.READY)
+    await starting
+    assert stage.workers.is_listening
+
+
+async def test_the_start_fails_if_each_worker_is_killed(stage_of: Callable[..., Stage]) -> None:
+    stage = stage_of()
+    starting = asyncio.create_task(stage.workers.start())
+    for _ in range(workers.FAILURES_MAX):
+        (await stage.meet()).be_killed()
+    with pytest.raises(WorkersFailed, match="ended at its start: signal 9"):
+        await starting
 
 
 async def test_an_address_is_bound_for_all_workers_or_for_none(stage_of: Callable[..., Stage]) -> None:

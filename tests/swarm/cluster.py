@@ -61,8 +61,6 @@ class Node:
         self._ledger = ledger
         self._process: subprocess.Popen[bytes] | None = None
         self._managing = threading.RLock()
-        self.has_lost_worker = False
-        """A fault has killed a worker since the node's start."""
 
     @property
     def pid(self) -> int:
@@ -72,7 +70,6 @@ class Node:
     def start(self) -> None:
         command = [*self.machine.enter, _PROGRAM, "serve", "--config", str(self.config)]
         with self._managing, self.log.open("ab") as log:
-            self.has_lost_worker = False
             self._process = subprocess.Popen(
                 command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=_ENVIRONMENT, start_new_session=True
             )
@@ -110,17 +107,11 @@ class Node:
         with self._managing:
             if process is not self._process:
                 return
-            if not self._is_spoiled_start(status):
-                self._ledger.exits.append(Exit(self.name, time.monotonic(), status))
+            self._ledger.exits.append(Exit(self.name, time.monotonic(), status))
             time.sleep(1)
             self.start()
         with self.outage("stopped"), contextlib.suppress(AssertionError):  # `not_healed` reports a node that stays away
             self.wait_alive()
-
-    def _is_spoiled_start(self, status: int) -> bool:
-        """True if the node gave up its start because a fault killed a worker before all were listening."""
-        is_possible = self.has_lost_worker and status == os.EX_UNAVAILABLE
-        return is_possible and self.log.read_bytes().endswith(b"ended at its start: signal 9\n")
 
     def processes(self) -> list[int]:
         """Return all that run on the machine, orphans too."""

@@ -81,7 +81,6 @@ class Faults:
                 with frozen([pid]):
                     time.sleep(step.length_s)
             else:
-                node.has_lost_worker |= kind == "node.worker"
                 _signal([pid], signal.SIGKILL)
         return f"{kind} of {node.name}"
 

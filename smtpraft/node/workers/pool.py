@@ -21,6 +21,7 @@ import contextlib
 import dataclasses
 import logging
 import os
+import signal
 import socket
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -526,7 +527,9 @@ class SmtpWorkers:
             if self._is_stopping():
                 return
             lived_s = self.loop.time() - began
-            if not self._all_listen.done():
+            # A kill, as for lack of memory, does not show that the next worker would fail too.
+            may_retry = status == f"signal {signal.SIGKILL}" and slot.failures < FAILURES_MAX
+            if not self._all_listen.done() and not may_retry:
                 self._all_listen.set_exception(WorkersFailed(f"SMTP worker {slot.number} ended at its start: {status}"))
                 return
             if slot.failures >= FAILURES_MAX or status == f"exit {OTHER_RELEASE}":
