@@ -76,6 +76,14 @@ class Build(BenchCluster):
         spent["leader_workers_us"] = max(0.0, nodes[self.nodes.index(leader)] - process)
         if self.leader_changes() != changes:
             warnings.append(f"{self.name} changed its leader without a fault")
+            self._show_election()
+
+    def _show_election(self) -> None:
+        """Print the nodes' last warnings and changes of role, because their logs are deleted after the run."""
+        for node in self.nodes:
+            lines = [line for line in node.log_tail(50_000).splitlines() if "WARNING" in line or " role=" in line]
+            for line in lines[-8:]:
+                print(f"{node.id}: {line}", file=sys.stderr)
 
     def pause(self) -> None:
         """Stop the nodes with SIGSTOP, so that they take no CPU time from another system's run."""
