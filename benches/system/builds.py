@@ -81,9 +81,9 @@ class Build(BenchCluster):
     def _show_election(self) -> None:
         """Print the nodes' last warnings and changes of role, because their logs are deleted after the run."""
         for node in self.nodes:
-            lines = [line for line in node.log_tail(50_000).splitlines() if "WARNING" in line or " role=" in line]
-            for line in lines[-8:]:
-                print(f"{node.id}: {line}", file=sys.stderr)
+            lines = node.log_tail(50_000).splitlines()
+            for word in ("WARNING", " role="):
+                print(*[line for line in lines if word in line][-5:], sep="\n", file=sys.stderr)
 
     def pause(self) -> None:
         """Stop the nodes with SIGSTOP, so that they take no CPU time from another system's run."""
