@@ -11,7 +11,7 @@ import pytest
 from pytest_benchmark.fixture import BenchmarkFixture
 
 from benches.bench_fastlog import grouped, half  # noqa: F401  the fixture
-from smtpraft.bench.micro import BENCHMARKS, PEERS, Trio
+from smtpraft.tools.bench.micro import BENCHMARKS, PEERS, Trio
 
 
 @pytest.mark.parametrize("batch", [1, 64])

@@ -6,12 +6,12 @@ from pathlib import Path
 
 import pytest
 
-from smtpraft.bench import load, logwrites, mail
-from smtpraft.bench.cluster import BenchCluster, NodesTarget
-from smtpraft.bench.figures import Figures
-from smtpraft.bench.logcluster import LogCluster
-from smtpraft.bench.mail import Case
-from smtpraft.bench.suite import BenchPlan
+from smtpraft.tools.bench import load, logwrites, mail
+from smtpraft.tools.bench.cluster import BenchCluster, NodesTarget
+from smtpraft.tools.bench.figures import Figures
+from smtpraft.tools.bench.logcluster import LogCluster
+from smtpraft.tools.bench.mail import Case
+from smtpraft.tools.bench.suite import BenchPlan
 
 pytestmark = pytest.mark.nodes
 

@@ -23,7 +23,7 @@ from pathlib import Path
 from statistics import median
 from typing import Final
 
-from smtpraft.client.output import print_rows
+from smtpraft.admin.client.output import print_rows
 
 SIZES: Final = (4096, 16384, 65536, 262_144)
 SEGMENT_BYTES: Final = 16 * 1024 * 1024

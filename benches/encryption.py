@@ -15,9 +15,9 @@ from pathlib import Path
 from statistics import median
 from typing import Final, NamedTuple
 
-from smtpraft.bench.cluster import BenchCluster, NodesTarget
-from smtpraft.bench.mail import RUN_S, SIZES, Case, run_case
-from smtpraft.bench.suite import BenchFailed
+from smtpraft.tools.bench.cluster import BenchCluster, NodesTarget
+from smtpraft.tools.bench.mail import RUN_S, SIZES, Case, run_case
+from smtpraft.tools.bench.suite import BenchFailed
 
 RATE_RATIO_MIN: Final = 0.85
 WARM_UP_S: Final = 0.6

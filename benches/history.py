@@ -30,17 +30,17 @@ import uvloop
 
 from benches.system.realmail import suite
 from smtpraft import fastlog
-from smtpraft.bench.cluster import BenchCluster
-from smtpraft.bench.figures import Figures
-from smtpraft.bench.suite import BenchPlan
-from smtpraft.client.api import ApiClient
+from smtpraft.admin.client.api import ApiClient
 from smtpraft.cluster.base import envelope
 from smtpraft.cluster.state.applier import Applier, Batch
 from smtpraft.config import HistorySettings
-from smtpraft.history.keeper import DiskLimits, HistoryKeeper
 from smtpraft.spool import commands
+from smtpraft.spool.history.keeper import DiskLimits, HistoryKeeper
 from smtpraft.spool.machine import SpoolMachine
 from smtpraft.spool.types import Envelope, Outcome, RecipientState, Result, id_of_entry
+from smtpraft.tools.bench.cluster import BenchCluster
+from smtpraft.tools.bench.figures import Figures
+from smtpraft.tools.bench.suite import BenchPlan
 from smtpraft.types import NodeId
 
 NODE: Final = NodeId("node-1")

@@ -32,8 +32,8 @@ EXTENSIONS: Final = (
     Extension("smtpraft.cluster.replication._fastready", ("smtpraft/_fastlog.h",), "-O2", False),
     Extension("smtpraft.node._lines", (), "-O2", False),
     Extension("smtpraft.delivery._laststep", ("smtpraft/cluster/base/_clock.h",), "-O2", True),
-    Extension("smtpraft.mail._fastbody", (), "-O3", True),
-    Extension("smtpraft.bench._fastload", (), "-O2", True),
+    Extension("smtpraft.protocols.mail._fastbody", (), "-O3", True),
+    Extension("smtpraft.tools.bench._fastload", (), "-O2", True),
     # It fills `str` objects in place, which the limited API cannot.
     Extension("smtpraft.spool._fastapply", ("smtpraft/spool/_fastapply.h", "smtpraft/_fastlog.h"), "-O2", False),
     Extension(

@@ -47,10 +47,10 @@ GLIBC_MAX: Final = (2, 28)
 MINIMUMS_TESTS: Final = (
     "tests/unit/test_dependencies.py",
     "tests/unit/delivery",
-    "tests/unit/dkim",
-    "tests/unit/logins",
+    "tests/unit/protocols/dkim",
+    "tests/unit/policy/logins",
     "tests/unit/spool",
-    "tests/unit/mail/test_mailbox.py",
+    "tests/unit/protocols/mail/test_mailbox.py",
     "tests/integration/test_admin_http.py",
     "tests/integration/test_metrics_reference.py",
     "tests/integration/test_delivery_tls.py",
@@ -259,7 +259,7 @@ def check_contents(wheel: Path) -> None:
     wanted = [] if "none-any" in wheel.name else library_names(abi3="-abi3-" in wheel.name)
     if libraries != wanted:
         raise Wrong(f"wheels: {wheel.name} has libraries {libraries}, wanted is one each of {wanted}")
-    units = (f"cli/provision/systemd/smtpraft@.{name}" for name in ("service", "socket", "service.d/keys.conf"))
+    units = (f"setup/provision/systemd/smtpraft@.{name}" for name in ("service", "socket", "service.d/keys.conf"))
     for name in ("py.typed", *units):
         if f"smtpraft/{name}" not in names:
             raise Wrong(f"wheels: {wheel.name} lacks smtpraft/{name}")

@@ -58,7 +58,7 @@ cdef enum:
     MESSAGE_ID_CHARS = 12
     ORDINAL_BITS = 12
 
-    # The `Message-ID:` field: `mail/messageid.py`.
+    # The `Message-ID:` field: `protocols/mail/messageid.py`.
     FIELD_ID_BYTES_MAX = 500
 
     # The state digest and the history: `spool/digest.py`, `spool/queue.py` and `spool/database/store.py`.

@@ -25,7 +25,7 @@ from typing import Annotated, Final, get_args, get_origin, get_type_hints
 import msgspec
 
 from smtpraft.features import Feature
-from smtpraft.mail.mailbox import dns_name
+from smtpraft.protocols.mail.mailbox import dns_name
 from smtpraft.runtime.addresses import Address, parse_address
 
 MIB: Final = 1024 * 1024
@@ -186,7 +186,7 @@ class FilterSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class RuleSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
-    """An entry of `[[rules]]`: conditions, all of which must hold, and actions. `smtpraft.rules` checks and runs it."""
+    """An entry of `[[rules]]`: conditions, all of which must hold, and actions. `policy/rules/` checks and runs it."""
 
     name: str = ""
 

@@ -19,7 +19,7 @@ import pytest
 from tests import rota
 
 IMPLY_NODES: Final = ("fault", "internet", "distance", "swarm")
-NODE_ARGUMENTS: Final = frozenset({"serve", "demo", "smtpraft.bench.lognode"})
+NODE_ARGUMENTS: Final = frozenset({"serve", "demo", "smtpraft.tools.bench.lognode"})
 SERVERS: Final = frozenset(
     {
         "chromium",

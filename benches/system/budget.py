@@ -22,11 +22,11 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final, Literal
 
-from smtpraft.bench import load
-from smtpraft.bench.cluster import BenchCluster, NodesTarget
-from smtpraft.bench.mail import SIZES
-from smtpraft.bench.suite import BenchPlan
-from smtpraft.client.output import print_rows
+from smtpraft.admin.client.output import print_rows
+from smtpraft.tools.bench import load
+from smtpraft.tools.bench.cluster import BenchCluster, NodesTarget
+from smtpraft.tools.bench.mail import SIZES
+from smtpraft.tools.bench.suite import BenchPlan
 
 _TICK_US: Final = 1e6 / os.sysconf("SC_CLK_TCK")
 _TOP: Final = 12
@@ -174,7 +174,7 @@ def _cluster(plan: BenchPlan) -> Iterator[BenchCluster]:
 
 def main() -> None:
     """Run the measurement and print its tables."""
-    from smtpraft.bench.figures import Figures
+    from smtpraft.tools.bench.figures import Figures
 
     parser = argparse.ArgumentParser(prog="python -m benches.system.budget", description=__doc__)
     parser.add_argument("--sessions", type=int, default=100)

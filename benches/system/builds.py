@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
+import subprocess
 import sys
 import time
 from collections.abc import Iterator, Mapping, Sequence
@@ -14,12 +15,12 @@ from typing import Final
 
 from benches.system.launcher import python_of
 from benches.system.peers import HUNDRED, LARGE, ONE
-from smtpraft.bench import load, logwrites
-from smtpraft.bench.cluster import BenchCluster, NodesTarget, metric
-from smtpraft.bench.logcluster import LogCluster
-from smtpraft.bench.mail import RUN_S, SIZES, Case
-from smtpraft.bench.processes import cpu_seconds, main_thread_seconds
-from smtpraft.bench.suite import BenchFailed, BenchPlan
+from smtpraft.tools.bench import load, logwrites
+from smtpraft.tools.bench.cluster import BenchCluster, NodesTarget, metric
+from smtpraft.tools.bench.logcluster import LogCluster
+from smtpraft.tools.bench.mail import RUN_S, SIZES, Case
+from smtpraft.tools.bench.processes import cpu_seconds, main_thread_seconds
+from smtpraft.tools.bench.suite import BenchFailed, BenchPlan
 
 THIS_BUILD: Final = Path(sys.executable).with_name("smtpraft")
 PAUSED_LEASE_MS: Final = 600_000  # longer than any pause, so that no node loses its messages
@@ -159,9 +160,11 @@ def measure_writes(plan: BenchPlan, against: Path | None = None) -> None:
         return
     if (python := python_of(against)) is None:
         raise BenchFailed(f"{against} must be in a virtual environment")
+    has_tools = subprocess.run([python, "-Ic", "import smtpraft.tools"], capture_output=True).returncode == 0
+    other = [str(python), "-Im", "smtpraft.tools.bench.lognode" if has_tools else "smtpraft.bench.lognode"]  # to 0.3.0
     with ExitStack() as stack:
         place = stack.enter_context(plan.temp_dir("writes"))
-        clusters = {"smtpraft": LogCluster(place / "smtpraft"), "before": LogCluster(place / "before", python=python)}
+        clusters = {"smtpraft": LogCluster(place / "smtpraft"), "before": LogCluster(place / "before", program=other)}
         for cluster in clusters.values():
             stack.callback(cluster.end)
             cluster.begin()

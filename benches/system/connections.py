@@ -9,11 +9,11 @@ from contextlib import ExitStack
 from typing import Final
 
 from benches.system.tlsload import certificate
-from smtpraft.bench.cluster import RELAY_DOMAIN, BenchCluster, NodesTarget
-from smtpraft.bench.load import send_mail
-from smtpraft.bench.sink import sink
-from smtpraft.bench.suite import BenchPlan
 from smtpraft.runtime.ports import free_ports
+from smtpraft.tools.bench.cluster import RELAY_DOMAIN, BenchCluster, NodesTarget
+from smtpraft.tools.bench.load import send_mail
+from smtpraft.tools.bench.sink import sink
+from smtpraft.tools.bench.suite import BenchPlan
 
 MESSAGES: Final = 4000
 SESSIONS: Final = 20

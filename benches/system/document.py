@@ -13,10 +13,10 @@ from typing import Final
 
 from benches.system import budget
 from benches.system.realmail import tables
-from smtpraft.bench import svg
-from smtpraft.bench.figures import Figures, spread
-from smtpraft.bench.run import grid_rows
-from smtpraft.bench.targets import TargetResult
+from smtpraft.tools.bench import svg
+from smtpraft.tools.bench.figures import Figures, spread
+from smtpraft.tools.bench.run import grid_rows
+from smtpraft.tools.bench.targets import TargetResult
 
 DETAILS: Final = Path("benches/README.md")
 

@@ -12,9 +12,9 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from smtpraft.bench.processes import cpu_seconds
-from smtpraft.bench.suite import BenchFailed
 from smtpraft.runtime.ports import free_ports
+from smtpraft.tools.bench.processes import cpu_seconds
+from smtpraft.tools.bench.suite import BenchFailed
 
 START_S: Final = 30.0
 

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Final
 
 from benches.system.smtptools import wait_listening
-from smtpraft.bench.processes import cpu_seconds, process_tree
+from smtpraft.tools.bench.processes import cpu_seconds, process_tree
 
 PLACE: Final = Path("/var/lib/smtpraft-bench/exim")
 BINARY: Final = PLACE / "usr/sbin/exim4"

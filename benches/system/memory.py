@@ -13,10 +13,10 @@ from pathlib import Path
 from typing import Final
 
 from benches.system.document import fill
-from smtpraft.bench import load
-from smtpraft.bench.cluster import BenchCluster, NodesTarget
-from smtpraft.bench.mail import SIZES
-from smtpraft.bench.processes import disk_mib, memory_mib
+from smtpraft.tools.bench import load
+from smtpraft.tools.bench.cluster import BenchCluster, NodesTarget
+from smtpraft.tools.bench.mail import SIZES
+from smtpraft.tools.bench.processes import disk_mib, memory_mib
 
 SESSIONS: Final = 30
 STEPS: Final = 10

@@ -12,12 +12,12 @@ from benches.system.etcd import Etcd
 from benches.system.exim import Exim, EximTarget
 from benches.system.postfix import Postfix, PostfixTarget
 from benches.system.pysyncobj import PySyncObj
-from smtpraft.bench import load, logwrites, mail
-from smtpraft.bench.cluster import RELAY_DOMAIN, BenchCluster, NodesTarget
-from smtpraft.bench.logcluster import LogCluster
-from smtpraft.bench.mail import SIZES, Case
-from smtpraft.bench.suite import BenchPlan, Target
 from smtpraft.runtime.ports import free_ports
+from smtpraft.tools.bench import load, logwrites, mail
+from smtpraft.tools.bench.cluster import RELAY_DOMAIN, BenchCluster, NodesTarget
+from smtpraft.tools.bench.logcluster import LogCluster
+from smtpraft.tools.bench.mail import SIZES, Case
+from smtpraft.tools.bench.suite import BenchPlan, Target
 
 ONE, TEN, HUNDRED = Case("4k", 1), Case("4k", 10), Case("4k", 100)
 RECONNECTING, LARGE = Case("4k", 10, anew=True), Case("100k", 10)

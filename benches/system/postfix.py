@@ -23,9 +23,9 @@ from pathlib import Path
 from typing import Final, Literal
 
 from benches.system.tlsload import tls_group
-from smtpraft.bench.cluster import RELAY_DOMAIN
-from smtpraft.bench.processes import cpu_seconds, process_tree
-from smtpraft.bench.suite import BenchFailed
+from smtpraft.tools.bench.cluster import RELAY_DOMAIN
+from smtpraft.tools.bench.processes import cpu_seconds, process_tree
+from smtpraft.tools.bench.suite import BenchFailed
 
 START_TIMEOUT_S: Final = 20.0
 STOP_TIMEOUT_S: Final = 20.0

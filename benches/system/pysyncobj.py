@@ -20,9 +20,9 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Final
 
-from smtpraft.bench.processes import cpu_seconds
-from smtpraft.bench.suite import BenchFailed
 from smtpraft.runtime.ports import free_ports
+from smtpraft.tools.bench.processes import cpu_seconds
+from smtpraft.tools.bench.suite import BenchFailed
 
 WRITE_S: Final = 20.0
 START_S: Final = 30.0

@@ -11,8 +11,8 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Final
 
-from smtpraft.bench.load import SENDER
-from smtpraft.bench.suite import BenchFailed
+from smtpraft.tools.bench.load import SENDER
+from smtpraft.tools.bench.suite import BenchFailed
 
 RUN_TIMEOUT_S: Final = 300.0
 _START_S: Final = 5.0

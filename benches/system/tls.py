@@ -10,10 +10,10 @@ from benches.system import postfix
 from benches.system.peers import relayed
 from benches.system.postfix import Postfix, PostfixTarget
 from benches.system.tlsload import Load, certificate, rate, tls_group, trusting_all
-from smtpraft.bench.cluster import RELAY_DOMAIN, BenchCluster, NodesTarget
-from smtpraft.bench.sink import sink
-from smtpraft.bench.suite import BenchPlan, Target
 from smtpraft.runtime.ports import free_ports
+from smtpraft.tools.bench.cluster import RELAY_DOMAIN, BenchCluster, NodesTarget
+from smtpraft.tools.bench.sink import sink
+from smtpraft.tools.bench.suite import BenchPlan, Target
 
 TLS_DOMAIN: Final = "tls.example"
 CLIENTS_S: Final = 8.0

@@ -17,9 +17,9 @@ from pathlib import Path
 from threading import Barrier, BrokenBarrierError
 from typing import Final
 
-from smtpraft.bench.load import SENDER, header_section
-from smtpraft.bench.suite import BenchFailed
-from smtpraft.tls import groups
+from smtpraft.protocols.tls import groups
+from smtpraft.tools.bench.load import SENDER, header_section
+from smtpraft.tools.bench.suite import BenchFailed
 
 TIMEOUT_S: Final = 60.0
 _LINE: Final = b"x" * 78 + b"\r\n"

@@ -16,10 +16,10 @@ from statistics import median
 from typing import Final
 
 from benches.system.document import fill
-from smtpraft.bench.cluster import BenchCluster, NodesTarget, metric
-from smtpraft.bench.mail import Case, run_case
-from smtpraft.client.api import ApiClient
-from smtpraft.demo.nodes import DemoNode
+from smtpraft.admin.client.api import ApiClient
+from smtpraft.tools.bench.cluster import BenchCluster, NodesTarget, metric
+from smtpraft.tools.bench.mail import Case, run_case
+from smtpraft.tools.demo.nodes import DemoNode
 
 SETUPS: Final = tuple((nodes, workers) for nodes in (3, 1) for workers in (0, 1))
 CASES: Final = ((1, 1.5), (10, 1.5), (100, 2.5))

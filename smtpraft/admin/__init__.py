@@ -1,3 +1,1 @@
 """The admin HTTP API, used by operators, probes and the command line. Only POST changes anything."""
-
-from __future__ import annotations

@@ -29,9 +29,9 @@ from aiohttp import web
 from smtpraft.admin.answers import ApiError
 from smtpraft.admin.routes import AccessRole
 from smtpraft.config import AdminSettings, ConfigError
-from smtpraft.keyfiles.files import UnusableFile
-from smtpraft.keyfiles.pem import read_key_pair, trust
 from smtpraft.runtime.addresses import parse_address
+from smtpraft.runtime.keyfiles.files import UnusableFile
+from smtpraft.runtime.keyfiles.pem import read_key_pair, trust
 
 NEEDS_SOCKET: Final = "needs the node's Unix socket: run the command on a node, as root or as the node's user"
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from smtpraft.mail import header
-from smtpraft.mail.words import decoded
+from smtpraft.protocols.mail import header
+from smtpraft.protocols.mail.words import decoded
 
 FIELDS_MAX: Final = 200
 

@@ -15,7 +15,7 @@ from smtpraft._version import __version__
 from smtpraft.admin.troubles.readiness import CHECKS
 from smtpraft.cluster.base.status import NodeStatus
 from smtpraft.cluster.network.progress import Cause
-from smtpraft.history.keeper import HistoryKeeper
+from smtpraft.spool.history.keeper import HistoryKeeper
 
 CONTENT_TYPE = CONTENT_TYPE_PLAIN_0_0_4
 

@@ -30,11 +30,11 @@ from smtpraft.admin.requests import (
 from smtpraft.admin.routes import ALL_NODES_S, ANSWER_S, JSON, AccessRole, Handlers, WaitSettings, get, post
 from smtpraft.admin.tracing.search import FilterView
 from smtpraft.admin.views import Cursor, MessageView, doc
-from smtpraft.history.scanning import NEWEST, Position
-from smtpraft.history.search import RESULTS_MAX, MailSearch
 from smtpraft.spool import commands
 from smtpraft.spool.client import RECIPIENTS_WHOLE, SpoolClient
 from smtpraft.spool.database.listing import Listing
+from smtpraft.spool.history.scanning import NEWEST, Position
+from smtpraft.spool.history.search import RESULTS_MAX, MailSearch
 from smtpraft.spool.selection import STATES_IN_QUEUE, MailQuery, why_skipped
 from smtpraft.spool.types import NUMBER_END, MessageId, MessageNotFound, id_of_number, number_of, parse_message_id
 

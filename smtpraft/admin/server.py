@@ -34,18 +34,18 @@ from smtpraft.admin.token import read_token as read_token_file
 from smtpraft.admin.tracing.search import SearchHandlers
 from smtpraft.admin.views import DifferenceView, JsonObject
 from smtpraft.config import AdminSettings, ConfigError
+from smtpraft.control.snapshot_room import SnapshotRoom
 from smtpraft.errors import NotReplicated, OutcomeUnknown, SmtpRaftError, Stopped
-from smtpraft.history.search import MailSearch
+from smtpraft.protocols.tls.layer import shared_buffer
+from smtpraft.protocols.tls.server import ServerLayer
+from smtpraft.protocols.tls.threads import HandshakeThreads
 from smtpraft.runtime.addresses import parse_address
 from smtpraft.runtime.metering import metered
 from smtpraft.runtime.turns import LoopBudget
-from smtpraft.service.snapshot_room import SnapshotRoom
 from smtpraft.spool.client import SpoolClient
+from smtpraft.spool.history.search import MailSearch
 from smtpraft.spool.keyclient import KeyValues
 from smtpraft.spool.types import MessageNotFound
-from smtpraft.tls.layer import shared_buffer
-from smtpraft.tls.server import ServerLayer
-from smtpraft.tls.threads import HandshakeThreads
 
 log = logging.getLogger(__name__)
 

@@ -24,7 +24,7 @@ from smtpraft.admin.views import QUEUE_STATES, DifferenceView, DiskStateName, Js
 from smtpraft.cluster.base.status import NodeStatus, PeerStatus
 from smtpraft.cluster.snapshot.format import encode_file_header
 from smtpraft.cluster.snapshot.sender import Copy
-from smtpraft.service.snapshot_room import SnapshotRoom
+from smtpraft.control.snapshot_room import SnapshotRoom
 from smtpraft.spool.client import SpoolClient
 
 log = logging.getLogger("smtpraft.admin.server")

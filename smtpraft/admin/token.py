@@ -8,8 +8,8 @@ import os
 from typing import Final
 
 from smtpraft.config import ConfigError
-from smtpraft.keyfiles import secrets
-from smtpraft.keyfiles.files import MissingFile, UnreadableFile, UnusableFile
+from smtpraft.runtime.keyfiles import secrets
+from smtpraft.runtime.keyfiles.files import MissingFile, UnreadableFile, UnusableFile
 
 log = logging.getLogger(__name__)
 

@@ -8,16 +8,16 @@ from argparse import Namespace
 
 import msgspec
 
+from smtpraft.admin.client import local_node
+from smtpraft.admin.client.exits import CommandError, Exit
+from smtpraft.admin.client.output import print_json, print_rows, printable, write_content
 from smtpraft.cli.checks.settings import review
 from smtpraft.cli.endpoints import client_of
 from smtpraft.cli.settings import remote
 from smtpraft.cli.settings.effective import in_effect
-from smtpraft.client import local_node
-from smtpraft.client.exits import CommandError, Exit
-from smtpraft.client.output import print_json, print_rows, printable, write_content
 from smtpraft.config import SETTINGS, configured_filters
+from smtpraft.control.editing import as_toml
 from smtpraft.node.settings.loading import load_or_fail
-from smtpraft.service.editing import as_toml
 
 
 def check(arguments: Namespace) -> int:
@@ -71,7 +71,7 @@ def _check_one(path: str | None) -> tuple[str, list[str], list[str]]:
     if not found.loaded.path and set(found.loaded.sources.values()) == {"default"}:
         warnings.append(f"no file was checked: none is in {local_node.ETC}; name one: smtpraft config check FILE")
     if configured_filters(found.loaded.config.smtp):
-        from smtpraft.filters.probe import probe_filters
+        from smtpraft.policy.filters.probe import probe_filters
 
         failures, doubtful = probe_filters(found.loaded.config)
         problems += failures

@@ -1,15 +1,15 @@
-"""`smtpraft demo`: runs the demonstration cluster of `smtpraft.demo` with the options from the command line."""
+"""`smtpraft demo`: runs the demonstration cluster of `smtpraft.tools.demo` with the options from the command line."""
 
 from __future__ import annotations
 
 from argparse import Namespace
 
-import smtpraft.demo
+import smtpraft.tools.demo
 
 
 def demo(arguments: Namespace) -> int:
     """Run the demo; return 0 if all its checks pass."""
-    return smtpraft.demo.demo(
+    return smtpraft.tools.demo.demo(
         nodes=arguments.nodes,
         messages=arguments.messages,
         seed=arguments.seed,

@@ -8,17 +8,17 @@ import sys
 from argparse import Namespace
 from pathlib import Path
 
-from smtpraft.cli.dns.record import in_zone
-from smtpraft.cli.provision.keys import KEY_GROUP, new_dkim_key, share_with_unit, write_private
-from smtpraft.cli.provision.plan import KEYS
-from smtpraft.client import local_node
-from smtpraft.client.exits import CommandError, Exit
-from smtpraft.client.output import print_json
+from smtpraft.admin.client import local_node
+from smtpraft.admin.client.exits import CommandError, Exit
+from smtpraft.admin.client.output import print_json
 from smtpraft.config import DkimKeySettings
-from smtpraft.mail.mailbox import canonical_domain
+from smtpraft.control.editing import as_toml
+from smtpraft.node.dnscheck.record import in_zone
 from smtpraft.node.document.files import was_adopted
 from smtpraft.node.settings.loading import key_name_problems
-from smtpraft.service.editing import as_toml
+from smtpraft.protocols.mail.mailbox import canonical_domain
+from smtpraft.setup.provision.keys import KEY_GROUP, new_dkim_key, share_with_unit, write_private
+from smtpraft.setup.provision.plan import KEYS
 
 
 def new(arguments: Namespace) -> int:

@@ -9,8 +9,8 @@ import sys
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
-from smtpraft.client.exits import CommandError, Exit
-from smtpraft.client.output import printable, set_output_fallback
+from smtpraft.admin.client.exits import CommandError, Exit
+from smtpraft.admin.client.output import printable, set_output_fallback
 
 if TYPE_CHECKING:
     from argparse import Namespace
@@ -22,8 +22,8 @@ __all__ = ["build_parser", "main"]
 _LINKS: Final = {"sendmail": ("sendmail",), "mailq": ("sendmail", "-bp"), "newaliases": ("sendmail", "-bi")}
 """The commands implied when the program is started through a link with one of these traditional names."""
 _RUN_NODES: Final = (
-    *("node.serve:serve", "cli.demo:demo", "bench.run:bench"),
-    *("cli.provision.init:init", "cli.members.join:join", "cli.backups.restore:restore"),
+    *("node.serve:serve", "cli.demo:demo", "tools.bench.run:bench"),
+    *("cli.init:init", "cli.members.join:join", "cli.backups.restore:restore"),
 )
 
 

@@ -8,13 +8,13 @@ from argparse import Namespace
 from pathlib import Path
 from typing import Any, Final
 
+from smtpraft.admin.client.api import ApiClient
+from smtpraft.admin.client.document import read_document
+from smtpraft.admin.client.exits import CommandError, Exit
+from smtpraft.admin.client.local_node import config_files
+from smtpraft.admin.client.output import print_json, print_rows, printable
 from smtpraft.cli.endpoints import client_of
-from smtpraft.client.api import ApiClient
-from smtpraft.client.document import read_document
-from smtpraft.client.exits import CommandError, Exit
-from smtpraft.client.local_node import config_files
-from smtpraft.client.output import print_json, print_rows, printable
-from smtpraft.keyfiles.files import wide_encoding
+from smtpraft.runtime.keyfiles.files import wide_encoding
 
 SENT_CHARS_MAX: Final = 256 * 1024  # of a message; rules read only its header
 

@@ -8,12 +8,12 @@ from argparse import Namespace
 from pathlib import Path
 from typing import Final
 
+from smtpraft.admin.client.exits import CommandError, Exit
 from smtpraft.cli.grammar import read
 from smtpraft.cli.parser import build_parser
 from smtpraft.cli.parser.helptext import SETTINGS_HELP, command_help, connection_help, manual_help, postfix_help
 from smtpraft.cli.parser.mistakes import unknown_command
 from smtpraft.cli.parser.postfix import ALIASES, equivalents
-from smtpraft.client.exits import CommandError, Exit
 
 _PACKAGE: Final = Path(__file__).parents[1]
 _FRONT_MATTER: Final = re.compile(r"\A---\n.*?\n---\n+", re.DOTALL)

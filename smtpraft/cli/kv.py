@@ -10,9 +10,9 @@ from dataclasses import replace
 from typing import NoReturn
 from urllib.parse import quote, urlencode
 
-from smtpraft.client.api import ApiClient, HttpResponse, Json, warn_stale
-from smtpraft.client.exits import CommandError, Exit
-from smtpraft.client.output import print_json, print_rows, printable, write_content
+from smtpraft.admin.client.api import ApiClient, HttpResponse, Json, warn_stale
+from smtpraft.admin.client.exits import CommandError, Exit
+from smtpraft.admin.client.output import print_json, print_rows, printable, write_content
 
 PAGE_KEYS = 500
 

@@ -12,10 +12,10 @@ from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import urlencode
 
+from smtpraft.admin.client.api import ApiClient, EndpointError, HttpResponse, require_filters
+from smtpraft.admin.client.exits import CommandError, Exit
+from smtpraft.admin.client.output import as_json, print_json, print_rows, printable
 from smtpraft.cli.queue import checked_text, filters_of
-from smtpraft.client.api import ApiClient, EndpointError, HttpResponse, require_filters
-from smtpraft.client.exits import CommandError, Exit
-from smtpraft.client.output import as_json, print_json, print_rows, printable
 
 if TYPE_CHECKING:
     import curses

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import argparse
 
-from smtpraft.client.api import ApiClient, EndpointError
-from smtpraft.client.exits import CommandError, Exit
-from smtpraft.client.output import print_json, print_rows
+from smtpraft.admin.client.api import ApiClient, EndpointError
+from smtpraft.admin.client.exits import CommandError, Exit
+from smtpraft.admin.client.output import print_json, print_rows
 
 
 def level(client: ApiClient, arguments: argparse.Namespace) -> int:

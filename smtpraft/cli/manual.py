@@ -7,11 +7,11 @@ from collections.abc import Iterable
 from typing import Final
 
 from smtpraft._version import __version__
+from smtpraft.admin.client.exits import Exit
 from smtpraft.cli.grammar import CONNECTION_DETAILS, DeclaredParser, Option, Subcommand, connection_options, read, walk
 from smtpraft.cli.parser import build_parser
 from smtpraft.cli.parser.helptext import HTML_MANUAL
 from smtpraft.cli.parser.postfix import EQUIVALENTS
-from smtpraft.client.exits import Exit
 
 _STATUSES: Final = (
     ("0", "success"),

@@ -6,9 +6,9 @@ import re
 from argparse import Namespace
 from typing import Final, cast
 
-from smtpraft.client.api import ApiClient, HttpResponse, Json, warn_stale
-from smtpraft.client.exits import CommandError, Exit
-from smtpraft.client.output import print_json, print_rows, printable
+from smtpraft.admin.client.api import ApiClient, HttpResponse, Json, warn_stale
+from smtpraft.admin.client.exits import CommandError, Exit
+from smtpraft.admin.client.output import print_json, print_rows, printable
 
 _HEADERS: Final = ("NODE", "ROLE", "LEADER", "ADDRESS", "REACHABLE", "LAG", "STATE", "INCARNATION")
 _IN_DNS: Final = (

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
-from smtpraft.client.api import Json
+from smtpraft.admin.client.api import Json
 
 MAIL_TROUBLES: Final = ("store", "relay", "filter", "ageing", "certificate", "suspended", "history")
 """The kinds of its own troubles that no notice covers."""

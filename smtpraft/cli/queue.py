@@ -15,10 +15,10 @@ from functools import cache
 from typing import Final, TextIO
 from urllib.parse import urlencode
 
+from smtpraft.admin.client.api import ApiClient, Json, JsonValue, warn_stale
+from smtpraft.admin.client.exits import CommandError, Exit
+from smtpraft.admin.client.output import as_json, print_json, print_rows, printable, write_content
 from smtpraft.cli.parser.options import age_s
-from smtpraft.client.api import ApiClient, Json, JsonValue, warn_stale
-from smtpraft.client.exits import CommandError, Exit
-from smtpraft.client.output import as_json, print_json, print_rows, printable, write_content
 
 _HEADER: Final = "-Queue ID-    --Size-- ----Arrival Time---- -Sender/Recipient-------"
 _OPEN: Final = ("queued", "deferred")

@@ -5,10 +5,10 @@ from __future__ import annotations
 import sys
 from argparse import Namespace
 
-from smtpraft.cli.provision.keys import share_key_folder
-from smtpraft.client.api import ApiClient, EndpointError, Json
-from smtpraft.client.exits import Exit
-from smtpraft.client.output import print_json, printable
+from smtpraft.admin.client.api import ApiClient, EndpointError, Json
+from smtpraft.admin.client.exits import Exit
+from smtpraft.admin.client.output import print_json, printable
+from smtpraft.setup.provision.keys import share_key_folder
 
 
 def reload(client: ApiClient, arguments: Namespace) -> int:

@@ -17,39 +17,38 @@ from functools import partial
 from pathlib import Path
 from typing import Final, TypeVar
 
-from smtpraft.cli.dns.needed import MailHost
-from smtpraft.cli.dns.planned import planned_records
-from smtpraft.cli.dns.record import DnsRecord
-from smtpraft.cli.provision.domain import add_acme, plan_domain
-from smtpraft.cli.provision.folders import planned_config, write_folders
-from smtpraft.cli.provision.install import install
-from smtpraft.cli.provision.keys import SECRET_FILES, new_secret, write_private
-from smtpraft.cli.provision.options import (
+from smtpraft.admin.client.exits import CommandError, Exit
+from smtpraft.admin.client.local_node import ALIASES_FILE, ETC
+from smtpraft.admin.client.output import print_json, printable
+from smtpraft.config import LETS_ENCRYPT, Config
+from smtpraft.delivery.internet.reserved import is_reserved
+from smtpraft.delivery.routes import parse_destination
+from smtpraft.node.dnscheck.needed import MailHost
+from smtpraft.node.dnscheck.planned import planned_records
+from smtpraft.node.dnscheck.record import DnsRecord
+from smtpraft.node.document.edits import parse_store
+from smtpraft.node.settings.values import shown
+from smtpraft.node.signing import public_records
+from smtpraft.protocols.dkim.keys import DkimKey
+from smtpraft.protocols.mail.mailbox import canonical_domain
+from smtpraft.runtime.addresses import is_loopback
+from smtpraft.runtime.manager import manager
+from smtpraft.setup.provision.domain import add_acme, plan_domain
+from smtpraft.setup.provision.folders import planned_config, write_folders
+from smtpraft.setup.provision.install import install
+from smtpraft.setup.provision.keys import SECRET_FILES, new_secret, write_private
+from smtpraft.setup.provision.options import (
     check_nodes,
     domain_of,
     given_settings,
     parse_domain,
     parse_mailbox,
     parse_node,
-    parse_store,
     parsed,
     spelled,
 )
-from smtpraft.cli.provision.plan import ClusterPlan, PlannedNode
-from smtpraft.cli.provision.records import zone_text
-from smtpraft.cli.sendmail.aliases import OWN_FILE
-from smtpraft.client.exits import CommandError, Exit
-from smtpraft.client.local_node import ETC
-from smtpraft.client.output import print_json, printable
-from smtpraft.config import LETS_ENCRYPT, Config
-from smtpraft.delivery.internet.reserved import is_reserved
-from smtpraft.delivery.routes import parse_destination
-from smtpraft.dkim.keys import DkimKey
-from smtpraft.mail.mailbox import canonical_domain
-from smtpraft.node.settings.values import shown
-from smtpraft.node.signing import public_records
-from smtpraft.runtime.addresses import is_loopback
-from smtpraft.runtime.manager import manager
+from smtpraft.setup.provision.plan import ClusterPlan, PlannedNode
+from smtpraft.setup.provision.records import zone_text
 
 DIRECTORY: Final = "smtpraft-setup"
 ZONE_FILE: Final = "dns.zone"
@@ -96,7 +95,7 @@ def plan_of(arguments: Namespace, *, is_init: bool = False) -> ClusterPlan:
         plan = _domain_plan(arguments, settings, is_init=is_init)
         _refuse_overridden(arguments, plan, settings)
         plan.root_alias = str(settings.get("smtp.postmaster") or plan.settings["smtp.postmaster"])
-        plan.report.append(f"Mail for root, as from cron, goes to {plan.root_alias}: see the file `{OWN_FILE}`.")
+        plan.report.append(f"Mail for root, as from cron, goes to {plan.root_alias}: see the file `{ALIASES_FILE}`.")
     plan.settings |= settings
     plan.comments |= dict.fromkeys(settings, "")
     return plan
@@ -193,7 +192,7 @@ def _domain_plan(arguments: Namespace, settings: Mapping[str, object], *, is_ini
 
 
 def _postfix_plan(arguments: Namespace) -> ClusterPlan:
-    from smtpraft.cli.postfix.convert import plan_from_postfix
+    from smtpraft.setup.postfix.convert import plan_from_postfix
 
     mailboxes = parsed("mailboxes", parse_store, arguments.mailboxes)
     plan = plan_from_postfix(Path(arguments.from_postfix), mailboxes, parsed("domain", parse_domain, arguments.domain))

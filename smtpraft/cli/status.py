@@ -9,10 +9,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Final
 
+from smtpraft.admin.client.api import ApiClient, EndpointError, Json
+from smtpraft.admin.client.exits import CommandError, Exit
+from smtpraft.admin.client.output import print_json, print_rows, printable
 from smtpraft.cli import older_nodes
-from smtpraft.client.api import ApiClient, EndpointError, Json
-from smtpraft.client.exits import CommandError, Exit
-from smtpraft.client.output import print_json, print_rows, printable
 
 _HEADERS: Final = (
     "ENDPOINT", "NODE", "VERSION", "ROLE", "LEADER", "TERM", "LAST", "COMMIT", "APPLIED", "LEASE", "QUEUE", "COMPILED",

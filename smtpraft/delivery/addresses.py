@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from smtpraft.mail.mailbox import canonical_domain, canonical_local_part, split
+from smtpraft.protocols.mail.mailbox import canonical_domain, canonical_local_part, split
 
 __all__ = [
     "BadAddress",

@@ -31,8 +31,8 @@ from smtpraft.delivery.content.asciiheader import in_ascii
 from smtpraft.delivery.content.encoding import seven_bit
 from smtpraft.delivery.content.header import folded
 from smtpraft.delivery.content.mime import ContentLimits, fitted
-from smtpraft.mail.header import fields, section_of
-from smtpraft.mail.mending import mended
+from smtpraft.protocols.mail.header import fields, section_of
+from smtpraft.protocols.mail.mending import mended
 
 RETURNED_BYTES_MAX: Final = 50_000  # Postfix: bounce_size_limit
 HEADER_BYTES_MAX: Final = 16_000

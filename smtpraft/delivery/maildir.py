@@ -25,7 +25,7 @@ from typing import Final
 from smtpraft.delivery import addresses, laststep
 from smtpraft.delivery.attempt import Answer, OutgoingMail, Verdict, deferred, failed
 from smtpraft.delivery.routes import Destination
-from smtpraft.mail.mailbox import original_address
+from smtpraft.protocols.mail.mailbox import original_address
 
 log = logging.getLogger(__name__)
 

@@ -48,8 +48,8 @@ from smtpraft.delivery.routes import Destination, RouteKind
 from smtpraft.delivery.tls.demand import PLAIN_TEXT, PROOFS
 from smtpraft.errors import Stopped
 from smtpraft.features import Feature
-from smtpraft.mail.benchdomain import is_bench_address
-from smtpraft.mail.header import section_of
+from smtpraft.protocols.mail.benchdomain import is_bench_address
+from smtpraft.protocols.mail.header import section_of
 from smtpraft.runtime.counters import counter, gauge, histograms, labelled
 from smtpraft.runtime.histogram import Histogram
 from smtpraft.spool import types as spool

@@ -33,8 +33,8 @@ from smtpraft.delivery.addresses import canonical_domain, split
 from smtpraft.delivery.smtp.login import Login, OAuthClient
 from smtpraft.delivery.tls import fingerprints
 from smtpraft.delivery.tls.demand import PLAIN, Check, TlsDemand, Use
-from smtpraft.mail.benchdomain import BENCH_DOMAIN
-from smtpraft.mail.mailbox import TAG_DELIMITER, canonical_address, dns_name, without_tag
+from smtpraft.protocols.mail.benchdomain import BENCH_DOMAIN
+from smtpraft.protocols.mail.mailbox import TAG_DELIMITER, canonical_address, dns_name, without_tag
 from smtpraft.runtime.addresses import is_loopback
 
 SMTP_PORT: Final = 25

@@ -13,16 +13,16 @@ from smtpraft.admin.people.lists import ListHandlers
 from smtpraft.admin.routes import Route
 from smtpraft.cluster.base.queries import NO_ARGUMENTS, Members, NoArguments, Query
 from smtpraft.config import Config
+from smtpraft.control.tokens import SharedTokens
 from smtpraft.delivery.routes import Routes
 from smtpraft.delivery.smtp.mailboxes import Mailboxes
 from smtpraft.delivery.smtp.tokens import AccessTokens
 from smtpraft.errors import SmtpRaftError
-from smtpraft.limits.interface import Limits
-from smtpraft.logins.node import NodeLogins
-from smtpraft.recipients.confirmed import ConfirmedBook
-from smtpraft.recipients.lookup import AddressBook
-from smtpraft.rules.lists import Lists
-from smtpraft.service.tokens import SharedTokens
+from smtpraft.policy.limits.interface import Limits
+from smtpraft.policy.logins.node import NodeLogins
+from smtpraft.policy.recipients.confirmed import ConfirmedBook
+from smtpraft.policy.recipients.lookup import AddressBook
+from smtpraft.policy.rules.lists import Lists
 from smtpraft.smtp import People
 from smtpraft.spool.client import SpoolClient
 from smtpraft.spool.recordclient import Records

@@ -20,14 +20,14 @@ from prometheus_client import Metric
 
 from smtpraft.admin.metrics import labelled
 from smtpraft.config import Config, ConfigError, TlsSettings
-from smtpraft.tls.certificate import NAMES_REPORTED_MAX, client_facing_name
-from smtpraft.tls.certificates import Certificates, doubts, read_certificates
+from smtpraft.protocols.tls.certificate import NAMES_REPORTED_MAX, client_facing_name
+from smtpraft.protocols.tls.certificates import Certificates, doubts, read_certificates
 
 if TYPE_CHECKING:
-    from smtpraft.acme.early_retries import ChallengeTargets
-    from smtpraft.acme.renewal import Renewal
     from smtpraft.cluster.base.queries import Members
-    from smtpraft.dns.resolver import Resolver
+    from smtpraft.node.acme.early_retries import ChallengeTargets
+    from smtpraft.node.acme.renewal import Renewal
+    from smtpraft.protocols.dns.resolver import Resolver
 
 log = logging.getLogger(__name__)
 
@@ -59,9 +59,9 @@ class ServerCertificates:
             ConfigError: the key or `acme.ca_file` cannot be used.
         """
         if config.acme.enabled:
-            from smtpraft.acme.process import ask_window, run_order
-            from smtpraft.acme.renewal import Renewal
-            from smtpraft.dns.resolver import Resolver
+            from smtpraft.node.acme.process import ask_window, run_order
+            from smtpraft.node.acme.renewal import Renewal
+            from smtpraft.protocols.dns.resolver import Resolver
 
             new_resolver = partial(Resolver, config.delivery.nameservers, logs_failures=False)
             may_found = config.cluster.found and not config.cluster.join
@@ -191,7 +191,7 @@ async def _look_up(
     new_resolver: Callable[[], Resolver], members: Callable[[], Collection[str]], names: Sequence[str]
 ) -> ChallengeTargets:
     """Return the addresses of `names`, past the node's own cache. A lookup that fails finds none."""
-    from smtpraft.acme.early_retries import ChallengeTargets
+    from smtpraft.node.acme.early_retries import ChallengeTargets
 
     resolver = new_resolver()
 

@@ -34,7 +34,7 @@ def parts() -> dict[str, bool]:
         "fastapply": _loads("smtpraft.spool._fastapply", fast_path=True),
         "lines": _loads("smtpraft.node._lines", fast_path=True),
         "laststep": _loads("smtpraft.delivery._laststep"),
-        "body": _loads("smtpraft.mail._fastbody"),
+        "body": _loads("smtpraft.protocols.mail._fastbody"),
     }
 
 

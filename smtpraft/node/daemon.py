@@ -26,34 +26,39 @@ from typing import Any, Final
 from prometheus_client import Metric
 
 from smtpraft.admin.certificates import NodeCertificates
+from smtpraft.admin.client.exits import CommandError, Exit
+from smtpraft.admin.control.backups import BackupHandlers
+from smtpraft.admin.control.dkim import DkimHandlers
+from smtpraft.admin.control.document import DocumentHandlers
+from smtpraft.admin.control.domains import DomainChangeHandlers
+from smtpraft.admin.control.invitations import InvitationHandlers
+from smtpraft.admin.control.secrets import SecretHandlers
 from smtpraft.admin.identities import Identities
 from smtpraft.admin.loglevel import LogLevel
 from smtpraft.admin.metrics import build_info, history_metrics, queue_metrics, raft_metrics, readiness_metrics
 from smtpraft.admin.routes import Route
 from smtpraft.admin.server import Admin
-from smtpraft.admin.service.backups import BackupHandlers
-from smtpraft.admin.service.dkim import DkimHandlers
-from smtpraft.admin.service.document import DocumentHandlers
-from smtpraft.admin.service.domains import DomainChangeHandlers
-from smtpraft.admin.service.invitations import InvitationHandlers
-from smtpraft.admin.service.secrets import SecretHandlers
 from smtpraft.admin.settings import ReloadView, SettingsHandlers
 from smtpraft.admin.tracing.explain import ExplainHandlers
 from smtpraft.admin.troubles.repairs import RepairHandlers
 from smtpraft.admin.troubles.service import ServiceFacts
 from smtpraft.admin.views import QUEUE_STATES
-from smtpraft.client.exits import CommandError, Exit
 from smtpraft.cluster import NodeStatus
 from smtpraft.cluster.base.clock import passed_s
 from smtpraft.cluster.node import Node
 from smtpraft.config import Config, ConfigError, configured_filters
+from smtpraft.control.admin_token import admin_token_hash
+from smtpraft.control.bundle import Bundle, read_bundle
+from smtpraft.control.document import DocumentRefused, NotAdopted
+from smtpraft.control.invitations import Invitations
+from smtpraft.control.reception import JoinResponder
+from smtpraft.control.snapshot_room import SnapshotRoom
 from smtpraft.delivery.delivery import Delivery
 from smtpraft.delivery.smtp.source import internet_sources
-from smtpraft.dkim.keys import DkimKey
 from smtpraft.errors import Removed, SmtpRaftError, Stopped
-from smtpraft.history.node import NodeHistory, disk_limits
 from smtpraft.node import compiled_parts, exits, garbage, logs, preflight, worker
 from smtpraft.node.certificates import ServerCertificates
+from smtpraft.node.document.domains import edit_in_child
 from smtpraft.node.document.files import remember_adopted, with_placeholders
 from smtpraft.node.document.host import DocumentHost
 from smtpraft.node.explain.explainer import Explainer
@@ -80,20 +85,16 @@ from smtpraft.node.workers.outgoing.network import WorkerNetwork
 from smtpraft.node.workers.outgoing.permits import Permits
 from smtpraft.node.workers.outgoing.service import OutgoingService
 from smtpraft.node.workers.pool import NodeParts, SmtpWorkers
+from smtpraft.protocols.dkim.keys import DkimKey
+from smtpraft.protocols.tls.certificates import Certificates
 from smtpraft.runtime.sandbox import ForkServer, ProcessSandbox
 from smtpraft.runtime.tasks import Tasks, supervise
-from smtpraft.service.admin_token import admin_token_hash
-from smtpraft.service.bundle import Bundle, read_bundle
-from smtpraft.service.document import DocumentRefused, NotAdopted
-from smtpraft.service.invitations import Invitations
-from smtpraft.service.reception import JoinResponder
-from smtpraft.service.snapshot_room import SnapshotRoom
 from smtpraft.smtp import Services, SmtpServer
 from smtpraft.spool.client import SpoolClient
 from smtpraft.spool.database.revisions import Revision
+from smtpraft.spool.history.node import NodeHistory, disk_limits
 from smtpraft.spool.keyclient import KeyValues
 from smtpraft.spool.machine import SpoolMachine
-from smtpraft.tls.certificates import Certificates
 from smtpraft.types import NodeId
 
 log = logging.getLogger("smtpraft.cli.daemon")
@@ -322,6 +323,7 @@ class Daemon:
                     *RepairHandlers(self.node, self._member_ids).routes(),
                     *self._secret_routes(),
                     *DomainChangeHandlers(
+                        edit_in_child,
                         self.mail.document,
                         self.mail.dkim_keys,
                         self.monitoring.check_dns,

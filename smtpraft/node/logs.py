@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from smtpraft import compiled
-from smtpraft.client.output import escape_lines
+from smtpraft.admin.client.output import escape_lines
 from smtpraft.spool import messagelog
 from smtpraft.spool.messagelog import MessageEvent
 

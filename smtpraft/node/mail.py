@@ -21,10 +21,15 @@ from smtpraft.cluster import NodeStatus
 from smtpraft.cluster.node import Node
 from smtpraft.cluster.replication.driver import JUDGE_S
 from smtpraft.config import Config, configured_filters
+from smtpraft.control.backups import awaits_old_cluster
+from smtpraft.control.handover import Handover
+from smtpraft.control.keys import DkimKeys
+from smtpraft.control.revisions import Revisions
+from smtpraft.control.rotation import NewResolver, Rotation, new_resolver
+from smtpraft.control.secrets import Secrets
+from smtpraft.control.vault import Vault
 from smtpraft.delivery.delivery import Delivery
 from smtpraft.delivery.routes import MemberRoutes
-from smtpraft.dkim.keys import DkimKey, generate
-from smtpraft.limits.node import NodeLimits
 from smtpraft.node.accounts import Accounts
 from smtpraft.node.cluster_view import ClusterView
 from smtpraft.node.document.changes import ClusterDocument
@@ -39,16 +44,11 @@ from smtpraft.node.settings.comparison.profile import Profile, own_profile_of, p
 from smtpraft.node.settings.reload import Prepared
 from smtpraft.node.workers.outgoing.network import WorkerNetwork
 from smtpraft.node.workers.pool import SmtpWorkers
-from smtpraft.rules.lists import Lists
+from smtpraft.policy.limits.node import NodeLimits
+from smtpraft.policy.rules.lists import Lists
+from smtpraft.protocols.dkim.keys import DkimKey, generate
 from smtpraft.runtime.sandbox import Sandbox
 from smtpraft.runtime.tasks import Tasks
-from smtpraft.service.backups import awaits_old_cluster
-from smtpraft.service.handover import Handover
-from smtpraft.service.keys import DkimKeys
-from smtpraft.service.revisions import Revisions
-from smtpraft.service.rotation import NewResolver, Rotation, new_resolver
-from smtpraft.service.secrets import Secrets
-from smtpraft.service.vault import Vault
 from smtpraft.smtp import Services, SmtpServer
 from smtpraft.smtp.policy import MemberDomains
 from smtpraft.spool.client import SpoolClient

@@ -14,11 +14,11 @@ from smtpraft.cluster.base.durations import COMMIT_BUCKETS_S, Durations
 from smtpraft.cluster.node import Node
 from smtpraft.delivery.destination import DestinationQueue
 from smtpraft.delivery.outcomes import DeliveryMetrics
-from smtpraft.limits.node import LimitCounts
+from smtpraft.policy.limits.node import LimitCounts
+from smtpraft.protocols.tls.certificates import Certificates
 from smtpraft.runtime.counters import exported
 from smtpraft.smtp.statistics import SmtpStatistics
 from smtpraft.storage.stats import BATCH_BUCKETS, SYNC_BUCKETS_S, WalStats
-from smtpraft.tls.certificates import Certificates
 
 
 def histogram(name: str, text: str, bounds: Sequence[float], counts: Sequence[int], total: float) -> Metric:

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from smtpraft.features import Feature
-from smtpraft.mail.mailbox import canonical_address, split, without_tag
-from smtpraft.recipients.lookup import ROLE_ADDRESSES, AddressBook
-from smtpraft.recipients.result import RecipientAnswer, Recipients
+from smtpraft.policy.recipients.lookup import ROLE_ADDRESSES, AddressBook
+from smtpraft.policy.recipients.result import RecipientAnswer, Recipients
+from smtpraft.protocols.mail.mailbox import canonical_address, split, without_tag
 
 
 class NoticeRecipients:

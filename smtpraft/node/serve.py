@@ -17,9 +17,8 @@ from typing import Final
 from msgspec import structs
 
 from smtpraft._version import __version__
-from smtpraft.client.exits import CommandError, Exit
+from smtpraft.admin.client.exits import CommandError, Exit
 from smtpraft.config import SETTINGS, Config, ConfigError
-from smtpraft.dkim.keys import read_keys
 from smtpraft.errors import Stopped
 from smtpraft.node import compiled_parts, confinement, exits, logs, preflight
 from smtpraft.node.daemon import Daemon
@@ -27,9 +26,10 @@ from smtpraft.node.document.files import was_adopted
 from smtpraft.node.loops import loop_factory
 from smtpraft.node.settings.loading import JOIN_VARIABLE, Loaded, load, load_or_fail, read_secrets
 from smtpraft.node.systemd import ServiceManager, inherited_sockets
+from smtpraft.protocols.dkim.keys import read_keys
+from smtpraft.protocols.tls.certificates import doubts, read_certificates
 from smtpraft.runtime.sandbox import ForkServer
 from smtpraft.runtime.threads import started_pool
-from smtpraft.tls.certificates import doubts, read_certificates
 
 log = logging.getLogger("smtpraft.cli.serve")
 

@@ -18,11 +18,11 @@ from functools import lru_cache
 from msgspec import msgpack
 
 from smtpraft.delivery.content.text import MailText, suits_all
-from smtpraft.dkim.keys import DkimKey, load, record_of
-from smtpraft.dkim.signer import Draft, KeyName, Signer, claimed, drafts
-from smtpraft.mail.header import block_count
-from smtpraft.mail.mailbox import canonical_domain
-from smtpraft.mail.mending import mended, with_fields_only
+from smtpraft.protocols.dkim.keys import DkimKey, load, record_of
+from smtpraft.protocols.dkim.signer import Draft, KeyName, Signer, claimed, drafts
+from smtpraft.protocols.mail.header import block_count
+from smtpraft.protocols.mail.mailbox import canonical_domain
+from smtpraft.protocols.mail.mending import mended, with_fields_only
 from smtpraft.runtime.sandbox import Sandbox
 from smtpraft.runtime.threads import started_pool
 

@@ -19,7 +19,7 @@ import time
 from collections.abc import Sequence
 from typing import Final
 
-from smtpraft.client.exits import Exit
+from smtpraft.admin.client.exits import Exit
 from smtpraft.node import logs
 from smtpraft.node.loops import loop_factory
 from smtpraft.node.signing import DeliverySigner, signer_of

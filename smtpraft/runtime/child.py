@@ -1,6 +1,6 @@
 """Starts and ends the child processes of a node: `Child` in the parent, `run_as_child` in the child.
 
-    async with Child(command_of("smtpraft.acme.child")) as child:    # leaving kills and reaps it
+    async with Child(command_of(module)) as child:    # leaving kills and reaps it
         reply = await child.call(request)
 
     if __name__ == "__main__":

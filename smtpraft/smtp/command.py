@@ -16,7 +16,7 @@ import re
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
-from smtpraft.mail.mailbox import ATOM, LABEL_CHARACTER, QUOTED_STRING, complete, or_beyond_ascii, repaired
+from smtpraft.protocols.mail.mailbox import ATOM, LABEL_CHARACTER, QUOTED_STRING, complete, or_beyond_ascii, repaired
 from smtpraft.smtp.policy import STRANGER, Rights, client_address
 from smtpraft.smtp.scan import plain_path
 

@@ -16,7 +16,7 @@ from __future__ import annotations
 import re
 from typing import Final, NamedTuple
 
-from smtpraft.mail.header import COLON, NAME
+from smtpraft.protocols.mail.header import COLON, NAME
 from smtpraft.smtp.trace import scanned_header
 
 FIELDS_BYTES_MAX: Final = 512

@@ -20,10 +20,9 @@ from weakref import proxy
 from smtpraft.config import SmtpSettings, configured_filters
 from smtpraft.errors import NotReplicated, OutcomeUnknown, Stopped
 from smtpraft.features import Feature
-from smtpraft.history.refusals import RECIPIENTS_MAX, RefusedMail, encode_refusal
-from smtpraft.mail.benchdomain import BENCH_ADDRESS, DISCARDED, LEVEL_TOO_LOW
-from smtpraft.recipients.result import RecipientAnswer, forwarded
-from smtpraft.rules.patterns import SENDER_CHECKS
+from smtpraft.policy.recipients.result import RecipientAnswer, forwarded
+from smtpraft.policy.rules.patterns import SENDER_CHECKS
+from smtpraft.protocols.mail.benchdomain import BENCH_ADDRESS, DISCARDED, LEVEL_TOO_LOW
 from smtpraft.smtp.checks.authors import AuthorCheck
 from smtpraft.smtp.checks.builtin import CHECKS, FULL, LateSenderCheck
 from smtpraft.smtp.checks.chain import INTERNAL_ERROR, CheckChain, SmtpCheck
@@ -41,6 +40,7 @@ from smtpraft.smtp.state import COMMIT_BYTES_PER_S, Client, Transaction, further
 from smtpraft.smtp.statistics import SmtpStatistics
 from smtpraft.smtp.trace import DateLine, message_id_of, protocol_of, received_line
 from smtpraft.spool.client import Submission
+from smtpraft.spool.history.refusals import RECIPIENTS_MAX, RefusedMail, encode_refusal
 from smtpraft.spool.messagelog import RECEPTION, USER_RECEPTION, MessageEvent, log_event, with_verdicts
 from smtpraft.spool.types import DsnRequest, Envelope, MessageId
 

@@ -10,7 +10,10 @@ from typing import TYPE_CHECKING, Any, Final, cast
 from weakref import WeakSet
 
 from smtpraft.config import ListenerRole, SmtpSettings, configured_filters, parse_listener
-from smtpraft.dkim.keys import DkimKey
+from smtpraft.protocols.dkim.keys import DkimKey
+from smtpraft.protocols.tls.certificates import Certificates
+from smtpraft.protocols.tls.layer import reason_of
+from smtpraft.protocols.tls.server import ServerLayer, TlsServer
 from smtpraft.runtime.turns import LoopBudget
 from smtpraft.smtp.admission import ConnectionAdmission, Counts, OpenSession
 from smtpraft.smtp.gate import GateView, SessionGate
@@ -22,9 +25,6 @@ from smtpraft.smtp.signing import Signing
 from smtpraft.smtp.state import Client
 from smtpraft.smtp.statistics import SmtpStatistics
 from smtpraft.smtp.trace import transaction_ids
-from smtpraft.tls.certificates import Certificates
-from smtpraft.tls.layer import reason_of
-from smtpraft.tls.server import ServerLayer, TlsServer
 
 if TYPE_CHECKING:
     from smtpraft.smtp.external.process import FilterProcess

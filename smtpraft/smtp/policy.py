@@ -22,9 +22,9 @@ from typing import Final, NamedTuple
 import msgspec
 
 from smtpraft.config import SmtpSettings
-from smtpraft.mail.benchdomain import BENCH_DOMAIN
-from smtpraft.mail.hostdomain import host_domain
-from smtpraft.mail.mailbox import canonical_domain, unquoted
+from smtpraft.protocols.mail.benchdomain import BENCH_DOMAIN
+from smtpraft.protocols.mail.hostdomain import host_domain
+from smtpraft.protocols.mail.mailbox import canonical_domain, unquoted
 
 IpAddress = ipaddress.IPv4Address | ipaddress.IPv6Address
 

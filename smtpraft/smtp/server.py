@@ -25,7 +25,8 @@ from smtpraft.cluster.commands.lane import COMPILED as LANE_COMPILED
 from smtpraft.cluster.commands.lane import Lane
 from smtpraft.cluster.commands.proposals import ASK_AFTER_S
 from smtpraft.config import ENGINE_AIOSMTPD, ListenerRole, SmtpSettings, parse_listener
-from smtpraft.dkim.keys import DkimKey
+from smtpraft.protocols.dkim.keys import DkimKey
+from smtpraft.protocols.tls.certificates import Certificates
 from smtpraft.runtime.addresses import Address
 from smtpraft.runtime.tasks import Tasks
 from smtpraft.smtp.admission import Counts, LocalCounts
@@ -37,7 +38,6 @@ from smtpraft.smtp.proxy import Peer, ProxyGate
 from smtpraft.smtp.services import Services
 from smtpraft.smtp.session import SessionProtocol
 from smtpraft.spool.client import SpoolClient
-from smtpraft.tls.certificates import Certificates
 
 log = logging.getLogger(__name__)
 

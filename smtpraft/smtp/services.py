@@ -7,10 +7,10 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from smtpraft.cluster.base.clock import passed_s
-from smtpraft.limits.interface import Limits
-from smtpraft.logins.conversation import Logins
-from smtpraft.recipients.result import Recipients
-from smtpraft.rules.listindex import ListIndex
+from smtpraft.policy.limits.interface import Limits
+from smtpraft.policy.logins.conversation import Logins
+from smtpraft.policy.recipients.result import Recipients
+from smtpraft.policy.rules.listindex import ListIndex
 from smtpraft.smtp.signing import SignerOf, without_keys
 from smtpraft.spool.client import Submission
 

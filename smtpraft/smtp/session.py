@@ -22,10 +22,10 @@ from time import monotonic
 from typing import Any, Final, TypeVar
 
 from smtpraft.features import Feature
-from smtpraft.logins.conversation import Conversation, LoginResult, Step
-from smtpraft.mail.benchdomain import BENCH_ADDRESS
-from smtpraft.mail.mailbox import canonical_domain
-from smtpraft.recipients.result import RecipientAnswer
+from smtpraft.policy.logins.conversation import Conversation, LoginResult, Step
+from smtpraft.policy.recipients.result import RecipientAnswer
+from smtpraft.protocols.mail.benchdomain import BENCH_ADDRESS
+from smtpraft.protocols.mail.mailbox import canonical_domain
 from smtpraft.smtp.checks.builtin import FULL
 from smtpraft.smtp.checks.chain import (
     EXTERNAL_MESSAGE_S,

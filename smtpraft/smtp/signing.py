@@ -11,7 +11,7 @@ import os
 from collections.abc import Callable, Sequence
 from typing import Final, Protocol
 
-from smtpraft.dkim.keys import DkimKey
+from smtpraft.protocols.dkim.keys import DkimKey
 from smtpraft.runtime.threads import started_pool
 from smtpraft.smtp.statistics import SmtpStatistics
 

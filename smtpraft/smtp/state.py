@@ -10,11 +10,11 @@ from typing import Final, Protocol
 
 from aiosmtpd.smtp import Envelope, Session
 
-from smtpraft.mail.mailbox import canonical_local_part, original_address, split
-from smtpraft.recipients.lookup import ROLE_ADDRESSES
-from smtpraft.recipients.result import RecipientAnswer
-from smtpraft.rules.decision import RuleDecision
-from smtpraft.rules.rule import REPUTATION_CHECKS
+from smtpraft.policy.recipients.lookup import ROLE_ADDRESSES
+from smtpraft.policy.recipients.result import RecipientAnswer
+from smtpraft.policy.rules.decision import RuleDecision
+from smtpraft.policy.rules.rule import REPUTATION_CHECKS
+from smtpraft.protocols.mail.mailbox import canonical_local_part, original_address, split
 from smtpraft.smtp.chunks import Chunks
 from smtpraft.smtp.command import original_recipient
 from smtpraft.smtp.policy import IpAddress, Rights, address_literal

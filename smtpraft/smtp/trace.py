@@ -18,8 +18,8 @@ import re
 from collections.abc import Callable
 from typing import Final
 
-from smtpraft.mail.header import section_of
-from smtpraft.mail.messageid import find_message_id
+from smtpraft.protocols.mail.header import section_of
+from smtpraft.protocols.mail.messageid import find_message_id
 
 HEADER_BYTES_SCANNED: Final = 128 * 1024  # a loop adds its lines at the top; Postfix reads 100 KiB of header
 _BLOCKS_SCANNED: Final = 4

@@ -28,7 +28,7 @@ from typing import Final
 
 import msgspec
 
-from smtpraft.mail.mailbox import CACHED_MAX
+from smtpraft.protocols.mail.mailbox import CACHED_MAX
 from smtpraft.spool.types import MessageInfo
 
 KEPT_MS: Final = 7 * 24 * 3600 * 1000

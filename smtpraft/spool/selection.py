@@ -14,7 +14,7 @@ from typing import Final, NamedTuple, cast
 import apsw
 import msgspec
 
-from smtpraft.mail.mailbox import (
+from smtpraft.protocols.mail.mailbox import (
     CACHED_MAX,
     canonical_address,
     canonical_domain,

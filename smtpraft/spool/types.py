@@ -13,7 +13,7 @@ from typing import Final, NamedTuple, NewType, Protocol
 import msgspec
 
 from smtpraft.errors import SmtpRaftError
-from smtpraft.mail.mailbox import original_address
+from smtpraft.protocols.mail.mailbox import original_address
 from smtpraft.types import NodeId
 
 MessageId = NewType("MessageId", str)

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import IO, Final
 
 from smtpraft.cluster.network.distance import advised_timeout_ms
-from smtpraft.demo.nodes import DemoNode
+from smtpraft.tools.demo.nodes import DemoNode
 from tests.rig.cluster.nodes import Stage
 
 ADDRESSES: Final = [f"10.9.0.{number}" for number in range(1, 6)]

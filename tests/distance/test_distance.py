@@ -14,7 +14,7 @@ from statistics import median
 
 import pytest
 
-from smtpraft.bench.load import send_mail
+from smtpraft.tools.bench.load import send_mail
 from tests.rig.cluster.journal import Fault
 from tests.rig.cluster.nodes import log_of
 from tests.rig.smtp_client import RawClient

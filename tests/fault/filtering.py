@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from smtpraft.demo.book import AttemptOutcome
-from smtpraft.demo.nodes import DemoNode
+from smtpraft.tools.demo.book import AttemptOutcome
+from smtpraft.tools.demo.nodes import DemoNode
 from tests.rig.cluster.nodes import Stage
 from tests.rig.smtp_client import RawClient
 

@@ -10,8 +10,8 @@ import time
 from collections.abc import Sequence
 from typing import Final, Self
 
-from smtpraft.demo.nodes import DemoNode
-from smtpraft.simulator.checkers.linearizability import ABSENT, Delete, Get, KeyValueCall, Operation, Put
+from smtpraft.tools.demo.nodes import DemoNode
+from smtpraft.tools.simulator.checkers.linearizability import ABSENT, Delete, Get, KeyValueCall, Operation, Put
 from tests.rig.waiting import until
 
 TIMEOUT_S: Final = 3.0  # longer than the pauses: a node that wakes answers what it was asked meanwhile

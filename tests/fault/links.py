@@ -8,7 +8,7 @@ import time
 from collections.abc import Sequence
 from typing import Self
 
-from smtpraft.demo.nodes import DemoNode
+from smtpraft.tools.demo.nodes import DemoNode
 
 CHUNK_BYTES = 65536
 CHUNKS_UNDER_WAY_MAX = 64

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from smtpraft.demo.nodes import DemoNode
+from smtpraft.tools.demo.nodes import DemoNode
 from tests.rig.cluster.nodes import Stage
 
 

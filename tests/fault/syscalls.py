@@ -17,7 +17,7 @@ from typing import Any, Final, Self
 
 import pytest
 
-from smtpraft.demo.nodes import DemoNode
+from smtpraft.tools.demo.nodes import DemoNode
 from tests.rig.strace import NoStrace, attached, injecting
 
 TRACED: Final = "fdatasync,fsync,pwrite64,pwritev,pwritev2,write,writev,sendto,sendmsg"

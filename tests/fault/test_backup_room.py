@@ -14,10 +14,10 @@ from pathlib import Path
 
 import pytest
 
+from smtpraft.admin.client.api import ApiClient
 from smtpraft.cli import main
 from smtpraft.cli.backups import rotation
-from smtpraft.client.api import ApiClient
-from smtpraft.demo.nodes import DemoNode
+from smtpraft.tools.demo.nodes import DemoNode
 from tests.rig.cluster.nodes import PATIENT, Cluster, Stage, log_of
 from tests.rig.cluster.settings import configure, route_table
 from tests.rig.waiting import LIMIT_S, until

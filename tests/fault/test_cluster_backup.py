@@ -11,9 +11,9 @@ from typing import Final
 
 import pytest
 
-from smtpraft.client.api import ApiClient
-from smtpraft.demo.nodes import DemoCluster, DemoNode
+from smtpraft.admin.client.api import ApiClient
 from smtpraft.spool.records import Space
+from smtpraft.tools.demo.nodes import DemoCluster, DemoNode
 from tests.rig.cluster.commands import smtpraft
 from tests.rig.cluster.nodes import Stage
 from tests.rig.cluster.settings import config_of, configure

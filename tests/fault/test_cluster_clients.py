@@ -9,7 +9,7 @@ from typing import Final
 
 import pytest
 
-from smtpraft.demo.book import AttemptOutcome
+from smtpraft.tools.demo.book import AttemptOutcome
 from tests.rig.cluster.nodes import Stage
 from tests.rig.smtp_client import RawClient
 

@@ -11,9 +11,9 @@ from typing import Any, Final
 
 import pytest
 
-from smtpraft.client.api import ApiClient
+from smtpraft.admin.client.api import ApiClient
 from smtpraft.cluster.base.level import LEVEL
-from smtpraft.demo.nodes import DemoNode
+from smtpraft.tools.demo.nodes import DemoNode
 from tests.rig.cluster.commands import run_at
 from tests.rig.cluster.daemon import daemon
 from tests.rig.cluster.nodes import Stage, log_of

@@ -9,9 +9,9 @@ from typing import Final
 
 import pytest
 
-from smtpraft.client.exits import Exit
-from smtpraft.demo.nodes import DemoNode
+from smtpraft.admin.client.exits import Exit
 from smtpraft.storage.writer import VOUCH_AFTER_S
+from smtpraft.tools.demo.nodes import DemoNode
 from tests.rig.cluster.journal import Fault
 from tests.rig.cluster.nodes import PATIENT, WAIT_S, Stage
 from tests.rig.smtp_client import RawClient

@@ -15,9 +15,9 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric import rsa
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
-from smtpraft.demo.nodes import DemoNode
-from smtpraft.dkim.keys import generate
-from smtpraft.service import editing
+from smtpraft.control import editing
+from smtpraft.protocols.dkim.keys import generate
+from smtpraft.tools.demo.nodes import DemoNode
 from tests.rig.cluster.accounts import FRIEND, STRANGER, offer
 from tests.rig.cluster.membership import succeed
 from tests.rig.cluster.nodes import PATIENT, Stage, log_of

@@ -9,7 +9,7 @@ from typing import Final
 
 import pytest
 
-from smtpraft.client.api import ApiClient
+from smtpraft.admin.client.api import ApiClient
 from tests.rig.cluster.membership import succeed, wipe
 from tests.rig.cluster.nodes import PATIENT, Stage, log_of
 from tests.rig.cluster.tapped import Tapped, wait_encrypted

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from smtpraft.client.api import Json
-from smtpraft.client.exits import Exit
-from smtpraft.demo.nodes import DemoNode
+from smtpraft.admin.client.api import Json
+from smtpraft.admin.client.exits import Exit
+from smtpraft.tools.demo.nodes import DemoNode
 from tests.rig.cluster.commands import smtpraft
 from tests.rig.cluster.membership import command, succeed
 from tests.rig.cluster.nodes import PATIENT, Cluster, Stage, log_of

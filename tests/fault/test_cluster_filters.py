@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from smtpraft.demo.book import ID_FIELD
-from smtpraft.demo.nodes import DemoNode
+from smtpraft.tools.demo.book import ID_FIELD
+from smtpraft.tools.demo.nodes import DemoNode
 from tests.rig import faulty_handler
 from tests.rig.cluster.nodes import PATIENT, Stage, log_of
 from tests.rig.smtp_client import RawClient
@@ -29,7 +29,7 @@ def filter_processes(node: DemoNode) -> list[int]:
     for parent in parents:
         for children in Path(f"/proc/{parent}/task").glob("*/children"):
             parents += map(int, children.read_text().split())
-        if b"smtpraft.filters.child" in Path(f"/proc/{parent}/cmdline").read_bytes():
+        if b"smtpraft.policy.filters.child" in Path(f"/proc/{parent}/cmdline").read_bytes():
             found.append(parent)
     return found
 

@@ -13,7 +13,7 @@ import apsw
 import msgspec
 import pytest
 
-from smtpraft.client.exits import Exit
+from smtpraft.admin.client.exits import Exit
 from smtpraft.cluster import Node, NodeId
 from smtpraft.cluster.base import envelope
 from smtpraft.fastlog import crc32c

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from benches.system.tlsload import certificate
-from smtpraft.bench.sink import sink
+from smtpraft.tools.bench.sink import sink
 from tests.rig.cluster.nodes import Stage
 from tests.rig.waiting import until
 

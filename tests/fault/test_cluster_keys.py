@@ -15,8 +15,8 @@ from typing import Final
 
 import pytest
 
-from smtpraft.demo.nodes import DemoNode
-from smtpraft.simulator.checkers.linearizability import KeyValueModel, check
+from smtpraft.tools.demo.nodes import DemoNode
+from smtpraft.tools.simulator.checkers.linearizability import KeyValueModel, check
 from tests.rig.cluster.nodes import Stage
 
 from .figures import Figures

@@ -14,7 +14,7 @@ from typing import Final
 import pytest
 import uvloop
 
-from smtpraft.demo.book import AttemptOutcome, Kill
+from smtpraft.tools.demo.book import AttemptOutcome, Kill
 from tests.rig.cluster.journal import Journal
 from tests.rig.cluster.nodes import Stage, log_of
 from tests.rig.waiting import until

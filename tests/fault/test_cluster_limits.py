@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from smtpraft.demo.nodes import DemoNode
+from smtpraft.tools.demo.nodes import DemoNode
 from tests.rig.cluster.accounts import TEAM, Accounts, open_accounts
 from tests.rig.cluster.nodes import PATIENT, log_of
 from tests.rig.cluster.settings import configure

@@ -10,7 +10,7 @@ from typing import Final
 
 import pytest
 
-from smtpraft.demo.nodes import DemoNode
+from smtpraft.tools.demo.nodes import DemoNode
 from tests.rig.cluster.journal import REPEATS_PER_KILL_MAX
 from tests.rig.cluster.nodes import Stage
 from tests.rig.cluster.witness import DATA, DOT

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from smtpraft.demo.nodes import DemoNode
-from smtpraft.logins.failed_logins import A_MINUTE
+from smtpraft.policy.logins.failed_logins import A_MINUTE
+from smtpraft.tools.demo.nodes import DemoNode
 from tests.rig.cluster.accounts import HOME, TEAM, Accounts, Crowd, open_accounts
 from tests.rig.smtp_client import PASSWORD, Line
 from tests.rig.waiting import until

@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from smtpraft.bench.processes import cpu_seconds
 from smtpraft.runtime.sandbox.child import CPU_S
+from smtpraft.tools.bench.processes import cpu_seconds
 from tests.rig.cluster import poisoned
 from tests.rig.cluster.commands import run
 from tests.rig.cluster.journal import Fault

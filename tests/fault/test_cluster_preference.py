@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from smtpraft.client.api import ApiClient, Json
+from smtpraft.admin.client.api import ApiClient, Json
 from smtpraft.cluster.membership.priority import STEADY_S
-from smtpraft.demo.nodes import DemoNode
+from smtpraft.tools.demo.nodes import DemoNode
 from tests.rig.cluster.nodes import PATIENT, Stage
 from tests.rig.waiting import until
 

@@ -15,11 +15,11 @@ from msgspec.json import encode
 
 from smtpraft.cluster.base.level import LEVEL
 from smtpraft.cluster.snapshot.backup import check_file
-from smtpraft.demo.nodes import DemoNode
 from smtpraft.spool.database.store import Store
 from smtpraft.spool.database.sums import row_sum
 from smtpraft.spool.digest import POINT_INTERVAL
 from smtpraft.spool.types import number_of
+from smtpraft.tools.demo.nodes import DemoNode
 from tests.rig.cluster.commands import run, smtpraft
 from tests.rig.cluster.nodes import PATIENT, Stage, log_of
 from tests.rig.cluster.previous import launch_previous, levels, unbuilt

@@ -12,7 +12,7 @@ from typing import Final
 
 import pytest
 
-from smtpraft.demo.nodes import DemoNode
+from smtpraft.tools.demo.nodes import DemoNode
 from tests.rig.cluster.commands import smtpraft
 from tests.rig.cluster.nodes import Stage
 from tests.rig.cluster.settings import config_of, configure

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from smtpraft.demo.book import AttemptOutcome
+from smtpraft.tools.demo.book import AttemptOutcome
 from tests.rig.cluster.load import quiet_waits_ms, small_messages
 from tests.rig.cluster.membership import members
 from tests.rig.cluster.nodes import PATIENT, Stage

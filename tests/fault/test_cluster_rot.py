@@ -19,12 +19,12 @@ from typing import Final
 
 import pytest
 
-from smtpraft.client.api import ApiClient
-from smtpraft.demo.nodes import DemoNode
+from smtpraft.admin.client.api import ApiClient
 from smtpraft.spool.database.store import DAMAGE, Store
 from smtpraft.spool.database.verify import Verifier
 from smtpraft.spool.digest import POINT_INTERVAL
 from smtpraft.spool.errors import SpoolDamaged
+from smtpraft.tools.demo.nodes import DemoNode
 from tests.rig.cluster.commands import run
 from tests.rig.cluster.load import small_messages
 from tests.rig.cluster.nodes import Stage, log_of

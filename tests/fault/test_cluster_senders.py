@@ -12,7 +12,7 @@ from typing import Final
 import pytest
 
 from smtpraft.delivery.poison.guard import WORKERS_LOST_MAX
-from smtpraft.demo.nodes import DemoNode
+from smtpraft.tools.demo.nodes import DemoNode
 from tests.rig.cluster.commands import run
 from tests.rig.cluster.nodes import PATIENT, Stage, log_of
 from tests.rig.cluster.witness import DATA, DOT

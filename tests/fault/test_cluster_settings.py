@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
+from smtpraft.admin.client.api import ApiClient, Json
 from smtpraft.cli.entry import main
-from smtpraft.client.api import ApiClient, Json
-from smtpraft.demo.nodes import DemoNode
+from smtpraft.tools.demo.nodes import DemoNode
 from tests.rig.cluster.accounts import FRIEND, STRANGER, offer
 from tests.rig.cluster.nodes import PATIENT, WAIT_S, Cluster, Stage, log_of
 from tests.rig.cluster.settings import configure, route_table

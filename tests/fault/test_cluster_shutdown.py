@@ -9,8 +9,8 @@ from typing import Final
 
 import pytest
 
-from smtpraft.demo.book import AttemptOutcome
-from smtpraft.demo.nodes import DemoNode
+from smtpraft.tools.demo.book import AttemptOutcome
+from smtpraft.tools.demo.nodes import DemoNode
 from tests.rig.cluster.nodes import PATIENT, Stage
 from tests.rig.cluster.witness import DOT
 from tests.rig.waiting import until

@@ -11,10 +11,10 @@ from typing import Final
 
 import pytest
 
-from smtpraft.client.exits import Exit
-from smtpraft.demo.nodes import DemoNode
+from smtpraft.admin.client.exits import Exit
 from smtpraft.storage.batch import BATCH_HEADER_BYTES, BatchHeader, decode_header, encode_header
 from smtpraft.storage.segments.segment import SEGMENT_HEADER_BYTES, decode_segment_header
+from smtpraft.tools.demo.nodes import DemoNode
 from tests.rig.cluster.membership import succeed, voting
 from tests.rig.cluster.nodes import Stage, log_of
 from tests.rig.waiting import until

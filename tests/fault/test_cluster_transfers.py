@@ -10,8 +10,8 @@ from typing import Final
 
 import pytest
 
-from smtpraft.client.api import ApiClient
-from smtpraft.demo.book import AttemptOutcome
+from smtpraft.admin.client.api import ApiClient
+from smtpraft.tools.demo.book import AttemptOutcome
 from tests.rig.cluster.journal import Journal
 from tests.rig.cluster.load import quiet_waits_ms, small_messages
 from tests.rig.cluster.nodes import PATIENT, Stage

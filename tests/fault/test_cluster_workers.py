@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from smtpraft.demo.nodes import DemoNode
+from smtpraft.tools.demo.nodes import DemoNode
 from tests.rig.cluster.journal import Fault
 from tests.rig.cluster.nodes import WAIT_S, Stage
 from tests.rig.cluster.workers import pids, runs

@@ -23,10 +23,10 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from smtpraft.config import SmtpSettings
 from smtpraft.delivery.content import asciiheader, mime
 from smtpraft.delivery.smtp.channel import REPLY_LINES_MAX
-from smtpraft.demo.nodes import DemoNode
-from smtpraft.demo.sink import SinkSession
-from smtpraft.mail import header
+from smtpraft.protocols.mail import header
 from smtpraft.smtp.proxy import V2_SIGNATURE
+from smtpraft.tools.demo.nodes import DemoNode
+from smtpraft.tools.demo.sink import SinkSession
 from tests.rig.certificates import Shop
 from tests.rig.cluster.accounts import HOME, Accounts, furnish
 from tests.rig.cluster.nodes import PATIENT, Stage

@@ -12,9 +12,9 @@ from typing import Final
 
 import pytest
 
-from smtpraft.client.api import ApiClient
-from smtpraft.client.exits import Exit
-from smtpraft.demo.nodes import DemoNode
+from smtpraft.admin.client.api import ApiClient
+from smtpraft.admin.client.exits import Exit
+from smtpraft.tools.demo.nodes import DemoNode
 from tests.rig.cluster.journal import Fault
 from tests.rig.cluster.nodes import Stage, log_of
 from tests.rig.smtp_client import RawClient

@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from smtpraft.demo.book import ID_FIELD
+from smtpraft.tools.demo.book import ID_FIELD
 from tests.rig.cluster.journal import REPEATS_PER_KILL_MAX, Fault, Journal, Origin
 
 LOST_LEASE = "WARNING delivery.delivery lease lost id=00000000N000: it may arrive twice\n"

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from smtpraft.demo.nodes import DemoNode
+from smtpraft.tools.demo.nodes import DemoNode
 from tests.rig import faulty_handler
 from tests.rig.cluster.membership import command
 from tests.rig.cluster.nodes import Stage

@@ -9,11 +9,11 @@ from typing import Any
 
 import pytest
 
-from smtpraft.client.api import ApiClient
-from smtpraft.client.exits import Exit
+from smtpraft.admin.client.api import ApiClient
+from smtpraft.admin.client.exits import Exit
 from smtpraft.cluster.base.level import LEVEL
-from smtpraft.demo.nodes import DemoNode
 from smtpraft.spool.types import id_of_number, number_of
+from smtpraft.tools.demo.nodes import DemoNode
 from tests.rig.cluster.commands import run
 from tests.rig.cluster.nodes import PATIENT, Stage, log_of
 from tests.rig.cluster.search import search, send_with_id

@@ -13,7 +13,7 @@ from typing import Final
 
 import pytest
 
-from smtpraft.demo.nodes import DemoNode
+from smtpraft.tools.demo.nodes import DemoNode
 from tests import manual
 from tests.rig.certificates import Authority, context
 from tests.rig.cluster.accounts import FRIEND, STRANGER

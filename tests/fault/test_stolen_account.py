@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from smtpraft.demo.nodes import DemoNode
 from smtpraft.spool.machine import COMPILED
+from smtpraft.tools.demo.nodes import DemoNode
 from tests.rig.cluster.accounts import HOME, Accounts, open_accounts
 from tests.rig.cluster.commands import typed
 from tests.rig.smtp_client import PASSWORD, Line

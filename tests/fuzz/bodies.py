@@ -6,7 +6,7 @@ import re
 from random import Random
 from typing import Final
 
-from smtpraft.mail import _fastbody, _purebody
+from smtpraft.protocols.mail import _fastbody, _purebody
 
 _COMMON: Final = (b"\r\n", b"\r\n", b"\r\n.", b".", b" ", b"\t", b"  ", b" \r\n", b"word")
 _RARE: Final = (b"\r", b"\n", b"\0", b"\n.", b" \r", b"\x80", b"\xff")

@@ -21,10 +21,9 @@ from cryptography import x509
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from smtpraft.acme.listener import response_to
+from smtpraft.admin.client.exits import CommandError
 from smtpraft.admin.headers import readable_fields
 from smtpraft.cli.sendmail.message import Author, compose
-from smtpraft.client.exits import CommandError
 from smtpraft.config import RuleSettings
 from smtpraft.delivery import addresses, bounce
 from smtpraft.delivery.attempt import Reply, answer_of
@@ -36,36 +35,37 @@ from smtpraft.delivery.smtp.channel import MalformedReply, ReplyParser
 from smtpraft.delivery.smtp.session import Extensions
 from smtpraft.delivery.tls import dane
 from smtpraft.delivery.tls.failure import TlsFailed
-from smtpraft.dkim import verifier
-from smtpraft.dkim.addresses import UnclearAuthor, authors_of
-from smtpraft.dkim.author import author_domain
-from smtpraft.dkim.canonical import relaxed_text
-from smtpraft.dkim.keys import DkimKey
-from smtpraft.dkim.signer import Signer
-from smtpraft.dns import message as dns
-from smtpraft.dns import spf
-from smtpraft.dns.message import Tlsa
-from smtpraft.dns.resolver import Found, Kind
-from smtpraft.filters.interface import FilteredMail, FilterFailed
-from smtpraft.filters.milter import protocol as milter
-from smtpraft.filters.milter.draft import HeaderTooLarge, MessageDraft
-from smtpraft.filters.senders import dmarc, forged
-from smtpraft.filters.senders.authors import author_domains
-from smtpraft.logins import dovecot_link, saslprep, scram
-from smtpraft.mail import lineends, mailbox, mending
-from smtpraft.recipients import srs
-from smtpraft.rules.decision import RefusedByRule, RuleDecision
-from smtpraft.rules.header import header_text
-from smtpraft.rules.listindex import ListIndex
-from smtpraft.rules.rule import parse_rule
-from smtpraft.rules.table import RuleSearch, RuleTable
+from smtpraft.node.acme.listener import response_to
+from smtpraft.policy.filters.interface import FilteredMail, FilterFailed
+from smtpraft.policy.filters.milter import protocol as milter
+from smtpraft.policy.filters.milter.draft import HeaderTooLarge, MessageDraft
+from smtpraft.policy.filters.senders import dmarc, forged
+from smtpraft.policy.filters.senders.authors import author_domains
+from smtpraft.policy.logins import dovecot_link, saslprep, scram
+from smtpraft.policy.recipients import srs
+from smtpraft.policy.rules.decision import RefusedByRule, RuleDecision
+from smtpraft.policy.rules.header import header_text
+from smtpraft.policy.rules.listindex import ListIndex
+from smtpraft.policy.rules.rule import parse_rule
+from smtpraft.policy.rules.table import RuleSearch, RuleTable
+from smtpraft.protocols.dkim import verifier
+from smtpraft.protocols.dkim.addresses import UnclearAuthor, authors_of
+from smtpraft.protocols.dkim.author import author_domain
+from smtpraft.protocols.dkim.canonical import relaxed_text
+from smtpraft.protocols.dkim.keys import DkimKey
+from smtpraft.protocols.dkim.signer import Signer
+from smtpraft.protocols.dns import message as dns
+from smtpraft.protocols.dns import spf
+from smtpraft.protocols.dns.message import Tlsa
+from smtpraft.protocols.dns.resolver import Found, Kind
+from smtpraft.protocols.mail import lineends, mailbox, mending
+from smtpraft.protocols.tls.certificate import public_key
 from smtpraft.smtp import command, scan, trace
 from smtpraft.smtp.chunks import Chunks
 from smtpraft.smtp.completion import completion_of
 from smtpraft.smtp.policy import STRANGER, Rights
 from smtpraft.smtp.proxy import V2_SIGNATURE, ProxyError, ProxyHeader
 from smtpraft.smtp.scan.faults import COMMAND_BYTES_MAX_EXTENDED, BareOctet
-from smtpraft.tls.certificate import public_key
 from tests.rig.growth import LETTER, NUMBER, TEXT, Parser
 
 MESSAGE_BYTES: Final = 100_000

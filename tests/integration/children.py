@@ -11,11 +11,11 @@ import asyncio
 import contextlib
 import sys
 
-from smtpraft.acme.messages import OrderRequest
-from smtpraft.acme.process import run_order
-from smtpraft.acme.store import AcmeStore
 from smtpraft.config import Config, DeliverySettings, SmtpSettings
 from smtpraft.node import worker
+from smtpraft.node.acme.messages import OrderRequest
+from smtpraft.node.acme.process import run_order
+from smtpraft.node.acme.store import AcmeStore
 from smtpraft.node.monitoring.dnscheck import DnsCheckRequest, check_dns
 from smtpraft.node.workers.frames import NodeState
 from smtpraft.node.workers.pool import NodeParts, SmtpWorkers

@@ -9,7 +9,7 @@ from threading import Event
 import pytest
 
 from smtpraft.delivery import laststep
-from smtpraft.tls.threads import HandshakeThreads
+from smtpraft.protocols.tls.threads import HandshakeThreads
 from tests.integration.transactions import WITHOUT_PIPELINING
 from tests.rig.clock import HOUR_S
 from tests.rig.parts.delivery import DeliveryRig

@@ -10,12 +10,12 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import Any
 
+from smtpraft.admin.client.api import ApiClient, HttpResponse
 from smtpraft.admin.metrics import queue_metrics, raft_metrics
 from smtpraft.admin.server import Admin
 from smtpraft.admin.troubles.readiness import LEVEL_WAIT_S, Readiness
 from smtpraft.admin.views import QUEUE_STATES
 from smtpraft.cli.parser import build_parser
-from smtpraft.client.api import ApiClient, HttpResponse
 from smtpraft.cluster.base.status import NodeStatus, PeerStatus
 from smtpraft.cluster.network.rpc import Declined
 from smtpraft.cluster.snapshot.sender import Copy

@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 
 from smtpraft.config import DeliverySettings, RouteSettings
 from smtpraft.delivery.smtp.mailboxes import Mailboxes
-from smtpraft.mail.mailboxstate import MailboxState
+from smtpraft.protocols.mail.mailboxstate import MailboxState
 from tests.rig.servers.smtp_server import OK
 
 ANNA, NOBODY = "anna@example.org", "nobody@example.org"

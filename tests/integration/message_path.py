@@ -18,8 +18,8 @@ from pathlib import Path
 from typing import Final
 
 import smtpraft
-from smtpraft.client.api import ApiClient
-from smtpraft.demo.nodes import DemoCluster, DemoNode
+from smtpraft.admin.client.api import ApiClient
+from smtpraft.tools.demo.nodes import DemoCluster, DemoNode
 from tests.rig.servers.smtp_server import Sink
 from tests.rig.smtp_client import send
 from tests.rig.waiting import until

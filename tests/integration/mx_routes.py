@@ -8,8 +8,8 @@ from smtpraft.delivery.delivery import Delivery
 from smtpraft.delivery.internet.servers import Internet
 from smtpraft.delivery.routes import parse_destination
 from smtpraft.delivery.smtp.servers import Servers
-from smtpraft.dns.message import Tlsa
-from smtpraft.dns.resolver import Exchanger, Found, Kind
+from smtpraft.protocols.dns.message import Tlsa
+from smtpraft.protocols.dns.resolver import Exchanger, Found, Kind
 from tests.rig.servers.smtp_server import Sink
 
 

@@ -12,11 +12,11 @@ from typing import Any
 
 import pytest
 
-from smtpraft.client.exits import Exit
+from smtpraft.admin.client.exits import Exit
 from smtpraft.cluster.base.level import LEVEL
 from smtpraft.features import Feature
-from smtpraft.logins.users import decode_account, with_own_hash
 from smtpraft.node.daemon import Daemon
+from smtpraft.policy.logins.users import decode_account, with_own_hash
 from smtpraft.spool import recordclient
 from smtpraft.spool.records import Space
 from tests.rig.cluster.commands import typed

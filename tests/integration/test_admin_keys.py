@@ -13,9 +13,9 @@ from typing import Any
 
 import pytest
 
+from smtpraft.admin.client.api import ApiClient, HttpResponse
 from smtpraft.admin.server import Admin
 from smtpraft.cli import main
-from smtpraft.client.api import ApiClient, HttpResponse
 from smtpraft.cluster import Node, NodeId, NodeOptions, derive_cluster_id
 from smtpraft.config import AdminSettings
 from smtpraft.spool.client import SpoolClient

@@ -18,11 +18,11 @@ from typing import Any, Final
 
 import pytest
 
-from smtpraft.cli import main
-from smtpraft.cli.provision import founding, init
-from smtpraft.cli.provision.machine import NewMachine, answer
-from smtpraft.client.api import ApiClient, EndpointError
+from smtpraft.admin.client.api import ApiClient, EndpointError
+from smtpraft.cli import init, main
 from smtpraft.config import SETTINGS
+from smtpraft.setup.provision import founding
+from smtpraft.setup.provision.machine import NewMachine, answer
 from tests.rig.dkim import verdicts
 from tests.rig.waiting import LIMIT_S, until_blocking
 

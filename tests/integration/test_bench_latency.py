@@ -16,10 +16,10 @@ from xml.etree import ElementTree as ET
 
 import pytest
 
-from smtpraft.bench import openloop, session
+from smtpraft.admin.client.exits import Exit
 from smtpraft.cli import main
-from smtpraft.client.exits import Exit
-from smtpraft.mail.benchdomain import BENCH_ADDRESS, DISCARDED, LEVEL_TOO_LOW
+from smtpraft.protocols.mail.benchdomain import BENCH_ADDRESS, DISCARDED, LEVEL_TOO_LOW
+from smtpraft.tools.bench import openloop, session
 from tests.rig.certificates import Shop
 from tests.rig.cluster.nodes import PATIENT, Stage, log_of
 from tests.rig.cluster.previous import unbuilt

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from smtpraft.bench.logcluster import LogCluster
+from smtpraft.tools.bench.logcluster import LogCluster
 
 pytestmark = pytest.mark.nodes
 

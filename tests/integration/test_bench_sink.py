@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from benches.system.tlsload import certificate, trusting_all
-from smtpraft.bench.sink import sink
+from smtpraft.tools.bench.sink import sink
 from tests.rig.ports import reserved_port
 
 pytestmark = pytest.mark.nodes

@@ -20,11 +20,11 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from smtpraft.cli import main
-from smtpraft.cli.checks.logins import login_findings
-from smtpraft.cli.checks.servers import route_findings
 from smtpraft.config import AuthSettings, Config, DeliverySettings, RouteSettings, SmtpSettings
-from smtpraft.dkim.keys import record_of
+from smtpraft.protocols.dkim.keys import record_of
 from smtpraft.runtime.manager import manager
+from smtpraft.setup.checks.logins import login_findings
+from smtpraft.setup.checks.servers import route_findings
 from tests.rig.certificates import Authority
 from tests.rig.namespace import own_network
 from tests.rig.servers import dovecot

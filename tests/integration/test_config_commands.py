@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from smtpraft.cli.provision.keys import new_dkim_key, write_private
-from smtpraft.demo.nodes import DemoNode
-from smtpraft.service import editing
+from smtpraft.control import editing
+from smtpraft.setup.provision.keys import new_dkim_key, write_private
+from smtpraft.tools.demo.nodes import DemoNode
 from tests.rig.cluster.accounts import FRIEND, offer
 from tests.rig.cluster.commands import typed, words_of
 from tests.rig.cluster.nodes import PATIENT, Stage

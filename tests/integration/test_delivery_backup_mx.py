@@ -10,9 +10,9 @@ import pytest
 
 from smtpraft.config import Config, DeliverySettings, RouteSettings, SmtpSettings
 from smtpraft.delivery.smtp.mailboxes import SMTP_PROBES_MAX, Mailboxes
-from smtpraft.recipients.lookup import AddressBook
-from smtpraft.recipients.mailstore import YES_FRESH_S
-from smtpraft.recipients.result import RecipientAnswer
+from smtpraft.policy.recipients.lookup import AddressBook
+from smtpraft.policy.recipients.mailstore import YES_FRESH_S
+from smtpraft.policy.recipients.result import RecipientAnswer
 from smtpraft.spool.recordclient import Records
 from tests.integration.mailboxes import ANNA, EXISTS, MISSING, NOBODY, asking, known, knows_anna
 from tests.rig.parts.records import records

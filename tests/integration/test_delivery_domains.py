@@ -10,7 +10,7 @@ import pytest
 
 from smtpraft.config import LimitSettings
 from smtpraft.delivery import queues
-from smtpraft.dns.resolver import Exchanger, Found, Kind
+from smtpraft.protocols.dns.resolver import Exchanger, Found, Kind
 from smtpraft.spool.types import RecipientState
 from tests.integration.mx_routes import TwoHosts, lead_by_dns, lead_to
 from tests.rig.parts.delivery import DeliveryRig, tried

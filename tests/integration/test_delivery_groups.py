@@ -95,7 +95,7 @@ async def test_an_untrusted_certificate_is_refused_as_without_the_setting() -> N
 def test_only_a_group_of_the_system_can_be_preferred(tmp_path: Path) -> None:
     policy = tmp_path / "openssl.cnf"
     policy.write_text("openssl_conf = a\n[a]\nssl_conf = b\n[b]\nsystem_default = c\n[c]\nGroups = P-521:P-384\n")
-    code = "import sys, smtpraft.tls.groups as groups; print(*map(groups.group_problem, sys.argv[1:]), sep='\\n')"
+    code = "import sys, smtpraft.protocols.tls.groups as g; print(*map(g.group_problem, sys.argv[1:]), sep='\\n')"
     environ = os.environ | {"OPENSSL_CONF": str(policy)}
     said = subprocess.check_output([sys.executable, "-c", code, "P-384", "P-256", "p384"], env=environ, text=True)
     advice = 'write one of "P-384", "P-521", or leave the setting out'

@@ -9,7 +9,7 @@ import pytest
 from smtpraft.config import DeliverySettings, RouteSettings
 from smtpraft.delivery.smtp import mailboxes
 from smtpraft.delivery.smtp.mailboxes import Mailboxes
-from smtpraft.mail.mailboxstate import MailboxState
+from smtpraft.protocols.mail.mailboxstate import MailboxState
 from tests.integration.mailboxes import ANNA, EXISTS, MISSING, NOBODY, UNKNOWN, asking, known, knows_anna
 from tests.rig.ports import reserved_port
 from tests.rig.servers.smtp_server import DISCONNECT, HANG, OK, Sink

@@ -22,8 +22,8 @@ from smtpraft.delivery.smtp.session import Server
 from smtpraft.delivery.smtp.source import SourceAddresses
 from smtpraft.delivery.wayout.moves import CUT_S, REST_S, WATCHED_S
 from smtpraft.delivery.wayout.probes import PROBE, Finding, ProbeRequest
-from smtpraft.dns.resolver import Exchanger, Found, Kind
 from smtpraft.features import Feature
+from smtpraft.protocols.dns.resolver import Exchanger, Found, Kind
 from smtpraft.spool.types import RecipientState
 from smtpraft.types import NodeId
 from tests.integration.mx_routes import TwoHosts, lead_by_dns

@@ -25,8 +25,8 @@ from smtpraft.delivery.smtp.login import Login
 from smtpraft.delivery.smtp.session import Server, Timeouts
 from smtpraft.delivery.tls.client import TlsClient
 from smtpraft.delivery.tls.demand import IF_OFFERED, Check, TlsDemand, Use
-from smtpraft.dns.message import Tlsa
-from smtpraft.dns.resolver import Resolver
+from smtpraft.protocols.dns.message import Tlsa
+from smtpraft.protocols.dns.resolver import Resolver
 from smtpraft.runtime.turns import PASS_S
 from tests.integration.tls_sessions import BY_NAME, NAME, TEXT, by_dane, mail, opened
 from tests.rig.certificates import Authority, context, tlsa

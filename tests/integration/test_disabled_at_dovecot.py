@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from smtpraft.logins.conversation import LoginResult
+from smtpraft.policy.logins.conversation import LoginResult
 from tests.rig.cluster.daemon import ask, daemon
 from tests.rig.sasl_client import is_valid, plain
 from tests.rig.waiting import until

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from smtpraft.config import RuleSettings
-from smtpraft.service.document import DocumentRefused, NeedsSocket
-from smtpraft.service.revisions import pack
+from smtpraft.control.document import DocumentRefused, NeedsSocket
+from smtpraft.control.revisions import pack
 from tests.rig.cluster.daemon import ask, daemon
 from tests.rig.waiting import until
 

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from smtpraft.logins import dovecot_servers as module
-from smtpraft.logins.conversation import LoginResult, Step
-from smtpraft.logins.dovecot import DovecotLogins
+from smtpraft.policy.logins import dovecot_servers as module
+from smtpraft.policy.logins.conversation import LoginResult, Step
+from smtpraft.policy.logins.dovecot import DovecotLogins
 from smtpraft.runtime.addresses import Address
 from tests.integration.dovecot_auth import (
     AuthServer,

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from smtpraft.config import Config, SmtpSettings
-from smtpraft.recipients.lookup import AddressBook
-from smtpraft.recipients.result import RecipientAnswer
+from smtpraft.policy.recipients.lookup import AddressBook
+from smtpraft.policy.recipients.result import RecipientAnswer
 from smtpraft.spool.recordclient import Records
 from smtpraft.spool.types import RecipientState
 from tests.integration.mailboxes import ANNA, EXISTS, MISSING, NOBODY, UNKNOWN, asking, known

@@ -18,11 +18,11 @@ from typing import Any
 import msgspec
 import pytest
 
-from smtpraft.client.api import ApiClient
+from smtpraft.admin.client.api import ApiClient
 from smtpraft.cluster.commands.lane import COMPILED as LANE_COMPILED
 from smtpraft.config import RuleSettings
-from smtpraft.mail import header
-from smtpraft.rules.rule import parse_rule
+from smtpraft.policy.rules.rule import parse_rule
+from smtpraft.protocols.mail import header
 from tests.rig.certificates import Shop
 from tests.rig.cluster.commands import typed
 from tests.rig.cluster.nodes import PATIENT, Stage, log_of

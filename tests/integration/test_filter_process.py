@@ -17,9 +17,9 @@ import pytest
 
 from smtpraft.config import FilterSettings
 from smtpraft.features import Feature
-from smtpraft.history.refusals import RefusedMail
-from smtpraft.recipients.result import RecipientAnswer
+from smtpraft.policy.recipients.result import RecipientAnswer
 from smtpraft.smtp.external import process
+from smtpraft.spool.history.refusals import RefusedMail
 from smtpraft.spool.types import Forwarded
 from tests.integration.smtp_sockets.server import Client, ServerRig, StartServer
 from tests.rig import faulty_handler
@@ -284,6 +284,6 @@ def test_without_a_filter_nothing_of_it_is_imported() -> None:
     program = (
         "import sys; from smtpraft.config import SmtpSettings; from smtpraft.smtp import *;"
         "SmtpServer(SmtpSettings(), Services(print, bool));"
-        "print([name for name in sys.modules if name.startswith(('smtpraft.filters', 'smtpraft.smtp.external'))])"
+        "print([m for m in sys.modules if m.startswith(('smtpraft.policy.filters', 'smtpraft.smtp.external'))])"
     )
     assert subprocess.check_output([sys.executable, "-c", program], text=True) == "[]\n"

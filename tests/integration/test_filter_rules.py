@@ -11,7 +11,7 @@ import pytest
 from smtpraft.config import Config, FilterSettings, RuleSettings, SmtpSettings
 from smtpraft.features import Feature
 from smtpraft.node.settings.advice import advise
-from smtpraft.recipients.result import RecipientAnswer
+from smtpraft.policy.recipients.result import RecipientAnswer
 from tests.integration.smtp_sockets.server import Client, ServerRig
 from tests.rig.dkim import message_of, policy
 from tests.rig.parts.people import ANN, People

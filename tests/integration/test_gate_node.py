@@ -13,11 +13,11 @@ import pytest
 from msgspec.structs import replace
 
 from smtpraft.config import AuthSettings, Config, FilterSettings
-from smtpraft.dkim import signer
-from smtpraft.dkim.keys import DkimKey, load
-from smtpraft.logins.conversation import LoginResult
 from smtpraft.node.daemon import Daemon
 from smtpraft.node.settings.reload import prepare_service
+from smtpraft.policy.logins.conversation import LoginResult
+from smtpraft.protocols.dkim import signer
+from smtpraft.protocols.dkim.keys import DkimKey, load
 from smtpraft.runtime.frames import FRAME_BYTES_MAX
 from smtpraft.spool.types import MessageId
 from tests.rig.cluster.daemon import ask, daemon

@@ -12,13 +12,13 @@ from collections.abc import AsyncIterator, Callable
 
 import pytest
 
+from smtpraft.admin.client.exits import CommandError, Exit
 from smtpraft.cli.members import join as joining
-from smtpraft.cli.provision.machine import NewMachine
-from smtpraft.cli.provision.text import CLUSTER_PORT
-from smtpraft.client.exits import CommandError, Exit
 from smtpraft.cluster.operations.identify import visit
-from smtpraft.service.invitation_text import InvitationText
-from smtpraft.service.reception import JoinRequest, guest_of
+from smtpraft.control.invitation_text import InvitationText
+from smtpraft.control.reception import JoinRequest, guest_of
+from smtpraft.setup.provision.machine import NewMachine
+from smtpraft.setup.provision.text import CLUSTER_PORT
 from smtpraft.storage import RealDisk, Standing, read_facts
 from smtpraft.types import NodeId
 from tests.rig.cluster.commands import smtpraft

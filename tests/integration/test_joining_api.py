@@ -18,8 +18,8 @@ from smtpraft.config import (
     RouteSettings,
     SmtpSettings,
 )
-from smtpraft.history import search
 from smtpraft.node.document import follower
+from smtpraft.spool.history import search
 from tests.rig.cluster.commands import typed
 from tests.rig.cluster.daemon import ask, endpoint, started
 from tests.rig.ports import reserved_port

@@ -9,8 +9,8 @@ from typing import Final
 
 import pytest
 
-from smtpraft.demo.nodes import DemoNode
-from smtpraft.rules.lists import ENTRIES_MAX
+from smtpraft.policy.rules.lists import ENTRIES_MAX
+from smtpraft.tools.demo.nodes import DemoNode
 from tests.rig.cluster.commands import run, smtpraft
 from tests.rig.cluster.nodes import PATIENT, Stage
 from tests.rig.waiting import LIMIT_S, until

@@ -12,10 +12,10 @@ import pytest
 
 from smtpraft.cluster import Node, NodeOptions, Peer, derive_cluster_id
 from smtpraft.config import Config, SmtpSettings
-from smtpraft.logins.conversation import LoginResult, Step
-from smtpraft.logins.failed_logins import A_MINUTE
-from smtpraft.logins.node import NodeLogins
-from smtpraft.logins.users import UserError
+from smtpraft.policy.logins.conversation import LoginResult, Step
+from smtpraft.policy.logins.failed_logins import A_MINUTE
+from smtpraft.policy.logins.node import NodeLogins
+from smtpraft.policy.logins.users import UserError
 from smtpraft.spool.client import SpoolClient
 from smtpraft.spool.machine import COMPILED, SpoolMachine
 from smtpraft.spool.recordclient import Records

@@ -15,8 +15,8 @@ from aiohttp import web
 from smtpraft.delivery.internet.policy import BadPolicy, Mode
 from smtpraft.delivery.internet.policy_fetch import SIZE_BYTES_MAX, PolicyFetcher
 from smtpraft.delivery.smtp import source
-from smtpraft.dns.message import Tlsa
-from smtpraft.dns.resolver import Exchanger, Found, Kind
+from smtpraft.protocols.dns.message import Tlsa
+from smtpraft.protocols.dns.resolver import Exchanger, Found, Kind
 from tests.rig.certificates import Authority, context
 
 TEXT = "version: STSv1\nmode: enforce\nmx: mail.example.com\nmax_age: 604800\n"

@@ -19,9 +19,9 @@ from typing import Any
 import dns.message
 import pytest
 
-from smtpraft.client.api import ApiClient, HttpResponse
-from smtpraft.demo.nodes import DemoNode
-from smtpraft.service.editing import as_toml
+from smtpraft.admin.client.api import ApiClient, HttpResponse
+from smtpraft.control.editing import as_toml
+from smtpraft.tools.demo.nodes import DemoNode
 from tests import manual
 from tests.rig.certificates import Authority, context
 from tests.rig.cluster.commands import typed

@@ -13,10 +13,10 @@ import pytest
 
 from smtpraft.config import Config, FilterSettings, SmtpSettings
 from smtpraft.features import Feature
-from smtpraft.filters.catalog import catalog_of
-from smtpraft.filters.interface import ClientFacts, FilteredMail
-from smtpraft.mail import header
 from smtpraft.node.settings.rules import find_problems
+from smtpraft.policy.filters.catalog import catalog_of
+from smtpraft.policy.filters.interface import ClientFacts, FilteredMail
+from smtpraft.protocols.mail import header
 from smtpraft.smtp import SmtpServer
 from tests.integration.smtp_sockets.server import Client, ServerRig
 from tests.rig.dkim import key_of, message_of, policy

@@ -7,11 +7,11 @@ import os
 
 import pytest
 
+from smtpraft.admin.client.exits import CommandError, Exit
 from smtpraft.cli.sendmail import maildrop, program
 from smtpraft.cli.sendmail.maildrop import keep, send_kept, waiting
 from smtpraft.cli.sendmail.message import Mail
 from smtpraft.cli.sendmail.servers import SubmissionServer
-from smtpraft.client.exits import CommandError, Exit
 from tests.rig.servers.smtp_server import OK, Sink
 
 MAIL = Mail("me@x.example", ("a@x.example", "j\u00fcrgen@x.example"), b"Subject: s\r\n\r\n\xc3\xbc\r\n")

@@ -18,7 +18,7 @@ from smtpraft.cli import main
 from smtpraft.config import CertificateSettings, ConfigError, TlsSettings
 from smtpraft.node import certificates
 from smtpraft.node.certificates import ServerCertificates
-from smtpraft.tls.certificates import doubts, read_certificates
+from smtpraft.protocols.tls.certificates import doubts, read_certificates
 from tests.rig.certificates import Shop
 from tests.rig.cluster.served import metrics_of, served
 from tests.rig.waiting import until, until_blocking

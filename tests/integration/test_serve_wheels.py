@@ -18,8 +18,8 @@ pytestmark = pytest.mark.nodes
 ONE_MESSAGE = """
 import smtpraft, sys
 from pathlib import Path
-from smtpraft.bench.cluster import BenchCluster, NodesTarget
-from smtpraft.bench.load import send_mail
+from smtpraft.tools.bench.cluster import BenchCluster, NodesTarget
+from smtpraft.tools.bench.load import send_mail
 
 assert smtpraft.__file__.startswith(sys.argv[1])
 cluster = BenchCluster(Path(sys.argv[1], "nodes"), 1)

@@ -22,7 +22,7 @@ from typing import Any
 import pytest
 
 import smtpraft
-from smtpraft.client.api import ApiClient
+from smtpraft.admin.client.api import ApiClient
 from smtpraft.config import SmtpSettings
 from smtpraft.node.workers.connection_counts import ConnectionCounts
 from smtpraft.node.workers.frames import (

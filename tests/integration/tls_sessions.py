@@ -11,7 +11,7 @@ from smtpraft.delivery.smtp.login import Login
 from smtpraft.delivery.smtp.session import Server
 from smtpraft.delivery.tls.client import TlsClient
 from smtpraft.delivery.tls.demand import IF_OFFERED, Check, TlsDemand, Use
-from smtpraft.dns.message import Tlsa
+from smtpraft.protocols.dns.message import Tlsa
 from tests.integration.transactions import TIMEOUTS
 from tests.rig.servers.smtp_server import Sink
 

@@ -18,7 +18,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
-from smtpraft.demo.nodes import DemoNode
+from smtpraft.tools.demo.nodes import DemoNode
 from tests.rig.certificates import Bundle, Shop
 from tests.rig.cluster.nodes import Cluster
 from tests.rig.servers.names import asking

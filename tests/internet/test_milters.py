@@ -13,7 +13,7 @@ from typing import Final
 
 import pytest
 
-from smtpraft.demo.nodes import DemoNode
+from smtpraft.tools.demo.nodes import DemoNode
 from tests.rig.cluster.nodes import Cluster
 from tests.rig.waiting import until_blocking
 

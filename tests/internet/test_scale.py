@@ -15,7 +15,7 @@ from typing import Final
 
 import pytest
 
-from smtpraft.bench.processes import cpu_seconds
+from smtpraft.tools.bench.processes import cpu_seconds
 from tests.rig import packages
 from tests.rig.cluster.nodes import Cluster
 from tests.rig.cluster.scale import send, term

@@ -12,7 +12,7 @@ from typing import Final
 
 import pytest
 
-from smtpraft.demo.book import ID_FIELD
+from smtpraft.tools.demo.book import ID_FIELD
 from tests.rig.cluster.journal import Origin
 from tests.rig.cluster.nodes import Stage
 

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any, Final, TypeVar
 from urllib.request import Request, urlopen
 
-from smtpraft.demo.nodes import DemoNode
+from smtpraft.tools.demo.nodes import DemoNode
 from tests.rig.certificates import Authority
 from tests.rig.cluster import poisoned
 from tests.rig.cluster.nodes import Cluster

@@ -16,7 +16,7 @@ import time
 from pathlib import Path
 from typing import Final
 
-from smtpraft.demo.nodes import DemoNode
+from smtpraft.tools.demo.nodes import DemoNode
 from tests.rig.cluster.nodes import Stage
 from tests.rig.smtp_client import send
 

@@ -18,7 +18,7 @@ import trustme
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import rsa
 
-from smtpraft.demo.nodes import DemoNode
+from smtpraft.tools.demo.nodes import DemoNode
 from tests.manual import blocks
 from tests.rig.certificates import Authority
 from tests.rig.cluster.acme import DOMAIN, SHARED_NAME, presented, trusting_client

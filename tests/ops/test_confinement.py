@@ -96,7 +96,7 @@ def test_the_unit_forbids_nothing_that_the_node_and_its_children_try(net: Intern
         own = int(node.run("ps", "-o", "ni=", "-p", node.shown(UNIT, "MainPID")).stdout)
         rows = node.run("ps", "-eww", "-o", "ni=,oomadj=,args=").stdout.splitlines()
         yielding = [row for row in rows if row.split()[:2] == [str(min(19, own + NICENESS)), "1000"]]
-        return {"smtpraft.filters.child" in row for row in yielding} == {True, False}
+        return {"smtpraft.policy.filters.child" in row for row in yielding} == {True, False}
 
     net.until(filters_and_sandbox_yield)
 

@@ -17,8 +17,8 @@ from typing import Self
 
 import pytest
 
-from smtpraft.client.api import ApiClient
-from smtpraft.demo.nodes import DemoCluster, DemoNode
+from smtpraft.admin.client.api import ApiClient
+from smtpraft.tools.demo.nodes import DemoCluster, DemoNode
 from tests.rig.ports import reserved_port
 from tests.rig.programs import needed, screenshots
 from tests.rig.waiting import until

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from smtpraft.client.exits import Exit
-from smtpraft.demo.nodes import DemoNode
+from smtpraft.admin.client.exits import Exit
+from smtpraft.tools.demo.nodes import DemoNode
 from tests.rig.cluster.commands import run
 from tests.rig.cluster.nodes import PATIENT, Stage
 from tests.rig.cluster.previous import unbuilt

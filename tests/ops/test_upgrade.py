@@ -16,12 +16,12 @@ from pathlib import Path
 
 import pytest
 
-from smtpraft.client.api import ApiClient
-from smtpraft.client.exits import Exit
+from smtpraft.admin.client.api import ApiClient
+from smtpraft.admin.client.exits import Exit
 from smtpraft.cluster.base.level import LEVEL
-from smtpraft.demo.book import ID_FIELD, AttemptOutcome
-from smtpraft.demo.nodes import DemoNode
-from smtpraft.dkim.keys import generate
+from smtpraft.protocols.dkim.keys import generate
+from smtpraft.tools.demo.book import ID_FIELD, AttemptOutcome
+from smtpraft.tools.demo.nodes import DemoNode
 from tests.rig.certificates import Shop
 from tests.rig.cluster.accounts import HOME, POSTMASTER, TEAM, Accounts, Person, furnish
 from tests.rig.cluster.load import Load

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from smtpraft.cli.postfix.convert import plan_from_postfix
-from smtpraft.cli.postfix.report import Harmless
+from smtpraft.setup.postfix.convert import plan_from_postfix
+from smtpraft.setup.postfix.report import Harmless
 
 from .moves import HARMLESS
 

@@ -15,10 +15,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from smtpraft.client.api import ApiClient
-from smtpraft.demo.book import AttemptOutcome
-from smtpraft.demo.nodes import DemoNode
-from smtpraft.demo.sink import SinkSession
+from smtpraft.admin.client.api import ApiClient
+from smtpraft.tools.demo.book import AttemptOutcome
+from smtpraft.tools.demo.nodes import DemoNode
+from smtpraft.tools.demo.sink import SinkSession
 from tests.power.guests import EMULATED_S, HOST, NETWORK, Guest, paused
 from tests.rig.cluster.journal import Journal
 from tests.rig.cluster.load import Load

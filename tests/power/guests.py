@@ -19,7 +19,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Final
 
-from smtpraft.demo.nodes import DemoNode
+from smtpraft.tools.demo.nodes import DemoNode
 from tests.power import kernel
 from tests.rig.cluster.nodes import log_of
 from tests.rig.cluster.previous import ROOT

@@ -16,8 +16,8 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from smtpraft.config import CertificateSettings, TlsSettings
-from smtpraft.dns.message import Tlsa
-from smtpraft.tls.certificates import Certificates, read_certificates
+from smtpraft.protocols.dns.message import Tlsa
+from smtpraft.protocols.tls.certificates import Certificates, read_certificates
 
 _EC: Final = trustme.KeyType.ECDSA
 

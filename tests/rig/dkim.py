@@ -11,8 +11,8 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.asymmetric.rsa import generate_private_key
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, PublicFormat
 
-from smtpraft.dkim.keys import DkimKey
-from smtpraft.dkim.signer import Signer, drafts
+from smtpraft.protocols.dkim.keys import DkimKey
+from smtpraft.protocols.dkim.signer import Signer, drafts
 
 
 @cache

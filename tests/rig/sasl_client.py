@@ -7,7 +7,7 @@ import base64
 import hashlib
 import hmac
 
-from smtpraft.logins.conversation import Conversation, LoginResult, Logins, Step
+from smtpraft.policy.logins.conversation import Conversation, LoginResult, Logins, Step
 
 
 async def said_to(conversation: Conversation, response: bytes | None) -> Step:

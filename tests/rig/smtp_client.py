@@ -13,8 +13,8 @@ import time
 from collections.abc import Sequence
 from typing import Final, Self
 
-from smtpraft.demo.book import ID_FIELD, AttemptOutcome
-from smtpraft.demo.nodes import DemoNode
+from smtpraft.tools.demo.book import ID_FIELD, AttemptOutcome
+from smtpraft.tools.demo.nodes import DemoNode
 from tests.rig.cluster.journal import Journal
 from tests.rig.waiting import LIMIT_S
 

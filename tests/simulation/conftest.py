@@ -7,9 +7,9 @@ from dataclasses import replace
 import pytest
 
 from smtpraft.consensus import Role
-from smtpraft.simulator.plan import Plan
-from smtpraft.simulator.timeline import MS, S
-from smtpraft.simulator.world import World
+from smtpraft.tools.simulator.plan import Plan
+from smtpraft.tools.simulator.timeline import MS, S
+from smtpraft.tools.simulator.world import World
 
 
 @pytest.fixture

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from smtpraft.simulator.campaign import RunSpec
+from smtpraft.tools.simulator.campaign import RunSpec
 
 _REMOVED: Final = "reorder partition swizzle isolate-leader crash-recovery slow wall-jump membership"
 _HUNG: Final = (

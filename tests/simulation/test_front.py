@@ -5,12 +5,12 @@ from __future__ import annotations
 import pytest
 
 from smtpraft.delivery import reporter
-from smtpraft.simulator.campaign import RunSpec, run_spec
-from smtpraft.simulator.mail.checker import MailChecker
-from smtpraft.simulator.mail.traffic import MailTraffic
 from smtpraft.smtp import SmtpServer, server
 from smtpraft.spool import commands
 from smtpraft.spool.uploads import Uploads
+from smtpraft.tools.simulator.campaign import RunSpec, run_spec
+from smtpraft.tools.simulator.mail.checker import MailChecker
+from smtpraft.tools.simulator.mail.traffic import MailTraffic
 
 
 def history(order: RunSpec) -> tuple[object, ...]:

@@ -8,8 +8,8 @@ from itertools import pairwise
 import pytest
 
 from smtpraft.consensus import Role
-from smtpraft.simulator.process import Process
-from smtpraft.simulator.timeline import MS, S
+from smtpraft.tools.simulator.process import Process
+from smtpraft.tools.simulator.timeline import MS, S
 
 
 def run(world, duration_us):

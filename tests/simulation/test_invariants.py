@@ -7,13 +7,13 @@ from pathlib import Path
 import pytest
 
 from smtpraft.consensus import Message, MessageType
-from smtpraft.simulator.checkers.invariants import LogWrite
-from smtpraft.simulator.plan import Plan
-from smtpraft.simulator.process import Process
-from smtpraft.simulator.records import Mark
-from smtpraft.simulator.violation import Violation
-from smtpraft.simulator.world import World
 from smtpraft.storage import HardState
+from smtpraft.tools.simulator.checkers.invariants import LogWrite
+from smtpraft.tools.simulator.plan import Plan
+from smtpraft.tools.simulator.process import Process
+from smtpraft.tools.simulator.records import Mark
+from smtpraft.tools.simulator.violation import Violation
+from smtpraft.tools.simulator.world import World
 from smtpraft.types import NodeId
 
 

@@ -6,7 +6,7 @@ import re
 from typing import Final
 
 from smtpraft.cluster.network.wire import FRAME_VOTE
-from smtpraft.simulator.timeline import MS, S
+from smtpraft.tools.simulator.timeline import MS, S
 
 SEEDS: Final = range(30)
 """One election timeout in fifteen is the shortest, and two followers draw one each."""

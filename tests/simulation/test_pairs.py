@@ -9,9 +9,9 @@ from random import Random
 import pytest
 
 from smtpraft.cluster.membership.roster import Roster
-from smtpraft.simulator.plan import Plan
-from smtpraft.simulator.timeline import MS, S
-from smtpraft.simulator.world import World
+from smtpraft.tools.simulator.plan import Plan
+from smtpraft.tools.simulator.timeline import MS, S
+from smtpraft.tools.simulator.world import World
 
 
 @pytest.fixture

@@ -17,7 +17,10 @@ from .planted.switches import with_switches
 
 QUICK = [bug for bug in BANK if bug.quick]
 LANE_UNUSED = Bug(
-    "the lane is not used", "simulator/process.py", "DirectRound(self.host, self, self._storing, self._written)", "None"
+    "the lane is not used",
+    "tools/simulator/process.py",
+    "DirectRound(self.host, self, self._storing, self._written)",
+    "None",
 )
 
 SOURCE = """\

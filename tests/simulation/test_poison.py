@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from smtpraft.delivery.poison.guard import PoisonGuard
-from smtpraft.simulator.campaign import RunSpec, run_spec
 from smtpraft.spool.kept import Origins
+from smtpraft.tools.simulator.campaign import RunSpec, run_spec
 
 SLOW = pytest.mark.slow
 

@@ -13,10 +13,10 @@ import pytest
 
 from smtpraft import compiled
 from smtpraft.cluster.replication import driver
-from smtpraft.simulator import process
-from smtpraft.simulator.direct import DirectRound
-from smtpraft.simulator.plan import Plan
-from smtpraft.simulator.run import RunResult, run_one
+from smtpraft.tools.simulator import process
+from smtpraft.tools.simulator.direct import DirectRound
+from smtpraft.tools.simulator.plan import Plan
+from smtpraft.tools.simulator.run import RunResult, run_one
 
 SEEDS: Final = 2
 SECONDS: Final = 5

@@ -6,9 +6,9 @@ from dataclasses import replace
 
 from smtpraft.cluster.membership.priority import AGAIN_S
 from smtpraft.cluster.replication.stalls import UNFIT_S
-from smtpraft.simulator import process
-from smtpraft.simulator.sick.kinds import sicken
-from smtpraft.simulator.timeline import S
+from smtpraft.tools.simulator import process
+from smtpraft.tools.simulator.sick.kinds import sicken
+from smtpraft.tools.simulator.timeline import S
 
 
 def test_a_preferred_node_leads_again_only_a_minute_after_its_database_hung(calm, monkeypatch):

@@ -13,9 +13,9 @@ import pytest
 
 from smtpraft.cli import simulate
 from smtpraft.cli.entry import build_parser
-from smtpraft.simulator.campaign import RunSpec, run_spec
-from smtpraft.simulator.plan import FAULTS, Plan
-from smtpraft.simulator.run import RunResult
+from smtpraft.tools.simulator.campaign import RunSpec, run_spec
+from smtpraft.tools.simulator.plan import FAULTS, Plan
+from smtpraft.tools.simulator.run import RunResult
 
 from .seeds import PINNED
 
@@ -29,7 +29,7 @@ SICK: Final = (58, 118, 258, 338)
 
 DIGESTS: Final = """
 import sys
-from smtpraft.simulator.campaign import RunSpec, run_spec
+from smtpraft.tools.simulator.campaign import RunSpec, run_spec
 for seed in sys.argv[1:]:
     _, result = run_spec(RunSpec(int(seed)))
     print(result.digest, result.events, result.commits)

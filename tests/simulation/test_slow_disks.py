@@ -6,7 +6,7 @@ from itertools import chain, repeat
 
 from smtpraft.cluster.upkeep.disk_health import DiskState
 from smtpraft.consensus import Role
-from smtpraft.simulator.timeline import MS, S
+from smtpraft.tools.simulator.timeline import MS, S
 
 
 def run(world, duration_us):

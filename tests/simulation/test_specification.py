@@ -9,8 +9,8 @@ from typing import Final
 import pytest
 
 from smtpraft.consensus import ConfState, EntryRange, Membership, Message, MessageType, Role, SnapshotMeta
-from smtpraft.simulator.checkers import specification
-from smtpraft.simulator.checkers.specification import ADDITIONS, AppendResult, State, Unexplained
+from smtpraft.tools.simulator.checkers import specification
+from smtpraft.tools.simulator.checkers.specification import ADDITIONS, AppendResult, State, Unexplained
 from smtpraft.types import NO_NODE, NodeId
 
 N1, N2, N3, N4 = (NodeId(name) for name in ("n1", "n2", "n3", "n4"))

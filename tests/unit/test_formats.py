@@ -10,7 +10,7 @@ from typing import Final
 from smtpraft import _logformat, _purecodec
 from smtpraft.cluster.base import envelope
 from smtpraft.cluster.network import wire
-from smtpraft.mail import messageid
+from smtpraft.protocols.mail import messageid
 from smtpraft.spool import commands, digest, queue, types
 from smtpraft.spool.database import store
 

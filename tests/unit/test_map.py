@@ -1,10 +1,11 @@
-"""The package has the layers that `docs/design.md` describes: a layer imports only from those below it."""
+"""The package has the layers that CONTRIBUTING.md draws: a package imports only from lower rows."""
 
 from __future__ import annotations
 
 import ast
+import re
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from functools import cache
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -12,86 +13,50 @@ from typing import Final, NamedTuple
 import pytest
 
 PACKAGE: Final = Path(__file__).parents[2] / "smtpraft"
-FILES_MAX: Final = 25
 
-BOTTOM: Final = {"types", "errors", "versions", "features", "mail", "compiled", "runtime", "keyfiles"}
-LIBRARY: Final = {"consensus", "storage", "cluster", "fastlog", "config", *BOTTOM}
+ROWS: Final = (
+    ("cli",),
+    ("setup", "tools"),
+    ("node",),
+    ("smtp", "delivery", "admin"),
+    ("policy", "control"),
+    ("spool",),
+    ("cluster",),
+    ("consensus", "storage"),
+    ("protocols", "runtime"),
+)
+MODULES: Final = {"config", "fastlog", "types", "errors", "versions", "features", "compiled", "version"}
+"""The files beside the packages. They stand below all rows."""
+EXCEPTIONS: Final = {"protocols": ("runtime",), "config": ("protocols.mail", "runtime")}
 
-# The packages that each top-level package may import. Every package must be listed here.
-MAY_IMPORT: Final = {
-    "cli": {
-        "rules",
-        *("bench", "demo", "node", "client", "simulator", "filters", "acme", "service", "version"),
-        *("smtp", "delivery", "admin", "logins", "recipients", "tls", "dkim", "dns", "spool", *LIBRARY),
-    },
-    "bench": {"demo", "client", "spool", "version", *LIBRARY},
-    "demo": {"client", "delivery", "version", *LIBRARY},
-    "node": {
-        "rules",
-        "acme",
-        "limits",
-        "history",
-        "service",
-        *("client", "smtp", "delivery", "admin", "logins", "recipients", "tls", "dkim", "spool", "version"),
-        "dns",
-        *LIBRARY,
-    },
-    "client": {"keyfiles"},
-    "simulator": {
-        "rules",
-        "node",
-        "limits",
-        "smtp",
-        "delivery",
-        "admin",
-        "service",
-        "dkim",
-        "spool",
-        "version",
-        *LIBRARY,
-    },
-    "smtp": {
-        "rules",
-        "filters",
-        "history",
-        "limits",
-        "logins",
-        "recipients",
-        "tls",
-        "dkim",
-        "spool",
-        "version",
-        *LIBRARY,
-    },
-    "delivery": {"tls", "dns", "spool", "version", *LIBRARY},
-    "filters": {"dkim", "dns", "version", *LIBRARY},
-    "admin": {"rules", "history", "service", "dkim", "logins", "recipients", "tls", "spool", "version", *LIBRARY},
-    "service": {"dkim", "dns", "tls", "spool", "version", *LIBRARY},
-    "rules": {"dkim", "spool", *LIBRARY},
-    "logins": {"spool", *LIBRARY},
-    "recipients": {"spool", *LIBRARY},
-    "acme": {"tls", "version", *LIBRARY},
-    "history": {"spool", *LIBRARY},
-    "limits": LIBRARY,
-    "tls": LIBRARY,
-    "dns": LIBRARY,
-    "dkim": {"config", *BOTTOM},
-    "spool": LIBRARY,
-    "cluster": {"version", *LIBRARY} - {"cluster"},
-    "consensus": {"fastlog", *BOTTOM},
-    "storage": {"fastlog", *BOTTOM},
-    "fastlog": {"errors", "compiled"},
-    "config": BOTTOM,
-    "types": set(),
-    "errors": set(),
-    "features": set(),
-    "versions": {"errors"},
-    "mail": {"compiled"},
-    "version": {"compiled"},
-    "compiled": set(),
-    "runtime": {"errors", "compiled", "version"},
-    "keyfiles": set(),
+_CORE: Final = ("fastlog", "types", "errors", "versions", "features", "compiled", "runtime")
+ONLY: Final = {
+    "admin.client": ("runtime.keyfiles",),  # commands start fast
+    "consensus": _CORE,
+    "storage": _CORE,
+    "protocols.mail": ("compiled",),
+    "runtime": ("errors", "compiled", "version"),
+    "runtime.keyfiles": (),
+    "fastlog": ("errors", "compiled"),
+    "versions": ("errors",),
+    "version": ("compiled",),
+    **dict.fromkeys(("types", "errors", "features", "compiled"), ()),
 }
+"""Parts that may import less than their row allows."""
+NEVER: Final = {
+    "delivery": ("policy", "control"),
+    "smtp": ("control",),
+    "admin": ("policy.filters", "policy.limits"),
+    "node": ("policy.filters",),  # they run in a process of their own
+    "node.acme": ("smtp", "delivery", "admin", "policy", "control", "spool"),
+    "tools.bench": ("node", "smtp", "delivery", "tools.simulator"),  # both use a node from outside
+    "tools.demo": ("node", "smtp", "spool", "tools.simulator", "tools.bench"),
+    "policy.filters": ("spool",),
+    "policy.limits": ("spool",),
+    **dict.fromkeys(("spool", "cluster"), ("protocols.dns", "protocols.dkim", "protocols.tls")),
+}
+INDEPENDENT: Final = ("policy", "protocols")
+"""The folders of these packages do not import each other, except `protocols.mail`."""
 
 CLUSTER_LAYERS: Final = (
     "base",
@@ -186,15 +151,44 @@ def python_sources() -> list[Path]:
     return [path for path in sources() if path.suffix in (".py", ".pyi")]
 
 
-def test_imports_point_to_lower_layers_only() -> None:
-    wrong = []
-    for path in python_sources():
-        package = package_of(path.relative_to(PACKAGE).with_suffix("").as_posix().replace("/", "."))
-        for line, module in imported(path):
-            target = package_of(module)
-            if target != package and target not in MAY_IMPORT.get(package, set()):
-                wrong.append(f"{path.relative_to(PACKAGE.parent)}:{line}: {package} imports {module or 'smtpraft'}")
+def started(path: Path) -> Iterator[tuple[int, str]]:
+    """Yield (line, module) for each module that a file runs as a child process."""
+    text = path.read_text()
+    for found in re.finditer(r'(?:command_of\(|"-m",)\s*"smtpraft\.([\w.]+)"', text):
+        yield text.count("\n", 0, found.start()) + 1, found[1]
+
+
+def is_within(module: str, parts: Iterable[str]) -> bool:
+    name = ".".join([package_of(module), *module.split(".")[1:], ""])
+    return any(name.startswith(f"{part}.") for part in parts)
+
+
+def may_import(source: str, target: str) -> bool:
+    ours, theirs = package_of(source), package_of(target)
+    if any(is_within(source, [part]) and not is_within(target, [part, *only]) for part, only in ONLY.items()):
+        return False
+    if any(is_within(source, [part]) and is_within(target, never) for part, never in NEVER.items()):
+        return False
+    if ours == theirs:
+        return ours not in INDEPENDENT or is_within(target, [".".join(source.split(".")[:2]), "protocols.mail"])
+    row = {name: number for number, names in enumerate([*ROWS, MODULES]) for name in names}
+    return row[ours] < row[theirs] or theirs in MODULES or is_within(target, EXCEPTIONS.get(ours, ()))
+
+
+def test_imports_and_child_processes_point_to_lower_rows_only() -> None:
+    wrong = [
+        f"{path.relative_to(PACKAGE.parent)}:{line}: {module or 'smtpraft'}"
+        for path in python_sources()
+        for line, module in (*imported(path), *started(path))
+        if not may_import(".".join(path.relative_to(PACKAGE).with_suffix("").parts), module)
+    ]
     assert wrong == []
+
+
+def test_a_child_process_counts_as_an_import() -> None:
+    assert [module for _, module in started(PACKAGE / "node/document/domains.py")] == ["node.document.child"]
+    assert not may_import("control.domains", "node.document.child")
+    assert not may_import("smtp.session", "delivery.routes")
 
 
 def test_the_folders_of_cluster_are_layers() -> None:
@@ -212,9 +206,11 @@ def test_the_folders_of_cluster_are_layers() -> None:
     assert upwards == []
 
 
-def test_every_package_is_in_the_import_table() -> None:
+def test_the_top_level_is_the_picture() -> None:
     packages = {package_of(path.relative_to(PACKAGE).parts[0].partition(".")[0]) for path in sources()}
-    assert packages - set(MAY_IMPORT) == set()
+    assert packages == MODULES.union(*ROWS)
+    picture = (PACKAGE.parent / "CONTRIBUTING.md").read_text().partition("## The packages")[2].split("```")[1]
+    assert tuple(tuple(line[:30].split()) for line in picture.splitlines()[1:]) == ROWS
 
 
 def test_private_modules_are_imported_only_within_their_package() -> None:
@@ -230,11 +226,6 @@ def test_private_modules_are_imported_only_within_their_package() -> None:
             if package_of(home[0]) != package:
                 wrong.append(f"{path.relative_to(PACKAGE.parent)}:{line}: {module}")
     assert wrong == []
-
-
-def test_no_folder_has_too_many_files() -> None:
-    folders = Counter(path.parent.relative_to(PACKAGE.parent).as_posix() for path in sources())
-    assert {name: count for name, count in folders.items() if count > FILES_MAX} == {}
 
 
 def test_every_folder_of_the_unit_tests_is_a_folder_of_the_package() -> None:

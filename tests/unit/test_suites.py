@@ -69,7 +69,7 @@ def test_each_test_is_in_exactly_one_suite(reports: dict[str, str]) -> None:
     [
         ("python -m smtpraft serve", True),
         ("/usr/bin/smtpraft demo", True),
-        ("python -m smtpraft.bench.lognode", True),
+        ("python -m smtpraft.tools.bench.lognode", True),
         ("unshare --net /usr/sbin/postfix start-fg", True),
         ("python -m smtpraft serve --help", False),
         ("python -m smtpraft status", False),

@@ -13,8 +13,8 @@ from typing import Final
 from benches.system.realmail import network
 from benches.system.realmail.workloads import Filters, Letter, MailPath, Workload
 from benches.system.tlsload import trusting_all
-from smtpraft.bench.session import BenchSession, SmtpServerAccess, open_session
-from smtpraft.bench.suite import BenchFailed
+from smtpraft.tools.bench.session import BenchSession, SmtpServerAccess, open_session
+from smtpraft.tools.bench.suite import BenchFailed
 
 RUN_TIMEOUT_S: Final = 300.0
 _RECIPIENTS_AT_ONCE: Final = 50

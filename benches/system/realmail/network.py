@@ -15,8 +15,8 @@ from typing import Final
 
 from benches.system.smtptools import wait_listening
 from benches.system.tlsload import certificate
-from smtpraft.bench.suite import BenchFailed
-from smtpraft.dkim.keys import load, record_of
+from smtpraft.protocols.dkim.keys import load, record_of
+from smtpraft.tools.bench.suite import BenchFailed
 
 START_TIMEOUT_S: Final = 30.0
 

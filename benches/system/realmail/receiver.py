@@ -23,8 +23,8 @@ import uvloop
 
 from benches.system.realmail import network
 from benches.system.realmail.workloads import ID_FIELD, Letter
-from smtpraft.bench.suite import BenchFailed
-from smtpraft.demo.sink import BACKLOG, SinkSession
+from smtpraft.tools.bench.suite import BenchFailed
+from smtpraft.tools.demo.sink import BACKLOG, SinkSession
 
 DELIVERY_TIMEOUT_S: Final = 90.0
 HEAD_BYTES: Final = 4096  # enough for the fields that are added on the way, and our own

@@ -28,13 +28,13 @@ from benches.system.realmail.receiver import Receiver, account
 from benches.system.realmail.systems import WITH_RULES, MailSystem, Nodes, PostfixWithHelpers, has_tls_group
 from benches.system.realmail.workloads import WORKLOADS, Filters, Letter, MailPath, Workload, header, letters, signed
 from benches.system.tlsload import tls_group
-from smtpraft.bench.figures import Figures, percentile
-from smtpraft.bench.processes import wait_idle
-from smtpraft.bench.session import SmtpServerAccess
-from smtpraft.bench.suite import BenchFailed, BenchPlan
-from smtpraft.demo.nodes import NodeFailed
-from smtpraft.dkim.keys import DkimKey
-from smtpraft.dkim.signer import Signer
+from smtpraft.protocols.dkim.keys import DkimKey
+from smtpraft.protocols.dkim.signer import Signer
+from smtpraft.tools.bench.figures import Figures, percentile
+from smtpraft.tools.bench.processes import wait_idle
+from smtpraft.tools.bench.session import SmtpServerAccess
+from smtpraft.tools.bench.suite import BenchFailed, BenchPlan
+from smtpraft.tools.demo.nodes import NodeFailed
 
 WITH_WORKERS: Final = {
     "mx-workers": ("mx", 2),

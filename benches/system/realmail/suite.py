@@ -13,8 +13,8 @@ from typing import Final
 from benches.system import postfix
 from benches.system.realmail import rounds
 from benches.system.realmail.systems import WITH_RULES
-from smtpraft.bench import figures as kept
-from smtpraft.bench.suite import BenchFailed, BenchPlan
+from smtpraft.tools.bench import figures as kept
+from smtpraft.tools.bench.suite import BenchFailed, BenchPlan
 
 PACKAGES: Final = {
     "postconf": "postfix",

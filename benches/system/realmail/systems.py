@@ -31,10 +31,10 @@ from benches.system.realmail.network import (
 )
 from benches.system.realmail.workloads import Filters
 from benches.system.smtptools import wait_listening
-from smtpraft.bench.cluster import DISCARD_DOMAIN
-from smtpraft.bench.processes import tree_seconds
-from smtpraft.bench.suite import BenchFailed
-from smtpraft.demo.nodes import DemoNode
+from smtpraft.tools.bench.cluster import DISCARD_DOMAIN
+from smtpraft.tools.bench.processes import tree_seconds
+from smtpraft.tools.bench.suite import BenchFailed
+from smtpraft.tools.demo.nodes import DemoNode
 
 WITH_RULES: Final = "rules"
 """The name of the nodes that get the table and the list of the module `rules`."""

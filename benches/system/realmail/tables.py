@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from statistics import median
 from typing import Final
 
-from smtpraft.bench.figures import Figures, spread
+from smtpraft.tools.bench.figures import Figures, spread
 
 Table = tuple[list[str], list[list[str]]]
 

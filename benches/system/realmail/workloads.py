@@ -13,7 +13,7 @@ from statistics import NormalDist
 from typing import Final, NamedTuple
 
 from benches.system.realmail.network import CLEAR_DOMAINS, MAILBOXES, RELAYED_DOMAIN, SENDER_DOMAIN, TLS_DOMAINS, USER
-from smtpraft.dkim.signer import Signer
+from smtpraft.protocols.dkim.signer import Signer
 
 MEDIAN_BYTES: Final = 20_000
 SIZES_COUNT: Final = 200

@@ -25,14 +25,14 @@ from smtpraft.admin.routes import ALL_NODES_S, AccessRole, Handlers, get, post
 from smtpraft.admin.views import Cursor, Time, choices, doc
 from smtpraft.config import Config, ListenerRole, parse_listener
 from smtpraft.errors import SmtpRaftError
-from smtpraft.logins.bans import BanError, UnknownBan
-from smtpraft.logins.node import NodeLogins
-from smtpraft.logins.users import UnknownUser, UserError, UserExists, account_name
-from smtpraft.mail.mailbox import canonical_address, repaired
-from smtpraft.recipients.aliases import Alias, AliasError, UnknownAlias
-from smtpraft.recipients.grants import GrantError, UnknownGrant
-from smtpraft.recipients.lookup import AddressBook
-from smtpraft.rules.lists import ListError, NotListed
+from smtpraft.policy.logins.bans import BanError, UnknownBan
+from smtpraft.policy.logins.node import NodeLogins
+from smtpraft.policy.logins.users import UnknownUser, UserError, UserExists, account_name
+from smtpraft.policy.recipients.aliases import Alias, AliasError, UnknownAlias
+from smtpraft.policy.recipients.grants import GrantError, UnknownGrant
+from smtpraft.policy.recipients.lookup import AddressBook
+from smtpraft.policy.rules.lists import ListError, NotListed
+from smtpraft.protocols.mail.mailbox import canonical_address, repaired
 from smtpraft.spool.client import SpoolClient
 from smtpraft.spool.keyvalues import KeyConflict
 from smtpraft.spool.recordclient import BatchConflict, LevelTooLow

@@ -17,10 +17,10 @@ from smtpraft.admin.requests import FieldRule, PageQuery
 from smtpraft.admin.routes import ALL_NODES_S, AccessRole, Handlers, get, post
 from smtpraft.admin.views import Cursor, doc
 from smtpraft.features import Feature
-from smtpraft.logins.users import Users
-from smtpraft.recipients.aliases import Aliases
-from smtpraft.rules.listindex import check_name
-from smtpraft.rules.lists import Lists
+from smtpraft.policy.logins.users import Users
+from smtpraft.policy.recipients.aliases import Aliases
+from smtpraft.policy.rules.listindex import check_name
+from smtpraft.policy.rules.lists import Lists
 from smtpraft.spool.importing.sources import (
     SOURCE_CHARS_MAX,
     USERS_PER_BATCH,

@@ -15,8 +15,8 @@ from smtpraft.admin.people.handlers import ChangeView, PeopleQuery, SortedNames,
 from smtpraft.admin.requests import FieldRule, ReadQuery
 from smtpraft.admin.routes import ALL_NODES_S, AccessRole, Handlers, get, post
 from smtpraft.admin.views import Cursor, Time, doc
-from smtpraft.rules.listindex import ALLOW, BLOCK, check_name, is_network, key_of
-from smtpraft.rules.lists import Lists
+from smtpraft.policy.rules.listindex import ALLOW, BLOCK, check_name, is_network, key_of
+from smtpraft.policy.rules.lists import Lists
 from smtpraft.spool.recordclient import Records
 from smtpraft.spool.records import BATCH_RECORDS_MAX
 

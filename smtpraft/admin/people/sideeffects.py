@@ -8,10 +8,10 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
-from smtpraft.logins.users import Users
-from smtpraft.mail.mailbox import canonical_address, without_tag
-from smtpraft.recipients.aliases import Aliases
-from smtpraft.recipients.expansion import ExpansionError
+from smtpraft.policy.logins.users import Users
+from smtpraft.policy.recipients.aliases import Aliases
+from smtpraft.policy.recipients.expansion import ExpansionError
+from smtpraft.protocols.mail.mailbox import canonical_address, without_tag
 
 NAMED_MAX: Final = 10  # aliases in one warning
 

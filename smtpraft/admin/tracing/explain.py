@@ -12,8 +12,8 @@ from msgspec import Meta, Struct
 
 from smtpraft.admin.access import is_local
 from smtpraft.admin.answers import ApiError
+from smtpraft.admin.control.document import BODY_BYTES_MAX, document_errors
 from smtpraft.admin.routes import Handlers, post
-from smtpraft.admin.service.document import BODY_BYTES_MAX, document_errors
 from smtpraft.admin.views import choices, doc
 from smtpraft.config import ConfigError
 

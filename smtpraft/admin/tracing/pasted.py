@@ -10,7 +10,7 @@ import unicodedata
 from typing import Final
 from urllib.parse import unquote
 
-from smtpraft.mail.mailbox import QUOTED_STRING, dns_name, repaired, split
+from smtpraft.protocols.mail.mailbox import QUOTED_STRING, dns_name, repaired, split
 
 _QUOTED: Final = re.compile(QUOTED_STRING)
 _BRACKETED: Final = re.compile(r"<([^<>]*)>")

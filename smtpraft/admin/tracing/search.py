@@ -19,11 +19,18 @@ from smtpraft.admin.tracing.pasted import pasted_address, pasted_domain, pasted_
 from smtpraft.admin.tracing.steps import TraceStepView, in_wall_time, refusal_step, story_steps
 from smtpraft.admin.tracing.trace import is_received_id
 from smtpraft.admin.views import Cursor, Time, choices, doc
-from smtpraft.history.refusals import RefusedMail
-from smtpraft.history.scanning import NEWEST, SHOWN_RECIPIENTS_MAX, Position, shown_recipients
-from smtpraft.history.search import FILTER_STATES, RESULT_STATES, RESULTS_MAX, FoundMessage, MailSearch, SearchResults
-from smtpraft.mail.messageid import normal_message_id
+from smtpraft.protocols.mail.messageid import normal_message_id
 from smtpraft.spool.commands import FLAG_BOUNCE
+from smtpraft.spool.history.refusals import RefusedMail
+from smtpraft.spool.history.scanning import NEWEST, SHOWN_RECIPIENTS_MAX, Position, shown_recipients
+from smtpraft.spool.history.search import (
+    FILTER_STATES,
+    RESULT_STATES,
+    RESULTS_MAX,
+    FoundMessage,
+    MailSearch,
+    SearchResults,
+)
 from smtpraft.spool.selection import NULL_SENDER, MailQuery, address_key, login_key, network_key
 from smtpraft.spool.types import TIME_MAX_MS, id_of_number, number_of, parse_message_id
 from smtpraft.types import node_order

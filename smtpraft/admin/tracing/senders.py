@@ -12,8 +12,8 @@ from msgspec.structs import asdict
 from smtpraft.admin.answers import ApiError
 from smtpraft.admin.routes import ALL_NODES_S, AccessRole, Handlers, get
 from smtpraft.admin.views import doc
-from smtpraft.history.keeper import HistoryKeeper
-from smtpraft.history.senders import SENDERS_MAX
+from smtpraft.spool.history.keeper import HistoryKeeper
+from smtpraft.spool.history.senders import SENDERS_MAX
 
 PERIOD_MS: Final = 3600 * 1000
 

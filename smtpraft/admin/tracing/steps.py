@@ -8,11 +8,11 @@ from typing import Annotated, Final
 from msgspec import UNSET, Struct, UnsetType
 
 from smtpraft.admin.views import Time, doc
-from smtpraft.history.accepted import original_recipients
-from smtpraft.history.refusals import RefusedMail
-from smtpraft.history.scanning import Position
-from smtpraft.history.search import FoundMessage
-from smtpraft.history.story import EVENTS_FIRST, EVENTS_MAX, NAMED_MAX, Acceptance, Story, StoryEvent
+from smtpraft.spool.history.accepted import original_recipients
+from smtpraft.spool.history.refusals import RefusedMail
+from smtpraft.spool.history.scanning import Position
+from smtpraft.spool.history.search import FoundMessage
+from smtpraft.spool.history.story import EVENTS_FIRST, EVENTS_MAX, NAMED_MAX, Acceptance, Story, StoryEvent
 from smtpraft.spool.types import (
     ORDINAL_BITS,
     EndedMessage,

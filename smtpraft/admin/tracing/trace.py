@@ -26,10 +26,10 @@ from smtpraft.admin.views import MessageView, doc
 from smtpraft.cluster.base.queries import Members, Query
 from smtpraft.cluster.base.status import NodeStatus
 from smtpraft.errors import NotReplicated
-from smtpraft.history.search import FoundMessage, MailSearch
 from smtpraft.spool import commands
 from smtpraft.spool.client import SpoolClient
 from smtpraft.spool.commands import AcceptHeader, ChunkHeader, NewerCommand, Refusal
+from smtpraft.spool.history.search import FoundMessage, MailSearch
 from smtpraft.spool.selection import MailQuery
 from smtpraft.spool.types import (
     ORDINAL_BITS,

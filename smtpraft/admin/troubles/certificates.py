@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from smtpraft.admin.troubles.findings import CheckFinding, CheckLevel, critical, warning
-from smtpraft.tls.certificate import NAMES_REPORTED_MAX, chain_advice, name_advice
+from smtpraft.protocols.tls.certificate import NAMES_REPORTED_MAX, chain_advice, name_advice
 
 DAY_S: Final = 86_400
 # By default a limit is the smaller of a time and a share of the lifetime. Renewal is due when a third is left.

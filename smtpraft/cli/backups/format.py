@@ -17,8 +17,8 @@ import msgspec
 
 from smtpraft.cluster.snapshot.backup import BadSnapshotFile, read_header
 from smtpraft.cluster.snapshot.format import FILE_MAGIC, SnapshotInfo
+from smtpraft.control.bundle import Bundle
 from smtpraft.errors import NewerFormat
-from smtpraft.service.bundle import Bundle
 from smtpraft.versions import BACKUP_FILE, check_version
 
 MAGIC: Final = b"SMTPBKUP"

@@ -11,9 +11,9 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
+from smtpraft.admin.client.exits import CommandError, Exit
+from smtpraft.admin.client.output import print_json, print_rows
 from smtpraft.cli.backups.snapshot import facts, options_of, restore_into
-from smtpraft.client.exits import CommandError, Exit
-from smtpraft.client.output import print_json, print_rows
 from smtpraft.cluster.snapshot.recover import CannotRecover, Salvage
 from smtpraft.errors import SmtpRaftError
 from smtpraft.spool.commands import ACCEPT, NewerCommand, Refusal, decode

@@ -14,24 +14,24 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import BinaryIO, Final
 
+from smtpraft.admin.client.api import ApiClient, endpoints_from, token_from
+from smtpraft.admin.client.exits import CommandError, Exit
+from smtpraft.admin.client.output import printable
 from smtpraft.cli.backups.backup import Meter
 from smtpraft.cli.backups.format import read_head
 from smtpraft.cli.backups.snapshot import facts
-from smtpraft.cli.checks.remaining import what_is_left
 from smtpraft.cli.members.invite import print_invitations
-from smtpraft.cli.provision.founding import NewCluster
-from smtpraft.cli.provision.machine import NewMachine, answer, progress
-from smtpraft.cli.provision.records import print_records
-from smtpraft.client.api import ApiClient, endpoints_from, token_from
-from smtpraft.client.exits import CommandError, Exit
-from smtpraft.client.output import printable
 from smtpraft.cluster.snapshot.backup import STATE_FILE, BadSnapshotFile, install_state, read_state, state_file
 from smtpraft.cluster.snapshot.format import SnapshotInfo
 from smtpraft.config import ConfigError
+from smtpraft.control.backups import restored_command
+from smtpraft.control.bundle import Bundle, read_bundle
 from smtpraft.node.settings.loading import load_or_fail, read_secrets, with_document
 from smtpraft.runtime.files import sync_directory
-from smtpraft.service.backups import restored_command
-from smtpraft.service.bundle import Bundle, read_bundle
+from smtpraft.setup.checks.remaining import what_is_left
+from smtpraft.setup.provision.founding import NewCluster
+from smtpraft.setup.provision.machine import NewMachine, answer, progress
+from smtpraft.setup.provision.records import print_records
 from smtpraft.spool.machine import SpoolMachine
 from smtpraft.types import NodeId
 

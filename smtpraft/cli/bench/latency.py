@@ -10,17 +10,17 @@ from argparse import Namespace
 from pathlib import Path
 from typing import Final
 
-from smtpraft.bench.figures import percentile
-from smtpraft.bench.openloop import LatencyPlan, LatencyRun, measure_latency
-from smtpraft.bench.session import SessionFailed, SmtpServerAccess
+from smtpraft.admin.client.exits import CommandError, Exit
+from smtpraft.admin.client.output import as_json, print_json
 from smtpraft.cli.bench.report import LatencyReport
 from smtpraft.cli.people.passwords import new_password
-from smtpraft.client.exits import CommandError, Exit
-from smtpraft.client.output import as_json, print_json
 from smtpraft.cluster.base.addresses import split_address
 from smtpraft.config import ConfigError
-from smtpraft.keyfiles.files import UnusableFile
-from smtpraft.keyfiles.pem import client_context
+from smtpraft.runtime.keyfiles.files import UnusableFile
+from smtpraft.runtime.keyfiles.pem import client_context
+from smtpraft.tools.bench.figures import percentile
+from smtpraft.tools.bench.openloop import LatencyPlan, LatencyRun, measure_latency
+from smtpraft.tools.bench.session import SessionFailed, SmtpServerAccess
 
 MESSAGES_MAX: Final = 5_000_000  # every wait is kept and sorted
 SMTPS_PORT: Final = 465

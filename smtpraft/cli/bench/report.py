@@ -9,10 +9,10 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-from smtpraft.bench import svg
-from smtpraft.bench.figures import percentile
-from smtpraft.bench.openloop import LatencyPlan, LatencyRun, ServerTally
-from smtpraft.client.output import print_rows, printable
+from smtpraft.admin.client.output import print_rows, printable
+from smtpraft.tools.bench import svg
+from smtpraft.tools.bench.figures import percentile
+from smtpraft.tools.bench.openloop import LatencyPlan, LatencyRun, ServerTally
 
 PERCENTILES: Final = {"p50": 50.0, "p90": 90.0, "p99": 99.0, "p99.9": 99.9, "max": 100.0}
 LAG_SHARE_NOTED: Final = 0.25  # of a missed target

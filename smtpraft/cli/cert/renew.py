@@ -6,9 +6,9 @@ import sys
 from argparse import Namespace
 from typing import Final
 
-from smtpraft.client.api import ApiClient, EndpointError, Json
-from smtpraft.client.exits import Exit
-from smtpraft.client.output import print_json, printable
+from smtpraft.admin.client.api import ApiClient, EndpointError, Json
+from smtpraft.admin.client.exits import Exit
+from smtpraft.admin.client.output import print_json, printable
 
 _STATUS: Final = {"issued": Exit.OK, "failed": Exit.FAILED, "ordering": Exit.TEMPFAIL}
 

@@ -8,17 +8,17 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 
 from smtpraft.admin.access import server_context
+from smtpraft.admin.client.api import ApiClient
 from smtpraft.admin.token import read_token
-from smtpraft.cli.checks.unit import ServiceUnit
 from smtpraft.cli.settings.effective import InEffect, in_effect
-from smtpraft.client.api import ApiClient
 from smtpraft.cluster.network.secret import read_secret
 from smtpraft.config import Config, ConfigError
-from smtpraft.dkim.keys import read_keys
 from smtpraft.node.preflight import source_problems
 from smtpraft.node.settings.loading import Loaded, examine
-from smtpraft.tls.certificate import name_advice
-from smtpraft.tls.certificates import doubts, read_certificates
+from smtpraft.protocols.dkim.keys import read_keys
+from smtpraft.protocols.tls.certificate import name_advice
+from smtpraft.protocols.tls.certificates import doubts, read_certificates
+from smtpraft.setup.checks.unit import ServiceUnit
 
 
 @dataclass(slots=True)
@@ -79,7 +79,7 @@ def review(path: str | None, connect: Callable[[], ApiClient] | None = None) -> 
 def _acme_file_problems(config: Config) -> list[str]:
     if not config.acme.enabled:
         return []
-    from smtpraft.acme.store import file_problems
+    from smtpraft.node.acme.store import file_problems
 
     return file_problems(config)
 

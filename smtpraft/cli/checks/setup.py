@@ -16,27 +16,28 @@ from collections import Counter
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
+from smtpraft.admin.client.api import ApiClient, EndpointError
+from smtpraft.admin.client.exits import CommandError
+from smtpraft.admin.client.local_node import config_files, unit_variables
+from smtpraft.admin.client.output import print_json, print_rows, printable
 from smtpraft.admin.links import LINKS_S
 from smtpraft.admin.troubles.certificates import ExpiryLimits, certificate_faults, time_left
 from smtpraft.admin.troubles.findings import CheckFinding, CheckLevel, critical, ok, unknown, warning, worst_level
-from smtpraft.cli.checks import members, ports, servers
-from smtpraft.cli.checks.envelopes import KnownAddresses, provider_findings
-from smtpraft.cli.checks.filters import filter_findings
-from smtpraft.cli.checks.logins import login_findings
-from smtpraft.cli.checks.records import record_findings
+from smtpraft.cli.checks import members
 from smtpraft.cli.checks.settings import ConfigReview, review
-from smtpraft.cli.checks.unit import ServiceUnit
-from smtpraft.cli.dns.certified import certificates_in
-from smtpraft.cli.dns.survey import DnsSurvey, survey
 from smtpraft.cli.endpoints import client_of
 from smtpraft.cli.settings.effective import passwords_of
-from smtpraft.client.api import ApiClient, EndpointError
-from smtpraft.client.exits import CommandError
-from smtpraft.client.local_node import config_files, unit_variables
-from smtpraft.client.output import print_json, print_rows, printable
-from smtpraft.mail.mailbox import canonical_address
+from smtpraft.node.dnscheck.certified import certificates_in
+from smtpraft.node.dnscheck.survey import DnsSurvey, survey
 from smtpraft.node.preflight import clock_problem, trust_warning
+from smtpraft.protocols.mail.mailbox import canonical_address
 from smtpraft.runtime.manager import BY_HAND, manager
+from smtpraft.setup.checks import ports, servers
+from smtpraft.setup.checks.envelopes import KnownAddresses, provider_findings
+from smtpraft.setup.checks.filters import filter_findings
+from smtpraft.setup.checks.logins import login_findings
+from smtpraft.setup.checks.records import record_findings
+from smtpraft.setup.checks.unit import ServiceUnit
 
 LIMIT_S: Final = 45.0
 PEOPLE_MAX: Final = 1000  # one page of the admin API

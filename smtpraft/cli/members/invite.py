@@ -7,9 +7,9 @@ import time
 from argparse import Namespace
 from typing import Any
 
-from smtpraft.client.api import ApiClient, HttpResponse
-from smtpraft.client.exits import CommandError, Exit
-from smtpraft.client.output import print_json, print_rows
+from smtpraft.admin.client.api import ApiClient, HttpResponse
+from smtpraft.admin.client.exits import CommandError, Exit
+from smtpraft.admin.client.output import print_json, print_rows
 from smtpraft.runtime.manager import manager
 
 

@@ -20,22 +20,22 @@ from typing import Annotated, Any, Final, TypeVar
 
 import msgspec
 
-from smtpraft.cli.checks.remaining import what_is_left
-from smtpraft.cli.provision.founding import MARK_FILE
-from smtpraft.cli.provision.machine import NewMachine, NodeFolder, progress
-from smtpraft.cli.provision.records import print_records
-from smtpraft.client.api import ApiClient
-from smtpraft.client.exits import CommandError, Exit
+from smtpraft.admin.client.api import ApiClient
+from smtpraft.admin.client.exits import CommandError, Exit
 from smtpraft.cluster.base.addresses import split_address
 from smtpraft.cluster.network.handshake import Reason
 from smtpraft.cluster.operations.changes import NO_PARTNER
 from smtpraft.cluster.operations.identify import NoAnswer, visit
 from smtpraft.config import Config, ConfigError
+from smtpraft.control.invitation_text import TEXT_MAX, InvitationText
+from smtpraft.control.reception import MACHINE_KEY_BYTES, Admitted, JoinRequest, Refused, Welcome, guest_of
 from smtpraft.errors import SmtpRaftError
 from smtpraft.node.settings.advice import advise
 from smtpraft.node.settings.loading import load_or_fail, with_document
-from smtpraft.service.invitation_text import TEXT_MAX, InvitationText
-from smtpraft.service.reception import MACHINE_KEY_BYTES, Admitted, JoinRequest, Refused, Welcome, guest_of
+from smtpraft.setup.checks.remaining import what_is_left
+from smtpraft.setup.provision.founding import MARK_FILE
+from smtpraft.setup.provision.machine import NewMachine, NodeFolder, progress
+from smtpraft.setup.provision.records import print_records
 from smtpraft.storage import Facts, RealDisk, Standing, read_facts
 from smtpraft.types import NodeId
 

@@ -20,27 +20,27 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from smtpraft.cli.provision import install
-from smtpraft.cli.provision.machine import NewMachine, NodeFolder, answer, progress
-from smtpraft.cli.provision.moving import as_config, moved, on_loopback
-from smtpraft.cli.provision.options import parse_node
-from smtpraft.cli.provision.plan import PlannedNode
-from smtpraft.cli.provision.records import print_records
+from smtpraft.admin.client.api import ApiClient, Json
+from smtpraft.admin.client.exits import CommandError, Exit
+from smtpraft.admin.client.local_node import ETC, config_files
+from smtpraft.admin.client.output import escape_lines, print_json
 from smtpraft.cli.secrets.requests import on_socket, result_of
 from smtpraft.cli.settings.files import rewrite, writing
 from smtpraft.cli.settings.remote import read
-from smtpraft.client.api import ApiClient, Json
-from smtpraft.client.exits import CommandError, Exit
-from smtpraft.client.local_node import ETC, config_files
-from smtpraft.client.output import escape_lines, print_json
 from smtpraft.cluster.base.addresses import Peer, parse_peer
 from smtpraft.config import SETTINGS, Config, ConfigError, parse_listener
+from smtpraft.control import editing
 from smtpraft.delivery.internet.reserved import ip_address_in, is_reserved
 from smtpraft.delivery.smtp.source import is_local
 from smtpraft.node.settings.loading import load_or_fail, with_document
 from smtpraft.runtime.addresses import format_address, host_of, parse_address
 from smtpraft.runtime.manager import has_systemd
-from smtpraft.service import editing
+from smtpraft.setup.provision import install
+from smtpraft.setup.provision.machine import NewMachine, NodeFolder, answer, progress
+from smtpraft.setup.provision.moving import as_config, moved, on_loopback
+from smtpraft.setup.provision.options import parse_node
+from smtpraft.setup.provision.plan import PlannedNode
+from smtpraft.setup.provision.records import print_records
 
 _ADDRESS_SETTINGS: Final = (
     *("cluster.listen", "cluster.advertise", "admin.listen", "smtp.listen", "smtp.proxy_listeners", "acme.listen"),

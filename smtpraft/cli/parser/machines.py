@@ -12,7 +12,7 @@ def init(commands: Commands) -> None:
     """Declare `init`."""
     parser = commands.add(
         "init",
-        "cli.provision.init:init",
+        "cli.init:init",
         "begin a new cluster on this machine",
         mail_service,
         details="It starts the first node, and prints the DNS records and a `join` command for two more machines. On a "
@@ -86,7 +86,7 @@ def mail_service(parser: ArgumentParser) -> None:
 
 
 def new_machine(parser: ArgumentParser, *, needs_node: bool = True) -> None:
-    """Add the options that `cli.provision.machine` reads."""
+    """Add the options that `setup.provision.machine` reads."""
     add = parser.add_argument
     add("--node", metavar="NAME=PUBLIC[,PRIVATE]", required=needs_node, help="this node, and its machine's addresses")
     add("--nat", action="store_true", help="the public IPv4 address is that of a gateway, not of this machine")

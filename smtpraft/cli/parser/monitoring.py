@@ -83,7 +83,13 @@ def check(commands: Commands) -> None:
 def _add_plugin(checks: Commands, name: str, summary: str, example_options: str, details: str = "") -> Parser:
     example = f"smtpraft check {name} {example_options}".strip()
     return checks.add(
-        name, "cli.checks:check", summary, remote, details=details + _PLUGIN_STATUS, examples=[example], what=name
+        name,
+        "cli.checks.plugins:check",
+        summary,
+        remote,
+        details=details + _PLUGIN_STATUS,
+        examples=[example],
+        what=name,
     )
 
 

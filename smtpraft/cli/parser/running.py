@@ -89,7 +89,7 @@ def dns(commands: Commands) -> None:
     """Declare `dns`."""
     commands.add(
         "dns",
-        "cli.dns.command:dns",
+        "cli.dns:dns",
         "print the DNS records to publish, and check them",
         remote,
         details="The records follow from the settings and keys: MX, addresses, SPF, DKIM, DMARC and others. It "

@@ -29,7 +29,7 @@ def bench(commands: Commands) -> None:
     """Declare `bench` and `bench latency`."""
     parser = commands.add(
         "bench",
-        "bench.run:bench",
+        "tools.bench.run:bench",
         "measure this machine, or the latency of a running cluster",
         output,
         details="Without an action it starts nodes of its own, runs the benchmarks, and compares the figures with the "

@@ -8,10 +8,10 @@ from argparse import Namespace
 from dataclasses import replace
 from typing import Final, NoReturn
 
+from smtpraft.admin.client.api import ApiClient, HttpResponse, Json, JsonValue, warn_stale
+from smtpraft.admin.client.exits import CommandError, Exit
+from smtpraft.admin.client.output import print_json, print_rows, printable
 from smtpraft.cli.people.passwords import new_password
-from smtpraft.client.api import ApiClient, HttpResponse, Json, JsonValue, warn_stale
-from smtpraft.client.exits import CommandError, Exit
-from smtpraft.client.output import print_json, print_rows, printable
 
 PAGE: Final = 1000
 _STATUSES: Final = {400: Exit.USAGE, 404: Exit.NO_SUCH, 409: Exit.FAILED}

@@ -9,15 +9,15 @@ from functools import partial
 from itertools import chain
 from typing import Final
 
-from smtpraft.cli.people.aliasfile import read_aliases
+from smtpraft.admin.client.api import ApiClient, HttpResponse, Json
+from smtpraft.admin.client.exits import CommandError, Exit
+from smtpraft.admin.client.output import print_json, print_rows, printable
 from smtpraft.cli.people.commands import fail, listed, warn
 from smtpraft.cli.people.passwdfile import read_passwd
 from smtpraft.cli.people.sources import Import, InputRow, print_left_out, read_input
-from smtpraft.client.api import ApiClient, HttpResponse, Json
-from smtpraft.client.exits import CommandError, Exit
-from smtpraft.client.output import print_json, print_rows, printable
-from smtpraft.mail.mailbox import canonical_address, canonical_domain, repaired
-from smtpraft.recipients.aliases import AliasDraft, AliasError
+from smtpraft.policy.recipients.aliases import AliasDraft, AliasError
+from smtpraft.protocols.mail.mailbox import canonical_address, canonical_domain, repaired
+from smtpraft.setup.postfix.aliasfile import read_aliases
 from smtpraft.spool.importing.sources import RowResult
 
 DOMAINS_PER_REQUEST: Final = 1000

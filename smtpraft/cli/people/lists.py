@@ -8,14 +8,14 @@ import time
 from argparse import Namespace
 from typing import Any, Final
 
+from smtpraft.admin.client.api import ApiClient, Json
+from smtpraft.admin.client.exits import CommandError, Exit
+from smtpraft.admin.client.output import print_json, print_rows
+from smtpraft.admin.client.textfile import check_counts
 from smtpraft.cli.people.commands import change, listed, print_done, warn, when
 from smtpraft.cli.people.sources import NAMED_MAX, Import, InputRow, print_left_out, read_input
-from smtpraft.cli.people.textfile import check_counts
-from smtpraft.client.api import ApiClient, Json
-from smtpraft.client.exits import CommandError, Exit
-from smtpraft.client.output import print_json, print_rows
-from smtpraft.rules.listindex import ALLOW, BLOCK, canonical_entry, is_network
-from smtpraft.rules.lists import COMMENT_CHARS_MAX, ENTRIES_MAX
+from smtpraft.policy.rules.listindex import ALLOW, BLOCK, canonical_entry, is_network
+from smtpraft.policy.rules.lists import COMMENT_CHARS_MAX, ENTRIES_MAX
 
 _EFFECTS: Final = {
     BLOCK: "Strangers' mail from {} is refused",

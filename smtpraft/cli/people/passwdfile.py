@@ -14,8 +14,8 @@ import time
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from smtpraft.cli.people.textfile import check_counts
-from smtpraft.mail.mailbox import canonical_address, complete
+from smtpraft.admin.client.textfile import check_counts
+from smtpraft.protocols.mail.mailbox import canonical_address, complete
 from smtpraft.spool.records import KEPT_RECORDS_MAX
 
 _SHADOW_DAYS: Final = re.compile(r"(?:(?:-1|[0-9]{0,9}):){6}[0-9]{0,20}")

@@ -6,11 +6,11 @@ import getpass
 import sys
 from typing import Final
 
-from smtpraft.cli.people.textfile import read_text
-from smtpraft.client.exits import CommandError, Exit
-from smtpraft.keyfiles.files import UnusableFile
-from smtpraft.keyfiles.secrets import parse_password
-from smtpraft.logins.imported import IS_A_HASH, looks_like_hash
+from smtpraft.admin.client.exits import CommandError, Exit
+from smtpraft.admin.client.textfile import read_text
+from smtpraft.policy.logins.imported import IS_A_HASH, looks_like_hash
+from smtpraft.runtime.keyfiles.files import UnusableFile
+from smtpraft.runtime.keyfiles.secrets import parse_password
 
 FILE_BYTES_MAX: Final = 64 * 1024
 

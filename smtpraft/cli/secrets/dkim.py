@@ -8,14 +8,14 @@ from argparse import Namespace
 from base64 import b64encode
 from typing import Any
 
-from smtpraft.cli.dns.record import in_zone
+from smtpraft.admin.client.api import ApiClient, Json
+from smtpraft.admin.client.exits import CommandError, Exit
+from smtpraft.admin.client.output import print_json, print_rows
 from smtpraft.cli.secrets.requests import on_socket, result_of, say
-from smtpraft.client.api import ApiClient, Json
-from smtpraft.client.exits import CommandError, Exit
-from smtpraft.client.output import print_json, print_rows
 from smtpraft.config import ConfigError, DkimKeySettings
-from smtpraft.dkim.keys import read_keys
+from smtpraft.node.dnscheck.record import in_zone
 from smtpraft.node.settings.values import SECONDS, value_of
+from smtpraft.protocols.dkim.keys import read_keys
 
 _Key = dict[str, Any]
 

@@ -7,9 +7,9 @@ from argparse import Namespace
 from dataclasses import replace
 from typing import Any
 
-from smtpraft.client.api import ApiClient, HttpResponse, Json
-from smtpraft.client.exits import CommandError, Exit
-from smtpraft.client.output import escape_lines, print_json, printable
+from smtpraft.admin.client.api import ApiClient, HttpResponse, Json
+from smtpraft.admin.client.exits import CommandError, Exit
+from smtpraft.admin.client.output import escape_lines, print_json, printable
 
 
 def on_socket(client: ApiClient) -> ApiClient:

@@ -14,19 +14,19 @@ from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Final
 
-from smtpraft.cli.sendmail.addresses import read_list
-from smtpraft.client import local_node
+from smtpraft.admin.client import local_node
+from smtpraft.protocols.mail.addresslist import read_list
 
 FILE: Final = Path("/etc/aliases")
-OWN_FILE: Final = "aliases"
-"""The name of the second file, in /etc/smtpraft."""
 _ENTRY: Final = re.compile(r'("[^"]*"|[^\s:#"]+)\s*:(.*)', re.DOTALL)
 _DELIVERY: Final = re.compile(r'\s*"?\s*(?:[|/]|:include:)')
 
 
 def machine_aliases() -> dict[str, list[str]]:
     """Return the aliases of both files."""
-    return read_aliases(local_node.ETC / OWN_FILE) | {name: to for name, to in read_aliases(FILE).items() if to}
+    return read_aliases(local_node.ETC / local_node.ALIASES_FILE) | {
+        name: to for name, to in read_aliases(FILE).items() if to
+    }
 
 
 def read_aliases(path: Path) -> dict[str, list[str]]:

@@ -19,10 +19,10 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
+from smtpraft.admin.client.exits import CommandError, Exit
 from smtpraft.cli.sendmail.message import Mail
 from smtpraft.cli.sendmail.servers import SubmissionServer
 from smtpraft.cli.sendmail.submission import submit
-from smtpraft.client.exits import CommandError, Exit
 
 DIRECTORY: Final = Path("/var/spool/smtpraft")
 _BYTES_MAX: Final = 1 << 31  # the highest value of smtp.max_message_bytes

@@ -14,12 +14,12 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import BinaryIO, Final, NamedTuple
 
-from smtpraft.cli.sendmail.addresses import read_list
+from smtpraft.admin.client.exits import CommandError, Exit
 from smtpraft.cli.sendmail.aliases import expanded
-from smtpraft.client.exits import CommandError, Exit
-from smtpraft.mail import header
-from smtpraft.mail.lineends import crlf
-from smtpraft.mail.mailbox import complete, split
+from smtpraft.protocols.mail import header
+from smtpraft.protocols.mail.addresslist import read_list
+from smtpraft.protocols.mail.lineends import crlf
+from smtpraft.protocols.mail.mailbox import complete, split
 
 _BLOCK_BYTES: Final = 1024 * 1024
 _LONE_DOT: Final = re.compile(rb"(?:\A|\n)\.\r?\n")

@@ -21,13 +21,13 @@ from functools import cache
 from typing import BinaryIO
 
 from smtpraft._version import __version__
+from smtpraft.admin.client.exits import CommandError, Exit
 from smtpraft.cli.sendmail.aliases import expanded, machine_aliases
 from smtpraft.cli.sendmail.message import Author, compose, named, read_text
 from smtpraft.cli.sendmail.options import Request, read
 from smtpraft.cli.sendmail.servers import default_domain, find_servers
 from smtpraft.cli.sendmail.submission import NotTaken, SubmissionReports, submit, verify
-from smtpraft.client.exits import CommandError, Exit
-from smtpraft.mail.hostdomain import RESOLVER_S, host_domain
+from smtpraft.protocols.mail.hostdomain import RESOLVER_S, host_domain
 
 
 def sendmail(words: Sequence[str]) -> int:

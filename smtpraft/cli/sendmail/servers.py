@@ -13,8 +13,8 @@ import os
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
-from smtpraft.client import local_node
-from smtpraft.client.exits import CommandError, Exit
+from smtpraft.admin.client import local_node
+from smtpraft.admin.client.exits import CommandError, Exit
 
 SERVERS_FILE: Final = "smtp-servers"
 SERVERS_VARIABLE: Final = "SMTPRAFT_SMTP_SERVERS"

@@ -17,10 +17,10 @@ import socket
 from collections.abc import Sequence
 from typing import Any, Final, NamedTuple, Self
 
+from smtpraft.admin.client.exits import CommandError, Exit
 from smtpraft.cli.sendmail.message import Mail
 from smtpraft.cli.sendmail.servers import SubmissionServer
-from smtpraft.client.exits import CommandError, Exit
-from smtpraft.mail.mailbox import split
+from smtpraft.protocols.mail.mailbox import split
 
 CONNECT_S: Final = 10.0
 REPLY_S: Final = 60.0  # per reply before the text, for the last server in the list

@@ -5,8 +5,6 @@ editor     `config edit`
 adoption   `config adopt`, `export` and `detach`: from the nodes' files to the document, and back
 files      writes a node's file and exported keys
 domains    `smtpraft domain`
-child      edits the document for a node that adds or removes a domain
-edits      what each of these changes in the text
 effective  the settings that hold for a local node, for commands that check or show them
 remote     the requests, and what to print about their results
 """

@@ -11,21 +11,21 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
+from smtpraft.admin.client.api import ApiClient
+from smtpraft.admin.client.document import read_document
+from smtpraft.admin.client.exits import CommandError, Exit
+from smtpraft.admin.client.local_node import config_files, unit_variables
+from smtpraft.admin.client.output import print_json, printable
 from smtpraft.cli.endpoints import client_of
-from smtpraft.cli.provision.keys import share_with_unit
-from smtpraft.cli.provision.plan import KEYS
 from smtpraft.cli.settings import files, remote
 from smtpraft.cli.settings.effective import is_member
-from smtpraft.client.api import ApiClient
-from smtpraft.client.document import read_document
-from smtpraft.client.exits import CommandError, Exit
-from smtpraft.client.local_node import config_files, unit_variables
-from smtpraft.client.output import print_json, printable
 from smtpraft.config import ROUTE_SECRETS, SETTINGS, DkimKeySettings
+from smtpraft.control import editing
 from smtpraft.node.settings.loading import ENVIRONMENT_PREFIX, Loaded, load_or_fail
 from smtpraft.runtime.files import sync_directory
 from smtpraft.runtime.manager import manager
-from smtpraft.service import editing
+from smtpraft.setup.provision.keys import share_with_unit
+from smtpraft.setup.provision.plan import KEYS
 
 _HEAD: Final = "# The settings that all nodes share. To change them: smtpraft config edit\n\n"
 

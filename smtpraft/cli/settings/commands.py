@@ -9,15 +9,16 @@ from argparse import Namespace
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from smtpraft.cli.settings import edits, remote
-from smtpraft.client.api import ApiClient
-from smtpraft.client.document import read_document
-from smtpraft.client.exits import CommandError, Exit
-from smtpraft.client.local_node import config_files
-from smtpraft.client.output import print_json, print_rows
+from smtpraft.admin.client.api import ApiClient
+from smtpraft.admin.client.document import read_document
+from smtpraft.admin.client.exits import CommandError, Exit
+from smtpraft.admin.client.local_node import config_files
+from smtpraft.admin.client.output import print_json, print_rows
+from smtpraft.cli.settings import remote
 from smtpraft.config import SETTINGS
-from smtpraft.mail.mailbox import canonical_domain
-from smtpraft.service import editing
+from smtpraft.control import editing
+from smtpraft.node.document import edits
+from smtpraft.protocols.mail.mailbox import canonical_domain
 
 _MAY_HOLD_KEYS: Final = ("smtp.blocklists", "smtp.handlers")  # the read-only token sees summaries, in events
 

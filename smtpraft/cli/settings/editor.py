@@ -15,12 +15,12 @@ import tempfile
 from argparse import Namespace
 from pathlib import Path
 
+from smtpraft.admin.client.api import ApiClient
+from smtpraft.admin.client.document import parse_document
+from smtpraft.admin.client.exits import CommandError, Exit
 from smtpraft.cli.settings import remote
 from smtpraft.cli.settings.commands import read_text
-from smtpraft.client.api import ApiClient
-from smtpraft.client.document import parse_document
-from smtpraft.client.exits import CommandError, Exit
-from smtpraft.service.editing import normalized
+from smtpraft.control.editing import normalized
 
 
 def edit(client: ApiClient, arguments: Namespace) -> int:

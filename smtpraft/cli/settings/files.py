@@ -9,10 +9,10 @@ import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
-from smtpraft.cli.provision.keys import write_private
-from smtpraft.client.exits import CommandError, Exit
+from smtpraft.admin.client.exits import CommandError, Exit
 from smtpraft.node.settings.loading import examine
 from smtpraft.runtime.files import sync_directory
+from smtpraft.setup.provision.keys import write_private
 
 
 def keep(path: Path, content: bytes) -> Path:

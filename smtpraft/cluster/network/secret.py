@@ -11,9 +11,9 @@ from typing import Final
 
 from smtpraft.cluster.base.addresses import Peer
 from smtpraft.config import ConfigError
-from smtpraft.keyfiles.files import UnreadableFile, UnusableFile
-from smtpraft.keyfiles.secrets import read_shared_secret
 from smtpraft.runtime.addresses import format_address, is_loopback
+from smtpraft.runtime.keyfiles.files import UnreadableFile, UnusableFile
+from smtpraft.runtime.keyfiles.secrets import read_shared_secret
 
 log = logging.getLogger("smtpraft.cluster.secret")
 

@@ -24,7 +24,7 @@ from typing import Final
 
 from smtpraft.delivery import addresses
 from smtpraft.delivery.content.lines import masked
-from smtpraft.mail import header
+from smtpraft.protocols.mail import header
 
 FIELD_BYTES_MAX: Final = 128 * 1024  # Postfix truncates a field at 100 KiB (`header_size_limit`)
 WORD_CHARS_MAX: Final = 75  # RFC 2047 §2

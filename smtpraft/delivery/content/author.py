@@ -19,9 +19,9 @@ from typing import Final
 
 from smtpraft.delivery import addresses
 from smtpraft.delivery.content.header import folded
-from smtpraft.mail import header
-from smtpraft.mail.mailbox import ATOM, canonical_address, repaired, unquoted
-from smtpraft.mail.mending import mended, with_fields_only
+from smtpraft.protocols.mail import header
+from smtpraft.protocols.mail.mailbox import ATOM, canonical_address, repaired, unquoted
+from smtpraft.protocols.mail.mending import mended, with_fields_only
 
 FIELD_BYTES_MAX: Final = 4096  # a longer `From:` counts as empty
 ADDRESS_CHARS_MAX: Final = 320

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from smtpraft.delivery.content.lines import LINE_BYTES_MAX, whole
-from smtpraft.mail.header import end_of
+from smtpraft.protocols.mail.header import end_of
 
 
 def is_ascii(content: Sequence[bytes]) -> bool:

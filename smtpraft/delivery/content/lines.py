@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
-from smtpraft.mail.body import survey
+from smtpraft.protocols.mail.body import survey
 
 LINE_BYTES_MAX: Final = 998
 """Without its CRLF."""

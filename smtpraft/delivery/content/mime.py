@@ -26,7 +26,7 @@ from typing import Final, NamedTuple
 
 from smtpraft.delivery.content import asciiheader, encoding, lines
 from smtpraft.delivery.content.header import folded
-from smtpraft.mail import header
+from smtpraft.protocols.mail import header
 
 DEPTH_MAX: Final = 50  # nesting depth; deeper parts are treated as text
 PARTS_MAX: Final = 5000  # a line that only begins like a delimiter counts as a part too

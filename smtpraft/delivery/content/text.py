@@ -18,8 +18,8 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Final, NamedTuple
 
 from smtpraft.delivery.content import header, mime
-from smtpraft.mail import mending
-from smtpraft.mail.body import survey
+from smtpraft.protocols.mail import mending
+from smtpraft.protocols.mail.body import survey
 from smtpraft.runtime.sandbox import InProcess, Sandbox
 
 EXAMINED_ON_LOOP_BYTES_MAX: Final = 2 * 1024 * 1024  # takes 2 ms

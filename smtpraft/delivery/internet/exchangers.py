@@ -22,7 +22,7 @@ from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from smtpraft.delivery.attempt import LOOKUP_STATUS, DestinationFailed, Undeliverable, failed, unreached
-from smtpraft.dns.resolver import Dns, Exchanger, Found, Kind
+from smtpraft.protocols.dns.resolver import Dns, Exchanger, Found, Kind
 
 HOSTS_MAX: Final = 100  # the zone is untrusted, and may list any number
 COMMAND: Final = "connect"

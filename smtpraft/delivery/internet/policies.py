@@ -25,7 +25,7 @@ from typing import Final
 from smtpraft.delivery.interfaces import RecordStore
 from smtpraft.delivery.internet.policy import BadPolicy, Mode, Policy, policy_id
 from smtpraft.delivery.internet.policy_records import FetchedPolicy, PolicyRecords
-from smtpraft.dns.resolver import Dns, Found, Kind
+from smtpraft.protocols.dns.resolver import Dns, Found, Kind
 from smtpraft.runtime.cache import ByteCache
 from smtpraft.runtime.tasks import Tasks
 

@@ -22,7 +22,7 @@ from smtpraft.delivery.smtp.session import reason
 from smtpraft.delivery.smtp.source import ANY_SOURCE, SourceAddresses
 from smtpraft.delivery.tls.client import trusting_context
 from smtpraft.delivery.tls.failure import failure_of
-from smtpraft.dns.resolver import Dns
+from smtpraft.protocols.dns.resolver import Dns
 
 TIMEOUT_S: Final = 60.0  # RFC 8461 §3.3
 SIZE_BYTES_MAX: Final = 64 * 1024

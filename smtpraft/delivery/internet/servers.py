@@ -40,7 +40,7 @@ from smtpraft.delivery.smtp.session import Server, Timeouts
 from smtpraft.delivery.smtp.source import ANY_SOURCE, BIND, SourceAddresses
 from smtpraft.delivery.tls.client import TlsClient
 from smtpraft.delivery.tls.demand import IF_OFFERED, Check, TlsDemand
-from smtpraft.dns.resolver import Dns, Found, Kind, Resolver
+from smtpraft.protocols.dns.resolver import Dns, Found, Kind, Resolver
 
 log = logging.getLogger(__name__)
 

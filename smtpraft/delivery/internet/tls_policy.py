@@ -23,8 +23,8 @@ from typing import Final, Protocol
 from smtpraft.delivery.attempt import LOOKUP_STATUS, DestinationFailed, deferred, unreached
 from smtpraft.delivery.internet.exchangers import COMMAND, HostOrder
 from smtpraft.delivery.tls.demand import MTA_STS, Check, TlsDemand, Use, records_to_check
-from smtpraft.dns.message import Tlsa
-from smtpraft.dns.resolver import Dns, Found, Kind
+from smtpraft.protocols.dns.message import Tlsa
+from smtpraft.protocols.dns.resolver import Dns, Found, Kind
 
 log = logging.getLogger(__name__)
 

@@ -46,9 +46,9 @@ from smtpraft.delivery.attempt import (
 from smtpraft.delivery.content.text import Form, MailText
 from smtpraft.delivery.smtp.session import Extensions, OutgoingSession, Server, Timeouts
 from smtpraft.delivery.tls.failure import UNSUPPORTED_STATUS
-from smtpraft.mail.body import stuffed
+from smtpraft.protocols.mail.body import stuffed
+from smtpraft.protocols.tls.layer import RECORD_BYTES_MAX
 from smtpraft.spool.types import DsnRequest
-from smtpraft.tls.layer import RECORD_BYTES_MAX
 
 log = logging.getLogger("smtpraft.delivery.smtp_client")
 

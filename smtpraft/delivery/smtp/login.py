@@ -15,8 +15,8 @@ from typing import Final, NamedTuple
 
 from smtpraft.config import ConfigError
 from smtpraft.delivery.attempt import TEXT_CHARS_MAX, Answer, Concern, DestinationFailed, Reply, Verdict, deferred, gone
-from smtpraft.keyfiles import secrets
-from smtpraft.keyfiles.files import UnreadableFile, UnusableFile
+from smtpraft.runtime.keyfiles import secrets
+from smtpraft.runtime.keyfiles.files import UnreadableFile, UnusableFile
 
 log = logging.getLogger(__name__)
 

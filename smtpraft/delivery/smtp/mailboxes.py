@@ -26,7 +26,7 @@ from smtpraft.delivery.smtp.session import Server, Timeouts
 from smtpraft.delivery.smtp.source import SourceAddresses
 from smtpraft.delivery.smtp.tokens import AccessTokens
 from smtpraft.delivery.tls.client import TlsClient
-from smtpraft.mail.mailboxstate import MailboxState
+from smtpraft.protocols.mail.mailboxstate import MailboxState
 from smtpraft.runtime.tasks import Tasks
 
 log = logging.getLogger(__name__)

@@ -20,8 +20,8 @@ from smtpraft.spool.types import MessageId
 
 if TYPE_CHECKING:  # loaded only for `mx:` routes
     from smtpraft.delivery.internet.policy import Policy
-    from smtpraft.dns.message import DnsAnswer
-    from smtpraft.dns.nameservers import NameServers
+    from smtpraft.protocols.dns.message import DnsAnswer
+    from smtpraft.protocols.dns.nameservers import NameServers
 
 
 class Network(Protocol):

@@ -37,9 +37,9 @@ from smtpraft.delivery.smtp.client import (
     Stage,
 )
 from smtpraft.delivery.smtp.session import Extensions
-from smtpraft.mail.body import is_wire_ready
+from smtpraft.protocols.mail.body import is_wire_ready
+from smtpraft.protocols.tls.layer import RECORD_BYTES_MAX
 from smtpraft.spool.types import MessageInfo
-from smtpraft.tls.layer import RECORD_BYTES_MAX
 
 PATIENCE_S: Final = 5.0
 """How long a message whose envelope was sent waits for the previous one, before it moves to another connection."""

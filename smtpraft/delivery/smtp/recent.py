@@ -21,7 +21,7 @@ from smtpraft.delivery.addresses import canonical_domain, split
 from smtpraft.delivery.attempt import DATA, END_OF_DATA, MAIL, RCPT, Answer, Concern, Verdict
 from smtpraft.delivery.routes import MX, Destination, RouteKind
 from smtpraft.delivery.smtp.mailboxes import meaning
-from smtpraft.mail.mailboxstate import MailboxState
+from smtpraft.protocols.mail.mailboxstate import MailboxState
 from smtpraft.runtime.cache import put_bounded
 from smtpraft.spool.types import MessageInfo, Recipient
 

@@ -28,8 +28,8 @@ from msgspec.structs import replace
 from smtpraft.delivery.attempt import Answer, failed
 from smtpraft.delivery.content.author import UNSIGNED, with_author
 from smtpraft.delivery.interfaces import QueueSigner
-from smtpraft.mail.header import block_count, section_of
-from smtpraft.mail.mailbox import is_same_mailbox, split
+from smtpraft.protocols.mail.header import block_count, section_of
+from smtpraft.protocols.mail.mailbox import is_same_mailbox, split
 from smtpraft.runtime.sandbox import Sandbox
 from smtpraft.spool.types import DsnRequest, MessageInfo
 

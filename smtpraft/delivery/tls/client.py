@@ -22,12 +22,12 @@ from smtpraft.delivery.tls.demand import PLAIN, Check, TlsDemand, Use
 from smtpraft.delivery.tls.failure import RESULTS, GroupFailed, failure_of, other_name
 from smtpraft.delivery.tls.layer import ClientLayer, Resumable, has_quick_hello
 from smtpraft.delivery.tls.resumption import SessionCache
+from smtpraft.protocols.tls.certificate import is_for
+from smtpraft.protocols.tls.groups import restrict
+from smtpraft.protocols.tls.layer import OLD_CIPHERS, shared_buffer
+from smtpraft.protocols.tls.threads import HANDSHAKE_THREADS, HandshakeThreads
 from smtpraft.runtime.cache import put_bounded
 from smtpraft.runtime.turns import LoopBudget
-from smtpraft.tls.certificate import is_for
-from smtpraft.tls.groups import restrict
-from smtpraft.tls.layer import OLD_CIPHERS, shared_buffer
-from smtpraft.tls.threads import HANDSHAKE_THREADS, HandshakeThreads
 
 log = logging.getLogger(__name__)
 

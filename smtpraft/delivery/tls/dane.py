@@ -20,8 +20,8 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from smtpraft.delivery.tls.demand import NAMES_MAX
 from smtpraft.delivery.tls.failure import EXPIRED, NOT_TRUSTED, TlsFailed, other_name
-from smtpraft.dns.message import Tlsa
-from smtpraft.tls.certificate import is_for, names_of, public_key
+from smtpraft.protocols.dns.message import Tlsa
+from smtpraft.protocols.tls.certificate import is_for, names_of, public_key
 
 EE: Final = 3
 TA: Final = 2

@@ -19,7 +19,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final
 
-from smtpraft.dns.message import Tlsa
+from smtpraft.protocols.dns.message import Tlsa
 
 MTA_STS: Final = "mta-sts"
 NAMES_MAX: Final = 1000  # names compared per certificate; public CAs issue up to 250

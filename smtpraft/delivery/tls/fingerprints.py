@@ -11,7 +11,7 @@ from collections.abc import Collection, Sequence
 from typing import Final
 
 from smtpraft.delivery.tls.failure import NOT_TRUSTED, TlsFailed
-from smtpraft.tls.certificate import public_key
+from smtpraft.protocols.tls.certificate import public_key
 
 _SHA256: Final = re.compile(r"[0-9A-Fa-f]{64}")
 

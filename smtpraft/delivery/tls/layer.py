@@ -12,9 +12,9 @@ from functools import partial
 from typing import Any, Final, NamedTuple, cast
 
 from smtpraft.delivery.tls.demand import NAMES_MAX
+from smtpraft.protocols.tls.layer import RECORD_BYTES_MAX, TlsLayer
+from smtpraft.protocols.tls.threads import HandshakeThreads
 from smtpraft.runtime.turns import LoopBudget
-from smtpraft.tls.layer import RECORD_BYTES_MAX, TlsLayer
-from smtpraft.tls.threads import HandshakeThreads
 
 QUICK_HELLO_S: Final = 0.0004  # a ClientHello takes about 0.1 ms with an X25519 key share, and 1 ms with P-384
 _DER: Final = 2  # _ssl.ENCODING_DER

@@ -11,6 +11,19 @@ from typing import Final, TypeVar
 from smtpraft.cluster.base.queries import NO_ARGUMENTS
 from smtpraft.cluster.node import Node
 from smtpraft.config import SETTINGS, Config, ConfigError, SmtpSettings, with_service
+from smtpraft.control.document import (
+    DocumentChange,
+    DocumentConflict,
+    DocumentRefused,
+    DocumentState,
+    NeedsSocket,
+    NotAdopted,
+)
+from smtpraft.control.keys import DkimKeys, KeyState
+from smtpraft.control.privileges import needs_socket
+from smtpraft.control.revisions import Revisions, pack
+from smtpraft.control.secrets import Secrets
+from smtpraft.control.vault import Vault
 from smtpraft.errors import NotReplicated, SmtpRaftError
 from smtpraft.features import Feature
 from smtpraft.node.document.confirmation import EXPIRED_S
@@ -32,20 +45,7 @@ from smtpraft.node.document.verdict import MAKE_EQUAL, judge
 from smtpraft.node.settings.comparison.comparison import Comparison
 from smtpraft.node.settings.loading import in_document, with_document
 from smtpraft.node.settings.reload import compare
-from smtpraft.rules.flaws import new_flaws
-from smtpraft.service.document import (
-    DocumentChange,
-    DocumentConflict,
-    DocumentRefused,
-    DocumentState,
-    NeedsSocket,
-    NotAdopted,
-)
-from smtpraft.service.keys import DkimKeys, KeyState
-from smtpraft.service.privileges import needs_socket
-from smtpraft.service.revisions import Revisions, pack
-from smtpraft.service.secrets import Secrets
-from smtpraft.service.vault import Vault
+from smtpraft.policy.rules.flaws import new_flaws
 from smtpraft.spool.client import SpoolClient
 from smtpraft.spool.database.revisions import Revision
 from smtpraft.spool.recordclient import Records

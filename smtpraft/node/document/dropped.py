@@ -7,7 +7,7 @@ from collections import Counter
 from typing import Final
 
 from smtpraft.config import Config
-from smtpraft.mail.mailbox import canonical_domain
+from smtpraft.protocols.mail.mailbox import canonical_domain
 from smtpraft.spool.client import SpoolClient
 from smtpraft.spool.recordclient import Records
 from smtpraft.spool.records import Space

@@ -16,6 +16,8 @@ from prometheus_client import Metric
 from prometheus_client.core import GaugeMetricFamily
 
 from smtpraft.cluster.node import Node
+from smtpraft.control.document import DocumentState
+from smtpraft.control.revisions import Revisions
 from smtpraft.errors import NotReplicated, Stopped
 from smtpraft.node.document.confirmation import Confirmation
 from smtpraft.node.document.files import relies_on_document
@@ -24,8 +26,6 @@ from smtpraft.node.document.preparation import Preparation, reasons_of
 from smtpraft.node.gate import MailGate
 from smtpraft.node.settings.reload import Prepared
 from smtpraft.runtime.tasks import Tasks
-from smtpraft.service.document import DocumentState
-from smtpraft.service.revisions import Revisions
 from smtpraft.spool.database.revisions import Revision
 from smtpraft.spool.recordclient import Records
 from smtpraft.spool.records import Space

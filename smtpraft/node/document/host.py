@@ -7,8 +7,8 @@ from dataclasses import dataclass
 
 from smtpraft.config import Config
 from smtpraft.delivery.smtp.login import read_password
-from smtpraft.dkim.keys import DkimKey, read_keys
 from smtpraft.node.settings.loading import Loaded
+from smtpraft.protocols.dkim.keys import DkimKey, read_keys
 from smtpraft.spool.database.revisions import Revision
 
 

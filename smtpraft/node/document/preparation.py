@@ -13,19 +13,19 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from smtpraft.config import Config, ConfigError
+from smtpraft.control.document import DocumentRefused
+from smtpraft.control.keys import DkimKeys
+from smtpraft.control.revisions import Revisions
+from smtpraft.control.secrets import Secrets
 from smtpraft.delivery.delivery import Delivery
-from smtpraft.dkim.keys import DkimKey
 from smtpraft.errors import SmtpRaftError
-from smtpraft.mail.mailbox import canonical_domain
 from smtpraft.node.document.files import KEYS, differing, ignored_settings, logins, missing_service
 from smtpraft.node.document.host import DocumentHost
 from smtpraft.node.settings.loading import Loaded, broken_rules, service_of, with_document
 from smtpraft.node.settings.reload import Prepared, prepare, prepare_service
 from smtpraft.node.signing import public_records
-from smtpraft.service.document import DocumentRefused
-from smtpraft.service.keys import DkimKeys
-from smtpraft.service.revisions import Revisions
-from smtpraft.service.secrets import Secrets
+from smtpraft.protocols.dkim.keys import DkimKey
+from smtpraft.protocols.mail.mailbox import canonical_domain
 
 log = logging.getLogger(__name__)
 

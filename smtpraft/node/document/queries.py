@@ -16,7 +16,7 @@ from typing import Final
 from msgspec import Struct
 
 from smtpraft.cluster.base.queries import NoArguments, Query
-from smtpraft.service.document import DocumentState
+from smtpraft.control.document import DocumentState
 
 STEP_S: Final = 2.0  # a member takes this long at most to catch up, and as long again before it answers BUSY
 BUSY_MAX_S: Final = 70.0

@@ -8,14 +8,14 @@ from collections.abc import Awaitable, Callable
 
 from smtpraft.cluster.base.queries import Members, NoArguments
 from smtpraft.config import Config, ConfigError, FilterKind
+from smtpraft.control.document import DocumentConflict, DocumentRefused, DocumentState
 from smtpraft.errors import SmtpRaftError, Stopped
 from smtpraft.node.document.follower import DocumentFollower
 from smtpraft.node.document.preparation import Preparation, reasons_of, shortened
 from smtpraft.node.document.queries import IN_USE, STATE, STEP_S, TRY, DraftPurpose, TrialRequest, TrialResult, Uptake
 from smtpraft.node.settings.reload import new_warnings
-from smtpraft.rules.rule import named_lists
+from smtpraft.policy.rules.rule import named_lists
 from smtpraft.runtime.tasks import Tasks
-from smtpraft.service.document import DocumentConflict, DocumentRefused, DocumentState
 from smtpraft.spool.database.revisions import DRAFTS_KEPT
 
 log = logging.getLogger(__name__)

@@ -18,9 +18,8 @@ import msgspec
 from smtpraft.admin.tracing.explain import ExplainRequest
 from smtpraft.config import FilterKind, ListenerRole, SmtpSettings, configured_filters
 from smtpraft.delivery.smtp import tokens
-from smtpraft.dkim.keys import DkimKey
-from smtpraft.history.refusals import RefusedMail
-from smtpraft.mail.lineends import crlf
+from smtpraft.protocols.dkim.keys import DkimKey
+from smtpraft.protocols.mail.lineends import crlf
 from smtpraft.runtime.addresses import Address
 from smtpraft.smtp import Services
 from smtpraft.smtp.admission import LocalCounts
@@ -30,6 +29,7 @@ from smtpraft.smtp.policy import MemberDomains
 from smtpraft.smtp.session import SessionProtocol
 from smtpraft.smtp.state import Client
 from smtpraft.spool.client import Submission
+from smtpraft.spool.history.refusals import RefusedMail
 
 HELO: Final = "client.invalid"
 QUEUED: Final = "250 2.0.0 Ok: queued"

@@ -9,14 +9,14 @@ from types import MappingProxyType
 from smtpraft.cluster.base.level import LEVEL
 from smtpraft.config import Config
 from smtpraft.delivery.smtp.mailboxes import Answered, Mailboxes
-from smtpraft.limits.interface import OVER_LIMIT
-from smtpraft.limits.node import NodeLimits
-from smtpraft.logins.conversation import LoginResult, Step
-from smtpraft.logins.disabled import DisabledLogins
-from smtpraft.logins.node import CLUSTER
-from smtpraft.logins.sasl import with_domain
-from smtpraft.mail.mailbox import canonical_address
-from smtpraft.mail.mailboxstate import MailboxState
+from smtpraft.policy.limits.interface import OVER_LIMIT
+from smtpraft.policy.limits.node import NodeLimits
+from smtpraft.policy.logins.conversation import LoginResult, Step
+from smtpraft.policy.logins.disabled import DisabledLogins
+from smtpraft.policy.logins.node import CLUSTER
+from smtpraft.policy.logins.sasl import with_domain
+from smtpraft.protocols.mail.mailbox import canonical_address
+from smtpraft.protocols.mail.mailboxstate import MailboxState
 from smtpraft.spool.recordclient import Records
 from smtpraft.spool.records import Space
 

@@ -14,13 +14,13 @@ from smtpraft.admin.tracing.explain import (
     ExplanationView,
 )
 from smtpraft.config import Config
+from smtpraft.control.editing import as_toml
 from smtpraft.delivery.routes import NO_ROUTE, Destination, Routes
 from smtpraft.delivery.smtp.sendas import loops
 from smtpraft.delivery.tls.demand import Check, Use
-from smtpraft.mail import header
 from smtpraft.node.explain.dryrun import DryCommand, DryRun, filters_for
-from smtpraft.rules.rule import ACTIONS, LIMITS, RECIPIENT_CHECKS
-from smtpraft.service.editing import as_toml
+from smtpraft.policy.rules.rule import ACTIONS, LIMITS, RECIPIENT_CHECKS
+from smtpraft.protocols.mail import header
 from smtpraft.smtp.state import Client
 
 _CERTIFICATES: Final = {

@@ -29,6 +29,7 @@ from smtpraft.admin.troubles.rules import FILTER_WINDOW_S
 from smtpraft.cluster.base.queries import NoArguments
 from smtpraft.cluster.base.repairs import StateReport
 from smtpraft.config import Config, configured_filters
+from smtpraft.control.document import DocumentState
 from smtpraft.delivery.attempt import Answer, Concern
 from smtpraft.delivery.delivery import Delivery
 from smtpraft.delivery.routes import NO_ROUTE, Destination, RouteKind, Routes
@@ -37,9 +38,8 @@ from smtpraft.delivery.smtp.mailboxes import Mailboxes
 from smtpraft.delivery.smtp.recent import is_about_sender
 from smtpraft.delivery.smtp.session import STARTTLS
 from smtpraft.delivery.smtp.tokens import NO_TOKEN_STATUS
-from smtpraft.mail.mailbox import canonical_domain
 from smtpraft.node.preflight import source_problems
-from smtpraft.service.document import DocumentState
+from smtpraft.protocols.mail.mailbox import canonical_domain
 
 DESTINATIONS_MAX: Final = 1000  # the busiest
 LOOKUP_WINDOW_S: Final = 300.0  # how long a failed lookup of a recipient counts, unless a later one succeeds

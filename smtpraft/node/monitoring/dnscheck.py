@@ -1,6 +1,6 @@
 """Runs the check of `smtpraft dns` in a child process, so that neither its imports nor its work cost the node time.
 
-The child, `smtpraft.cli.dns.child`, answers a `DnsCheckRequest` with a `DnsCheckView`, both as JSON.
+The child, `smtpraft.node.dnscheck.child`, answers a `DnsCheckRequest` with a `DnsCheckView`, both as JSON.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ class DnsCheckRequest(Struct):
 async def check_dns(request: DnsCheckRequest) -> DnsCheckView:
     """Return the result of the check. If the child fails, the result has no records, and says why."""
     try:
-        async with asyncio.timeout(CHECK_S), Child(command_of("smtpraft.cli.dns.child")) as child:
+        async with asyncio.timeout(CHECK_S), Child(command_of("smtpraft.node.dnscheck.child")) as child:
             return msgspec.json.decode(await child.call(msgspec.json.encode(request)), type=DnsCheckView)
     except TimeoutError:
         return failed_check(f"it took more than {CHECK_S:.0f} s")

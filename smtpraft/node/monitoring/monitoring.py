@@ -38,20 +38,20 @@ from smtpraft.admin.troubles.service import ServiceFacts
 from smtpraft.admin.views import DifferenceView
 from smtpraft.cluster.node import Node
 from smtpraft.config import Config
+from smtpraft.control.document import DocumentState
+from smtpraft.control.keys import KeyState, StoredKey
 from smtpraft.delivery.delivery import Delivery
 from smtpraft.delivery.smtp.mailboxes import Mailboxes
 from smtpraft.errors import SmtpRaftError, Stopped
-from smtpraft.history.node import NodeHistory
 from smtpraft.node import compiled_parts
 from smtpraft.node.monitoring.condition import OwnCondition
 from smtpraft.node.monitoring.dnscheck import DnsCheckRequest, check_dns, failed_check
 from smtpraft.node.workers.pool import SmtpWorkers
 from smtpraft.runtime.tasks import Tasks
-from smtpraft.service.document import DocumentState
-from smtpraft.service.keys import KeyState, StoredKey
 from smtpraft.smtp import SmtpServer
 from smtpraft.smtp.statistics import ACK_SECONDS_BOUNDS
 from smtpraft.spool.client import SpoolClient
+from smtpraft.spool.history.node import NodeHistory
 from smtpraft.storage.stats import SYNC_BUCKETS_S
 
 log = logging.getLogger("smtpraft.cli.observing")

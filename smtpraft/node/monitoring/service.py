@@ -12,9 +12,9 @@ from smtpraft.admin.metrics import gauge
 from smtpraft.admin.troubles.backups import BackupFacts, LastRun
 from smtpraft.admin.troubles.service import NextKey, RetiredKey, ServiceFacts
 from smtpraft.config import Config
+from smtpraft.control.backups import awaits_old_cluster, last_backup, last_runs
+from smtpraft.control.keys import KeyState
 from smtpraft.node.mail import MailService
-from smtpraft.service.backups import awaits_old_cluster, last_backup, last_runs
-from smtpraft.service.keys import KeyState
 
 
 def service_facts(

@@ -12,15 +12,15 @@ import re
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from smtpraft.client.local_node import dialled
+from smtpraft.admin.client.local_node import dialled
 from smtpraft.cluster.base.addresses import parse_advertise, parse_listen, parse_peers
 from smtpraft.config import Config, configured_filters, parse_listener
 from smtpraft.delivery.routes import Destination, RouteKind, Routes
-from smtpraft.keyfiles.files import UnusableFile
-from smtpraft.keyfiles.secrets import read_password, read_shared_secret
-from smtpraft.mail.mailbox import canonical_domain
-from smtpraft.rules.flaws import rule_flaws
+from smtpraft.policy.rules.flaws import rule_flaws
+from smtpraft.protocols.mail.mailbox import canonical_domain
 from smtpraft.runtime.addresses import Address, is_loopback, parse_address
+from smtpraft.runtime.keyfiles.files import UnusableFile
+from smtpraft.runtime.keyfiles.secrets import read_password, read_shared_secret
 from smtpraft.types import NodeId
 
 VARIABLES: Final = frozenset(

@@ -20,10 +20,10 @@ from typing import Final
 
 import msgspec
 
+from smtpraft.admin.client.document import MISTAKES_MAX, parse_document, read_document
+from smtpraft.admin.client.exits import CommandError, Exit
+from smtpraft.admin.client.local_node import unit_variables
 from smtpraft.admin.token import read_token
-from smtpraft.client.document import MISTAKES_MAX, parse_document, read_document
-from smtpraft.client.exits import CommandError, Exit
-from smtpraft.client.local_node import unit_variables
 from smtpraft.cluster.base.addresses import Peer, parse_advertise, parse_listen, parse_peer, parse_peers
 from smtpraft.cluster.base.level import LEVEL
 from smtpraft.cluster.base.settings import NodeOptions, derive_cluster_id
@@ -40,13 +40,13 @@ from smtpraft.config import (
     with_service,
 )
 from smtpraft.delivery.routes import Routes
-from smtpraft.dkim.keys import selector_problem
-from smtpraft.logins.node import parse_users
-from smtpraft.mail.mailbox import canonical_domain
 from smtpraft.node.settings import advice
 from smtpraft.node.settings.rules import find_problems, find_warnings
 from smtpraft.node.settings.values import Mistakes, shown, value_of
-from smtpraft.rules.rule import cost_problem, rule_problems
+from smtpraft.policy.logins.node import parse_users
+from smtpraft.policy.rules.rule import cost_problem, rule_problems
+from smtpraft.protocols.dkim.keys import selector_problem
+from smtpraft.protocols.mail.mailbox import canonical_domain
 from smtpraft.runtime.addresses import Address
 from smtpraft.smtp.command import AddressError, parse_path
 from smtpraft.types import NodeId, parse_node_id

@@ -19,8 +19,6 @@ import msgspec
 from smtpraft.config import SETTINGS, Config, ConfigError, configured_filters, with_service
 from smtpraft.delivery.queues import load_libraries
 from smtpraft.delivery.routes import Routes, routes_of
-from smtpraft.dkim.keys import DkimKey, read_keys
-from smtpraft.dkim.record import key_fault
 from smtpraft.errors import Stopped
 from smtpraft.node import preflight
 from smtpraft.node.settings import advice
@@ -28,7 +26,9 @@ from smtpraft.node.settings.comparison.profile import Packed, own_profile_of, pr
 from smtpraft.node.settings.loading import broken_rules, read_secrets
 from smtpraft.node.settings.rules import find_warnings, key_files
 from smtpraft.node.signing import public_records
-from smtpraft.rules.table import RuleTable, table_of
+from smtpraft.policy.rules.table import RuleTable, table_of
+from smtpraft.protocols.dkim.keys import DkimKey, read_keys
+from smtpraft.protocols.dkim.record import key_fault
 
 log = logging.getLogger("smtpraft.cli.reload")
 
@@ -182,7 +182,7 @@ async def _key_warnings(keys: Sequence[DkimKey], nameservers: Sequence[str]) -> 
 
     Such a key is still used: the node's name server may be away, or see other records than receivers do.
     """
-    from smtpraft.dns.resolver import Kind, Resolver
+    from smtpraft.protocols.dns.resolver import Kind, Resolver
 
     records, dns = public_records(keys), Resolver(nameservers, logs_failures=False)
     lookups = {name: asyncio.create_task(dns.texts(name), name="DKIM record") for name in records}

@@ -23,9 +23,9 @@ from smtpraft.config import (
     parse_listener,
     parse_nameserver,
 )
-from smtpraft.mail.mailbox import TAG_DELIMITERS_ALLOWED, dns_name
+from smtpraft.protocols.mail.mailbox import TAG_DELIMITERS_ALLOWED, dns_name
+from smtpraft.protocols.tls.groups import group_problem
 from smtpraft.runtime.addresses import parse_address
-from smtpraft.tls.groups import group_problem
 from smtpraft.types import parse_node_id
 
 

@@ -15,7 +15,7 @@ from typing import Final
 
 import msgspec
 
-from smtpraft.client.document import MISTAKES_MAX, parse_toml
+from smtpraft.admin.client.document import MISTAKES_MAX, parse_toml
 from smtpraft.config import (
     SETTINGS,
     CertificateSettings,
@@ -25,7 +25,7 @@ from smtpraft.config import (
     RouteSettings,
     RuleSettings,
 )
-from smtpraft.rules.rule import LIMITS, RULES_MAX, SKIP_NOTHING, TOO_MANY
+from smtpraft.policy.rules.rule import LIMITS, RULES_MAX, SKIP_NOTHING, TOO_MANY
 
 # Powers of 1024, as in Exim, Dovecot and nginx.
 SIZES: Final = {"": 1, "k": 1 << 10, "m": 1 << 20, "g": 1 << 30, "t": 1 << 40}

@@ -39,16 +39,16 @@ import msgspec
 
 from smtpraft import __version__
 from smtpraft.config import SmtpSettings
-from smtpraft.dkim.keys import DkimKey
 from smtpraft.errors import NotReplicated, OutcomeUnknown, Stopped
-from smtpraft.rules.listindex import ListChange, ListIndex
+from smtpraft.policy.rules.listindex import ListChange, ListIndex
+from smtpraft.protocols.dkim.keys import DkimKey
+from smtpraft.protocols.tls.certificates import Certificates, ServerCertificate
 from smtpraft.runtime.child import RELEASE_FRAME
 from smtpraft.runtime.frames import FrameError, frame
 from smtpraft.smtp.gate import GateView
 from smtpraft.smtp.policy import MemberDomains, Terms
 from smtpraft.smtp.statistics import SmtpStatistics
 from smtpraft.spool.types import Envelope
-from smtpraft.tls.certificates import Certificates, ServerCertificate
 
 PART_BYTES: Final = 128 * 1024
 LIST_ENTRIES_PER_FRAME: Final = 1000

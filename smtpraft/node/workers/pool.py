@@ -30,7 +30,6 @@ from time import monotonic
 from typing import Final, Protocol
 
 from smtpraft.config import SmtpSettings
-from smtpraft.dkim.keys import DkimKey
 from smtpraft.errors import SmtpRaftError
 from smtpraft.node.workers.connection_counts import ConnectionCounts
 from smtpraft.node.workers.frames import (
@@ -53,6 +52,8 @@ from smtpraft.node.workers.listeners import Listeners, close_listeners, open_lis
 from smtpraft.node.workers.rpc import Responder
 from smtpraft.node.workers.verdicts import Generation
 from smtpraft.node.workers.worker import share
+from smtpraft.protocols.dkim.keys import DkimKey
+from smtpraft.protocols.tls.certificates import Certificates
 from smtpraft.runtime.child import OTHER_RELEASE, Child
 from smtpraft.runtime.frames import FrameError, frame
 from smtpraft.runtime.link import Link
@@ -64,7 +65,6 @@ from smtpraft.smtp.services import Services
 from smtpraft.smtp.statistics import SmtpStatistics
 from smtpraft.spool.client import SubmissionCall
 from smtpraft.spool.types import Envelope, MessageId
-from smtpraft.tls.certificates import Certificates
 
 log = logging.getLogger("smtpraft.smtp.workers")
 

@@ -21,12 +21,12 @@ from typing import Any, ClassVar, Final, Generic, Protocol, TypeVar, cast, get_a
 
 import msgspec
 
-from smtpraft.limits.interface import Limits
-from smtpraft.logins.bans import network_of
-from smtpraft.logins.conversation import Conversation, LoginResult, Step
 from smtpraft.node.workers.frames import NUMBER, FrameKind, NodeState, encode
 from smtpraft.node.workers.verdicts import VerdictCache
-from smtpraft.recipients.result import RecipientAnswer, Recipients
+from smtpraft.policy.limits.interface import Limits
+from smtpraft.policy.logins.bans import network_of
+from smtpraft.policy.logins.conversation import Conversation, LoginResult, Step
+from smtpraft.policy.recipients.result import RecipientAnswer, Recipients
 from smtpraft.runtime.frames import FrameError, frame
 from smtpraft.runtime.link import OpenCalls
 from smtpraft.smtp.services import People

@@ -44,7 +44,7 @@ from smtpraft.node.workers.frames import (
 )
 from smtpraft.node.workers.rpc import NodePeople
 from smtpraft.node.workers.verdicts import Generation, VerdictCache
-from smtpraft.rules.listindex import ListIndex
+from smtpraft.policy.rules.listindex import ListIndex
 from smtpraft.runtime.frames import HEAD, FrameError, frame
 from smtpraft.runtime.link import Link
 from smtpraft.runtime.tasks import Tasks

@@ -15,9 +15,9 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from smtpraft.config import SmtpSettings
-from smtpraft.dkim.addresses import UnclearAuthor, authors_of
-from smtpraft.mail.header import section_of
-from smtpraft.recipients.result import Recipients
+from smtpraft.policy.recipients.result import Recipients
+from smtpraft.protocols.dkim.addresses import UnclearAuthor, authors_of
+from smtpraft.protocols.mail.header import section_of
 from smtpraft.smtp.checks.chain import PASS, SmtpCheck, Verdict, after_lookup
 from smtpraft.smtp.grant import Grant
 from smtpraft.smtp.services import Services

@@ -1,4 +1,4 @@
-"""The checks for the greylist and the recipient limits. Their tables are in the node (`smtpraft.limits`)."""
+"""The checks for the greylist and the recipient limits. Their tables are in the node (`smtpraft.policy.limits`)."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ from collections.abc import Callable
 from functools import cached_property, partial
 from typing import Final, NamedTuple
 
-from smtpraft.limits.interface import OVER_LIMIT, Limits, has_rule_limits
-from smtpraft.logins.bans import network_of
-from smtpraft.mail.mailbox import canonical_address, canonical_domain, split
+from smtpraft.policy.limits.interface import OVER_LIMIT, Limits, has_rule_limits
+from smtpraft.policy.logins.bans import network_of
+from smtpraft.protocols.mail.mailbox import canonical_address, canonical_domain, split
 from smtpraft.smtp.checks.chain import INTERNAL_ERROR, PASS, SmtpCheck, Verdict, after_lookup
 from smtpraft.smtp.grant import Grant
 from smtpraft.smtp.state import Client, Transaction

@@ -17,8 +17,8 @@ from typing import Final, Protocol
 
 from smtpraft.config import SmtpSettings
 from smtpraft.features import Feature
-from smtpraft.mail.mailbox import canonical_domain, split
-from smtpraft.recipients.result import RecipientAnswer, routed_via
+from smtpraft.policy.recipients.result import RecipientAnswer, routed_via
+from smtpraft.protocols.mail.mailbox import canonical_domain, split
 from smtpraft.smtp.checks.chain import PASS, STAGE_S, SmtpCheck, Verdict
 from smtpraft.smtp.command import NO_DSN
 from smtpraft.smtp.grant import Grant

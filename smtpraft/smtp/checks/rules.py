@@ -23,13 +23,13 @@ from typing import Final, TypeVar
 
 from smtpraft.config import SmtpSettings, configured_filters
 from smtpraft.features import Feature
-from smtpraft.mail.header import COLON, SECTION_BYTES_MAX, SECTION_LINES_MAX, section_of
-from smtpraft.mail.mending import delivered_end, fields_end
-from smtpraft.recipients.confirmed import UNCERTAIN
-from smtpraft.rules.decision import RefusedByRule, RuleDecision
-from smtpraft.rules.header import header_text
-from smtpraft.rules.patterns import RELAY_NETWORKS, STRANGERS, USERS
-from smtpraft.rules.table import RuleSearch, table_of
+from smtpraft.policy.recipients.confirmed import UNCERTAIN
+from smtpraft.policy.rules.decision import RefusedByRule, RuleDecision
+from smtpraft.policy.rules.header import header_text
+from smtpraft.policy.rules.patterns import RELAY_NETWORKS, STRANGERS, USERS
+from smtpraft.policy.rules.table import RuleSearch, table_of
+from smtpraft.protocols.mail.header import COLON, SECTION_BYTES_MAX, SECTION_LINES_MAX, section_of
+from smtpraft.protocols.mail.mending import delivered_end, fields_end
 from smtpraft.smtp.checks.chain import CANNOT_HOLD, PASS, SmtpCheck, Verdict, after_lookup
 from smtpraft.smtp.command import MailArguments
 from smtpraft.smtp.completion import completion_of, header_start

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Sequence
 
-from smtpraft.filters.frames import MailChange
+from smtpraft.policy.filters.frames import MailChange
 from smtpraft.smtp.checks.readdress import log_lost_copy
 from smtpraft.smtp.command import NO_DSN, AddressError, CommandRefused, parse_path, parse_rcpt
 from smtpraft.smtp.state import Transaction

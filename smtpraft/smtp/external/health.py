@@ -13,8 +13,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
-from smtpraft.filters.interface import ClientFacts
-from smtpraft.logins.bans import network_of
+from smtpraft.policy.filters.interface import ClientFacts
+from smtpraft.policy.logins.bans import network_of
 
 log = logging.getLogger(__name__)
 

@@ -21,7 +21,7 @@ from typing import Final
 
 from smtpraft.config import ConfigError, FilterKind, SmtpSettings, configured_filters
 from smtpraft.errors import SmtpRaftError
-from smtpraft.filters.frames import (
+from smtpraft.policy.filters.frames import (
     PART,
     PART_BYTES,
     SESSION,
@@ -38,7 +38,7 @@ from smtpraft.filters.frames import (
     part_frames,
     value_frame,
 )
-from smtpraft.filters.interface import ClientFacts
+from smtpraft.policy.filters.interface import ClientFacts
 from smtpraft.runtime.child import Child, command_of
 from smtpraft.runtime.link import Link, OpenCalls
 from smtpraft.runtime.tasks import Tasks
@@ -316,7 +316,9 @@ class FilterProcess:
             self._started_at = loop.time()
             if link.ended.is_set():
                 return
-            process = Child([*command_of("smtpraft.filters.child", "-u"), type(loop).__module__.partition(".")[0]])
+            process = Child(
+                [*command_of("smtpraft.policy.filters.child", "-u"), type(loop).__module__.partition(".")[0]]
+            )
             await process.connect(link)
             self._statistics.filter_processes += 1
             self.on_statistics()

@@ -15,7 +15,7 @@ from typing import Final, Protocol
 
 from smtpraft.config import FilterKind, SmtpSettings, configured_filters
 from smtpraft.features import Feature
-from smtpraft.filters.frames import (
+from smtpraft.policy.filters.frames import (
     FILTER_FAILED,
     DataStep,
     DropMessage,
@@ -25,7 +25,7 @@ from smtpraft.filters.frames import (
     StepResult,
     value_frame,
 )
-from smtpraft.filters.interface import ClientFacts
+from smtpraft.policy.filters.interface import ClientFacts
 from smtpraft.smtp.checks.chain import CANNOT_HOLD, EXTERNAL_COMMAND_S, EXTERNAL_MESSAGE_S, PASS, SmtpCheck, Verdict
 from smtpraft.smtp.checks.readdress import recipient_key
 from smtpraft.smtp.command import AddressError, MailArguments

@@ -25,7 +25,7 @@ from time import monotonic
 
 import msgspec
 
-from smtpraft.mail.mailbox import canonical_domain
+from smtpraft.protocols.mail.mailbox import canonical_domain
 from smtpraft.smtp.command import parse_mail
 from smtpraft.smtp.completion import FIELDS_BYTES_MAX
 from smtpraft.smtp.handler import Reception

@@ -15,7 +15,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from smtpraft.mail.lineends import crlf_unstuffed, undecided
+from smtpraft.protocols.mail.lineends import crlf_unstuffed, undecided
 from smtpraft.smtp.scan.faults import COMMAND_BYTES_MAX_EXTENDED, BareOctet, LineFault
 
 __all__ = ["CommandLines", "ContentReader", "plain_path"]

@@ -11,9 +11,9 @@ import pytest
 import uvloop
 from msgspec.structs import replace
 
-from smtpraft.filters.interface import PASSED, Decision, FilteredMail, FilterFailed, Ruling
-from smtpraft.filters.milter import Milter, draft, session
-from smtpraft.mail.header import SECTION_BYTES_MAX, SECTION_LINES_MAX
+from smtpraft.policy.filters.interface import PASSED, Decision, FilteredMail, FilterFailed, Ruling
+from smtpraft.policy.filters.milter import Milter, draft, session
+from smtpraft.protocols.mail.header import SECTION_BYTES_MAX, SECTION_LINES_MAX
 from tests.rig.servers.milter import (
     CLIENT,
     CONTINUE,

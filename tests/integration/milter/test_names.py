@@ -9,8 +9,8 @@ import pytest
 from msgspec.structs import replace
 
 from smtpraft.config import FilterSettings
-from smtpraft.dns.resolver import Found, Kind, Resolver
-from smtpraft.filters.milter import ClientNames, Milter
+from smtpraft.policy.filters.milter import ClientNames, Milter
+from smtpraft.protocols.dns.resolver import Found, Kind, Resolver
 from tests.rig.servers.milter import CLIENT, ScriptedMilter
 
 POINTERS = {

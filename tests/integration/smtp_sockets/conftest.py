@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 import uvloop
 
+from smtpraft.protocols.tls import server as tls_server
 from smtpraft.smtp import proxy
-from smtpraft.tls import server as tls_server
 from tests.rig.clock import HOUR_S, Clock
 
 from .server import ServerRig, StartServer

@@ -10,10 +10,10 @@ from collections.abc import Callable
 from typing import Any, Protocol
 
 from smtpraft.config import SmtpSettings
+from smtpraft.protocols.tls.certificates import Certificates
 from smtpraft.smtp import Services, SmtpServer, services
 from smtpraft.spool.client import Submission
 from smtpraft.spool.types import Envelope, MessageId
-from smtpraft.tls.certificates import Certificates
 from tests.rig.parts.people import People
 from tests.rig.waiting import LIMIT_S, until
 

@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 
 from benches.system import exim
-from smtpraft.logins.cluster import ClusterLogins
-from smtpraft.logins.failed_logins import FailedLogins
+from smtpraft.policy.logins.cluster import ClusterLogins
+from smtpraft.policy.logins.failed_logins import FailedLogins
 from tests.rig.certificates import Shop
 from tests.rig.parts.people import People
 from tests.rig.parts.records import (

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from benches.system.postfix import Instance, why_not
-from smtpraft.logins.cluster import ClusterLogins
-from smtpraft.logins.failed_logins import FailedLogins
+from smtpraft.policy.logins.cluster import ClusterLogins
+from smtpraft.policy.logins.failed_logins import FailedLogins
 from tests.rig.certificates import Shop
 from tests.rig.parts.people import People
 from tests.rig.parts.records import (

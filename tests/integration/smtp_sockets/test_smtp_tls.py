@@ -18,12 +18,12 @@ import pytest
 import trustme
 
 from smtpraft.config import ENGINES
-from smtpraft.keyfiles.pem import load_pem
+from smtpraft.protocols.tls import server as tls_server
+from smtpraft.protocols.tls.layer import OLD_CIPHERS
+from smtpraft.protocols.tls.server import LAST_FLIGHT_BYTES_MAX
+from smtpraft.runtime.keyfiles.pem import load_pem
 from smtpraft.runtime.turns import PASS_S
 from smtpraft.smtp import COMPILED
-from smtpraft.tls import server as tls_server
-from smtpraft.tls.layer import OLD_CIPHERS
-from smtpraft.tls.server import LAST_FLIGHT_BYTES_MAX
 from tests.rig.certificates import Shop
 from tests.rig.clock import HOUR_S, Clock
 from tests.rig.parts.halves import plain_modules

@@ -18,10 +18,10 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from pathlib import Path
 from typing import Final, Self
 
-from smtpraft.client.api import ApiClient
+from smtpraft.admin.client.api import ApiClient
 from smtpraft.config import CertificateSettings
-from smtpraft.demo.book import ID_FIELD, AttemptOutcome
-from smtpraft.demo.nodes import DemoNode
+from smtpraft.tools.demo.book import ID_FIELD, AttemptOutcome
+from smtpraft.tools.demo.nodes import DemoNode
 from tests.rig.certificates import Shop
 from tests.rig.cluster.nodes import Stage
 from tests.rig.cluster.settings import configure, route_table, settings_of

@@ -17,8 +17,8 @@ from typing import Any, Final
 
 from cryptography import x509
 
-from smtpraft.acme.store import new_key
-from smtpraft.demo.nodes import DemoNode
+from smtpraft.node.acme.store import new_key
+from smtpraft.tools.demo.nodes import DemoNode
 from tests.rig.cluster.nodes import PATIENT, Stage
 from tests.rig.cluster.settings import configure
 from tests.rig.servers.dns_server import NameServer, Zone

@@ -13,7 +13,7 @@ from typing import NamedTuple
 import pytest
 
 from smtpraft.cli.entry import main
-from smtpraft.demo.nodes import DemoNode
+from smtpraft.tools.demo.nodes import DemoNode
 from tests.rig.waiting import LIMIT_S
 
 

@@ -16,7 +16,7 @@ from typing import Final
 
 from smtpraft.delivery.couriers import MAILDIR_THREADS
 from smtpraft.delivery.outcomes import UNREPORTED_MAX
-from smtpraft.demo.book import ID_FIELD, AttemptLog, AttemptOutcome
+from smtpraft.tools.demo.book import ID_FIELD, AttemptLog, AttemptOutcome
 
 CONNECTIONS_PER_ROUTE: Final = 8  # the default of delivery.connections_per_route
 REPEATS_PER_KILL_MAX: Final = UNREPORTED_MAX + max(CONNECTIONS_PER_ROUTE, MAILDIR_THREADS)

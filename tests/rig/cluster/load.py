@@ -10,9 +10,9 @@ import time
 from collections.abc import Iterator, Sequence
 from typing import Final, Self
 
-from smtpraft.demo.messages import demo_messages
-from smtpraft.demo.nodes import DemoNode
-from smtpraft.demo.sender import DemoClient, MessageSource
+from smtpraft.tools.demo.messages import demo_messages
+from smtpraft.tools.demo.nodes import DemoNode
+from smtpraft.tools.demo.sender import DemoClient, MessageSource
 from tests.rig.cluster.journal import Journal
 
 CLIENTS_PER_NODE: Final = 5

@@ -9,8 +9,8 @@ import sys
 from collections.abc import Sequence
 from typing import Final
 
-from smtpraft.client.api import Json
-from smtpraft.demo.nodes import DemoNode
+from smtpraft.admin.client.api import Json
+from smtpraft.tools.demo.nodes import DemoNode
 from tests.rig.cluster.nodes import Cluster, Stage, log_of
 from tests.rig.waiting import until
 

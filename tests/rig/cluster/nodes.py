@@ -23,8 +23,8 @@ from pathlib import Path
 from typing import ClassVar, Final, Self
 
 import smtpraft
-from smtpraft.client.api import ApiClient, Json
-from smtpraft.demo.nodes import DemoCluster, DemoNode, NodeFailed
+from smtpraft.admin.client.api import ApiClient, Json
+from smtpraft.tools.demo.nodes import DemoCluster, DemoNode, NodeFailed
 from tests.rig.cluster.forking import Forked
 from tests.rig.cluster.journal import Fault, Journal, Outage
 from tests.rig.cluster.load import CLIENTS_PER_NODE, PACE_S, Load

@@ -12,7 +12,7 @@ from typing import Final
 import pytest
 
 from smtpraft.cluster.base.level import LEVEL
-from smtpraft.demo.nodes import DemoNode
+from smtpraft.tools.demo.nodes import DemoNode
 from tests.rig.cluster.nodes import PATIENT, Cluster
 from tests.rig.programs import fetching, needed
 from tests.rig.waiting import until

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from smtpraft.bench.processes import cpu_seconds
+from smtpraft.tools.bench.processes import cpu_seconds
 from tests.rig.cluster.nodes import Cluster
 from tests.rig.cluster.settings import configure, route_table
 from tests.rig.cluster.workers import pids

@@ -7,7 +7,7 @@ import json
 import smtplib
 from typing import Any
 
-from smtpraft.demo.nodes import DemoNode
+from smtpraft.tools.demo.nodes import DemoNode
 from tests.rig.cluster.nodes import Stage
 
 

@@ -7,8 +7,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from smtpraft.demo.nodes import DemoNode
-from smtpraft.service.editing import as_toml
+from smtpraft.control.editing import as_toml
+from smtpraft.tools.demo.nodes import DemoNode
 
 
 def config_of(node: DemoNode) -> Path:

@@ -11,7 +11,7 @@ from typing import Final
 
 import apsw
 
-from smtpraft.demo.nodes import DemoNode
+from smtpraft.tools.demo.nodes import DemoNode
 
 # By schema.sql: all tables but `bodies`, and of `meta` all but its last two columns.
 _META: Final = "applied_index, stamp_ms, hex(digest), point_index, hex(point), counters, hex(notes)"

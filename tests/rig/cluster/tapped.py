@@ -6,7 +6,7 @@ import contextlib
 import itertools
 from collections.abc import AsyncIterator, Collection
 
-from smtpraft.demo.nodes import DemoNode
+from smtpraft.tools.demo.nodes import DemoNode
 from tests.rig.cluster.nodes import Cluster
 from tests.rig.servers.tap import Tap
 from tests.rig.waiting import until

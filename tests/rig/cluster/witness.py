@@ -9,7 +9,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-from smtpraft.demo.sink import SinkSession
+from smtpraft.tools.demo.sink import SinkSession
 from tests.rig.cluster.journal import Origin
 
 DATA: Final = "data"

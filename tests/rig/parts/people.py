@@ -6,8 +6,8 @@ import asyncio
 from collections.abc import Callable
 from typing import Any
 
-from smtpraft.logins.conversation import LoginResult, Step
-from smtpraft.recipients.result import RecipientAnswer
+from smtpraft.policy.logins.conversation import LoginResult, Step
+from smtpraft.policy.recipients.result import RecipientAnswer
 
 ANN = "ann@mx.test"
 PASSWORD = b"correct horse"

@@ -11,9 +11,9 @@ import pytest
 
 from smtpraft.cluster.base.level import LEVEL
 from smtpraft.features import Feature
-from smtpraft.logins.bans import Bans
-from smtpraft.logins.hashing import Hashing
-from smtpraft.logins.users import Users
+from smtpraft.policy.logins.bans import Bans
+from smtpraft.policy.logins.hashing import Hashing
+from smtpraft.policy.logins.users import Users
 from smtpraft.spool.client import SpoolClient
 from smtpraft.spool.recordclient import Records
 from tests.rig.parts.spool import Bench, Single

@@ -8,8 +8,8 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from smtpraft.config import SmtpSettings
-from smtpraft.dkim.keys import DkimKey
 from smtpraft.features import Feature
+from smtpraft.protocols.dkim.keys import DkimKey
 from smtpraft.smtp import Services, services
 from smtpraft.smtp.policy import STRANGER
 from smtpraft.smtp.server import SmtpServer

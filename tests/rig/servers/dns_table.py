@@ -7,7 +7,7 @@ import ipaddress
 import struct
 from collections.abc import Callable, Mapping, Sequence
 
-from smtpraft.dns import message
+from smtpraft.protocols.dns import message
 from tests.rig.servers.dns_server import Listener
 
 ASKED_NAME = b"\xc0\x0c"

@@ -14,7 +14,7 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Final, Self
 
-from smtpraft.demo.sink import SinkSession
+from smtpraft.tools.demo.sink import SinkSession
 from tests.rig.servers.dns_table import NXDOMAIN, answer, serving
 
 KINDS: Final = ("live", "refuses", "silent", "nameless", "unresolved")

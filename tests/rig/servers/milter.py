@@ -12,8 +12,8 @@ from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from smtpraft.filters.interface import ClientFacts, FilteredMail, FilterSession, Ruling
-from smtpraft.filters.milter import Milter
+from smtpraft.policy.filters.interface import ClientFacts, FilteredMail, FilterSession, Ruling
+from smtpraft.policy.filters.milter import Milter
 
 SENDER: Final = "ann@example.org"
 RECIPIENTS: Final = ("bob@example.net", "carl@example.net")

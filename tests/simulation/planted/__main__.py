@@ -33,7 +33,7 @@ _BEGIN, _END = "<!-- planted bugs: begin -->", "<!-- planted bugs: end -->"
 def fingerprint() -> str:
     """Return a hash of the simulator's source, which identifies its version."""
     digest = hashlib.sha256(str(SECONDS).encode())
-    for path in sorted((PACKAGE / "simulator").rglob("*.py")):
+    for path in sorted((PACKAGE / "tools" / "simulator").rglob("*.py")):
         digest.update(path.read_bytes())
     return digest.hexdigest()[:16]
 

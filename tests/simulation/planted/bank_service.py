@@ -11,8 +11,8 @@ _VIEW: Final = "node/cluster_view.py"
 _READINESS: Final = "admin/troubles/readiness.py"
 _PROFILES: Final = "node/settings/comparison/exchange.py"
 _COMPARISON: Final = "node/settings/comparison/comparison.py"
-_FEED: Final = "limits/exchange.py"
-_LIMITS: Final = "limits/shared.py"
+_FEED: Final = "policy/limits/exchange.py"
+_LIMITS: Final = "policy/limits/shared.py"
 _PERMITS: Final = "node/workers/outgoing/permits.py"
 
 SERVICE: Final = (
@@ -126,7 +126,7 @@ SERVICE: Final = (
     Bug("a retry passes before the delay", _LIMITS, "< delay_s * 1000", "< delay_s", needs="greylist partition"),
     Bug(
         "each node hashes with a key of its own",
-        "limits/node.py",
+        "policy/limits/node.py",
         "options.secret or options.cluster_id",
         "self._node.id.encode()",
         needs="greylist partition",
@@ -249,7 +249,7 @@ SERVICE: Final = (
     Bug("an unfit node keeps its mail", "spool/queue.py", "if owner in self._unfit or not", "if not", needs="document"),
     Bug(
         "a node gives its mail away during an attempt",
-        "service/handover.py",
+        "control/handover.py",
         " and not self._is_delivering()",
         "",
         needs="document",

@@ -20,10 +20,10 @@ from typing import Final
 
 import smtpraft
 from smtpraft.cluster.commands import lane
-from smtpraft.simulator.campaign import RunSpec, run_spec
-from smtpraft.simulator.plan import Plan
 from smtpraft.smtp import server
 from smtpraft.spool import machine
+from smtpraft.tools.simulator.campaign import RunSpec, run_spec
+from smtpraft.tools.simulator.plan import Plan
 
 RUN_S: Final = 60
 """CPU seconds; more than any run needs, even on a slow machine."""

@@ -12,9 +12,9 @@ from typing import Any
 
 import pytest
 
+from smtpraft.admin.client.exits import CommandError, Exit
 from smtpraft.admin.troubles.absence import EXITS, REFUSALS
 from smtpraft.admin.troubles.rules import ClusterFacts, TroublesView, judge
-from smtpraft.client.exits import CommandError, Exit
 from smtpraft.cluster.network.handshake import HandshakeRefused, Reason
 from smtpraft.cluster.network.sightings import OUTSIDERS_MAX, RECENT_S, RETURNED_S, Sighting, Sightings
 from smtpraft.config import ConfigError

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from smtpraft.admin.headers import FIELDS_MAX, readable_fields
-from smtpraft.mail.words import decoded
+from smtpraft.protocols.mail.words import decoded
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,7 @@ from __future__ import annotations
 from types import SimpleNamespace
 
 from smtpraft.cli.backups import rotation
-from smtpraft.service.snapshot_room import RoomFacts
+from smtpraft.control.snapshot_room import RoomFacts
 
 
 def test_a_file_system_that_reports_no_size_is_not_taken_for_full(tmp_path, monkeypatch):

@@ -6,10 +6,10 @@ import json
 
 import pytest
 
+from smtpraft.admin.client.api import ApiClient, HttpResponse
+from smtpraft.admin.client.exits import Exit
 from smtpraft.cli import main
 from smtpraft.cli.members.records import records_of
-from smtpraft.client.api import ApiClient, HttpResponse
-from smtpraft.client.exits import Exit
 
 
 @pytest.mark.parametrize("line", ["add mx4=10.0.0.4", "add 10.0.0.4:5001", "add =a:1", "replace mx4 10.0.0.4:port"])

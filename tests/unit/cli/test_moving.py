@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from smtpraft.cli.provision.moving import moved, unpacked
-from smtpraft.cli.provision.options import parse_node
-from smtpraft.client.exits import CommandError
-from smtpraft.keyfiles.secrets import read_shared_secret
-from smtpraft.service.bundle import Bundle
+from smtpraft.admin.client.exits import CommandError
+from smtpraft.control.bundle import Bundle
+from smtpraft.runtime.keyfiles.secrets import read_shared_secret
+from smtpraft.setup.provision.moving import moved, unpacked
+from smtpraft.setup.provision.options import parse_node
 
 OLD = {
     "cluster.listen": "10.0.0.1:6001",

@@ -11,13 +11,13 @@ from typing import Final
 
 import pytest
 
+from smtpraft.admin.client import local_node
 from smtpraft.cli import main
-from smtpraft.cli.provision import domain, keys
-from smtpraft.cli.provision.install import _read_folder
 from smtpraft.cli.sendmail import aliases
-from smtpraft.client import local_node
 from smtpraft.config import Config, RouteSettings
 from smtpraft.node.settings.loading import load
+from smtpraft.setup.provision import domain, keys
+from smtpraft.setup.provision.install import _read_folder
 
 ROOT: Final = Path(__file__).parents[3]
 DOMAIN: Final = ("--domain", "example.org", "--mailboxes", "lmtp://10.0.0.9:24")

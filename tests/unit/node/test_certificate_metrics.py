@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from smtpraft.node.metrics import certificate_metrics
-from smtpraft.tls.certificates import Certificates, ServerCertificate
+from smtpraft.protocols.tls.certificates import Certificates, ServerCertificate
 
 
 @pytest.mark.parametrize("ends", [(500, 900), (900, 500)])

@@ -20,7 +20,7 @@ def test_every_extension_of_a_node_is_reported(monkeypatch: pytest.MonkeyPatch) 
     asked: set[str] = set()
     monkeypatch.setattr(compiled, "load", lambda name, **_: asked.add(name))
     compiled_parts.parts()
-    assert asked == {extension.name for extension in parts.EXTENSIONS} - {"smtpraft.bench._fastload"}
+    assert asked == {extension.name for extension in parts.EXTENSIONS} - {"smtpraft.tools.bench._fastload"}
 
 
 def test_a_node_with_the_fast_path_disabled_counts_as_compiled(monkeypatch: pytest.MonkeyPatch) -> None:

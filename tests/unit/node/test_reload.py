@@ -23,12 +23,12 @@ from smtpraft.config import (
     TlsSettings,
 )
 from smtpraft.delivery.routes import routes_of
-from smtpraft.dkim.keys import read_keys
 from smtpraft.errors import Stopped
 from smtpraft.node.settings import reload as reloading
 from smtpraft.node.settings.advice import advise
 from smtpraft.node.settings.reload import Prepared, Reloads, compare, prepare
 from smtpraft.node.signing import public_records
+from smtpraft.protocols.dkim.keys import read_keys
 from tests.rig.servers.dns_server import NameServer, Zone
 
 

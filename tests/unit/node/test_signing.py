@@ -7,9 +7,9 @@ from collections.abc import Sequence
 import pytest
 
 from smtpraft.delivery.content.text import MailText
-from smtpraft.dkim.keys import DkimKey
 from smtpraft.node import signing
 from smtpraft.node.signing import DeliverySigner, delivered_form, signer_of
+from smtpraft.protocols.dkim.keys import DkimKey
 from smtpraft.runtime.sandbox import InProcess
 from tests.rig.dkim import key_pair, made, verdicts
 

@@ -96,8 +96,8 @@ def test_a_task_that_no_tasks_object_starts_has_a_reader_for_its_result():
     assert found == {
         "runtime/tasks.py": 1,
         "delivery/smtp/first_server.py": 1,
-        "filters/senders/blocklists.py": 1,
-        "filters/senders/checks.py": 1,
+        "policy/filters/senders/blocklists.py": 1,
+        "policy/filters/senders/checks.py": 1,
         "node/daemon.py": 1,
         "node/settings/reload.py": 1,
         "smtp/checks/chain.py": 1,

@@ -6,7 +6,7 @@ import logging
 
 import pytest
 
-from smtpraft.recipients.result import RecipientAnswer
+from smtpraft.policy.recipients.result import RecipientAnswer
 from smtpraft.spool.types import Envelope
 from tests.rig.parts.people import ANN, PASSWORD, People
 from tests.rig.parts.session import Peer, codes

@@ -7,7 +7,7 @@ import re
 
 import pytest
 
-from smtpraft.mail.mending import mended
+from smtpraft.protocols.mail.mending import mended
 from smtpraft.smtp.completion import FIELDS_BYTES_MAX, Completion, inserted
 from tests.rig.parts.session import Peer
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from smtpraft.recipients.result import RecipientAnswer
+from smtpraft.policy.recipients.result import RecipientAnswer
 from smtpraft.spool.commands import encode_accept
 from smtpraft.spool.types import CHUNK_BYTES, DsnRequest
 from tests.rig.parts.people import People

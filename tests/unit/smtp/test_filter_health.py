@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from smtpraft.filters.interface import ClientFacts
+from smtpraft.policy.filters.interface import ClientFacts
 from smtpraft.smtp.external.health import RUN_GAP_S, RUN_MESSAGES, RUN_S, FilterHealth
 
 USER = ClientFacts("192.0.2.1", is_stranger=False)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from smtpraft.recipients.result import RecipientAnswer
+from smtpraft.policy.recipients.result import RecipientAnswer
 from smtpraft.smtp.policy import MemberDomains, Terms
 from tests.rig.parts.people import People
 from tests.rig.parts.session import MAIL, RCPT, Peer, codes

@@ -10,7 +10,7 @@ import pytest
 
 from smtpraft.errors import NotReplicated
 from smtpraft.features import Feature
-from smtpraft.history.refusals import RefusedMail
+from smtpraft.spool.history.refusals import RefusedMail
 from tests.rig.parts.session import Peer, codes
 
 pytestmark = [pytest.mark.usefixtures("engine"), pytest.mark.virtual_time]

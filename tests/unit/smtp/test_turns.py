@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from smtpraft.recipients.result import RecipientAnswer
+from smtpraft.policy.recipients.result import RecipientAnswer
 from smtpraft.runtime.metering import metered
 from smtpraft.runtime.turns import PASS_S, TURN_S, LoopBudget
 from smtpraft.smtp.connection import QUEUED_READ_BYTES

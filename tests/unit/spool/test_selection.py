@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from smtpraft.mail.mailbox import is_same_mailbox
+from smtpraft.protocols.mail.mailbox import is_same_mailbox
 from smtpraft.spool import SpoolClient, selection
 from smtpraft.spool.selection import MailQuery, address_key, login_key, network_key
 from smtpraft.spool.types import NUMBER_END, DsnRequest, Envelope, delivered, number_of

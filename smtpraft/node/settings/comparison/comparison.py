@@ -14,10 +14,10 @@ from prometheus_client.core import GaugeMetricFamily
 from smtpraft.admin.settings import ComparedNodeView, ComparisonView
 from smtpraft.admin.views import DifferenceView
 from smtpraft.delivery.routes import MemberRoutes
-from smtpraft.mail.benchdomain import BENCH_DOMAIN
 from smtpraft.node.settings.comparison.differences import differences
 from smtpraft.node.settings.comparison.exchange import ExchangeNode, ProfileExchange
 from smtpraft.node.settings.comparison.profile import ROUTES, Profile
+from smtpraft.protocols.mail.benchdomain import BENCH_DOMAIN
 from smtpraft.smtp.policy import MemberDomains, Terms
 from smtpraft.types import node_order
 

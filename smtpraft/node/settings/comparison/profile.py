@@ -20,9 +20,9 @@ import msgspec
 
 from smtpraft.config import SETTINGS, Config, FilterSettings, shown_zone
 from smtpraft.delivery.routes import Routes, described
-from smtpraft.dkim.keys import DkimKey
-from smtpraft.mail.mailbox import canonical_address, canonical_domain
 from smtpraft.node.signing import public_records
+from smtpraft.protocols.dkim.keys import DkimKey
+from smtpraft.protocols.mail.mailbox import canonical_address, canonical_domain
 from smtpraft.smtp.policy import Terms
 
 BYTES_MAX: Final = 64 * 1024 * 1024  # unpacked; 100,000 domains with a route and a key each take 15 MB

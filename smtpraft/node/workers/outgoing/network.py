@@ -33,8 +33,8 @@ from smtpraft.node.workers.outgoing.sessions import RemoteConnection, RemoteSmtp
 
 if TYPE_CHECKING:  # loaded only for `mx:` routes
     from smtpraft.delivery.internet.policy import Policy
-    from smtpraft.dns.message import DnsAnswer
-    from smtpraft.dns.nameservers import NameServers
+    from smtpraft.protocols.dns.message import DnsAnswer
+    from smtpraft.protocols.dns.nameservers import NameServers
 
 _T = TypeVar("_T")
 
@@ -152,7 +152,7 @@ class WorkerNetwork:
 
     async def query(self, servers: NameServers, name: str, type: str, turn: asyncio.Lock) -> DnsAnswer:
         """As `NameServers.ask`. Each worker has a `turn` of its own."""
-        from smtpraft.dns.message import DnsAnswer
+        from smtpraft.protocols.dns.message import DnsAnswer
 
         try:
             value = await self._look_up(name, lambda number: calls.Ask(number, servers.addresses, name, type))

@@ -234,7 +234,7 @@ class OutgoingService(Link):
     # --- Lookups
 
     async def _ask(self, call: calls.Ask) -> object:
-        from smtpraft.dns.nameservers import NameServers
+        from smtpraft.protocols.dns.nameservers import NameServers
 
         try:
             return await NameServers(call.servers, "").ask(call.name, call.type, self._parsing)
@@ -253,7 +253,7 @@ class OutgoingService(Link):
     @cached_property
     def _fetcher(self) -> PolicyFetcher:
         from smtpraft.delivery.internet.policy_fetch import PolicyFetcher
-        from smtpraft.dns.resolver import Resolver
+        from smtpraft.protocols.dns.resolver import Resolver
 
         settings = self._setup.settings
         resolver = Resolver(settings.nameservers, dnssec=settings.dnssec)

@@ -6,8 +6,8 @@ from argparse import Namespace
 
 import pytest
 
+from smtpraft.admin.client.api import ApiClient
 from smtpraft.cli.checks import plugins
-from smtpraft.client.api import ApiClient
 
 
 def test_it_waits_for_readiness_which_is_no_part_of_the_verdict(monkeypatch: pytest.MonkeyPatch) -> None:

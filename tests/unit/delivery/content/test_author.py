@@ -7,8 +7,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from smtpraft.delivery.content.author import SIGNED, UNSIGNED, with_author
-from smtpraft.dkim.addresses import authors_of
-from smtpraft.mail import header
+from smtpraft.protocols.dkim.addresses import authors_of
+from smtpraft.protocols.mail import header
 
 OURS = "relay@example.org"
 TRACE = b"Received: by mx\r\n"

@@ -8,14 +8,14 @@ import pytest
 from hypothesis import given, seed
 from hypothesis import strategies as st
 
-from smtpraft.cli.sendmail.addresses import read_list
 from smtpraft.cli.sendmail.message import Author, compose
 from smtpraft.delivery.content import asciiheader, lines, mime
 from smtpraft.delivery.content.mime import ContentLimits, fitted
-from smtpraft.dkim import author
-from smtpraft.dkim.canonical import relaxed_text
-from smtpraft.mail import lineends, mending
-from smtpraft.mail.header import SECTION_LINES_MAX
+from smtpraft.protocols.dkim import author
+from smtpraft.protocols.dkim.canonical import relaxed_text
+from smtpraft.protocols.mail import lineends, mending
+from smtpraft.protocols.mail.addresslist import read_list
+from smtpraft.protocols.mail.header import SECTION_LINES_MAX
 from tests.rig.growth import peak_bytes
 
 SEVEN_BIT = ContentLimits(eight_bit=True, utf8_header=True)

@@ -21,8 +21,8 @@ from hypothesis import strategies as st
 from smtpraft.delivery.content import asciiheader, lines
 from smtpraft.delivery.content.mime import ContentLimits, fitted
 from smtpraft.delivery.content.text import MailText, examined, suits_all
-from smtpraft.mail import mending
-from smtpraft.mail.header import end_of
+from smtpraft.protocols.mail import mending
+from smtpraft.protocols.mail.header import end_of
 
 TRACE = b"Received: from client ([192.0.2.1])\r\n\tby mx; Thu, 26 Nov 2026 12:00:00 +0000\r\n"
 GRUESSE = "Grüße aus Köln".encode()

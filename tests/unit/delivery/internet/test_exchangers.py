@@ -11,8 +11,8 @@ from smtpraft.config import parse_nameserver
 from smtpraft.delivery.attempt import DestinationFailed, Undeliverable
 from smtpraft.delivery.internet.exchangers import HostOrder, plan
 from smtpraft.delivery.internet.reserved import ip_address_in, is_reserved
-from smtpraft.dns.message import Tlsa
-from smtpraft.dns.resolver import Exchanger, Found, Kind, absolute
+from smtpraft.protocols.dns.message import Tlsa
+from smtpraft.protocols.dns.resolver import Exchanger, Found, Kind, absolute
 
 
 class OneAnswer:

@@ -12,9 +12,9 @@ from hypothesis import strategies as st
 
 from smtpraft.delivery.internet.policies import FAILURE_KEPT_MS, REFRESH_MS, Policies
 from smtpraft.delivery.internet.policy import BadPolicy, Mode, Policy, parse_policy, policy_id
-from smtpraft.dns.message import Tlsa
-from smtpraft.dns.resolver import Exchanger, Found, Kind
 from smtpraft.errors import NotReplicated
+from smtpraft.protocols.dns.message import Tlsa
+from smtpraft.protocols.dns.resolver import Exchanger, Found, Kind
 from smtpraft.spool.records import Space
 from tests.manual import blocks
 

@@ -13,7 +13,7 @@ from smtpraft.delivery.internet import policies, policy_records
 from smtpraft.delivery.internet.policies import IDLE_RENEWALS_MAX, RENEWERS_MAX, Policies
 from smtpraft.delivery.internet.policy import BadPolicy, Mode, Policy, parse_policy
 from smtpraft.delivery.internet.policy_records import FAMILY_SIZE_SAFE, SURVEY_EVERY_MS, UNUSED_MS
-from smtpraft.dns.resolver import Found, Kind
+from smtpraft.protocols.dns.resolver import Found, Kind
 from smtpraft.spool.records import Space
 
 pytestmark = pytest.mark.virtual_time

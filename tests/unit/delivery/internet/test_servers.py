@@ -11,7 +11,7 @@ import pytest
 from smtpraft.delivery.attempt import DestinationFailed, Undeliverable
 from smtpraft.delivery.internet.exchangers import plan
 from smtpraft.delivery.internet.servers import FAMILIES, DomainServers, Internet
-from smtpraft.dns.resolver import Exchanger, Found, Kind
+from smtpraft.protocols.dns.resolver import Exchanger, Found, Kind
 
 IPV4 = [f"192.0.2.{number}" for number in range(1, 9)]
 IPV6 = [f"2001:db8::{number}" for number in range(1, 9)]

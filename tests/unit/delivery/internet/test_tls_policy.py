@@ -14,8 +14,8 @@ from smtpraft.delivery.internet.exchangers import plan
 from smtpraft.delivery.internet.policy import Mode, Policy
 from smtpraft.delivery.internet.tls_policy import demand_of
 from smtpraft.delivery.tls.demand import Check, TlsDemand, Use
-from smtpraft.dns.message import Tlsa
-from smtpraft.dns.resolver import Exchanger, Found, Kind
+from smtpraft.protocols.dns.message import Tlsa
+from smtpraft.protocols.dns.resolver import Exchanger, Found, Kind
 
 DOMAIN = "shop.signed"
 HOST = "mx.shop.signed"

@@ -14,14 +14,14 @@ from aiohttp import web
 from msgspec.structs import replace
 
 from smtpraft.config import Config, ConfigError, DeliverySettings, RouteSettings
+from smtpraft.control.privileges import needs_socket
+from smtpraft.control.tokens import CLAIM_MS, SharedTokens
 from smtpraft.delivery.attempt import Answer, DestinationFailed, Reply, Verdict
 from smtpraft.delivery.routes import Routes
 from smtpraft.delivery.smtp.login import REFUSED_STATUS, Login, OAuthClient, log_in
 from smtpraft.delivery.smtp.session import Server
 from smtpraft.delivery.smtp.tokens import NO_TOKEN_STATUS, AccessTokens
 from smtpraft.errors import NotReplicated
-from smtpraft.service.privileges import needs_socket
-from smtpraft.service.tokens import CLAIM_MS, SharedTokens
 from smtpraft.spool.records import Space
 from tests.rig.certificates import Authority, context
 from tests.rig.parts.records import Site, site

@@ -16,8 +16,8 @@ from cryptography.x509.oid import NameOID
 from smtpraft.delivery.tls import dane
 from smtpraft.delivery.tls.demand import usable
 from smtpraft.delivery.tls.failure import EXPIRED, NOT_TRUSTED, OTHER, OTHER_NAME, TlsFailed
-from smtpraft.dns.message import Tlsa
-from smtpraft.tls.certificate import is_for, public_key
+from smtpraft.protocols.dns.message import Tlsa
+from smtpraft.protocols.tls.certificate import is_for, public_key
 
 NOW = dt.datetime(2026, 6, 1, tzinfo=dt.UTC)
 NAME = "mx.example.org"

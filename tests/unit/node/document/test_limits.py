@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
-from smtpraft.client import document
-from smtpraft.client.document import NAMES_MAX, REREAD_CHARS_MAX, parse_document, parse_toml
+from smtpraft.admin.client import document
+from smtpraft.admin.client.document import NAMES_MAX, REREAD_CHARS_MAX, parse_document, parse_toml
 from smtpraft.config import Config, ConfigError
 from smtpraft.node.settings.loading import with_document
-from smtpraft.rules import expressions
+from smtpraft.policy.rules import expressions
 
 LONG = "a." * 1000 + "a"
 

@@ -7,9 +7,9 @@ from typing import Any
 
 from smtpraft.config import Config, SmtpSettings
 from smtpraft.delivery.routes import Routes
-from smtpraft.dkim.keys import DkimKey
 from smtpraft.node.document.host import DocumentHost
 from smtpraft.node.document.preparation import Preparation
+from smtpraft.protocols.dkim.keys import DkimKey
 
 
 class Parts:

@@ -9,8 +9,8 @@ import msgspec
 
 from smtpraft.config import Config
 from smtpraft.delivery.routes import Routes
-from smtpraft.dkim.keys import DkimKey
 from smtpraft.node.settings.comparison.profile import Packed, profile_of
+from smtpraft.protocols.dkim.keys import DkimKey
 
 
 def packed(toml: str = "", keys: Sequence[DkimKey] = ()) -> Packed:

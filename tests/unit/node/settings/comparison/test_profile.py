@@ -9,9 +9,9 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from smtpraft.config import SETTINGS
-from smtpraft.dkim.keys import DkimKey
 from smtpraft.node.settings.comparison.differences import differences
 from smtpraft.node.settings.comparison.profile import Packed, Profile, unpack
+from smtpraft.protocols.dkim.keys import DkimKey
 from smtpraft.types import NodeId
 from tests.unit.node.settings.comparison.profiles import packed
 

@@ -1,0 +1,128 @@
+"""The routes that add and remove a domain, for `smtpraft domain` and the status page.
+
+Each changes the document first and the keys second, so a refusal changes nothing. Both steps may be repeated.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
+from typing import Annotated, Final
+
+from aiohttp import web
+from msgspec import Meta, Struct
+
+from smtpraft.admin.access import is_local
+from smtpraft.admin.control.document import CHANGE_S, document_errors
+from smtpraft.admin.domains import DnsCheckView
+from smtpraft.admin.routes import Handlers, post
+from smtpraft.admin.views import doc
+from smtpraft.control.document import Document, DocumentChange, DocumentRefused, NotAdopted
+from smtpraft.control.domains import DomainEdit, EditedDocument
+from smtpraft.control.keys import DkimKeys, StoredKey
+from smtpraft.protocols.mail.mailbox import canonical_domain, dns_name
+
+NAME_CHARS_MAX: Final = 220  # DNS must also hold SELECTOR._domainkey.NAME
+
+_Text = Annotated[str, Meta(max_length=1024)]
+
+
+class _DomainRequest(Struct, kw_only=True):
+    name: _Text
+    author: Annotated[str, doc("For the history. It is not verified.")] = ""
+
+
+class AddDomainRequest(_DomainRequest, kw_only=True):
+    """A domain to receive and sign mail for."""
+
+    mailboxes: Annotated[
+        list[_Text], Meta(max_length=16), doc("The servers of its mail store. Default: those of the other domains.")
+    ] = []
+    dns: Annotated[bool, doc("List its DNS records, and check them.")] = True
+
+
+class RemoveDomainRequest(_DomainRequest, kw_only=True):
+    """A domain to give up."""
+
+    force: Annotated[bool, doc("Even if it has waiting mail, accounts, or the postmaster.")] = False
+
+
+class DomainChangeView(Struct):
+    """The result of adding or removing a domain."""
+
+    name: Annotated[str, doc("In lower case and A-labels.")]
+    revision: int
+    unchanged: Annotated[bool, doc("True if the document and the keys were as asked already.")]
+    changed: list[str]
+    warnings: list[str]
+    behind: Annotated[list[str], doc("The members that do not use the change yet.")]
+    keys: Annotated[list[str], doc("The DNS names of the DKIM keys that were made or retired.")]
+    destination: Annotated[str, doc("Where the mail of an added domain goes.")] = ""
+    dns: DnsCheckView | None = None
+    at_dovecot: Annotated[bool, doc("True if the logins of an added domain must be created in Dovecot.")] = False
+
+
+@dataclass(frozen=True, slots=True)
+class DomainChangeHandlers(Handlers):
+    """Changes one domain at a time. `check_dns` returns the records of one domain."""
+
+    tag = "service"
+
+    edit_text: Callable[[DomainEdit], Awaitable[EditedDocument]]
+    document: Document
+    keys: DkimKeys
+    check_dns: Callable[[str], Awaitable[DnsCheckView]]
+    uses_dovecot: Callable[[], bool]
+    _changing: asyncio.Lock = field(default_factory=asyncio.Lock)
+
+    @post("/v1/domains/add", errors=(409, 422), timeout_s=CHANGE_S)
+    async def add_domain(self, request: web.Request, body: AddDomainRequest) -> DomainChangeView:
+        """Make a domain local, with a route and a DKIM key, and list its DNS records.
+
+        What the domain has already stays as it is. The errors are those of `POST /v1/config`.
+        """
+        with document_errors():
+            name = dns_name(body.name.strip())
+            if not 0 < len(name) <= NAME_CHARS_MAX or name.rpartition(".")[2].isdigit():
+                raise DocumentRefused(f"{body.name[:300]!r} is not a domain; write its name alone, as in example.org")
+            async with self._changing:
+                change, destination = await self._edit(request, body.author, DomainEdit("", name, body.mailboxes))
+                view = await self._result(name, change, self.keys.of(name), await self.keys.add(name))
+                view.destination, view.at_dovecot = destination, self.uses_dovecot()
+                view.dns = await self.check_dns(name) if body.dns else None
+        return view
+
+    @post("/v1/domains/remove", errors=(409, 422), timeout_s=CHANGE_S)
+    async def remove_domain(self, request: web.Request, body: RemoveDomainRequest) -> DomainChangeView:
+        """Take a domain and its routes out of the document, and retire its DKIM keys. Accounts and aliases stay."""
+        name = canonical_domain(body.name.strip())
+        with document_errors():
+            async with self._changing:
+                change, _ = await self._edit(request, body.author, DomainEdit("", name, removes=True, force=body.force))
+                before = self.keys.of(name)
+                return await self._result(name, change, before, await self.keys.withdraw(name, is_leaked=False))
+
+    async def _edit(self, request: web.Request, author: str, edit: DomainEdit) -> tuple[DocumentChange, str]:
+        """Apply `edit` to the active text. Return the change, and the domain's destination."""
+        if (found := await self.document.read()) is None:
+            raise NotAdopted
+        revision, edit.text = found
+        edited = await self.edit_text(edit)
+        change = await self.document.change(
+            edited.text,
+            expected=revision.number,
+            author=author,
+            summary=f"domain {'remove' if edit.removes else 'add'} {edit.domain}",
+            force=edit.force,
+            is_local=is_local(request),
+        )
+        return change, edited.destination
+
+    async def _result(
+        self, name: str, change: DocumentChange, before: list[StoredKey], after: list[StoredKey]
+    ) -> DomainChangeView:
+        keys = [key.name for key in after if key not in before]
+        behind = await self.document.wait_in_use() if keys else change.behind
+        unchanged = change.unchanged and not keys
+        return DomainChangeView(name, change.revision, unchanged, change.changed, change.warnings, [*behind], keys)

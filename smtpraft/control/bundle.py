@@ -1,0 +1,81 @@
+"""The bundle: what a new machine needs besides the replicated state. A backup holds one, and an invitation gives one.
+
+It has the cluster's secret, a node's settings, and the content of the files that these name: tokens, certificates and
+keys. Nothing in it is sealed. Its paths only identify files: the new machine chooses where they go.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Final
+
+import msgspec
+
+from smtpraft.config import SETTINGS, Config, ConfigError
+from smtpraft.control.editing import plain
+from smtpraft.runtime.keyfiles.files import UnusableFile, read_file
+
+_OF_ONE_MACHINE: Final = frozenset(
+    ("node.id", "node.data_dir", "cluster.peers", "cluster.join", "cluster.secret_file", "admin.socket")
+)
+
+
+class Bundle(msgspec.Struct, frozen=True):
+    """The settings and the secrets of one node."""
+
+    settings: dict[str, object]
+    """Those that differ from their defaults, by full name, as plain values."""
+    files: dict[str, bytes]
+    """By the path that `settings` has."""
+    secret: bytes
+    """Empty if the cluster has none."""
+    postmaster: str = ""
+    """Gets the mail for root on a new machine."""
+
+    def __repr__(self) -> str:
+        return "Bundle(…)"
+
+    @property
+    def portable_settings(self) -> dict[str, object]:
+        """`settings` without those that cannot apply to another node."""
+        return {name: value for name, value in self.settings.items() if name not in _OF_ONE_MACHINE}
+
+
+def read_bundle(config: Config, secret: bytes | None, *, with_service: bool = False) -> Bundle:
+    """Return the bundle of the node that runs with `config`. This call blocks.
+
+    `with_service` adds the service's settings, keys and passwords, for a cluster that has no document.
+
+    Raises:
+        ConfigError: a file cannot be read.
+    """
+    defaults = Config()
+    settings = {
+        name: plain(setting.value_in(config))
+        for name, setting in SETTINGS.items()
+        if setting.value_in(config) != setting.value_in(defaults)
+        if name not in _OF_ONE_MACHINE and (with_service or not setting.service)
+    }
+    files: dict[str, bytes] = {}
+
+    def read(name: str, path: str) -> str:
+        try:
+            files[path] = read_file(path)
+        except UnusableFile as error:
+            raise ConfigError(f"{name}: {error}") from None
+        return path
+
+    return Bundle(map_files(settings, read), files, secret or b"", config.smtp.postmaster)
+
+
+def map_files(settings: Mapping[str, object], change: Callable[[str, str], str]) -> dict[str, object]:
+    """Return plain `settings` with `change(setting, path)` in place of each path: the value of a key `…_file`."""
+
+    def changed(name: str, key: str, value: object) -> object:
+        if isinstance(value, list):
+            return [changed(name, key, item) for item in value]
+        if isinstance(value, dict):
+            return {inner: changed(name, inner, item) for inner, item in value.items()}
+        return change(name, value) if key.endswith("_file") and isinstance(value, str) and value else value
+
+    return {name: changed(name, name, value) for name, value in settings.items()}

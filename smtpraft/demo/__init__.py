@@ -1,7 +1,0 @@
-"""`smtpraft demo`: sends mail through a real local cluster, kills its leaders, and checks that nothing is lost."""
-
-from __future__ import annotations
-
-from smtpraft.demo.run import demo
-
-__all__ = ["demo"]

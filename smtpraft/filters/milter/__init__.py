@@ -1,8 +1,0 @@
-"""A client for milters such as rspamd, opendkim and clamav-milter. Where the protocol is vague, it follows Postfix."""
-
-from __future__ import annotations
-
-from smtpraft.filters.milter.names import ClientNames
-from smtpraft.filters.milter.session import Milter
-
-__all__ = ["ClientNames", "Milter"]

@@ -1,0 +1,1 @@
+"""Who may send what. Each folder answers one question of an SMTP session."""

@@ -1,0 +1,199 @@
+"""The cluster's lists: their records, the operator's changes, and expiry.
+
+Records, in the space LISTS:
+
+    NAME            nothing                     the list exists, even if it is empty
+    NAME ENTRY      MessagePack of `Entry`
+
+NAME is written last and deleted first, because a rule that refuses all but a list must never see a part of it.
+An entry expires when the leader deletes it. So a look-up reads no clock, and all nodes and workers agree.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Mapping, Sequence
+from typing import Final
+
+import msgspec
+
+from smtpraft.errors import SmtpRaftError
+from smtpraft.policy.rules.listindex import ListIndex, canonical_entry, check_name, key_of
+from smtpraft.spool.importing.sources import Build, SourceRow
+from smtpraft.spool.recordclient import Records
+from smtpraft.spool.records import BATCH_RECORDS_MAX, Space
+from smtpraft.spool.types import Record
+
+log = logging.getLogger("smtpraft.rules.lists")
+
+ENTRIES_MAX: Final = 100_000
+COMMENT_CHARS_MAX: Final = 200
+EXPIRE_EVERY_S: Final = 1.0
+_SCANNED_PER_PASS: Final = 10_000
+
+
+class ListError(ValueError):
+    """A change of a list was rejected, and nothing changed. The message tells the operator what to do."""
+
+
+class NotListed(ListError):
+    """There is no such list, or it has no such entry."""
+
+
+class Entry(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """What is stored with an entry. Times are cluster time."""
+
+    added_ms: int
+    comment: str = ""
+    expires_ms: int = 0
+    """0 for never."""
+    source: str = ""
+
+
+_encode: Final = msgspec.msgpack.Encoder().encode
+_decode: Final = msgspec.msgpack.Decoder(Entry).decode
+
+
+class Lists:
+    """All lists of a node. Changes raise ListError, and the errors of `Records.write_batch`."""
+
+    def __init__(self, records: Records, now_ms: Callable[[], int]) -> None:
+        self._records = records
+        self._known = records.of(Space.LISTS)
+        self._now_ms = now_ms
+        self._expiries: dict[str, int] = {}
+        self._next_expiry_ms = 0  # no entry expires earlier
+        self._has_expiries = asyncio.Event()
+        self.index = ListIndex()
+        records.follow_lists(self._on_records)
+
+    def keys(self) -> Sequence[str]:
+        """Return the keys of all lists and entries, unordered; see `Records.keys`."""
+        return self._records.keys(Space.LISTS)
+
+    def get(self, key: str) -> Entry | None:
+        """Return the entry with this key, or None. Thread-safe."""
+        value = self._known.get(key)
+        return _decode(value) if value else None
+
+    def check_exists(self, name: str) -> None:
+        """Raise NotListed unless there is such a list, or a part of one."""
+        if not (self.index.exists(name) or self.index.size(name)):
+            raise NotListed(f"there is no list {name}: `smtpraft list show` names all")
+
+    def table(self, name: str, expire_s: int = 0) -> ListTable:
+        """Return a list as the target of an import, whose entries expire after `expire_s` unless that is 0."""
+        return ListTable(check_name(name), self._now_ms(), expire_s)
+
+    async def add(self, name: str, texts: Sequence[str], comment: str = "", expire_s: int = 0) -> list[str]:
+        """Create a list if it is missing, and add or overwrite entries. Return their canonical forms."""
+        entries = await asyncio.to_thread(_canonical, texts)
+        await self._records.catch_up()
+        value = self.table(name, expire_s).record(comment)
+        values: dict[str, bytes | None] = {key_of(name, entry): value for entry in entries}
+        new_count = sum(key not in self._known for key in values)
+        if new_count and self.index.size(name) + new_count > ENTRIES_MAX:
+            raise ListError(f"a list has at most {ENTRIES_MAX} entries: delete some of {name}, or use a second list")
+        if name not in self._known:
+            values[name] = b""
+        await self._records.write_batch(Space.LISTS, values, if_unchanged=False)
+        return entries
+
+    async def delete(self, name: str, texts: Sequence[str]) -> list[str]:
+        """Delete all of these entries or none. Return their canonical forms."""
+        entries = await asyncio.to_thread(_canonical, texts)
+        await self._records.catch_up()
+        self.check_exists(name)
+        for entry in entries:
+            if key_of(name, entry) not in self._known:
+                raise NotListed(f"the list {name} has no entry {entry}: see `smtpraft list show {name}`")
+        await self._records.write_batch(Space.LISTS, {key_of(name, each): None for each in entries}, if_unchanged=False)
+        return entries
+
+    async def delete_list(self, name: str) -> int:
+        """Delete a list, and return the number of entries that it had. `block` and `allow` are only emptied."""
+        await self._records.catch_up()
+        self.check_exists(name)
+        await self._records.write_batch(Space.LISTS, {name: None}, if_unchanged=False)
+        known, prefix = self.keys(), key_of(name, "")
+        keys = await asyncio.to_thread(lambda: [key for key in known if key.startswith(prefix)])
+        for start in range(0, len(keys), BATCH_RECORDS_MAX):
+            batch = dict.fromkeys(keys[start : start + BATCH_RECORDS_MAX])
+            await self._records.write_batch(Space.LISTS, batch, if_unchanged=False)
+        return len(keys)
+
+    async def expire(self, is_leader: Callable[[], bool]) -> None:
+        """Delete the entries that have expired, until cancelled."""
+        while True:
+            await self._has_expiries.wait()
+            await asyncio.sleep(EXPIRE_EVERY_S)
+            if not self._expiries:
+                self._has_expiries.clear()
+            elif is_leader() and self._now_ms() >= self._next_expiry_ms:
+                try:
+                    await self._delete_expired()
+                except SmtpRaftError as error:
+                    self._next_expiry_ms = 0
+                    log.info("expired list entries not deleted reason=%r", error)
+
+    async def _delete_expired(self) -> None:
+        now_ms, keys, expiries = self._now_ms(), list(self._expiries), self._expiries
+        self._next_expiry_ms = never_ms = 1 << 62
+        for start in range(0, len(keys), _SCANNED_PER_PASS):
+            some = keys[start : start + _SCANNED_PER_PASS]
+            due = [key for key in some if expiries.get(key, never_ms) <= now_ms]
+            for first in range(0, len(due), BATCH_RECORDS_MAX):
+                # Looked at again, and then compared by the log: an operator may be renewing an entry.
+                batch = [key for key in due[first : first + BATCH_RECORDS_MAX] if expiries.get(key, never_ms) <= now_ms]
+                await self._records.write_batch(Space.LISTS, dict.fromkeys(batch))
+                log.info("list entries expired count=%d", len(batch))
+            self._next_expiry_ms = min(self._next_expiry_ms, *(expiries.get(key, never_ms) for key in some))
+            await asyncio.sleep(0)
+
+    def _on_records(self, records: Sequence[Record]) -> None:
+        for _, key, value, _ in records:
+            if value and (expires_ms := _decode(value).expires_ms):
+                self._expiries[key] = expires_ms
+                self._next_expiry_ms = min(self._next_expiry_ms, expires_ms)
+                self._has_expiries.set()
+            else:
+                self._expiries.pop(key, None)
+        self.index.apply([(record.key, record.value is not None) for record in records])
+
+
+class ListTable:
+    """One list as a `sources.Table`. A row's only value, if any, is the comment."""
+
+    space = Space.LISTS
+
+    def __init__(self, name: str, now_ms: int, expire_s: int) -> None:
+        self.prefix = key_of(name, "")
+        self._now_ms = now_ms
+        self._expires_ms = expire_s and now_ms + expire_s * 1000
+
+    def canonical(self, name: str) -> str:
+        return canonical_entry(name)
+
+    def source_of(self, value: bytes) -> str:
+        return _decode(value).source
+
+    def builder(self, known: Mapping[str, bytes], source: str) -> Build:
+        def build(row: SourceRow, before: bytes | None) -> bytes:
+            return self.record(" ".join(row.values), source, before)
+
+        return build
+
+    def record(self, comment: str, source: str = "", before: bytes | None = None) -> bytes:
+        """Return the record of an entry. Raises ListError for an invalid comment."""
+        comment = " ".join(comment.split())
+        if len(comment) > COMMENT_CHARS_MAX or not comment.isprintable():
+            raise ListError(f"a comment has at most {COMMENT_CHARS_MAX} characters, and no control character")
+        return _encode(Entry(_decode(before).added_ms if before else self._now_ms, comment, self._expires_ms, source))
+
+
+def _canonical(texts: Sequence[str]) -> list[str]:
+    try:
+        return list(dict.fromkeys(map(canonical_entry, texts)))
+    except ValueError as error:
+        raise ListError(str(error)) from None

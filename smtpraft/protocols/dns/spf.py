@@ -1,0 +1,206 @@
+"""Evaluates SPF (RFC 7208).
+
+The RFC limits the lookups of an evaluation, but not its text. So the records of one evaluation are limited here too,
+and `exp=`, whose text nobody reads, is not looked up.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ipaddress
+from collections.abc import Iterable
+from typing import Final, NamedTuple, Protocol
+
+from smtpraft.protocols.dns.resolver import Dns, Found, Kind, Record
+from smtpraft.protocols.dns.spfrecord import (
+    SpfDirective,
+    SpfPermError,
+    SpfRecord,
+    SpfTempError,
+    expand,
+    is_spf,
+    packed,
+    parse,
+)
+from smtpraft.protocols.mail.mailbox import dns_name, split
+
+TIME_S: Final = 20.0  # this and the next three are from §4.6.4
+DNS_TERMS_MAX: Final = 10
+VOID_TERMS_MAX: Final = 2
+HOSTS_MAX: Final = 10  # of an `mx` term, and of the client's PTR records
+RECORDS_CHARS_MAX: Final = 32 * 1024  # this and the next two are for all records of an evaluation together
+MACROS_MAX: Final = 64
+REVERSE_MACROS_MAX: Final = 8
+
+
+class AllDns(Dns, Protocol):
+    """The DNS queries of delivery, plus reverse lookups."""
+
+    async def pointers(self, address: str) -> Found[str]: ...
+
+
+class SpfVerdict(NamedTuple):
+    """The outcome of an evaluation."""
+
+    result: str
+    """One of the seven results of RFC 7208 §2.6, in lower case."""
+    reason: str = ""
+    """The cause of a `temperror` or `permerror`. It may quote DNS records."""
+
+
+def checked_domain(sender: str, helo: str) -> str:
+    """Return the domain of `sender`, or `helo` for the null sender (RFC 7208 §2.4); "" if it is not a DNS name."""
+    return dns_name(split(sender)[1] if sender else helo)
+
+
+async def evaluate(dns: AllDns, address: str, sender: str, helo: str = "", *, record: str | None = None) -> SpfVerdict:
+    """Return whether the client at `address` may send for `sender`. `record`, if given, replaces the domain's own."""
+    domain = checked_domain(sender, helo)
+    if not domain or not address:
+        return SpfVerdict("none")
+    evaluation = _Evaluation(dns, address, split(sender)[0] or "postmaster", domain, helo)
+    try:
+        async with asyncio.timeout(TIME_S):
+            return SpfVerdict(await evaluation.check_host(domain, record))
+    except TimeoutError:
+        return SpfVerdict("temperror", f"the lookups took more than {TIME_S:g} s")
+    except SpfTempError as error:
+        return SpfVerdict("temperror", str(error))
+    except SpfPermError as error:
+        return SpfVerdict("permerror", str(error))
+
+
+class _Evaluation:
+    """One client and sender, and what they have used of the limits. Methods raise SpfTempError and SpfPermError."""
+
+    def __init__(self, dns: AllDns, address: str, local_part: str, domain: str, helo: str) -> None:
+        client = ipaddress.ip_address(address.partition("%")[0])
+        if isinstance(client, ipaddress.IPv6Address):
+            client = client.ipv4_mapped or client
+        self._dns = dns
+        self._client = client
+        self._is_ipv6 = client.version == 6
+        self._macros = {
+            "s": f"{local_part}@{domain}",
+            "l": local_part,
+            "o": domain,
+            "h": helo,
+            "i": ".".join(client.packed.hex()) if self._is_ipv6 else str(client),
+            "v": "ip6" if self._is_ipv6 else "in-addr",
+        }
+        self._dns_terms = self._void_terms = 0
+        self._texts = ""
+        self._client_names: list[str] | None = None
+
+    async def check_host(self, domain: str, text: str | None = None) -> str:
+        """Return the result of the record of `domain`, or of `text` in its place (§4)."""
+        if text is None:
+            texts = list(filter(is_spf, _answer(await self._dns.texts(domain)))) if "." in domain else []
+            if not texts:
+                return "none"
+            if len(texts) > 1:
+                raise SpfPermError(f"{domain} has more than one SPF record")
+            [text] = texts
+        record = self._parse(text)
+        for directive in record.directives:
+            if await self._matches(directive, domain):
+                return directive.result
+        if record.redirect:
+            return await self._follow("redirect=", await self._target(record.redirect, domain))
+        return "neutral"
+
+    def _parse(self, text: str) -> SpfRecord:
+        self._texts += text.lower()
+        if (
+            len(self._texts) > RECORDS_CHARS_MAX
+            or self._texts.count("%{") > MACROS_MAX
+            or self._texts.count("%{p") > REVERSE_MACROS_MAX
+        ):
+            raise SpfPermError("the records are too long, or have too many macros")
+        return parse(text)
+
+    async def _follow(self, term: str, domain: str) -> str:
+        result = await self.check_host(domain)
+        if result == "none":
+            raise SpfPermError(f"{term}{domain} has no SPF record")
+        return result
+
+    # The mechanisms (§5).
+
+    async def _matches(self, directive: SpfDirective, domain: str) -> bool:
+        bits = directive.ipv6_bits if self._is_ipv6 else directive.ipv4_bits
+        if directive.mechanism == "all":
+            return True
+        if directive.network:
+            return self._is_in([directive.network], bits)
+        name = await self._target(directive.target, domain)
+        match directive.mechanism:
+            case "include":
+                return await self._follow("include:", name) == "pass"
+            case "exists":
+                return bool(self._term_answer(await self._dns.addresses(name, ipv6=False)))
+            case "a":
+                return self._is_in(map(packed, self._term_answer(await self._addresses(name))), bits)
+            case "mx":
+                return await self._is_exchanger(name, bits)
+            case _:
+                return any(_is_within(each, name) for each in await self._validated_names())
+
+    async def _is_exchanger(self, domain: str, bits: int) -> bool:
+        exchangers = self._term_answer(await self._dns.exchangers(domain))
+        if len(exchangers) > HOSTS_MAX:
+            raise SpfPermError(f"{domain} has more than {HOSTS_MAX} MX records")
+        for _, host in sorted(exchangers):
+            if host and self._is_in(map(packed, _answer(await self._addresses(host))), bits):
+                return True
+        return False
+
+    async def _validated_names(self) -> list[str]:
+        """Return the client's names that lead back to its address. Here a failed lookup is no error (§5.5)."""
+        if self._client_names is None:
+            self._client_names = []
+            for name in (await self._dns.pointers(str(self._client))).records[:HOSTS_MAX]:
+                if self._client.packed in map(packed, (await self._addresses(name)).records):
+                    self._client_names.append(name.lower())
+        return self._client_names
+
+    def _is_in(self, networks: Iterable[bytes], bits: int) -> bool:
+        """True if the client's address has the same first `bits` as one of `networks`."""
+        client, width = int(self._client), self._client.max_prefixlen
+        return any(
+            8 * len(each) == width and not (int.from_bytes(each) ^ client) >> (width - bits) for each in networks
+        )
+
+    # Lookups and their limits (§4.6.4).
+
+    async def _target(self, target: str, domain: str) -> str:
+        """Count a term that needs DNS, and return the name that it asks for."""
+        self._dns_terms += 1
+        if self._dns_terms > DNS_TERMS_MAX:
+            raise SpfPermError(f"more than {DNS_TERMS_MAX} terms need a DNS lookup")
+        values = self._macros | {"d": domain}
+        if "%{p" in target.lower():
+            names = await self._validated_names()
+            values["p"] = max(names, key=lambda each: (each == domain, _is_within(each, domain)), default="unknown")
+        return expand(target, values).lower() if target else domain
+
+    async def _addresses(self, host: str) -> Found[str]:
+        return await self._dns.addresses(host, ipv6=self._is_ipv6)
+
+    def _term_answer(self, found: Found[Record]) -> tuple[Record, ...]:
+        """Like `_answer`, for a term's own lookup. Only that can be void: an MX host may lack the client's family."""
+        records = _answer(found)
+        self._void_terms += not records
+        if self._void_terms > VOID_TERMS_MAX:
+            raise SpfPermError(f"more than {VOID_TERMS_MAX} terms find nothing in DNS")
+        return records
+
+
+def _answer(found: Found[Record]) -> tuple[Record, ...]:
+    if found.kind is Kind.FAILED:
+        raise SpfTempError(found.reason)
+    return found.records
+
+
+def _is_within(name: str, domain: str) -> bool:
+    return f".{name}".endswith(f".{domain}")

@@ -1,0 +1,19 @@
+"""The passes that read every octet of a message: the compiled `_fastbody` if it is available, else `_purebody`.
+
+The compiled functions release the GIL for a large text.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from smtpraft import compiled
+
+COMPILED: Final = compiled.load("smtpraft.protocols.mail._fastbody") is not None
+
+if TYPE_CHECKING or not COMPILED:
+    from smtpraft.protocols.mail._purebody import collapsed, is_wire_ready, stuffed, survey
+else:
+    from smtpraft.protocols.mail._fastbody import collapsed, is_wire_ready, stuffed, survey
+
+__all__ = ["COMPILED", "collapsed", "is_wire_ready", "stuffed", "survey"]

@@ -1,0 +1,221 @@
+"""Tries each server that this node sends to: mail stores, relays, and another domain's servers.
+
+The sessions are those of delivery, with its TLS rules, logins and source address. They end before DATA.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import random
+import socket
+import tempfile
+import time
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Final
+
+from smtpraft.admin.troubles.findings import CheckFinding, CheckLevel, critical, ok, unknown, warning, worst_level
+from smtpraft.config import Config
+from smtpraft.delivery.attempt import LOOKUP_STATUS, MAIL, Answer, DestinationFailed, Undeliverable, Verdict
+from smtpraft.delivery.internet.exchangers import plan
+from smtpraft.delivery.internet.reserved import is_reserved
+from smtpraft.delivery.routes import SMTP_PORT, Destination, RouteKind, Routes
+from smtpraft.delivery.smtp.client import SmtpConnection
+from smtpraft.delivery.smtp.login import AUTH
+from smtpraft.delivery.smtp.servers import Servers
+from smtpraft.delivery.smtp.session import STARTTLS, Server
+from smtpraft.delivery.smtp.source import BIND, SourceAddresses
+from smtpraft.delivery.smtp.tokens import AccessTokens
+from smtpraft.delivery.tls.client import TlsClient
+from smtpraft.delivery.tls.demand import TlsDemand, Use
+from smtpraft.protocols.dns.resolver import Kind, Resolver
+from smtpraft.protocols.mail.mailbox import canonical_domain
+from smtpraft.setup.checks.envelopes import KnownAddresses, TrialEnvelope, envelopes, judged, own_sender
+from smtpraft.setup.checks.ports import TIMEOUTS
+from smtpraft.setup.checks.unit import ServiceUnit
+
+HOSTS_TRIED_MAX: Final = 3  # of another domain, with one address of each family
+SMTPS_PORT: Final = 465
+
+
+async def route_findings(
+    config: Config,
+    people: KnownAddresses | None = None,
+    to: str = "",
+    unit: ServiceUnit | None = None,
+    passwords: Mapping[str, bytes] | None = None,
+) -> list[CheckFinding]:
+    """Check each server and each Maildir that a route names. `to` is a domain or an address that must get mail.
+
+    `passwords` are the cluster's secrets, by name.
+    """
+    tls, people = TlsClient(offered=config.delivery.tls != "off"), people or KnownAddresses()
+
+    async def check(destination: Destination, tried: Sequence[TrialEnvelope]) -> list[CheckFinding]:
+        trials = (_try_server(config, tls, server, tried, people) for server in destination.servers)
+        return of_alternatives(await asyncio.gather(*trials))
+
+    found = await asyncio.gather(*(check(*each) for each in envelopes(config, people, to, passwords).items()))
+    maildirs = [each for each in Routes(config.delivery.routes).destinations if each.transport is RouteKind.MAILDIR]
+    return [*(finding for findings in found for finding in findings), *(_maildir(each, unit) for each in maildirs)]
+
+
+def of_alternatives(by_server: Sequence[Sequence[CheckFinding]]) -> list[CheckFinding]:
+    """Join the findings about servers that stand in for each other. While one works, the others' are warnings."""
+    has_working = any(worst_level(findings) is not CheckLevel.CRITICAL for findings in by_server)
+    return [
+        warning(finding.text) if has_working and finding.level is CheckLevel.CRITICAL else finding
+        for findings in by_server
+        for finding in findings
+    ]
+
+
+async def _try_server(
+    config: Config, tls: TlsClient, server: Destination, tried: Sequence[TrialEnvelope], people: KnownAddresses
+) -> list[CheckFinding]:
+    open_session = AccessTokens(lambda: time.time_ns() // 1_000_000).around(SmtpConnection.open)
+    servers = Servers(server, SourceAddresses(config.delivery.source_address), open_session=open_session)
+    about = f"{'the mail store' if server.transport is RouteKind.LMTP else 'the relay'} {server}"
+    if server.login is not None and server.login.oauth is not None and server.login.oauth.has_refresh_token:
+        return [unknown(f"{about} was not tried: only a node may use its refresh token; send a message to try it")]
+    if server.login is not None and server.login.secret and not server.login.password:
+        return [unknown(f"{about} was not tried without its password; run this check as root on a node")]
+    try:
+        session = await servers.connect(hostname=canonical_domain(config.smtp.hostname), timeouts=TIMEOUTS, tls=tls)
+    except DestinationFailed as error:
+        return [critical(f"{about} takes no mail: {error.answer.text}; {_remedy(server, error.answer)}")]
+    wants_tls = tls.offered and server.demand.use is not Use.NEVER and session.extensions.starttls
+    has_failed_tls = wants_tls and not session.is_secure
+    answers = {}
+    try:
+        for envelope in tried:  # one at a time: some servers refuse a second recipient of the null sender
+            (answers[envelope],) = await session.verify([envelope.recipient], envelope.sender)
+            if not session.usable:
+                break
+    finally:
+        session.quit()
+    found = judged(config, server, answers, people)
+    if has_failed_tls:
+        found.append(warning(f"{about} offers TLS, but that fails and mail goes in clear text; its log says why"))
+    return found
+
+
+def _remedy(server: Destination, answer: Answer) -> str:
+    """Return what to do if no session with `server` can be opened."""
+    command, text = answer.command, answer.text
+    if command == AUTH and server.login is not None:
+        if server.login.oauth is not None:
+            return "correct the route's user, its oauth_ settings or the client's secret, or the client's permissions"
+        if answer.code >= 500 and server.login.secret:
+            return (
+                f"it runs, so correct the password (`smtpraft secret set {server.login.secret}`), or the route's user"
+            )
+        if answer.code >= 500:
+            return f"it runs, so correct the password in {server.login.password_file}, or the route's user"
+        if text.startswith("cannot log in"):
+            return "write the password into that file, or correct the route's password_file"
+        if "needs AUTH" in text:
+            return "name its port for submission, usually 587, or remove the route's user if it needs no login"
+        return "it cannot check passwords now: its log says why"
+    if command == STARTTLS:
+        if "certificate" in text:
+            return "give that server a valid certificate, or set the route's tls or tls_fingerprints"
+        if server.smtps:
+            return "write smtp:// if that port begins in clear text, as 25 and 587 do"
+        return "turn on TLS at that server, or name a port that has it"
+    if command == BIND:
+        return "correct that setting"
+    if answer.status == LOOKUP_STATUS:
+        return "correct that name in delivery.routes, or this machine's /etc/resolv.conf"
+    if command in ("LHLO", "HELO") and answer.code in (500, 502):
+        return f"it runs, but speaks another protocol: write {'smtp' if command == 'LHLO' else 'lmtp'}://"
+    if answer.code:
+        return "it runs, but turns this machine away: its log says why"
+    if not text.startswith("connect to"):
+        if server.port == SMTPS_PORT and not server.smtps:
+            return "write smtps://: that port begins with TLS"
+        return "something listens there, but takes no session: see its log, or correct the port in delivery.routes"
+    if text.endswith("timed out"):
+        return "open that port in the firewall and start that machine, or correct delivery.routes"
+    if text.endswith("Permission denied"):
+        return "let the node's user connect there, or run this check as root"
+    return "start it and let this machine connect, or correct delivery.routes"
+
+
+def _maildir(destination: Destination, unit: ServiceUnit | None) -> CheckFinding:
+    fixed = Path(destination.path.partition("{")[0])
+    directory = next(path for path in (fixed, *fixed.parents) if os.path.exists(path))
+    if unit is not None and (why := unit.write_obstacle(fixed, directory)):
+        return critical(f"{destination}: {why}")
+    try:
+        with tempfile.TemporaryFile(dir=directory, buffering=0) as file:
+            file.write(b"\n")
+    except OSError as error:
+        remedy = "give it to the node's user" if isinstance(error, PermissionError) else "mend that, or the route"
+        return critical(f"{destination}: this user cannot write to {directory}: {error.strerror}; {remedy}")
+    return ok(f"{destination}: this user may write to {directory}")
+
+
+async def outbound_findings(config: Config, domain: str) -> list[CheckFinding]:
+    """Check that the mail servers of `domain` would take mail from this node, if its route is `mx:`."""
+    delivery, domain = config.delivery, canonical_domain(domain.rpartition("@")[2].removesuffix("."))
+    routes = Routes(delivery.routes, local_domains=[*config.smtp.local_domains, config.smtp.hostname])
+    route = routes.find(f"postmaster@{domain}")
+    if route is None:
+        return [critical(f'{domain} has no route; add {{ domain = "*", to = "mx:" }} or a relay to delivery.routes')]
+    if route.transport is RouteKind.DISCARD:
+        return [warning(f"mail for {domain} is discarded; correct delivery.routes")]
+    if not route.mx:
+        return [ok(f"mail for {domain} goes to {route}, so port 25 of its servers is not needed")]
+    dns = Resolver(delivery.nameservers, dnssec=delivery.dnssec, logs_failures=False)
+    try:
+        order = await plan(dns, domain, is_us=lambda host: False, rng=random.Random())
+    except Undeliverable as error:
+        return [unknown(f"{error}; name another domain with --to")]
+    except DestinationFailed as error:
+        return [critical(f"{error}; check delivery.nameservers, or /etc/resolv.conf")]
+    hosts = [exchanger.host for exchanger in order.hosts[:HOSTS_TRIED_MAX]]
+    families = [ipv6 for ipv6 in (False, True) if delivery.inet in ("any", "ipv6" if ipv6 else "ipv4")]
+    answers = await asyncio.gather(*(dns.addresses(host, ipv6=ipv6) for host in hosts for ipv6 in families))
+    addresses = [answer.records[0] for answer in answers if answer.records]
+    addresses = [address for address in addresses if delivery.private_destinations or not is_reserved(address)]
+    if not addresses:
+        if any(answer.kind is Kind.FAILED for answer in answers):
+            return [critical(f"DNS gives no address for {hosts[0]}; check delivery.nameservers, or /etc/resolv.conf")]
+        return [unknown(f"the mail servers of {domain} have no usable public address; name another domain with --to")]
+    errors = await asyncio.gather(*(_offer(config, address, f"postmaster@{domain}") for address in addresses))
+    if not all(errors):
+        return [ok(f"a mail server of {domain} answers on port 25, at {addresses[errors.index(None)]}")]
+    if refusal := next((error for error in errors if error and error.answer.code), None):
+        return [critical(f"{domain}: {refusal}; check the PTR record, and whether block lists have this address")]
+    return [
+        critical(
+            f"no mail server of {domain} can be reached on port 25 ({errors[0]}); its servers may be down, so try "
+            "another domain with --to. If that fails too, open outgoing port 25 in the firewall, "
+            "ask the provider of this machine to unblock it, or send through a relay"
+        )
+    ]
+
+
+async def _offer(config: Config, address: str, recipient: str) -> DestinationFailed | None:
+    """Return why the server at `address` takes no mail from this machine. A 4yz or an unknown user is no reason."""
+    try:
+        session = await SmtpConnection.open(
+            Server(socket.AF_INET6 if ":" in address else socket.AF_INET, address, SMTP_PORT),
+            lmtp=False,
+            hostname=canonical_domain(config.smtp.hostname),
+            timeouts=TIMEOUTS,
+            tls=TlsClient(offered=config.delivery.tls != "off"),
+            demand=TlsDemand(),
+            source=SourceAddresses(config.delivery.source_address),
+        )
+    except DestinationFailed as error:
+        return error
+    try:
+        (answer,) = await session.verify([recipient], own_sender(config))
+    finally:
+        session.quit()
+    if answer.verdict is Verdict.FAILED and answer.code and (answer.command == MAIL or answer.status[2:3] == "7"):
+        return DestinationFailed(answer._replace(text=f"{address} refuses our mail: {answer.code} {answer.text}"))
+    return None

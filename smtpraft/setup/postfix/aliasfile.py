@@ -1,0 +1,122 @@
+"""Parses the alias files of other mail servers, for `smtpraft alias import`.
+
+    root: ann, bert@example.com          /etc/aliases: local names, see aliases(5)
+    info@example.org  ann, bert          Postfix's virtual(5)
+    webmaster  ann bert                  the same: the domain may be missing, and blanks separate targets too
+    @example.net  @example.org           the same: an alias domain
+    ann@example.net  @example.org        the same: ann@example.org
+    example.net  anything                the same: declares a domain, and is not an alias
+
+A line that begins with white space continues the previous line, and # begins a comment. Targets that are not addresses
+(programs, files, includes) are reported in `left_out`, never dropped silently.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from typing import Final, NamedTuple
+
+from smtpraft.admin.client.textfile import check_counts
+from smtpraft.protocols.mail.addresslist import read_list
+from smtpraft.protocols.mail.mailbox import canonical_address, complete
+from smtpraft.spool.records import KEPT_RECORDS_MAX
+
+_ENTRY: Final = re.compile(r'(?P<name>"[^"]*"(?:@[^\s:]+)?|[^\s:"]+)(?P<colon>\s*:)?(?P<targets>.*)', re.DOTALL)
+_PART: Final = re.compile(r'(?:[^",]|"(?:[^"\\]|\\.)*"?)+')
+_WORD: Final = re.compile(r'(?:[^"\s]|"(?:[^"\\]|\\.)*"?)+')
+_DOMAIN: Final = re.compile(r"@[^\s@,]+")
+_FILLERS: Final = frozenset({"anything", "domain", "ok", "virtual", "x", "1", "yes", "dummy", "ignored", "-"})
+_KINDS: Final = {"|": "a program", "/": "a file", ":": "a list in a file, or a command"}
+
+
+class AliasFile(NamedTuple):
+    """The result of parsing an alias file."""
+
+    aliases: dict[str, list[str]]
+    """The targets of each alias. All addresses have a domain."""
+    left_out: list[str]
+    """A message for each entry or target that cannot be imported, beginning with its line number."""
+
+
+def read_aliases(text: str, domain: str) -> AliasFile:
+    """Parse the aliases in `text`. Names without a domain get `domain`."""
+    found = AliasFile({}, [])
+    first_lines: dict[str, int] = {}
+    entries = (_ENTRY.match(line) for _, line in logical_lines(text) if "@" in line)
+    domains = {entry["name"].rpartition("@")[2].lower() for entry in entries if entry and "@" in entry["name"]}
+    domains.add(domain.lower())
+    for number, line in logical_lines(text):
+        entry = _ENTRY.match(line)
+        check_counts(len(found.aliases), len(found.left_out), KEPT_RECORDS_MAX, "aliases, the most for a cluster")
+        if entry is not None and not entry["colon"] and entry["name"].lower() in domains:
+            continue
+        if entry is not None and not entry["colon"] and looks_like_domain(entry["name"], entry["targets"]):
+            advice = f"add it to smtp.local_domains; for an alias, write {entry['name']}@{domain or 'DOMAIN'}"
+            found.left_out.append(f"{number}: {entry['name']} looks like a domain: {advice}")
+            continue
+        if entry is None or not entry["targets"].strip():
+            found.left_out.append(f"{number}: {line.split()[0]} leads to no address")
+            continue
+        name = entry["name"].strip('"') if entry["name"].endswith('"') else entry["name"]
+        name = complete(name, domain)
+        earlier = first_lines.setdefault(canonical_address(name), number)
+        if earlier != number:
+            found.left_out.append(f"{number}: {name} is already defined in line {earlier}")
+            continue
+        targets, problems = read_targets(name, entry["targets"], domain)
+        found.left_out.extend(f"{number}: {name}: {problem}" for problem in problems)
+        if targets:
+            found.aliases[name] = targets
+    return found
+
+
+def read_targets(name: str, text: str, domain: str) -> tuple[list[str], list[str]]:
+    """Return the addresses among the targets of the alias `name`, and a message for each other target."""
+    if _DOMAIN.fullmatch(text.strip()):
+        return [name.rpartition("@")[0] + text.strip()], []
+    targets, problems = [], []
+    for part in _targets(text):
+        if kind := _kind(part):
+            problems.append(f"{part} is {kind}")
+            continue
+        addresses, unreadable = read_list(part.removeprefix("\\"))
+        targets += [complete(address.address, domain) for address in addresses]
+        problems += [f"{piece} is not an address" for piece in unreadable]
+    return targets, problems
+
+
+def looks_like_domain(name: str, value: str) -> bool:
+    """True for a line such as `example.com anything`, but not for `john.doe john`, which has the same form."""
+    name, value = name.lower(), value.strip().lower()
+    return "." in name and "@" not in name and (value in _FILLERS or value == name)
+
+
+def _targets(text: str) -> Iterator[str]:
+    """Split an entry's targets at commas and blanks. A command, or an address with a display name, stays whole."""
+    for part in filter(None, map(str.strip, _PART.findall(text))):
+        words = _WORD.findall(part)
+        if "<" in part or "(" in part or any(_kind(word) or word[0] in "#@" or word[-1] == "@" for word in words):
+            yield part
+        else:
+            yield from words
+
+
+def _kind(target: str) -> str:
+    """Describe a target that is a program, a file or an include; return "" for any other."""
+    return _KINDS.get(target.strip('" ')[:1], "")
+
+
+def logical_lines(text: str) -> Iterator[tuple[int, str]]:
+    """Yield (first line number, text) for each entry, with its continuation lines joined."""
+    begin, parts = 0, list[str]()
+    for number, line in enumerate(text.split("\n"), 1):
+        if not line.strip() or line.lstrip().startswith("#"):
+            continue
+        if not line[0].isspace() or not parts:
+            if parts:
+                yield begin, " ".join(parts)
+            begin, parts = number, []
+        parts.append(line.strip())
+    if parts:
+        yield begin, " ".join(parts)

@@ -1,0 +1,52 @@
+"""Formats the DNS records that the operator publishes for new nodes."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+from smtpraft.admin.client.output import escape_lines
+from smtpraft.config import Config
+from smtpraft.node.dnscheck.needed import MailHost
+from smtpraft.node.dnscheck.planned import planned_records
+from smtpraft.node.dnscheck.record import DnsRecord, in_zone
+from smtpraft.node.dnscheck.spf import with_addresses
+from smtpraft.protocols.dns.spfrecord import VERSION
+from smtpraft.setup.provision.plan import PlannedNode
+
+
+def print_records(config: Config, node: PlannedNode, keys: Mapping[str, str] | None = None) -> None:
+    """Print the records that name `node` or its addresses. `config` has the service's settings too.
+
+    With `keys`, the DKIM records by DNS name, the domains are new: print all their records.
+    """
+    records = planned_records(config, [MailHost(node.hostname, (node.id,), node.public)], keys or {})
+    if not records:
+        return
+    spf = []
+    if keys is None:
+        of_domains = [record for record in records if record.type == "TXT" and record.name != node.hostname]
+        spf = [record.name for record in of_domains if any(value.startswith(VERSION) for value in record.values)]
+        records = [record for record in records if record.type != "TXT" or record.name == node.hostname]
+        head = "Add these DNS records, if they are not there yet. `smtpraft dns` checks them."
+    else:
+        head = (
+            "Publish these DNS records. If the domain has mail already, keep its MX, SPF and DMARC records for now:\n"
+            "`smtpraft dns` says how to change them."
+        )
+    print(escape_lines(f"{head}\n\n{zone_text(records)}"))
+    if spf:
+        terms = with_addresses(VERSION, node.public).removeprefix(VERSION).strip()
+        print(f"Add {terms} to the SPF record of {spf[0] if len(spf) == 1 else 'each domain'}.")
+    if keys is None and any(record.type == "MX" for record in records):
+        print(f"If you publish an MTA-STS policy, add {node.hostname} to it before you add the MX record.")
+    if any(record.type == "PTR" for record in records):
+        print(f"At the provider of {' and '.join(node.public)}, set the reverse DNS (PTR) to {node.hostname}.")
+    if config.acme.enabled:
+        print("The node gets its certificate by itself, within a minute of DNS having these records.")
+    print()
+
+
+def zone_text(records: Sequence[DnsRecord]) -> str:
+    """Return the records for the operator's own zones, as the lines of a zone file."""
+    own = [record for record in records if record.type != "PTR"]
+    return "".join(f"{in_zone(record.name, record.type, value)}\n" for record in own for value in record.values)

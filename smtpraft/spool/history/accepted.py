@@ -1,0 +1,290 @@
+"""Accepted mail in an archive: stores the queue's journal, finds messages in it, and collects a message's story.
+
+A block is a MessagePack array of `JournalRecord`s. It is indexed by the addresses, ids and clients of the messages that
+it accepts, and by the numbers of the older messages that its other records refer to.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from itertools import count
+from typing import Final
+
+import msgspec
+
+from smtpraft.spool import commands
+from smtpraft.spool.commands import ACCEPT, HOLD_POISON, MOVE, OUTCOMES, STATE_NUMBERS, STATES, FullAcceptHeader
+from smtpraft.spool.history.archive import Archive, IndexQuery, NewBlock, Span, StoredBlock
+from smtpraft.spool.history.scanning import (
+    Position,
+    Scan,
+    asked_recipients,
+    client_terms,
+    in_blocks,
+    index_query,
+    scan_blocks,
+    terms_of,
+)
+from smtpraft.spool.history.story import FAILURES, Acceptance, Story, StoryEvent
+from smtpraft.spool.journal import EXPIRED, FATES, Fate, JournalBatch, JournalRecord
+from smtpraft.spool.queue import EFFECT_BOUNCED, EFFECT_DONE
+from smtpraft.spool.selection import MailQuery
+from smtpraft.spool.types import ORDINAL_BITS, ORDINAL_MAX, RecipientState
+
+_GROUP_BITS: Final = ORDINAL_BITS + 6  # the messages of 64 log entries share a term
+_FATES_PLACE: Final = 1 << 20  # after all other events of the log entry
+_MARKS: Final = {"returned": 1, "deleted": 2}
+_FAILED_FROM: Final = STATE_NUMBERS[RecipientState.FAILED]
+assert tuple(state.value for state in STATES[_FAILED_FROM:]) == FAILURES
+_OPERATIONS: Final = {
+    commands.HOLD: "held",
+    commands.RELEASE: "released",
+    commands.DELETE: "deleted",
+    commands.FLUSH: "flushed",
+}
+
+_encode: Final = msgspec.msgpack.Encoder().encode
+_decode_block: Final = msgspec.msgpack.Decoder(list[JournalRecord]).decode
+# The newest version of a header has defaults for the fields that older ones lack.
+_decode_accept: Final = msgspec.msgpack.Decoder(commands.JudgedAcceptHeader).decode
+_decode_outcomes: Final = msgspec.msgpack.Decoder(commands.FullOutcomesHeader).decode
+_decode_operator: Final = msgspec.msgpack.Decoder(commands.OperatorHeader).decode
+_decode_poison: Final = msgspec.msgpack.Decoder(commands.PoisonHeader).decode
+_decode_move: Final = msgspec.msgpack.Decoder(commands.MoveHeader).decode
+_decode_fates: Final = msgspec.msgpack.Decoder(list[Fate]).decode
+
+
+# Writing
+
+
+def append_journal(archive: Archive, batch: JournalBatch) -> None:
+    """Add the records of `batch` that the archive does not have yet."""
+    span = Span(
+        batch.first_index << ORDINAL_BITS, batch.last_index << ORDINAL_BITS | ORDINAL_MAX, batch.first_ms, batch.last_ms
+    )
+    records = batch.records
+    if (newest := archive.newest) is not None and span.first <= newest.last:
+        if span.last <= newest.last:
+            return
+        records = [record for record in records if record.number > newest.last]
+        span = span._replace(first=newest.last + 1, first_ms=newest.last_ms)
+    sizes = [len(record.header) for record in records]
+    archive.append([_block(part) for part in in_blocks(records, sizes)], span)
+
+
+def is_of_another_log(archive: Archive, batch: JournalBatch) -> bool:
+    """True if an entry of `batch` is newer than the archive's end although its index is not, as after a restore."""
+    newest = archive.newest
+    if newest is None or batch.first_index > newest.last >> ORDINAL_BITS:
+        return False
+    times = [
+        *((record.number, record.at_ms) for record in batch.records),
+        (batch.last_index << ORDINAL_BITS, batch.last_ms),
+    ]
+    return any(number <= newest.last and at_ms > newest.last_ms for number, at_ms in times)
+
+
+def _block(records: Sequence[JournalRecord]) -> NewBlock:
+    headers = [_decode_accept(record.header) for record in records if record.op == ACCEPT]
+    recipients = {address for header in headers for address in header.recipients}
+    recipients.update(*[original_recipients(header) for header in headers if header.dsn is not None])
+    terms = terms_of(
+        {header.sender for header in headers},
+        recipients,
+        {header.message_id for header in headers},
+        [header.trace for header in headers],
+    )
+    terms += client_terms({header.auth for header in headers}, {header.client_host for header in headers})
+    numbers: list[int] = []
+    marks: list[tuple[int, int]] = []
+    for record in [record for record in records if record.op != ACCEPT]:
+        if record.op == OUTCOMES:
+            outcomes = _decode_outcomes(record.header).outcomes
+            numbers += [outcome.number for outcome in outcomes]
+            marks += [
+                (_MARKS["returned"], outcome.number)
+                for outcome in outcomes
+                for result in outcome.results
+                if result.state >= _FAILED_FROM
+            ]
+        elif record.op == HOLD_POISON:
+            numbers.append(_decode_poison(record.header).number)
+        elif record.op == MOVE:
+            numbers += [number for number, _ in _decode_move(record.header).messages]
+        elif record.op == FATES:
+            fates = _decode_fates(record.header)
+            numbers += [fate.number for fate in fates]
+            marks += [(_MARKS["deleted"], fate.number) for fate in fates if fate.what == "deleted"]
+        else:
+            changed = _decode_operator(record.header).numbers or []
+            numbers += changed
+            if record.op == commands.DELETE:
+                marks += [(_MARKS["deleted"], number) for number in changed]
+    first, last = records[0], records[-1]
+    terms += _number_terms(number for number in numbers if number < first.number)
+    span = Span(first.number, last.number, first.at_ms, last.at_ms)
+    return NewBlock(span, _encode(records), terms, list(set(marks)))
+
+
+def _number_terms(numbers: Iterable[int]) -> list[str]:
+    return [f"n{group}" for group in {number >> _GROUP_BITS for number in numbers}]
+
+
+def original_recipients(header: FullAcceptHeader) -> list[str]:
+    """Return the addresses that the client wrote, where they differ from the recipients: those of aliases."""
+    return [] if header.dsn is None else list(header.dsn.given_addresses())
+
+
+# Reading
+
+
+def acceptances(block: StoredBlock) -> list[tuple[int, FullAcceptHeader]]:
+    """Return the time and the header of each message that `block` accepts, oldest first."""
+    return [(each.at_ms, _decode_accept(each.header)) for each in _decode_block(block.data) if each.op == ACCEPT]
+
+
+def find_accepted(archive: Archive, scan: Scan) -> tuple[list[Position], Position | None]:
+    """Return the messages that `scan` asks for; see `scan_blocks`. Some of them may be in another state."""
+    wanted, bounds = scan.wanted, scan.bounds("")
+    mark, query = _MARKS.get(wanted.state), index_query(wanted)
+    is_any = not query.clauses and not wanted.client
+
+    def matches(block: StoredBlock) -> list[tuple[int, int, None]]:
+        numbers: Collection[int] | None = None if mark is None else set(archive.marks(mark, block.first, block.last))
+        if wanted.number:
+            numbers = (wanted.number,)
+        return [
+            (record.at_ms, record.number, None)
+            for record in (_decode_block(block.data) if numbers is None or numbers else ())
+            if record.op == ACCEPT and (numbers is None or record.number in numbers) and is_match(record)
+        ]
+
+    def is_match(record: JournalRecord) -> bool:
+        if is_any:
+            return True
+        header = _decode_accept(record.header)
+        recipients = header.recipients + original_recipients(header)
+        return wanted.matches(
+            header.sender, recipients, header.message_id, header.trace, header.auth, header.client_host
+        )
+
+    blocks: Iterable[StoredBlock]
+    if wanted.number:
+        blocks = filter(None, [archive.block_with(wanted.number)])
+    elif mark is not None and not query.clauses:
+        blocks = _marked_blocks(archive, mark, bounds)
+    else:
+        blocks = archive.blocks(query, **bounds)
+    found, floor = scan_blocks(scan, "", blocks, matches)
+    return [position for position, _ in found], floor
+
+
+def _marked_blocks(archive: Archive, mark: int, bounds: dict[str, int]) -> Iterator[StoredBlock]:
+    """Yield, newest first, the blocks that accept a message with this mark."""
+    block = next(archive.blocks(IndexQuery(), **bounds), None)
+    last = -1 if block is None else block.last
+    while numbers := archive.marks(mark, 0, last, limit=1):
+        block = next(archive.blocks(IndexQuery(), below=numbers[0] + 1), None)
+        if block is None:
+            return
+        yield block
+        last = block.first - 1
+
+
+def read_stories(archive: Archive, numbers: Sequence[int], wanted: MailQuery | None) -> list[Story]:
+    """Return the story of each of the messages with these numbers, for the recipients that `wanted` names.
+
+    `wanted` is None for release 0.2.0, which needs all recipients of each event.
+    """
+    stories = {number: Story(number) for number in numbers}
+    seen: set[int] = set()
+    for block in _blocks_about(archive, numbers):
+        if block.last not in seen:
+            seen.add(block.last)
+            for record in _decode_block(block.data):
+                _add_record(stories, record, wanted)
+    for story in stories.values():
+        story.cut()
+    return list(stories.values())
+
+
+def _blocks_about(archive: Archive, numbers: Sequence[int]) -> Iterator[StoredBlock]:
+    """Yield the blocks that accept these messages, and then those that refer to them."""
+    block = None
+    for number in sorted(numbers):
+        if (block is None or number > block.last) and (block := archive.block_with(number)) is not None:
+            yield block
+    if numbers:
+        clauses = [_number_terms(numbers)]
+        yield from archive.blocks(IndexQuery(clauses, clauses))
+
+
+def _add_record(stories: dict[int, Story], record: JournalRecord, wanted: MailQuery | None) -> None:
+    index = record.number >> ORDINAL_BITS
+    if record.op == ACCEPT:
+        if (story := stories.get(record.number)) is not None:
+            header = _decode_accept(record.header)
+            story.acceptance = Acceptance(record.at_ms, record.node, header, record.size_bytes, record.cause)
+            if wanted is not None:
+                story.asked = asked_recipients(wanted, header.sender, header.recipients, header.dsn)
+    elif record.op == OUTCOMES:
+        notification = record.number
+        places: dict[int, Iterator[int]] = defaultdict(count)
+        for outcome, effect in zip(_decode_outcomes(record.header).outcomes, record.effects, strict=True):
+            notification += outcome.bounce_bytes > 0
+            if effect and (story := stories.get(outcome.number)) is not None:
+                events = _outcome_events(record, outcome, effect, notification, places[outcome.number])
+                _add_outcome(story, events, is_brief=wanted is not None and story.acceptance is not None)
+    elif record.op == HOLD_POISON:
+        poison = _decode_poison(record.header)
+        if (story := stories.get(poison.number)) is not None:
+            story.add(StoryEvent(index, 0, record.at_ms, record.node, "held", poison.reason))
+    elif record.op == MOVE:
+        move = _decode_move(record.header)
+        why = f"{record.node} cannot reach the destination; {move.to} can"
+        for number in stories.keys() & dict(move.messages).keys():
+            stories[number].add(StoryEvent(index, 0, record.at_ms, record.node, "moved", why))
+    elif record.op == FATES:
+        for place, fate in enumerate(_decode_fates(record.header), _FATES_PLACE):
+            if (story := stories.get(fate.number)) is not None:
+                event = StoryEvent(index, place, record.at_ms, record.node, fate.what, fate.reason, fate.ordinals)
+                story.add(event, is_brief=wanted is not None and story.acceptance is not None)
+    else:
+        why = "its quarantine has expired" if record.effects == EXPIRED else ""
+        for number in stories.keys() & (_decode_operator(record.header).numbers or ()):
+            stories[number].add(StoryEvent(index, 0, record.at_ms, record.node, _OPERATIONS[record.op], why))
+
+
+def _add_outcome(story: Story, events: Sequence[StoryEvent], *, is_brief: bool) -> None:
+    """Add the events of an attempt. Its notification is about the failures, if there are any."""
+    results = [event for event in events if event.ordinals]
+    kept = [event for event in results if story.add(event, is_brief=is_brief)]
+    notified = [event for event in results if event.what in FAILURES] or results
+    for event in events[len(results) :]:
+        if not event.notification or not set(notified).isdisjoint(kept):
+            story.add(event)
+
+
+def _outcome_events(
+    record: JournalRecord, outcome: commands.FullOutcomeHeader, effect: int, notification: int, places: Iterator[int]
+) -> list[StoryEvent]:
+    """Return one event for each distinct result of an attempt, and then those that follow from it."""
+    ordinals: dict[tuple[int, str, int, str, str, str], list[int]] = {}
+    for result in outcome.results:
+        key = (result.state, result.reply, result.attempt, result.status, result.server, result.tls)
+        ordinals.setdefault(key, []).append(result.ordinal)
+
+    def event(what: str, *details: object, **named: int) -> StoryEvent:
+        index = record.number >> ORDINAL_BITS
+        return StoryEvent(index, next(places), record.at_ms, record.node, what, *details, **named)  # type: ignore[arg-type]
+
+    events = [
+        event(STATES[state].value, reply, tuple(recipients), *more, epoch=outcome.epoch)
+        for (state, reply, *more), recipients in ordinals.items()
+    ]
+    if effect & EFFECT_BOUNCED:
+        events.append(event("notified", notification=notification))
+    if effect & EFFECT_DONE:
+        events.append(event("done"))
+    return events

@@ -1,0 +1,1 @@
+"""The benchmark, the demonstration and the simulator. No node runs them."""

@@ -1,0 +1,43 @@
+"""Measures how fast a backlog drains once its destination is reachable again."""
+
+from __future__ import annotations
+
+import time
+from typing import Final
+
+from smtpraft.admin.client.api import ApiClient
+from smtpraft.runtime.ports import free_ports
+from smtpraft.tools.bench import load
+from smtpraft.tools.bench.cluster import RELAY_DOMAIN, BenchCluster, NodesTarget
+from smtpraft.tools.bench.mail import SIZES
+from smtpraft.tools.bench.sink import sink
+from smtpraft.tools.bench.suite import BenchFailed, BenchPlan
+
+MESSAGES: Final = 10_000
+
+
+def measure(plan: BenchPlan) -> None:
+    """Queue messages while the destination is down; then start it, flush the queue and time the delivery."""
+    messages = plan.count(MESSAGES, 500)
+    (sink_port,) = free_ports(1)
+    with plan.temp_dir("drain") as place:
+        cluster = BenchCluster(place / "nodes", sink_port)
+        try:
+            cluster.begin()
+            target = NodesTarget(cluster, "all nodes", RELAY_DOMAIN)
+            # Count the 250s: the status of a node lags, because it applies the newest entries in a later batch.
+            queued = load.send_mail(target.ports(), target.recipient, 30, SIZES["4k"], messages=messages).count
+            with sink(sink_port):
+                began = time.monotonic()
+                answer = ApiClient([f"127.0.0.1:{cluster.nodes[0].admin_port}"], 30.0).request(
+                    "POST", "/v1/queue/flush", {"all": True}
+                )
+                if answer.status != 200:
+                    raise BenchFailed(f"flush: {answer.status}")
+                cluster.wait_delivered()
+                seconds = time.monotonic() - began
+            plan.figures.add("drain.rate", queued / seconds)
+            plan.progress(f"drained {queued} messages in {seconds:.1f} s")
+            cluster.end()
+        finally:
+            cluster.kill()

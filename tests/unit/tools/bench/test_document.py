@@ -1,0 +1,112 @@
+"""The page of figures: tables and pictures come from what was kept, and nothing else of the page changes."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from xml.etree import ElementTree as ET
+
+import pytest
+
+from benches.system import document
+from smtpraft.tools.bench import svg
+from smtpraft.tools.bench.figures import Figures
+from smtpraft.tools.bench.targets import check_target, rows
+
+ROOT = Path(__file__).parents[4]
+
+
+def figures() -> Figures:
+    found = Figures({"when": "today", "command": "python -m benches.system"})
+    for system, rate in (("smtpraft", 9000.0), ("postfix", 1000.0)):
+        for sessions in (1, 10, 100):
+            for part, value in (("rate", rate), ("p50_ms", 1.0), ("p99_ms", 2.0), ("cpu_us", 100.0)):
+                found.values[f"{system}.mail.4k.{sessions}.{part}"] = [value, 1.1 * value, 0.9 * value]
+        found.shapes[f"{system}.mail.4k.100.wait_ms"] = [(0.0, 0.5), (50.0, 1.0), (99.0, 20.0)]
+    for role in ("leader", "follower1"):
+        found.values[f"budget.{role}.loop.user_us"] = [50.0]
+        found.values[f"budget.{role}.loop.system_us"] = [25.0]
+        found.values[f"budget.{role}.switches"] = [0.5]
+    found.values |= {"queue.full.cpu_us": [110.0], "queue.short.cpu_us": [100.0]}
+    return found
+
+
+@pytest.fixture
+def page(tmp_path: Path) -> Path:
+    """The page of the manual, in a copy of the tree."""
+    for name in ("docs/performance.md", document.DETAILS):
+        (tmp_path / name).parent.mkdir()
+        (tmp_path / name).write_bytes((ROOT / name).read_bytes())
+    return tmp_path / "docs" / "performance.md"
+
+
+def test_the_page_has_a_place_for_everything(page: Path, tmp_path: Path) -> None:
+    details = tmp_path / document.DETAILS
+    document.write(page, figures(), [check_target(row, figures()) for row in rows()])
+    text = details.read_text("utf-8")
+    assert "| 4 KB, 1 session" in text
+    assert "9.00 (9.00 to 9.00)" in text
+    assert "÷ Exim" not in text, "a row that was not measured is not shown"
+    assert "| leader" in text
+    assert {path.name for path in (details.parent / "pictures").iterdir()} == {
+        *("cpu.svg", "latency.svg", "queue.svg", "rate.svg"),
+    }
+    document.write(page, figures(), [check_target(row, figures()) for row in rows()])
+    assert details.read_text("utf-8") == text
+
+
+def test_real_mail_reaches_both_pages_and_the_readme(page: Path, tmp_path: Path) -> None:
+    readme = tmp_path / "README.md"
+    readme.write_text("<!-- speed -->\n<!-- /speed -->\n")
+    found = Figures(values={"smtpraft.real.mx.rate": [10.0, 80.0, 90.0], "postfix.real.mx.rate": [5.0, 20.0, 30.0]})
+    found.values |= {"smtpraft.real.mx.busiest_cpu_us": [200.0], "postfix.real.mx.cpu_us": [900.0]}
+    found.values |= {"smtpraft.real.mx.leader_loop_us": [150.0]}
+    found.values |= {"smtpraft.real.single.arrival_p50_ms": [3.0], "postfix.real.single.arrival_p50_ms": [2.0]}
+    document.write(page, found, [check_target(row, found) for row in rows()])
+    assert re.search(r"^\| `mx`: .*\| 80 +\| 20 +\| 3\.00 +\|$", page.read_text("utf-8"), re.MULTILINE)
+    assert "| `mx` | 3.0 | 1.5 | 0.8 |" in re.sub(" +", " ", page.read_text("utf-8"))
+    assert "80 (10 to 90)" in (tmp_path / document.DETAILS).read_text("utf-8")
+    speed = re.sub(" +", " ", readme.read_text("utf-8"))
+    assert "| 80/s | 20/s | 3.0x as fast | 1.5x as fast |" in speed
+    assert "| 3.0 ms | 2.0 ms | 1.5x as long | no estimate |" in speed
+
+
+def test_the_manual_gets_medians_and_the_machine_but_no_date(page: Path) -> None:
+    document.write(page, Figures({"cpus": "7, Z80", "when": "today"}, {"failover.wait_ms": [1.0, 77.0, 900.0]}), [])
+    text = page.read_text("utf-8")
+    assert "| 77 ms" in text
+    assert "| 7, Z80" in text
+    assert "today" not in text
+
+
+@pytest.mark.parametrize("named", ["docs/performance.md", "benches/README.md"])
+@pytest.mark.usefixtures("page")
+def test_a_table_finds_its_place_from_either_page(tmp_path: Path, named: str) -> None:
+    document.fill(tmp_path / named, "memory", "a new table")
+    assert "a new table" in (tmp_path / document.DETAILS).read_text("utf-8")
+
+
+def test_what_was_not_measured_leaves_the_page_as_it_was() -> None:
+    assert (
+        document.put("a\n<!-- x -->\nold\n<!-- /x -->\nb\n", "x", "new") == "a\n<!-- x -->\n\nnew\n\n<!-- /x -->\nb\n"
+    )
+    with pytest.raises(ValueError, match="no marks"):
+        document.put("nothing", "x", "new")
+
+
+def test_pictures_are_xml_without_scripts() -> None:
+    for name, picture in document.pictures(figures()).items():
+        root = ET.fromstring(picture)  # noqa: S314 - our own
+        assert root.tag == "{http://www.w3.org/2000/svg}svg", name
+        assert not root.findall(".//{http://www.w3.org/2000/svg}script")
+
+
+def test_a_name_cannot_break_a_picture() -> None:
+    ET.fromstring(svg.bars("<&>", "µs", {"<a&b>": {'"c"': 1.0}, "d": {"e": 2.0}}))  # noqa: S314
+
+
+def test_no_data_yields_no_picture() -> None:
+    with pytest.raises(ValueError, match="no points"):
+        svg.lines("t", "x", "y", {"a": []})
+    with pytest.raises(ValueError, match="no bars"):
+        svg.bars("t", "µs", {})

@@ -1,0 +1,130 @@
+"""The real-mail suite sends the mail that the manual describes, and accounts for every message."""
+
+from __future__ import annotations
+
+import asyncio
+import subprocess
+from pathlib import Path
+from statistics import mean, median
+from typing import cast
+
+import pytest
+
+from benches.system.builds import THIS_BUILD
+from benches.system.launcher import sendmail_of
+from benches.system.realmail import network, tables
+from benches.system.realmail.receiver import Arrival, ReceivingSession, account
+from benches.system.realmail.rounds import ROWS, WITH_WORKERS
+from benches.system.realmail.workloads import SIZES_COUNT, WORKLOADS, letters
+from smtpraft.tools.bench.figures import Figures
+from smtpraft.tools.bench.suite import BenchFailed
+from smtpraft.tools.bench.targets import rows
+
+
+class Wire:
+    """A transport that keeps what is written."""
+
+    def __init__(self) -> None:
+        self.written = b""
+
+    def write(self, data: bytes) -> None:
+        self.written += data
+
+    def get_extra_info(self, name: str) -> None:
+        return None
+
+
+@pytest.mark.parametrize(("name", "mean_kb", "recipients"), [("mx", 80, 1), ("submission", 33, 2.2), ("single", 20, 1)])
+def test_sizes_and_recipients_are_those_of_the_manual(name: str, mean_kb: int, recipients: float) -> None:
+    sent = letters(WORKLOADS[name], range(SIZES_COUNT))
+    sizes = [len(letter.body) for letter in sent]
+    assert (round(median(sizes) / 1000), round(mean(sizes) / 1000)) == (20, mean_kb)
+    assert mean(len(letter.recipients) for letter in sent) == pytest.approx(recipients)
+    assert all(letter.body.endswith(b"\r\n") and b"\n." not in letter.body for letter in sent)
+
+
+def test_every_run_gets_the_same_mail_under_new_numbers() -> None:
+    first, second = (letters(WORKLOADS["signed"], range(start, start + 50)) for start in (0, 50))
+    assert [(each.recipients, each.body) for each in first] == [(each.recipients, each.body) for each in second]
+    assert len({each.header for each in first + second}) == 100
+
+
+@pytest.mark.parametrize("piece_bytes", [1, 7, 100_000])
+def test_the_mail_store_notes_each_arrival_however_the_bytes_come(piece_bytes: int) -> None:
+    (letter,) = letters(WORKLOADS["single"], range(41, 42))
+    content = b"DKIM-Signature: v=1\r\n" + letter.header + letter.body[:5000] + b"\r\n"
+    recipients = [*network.MAILBOXES[:2], "nobody@example.org"]
+    envelope = "MAIL FROM:<>\r\n" + "".join(f"RCPT TO:<{each}>\r\n" for each in recipients) + "DATA\r\n"
+    data = b"LHLO client\r\n" + (envelope.encode() + content + b".\r\n") * 2
+    arrivals: list[Arrival] = []
+    wire, session = Wire(), ReceivingSession(arrivals)
+    session.connection_made(cast(asyncio.Transport, wire))
+    for start in range(0, len(data), piece_bytes):
+        session.data_received(data[start : start + piece_bytes])
+    expected = [Arrival(41, each, 0, len(content), True, False) for each in recipients[:2]]
+    assert [arrival._replace(at=0) for arrival in arrivals] == expected * 2
+    assert [line[:3] for line in wire.written.splitlines()[-5:]] == [b"250", b"550", b"354", b"250", b"250"]
+
+
+def test_a_run_is_invalid_unless_every_recipient_got_its_message_once() -> None:
+    sent = letters(WORKLOADS["submission"], range(10))
+    first, *others = [
+        Arrival(letter.number, recipient, 0.0, len(letter.header + letter.body), True, True)
+        for letter in sent
+        for recipient in letter.recipients
+    ]
+    account(sent, [first, *others], signed=True, encrypted=True)
+    for fault, instead in {
+        "1 missing": [],
+        "1 repeated or never sent": [first, first],
+        "1 missing, 1 repeated or never sent": [others[0]],
+        "1 truncated": [first._replace(size_bytes=first.size_bytes - 1)],
+        "1 unsigned": [first._replace(is_signed=False)],
+        "1 in clear text": [first._replace(is_encrypted=False)],
+    }.items():
+        with pytest.raises(BenchFailed, match=f"of 22 deliveries: {fault}$"):
+            account(sent, [*instead, *others], signed=True, encrypted=True)
+
+
+def test_every_row_has_a_target() -> None:
+    """The rows with workers only compare builds, and feed the estimate by cores."""
+    assert {row.figure.split(".")[2] for row in rows() if ".real." in row.figure} == set(ROWS) - set(WITH_WORKERS)
+
+
+def test_postfix_is_compared_with_the_busiest_node() -> None:
+    values = {"postfix.real.mx.cpu_us": [900.0, 1200.0], "smtpraft.real.mx.busiest_cpu_us": [300.0, 300.0]}
+    assert tables.per_machine(Figures(values=values), "real.mx") == "3.5"
+    assert tables.per_machine(Figures(values=values), "real.sendmail") == ""
+
+
+def test_the_estimate_by_cores_takes_the_tightest_limit_and_only_measured_rows() -> None:
+    values = {"postfix.real.mx.cpu_us": [2400.0], "smtpraft.real.mx.rate": [1.0], "postfix.real.mx.rate": [1.0]}
+    values |= {"smtpraft.real.mx.busiest_cpu_us": [1600.0], "smtpraft.real.mx.leader_loop_us": [600.0]}
+    assert tables.by_cores(Figures(values=values))[1] == [["`mx`", "1.5", "1.0", "0.5"]]
+    assert tables.speed(Figures(values=values))[1][0][-1] == "1.0x as fast"
+    values["postfix.real.mx-workers.cpu_us"] = [2400.0]
+    for quantity, cost in {"busiest_cpu_us": 1200.0, "leader_loop_us": 250.0, "leader_workers_us": 800.0}.items():
+        values[f"smtpraft.real.mx-workers.{quantity}"] = [cost]
+    assert tables.by_cores(Figures(values=values))[1][1] == ["`mx`, with workers", "", "1.5", "1.2"]
+    assert tables.speed(Figures(values=values))[1][0][-1] == "1.5x as fast, with workers"
+
+
+def test_a_slow_moment_of_the_machine_does_not_count_against_a_build() -> None:
+    values = {"before.real.sendmail.cpu_us": [50.0], "smtpraft.real.sendmail.cpu_us": [40.0]}
+    for system, costs in {"before": (100.0, 40.0, 10.0), "smtpraft": (180.0, 40.0, 20.0)}.items():
+        for quantity, cost in zip(("cpu_us", "leader_loop_us", "clients_cpu_us"), costs, strict=True):
+            values[f"{system}.real.mx.{quantity}"] = [cost]
+    assert tables.cpu_against_before(Figures(values=values))[1] == [["sendmail", "0.80", ""], ["mx", "0.90", "0.50"]]
+
+
+def test_sendmail_runs_through_the_launcher_of_the_package(tmp_path: Path) -> None:
+    deb = pytest.importorskip("release.deb", reason="not in a tree of the source")
+    (sendmail,) = map(Path, sendmail_of(THIS_BUILD, tmp_path / "package"))
+    assert sendmail.read_text().splitlines()[0].split()[1:] == deb.PROGRAM.splitlines()[0].split()[1:]
+    assert subprocess.run([sendmail, "-bi"], capture_output=True, check=False).returncode == 0
+
+
+def test_two_builds_are_compared_within_each_round() -> None:
+    figures = Figures(values={"before.real.mx.rate": [10.0, 40.0], "smtpraft.real.mx.rate": [20.0, 40.0]})
+    [(name, *_, ratio)] = tables.against_before(figures)[1]
+    assert (name, ratio) == ("mx.rate", "1.50 (1.00 to 2.00)")
