@@ -97,7 +97,7 @@ test-soak: .venv/.test
 # what is missing; elsewhere a test whose program is missing is left out, and says so. Screenshots: .screenshots
 test-ops: ops-programs
 	@test "$$(id -u)" != 0 || export SMTPRAFT_REQUIRE_PROGRAMS=1; PATH="$(CURDIR)/$(BIN):$$PATH" SMTPRAFT_SCREENSHOTS="$${SMTPRAFT_SCREENSHOTS:-$(CURDIR)/.screenshots}" \
-		$(BIN)/python -m pytest -m ops tests/ops tests/integration/test_dovecot_logins.py $(ARGS)
+		$(BIN)/python -m pytest -m ops tests/ops tests/integration/policy/test_dovecot_logins.py $(ARGS)
 
 ops-programs: .venv/.ops mail-programs
 	@test "$$(id -u)" != 0 || $(BIN)/python -m tests.rig.packages ops

@@ -198,8 +198,11 @@ def grammar_files() -> list[tuple[str, list[str]]]:
     """Write the manual page and the shell completions, and return them as `data_files`."""
     sys.path.insert(0, str(Path(__file__).resolve().parent))
     try:
-        from smtpraft.cli import completion, manual  # stdlib only: the build has nothing else
         from smtpraft.cli.entry import build_parser
+        from smtpraft.cli.reference import (
+            completion,
+            manual,  # stdlib only: the build has nothing else
+        )
     finally:
         del sys.path[0]
     parser = build_parser()

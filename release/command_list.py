@@ -5,9 +5,9 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Final
 
-from smtpraft.cli.grammar import Subcommand, read
 from smtpraft.cli.parser import build_parser
 from smtpraft.cli.parser.postfix import EQUIVALENTS
+from smtpraft.cli.reference.grammar import Subcommand, read
 
 PAGE: Final = Path(__file__).resolve().parents[1] / "docs" / "commands.md"
 POSTFIX_PAGE: Final = PAGE.with_name("from-postfix.md")

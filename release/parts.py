@@ -57,7 +57,7 @@ PLAIN: Final = {
     "smtpraft.cluster.upkeep": ("compaction", "disk_health", "housekeeping", "retention"),
     "smtpraft.cluster.base": ("clock",),
     "smtpraft.cluster.state": ("applier",),
-    "smtpraft.cluster.replication": ("appends", "driver", "leadership", "quorum_contact", "reads", "rest", "ticker"),
+    "smtpraft.cluster.replication": ("appends", "driver", "idle", "leadership", "quorum_contact", "reads", "ticker"),
     "smtpraft.cluster.commands": ("commit_replies", "forwarding", "lane", "proposals"),
     "smtpraft.cluster.network": (
         *("acknowledging", "connection", "heartbeats", "lease", "outbound", "switchboard", "tls", "wire"),

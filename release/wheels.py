@@ -51,10 +51,10 @@ MINIMUMS_TESTS: Final = (
     "tests/unit/policy/logins",
     "tests/unit/spool",
     "tests/unit/protocols/mail/test_mailbox.py",
-    "tests/integration/test_admin_http.py",
-    "tests/integration/test_metrics_reference.py",
-    "tests/integration/test_delivery_tls.py",
-    "tests/integration/test_policy_fetch.py",
+    "tests/integration/admin/test_http.py",
+    "tests/integration/admin/test_metrics_reference.py",
+    "tests/integration/delivery/test_tls.py",
+    "tests/integration/delivery/test_policy_fetch.py",
 )
 """Run with the oldest dependencies, in addition to a round trip through a node."""
 SOURCE_TESTS: Final = ("tests/unit/test_formats.py", "tests/unit/test_log_areas.py", "tests/unit/test_map.py")

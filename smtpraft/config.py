@@ -1,4 +1,4 @@
-"""All settings of a node. The rules for their values are in `smtpraft.node.settings.rules`.
+"""All settings of a node. The rules for their values are in `smtpraft.node.settings.validation`.
 
 A setting is declared once, as a field of its section:
 

@@ -22,7 +22,7 @@ from msgspec.structs import replace
 
 from smtpraft._version import __version__
 from smtpraft.admin.certificates import member_certificates
-from smtpraft.admin.events.history import SLOT_S, SLOTS, ClusterHistory, History, PackedSlot, Slot, quantile_ms
+from smtpraft.admin.events.rates import SLOT_S, SLOTS, ClusterHistory, History, PackedSlot, Slot, quantile_ms
 from smtpraft.admin.events.watch import Moment, Watch, epoch_of
 from smtpraft.admin.routes import AccessRole, Handlers, get
 from smtpraft.admin.troubles.ageing import AgedMail

@@ -22,8 +22,8 @@ from prometheus_client import Metric
 
 from smtpraft.admin.access import Access, server_context
 from smtpraft.admin.answers import ApiError
-from smtpraft.admin.gate import Gate, Slots
-from smtpraft.admin.keys import KeyHandlers
+from smtpraft.admin.connection_limiter import ConnectionLimiter, Slots
+from smtpraft.admin.kv import KeyHandlers
 from smtpraft.admin.loglevel import LogLevel
 from smtpraft.admin.members import MemberHandlers, MemberNode
 from smtpraft.admin.queue import QueueHandlers
@@ -176,10 +176,10 @@ class Admin:
         The loop's own TLS is not used: it would sign on the loop, and a connection would take no slot until its
         handshake is done.
         """
-        gate = Gate(self._slots, self._turns, self._http)
+        limiter = ConnectionLimiter(self._slots, self._turns, self._http)
         if self._context is None:
-            return gate
-        return ServerLayer(gate, self._context, self._tls_buffer, self._tls_threads, lambda *_: None, self._turns)
+            return limiter
+        return ServerLayer(limiter, self._context, self._tls_buffer, self._tls_threads, lambda *_: None, self._turns)
 
     def _http(self) -> asyncio.Protocol:
         """Return the HTTP protocol for a connection to either listener."""
@@ -251,18 +251,18 @@ class Admin:
 
     @web.middleware
     async def _meter(self, request: web.Request, handler: Handler) -> web.StreamResponse:
-        """Report the request's progress to its gate, and charge the handler's time to the port's loop budget."""
-        gate = request.transport
-        if not isinstance(gate, Gate):
+        """Report the request's progress to its limiter, and charge the handler's time to the port's loop budget."""
+        limiter = request.transport
+        if not isinstance(limiter, ConnectionLimiter):
             return await handler(request)
-        gate.request_began()
-        request.content.on_eof(gate.request_received)
+        limiter.request_began()
+        request.content.on_eof(limiter.request_received)
         try:
             if self._turns.is_spent:
                 await self._turns.next_turn()
             return await metered(self._turns, handler(request))
         finally:
-            gate.request_answered()
+            limiter.request_answered()
 
     @web.middleware
     async def _guard(self, request: web.Request, handler: Handler) -> web.StreamResponse:
@@ -273,7 +273,7 @@ class Admin:
             role, timeout_s = AccessRole.READ if request.method in ("GET", "HEAD") else AccessRole.OPERATE, ANSWER_S
         try:
             self._access.check(request, role)
-            if isinstance(request.transport, Gate) and role is not AccessRole.NOBODY:
+            if isinstance(request.transport, ConnectionLimiter) and role is not AccessRole.NOBODY:
                 request.transport.request_authorized()
             async with asyncio.timeout(timeout_s):
                 if endpoint is not None and endpoint.needs_settings and self._wait_settings is not None:

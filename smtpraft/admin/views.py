@@ -40,7 +40,7 @@ class DifferenceView(Struct):
 
 
 # For speed, the JSON of these two is written by SQLite and `spool/database/listing.py`, and sent unparsed.
-# tests/integration/test_admin_openapi.py checks that it has exactly these fields.
+# tests/integration/admin/test_openapi.py checks that it has exactly these fields.
 
 
 class RecipientView(Struct):

@@ -15,7 +15,7 @@ from smtpraft.admin.client.output import printable, set_output_fallback
 if TYPE_CHECKING:
     from argparse import Namespace
 
-    from smtpraft.cli.grammar import DeclaredParser
+    from smtpraft.cli.reference.grammar import DeclaredParser
 
 __all__ = ["build_parser", "main"]
 

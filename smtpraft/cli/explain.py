@@ -9,10 +9,10 @@ from pathlib import Path
 from typing import Any, Final
 
 from smtpraft.admin.client.api import ApiClient
-from smtpraft.admin.client.document import read_document
 from smtpraft.admin.client.exits import CommandError, Exit
 from smtpraft.admin.client.local_node import config_files
 from smtpraft.admin.client.output import print_json, print_rows, printable
+from smtpraft.admin.client.toml_file import read_document
 from smtpraft.cli.endpoints import client_of
 from smtpraft.runtime.keyfiles.files import wide_encoding
 

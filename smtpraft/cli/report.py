@@ -26,9 +26,9 @@ from typing import Final, cast
 
 from smtpraft._version import __version__
 from smtpraft.admin.client.api import ApiClient, EndpointError, HttpResponse, JsonValue
-from smtpraft.admin.client.document import parse_document
 from smtpraft.admin.client.exits import CommandError, Exit
 from smtpraft.admin.client.output import print_json
+from smtpraft.admin.client.toml_file import parse_document
 from smtpraft.config import SETTINGS, RuleSettings, shown_zone
 from smtpraft.node import compiled_parts
 from smtpraft.node.settings.values import value_of

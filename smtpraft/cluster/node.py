@@ -33,7 +33,7 @@ from smtpraft.cluster.network.distance import median_s
 from smtpraft.cluster.network.guests import GuestHandler
 from smtpraft.cluster.network.heartbeats import Heartbeats
 from smtpraft.cluster.network.link import PeerStats
-from smtpraft.cluster.network.member_facts import MemberFacts
+from smtpraft.cluster.network.member_queries import MemberQueries
 from smtpraft.cluster.network.rpc import Arguments, Requests
 from smtpraft.cluster.network.sightings import SIGHTINGS
 from smtpraft.cluster.operations.changes import MembershipChanges, role_of
@@ -79,7 +79,7 @@ class Node:
             machine.serve(self.id)
         self.commit_times = Durations(COMMIT_BUCKETS_S)
         """The time from each successful call of `replicate` to its result."""
-        self.member_facts = MemberFacts(self.id, self._requests, self._member_ids)
+        self.member_facts = MemberQueries(self.id, self._requests, self._member_ids)
         """The queries that each member answers for itself; see `serve`, `ask` and `ask_all`."""
         self.inquiries = self.member_facts  # its name in the first release
         self._stopping = False
@@ -129,7 +129,7 @@ class Node:
         files = SnapshotFiles(disk, str(data_dir / "snapshot"))
         pending = await asyncio.to_thread(snapshots.begin_at, files, self._machine)
         entries = fastlog.Log()
-        has_peers = options.has_company or self._identity.facts.company
+        has_peers = options.has_company or self._identity.facts.has_peers
         can_heal = has_peers and options.election == ELECTION_RAFT
         wal, recovery = await asyncio.to_thread(
             Wal.open,
@@ -693,7 +693,7 @@ class Node:
 
     def unchanged_s(self) -> float:
         """Return how long the node has been healthy with the same log, leader and connections; up to 0.1 s late."""
-        return self._driver.now() - self._driver.rest.changed_at if self._is_running() else 0.0
+        return self._driver.now() - self._driver.idle.changed_at if self._is_running() else 0.0
 
     async def wait_changed(self, status: NodeStatus) -> None:
         """Wait until the node's state differs from `status` in more than its indexes, counters and times.

@@ -60,7 +60,7 @@ class WorkSource(Protocol):
     body_in_memory: Callable[[MessageInfo], list[bytes] | None]
     """Returns a message's content if it is a single block in memory, otherwise None."""
     body_view: Callable[[int, int, int], memoryview | None]
-    """Returns a plain job's content without a copy, by log index, offset and size. None if it is not in memory."""
+    """Returns a fast job's content without a copy, by log index, offset and size. None if it is not in memory."""
 
     def take(self, queue: DestinationQueue) -> Job | None:
         """Return a job to begin now, or None."""
@@ -85,8 +85,8 @@ class WorkSource(Protocol):
     ) -> None:
         """End an attempt, and report its result to the cluster."""
 
-    def conclude_plain(self, job: Job, replies: list[Reply], peer: RemoteHost, seconds: float) -> None:
-        """Like `conclude`, for a plain job with positive replies: one for all recipients, or one for each."""
+    def conclude_fast(self, job: Job, replies: list[Reply], peer: RemoteHost, seconds: float) -> None:
+        """Like `conclude`, for a fast job with positive replies: one for all recipients, or one for each."""
 
     def report_deliveries(self, job: Job, answered: Answered, peer: RemoteHost) -> None:
         """Report the deliveries of an attempt that goes on, and remove them from `answered`."""

@@ -15,7 +15,7 @@ cdef class Ready:
 
     cpdef append(self, Job job)
     @cython.locals(job=Job)
-    cpdef bint begins_plain(self) except -1
+    cpdef bint begins_fast(self) except -1
     cpdef Job popleft(self)
 
 
@@ -25,7 +25,7 @@ cdef class DestinationQueue:
     cdef public object destination, transport_name, servers, memory, evidence, outage, pace
     cdef readonly Ready ready
     cdef readonly list idle
-    cdef public Py_ssize_t loaded, rehearsing, slots, connections, detours, messages_per_connection, strikes
+    cdef public Py_ssize_t loaded, awaiting_trial, slots, connections, detours, messages_per_connection, strikes
     cdef public long long overdue_mark, transactions
     cdef public bint suspended, blocked, rewrites
     cdef object _turn_at, _probe_s, _probe_s_min, _jitter
@@ -42,7 +42,7 @@ cdef class Item:
     cdef public object info
     cdef readonly dict jobs
     cdef public Py_ssize_t routing, workers_lost
-    cdef public bint gone, unsure, rehearsed
+    cdef public bint gone, unsure, passed_trial
 
 
 @cython.final
@@ -53,10 +53,10 @@ cdef class Job:
     cdef public tuple ordinals
     cdef public object state, due_ms, epoch, outcome
     cdef public dict reported
-    cdef public bint is_plain, has_ended
+    cdef public bint is_fast, has_ended
     cdef public str id, sender, client
     cdef public list addresses
-    cdef public object offset, size_bytes, accepted_ms, origin, unfold
+    cdef public object offset, size_bytes, accepted_ms, origin, expand
 
     cpdef Py_ssize_t recipient_count(self) except -1
     cpdef tuple due(self, object now_ms, Py_ssize_t count_max)

@@ -28,7 +28,7 @@ KEEP_WAITING_S: Final = 15.0  # enough for a server restart; after that, the des
 STRIKES_MAX: Final = 3  # consecutive broken sessions after which a destination is down
 LIMIT_RESTORE_S: Final = 60.0  # how long we keep to the number of connections that the server allowed
 BOUNCE_EVERY: Final = 10  # while other mail waits, one job in this many is a bounce
-REHEARSING_MAX: Final = 32  # jobs per destination
+AWAITING_TRIAL_MAX: Final = 32  # jobs per destination
 SMALL_BYTES: Final = 256 * 1024
 ALL_BYTES_MAX: Final = 64 * 1024 * 1024  # large messages in flight, for all destinations together
 
@@ -89,8 +89,8 @@ class DestinationQueue:
         self.ready = Ready()
         self.loaded = 0
         """The number of jobs in memory."""
-        self.rehearsing = 0
-        """The number of jobs that wait for their message's rehearsal. At `REHEARSING_MAX`, no more are taken."""
+        self.awaiting_trial = 0
+        """The number of jobs that wait for their message's trial run. At `AWAITING_TRIAL_MAX`, no more are taken."""
         self.slots = 0
         """The number of running couriers."""
         self.connections = 0
@@ -258,7 +258,7 @@ class Ready:
     def append(self, job: Job) -> None:
         """Put a job behind those of its sender."""
         self._count += 1
-        if job.is_plain:
+        if job.is_fast:
             sender = job.client
         else:
             info = job.item.info
@@ -295,13 +295,13 @@ class Ready:
         self._count += 1
         self._resumed.append(job)
 
-    def begins_plain(self) -> bool:
-        """True if `popleft` is sure to return a plain job. Such a job is always due."""
+    def begins_fast(self) -> bool:
+        """True if `popleft` is sure to return a fast job. Such a job is always due."""
         if self._resumed or self._bounces:
             return False
         for jobs in self._senders.values():
             job = jobs[0]
-            return job.is_plain
+            return job.is_fast
         return False
 
     def popleft(self) -> Job:
@@ -366,7 +366,7 @@ _IDLE: Final = JobState.IDLE  # in compiled code a C variable; a look-up in the 
 class Item:
     """A message in memory."""
 
-    __slots__ = ("gone", "info", "jobs", "rehearsed", "routing", "unsure", "workers_lost")
+    __slots__ = ("gone", "info", "jobs", "passed_trial", "routing", "unsure", "workers_lost")
 
     def __init__(self, info: MessageInfo, routing: int = 0) -> None:
         self.info = info
@@ -377,8 +377,8 @@ class Item:
         """True if this node no longer has to deliver the message. The item is kept only for running attempts."""
         self.unsure = False
         """True if the message may have changed owner, and has not been read again yet."""
-        self.rehearsed = False
-        """True if the message has passed a rehearsal in the sandbox."""
+        self.passed_trial = False
+        """True if the message has passed a trial run in the sandbox."""
         self.workers_lost = 0
         """How many worker processes in a row have ended while they had the message."""
 
@@ -386,17 +386,17 @@ class Item:
 class Job:
     """The recipients of one message at one destination. A job has at most one running attempt.
 
-    *Plain* jobs are all that delivery has of a new message, from its commit to its results. Reading `item` or
-    `recipients` unfolds the message's jobs into ordinary ones in the same states, so only the fast path knows of them.
+    *Fast* jobs are all that delivery has of a new message, from its commit to its results. Reading `item` or
+    `recipients` expands the message's jobs into ordinary ones in the same states, so only the fast path knows of them.
     """
 
     __slots__ = (
-        *("_item", "_recipients", "due_ms", "epoch", "is_plain", "ordinals", "outcome", "queue", "reported", "state"),
+        *("_item", "_recipients", "due_ms", "epoch", "is_fast", "ordinals", "outcome", "queue", "reported", "state"),
         *("accepted_ms", "addresses", "client", "has_ended", "id", "offset", "origin", "sender", "size_bytes"),
-        "unfold",
+        "expand",
     )
 
-    if TYPE_CHECKING:  # only a plain job has these; see `PlainMessage`. Its `epoch` is its log index.
+    if TYPE_CHECKING:  # only a fast job has these; see `FastMessage`. Its `epoch` is its log index.
         id: MessageId
         sender: str
         addresses: list[str]  # in the order of `ordinals`
@@ -406,12 +406,12 @@ class Job:
         accepted_ms: int
         has_ended: bool  # as `Item.gone`
         origin: Announced
-        unfold: Callable[[Job], None]
+        expand: Callable[[Job], None]
 
     def __init__(self, item: Item | None, queue: DestinationQueue, ordinals: tuple[int, ...]) -> None:
-        """Without `item` the job is plain, and the caller sets its fields."""
+        """Without `item` the job is fast, and the caller sets its fields."""
         self._item = item
-        self.is_plain = item is None
+        self.is_fast = item is None
         self.queue = queue
         self.ordinals = ordinals
         """The indexes of the job's recipients in the message, in order. Some may be final by now."""
@@ -427,20 +427,20 @@ class Job:
     @property
     def item(self) -> Item:
         """The job's message."""
-        if self.is_plain:
-            self.unfold(self)
+        if self.is_fast:
+            self.expand(self)
         assert self._item is not None
         return self._item
 
     @item.setter
     def item(self, item: Item) -> None:
-        self._item, self.is_plain = item, False
+        self._item, self.is_fast = item, False
 
     @property
     def recipients(self) -> tuple[Recipient, ...]:
         """While BUSY: the recipients of the running attempt."""
-        if self.is_plain:
-            self.unfold(self)
+        if self.is_fast:
+            self.expand(self)
         return self._recipients
 
     @recipients.setter
@@ -448,14 +448,14 @@ class Job:
         self._recipients = recipients
 
     def recipient_count(self) -> int:
-        """Return the length of `recipients`, without unfolding the job."""
-        return len(self.ordinals) if self.is_plain else len(self._recipients)
+        """Return the length of `recipients`, without expanding the job."""
+        return len(self.ordinals) if self.is_fast else len(self._recipients)
 
     @property
     def current(self) -> bool:
         """True if the running attempt may continue: the message is known to be ours, in the attempt's epoch."""
-        if self.is_plain:
-            return not self.has_ended  # any other change of its message unfolds it
+        if self.is_fast:
+            return not self.has_ended  # any other change of its message expands it
         item = self.item
         return not item.gone and not item.unsure and item.info.epoch == self.epoch
 

@@ -13,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
 from smtpraft.delivery.couriers import MAILDIR_THREADS, DiscardCourier, MaildirCourier, UnroutedCourier, WorkSource
-from smtpraft.delivery.destination import REHEARSING_MAX, DestinationQueue
+from smtpraft.delivery.destination import AWAITING_TRIAL_MAX, DestinationQueue
 from smtpraft.delivery.interfaces import LeaseHolder
 from smtpraft.delivery.maildir import MaildirWriter
 from smtpraft.delivery.outcomes import UNREPORTED_MAX
@@ -141,7 +141,7 @@ class Dispatcher:
             return 0
         if not self.may_begin_any():
             return None
-        if queue.rehearsing >= REHEARSING_MAX or self.is_too_early(queue, now):
+        if queue.awaiting_trial >= AWAITING_TRIAL_MAX or self.is_too_early(queue, now):
             return 0
         while due and queue.idle:
             queue.idle.pop()()  # wake the most recently used one, so that the others can time out

@@ -8,7 +8,7 @@ cdef object _IS_DELIVERED, _DELIVERED, _DELIVERED_NUMBER, _encode
 cdef dict _SHAPES
 
 @cython.locals(place=Py_ssize_t, text=str)
-cpdef plain_delivery(Job job, list replies, object peer, object metrics)
+cpdef fast_delivery(Job job, list replies, object peer, object metrics)
 cdef str _with_security(str reply, str security)
 cdef _count_delivery(object metrics, str security)
 cdef _server_name(object destination, object peer)

@@ -382,8 +382,8 @@ class Concluder:
             log_dead_letter(info, lost)
 
 
-def plain_delivery(job: Job, replies: list[Reply], peer: RemoteHost, metrics: DeliveryMetrics) -> Raw:
-    """Log and count the deliveries of `Reporter.conclude_plain`. Return their `FullOutcomeHeader`, encoded."""
+def fast_delivery(job: Job, replies: list[Reply], peer: RemoteHost, metrics: DeliveryMetrics) -> Raw:
+    """Log and count the deliveries of `Reporter.conclude_fast`. Return their `FullOutcomeHeader`, encoded."""
     assert len(replies) in (1, len(job.addresses))
     destination, security = job.queue.destination, peer.security
     server = clipped(_server_name(destination, peer), SERVER_CHARS_MAX)

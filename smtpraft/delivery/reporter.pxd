@@ -17,5 +17,5 @@ cdef class Reporter:
     cdef readonly Py_ssize_t notices_weight
 
     cpdef conclude(self, Job job, object answered, object content, object peer, object seconds)
-    cpdef conclude_plain(self, Job job, list replies, object peer, object seconds)
+    cpdef conclude_fast(self, Job job, list replies, object peer, object seconds)
     cdef _report(self, Job job, object outcome)

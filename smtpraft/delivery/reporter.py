@@ -27,8 +27,8 @@ from smtpraft.delivery.outcomes import (
     Notice,
     Outbox,
     asks_for_notice,
+    fast_delivery,
     notification,
-    plain_delivery,
 )
 from smtpraft.delivery.routes import RouteKind
 from smtpraft.delivery.schedule import Schedule
@@ -166,13 +166,13 @@ class Reporter:
         else:
             self._begin_notice(job, outcome, notice)
 
-    def conclude_plain(self, job: Job, replies: list[Reply], peer: RemoteHost, seconds: float) -> None:
-        """Like `conclude`, for a plain job with positive replies: one for all recipients, or one for each."""
+    def conclude_fast(self, job: Job, replies: list[Reply], peer: RemoteHost, seconds: float) -> None:
+        """Like `conclude`, for a fast job with positive replies: one for all recipients, or one for each."""
         self._metrics.observe(job.queue.transport_name, seconds)
         if self.recent.wants_deliveries:
             self.recent.delivered(job.queue.destination, job.sender)
         try:
-            outcome = plain_delivery(job, replies, peer, self._metrics)
+            outcome = fast_delivery(job, replies, peer, self._metrics)
         except Exception:
             self._hold_unrecorded(job)
             return
@@ -301,7 +301,7 @@ def _subject(job: Job | None, outcome: Reportable) -> tuple[MessageId, int]:
     """Return the message and the epoch of an outcome."""
     if isinstance(outcome, Outcome):
         return outcome.message, outcome.epoch
-    assert job is not None, "only a plain job has an encoded outcome"
+    assert job is not None, "only a fast job has an encoded outcome"
     return job.id, index_of(job.id)
 
 

@@ -14,7 +14,7 @@ cdef class Schedule:
     cdef object _revoke, _on_rerouted, _node, _routes, _to_regroup, _make_queue, _order
     cdef object _level_ms, _refill_ms, _time_ms, _look_ms
     cdef Py_ssize_t _routing, _loaded_max
-    cdef readonly dict _items, _plain, _needs_refill
+    cdef readonly dict _items, _fast, _needs_refill
     cdef readonly list _waiting
     cdef set _touched
     cdef bint _overtaken, _time_is_next
@@ -24,18 +24,18 @@ cdef class Schedule:
     cdef public set deferring, leaving
 
     cpdef load_committed(self, object infos, object now_ms)
-    @cython.locals(count=Py_ssize_t, addresses=list, plain=tuple, queue=DestinationQueue)
-    cpdef Py_ssize_t load_plain(self, list messages, object now_ms) except -1
+    @cython.locals(count=Py_ssize_t, addresses=list, fast=tuple, queue=DestinationQueue)
+    cpdef Py_ssize_t load_fast(self, list messages, object now_ms) except -1
     @cython.locals(address=str)
     cdef dict _grouped(self, object sender, list addresses, dict by_domain)
     @cython.locals(addresses=list, ordinals=list, jobs=list, queue=DestinationQueue, job=Job)
-    cdef _take_in_plain(self, object origin, tuple plain, dict groups, object now_ms)
+    cdef _take_in_fast(self, object origin, tuple fast, dict groups, object now_ms)
     @cython.locals(job=Job)
-    cdef _end_plain(self, object message, list jobs)
+    cdef _end_fast(self, object message, list jobs)
     @cython.locals(recipient_count=Py_ssize_t, other=Job)
-    cdef _release_plain(self, Job job)
+    cdef _release_fast(self, Job job)
     @cython.locals(item=Item, job=Job)
-    cdef _unfold(self, object message)
+    cdef _expand(self, object message)
     cdef Item _item_for(self, Job job)
     @cython.locals(item=Item, job=Job)
     cpdef load(self, object info, object now_ms, bint noted=*)

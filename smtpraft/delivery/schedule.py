@@ -9,8 +9,8 @@ that result. So a slow report never causes a duplicate.
 Invariant: after a change of routes, a message is regrouped only while none of its jobs is in progress. So a recipient
 is never in an attempt at its old destination and in one at its new destination.
 
-Invariant: a plain job (see `Job`) is unfolded before anything but its delivery changes its message or its route. The
-jobs of one message are unfolded together.
+Invariant: a fast job (see `Job`) is expanded before anything but its delivery changes its message or its route. The
+jobs of one message are expanded together.
 
 Invariant: no attempt begins for a message in `leaving`.
 
@@ -34,10 +34,10 @@ from smtpraft.spool.types import (
     TIME_MAX_MS,
     Announced,
     Changes,
+    FastMessage,
     MessageId,
     MessageInfo,
     Outcome,
-    PlainMessage,
     Recipient,
     Reportable,
     number_of,
@@ -46,7 +46,7 @@ from smtpraft.types import NodeId
 
 NOT_FOUND_RETRY_MS: Final = 10_000
 ATTEMPT_RECIPIENTS_MAX: Final = 500  # per attempt: its results and its notification must fit into one log entry
-PLAIN_RECIPIENTS: Final = 20  # a message with more gets ordinary jobs
+FAST_RECIPIENTS: Final = 20  # a message with more gets ordinary jobs
 WAITING_STALE_MAX: Final = 1000
 KEPT_SHARE: Final = 8  # an eviction keeps the earliest 1/8 of the waiting jobs
 LEVEL_SHARE: Final = 64  # levelling frees 1/64 of the capacity at once, which takes some milliseconds
@@ -102,7 +102,7 @@ class Schedule:
         self._loaded_max = loaded_max
         self._make_queue = make_queue
         self._items: dict[MessageId, Item] = {}
-        self._plain: dict[MessageId, list[Job]] = {}  # no message is both here and in `_items`
+        self._fast: dict[MessageId, list[Job]] = {}  # no message is both here and in `_items`
         self._waiting: list[tuple[int, int, Job]] = []
         self._order = itertools.count()
         self._touched: set[MessageId] | None = None
@@ -121,7 +121,7 @@ class Schedule:
         self.woken: dict[DestinationQueue, None] = {}  # destinations with newly due jobs; the caller empties it
 
     def __len__(self) -> int:
-        return len(self._items) + len(self._plain)
+        return len(self._items) + len(self._fast)
 
     # --- Changes of the replicated queue
 
@@ -155,13 +155,13 @@ class Schedule:
         """Load a message or update its state. If it does not fit, it goes to `backlog`; `noted` means it came from
         there.
         """
-        jobs = self._plain.get(info.id)
+        jobs = self._fast.get(info.id)
         if jobs is not None:
             if _is_as_committed(info, jobs[0]):
                 for job in jobs:
                     job.accepted_ms = info.accepted_ms
                 return
-            self._unfold(info.id)
+            self._expand(info.id)
         item = self._items.get(info.id)
         if item is None:
             if info.owner == self._node and not info.held and self.ended.get(info.id) != info.epoch:
@@ -281,10 +281,10 @@ class Schedule:
         job.queue.ready.append(job)
         self.woken[job.queue] = None
 
-    # --- Plain jobs
+    # --- Fast jobs
 
-    def load_plain(self, messages: list[Announced], now_ms: int) -> int:
-        """Like `load_committed`, with plain jobs where possible. Return how many of the first messages are loaded.
+    def load_fast(self, messages: list[Announced], now_ms: int) -> int:
+        """Like `load_committed`, with fast jobs where possible. Return how many of the first messages are loaded.
 
         It stops when memory is half full, and at mail for `discard:`, which needs no job at all.
         """
@@ -293,12 +293,12 @@ class Schedule:
         goes_by_sender = self._routes.goes_by_sender
         by_domain: dict[str, DestinationQueue] = {}
         for count, origin in enumerate(messages):
-            plain = origin.plain()
-            if plain is None:
+            fast = origin.as_fast()
+            if fast is None:
                 self.load_committed((origin.info(),), now_ms)
                 continue
-            message, _, sender, addresses, _, _, _ = plain
-            if len(addresses) > PLAIN_RECIPIENTS or message in self._items or message in self._plain:
+            message, _, sender, addresses, _, _, _ = fast
+            if len(addresses) > FAST_RECIPIENTS or message in self._items or message in self._fast:
                 self.load_committed((origin.info(),), now_ms)
                 continue
             if (self.loaded + len(addresses)) * 2 > self._loaded_max:
@@ -310,7 +310,7 @@ class Schedule:
             if _DISCARD in kinds:
                 return count
             if kinds.count(_SMTP) + kinds.count(_LMTP) == len(kinds):
-                self._take_in_plain(origin, plain, groups, now_ms)
+                self._take_in_fast(origin, fast, groups, now_ms)
             else:
                 self.load_committed((origin.info(),), now_ms)
         return len(messages)
@@ -328,18 +328,18 @@ class Schedule:
             groups.setdefault(queue, []).append(ordinal)
         return groups
 
-    def _take_in_plain(
-        self, origin: Announced, plain: PlainMessage, groups: dict[DestinationQueue, list[int]], now_ms: int
+    def _take_in_fast(
+        self, origin: Announced, fast: FastMessage, groups: dict[DestinationQueue, list[int]], now_ms: int
     ) -> None:
-        """Add a message as one plain job for each destination."""
-        message, index, sender, addresses, client, offset, size_bytes = plain
-        jobs = self._plain[message] = []
+        """Add a message as one fast job for each destination."""
+        message, index, sender, addresses, client, offset, size_bytes = fast
+        jobs = self._fast[message] = []
         for queue, ordinals in groups.items():
             job = Job(None, queue, tuple(ordinals))
             job.id, job.epoch, job.sender, job.client = message, index, sender, client
             job.addresses = [addresses[ordinal] for ordinal in ordinals]
             job.offset, job.size_bytes, job.accepted_ms, job.has_ended = offset, size_bytes, now_ms, False
-            job.origin, job.unfold = origin, self._unfold_job
+            job.origin, job.expand = origin, self._expand_job
             jobs.append(job)
             queue.loaded += 1
             self._make_ready(job)
@@ -347,33 +347,33 @@ class Schedule:
         if self._touched is not None:
             self._touched.add(message)
 
-    def _end_plain(self, message: MessageId, jobs: list[Job]) -> None:
-        """Begin `_remove` for a message with plain jobs. It is unfolded unless all of them have been delivered."""
+    def _end_fast(self, message: MessageId, jobs: list[Job]) -> None:
+        """Begin `_remove` for a message with fast jobs. It is expanded unless all of them have been delivered."""
         is_delivered = True
         for job in jobs:
             job.has_ended = True
             if job.state is _COUNTED:
-                self._release_plain(job)
+                self._release_fast(job)
             elif job.state is _READY or job.state is _BUSY:
                 is_delivered = False
         if not is_delivered:
-            self._unfold(message)
+            self._expand(message)
 
-    def _release_plain(self, job: Job) -> None:
-        """Drop a plain job, and its message if the other jobs are gone too."""
+    def _release_fast(self, job: Job) -> None:
+        """Drop a fast job, and its message if the other jobs are gone too."""
         job.state = _GONE
         job.queue.loaded -= 1
         recipient_count = 0
-        for other in self._plain[job.id]:
+        for other in self._fast[job.id]:
             if other.state is not _GONE:
                 return
             recipient_count += len(other.ordinals)
-        del self._plain[job.id]
+        del self._fast[job.id]
         self.loaded -= recipient_count
 
-    def _unfold(self, message: MessageId) -> None:
-        """Turn the plain jobs of a message into the ordinary ones that they would be by now."""
-        jobs = self._plain.pop(message)
+    def _expand(self, message: MessageId) -> None:
+        """Turn the fast jobs of a message into the ordinary ones that they would be by now."""
+        jobs = self._fast.pop(message)
         item = self._items[message] = self._item_for(jobs[0])
         for job in jobs:
             job.item = item
@@ -385,15 +385,15 @@ class Schedule:
             elif job.state is not _READY:
                 job.reported = dict.fromkeys(job.ordinals, 1)
 
-    def _unfold_job(self, job: Job) -> None:
+    def _expand_job(self, job: Job) -> None:
         if job.state is _GONE:  # its message may have left the schedule
             job.item = self._item_for(job)
         else:
-            self._unfold(job.id)
+            self._expand(job.id)
 
-    def _unfold_all(self) -> None:
-        for message in list(self._plain):
-            self._unfold(message)
+    def _expand_all(self) -> None:
+        for message in list(self._fast):
+            self._expand(message)
 
     def _item_for(self, job: Job) -> Item:
         item = Item(replace(job.origin.info(), accepted_ms=job.accepted_ms), self._routing)
@@ -404,7 +404,7 @@ class Schedule:
 
     def reroute(self, routes: Routes, now_ms: int) -> None:
         """Begin attempts only by `routes` from now on. Then call `regroup_some` until it returns False."""
-        self._unfold_all()
+        self._expand_all()
         self._routes = routes
         self._routing += 1
         self._to_regroup = deque(self._items.values())
@@ -483,7 +483,7 @@ class Schedule:
             job = ready.popleft()
             if job.state is not _READY:
                 continue
-            if job.is_plain:
+            if job.is_fast:
                 job.state, found = _BUSY, job
                 break
             job.recipients = job.due(now_ms, ATTEMPT_RECIPIENTS_MAX)
@@ -508,8 +508,8 @@ class Schedule:
 
     def put_back(self, job: Job, now_ms: int, *, first: bool = False) -> None:
         """Take back a job whose attempt has no result; with `first`, at the front of its queue."""
-        if job.is_plain:
-            self._unfold(job.id)
+        if job.is_fast:
+            self._expand(job.id)
         assert job.state is _BUSY
         assert not job.reported, "see `end_after_parts`"
         job.recipients = ()
@@ -549,7 +549,7 @@ class Schedule:
         """Record that the job's attempt has ended and `outcome` is being reported."""
         assert job.state is _BUSY
         job.state = _REPORTED
-        if not job.is_plain:
+        if not job.is_fast:
             assert isinstance(outcome, Outcome)
             job.recipients = ()
             job.reported = {result.ordinal: result.attempt for result in outcome.results}
@@ -589,7 +589,7 @@ class Schedule:
         job.outcome = None
         if job.state is not _REPORTED:
             return False
-        if job.has_ended if job.is_plain else job.item.gone:
+        if job.has_ended if job.is_fast else job.item.gone:
             self._release(job)
             return False
         if counted:
@@ -611,7 +611,7 @@ class Schedule:
         """Return the newest known state of a message, or None while an attempt is running or is not applied."""
         item = self._items.get(info.id)
         if item is None:
-            return None if info.id in self._plain else info
+            return None if info.id in self._fast else info
         for job in item.jobs.values():
             if job.state in IN_PROGRESS:
                 return None
@@ -635,7 +635,7 @@ class Schedule:
         """Drop everything, because any message may have changed. Running attempts wait for a reread before their last
         step.
         """
-        self._unfold_all()
+        self._expand_all()
         self._overtaken = True
         for item in list(self._items.values()):
             for job in list(item.jobs.values()):
@@ -656,13 +656,13 @@ class Schedule:
     @property
     def unrecorded(self) -> list[MessageId]:
         """The messages with a running attempt, or with a result that the cluster has not accepted yet."""
-        plain = [message for message, jobs in self._plain.items() if _has_unrecorded(jobs)]
-        return plain + [message for message, item in self._items.items() if _has_unrecorded(item.jobs.values())]
+        fast = [message for message, jobs in self._fast.items() if _has_unrecorded(jobs)]
+        return fast + [message for message, item in self._items.items() if _has_unrecorded(item.jobs.values())]
 
     def _remove(self, message: MessageId) -> None:
-        jobs = self._plain.get(message)
+        jobs = self._fast.get(message)
         if jobs is not None:
-            self._end_plain(message, jobs)
+            self._end_fast(message, jobs)
         item = self._items.get(message)
         if item is None:
             return
@@ -678,8 +678,8 @@ class Schedule:
 
     def _release(self, job: Job) -> None:
         """Drop a job whose item was kept only for its attempt."""
-        if job.is_plain:
-            self._release_plain(job)
+        if job.is_fast:
+            self._release_fast(job)
             return
         self._drop_job(job)
         if not job.item.jobs:
@@ -938,7 +938,7 @@ class Schedule:
 
 
 def _is_as_committed(info: MessageInfo, job: Job) -> bool:
-    """True if nothing has happened to the message of a plain job since its commit."""
+    """True if nothing has happened to the message of a fast job since its commit."""
     attempts = [recipient.attempts for recipient in info.recipients]
     return info.epoch == job.epoch and not (info.held or job.has_ended or any(attempts))
 

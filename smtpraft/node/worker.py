@@ -49,25 +49,25 @@ def main(arguments: Sequence[str]) -> int:
     return run_as_child(_serve, arguments, release=RELEASE, yields=False, ends_itself=True)
 
 
-def _serve(line: socket.socket) -> int:
-    line.settimeout(BEGIN_S)
+def _serve(channel: socket.socket) -> int:
+    channel.settimeout(BEGIN_S)
     try:
-        begin = decode_begin(receive_frame(line)[1])
+        begin = decode_begin(receive_frame(channel)[1])
     except TimeoutError:
         return Exit.UNAVAILABLE
-    line.setblocking(False)
+    channel.setblocking(False)
     shared = (begin.connection_counts, begin.generation, *(fd for _, fd in begin.listeners), *(begin.outgoing or ()))
     for fd in shared:
         os.set_inheritable(fd, False)  # the sandbox's processes must not keep a link open after this one has ended
     deliverer = None if begin.outgoing is None else _Deliverer(*begin.outgoing, begin.configuration)
-    threading.Thread(target=_end_with_node, args=(line.fileno(),), name="node-watch", daemon=True).start()
+    threading.Thread(target=_end_with_node, args=(channel.fileno(),), name="node-watch", daemon=True).start()
     log_context = _LogContext(begin.node)
     log_context.take(begin.state)
     logs.share_stderr()
     gc.freeze()
     try:
         with asyncio.Runner(loop_factory=loop_factory(begin.loop)) as runner:
-            runner.run(supervised(Worker(begin, line, log_context.take, signer_of, deliverer).run))
+            runner.run(supervised(Worker(begin, channel, log_context.take, signer_of, deliverer).run))
     except OSError as error:
         log.error("worker=%d cannot listen: %s", begin.number, error.strerror or error)
         return Exit.UNAVAILABLE
@@ -82,15 +82,15 @@ def _serve(line: socket.socket) -> int:
 class _Deliverer:
     """Implements `Deliverer`. The sandbox's processes start with the first conversion, and end with the worker."""
 
-    def __init__(self, line_fd: int, permits_fd: int, configuration: Configuration) -> None:
-        self._line = socket.socket(fileno=line_fd)
+    def __init__(self, channel_fd: int, permits_fd: int, configuration: Configuration) -> None:
+        self._channel = socket.socket(fileno=channel_fd)
         self._permits_fd = permits_fd
         self._sandbox = ProcessSandbox(ForkServer())
         self._signer = DeliverySigner(configuration.keys, self._sandbox, hostname=configuration.settings.hostname)
 
     async def start(self) -> None:
         self._service = OutgoingService(self._permits_fd, self._sandbox, self._signer.signed_again)
-        await asyncio.get_running_loop().create_unix_connection(lambda: self._service, sock=self._line)
+        await asyncio.get_running_loop().create_unix_connection(lambda: self._service, sock=self._channel)
 
     def configure(self, configuration: Configuration) -> None:
         self._signer.use_keys(configuration.keys)

@@ -1,12 +1,12 @@
 """Starts and ends the child processes of a node: `Child` in the parent, `run_as_child` in the child.
 
-    async with Child(command_of(module)) as child:    # leaving kills and reaps it
+    async with Child(command_of(module)) as child:  # leaving kills and reaps it
         reply = await child.call(request)
 
     if __name__ == "__main__":
         sys.exit(run_as_child(serve, sys.argv[1:]))
 
-A child's last argument is the descriptor of its *line*, a Unix socket to its parent. The first frame on it is RELEASE.
+A child's last argument is the descriptor of its *channel*, a Unix socket to its parent. Its first frame is RELEASE.
 If the package on disk has been replaced since the parent started, the child exits with `OTHER_RELEASE`. Neither that
 frame nor that status may ever change: they are all that two releases have in common.
 
@@ -42,7 +42,7 @@ CALL_FRAME: Final = 32
 OTHER_RELEASE: Final = os.EX_PROTOCOL
 """The exit status of a child whose parent runs another release."""
 
-END_S: Final = 1.0  # for a child to exit after it has closed its line
+END_S: Final = 1.0  # for a child to exit after it has closed its channel
 NICENESS: Final = 5  # on a busy machine the node's heartbeats come first
 OOM_SCORE: Final = "/proc/self/oom_score_adj"
 NODE_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
@@ -67,7 +67,7 @@ def command_of(module: str, *options: str) -> list[str]:
 
 
 class Child:
-    """A child process, and the parent's end of the line to it."""
+    """A child process, and the parent's end of the channel to it."""
 
     def __init__(
         self,
@@ -87,10 +87,10 @@ class Child:
         Raises:
             OSError: the process cannot be started.
         """
-        self.line, theirs = socket.socketpair()
+        self.channel, theirs = socket.socketpair()
         with theirs, contextlib.ExitStack() as undo:
-            undo.enter_context(self.line)
-            self.line.sendall(frame(RELEASE_FRAME, release.encode()))
+            undo.enter_context(self.channel)
+            self.channel.sendall(frame(RELEASE_FRAME, release.encode()))
             self._process = subprocess.Popen(
                 [*command, str(theirs.fileno())],
                 env=child_environment() if environ is None else environ,
@@ -111,9 +111,9 @@ class Child:
         await self.end(0.0)
 
     async def connect(self, link: Link) -> None:
-        """Give the line to `link`."""
+        """Give the channel to `link`."""
         self._link = link
-        await asyncio.get_running_loop().create_unix_connection(lambda: link, sock=self.line)
+        await asyncio.get_running_loop().create_unix_connection(lambda: link, sock=self.channel)
 
     async def call(self, request: bytes) -> bytes:
         """Send a request, and return the reply (`receive_request`, `send_reply`). Make one call at a time.
@@ -152,9 +152,9 @@ class Child:
         return self._process.poll()
 
     async def end(self, wait_s: float) -> int:
-        """Close the line, give the process `wait_s` to exit, kill it, and return its exit status."""
+        """Close the channel, give the process `wait_s` to exit, kill it, and return its exit status."""
         if self._link is None:
-            self.line.close()
+            self.channel.close()
         else:
             self._link.abort()
         loop = asyncio.get_running_loop()
@@ -204,46 +204,46 @@ def run_as_child(
     yields: bool = True,
     ends_itself: bool = False,
 ) -> int:
-    """Check the parent's release, call `serve` with the line, and return the exit status for this process.
+    """Check the parent's release, call `serve` with the channel, and return the exit status for this process.
 
     With `yields`, the process gives way to the node (`yield_to_node`). The kernel kills it when its parent dies,
-    unless it `ends_itself`: then it has something to do first, and must exit when the line closes.
+    unless it `ends_itself`: then it has something to do first, and must exit when the channel closes.
     """
     for number in NODE_SIGNALS:
         signal.signal(number, lambda *_: None)  # unlike SIG_IGN, a program that this one starts does not inherit it
     faulthandler.enable()
     if not arguments or not arguments[-1].isdecimal():
         return _decline(release, "an earlier release")
-    line = socket.socket(fileno=int(arguments[-1]))
-    line.set_inheritable(False)
-    # A stopped worker could not see the line close, and would keep the ports from the node's next start.
+    channel = socket.socket(fileno=int(arguments[-1]))
+    channel.set_inheritable(False)
+    # A stopped worker could not see the channel close, and would keep the ports from the node's next start.
     _signal_at_death_of_parent(signal.SIGCONT if ends_itself else signal.SIGKILL)
     try:
-        length, kind = HEAD.unpack(receive_exactly(line, HEAD.size))
+        length, kind = HEAD.unpack(receive_exactly(channel, HEAD.size))
         has_release = kind == RELEASE_FRAME
-        theirs = receive_exactly(line, length - 1).decode(errors="replace") if has_release else "an earlier release"
+        theirs = receive_exactly(channel, length - 1).decode(errors="replace") if has_release else "an earlier release"
         if theirs != release:
-            line.detach()  # it closes at the exit: if it closed sooner, the parent might kill us and lose the status
+            channel.detach()  # it closes at the exit: if it closed sooner, the parent might kill us and lose the status
             return _decline(release, theirs)
-        if _is_hung_up(line):  # perhaps the parent died before the kernel was asked to watch it
+        if _is_hung_up(channel):  # perhaps the parent died before the kernel was asked to watch it
             return os.EX_UNAVAILABLE
         if yields:
             yield_to_node()
-        return serve(line) or os.EX_OK
+        return serve(channel) or os.EX_OK
     except (EOFError, ConnectionError):
         return os.EX_UNAVAILABLE
     except TaskFailed:
         return os.EX_SOFTWARE
 
 
-def receive_request(line: socket.socket) -> bytes:
+def receive_request(channel: socket.socket) -> bytes:
     """Wait for the parent's next `Child.call`. If the parent has gone, this ends `run_as_child`."""
-    return receive_frame(line)[1]
+    return receive_frame(channel)[1]
 
 
-def send_reply(line: socket.socket, reply: bytes) -> None:
+def send_reply(channel: socket.socket, reply: bytes) -> None:
     """Answer the parent's `Child.call`. If the parent has gone, this ends `run_as_child`."""
-    line.sendall(frame(CALL_FRAME, reply))
+    channel.sendall(frame(CALL_FRAME, reply))
 
 
 async def supervised(main: Callable[[], Awaitable[None]]) -> None:
@@ -307,7 +307,7 @@ def _signal_at_death_of_parent(number: signal.Signals) -> None:
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(number))
 
 
-def _is_hung_up(line: socket.socket) -> bool:
+def _is_hung_up(channel: socket.socket) -> bool:
     watch = select.poll()
-    watch.register(line, 0)  # poll always reports a hang-up
+    watch.register(channel, 0)  # poll always reports a hang-up
     return bool(watch.poll(0))

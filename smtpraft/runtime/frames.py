@@ -24,17 +24,17 @@ def frame(kind: int, body: bytes = b"") -> bytes:
     return HEAD.pack(1 + len(body), kind) + body
 
 
-def receive_frame(line: socket.socket) -> tuple[int, bytes]:
+def receive_frame(channel: socket.socket) -> tuple[int, bytes]:
     """Return the kind and body of the next frame on a blocking socket, and read nothing beyond it.
 
     Raises:
         EOFError: the other end has closed the socket.
     """
-    length, kind = HEAD.unpack(receive_exactly(line, HEAD.size))
-    return kind, receive_exactly(line, length - 1)
+    length, kind = HEAD.unpack(receive_exactly(channel, HEAD.size))
+    return kind, receive_exactly(channel, length - 1)
 
 
-def receive_exactly(line: socket.socket, size_bytes: int) -> bytes:
+def receive_exactly(channel: socket.socket, size_bytes: int) -> bytes:
     """Return the next `size_bytes` of a blocking socket.
 
     Raises:
@@ -42,7 +42,7 @@ def receive_exactly(line: socket.socket, size_bytes: int) -> bytes:
     """
     data = bytearray()
     while len(data) < size_bytes:
-        if not (more := line.recv(min(size_bytes - len(data), READ_BYTES))):
+        if not (more := channel.recv(min(size_bytes - len(data), READ_BYTES))):
             raise EOFError
         data += more
     return bytes(data)

@@ -31,9 +31,9 @@ from smtpraft.smtp.checks.readdress import Readdress, recipient_key
 from smtpraft.smtp.checks.rules import EnvelopeRules, MessageRules, RuleEdits
 from smtpraft.smtp.command import NO_DSN, original_recipient
 from smtpraft.smtp.completion import Completion, completion_of, inserted
+from smtpraft.smtp.fastpath_limits import DomainVerdict, FastPathLimits
 from smtpraft.smtp.gate import SUPERSEDED, GateState, SessionGate
-from smtpraft.smtp.grant import DomainVerdict, Grant
-from smtpraft.smtp.policy import ACCEPTED_ELSEWHERE, STRANGER, IpAddress, RelayPolicy, Rights, Terms
+from smtpraft.smtp.policy import ACCEPTED_ELSEWHERE, STRANGER, AcceptanceLimits, IpAddress, RelayPolicy, Rights
 from smtpraft.smtp.services import Services
 from smtpraft.smtp.signing import Signing
 from smtpraft.smtp.state import COMMIT_BYTES_PER_S, Client, Transaction, further_aliases, note_overlap
@@ -127,7 +127,7 @@ class MailHandler:
 
     A session keeps the handler with which it started. Under a document, it takes the newest for each transaction.
 
-    Invariant: its checks and grants refer to it only weakly. A node rarely collects cycles (`node/garbage.py`), so one
+    Invariant: its checks and limits refer to it only weakly. A node rarely collects cycles (`node/garbage.py`), so one
     would keep the rules, keys and settings of every revision.
     """
 
@@ -151,7 +151,7 @@ class MailHandler:
         )
         self._weak: MailHandler = proxy(self)
         self._settings = settings
-        self._terms = Terms.of(settings)
+        self._acceptance = AcceptanceLimits.of(settings)
         self._filters_for_all = {entry.use for _, entry in configured_filters(settings) if entry.applies_to(False)}
         self._services = services
         self._recipients = services.people.recipients
@@ -167,7 +167,7 @@ class MailHandler:
         self.is_gated = False
         """True if sessions must look at the gate and at `is_superseded`."""
         self.is_stale = False
-        """True if this handler's grants must not begin or commit a message."""
+        """True if this handler's fast-path limits must not begin or commit a message."""
         self.rules = EnvelopeRules(settings, services, statistics, self.policy)
         self._filters: ExternalFilters | None = None
         if filter_process is not None:
@@ -235,11 +235,11 @@ class MailHandler:
         key = (client.rights, may_send, *checks)
         chain = self._chains.get(key)
         if chain is None:
-            chain = self._chains[key] = CheckChain(checks, self._grant(client.rights) if may_send else None)
+            chain = self._chains[key] = CheckChain(checks, self._fast_limits(client.rights) if may_send else None)
         return chain
 
-    def _grant(self, rights: Rights) -> Grant:
-        return Grant(
+    def _fast_limits(self, rights: Rights) -> FastPathLimits:
+        return FastPathLimits(
             size_bytes_max=self._settings.max_message_bytes,
             recipients_max=self._settings.max_recipients,
             may_complete=rights.relay,
@@ -251,8 +251,8 @@ class MailHandler:
     def forget_verdicts(self) -> None:
         """Make the fast path ask again about each domain, also in open sessions: the cluster's domains have changed."""
         for chain in self._chains.values():
-            if chain.grant is not None:
-                chain.grant.domains.clear()
+            if chain.limits is not None:
+                chain.limits.domains.clear()
 
     def refusal_in_cluster(self, client: Client, reply: str, rule: str, size_bytes: int = 0) -> str:
         """Return the refusal `reply`, or a deferral in its place if other or newer settings may allow the mail."""
@@ -267,7 +267,7 @@ class MailHandler:
             return reply
         is_stranger = trusts_networks and not client.rights.relay
         stranger = client.address if is_stranger else None
-        is_deferred = self.policy.is_accepted_elsewhere(self._terms, stranger, rule, size_bytes)
+        is_deferred = self.policy.is_accepted_elsewhere(self._acceptance, stranger, rule, size_bytes)
         return ACCEPTED_ELSEWHERE if is_deferred else reply
 
     def mail_refusal(self) -> str:

@@ -19,7 +19,7 @@ from smtpraft.smtp.admission import ConnectionAdmission, Counts, OpenSession
 from smtpraft.smtp.gate import GateView, SessionGate
 from smtpraft.smtp.handler import MailHandler
 from smtpraft.smtp.memory import MemoryBudget
-from smtpraft.smtp.policy import ClusterDomains, MemberDomains, Terms, client_address
+from smtpraft.smtp.policy import AcceptanceLimits, ClusterDomains, MemberDomains, client_address
 from smtpraft.smtp.services import Services
 from smtpraft.smtp.signing import Signing
 from smtpraft.smtp.state import Client
@@ -90,7 +90,7 @@ class SessionHost:
         self.helo_reply = f"250 {settings.hostname}\r\n".encode()
 
     def use_member_domains(self, members: MemberDomains) -> None:
-        """Apply a change of the other members' domains and terms, also in open sessions."""
+        """Apply a change of the other members' domains and limits, also in open sessions."""
         self._domains.members = members
         self._follow_cluster()
 
@@ -104,7 +104,7 @@ class SessionHost:
             handler.follow_gate(self.handler)
 
     def _follow_cluster(self) -> None:
-        self._domains.use_terms(Terms.of(self.settings) | self._domains.members.terms)
+        self._domains.use_acceptance(AcceptanceLimits.of(self.settings) | self._domains.members.acceptance)
         self._ehlo_replies: dict[tuple[bool, bool], bytes] = {}
         for handler in self._handlers:
             handler.forget_verdicts()
@@ -184,7 +184,9 @@ class SessionHost:
         reply = self._ehlo_replies.get((is_secure, takes_dsn))
         if reply is None:
             settings = self.settings
-            size_bytes = self._domains.terms.max_message_bytes  # a sender returns mail above SIZE without offering it
+            size_bytes = (
+                self._domains.acceptance.max_message_bytes
+            )  # a sender returns mail above SIZE without offering it
             lines = [settings.hostname, "PIPELINING", f"SIZE {size_bytes}", "8BITMIME", "SMTPUTF8"]
             lines += ["ENHANCEDSTATUSCODES", "CHUNKING", f"LIMITS RCPTMAX={settings.max_recipients}"]  # RFC 3030, 9422
             if self.tls is not None and not is_secure:
@@ -194,7 +196,7 @@ class SessionHost:
             reply = "".join(f"250-{line}\r\n" for line in lines).encode() + b"250 HELP\r\n"
             self._ehlo_replies[is_secure, takes_dsn] = reply
         if self.handler.is_gated and not self.gate.is_open:
-            return reply.replace(b"-SIZE %d" % self._domains.terms.max_message_bytes, b"-SIZE")  # RFC 1870 §4
+            return reply.replace(b"-SIZE %d" % self._domains.acceptance.max_message_bytes, b"-SIZE")  # RFC 1870 §4
         return reply
 
     def tls_layer(self, session: OpenSession) -> ServerLayer | None:

@@ -83,7 +83,7 @@ class Rights(NamedTuple):
 STRANGER: Final = Rights()
 
 
-class Terms(msgspec.Struct, array_like=True, frozen=True):
+class AcceptanceLimits(msgspec.Struct, array_like=True, frozen=True):
     """The settings of `[smtp]` by which a node refuses mail for good. The defaults allow least."""
 
     relay_networks: frozenset[str] = frozenset()
@@ -93,8 +93,8 @@ class Terms(msgspec.Struct, array_like=True, frozen=True):
     foreign_from: str = "refuse"
 
     @classmethod
-    def of(cls, settings: SmtpSettings) -> Terms:
-        """Return the terms of a node with these settings."""
+    def of(cls, settings: SmtpSettings) -> AcceptanceLimits:
+        """Return the limits of a node with these settings."""
         return cls(
             frozenset(settings.relay_networks),
             settings.max_message_bytes,
@@ -103,9 +103,9 @@ class Terms(msgspec.Struct, array_like=True, frozen=True):
             settings.foreign_from,
         )
 
-    def __or__(self, other: Terms) -> Terms:
-        """Return the terms that allow whatever either of the two allows."""
-        return Terms(
+    def __or__(self, other: AcceptanceLimits) -> AcceptanceLimits:
+        """Return the limits that allow whatever either of the two allows."""
+        return AcceptanceLimits(
             self.relay_networks | other.relay_networks,
             max(self.max_message_bytes, other.max_message_bytes),
             max(self.max_received_headers, other.max_received_headers),
@@ -115,27 +115,27 @@ class Terms(msgspec.Struct, array_like=True, frozen=True):
 
 
 class MemberDomains(msgspec.Struct, array_like=True, frozen=True):
-    """The local domains of the other members and their terms, as each of them last reported."""
+    """The local domains of the other members and their limits, as each of them last reported."""
 
     domains: frozenset[str] = frozenset()
     is_complete: bool = True
     """False until a node that has started, or was cut off, has asked the others."""
-    terms: Terms = Terms()
+    acceptance: AcceptanceLimits = AcceptanceLimits()
     """What at least one of them allows."""
 
 
 class ClusterDomains:
-    """The cluster's domains and terms as of now. All policies of a server share it, also those of older sessions."""
+    """The cluster's domains and limits as of now. All policies of a server share it, also those of older sessions."""
 
     def __init__(self) -> None:
         self.own: frozenset[str] = frozenset()
         self.members = MemberDomains()
-        self.use_terms(Terms())
+        self.use_acceptance(AcceptanceLimits())
 
-    def use_terms(self, terms: Terms) -> None:
+    def use_acceptance(self, acceptance: AcceptanceLimits) -> None:
         """Set what at least one node allows, this one included."""
-        self.terms = terms
-        self.in_relay_networks = _matcher(terms.relay_networks)
+        self.acceptance = acceptance
+        self.in_relay_networks = _matcher(acceptance.relay_networks)
 
 
 class RelayPolicy:
@@ -189,13 +189,15 @@ class RelayPolicy:
         name = canonical_domain(domain)
         return name in self._local_domains or name in self._cluster.own
 
-    def is_accepted_elsewhere(self, own: Terms, stranger: IpAddress | None, rule: str, size_bytes: int) -> bool:
-        """True if a session with the terms `own` refuses mail that another node, or a new session here, might accept.
+    def is_accepted_elsewhere(
+        self, own: AcceptanceLimits, stranger: IpAddress | None, rule: str, size_bytes: int
+    ) -> bool:
+        """True if a session with the limits `own` refuses mail that another node, or a new session here, might accept.
 
         `stranger` is the client's address, unless it may relay here or must log in. `rule` is the history's name for
         the refusal, and `size_bytes` the message's size as far as it is known.
         """
-        widest = self._cluster.terms
+        widest = self._cluster.acceptance
         match rule:
             case "size":
                 return size_bytes <= widest.max_message_bytes

@@ -29,10 +29,10 @@ from smtpraft.spool.types import (
     QUARANTINE_STATUS,
     BodyPart,
     DsnRequest,
+    FastMessage,
     Forwarded,
     Loss,
     MessageInfo,
-    PlainMessage,
     Recipient,
     RecipientState,
     id_of_number,
@@ -87,7 +87,7 @@ class QueuedMessage(msgspec.Struct, gc=False):
     custody: Custody | None = None
     """Stored with those two; see `change_custody`."""
 
-    def plain(self) -> PlainMessage | None:
+    def as_fast(self) -> FastMessage | None:
         """See `Announced`. Only for a result of `accepted` without chunks."""
         if self.flags & FLAG_EXTRAS:
             return None

@@ -313,7 +313,7 @@ class MessageInfo(msgspec.Struct, frozen=True, gc=False):
         return not self.held if state == "waiting" else holds.get(state, state == self.state)
 
 
-PlainMessage = tuple[MessageId, int, str, list[str], str, int, int]
+FastMessage = tuple[MessageId, int, str, list[str], str, int, int]
 """(id, log index, sender, recipients, the client's login or else its address, the body's offset and size)."""
 
 
@@ -323,7 +323,7 @@ class Announced(Protocol):
     def info(self) -> MessageInfo:
         """Return the message's metadata for delivery."""
 
-    def plain(self) -> PlainMessage | None:
+    def as_fast(self) -> FastMessage | None:
         """Return what the first attempt needs. None if the message has DSN parameters, or is forwarded."""
 
 

@@ -34,7 +34,7 @@ class Replicate(Protocol):
     """`Node.replicate`, with positional arguments."""
 
     def __call__(
-        self, command: bytes, deadline_s: float, foreseen: Callable[[int], object] | None = None
+        self, command: bytes, deadline_s: float, predicted: Callable[[int], object] | None = None
     ) -> Awaitable[object]: ...
 
 

@@ -14,7 +14,7 @@ from smtpraft.storage.errors import (
     WalNewer,
 )
 from smtpraft.storage.fastwriter import begin_writing
-from smtpraft.storage.identity import Facts, Identity, Standing, adopt_directory, read_facts
+from smtpraft.storage.identity import Identity, IdentityRecord, MemberStatus, adopt_directory, read_facts
 from smtpraft.storage.recovery import Recovery
 from smtpraft.storage.stats import SYNC_BUCKETS_S, WalStats
 from smtpraft.storage.wal import Wal
@@ -24,14 +24,14 @@ __all__ = [
     "SYNC_BUCKETS_S",
     "DirectoryInUse",
     "Disk",
-    "Facts",
     "File",
     "HardState",
     "Identity",
     "IdentityMismatch",
+    "IdentityRecord",
+    "MemberStatus",
     "RealDisk",
     "Recovery",
-    "Standing",
     "Wal",
     "WalCorrupt",
     "WalFailed",

@@ -49,7 +49,7 @@ COPY_ADVICE: Final = (
 )
 
 
-class Standing(enum.Enum):
+class MemberStatus(enum.Enum):
     """How the node of a data directory may take part in the cluster. The module docstring describes the values."""
 
     FRESH = "fresh"
@@ -72,7 +72,7 @@ class StoredMove(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Facts:
+class IdentityRecord:
     """The contents of `identity.json`. On a founder, `founders` maps each founding node to its incarnation."""
 
     cluster_id: bytes
@@ -80,9 +80,9 @@ class Facts:
     election: str
     cluster_name: str = ""
     incarnation: int = 0
-    standing: Standing = Standing.FRESH
+    standing: MemberStatus = MemberStatus.FRESH
     founders: Mapping[str, int] = field(default_factory=dict)
-    company: bool = False
+    has_peers: bool = False
     """True if the node knows of other members, whatever its configuration says. It can then repair its log."""
     moves: tuple[StoredMove, ...] = ()
     hints: Mapping[str, str] = field(default_factory=dict)
@@ -92,7 +92,7 @@ class Facts:
 class Identity:
     """A data directory that belongs to this node and is locked until `close`."""
 
-    def __init__(self, lock_fd: int, disk: Disk, directory: str, facts: Facts) -> None:
+    def __init__(self, lock_fd: int, disk: Disk, directory: str, facts: IdentityRecord) -> None:
         """Use `open` instead."""
         self._lock_fd = lock_fd
         self._disk = disk
@@ -117,14 +117,14 @@ class Identity:
         disk.make_directory(directory)
         lock_fd = _lock(directory)
         try:
-            wanted = Facts(cluster_id, node_id, election, cluster_name)
+            wanted = IdentityRecord(cluster_id, node_id, election, cluster_name)
             facts = claim_directory(disk, directory, wanted)
         except BaseException:
             os.close(lock_fd)
             raise
         return cls(lock_fd, disk, directory, facts)
 
-    def record(self, standing: Standing, founders: Mapping[str, int] | None = None) -> None:
+    def record(self, standing: MemberStatus, founders: Mapping[str, int] | None = None) -> None:
         """Durably store a new standing, and the founders if given. Blocks for two syncs."""
         facts = replace(
             self.facts, standing=standing, founders=dict(self.facts.founders if founders is None else founders)
@@ -132,10 +132,10 @@ class Identity:
         _write(self._disk, self._directory, self._disk.list_directory(self._directory), _encode(facts))
         self.facts = facts
 
-    def record_has_peers(self, company: bool) -> None:
+    def record_has_peers(self, has_peers: bool) -> None:
         """Durably store whether the cluster has other members. Blocks for two syncs if the value changed."""
-        if company != self.facts.company:
-            facts = replace(self.facts, company=company)
+        if has_peers != self.facts.has_peers:
+            facts = replace(self.facts, has_peers=has_peers)
             _write(self._disk, self._directory, self._disk.list_directory(self._directory), _encode(facts))
             self.facts = facts
 
@@ -152,7 +152,7 @@ class Identity:
             self._lock_fd = -1
 
 
-def claim_directory(disk: Disk, directory: str, wanted: Facts) -> Facts:
+def claim_directory(disk: Disk, directory: str, wanted: IdentityRecord) -> IdentityRecord:
     """Durably claim an existing directory for this node, or check that the node owns it; return its identity.
 
     Raises:
@@ -177,10 +177,10 @@ def claim_directory(disk: Disk, directory: str, wanted: Facts) -> Facts:
     )
     if not facts.incarnation:
         # Written by a release without incarnations. If there is a log, the node may already have voted with it.
-        standing = Standing.UPGRADED if has_log else Standing.FRESH
+        standing = MemberStatus.UPGRADED if has_log else MemberStatus.FRESH
         facts = replace(facts, incarnation=_new_incarnation(disk), standing=standing, cluster_name=wanted.cluster_name)
         _write(disk, directory, names, _encode(facts))
-    elif facts.standing is not Standing.FRESH and not has_log and PROMISES_FILE not in names:
+    elif facts.standing is not MemberStatus.FRESH and not has_log and PROMISES_FILE not in names:
         raise IdentityMismatch(
             f"{directory}: the log is gone, and with it what this node had promised. Restore {LOG_DIRECTORY}, or "
             f"{_REPLACE}"
@@ -188,7 +188,7 @@ def claim_directory(disk: Disk, directory: str, wanted: Facts) -> Facts:
     return facts
 
 
-def read_facts(disk: Disk, directory: str) -> Facts | None:
+def read_facts(disk: Disk, directory: str) -> IdentityRecord | None:
     """Return the contents of `identity.json` in `directory`, or None if the file does not exist.
 
     Raises:
@@ -219,7 +219,7 @@ def read_facts(disk: Disk, directory: str) -> Facts | None:
         raise _damaged(path) from None
 
 
-def adopt_directory(disk: Disk, directory: str, wanted: Facts) -> Facts:
+def adopt_directory(disk: Disk, directory: str, wanted: IdentityRecord) -> IdentityRecord:
     """Claim a directory that holds a restored log, as the last step of a restore; return its identity.
 
     Raises:
@@ -228,7 +228,7 @@ def adopt_directory(disk: Disk, directory: str, wanted: Facts) -> Facts:
     names = disk.list_directory(directory)
     if IDENTITY_FILE in names:
         raise IdentityMismatch(f"{directory} is a node's data directory already")
-    facts = replace(wanted, incarnation=_new_incarnation(disk), standing=Standing.RESTORED)
+    facts = replace(wanted, incarnation=_new_incarnation(disk), standing=MemberStatus.RESTORED)
     _write(disk, directory, names, _encode(facts))
     return facts
 
@@ -242,7 +242,7 @@ def _damaged(path: str) -> IdentityMismatch:
     return IdentityMismatch(f"{path} is damaged; restore it, or {_REPLACE}")
 
 
-def _encode(facts: Facts) -> bytes:
+def _encode(facts: IdentityRecord) -> bytes:
     content: dict[str, object] = {
         "format": IDENTITY,
         "cluster_id": facts.cluster_id.hex(),
@@ -252,7 +252,7 @@ def _encode(facts: Facts) -> bytes:
         "incarnation": f"{facts.incarnation:016x}",
         "standing": facts.standing.value,
         "founders": {node: f"{incarnation:016x}" for node, incarnation in facts.founders.items()},
-        "company": facts.company,
+        "company": facts.has_peers,
     }
     if facts.moves or facts.hints:
         content |= {"moves": facts.moves, "hints": dict(facts.hints)}
@@ -263,17 +263,17 @@ def _sum(content: Mapping[str, object]) -> int:
     return crc32c(json.dumps(content, sort_keys=True).encode())
 
 
-def _decode(found: dict[str, object]) -> Facts:
+def _decode(found: dict[str, object]) -> IdentityRecord:
     founders, moves, hints = found.get("founders", {}), found.get("moves", []), found.get("hints", {})
     if not (isinstance(founders, dict) and isinstance(moves, list) and isinstance(hints, dict)):
         raise TypeError("founders, moves or hints")
-    return Facts(
+    return IdentityRecord(
         bytes.fromhex(_text(found["cluster_id"])),
         _text(found["node_id"]),
         _text(found["election"]),
         _text(found.get("cluster_name", "")),
         int(_text(found.get("incarnation", "0")), 16),
-        Standing(found.get("standing", "fresh")),
+        MemberStatus(found.get("standing", "fresh")),
         {_text(node): int(_text(incarnation), 16) for node, incarnation in founders.items()},
         found.get("company") is True,
         tuple(StoredMove(_text(node), int(number), tuple(chain), _text(at)) for node, number, chain, at in moves),
@@ -287,7 +287,7 @@ def _text(value: object) -> str:
     return value
 
 
-def _compare(path: str, found: Facts, wanted: Facts) -> None:
+def _compare(path: str, found: IdentityRecord, wanted: IdentityRecord) -> None:
     if found.node_id != wanted.node_id:
         raise IdentityMismatch(
             f"{path}: the directory belongs to node {found.node_id!r}, this is node {wanted.node_id!r}. "
@@ -295,7 +295,7 @@ def _compare(path: str, found: Facts, wanted: Facts) -> None:
         )
     # The cluster id is derived from the peer list, which can change after the cluster is founded. From then on the name
     # is compared instead, if there is one.
-    by_name = found.standing is not Standing.FRESH and found.cluster_name and wanted.cluster_name
+    by_name = found.standing is not MemberStatus.FRESH and found.cluster_name and wanted.cluster_name
     if found.cluster_name != wanted.cluster_name if by_name else found.cluster_id != wanted.cluster_id:
         theirs = f"{found.cluster_name!r} " if found.cluster_name else ""
         ours = repr(wanted.cluster_name) if by_name else wanted.cluster_id.hex()
@@ -342,20 +342,20 @@ def _lock(directory: str) -> int:
     return fd
 
 
-def check_identity(facts: Facts, entries: Log, data_dir: str) -> None:
+def check_identity(facts: IdentityRecord, entries: Log, data_dir: str) -> None:
     """Check that a node may start from this identity and log.
 
     Raises:
         IdentityMismatch: the node was removed from its cluster, or the identity and the log do not belong together.
     """
-    if facts.standing is Standing.REMOVED:
+    if facts.standing is MemberStatus.REMOVED:
         raise IdentityMismatch(
             f"{data_dir}: this node was removed from its cluster. To add it again, move the whole directory "
             f"aside, start it with --join, and run smtpraft member add {facts.node_id}=HOST:PORT on the cluster"
         )
-    if facts.standing is Standing.COPY:
+    if facts.standing is MemberStatus.COPY:
         raise IdentityMismatch(f"{data_dir} is an outdated copy: {COPY_ADVICE.format(facts.node_id)}")
-    if facts.standing is Standing.FRESH and entries.last_index:
+    if facts.standing is MemberStatus.FRESH and entries.last_index:
         raise IdentityMismatch(
             f"{data_dir}: identity.json is new, but the log is not: they do not belong together. Restore "
             f"both, or {_REPLACE}"

@@ -18,7 +18,7 @@ from tests.rig.cluster.commands import smtpraft
 from tests.rig.cluster.nodes import Stage
 from tests.rig.cluster.settings import config_of, configure
 from tests.rig.cluster.state import at_one_index, difference, read_state
-from tests.rig.smtp_client import Line
+from tests.rig.smtp_client import SmtpClient
 from tests.rig.waiting import until
 
 pytestmark = [pytest.mark.fault, pytest.mark.timeout(180), pytest.mark.usefixtures("workers")]
@@ -52,7 +52,7 @@ async def settle_people(node: DemoNode) -> list[tuple[object, ...]]:
     ):
         answer = await asyncio.to_thread(ask, "POST", f"/v1/{path}", body)
         assert answer.status == 200, answer.error()
-    async with Line("127.0.0.1", node.smtp_port) as line:
+    async with SmtpClient("127.0.0.1", node.smtp_port) as line:
         for command in ("MAIL FROM:<stranger@far.example>", f"RCPT TO:<list@{home}>", "RSET"):
             assert (await line.say(command)).startswith("250")
     kept = read_state(node)["records"]

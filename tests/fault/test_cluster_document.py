@@ -22,7 +22,7 @@ from tests.rig.cluster.accounts import FRIEND, STRANGER, offer
 from tests.rig.cluster.membership import succeed
 from tests.rig.cluster.nodes import PATIENT, Stage, log_of
 from tests.rig.cluster.settings import config_of, configure
-from tests.rig.smtp_client import Line
+from tests.rig.smtp_client import SmtpClient
 from tests.rig.waiting import until
 
 pytestmark = [pytest.mark.fault, pytest.mark.timeout(300)]
@@ -80,7 +80,7 @@ async def column(node: DemoNode, name: str) -> list[Any]:
 
 
 async def send(node: DemoNode, address: str) -> None:
-    async with Line(FRIEND, node.smtp_port) as line:
+    async with SmtpClient(FRIEND, node.smtp_port) as line:
         for text in ("MAIL FROM:<bob@a.example>", f"RCPT TO:<{address}>", "DATA"):
             assert (await line.say(text))[0] in "23"
         assert (await line.say("From: bob@a.example\r\n\r\nhello\r\n.")).startswith("250")
@@ -92,7 +92,7 @@ async def first_verdict(node: DemoNode, address: str) -> str:
 
     async def is_final() -> bool:
         try:
-            async with Line(STRANGER, node.smtp_port) as line:
+            async with SmtpClient(STRANGER, node.smtp_port) as line:
                 reply = await line.say("MAIL FROM:<bob@far.example>")
                 replies.append(await line.say(f"RCPT TO:<{address}>") if reply[0] == "2" else reply)
         except ConnectionRefusedError:
@@ -164,7 +164,7 @@ async def test_bad_documents_change_nothing_and_a_node_that_cannot_follow_steps_
         assert not third.ready()
         assert third.id in first.status()["voters"]
         assert await cluster.metric(third, "smtpraft_config_unusable") == 1
-        async with Line(FRIEND, third.smtp_port) as line:
+        async with SmtpClient(FRIEND, third.smtp_port) as line:
             assert (await line.say("MAIL FROM:<bob@a.example>")).startswith("451")
         alias = {"name": "team@a.example", "targets": ["ann@a.example"]}
         for path, body in (("aliases/add", alias), ("aliases/domains", {"domains": ["a.example"]})):
@@ -278,7 +278,7 @@ async def test_defaults_never_stand_in_for_the_document(directory: Path) -> None
             await until(lambda start=start: log_of(third).count("config not applied") == start and third.status())
             await until(says_why)
             assert "config undo" not in str(await call(first, "overview"))
-            async with Line(FRIEND, third.smtp_port) as line:
+            async with SmtpClient(FRIEND, third.smtp_port) as line:
                 assert (await line.say("MAIL FROM:<bob@a.example>")).startswith("4")
             await until(lambda: not (third.directory / "data/adopted").exists())
         file.write_text(whole)

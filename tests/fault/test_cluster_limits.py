@@ -14,7 +14,7 @@ from smtpraft.tools.demo.nodes import DemoNode
 from tests.rig.cluster.accounts import TEAM, Accounts, open_accounts
 from tests.rig.cluster.nodes import PATIENT, log_of
 from tests.rig.cluster.settings import configure
-from tests.rig.smtp_client import Line
+from tests.rig.smtp_client import SmtpClient
 from tests.rig.waiting import until
 
 from .figures import Figures
@@ -34,7 +34,7 @@ TABLES_BYTES_MAX = 12_000_000  # as docs/filters.md states it
 
 async def try_once(node: DemoNode, client: str, sender: str) -> str:
     """Return the reply to a stranger's RCPT."""
-    async with Line("", node.smtp_port, proxied=client) as line:
+    async with SmtpClient("", node.smtp_port, proxied=client) as line:
         assert (await line.say(f"MAIL FROM:<{sender}@far.example>")).startswith("250")
         return await line.say(f"RCPT TO:<{TEAM}>")
 
@@ -46,7 +46,7 @@ async def is_known(node: DemoNode, client: str, senders: itertools.count[int]) -
 
 async def send_until_refused(accounts: Accounts, node: DemoNode, user: str) -> int:
     """Send messages of 20 pipelined recipients until one recipient is refused. Return the number accepted."""
-    async with Line("127.0.1.1", accounts.submissions_port(node), accounts.tls) as line:
+    async with SmtpClient("127.0.1.1", accounts.submissions_port(node), accounts.tls) as line:
         assert (await line.log_in(user)).startswith("235")
         for accepted in itertools.count(0, 20):
             await line.say(f"MAIL FROM:<{user}>")
@@ -79,7 +79,7 @@ async def flood(node: DemoNode, networks: range) -> None:
         b"MAIL FROM:<a%d@far.example>\r\nRCPT TO:<%s>\r\nRSET\r\n" % (n, TEAM.encode()) for n in range(50)
     )
     for number in networks:
-        async with Line("", node.smtp_port, proxied=f"10.{number >> 8}.{number & 255}.1") as line:
+        async with SmtpClient("", node.smtp_port, proxied=f"10.{number >> 8}.{number & 255}.1") as line:
             line.write(commands)
             assert [(await line.reply())[:3] for _ in range(150)] == ["250", "451", "250"] * 50
 

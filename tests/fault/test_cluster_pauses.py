@@ -13,7 +13,7 @@ import pytest
 from smtpraft.tools.demo.nodes import DemoNode
 from tests.rig.cluster.journal import REPEATS_PER_KILL_MAX
 from tests.rig.cluster.nodes import Stage
-from tests.rig.cluster.witness import DATA, DOT
+from tests.rig.cluster.recording_sink import DATA, DOT
 from tests.rig.waiting import until
 
 from .figures import Figures

@@ -12,7 +12,7 @@ import pytest
 from smtpraft.policy.logins.failed_logins import A_MINUTE
 from smtpraft.tools.demo.nodes import DemoNode
 from tests.rig.cluster.accounts import HOME, TEAM, Accounts, Crowd, open_accounts
-from tests.rig.smtp_client import PASSWORD, Line
+from tests.rig.smtp_client import PASSWORD, SmtpClient
 from tests.rig.waiting import until
 
 from .figures import Figures
@@ -88,7 +88,7 @@ async def can_log_in(
 ) -> str:
     """Return the first digit of what somebody hears who logs in; "": the node hangs up, as on those who are banned."""
     try:
-        async with Line("127.0.1.1", accounts.submissions_port(node), accounts.tls, proxied=client) as line:
+        async with SmtpClient("127.0.1.1", accounts.submissions_port(node), accounts.tls, proxied=client) as line:
             return (await line.log_in(name, password) if line.greeting.startswith("2") else line.greeting)[:1]
     except ConnectionError:
         return ""
@@ -96,7 +96,7 @@ async def can_log_in(
 
 async def is_taken(accounts: Accounts, node: DemoNode, address: str) -> str:
     """Return the first digit of what a stranger hears who has mail for `address`."""
-    async with Line("127.0.1.1", node.smtp_port) as line:
+    async with SmtpClient("127.0.1.1", node.smtp_port) as line:
         begun = await line.say("MAIL FROM:<stranger@far.example>")
         return (await line.say(f"RCPT TO:<{address}>") if begun.startswith("2") else begun)[:1]
 
@@ -155,7 +155,7 @@ async def test_changes_at_one_node_reach_an_open_session_in_a_worker_of_another(
             assert await is_taken(accounts, third, f"nobody@{HOME}") == "5"
 
         await accounts.add_user(first, ann)
-        async with Line("127.0.1.1", accounts.submissions_port(third), accounts.tls) as line:
+        async with SmtpClient("127.0.1.1", accounts.submissions_port(third), accounts.tls) as line:
 
             async def send_as_sales() -> str:
                 for command in ("MAIL FROM:<>", "RCPT TO:<friend@demo.example>", "DATA"):
@@ -235,7 +235,7 @@ async def test_twenty_logins_a_second_cost_no_heartbeat(directory: Path, figures
         leader = await cluster.leader()
 
         async def log_in() -> None:
-            async with Line("127.0.1.1", accounts.submissions_port(leader), accounts.tls) as line:
+            async with SmtpClient("127.0.1.1", accounts.submissions_port(leader), accounts.tls) as line:
                 assert (await line.log_in(accounts.people[0], "the wrong password")).startswith("535")
 
         terms = set()

@@ -15,7 +15,7 @@ from smtpraft.delivery.poison.guard import WORKERS_LOST_MAX
 from smtpraft.tools.demo.nodes import DemoNode
 from tests.rig.cluster.commands import run
 from tests.rig.cluster.nodes import PATIENT, Stage, log_of
-from tests.rig.cluster.witness import DATA, DOT
+from tests.rig.cluster.recording_sink import DATA, DOT
 from tests.rig.cluster.workers import pids, runs
 from tests.rig.smtp_client import RawClient
 from tests.rig.waiting import until

@@ -17,9 +17,9 @@ from smtpraft.cli.entry import main
 from smtpraft.tools.demo.nodes import DemoNode
 from tests.rig.cluster.accounts import FRIEND, STRANGER, offer
 from tests.rig.cluster.nodes import PATIENT, WAIT_S, Cluster, Stage, log_of
+from tests.rig.cluster.recording_sink import RecordingSink
 from tests.rig.cluster.settings import configure, route_table
-from tests.rig.cluster.witness import Witness
-from tests.rig.smtp_client import Line
+from tests.rig.smtp_client import SmtpClient
 from tests.rig.waiting import until
 
 pytestmark = [pytest.mark.fault, pytest.mark.timeout(180), pytest.mark.parametrize("workers", [0, 1], indirect=True)]
@@ -57,14 +57,14 @@ async def answers(node: DemoNode, address: str, code: str, client: str = STRANGE
 
 
 async def send(node: DemoNode, address: str) -> None:
-    async with Line(FRIEND, node.smtp_port) as line:
+    async with SmtpClient(FRIEND, node.smtp_port) as line:
         for text in ("MAIL FROM:<bob@far.example>", f"RCPT TO:<{address}>", "DATA"):
             assert (await line.say(text))[0] in "23"
         assert (await line.say("Subject: x\r\n\r\nhello\r\n.")).startswith("250")
 
 
 @asynccontextmanager
-async def listening(witness: Witness) -> AsyncIterator[str]:
+async def listening(witness: RecordingSink) -> AsyncIterator[str]:
     await witness.open()
     try:
         yield f"smtp://127.0.0.1:{witness.port}"
@@ -84,7 +84,7 @@ async def test_a_node_defers_the_domain_that_it_lacks_and_all_nodes_report_it(
         await answers(third, f"ann@{MANY[-1]}", "550")
         assert await offer(third, f"ann@{MANY[-1]}", FRIEND) == "250"
 
-        async with Line(STRANGER, first.smtp_port) as older:
+        async with SmtpClient(STRANGER, first.smtp_port) as older:
             set_domains(first, ["example.org", *MANY], everything)
             assert await reload(first) == {"changed": ["smtp.local_domains"], "needs_restart": [], "warnings": []}
             await answers(first, f"ann@{MANY[-1]}", "250")
@@ -137,7 +137,7 @@ async def test_mail_of_a_dead_node_waits_for_its_route(directory: Path, workers:
         cluster = stage.cluster
         first, *others = cluster.nodes
         store, relay = (
-            Witness(port, lambda _, recipients, __, name=name: arrived[name].extend(recipients), stage.pid_of)  # type: ignore[misc]
+            RecordingSink(port, lambda _, recipients, __, name=name: arrived[name].extend(recipients), stage.pid_of)  # type: ignore[misc]
             for name, port in zip(arrived, cluster.spare_ports, strict=False)
         )
         async with listening(relay) as to_relay:
@@ -183,7 +183,7 @@ async def _is_taken_over(cluster: Cluster, node: DemoNode, dead: DemoNode) -> bo
 async def test_reloads_under_load_lose_and_repeat_nothing(directory: Path, workers: int) -> None:
     async with Stage(directory, settings=PATIENT, start=False, expected=["no route for domain"]) as stage:
         cluster = stage.cluster
-        other = Witness(cluster.spare_ports[0], stage.journal.arrived_from, stage.pid_of)
+        other = RecordingSink(cluster.spare_ports[0], stage.journal.arrived_from, stage.pid_of)
         to_first, to_nobody = (f"smtp://127.0.0.1:{port}" for port in (stage.witness.port, cluster.spare_ports[1]))
         for node in cluster.nodes:
             set_domains(node, [], {"*": to_first})

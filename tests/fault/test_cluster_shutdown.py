@@ -12,7 +12,7 @@ import pytest
 from smtpraft.tools.demo.book import AttemptOutcome
 from smtpraft.tools.demo.nodes import DemoNode
 from tests.rig.cluster.nodes import PATIENT, Stage
-from tests.rig.cluster.witness import DOT
+from tests.rig.cluster.recording_sink import DOT
 from tests.rig.waiting import until
 
 from .figures import Figures

@@ -13,7 +13,7 @@ import pytest
 
 from smtpraft.cluster.base.level import LEVEL
 from tests.rig.cluster.nodes import PATIENT, Stage
-from tests.rig.smtp_client import Line
+from tests.rig.smtp_client import SmtpClient
 from tests.rig.waiting import LIMIT_S, until
 
 pytestmark = [pytest.mark.fault, pytest.mark.timeout(120)]
@@ -37,7 +37,7 @@ async def test_a_worker_knows_the_level_while_another_is_still_starting(director
         os.kill(slow, signal.SIGSTOP)
 
         async def send() -> bool:
-            async with Line("127.0.0.1", node.smtp_port) as line:
+            async with SmtpClient("127.0.0.1", node.smtp_port) as line:
                 assert "DSN" in line.offers
                 for text in ("MAIL FROM:<ann@example.org>", "RCPT TO:<bob@example.net>", "DATA"):
                     await line.say(text)

@@ -27,12 +27,12 @@ from smtpraft.protocols.mail import header
 from smtpraft.smtp.proxy import V2_SIGNATURE
 from smtpraft.tools.demo.nodes import DemoNode
 from smtpraft.tools.demo.sink import SinkSession
-from tests.rig.certificates import Shop
+from tests.rig.certificates import CertificateFolder
 from tests.rig.cluster.accounts import HOME, Accounts, furnish
 from tests.rig.cluster.nodes import PATIENT, Stage
 from tests.rig.cluster.settings import configure
 from tests.rig.growth import LETTER, NUMBER, TEXT, Shape
-from tests.rig.smtp_client import Line
+from tests.rig.smtp_client import SmtpClient
 from tests.rig.waiting import until
 
 pytestmark = [pytest.mark.fault, pytest.mark.usefixtures("workers")]
@@ -74,7 +74,7 @@ class Trial:
         self.arrived += 1
 
     async def commands(self, node: DemoNode, number: int, text: bytes) -> None:
-        async with Line(f"{STRANGERS}.{number}", node.smtp_port) as line:
+        async with SmtpClient(f"{STRANGERS}.{number}", node.smtp_port) as line:
             assert (await line.say(f"MAIL FROM:<a@{OLD}> SMTPUTF8")).startswith("250")
             # Each command names another domain, so that no cache has it.
             line.write(b"".join(text.replace(b"#", b"%d-%d" % (number, each)) for each in range(15)) + b"QUIT\r\n")
@@ -84,7 +84,7 @@ class Trial:
 
     async def login(self, node: DemoNode, number: int, text: bytes) -> None:
         mechanism, _, said = text.replace(b"#", b"%d" % number).partition(b" ")
-        async with Line(f"{STRANGERS}.{number}", self.accounts.submissions_port(node), self.accounts.tls) as line:
+        async with SmtpClient(f"{STRANGERS}.{number}", self.accounts.submissions_port(node), self.accounts.tls) as line:
             assert (await line.say(f"AUTH {mechanism.decode()}")).startswith("334")
             assert (await line.say(base64.b64encode(said).decode())).startswith(("334", "4", "5"))
 
@@ -105,7 +105,7 @@ class Trial:
         await self._send(node, f"{RELAY_CLIENTS}.{number}", f"old@{HOME}", text)
 
     async def _send(self, node: DemoNode, host: str, recipient: str, text: bytes) -> None:
-        async with Line(host, node.smtp_port) as line:
+        async with SmtpClient(host, node.smtp_port) as line:
             for command in (f"MAIL FROM:<a@{OLD}> SMTPUTF8 BODY=8BITMIME", f"RCPT TO:<{recipient}>", "DATA"):
                 reply = await line.say(command)
                 if reply.startswith("4"):
@@ -174,7 +174,7 @@ WORST: Final = {
 @contextlib.asynccontextmanager
 async def open_trial(directory: Path, **settings: str) -> AsyncIterator[Trial]:
     """Start a cluster with ordinary mail flowing; on leaving, check that neither took harm."""
-    shop = Shop(directory)
+    shop = CertificateFolder(directory)
     key = directory / "dkim.pem"
     key.touch(0o600)
     form = serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()

@@ -31,7 +31,7 @@ from tests.rig.servers.smart_host import (
 )
 from tests.rig.servers.smtp_server import OK, Sink
 from tests.rig.servers.token_endpoint import CLIENT_ID, CLIENT_SECRET, TokenEndpoint
-from tests.rig.smtp_client import Line
+from tests.rig.smtp_client import SmtpClient
 from tests.rig.waiting import until
 
 pytestmark = [pytest.mark.fault, pytest.mark.slow, pytest.mark.timeout(300)]
@@ -102,7 +102,7 @@ async def running(folder: Path, authority: Authority, count: int, domain: str = 
 
 
 async def hand_in(node: DemoNode, client: str, mail: Submitted) -> None:
-    async with Line(client, node.smtp_port) as line:
+    async with SmtpClient(client, node.smtp_port) as line:
         for command in (f"MAIL FROM:<{mail.sender}>", *(f"RCPT TO:<{each}>" for each in mail.recipients), "DATA"):
             assert (reply := await line.say(command))[0] in "23", reply
         line.write(mail.content)

@@ -14,7 +14,7 @@ from smtpraft.spool.machine import COMPILED
 from smtpraft.tools.demo.nodes import DemoNode
 from tests.rig.cluster.accounts import HOME, Accounts, open_accounts
 from tests.rig.cluster.commands import typed
-from tests.rig.smtp_client import PASSWORD, Line
+from tests.rig.smtp_client import PASSWORD, SmtpClient
 from tests.rig.waiting import until
 
 pytestmark = [pytest.mark.fault, pytest.mark.timeout(180)]
@@ -29,7 +29,7 @@ TEXT = "Subject: x\r\n\r\nText\r\n."
 VICTIM = "victim@demo.example"
 
 
-async def begin(line: Line, sender: str) -> str:
+async def begin(line: SmtpClient, sender: str) -> str:
     """Return the first reply that is no success, or that to DATA."""
     for command in (f"MAIL FROM:<{sender}>", f"RCPT TO:<{VICTIM}>", "DATA"):
         if not (reply := await line.say(command)).startswith("2"):
@@ -37,14 +37,14 @@ async def begin(line: Line, sender: str) -> str:
     return reply
 
 
-async def send(line: Line, sender: str) -> str:
+async def send(line: SmtpClient, sender: str) -> str:
     """Return the queue id, or "" if the message is not accepted."""
     reply = await line.say(TEXT) if (await begin(line, sender)).startswith("354") else ""
     return reply.rpartition(" ")[2] if reply.startswith("250") else ""
 
 
-def connect(accounts: Accounts, node: DemoNode, host: str = "127.0.1.1") -> Line:
-    return Line(host, accounts.submissions_port(node), accounts.tls)
+def connect(accounts: Accounts, node: DemoNode, host: str = "127.0.1.1") -> SmtpClient:
+    return SmtpClient(host, accounts.submissions_port(node), accounts.tls)
 
 
 @pytest.mark.parametrize("workers", ["0", "1"])
@@ -60,7 +60,7 @@ async def test_one_command_stops_a_stolen_login(
             assert status == 0, errors
             return json.loads(output) if "json" in words else output
 
-        async def logged_in(node: DemoNode, name: str, password: str = PASSWORD, host: str = "127.0.1.1") -> Line:
+        async def logged_in(node: DemoNode, name: str, password: str = PASSWORD, host: str = "127.0.1.1") -> SmtpClient:
             line = await lines.enter_async_context(connect(accounts, node, host))
             assert (await line.log_in(name, password)).startswith("235")
             return line
@@ -87,7 +87,7 @@ async def test_one_command_stops_a_stolen_login(
         stolen = [await send(line, sender) for line in thieves for sender in SENDERS]
         bob = await logged_in(second, BOB, host="127.0.2.1")
         others = [await send(bob, sender) for sender in (BOB, SALES, SHOP, "")]
-        async with Line("127.0.0.1", first.smtp_port) as printer:
+        async with SmtpClient("127.0.0.1", first.smtp_port) as printer:
             others.append(await send(printer, ANN))
         assert all(stolen + others)
 
@@ -97,7 +97,7 @@ async def test_one_command_stops_a_stolen_login(
         if COMPILED:
             await until(took_the_fast_path)
 
-        async def flood(line: Line) -> None:
+        async def flood(line: SmtpClient) -> None:
             for _ in range(5000):
                 if not (message := await send(line, ANN)):
                     return

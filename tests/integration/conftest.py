@@ -10,7 +10,7 @@ import pytest
 
 from smtpraft.delivery import laststep
 from smtpraft.protocols.tls.threads import HandshakeThreads
-from tests.integration.transactions import WITHOUT_PIPELINING
+from tests.integration.delivery.transactions import WITHOUT_PIPELINING
 from tests.rig.clock import HOUR_S
 from tests.rig.parts.delivery import DeliveryRig
 from tests.rig.servers.smtp_server import EXTENSIONS
@@ -41,18 +41,18 @@ class _AwaitedThreads(HandshakeThreads):
 
 
 _ALSO_WITH_A_WORKER = {
-    "test_delivery_blame",
-    "test_delivery_failover",
-    "test_delivery_forwarded",
-    "test_delivery_outages",
-    "test_delivery_ownership",
-    "test_delivery_pipeline",
-    "test_delivery_poison",
-    "test_delivery_senders",
-    "test_delivery_service",
-    "test_delivery_sessions",
-    "test_delivery_settings",
-    "test_delivery_unchanged",
+    "test_blame",
+    "test_failover",
+    "test_forwarded",
+    "test_outages",
+    "test_ownership",
+    "test_pipeline",
+    "test_poison",
+    "test_senders",
+    "test_service",
+    "test_sessions",
+    "test_settings",
+    "test_unchanged",
 }
 
 
@@ -61,7 +61,8 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 
     That form is among the slow tests, except for tests of the final dot: those with "dot" in their name.
     """
-    if "rig" in metafunc.fixturenames and metafunc.definition.path.stem in _ALSO_WITH_A_WORKER:
+    path = metafunc.definition.path
+    if "rig" in metafunc.fixturenames and path.parent.name == "delivery" and path.stem in _ALSO_WITH_A_WORKER:
         marks = () if "dot" in metafunc.definition.name.split("_") else pytest.mark.slow
         forms = [pytest.param(False, id=pytest.HIDDEN_PARAM), pytest.param(True, id="worker", marks=marks)]
         metafunc.parametrize("rig", forms, indirect=True)

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Final
 
 from smtpraft.tools.demo.nodes import DemoNode
-from tests.rig.certificates import Bundle, Shop
+from tests.rig.certificates import Bundle, CertificateFolder
 from tests.rig.cluster.nodes import Cluster
 from tests.rig.servers.names import asking
 
@@ -45,7 +45,7 @@ _ADMIN_PORT: Final = 8025
 class Papers:
     """Certificates of the nodes and the key that signs mail, in files; and what DNS says of them."""
 
-    def __init__(self, authority: Shop, key: SigningKey) -> None:
+    def __init__(self, authority: CertificateFolder, key: SigningKey) -> None:
         self.authority = authority
         self.key = key
         self.certificates = [authority.bundle(f"mx{n}.{DOMAIN}", MAIL) for n in (1, 2, 3)]

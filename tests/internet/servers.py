@@ -31,7 +31,7 @@ from pathlib import Path
 from typing import Final
 
 from benches.system import exim, postfix
-from tests.rig.certificates import Shop
+from tests.rig.certificates import CertificateFolder
 from tests.rig.servers.names import asking
 
 from .exchangers import Papers
@@ -186,9 +186,9 @@ class Servers:
         """Their files are in `directory`, which is empty."""
         for name in ("known", "unknown", "postfix", "mail"):
             (directory / name).mkdir()
-        self.authority = Shop(directory / "known")
+        self.authority = CertificateFolder(directory / "known")
         self.right = self.authority.bundle("*.postfix.test", "*.exim.test")
-        self.stranger = Shop(directory / "unknown").bundle("somebody.else.test")
+        self.stranger = CertificateFolder(directory / "unknown").bundle("somebody.else.test")
         self.signing_keys = signing_keys(directory)
         """Of demo.example."""
         self.papers = Papers(self.authority, self.signing_keys[0])

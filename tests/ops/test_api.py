@@ -13,7 +13,7 @@ from typing import Final
 
 import pytest
 
-from tests.rig.certificates import Shop
+from tests.rig.certificates import CertificateFolder
 from tests.rig.cluster.nodes import Stage
 from tests.rig.waiting import until
 
@@ -69,11 +69,11 @@ def ask(
 
 @pytest.mark.nodes
 async def test_certificates_tokens_and_the_socket_give_the_roles_that_they_stand_for(tmp_path: Path) -> None:
-    authority = Shop(tmp_path)
+    authority = CertificateFolder(tmp_path)
     authority.write(tmp_path / "ca.pem")
     for name in ("node", "watcher", "operator"):
         authority.admin_files(name)
-    Shop(tmp_path).admin_files("stranger")
+    CertificateFolder(tmp_path).admin_files("stranger")
     (tmp_path / "read").write_text("read-token-of-this-test")
     (tmp_path / "operate").write_text("operator-token-of-this-test")
     async with Stage(tmp_path, count=1, start=False) as stage:

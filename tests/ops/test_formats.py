@@ -25,7 +25,7 @@ from tests.rig.cluster.nodes import Stage
 from tests.rig.cluster.previous import RELEASES, ROOT, launch_previous, unbuilt, wait_level
 from tests.rig.cluster.search import search, send_with_id
 from tests.rig.cluster.settings import config_of
-from tests.rig.smtp_client import Line, send
+from tests.rig.smtp_client import SmtpClient, send
 from tests.rig.waiting import LIMIT_S, until
 
 pytestmark = [pytest.mark.ops, pytest.mark.timeout(120)]
@@ -93,7 +93,7 @@ async def test_the_first_history_and_charts_are_read_and_continued(
 
         async def send_and_refuse(name: str) -> None:
             assert (await send_with_id(node, "ann@example.net", f"{name}@example.org", f"<{name}@x>")).startswith("250")
-            async with Line("127.0.7.1", node.smtp_port) as stranger:
+            async with SmtpClient("127.0.7.1", node.smtp_port) as stranger:
                 await stranger.say("MAIL FROM:<eve@example.net>")
                 assert (await stranger.say(f"RCPT TO:<{name}@example.com>")).startswith("550")
 
@@ -169,7 +169,7 @@ async def test_the_first_backup_file_is_read(tmp_path: Path, tmp_path_factory: p
 
 
 async def offers_dsn(node: DemoNode) -> bool:
-    async with Line("127.0.0.1", node.smtp_port) as line:
+    async with SmtpClient("127.0.0.1", node.smtp_port) as line:
         return "DSN" in line.offers
 
 

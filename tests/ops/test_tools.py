@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from smtpraft.cli.entry import main
-from tests.rig.certificates import Shop
+from tests.rig.certificates import CertificateFolder
 from tests.rig.cluster.nodes import Stage
 from tests.rig.smtp_client import send
 from tests.rig.waiting import until
@@ -62,7 +62,7 @@ async def test_a_message_is_followed_across_three_nodes_and_the_death_of_its_own
 
 
 async def test_an_expiring_certificate_is_reported(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    authority = Shop(tmp_path)
+    authority = CertificateFolder(tmp_path)
     authority.write(tmp_path / "ca.pem")
     authority.admin_files("node")
     async with Stage(tmp_path, count=1, start=False) as stage:

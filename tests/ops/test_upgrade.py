@@ -22,7 +22,7 @@ from smtpraft.cluster.base.level import LEVEL
 from smtpraft.protocols.dkim.keys import generate
 from smtpraft.tools.demo.book import ID_FIELD, AttemptOutcome
 from smtpraft.tools.demo.nodes import DemoNode
-from tests.rig.certificates import Shop
+from tests.rig.certificates import CertificateFolder
 from tests.rig.cluster.accounts import HOME, POSTMASTER, TEAM, Accounts, Person, furnish
 from tests.rig.cluster.load import Load
 from tests.rig.cluster.membership import succeed, wipe
@@ -40,7 +40,7 @@ from tests.rig.cluster.previous import (
 )
 from tests.rig.cluster.settings import config_of, configure, settings_of
 from tests.rig.cluster.tapped import Tapped, wait_encrypted
-from tests.rig.smtp_client import PASSWORD, Line, outcome_of
+from tests.rig.smtp_client import PASSWORD, SmtpClient, outcome_of
 from tests.rig.waiting import LIMIT_S, until
 
 # `func_only`: building the older release takes minutes on a busy machine, and is no part of a test.
@@ -214,7 +214,7 @@ async def test_a_cluster_is_upgraded_and_adopts_its_settings_under_load(
                 await restart(node)
             assert re.search(rf"{HOME}\W+s1\W+signing", await typed(first, "dkim", "list"))
             for node in cluster.nodes:
-                async with Line("127.0.0.1", node.smtp_port) as line:
+                async with SmtpClient("127.0.0.1", node.smtp_port) as line:
                     assert "SIZE 7000000" in [offer[4:] for offer in line.heard]
             await load.finish()
         await stage.settle()
@@ -280,7 +280,7 @@ async def test_user_records_wait_for_the_last_node_of_level_2(
     tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
     """Both releases change one account in turn, and agree on its passwords. An alias domain is refused."""
-    shop, ann = Shop(tmp_path), f"ann@{HOME}"
+    shop, ann = CertificateFolder(tmp_path), f"ann@{HOME}"
     files = shop.files(HOME)
     async with Stage(tmp_path, count=2, settings=PATIENT, start=False) as stage:
         cluster, accounts = stage.cluster, Accounts(stage, shop, 0)
@@ -301,7 +301,7 @@ async def test_user_records_wait_for_the_last_node_of_level_2(
             for node, (tried, code) in itertools.product(
                 cluster.nodes, ((password, "235"), (phone, "235"), (PASSWORD, "535"))
             ):
-                async with Line("127.0.0.1", accounts.submissions_port(node), accounts.tls) as line:
+                async with SmtpClient("127.0.0.1", accounts.submissions_port(node), accounts.tls) as line:
                     assert (await line.log_in(ann, tried)).startswith(code), (node.id, tried)
         await cluster.statuses()
 
@@ -330,12 +330,12 @@ class Modern:
             if self.stops:
                 return
             relays = number % 3 != 0  # else a stranger, with mail that leaves for the postmaster's mailbox
-            async with Line("127.0.0.1" if relays else "127.0.1.1", self._node.smtp_port) as line:
+            async with SmtpClient("127.0.0.1" if relays else "127.0.1.1", self._node.smtp_port) as line:
                 to, recipient = ("one@demo.example",) * 2 if relays else (f"postmaster@{HOME}", POSTMASTER)
                 await self._send(line, f"{number}-{self._number}-1", to, recipient, relays=relays)
             await asyncio.sleep(0.05)
 
-    async def _send(self, line: Line, attempt: str, to: str, recipient: str, *, relays: bool) -> None:
+    async def _send(self, line: SmtpClient, attempt: str, to: str, recipient: str, *, relays: bool) -> None:
         content = ID_FIELD + attempt.encode() + b"\r\nSubject: x\r\n\r\nhello\r\n"
         for command, parameters in (
             ("MAIL FROM:<a@demo.example>", " RET=HDRS ENVID=one"),
@@ -365,7 +365,7 @@ async def test_new_features_wait_for_the_last_old_node(
     tmp_path: Path, release: str, previous: Environment, first: str
 ) -> None:
     """New nodes have certificates, and clients that use all they can; users and aliases wait for level 2."""
-    shop = Shop(tmp_path)
+    shop = CertificateFolder(tmp_path)
     files = shop.files(HOME)
     async with Stage(tmp_path, settings=PATIENT, start=False) as stage:
         cluster, journal, accounts = stage.cluster, stage.journal, Accounts(stage, shop, 0)

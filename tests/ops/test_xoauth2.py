@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from benches.system import postfix
-from tests.rig.certificates import Shop, context
+from tests.rig.certificates import CertificateFolder, context
 from tests.rig.cluster.commands import typed
 from tests.rig.cluster.nodes import PATIENT, Stage, log_of
 from tests.rig.cluster.settings import config_of, configure
@@ -51,7 +51,7 @@ smtpd_relay_restrictions = permit_sasl_authenticated, reject
 
 
 @contextlib.contextmanager
-def relay(stage: Stage, shop: Shop, endpoint: TokenEndpoint, sink: Sink) -> Iterator[str]:
+def relay(stage: Stage, shop: CertificateFolder, endpoint: TokenEndpoint, sink: Sink) -> Iterator[str]:
     """Run Postfix and Dovecot, and yield the relay's URL."""
     port, lmtp, auth = stage.cluster.spare_ports[:3]
     with tempfile.TemporaryDirectory() as name, contextlib.ExitStack() as running:
@@ -73,7 +73,7 @@ async def test_no_mail_is_lost_while_the_token_endpoint_is_away_and_no_token_is_
     tmp_path_factory: pytest.TempPathFactory, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     folder = tmp_path_factory.mktemp("oauth")  # short, for the Unix sockets
-    shop = Shop(folder)
+    shop = CertificateFolder(folder)
     shop.trusted(folder, monkeypatch)
     stage = Stage(folder, settings=PATIENT, start=False)
     nodes, sink = stage.cluster.nodes, Sink()

@@ -70,7 +70,7 @@ class Bundle:
     """DANE-TA (RFC 7671 §5.2)."""
 
 
-class Shop(Authority):
+class CertificateFolder(Authority):
     """An authority that writes certificates and keys into a directory."""
 
     def __init__(self, directory: Path) -> None:

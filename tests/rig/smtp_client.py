@@ -41,7 +41,7 @@ def send(
         return client.sendmail(sender, to, message)
 
 
-class Line:
+class SmtpClient:
     """One SMTP session from an address of its own; `say` returns the last line of a reply, "" if the server left."""
 
     reply_s = LIMIT_S
@@ -107,7 +107,7 @@ class Line:
         return await self.say("AUTH PLAIN " + base64.b64encode(f"\0{name}\0{password}".encode()).decode())
 
 
-class RawClient(Line):
+class RawClient(SmtpClient):
     """A session that records each of its messages in the journal."""
 
     reply_s = REPLY_S

@@ -69,15 +69,15 @@ def test_mail_without_faults_takes_the_fast_path_and_chunks_in_the_formats_of_le
     assert accepted[-1].recipients[0] in check.arguments[1]
 
 
-def test_plain_jobs_deliver_messages_with_several_recipients(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fast_jobs_deliver_messages_with_several_recipients(monkeypatch: pytest.MonkeyPatch) -> None:
     ordinals = set()
-    deliver = reporter.plain_delivery
+    deliver = reporter.fast_delivery
 
     def watched(job, *arguments):
         ordinals.update(job.ordinals)
         return deliver(job, *arguments)
 
-    monkeypatch.setattr(reporter, "plain_delivery", watched)
+    monkeypatch.setattr(reporter, "fast_delivery", watched)
     history(RunSpec(2, nodes=3, only=frozenset({"mail"})))
     assert ordinals > {0}
 

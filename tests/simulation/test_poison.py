@@ -25,7 +25,7 @@ def test_a_poison_message_causes_one_restart(seed: int, nodes: int) -> None:
 
 
 @pytest.mark.parametrize("seed", [2, pytest.param(0, marks=SLOW), pytest.param(1, marks=SLOW)])
-def test_without_rehearsals_a_poison_message_stops_one_node_after_another(
+def test_without_trial_runs_a_poison_message_stops_one_node_after_another(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(PoisonGuard, "intercepts", lambda *_: False)

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from tests.manual import ROOT
-from tests.rig.certificates import Shop
+from tests.rig.certificates import CertificateFolder
 from tests.rig.waiting import until_blocking
 
 from . import network
@@ -182,7 +182,7 @@ class Node:
 class Cluster:
     def __init__(self, plan: Plan, directory: Path, ledger: Ledger) -> None:
         self.directory = directory
-        self.authority = Shop(directory)
+        self.authority = CertificateFolder(directory)
         self._ledger = ledger
         self._plan = plan
         self.seed = plan.seed

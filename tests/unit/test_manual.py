@@ -13,9 +13,9 @@ from typing import Final
 import pytest
 
 from smtpraft._version import __version__
-from smtpraft.cli import grammar
 from smtpraft.cli.parser import build_parser
 from smtpraft.cli.parser.postfix import ALIASES, equivalents
+from smtpraft.cli.reference import grammar
 from smtpraft.cli.sendmail import options as sendmail_options
 from tests.manual import CLONE, MOVED, PAGES, README, ROOT, TYPED_BY, blocks, prose, read, sections, to_type
 
@@ -145,7 +145,7 @@ def test_the_pages_and_headings_that_the_source_names_exist() -> None:
 
 def test_no_message_names_a_page_by_its_path() -> None:
     """An installation has no docs/ folder where the user stands: say `smtpraft help manual PAGE`."""
-    for file in set(ROOT.glob("smtpraft/**/*.py")) - {ROOT / "smtpraft/cli/help.py"}:
+    for file in set(ROOT.glob("smtpraft/**/*.py")) - {ROOT / "smtpraft/cli/reference/help.py"}:
         if ".md" in (source := file.read_text("utf-8")):
             nodes = list(ast.walk(ast.parse(source)))
             docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}

@@ -2,7 +2,7 @@
 
 api        the client of the admin API
 local_node finds the admin endpoint of the local node
-document   reads a configuration file as TOML
+toml_file  reads a configuration file as TOML
 textfile   reads the files that the operator gives a command
 output     formats results
 exits      exit statuses, and the error that carries one

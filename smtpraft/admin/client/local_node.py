@@ -68,7 +68,7 @@ class LocalNode(NamedTuple):
         """Return the value of a list setting listed in `DEFAULTS`."""
         given = self._given(name)
         if isinstance(given, str):
-            from smtpraft.admin.client.document import parse_toml
+            from smtpraft.admin.client.toml_file import parse_toml
 
             with contextlib.suppress(ValueError):
                 given = parse_toml(f"given = {given}")["given"]  # an array, as `config show` prints it
@@ -90,7 +90,7 @@ def local_nodes(config: str | None, environ: Mapping[str, str]) -> list[LocalNod
     """
     found = []
     for file in config_files(config, environ):
-        from smtpraft.admin.client.document import (
+        from smtpraft.admin.client.toml_file import (
             read_document,  # not at the top: `tomllib` is a tenth of `sendmail`'s time
         )
 

@@ -14,7 +14,7 @@ from aiohttp import web
 from msgspec import Struct
 
 from smtpraft.admin.events.changes import author_of, describe_change
-from smtpraft.admin.events.history import Sample
+from smtpraft.admin.events.rates import Sample
 from smtpraft.admin.routes import AccessRole, Handlers, get
 from smtpraft.admin.troubles.condition import ServerOutage, abridged
 from smtpraft.admin.views import Time, choices, doc

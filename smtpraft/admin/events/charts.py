@@ -19,7 +19,7 @@ import msgspec
 from msgspec import Meta, Struct
 
 from smtpraft.admin.answers import ApiError
-from smtpraft.admin.events.history import Sample, quantile_ms
+from smtpraft.admin.events.rates import Sample, quantile_ms
 from smtpraft.admin.routes import AccessRole, Handlers, get
 from smtpraft.admin.views import choices, doc
 from smtpraft.cluster.base.queries import Members, Query

@@ -21,7 +21,7 @@ from smtpraft.policy.logins.users import Users
 from smtpraft.policy.recipients.aliases import Aliases
 from smtpraft.policy.rules.listindex import check_name
 from smtpraft.policy.rules.lists import Lists
-from smtpraft.spool.importing.sources import (
+from smtpraft.spool.importing import (
     SOURCE_CHARS_MAX,
     USERS_PER_BATCH,
     Effect,

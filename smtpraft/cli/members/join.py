@@ -36,7 +36,7 @@ from smtpraft.setup.checks.remaining import what_is_left
 from smtpraft.setup.provision.founding import MARK_FILE
 from smtpraft.setup.provision.machine import NewMachine, NodeFolder, progress
 from smtpraft.setup.provision.records import print_records
-from smtpraft.storage import Facts, RealDisk, Standing, read_facts
+from smtpraft.storage import IdentityRecord, MemberStatus, RealDisk, read_facts
 from smtpraft.types import NodeId
 
 KEY_FILE: Final = "join.key"
@@ -62,7 +62,7 @@ def join(arguments: Namespace) -> int:
     own, folder = _read_key(machine), _existing_folder(machine)
     inviters = _Inviters(invitation, own.key, NodeId(machine.node().id))
     welcome = None
-    if folder is not None and own.invitation == invitation.id and _standing(folder) is Standing.ADMITTED:
+    if folder is not None and own.invitation == invitation.id and _standing(folder) is MemberStatus.ADMITTED:
         progress(f"{folder.node.id} was admitted already")
     else:
         if folder is not None:
@@ -255,13 +255,13 @@ def _existing_folder(machine: NewMachine) -> NodeFolder | None:
 
 def _refuse_used_directory(folder: NodeFolder) -> None:
     standing, directory = _standing(folder), Path(folder.config.node.data_dir)
-    if standing is Standing.FRESH:
+    if standing is MemberStatus.FRESH:
         if not (directory / MARK_FILE).exists():
             return
         state = "an unfinished `smtpraft init` or `restore`, which is another cluster's. To join instead,"
-    elif standing is Standing.REMOVED:
+    elif standing is MemberStatus.REMOVED:
         state = "a node that was removed from its cluster. To join again,"
-    elif standing is Standing.COPY:
+    elif standing is MemberStatus.COPY:
         state = "an outdated copy of a member. To join,"
     else:
         state = "a member, which needs no invitation. If it is damaged, or its cluster is gone for good,"
@@ -269,12 +269,12 @@ def _refuse_used_directory(folder: NodeFolder) -> None:
     raise CommandError(Exit.CONFIG, f"{directory} has the data of {state} {advice}")
 
 
-def _standing(folder: NodeFolder) -> Standing:
+def _standing(folder: NodeFolder) -> MemberStatus:
     facts = _facts(folder)
-    return Standing.FRESH if facts is None else facts.standing
+    return MemberStatus.FRESH if facts is None else facts.standing
 
 
-def _facts(folder: NodeFolder) -> Facts | None:
+def _facts(folder: NodeFolder) -> IdentityRecord | None:
     try:
         return read_facts(RealDisk(), folder.config.node.data_dir)
     except (SmtpRaftError, OSError) as error:

@@ -18,7 +18,7 @@ def member(commands: Commands) -> None:
     )
     actions.add(
         "list",
-        "cli.member:list_members",
+        "cli.members.commands:list_members",
         "list voters and learners with their lag",
         remote,
         details="A node that waits to join is not a member yet: `smtpraft status` on its machine shows it.",
@@ -27,7 +27,7 @@ def member(commands: Commands) -> None:
     invitations(actions)
     add = actions.add(
         "add",
-        "cli.member:change",
+        "cli.members.commands:change",
         "admit nodes that were started with --join",
         slow_remote(15.0),
         details="Start the new node first, then run this on a member. The node votes once it has caught up.",
@@ -55,7 +55,7 @@ def member(commands: Commands) -> None:
     ):
         action = actions.add(
             operation,
-            "cli.member:change",
+            "cli.members.commands:change",
             summary,
             slow_remote(15.0),
             details=details,
@@ -88,7 +88,7 @@ def member(commands: Commands) -> None:
     move("--nat", action="store_true", help="the public IPv4 address is that of a gateway, not of this machine")
     actions.add(
         "rebuild",
-        "cli.member:rebuild",
+        "cli.members.commands:rebuild",
         "make a node replace its database",
         remote,
         details="Use it if `status` says that the databases differ, and no majority decides. The node keeps a copy of "
@@ -97,7 +97,7 @@ def member(commands: Commands) -> None:
     ).add_argument("node", metavar="NODE", help="its id, as `member list` shows it")
     actions.add(
         "recompute",
-        "cli.member:recompute",
+        "cli.members.commands:recompute",
         "accept the databases that have a wrong total",
         slow_remote(15.0),
         details="Use it if `status` says that no node has a verified copy. Rows that are out of date stay so.",
@@ -112,14 +112,14 @@ def leader(commands: Commands) -> None:
     )
     actions.add(
         "transfer",
-        "cli.member:transfer",
+        "cli.members.commands:transfer",
         "make another node the leader",
         remote,
         examples=["smtpraft leader transfer mx2"],
     ).add_argument("node", metavar="NODE", nargs="?", type=named, help="the new leader (the most up-to-date voter)")
     actions.add(
         "step-down",
-        "cli.member:step_down",
+        "cli.members.commands:step_down",
         "transfer leadership and stay out of elections for a while",
         remote,
         details="Run it on the leader.",
@@ -127,7 +127,7 @@ def leader(commands: Commands) -> None:
     ).add_argument("--seconds", metavar="S", type=seconds, default=10.0, help="how long to stay out of elections (10)")
     actions.add(
         "forget",
-        "cli.member:forget",
+        "cli.members.commands:forget",
         "make a node forget its leader, so that it can vote at once",
         remote,
         examples=["smtpraft leader forget"],

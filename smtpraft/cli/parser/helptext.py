@@ -7,8 +7,8 @@ import textwrap
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from smtpraft.cli.grammar import CONNECTION, CONNECTION_DETAILS, Option, Subcommand, connection_options
 from smtpraft.cli.parser.postfix import EQUIVALENTS
+from smtpraft.cli.reference.grammar import CONNECTION, CONNECTION_DETAILS, Option, Subcommand, connection_options
 
 _WIDTH_MIN: Final = 60
 _WIDTH_MAX: Final = 100

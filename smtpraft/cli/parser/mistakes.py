@@ -6,8 +6,8 @@ from collections.abc import Iterable, Sequence
 from difflib import get_close_matches
 from typing import Final
 
-from smtpraft.cli.grammar import Subcommand, walk
 from smtpraft.cli.parser.postfix import equivalents
+from smtpraft.cli.reference.grammar import Subcommand, walk
 from smtpraft.runtime.manager import manager
 
 _SUGGESTIONS_MAX: Final = 3

@@ -8,7 +8,7 @@ from argparse import ArgumentParser, ArgumentTypeError
 from collections.abc import Callable
 from typing import Final
 
-from smtpraft.cli.grammar import CONNECTION
+from smtpraft.cli.reference.grammar import CONNECTION
 
 STYLES: Final = ("simple", "table", "json")
 _TIMEOUT_S: Final = 5.0

@@ -10,7 +10,7 @@ def help(commands: Commands) -> None:  # noqa: A001 - named after its command, l
     """Declare `help`."""
     commands.add(
         "help",
-        "cli.help:show_help",
+        "cli.reference.help:show_help",
         "show the help of a command or a topic",
         examples=["smtpraft help queue flush", "smtpraft help postfix", "smtpraft help manual tasks"],
     ).add_argument(
@@ -23,14 +23,16 @@ def help(commands: Commands) -> None:  # noqa: A001 - named after its command, l
 
 def manual(commands: Commands) -> None:
     """Declare `manual`."""
-    commands.add("manual", "cli.manual:manual", "print the manual page", examples=["smtpraft manual | man -l -"])
+    commands.add(
+        "manual", "cli.reference.manual:manual", "print the manual page", examples=["smtpraft manual | man -l -"]
+    )
 
 
 def completion(commands: Commands) -> None:
     """Declare `completion`."""
     commands.add(
         "completion",
-        "cli.completion:completion",
+        "cli.reference.completion:completion",
         "print a shell completion script",
         examples=["smtpraft completion bash > /etc/bash_completion.d/smtpraft"],
     ).add_argument("shell", metavar="SHELL", choices=("bash", "zsh", "fish"), help="bash, zsh or fish")

@@ -102,7 +102,7 @@ def cert(commands: Commands) -> None:
     """Declare `cert` and its action."""
     commands.group("cert", "renew the ACME certificate", "To check certificates, run smtpraft check cert.").add(
         "renew",
-        "cli.cert.renew:renew",
+        "cli.cert:renew",
         "order a new certificate now",
         slow_remote(30.0),
         details="Nodes renew by themselves: use this after a revocation, or to repeat a failed order. Each node has "

@@ -28,7 +28,7 @@ def config(commands: Commands) -> None:
 def _reading(actions: Commands) -> None:
     check = actions.add(
         "check",
-        "cli.configuration:check",
+        "cli.settings.inspection:check",
         "check a configuration and the files that it names",
         output,
         details="It exits with 78 if a node could not start. It names the settings that the cluster's document "
@@ -38,7 +38,7 @@ def _reading(actions: Commands) -> None:
     check.add_argument("-c", "--config", metavar="FILE", help="the same as the argument FILE")
     show = actions.add(
         "show",
-        "cli.configuration:show",
+        "cli.settings.inspection:show",
         "print the settings that are set, like postconf -n",
         lambda parser: remote(parser, config_type=str),
         details="It reads the file and the environment, and asks the node only for the cluster's document, if there is "

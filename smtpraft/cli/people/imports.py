@@ -18,7 +18,7 @@ from smtpraft.cli.people.sources import Import, InputRow, print_left_out, read_i
 from smtpraft.policy.recipients.aliases import AliasDraft, AliasError
 from smtpraft.protocols.mail.mailbox import canonical_address, canonical_domain, repaired
 from smtpraft.setup.postfix.aliasfile import read_aliases
-from smtpraft.spool.importing.sources import RowResult
+from smtpraft.spool.importing import RowResult
 
 DOMAINS_PER_REQUEST: Final = 1000
 

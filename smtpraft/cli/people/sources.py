@@ -19,7 +19,7 @@ from smtpraft.admin.client.exits import CommandError, Exit
 from smtpraft.admin.client.output import print_json, printable
 from smtpraft.admin.client.textfile import read_text
 from smtpraft.cli.people.commands import PAGE, change, fail, warn
-from smtpraft.spool.importing.sources import SOURCE_CHARS_MAX, USERS_PER_BATCH, Overwrite, RowResult
+from smtpraft.spool.importing import SOURCE_CHARS_MAX, USERS_PER_BATCH, Overwrite, RowResult
 from smtpraft.spool.records import BATCH_RECORDS_MAX
 
 FILE_BYTES_MAX: Final = 32 * 1024 * 1024

@@ -12,10 +12,10 @@ from pathlib import Path
 from typing import Final
 
 from smtpraft.admin.client.api import ApiClient
-from smtpraft.admin.client.document import read_document
 from smtpraft.admin.client.exits import CommandError, Exit
 from smtpraft.admin.client.local_node import config_files, unit_variables
 from smtpraft.admin.client.output import print_json, printable
+from smtpraft.admin.client.toml_file import read_document
 from smtpraft.cli.endpoints import client_of
 from smtpraft.cli.settings import files, remote
 from smtpraft.cli.settings.effective import is_member

@@ -10,10 +10,10 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from smtpraft.admin.client.api import ApiClient
-from smtpraft.admin.client.document import read_document
 from smtpraft.admin.client.exits import CommandError, Exit
 from smtpraft.admin.client.local_node import config_files
 from smtpraft.admin.client.output import print_json, print_rows
+from smtpraft.admin.client.toml_file import read_document
 from smtpraft.cli.settings import remote
 from smtpraft.config import SETTINGS
 from smtpraft.control import editing

@@ -16,8 +16,8 @@ from argparse import Namespace
 from pathlib import Path
 
 from smtpraft.admin.client.api import ApiClient
-from smtpraft.admin.client.document import parse_document
 from smtpraft.admin.client.exits import CommandError, Exit
+from smtpraft.admin.client.toml_file import parse_document
 from smtpraft.cli.settings import remote
 from smtpraft.cli.settings.commands import read_text
 from smtpraft.control.editing import normalized

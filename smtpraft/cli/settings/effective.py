@@ -9,14 +9,14 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from smtpraft.admin.client.api import ApiClient, endpoints_from, tls_from, token_from
-from smtpraft.admin.client.document import parse_document
 from smtpraft.admin.client.exits import CommandError
+from smtpraft.admin.client.toml_file import parse_document
 from smtpraft.cli.settings import remote
 from smtpraft.config import SETTINGS, Config, ConfigError
 from smtpraft.node.document.files import KEYS, ignored_settings, was_adopted, with_placeholders
 from smtpraft.node.settings.advice import advise
 from smtpraft.node.settings.loading import DOCUMENT, Loaded, with_document
-from smtpraft.node.settings.rules import find_warnings
+from smtpraft.node.settings.validation import find_warnings
 from smtpraft.protocols.mail.mailbox import canonical_domain
 
 

@@ -7,7 +7,7 @@
 
 The name and both types are on the wire, between different releases. Unknown fields are ignored, so a new field needs
 only a default. An older node declines a query that it does not know, so a new query needs no level either.
-Names that begin with `smtpraft.` are kept for this package. `network/member_facts.py` implements `Members`.
+Names that begin with `smtpraft.` are kept for this package. `network/member_queries.py` implements `Members`.
 """
 
 from __future__ import annotations

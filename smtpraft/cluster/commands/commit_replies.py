@@ -74,7 +74,7 @@ class CommitReplies:
             for index, number, payload in entries:
                 if payload is None:
                     if counts:
-                        proposals.foresee(number, index)
+                        proposals.predict(number, index)
                     elif self._blind_until:  # the machine may apply this copy, so never reply early to a later one
                         proposals.withdrawn(number)
                     continue

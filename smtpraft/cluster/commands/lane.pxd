@@ -17,7 +17,7 @@ cdef class LaneProposal:
 
 cdef class _Submitted(LaneProposal):
     cdef object _done
-    cdef object _foreseen
+    cdef object _predicted
 
     cdef object commit(self, uint64_t index)
 
@@ -26,7 +26,7 @@ cdef class _Submitted(LaneProposal):
 cdef class Lane:
     cdef object _clock
     cdef object _proposals
-    cdef dict _foreseen
+    cdef dict _predicted
     cdef dict _open
     cdef list _outbox
     cdef bint _closed
@@ -34,7 +34,7 @@ cdef class Lane:
     cdef public object want_turn
 
     cdef double now(self) except? -1
-    cpdef bint submit(self, object command, object done, object foreseen, object deadline_s) except -1
+    cpdef bint submit(self, object command, object done, object predicted, object deadline_s) except -1
     @cython.locals(pending_bytes=Py_ssize_t)
     cdef bint propose(self, LaneProposal proposal) except -1
     @cython.locals(payloads=list, proposal=LaneProposal)

@@ -29,7 +29,7 @@ COMPILED: Final = compiled.FAST_PATH and compiled.is_compiled(sys.modules[__name
 _EMPTY_HEADER: Final = bytes(COMMAND_HEADER_BYTES)
 
 _Done = Callable[[object, Exception | None], None]
-_Foreseen = Callable[[int], object]
+_Predicted = Callable[[int], object]
 
 
 class LaneOwner(Protocol):
@@ -68,43 +68,43 @@ class LaneProposal:
         """
         raise NotImplementedError
 
-    def waiter(self) -> tuple[_Done, _Foreseen]:
-        """Return the `done` and `foreseen` callbacks for `Proposals.propose`."""
+    def waiter(self) -> tuple[_Done, _Predicted]:
+        """Return the `done` and `predicted` callbacks for `Proposals.propose`."""
         raise NotImplementedError
 
 
 class _Submitted(LaneProposal):
     """A command that Python code passed to `Lane.submit`."""
 
-    def __init__(self, command: bytes, done: _Done, foreseen: _Foreseen, deadline_s: float) -> None:
+    def __init__(self, command: bytes, done: _Done, predicted: _Predicted, deadline_s: float) -> None:
         self.payload = b"".join((_EMPTY_HEADER, command))
         self.deadline_s = deadline_s
         self._done = done
-        self._foreseen = foreseen
+        self._predicted = predicted
 
     def commit(self, index: int) -> object:
-        result = self._foreseen(index)
+        result = self._predicted(index)
         self._done(result, None)
         return result
 
-    def waiter(self) -> tuple[_Done, _Foreseen]:
-        return self._done, self._foreseen
+    def waiter(self) -> tuple[_Done, _Predicted]:
+        return self._done, self._predicted
 
 
 class Lane:
     """One node's fast path for commands."""
 
     def __init__(
-        self, proposals: LaneOwner, foreseen: dict[int, tuple[int, object]], clock: Callable[[], float] = passed_s
+        self, proposals: LaneOwner, predicted: dict[int, tuple[int, object]], clock: Callable[[], float] = passed_s
     ) -> None:
         """`proposals` and `clock` belong to the same node.
 
-        `foreseen` is shared with `proposals`. It maps the seq of each command that got an early reply, and is not
+        `predicted` is shared with `proposals`. It maps the seq of each command that got an early reply, and is not
         applied yet, to its index and predicted result.
         """
         self._clock = clock
         self._proposals = proposals
-        self._foreseen = foreseen
+        self._predicted = predicted
         self._open: dict[int, LaneProposal] = {}  # uncommitted proposals by seq, oldest first
         self._outbox: list[LaneProposal] = []
         self._closed = False
@@ -140,9 +140,9 @@ class Lane:
         """Return the time of the node's clock, in seconds."""
         return self._clock()
 
-    def submit(self, command: bytes, done: _Done, foreseen: _Foreseen, deadline_s: float) -> bool:
+    def submit(self, command: bytes, done: _Done, predicted: _Predicted, deadline_s: float) -> bool:
         """Like `propose`, for a command with the callbacks of `Proposals.propose`."""
-        return self.propose(_Submitted(command, done, foreseen, deadline_s))
+        return self.propose(_Submitted(command, done, predicted, deadline_s))
 
     def propose(self, proposal: LaneProposal) -> bool:
         """Queue a command and return True, or change nothing and return False if it must go through `Proposals`."""
@@ -190,7 +190,7 @@ class Lane:
             proposal = self._open.pop(number, None) if certain and payload is None else None
             if proposal is not None:
                 self.pending_bytes -= len(proposal.payload)
-                self._foreseen[number] = index, proposal.commit(index)
+                self._predicted[number] = index, proposal.commit(index)
                 observe(self._proposals.commit_times, now - proposal.began)
                 continue
             others.append(entry)

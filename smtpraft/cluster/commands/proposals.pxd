@@ -29,14 +29,14 @@ cdef class Proposals:
     cdef public bint _wanted
     cdef public bint is_stalled
     cdef public dict _down
-    cdef public dict _foreseen
+    cdef public dict _predicted
     cdef public dict _certain
     cdef public object session
     cdef public Lane lane
     cdef public bint _ordered_in_lane
     cdef public Py_ssize_t failed_count
 
-    cpdef bint propose_in_lane(self, object command, object done, double deadline_s, object foreseen) except -1
+    cpdef bint propose_in_lane(self, object command, object done, double deadline_s, object predicted) except -1
     cpdef number_for_lane(self, Py_ssize_t lane_bytes)
     cpdef done_below(self)
     @cython.locals(size_bytes=Py_ssize_t)
@@ -44,7 +44,7 @@ cdef class Proposals:
     cdef bint _wants_session(self) except -1
     cdef bint _is_time(self) except -1
     cpdef bint has_work(self, double now) except -1
-    cpdef foresee(self, object seq, object index)
+    cpdef predict(self, object seq, object index)
     cpdef resolved(self, object session, object seq, object result)
     cdef _next_number(self)
     cdef _of_number(self, object seq)

@@ -73,7 +73,7 @@ class Proposal:
     sent_at: float = 0.0
     """When the command was last sent; 0 while it waits in the outbox."""
     cancelling: bool = False
-    foreseen: Callable[[int], object] | None = None
+    predicted: Callable[[int], object] | None = None
     """Predicts the result from the entry's index. None if only the state machine can compute it."""
     committed: Committed | None = None
     """Called at commit. The result follows later; the caller does not wait for it."""
@@ -81,7 +81,7 @@ class Proposal:
     @property
     def eager(self) -> bool:
         """True if the caller waits for the state machine's result."""
-        return self.foreseen is None and self.committed is None
+        return self.predicted is None and self.committed is None
 
 
 @dataclass(slots=True)
@@ -136,7 +136,7 @@ class Proposals:
         self.is_stalled = False
         """True while this node must not open a session, because the leader would give it no lease."""
         self._down: dict[int, _Down] = {}
-        self._foreseen: dict[int, tuple[int, object]] = {}
+        self._predicted: dict[int, tuple[int, object]] = {}
         """Commands with an early reply that are not applied yet, in log order: seq -> (index, predicted result)."""
         self._certain: dict[int, tuple[int, Proposal]] = {}
         """Commands reported as committed that are not applied yet, in log order: seq -> (index, proposal).
@@ -145,7 +145,7 @@ class Proposals:
         """
         self.session = 0
         """This node's open session according to the applied log; 0 if there is none."""
-        self.lane = Lane(self, self._foreseen, clock)
+        self.lane = Lane(self, self._predicted, clock)
         """The fast path. It holds its commands until they commit or `_take_over` moves them here."""
         self._ordered_in_lane = False  # True while a command from `propose_in_lane` may still be unsent
         self.failed_count = 0
@@ -181,11 +181,11 @@ class Proposals:
         loop: asyncio.AbstractEventLoop,
         deadline: float,
         give_up_after_s: float,
-        foreseen: Callable[[int], object] | None = None,
+        predicted: Callable[[int], object] | None = None,
     ) -> asyncio.Future[object]:
         """Like `propose`, but return a future for the result. Cancelling the future does not cancel the command."""
         future: asyncio.Future[object] = loop.create_future()
-        self.propose(command, partial(settle, future), deadline, give_up_after_s, foreseen)
+        self.propose(command, partial(settle, future), deadline, give_up_after_s, predicted)
         return future
 
     def propose(
@@ -194,12 +194,12 @@ class Proposals:
         done: Done,
         deadline: float,
         give_up_after_s: float,
-        foreseen: Callable[[int], object] | None = None,
+        predicted: Callable[[int], object] | None = None,
         committed: Committed | None = None,
     ) -> None:
         """Queue `command`, and call `done` later with its result or an error.
 
-        Pass at most one of `foreseen` and `committed`. `foreseen` predicts the result from the entry's index, so that
+        Pass at most one of `predicted` and `committed`. `predicted` predicts the result from the entry's index, so that
         `done` is called at commit; see `commit_replies`. `committed` is called at commit, and means that the result is
         not urgent.
 
@@ -216,7 +216,7 @@ class Proposals:
             done,
             deadline,
             give_up_after_s,
-            foreseen=foreseen,
+            predicted=predicted,
             committed=committed,
         )
         self._eager += proposal.eager
@@ -226,12 +226,14 @@ class Proposals:
         else:
             self._unassigned.append(proposal)
 
-    def propose_in_lane(self, command: bytes, done: Done, deadline_s: float, foreseen: Callable[[int], object]) -> bool:
+    def propose_in_lane(
+        self, command: bytes, done: Done, deadline_s: float, predicted: Callable[[int], object]
+    ) -> bool:
         """Like `propose`, but on the fast path. Return False, having changed nothing, if the command does not qualify.
 
         The fast path does not check deadlines: `sweep` takes its commands over after `ASK_AFTER_S`.
         """
-        if deadline_s < ASK_AFTER_S or not self.lane.submit(command, done, foreseen, deadline_s):
+        if deadline_s < ASK_AFTER_S or not self.lane.submit(command, done, predicted, deadline_s):
             return False
         self._ordered_in_lane = True
         return True
@@ -392,7 +394,7 @@ class Proposals:
         while self._unassigned:
             self._assign(self._unassigned.popleft())
 
-    def foresee(self, seq: int, index: int) -> None:
+    def predict(self, seq: int, index: int) -> None:
         """Reply early, if possible, to our command `seq`, which is committed at `index` and certain to be applied."""
         proposal = self._of_number(seq)
         if proposal is None:
@@ -406,18 +408,18 @@ class Proposals:
             proposal.command = b""
             committed()
             return
-        if proposal.foreseen is None:
+        if proposal.predicted is None:
             return
         del self._by_seq[seq]
-        answer = proposal.foreseen(index)
-        self._foreseen[seq] = index, answer
+        answer = proposal.predicted(index)
+        self._predicted[seq] = index, answer
         self._finish(proposal, answer)
 
     def withdrawn(self, seq: int) -> None:
         """Disable the early reply to our command `seq`, because a CANCEL or a possibly valid copy is committed."""
         if (proposal := self._of_number(seq)) is not None:
             self._eager += not proposal.eager
-            proposal.foreseen = proposal.committed = None
+            proposal.predicted = proposal.committed = None
 
     def resolved(self, session: int, seq: int, result: object) -> None:
         """Deliver the result of our applied command `seq`, or check it against the early reply.
@@ -427,14 +429,14 @@ class Proposals:
         """
         if session != self.session:
             return
-        if seq not in self._foreseen and (proposal := self._of_number(seq)) is not None:
+        if seq not in self._predicted and (proposal := self._of_number(seq)) is not None:
             del self._by_seq[seq]
             self.commit_times.add(self._clock() - proposal.began)
             self._finish(proposal, result)
         elif seq in self._certain:
             self._finish(self._certain.pop(seq)[1], result)
-        elif self._foreseen:
-            _, answer = self._foreseen.pop(seq, (0, result))
+        elif self._predicted:
+            _, answer = self._predicted.pop(seq, (0, result))
             if answer != result:
                 raise Fatal(
                     f"command {seq} of session {session} was answered {answer!r}; the machine answers {result!r}"
@@ -446,8 +448,8 @@ class Proposals:
         Raises:
             Fatal: a command that got an early reply, or was reported as committed, was not applied.
         """
-        if self._foreseen:
-            seq, (at, answer) = next(iter(self._foreseen.items()))
+        if self._predicted:
+            seq, (at, answer) = next(iter(self._predicted.items()))
             if at <= index:
                 raise Fatal(f"command {seq} of session {self.session} was answered {answer!r}, but not applied at {at}")
         if self._certain:
@@ -462,7 +464,7 @@ class Proposals:
         applied or cancelled, and the snapshot does not say which.
         """
         self._take_over()
-        self._foreseen.clear()  # the machine will never report these results
+        self._predicted.clear()  # the machine will never report these results
         for seq, proposal in list(self._by_seq.items()):
             if proposal.handed_out and (session != self.session or seq < done_below or seq in done):
                 del self._by_seq[seq]
@@ -533,10 +535,10 @@ class Proposals:
         if not given:
             return
         for each in given:
-            done, foreseen = each.waiter()
+            done, predicted = each.waiter()
             deadline, handed_out_at = each.began + each.deadline_s, each.handed_out_at
             proposal = Proposal(each.command, each.began, done, deadline, GIVE_UP_AFTER_S, seq=each.seq)
-            proposal.foreseen = foreseen
+            proposal.predicted = predicted
             proposal.handed_out = handed_out_at > 0.0
             proposal.sent_at = handed_out_at
             self._pending_bytes += len(proposal.command)

@@ -27,7 +27,7 @@ from smtpraft.cluster.base.repairs import REBUILD, RECOMPUTE, REQUESTED, StateRe
 from smtpraft.cluster.healing.digests import DIGESTS, Difference, DigestComparison, Digests
 from smtpraft.cluster.healing.host import Host
 from smtpraft.cluster.healing.rebuild import SNAPSHOT, Rebuild, SnapshotOffer, SnapshotRequest
-from smtpraft.cluster.network.member_facts import MemberFacts
+from smtpraft.cluster.network.member_queries import MemberQueries
 from smtpraft.cluster.network.rpc import Declined
 from smtpraft.cluster.snapshot.files import SnapshotFiles
 from smtpraft.cluster.snapshot.snapshots import SnapshotUnavailable
@@ -67,7 +67,7 @@ class Healing:
         self._rebuild = rebuild
         self._files = files
         self._wall = wall
-        self._members: MemberFacts
+        self._members: MemberQueries
         self._tasks = Tasks(log, vital=True, on_failure=lambda _, error: host.fail(error))
         self._running: dict[str, asyncio.Task[None]] = {}
         self._is_closed = self._is_comparison_due = False
@@ -79,7 +79,7 @@ class Healing:
         self._outvoted = files.outvoted()
         host.snapshots.withheld = self._withheld
 
-    def attach(self, members: MemberFacts) -> None:
+    def attach(self, members: MemberQueries) -> None:
         """Answer the other members' queries from now on, and ask through `members`."""
         self._members = members
         if not members.knows(DIGESTS.name):

@@ -18,7 +18,7 @@ from smtpraft.cluster.membership.bootstrap import Founding
 from smtpraft.cluster.network.transport import Transport
 from smtpraft.cluster.state.members import Member, Members
 from smtpraft.consensus import ConfState
-from smtpraft.storage import Facts, Identity, Standing
+from smtpraft.storage import Identity, IdentityRecord, MemberStatus
 from smtpraft.types import NodeId, node_order
 
 log = logging.getLogger("smtpraft.cluster.admission")
@@ -27,7 +27,9 @@ RESEND_INTERVAL_S: Final = 0.1
 LOG_INTERVAL_S: Final = 3.0
 
 
-def first_members(options: NodeOptions, facts: Facts, members: Members) -> tuple[ConfState, dict[NodeId, Member]]:
+def first_members(
+    options: NodeOptions, facts: IdentityRecord, members: Members
+) -> tuple[ConfState, dict[NodeId, Member]]:
     """Return the voters and the members that a node knows when it starts.
 
     They come from the log if it names any, and otherwise from the founding record. Without one they come from the
@@ -41,7 +43,7 @@ def first_members(options: NodeOptions, facts: Facts, members: Members) -> tuple
         peer.id: Member(peer.id, facts.founders.get(peer.id, 0), peer.host, peer.port) for peer in options.peers
     }
     configured[options.node_id] = Member(options.node_id, facts.incarnation, host, port)
-    if facts.standing in (Standing.FOUNDER, Standing.UPGRADED, Standing.RESTORED):
+    if facts.standing in (MemberStatus.FOUNDER, MemberStatus.UPGRADED, MemberStatus.RESTORED):
         return ConfState(voters=tuple(sorted(configured, key=node_order))), configured
     return ConfState(), {} if options.awaits_admission else configured
 
@@ -80,7 +82,7 @@ class Admission:
         self._founding = Founding(options.node_id, facts.incarnation, self._addresses, founders)
         self._resend_at = 0.0
         self._log_at = clock() + LOG_INTERVAL_S / 3
-        self.taking_part = facts.standing is not Standing.FRESH
+        self.taking_part = facts.standing is not MemberStatus.FRESH
 
     @property
     def incarnation(self) -> int:
@@ -131,12 +133,12 @@ class Admission:
         """True if a message from `peer` may be processed. A peer that names our data directory admits this node."""
         if not self.taking_part and self._transport.knows_us(peer):
             log.info("admitted by=%s incarnation=%016x", peer, self.incarnation)
-            self._begin(Standing.ADMITTED, ConfState())
+            self._begin(MemberStatus.ADMITTED, ConfState())
         return self.taking_part
 
     def removed(self) -> None:
         """Durably record this node's removal, so that it never takes part again with this data directory."""
-        self._identity.record(Standing.REMOVED)
+        self._identity.record(MemberStatus.REMOVED)
 
     def waits_for(self) -> str:
         """Return a log line that says what this node is waiting for, and what the operator can do."""
@@ -171,12 +173,12 @@ class Admission:
     def _found(self) -> None:
         founders = self._founding.founders
         log.info("founded cluster=%s members=%s", self._options.cluster_id.hex(), ",".join(sorted(founders)))
-        self._identity.record(Standing.FOUNDER, {str(node): incarnation for node, incarnation in founders.items()})
+        self._identity.record(MemberStatus.FOUNDER, {str(node): incarnation for node, incarnation in founders.items()})
         for peer in self._options.peers:
             self._transport.set_peer(peer, founders[peer.id])
         self._begin(None, ConfState(voters=tuple(sorted(founders, key=node_order))))
 
-    def _begin(self, standing: Standing | None, voters: ConfState) -> None:
+    def _begin(self, standing: MemberStatus | None, voters: ConfState) -> None:
         if standing is not None:
             self._identity.record(standing)
         self.taking_part = True

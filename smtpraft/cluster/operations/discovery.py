@@ -20,7 +20,7 @@ from smtpraft.cluster.network.handshake import NodeIdentity as Introduction
 from smtpraft.cluster.operations.identify import NoAnswer, NodeAnswer, ask
 from smtpraft.errors import SmtpRaftError
 from smtpraft.runtime.addresses import format_address
-from smtpraft.storage import Identity, RealDisk, Standing, Wal, read_facts
+from smtpraft.storage import Identity, MemberStatus, RealDisk, Wal, read_facts
 from smtpraft.storage.hard_state_copy import PROMISES_FILE
 from smtpraft.storage.identity import IDENTITY_FILE, LOG_DIRECTORY, check_identity
 
@@ -45,7 +45,7 @@ async def with_cluster(options: NodeOptions) -> NodeOptions:
     if not options.join:
         return options
     facts = await asyncio.to_thread(read_facts, RealDisk(), options.data_dir)
-    if facts is not None and facts.standing is not Standing.FRESH:
+    if facts is not None and facts.standing is not MemberStatus.FRESH:
         return replace(options, join=())
     answer = await _first_answer(options)
     if answer.cluster_name != options.cluster_name:
@@ -72,7 +72,7 @@ def disown(options: NodeOptions) -> None:
     cluster_id, node_id = options.cluster_id, options.node_id
     identity = Identity.open(str(directory), cluster_id=cluster_id, node_id=node_id, election=options.election)
     with contextlib.closing(identity):
-        if identity.facts.standing is not Standing.FRESH:
+        if identity.facts.standing is not MemberStatus.FRESH:
             return
         wal, _ = Wal.open(
             disk,

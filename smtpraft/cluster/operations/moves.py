@@ -73,7 +73,7 @@ from smtpraft.config import ConfigError
 from smtpraft.errors import Removed, Stopped
 from smtpraft.runtime.addresses import format_address
 from smtpraft.runtime.tasks import Tasks
-from smtpraft.storage import Identity, Standing
+from smtpraft.storage import Identity, MemberStatus
 from smtpraft.storage.identity import COPY_ADVICE, StoredMove
 from smtpraft.types import NodeId, node_order
 
@@ -197,7 +197,7 @@ class MemberMoves:
             answering = await self._store_own(hints)
         self._knock_at_hints()
         await self._driver.wait_until(lambda: all(map(self._is_accepted_by, answering)), ACCEPTED_S)
-        if self._identity.facts.standing is Standing.COPY:
+        if self._identity.facts.standing is MemberStatus.COPY:
             raise Declined(str(self._driver.failed.result()))
         if not self._driver.running:
             raise Stopped("the node is not running")
@@ -293,7 +293,7 @@ class MemberMoves:
     def _stop_for_good(self, reason: str) -> str:
         """Mark the data directory as a copy, and stop the node. Return the message."""
         text = f"this is an outdated copy of {self._driver.id} ({reason}); {COPY_ADVICE.format(self._driver.id)}"
-        self._identity.record(Standing.COPY)
+        self._identity.record(MemberStatus.COPY)
         self._driver.fail(Removed(text))
         return text
 

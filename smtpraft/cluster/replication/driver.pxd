@@ -11,7 +11,7 @@ from smtpraft.cluster.commands.forwarding cimport Proposing
 from smtpraft.cluster.replication.quorum_contact cimport Contact
 from smtpraft.cluster.network.heartbeats cimport Heartbeats
 from smtpraft.cluster.replication.leadership cimport Leadership
-from smtpraft.cluster.replication.rest cimport Rest
+from smtpraft.cluster.replication.idle cimport Idle
 from smtpraft.cluster.replication.ticker cimport Ticker
 from smtpraft.cluster.network.acknowledging cimport Acknowledging
 from smtpraft.cluster.network.outbound cimport Outbound
@@ -54,7 +54,7 @@ cdef class Driver:
     cdef public object _housekeeping
     cdef public list pollers
     cdef public unsigned long long _retain_index
-    cdef public Rest rest
+    cdef public Idle idle
     cdef public double _tick_s
     cdef public double _swept_at
     cdef public bytes _rest_term

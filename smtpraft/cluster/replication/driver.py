@@ -8,7 +8,7 @@ The fast path (`_fastready.pyx`) does the same work for the common output. It us
 `store`, `send`, `apply`, `reply_committed`, `flush`, `waits_for_disk`, `fail` and the public attributes.
 
 An idle node sleeps through ticks (`ticker.py`). Input reaches the core's timers through `frames_received`, `guard` or a
-turn, and each of these calls `_wake` first. A node that has long been idle also sweeps less often (`rest.py`).
+turn, and each of these calls `_wake` first. A node that has long been idle also sweeps less often (`idle.py`).
 
 Times come from `Runtime.now`, read at the moment of use. The loop's own clock can stand still while callbacks run, so a
 process that was stopped between two of them, or suspended, would believe that its lease is still valid.
@@ -56,10 +56,10 @@ from smtpraft.cluster.network.wire import (
     decode_message,
 )
 from smtpraft.cluster.replication.appends import Appends
+from smtpraft.cluster.replication.idle import REST_S, Idle
 from smtpraft.cluster.replication.leadership import Leadership
 from smtpraft.cluster.replication.quorum_contact import Contact
 from smtpraft.cluster.replication.reads import Reads
-from smtpraft.cluster.replication.rest import REST_S, Rest
 from smtpraft.cluster.replication.stalls import Stalls
 from smtpraft.cluster.replication.ticker import Ticker
 from smtpraft.cluster.snapshot.files import SnapshotFiles
@@ -168,7 +168,7 @@ class Driver:
             on_failure=self.fail,
             read_entries=self.read_entries_blocking,
         )
-        self._had_peers = identity.facts.company
+        self._had_peers = identity.facts.has_peers
         alone = not (options.has_company or self._had_peers)
         rebuild = Rebuild(machine, self.applier, entries, snapshot_files, runtime.wall)
         hard_state, sessions = rebuild.open(wal, stored, alone=alone)
@@ -221,8 +221,8 @@ class Driver:
         self.transport = runtime.connections(options, identity, self, self.fail)
         self._vitals = Vitals(options, self.writer, self.applier, runtime.cpu_s, self.now())
         self.stalls = Stalls(options, core, beats, self.proposals, self.transport, self._vitals)
-        self.rest = Rest(core, beats, options.heartbeat_ticks * self._tick_s, self.now())
-        self.transport.is_idle = lambda: self.rest.is_steady(self.now())
+        self.idle = Idle(core, beats, options.heartbeat_ticks * self._tick_s, self.now())
+        self.transport.is_idle = lambda: self.idle.is_steady(self.now())
         self.acknowledging = Acknowledging(self.transport, self.writer, self.waits_for_disk, self.fail)
         self.membership = OwnMembership(
             options,
@@ -795,7 +795,7 @@ class Driver:
         if self.clock.wants_saving(now):
             self.reader.submit(self.clock.save)
         is_well = not self.core.barred and self.contact.is_fresh() and self.contact.lease_expires_in_s(self.leads) > 0
-        self.rest.observe(now, is_well and self.stalls.is_quiet)
+        self.idle.observe(now, is_well and self.stalls.is_quiet)
         for poll in self.pollers:
             poll()
         self._call_watchers()
@@ -807,7 +807,7 @@ class Driver:
     # ---- resting ----------------------------------------------------------------------------------------------------
 
     def _may_rest(self, now: float) -> bool:
-        if not self.rest.is_steady(now) or not self.rest.is_on_time(now) or not self._is_idle() or not self.running:
+        if not self.idle.is_steady(now) or not self.idle.is_on_time(now) or not self._is_idle() or not self.running:
             return False
         return not (self.pollers or len(self.proposals) or self.reads.waiting or self._housekeeping.is_busy(now))
 
@@ -822,7 +822,7 @@ class Driver:
         if self._awaits_room and now - self._swept_at >= JUDGE_S:
             self._run_guarded(partial(self.disk.judge, now))
             self._awaits_room = self._rests and self.disk.is_looking
-        return self.rest.is_on_time(now) and not (self.ticker.sweep_due(now) or self.core.raft.barred)
+        return self.idle.is_on_time(now) and not (self.ticker.sweep_due(now) or self.core.raft.barred)
 
     def _end_rest(self) -> None:
         """Sweep every `SWEEP_S` again, counted from the last sweep."""
@@ -832,7 +832,7 @@ class Driver:
             self.ticker.swept(self._swept_at)
 
     def _changed(self) -> None:
-        self.rest.changed_at = self.now()
+        self.idle.changed_at = self.now()
         self._end_rest()
 
     # ---- failing ----------------------------------------------------------------------------------------------------

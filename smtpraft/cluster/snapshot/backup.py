@@ -22,7 +22,7 @@ from smtpraft.cluster.snapshot.format import FILE_HEADER, INFO_BYTES_MAX, Snapsh
 from smtpraft.cluster.state.members import Members
 from smtpraft.cluster.state.sessions import Sessions
 from smtpraft.errors import NewerFormat, SmtpRaftError
-from smtpraft.storage import Disk, Facts, HardState, RealDisk, Wal, adopt_directory
+from smtpraft.storage import Disk, HardState, IdentityRecord, RealDisk, Wal, adopt_directory
 from smtpraft.types import NodeId
 
 STATE_FILE: Final = "restoring.snap"
@@ -181,7 +181,9 @@ def begin_log(disk: Disk, directory: str, options: NodeOptions, index: int, term
     if index:
         wal.restart(index, term, HardState(term, "", index))
     wal.close()
-    adopt_directory(disk, directory, Facts(options.cluster_id, options.node_id, options.election, options.cluster_name))
+    adopt_directory(
+        disk, directory, IdentityRecord(options.cluster_id, options.node_id, options.election, options.cluster_name)
+    )
 
 
 def _extract(path: str, start: int, target: str) -> None:

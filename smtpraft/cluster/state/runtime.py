@@ -21,7 +21,7 @@ from smtpraft.cluster.network.transport import Receiver, Transport
 from smtpraft.cluster.state.applier import Applier
 from smtpraft.consensus import RawNode
 from smtpraft.runtime.threads import started_pool
-from smtpraft.storage import Identity, Standing, WalWriter, begin_writing
+from smtpraft.storage import Identity, MemberStatus, WalWriter, begin_writing
 from smtpraft.storage.disk_space import Room, watch_room
 
 
@@ -69,7 +69,7 @@ class Runtime:
             receiver=receiver,
             incarnation=int.from_bytes(self.random_bytes(8)) >> 1,
             directory=identity.facts.incarnation,
-            takes_part=identity.facts.standing is not Standing.FRESH,
+            takes_part=identity.facts.standing is not MemberStatus.FRESH,
             on_failure=on_failure,
         )
 

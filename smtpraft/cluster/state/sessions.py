@@ -215,7 +215,7 @@ class Sessions:
         return NodeDown(index, term, stamp, crc, session.node, live, self._level.machine)
 
     def _raise(self, index: int, term: int, stamp: int, crc: int) -> Item:
-        """Raise the level to what all members support as of this entry, which the proposer may not have foreseen."""
+        """Raise the level to what all members support as of this entry, which the proposer may not have predicted."""
         level = Level(*map(max, self._level, self.members.known.common))
         if level == self._level:
             return Skipped(index, term, stamp, crc)

@@ -2,17 +2,17 @@
 
 A node trusts only the mail that its own process has accepted. All other mail is *suspect*: it was taken over from
 another node, or was in the queue when this process started, so it may be the reason why that process ended. Before its
-first attempt here, a suspect message is rehearsed in the sandbox (`rehearsal`). If that or any other step in the
+first attempt here, a suspect message gets a trial run in the sandbox (`trial_run`). If that or any other step in the
 sandbox fails, the message is held as poison until an operator releases it.
 
     taken ── trusted ───────────────────────────────▶ attempt
-          └─ suspect ──▶ rehearsal ── passed ──▶ first in its queue again
+          └─ suspect ──▶ trial run ── passed ──▶ first in its queue again
                                    └─ failed ──▶ held
 
 Only a failed step holds a message, never the end of a node: so `kill -9` and a power cut hold nothing, and mail that
 passes costs no entry in the log.
 
-A message is also suspect after a worker process has ended while sending it. If it keeps passing the rehearsal and
+A message is also suspect after a worker process has ended while sending it. If it keeps passing the trial run and
 ending workers, it is held after `WORKERS_LOST_MAX` in a row: those processes also receive the node's mail.
 """
 
@@ -26,7 +26,7 @@ from typing import Final
 from smtpraft.delivery.couriers import WorkSource
 from smtpraft.delivery.destination import Item, Job
 from smtpraft.delivery.interfaces import MailQueue
-from smtpraft.delivery.poison.rehearsal import rehearsal
+from smtpraft.delivery.poison.trial_run import rehearsal
 from smtpraft.delivery.routes import RouteKind
 from smtpraft.errors import NotReplicated, OutcomeUnknown, Stopped
 from smtpraft.features import Feature
@@ -35,7 +35,7 @@ from smtpraft.spool.types import INDEX_MAX, MessageId, MessageNotFound, index_of
 
 log = logging.getLogger(__name__)
 
-REHEARSALS_MAX: Final = 64  # messages in memory for a rehearsal at one time
+TRIAL_RUNS_MAX: Final = 64  # messages in memory for a trial run at one time
 HOLD_AGAIN_S: Final = 0.5
 WORKERS_LOST_MAX: Final = 5
 
@@ -43,7 +43,7 @@ _READS_NO_TEXT: Final = (RouteKind.DISCARD, RouteKind.NONE)
 
 
 class PoisonGuard:
-    """Rehearses suspect messages and holds poison ones. One per node."""
+    """Gives suspect messages a trial run, and holds poison ones. One per node."""
 
     def __init__(
         self,
@@ -67,7 +67,7 @@ class PoisonGuard:
         self._level = level
         self._first_own_index = INDEX_MAX
         self._waiting: dict[Item, list[Job]] = {}
-        self._places = asyncio.Semaphore(REHEARSALS_MAX)
+        self._places = asyncio.Semaphore(TRIAL_RUNS_MAX)
 
     def accepted(self, message: MessageId) -> None:
         """Note that this process has accepted `message`. An earlier process cannot have written a later entry."""
@@ -75,40 +75,40 @@ class PoisonGuard:
             self._first_own_index = index_of(message)
 
     def intercepts(self, job: Job) -> bool:
-        """Return False if the job's attempt may begin. Otherwise take the job, and give it back after a rehearsal."""
+        """Return False if the job's attempt may begin. Otherwise take the job, and give it back after a trial run."""
         item = job.item
-        if item.rehearsed or not self._sandbox.isolates:
+        if item.passed_trial or not self._sandbox.isolates:
             return False
         # The epoch is the index of the message's own entry until the message changes its owner.
         if self._first_own_index <= item.info.epoch == index_of(item.info.id) and not item.workers_lost:
             return False
         if job.queue.destination.transport in _READS_NO_TEXT:
             return False
-        job.queue.rehearsing += 1
+        job.queue.awaiting_trial += 1
         if item not in self._waiting:
             self._waiting[item] = []
-            self._start_task(self._rehearse(job), "delivery-rehearse")
+            self._start_task(self._try_message(job), "delivery-rehearse")
         self._waiting[item].append(job)
         return True
 
-    async def _rehearse(self, job: Job) -> None:
-        """Rehearse the message of `job`, then give back all its jobs that have waited for that."""
+    async def _try_message(self, job: Job) -> None:
+        """Give the message of `job` a trial run, then give back all its jobs that have waited for that."""
         item = job.item
         give_back: Callable[[Job], None] = self._resume
         try:
-            await self._run_rehearsal(job)
-            item.rehearsed = True
+            await self._run_trial(job)
+            item.passed_trial = True
         except MessageNotFound:
             give_back = self._source.doubt
         except StepFailed as error:
             await self.hold(job, error)
             give_back = self._source.put_back
         for waiting in self._waiting.pop(item):
-            waiting.queue.rehearsing -= 1
+            waiting.queue.awaiting_trial -= 1
             give_back(waiting)
             self._source.kick(waiting.queue)
 
-    async def _run_rehearsal(self, job: Job) -> None:
+    async def _run_trial(self, job: Job) -> None:
         if job.item.workers_lost >= WORKERS_LOST_MAX:
             job.item.workers_lost = 0
             raise StepFailed(f"{WORKERS_LOST_MAX} worker processes ended while sending it")

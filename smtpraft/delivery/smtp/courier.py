@@ -1,7 +1,7 @@
 """The courier for SMTP and LMTP destinations, which delivers messages over one connection at a time.
 
 `pipeline` is the fast path. The coroutines here open the connection, and send all that the fast path declines. A
-connection's first message takes the fast path only if its job is plain.
+connection's first message takes the fast path only if its job is fast.
 """
 
 from __future__ import annotations
@@ -146,8 +146,8 @@ class SmtpCourier:
             self._memory.release(info.size_bytes)
 
     def _content_if_first(self, job: Job) -> list[bytes] | None:
-        """Return the content of a plain job that needs a new connection and may take the fast path, otherwise None."""
-        if not job.is_plain or not is_simple(job) or self._reusable_connection() is not None:
+        """Return the content of a fast job that needs a new connection and may take the fast path, otherwise None."""
+        if not job.is_fast or not is_simple(job) or self._reusable_connection() is not None:
             return None
         if self._has_hung_up or self._queue.evidence.has_failures:
             return None  # the slow path decides whether to connect at all

@@ -46,7 +46,7 @@ cdef class Pipeline:
     cdef Attempt _taken(self)
     cdef _try_to_prepare(self, Attempt attempt)
     cdef _prepare(self, Attempt attempt)
-    cdef bint _prepare_plain(self, Attempt attempt) except -1
+    cdef bint _prepare_fast(self, Attempt attempt) except -1
     cdef bytes _planned_envelope(self, Attempt attempt, list addresses)
     cdef _idle(self)
     cdef _end_idling(self)

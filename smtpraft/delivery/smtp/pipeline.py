@@ -72,7 +72,7 @@ class PipelineSource(Protocol):
     def conclude(
         self, job: Job, answered: Answered, content: Sequence[bytes], peer: RemoteHost, seconds: float
     ) -> None: ...
-    def conclude_plain(self, job: Job, replies: list[Reply], peer: RemoteHost, seconds: float) -> None: ...
+    def conclude_fast(self, job: Job, replies: list[Reply], peer: RemoteHost, seconds: float) -> None: ...
     def session_worked(self, queue: DestinationQueue) -> None: ...
     def kick(self, queue: DestinationQueue) -> None: ...
 
@@ -81,7 +81,7 @@ def is_simple(job: Job) -> bool:
     """True if the job's size and envelope qualify for the fast path. Its text and the connection may still not."""
     if job.queue.rewrites:
         return False
-    if job.is_plain:
+    if job.is_fast:
         return job.size_bytes <= SMALL_BYTES
     info = job.item.info
     return (
@@ -118,7 +118,7 @@ class Attempt:
         """True if the connection was opened for this message."""
         self.content: Sequence[bytes] | None = None
         self.view: memoryview | None = None
-        """For a plain job, in place of `content`: its text, which can be sent as it is."""
+        """For a fast job, in place of `content`: its text, which can be sent as it is."""
         self.envelope = b""
         self.blocks: Sequence[bytes] = ()
         """The content as it is sent, before dot-stuffing."""
@@ -129,7 +129,7 @@ class Attempt:
 
 
 def _copy_content(attempt: Attempt) -> None:
-    """Give an attempt that began with a plain job the `content` that other code needs."""
+    """Give an attempt that began with a fast job the `content` that other code needs."""
     if attempt.view is not None:
         attempt.content, attempt.view, attempt.text = [bytes(attempt.view)], None, bytes(attempt.text)
 
@@ -362,9 +362,9 @@ class Pipeline:
         connection.next_has_begun = connection.awaits_results = False
         connection.in_transaction = behind is not None and behind.stage is _ENVELOPE
         seconds = self._loop.time() - attempt.started
-        if attempt.job.is_plain:
+        if attempt.job.is_fast:
             replies = [connection.replies.popleft() for _ in range(reply_count)]
-            self._source.conclude_plain(attempt.job, replies, self._peer, seconds)
+            self._source.conclude_fast(attempt.job, replies, self._peer, seconds)
         else:
             _copy_content(attempt)
             assert attempt.content is not None
@@ -405,7 +405,7 @@ class Pipeline:
             return
         if self._current is None and (not connection.usable or connection.in_transaction):
             return
-        if job.is_plain and self._prepare_plain(attempt):
+        if job.is_fast and self._prepare_fast(attempt):
             return
         info = job.item.info
         content = source.body_in_memory(info)
@@ -420,8 +420,8 @@ class Pipeline:
         if len(envelope) <= ENVELOPE_BYTES_MAX:
             attempt.envelope = envelope
 
-    def _prepare_plain(self, attempt: Attempt) -> bool:
-        """Prepare a plain job without unfolding it. Return False if its text or envelope needs a closer look."""
+    def _prepare_fast(self, attempt: Attempt) -> bool:
+        """Prepare a fast job without expanding it. Return False if its text or envelope needs a closer look."""
         job = attempt.job
         view = self._source.body_view(job.epoch, job.offset, job.size_bytes)
         if view is None or not is_wire_ready(view) or not texts.has_sound_header(view):

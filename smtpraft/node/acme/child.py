@@ -36,23 +36,23 @@ MEMORY_BYTES_MAX: Final = 512 * 1024 * 1024  # the library reads a response of a
 _FROM_NODE: Final = msgspec.json.Decoder(OrderRequest | WindowRequest)
 
 
-def serve(line: socket.socket) -> None:
-    """Carry out the request that the node sends on `line`."""
+def serve(channel: socket.socket) -> None:
+    """Carry out the request that the node sends on `channel`."""
     with contextlib.suppress(OSError, ValueError):
         resource.setrlimit(resource.RLIMIT_DATA, (MEMORY_BYTES_MAX, MEMORY_BYTES_MAX))
-    request = _FROM_NODE.decode(receive_request(line))
+    request = _FROM_NODE.decode(receive_request(channel))
 
     def send(message: OrderProgress | IssuedChain | RenewalInfo | OrderFailure) -> None:
         reply = msgspec.json.encode(message)
         if len(reply) > LINE_BYTES_MAX:
             problem = f"{request.directory} sent more than {LINE_BYTES_MAX} bytes; check acme.directory"
             reply = msgspec.json.encode(OrderFailure(FailureKind.REFUSED, problem))
-        send_reply(line, reply)
+        send_reply(channel, reply)
 
     def report(progress: OrderProgress) -> None:
         try:
             send(progress)
-            receive_request(line)
+            receive_request(channel)
         except (EOFError, ConnectionError):
             raise SystemExit from None  # the node has ended; `carry_out` would blame the authority
 

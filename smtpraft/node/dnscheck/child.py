@@ -22,10 +22,10 @@ from smtpraft.runtime.child import receive_request, run_as_child, send_reply
 LINES_MAX: Final = 50
 
 
-def serve(line: socket.socket) -> None:
-    """Answer the request that the node sends on `line`."""
-    request = msgspec.json.decode(receive_request(line), type=DnsCheckRequest)
-    send_reply(line, msgspec.json.encode(asyncio.run(check(request))))
+def serve(channel: socket.socket) -> None:
+    """Answer the request that the node sends on `channel`."""
+    request = msgspec.json.decode(receive_request(channel), type=DnsCheckRequest)
+    send_reply(channel, msgspec.json.encode(asyncio.run(check(request))))
 
 
 async def check(request: DnsCheckRequest) -> DnsCheckView:

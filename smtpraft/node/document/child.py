@@ -12,9 +12,9 @@ from smtpraft.node.document import edits
 from smtpraft.runtime.child import receive_request, run_as_child, send_reply
 
 
-def serve(line: socket.socket) -> None:
-    """Answer the request that the node sends on `line`."""
-    send_reply(line, msgpack.encode(edited(msgpack.decode(receive_request(line), type=DomainEdit))))
+def serve(channel: socket.socket) -> None:
+    """Answer the request that the node sends on `channel`."""
+    send_reply(channel, msgpack.encode(edited(msgpack.decode(receive_request(channel), type=DomainEdit))))
 
 
 def edited(edit: DomainEdit) -> EditedDocument:

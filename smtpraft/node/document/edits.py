@@ -14,7 +14,7 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
-from smtpraft.admin.client.document import parse_toml
+from smtpraft.admin.client.toml_file import parse_toml
 from smtpraft.config import SETTINGS, Config, FilterSettings, LimitSettings, RouteSettings
 from smtpraft.control import editing
 from smtpraft.delivery.routes import NO_ROUTE, RouteKind, Routes, parse_destination

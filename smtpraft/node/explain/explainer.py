@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from msgspec import structs
 
-from smtpraft.admin.client.document import parse_document
+from smtpraft.admin.client.toml_file import parse_document
 from smtpraft.admin.tracing.explain import BadQuestion, ExplainRequest, ExplanationView
 from smtpraft.config import SETTINGS, Config, ConfigError, ListenerRole, parse_listener, with_service
 from smtpraft.control.document import NeedsSocket

@@ -21,7 +21,7 @@ from smtpraft.admin.domains import DnsCheckView, DomainHandlers
 from smtpraft.admin.events import charts
 from smtpraft.admin.events.activity import ACTIVITY, Activity
 from smtpraft.admin.events.feed import Feed
-from smtpraft.admin.events.history import SAMPLE_S, History, Sample
+from smtpraft.admin.events.rates import SAMPLE_S, History, Sample
 from smtpraft.admin.events.watch import Watch
 from smtpraft.admin.identities import Identities
 from smtpraft.admin.links import LinkHandlers

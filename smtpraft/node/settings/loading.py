@@ -20,9 +20,9 @@ from typing import Final
 
 import msgspec
 
-from smtpraft.admin.client.document import MISTAKES_MAX, parse_document, read_document
 from smtpraft.admin.client.exits import CommandError, Exit
 from smtpraft.admin.client.local_node import unit_variables
+from smtpraft.admin.client.toml_file import MISTAKES_MAX, parse_document, read_document
 from smtpraft.admin.token import read_token
 from smtpraft.cluster.base.addresses import Peer, parse_advertise, parse_listen, parse_peer, parse_peers
 from smtpraft.cluster.base.level import LEVEL
@@ -41,7 +41,7 @@ from smtpraft.config import (
 )
 from smtpraft.delivery.routes import Routes
 from smtpraft.node.settings import advice
-from smtpraft.node.settings.rules import find_problems, find_warnings
+from smtpraft.node.settings.validation import find_problems, find_warnings
 from smtpraft.node.settings.values import Mistakes, shown, value_of
 from smtpraft.policy.logins.node import parse_users
 from smtpraft.policy.rules.rule import cost_problem, rule_problems

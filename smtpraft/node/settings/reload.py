@@ -24,7 +24,7 @@ from smtpraft.node import preflight
 from smtpraft.node.settings import advice
 from smtpraft.node.settings.comparison.profile import Packed, own_profile_of, profile_of
 from smtpraft.node.settings.loading import broken_rules, read_secrets
-from smtpraft.node.settings.rules import find_warnings, key_files
+from smtpraft.node.settings.validation import find_warnings, key_files
 from smtpraft.node.signing import public_records
 from smtpraft.policy.rules.table import RuleTable, table_of
 from smtpraft.protocols.dkim.keys import DkimKey, read_keys

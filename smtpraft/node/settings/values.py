@@ -15,7 +15,7 @@ from typing import Final
 
 import msgspec
 
-from smtpraft.admin.client.document import MISTAKES_MAX, parse_toml
+from smtpraft.admin.client.toml_file import MISTAKES_MAX, parse_toml
 from smtpraft.config import (
     SETTINGS,
     CertificateSettings,

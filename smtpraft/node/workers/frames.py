@@ -46,7 +46,7 @@ from smtpraft.protocols.tls.certificates import Certificates, ServerCertificate
 from smtpraft.runtime.child import RELEASE_FRAME
 from smtpraft.runtime.frames import FrameError, frame
 from smtpraft.smtp.gate import GateView
-from smtpraft.smtp.policy import MemberDomains, Terms
+from smtpraft.smtp.policy import AcceptanceLimits, MemberDomains
 from smtpraft.smtp.statistics import SmtpStatistics
 from smtpraft.spool.types import Envelope
 
@@ -151,7 +151,7 @@ class Begin(msgspec.Struct, array_like=True, frozen=True):
 
 _STRUCTS: Final = (NodeState, SmtpSettings, DkimKey, ServerCertificate, Certificates, Configuration, Begin, Envelope)
 _FIELDS: Final = [
-    *(each.__struct_fields__ for each in (*_STRUCTS, MemberDomains, Terms, GateView)),
+    *(each.__struct_fields__ for each in (*_STRUCTS, MemberDomains, AcceptanceLimits, GateView)),
     [each.name for each in dataclasses.fields(SmtpStatistics)],
 ]
 RELEASE: Final = f"{__version__}-{zlib.crc32(repr(_FIELDS).encode()):08x}"

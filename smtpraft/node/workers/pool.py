@@ -92,8 +92,8 @@ class Outgoing(Protocol):
 
     permits_fd: int
 
-    async def attach(self, line: socket.socket, on_lost: Callable[[], object]) -> None:
-        """Start using the worker at the other end of `line`. `on_lost` is called if the link breaks."""
+    async def attach(self, channel: socket.socket, on_lost: Callable[[], object]) -> None:
+        """Start using the worker at the other end of `channel`. `on_lost` is called if the link breaks."""
 
     async def take_over(self) -> None:
         """Do the share of a worker that cannot be started in the node's own process."""
@@ -144,7 +144,7 @@ class _LinkToWorker(Link):
         self.process = process
         self.gone: asyncio.Future[None] = workers.loop.create_future()
         self.ready: asyncio.Future[None] = workers.loop.create_future()
-        self.outgoing_line: socket.socket | None = None
+        self.outgoing_channel: socket.socket | None = None
         """The node's end of the link for delivery, until the worker is ready."""
         self.report: SmtpStatistics | None = None
         self.reported_at = monotonic()
@@ -548,14 +548,14 @@ class SmtpWorkers:
 
     async def _deliver_through(self, link: _LinkToWorker) -> None:
         """Give a worker to delivery once it is ready. If that link breaks and the worker lives on, it is killed."""
-        line, outgoing = link.outgoing_line, self.parts.outgoing
-        if line is None or outgoing is None:
+        channel, outgoing = link.outgoing_channel, self.parts.outgoing
+        if channel is None or outgoing is None:
             return
-        with line:
+        with channel:
             await asyncio.wait((link.ready, link.gone), return_when=asyncio.FIRST_COMPLETED)
             if not link.lost:
                 await outgoing.attach(
-                    socket.socket(fileno=line.detach()), partial(self.loop.call_later, END_S, link.process.kill)
+                    socket.socket(fileno=channel.detach()), partial(self.loop.call_later, END_S, link.process.kill)
                 )
 
     async def _take_over(self, slot: _Slot, status: str) -> None:
@@ -595,11 +595,11 @@ class SmtpWorkers:
         Raises:
             OSError: the process cannot be started.
         """
-        outgoing_line, outgoing_fds = None, None
+        outgoing_channel, outgoing_fds = None, None
         with contextlib.ExitStack() as undo, contextlib.ExitStack() as inherited:
             if self.parts.outgoing is not None:
-                outgoing_line, theirs = socket.socketpair()
-                undo.enter_context(outgoing_line)
+                outgoing_channel, theirs = socket.socketpair()
+                undo.enter_context(outgoing_channel)
                 outgoing_fds = (inherited.enter_context(theirs).fileno(), self.parts.outgoing.permits_fd)
             shared_fds = [self._connection_counts.fd, self._generation.fd, *(outgoing_fds or ())]
             process = Child(
@@ -611,7 +611,7 @@ class SmtpWorkers:
             )
             undo.pop_all()
         link = _LinkToWorker(self, slot.number, process)
-        link.outgoing_line = outgoing_line
+        link.outgoing_channel = outgoing_channel
         await process.connect(link)
         begin = Begin(  # no await from here until the link is in its slot, so no change is missed
             number=slot.number,

@@ -95,10 +95,10 @@ class LinkToNode(Link):
         self._last_number = 0
         self._waiting: dict[int, Submission] = {}
 
-    async def wait_caught_up(self, line: socket.socket) -> None:
-        """Wait until the frames that have come on `line`, the link's socket, are handled, and so are all lists."""
+    async def wait_caught_up(self, channel: socket.socket) -> None:
+        """Wait until the frames that have come on `channel`, the link's socket, are handled, and so are all lists."""
         unread = select.poll()
-        unread.register(line, select.POLLIN)
+        unread.register(channel, select.POLLIN)
         while not self.lost and (self.awaits_lists or self._reader.has_partial_frame or unread.poll(0)):  # noqa: ASYNC110
             await asyncio.sleep(CATCH_UP_S)
 

@@ -1,6 +1,6 @@
-"""The filter process. Its arguments are the name of an event loop, and the descriptor of its line.
+"""The filter process. Its arguments are the name of an event loop, and the descriptor of its channel.
 
-It ends when the line closes, or when one of its own tasks fails.
+It ends when the channel closes, or when one of its own tasks fails.
 """
 
 from __future__ import annotations
@@ -210,13 +210,13 @@ class _Service:
             session.task.cancel()
 
 
-def serve(line: socket.socket, loop_name: str) -> None:
-    """Run the steps that the parent sends on `line`."""
-    line.setblocking(False)
+def serve(channel: socket.socket, loop_name: str) -> None:
+    """Run the steps that the parent sends on `channel`."""
+    channel.setblocking(False)
     factory = importlib.import_module("uvloop").new_event_loop if loop_name == "uvloop" else None
     with asyncio.Runner(loop_factory=factory) as runner:
-        runner.run(supervised(lambda: _Service(line).run()))
+        runner.run(supervised(lambda: _Service(channel).run()))
 
 
 if __name__ == "__main__":
-    sys.exit(run_as_child(lambda line: serve(line, sys.argv[1]), sys.argv[1:]))
+    sys.exit(run_as_child(lambda channel: serve(channel, sys.argv[1]), sys.argv[1:]))

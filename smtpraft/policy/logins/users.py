@@ -52,7 +52,7 @@ from smtpraft.policy.logins.passwords import (
     slow_digest,
 )
 from smtpraft.protocols.mail.mailbox import canonical_address, repaired, split
-from smtpraft.spool.importing.sources import Build, SourceRow
+from smtpraft.spool.importing import Build, SourceRow
 from smtpraft.spool.keyvalues import KeyConflict
 from smtpraft.spool.recordclient import LevelTooLow, Records
 from smtpraft.spool.records import Space

@@ -21,7 +21,7 @@ import msgspec
 from smtpraft.features import Feature
 from smtpraft.policy.recipients.expansion import ADDRESS_BYTES_MAX, REACHED_MAX, ExpansionError, expanded, target_domain
 from smtpraft.protocols.mail.mailbox import TAG_DELIMITER, canonical_address, canonical_domain, repaired, split
-from smtpraft.spool.importing.sources import Build, SourceRow
+from smtpraft.spool.importing import Build, SourceRow
 from smtpraft.spool.recordclient import LevelTooLow, Records
 from smtpraft.spool.records import KEPT_RECORDS_MAX, VALUE_BYTES_MAX, Space, SpaceFull
 

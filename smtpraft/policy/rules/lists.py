@@ -20,7 +20,7 @@ import msgspec
 
 from smtpraft.errors import SmtpRaftError
 from smtpraft.policy.rules.listindex import ListIndex, canonical_entry, check_name, key_of
-from smtpraft.spool.importing.sources import Build, SourceRow
+from smtpraft.spool.importing import Build, SourceRow
 from smtpraft.spool.recordclient import Records
 from smtpraft.spool.records import BATCH_RECORDS_MAX, Space
 from smtpraft.spool.types import Record

@@ -123,19 +123,19 @@ class ForkServer:
         descriptors = [data.fileno(), status.fileno()]
         if self._process is not None:
             with contextlib.suppress(ConnectionError):
-                socket.send_fds(self._process.line, [b"."], descriptors, socket.MSG_DONTWAIT)
+                socket.send_fds(self._process.channel, [b"."], descriptors, socket.MSG_DONTWAIT)
                 return
             self.close()
         socket.send_fds(self._spawn(), [b"."], descriptors, socket.MSG_DONTWAIT)
 
     def _spawn(self) -> socket.socket:
         self._process = Child([*command_of("smtpraft.runtime.sandbox"), *sorted(self.step_modules)], own_group=False)
-        return self._process.line
+        return self._process.channel
 
     def close(self) -> None:
         """End the process and its children. It is killed if it takes longer than `END_S`."""
         if (process := self._process) is not None:
-            process.line.close()
+            process.channel.close()
             with contextlib.suppress(ProcessLookupError):
                 os.kill(process.pid, signal.SIGCONT)
             deadline = time.monotonic() + END_S
@@ -151,7 +151,7 @@ class ForkServer:
         """End the process without waiting. Its children go on until their connections close."""
         if (process := self._process) is not None:
             self._process = None
-            process.line.close()
+            process.channel.close()
             process.kill()
             self._killed = [*(each for each in self._killed if each.reap() is None), process]
 
@@ -159,9 +159,9 @@ class ForkServer:
 class _Copy:
     """A fork server that is a copy of this process. It has the methods of a `Child`."""
 
-    def __init__(self, pid: int, line: socket.socket) -> None:
+    def __init__(self, pid: int, channel: socket.socket) -> None:
         self.pid = pid
-        self.line = line
+        self.channel = channel
 
     def kill(self) -> None:
         with contextlib.suppress(ProcessLookupError):

@@ -30,7 +30,7 @@ from smtpraft.node.settings.loading import node_options
 from smtpraft.runtime.files import replace_file, sync_directory
 from smtpraft.setup.provision import install
 from smtpraft.setup.provision.machine import NewMachine, NodeFolder
-from smtpraft.storage import RealDisk, Standing, read_facts
+from smtpraft.storage import MemberStatus, RealDisk, read_facts
 from smtpraft.storage.hard_state_copy import PROMISES_FILE
 from smtpraft.storage.identity import LOG_DIRECTORY
 
@@ -53,7 +53,7 @@ class NewCluster:
             self._facts = facts = read_facts(RealDisk(), str(self.directory))
             mark = (self.directory / MARK_FILE).read_bytes() if (self.directory / MARK_FILE).exists() else b""
             has_state = any(any((self.directory / name).glob("*")) for name in _STATE)
-        self.is_founded = facts is not None and facts.standing is not Standing.FRESH
+        self.is_founded = facts is not None and facts.standing is not MemberStatus.FRESH
         if mark.endswith(_STARTED):  # if the identity was lost since, the state is no leftover
             mark = mark.removesuffix(_STARTED) if self.is_founded else b""
         self.is_resumed = mark == self._mark

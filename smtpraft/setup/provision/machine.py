@@ -28,10 +28,10 @@ from typing import Any, Final
 from msgspec import structs
 
 from smtpraft.admin.client.api import ApiClient, EndpointError
-from smtpraft.admin.client.document import read_document
 from smtpraft.admin.client.exits import CommandError, Exit
 from smtpraft.admin.client.local_node import ALIASES_FILE, ETC
 from smtpraft.admin.client.output import printable
+from smtpraft.admin.client.toml_file import read_document
 from smtpraft.admin.server import SOCKET_PATH_BYTES_MAX
 from smtpraft.admin.troubles.findings import CheckLevel
 from smtpraft.config import SETTINGS, Config, RouteSettings

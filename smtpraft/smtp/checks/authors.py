@@ -19,7 +19,7 @@ from smtpraft.policy.recipients.result import Recipients
 from smtpraft.protocols.dkim.addresses import UnclearAuthor, authors_of
 from smtpraft.protocols.mail.header import section_of
 from smtpraft.smtp.checks.chain import PASS, SmtpCheck, Verdict, after_lookup
-from smtpraft.smtp.grant import Grant
+from smtpraft.smtp.fastpath_limits import FastPathLimits
 from smtpraft.smtp.services import Services
 from smtpraft.smtp.signing import Signing
 from smtpraft.smtp.state import Client, Transaction
@@ -40,7 +40,7 @@ class WrittenHeader(SmtpCheck):
         envelope.written_header = section_of(envelope.content_blocks)
         return PASS
 
-    def allows_fast_path(self, grant: Grant) -> bool:
+    def allows_fast_path(self, limits: FastPathLimits) -> bool:
         return True  # `AuthorCheck` leaves each final dot of these clients to Python
 
 
@@ -87,9 +87,9 @@ class AuthorCheck(SmtpCheck):
 
         return after_lookup(look_up, verdict_of)
 
-    def allows_fast_path(self, grant: Grant) -> bool:
+    def allows_fast_path(self, limits: FastPathLimits) -> bool:
         if self._refuses:
-            grant.may_commit = False
+            limits.may_commit = False
         return True  # otherwise only mail with a key is checked, and the fast path commits none of that
 
 

@@ -10,7 +10,7 @@ from smtpraft.smtp.checks.authors import WrittenHeader
 from smtpraft.smtp.checks.chain import PASS, SmtpCheck, Verdict, after_lookup, is_true_at_once
 from smtpraft.smtp.checks.limits import Greylist, RecipientLimit, RuleLimit
 from smtpraft.smtp.command import MailArguments
-from smtpraft.smtp.grant import Grant
+from smtpraft.smtp.fastpath_limits import FastPathLimits
 from smtpraft.smtp.state import Client, Transaction
 from smtpraft.smtp.trace import count_received
 
@@ -25,8 +25,8 @@ class HopLimit(SmtpCheck):
             return "554 5.4.6 Error: too many hops"
         return PASS
 
-    def allows_fast_path(self, grant: Grant) -> bool:
-        grant.received_max = min(grant.received_max, self.settings.max_received_headers)
+    def allows_fast_path(self, limits: FastPathLimits) -> bool:
+        limits.received_max = min(limits.received_max, self.settings.max_received_headers)
         return True
 
 
@@ -36,7 +36,7 @@ class DiskSpace(SmtpCheck):
     def message(self, client: Client, envelope: Transaction) -> Verdict:
         return FULL if self.services.full() else PASS
 
-    def allows_fast_path(self, grant: Grant) -> bool:
+    def allows_fast_path(self, limits: FastPathLimits) -> bool:
         return True  # it proposes a message only while `Services.full` is false
 
 
@@ -54,9 +54,9 @@ class LoginCheck(SmtpCheck):
         assert logins is not None, "the client has logged in"
         return after_lookup(partial(logins.is_valid, client.user, client.credential), self._verdict)
 
-    def allows_fast_path(self, grant: Grant) -> bool:
-        grant.sender_checks.append(self._is_valid_now)
-        grant.message_checks.append(self._is_valid_now)
+    def allows_fast_path(self, limits: FastPathLimits) -> bool:
+        limits.sender_checks.append(self._is_valid_now)
+        limits.message_checks.append(self._is_valid_now)
         return True
 
     def _is_valid_now(self, client: Client, _: object) -> bool:
@@ -96,8 +96,8 @@ class SenderCheck(SmtpCheck):
 
         return after_lookup(look_up, self._verdict)
 
-    def allows_fast_path(self, grant: Grant) -> bool:
-        grant.sender_checks.append(self._is_allowed_now)
+    def allows_fast_path(self, limits: FastPathLimits) -> bool:
+        limits.sender_checks.append(self._is_allowed_now)
         return True
 
     def _is_allowed_now(self, client: Client, sender: str) -> bool:
@@ -121,7 +121,7 @@ class LateSenderCheck(SenderCheck):
     def message(self, client: Client, envelope: Transaction) -> Verdict:
         return self._check(client, envelope.written_sender, envelope) if envelope.is_sender_open else PASS
 
-    def allows_fast_path(self, grant: Grant) -> bool:
+    def allows_fast_path(self, limits: FastPathLimits) -> bool:
         return True  # `SenderCheck` lets it take only the user's own addresses
 
 

@@ -21,7 +21,7 @@ from smtpraft.policy.recipients.result import RecipientAnswer, routed_via
 from smtpraft.protocols.mail.mailbox import canonical_domain, split
 from smtpraft.smtp.checks.chain import PASS, STAGE_S, SmtpCheck, Verdict
 from smtpraft.smtp.command import NO_DSN
-from smtpraft.smtp.grant import Grant
+from smtpraft.smtp.fastpath_limits import FastPathLimits
 from smtpraft.smtp.policy import RelayPolicy
 from smtpraft.smtp.services import Services
 from smtpraft.smtp.state import ENVELOPE_BYTES_MAX, Client, Transaction, stored_bytes
@@ -54,7 +54,7 @@ class Readdress(SmtpCheck):
         super().__init__(settings, services, None)
         self._handler = handler
 
-    def allows_fast_path(self, grant: Grant) -> bool:
+    def allows_fast_path(self, limits: FastPathLimits) -> bool:
         return True  # whatever changes an envelope has left the fast path
 
     def message(self, client: Client, envelope: Transaction) -> Verdict:

@@ -33,7 +33,7 @@ from smtpraft.protocols.mail.mending import delivered_end, fields_end
 from smtpraft.smtp.checks.chain import CANNOT_HOLD, PASS, SmtpCheck, Verdict, after_lookup
 from smtpraft.smtp.command import MailArguments
 from smtpraft.smtp.completion import completion_of, header_start
-from smtpraft.smtp.grant import Grant
+from smtpraft.smtp.fastpath_limits import FastPathLimits
 from smtpraft.smtp.policy import RelayPolicy
 from smtpraft.smtp.services import Services
 from smtpraft.smtp.state import Client, Transaction
@@ -71,10 +71,10 @@ class EnvelopeRules(SmtpCheck):
     def applies_to(self, client: Client) -> bool:
         return bool(self.settings.rules) or not client.rights.relay
 
-    def allows_fast_path(self, grant: Grant) -> bool:
-        grant.sender_checks.append(self._is_plain_sender)
+    def allows_fast_path(self, limits: FastPathLimits) -> bool:
+        limits.sender_checks.append(self._is_plain_sender)
         if self.table.at_rcpt:
-            grant.recipient_checks.append(self._is_plain_recipient)
+            limits.recipient_checks.append(self._is_plain_recipient)
         return True
 
     def _is_plain_sender(self, client: Client, sender: str, mains: _Mains = None) -> bool:
@@ -254,9 +254,9 @@ class MessageRules(_RulesAtDot):
         self._unchecked = self._table.for_dmarc("") & self._table.for_spf("")
         self._removing = self._table.at_mail & self._table.only_removing
 
-    def allows_fast_path(self, grant: Grant) -> bool:
+    def allows_fast_path(self, limits: FastPathLimits) -> bool:
         if self._table.at_dot or self._removing:
-            grant.message_checks.append(self._is_plain)
+            limits.message_checks.append(self._is_plain)
         return True
 
     def _is_plain(self, client: Client, content: list[bytes]) -> bool:
@@ -311,7 +311,7 @@ class RuleEdits(_RulesAtDot):
         super().__init__(rules)
         self._next_trace = next_trace
 
-    def allows_fast_path(self, grant: Grant) -> bool:
+    def allows_fast_path(self, limits: FastPathLimits) -> bool:
         return True  # it has nothing to do within the terms of the other two checks
 
     def message(self, client: Client, envelope: Transaction) -> Verdict:

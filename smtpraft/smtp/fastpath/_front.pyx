@@ -3,7 +3,7 @@
 """The front of an SMTP session: the compiled fast path from the receive buffer into the log.
 
 `FrontSession` answers MAIL, RCPT, DATA, BDAT and content in their most common forms. It holds no policy and refuses
-nothing. It acts only on verdicts that Python has computed: the client's `Grant`, the grant's verdicts on each sender,
+nothing. It acts only on verdicts that Python has computed: the client's `FastPathLimits`, their verdicts on each sender,
 domain, address and header, and `MailHandler.mail_refusal`. On anything else it falls back to the Python session
 (`session`), which is the specification: it hands over the transaction so far, and Python continues with the next byte.
 
@@ -181,9 +181,9 @@ cdef class FrontSession(SmtpSession):
     cdef Content _text
     cdef Py_ssize_t _chunk_left  # bytes of the current chunk that have not arrived
     cdef bint _is_last  # the current chunk is the last one
-    # The client's grant. Valid while `_knows_client`, which is cleared whenever Python processes input.
+    # The client's limits. Valid while `_knows_client`, which is cleared whenever Python processes input.
     cdef bint _knows_client
-    cdef object _grant
+    cdef object _fast_limits
     cdef dict _domains
     cdef list _sender_checks, _recipient_checks, _message_checks
     cdef Py_ssize_t _size_max, _recipients_max
@@ -331,7 +331,7 @@ cdef class FrontSession(SmtpSession):
         for place in range(5, count - 2):
             if not 32 < at[place] < 127:
                 return False
-        if self._junk_commands or self._chain.grant is None or self._chain.hello:
+        if self._junk_commands or self._chain.limits is None or self._chain.hello:
             return False  # Python might refuse it, or wait
         self._hello(b"EHLO", (<const char *>at)[5 : count - 2].decode("ascii"), True)
         self._knows_client = False
@@ -403,7 +403,7 @@ cdef class FrontSession(SmtpSession):
         self._declared_bytes = 0
         if not read_options(line + 10 + path, size - 10 - path, &self._declared_bytes, &self._flags):
             return False
-        if not (self._knows_client or self._load_grant()) or self._declared_bytes > self._size_max:
+        if not (self._knows_client or self._load_limits()) or self._declared_bytes > self._size_max:
             return False
         if front._handler.is_stale or not front.accepts_mail(self.loop.time()):
             return False
@@ -415,29 +415,29 @@ cdef class FrontSession(SmtpSession):
         self._stage = MAIL
         return True
 
-    cdef bint _load_grant(self) except -1:
-        """Copy the client's grant into C fields. Return False if it has none, or if MAIL would be out of sequence."""
-        client, envelope, grant = self.session, self.envelope, self._chain.grant
-        if grant is None or not client.host_name or envelope.mail_from is not None or envelope.chunks is not None:
+    cdef bint _load_limits(self) except -1:
+        """Copy the client's limits into C fields. Return False if it has none, or if MAIL would be out of sequence."""
+        client, envelope, limits = self.session, self.envelope, self._chain.limits
+        if limits is None or not client.host_name or envelope.mail_from is not None or envelope.chunks is not None:
             return False
-        if grant is not self._grant:
-            self._domains = grant.domains
-            self._sender_checks = grant.sender_checks
-            self._recipient_checks = grant.recipient_checks
-            self._message_checks = grant.message_checks
-            self._size_max = grant.size_bytes_max
-            self._recipients_max = min(grant.recipients_max, RECIPIENTS_MAX)
-            self._received_max = grant.received_max
-            self._may_commit = grant.may_commit
-            self._may_complete = grant.may_complete
-            self._covers_routes = grant.covers_routes
-            self._grant = grant
+        if limits is not self._fast_limits:
+            self._domains = limits.domains
+            self._sender_checks = limits.sender_checks
+            self._recipient_checks = limits.recipient_checks
+            self._message_checks = limits.message_checks
+            self._size_max = limits.size_bytes_max
+            self._recipients_max = min(limits.recipients_max, RECIPIENTS_MAX)
+            self._received_max = limits.received_max
+            self._may_commit = limits.may_commit
+            self._may_complete = limits.may_complete
+            self._covers_routes = limits.covers_routes
+            self._fast_limits = limits
         self._origin = self._front.origin(client)
         self._knows_client = True
         return True
 
     cdef bint _passes(self, list checks, subject) except -1:
-        """True if all `checks` of the grant pass for this client and `subject`."""
+        """True if all `checks` of the limits pass for this client and `subject`."""
         for check in checks:
             if not check(self.session, subject):
                 return False
@@ -466,7 +466,7 @@ cdef class FrontSession(SmtpSession):
         domain = line[8 + at_sign + 1 : 8 + path - 1]
         verdict = self._domains.get(domain)
         if verdict is None:
-            verdict = self._grant.verdict_on(domain)
+            verdict = self._fast_limits.verdict_on(domain)
         if verdict is not True and (verdict is False or not verdict(other.decode("ascii"))):
             return False
         if self._recipient_checks and not self._passes(self._recipient_checks, other.decode("ascii")):
@@ -570,7 +570,7 @@ cdef class FrontSession(SmtpSession):
         return 0
 
     cdef bint _to_lane(self, HeaderFacts header) except -1:
-        """Propose the message in the lane. Return False if it is outside the grant, or the lane declines it."""
+        """Propose the message in the lane. Return False if it is outside the limits, or the lane declines it."""
         cdef Front front = self._front
         cdef Content text = self._text
         cdef Py_ssize_t size = text.size()

@@ -187,8 +187,8 @@ cdef class ProposedMessage(LaneProposal):
             self._session._front._log_event(MessageEvent(RECEPTION, (*values, self._message_id)))
         return 0
 
-    def plain(self):
-        """Return the `PlainMessage`. Equal to `QueuedMessage.accepted(…).plain()`."""
+    def as_fast(self):
+        """Return the `FastMessage`. Equal to `QueuedMessage.accepted(…).as_fast()`."""
         cdef char id[12]
         write_id(id, self._index)
         return (

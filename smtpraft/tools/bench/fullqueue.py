@@ -27,7 +27,7 @@ from smtpraft.runtime.ports import free_ports
 from smtpraft.spool import commands
 from smtpraft.spool.machine import SpoolMachine
 from smtpraft.spool.types import ORDINAL_BITS, Envelope
-from smtpraft.storage import HardState, Identity, RealDisk, Standing, Wal
+from smtpraft.storage import HardState, Identity, MemberStatus, RealDisk, Wal
 from smtpraft.tools.bench import load
 from smtpraft.tools.bench.mail import SIZES
 from smtpraft.tools.bench.processes import cpu_seconds, memory_mib
@@ -95,7 +95,7 @@ def build(directory: Path, messages: int, log_bytes: int, progress: Callable[[st
     identity = Identity.open(
         str(directory), cluster_id=cluster_id, node_id=NODE, election="raft", cluster_name="restart"
     )
-    identity.record(Standing.FOUNDER, {NODE: identity.facts.incarnation})
+    identity.record(MemberStatus.FOUNDER, {NODE: identity.facts.incarnation})
     (directory / "spool").mkdir()
     entries = Log()
     wal, _ = Wal.open(

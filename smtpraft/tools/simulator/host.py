@@ -22,7 +22,7 @@ from smtpraft.errors import Fatal, Removed
 from smtpraft.fastlog import Log
 from smtpraft.node.settings.comparison import exchange
 from smtpraft.spool.machine import SpoolMachine
-from smtpraft.storage import Facts, HardState, Identity, Recovery, Standing, WalFailed, WalFull
+from smtpraft.storage import HardState, Identity, IdentityRecord, MemberStatus, Recovery, WalFailed, WalFull
 from smtpraft.storage.batch import BATCH_ALIGN_BYTES
 from smtpraft.storage.disk_space import INODES_MIN, Room
 from smtpraft.storage.group import write_group
@@ -128,7 +128,7 @@ class Host:
 
     def _identify(self) -> Identity:
         """Read or create the identity of the data directory, as a starting node does."""
-        wanted = Facts(self.world.cluster_id, self.id, ELECTION_RAFT)
+        wanted = IdentityRecord(self.world.cluster_id, self.id, ELECTION_RAFT)
         return Identity(-1, self.disk, PROMISES, claim_directory(self.disk, PROMISES, wanted))
 
     def format_disk(self) -> None:
@@ -145,7 +145,7 @@ class Host:
         """Initialise the disk as that of a founding member which has met all `founders`."""
         wal, _ = self.open_log(Log(), heal=False)
         wal.close()
-        self.identity.record(Standing.FOUNDER, {node: member.incarnation for node, member in founders.items()})
+        self.identity.record(MemberStatus.FOUNDER, {node: member.incarnation for node, member in founders.items()})
         self.identity.record_has_peers(len(founders) > 1)
 
     def open_log(self, log: Log, *, heal: bool) -> tuple[ObservedWal, Recovery]:

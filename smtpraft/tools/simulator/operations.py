@@ -34,7 +34,7 @@ class RandomRequest:
     key: str = ""
     value: bytes | None = None
     expected: int | None = None
-    foreseen: Callable[[int], object] | None = None
+    predicted: Callable[[int], object] | None = None
     """Computes the command's result from its log index, as `spool.client` does."""
     patient: bool = False
     """True if the client waits only for the commit and not for the result, as `spool.reports` does."""
@@ -57,7 +57,7 @@ class KnownState:
 def random_request(number: int, known: KnownState, random: Random) -> RandomRequest:
     """Return a random next command that carries `number`."""
     wanted = _random_request(number, known, random)
-    wanted.patient = wanted.foreseen is None and random.random() < 0.6
+    wanted.patient = wanted.predicted is None and random.random() < 0.6
     return wanted
 
 
@@ -66,7 +66,7 @@ def _random_request(number: int, known: KnownState, random: Random) -> RandomReq
     if known.has_mail and draw < 0.95:
         return _key(number, known, random)
     if draw < 0.35 or (draw >= 0.65 and not (known.messages or known.has_mail)):
-        return RandomRequest(_accept(number, random), foreseen=id_of_entry)
+        return RandomRequest(_accept(number, random), predicted=id_of_entry)
     if draw < 0.65:
         return _key(number, known, random)
     if draw < 0.85:

@@ -129,7 +129,7 @@ class Process(Driver):
         pending = begin_at(files, self.machine)
         if isinstance(pending, tuple):
             host.put_in_place(pending[0].index)
-        heals = options.has_company or host.identity.facts.company
+        heals = options.has_company or host.identity.facts.has_peers
         wal, recovery = host.open_log(self.log, heal=heals)
         first, last = self.log.first_index, self.log.last_index
         found = records.marks([wal.read(first, last, None)] if first <= last else [])

@@ -151,14 +151,14 @@ class Workload:
         wanted, proposals = write.wanted, process.proposals
         done = partial(self._written, process, write)
         committed = partial(self._certain, process, write) if wanted.patient else None
-        now, foreseen = process.host.monotonic_s(), wanted.foreseen
+        now, predicted = process.host.monotonic_s(), wanted.predicted
         try:
             # Every second message takes the fast path, so that it and `Proposals` both have open sequence numbers at
             # the same time.
-            if foreseen and write.number % 2 and proposals.lane.submit(wanted.command, done, foreseen, deadline_s):
+            if predicted and write.number % 2 and proposals.lane.submit(wanted.command, done, predicted, deadline_s):
                 self.world.lane_used["lane"] += lane.COMPILED
             else:
-                proposals.propose(wanted.command, done, now + deadline_s, 1.0, foreseen, committed)
+                proposals.propose(wanted.command, done, now + deadline_s, 1.0, predicted, committed)
         except NotReplicated:
             write.outcome = "refused"
             return

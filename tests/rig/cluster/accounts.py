@@ -22,10 +22,10 @@ from smtpraft.admin.client.api import ApiClient
 from smtpraft.config import CertificateSettings
 from smtpraft.tools.demo.book import ID_FIELD, AttemptOutcome
 from smtpraft.tools.demo.nodes import DemoNode
-from tests.rig.certificates import Shop
+from tests.rig.certificates import CertificateFolder
 from tests.rig.cluster.nodes import Stage
 from tests.rig.cluster.settings import configure, route_table, settings_of
-from tests.rig.smtp_client import PASSWORD, Line, outcome_of
+from tests.rig.smtp_client import PASSWORD, SmtpClient, outcome_of
 from tests.rig.waiting import until
 
 HOME: Final = "people.example"
@@ -38,7 +38,7 @@ AGAIN_S: Final = 0.03  # a node that starts is to be met in its first moments
 class Accounts:
     """The accounts of a running cluster: the users `people`, and the alias `TEAM` for `TARGETS`."""
 
-    def __init__(self, stage: Stage, shop: Shop, people: int) -> None:
+    def __init__(self, stage: Stage, shop: CertificateFolder, people: int) -> None:
         self.stage = stage
         self.people = [f"p{number}@{HOME}" for number in range(people)]
         self.tls = shop.client()
@@ -107,7 +107,7 @@ def furnish(node: DemoNode, port: int, files: CertificateSettings) -> None:
 @contextlib.asynccontextmanager
 async def open_accounts(directory: Path, *, people: int = 0, **settings: str) -> AsyncIterator[Accounts]:
     """Return a cluster whose users and aliases were added at node 1."""
-    shop = Shop(directory)
+    shop = CertificateFolder(directory)
     async with Stage(directory, start=False, settings=settings) as stage:
         accounts = Accounts(stage, shop, people)
         files = shop.files(HOME)
@@ -146,7 +146,7 @@ class Person:
 
     async def _session(self) -> None:
         accounts = self._accounts
-        async with Line("127.0.1.1", accounts.submissions_port(self._node), accounts.tls) as line:
+        async with SmtpClient("127.0.1.1", accounts.submissions_port(self._node), accounts.tls) as line:
             self._check("greeting", line.greeting)
             self._check("login", await line.log_in(self._name))
             while not self.stops:
@@ -156,7 +156,7 @@ class Person:
                     break
             await line.say("QUIT")
 
-    async def _send(self, line: Line) -> None:
+    async def _send(self, line: SmtpClient) -> None:
         number = next(self._attempts)
         to, recipients = (TEAM, TARGETS) if number % 3 == 0 else (TARGETS[0], TARGETS[:1])
         attempt = f"{number}-{self._number}-1"
@@ -231,21 +231,21 @@ class Stranger:
             self._accounts.wrongs.append(f"{self._node.id} {what}: {reply}")
 
     async def _recipient(self, address: str) -> str:
-        async with Line(self._host, *self._mx) as line:
+        async with SmtpClient(self._host, *self._mx) as line:
             begun = await line.say("MAIL FROM:<stranger@far.example>")
             return await line.say(f"RCPT TO:<{address}>") if begun.startswith("2") else begun
 
     async def _login(self, name: str, password: str = PASSWORD) -> str:
-        async with Line(self._host, *self._door) as line:
+        async with SmtpClient(self._host, *self._door) as line:
             return await line.log_in(name, password) if line.greeting.startswith("2") else line.greeting
 
     async def _without_login(self) -> str:
-        async with Line(self._host, *self._door) as line:
+        async with SmtpClient(self._host, *self._door) as line:
             return await line.say("MAIL FROM:<stranger@far.example>")
 
     async def _as_another(self) -> str | None:
         own, other = self._accounts.people[1:3]
-        async with Line(self._host, *self._door) as line:
+        async with SmtpClient(self._host, *self._door) as line:
             if not (await line.log_in(own)).startswith("2"):
                 return None
             return await line.say(f"MAIL FROM:<{other}>")
@@ -317,6 +317,6 @@ STRANGER, FRIEND = "127.0.7.1", "127.0.0.1"
 
 async def offer(node: DemoNode, address: str, client: str = STRANGER) -> str:
     """Return the code of the reply to RCPT."""
-    async with Line(client, node.smtp_port) as line:
+    async with SmtpClient(client, node.smtp_port) as line:
         assert (await line.say("MAIL FROM:<bob@far.example>")).startswith("250")
         return (await line.say(f"RCPT TO:<{address}>"))[:3]

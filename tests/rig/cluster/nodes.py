@@ -28,8 +28,8 @@ from smtpraft.tools.demo.nodes import DemoCluster, DemoNode, NodeFailed
 from tests.rig.cluster.forking import Forked
 from tests.rig.cluster.journal import Fault, Journal, Outage
 from tests.rig.cluster.load import CLIENTS_PER_NODE, PACE_S, Load
+from tests.rig.cluster.recording_sink import RecordingSink
 from tests.rig.cluster.state import at_one_index, difference, read_state
-from tests.rig.cluster.witness import Witness
 from tests.rig.ports import PortBlock
 from tests.rig.waiting import until
 
@@ -223,7 +223,7 @@ class Stage:
         self.journal = Journal(self.pid_of, lambda node: log_of(self.node(node)))
         self._block = PortBlock()
         ports = self._block.ports
-        self.witness = Witness(ports[0], self.journal.arrived_from, self.pid_of)
+        self.witness = RecordingSink(ports[0], self.journal.arrived_from, self.pid_of)
         self.cluster = Cluster(directory, ports, count, settings or {}, forks=forks)
         self._expected = tuple(expected)
         self._start = start

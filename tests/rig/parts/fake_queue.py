@@ -14,12 +14,12 @@ from smtpraft.spool.types import (
     Announced,
     Changes,
     DsnRequest,
+    FastMessage,
     Forwarded,
     MessageId,
     MessageInfo,
     MessageNotFound,
     Outcome,
-    PlainMessage,
     Recipient,
     RecipientState,
     Reportable,
@@ -71,7 +71,7 @@ class Committed:
     def info(self) -> MessageInfo:
         return self._info
 
-    def plain(self) -> PlainMessage | None:
+    def as_fast(self) -> FastMessage | None:
         info = self._info
         addresses = [recipient.address for recipient in info.recipients]
         return info.id, info.epoch, info.sender, addresses, info.client_host, 0, info.size_bytes
@@ -110,9 +110,9 @@ class FakeQueue:
         self.found = 0
         self._callbacks: list[Callable[[Changes], None]] = []
         self._committed_callbacks: list[Callable[[Sequence[MessageInfo]], None]] = []
-        self._take_plain: Callable[[list[Announced], int], int] = lambda messages, now_ms: 0
+        self._take_fast: Callable[[list[Announced], int], int] = lambda messages, now_ms: 0
         self.encoded = 0
-        """The number of outcomes that came from plain jobs."""
+        """The number of outcomes that came from fast jobs."""
         self._index = 0
         self._changed = asyncio.Event()
         self._started_s: float | None = None
@@ -142,8 +142,8 @@ class FakeQueue:
         """Subscribe to the messages given to `commit`, which are announced before they are applied."""
         self._committed_callbacks.append(callback)
 
-    def offer_plain(self, take: Callable[[list[Announced], int], int]) -> None:
-        self._take_plain = take
+    def offer_fast(self, take: Callable[[list[Announced], int], int]) -> None:
+        self._take_fast = take
 
     def body_view(self, index: int, offset: int, size_bytes: int) -> memoryview | None:
         return memoryview(self.bodies[message_id(index)][0]) if self.in_memory else None
@@ -270,7 +270,7 @@ class FakeQueue:
     def commit(self, recipients: Sequence[Sequence[str]], content: bytes = CONTENT) -> list[MessageInfo]:
         """Queue messages whose commands are committed, and not applied yet as far as `Changes` tell."""
         infos = [self.accept(each, content, silent=True) for each in recipients]
-        others = infos[self._take_plain([Committed(info) for info in infos], self.now_ms()) :]
+        others = infos[self._take_fast([Committed(info) for info in infos], self.now_ms()) :]
         for callback in self._committed_callbacks if others else ():
             callback(others)
         return infos

@@ -11,7 +11,7 @@ from typing import Any, cast
 import msgspec
 
 from smtpraft.cluster.base.level import LEVEL
-from smtpraft.cluster.network.member_facts import MemberFacts
+from smtpraft.cluster.network.member_queries import MemberQueries
 from smtpraft.cluster.network.rpc import ANSWER_BYTES_MAX, FRAME_ASK, Arguments, Declined, Requests
 from smtpraft.fastlog import FRAME_HEADER_BYTES, FrameDecoder
 from smtpraft.types import NodeId
@@ -30,7 +30,7 @@ class QueryNetwork:
         """The requests that were sent, by name."""
 
 
-class QueryMember(MemberFacts):
+class QueryMember(MemberQueries):
     """Implements `Members`. It takes the place of an earlier member of the same name."""
 
     def __init__(self, network: QueryNetwork, name: str) -> None:

@@ -16,14 +16,14 @@ from smtpraft.policy.logins.hashing import Hashing
 from smtpraft.policy.logins.users import Users
 from smtpraft.spool.client import SpoolClient
 from smtpraft.spool.recordclient import Records
-from tests.rig.parts.spool import Bench, Single
+from tests.rig.parts.spool import AppliedSpool, Single
 
 
 @dataclass
 class Site:
     """A single-node cluster with a fixed clock."""
 
-    bench: Bench
+    bench: AppliedSpool
     client: SpoolClient
     hashing: Hashing
     now_ms: int = 1_800_000_000_000
@@ -64,7 +64,7 @@ class Node(Single):
 
 @pytest.fixture
 async def site(tmp_path: Path) -> AsyncIterator[Site]:
-    bench = Bench(str(tmp_path / "spool.db"))
+    bench = AppliedSpool(str(tmp_path / "spool.db"))
     client = SpoolClient(Node(bench), bench.machine)
     client.attach(asyncio.get_running_loop())
     hashing = Hashing()
@@ -76,7 +76,7 @@ async def site(tmp_path: Path) -> AsyncIterator[Site]:
 
 @pytest.fixture
 async def records(tmp_path: Path) -> AsyncIterator[Records]:
-    bench = Bench(str(tmp_path / "spool.db"))
+    bench = AppliedSpool(str(tmp_path / "spool.db"))
     client = SpoolClient(Node(bench), bench.machine)
     client.attach(asyncio.get_running_loop())
     yield Records(Node(bench), bench.machine, client, level=lambda: Feature.GRANTS)

@@ -61,7 +61,7 @@ class FakeTransport(asyncio.Transport):
         self._reading = True
 
 
-class Peer:
+class SessionClient:
     """A client's end of a session, and the cluster behind it."""
 
     engine = "fast"

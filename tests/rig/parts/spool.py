@@ -72,7 +72,7 @@ class Journal:
         return item.data
 
 
-class Bench:
+class AppliedSpool:
     """A journal and one machine that has applied all of it."""
 
     def __init__(self, path: str, node: NodeId = A) -> None:
@@ -178,7 +178,7 @@ def recounted(path: str, node: NodeId) -> dict[str, int]:
 class Single:
     """What `SpoolClient` needs of a node: a cluster of one that commits at once."""
 
-    def __init__(self, bench: Bench, node: NodeId = A) -> None:
+    def __init__(self, bench: AppliedSpool, node: NodeId = A) -> None:
         self.bench = bench
         self.node = node
         self.first_index = 1

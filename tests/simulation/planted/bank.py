@@ -504,8 +504,8 @@ BANK: Final = (
     Bug(
         "a committed withdrawal does not keep its command from being called committed",
         "cluster/commands/proposals.py",
-        "            proposal.foreseen = proposal.committed = None",
-        "            proposal.foreseen = None",
+        "            proposal.predicted = proposal.committed = None",
+        "            proposal.predicted = None",
         needs="late-mail",
     ),
     Bug(

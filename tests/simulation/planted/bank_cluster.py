@@ -103,7 +103,7 @@ CLUSTER: Final = (
     Bug(
         "an admission is not written down",
         "cluster/membership/admission.py",
-        "            self._begin(Standing.ADMITTED, ConfState())",
+        "            self._begin(MemberStatus.ADMITTED, ConfState())",
         "            self._begin(None, ConfState())",
         needs="wipe",
     ),

@@ -9,7 +9,7 @@ import pytest
 
 from smtpraft.admin.answers import ApiError
 from smtpraft.admin.events.charts import CHARTS, FILE_NAME, PERIODS, SAVE_EVERY, ChartQuery, Charts, ChartView
-from smtpraft.admin.events.history import Sample
+from smtpraft.admin.events.rates import Sample
 from smtpraft.smtp.statistics import ACK_SECONDS_BOUNDS
 from tests.rig.parts.queries import QueryMember, QueryNetwork
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from smtpraft.admin.events.history import SLOTS, Slot
+from smtpraft.admin.events.rates import SLOTS, Slot
 from smtpraft.admin.overview import DESTINATIONS_MAX, FACTS, RECENT_SLOTS, TEXT_MAX, NodeReport
 from smtpraft.cluster.base.queries import NO_ARGUMENTS
 from tests.rig.parts.queries import QueryMember, QueryNetwork, always

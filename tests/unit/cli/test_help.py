@@ -11,10 +11,10 @@ from collections.abc import Iterator
 import pytest
 
 from smtpraft.cli import main
-from smtpraft.cli.grammar import read, walk
 from smtpraft.cli.parser import build_parser
 from smtpraft.cli.parser.helptext import command_help
 from smtpraft.cli.parser.postfix import EQUIVALENTS
+from smtpraft.cli.reference.grammar import read, walk
 from smtpraft.cli.sendmail import options as sendmail_options
 from smtpraft.config import SETTINGS
 from tests.rig.cluster.commands import words_of

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from smtpraft.cli import completion, manual
 from smtpraft.cli.entry import build_parser
-from smtpraft.cli.grammar import read, walk
+from smtpraft.cli.reference import completion, manual
+from smtpraft.cli.reference.grammar import read, walk
 
 PARSER = build_parser()
 

@@ -20,13 +20,13 @@ from smtpraft.spool.recordclient import Records
 from smtpraft.spool.records import Space
 from smtpraft.types import NodeId
 from tests.rig.parts.records import Node
-from tests.rig.parts.spool import A, B, Bench, C
+from tests.rig.parts.spool import A, AppliedSpool, B, C
 
 
 @pytest.fixture
-def bench(tmp_path: Path) -> Iterator[Bench]:
+def bench(tmp_path: Path) -> Iterator[AppliedSpool]:
     """Three nodes, of which A owns four messages."""
-    bench = Bench(str(tmp_path / "spool.db"))
+    bench = AppliedSpool(str(tmp_path / "spool.db"))
     bench.raise_level()
     for node in (A, B, C):
         bench.up(node)
@@ -36,17 +36,17 @@ def bench(tmp_path: Path) -> Iterator[Bench]:
     bench.machine.close()
 
 
-def mark(bench: Bench, node: NodeId, value: bytes = b"\x01") -> None:
+def mark(bench: AppliedSpool, node: NodeId, value: bytes = b"\x01") -> None:
     bench.do(commands.encode_record(Space.UNFIT, node, value), node)
 
 
-def owners(bench: Bench) -> dict[NodeId, int]:
+def owners(bench: AppliedSpool) -> dict[NodeId, int]:
     found = dict(Counter(info.owner for info in bench.queue()))
     assert found == bench.machine.owners()
     return found
 
 
-def test_an_unfit_node_gives_its_mail_away_and_gets_none_also_after_a_restart(bench: Bench) -> None:
+def test_an_unfit_node_gives_its_mail_away_and_gets_none_also_after_a_restart(bench: AppliedSpool) -> None:
     mark(bench, A)
     assert owners(bench) == {B: 2, C: 2}
     bench.machine.close()
@@ -59,7 +59,7 @@ def test_an_unfit_node_gives_its_mail_away_and_gets_none_also_after_a_restart(be
     assert owners(bench) == {A: 4}
 
 
-def test_if_all_are_unfit_the_first_that_recovers_gets_all_mail(bench: Bench) -> None:
+def test_if_all_are_unfit_the_first_that_recovers_gets_all_mail(bench: AppliedSpool) -> None:
     for node in (C, B, A):
         mark(bench, node)
     assert owners(bench) == {A: 4}
@@ -67,7 +67,7 @@ def test_if_all_are_unfit_the_first_that_recovers_gets_all_mail(bench: Bench) ->
     assert owners(bench) == {B: 4}
 
 
-def test_a_node_that_returns_gets_the_mail_that_an_unfit_one_had_to_keep(bench: Bench) -> None:
+def test_a_node_that_returns_gets_the_mail_that_an_unfit_one_had_to_keep(bench: AppliedSpool) -> None:
     bench.down(B, A, C)
     bench.down(C, A)
     mark(bench, A)
@@ -89,7 +89,7 @@ class Line(Node):
 
 
 @contextlib.asynccontextmanager
-async def running(bench: Bench, line: Line, attempts: list[str]) -> AsyncIterator[Handover]:
+async def running(bench: AppliedSpool, line: Line, attempts: list[str]) -> AsyncIterator[Handover]:
     client = SpoolClient(line, bench.machine)
     client.attach(asyncio.get_running_loop())
     records = Records(line, bench.machine, client, level=lambda: Feature.SERVICE)
@@ -102,7 +102,7 @@ async def running(bench: Bench, line: Line, attempts: list[str]) -> AsyncIterato
 
 
 @pytest.mark.virtual_time
-async def test_mail_moves_when_the_attempts_are_recorded_and_late_mail_follows(bench: Bench) -> None:
+async def test_mail_moves_when_the_attempts_are_recorded_and_late_mail_follows(bench: AppliedSpool) -> None:
     attempts = ["one"]
     async with running(bench, Line(bench), attempts) as handover:
         handover.want(True)
@@ -116,7 +116,7 @@ async def test_mail_moves_when_the_attempts_are_recorded_and_late_mail_follows(b
 
 
 @pytest.mark.virtual_time
-async def test_delivery_resumes_only_when_no_mark_can_commit_any_more(bench: Bench) -> None:
+async def test_delivery_resumes_only_when_no_mark_can_commit_any_more(bench: AppliedSpool) -> None:
     line = Line(bench)
     async with running(bench, line, []) as handover:
         seen = []

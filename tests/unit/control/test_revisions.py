@@ -27,7 +27,7 @@ from smtpraft.spool.database.scrub import check_all
 from smtpraft.spool.database.store import CorruptRow
 from smtpraft.spool.machine import SpoolMachine
 from smtpraft.spool.recordclient import LevelTooLow, Records
-from tests.rig.parts.spool import B, Bench, Single, replay, tables
+from tests.rig.parts.spool import AppliedSpool, B, Single, replay, tables
 
 pytestmark = pytest.mark.virtual_time
 
@@ -36,7 +36,7 @@ class Cluster(Single):
     """A cluster of one, which can lose the answers to its next commands."""
 
     def __init__(self, path: Path) -> None:
-        super().__init__(Bench(str(path)))
+        super().__init__(AppliedSpool(str(path)))
         self.path = str(path)
         self.level = LEVEL
         self.unanswered: list[bool] = []

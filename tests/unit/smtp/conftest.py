@@ -12,20 +12,20 @@ import pytest
 from smtpraft.config import ENGINE_FAST, ENGINES
 from smtpraft.smtp import COMPILED, server
 from tests.rig.parts.halves import plain_modules
-from tests.rig.parts.session import Peer
+from tests.rig.parts.session import SessionClient
 
 PLAIN = f"{ENGINE_FAST}, plain"
 
 
 @pytest.fixture(params=[*ENGINES, *([PLAIN] if COMPILED else [])])
 def engine(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
-    """Select the session for every `Peer` of the test: with the front, without it, and uncompiled."""
+    """Select the session for every `SessionClient` of the test: with the front, without it, and uncompiled."""
     name = str(request.param)
     if name == PLAIN:
         monkeypatch.setattr(server, "Front", None)
         name = ENGINE_FAST
         monkeypatch.setattr(server, "SessionProtocol", plain_modules()["session"].SessionProtocol)
-    monkeypatch.setattr(Peer, "engine", name)
+    monkeypatch.setattr(SessionClient, "engine", name)
     return name
 
 

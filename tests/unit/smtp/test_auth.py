@@ -9,7 +9,7 @@ import pytest
 from smtpraft.policy.recipients.result import RecipientAnswer
 from smtpraft.spool.types import Envelope
 from tests.rig.parts.people import ANN, PASSWORD, People
-from tests.rig.parts.session import Peer, codes
+from tests.rig.parts.session import SessionClient, codes
 from tests.unit.smtp.logins import FROM_ANN, PLAIN, b64, met
 
 pytestmark = pytest.mark.usefixtures("engine")
@@ -109,7 +109,7 @@ async def test_auth_is_refused_in_clear_text_and_on_the_mx_port(people: People) 
     assert b"AUTH" not in await peer.say(b"EHLO client.test\r\n")
     assert codes(await peer.say(PLAIN)) == [538]
     await peer.finish()
-    peer = Peer(people=people)
+    peer = SessionClient(people=people)
     assert b"AUTH" not in await peer.say(b"EHLO client.test\r\n")
     assert codes(await peer.say(PLAIN)) == [502]
     await peer.finish()
@@ -160,7 +160,7 @@ async def test_missing_header_fields_are_added_for_users(people: People) -> None
 
 @pytest.mark.parametrize("hides", [False, True])
 async def test_the_address_of_a_user_is_kept_out_of_the_message_on_request(people: People, hides: bool) -> None:
-    peer = Peer(people=people, submission=True, host="192.0.2.77", hide_client_address=hides)
+    peer = SessionClient(people=people, submission=True, host="192.0.2.77", hide_client_address=hides)
     await peer.say(b"EHLO anns-laptop\r\n" + PLAIN)
     await peer.say(FROM_ANN + b"RCPT TO:<far@away.example>\r\nDATA\r\n")
     await peer.say(b"Subject: x\r\n\r\n.\r\n")
@@ -173,7 +173,7 @@ async def test_the_address_of_a_user_is_kept_out_of_the_message_on_request(peopl
 
 
 async def test_the_address_of_a_client_without_a_login_is_never_hidden() -> None:
-    peer = Peer(hide_client_address=True)
+    peer = SessionClient(hide_client_address=True)
     await peer.say(b"EHLO x\r\nMAIL FROM:<a@b>\r\nRCPT TO:<c@d>\r\nDATA\r\n")
     await peer.say(b"Subject: x\r\n\r\n.\r\n")
     await peer.finish()
@@ -183,7 +183,7 @@ async def test_the_address_of_a_client_without_a_login_is_never_hidden() -> None
 async def test_notices_name_the_address_that_the_client_used(people: People) -> None:
     people.aliases["a+b@mx.test"] = RecipientAnswer(addresses=(ANN, "bob@mx.test"))
     for takes_dsn in (True, False):
-        peer = Peer(people=people, host="192.0.2.1", takes_dsn=takes_dsn)
+        peer = SessionClient(people=people, host="192.0.2.1", takes_dsn=takes_dsn)
         await peer.say(b"EHLO x\r\nMAIL FROM:<a@b>\r\nRCPT TO:<a+b@mx.test>\r\nDATA\r\n")
         await peer.say(b"Subject: x\r\n\r\n.\r\n")
         ((envelope, _),) = peer.accepted
@@ -197,7 +197,7 @@ async def test_notices_name_the_address_that_the_client_used(people: People) -> 
 async def test_recipients_are_looked_up(people: People) -> None:
     """In order, whatever comes in one go; strangers reach only who exists."""
     people.aliases["all@mx.test"] = RecipientAnswer(addresses=(ANN, "bob@far.example"), sender="SRS0=x@mx.test")
-    peer = Peer(people=people, host="192.0.2.1", takes_dsn=True)
+    peer = SessionClient(people=people, host="192.0.2.1", takes_dsn=True)
     await peer.say(b"EHLO stranger.test\r\n")
     said = [b"MAIL FROM:<a@far.example>"]
     said += [b"RCPT TO:<%b@mx.test>" % name for name in (b"ann", b"nobody", b"all", b"all", b"a%b")]
@@ -211,7 +211,7 @@ async def test_recipients_are_looked_up(people: People) -> None:
 
 async def test_the_trace_names_the_address_that_the_client_used(people: People) -> None:
     people.aliases["info@mx.test"] = RecipientAnswer(addresses=(ANN,))
-    peer = Peer(people=people, host="192.0.2.1")
+    peer = SessionClient(people=people, host="192.0.2.1")
     await peer.say(b"EHLO stranger.test\r\nMAIL FROM:<>\r\nRCPT TO:<info@mx.test>\r\nDATA\r\n")
     await peer.say(b"Subject: x\r\n\r\n.\r\n")
     ((envelope, content),) = peer.accepted
@@ -222,7 +222,7 @@ async def test_the_trace_names_the_address_that_the_client_used(people: People) 
 
 async def test_a_bare_postmaster_is_looked_up(people: People) -> None:
     people.aliases["postmaster"] = RecipientAnswer(addresses=(ANN,))
-    peer = Peer(people=people, host="192.0.2.1")
+    peer = SessionClient(people=people, host="192.0.2.1")
     await peer.say(b"EHLO stranger.test\r\nMAIL FROM:<>\r\nRCPT TO:<postmaster>\r\nDATA\r\n")
     assert codes(await peer.say(b"Subject: x\r\n\r\n.\r\n")) == [250]
     assert peer.accepted[0][0].recipients == (ANN,)

@@ -11,7 +11,7 @@ import pytest
 from smtpraft.smtp import handler
 from smtpraft.smtp.checks import builtin
 from smtpraft.smtp.checks.chain import PASS, STAGE_S, SmtpCheck
-from tests.rig.parts.session import MAIL, RCPT, Peer, codes
+from tests.rig.parts.session import MAIL, RCPT, SessionClient, codes
 
 pytestmark = [pytest.mark.usefixtures("engine"), pytest.mark.virtual_time]
 
@@ -32,7 +32,7 @@ def add_check(monkeypatch: pytest.MonkeyPatch) -> AddCheck:
     return lambda **methods: filters.append(type("Added", (SmtpCheck,), methods))
 
 
-async def send(peer: Peer, packets: tuple[bytes, ...] = PACKETS) -> list[int]:
+async def send(peer: SessionClient, packets: tuple[bytes, ...] = PACKETS) -> list[int]:
     """Send each packet once the one before it is answered; return the codes of all replies."""
     for packet in (b"", *packets):
         peer.hear(packet)
@@ -55,7 +55,7 @@ async def pass_later(*_: object) -> str:
 @pytest.mark.parametrize("stage", STAGES)
 async def test_a_refusal_is_the_reply_and_nothing_is_accepted(add_check: AddCheck, stage: str, check: Any) -> None:
     add_check(**{stage: check})
-    peer = Peer()
+    peer = SessionClient()
     replies, position = await send(peer), POSITION[stage]
     assert replies[: position + 1] == [*ACCEPTED[:position], 550]
     assert 250 not in replies[position:]
@@ -68,7 +68,7 @@ async def test_pipelined_commands_wait_for_each_check_in_turn(add_check: AddChec
     add_check(**dict.fromkeys(STAGES, pass_later))
     add_check(**dict.fromkeys(STAGES, pass_later))
     add_check(**{stage: lambda *_, stage=stage: seen.append(stage) or PASS for stage in STAGES})  # type: ignore[func-returns-value]
-    peer = Peer()
+    peer = SessionClient()
     assert await send(peer, (b"".join(PACKETS),)) == ACCEPTED
     assert tuple(seen) == STAGES
     assert len(peer.accepted) == 1
@@ -92,7 +92,7 @@ async def cancel_itself(*_: object) -> str:
 @pytest.mark.parametrize("stage", ["connect", "message"])
 async def test_a_faulty_check_causes_a_451(add_check: AddCheck, stage: str, check: Any) -> None:
     add_check(**{stage: check})
-    peer = Peer()
+    peer = SessionClient()
     assert await send(peer) == [*ACCEPTED[: POSITION[stage]], 451]
     assert not peer.accepted
     await peer.finish()
@@ -110,7 +110,7 @@ async def test_a_late_check_causes_a_451_and_its_verdict_is_ignored(add_check: A
         return PASS
 
     add_check(**{stage: stubborn})
-    peer = Peer()
+    peer = SessionClient()
     assert (await send(peer))[POSITION[stage]] == 451
     output = peer.output
     await asyncio.sleep(3 * STAGE_S)
@@ -120,7 +120,7 @@ async def test_a_late_check_causes_a_451_and_its_verdict_is_ignored(add_check: A
 
 async def test_a_server_that_closes_during_a_check_commits_nothing(add_check: AddCheck) -> None:
     add_check(message=pass_later)
-    peer = Peer()
+    peer = SessionClient()
     await send(peer, PACKETS[:-1])
     peer.hear(PACKETS[-1])
     await peer.server.close()
@@ -137,7 +137,7 @@ async def test_a_recipient_is_checked_after_the_relay_check_and_before_it_is_add
         return "550 5.7.1 No" if address == "no@d" else PASS
 
     add_check(rcpt=rcpt)
-    peer = Peer(host="192.0.2.1", local_domains=["d"])
+    peer = SessionClient(host="192.0.2.1", local_domains=["d"])
     await send(peer, (*PACKETS[:3], b"RCPT TO:<x@elsewhere>\r\n", b"RCPT TO:<no@d>\r\n", *PACKETS[3:]))
     assert seen == [("c@d", []), ("no@d", ["c@d"])]
     assert peer.accepted[0][0].recipients == ("c@d",)
@@ -146,6 +146,6 @@ async def test_a_recipient_is_checked_after_the_relay_check_and_before_it_is_add
 
 async def test_a_filter_leaves_other_clients_alone(add_check: AddCheck) -> None:
     add_check(applies_to=lambda _, client: not client.rights.relay, mail=lambda *_: "550 5.7.1 No")
-    trusted, stranger = Peer(), Peer(host="192.0.2.1")
+    trusted, stranger = SessionClient(), SessionClient(host="192.0.2.1")
     assert await send(trusted) == ACCEPTED
     assert (await send(stranger))[POSITION["mail"]] == 550

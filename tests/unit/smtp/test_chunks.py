@@ -11,15 +11,15 @@ from hypothesis import strategies as st
 
 from smtpraft.smtp.chunks import Chunks
 from tests.rig import long_forms
-from tests.rig.parts.session import MAIL, RCPT, Peer, codes
+from tests.rig.parts.session import MAIL, RCPT, SessionClient, codes
 
 pytestmark = pytest.mark.usefixtures("engine")
 
 TEXT = b"Received: x\r\n\r\n.one dot\r\n..\r\n.\r\nhello\r\n"
 
 
-async def begun(**settings: int) -> Peer:
-    peer = Peer(**settings)
+async def begun(**settings: int) -> SessionClient:
+    peer = SessionClient(**settings)
     answer = await peer.say(b"EHLO client.test\r\n")
     assert b"250-CHUNKING\r\n" in answer
     assert b"250-LIMITS RCPTMAX=1000\r\n" in answer
@@ -27,7 +27,7 @@ async def begun(**settings: int) -> Peer:
     return peer
 
 
-def text_of(peer: Peer) -> bytes:
+def text_of(peer: SessionClient) -> bytes:
     """Return the only message, without our trace."""
     ((_, content),) = peer.accepted
     return content.partition(b"+0000\r\n")[2]
@@ -48,7 +48,7 @@ async def test_a_message_in_chunks(size: int) -> None:
 async def test_a_whole_session_in_one_go_and_in_single_bytes() -> None:
     said = b"EHLO x\r\n" + MAIL + RCPT + b"BDAT 20\r\n" + TEXT[:20] + b"bdat %d last\r\n" % (len(TEXT) - 20) + TEXT[20:]
     for step in (1, len(said)):
-        peer = Peer()
+        peer = SessionClient()
         heard = b"".join([await peer.say(said[at : at + step]) for at in range(0, len(said), step)])
         assert codes(heard) == [250] * 5
         assert text_of(peer) == TEXT
@@ -67,7 +67,7 @@ async def test_a_text_without_a_last_line_end_gets_one() -> None:
 async def test_a_chunk_is_read_to_its_end_whatever_is_wrong() -> None:
     """What is in it is no command."""
     quit_4 = b"QUIT\r\n"
-    peer = Peer()
+    peer = SessionClient()
     await peer.say(b"EHLO client.test\r\n")
     assert codes(await peer.say(b"BDAT 6\r\n" + quit_4 + b"NOOP\r\n")) == [503, 250]
     assert codes(await peer.say(MAIL + b"RCPT TO:<>\r\nBDAT 6 LAST\r\n" + quit_4 + b"RSET\r\n")) == [250, 501, 554, 250]
@@ -103,7 +103,7 @@ async def test_an_invalid_chunk_length_ends_the_session(argument: bytes) -> None
 
 @pytest.mark.parametrize("step", [1, 1000])
 async def test_bare_line_ends_of_strangers_are_repaired_and_end_nothing(step: int) -> None:
-    peer = Peer(host="192.0.2.1", local_domains=["d"])
+    peer = SessionClient(host="192.0.2.1", local_domains=["d"])
     text = b"a: b\n\none\n.\r\nQUIT\r\n.\n..\rtwo\n"
     assert codes(await peer.say(b"EHLO x\r\n")) == [250]
     said = MAIL + RCPT + b"BDAT %d LAST\r\n%bNOOP\r\n" % (len(text), text)

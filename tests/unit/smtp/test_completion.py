@@ -9,7 +9,7 @@ import pytest
 
 from smtpraft.protocols.mail.mending import mended
 from smtpraft.smtp.completion import FIELDS_BYTES_MAX, Completion, inserted
-from tests.rig.parts.session import Peer
+from tests.rig.parts.session import SessionClient
 
 pytestmark = pytest.mark.usefixtures("engine")
 
@@ -21,7 +21,7 @@ BOM = b"\xef\xbb\xbf"
 
 async def stored(content: bytes, host: str = "127.0.0.1") -> bytes:
     """Return `content` as it is submitted to the cluster."""
-    peer = Peer(host=host)
+    peer = SessionClient(host=host)
     await peer.say(b"EHLO c\r\n" + ENVELOPE)
     await peer.say(content + b".\r\n")
     await peer.finish()
@@ -69,7 +69,7 @@ async def test_delivery_still_repairs_the_beginning_of_a_completed_message(begin
 
 async def test_no_message_id_is_used_again_after_a_reload() -> None:
     """Mail stores drop a message whose id they have seen."""
-    peer = Peer()
+    peer = SessionClient()
     for _ in range(2):
         await peer.say(b"EHLO c\r\n" + ENVELOPE)
         await peer.say(b"Subject: x\r\n\r\n.\r\n")

@@ -13,7 +13,7 @@ from hypothesis import assume, example, given
 from hypothesis import strategies as st
 
 from smtpraft.smtp.session import ERRORS_MAX
-from tests.rig.parts.session import MAIL, RCPT, Peer, codes
+from tests.rig.parts.session import MAIL, RCPT, SessionClient, codes
 
 from .reference import loose_reference
 
@@ -134,7 +134,7 @@ async def converse(
     chunks: Iterable[bytes], size_max_bytes: int, *, loose: bool = True
 ) -> tuple[list[int], list[Message]]:
     networks = ["127.0.0.0/8"] if loose else []
-    peer = Peer(max_message_bytes=size_max_bytes, relay_networks=networks, local_domains=["d", "f"])
+    peer = SessionClient(max_message_bytes=size_max_bytes, relay_networks=networks, local_domains=["d", "f"])
     for chunk in chunks:
         await peer.settle()
         if peer.session.over:

@@ -15,7 +15,7 @@ from smtpraft.protocols.dkim.keys import DkimKey
 from smtpraft.smtp.gate import PAUSE_S, GateState
 from tests.rig.dkim import made, verdicts
 from tests.rig.parts.people import People
-from tests.rig.parts.session import MAIL, RCPT, Peer, codes
+from tests.rig.parts.session import MAIL, RCPT, SessionClient, codes
 from tests.rig.waiting import until
 
 from .logins import FROM_ANN, PLAIN, met
@@ -28,7 +28,7 @@ OLD_KEY, _ = made("example.org", "s1", "ed25519")
 NEW_KEY, NEW_ZONE = made("example.org", "s2", "ed25519")
 
 
-def gate_of(peer: Peer, *, has_document: bool = True) -> MailGate:
+def gate_of(peer: SessionClient, *, has_document: bool = True) -> MailGate:
     gate = MailGate()
     gate.subscribe(lambda: peer.server.use_gate(gate.view))
     gate.use_document(has_document)
@@ -36,15 +36,15 @@ def gate_of(peer: Peer, *, has_document: bool = True) -> MailGate:
     return gate
 
 
-def change(peer: Peer, keys: Sequence[DkimKey] = (), **settings: Any) -> None:
+def change(peer: SessionClient, keys: Sequence[DkimKey] = (), **settings: Any) -> None:
     peer.server.configure(replace(peer.server.settings, **settings), keys)
 
 
-async def replies(peer: Peer, *packets: bytes) -> list[int]:
+async def replies(peer: SessionClient, *packets: bytes) -> list[int]:
     return [code for packet in packets for code in codes(await peer.say(packet))]
 
 
-async def unanswered(peer: Peer, packet: bytes) -> None:
+async def unanswered(peer: SessionClient, packet: bytes) -> None:
     peer.transport.writes.clear()
     peer.hear(packet)
     await peer.wait_committing()
@@ -52,7 +52,7 @@ async def unanswered(peer: Peer, packet: bytes) -> None:
 
 
 async def test_mail_waits_through_a_change_and_is_judged_by_the_new_settings() -> None:
-    peer = Peer(host="192.0.2.1")
+    peer = SessionClient(host="192.0.2.1")
     gate = gate_of(peer)
     assert await replies(peer, EHLO, MAIL, RCPT, RSET) == [250, 250, 550, 250]
     gate.close("a change")
@@ -65,7 +65,7 @@ async def test_mail_waits_through_a_change_and_is_judged_by_the_new_settings() -
 
 
 async def test_ehlo_never_names_the_size_limit_of_settings_that_may_be_old() -> None:
-    peer = Peer()
+    peer = SessionClient()
     gate = gate_of(peer, has_document=False)
     gate.close("starting")
     await unanswered(peer, EHLO)
@@ -80,7 +80,7 @@ async def test_ehlo_never_names_the_size_limit_of_settings_that_may_be_old() -> 
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("stands_still", [False, True])
 async def test_a_long_pause_ends_in_451_also_if_the_node_stands_still(stands_still: bool) -> None:
-    peer = Peer()
+    peer = SessionClient()
     gate = gate_of(peer)
     await peer.say(EHLO)
     if stands_still:
@@ -99,7 +99,7 @@ async def test_a_long_pause_ends_in_451_also_if_the_node_stands_still(stands_sti
 @pytest.mark.parametrize("has_document", [False, True])
 @pytest.mark.parametrize(("is_full", "reply"), [(False, b"451 4.3.0"), (True, b"452 ")])
 async def test_nobody_waits_at_a_node_that_refuses_mail_anyway(has_document: bool, is_full: bool, reply: bytes) -> None:
-    peer = Peer()
+    peer = SessionClient()
     gate = gate_of(peer, has_document=has_document)
     gate.close("not confirmed")
     await unanswered(peer, EHLO)
@@ -113,7 +113,7 @@ async def test_nobody_waits_at_a_node_that_refuses_mail_anyway(has_document: boo
 
 @pytest.mark.virtual_time
 async def test_a_pause_counts_from_the_return_of_the_majority_and_its_end_makes_the_node_unready() -> None:
-    peer = Peer()
+    peer = SessionClient()
     gate = gate_of(peer, has_document=False)
     await peer.say(EHLO)
     gate.close("not confirmed")
@@ -136,7 +136,7 @@ async def test_without_a_document_a_login_needs_no_majority(has_document: bool, 
 
 @pytest.mark.parametrize("has_document", [False, True])
 async def test_a_complete_message_outlasts_a_long_failover(has_document: bool) -> None:
-    peer = Peer()
+    peer = SessionClient()
     gate = gate_of(peer, has_document=has_document)
     await replies(peer, EHLO, MAIL, RCPT, DATA)
     peer.ready = False
@@ -153,7 +153,7 @@ async def test_a_complete_message_outlasts_a_long_failover(has_document: bool) -
 
 
 async def test_a_closed_gate_accepts_nothing_and_refuses_nothing_for_good() -> None:
-    peer = Peer(host="192.0.2.1", local_domains=["d"])
+    peer = SessionClient(host="192.0.2.1", local_domains=["d"])
     gate = gate_of(peer)
     await replies(peer, EHLO, MAIL, RCPT)
     gate.close("unfit", gives_mail_away=True)
@@ -176,7 +176,7 @@ async def test_a_closed_gate_judges_no_password_and_a_login_outlasts_a_change() 
 
 @pytest.mark.parametrize(("has_document", "expected"), [(True, [250, 550, 250, 552]), (False, [250] * 4)])
 async def test_an_open_session_loses_its_rights_only_under_a_document(has_document: bool, expected: list[int]) -> None:
-    peer = Peer()
+    peer = SessionClient()
     gate_of(peer, has_document=has_document)
     await replies(peer, EHLO, MAIL, RCPT, DATA, TEXT)
     change(peer, relay_networks=[], max_message_bytes=65_536)
@@ -184,7 +184,7 @@ async def test_an_open_session_loses_its_rights_only_under_a_document(has_docume
 
 
 async def test_a_transaction_of_an_older_revision_gets_no_final_refusal() -> None:
-    peer = Peer(host="192.0.2.1")
+    peer = SessionClient(host="192.0.2.1")
     gate_of(peer)
     await replies(peer, EHLO, MAIL)
     change(peer, max_recipients=100)
@@ -192,7 +192,7 @@ async def test_a_transaction_of_an_older_revision_gets_no_final_refusal() -> Non
 
 
 async def test_a_session_returns_to_the_fast_path_after_a_change() -> None:
-    peer = Peer()
+    peer = SessionClient()
     gate_of(peer)
     await peer.say(EHLO)
     change(peer, max_recipients=100)
@@ -202,7 +202,7 @@ async def test_a_session_returns_to_the_fast_path_after_a_change() -> None:
 
 @pytest.mark.parametrize(("before", "after"), [([], [NEW_KEY]), ([OLD_KEY], [NEW_KEY]), ([OLD_KEY], [])])
 async def test_a_message_is_signed_with_the_keys_of_its_final_dot(before: list[DkimKey], after: list[DkimKey]) -> None:
-    peer = Peer(keys=before, signer_of=signer_of)
+    peer = SessionClient(keys=before, signer_of=signer_of)
     gate = gate_of(peer)
     await replies(peer, EHLO, MAIL, RCPT, DATA)
     gate.close("a change")

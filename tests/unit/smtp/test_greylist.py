@@ -19,7 +19,7 @@ from smtpraft.smtp.checks import builtin
 from smtpraft.smtp.checks.chain import PASS, SmtpCheck
 from smtpraft.smtp.state import Client, Transaction
 from tests.rig.parts.people import ANN, PASSWORD, People
-from tests.rig.parts.session import Peer, codes
+from tests.rig.parts.session import SessionClient, codes
 from tests.unit.policy.limits.members import Members
 
 pytestmark = pytest.mark.usefixtures("engine")
@@ -35,12 +35,12 @@ async def members() -> AsyncIterator[Members]:
         yield members
 
 
-async def connect(members: Members, host: str = STRANGER, *, user: bool = False, **settings: Any) -> Peer:
+async def connect(members: Members, host: str = STRANGER, *, user: bool = False, **settings: Any) -> SessionClient:
     """Return a client after EHLO, and after AUTH if it is a `user`. The addresses `0@` to `9@mx.test` exist."""
     people = People()
     people.aliases = {f"{n}@mx.test": RecipientAnswer(addresses=(f"{n}@mx.test",)) for n in range(10)}
     people.aliases["abuse@mx.test"] = people.aliases["0@mx.test"]
-    peer = Peer(host=host, people=people, submission=user, **settings)
+    peer = SessionClient(host=host, people=people, submission=user, **settings)
     services = peer.server.host.services
     with_limits = dataclasses.replace(services.people, limits=members.nodes["1"])
     peer.server = SmtpServer(peer.settings, dataclasses.replace(services, people=with_limits))
@@ -51,7 +51,7 @@ async def connect(members: Members, host: str = STRANGER, *, user: bool = False,
     return peer
 
 
-async def offer(peer: Peer, count: int = 1) -> list[int]:
+async def offer(peer: SessionClient, count: int = 1) -> list[int]:
     """Begin a transaction, and return the replies to `count` recipients."""
     return codes(await peer.say(MAIL + b"".join(b"RCPT TO:<%d@mx.test>\r\n" % n for n in range(count))))[1:]
 

@@ -23,7 +23,7 @@ from smtpraft.smtp.session import (
     OVERDUE_COMMIT_S,
     RECIPIENTS_REFUSED_MAX,
 )
-from tests.rig.parts.session import MAIL, RCPT, Peer, codes
+from tests.rig.parts.session import MAIL, RCPT, SessionClient, codes
 
 pytestmark = [pytest.mark.usefixtures("engine"), pytest.mark.virtual_time]
 
@@ -32,7 +32,7 @@ pytestmark = [pytest.mark.usefixtures("engine"), pytest.mark.virtual_time]
 
 async def test_a_declared_size_is_checked_at_mail() -> None:
     """RFC 1870 §6.1."""
-    peer = Peer(max_message_bytes=1000)
+    peer = SessionClient(max_message_bytes=1000)
     output = await peer.say(b"EHLO c\r\nMAIL FROM:<a@b> SIZE=1001\r\nMAIL FROM:<a@b> SIZE=1000\r\n")
     assert codes(output) == [250, 552, 250]
     assert b"552 5.3.4 " in output
@@ -40,7 +40,7 @@ async def test_a_declared_size_is_checked_at_mail() -> None:
 
 
 async def test_a_large_message_is_refused_after_its_dot_and_the_session_goes_on() -> None:
-    peer = Peer(max_message_bytes=1000)
+    peer = SessionClient(max_message_bytes=1000)
     await peer.say(b"EHLO c\r\n" + MAIL + RCPT + b"DATA\r\n")
     assert await peer.say(b"x" * 1000) == b""
     assert await peer.say(b"\r\n") == b""
@@ -54,7 +54,7 @@ async def test_a_large_message_is_refused_after_its_dot_and_the_session_goes_on(
 
 async def test_too_many_recipients_draw_452_and_the_rest_is_delivered() -> None:
     """RFC 5321 §4.5.3.1.10; a repeated recipient takes no place."""
-    peer = Peer(max_recipients=2)
+    peer = SessionClient(max_recipients=2)
     output = await peer.say(b"EHLO c\r\n" + MAIL + RCPT + RCPT + b"RCPT TO:<e@f>\r\nRCPT TO:<g@h>\r\nDATA\r\n")
     assert codes(output) == [250, 250, 250, 250, 250, 452, 354]
     assert b"452 4.5.3 " in output
@@ -65,7 +65,7 @@ async def test_too_many_recipients_draw_452_and_the_rest_is_delivered() -> None:
 
 async def test_a_mail_loop_is_refused() -> None:
     """RFC 5321 §6.3."""
-    peer = Peer(max_received_headers=3)
+    peer = SessionClient(max_received_headers=3)
     for received, code in ((3, 250), (4, 554)):
         await peer.say(b"EHLO c\r\n" + MAIL + RCPT + b"DATA\r\n")
         output = await peer.say(b"Received: x\r\n" * received + b"\r\nReceived: y\r\n.\r\n")
@@ -76,7 +76,7 @@ async def test_a_mail_loop_is_refused() -> None:
 
 
 async def test_a_stranger_may_not_relay() -> None:
-    peer = Peer(host="192.0.2.9", local_domains=["Local.example"])
+    peer = SessionClient(host="192.0.2.9", local_domains=["Local.example"])
     output = await peer.say(
         b"EHLO c\r\n" + MAIL + b"RCPT TO:<a@else.where>\r\nRCPT TO:<a@local.EXAMPLE>\r\nRCPT TO:<a@mx.test>\r\n"
         b"RCPT TO:<Postmaster>\r\nRCPT TO:<a@sub.local.example>\r\nRCPT TO:<@local.example:a@else.where>\r\n"
@@ -89,7 +89,7 @@ async def test_a_stranger_may_not_relay() -> None:
 
 async def test_the_postmaster_is_reached_at_the_address_that_the_client_connected_to() -> None:
     """RFC 1123 §5.2.17: the way to tell a site that its names are broken."""
-    peer = Peer(host="192.0.2.9")
+    peer = SessionClient(host="192.0.2.9")
     output = await peer.say(
         b"EHLO c\r\n" + MAIL + b"RCPT TO:<postmaster@[192.0.2.26]>\r\nRCPT TO:<ann@[192.0.2.25]>\r\n"
         b"RCPT TO:<PostMaster@[192.0.2.25]>\r\nRCPT TO:<postmaster@[ipv6:::ffff:c000:219]>\r\nDATA\r\n"
@@ -100,7 +100,7 @@ async def test_the_postmaster_is_reached_at_the_address_that_the_client_connecte
     await peer.finish()
 
 
-def others_hold(peer: Peer, size_bytes: int) -> Loan:
+def others_hold(peer: SessionClient, size_bytes: int) -> Loan:
     """Memory that other sessions have."""
     loan = Loan()
     assert peer.server.host.memory.try_take(loan, size_bytes)
@@ -108,7 +108,7 @@ def others_hold(peer: Peer, size_bytes: int) -> Loan:
 
 
 async def test_a_message_for_which_there_is_no_memory_is_refused() -> None:
-    peer = Peer(max_inflight_bytes=200_000, max_message_bytes=190_000)
+    peer = SessionClient(max_inflight_bytes=200_000, max_message_bytes=190_000)
     others = others_hold(peer, 150_000)
     assert codes(await peer.say(b"EHLO c\r\n" + MAIL + RCPT)) == [250, 250, 250]
     peer.hear(b"DATA\r\n")
@@ -135,7 +135,7 @@ async def test_a_message_for_which_there_is_no_memory_is_refused() -> None:
 
 
 async def test_a_session_without_memory_waits_and_does_not_read() -> None:
-    peer = Peer(max_inflight_bytes=100_000, max_message_bytes=90_000)
+    peer = SessionClient(max_inflight_bytes=100_000, max_message_bytes=90_000)
     others = others_hold(peer, 60_000)
     await peer.say(b"EHLO c\r\n" + MAIL + RCPT)
     peer.hear(b"DATA\r\n")
@@ -151,7 +151,7 @@ async def test_a_session_without_memory_waits_and_does_not_read() -> None:
 
 
 async def test_a_stalled_large_message_yields_its_memory() -> None:
-    peer = Peer(max_inflight_bytes=8 << 20, max_message_bytes=8 << 20)
+    peer = SessionClient(max_inflight_bytes=8 << 20, max_message_bytes=8 << 20)
     await peer.say(b"EHLO c\r\n" + MAIL + RCPT + b"DATA\r\n")
     await peer.say(b"x" * (5 << 20))
     now = peer.loop.time()
@@ -172,7 +172,7 @@ async def test_a_stalled_large_message_yields_its_memory() -> None:
 
 
 async def test_errors_are_counted_and_end_the_session() -> None:
-    peer = Peer()
+    peer = SessionClient()
     output = await peer.say(b"FOO\r\n" * (ERRORS_MAX + 5))
     assert codes(output) == [500] * (ERRORS_MAX + 1) + [421]
     assert peer.transport.half_closed
@@ -180,7 +180,7 @@ async def test_errors_are_counted_and_end_the_session() -> None:
 
 
 async def test_accepted_mail_resets_the_error_count() -> None:
-    peer = Peer()
+    peer = SessionClient()
     await peer.say(b"EHLO c\r\n")
     for _ in range(3):
         await peer.say(b"FOO\r\n" * (ERRORS_MAX - 1) + b"NOOP\r\n" * (JUNK_COMMANDS_MAX - 1))
@@ -189,13 +189,13 @@ async def test_accepted_mail_resets_the_error_count() -> None:
 
 
 async def test_too_many_commands_without_mail_end_the_session() -> None:
-    peer = Peer()
+    peer = SessionClient()
     assert codes(await peer.say(b"NOOP\r\n" * (JUNK_COMMANDS_MAX + 5)))[-2:] == [250, 421]
     await peer.finish()
 
 
 async def test_too_many_refused_messages_end_the_session() -> None:
-    peer = Peer(ready=False)
+    peer = SessionClient(ready=False)
     await peer.say(b"EHLO c\r\n")
     assert codes(await peer.say(MAIL * (JUNK_COMMANDS_MAX + 5)))[-2:] == [451, 421]
     await peer.finish()
@@ -203,7 +203,7 @@ async def test_too_many_refused_messages_end_the_session() -> None:
 
 async def test_a_full_disk_is_452_before_and_after_the_content() -> None:
     """RFC 5321 §4.2.3: insufficient system storage; the client keeps the message and tries again."""
-    peer = Peer()
+    peer = SessionClient()
     peer.full = True
     await peer.say(b"EHLO c\r\n")
     assert await peer.say(MAIL) == b"452 4.3.1 Error: insufficient system storage, try again later\r\n"
@@ -216,7 +216,7 @@ async def test_a_full_disk_is_452_before_and_after_the_content() -> None:
 
 
 async def test_guessing_recipients_ends_the_session() -> None:
-    peer = Peer(host="192.0.2.9")
+    peer = SessionClient(host="192.0.2.9")
     await peer.say(b"EHLO c\r\n" + MAIL)
     output = codes(await peer.say(b"RCPT TO:<a@else.where>\r\n" * (RECIPIENTS_REFUSED_MAX + 10)))
     assert output == [550] * (RECIPIENTS_REFUSED_MAX + 1) + [421]
@@ -224,7 +224,7 @@ async def test_guessing_recipients_ends_the_session() -> None:
 
 
 async def test_an_http_client_is_disconnected_before_it_can_send_mail() -> None:
-    peer = Peer()
+    peer = SessionClient()
     request = b"POST / HTTP/1.1\r\nHost: mx\r\n\r\nEHLO x\r\n" + MAIL + RCPT + b"DATA\r\nspam\r\n.\r\n"
     assert codes(await peer.say(request)) == [554]
     assert not peer.accepted
@@ -233,7 +233,7 @@ async def test_an_http_client_is_disconnected_before_it_can_send_mail() -> None:
 
 async def test_long_commands() -> None:
     """RFC 5321 §4.5.3.1.4 and §4.1.1.11: parameters may make MAIL and RCPT longer than 512 octets."""
-    peer = Peer()
+    peer = SessionClient()
     assert codes(await peer.say(b"NOOP " + b"x" * 505 + b"\r\n")) == [250]
     assert codes(await peer.say(b"NOOP " + b"x" * 506 + b"\r\n")) == [500]
     assert codes(await peer.say(b"EHLO c\r\nMAIL FROM:<" + b"x" * 2100 + b"@y>\r\nNOOP\r\n")) == [250, 500, 250]
@@ -245,7 +245,7 @@ async def test_long_commands() -> None:
 
 @pytest.mark.parametrize("bad", [b"NOOP\n", b"NOOP\rNOOP\r\n", b"NO\0OP\r\n"])
 async def test_a_bare_octet_in_a_command_is_refused(bad: bytes) -> None:
-    peer = Peer()
+    peer = SessionClient()
     output = await peer.say(bad)
     assert output.startswith(b"500 5.5.2 ")
     assert len(codes(output)) == 1
@@ -253,7 +253,7 @@ async def test_a_bare_octet_in_a_command_is_refused(bad: bytes) -> None:
 
 
 async def test_a_bare_octet_in_content_ends_the_session() -> None:
-    peer = Peer(relay_networks=[], local_domains=["d"])
+    peer = SessionClient(relay_networks=[], local_domains=["d"])
     await peer.say(b"EHLO c\r\n" + MAIL + RCPT + b"DATA\r\n")
     assert (await peer.say(b"Subject: x\n.\nNOOP\r\n.\r\n")).startswith(b"554 5.5.2 ")
     assert peer.transport.half_closed
@@ -269,7 +269,7 @@ async def test_a_bare_octet_in_content_ends_the_session() -> None:
 
 
 async def test_a_silent_client_times_out() -> None:
-    peer = Peer(command_timeout_s=300.0)
+    peer = SessionClient(command_timeout_s=300.0)
     await peer.say(b"EHLO c\r\n")
     now = peer.loop.time()
     peer.session.check_time(now + 299, False)
@@ -283,7 +283,7 @@ async def test_a_silent_client_times_out() -> None:
 
 
 async def test_the_idle_timeout_is_shorter_near_the_connection_limit() -> None:
-    peer = Peer()
+    peer = SessionClient()
     await peer.say(b"EHLO c\r\n")
     peer.session.check_time(peer.loop.time() + STRESS_TIMEOUT_S + 1, True)
     await peer.wait_committing()
@@ -293,7 +293,7 @@ async def test_the_idle_timeout_is_shorter_near_the_connection_limit() -> None:
 
 async def test_a_command_that_comes_letter_by_letter_gains_no_time(monkeypatch: pytest.MonkeyPatch) -> None:
     now = 1000.0
-    peer = Peer(command_timeout_s=300.0)
+    peer = SessionClient(command_timeout_s=300.0)
     monkeypatch.setattr(peer.session, "loop", ClockLoop(peer.loop, lambda: now))
     await peer.say(b"EHLO c\r\n")
     for _ in range(4):
@@ -318,7 +318,7 @@ class ClockLoop:
 async def test_a_slow_but_steady_message_is_never_cut(monkeypatch: pytest.MonkeyPatch) -> None:
     """RFC 5321 §4.5.3.2.5: the timer is for one block. aiosmtpd's one is for all of DATA."""
     now = 1000.0
-    peer = Peer(data_timeout_s=180.0)
+    peer = SessionClient(data_timeout_s=180.0)
     monkeypatch.setattr(peer.session, "loop", ClockLoop(peer.loop, lambda: now))
     await peer.say(b"EHLO c\r\n" + MAIL + RCPT + b"DATA\r\n")
     for _ in range(100):
@@ -332,7 +332,7 @@ async def test_a_slow_but_steady_message_is_never_cut(monkeypatch: pytest.Monkey
 async def test_a_message_that_stalls_or_drips_is_cut(monkeypatch: pytest.MonkeyPatch) -> None:
     for drips in (False, True):
         now = 1000.0
-        peer = Peer(data_timeout_s=180.0)
+        peer = SessionClient(data_timeout_s=180.0)
         monkeypatch.setattr(peer.session, "loop", ClockLoop(peer.loop, lambda: now))  # noqa: B023 -- read at once
         await peer.say(b"EHLO c\r\n" + MAIL + RCPT + b"DATA\r\nxx")
         if drips:
@@ -348,7 +348,7 @@ async def test_a_message_that_stalls_or_drips_is_cut(monkeypatch: pytest.MonkeyP
 
 
 async def test_waiting_for_the_commit_does_not_count_against_the_clients_timeout() -> None:
-    peer = Peer(command_timeout_s=1.0, data_timeout_s=1.0, commit_timeout_s=10.0)
+    peer = SessionClient(command_timeout_s=1.0, data_timeout_s=1.0, commit_timeout_s=10.0)
     await peer.say(b"EHLO c\r\n" + MAIL + RCPT + b"DATA\r\n")
     peer.gate = peer.loop.create_future()
     peer.hear(b"x: y\r\n\r\n.\r\n")
@@ -366,7 +366,7 @@ async def test_waiting_for_the_commit_does_not_count_against_the_clients_timeout
 
 async def test_a_large_message_may_take_as_long_as_a_narrow_link_between_the_nodes_needs() -> None:
     """Its parts keep committing. A client that is cut off would send it again and again, and each copy would arrive."""
-    peer = Peer(commit_timeout_s=10.0)
+    peer = SessionClient(commit_timeout_s=10.0)
     await peer.say(b"EHLO c\r\n" + MAIL + RCPT + b"DATA\r\n")
     peer.gate = peer.loop.create_future()
     await peer.say(b"x: y\r\n\r\n" + (b"x" * 998 + b"\r\n") * 4000)
@@ -381,14 +381,14 @@ async def test_a_large_message_may_take_as_long_as_a_narrow_link_between_the_nod
 
 
 async def test_draining_ends_idle_sessions_and_finishes_messages() -> None:
-    idle = Peer()
+    idle = SessionClient()
     await idle.say(b"EHLO c\r\n" + MAIL)
     await idle.server.drain(0.0)
     await idle.wait_committing()
     assert idle.transport.writes[-1].startswith(b"421 4.3.2 ")
     await idle.finish()
 
-    busy = Peer()
+    busy = SessionClient()
     await busy.say(b"EHLO c\r\n" + MAIL + RCPT + b"DATA\r\nx: y\r\n")
     await busy.server.drain(0.0)
     assert codes(await busy.say(b"more\r\n")) == []

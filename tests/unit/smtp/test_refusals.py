@@ -11,7 +11,7 @@ import pytest
 from smtpraft.errors import NotReplicated
 from smtpraft.features import Feature
 from smtpraft.spool.history.refusals import RefusedMail
-from tests.rig.parts.session import Peer, codes
+from tests.rig.parts.session import SessionClient, codes
 
 pytestmark = [pytest.mark.usefixtures("engine"), pytest.mark.virtual_time]
 
@@ -20,7 +20,7 @@ ENVELOPE = MAIL + b"RCPT TO:<c@d>\r\nDATA\r\n"
 TEXT = b"Message-ID: <1@b>\r\nReceived: x\r\nReceived: y\r\n\r\n.\r\n"
 
 
-def recorded_by(peer: Peer) -> list[RefusedMail]:
+def recorded_by(peer: SessionClient) -> list[RefusedMail]:
     refusals: list[RefusedMail] = []
 
     def record(refusal: bytes) -> None:
@@ -44,7 +44,7 @@ def recorded_by(peer: Peer) -> list[RefusedMail]:
     ],
 )
 async def test_a_refusal_is_recorded_once(settings: dict[str, Any], said: bytes, expected: tuple[object, ...]) -> None:
-    peer = Peer(**settings)
+    peer = SessionClient(**settings)
     peer.answer = NotReplicated
     refusals = recorded_by(peer)
     output = await peer.say(said)
@@ -56,7 +56,7 @@ async def test_a_refusal_is_recorded_once(settings: dict[str, Any], said: bytes,
 
 
 async def test_a_rule_does_not_stick_to_the_next_refusal() -> None:
-    peer = Peer(max_received_headers=1, max_recipients=1)
+    peer = SessionClient(max_received_headers=1, max_recipients=1)
     refusals = recorded_by(peer)
     await peer.say(ENVELOPE + TEXT + MAIL + b"RCPT TO:<c@d>\r\nRCPT TO:<e@d>\r\n")
     assert [refusal.rule for refusal in refusals] == ["hop-limit", "recipient-count"]
@@ -64,7 +64,7 @@ async def test_a_rule_does_not_stick_to_the_next_refusal() -> None:
 
 
 async def test_a_history_that_fails_changes_no_reply() -> None:
-    peer = Peer(host="192.0.2.1")
+    peer = SessionClient(host="192.0.2.1")
     expected = codes(await peer.say(ENVELOPE))
     object.__setattr__(peer.server.host.services, "record_refusal", None)
     assert codes(await peer.say(ENVELOPE)) == expected
@@ -76,7 +76,7 @@ async def test_the_message_id_is_always_logged_and_is_replicated_only_from_its_l
     caplog: pytest.LogCaptureFixture, has_details: bool
 ) -> None:
     caplog.set_level(logging.INFO)
-    peer = Peer()
+    peer = SessionClient()
     object.__setattr__(peer.server.host.services, "level", lambda: Feature.DETAILS if has_details else 1)
     await peer.say(ENVELOPE + TEXT + ENVELOPE + b"Subject: it gets one\r\n.\r\n")
     ids = ["<1@b>", "<t-2@mx.test>"]

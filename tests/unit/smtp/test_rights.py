@@ -11,7 +11,7 @@ from smtpraft.node.signing import signer_of
 from smtpraft.smtp.checks.authors import WARN_AGAIN_S, Authorship, AuthorWarnings
 from tests.rig.dkim import made
 from tests.rig.parts.people import ANN, People
-from tests.rig.parts.session import Peer, codes
+from tests.rig.parts.session import SessionClient, codes
 
 from .logins import PLAIN, met
 
@@ -28,13 +28,13 @@ def people(request: pytest.FixtureRequest) -> People:
     return People(request.param)
 
 
-async def logged_in(people: People, **settings: Any) -> Peer:
+async def logged_in(people: People, **settings: Any) -> SessionClient:
     peer = await met(people, **{"keys": KEYS, "signer_of": signer_of} | settings)
     assert codes(await peer.say(PLAIN)) == [235]
     return peer
 
 
-async def begin(peer: Peer, sender: str = ANN) -> None:
+async def begin(peer: SessionClient, sender: str = ANN) -> None:
     assert codes(await peer.say(f"MAIL FROM:<{sender}>\r\nRCPT TO:<x@far.test>\r\nDATA\r\n".encode())) == [
         250,
         250,
@@ -42,7 +42,7 @@ async def begin(peer: Peer, sender: str = ANN) -> None:
     ]
 
 
-async def end(peer: Peer, header: str) -> int:
+async def end(peer: SessionClient, header: str) -> int:
     """Send the content, and return the code of its reply, which may wait for the signing thread."""
     reply = await peer.say(f"{header}\r\n\r\nText\r\n.\r\n".encode())
     async with asyncio.timeout(30):
@@ -52,7 +52,7 @@ async def end(peer: Peer, header: str) -> int:
     return codes(reply)[0]
 
 
-async def outcome(peer: Peer, header: str, sender: str = ANN) -> str | int:
+async def outcome(peer: SessionClient, header: str, sender: str = ANN) -> str | int:
     await begin(peer, sender)
     count = len(peer.accepted)
     code = await end(peer, header)
@@ -91,7 +91,7 @@ async def test_an_author_that_cannot_be_looked_up_now_is_not_sent_unsigned(peopl
 
 
 async def test_mail_of_the_relay_networks_is_signed_for_any_author(people: People) -> None:
-    peer = Peer(people=people, keys=KEYS, signer_of=signer_of, foreign_from="refuse")
+    peer = SessionClient(people=people, keys=KEYS, signer_of=signer_of, foreign_from="refuse")
     await peer.say(b"EHLO client.test\r\n")
     assert await outcome(peer, f"From: {BOB}") == "signed"
     await peer.finish()

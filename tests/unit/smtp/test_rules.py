@@ -21,7 +21,7 @@ from smtpraft.protocols.mail.mending import mended
 from smtpraft.spool.history.refusals import RefusedMail
 from tests.rig.dkim import made, verdicts
 from tests.rig.parts.people import ANN, People
-from tests.rig.parts.session import Peer, codes
+from tests.rig.parts.session import SessionClient, codes
 from tests.rig.waiting import until
 from tests.unit.smtp.logins import PLAIN
 
@@ -38,8 +38,8 @@ def table(*rules: str) -> list[RuleSettings]:
     return with_document(Config(), "rules = [" + ",".join(f"{{ {rule} }}" for rule in rules) + "]").smtp.rules
 
 
-async def greeted(*rules: str, **options: Any) -> Peer:
-    peer = Peer(rules=table(*rules), **options)
+async def greeted(*rules: str, **options: Any) -> SessionClient:
+    peer = SessionClient(rules=table(*rules), **options)
     host = peer.server.host
     host.services = dataclasses.replace(host.services, level=lambda: LEVEL)
     peer.server.configure(peer.settings, options.get("keys", ()))
@@ -48,7 +48,9 @@ async def greeted(*rules: str, **options: Any) -> Peer:
     return peer
 
 
-async def send(peer: Peer, sender: str = "joe@far.example", *recipients: str, content: bytes = LETTER) -> list[int]:
+async def send(
+    peer: SessionClient, sender: str = "joe@far.example", *recipients: str, content: bytes = LETTER
+) -> list[int]:
     """Return the codes of the replies. Each command is sent alone, so that the fast path gets its chance."""
     replies: list[int] = []
 
@@ -255,7 +257,7 @@ async def test_a_refused_mail_command_leaves_nothing_to_the_next() -> None:
     assert peer.accepted[0][0].held == ""
 
 
-def delivered_header(peer: Peer) -> list[bytes]:
+def delivered_header(peer: SessionClient) -> list[bytes]:
     """Return the fields below our `Received:` line, as the next server gets them."""
     return fields(section_of(mended([peer.accepted[-1][1]])))[1:]
 
@@ -292,7 +294,7 @@ async def test_a_stranger_cannot_continue_an_added_field_or_have_it_turn_text_in
     assert peer.accepted[0][1].endswith(LETTER)
 
 
-def history_of(peer: Peer) -> list[tuple[str, str, list[str]]]:
+def history_of(peer: SessionClient) -> list[tuple[str, str, list[str]]]:
     """Return a list that gets the code, the rule and the recipients of each record for the history."""
     records = []
 

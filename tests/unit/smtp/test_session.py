@@ -8,7 +8,7 @@ import pytest
 
 from smtpraft.errors import NotReplicated, OutcomeUnknown, Stopped
 from smtpraft.spool.types import Envelope
-from tests.rig.parts.session import MAIL, RCPT, Peer, codes
+from tests.rig.parts.session import MAIL, RCPT, SessionClient, codes
 
 pytestmark = pytest.mark.usefixtures("engine")
 
@@ -52,7 +52,7 @@ ORDER = {
 @pytest.mark.parametrize("command", ORDER)
 @pytest.mark.parametrize("state", STATES)
 async def test_each_command_in_each_state(state: str, command: bytes) -> None:
-    peer = Peer()
+    peer = SessionClient()
     if STATES[state]:
         await peer.say(STATES[state])
     output = await peer.say(command + b"\r\n")
@@ -63,7 +63,7 @@ async def test_each_command_in_each_state(state: str, command: bytes) -> None:
 async def test_every_reply_but_greeting_and_ehlo_has_an_enhanced_status_code() -> None:
     """RFC 2034 §3."""
     for command in ORDER:
-        peer = Peer()
+        peer = SessionClient()
         output = await peer.say(command + b"\r\n")
         if not command.upper().startswith((b"EHLO X", b"HELO X")):
             assert output[4:5] == output[:1].replace(b"3", b"2")
@@ -72,7 +72,7 @@ async def test_every_reply_but_greeting_and_ehlo_has_an_enhanced_status_code() -
 
 
 async def test_the_ehlo_reply_is_one_write() -> None:
-    peer = Peer(max_message_bytes=12345)
+    peer = SessionClient(max_message_bytes=12345)
     await peer.say(b"EHLO client\r\n")
     greeting, hello = peer.transport.writes
     assert greeting == b"220 mx.test ESMTP smtpraft\r\n"
@@ -93,7 +93,7 @@ async def test_the_ehlo_reply_is_one_write() -> None:
 
 async def test_a_pipelined_group_is_answered_in_order_in_one_write() -> None:
     """RFC 2920 §3.2."""
-    peer = Peer()
+    peer = SessionClient()
     await peer.say(b"EHLO client\r\n")
     before = len(peer.transport.writes)
     await peer.say(MAIL + RCPT + b"RCPT TO:<>\r\nRCPT TO:<e@f>\r\nDATA\r\n")
@@ -107,7 +107,7 @@ async def test_a_pipelined_group_is_answered_in_order_in_one_write() -> None:
 
 
 async def test_a_group_is_answered_before_the_commit_is_waited_for() -> None:
-    peer = Peer()
+    peer = SessionClient()
     await peer.say(b"EHLO client\r\n")
     peer.gate = peer.loop.create_future()
     peer.hear(MAIL + RCPT + b"DATA\r\nSubject: x\r\n\r\n.\r\nQUIT\r\n")
@@ -120,14 +120,14 @@ async def test_a_group_is_answered_before_the_commit_is_waited_for() -> None:
 
 
 async def test_half_a_command_waits_for_the_rest_but_not_the_answers_before_it() -> None:
-    peer = Peer()
+    peer = SessionClient()
     assert codes(await peer.say(b"NOOP\r\nNOOP\r\nNO")) == [250, 250]
     assert codes(await peer.say(b"OP\r\n")) == [250]
     await peer.finish()
 
 
 async def test_a_busy_session_does_not_read_ahead() -> None:
-    peer = Peer()
+    peer = SessionClient()
     await peer.say(b"EHLO client\r\n" + MAIL + RCPT + b"DATA\r\n")
     peer.gate = peer.loop.create_future()
     peer.hear(b"Subject: x\r\n\r\n.\r\n")
@@ -143,7 +143,7 @@ async def test_a_busy_session_does_not_read_ahead() -> None:
 
 
 async def test_a_client_that_takes_no_replies_is_not_read_from() -> None:
-    peer = Peer()
+    peer = SessionClient()
     await peer.settle()
     peer.session.pause_writing()
     peer.hear(b"NOOP\r\n")
@@ -157,7 +157,7 @@ async def test_a_client_that_takes_no_replies_is_not_read_from() -> None:
 
 
 async def test_envelope_and_content_are_submitted() -> None:
-    peer = Peer()
+    peer = SessionClient()
     await peer.say(b"EHLO client.example\r\nMAIL FROM:<Ann@Example.org> BODY=8BITMIME\r\n")
     await peer.say(
         b"RCPT TO:<@relay:joe@x.y>\r\nRCPT TO:<joe@X.Y>\r\nRCPT TO:<Joe@x.y>\r\nRCPT TO:<postmaster>\r\nDATA\r\n"
@@ -187,7 +187,7 @@ async def test_the_trace_names_the_protocol_and_the_only_recipient(
     hello: bytes, parameters: bytes, protocol: bytes
 ) -> None:
     """RFC 3848, RFC 6531 §4.3."""
-    peer = Peer()
+    peer = SessionClient()
     await peer.say(hello + b" c\r\nMAIL FROM:<>" + parameters + b"\r\n" + RCPT + b"DATA\r\n")
     await peer.say(b"x: y\r\n\r\n.\r\n")
     envelope, content = peer.accepted[0]
@@ -197,7 +197,7 @@ async def test_the_trace_names_the_protocol_and_the_only_recipient(
 
 
 async def test_eight_bit_content_is_noticed_without_a_declaration() -> None:
-    peer = Peer()
+    peer = SessionClient()
     await peer.say(b"EHLO c\r\n" + MAIL + RCPT + b"DATA\r\n")
     await peer.say("Grüße\r\n.\r\n".encode())
     assert peer.accepted[0][0].body_8bitmime
@@ -206,7 +206,7 @@ async def test_eight_bit_content_is_noticed_without_a_declaration() -> None:
 
 
 async def test_content_that_begins_with_a_blank_is_not_folded_into_our_line() -> None:
-    peer = Peer(relay_networks=[], local_domains=["d"])
+    peer = SessionClient(relay_networks=[], local_domains=["d"])
     await peer.say(b"EHLO c\r\n" + MAIL + RCPT + b"DATA\r\n")
     await peer.say(b" indented\r\n.\r\n")
     assert peer.accepted[0][1].endswith(b"+0000\r\n\r\n indented\r\n")
@@ -215,7 +215,7 @@ async def test_content_that_begins_with_a_blank_is_not_folded_into_our_line() ->
 
 async def test_utf8_addresses() -> None:
     """RFC 6531."""
-    peer = Peer()
+    peer = SessionClient()
     assert codes(await peer.say("EHLO c\r\nMAIL FROM:<ü@b>\r\n".encode())) == [250, 550]
     assert codes(await peer.say("MAIL FROM:<ü@b> SMTPUTF8\r\nRCPT TO:<jürgen@münchen.example>\r\n".encode())) == [
         250,
@@ -245,7 +245,7 @@ async def test_utf8_addresses() -> None:
 )
 async def test_a_failed_commit_is_answered_as_the_rfc_wants(answer: Exception, reply: bytes) -> None:
     """RFC 5321 §4.2.5: after 4yz the message must never be delivered; what is not known draws no reply at all."""
-    peer = Peer()
+    peer = SessionClient()
     peer.answer = lambda: answer
     await peer.say(b"EHLO c\r\n" + MAIL + RCPT + b"DATA\r\n")
     output = await peer.say(b"x: y\r\n\r\n.\r\n")
@@ -262,7 +262,7 @@ async def test_a_failed_commit_is_answered_as_the_rfc_wants(answer: Exception, r
 
 
 async def test_a_client_that_leaves_undoes_nothing() -> None:
-    peer = Peer()
+    peer = SessionClient()
     await peer.say(b"EHLO c\r\n" + MAIL + RCPT + b"DATA\r\n")
     peer.gate = peer.loop.create_future()
     peer.hear(b"x: y\r\n\r\n.\r\n")
@@ -281,7 +281,7 @@ async def test_a_client_that_leaves_undoes_nothing() -> None:
 
 async def test_content_without_its_dot_is_never_handed_over() -> None:
     for end in ("eof", "lost"):
-        peer = Peer()
+        peer = SessionClient()
         await peer.say(b"EHLO c\r\n" + MAIL + RCPT + b"DATA\r\n")
         await peer.say(b"x: y\r\n\r\nnearly all\r\n.\r")
         if end == "eof":
@@ -294,7 +294,7 @@ async def test_content_without_its_dot_is_never_handed_over() -> None:
 
 
 async def test_a_client_that_half_closes_still_gets_its_replies() -> None:
-    peer = Peer()
+    peer = SessionClient()
     await peer.settle()
     peer.hear(b"EHLO c\r\n" + MAIL + RCPT + b"DATA\r\nx: y\r\n\r\n.\r\nNOOP\r\n")
     peer.session.eof_received()
@@ -305,7 +305,7 @@ async def test_a_client_that_half_closes_still_gets_its_replies() -> None:
 
 
 async def test_without_a_majority_mail_is_refused_at_mail_but_not_at_the_dot() -> None:
-    peer = Peer(ready=False)
+    peer = SessionClient(ready=False)
     output = await peer.say(b"EHLO c\r\n" + MAIL)
     assert output.endswith(b"\r\n")
     assert codes(output) == [250, 451]
@@ -322,7 +322,7 @@ async def test_nothing_escapes_the_handler(decision: str, monkeypatch: pytest.Mo
     def broken(*arguments: object) -> str:
         raise ZeroDivisionError("a bug of ours")
 
-    peer = Peer()
+    peer = SessionClient()
     monkeypatch.setattr(peer.server.host.handler, decision, broken)
     output = await peer.say(b"EHLO c\r\n" + MAIL + RCPT + b"DATA\r\n")
     if decision == "commit":
@@ -342,7 +342,7 @@ async def test_a_bug_after_the_commit_is_no_451(monkeypatch: pytest.MonkeyPatch)
         raise ZeroDivisionError
 
     for name, told in (("smtpraft.smtp.handler.log_event", [250]), ("smtpraft.smtp.statistics.Histogram.observe", [])):
-        peer = Peer()
+        peer = SessionClient()
         await peer.say(b"EHLO c\r\n" + MAIL + RCPT + b"DATA\r\n")
         with monkeypatch.context() as patch:
             patch.setattr(name, broken)
@@ -356,13 +356,13 @@ async def test_a_bug_in_a_command_is_a_451(monkeypatch: pytest.MonkeyPatch) -> N
     def broken(argument: str) -> None:
         raise ZeroDivisionError
 
-    peer = Peer()
+    peer = SessionClient()
     monkeypatch.setitem(peer.session.smtp_MAIL.__globals__, "parse_mail", broken)  # compiled or not
     assert codes(await peer.say(b"EHLO c\r\n" + MAIL + b"NOOP\r\n")) == [250, 451, 250]
     await peer.finish()
 
 
 async def test_the_session_knows_its_peer_as_aiosmtpd_s_does() -> None:
-    peer = Peer(host="192.0.2.1", relay_networks=[])
+    peer = SessionClient(host="192.0.2.1", relay_networks=[])
     known: object = peer.session.session.peer
     assert known == ("192.0.2.1", 1025)

@@ -12,7 +12,7 @@ from smtpraft.errors import NotReplicated
 from smtpraft.node.signing import signer_of
 from smtpraft.smtp.session import OVERDUE_COMMIT_S
 from tests.rig.dkim import made, verdicts
-from tests.rig.parts.session import MAIL, Peer, codes
+from tests.rig.parts.session import MAIL, SessionClient, codes
 from tests.rig.waiting import until
 
 pytestmark = pytest.mark.usefixtures("engine")
@@ -44,13 +44,13 @@ class Slow:
         return [trace, b"Signed: yes\r\n", *blocks]
 
 
-async def answered(peer: Peer, count: int) -> list[int]:
+async def answered(peer: SessionClient, count: int) -> list[int]:
     await until(lambda: len(codes(peer.output)) >= count)
     return codes(peer.output)
 
 
 async def test_mail_of_our_own_clients_is_signed_behind_its_trace_line() -> None:
-    peer = Peer(keys=[KEY], signer_of=signer_of)
+    peer = SessionClient(keys=[KEY], signer_of=signer_of)
     peer.hear(b"EHLO c\r\n" + MAIL + TO + TEXT)
     assert await answered(peer, 6) == [220, 250, 250, 250, 354, 250]
     [(_, content)] = peer.accepted
@@ -63,14 +63,14 @@ async def test_mail_of_our_own_clients_is_signed_behind_its_trace_line() -> None
 
 async def test_a_stranger_gets_no_signature_of_ours() -> None:
     """He may write to the local domains, as anybody: to sign that would vouch for a forged `From:`."""
-    peer = Peer(keys=[KEY], signer_of=signer_of, host="192.0.2.1", local_domains=["example.org"])
+    peer = SessionClient(keys=[KEY], signer_of=signer_of, host="192.0.2.1", local_domains=["example.org"])
     await peer.say(b"EHLO c\r\n" + MAIL + TO + TEXT)
     assert b"DKIM-Signature" not in peer.accepted[0][1]
     await peer.finish()
 
 
 async def test_mail_of_a_domain_without_a_key_is_committed_at_once() -> None:
-    peer = Peer(keys=[KEY], signer_of=signer_of)
+    peer = SessionClient(keys=[KEY], signer_of=signer_of)
     peer.hear(b"EHLO c\r\n" + MAIL + TO + FOREIGN)
     await peer.settle()
     assert len(peer.accepted) == 1
@@ -79,7 +79,7 @@ async def test_mail_of_a_domain_without_a_key_is_committed_at_once() -> None:
 
 
 async def test_new_keys_are_for_new_sessions() -> None:
-    peer = Peer(signer_of=signer_of)
+    peer = SessionClient(signer_of=signer_of)
     peer.server.configure(SmtpSettings(hostname="mx.test", engine=peer.engine), [KEY])
     await peer.say(b"EHLO c\r\n" + MAIL + TO + TEXT)
     assert b"DKIM-Signature" not in peer.accepted[0][1]
@@ -95,7 +95,7 @@ async def test_new_keys_are_for_new_sessions() -> None:
 
 async def test_signing_runs_in_a_thread_and_replies_stay_in_order() -> None:
     signer = Slow()
-    peer = Peer(keys=[KEY], signer_of=lambda keys: signer)
+    peer = SessionClient(keys=[KEY], signer_of=lambda keys: signer)
     peer.hear(b"EHLO c\r\n" + MAIL + TO + TEXT)
     await answered(peer, 5)
     peer.hear(b"NOOP\r\n")
@@ -111,7 +111,7 @@ async def test_signing_runs_in_a_thread_and_replies_stay_in_order() -> None:
 async def test_mail_that_cannot_be_signed_goes_unsigned(caplog: pytest.LogCaptureFixture) -> None:
     signer = Slow(fails=True)
     signer.go_on.set()
-    peer = Peer(keys=[KEY], signer_of=lambda keys: signer)
+    peer = SessionClient(keys=[KEY], signer_of=lambda keys: signer)
     peer.hear(b"EHLO c\r\n" + MAIL + TO + TEXT)
     assert (await answered(peer, 6))[-1] == 250
     assert b"Signed" not in peer.accepted[0][1]
@@ -123,7 +123,7 @@ async def test_mail_that_cannot_be_signed_goes_unsigned(caplog: pytest.LogCaptur
 async def test_a_client_that_leaves_while_its_message_is_signed_has_sent_it() -> None:
     """Devices hang up after the dot and never look for the reply."""
     signer = Slow()
-    peer = Peer(keys=[KEY], signer_of=lambda keys: signer)
+    peer = SessionClient(keys=[KEY], signer_of=lambda keys: signer)
     peer.hear(b"EHLO c\r\n" + MAIL + TO + TEXT)
     await until(lambda: len(signer.threads) == 1)
     peer.session.connection_lost(None)
@@ -134,7 +134,7 @@ async def test_a_client_that_leaves_while_its_message_is_signed_has_sent_it() ->
 
 async def test_the_time_for_the_commit_begins_after_the_signature(monkeypatch: pytest.MonkeyPatch) -> None:
     signer = Slow()
-    peer = Peer(keys=[KEY], signer_of=lambda keys: signer, commit_timeout_s=10)
+    peer = SessionClient(keys=[KEY], signer_of=lambda keys: signer, commit_timeout_s=10)
     peer.gate = peer.loop.create_future()
     peer.hear(b"EHLO c\r\n" + MAIL + TO + TEXT)
     await until(lambda: len(signer.threads) == 1)
@@ -151,7 +151,7 @@ async def test_the_time_for_the_commit_begins_after_the_signature(monkeypatch: p
 
 
 async def test_a_signed_message_that_is_not_replicated_is_refused() -> None:
-    peer = Peer(keys=[KEY], signer_of=signer_of)
+    peer = SessionClient(keys=[KEY], signer_of=signer_of)
     peer.answer = lambda: NotReplicated("no majority")
     peer.hear(b"EHLO c\r\n" + MAIL + TO + TEXT)
     assert (await answered(peer, 6))[-1] == 451

@@ -16,7 +16,7 @@ from smtpraft.smtp.memory import Loan
 from smtpraft.smtp.state import TRANSITIONS, SessionState
 from tests.rig.parts.halves import plain_modules
 from tests.rig.parts.people import ANN, People
-from tests.rig.parts.session import MAIL, RCPT, Peer
+from tests.rig.parts.session import MAIL, RCPT, SessionClient
 
 from .logins import FROM_ANN, PLAIN
 
@@ -26,24 +26,24 @@ DATA = MAIL + RCPT + b"DATA\r\n"
 TEXT = b"From: %b\r\n\r\ntext\r\n" % ANN.encode()
 
 
-async def greeted(**settings: Any) -> Peer:
-    peer = Peer(**settings)
+async def greeted(**settings: Any) -> SessionClient:
+    peer = SessionClient(**settings)
     await peer.say(b"EHLO c\r\n")
     return peer
 
 
-async def commit_at_once(**settings: Any) -> Peer:
+async def commit_at_once(**settings: Any) -> SessionClient:
     peer = await greeted(**settings)
     await peer.say(DATA)
     await peer.say(TEXT + b".\r\n")
     return peer
 
 
-async def refuse_at_the_dot() -> Peer:
+async def refuse_at_the_dot() -> SessionClient:
     return await commit_at_once(max_received_headers=-1)
 
 
-async def await_commit() -> Peer:
+async def await_commit() -> SessionClient:
     peer = await greeted()
     peer.gate = peer.loop.create_future()
     await peer.say(DATA)
@@ -51,7 +51,7 @@ async def await_commit() -> Peer:
     return peer
 
 
-async def commit_later() -> Peer:
+async def commit_later() -> SessionClient:
     peer = await await_commit()
     assert peer.gate is not None
     peer.gate.set_result(None)
@@ -59,13 +59,13 @@ async def commit_later() -> Peer:
     return peer
 
 
-async def close_while_committing() -> Peer:
+async def close_while_committing() -> SessionClient:
     peer = await await_commit()
     peer.session.abandon()
     return peer
 
 
-async def close_while_submitting() -> Peer:
+async def close_while_submitting() -> SessionClient:
     peer = await greeted()
     sessions = peer.server.host.admission.sessions
     peer.answer = lambda: next(iter(sessions)).abandon() or "ID"
@@ -73,32 +73,32 @@ async def close_while_submitting() -> Peer:
     return peer
 
 
-async def stop_in_data() -> Peer:
+async def stop_in_data() -> SessionClient:
     peer = await greeted()
     await peer.say(DATA + TEXT)
     return peer
 
 
-async def stop_in_the_fast_paths_data() -> Peer:
+async def stop_in_the_fast_paths_data() -> SessionClient:
     peer = await greeted()
     await peer.say(DATA)
     await peer.say(TEXT)
     return peer
 
 
-async def stop_between_chunks() -> Peer:
+async def stop_between_chunks() -> SessionClient:
     peer = await greeted()
     await peer.say(b"NOOP\r\n" + MAIL + RCPT + b"BDAT %d\r\n%b" % (len(TEXT), TEXT))
     return peer
 
 
-async def time_out_in_data() -> Peer:
+async def time_out_in_data() -> SessionClient:
     peer = await stop_in_data()
     peer.session.check_time(peer.loop.time() + 3600, False)
     return peer
 
 
-async def await_memory() -> Peer:
+async def await_memory() -> SessionClient:
     peer = await greeted(max_inflight_bytes=400_000, max_message_bytes=300_000)
     await peer.say(DATA)
     memory, others = peer.server.host.memory, Loan()
@@ -111,25 +111,25 @@ async def await_memory() -> Peer:
     return peer
 
 
-async def give_up_on_memory() -> Peer:
+async def give_up_on_memory() -> SessionClient:
     peer = await await_memory()
     await asyncio.sleep(10 * MEMORY_WAIT_S)
     return peer
 
 
-async def await_lookup() -> Peer:
+async def await_lookup() -> SessionClient:
     peer = await greeted(people=People(later=True))
     peer.hear(MAIL + b"RCPT TO:<%b>\r\n" % ANN.encode())
     return peer
 
 
-async def stop_in_auth() -> Peer:
+async def stop_in_auth() -> SessionClient:
     peer = await greeted(people=People(later=True), submission=True)
     await peer.say(b"AUTH LOGIN\r\n")
     return peer
 
 
-async def yield_the_turn_in_auth() -> Peer:
+async def yield_the_turn_in_auth() -> SessionClient:
     peer = await greeted(people=People(), submission=True)
     ticks = itertools.count()
     peer.server.host.turns.start(peer.loop, lambda: float(next(ticks)))  # every command uses up the turn
@@ -137,14 +137,14 @@ async def yield_the_turn_in_auth() -> Peer:
     return peer
 
 
-async def send_as_a_user() -> Peer:
+async def send_as_a_user() -> SessionClient:
     peer = await greeted(people=People(later=True), submission=True, foreign_from="refuse")
     await peer.say(PLAIN + FROM_ANN + b"RCPT TO:<%b>\r\nDATA\r\n%b.\r\n" % (ANN.encode(), TEXT))
     assert peer.accepted
     return peer
 
 
-Scenario = Callable[[], Awaitable[Peer]]
+Scenario = Callable[[], Awaitable[SessionClient]]
 SCENARIOS: list[Scenario] = [
     commit_at_once,
     commit_later,
@@ -165,7 +165,7 @@ SCENARIOS: list[Scenario] = [
 """Each leaves its session at the point where the client then disconnects."""
 
 
-async def run_and_disconnect(scenario: Scenario) -> Peer:
+async def run_and_disconnect(scenario: Scenario) -> SessionClient:
     peer = await scenario()
     peer.session.connection_lost(None)
     await peer.wait_committing()
@@ -199,7 +199,7 @@ async def test_sessions_make_every_transition_in_the_table_and_no_other(
 
 @pytest.mark.usefixtures("transitions")
 async def test_a_transition_that_is_not_in_the_table_is_refused() -> None:
-    session = Peer().session
+    session = SessionClient().session
     for before, after in itertools.product(SessionState, SessionState):
         if after not in TRANSITIONS[before]:
             session._state = before

@@ -14,7 +14,7 @@ from smtpraft.runtime.metering import metered
 from smtpraft.runtime.turns import PASS_S, TURN_S, LoopBudget
 from smtpraft.smtp.connection import QUEUED_READ_BYTES
 from tests.rig.parts.people import People
-from tests.rig.parts.session import MAIL, FakeTransport, Peer, codes
+from tests.rig.parts.session import MAIL, FakeTransport, SessionClient, codes
 
 LOOK_UP_S = 1.25 * TURN_S
 LOOK_UPS_PER_PASS = round(PASS_S / LOOK_UP_S)
@@ -46,13 +46,13 @@ class Crowd:
 
     def __init__(self, book: SlowBook) -> None:
         self.book = book
-        self.first = Peer(people=book, local_domains=["d"], max_connections_per_client=1000)
+        self.first = SessionClient(people=book, local_domains=["d"], max_connections_per_client=1000)
         self.first.server.host.turns.start(self.first.loop, book.clock)
 
-    async def join(self, count: int) -> list[Peer]:
+    async def join(self, count: int) -> list[SessionClient]:
         peers = []
         for _ in range(count):
-            peer = object.__new__(Peer)
+            peer = object.__new__(SessionClient)
             vars(peer).update(vars(self.first))
             peer.transport = FakeTransport(("127.0.0.1", 1025))
             peer.session = peer.server.session(peer.loop)
@@ -70,7 +70,7 @@ class Crowd:
             assert len(counts) < 10_000, "the sessions make no progress"
         return [after - before for before, after in itertools.pairwise(counts)]
 
-    async def leave(self, peers: list[Peer]) -> None:
+    async def leave(self, peers: list[SessionClient]) -> None:
         for peer in (*peers, self.first):
             await peer.settle()
             peer.session.eof_received()

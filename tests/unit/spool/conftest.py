@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.rig.parts.spool import Bench
+from tests.rig.parts.spool import AppliedSpool
 
 
 @pytest.fixture
-def bench(tmp_path: Path) -> Iterator[Bench]:
-    bench = Bench(str(tmp_path / "spool.db"))
+def bench(tmp_path: Path) -> Iterator[AppliedSpool]:
+    bench = AppliedSpool(str(tmp_path / "spool.db"))
     yield bench
     bench.machine.close()

@@ -22,18 +22,18 @@ from smtpraft.spool.types import (
     message_id,
     number_of,
 )
-from tests.rig.parts.spool import ENVELOPE, START_MS, TWO, A, B, Bench
+from tests.rig.parts.spool import ENVELOPE, START_MS, TWO, A, AppliedSpool, B
 
 
-def chunk(bench: Bench, upload: int, number: int, body: bytes) -> object:
+def chunk(bench: AppliedSpool, upload: int, number: int, body: bytes) -> object:
     return bench.do(commands.encode_chunk(upload, number, [body]))
 
 
-def tie(bench: Bench, upload: int, count: int, size: int, end: bytes = b"end") -> object:
+def tie(bench: AppliedSpool, upload: int, count: int, size: int, end: bytes = b"end") -> object:
     return bench.do(commands.encode_accept(ENVELOPE, [end], upload=upload, chunk_count=count, chunk_bytes=size))
 
 
-def content(bench: Bench, message: MessageId, cut: int = 0) -> bytes:
+def content(bench: AppliedSpool, message: MessageId, cut: int = 0) -> bytes:
     """Read a body as the client does, with a log that has forgotten the entries up to `cut`."""
     pieces = []
     for part in bench.there(message).parts:
@@ -51,12 +51,12 @@ def copies(path: Path) -> list[int]:
     return parts
 
 
-def chunk_rows(bench: Bench) -> int:
+def chunk_rows(bench: AppliedSpool) -> int:
     assert bench.machine._store._connection is not None
     return int(bench.machine._store._connection.execute("SELECT count(*) FROM chunks").fetchall()[0][0])  # type: ignore[arg-type]
 
 
-def test_chunks_and_the_last_part_make_one_body(bench: Bench) -> None:
+def test_chunks_and_the_last_part_make_one_body(bench: AppliedSpool) -> None:
     assert chunk(bench, 7, 1, b"two, ") == 5
     assert chunk(bench, 7, 0, b"one, ") == 5
     message = tie(bench, 7, 2, 10)
@@ -67,7 +67,7 @@ def test_chunks_and_the_last_part_make_one_body(bench: Bench) -> None:
     assert content(bench, info.id) == b"one, two, end"
 
 
-def test_the_last_part_may_be_empty(bench: Bench) -> None:
+def test_the_last_part_may_be_empty(bench: AppliedSpool) -> None:
     chunk(bench, 7, 0, b"all")
     tie(bench, 7, 1, 3, b"")
     assert content(bench, message_id(2)) == b"all"
@@ -75,7 +75,7 @@ def test_the_last_part_may_be_empty(bench: Bench) -> None:
 
 
 @pytest.mark.parametrize(("count", "size"), [(2, 6), (1, 6), (3, 9), (2, 7)])
-def test_an_upload_with_a_hole_is_no_message(bench: Bench, count: int, size: int) -> None:
+def test_an_upload_with_a_hole_is_no_message(bench: AppliedSpool, count: int, size: int) -> None:
     chunk(bench, 7, 0, b"one")
     chunk(bench, 7, 2, b"two")
     assert tie(bench, 7, count, size) is Refusal.UPLOAD_INCOMPLETE
@@ -83,21 +83,21 @@ def test_an_upload_with_a_hole_is_no_message(bench: Bench, count: int, size: int
     assert chunk_rows(bench) == 0
 
 
-def test_a_chunk_counts_once(bench: Bench) -> None:
+def test_a_chunk_counts_once(bench: AppliedSpool) -> None:
     chunk(bench, 7, 0, b"one")
     assert chunk(bench, 7, 0, b"other") is Refusal.CHUNK_REPEATED
     tie(bench, 7, 1, 3)
     assert content(bench, message_id(3)) == b"oneend"
 
 
-def test_uploads_of_different_nodes_do_not_mix(bench: Bench) -> None:
+def test_uploads_of_different_nodes_do_not_mix(bench: AppliedSpool) -> None:
     bench.do(commands.encode_chunk(7, 0, [b"theirs"]), B)
     assert tie(bench, 7, 1, 6) is Refusal.UPLOAD_INCOMPLETE
     bench.do(commands.encode_forget_upload(7), A)
     assert chunk_rows(bench) == 1
 
 
-def test_an_upload_is_forgotten_when_asked(bench: Bench) -> None:
+def test_an_upload_is_forgotten_when_asked(bench: AppliedSpool) -> None:
     chunk(bench, 7, 0, b"one")
     chunk(bench, 8, 0, b"one")
     assert bench.do(commands.encode_forget_upload(7)) == 1
@@ -105,7 +105,7 @@ def test_an_upload_is_forgotten_when_asked(bench: Bench) -> None:
     assert tie(bench, 7, 1, 3) is Refusal.UPLOAD_INCOMPLETE
 
 
-def test_an_upload_ends_with_its_node(bench: Bench) -> None:
+def test_an_upload_ends_with_its_node(bench: AppliedSpool) -> None:
     chunk(bench, 7, 0, b"one")
     bench.down(A, B)
     assert chunk_rows(bench) == 0
@@ -114,7 +114,7 @@ def test_an_upload_ends_with_its_node(bench: Bench) -> None:
     assert chunk_rows(bench) == 0
 
 
-def test_an_abandoned_upload_expires(bench: Bench) -> None:
+def test_an_abandoned_upload_expires(bench: AppliedSpool) -> None:
     chunk(bench, 7, 0, b"one")
     bench.journal.stamp = START_MS + 20 * 60 * 1000
     chunk(bench, 8, 0, b"one")
@@ -122,7 +122,7 @@ def test_an_abandoned_upload_expires(bench: Bench) -> None:
     assert tie(bench, 8, 1, 3) == message_id(3)
 
 
-def test_the_chunks_of_an_accepted_message_stay(bench: Bench) -> None:
+def test_the_chunks_of_an_accepted_message_stay(bench: AppliedSpool) -> None:
     chunk(bench, 7, 0, b"one")
     tie(bench, 7, 1, 3)
     bench.down(A, B)
@@ -133,14 +133,14 @@ def test_the_chunks_of_an_accepted_message_stay(bench: Bench) -> None:
     assert content(bench, message_id(2)) == b"oneend"
 
 
-def test_the_chunks_go_with_their_message(bench: Bench) -> None:
+def test_the_chunks_go_with_their_message(bench: AppliedSpool) -> None:
     chunk(bench, 7, 0, b"one")
     tie(bench, 7, 1, 3)
     bench.outcome(message_id(2), delivered(bench.there(message_id(2)).recipients[0]))
     assert chunk_rows(bench) == 0
 
 
-def test_an_upload_may_come_and_go_in_one_batch(bench: Bench) -> None:
+def test_an_upload_may_come_and_go_in_one_batch(bench: AppliedSpool) -> None:
     journal = bench.journal
     outcome = Outcome(message_id(2), 2, (Result(0, 1, RecipientState.DELIVERED),))
     bench.machine.apply(
@@ -158,7 +158,7 @@ def test_an_upload_may_come_and_go_in_one_batch(bench: Bench) -> None:
 # Copies
 
 
-def test_compaction_copies_only_live_bodies(bench: Bench, tmp_path: Path) -> None:
+def test_compaction_copies_only_live_bodies(bench: AppliedSpool, tmp_path: Path) -> None:
     gone, stays, later = (bench.accept(body=b"body %d" % number) for number in range(3))
     bench.outcome(gone, delivered(bench.there(gone).recipients[0]))
     bench.machine.before_compaction(index_of(stays))
@@ -167,7 +167,7 @@ def test_compaction_copies_only_live_bodies(bench: Bench, tmp_path: Path) -> Non
     assert content(bench, later, cut=2) == b"body 2"
 
 
-def test_copies_go_with_their_message(bench: Bench, tmp_path: Path) -> None:
+def test_copies_go_with_their_message(bench: AppliedSpool, tmp_path: Path) -> None:
     one, two = bench.accept(), bench.accept()
     bench.machine.before_compaction(2)
     bench.outcome(one, delivered(bench.there(one).recipients[0]))
@@ -176,7 +176,7 @@ def test_copies_go_with_their_message(bench: Bench, tmp_path: Path) -> None:
     assert copies(tmp_path / "spool.db") == []
 
 
-def test_chunks_are_copied_while_the_upload_is_under_way(bench: Bench, tmp_path: Path) -> None:
+def test_chunks_are_copied_while_the_upload_is_under_way(bench: AppliedSpool, tmp_path: Path) -> None:
     """The envelope may come after the log has forgotten the first chunk."""
     chunk(bench, 7, 0, b"one, ")
     bench.machine.before_compaction(1)
@@ -189,14 +189,14 @@ def test_chunks_are_copied_while_the_upload_is_under_way(bench: Bench, tmp_path:
     assert copies(tmp_path / "spool.db") == []
 
 
-def test_copies_of_a_forgotten_upload_go(bench: Bench, tmp_path: Path) -> None:
+def test_copies_of_a_forgotten_upload_go(bench: AppliedSpool, tmp_path: Path) -> None:
     chunk(bench, 7, 0, b"one")
     bench.machine.before_compaction(1)
     bench.do(commands.encode_forget_upload(7))
     assert copies(tmp_path / "spool.db") == []
 
 
-def test_bounces_of_one_entry_are_copied_each(bench: Bench, tmp_path: Path) -> None:
+def test_bounces_of_one_entry_are_copied_each(bench: AppliedSpool, tmp_path: Path) -> None:
     messages = [bench.accept() for _ in range(2)]
     outcomes = [
         Outcome(message, index_of(message), (Result(0, 1, RecipientState.FAILED),), b"bounce of " + message.encode())
@@ -215,7 +215,7 @@ def test_bounces_of_one_entry_are_copied_each(bench: Bench, tmp_path: Path) -> N
     assert [content(bench, info.id, cut=3) for info in bench.queue()] == [b"bounce of " + m.encode() for m in messages]
 
 
-def test_entries_copied_before_are_not_read_again(bench: Bench) -> None:
+def test_entries_copied_before_are_not_read_again(bench: AppliedSpool) -> None:
     for _ in range(3):
         bench.accept()
     bench.machine.before_compaction(3)
@@ -224,11 +224,11 @@ def test_entries_copied_before_are_not_read_again(bench: Bench) -> None:
     bench.machine.before_compaction(1)
 
 
-def test_copies_survive_a_restart_and_are_known(bench: Bench, tmp_path: Path) -> None:
+def test_copies_survive_a_restart_and_are_known(bench: AppliedSpool, tmp_path: Path) -> None:
     message = bench.accept()
     bench.machine.before_compaction(1)
     bench.machine.close()
-    again = Bench(str(tmp_path / "spool.db"))
+    again = AppliedSpool(str(tmp_path / "spool.db"))
     again.journal = bench.journal
     again.machine.before_compaction(1)
     assert content(again, message, cut=1) == content(again, message)
@@ -237,7 +237,9 @@ def test_copies_survive_a_restart_and_are_known(bench: Bench, tmp_path: Path) ->
     again.machine.close()
 
 
-def test_copying_goes_in_bounded_transactions_at_entry_borders(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_copying_goes_in_bounded_transactions_at_entry_borders(
+    bench: AppliedSpool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(snapshot, "COPY_BYTES", 10)
     for _ in range(5):
         bench.accept(body=b"123456")
@@ -248,7 +250,7 @@ def test_copying_goes_in_bounded_transactions_at_entry_borders(bench: Bench, mon
 
 
 def test_a_crash_while_copying_leaves_nothing_behind(
-    bench: Bench, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    bench: AppliedSpool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Fail at the first read, then the second, until a run passes: no copy outlives its message, none is missing."""
     monkeypatch.setattr(snapshot, "COPY_BYTES", 1)
@@ -278,17 +280,17 @@ def test_a_crash_while_copying_leaves_nothing_behind(
     assert content(bench, messages[3], cut=4) == b"body 3"
 
 
-def test_compaction_past_what_is_applied_is_a_bug(bench: Bench) -> None:
+def test_compaction_past_what_is_applied_is_a_bug(bench: AppliedSpool) -> None:
     with pytest.raises(AssertionError, match="compaction to 1, applied 0"):
         bench.machine.before_compaction(1)
 
 
-def test_an_entry_shorter_than_its_body_is_a_bug(bench: Bench) -> None:
+def test_an_entry_shorter_than_its_body_is_a_bug(bench: AppliedSpool) -> None:
     bench.accept(TWO, b"12345")
     bench.machine.read_entry = lambda _: b"short"
     with pytest.raises(AssertionError, match="shorter than its body"):
         bench.machine.before_compaction(1)
 
 
-def test_a_body_that_was_never_copied_is_missing(bench: Bench) -> None:
+def test_a_body_that_was_never_copied_is_missing(bench: AppliedSpool) -> None:
     assert bench.machine.reader.bodies([BodyPart(5 << 12, 0, 1)]) == {}

@@ -32,14 +32,14 @@ from smtpraft.spool.types import (
     message_id,
     number_of,
 )
-from tests.rig.parts.spool import ENVELOPE, TWO, A, B, Bench, Single
+from tests.rig.parts.spool import ENVELOPE, TWO, A, AppliedSpool, B, Single
 from tests.rig.waiting import until
 
 pytestmark = pytest.mark.virtual_time
 
 
 @pytest.fixture
-def node(bench: Bench) -> Single:
+def node(bench: AppliedSpool) -> Single:
     return Single(bench)
 
 
@@ -51,7 +51,7 @@ async def client(node: Single) -> AsyncIterator[SpoolClient]:
     await client.close()
 
 
-def ops(bench: Bench) -> list[int]:
+def ops(bench: AppliedSpool) -> list[int]:
     return [bench.journal.read_entry(item.index)[0] for item in bench.journal.items]
 
 
@@ -89,7 +89,7 @@ def test_chunks_saturate_the_link_without_a_long_queue(bytes_per_s: float, round
 
 
 @pytest.mark.usefixtures("full_chunks")
-async def test_a_long_message_travels_in_parts(client: SpoolClient, bench: Bench) -> None:
+async def test_a_long_message_travels_in_parts(client: SpoolClient, bench: AppliedSpool) -> None:
     content = [bytes([number % 251]) * 100_003 for number in range(40)]
     message = await client.accept(ENVELOPE, content, deadline_s=5)
     assert ops(bench) == [commands.CHUNK] * 4 + [commands.ACCEPT]
@@ -100,7 +100,7 @@ async def test_a_long_message_travels_in_parts(client: SpoolClient, bench: Bench
 
 
 @pytest.mark.usefixtures("full_chunks")
-async def test_no_entry_comes_near_a_mebibyte_whatever_the_envelope(client: SpoolClient, bench: Bench) -> None:
+async def test_no_entry_comes_near_a_mebibyte_whatever_the_envelope(client: SpoolClient, bench: AppliedSpool) -> None:
     crowd = Envelope("a@example.org", tuple("r" * 240 + f"{number}@example.net" for number in range(1000)))
     for size in (CHUNK_BYTES - 1000, CHUNK_BYTES, 2 * CHUNK_BYTES - 1000):
         message = await client.accept(crowd, [bytes(size)], deadline_s=5)
@@ -166,7 +166,9 @@ async def test_only_the_last_part_and_the_envelope_wait_for_the_queue(
     assert waits == [False] * (chunk_count - 1) + [True, True]
 
 
-async def test_a_lost_part_means_no_message_and_no_leftovers(client: SpoolClient, node: Single, bench: Bench) -> None:
+async def test_a_lost_part_means_no_message_and_no_leftovers(
+    client: SpoolClient, node: Single, bench: AppliedSpool
+) -> None:
     """Whatever became of the part, the envelope was not proposed: the sender may be told 4yz."""
     replicate = node.replicate
     calls = 0
@@ -192,7 +194,7 @@ async def test_a_lost_part_means_no_message_and_no_leftovers(client: SpoolClient
 @pytest.mark.usefixtures("full_chunks")
 @pytest.mark.parametrize("losses", [1, 2])
 async def test_a_long_message_is_sent_once_more_if_its_node_was_declared_down(
-    client: SpoolClient, node: Single, bench: Bench, losses: int
+    client: SpoolClient, node: Single, bench: AppliedSpool, losses: int
 ) -> None:
     replicate, left, content = node.replicate, [losses], b"abc" * CHUNK_BYTES
 
@@ -213,7 +215,7 @@ async def test_a_long_message_is_sent_once_more_if_its_node_was_declared_down(
     assert len(bench.queue()) == 2 - losses
 
 
-async def test_a_cancelled_acceptance_leaves_no_parts(client: SpoolClient, node: Single, bench: Bench) -> None:
+async def test_a_cancelled_acceptance_leaves_no_parts(client: SpoolClient, node: Single, bench: AppliedSpool) -> None:
     replicate = node.replicate
     hanging = asyncio.Event()
 
@@ -254,7 +256,7 @@ async def test_the_nodes_error_on_acceptance_is_passed_on(client: SpoolClient, n
         await client.accept(Envelope("a@example.org", ()), [b"x"], deadline_s=5)
 
 
-async def test_outcomes_that_arrive_together_share_a_command(client: SpoolClient, bench: Bench) -> None:
+async def test_outcomes_that_arrive_together_share_a_command(client: SpoolClient, bench: AppliedSpool) -> None:
     messages = [await client.accept(ENVELOPE, [b"x"], deadline_s=5) for _ in range(20)]
     before = len(bench.journal.items)
     result = Result(0, 1, RecipientState.DELIVERED)
@@ -276,7 +278,7 @@ async def test_many_outcomes_are_spread_over_commands(client: SpoolClient, monke
 
 
 async def test_a_report_is_repeated_until_it_is_recorded(
-    client: SpoolClient, node: Single, bench: Bench, monkeypatch: pytest.MonkeyPatch
+    client: SpoolClient, node: Single, bench: AppliedSpool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """An outcome that is known must not be lost because the cluster had no leader for a while."""
     monkeypatch.setattr(reports, "PAUSE_FIRST_S", 0)
@@ -287,7 +289,7 @@ async def test_a_report_is_repeated_until_it_is_recorded(
 
 
 async def test_a_report_whose_first_try_was_recorded_counts_once(
-    client: SpoolClient, node: Single, bench: Bench, monkeypatch: pytest.MonkeyPatch
+    client: SpoolClient, node: Single, bench: AppliedSpool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Scenario 40: the leader dies after the commit, before the answer; the retry must not count again."""
     monkeypatch.setattr(reports, "PAUSE_FIRST_S", 0)
@@ -379,7 +381,7 @@ async def test_closing_ends_a_report_under_way(client: SpoolClient, node: Single
         await report
 
 
-async def test_a_reporter_that_hangs_up_does_not_undo_its_report(client: SpoolClient, bench: Bench) -> None:
+async def test_a_reporter_that_hangs_up_does_not_undo_its_report(client: SpoolClient, bench: AppliedSpool) -> None:
     message = await client.accept(ENVELOPE, [b"x"], deadline_s=5)
     done = asyncio.Event()
     client.subscribe(lambda _: done.set())
@@ -393,7 +395,9 @@ async def test_a_reporter_that_hangs_up_does_not_undo_its_report(client: SpoolCl
     assert client.counts()["delivered"] == 1
 
 
-async def test_operators_act_on_some_or_all(client: SpoolClient, bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_operators_act_on_some_or_all(
+    client: SpoolClient, bench: AppliedSpool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(bulk, "PIECE_MESSAGES", 2)
     messages = [await client.accept(ENVELOPE, [b"x"], deadline_s=5) for _ in range(5)]
     assert await client.hold(messages[:3]) == 3
@@ -460,7 +464,7 @@ async def test_a_page_ends_early_when_it_is_long(client: SpoolClient, monkeypatc
 
 
 async def test_a_message_of_many_recipients_is_changed_in_a_piece_of_its_own(
-    client: SpoolClient, bench: Bench, monkeypatch: pytest.MonkeyPatch
+    client: SpoolClient, bench: AppliedSpool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """What one command makes every node do is bounded, whatever the queue holds."""
     monkeypatch.setattr(bulk, "PIECE_RECIPIENTS", 40)
@@ -498,7 +502,7 @@ async def test_a_linearizable_read_asks_the_cluster_first(client: SpoolClient, n
 
 
 async def test_a_body_is_read_from_its_copy_once_the_log_forgot_it(
-    client: SpoolClient, node: Single, bench: Bench
+    client: SpoolClient, node: Single, bench: AppliedSpool
 ) -> None:
     content = bytes(2 * CHUNK_BYTES + 5)
     long = await client.accept(ENVELOPE, [content], deadline_s=5)
@@ -513,7 +517,7 @@ async def test_a_body_is_read_from_its_copy_once_the_log_forgot_it(
 
 
 async def test_a_body_waits_for_the_snapshot_that_has_replaced_the_log(
-    client: SpoolClient, node: Single, bench: Bench
+    client: SpoolClient, node: Single, bench: AppliedSpool
 ) -> None:
     message = await client.accept(ENVELOPE, [b"x"], deadline_s=5)
     node.first_index, waits = 2, []
@@ -535,7 +539,7 @@ async def test_a_body_without_entry_or_copy_is_damage(client: SpoolClient, node:
         await client.body(message)
 
 
-async def test_the_body_of_a_message_that_left_is_gone(client: SpoolClient, node: Single, bench: Bench) -> None:
+async def test_the_body_of_a_message_that_left_is_gone(client: SpoolClient, node: Single, bench: AppliedSpool) -> None:
     message = await client.accept(ENVELOPE, [b"x"], deadline_s=5)
     info = bench.there(message)
     bench.machine.before_compaction(1)
@@ -550,7 +554,7 @@ async def test_the_body_of_a_message_that_left_is_gone(client: SpoolClient, node
     assert ended.how == "done"
 
 
-async def test_due_messages_come_soonest_first(client: SpoolClient, bench: Bench) -> None:
+async def test_due_messages_come_soonest_first(client: SpoolClient, bench: AppliedSpool) -> None:
     delays = [5000, 1000, 3000]
     for delay in delays:
         info = bench.there(await client.accept(ENVELOPE, [b"x"], deadline_s=5))
@@ -562,13 +566,13 @@ async def test_due_messages_come_soonest_first(client: SpoolClient, bench: Bench
     assert await client.due(A, 2**62, 2, last) == soonest[2:]
 
 
-async def test_messages_can_be_asked_for_by_number(client: SpoolClient, bench: Bench) -> None:
+async def test_messages_can_be_asked_for_by_number(client: SpoolClient, bench: AppliedSpool) -> None:
     messages = [await client.accept(ENVELOPE, [b"x"], deadline_s=5) for _ in range(3)]
     asked = [number_of(messages[2]), number_of(message_id(99)), number_of(messages[0])]
     assert await client.numbered(asked) == [bench.there(messages[0]), bench.there(messages[2])]
 
 
-async def test_subscribers_get_each_batch_once_on_the_loop(client: SpoolClient, bench: Bench) -> None:
+async def test_subscribers_get_each_batch_once_on_the_loop(client: SpoolClient, bench: AppliedSpool) -> None:
     heard: list[Changes] = []
     client.subscribe(heard.append)
     message = await client.accept(TWO, [b"x"], deadline_s=5)
@@ -584,7 +588,7 @@ async def test_subscribers_get_each_batch_once_on_the_loop(client: SpoolClient, 
 
 
 async def test_a_closed_queue_says_so(tmp_path: Path) -> None:
-    bench = Bench(str(tmp_path / "other.db"))
+    bench = AppliedSpool(str(tmp_path / "other.db"))
     client = SpoolClient(Single(bench), bench.machine)
     bench.machine.close()
     with pytest.raises(Stopped):
@@ -634,7 +638,7 @@ async def test_each_command_of_a_split_report_gets_its_callback(
 
 
 async def test_a_message_is_announced_at_commit_as_it_will_be_stored(
-    client: SpoolClient, bench: Bench, monkeypatch: pytest.MonkeyPatch
+    client: SpoolClient, bench: AppliedSpool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     told: list[MessageInfo] = []
     client.subscribe_committed(told.extend)
@@ -709,7 +713,7 @@ async def test_a_closed_client_announces_nothing(client: SpoolClient) -> None:
     assert told == before
 
 
-async def test_a_whole_message_that_claims_parts_is_not_replicated(client: SpoolClient, bench: Bench) -> None:
+async def test_a_whole_message_that_claims_parts_is_not_replicated(client: SpoolClient, bench: AppliedSpool) -> None:
     heard: list[tuple[object, Exception | None]] = []
     command = commands.encode_accept(ENVELOPE, [b"body"], chunk_count=1, chunk_bytes=10)
     client.submit_encoded(command, deadline_s=5, done=lambda message, error: heard.append((message, error)))
@@ -720,7 +724,7 @@ async def test_a_whole_message_that_claims_parts_is_not_replicated(client: Spool
 
 
 @pytest.mark.parametrize(("level", "version"), [(2, 1), (3, 4)])
-async def test_a_result_names_its_server_only_from_level_3_on(bench: Bench, level: int, version: int) -> None:
+async def test_a_result_names_its_server_only_from_level_3_on(bench: AppliedSpool, level: int, version: int) -> None:
     client = SpoolClient(Single(bench), bench.machine, level=lambda: level)
     info = bench.there(bench.accept())
     result = Result(0, 1, RecipientState.DELIVERED, server="mx.example.net", tls="plain")

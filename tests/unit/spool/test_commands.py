@@ -23,7 +23,7 @@ from smtpraft.spool.types import (
     failed,
     message_id,
 )
-from tests.rig.parts.spool import Bench, outcomes_command
+from tests.rig.parts.spool import AppliedSpool, outcomes_command
 
 GOLDEN = [Path(__file__).parents[2] / "data" / f"spool_commands_v{version}.txt" for version in (1, 2, 3, 4)]
 
@@ -126,7 +126,7 @@ def test_one_wrong_byte_breaks_nothing(name: str, place: int, value: int) -> Non
 
 
 @pytest.mark.parametrize("data", [b"", b"\x01", b"\x01\x01\x00\x00\x00\x05abc", b"\x01\x00\x00\x00\x00\x00"])
-def test_an_invalid_command_is_refused(bench: Bench, data: bytes) -> None:
+def test_an_invalid_command_is_refused(bench: AppliedSpool, data: bytes) -> None:
     assert bench.do(data) is Refusal.MALFORMED
     assert bench.queue() == []
 

@@ -33,7 +33,7 @@ from smtpraft.spool.types import (
 )
 from smtpraft.types import NodeId
 from tests.rig import long_forms
-from tests.rig.parts.spool import NULL_SENDER, TWO, A, B, Bench, C, outcomes_command, recounted, replay, tables
+from tests.rig.parts.spool import NULL_SENDER, TWO, A, AppliedSpool, B, C, outcomes_command, recounted, replay, tables
 
 NODES = (A, B, C)
 ENVELOPES = (
@@ -53,7 +53,7 @@ STEP = st.tuples(st.sampled_from((*COMMON, *RARE)), st.sampled_from(NODES), st.i
 class Historian:
     """Writes a log as nodes would that look at what the machine has, and now and then act on old knowledge."""
 
-    def __init__(self, bench: Bench) -> None:
+    def __init__(self, bench: AppliedSpool) -> None:
         self.bench = bench
         self.seen: list[MessageInfo] = []
 
@@ -119,8 +119,8 @@ def _outcome(info: MessageInfo, choice: int) -> Outcome:
     return Outcome(info.id, info.epoch, tuple(results), bounce, warns=choice % 3 == 0, is_own=choice % 7 < 5)
 
 
-def write_history(directory: Path, steps: list[tuple[str, NodeId, int, int]]) -> Bench:
-    bench = Bench(str(directory / "reference.db"))
+def write_history(directory: Path, steps: list[tuple[str, NodeId, int, int]]) -> AppliedSpool:
+    bench = AppliedSpool(str(directory / "reference.db"))
     historian = Historian(bench)
     for step in steps:
         historian.step(*step)
@@ -203,7 +203,7 @@ def test_a_node_that_was_killed_replays_to_the_same_state(
 
 
 def test_digest_points_are_the_same_on_all_nodes(tmp_path: Path) -> None:
-    bench = Bench(str(tmp_path / "one.db"))
+    bench = AppliedSpool(str(tmp_path / "one.db"))
     for number in range(200):
         bench.accept(node=NODES[number % 3])
     other = SpoolMachine(str(tmp_path / "two.db"), B)
@@ -222,9 +222,9 @@ def test_digest_points_are_the_same_on_all_nodes(tmp_path: Path) -> None:
     other.close()
 
 
-def test_a_different_result_gives_a_different_digest(bench: Bench, tmp_path: Path) -> None:
+def test_a_different_result_gives_a_different_digest(bench: AppliedSpool, tmp_path: Path) -> None:
     """Two nodes whose tables differ must not go on agreeing: here one has lost a row."""
-    other = Bench(str(tmp_path / "other.db"))
+    other = AppliedSpool(str(tmp_path / "other.db"))
     other.journal = bench.journal
     message = bench.accept()
     replay(other.machine, bench.journal.items)
@@ -237,7 +237,9 @@ def test_a_different_result_gives_a_different_digest(bench: Bench, tmp_path: Pat
     other.machine.close()
 
 
-def test_an_error_in_the_middle_of_a_batch_undoes_all_of_it(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_error_in_the_middle_of_a_batch_undoes_all_of_it(
+    bench: AppliedSpool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """D7, scenario 13: never the effects without the index, or the index without the effects."""
     message = bench.accept()
     before = (bench.machine.digest_now(), bench.machine.counts(), bench.queue())
@@ -261,7 +263,7 @@ def _fails(*_: object) -> None:
     raise RuntimeError("on purpose")
 
 
-def test_a_full_disk_undoes_the_batch_which_may_be_given_again(bench: Bench) -> None:
+def test_a_full_disk_undoes_the_batch_which_may_be_given_again(bench: AppliedSpool) -> None:
     bench.accept()
     connection = bench.machine._store._connection
     assert connection is not None
@@ -280,13 +282,13 @@ def test_a_full_disk_undoes_the_batch_which_may_be_given_again(bench: Bench) -> 
     assert len(bench.queue()) == 11
 
 
-def test_a_gap_in_the_log_stops_the_machine(bench: Bench) -> None:
+def test_a_gap_in_the_log_stops_the_machine(bench: AppliedSpool) -> None:
     bench.journal.skipped()
     with pytest.raises(AssertionError, match="item 2 after 0"):
         bench.machine.apply([bench.journal.skipped()], b"")
 
 
-def test_a_newer_command_stops_the_node_and_says_what_to_do(bench: Bench) -> None:
+def test_a_newer_command_stops_the_node_and_says_what_to_do(bench: AppliedSpool) -> None:
     with pytest.raises(SpoolNewer, match="upgrade this node"):
         bench.do(b"\x01\x06\x00\x00\x00\x00")
     assert bench.machine.digest_now()[1] == 0
@@ -294,7 +296,7 @@ def test_a_newer_command_stops_the_node_and_says_what_to_do(bench: Bench) -> Non
 
 def test_a_file_of_a_newer_format_is_refused(tmp_path: Path) -> None:
     path = str(tmp_path / "spool.db")
-    Bench(path).machine.close()
+    AppliedSpool(path).machine.close()
     connection = apsw.Connection(path)
     connection.execute("PRAGMA user_version = 5")
     connection.close()
@@ -316,7 +318,7 @@ def test_a_file_that_is_not_a_spool_is_refused(tmp_path: Path) -> None:
 
 def test_a_damaged_file_is_refused(tmp_path: Path) -> None:
     path = tmp_path / "spool.db"
-    bench = Bench(str(path))
+    bench = AppliedSpool(str(path))
     for _ in range(200):
         bench.accept()
     bench.machine.close()
@@ -328,7 +330,7 @@ def test_a_damaged_file_is_refused(tmp_path: Path) -> None:
         SpoolMachine(str(path), A).open()
 
 
-def test_an_old_epoch_in_a_huge_index_is_only_a_number(bench: Bench) -> None:
+def test_an_old_epoch_in_a_huge_index_is_only_a_number(bench: AppliedSpool) -> None:
     message = bench.accept()
     outcome = Outcome(MessageId("ZZZZZZZZZZZZ"), 2**62, (Result(0, 1, RecipientState.DELIVERED),))
     assert bench.report(outcome) == (False,)

@@ -13,14 +13,14 @@ from smtpraft.spool.client import SpoolClient
 from smtpraft.spool.machine import SpoolMachine
 from smtpraft.spool.records import Space
 from smtpraft.spool.types import MessageId, MessageInfo
-from tests.rig.parts.spool import ENVELOPE, A, Bench, Single, replay, tables
+from tests.rig.parts.spool import ENVELOPE, A, AppliedSpool, Single, replay, tables
 from tests.rig.waiting import until
 
 ANN, BOB = (replace(ENVELOPE, auth=login) for login in ("ann@example.org", "bob@example.org"))
 DISABLE, ENABLE = (commands.encode_record(Space.DISABLED, ANN.auth, value) for value in (b"\x01", b""))
 
 
-def test_only_mail_between_disable_and_enable_is_held_also_after_a_restart(bench: Bench, tmp_path: Path) -> None:
+def test_only_mail_between_disable_and_enable_is_held_also_after_a_restart(bench: AppliedSpool, tmp_path: Path) -> None:
     bench.raise_level()
     bench.accept(ANN)
     bench.do(DISABLE)
@@ -42,7 +42,7 @@ def test_only_mail_between_disable_and_enable_is_held_also_after_a_restart(bench
 
 
 @pytest.mark.virtual_time
-async def test_delivery_does_not_get_it_at_its_commit(bench: Bench) -> None:
+async def test_delivery_does_not_get_it_at_its_commit(bench: AppliedSpool) -> None:
     client = SpoolClient(Single(bench), bench.machine)
     client.attach(asyncio.get_running_loop())
     offered: list[MessageInfo] = []

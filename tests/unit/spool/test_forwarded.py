@@ -12,7 +12,7 @@ from smtpraft.spool import queue
 from smtpraft.spool.commands import encode_accept
 from smtpraft.spool.machine import SpoolMachine
 from smtpraft.spool.types import Forwarded, deferred, delivered, failed
-from tests.rig.parts.spool import TWO, B, Bench, replay, tables
+from tests.rig.parts.spool import TWO, AppliedSpool, B, replay, tables
 
 FORWARDED = msgspec.structs.replace(TWO, forwarded=Forwarded("SRS0=M=D=example.org=alice@example.com", (1,)))
 
@@ -20,7 +20,7 @@ FORWARDED = msgspec.structs.replace(TWO, forwarded=Forwarded("SRS0=M=D=example.o
 def test_forwarded_recipients_have_their_own_sender(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(queue, "CACHED_RECIPIENTS_MAX", 0)  # each batch reads the message anew
     path = str(tmp_path / "queue.db")
-    bench = Bench(path)
+    bench = AppliedSpool(path)
     message = bench.accept(FORWARDED)
     for _ in range(2):
         info = bench.there(message)
@@ -35,7 +35,7 @@ def test_forwarded_recipients_have_their_own_sender(tmp_path: Path, monkeypatch:
     assert apsw.Connection(path).execute("SELECT count(*) FROM extras").fetchall() == [(0,)]
 
 
-def test_the_original_sender_gets_the_bounce(bench: Bench) -> None:
+def test_the_original_sender_gets_the_bounce(bench: AppliedSpool) -> None:
     message = bench.accept(FORWARDED)
     info = bench.there(message)
     assert bench.outcome(message, failed(info.recipients[1], "550 no"), bounce=b"Subject: failed\r\n\r\n")
@@ -43,7 +43,7 @@ def test_the_original_sender_gets_the_bounce(bench: Bench) -> None:
     assert [recipient.address for recipient in notification.recipients] == ["alice@example.org"]
 
 
-def test_the_forwarding_sender_survives_a_snapshot_and_a_replay(bench: Bench, tmp_path: Path) -> None:
+def test_the_forwarding_sender_survives_a_snapshot_and_a_replay(bench: AppliedSpool, tmp_path: Path) -> None:
     message = bench.accept(FORWARDED)
     bench.accept(TWO)
     copy = str(tmp_path / "copy.db")
@@ -62,7 +62,7 @@ def test_the_forwarding_sender_survives_a_snapshot_and_a_replay(bench: Bench, tm
         machine.close()
 
 
-def test_commands_of_the_first_release_are_unchanged(bench: Bench) -> None:
+def test_commands_of_the_first_release_are_unchanged(bench: AppliedSpool) -> None:
     """Mail without anything new is a command that its nodes can read."""
     assert encode_accept(TWO, [b""])[:2] == b"\x01\x01"
     assert encode_accept(FORWARDED, [b""])[:2] == b"\x01\x03"

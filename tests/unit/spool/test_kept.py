@@ -29,19 +29,19 @@ from smtpraft.spool.types import (
     number_of,
 )
 from tests.rig import long_forms
-from tests.rig.parts.spool import ENVELOPE, NULL_SENDER, TWO, A, B, Bench, Single, outcomes_command, recounted
+from tests.rig.parts.spool import ENVELOPE, NULL_SENDER, TWO, A, AppliedSpool, B, Single, outcomes_command, recounted
 
 NOTICE = b"Subject: told\r\n\r\n"
 THREE = Envelope("alice@example.org", ("bob@example.net", "carol@example.net", "dan@example.net"))
 
 
 @pytest.fixture(autouse=True)
-def at_the_newest_level_without_a_cache(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+def at_the_newest_level_without_a_cache(bench: AppliedSpool, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(queue, "CACHED_RECIPIENTS_MAX", 0)
     bench.raise_level()
 
 
-def fail(bench: Bench, message: MessageId, ordinal: int = 0, *, is_own: bool = True) -> MessageId:
+def fail(bench: AppliedSpool, message: MessageId, ordinal: int = 0, *, is_own: bool = True) -> MessageId:
     """Let a recipient fail, and return the id of the notification if there can be one."""
     info = bench.there(message)
     results = (failed(info.recipients[ordinal], "550 no sender" if info.is_bounce else "554 not as that"),)
@@ -51,31 +51,31 @@ def fail(bench: Bench, message: MessageId, ordinal: int = 0, *, is_own: bool = T
     return message_id(len(bench.journal.items), 1)
 
 
-def deliver(bench: Bench, message: MessageId, ordinal: int = 0) -> None:
+def deliver(bench: AppliedSpool, message: MessageId, ordinal: int = 0) -> None:
     assert bench.outcome(message, delivered(bench.there(message).recipients[ordinal]))
 
 
-def keep(bench: Bench, body: bytes = b"x", node: str = A) -> MessageId:
+def keep(bench: AppliedSpool, body: bytes = b"x", node: str = A) -> MessageId:
     message = bench.accept(body=body, node=node)
     fail(bench, fail(bench, message))
     return message
 
 
-def operate(bench: Bench, op: int, *messages: MessageId) -> int:
+def operate(bench: AppliedSpool, op: int, *messages: MessageId) -> int:
     return bench.do(commands.encode_operator(op, list(map(number_of, messages))))[0]
 
 
-def held_as(bench: Bench) -> dict[MessageId, str | None]:
+def held_as(bench: AppliedSpool) -> dict[MessageId, str | None]:
     assert recounted(bench.machine.reader._path, A).items() <= bench.machine.counts().items()
     listed, _ = bench.machine.reader.listing(0, 2**62, 100, 10, 1 << 20)
     return {each["id"]: each["held_as"] for each in map(json.loads, listed)}
 
 
-def waiting(bench: Bench, message: MessageId) -> list[int]:
+def waiting(bench: AppliedSpool, message: MessageId) -> list[int]:
     return [each.ordinal for each in bench.there(message).open_recipients]
 
 
-def test_the_original_stays_until_its_notification_is_delivered(bench: Bench) -> None:
+def test_the_original_stays_until_its_notification_is_delivered(bench: AppliedSpool) -> None:
     message = bench.accept()
     notification = fail(bench, message)
     assert held_as(bench) == {message: "notifying", notification: None}
@@ -88,7 +88,7 @@ def test_the_original_stays_until_its_notification_is_delivered(bench: Bench) ->
     assert bench.machine.reader.ended(number_of(message)).recipients[0].state is RecipientState.FAILED
 
 
-def test_it_is_kept_with_both_reasons_if_the_notification_fails(bench: Bench) -> None:
+def test_it_is_kept_with_both_reasons_if_the_notification_fails(bench: AppliedSpool) -> None:
     message = keep(bench)
     assert held_as(bench) == {message: "kept"}
     reply = bench.there(message).recipients[0].last_reply
@@ -97,7 +97,7 @@ def test_it_is_kept_with_both_reasons_if_the_notification_fails(bench: Bench) ->
     assert (loss.sender, loss.recipient, loss.reply) == ("alice@example.org", "bob@example.net", "554 not as that")
 
 
-def test_only_the_recipients_of_which_the_sender_has_not_heard_are_kept(bench: Bench) -> None:
+def test_only_the_recipients_of_which_the_sender_has_not_heard_are_kept(bench: AppliedSpool) -> None:
     dsn = DsnRequest(recipients=(*[("", "")] * 3, ("NEVER", "")))
     message = bench.accept(replace(THREE, recipients=(*THREE.recipients, "copy@example.net"), dsn=dsn))
     heard, unheard = fail(bench, message, 0), fail(bench, message, 1)
@@ -111,7 +111,9 @@ def test_only_the_recipients_of_which_the_sender_has_not_heard_are_kept(bench: B
 
 
 @pytest.mark.parametrize("delivered_count", [0, 1])
-def test_one_member_of_an_alias_is_enough_to_tell_and_the_postmaster_is_not(bench: Bench, delivered_count: int) -> None:
+def test_one_member_of_an_alias_is_enough_to_tell_and_the_postmaster_is_not(
+    bench: AppliedSpool, delivered_count: int
+) -> None:
     info = bench.there(bench.accept())
     members = ("ann@example.org", "ben@example.org")
     results = (failed(info.recipients[0], "550 no"),)
@@ -125,7 +127,7 @@ def test_one_member_of_an_alias_is_enough_to_tell_and_the_postmaster_is_not(benc
     assert bench.machine.counts()["lost"] == 0
 
 
-def test_a_notice_of_a_delay_keeps_nothing(bench: Bench) -> None:
+def test_a_notice_of_a_delay_keeps_nothing(bench: AppliedSpool) -> None:
     info = bench.there(bench.accept())
     later = Result(0, 1, RecipientState.DEFERRED, 1000)
     bench.report(Outcome(info.id, info.epoch, (later,), NOTICE, warns=True, is_own=True))
@@ -135,7 +137,7 @@ def test_a_notice_of_a_delay_keeps_nothing(bench: Bench) -> None:
     assert (bench.queue(), bench.machine.losses()) == ([], {})
 
 
-def test_an_operator_who_deletes_only_the_notification_leaves_the_original_kept(bench: Bench) -> None:
+def test_an_operator_who_deletes_only_the_notification_leaves_the_original_kept(bench: AppliedSpool) -> None:
     first, second, third = bench.accept(), bench.accept(), bench.accept()
     notifications = [fail(bench, message) for message in (first, second, third)]
     assert operate(bench, commands.DELETE, notifications[0], notifications[1], second, third) == 4
@@ -145,7 +147,7 @@ def test_an_operator_who_deletes_only_the_notification_leaves_the_original_kept(
     assert (bench.machine.counts()["kept_dropped"], bench.machine.counts()["lost"]) == (0, 0)
 
 
-def test_a_repeated_report_does_not_end_kept_mail(bench: Bench) -> None:
+def test_a_repeated_report_does_not_end_kept_mail(bench: AppliedSpool) -> None:
     info = bench.there(bench.accept(NULL_SENDER))
     outcome = Outcome(info.id, info.epoch, (expired(info.recipients[0]),), is_own=True)
     assert bench.report(outcome, outcome) == (True, False)
@@ -153,7 +155,7 @@ def test_a_repeated_report_does_not_end_kept_mail(bench: Bench) -> None:
     assert bench.report(outcome) == (False,)
 
 
-def test_the_owner_gets_mail_that_is_kept_and_released_in_one_batch(bench: Bench) -> None:
+def test_the_owner_gets_mail_that_is_kept_and_released_in_one_batch(bench: AppliedSpool) -> None:
     info = bench.there(bench.accept(NULL_SENDER))
     changes: list[Changes] = []
     bench.machine.on_changes = changes.append
@@ -163,14 +165,14 @@ def test_the_owner_gets_mail_that_is_kept_and_released_in_one_batch(bench: Bench
     assert ([each.id for each in changes[0].released], changes[0].done) == ([info.id], ())
 
 
-def test_released_mail_that_fails_again_is_kept_again(bench: Bench) -> None:
+def test_released_mail_that_fails_again_is_kept_again(bench: AppliedSpool) -> None:
     message = keep(bench)
     assert [operate(bench, commands.RELEASE, message) for _ in range(2)] == [1, 0]
     fail(bench, fail(bench, message))
     assert (held_as(bench), waiting(bench, message)) == ({message: "kept"}, [0])
 
 
-async def test_a_filter_selects_kept_mail_by_its_failed_recipients(bench: Bench) -> None:
+async def test_a_filter_selects_kept_mail_by_its_failed_recipients(bench: AppliedSpool) -> None:
     message = bench.accept(TWO)
     deliver(bench, message)
     fail(bench, fail(bench, message, 1))
@@ -184,7 +186,7 @@ async def test_a_filter_selects_kept_mail_by_its_failed_recipients(bench: Bench)
     ]
 
 
-def test_a_snapshot_and_a_takeover_in_the_middle_lose_nothing(bench: Bench, tmp_path: Path) -> None:
+def test_a_snapshot_and_a_takeover_in_the_middle_lose_nothing(bench: AppliedSpool, tmp_path: Path) -> None:
     bench.up(B)
     bench.do(commands.encode_chunk(7, 0, [b"first "]))
     message = bench.do(commands.encode_accept(ENVELOPE, [b"last"], upload=7, chunk_count=1, chunk_bytes=6))
@@ -204,7 +206,7 @@ def test_a_snapshot_and_a_takeover_in_the_middle_lose_nothing(bench: Bench, tmp_
 
 @pytest.mark.parametrize(("bound", "value"), [("KEPT_MESSAGES_MAX", 2), ("KEPT_BYTES_MAX", 25)])
 def test_beyond_a_bound_the_oldest_go_and_are_counted(
-    bench: Bench, monkeypatch: pytest.MonkeyPatch, bound: str, value: int
+    bench: AppliedSpool, monkeypatch: pytest.MonkeyPatch, bound: str, value: int
 ) -> None:
     monkeypatch.setattr(queue, bound, value)
     kept = [keep(bench, b"0123456789") for _ in range(4)]
@@ -218,7 +220,9 @@ def test_beyond_a_bound_the_oldest_go_and_are_counted(
     assert [bench.machine.counts()[name] for name in ("kept_dropped", "lost")] == [3, 0]
 
 
-async def test_the_owner_drops_mail_a_week_after_it_was_kept(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_owner_drops_mail_a_week_after_it_was_kept(
+    bench: AppliedSpool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     node = Single(bench)
     client = SpoolClient(node, bench.machine, level=lambda: LEVEL)
     accepted_early = bench.accept()
@@ -238,7 +242,7 @@ async def test_the_owner_drops_mail_a_week_after_it_was_kept(bench: Bench, monke
 
 def test_below_its_level_nothing_is_kept_or_counted(tmp_path: Path) -> None:
     """An older release applies the same entries."""
-    bench = Bench(str(tmp_path / "older.db"))
+    bench = AppliedSpool(str(tmp_path / "older.db"))
     bench.journal.level = LEVEL - 1
     notification = fail(bench, bench.accept())
     assert [(info.id, info.notifies_own) for info in bench.queue()] == [(notification, False)]
@@ -249,7 +253,7 @@ def test_below_its_level_nothing_is_kept_or_counted(tmp_path: Path) -> None:
 
 
 @long_forms.sizes("total", short=2000, long=50_000)
-def test_failed_bounces_to_forged_senders_are_counted_and_nothing_is_kept(bench: Bench, total: int) -> None:
+def test_failed_bounces_to_forged_senders_are_counted_and_nothing_is_kept(bench: AppliedSpool, total: int) -> None:
     own, journal = keep(bench), bench.journal
     for _ in range(total // 1000):
         bench.machine.apply([journal.command(commands.encode_accept(ENVELOPE, [b"spam"])) for _ in range(1000)], b"")

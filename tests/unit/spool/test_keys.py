@@ -25,15 +25,15 @@ from smtpraft.spool.keyvalues import (
 )
 from smtpraft.spool.machine import SpoolMachine
 from smtpraft.spool.types import MessageInfo
-from tests.rig.parts.spool import A, B, Bench, Journal, Single, replay, tables
+from tests.rig.parts.spool import A, AppliedSpool, B, Journal, Single, replay, tables
 
 
 @pytest.fixture
-def keys(bench: Bench) -> KeyValues:
+def keys(bench: AppliedSpool) -> KeyValues:
     return KeyValues(Single(bench), bench.machine)
 
 
-async def test_a_value_comes_back_with_the_index_of_its_entry(keys: KeyValues, bench: Bench) -> None:
+async def test_a_value_comes_back_with_the_index_of_its_entry(keys: KeyValues, bench: AppliedSpool) -> None:
     bench.accept()
     assert await keys.get("colour") is None
     assert await keys.put("colour", b"green") == 2
@@ -58,7 +58,7 @@ async def test_a_comparison_that_fails_changes_nothing_and_names_the_revision(ke
         await keys.put("other", b"x", expected=second)
 
 
-async def test_a_deletion_frees_what_the_key_took(keys: KeyValues, bench: Bench) -> None:
+async def test_a_deletion_frees_what_the_key_took(keys: KeyValues, bench: AppliedSpool) -> None:
     revision = await keys.put("k", b"value")
     assert await keys.delete("k", expected=revision) == revision
     assert await keys.get("k") is None
@@ -82,7 +82,7 @@ async def test_keys_are_listed_in_the_order_of_their_bytes(keys: KeyValues) -> N
 @pytest.mark.parametrize(
     "key", ["", "x" * (KEY_BYTES_MAX + 1), "ä" * (KEY_BYTES_MAX // 2 + 1), "a\nb", "\x00", "\x7f", "\udcff"]
 )
-async def test_an_invalid_key_is_refused_before_it_is_proposed(keys: KeyValues, bench: Bench, key: str) -> None:
+async def test_an_invalid_key_is_refused_before_it_is_proposed(keys: KeyValues, bench: AppliedSpool, key: str) -> None:
     with pytest.raises(ValueError, match="a key"):
         await keys.put(key, b"")
     with pytest.raises(ValueError, match="a key"):
@@ -103,7 +103,7 @@ async def test_limits_hold_to_the_byte(keys: KeyValues) -> None:
 
 
 async def test_a_full_map_refuses_puts_but_allows_deletes(
-    keys: KeyValues, bench: Bench, monkeypatch: pytest.MonkeyPatch
+    keys: KeyValues, bench: AppliedSpool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(queue, "KEYS_MAX", 3)
     monkeypatch.setattr(queue, "MAP_BYTES_MAX", 100)
@@ -120,7 +120,7 @@ async def test_a_full_map_refuses_puts_but_allows_deletes(
     assert (bench.machine.counts()["keys"], bench.machine.counts()["key_bytes"]) == (3, 100)
 
 
-def test_an_invalid_command_is_refused_on_all_nodes(bench: Bench) -> None:
+def test_an_invalid_command_is_refused_on_all_nodes(bench: AppliedSpool) -> None:
     """The proposer checks; but the log may hold anything."""
     for data in (
         encode_key(KEY_PUT, "", None, b""),
@@ -136,7 +136,7 @@ def test_an_invalid_command_is_refused_on_all_nodes(bench: Bench) -> None:
     assert bench.machine.counts()["keys"] == 0
 
 
-async def test_a_command_that_is_not_replicated_says_so(bench: Bench) -> None:
+async def test_a_command_that_is_not_replicated_says_so(bench: AppliedSpool) -> None:
     node = Single(bench)
     node.refuse = 1
     with pytest.raises(NotReplicated):
@@ -188,7 +188,7 @@ def test_nodes_agree_whatever_their_batches_and_restarts(tmp_path: Path, seed: i
 
 
 @pytest.mark.parametrize("damage", ["key = 'kx'", "revision = 7", "value = x'00'"])
-def test_a_list_of_keys_notices_a_damaged_row(bench: Bench, tmp_path: Path, damage: str) -> None:
+def test_a_list_of_keys_notices_a_damaged_row(bench: AppliedSpool, tmp_path: Path, damage: str) -> None:
     bench.do(encode_key(KEY_PUT, "k", None, b"a"))
     connection = apsw.Connection(str(tmp_path / "spool.db"))
     connection.execute(f"UPDATE keys SET {damage}").fetchall()  # noqa: S608
@@ -201,7 +201,7 @@ def test_the_digest_tells_what_a_command_did(tmp_path: Path) -> None:
     """Two nodes of which one takes the same comparison for won and the other for lost must not pass for alike."""
     digests = []
     for name in ("sound", "damaged"):
-        bench = Bench(str(tmp_path / name))
+        bench = AppliedSpool(str(tmp_path / name))
         bench.do(encode_key(KEY_PUT, "k", None, b"a"))
         if name == "damaged":
             connection = apsw.Connection(str(tmp_path / name))
@@ -215,7 +215,7 @@ def test_the_digest_tells_what_a_command_did(tmp_path: Path) -> None:
 
 def test_a_file_of_format_1_is_upgraded(tmp_path: Path) -> None:
     path = str(tmp_path / "spool.db")
-    bench = Bench(path)
+    bench = AppliedSpool(path)
     message = bench.accept()
     bench.machine.close()
     connection = apsw.Connection(path)
@@ -224,7 +224,7 @@ def test_a_file_of_format_1_is_upgraded(tmp_path: Path) -> None:
     connection.execute("ALTER TABLE meta DROP COLUMN copied_sum").fetchall()
     connection.execute("DROP TABLE keys; PRAGMA user_version = 1").fetchall()
     connection.close()
-    fresh = Bench(str(tmp_path / "fresh.db"))
+    fresh = AppliedSpool(str(tmp_path / "fresh.db"))
     fresh.machine.close()
     machine = SpoolMachine(path, A)
     machine.open()

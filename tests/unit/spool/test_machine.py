@@ -28,16 +28,16 @@ from smtpraft.spool.types import (
 )
 from smtpraft.types import NodeId
 from tests.rig import long_forms
-from tests.rig.parts.spool import ENVELOPE, NULL_SENDER, START_MS, TWO, A, B, Bench, C, recounted
+from tests.rig.parts.spool import ENVELOPE, NULL_SENDER, START_MS, TWO, A, AppliedSpool, B, C, recounted
 
 BOUNCE = b"Subject: it came back\r\n\r\nsorry\r\n"
 
 
-def first(bench: Bench, message: MessageId) -> Recipient:
+def first(bench: AppliedSpool, message: MessageId) -> Recipient:
     return bench.there(message).recipients[0]
 
 
-def check_counters(bench: Bench, path: Path) -> None:
+def check_counters(bench: AppliedSpool, path: Path) -> None:
     counts = bench.machine.counts()
     assert recounted(str(path), A).items() <= counts.items()
 
@@ -45,7 +45,7 @@ def check_counters(bench: Bench, path: Path) -> None:
 # Acceptance
 
 
-def test_an_accepted_message_is_queued_as_it_came(bench: Bench) -> None:
+def test_an_accepted_message_is_queued_as_it_came(bench: AppliedSpool) -> None:
     envelope = Envelope("alice@example.org", ("bob@example.net",), True, True, "192.0.2.1", "mail.example.org", "alice")
     message = bench.accept(envelope, b"Subject: x\r\n\r\nbody\r\n")
     info = bench.there(message)
@@ -60,26 +60,26 @@ def test_an_accepted_message_is_queued_as_it_came(bench: Bench) -> None:
     assert bench.journal.read_entry(1)[part.offset : part.offset + part.length] == b"Subject: x\r\n\r\nbody\r\n"
 
 
-def test_ids_follow_the_log(bench: Bench) -> None:
+def test_ids_follow_the_log(bench: AppliedSpool) -> None:
     messages = [bench.accept() for _ in range(5)]
     assert messages == [message_id(index) for index in range(1, 6)]
     assert [info.id for info in bench.queue()] == messages
 
 
-def test_addresses_may_hold_any_letters(bench: Bench) -> None:
+def test_addresses_may_hold_any_letters(bench: AppliedSpool) -> None:
     envelope = Envelope("δοκιμή@παράδειγμα.δοκιμή", ("用户@例子.广告", '"a b"@example.org', "x\x00y@example.org"), True)
     info = bench.there(bench.accept(envelope))
     assert info.sender == envelope.sender
     assert tuple(recipient.address for recipient in info.recipients) == envelope.recipients
 
 
-def test_a_message_without_recipients_is_refused(bench: Bench) -> None:
+def test_a_message_without_recipients_is_refused(bench: AppliedSpool) -> None:
     data = commands._encode(commands.ACCEPT, commands.AcceptHeader("a@example.org", [], 0, "", "", ""))
     assert bench.do(data) is Refusal.NO_RECIPIENTS
     assert bench.queue() == []
 
 
-def test_an_empty_message_has_an_empty_part(bench: Bench) -> None:
+def test_an_empty_message_has_an_empty_part(bench: AppliedSpool) -> None:
     info = bench.there(bench.accept(body=b""))
     assert info.size_bytes == 0
     assert [part.length for part in info.parts] == [0]
@@ -88,7 +88,7 @@ def test_an_empty_message_has_an_empty_part(bench: Bench) -> None:
 # Outcomes
 
 
-def test_a_delivered_message_moves_from_the_queue_to_the_history(bench: Bench) -> None:
+def test_a_delivered_message_moves_from_the_queue_to_the_history(bench: AppliedSpool) -> None:
     message = bench.accept()
     assert bench.outcome(message, delivered(first(bench, message), "250 2.0.0 Ok"))
     assert bench.get(message) is None
@@ -100,7 +100,7 @@ def test_a_delivered_message_moves_from_the_queue_to_the_history(bench: Bench) -
     assert (recipient.state, recipient.last_reply) == (RecipientState.DELIVERED, "250 2.0.0 Ok")
 
 
-def test_a_deferred_recipient_waits_from_when_it_is_recorded(bench: Bench) -> None:
+def test_a_deferred_recipient_waits_from_when_it_is_recorded(bench: AppliedSpool) -> None:
     message = bench.accept()
     assert bench.outcome(message, deferred(first(bench, message), 60_000, "451 later", "4.3.0"))
     info = bench.there(message)
@@ -120,7 +120,7 @@ def test_a_deferred_recipient_waits_from_when_it_is_recorded(bench: Bench) -> No
     assert bench.machine.reader.due(B, START_MS + 62_000, 10) == []
 
 
-def test_each_recipient_ends_by_itself(bench: Bench) -> None:
+def test_each_recipient_ends_by_itself(bench: AppliedSpool) -> None:
     message = bench.accept(TWO)
     bob, carol = bench.there(message).recipients
     assert bench.outcome(message, delivered(bob))
@@ -132,7 +132,7 @@ def test_each_recipient_ends_by_itself(bench: Bench) -> None:
     assert bench.get(message) is None
 
 
-def test_a_failure_is_bounced_once(bench: Bench) -> None:
+def test_a_failure_is_bounced_once(bench: AppliedSpool) -> None:
     """Q8: the bounce is in the transaction that records the failure, or not at all."""
     message = bench.accept()
     outcome = Outcome(message, index_of(message), (failed(first(bench, message), "550 no such user", "5.1.1"),), BOUNCE)
@@ -146,7 +146,7 @@ def test_a_failure_is_bounced_once(bench: Bench) -> None:
     assert bench.journal.read_entry(2)[part.offset : part.offset + part.length] == BOUNCE
 
 
-def test_several_bounces_of_one_command_are_told_apart(bench: Bench) -> None:
+def test_several_bounces_of_one_command_are_told_apart(bench: AppliedSpool) -> None:
     messages = [bench.accept(Envelope(f"s{n}@example.org", ("bob@example.net",))) for n in range(3)]
     outcomes = [
         Outcome(
@@ -163,7 +163,7 @@ def test_several_bounces_of_one_command_are_told_apart(bench: Bench) -> None:
     assert bodies == [b"bounce 0", b"bounce 2"]
 
 
-def test_a_message_with_the_null_sender_never_bounces(bench: Bench) -> None:
+def test_a_message_with_the_null_sender_never_bounces(bench: AppliedSpool) -> None:
     """RFC 5321 §6.1: never an error message about an error message. It ends, and the history has it."""
     message = bench.accept(NULL_SENDER)
     assert bench.outcome(message, failed(first(bench, message), "550 no such user"), bounce=BOUNCE)
@@ -173,7 +173,7 @@ def test_a_message_with_the_null_sender_never_bounces(bench: Bench) -> None:
     assert ended.recipients[0].state is RecipientState.FAILED
 
 
-def test_a_bounce_never_bounces(bench: Bench) -> None:
+def test_a_bounce_never_bounces(bench: AppliedSpool) -> None:
     message = bench.accept()
     bench.outcome(message, failed(first(bench, message), "550"), bounce=BOUNCE)
     (bounce,) = bench.queue()
@@ -182,7 +182,7 @@ def test_a_bounce_never_bounces(bench: Bench) -> None:
     assert bench.machine.counts()["bounces"] == 1
 
 
-def test_expiry_ends_a_recipient_and_is_no_attempt(bench: Bench) -> None:
+def test_expiry_ends_a_recipient_and_is_no_attempt(bench: AppliedSpool) -> None:
     message = bench.accept()
     bench.outcome(message, deferred(first(bench, message), 1, "451"))
     assert bench.outcome(message, expired(first(bench, message), "451"), bounce=BOUNCE)
@@ -192,19 +192,19 @@ def test_expiry_ends_a_recipient_and_is_no_attempt(bench: Bench) -> None:
     assert [info.is_bounce for info in bench.queue()] == [True]
 
 
-def test_a_delivery_carries_no_bounce(bench: Bench) -> None:
+def test_a_delivery_carries_no_bounce(bench: AppliedSpool) -> None:
     message = bench.accept()
     assert bench.outcome(message, delivered(first(bench, message)), bounce=BOUNCE)
     assert bench.queue() == []
 
 
-def test_a_result_from_a_node_that_is_not_the_owner_changes_nothing(bench: Bench) -> None:
+def test_a_result_from_a_node_that_is_not_the_owner_changes_nothing(bench: AppliedSpool) -> None:
     message = bench.accept(node=A)
     assert not bench.outcome(message, failed(first(bench, message), "550"), bounce=BOUNCE, node=B)
     assert [info.id for info in bench.queue()] == [message]
 
 
-def test_a_result_of_an_older_epoch_changes_nothing(bench: Bench) -> None:
+def test_a_result_of_an_older_epoch_changes_nothing(bench: AppliedSpool) -> None:
     """Q4: epochs only grow, and a late writer is fenced, though it is the owner once more."""
     message = bench.accept(node=A)
     recipient = first(bench, message)
@@ -219,7 +219,7 @@ def test_a_result_of_an_older_epoch_changes_nothing(bench: Bench) -> None:
     assert bench.outcome(message, delivered(recipient), node=A)
 
 
-def test_a_repeated_report_counts_once(bench: Bench) -> None:
+def test_a_repeated_report_counts_once(bench: AppliedSpool) -> None:
     """The first try's outcome was unknown; its second changes neither attempts nor schedule."""
     message = bench.accept()
     outcome = Outcome(message, index_of(message), (deferred(first(bench, message), 60_000, "451"),))
@@ -229,7 +229,7 @@ def test_a_repeated_report_counts_once(bench: Bench) -> None:
     assert bench.there(message) == before
 
 
-def moved(bench: Bench, envelope: Envelope = ENVELOPE) -> tuple[MessageId, int, Sequence[Recipient]]:
+def moved(bench: AppliedSpool, envelope: Envelope = ENVELOPE) -> tuple[MessageId, int, Sequence[Recipient]]:
     """A message that was A's, and is B's since A fell silent; and what A knew of it."""
     bench.up(B)
     message = bench.accept(envelope)
@@ -240,7 +240,7 @@ def moved(bench: Bench, envelope: Envelope = ENVELOPE) -> tuple[MessageId, int, 
     return message, before.epoch, before.recipients
 
 
-def test_a_delivery_that_is_reported_late_counts_from_level_2_on(bench: Bench) -> None:
+def test_a_delivery_that_is_reported_late_counts_from_level_2_on(bench: AppliedSpool) -> None:
     """A node that loses the others in a delivery cannot report it; whoever takes over need not repeat it."""
     message, epoch, (bob,) = moved(bench)
     late = Outcome(message, epoch, (delivered(bob),))
@@ -251,7 +251,7 @@ def test_a_delivery_that_is_reported_late_counts_from_level_2_on(bench: Bench) -
     assert bench.report(late) == (False,)
 
 
-def test_a_late_report_that_leaves_something_open_changes_nothing(bench: Bench) -> None:
+def test_a_late_report_that_leaves_something_open_changes_nothing(bench: AppliedSpool) -> None:
     """The new owner may be at work on all recipients, and its report counts whole or not at all."""
     bench.raise_level()
     message, epoch, (bob, carol) = moved(bench, TWO)
@@ -264,7 +264,7 @@ def test_a_late_report_that_leaves_something_open_changes_nothing(bench: Bench) 
     assert bench.queue() == []
 
 
-def test_an_outcome_is_all_or_nothing(bench: Bench) -> None:
+def test_an_outcome_is_all_or_nothing(bench: AppliedSpool) -> None:
     message = bench.accept(TWO)
     bob, carol = bench.there(message).recipients
     assert bench.outcome(message, delivered(bob))
@@ -275,11 +275,11 @@ def test_an_outcome_is_all_or_nothing(bench: Bench) -> None:
     assert bench.there(message) == before
 
 
-def test_an_outcome_for_no_message_changes_nothing(bench: Bench) -> None:
+def test_an_outcome_for_no_message_changes_nothing(bench: AppliedSpool) -> None:
     assert bench.report(Outcome(message_id(99), 99, (delivered(Recipient(0, "x")),))) == (False,)
 
 
-def test_bounces_that_do_not_add_up_are_refused(bench: Bench) -> None:
+def test_bounces_that_do_not_add_up_are_refused(bench: AppliedSpool) -> None:
     message = bench.accept()
     header = commands.outcome_header(Outcome(message, 1, (failed(first(bench, message), "550"),), BOUNCE))
     assert bench.do(commands.encode_outcomes([header], [BOUNCE, b"x"])) is Refusal.MALFORMED
@@ -290,11 +290,11 @@ def test_bounces_that_do_not_add_up_are_refused(bench: Bench) -> None:
 # Operators
 
 
-def operate(bench: Bench, op: int, *messages: MessageId) -> object:
+def operate(bench: AppliedSpool, op: int, *messages: MessageId) -> object:
     return bench.do(commands.encode_operator(op, [number_of(message) for message in messages]))
 
 
-def test_a_held_message_waits_until_it_is_released(bench: Bench) -> None:
+def test_a_held_message_waits_until_it_is_released(bench: AppliedSpool) -> None:
     one, two = bench.accept(), bench.accept()
     assert operate(bench, commands.HOLD, one, message_id(99)) == (1, 0)
     assert operate(bench, commands.HOLD, one, one) == (0, 0)
@@ -303,7 +303,7 @@ def test_a_held_message_waits_until_it_is_released(bench: Bench) -> None:
     assert [info.state for info in bench.queue()] == ["queued", "queued"]
 
 
-def test_a_held_message_is_never_due_and_not_flushed(bench: Bench) -> None:
+def test_a_held_message_is_never_due_and_not_flushed(bench: AppliedSpool) -> None:
     message = bench.accept()
     bench.outcome(message, deferred(first(bench, message), 60_000, "451"))
     operate(bench, commands.HOLD, message)
@@ -312,7 +312,7 @@ def test_a_held_message_is_never_due_and_not_flushed(bench: Bench) -> None:
     assert bench.there(message).next_attempt_ms == START_MS + 62_000
 
 
-def test_the_result_of_an_attempt_counts_though_the_message_was_held_meanwhile(bench: Bench) -> None:
+def test_the_result_of_an_attempt_counts_though_the_message_was_held_meanwhile(bench: AppliedSpool) -> None:
     message = bench.accept()
     recipient = first(bench, message)
     operate(bench, commands.HOLD, message)
@@ -320,7 +320,7 @@ def test_the_result_of_an_attempt_counts_though_the_message_was_held_meanwhile(b
     assert bench.get(message) is None
 
 
-def test_a_flushed_message_may_be_tried_now(bench: Bench) -> None:
+def test_a_flushed_message_may_be_tried_now(bench: AppliedSpool) -> None:
     message = bench.accept(TWO)
     bob, carol = bench.there(message).recipients
     bench.outcome(message, deferred(bob, 60_000, "451"), deferred(carol, 90_000, "451"))
@@ -332,7 +332,7 @@ def test_a_flushed_message_may_be_tried_now(bench: Bench) -> None:
     assert operate(bench, commands.FLUSH, message) == (0, 0)
 
 
-def test_a_deleted_message_causes_no_bounce(bench: Bench) -> None:
+def test_a_deleted_message_causes_no_bounce(bench: AppliedSpool) -> None:
     message = bench.accept()
     recipient = first(bench, message)
     assert operate(bench, commands.DELETE, message) == (1, 0)
@@ -344,7 +344,7 @@ def test_a_deleted_message_causes_no_bounce(bench: Bench) -> None:
     assert ended.how == "deleted"
 
 
-def test_all_are_operated_on_in_bounded_steps(bench: Bench) -> None:
+def test_all_are_operated_on_in_bounded_steps(bench: AppliedSpool) -> None:
     messages = [bench.accept() for _ in range(5)]
     to = number_of(messages[3])
     assert bench.do(commands.encode_operator(commands.HOLD, None, 0, to, 3)) == (3, number_of(messages[2]))
@@ -355,7 +355,7 @@ def test_all_are_operated_on_in_bounded_steps(bench: Bench) -> None:
 # Nodes
 
 
-def test_the_queue_of_a_node_that_went_down_is_shared_evenly(bench: Bench) -> None:
+def test_the_queue_of_a_node_that_went_down_is_shared_evenly(bench: AppliedSpool) -> None:
     for number in range(10):
         bench.accept(node=(A, B)[number % 2])
     bench.down(A, B, C)
@@ -367,7 +367,7 @@ def test_the_queue_of_a_node_that_went_down_is_shared_evenly(bench: Bench) -> No
     assert bench.machine.counts()["moved"] == 5
 
 
-def test_held_and_deferred_messages_move_too(bench: Bench) -> None:
+def test_held_and_deferred_messages_move_too(bench: AppliedSpool) -> None:
     message = bench.accept()
     bench.outcome(message, deferred(first(bench, message), 60_000, "451"))
     operate(bench, commands.HOLD, message)
@@ -377,7 +377,7 @@ def test_held_and_deferred_messages_move_too(bench: Bench) -> None:
     assert (after.owner, after.held, after.recipients) == (B, True, before.recipients)
 
 
-def test_messages_keep_their_owner_while_nobody_can_take_them(bench: Bench) -> None:
+def test_messages_keep_their_owner_while_nobody_can_take_them(bench: AppliedSpool) -> None:
     bench.up(A)
     message = bench.accept()
     bench.down(A)
@@ -386,7 +386,7 @@ def test_messages_keep_their_owner_while_nobody_can_take_them(bench: Bench) -> N
     assert (bench.there(message).owner, bench.there(message).epoch) == (A, 2)
 
 
-def test_the_next_node_up_takes_orphaned_messages(bench: Bench) -> None:
+def test_the_next_node_up_takes_orphaned_messages(bench: AppliedSpool) -> None:
     """L3: or a message would wait for a node that never comes back."""
     bench.up(A)
     message = bench.accept()
@@ -397,7 +397,7 @@ def test_the_next_node_up_takes_orphaned_messages(bench: Bench) -> None:
     assert bench.there(message).owner == B
 
 
-def test_a_node_is_not_its_own_heir(bench: Bench) -> None:
+def test_a_node_is_not_its_own_heir(bench: AppliedSpool) -> None:
     message = bench.accept()
     bench.down(A, A, B)
     assert bench.there(message).owner == B
@@ -407,13 +407,13 @@ def test_a_node_is_not_its_own_heir(bench: Bench) -> None:
 
 
 @pytest.fixture
-def told(bench: Bench) -> list[Changes]:
+def told(bench: AppliedSpool) -> list[Changes]:
     told: list[Changes] = []
     bench.machine.on_changes = told.append
     return told
 
 
-def test_delivery_is_told_all_it_needs(bench: Bench, told: list[Changes]) -> None:
+def test_delivery_is_told_all_it_needs(bench: AppliedSpool, told: list[Changes]) -> None:
     message = bench.accept(TWO)
     assert told.pop() == Changes(1, accepted=(bench.there(message),))
     bob, carol = bench.there(message).recipients
@@ -434,7 +434,7 @@ def test_delivery_is_told_all_it_needs(bench: Bench, told: list[Changes]) -> Non
     assert told == []
 
 
-def test_delivery_is_notified_of_ownership_changes(bench: Bench, told: list[Changes]) -> None:
+def test_delivery_is_notified_of_ownership_changes(bench: AppliedSpool, told: list[Changes]) -> None:
     theirs, ours = bench.accept(node=B), bench.accept(node=A)
     told.clear()
     bench.down(B, A, C)
@@ -443,7 +443,7 @@ def test_delivery_is_notified_of_ownership_changes(bench: Bench, told: list[Chan
     assert told.pop() == Changes(4, moved_away=(theirs, ours))
 
 
-def test_a_message_that_moves_away_and_back_in_one_batch_is_delivered(bench: Bench, told: list[Changes]) -> None:
+def test_a_message_that_moves_away_and_back_in_one_batch_is_delivered(bench: AppliedSpool, told: list[Changes]) -> None:
     message = bench.accept(node=A)
     gone = bench.accept(node=A)
     told.clear()
@@ -455,7 +455,7 @@ def test_a_message_that_moves_away_and_back_in_one_batch_is_delivered(bench: Ben
     assert told.pop() == Changes(5, moved_here=(bench.there(back),), moved_away=(other,))
 
 
-def test_delivery_is_not_notified_of_other_nodes_messages(bench: Bench, told: list[Changes]) -> None:
+def test_delivery_is_not_notified_of_other_nodes_messages(bench: AppliedSpool, told: list[Changes]) -> None:
     message = bench.accept(node=B)
     operate(bench, commands.HOLD, message)
     bench.outcome(message, delivered(first(bench, message)), node=B)
@@ -463,7 +463,9 @@ def test_delivery_is_not_notified_of_other_nodes_messages(bench: Bench, told: li
     assert told == []
 
 
-def test_too_many_changes_cause_a_resync(bench: Bench, told: list[Changes], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_too_many_changes_cause_a_resync(
+    bench: AppliedSpool, told: list[Changes], monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("smtpraft.spool.changes.CHANGES_MAX", 2)
     monkeypatch.setattr("smtpraft.spool.queue.CHANGES_MAX", 2)
     messages = [bench.accept(node=B) for _ in range(3)]
@@ -476,7 +478,9 @@ def test_too_many_changes_cause_a_resync(bench: Bench, told: list[Changes], monk
     assert told.pop() == Changes(6, resync=True)
 
 
-def test_a_message_that_came_and_went_in_one_batch_is_reported_as_done(bench: Bench, told: list[Changes]) -> None:
+def test_a_message_that_came_and_went_in_one_batch_is_reported_as_done(
+    bench: AppliedSpool, told: list[Changes]
+) -> None:
     journal = bench.journal
     accept = commands.encode_accept(ENVELOPE, [b"x"])
     done = commands.encode_outcomes(
@@ -491,7 +495,7 @@ def test_a_message_that_came_and_went_in_one_batch_is_reported_as_done(bench: Be
 # Time, counters, history
 
 
-def test_the_machines_time_never_goes_back(bench: Bench) -> None:
+def test_the_machines_time_never_goes_back(bench: AppliedSpool) -> None:
     bench.accept()
     bench.journal.stamp = START_MS - 50_000
     assert bench.there(bench.accept()).accepted_ms == START_MS + 1000
@@ -499,7 +503,7 @@ def test_the_machines_time_never_goes_back(bench: Bench) -> None:
 
 def test_the_time_between_two_stamps_is_counted_here(tmp_path: Path) -> None:
     now = [100.0]
-    bench = Bench(str(tmp_path / "spool.db"))
+    bench = AppliedSpool(str(tmp_path / "spool.db"))
     bench.machine._monotonic = lambda: now[0]
     bench.accept()
     assert bench.machine.now_ms() == START_MS + 1000
@@ -508,7 +512,7 @@ def test_the_time_between_two_stamps_is_counted_here(tmp_path: Path) -> None:
     bench.machine.close()
 
 
-def test_the_counters_are_what_a_scan_would_find(bench: Bench, tmp_path: Path) -> None:
+def test_the_counters_are_what_a_scan_would_find(bench: AppliedSpool, tmp_path: Path) -> None:
     path = tmp_path / "spool.db"
     one, two, three = bench.accept(TWO), bench.accept(node=B), bench.accept()
     check_counters(bench, path)
@@ -533,7 +537,7 @@ def test_the_counters_are_what_a_scan_would_find(bench: Bench, tmp_path: Path) -
     }
 
 
-def test_the_history_keeps_the_last_ones(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_history_keeps_the_last_ones(bench: AppliedSpool, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("smtpraft.spool.queue.HISTORY_MESSAGES", 3)
     messages = [bench.accept() for _ in range(5)]
     for message in messages:
@@ -542,7 +546,7 @@ def test_the_history_keeps_the_last_ones(bench: Bench, monkeypatch: pytest.Monke
     assert known == [False, False, True, True, True]
 
 
-def test_the_history_of_many_recipients_lists_failures_first(bench: Bench) -> None:
+def test_the_history_of_many_recipients_lists_failures_first(bench: AppliedSpool) -> None:
     message = bench.accept(Envelope("a@example.org", tuple(f"r{n}@example.net" for n in range(50))))
     recipients = bench.there(message).recipients
     results = [delivered(recipient) for recipient in recipients[:45]] + [failed(r, "550") for r in recipients[45:]]
@@ -552,7 +556,7 @@ def test_the_history_of_many_recipients_lists_failures_first(bench: Bench) -> No
     assert [recipient.ordinal for recipient in ended.recipients] == [*range(45, 50), *range(15)]
 
 
-def test_pages_are_in_order_and_complete(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pages_are_in_order_and_complete(bench: AppliedSpool, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("smtpraft.spool.database.reader.PAGE_MESSAGES", 3)
     messages = [bench.accept(node=(A, B)[number % 2]) for number in range(11)]
     reader = bench.machine.reader
@@ -564,7 +568,7 @@ def test_pages_are_in_order_and_complete(bench: Bench, monkeypatch: pytest.Monke
     assert after == number_of(messages[5])
 
 
-def test_undeliverable_messages_are_skipped_in_batches(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_undeliverable_messages_are_skipped_in_batches(bench: AppliedSpool, monkeypatch: pytest.MonkeyPatch) -> None:
     """A queue may be full of mail on hold, or that waits: to read all that at a start would cost a core for minutes."""
     monkeypatch.setattr("smtpraft.spool.database.reader.LOOK_MESSAGES", 4)
     messages = [bench.accept(node=B if number == 1 else A) for number in range(10)]
@@ -580,7 +584,7 @@ def test_undeliverable_messages_are_skipped_in_batches(bench: Bench, monkeypatch
     assert pages == [[messages[0]], messages[4:8], messages[8:10], []]
 
 
-def test_due_messages_are_complete_and_soonest_first(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_due_messages_are_complete_and_soonest_first(bench: AppliedSpool, monkeypatch: pytest.MonkeyPatch) -> None:
     """Also when many are due at the same millisecond, as after an outage of their destination."""
     monkeypatch.setattr("smtpraft.spool.database.reader.PAGE_MESSAGES", 3)
     messages = [bench.accept() for _ in range(11)]
@@ -593,7 +597,7 @@ def test_due_messages_are_complete_and_soonest_first(bench: Bench, monkeypatch: 
     assert [info.id for info in reader.due(A, 2**62, 6)] == messages[7:] + messages[:2]
 
 
-def test_queries_use_their_indexes(bench: Bench) -> None:
+def test_queries_use_their_indexes(bench: AppliedSpool) -> None:
     connection = bench.machine._store._connection
     assert connection is not None
     due = (
@@ -606,7 +610,7 @@ def test_queries_use_their_indexes(bench: Bench) -> None:
 
 
 @long_forms.sizes("batches", short=4, long=10)
-def test_a_queue_larger_than_the_cache_is_listed_in_pages(bench: Bench, batches: int) -> None:
+def test_a_queue_larger_than_the_cache_is_listed_in_pages(bench: AppliedSpool, batches: int) -> None:
     data = commands.encode_accept(ENVELOPE, [b"x"])
     for _ in range(batches):
         items: list[Item] = [bench.journal.command(data, NodeId("abc"[n % 3])) for n in range(10_000)]
@@ -624,17 +628,17 @@ def test_a_queue_larger_than_the_cache_is_listed_in_pages(bench: Bench, batches:
 
 
 def test_a_fresh_machine_has_applied_nothing(tmp_path: Path) -> None:
-    bench = Bench(str(tmp_path / "spool.db"))
+    bench = AppliedSpool(str(tmp_path / "spool.db"))
     assert bench.machine.digest() == (0, 0)
     assert bench.machine.digest_now() == ("00" * 32, 0)
     bench.machine.apply([bench.journal.skipped()], b"the cluster's")
     bench.machine.close()
-    again = Bench(str(tmp_path / "spool.db"))
+    again = AppliedSpool(str(tmp_path / "spool.db"))
     again.machine.close()
     assert again.machine.open() == Applied(1, b"the cluster's", 1)
     again.machine.close()
 
 
-def test_a_part_is_named_by_its_entry(bench: Bench) -> None:
+def test_a_part_is_named_by_its_entry(bench: AppliedSpool) -> None:
     info = bench.there(bench.accept(body=b"12345"))
     assert info.parts == (BodyPart(1 << 12, len(bench.journal.read_entry(1)) - 5, 5),)

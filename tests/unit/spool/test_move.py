@@ -7,15 +7,15 @@ import pytest
 from smtpraft.spool import commands
 from smtpraft.spool.types import Changes, MessageInfo, deferred, delivered, number_of
 from smtpraft.types import NodeId
-from tests.rig.parts.spool import TWO, A, B, Bench, C
+from tests.rig.parts.spool import TWO, A, AppliedSpool, B, C
 
 
-def move(bench: Bench, info: MessageInfo, to: NodeId, node: NodeId = A) -> object:
+def move(bench: AppliedSpool, info: MessageInfo, to: NodeId, node: NodeId = A) -> object:
     return bench.do(commands.encode_move(to, [(number_of(info.id), info.epoch)]), node)
 
 
 @pytest.fixture
-def info(bench: Bench) -> MessageInfo:
+def info(bench: AppliedSpool) -> MessageInfo:
     """A message of `A` with one recipient delivered, and one deferred. `B` is up."""
     bench.raise_level()
     bench.up(B)
@@ -25,7 +25,9 @@ def info(bench: Bench) -> MessageInfo:
     return bench.there(message)
 
 
-def test_a_moved_message_is_due_at_once_and_says_why_also_after_a_restart(bench: Bench, info: MessageInfo) -> None:
+def test_a_moved_message_is_due_at_once_and_says_why_also_after_a_restart(
+    bench: AppliedSpool, info: MessageInfo
+) -> None:
     changes: list[Changes] = []
     bench.machine.on_changes = changes.append
     assert move(bench, info, B) is True
@@ -40,12 +42,12 @@ def test_a_moved_message_is_due_at_once_and_says_why_also_after_a_restart(bench:
     assert [counts[name] for name in ("queued", "deferred", "owned", "moved")] == [1, 0, 0, 1]
 
 
-def test_only_the_owner_moves_a_message(bench: Bench, info: MessageInfo) -> None:
+def test_only_the_owner_moves_a_message(bench: AppliedSpool, info: MessageInfo) -> None:
     move(bench, info, B, node=C)
     assert bench.there(info.id) == info
 
 
-def test_a_refused_move_voids_its_earlier_tries(bench: Bench, info: MessageInfo) -> None:
+def test_a_refused_move_voids_its_earlier_tries(bench: AppliedSpool, info: MessageInfo) -> None:
     """The owner begins attempts again after the refusal, so a try that was delayed must not move the message."""
     bench.down(B, A)
     assert move(bench, info, B) is False

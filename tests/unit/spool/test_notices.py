@@ -11,18 +11,18 @@ import pytest
 from smtpraft.spool import commands, queue
 from smtpraft.spool.errors import SpoolDamaged
 from smtpraft.spool.types import DsnRequest, MessageId, Outcome, deferred, delivered, failed
-from tests.rig.parts.spool import ENVELOPE, NULL_SENDER, TWO, Bench, outcomes_command
+from tests.rig.parts.spool import ENVELOPE, NULL_SENDER, TWO, AppliedSpool, outcomes_command
 
 DSN = DsnRequest("HDRS", "QQ314159", (("SUCCESS", "rfc822;bob@example.net"), ("NEVER", "")))
 NOTICE = b"Subject: told\r\n\r\n"
 
 
-def told(bench: Bench) -> int:
+def told(bench: AppliedSpool) -> int:
     """Return how many notifications there were."""
     return int(bench.machine.counts()["bounces"])
 
 
-def late(bench: Bench, message: MessageId, *, warns: bool = True) -> bool:
+def late(bench: AppliedSpool, message: MessageId, *, warns: bool = True) -> bool:
     """Report a temporary failure, with the notice of a delay."""
     info = bench.there(message)
     results = tuple(deferred(recipient, 1000, "451 later") for recipient in info.open_recipients)
@@ -32,7 +32,7 @@ def late(bench: Bench, message: MessageId, *, warns: bool = True) -> bool:
 def test_dsn_requests_are_stored_with_the_message(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(queue, "CACHED_RECIPIENTS_MAX", 0)
     path = str(tmp_path / "queue.db")
-    bench = Bench(path)
+    bench = AppliedSpool(path)
     asked = bench.accept(msgspec.structs.replace(TWO, dsn=DSN))
     other = bench.accept(TWO)
     assert bench.there(asked).dsn == DSN
@@ -47,9 +47,9 @@ def test_dsn_requests_are_stored_with_the_message(tmp_path: Path, monkeypatch: p
 
 def test_a_database_of_the_first_release_gets_the_table_when_it_is_needed(tmp_path: Path) -> None:
     path = str(tmp_path / "queue.db")
-    Bench(path).machine.close()
+    AppliedSpool(path).machine.close()
     apsw.Connection(path).execute("DROP TABLE extras").fetchall()
-    bench = Bench(path)
+    bench = AppliedSpool(path)
     assert bench.there(bench.accept(TWO)).dsn is None
     assert bench.there(bench.accept(msgspec.structs.replace(TWO, dsn=DSN))).dsn == DSN
 
@@ -57,14 +57,14 @@ def test_a_database_of_the_first_release_gets_the_table_when_it_is_needed(tmp_pa
 def test_a_damaged_or_lost_request_is_found(tmp_path: Path) -> None:
     for damage in ("DELETE FROM extras", "UPDATE extras SET content = x'00'"):
         path = str(tmp_path / f"{len(damage)}.db")
-        bench = Bench(path)
+        bench = AppliedSpool(path)
         message = bench.accept(msgspec.structs.replace(TWO, dsn=DSN))
         apsw.Connection(path).execute(damage).fetchall()
         with pytest.raises(SpoolDamaged, match="the extras of message"):
             bench.get(message)
 
 
-def test_a_delivery_is_notified_from_level_2_on(bench: Bench) -> None:
+def test_a_delivery_is_notified_from_level_2_on(bench: AppliedSpool) -> None:
     for expected in (0, 1):
         message = bench.accept(ENVELOPE)
         assert bench.outcome(message, delivered(bench.there(message).recipients[0]), bounce=NOTICE)
@@ -72,7 +72,7 @@ def test_a_delivery_is_notified_from_level_2_on(bench: Bench) -> None:
         bench.raise_level()
 
 
-def test_a_delay_is_notified_once(bench: Bench) -> None:
+def test_a_delay_is_notified_once(bench: AppliedSpool) -> None:
     message = bench.accept(TWO)
     assert late(bench, message)
     assert (told(bench), bench.there(message).warned) == (0, False)
@@ -84,7 +84,7 @@ def test_a_delay_is_notified_once(bench: Bench) -> None:
     assert told(bench) == 2
 
 
-def test_a_null_sender_gets_no_notification(bench: Bench) -> None:
+def test_a_null_sender_gets_no_notification(bench: AppliedSpool) -> None:
     """RFC 5321 §6.1."""
     bench.raise_level()
     message = bench.accept(NULL_SENDER)
@@ -93,7 +93,7 @@ def test_a_null_sender_gets_no_notification(bench: Bench) -> None:
     assert told(bench) == 0
 
 
-def test_a_notification_goes_to_the_recipients_that_its_outcome_names(bench: Bench) -> None:
+def test_a_notification_goes_to_the_recipients_that_its_outcome_names(bench: AppliedSpool) -> None:
     bench.raise_level()
     members = ("ann@example.org", "ben@example.org")
     infos = [bench.there(bench.accept()) for _ in range(2)]
@@ -111,7 +111,7 @@ def test_a_notification_goes_to_the_recipients_that_its_outcome_names(bench: Ben
     assert bench.queue() == [second]
 
 
-def fails(bench: Bench, message: MessageId, *postmasters: str) -> bool:
+def fails(bench: AppliedSpool, message: MessageId, *postmasters: str) -> bool:
     """Report a permanent failure of the first recipient, with a notification for `postmasters`."""
     info = bench.there(message)
     results = (failed(info.recipients[0], "550 no"),)
@@ -122,7 +122,7 @@ def test_a_failed_notification_is_reported_once_and_its_report_never(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(queue, "CACHED_RECIPIENTS_MAX", 0)
-    bench = Bench(str(tmp_path / "queue.db"))
+    bench = AppliedSpool(str(tmp_path / "queue.db"))
     assert fails(bench, bench.accept())
     assert fails(bench, bench.queue()[0].id, "root@example.org")
     assert bench.queue() == []  # an older release would queue nothing either

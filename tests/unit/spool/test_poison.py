@@ -8,24 +8,24 @@ import pytest
 
 from smtpraft.spool import commands
 from smtpraft.spool.types import MessageId, number_of
-from tests.rig.parts.spool import A, B, Bench
+from tests.rig.parts.spool import A, AppliedSpool, B
 
 
-def hold_poison(bench: Bench, message: MessageId, *, node=A, epoch: int | None = None) -> object:
+def hold_poison(bench: AppliedSpool, message: MessageId, *, node=A, epoch: int | None = None) -> object:
     epoch = bench.there(message).epoch if epoch is None else epoch
     return bench.do(commands.encode_hold_poison(number_of(message), epoch, "it broke"), node)
 
 
-def operate(bench: Bench, op: int, message: MessageId) -> int:
+def operate(bench: AppliedSpool, op: int, message: MessageId) -> int:
     return bench.do(commands.encode_operator(op, [number_of(message)]))[0]
 
 
-def held(bench: Bench) -> tuple[int, int]:
+def held(bench: AppliedSpool) -> tuple[int, int]:
     counts = bench.machine.counts()
     return counts["held"], counts["poison"]
 
 
-def test_poison_is_held_with_its_reason_also_after_a_restart_and_a_take_over(bench: Bench) -> None:
+def test_poison_is_held_with_its_reason_also_after_a_restart_and_a_take_over(bench: AppliedSpool) -> None:
     message = bench.accept()
     assert hold_poison(bench, message) is True
     bench.up(B)
@@ -38,7 +38,7 @@ def test_poison_is_held_with_its_reason_also_after_a_restart_and_a_take_over(ben
     assert held(bench) == (1, 1)
 
 
-def test_only_the_owner_of_this_epoch_holds_poison(bench: Bench) -> None:
+def test_only_the_owner_of_this_epoch_holds_poison(bench: AppliedSpool) -> None:
     message = bench.accept()
     assert hold_poison(bench, message, node=B) is False
     assert hold_poison(bench, message, epoch=bench.there(message).epoch + 1) is False
@@ -54,7 +54,9 @@ def test_only_the_owner_of_this_epoch_holds_poison(bench: Bench) -> None:
         (commands.DELETE, 1, (0, 0)),
     ],
 )
-def test_an_operator_releases_or_deletes_poison(bench: Bench, op: int, changed: int, after: tuple[int, int]) -> None:
+def test_an_operator_releases_or_deletes_poison(
+    bench: AppliedSpool, op: int, changed: int, after: tuple[int, int]
+) -> None:
     message = bench.accept()
     operate(bench, commands.HOLD, message)
     hold_poison(bench, message)

@@ -13,7 +13,7 @@ import pytest
 from smtpraft.spool import commands
 from smtpraft.spool.database import checkpointer
 from smtpraft.spool.machine import SpoolMachine
-from tests.rig.parts.spool import ENVELOPE, A, Bench, replay, tables
+from tests.rig.parts.spool import ENVELOPE, A, AppliedSpool, replay, tables
 
 
 class PowerVFS(apsw.VFS):
@@ -78,7 +78,7 @@ def image(tmp_path: Path, vfs: PowerVFS, number: int, dice: random.Random | None
 def test_a_checkpoint_survives_a_power_loss(vfs: PowerVFS, tmp_path: Path) -> None:
     """The log may be cut at the index that `checkpoint` returned: everything up to it must come back from the disk."""
     dice = random.Random(8812)
-    bench = Bench(str(tmp_path / "spool.db"))
+    bench = AppliedSpool(str(tmp_path / "spool.db"))
     accept = commands.encode_accept(ENVELOPE, [b"x"])
     safe = 0
     for number in range(40):
@@ -102,7 +102,7 @@ def test_a_checkpoint_survives_a_power_loss(vfs: PowerVFS, tmp_path: Path) -> No
 
 
 def test_copies_of_bodies_survive_a_power_loss_before_the_log_is_cut(vfs: PowerVFS, tmp_path: Path) -> None:
-    bench = Bench(str(tmp_path / "spool.db"))
+    bench = AppliedSpool(str(tmp_path / "spool.db"))
     message = bench.accept(body=b"precious")
     bench.machine.before_compaction(1)
     left = image(tmp_path, vfs, 0)
@@ -114,7 +114,7 @@ def test_copies_of_bodies_survive_a_power_loss_before_the_log_is_cut(vfs: PowerV
 
 
 def test_a_commit_costs_no_sync(vfs: PowerVFS, tmp_path: Path) -> None:
-    bench = Bench(str(tmp_path / "spool.db"))
+    bench = AppliedSpool(str(tmp_path / "spool.db"))
     bench.accept()
     vfs.syncs.clear()
     for _ in range(50):
@@ -129,7 +129,7 @@ def test_a_commit_costs_no_sync(vfs: PowerVFS, tmp_path: Path) -> None:
 
 def test_a_failed_sync_is_never_passed_over(vfs: PowerVFS, tmp_path: Path) -> None:
     """D4: the kernel may have dropped the pages; the node must stop, and the index must not be vouched for."""
-    bench = Bench(str(tmp_path / "spool.db"))
+    bench = AppliedSpool(str(tmp_path / "spool.db"))
     bench.accept()
     vfs.fail = True
     with pytest.raises(apsw.IOError):
@@ -138,7 +138,7 @@ def test_a_failed_sync_is_never_passed_over(vfs: PowerVFS, tmp_path: Path) -> No
     bench.machine.close()
 
 
-def accept_many(bench: Bench) -> None:
+def accept_many(bench: AppliedSpool) -> None:
     for _ in range(1000):
         bench.accept()
 
@@ -147,7 +147,7 @@ def test_a_sync_that_failed_beside_the_applying_stops_the_next_batch(
     vfs: PowerVFS, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(checkpointer, "PAGES_MIN", 1)
-    bench = Bench(str(tmp_path / "spool.db"))
+    bench = AppliedSpool(str(tmp_path / "spool.db"))
     vfs.fail = True
     with pytest.raises(apsw.IOError, match="on purpose"):
         accept_many(bench)
@@ -159,7 +159,7 @@ def test_sqlites_own_log_stays_bounded(tmp_path: Path, monkeypatch: pytest.Monke
     """With no pause between batches, nobody calling `checkpoint`, and a reader now and then."""
     monkeypatch.setattr(checkpointer, "PAGES_MIN", 50)
     monkeypatch.setattr(checkpointer, "PAGES_MAX", 200)
-    bench = Bench(str(tmp_path / "spool.db"))
+    bench = AppliedSpool(str(tmp_path / "spool.db"))
     most = 0
     for number in range(3000):
         bench.accept()
@@ -170,7 +170,7 @@ def test_sqlites_own_log_stays_bounded(tmp_path: Path, monkeypatch: pytest.Monke
     bench.machine.close()
 
 
-def limit_pages(bench: Bench, spare: int | None) -> None:
+def limit_pages(bench: AppliedSpool, spare: int | None) -> None:
     connection = bench.machine._store._connection
     assert connection is not None
     pages = connection.execute("PRAGMA page_count").fetchall()[0][0]
@@ -178,14 +178,14 @@ def limit_pages(bench: Bench, spare: int | None) -> None:
     connection.execute(f"PRAGMA max_page_count = {2**30 if spare is None else pages + spare}").fetchall()
 
 
-def sync_count(bench: Bench) -> int:
+def sync_count(bench: AppliedSpool) -> int:
     assert bench.machine._store._connection is not None
     count = bench.machine._store._connection.execute("SELECT syncs FROM meta").fetchall()[0][0]
     assert isinstance(count, int)
     return count
 
 
-def test_without_room_for_the_copies_the_log_is_not_cut(bench: Bench) -> None:
+def test_without_room_for_the_copies_the_log_is_not_cut(bench: AppliedSpool) -> None:
     """D9: a full disk stops no node. What the log still has, it keeps; the next compaction goes on from there."""
     for _ in range(5):
         bench.accept(body=bytes(3 * 1024 * 1024))
@@ -204,7 +204,7 @@ def test_without_room_for_the_copies_the_log_is_not_cut(bench: Bench) -> None:
     assert sorted(number >> 12 for number in copies) == [1, 2, 3, 4]
 
 
-def test_a_full_disk_stops_checkpoints(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_full_disk_stops_checkpoints(bench: AppliedSpool, monkeypatch: pytest.MonkeyPatch) -> None:
     def full() -> None:
         raise apsw.FullError("on purpose")
 

@@ -15,7 +15,7 @@ from smtpraft.spool import commands, quarantine
 from smtpraft.spool.client import SpoolClient, SubmissionCall, encode_message
 from smtpraft.spool.journal import EXPIRED, JournalBatch
 from smtpraft.spool.types import CHUNK_BYTES, Changes, DsnRequest, MessageId, MessageInfo, deferred, number_of
-from tests.rig.parts.spool import ENVELOPE, TWO, A, B, Bench, Single
+from tests.rig.parts.spool import ENVELOPE, TWO, A, AppliedSpool, B, Single
 from tests.rig.waiting import until
 
 pytestmark = pytest.mark.virtual_time
@@ -26,7 +26,7 @@ BODY = b"Subject: x\r\n\r\nhello\r\n"
 
 
 @pytest.fixture
-async def client(bench: Bench) -> AsyncIterator[SpoolClient]:
+async def client(bench: AppliedSpool) -> AsyncIterator[SpoolClient]:
     client = SpoolClient(Single(bench), bench.machine)
     client.attach(asyncio.get_running_loop())
     yield client
@@ -69,7 +69,7 @@ async def test_delivery_gets_a_held_message_only_when_it_is_released(client: Spo
     assert b"".join(await client.body(held)).startswith(BODY)
 
 
-def test_a_message_stays_held_with_its_reason_after_a_takeover_and_a_restart(bench: Bench) -> None:
+def test_a_message_stays_held_with_its_reason_after_a_takeover_and_a_restart(bench: AppliedSpool) -> None:
     dsn = DsnRequest("HDRS", "", (("NEVER", ""), ("", "")))
     message = bench.do(commands.encode_accept(replace(HELD, dsn=dsn), [BODY]))
     bench.up(B)
@@ -85,7 +85,7 @@ def test_a_message_stays_held_with_its_reason_after_a_takeover_and_a_restart(ben
     assert bench.machine.counts()["held"] == 0
 
 
-async def test_a_quarantine_expires_at_its_owner_and_no_other_hold_does(bench: Bench) -> None:
+async def test_a_quarantine_expires_at_its_owner_and_no_other_hold_does(bench: AppliedSpool) -> None:
     bench.raise_level()
     client = SpoolClient(Single(bench), bench.machine, level=lambda: LEVEL)
     old, others, released, held = bench.accept(HELD), bench.accept(HELD, node=B), bench.accept(HELD), bench.accept()
@@ -105,7 +105,9 @@ async def test_a_quarantine_expires_at_its_owner_and_no_other_hold_does(bench: B
     assert (bench.machine.reader.ended(number_of(old)).how, bench.machine.counts()["bounces"]) == ("deleted", 0)
 
 
-async def test_an_outage_does_not_count_towards_the_expiry(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_outage_does_not_count_towards_the_expiry(
+    bench: AppliedSpool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     bench.accept(HELD)
     bench.journal.stamp += 2 * DAY_S * 1000
     bench.raise_level()
@@ -113,13 +115,13 @@ async def test_an_outage_does_not_count_towards_the_expiry(bench: Bench, monkeyp
     assert await SpoolClient(Single(bench), bench.machine, level=lambda: LEVEL).expire_quarantined(DAY_S * 1000) == 0
 
 
-def test_a_release_that_commits_before_the_expiry_saves_the_message(bench: Bench) -> None:
+def test_a_release_that_commits_before_the_expiry_saves_the_message(bench: AppliedSpool) -> None:
     numbers = [number_of(bench.accept(HELD))]
     bench.do(commands.encode_operator(commands.RELEASE, numbers))
     assert bench.do(commands.encode_operator(commands.EXPIRE_QUARANTINE, numbers)) == (0, 0)
 
 
-def test_a_second_hold_keeps_the_replies_of_servers(bench: Bench) -> None:
+def test_a_second_hold_keeps_the_replies_of_servers(bench: AppliedSpool) -> None:
     bench.raise_level()
     message = bench.accept(HELD)
     bench.do(commands.encode_operator(commands.RELEASE, [number_of(message)]))
@@ -128,7 +130,7 @@ def test_a_second_hold_keeps_the_replies_of_servers(bench: Bench) -> None:
     assert [each.last_status for each in bench.there(message).recipients] == ["", "4.2.2"]
 
 
-def test_below_its_level_a_second_hold_changes_no_recipient(bench: Bench) -> None:
+def test_below_its_level_a_second_hold_changes_no_recipient(bench: AppliedSpool) -> None:
     """Release 0.2.0 applies the same log."""
     message = bench.accept(HELD)
     for op in (commands.RELEASE, commands.HOLD):
@@ -136,7 +138,7 @@ def test_below_its_level_a_second_hold_changes_no_recipient(bench: Bench) -> Non
     assert bench.there(message).recipients[0].last_reply == HELD.held
 
 
-async def test_the_expiry_is_off_until_it_is_set_and_outlasts_a_lost_majority(bench: Bench) -> None:
+async def test_the_expiry_is_off_until_it_is_set_and_outlasts_a_lost_majority(bench: AppliedSpool) -> None:
     message = bench.accept(HELD)
     bench.journal.stamp += 2 * DAY_S * 1000
     bench.raise_level()
@@ -151,7 +153,7 @@ async def test_the_expiry_is_off_until_it_is_set_and_outlasts_a_lost_majority(be
     assert (node.refuse, bench.get(message)) == (0, None)
 
 
-def test_any_reason_can_be_stored(bench: Bench) -> None:
+def test_any_reason_can_be_stored(bench: AppliedSpool) -> None:
     message = bench.do(commands.encode_accept(replace(ENVELOPE, held="\udcff" + "ü" * 5000), [BODY]))
     assert bench.there(message).recipients[0].last_reply == "?" + "ü" * (commands.REASON_CHARS_MAX - 1)
 

@@ -18,13 +18,13 @@ from smtpraft.spool.keyvalues import KeyConflict
 from smtpraft.spool.machine import SpoolMachine
 from smtpraft.spool.recordclient import LevelTooLow, Records
 from smtpraft.spool.records import Space, SpaceFull
-from tests.rig.parts.spool import B, Bench, Single, replay, tables
+from tests.rig.parts.spool import AppliedSpool, B, Single, replay, tables
 
 pytestmark = pytest.mark.virtual_time
 
 
 @pytest.fixture
-async def client(bench: Bench) -> AsyncIterator[SpoolClient]:
+async def client(bench: AppliedSpool) -> AsyncIterator[SpoolClient]:
     client = SpoolClient(Single(bench), bench.machine)
     client.attach(asyncio.get_running_loop())
     yield client
@@ -36,7 +36,7 @@ async def settled(records: Records) -> None:
         await records._reading
 
 
-async def test_a_record_is_visible_to_later_readers(client: SpoolClient, bench: Bench) -> None:
+async def test_a_record_is_visible_to_later_readers(client: SpoolClient, bench: AppliedSpool) -> None:
     records = Records(Single(bench), bench.machine, client, level=lambda: Feature.RECORDS)
     told: list[Space] = []
     records.subscribe(told.append)
@@ -54,14 +54,14 @@ async def test_a_record_is_visible_to_later_readers(client: SpoolClient, bench: 
         assert dict(each.of(Space.POLICIES)) == {"example.org": b"enforce"}
 
 
-async def test_nothing_is_written_while_an_older_release_takes_part(client: SpoolClient, bench: Bench) -> None:
+async def test_nothing_is_written_while_an_older_release_takes_part(client: SpoolClient, bench: AppliedSpool) -> None:
     records = Records(Single(bench), bench.machine, client, level=lambda: Feature.RECORDS - 1)
     with pytest.raises(LevelTooLow):
         await records.write(Space.SUSPENDED, "mx:example.org", b"")
     assert not bench.journal.items
 
 
-async def test_one_of_two_concurrent_changes_of_a_record_fails(client: SpoolClient, bench: Bench) -> None:
+async def test_one_of_two_concurrent_changes_of_a_record_fails(client: SpoolClient, bench: AppliedSpool) -> None:
     records = Records(Single(bench), bench.machine, client, level=lambda: Feature.RECORDS)
     await records.write(Space.USERS, "anna", b"1", expected=0)
     with pytest.raises(KeyConflict):
@@ -81,7 +81,7 @@ async def test_one_of_two_concurrent_changes_of_a_record_fails(client: SpoolClie
     await records.write(Space.USERS, "anna", b"4", expected=0)
 
 
-async def test_catching_up_waits_for_a_running_read(client: SpoolClient, bench: Bench) -> None:
+async def test_catching_up_waits_for_a_running_read(client: SpoolClient, bench: AppliedSpool) -> None:
     bench.do(encode_record(Space.USERS, "anna", b"1"))
     records = Records(Single(bench), bench.machine, client, level=lambda: Feature.RECORDS)
     records.start()
@@ -91,7 +91,7 @@ async def test_catching_up_waits_for_a_running_read(client: SpoolClient, bench: 
 
 
 async def test_a_full_space_of_operator_records_refuses_more(
-    client: SpoolClient, bench: Bench, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+    client: SpoolClient, bench: AppliedSpool, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setattr(table, "KEPT_RECORDS_MAX", 2)
     records = Records(Single(bench), bench.machine, client, level=lambda: Feature.RECORDS)
@@ -110,7 +110,7 @@ async def test_a_full_space_of_operator_records_refuses_more(
     other.close()
 
 
-def test_the_oldest_record_is_evicted(bench: Bench, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_the_oldest_record_is_evicted(bench: AppliedSpool, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(table, "RECORDS_MAX", 3)
     for key in ("a", "b", "c", "a", "d"):
         bench.do(encode_record(Space.POLICIES, key, key.encode()))
@@ -124,13 +124,13 @@ def test_the_oldest_record_is_evicted(bench: Bench, monkeypatch: pytest.MonkeyPa
     other.close()
 
 
-def test_an_invalid_record_is_refused(bench: Bench) -> None:
+def test_an_invalid_record_is_refused(bench: AppliedSpool) -> None:
     assert bench.do(encode_record(Space.POLICIES, "", b"")) is Refusal.MALFORMED
     assert bench.do(encode_record(Space.POLICIES, "k" * 1025, b"")) is Refusal.MALFORMED
     assert bench.do(encode_record(Space.POLICIES, "k", bytes(64 * 1024 + 1))) is Refusal.MALFORMED
 
 
-def test_a_corrupt_record_is_detected(bench: Bench) -> None:
+def test_a_corrupt_record_is_detected(bench: AppliedSpool) -> None:
     bench.do(encode_record(Space.POLICIES, "k", b"value"))
     connection = apsw.Connection(bench.machine.reader._path)
     connection.execute("UPDATE records SET value = x'00'")
@@ -141,7 +141,7 @@ def test_a_corrupt_record_is_detected(bench: Bench) -> None:
         bench.machine.reader.scrub(("records", 0))
 
 
-async def test_deleting_a_user_deletes_the_grants_in_the_same_entry(client: SpoolClient, bench: Bench) -> None:
+async def test_deleting_a_user_deletes_the_grants_in_the_same_entry(client: SpoolClient, bench: AppliedSpool) -> None:
     bench.raise_level()
     records = Records(Single(bench), bench.machine, client, level=lambda: Feature.GRANTS)
     for space in (Space.USERS, Space.GRANTS):
@@ -155,7 +155,7 @@ async def test_deleting_a_user_deletes_the_grants_in_the_same_entry(client: Spoo
 
 @pytest.mark.parametrize(("is_raised", "left"), [(True, {"small", "large", "new"}), (False, None)])
 async def test_the_largest_policies_are_evicted_from_level_3_on(
-    client: SpoolClient, bench: Bench, monkeypatch: pytest.MonkeyPatch, is_raised: bool, left: set[str] | None
+    client: SpoolClient, bench: AppliedSpool, monkeypatch: pytest.MonkeyPatch, is_raised: bool, left: set[str] | None
 ) -> None:
     monkeypatch.setattr(table, "POLICIES_BYTES_MAX", 1000)
     if is_raised:

@@ -17,14 +17,14 @@ from smtpraft.spool.errors import SpoolDamaged, SpoolUnusable
 from smtpraft.spool.machine import SpoolMachine
 from smtpraft.spool.types import BodyPart, Envelope, RecipientState, number_of
 from tests.rig import long_forms
-from tests.rig.parts.spool import A, B, Bench, replay
+from tests.rig.parts.spool import A, AppliedSpool, B, replay
 
 PLACES = 80
 PAGE = 4096
 BEHIND = 10
 
 
-def fill(bench: Bench) -> None:
+def fill(bench: AppliedSpool) -> None:
     """Messages in all states, bodies copied, keys."""
     bench.up(A)
     bench.up(B)
@@ -49,9 +49,9 @@ def everything(machine: SpoolMachine) -> tuple[object, ...]:
     return infos, machine.reader.bodies(parts), machine.counts(), machine.digest_now()
 
 
-def left(directory: Path, how: str) -> tuple[Bench, tuple[object, ...]]:
+def left(directory: Path, how: str) -> tuple[AppliedSpool, tuple[object, ...]]:
     """Leave a database in `directory`/image: closed, killed, or killed after its log was moved into the file."""
-    bench = Bench(str(directory / "queue.db"))
+    bench = AppliedSpool(str(directory / "queue.db"))
     fill(bench)
     told = everything(bench.machine)
     if how == "closed":
@@ -119,7 +119,7 @@ def test_a_read_never_returns_corrupt_data(
 
 
 def test_a_damaged_database_is_put_aside_and_built_anew(tmp_path: Path) -> None:
-    bench = Bench(str(tmp_path / "queue.db"))
+    bench = AppliedSpool(str(tmp_path / "queue.db"))
     fill(bench)
     told = bench.machine.digest_now()
     bench.machine.close()
@@ -142,7 +142,7 @@ def test_a_damaged_database_is_put_aside_and_built_anew(tmp_path: Path) -> None:
 def test_damage_that_was_noted_is_not_forgotten(tmp_path: Path) -> None:
     """The page that a running node choked on may be the one that no start looks at."""
     path = str(tmp_path / "queue.db")
-    bench = Bench(path)
+    bench = AppliedSpool(path)
     bench.machine.close()
     SpoolDamaged(path, "found by the scrub").note()
     for _ in range(2):
@@ -159,7 +159,7 @@ def test_damage_that_was_noted_is_not_forgotten(tmp_path: Path) -> None:
 
 def test_a_snapshot_is_not_made_of_a_damaged_database(tmp_path: Path) -> None:
     """Nor is it given to one who lost his own: he would lose it again."""
-    bench = Bench(str(tmp_path / "queue.db"))
+    bench = AppliedSpool(str(tmp_path / "queue.db"))
     fill(bench)
     told: list[SpoolDamaged] = []
     bench.machine.on_damage = told.append
@@ -173,7 +173,7 @@ def test_a_snapshot_is_not_made_of_a_damaged_database(tmp_path: Path) -> None:
 
 
 def test_a_lost_row_is_detected(tmp_path: Path) -> None:
-    bench = Bench(str(tmp_path / "queue.db"))
+    bench = AppliedSpool(str(tmp_path / "queue.db"))
     fill(bench)
     bench.machine._store._cursor.execute("DELETE FROM messages WHERE id = (SELECT max(id) FROM messages)")
     with pytest.raises(SpoolDamaged, match="should have"):
@@ -183,7 +183,7 @@ def test_a_lost_row_is_detected(tmp_path: Path) -> None:
 
 def test_a_message_that_changed_owner_still_verifies(tmp_path: Path) -> None:
     """One statement gives all messages of a node to others, sums and all."""
-    bench = Bench(str(tmp_path / "queue.db"))
+    bench = AppliedSpool(str(tmp_path / "queue.db"))
     for node in (A, B):
         bench.up(node)
     for _ in range(5):
@@ -197,7 +197,7 @@ def test_a_message_that_changed_owner_still_verifies(tmp_path: Path) -> None:
 
 def test_bodies_that_neither_the_log_nor_a_copy_has_are_damage(tmp_path: Path) -> None:
     """The log forgets only what was copied and synced. Whose copy was lost has others to get it from."""
-    bench = Bench(str(tmp_path / "queue.db"))
+    bench = AppliedSpool(str(tmp_path / "queue.db"))
     fill(bench)
     with bench.machine._store.transaction():
         bench.machine._store.set_copied(0)

@@ -10,7 +10,7 @@ from smtpraft.protocols.mail.mailbox import is_same_mailbox
 from smtpraft.spool import SpoolClient, selection
 from smtpraft.spool.selection import MailQuery, address_key, login_key, network_key
 from smtpraft.spool.types import NUMBER_END, DsnRequest, Envelope, delivered, number_of
-from tests.rig.parts.spool import Bench, Single
+from tests.rig.parts.spool import AppliedSpool, Single
 
 ADDRESSES = (
     "Ann@Example.org",
@@ -21,7 +21,7 @@ ADDRESSES = (
 )
 
 
-def selected(bench: Bench, *, is_search: bool = False, **wanted: Any) -> list[int]:
+def selected(bench: AppliedSpool, *, is_search: bool = False, **wanted: Any) -> list[int]:
     numbers: list[int] = []
     after, before = 0, NUMBER_END
     while True:
@@ -32,7 +32,7 @@ def selected(bench: Bench, *, is_search: bool = False, **wanted: Any) -> list[in
         after, before = (0, part.last_scanned[1]) if is_search else (part.last_scanned[1], NUMBER_END)
 
 
-def test_sql_and_python_agree(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sql_and_python_agree(bench: AppliedSpool, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(selection, "SCANNED_MESSAGES", 4)
     mail = {
         number_of(bench.accept(Envelope(sender, (recipient,)))): (sender, [recipient])
@@ -70,7 +70,7 @@ OTHERS = ("anna@xn--bcher-kva.example", "ann+shop@example.org", "+ann@bücher.ex
     [('"Ann"@Bücher.example', SPELLINGS), ("ann+shop@bücher.example", SPELLINGS[-2:]), ("ann+@bücher.example", ())],
 )
 def test_an_address_stands_for_all_spellings_and_a_tag_for_itself(
-    bench: Bench, typed: str, expected: tuple[str, ...]
+    bench: AppliedSpool, typed: str, expected: tuple[str, ...]
 ) -> None:
     mail = {number_of(bench.accept(Envelope(each, (each or "postmaster",)))): each for each in (*SPELLINGS, *OTHERS)}
     key = address_key(typed)
@@ -91,7 +91,9 @@ def test_an_address_stands_for_all_spellings_and_a_tag_for_itself(
         ({"client": network_key("0.0.0.0/0"), "user": "ann@example.org"}, [0]),
     ],
 )
-def test_mail_is_selected_by_login_and_by_network(bench: Bench, wanted: dict[str, Any], expected: list[int]) -> None:
+def test_mail_is_selected_by_login_and_by_network(
+    bench: AppliedSpool, wanted: dict[str, Any], expected: list[int]
+) -> None:
     origins = [
         ("ann@example.org", "192.0.2.7"),
         ("ann@example.org", "IPv6:2001:db8::7"),
@@ -104,7 +106,7 @@ def test_mail_is_selected_by_login_and_by_network(bench: Bench, wanted: dict[str
     assert [at for at, each in enumerate(origins) if MailQuery(**wanted).matches("", (), "", "", *each)] == expected
 
 
-def test_an_empty_local_part_is_not_the_whole_domain(bench: Bench) -> None:
+def test_an_empty_local_part_is_not_the_whole_domain(bench: AppliedSpool) -> None:
     odd, _ = (
         number_of(bench.accept(Envelope(sender, ("b@x.example",)))) for sender in ('""@a.example', "ann@a.example")
     )
@@ -120,7 +122,7 @@ def test_a_login_or_network_that_could_mean_more_is_refused() -> None:
         network_key("mail.example.org")
 
 
-def test_a_recipient_is_found_by_the_alias_that_led_to_it(bench: Bench) -> None:
+def test_a_recipient_is_found_by_the_alias_that_led_to_it(bench: AppliedSpool) -> None:
     dsn = DsnRequest(recipients=(("", "rfc822;Sales+2Bnorth@example.org"), ("", "")))
     message = bench.accept(Envelope("shop@example.com", ("agent@example.net", "carl@example.com"), dsn=dsn))
     bench.accept(Envelope("shop@example.com", ("agent@example.net",)))
@@ -136,7 +138,7 @@ def test_a_recipient_is_found_by_the_alias_that_led_to_it(bench: Bench) -> None:
     assert selected(bench, recipient="sales@example.org", is_search=True) == found
 
 
-async def test_holding_a_login_holds_its_mail_from_any_sender_and_no_other(bench: Bench) -> None:
+async def test_holding_a_login_holds_its_mail_from_any_sender_and_no_other(bench: AppliedSpool) -> None:
     client = SpoolClient(Single(bench), bench.machine)
     hers = [
         bench.accept(Envelope(sender, ("x@example.net",), auth="ann@example.org")) for sender in ("", "a@b.example")
@@ -146,7 +148,7 @@ async def test_holding_a_login_holds_its_mail_from_any_sender_and_no_other(bench
     assert [bench.there(message).held for message in (*hers, other)] == [True, True, False]
 
 
-def test_a_change_does_not_select_by_a_recipient_that_is_done(bench: Bench) -> None:
+def test_a_change_does_not_select_by_a_recipient_that_is_done(bench: AppliedSpool) -> None:
     message = bench.accept(Envelope("ann@example.org", ("bob@example.net", "carl@example.com")))
     bench.outcome(message, delivered(bench.there(message).recipients[0]))
     assert selected(bench, recipient="@example.net") == selected(bench, domain="@example.net") == []

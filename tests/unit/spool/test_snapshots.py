@@ -17,10 +17,10 @@ from smtpraft.spool.database.reader import Reader
 from smtpraft.spool.database.store import CorruptRow
 from smtpraft.spool.machine import SpoolMachine
 from smtpraft.spool.types import Changes, Recipient, delivered, number_of
-from tests.rig.parts.spool import A, B, Bench, Single, tables
+from tests.rig.parts.spool import A, AppliedSpool, B, Single, tables
 
 
-def installed(bench: Bench, path: Path, tmp_path: Path, node: str = "other") -> SpoolMachine:
+def installed(bench: AppliedSpool, path: Path, tmp_path: Path, node: str = "other") -> SpoolMachine:
     """Return a machine that had a state of its own and was given the snapshot at `path`."""
     machine = SpoolMachine(str(tmp_path / f"{node}.db"), B)
     machine.read_entry = bench.journal.read_entry
@@ -30,7 +30,7 @@ def installed(bench: Bench, path: Path, tmp_path: Path, node: str = "other") -> 
     return machine
 
 
-def test_a_copy_is_the_state_with_every_living_body(bench: Bench, tmp_path: Path) -> None:
+def test_a_copy_is_the_state_with_every_living_body(bench: AppliedSpool, tmp_path: Path) -> None:
     gone = bench.accept(body=b"gone")
     old = bench.accept(body=b"copied before")
     bench.machine.before_compaction(2)
@@ -45,7 +45,7 @@ def test_a_copy_is_the_state_with_every_living_body(bench: Bench, tmp_path: Path
     assert bodies == [(number_of(old), b"copied before"), (number_of(young), b"only in the log")]
 
 
-def test_a_copy_is_of_one_moment_while_the_machine_applies_on(bench: Bench, tmp_path: Path) -> None:
+def test_a_copy_is_of_one_moment_while_the_machine_applies_on(bench: AppliedSpool, tmp_path: Path) -> None:
     """The applying is never held up, and what it does meanwhile is not in the copy."""
     for number in range(300):
         bench.accept(body=bytes(4000) + b"%d" % number)
@@ -68,7 +68,7 @@ def test_a_copy_is_of_one_moment_while_the_machine_applies_on(bench: Bench, tmp_
     assert tables(str(tmp_path / "other.db")) == tables(str(tmp_path / "spool.db"))
 
 
-def test_an_installed_copy_answers_for_every_body_without_the_log(bench: Bench, tmp_path: Path) -> None:
+def test_an_installed_copy_answers_for_every_body_without_the_log(bench: AppliedSpool, tmp_path: Path) -> None:
     ids = [bench.accept(body=b"body %d" % number) for number in range(5)]
     path = tmp_path / "copy"
     bench.machine.write_snapshot(str(path))
@@ -79,7 +79,7 @@ def test_an_installed_copy_answers_for_every_body_without_the_log(bench: Bench, 
     other.close()
 
 
-def test_delivery_is_told_to_read_everything_again(bench: Bench, tmp_path: Path) -> None:
+def test_delivery_is_told_to_read_everything_again(bench: AppliedSpool, tmp_path: Path) -> None:
     bench.accept()
     path = tmp_path / "copy"
     bench.machine.write_snapshot(str(path))
@@ -93,7 +93,7 @@ def test_delivery_is_told_to_read_everything_again(bench: Bench, tmp_path: Path)
     machine.close()
 
 
-async def test_queries_wait_while_a_snapshot_takes_its_place(bench: Bench, tmp_path: Path) -> None:
+async def test_queries_wait_while_a_snapshot_takes_its_place(bench: AppliedSpool, tmp_path: Path) -> None:
     message = bench.accept(body=b"hello")
     path = tmp_path / "copy"
     bench.machine.write_snapshot(str(path))
@@ -117,7 +117,7 @@ class Slow(threading.Event):
 
 
 def test_a_reader_that_is_slow_to_wait_does_not_miss_that_the_file_is_open(
-    bench: Bench, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    bench: AppliedSpool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It has closed the file and said so; before it waits, the file is open again and to be closed once more."""
     monkeypatch.setattr(threading, "Event", Slow)
@@ -141,7 +141,7 @@ def test_a_reader_that_is_slow_to_wait_does_not_miss_that_the_file_is_open(
     assert not stuck
 
 
-def test_an_old_sqlite_wal_is_not_applied_to_the_installed_database(bench: Bench, tmp_path: Path) -> None:
+def test_an_old_sqlite_wal_is_not_applied_to_the_installed_database(bench: AppliedSpool, tmp_path: Path) -> None:
     """A process that was killed leaves its -wal file behind."""
     bench.accept(body=b"hello")
     path = tmp_path / "copy"
@@ -163,7 +163,7 @@ def test_an_old_sqlite_wal_is_not_applied_to_the_installed_database(bench: Bench
     assert connection.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
 
 
-def test_a_body_that_the_log_has_forgotten_is_an_error_not_a_hole(bench: Bench, tmp_path: Path) -> None:
+def test_a_body_that_the_log_has_forgotten_is_an_error_not_a_hole(bench: AppliedSpool, tmp_path: Path) -> None:
     bench.accept(body=b"hello")
 
     def forgotten(index: int) -> bytes:

@@ -27,7 +27,7 @@ from smtpraft.spool.machine import SpoolMachine
 from smtpraft.spool.records import Space
 from smtpraft.spool.types import TIME_MAX_MS, BodyPart, DsnRequest, Envelope, RecipientState, number_of
 from tests.rig import long_forms
-from tests.rig.parts.spool import A, B, Bench, C, Journal, Single, replay, tables
+from tests.rig.parts.spool import A, AppliedSpool, B, C, Journal, Single, replay, tables
 
 PAGE = 4096
 FORMAT_FIELD = slice(60, 64)
@@ -36,7 +36,7 @@ ROUNDS = 4
 DSN = DsnRequest("HDRS", "id", (("SUCCESS", ""), ("", "")))
 
 
-def work(bench: Bench, turn: int) -> None:
+def work(bench: AppliedSpool, turn: int) -> None:
     """Insert, replace and delete rows in every table."""
     random = Random(turn)
     for node in NODES:
@@ -106,7 +106,7 @@ class Life:
     """A database's file after each of several rounds of work, the first of them in format 3, and its last answers."""
 
     def __init__(self, path: Path) -> None:
-        bench = Bench(str(path))
+        bench = AppliedSpool(str(path))
         self.journal = bench.journal
         self.files: list[bytes] = []
         for turn in range(ROUNDS):
@@ -240,7 +240,7 @@ def test_one_damaged_message_does_not_stop_the_start(life: Life, path: Path) -> 
 
 def test_overwriting_a_stale_row_does_not_hide_it(tmp_path: Path) -> None:
     path = tmp_path / "queue.db"
-    bench = Bench(str(path))
+    bench = AppliedSpool(str(path))
     bench.raise_level()
     bench.do(commands.encode_record(Space.ALIASES, "payroll", b"old"))
     ((revision, checksum),) = run_sql(path, "SELECT revision, sum FROM records")
@@ -256,7 +256,7 @@ def test_overwriting_a_stale_row_does_not_hide_it(tmp_path: Path) -> None:
 
 def test_the_format_changes_only_at_the_level_of_the_total(tmp_path: Path) -> None:
     path = tmp_path / "queue.db"
-    bench = Bench(str(path))
+    bench = AppliedSpool(str(path))
     schema = run_sql(path, "SELECT sql FROM sqlite_schema")
     bench.machine.apply([msgspec.structs.replace(bench.journal.raised(), level=Feature.TOTAL - 1)], b"")
     bench.accept()
@@ -277,7 +277,7 @@ _TO_FORMAT_2 = (
     "to_format", [f"{_TO_FORMAT_2}; DROP TABLE keys; PRAGMA user_version = 1", _TO_FORMAT_2], ids="12"
 )
 def test_a_database_without_checksums_gets_the_same_total(tmp_path: Path, to_format: str) -> None:
-    bench = Bench(str(tmp_path / "new.db"))
+    bench = AppliedSpool(str(tmp_path / "new.db"))
     bench.up(A)
     for _ in range(600):
         bench.accept(node=B)
@@ -334,7 +334,7 @@ def test_an_upgrade_that_is_rolled_back_is_done_again(life: Life, tmp_path: Path
 
 def test_the_total_is_kept_after_the_file_has_shrunk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(vacuum, "FREE_BYTES_MIN", 0)
-    bench = Bench(str(tmp_path / "queue.db"))
+    bench = AppliedSpool(str(tmp_path / "queue.db"))
     bench.raise_level()
     bench.accept()
     bench.machine.give_back_room()
@@ -399,7 +399,7 @@ async def test_each_pass_of_the_scrub_checks_the_total(tmp_path: Path, monkeypat
     monkeypatch.setattr(scrub, "FIRST_AFTER_S", 0)
     monkeypatch.setattr(scrub, "REST_S", 0)
     path = tmp_path / "queue.db"
-    bench = Bench(str(path))
+    bench = AppliedSpool(str(path))
     bench.raise_level()
     bench.up(A)
     reported: asyncio.Queue[SpoolDamaged] = asyncio.Queue()

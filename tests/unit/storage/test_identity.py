@@ -13,14 +13,14 @@ from pathlib import Path
 import pytest
 
 from smtpraft.errors import NewerFormat
-from smtpraft.storage import DirectoryInUse, Identity, IdentityMismatch, Standing
-from smtpraft.storage.identity import Facts, claim_directory
+from smtpraft.storage import DirectoryInUse, Identity, IdentityMismatch, MemberStatus
+from smtpraft.storage.identity import IdentityRecord, claim_directory
 from smtpraft.storage.segments.segment import segment_name
 from smtpraft.storage.simdisk import PowerCut, PowerLoss, SimulatedDisk
 from tests.rig import long_forms
 
 CLUSTER = b"0123456789abcdef"
-WANTED = Facts(CLUSTER, "node-1", "raft")
+WANTED = IdentityRecord(CLUSTER, "node-1", "raft")
 
 
 def take(directory: Path, *, node_id: str = "node-1", cluster_id: bytes = CLUSTER, election: str = "raft") -> Identity:
@@ -31,7 +31,7 @@ def take(directory: Path, *, node_id: str = "node-1", cluster_id: bytes = CLUSTE
 def test_no_flipped_bit_makes_it_another_directory(tmp_path: Path, stride: int) -> None:
     """Another incarnation, another standing, another founder: whoever believed it would vote as somebody else."""
     first = take(tmp_path)
-    first.record(Standing.FOUNDER, {"node-1": first.facts.incarnation, "node-2": 1 << 40})
+    first.record(MemberStatus.FOUNDER, {"node-1": first.facts.incarnation, "node-2": 1 << 40})
     first.record_has_peers(True)
     first.close()
     path = tmp_path / "identity.json"
@@ -178,14 +178,14 @@ def begin_log(directory: Path) -> None:
 
 def test_a_nodes_member_identity_survives_a_restart(tmp_path: Path) -> None:
     identity = take(tmp_path)
-    assert identity.facts.standing is Standing.FRESH
+    assert identity.facts.standing is MemberStatus.FRESH
     begin_log(tmp_path)
-    identity.record(Standing.FOUNDER, {"node-1": identity.facts.incarnation, "node-2": 1 << 33})
+    identity.record(MemberStatus.FOUNDER, {"node-1": identity.facts.incarnation, "node-2": 1 << 33})
     identity.close()
     again = take(tmp_path)
     again.close()
     assert again.facts == identity.facts
-    assert again.facts.standing is Standing.FOUNDER
+    assert again.facts.standing is MemberStatus.FOUNDER
     assert again.facts.founders["node-2"] == 1 << 33
 
 
@@ -193,7 +193,7 @@ def test_a_missing_log_is_not_recreated(tmp_path: Path) -> None:
     """R15: identity.json is left in a directory whose log was deleted; the node would vote anew on its promises."""
     identity = take(tmp_path)
     begin_log(tmp_path)
-    identity.record(Standing.FOUNDER, {"node-1": identity.facts.incarnation})
+    identity.record(MemberStatus.FOUNDER, {"node-1": identity.facts.incarnation})
     identity.close()
     (tmp_path / "wal" / segment_name(1, 1)).unlink()
     for _ in range(2):
@@ -216,7 +216,7 @@ def test_a_directory_of_a_release_without_incarnations_gets_one(tmp_path: Path) 
         again.close()
         assert first.facts == again.facts
         assert first.facts.incarnation
-        assert first.facts.standing is (Standing.UPGRADED if has_log else Standing.FRESH)
+        assert first.facts.standing is (MemberStatus.UPGRADED if has_log else MemberStatus.FRESH)
 
 
 def test_after_bootstrap_the_cluster_name_is_checked_and_its_id_is_fixed(tmp_path: Path) -> None:
@@ -231,7 +231,7 @@ def test_after_bootstrap_the_cluster_name_is_checked_and_its_id_is_fixed(tmp_pat
         named("mail", bytes(16))  # nothing has begun, and a list of peers that is wrong is found out
     begin_log(tmp_path)
     identity = named("mail", CLUSTER)
-    identity.record(Standing.FOUNDER, {"node-1": identity.facts.incarnation})
+    identity.record(MemberStatus.FOUNDER, {"node-1": identity.facts.incarnation})
     identity.close()
     again = named("mail", bytes(16))
     again.close()

@@ -18,7 +18,7 @@ from smtpraft.node.settings.comparison.differences import differences
 from smtpraft.node.settings.comparison.exchange import ExchangeNode, ProfileExchange
 from smtpraft.node.settings.comparison.profile import ROUTES, Profile
 from smtpraft.protocols.mail.benchdomain import BENCH_DOMAIN
-from smtpraft.smtp.policy import MemberDomains, Terms
+from smtpraft.smtp.policy import AcceptanceLimits, MemberDomains
 from smtpraft.types import node_order
 
 log = logging.getLogger("smtpraft.node.comparison.comparison")
@@ -44,10 +44,10 @@ class Comparison:
             self._compare()
 
     def member_domains(self) -> MemberDomains:
-        """Return the local domains of the other members, and their terms."""
+        """Return the local domains of the other members, and their limits."""
         domains = frozenset(domain for profile in self._others for domain in profile.domains)
-        terms = reduce(or_, (profile.terms for profile in self._others), Terms())
-        return MemberDomains(domains - {BENCH_DOMAIN}, self.exchange.is_complete, terms)
+        acceptance = reduce(or_, (profile.acceptance for profile in self._others), AcceptanceLimits())
+        return MemberDomains(domains - {BENCH_DOMAIN}, self.exchange.is_complete, acceptance)
 
     def member_routes(self, own: Profile) -> MemberRoutes:
         """Return the domains and routes that other members have, and the node with the profile `own` lacks."""

@@ -23,7 +23,7 @@ import msgspec
 
 from smtpraft.cluster.base.queries import InvalidAnswer, Members
 from smtpraft.cluster.base.status import NodeStatus
-from smtpraft.cluster.network.member_facts import NOT_RUNNING
+from smtpraft.cluster.network.member_queries import NOT_RUNNING
 from smtpraft.cluster.network.rpc import Declined
 from smtpraft.errors import SmtpRaftError
 from smtpraft.node.settings.comparison.profile import Packed, Profile, unpack

@@ -23,7 +23,7 @@ from smtpraft.delivery.routes import Routes, described
 from smtpraft.node.signing import public_records
 from smtpraft.protocols.dkim.keys import DkimKey
 from smtpraft.protocols.mail.mailbox import canonical_address, canonical_domain
-from smtpraft.smtp.policy import Terms
+from smtpraft.smtp.policy import AcceptanceLimits
 
 BYTES_MAX: Final = 64 * 1024 * 1024  # unpacked; 100,000 domains with a route and a key each take 15 MB
 DOMAINS: Final = "smtp.local_domains"
@@ -51,15 +51,17 @@ class Profile(msgspec.Struct, frozen=True):
         return self.settings.get(DOMAINS, [])
 
     @property
-    def terms(self) -> Terms:
-        """The node's terms. If this release cannot read them, they allow nothing."""
+    def acceptance(self) -> AcceptanceLimits:
+        """The node's limits. If this release cannot read them, they allow nothing."""
         with contextlib.suppress(KeyError, ValueError):
-            values = [self.settings[f"smtp.{name}"] for name in Terms.__struct_fields__]
-            terms = msgspec.convert([json.loads(each) if isinstance(each, str) else each for each in values], Terms)
-            for network in terms.relay_networks:
+            values = [self.settings[f"smtp.{name}"] for name in AcceptanceLimits.__struct_fields__]
+            acceptance = msgspec.convert(
+                [json.loads(each) if isinstance(each, str) else each for each in values], AcceptanceLimits
+            )
+            for network in acceptance.relay_networks:
                 ipaddress.ip_network(network)
-            return terms
-        return Terms()
+            return acceptance
+        return AcceptanceLimits()
 
 
 class Packed(NamedTuple):

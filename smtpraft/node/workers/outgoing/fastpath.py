@@ -117,8 +117,8 @@ class OfferedJobs:
         state = calls.ConnectionFacts(is_open, connection.allows_fast_path, connection.messages)
         self._tell(calls.Delivered(self._session, self._forget(job), answers, seconds, state))
 
-    def conclude_plain(self, job: Job, replies: list[Reply], peer: RemoteHost, seconds: float) -> None:
-        raise AssertionError("a worker has no plain jobs")
+    def conclude_fast(self, job: Job, replies: list[Reply], peer: RemoteHost, seconds: float) -> None:
+        raise AssertionError("a worker has no fast jobs")
 
     def session_worked(self, queue: DestinationQueue) -> None:
         """Do nothing: the node infers it from `Delivered`."""

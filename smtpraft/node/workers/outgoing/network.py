@@ -67,8 +67,8 @@ class WorkerNetwork:
 
     # --- For the supervisor
 
-    async def attach(self, line: socket.socket, on_lost: Callable[[], object]) -> None:
-        """Start using the worker at the other end of `line`. `on_lost` is called if the link breaks."""
+    async def attach(self, channel: socket.socket, on_lost: Callable[[], object]) -> None:
+        """Start using the worker at the other end of `channel`. `on_lost` is called if the link breaks."""
 
         def lost(link: OutgoingLink) -> None:
             if link in self._links:
@@ -79,7 +79,7 @@ class WorkerNetwork:
                 on_lost()
 
         link = OutgoingLink(lost)
-        await asyncio.get_running_loop().create_unix_connection(lambda: link, sock=line)
+        await asyncio.get_running_loop().create_unix_connection(lambda: link, sock=channel)
         if self._is_closed:
             link.end()
         elif not link.lost:

@@ -309,7 +309,7 @@ def note_lost(job: Job) -> None:
     """Record that the job's message was in a worker when that ended."""
     log.warning("worker lost id=%s: it is tried again, and may arrive twice", job.item.info.id)
     job.item.workers_lost += 1
-    job.item.rehearsed = False
+    job.item.passed_trial = False
 
 
 @contextlib.asynccontextmanager

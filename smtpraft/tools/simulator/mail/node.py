@@ -52,7 +52,7 @@ class _CheckedDelivery(Delivery):
         job = super().take(queue)
         if job is not None and not self._node.lease_valid():
             raise Violation("M4", f"{self._node.node_id} begins to deliver {job.item.info.id} without a lease")
-        if job is not None and (job.sender if job.is_plain else job.item.info.sender) in self.bug.senders:
+        if job is not None and (job.sender if job.is_fast else job.item.info.sender) in self.bug.senders:
             self.bug.strike(self._node.node_id)
             return None
         return job

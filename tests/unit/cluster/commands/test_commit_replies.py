@@ -28,9 +28,9 @@ class Desk:
         self.replies = CommitReplies(ME, self.proposals)
         self.next_index = 10
 
-    def submit(self, *, foreseen: bool = True) -> tuple[asyncio.Future[object], bytes]:
+    def submit(self, *, predicted: bool = True) -> tuple[asyncio.Future[object], bytes]:
         """Return the future of a new command and the payload that is proposed for it."""
-        answer = (lambda index: f"id-{index}") if foreseen else None
+        answer = (lambda index: f"id-{index}") if predicted else None
         future = self.proposals.submit(b"command", asyncio.get_running_loop(), 1e9, 5.0, answer)
         [payload] = self.proposals.take(0.0)
         return future, payload
@@ -63,7 +63,7 @@ async def test_a_duplicate_is_not_answered(desk: Desk) -> None:
 
 
 async def test_a_command_without_a_predicted_result_waits_until_it_is_applied(desk: Desk) -> None:
-    future, payload = desk.submit(foreseen=False)
+    future, payload = desk.submit(predicted=False)
     desk.commit(payload)
     assert not future.done()
     desk.proposals.resolved(SESSION, 1, "by the machine")
@@ -237,13 +237,13 @@ async def test_only_commands_not_answered_at_commit_wait_for_apply(desk: Desk) -
         return proposals.waiting
 
     assert not waiting()
-    _, foreseen = desk.submit()
+    _, predicted = desk.submit()
     proposals.propose(b"command", lambda *_: None, 1e9, 5.0, committed=lambda: None)
     [in_no_hurry] = proposals.take(0.0, in_company=True)
     assert not waiting()
-    _, eager = desk.submit(foreseen=False)
+    _, eager = desk.submit(predicted=False)
     assert waiting()
-    desk.commit(foreseen, in_no_hurry, eager)
+    desk.commit(predicted, in_no_hurry, eager)
     assert waiting()
     proposals.resolved(SESSION, 3, "by the machine")
     assert not waiting()

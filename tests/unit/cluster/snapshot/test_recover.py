@@ -17,7 +17,7 @@ from smtpraft.fastlog import ENTRY_NORMAL, Log
 from smtpraft.spool import commands
 from smtpraft.spool.machine import SpoolMachine
 from smtpraft.spool.types import Envelope, number_of
-from smtpraft.storage import HardState, Identity, RealDisk, Standing, Wal
+from smtpraft.storage import HardState, Identity, MemberStatus, RealDisk, Wal
 from smtpraft.types import NodeId
 
 CLUSTER = b"0123456789abcdef"
@@ -55,7 +55,7 @@ def node_directory(tmp_path: Path, node: str, entries: list[tuple[int, bytes]], 
     for index, (term, payload) in enumerate(entries, 1):
         wal.write([log.append(term, 0, ENTRY_NORMAL, [payload])], index, index, HardState(term, "", min(commit, index)))
     wal.close()
-    identity.record(Standing.ADMITTED)
+    identity.record(MemberStatus.ADMITTED)
     identity.close()
     return str(directory)
 

@@ -128,7 +128,7 @@ async def test_an_answer_that_the_machine_never_gives_stops_the_node(
     submit(member)
     [command] = member.take(0.0)
     member.replies.committed([fastlog.encode_entries(1, 2, 0, fastlog.ENTRY_NORMAL, [command])])
-    member.commit(b"")  # at the same index: what was foreseen is not what is applied
+    member.commit(b"")  # at the same index: what was predicted is not what is applied
     with pytest.raises(Fatal, match="not applied at 2"):
         member.apply()
 

@@ -14,7 +14,7 @@ from smtpraft.fastlog import Log
 from smtpraft.spool.database import snapshot
 from smtpraft.storage import RealDisk, Wal
 from smtpraft.storage.disk_space import Watermarks
-from tests.rig.parts.spool import Bench
+from tests.rig.parts.spool import AppliedSpool
 
 UNIT: Final = 64 * 1024  # stands for a MiB
 MARKS: Final = Watermarks(reserve_bytes=40 * UNIT, segment_bytes=16 * UNIT)
@@ -26,7 +26,7 @@ class Step:
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
-        self.bench = Bench(str(folder / "queue.db"))
+        self.bench = AppliedSpool(str(folder / "queue.db"))
         for _ in range(STOPS[-1]):
             self.bench.accept(body=bytes(UNIT - 2048))
         self.bench.machine.give_back_room()  # empties the WAL of SQLite

@@ -13,7 +13,7 @@ from msgspec import structs
 from smtpraft.config import AcmeSettings, Config, ConfigError, NodeSettings, SmtpSettings, TlsSettings
 from smtpraft.node.acme.messages import QUOTED_BYTES_MAX, quoted
 from smtpraft.node.acme.store import AcmeStore, file_problems, key_hash
-from smtpraft.node.settings.rules import find_problems
+from smtpraft.node.settings.validation import find_problems
 
 
 def config_with(**changes: Any) -> Config:

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from smtpraft.admin.client import document
-from smtpraft.admin.client.document import NAMES_MAX, REREAD_CHARS_MAX, parse_document, parse_toml
+from smtpraft.admin.client import toml_file
+from smtpraft.admin.client.toml_file import NAMES_MAX, REREAD_CHARS_MAX, parse_document, parse_toml
 from smtpraft.config import Config, ConfigError
 from smtpraft.node.settings.loading import with_document
 from smtpraft.policy.rules import expressions
@@ -20,7 +20,7 @@ LONG = "a." * 1000 + "a"
 def parsed(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """The texts that reach tomllib."""
     texts, loads = [], tomllib.loads
-    monkeypatch.setattr(document.tomllib, "loads", lambda text: texts.append(text) or loads(text))
+    monkeypatch.setattr(toml_file.tomllib, "loads", lambda text: texts.append(text) or loads(text))
     return texts
 
 

@@ -15,7 +15,7 @@ import pytest
 from aiosmtpd.smtp import SMTP, Envelope, Session
 from msgspec.structs import replace
 
-from smtpraft.cli.configuration import check
+from smtpraft.cli.settings.inspection import check
 from smtpraft.config import FilterSettings, parse_milter
 from smtpraft.node.settings.loading import examine, load
 from smtpraft.policy.filters.frames import FILTER_FAILED, DataStep, MailStep, RcptStep

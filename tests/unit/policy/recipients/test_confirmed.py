@@ -21,7 +21,7 @@ from smtpraft.spool.client import SpoolClient
 from smtpraft.spool.recordclient import Records
 from smtpraft.spool.types import Changes
 from tests.rig.parts.records import Node
-from tests.rig.parts.spool import Bench
+from tests.rig.parts.spool import AppliedSpool
 
 from .book import Store
 
@@ -31,7 +31,7 @@ SALES, ANNA, BERT = "sales@example.org", "anna@example.org", "bert@example.org"
 class Late(Node):
     """A node that hears of what others have written when it asks the leader; or of nothing, when it is cut off."""
 
-    def __init__(self, bench: Bench, client: SpoolClient) -> None:
+    def __init__(self, bench: AppliedSpool, client: SpoolClient) -> None:
         super().__init__(bench)
         self._untold: list[Changes] = []
         self._subscribers: list[Callable[[Changes], None]] = []
@@ -59,7 +59,7 @@ class Site:
     """One node that lags, and `aliases` as another node writes them."""
 
     def __init__(self, path: Path) -> None:
-        self.bench = Bench(str(path / "spool.db"))
+        self.bench = AppliedSpool(str(path / "spool.db"))
         self.client = SpoolClient(Node(self.bench), self.bench.machine)
         self.client.attach(asyncio.get_running_loop())
         self.aliases = Aliases(self.records(Node(self.bench), self.client))

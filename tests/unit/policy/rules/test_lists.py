@@ -13,7 +13,7 @@ from smtpraft.policy.rules.listindex import ListChange, ListIndex, canonical_ent
 from smtpraft.policy.rules.lists import ListError, Lists, NotListed
 from smtpraft.spool import recordclient, records
 from smtpraft.spool.commands import encode_record_batch
-from smtpraft.spool.importing.sources import ImportSource, SourceRow
+from smtpraft.spool.importing import ImportSource, SourceRow
 from smtpraft.spool.recordclient import BatchConflict, LevelTooLow
 from smtpraft.spool.records import Space, SpaceFull
 from smtpraft.spool.types import Changes

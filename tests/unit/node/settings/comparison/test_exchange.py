@@ -16,7 +16,7 @@ from smtpraft.node.settings.comparison.comparison import Comparison
 from smtpraft.node.settings.comparison.exchange import FILE_NAME, RETRY_SILENT_MAX_S
 from smtpraft.node.settings.comparison.profile import Packed
 from smtpraft.node.settings.comparison.queries import PROFILE
-from smtpraft.smtp.policy import Terms
+from smtpraft.smtp.policy import AcceptanceLimits
 from smtpraft.types import NodeId
 from tests.rig.parts.queries import QueryMember, QueryNetwork
 from tests.rig.waiting import until
@@ -214,4 +214,6 @@ async def test_a_node_knows_the_most_that_any_other_member_allows(network: Netwo
     await network.start(B, packed('smtp.relay_networks = ["192.0.2.0/24"]\nsmtp.max_message_bytes = 99000000'))
     await network.start(C, packed('smtp.relay_networks = ["2001:db8::/32"]\nsmtp.recipients = "any"'))
     networks = frozenset({"192.0.2.0/24", "2001:db8::/32"})
-    assert network.nodes[A].member_domains().terms == Terms(networks, 99_000_000, 100, "any", "unsigned")
+    assert network.nodes[A].member_domains().acceptance == AcceptanceLimits(
+        networks, 99_000_000, 100, "any", "unsigned"
+    )

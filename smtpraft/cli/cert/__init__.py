@@ -1,1 +1,0 @@
-"""The actions of `smtpraft cert`. The check of certificates is in `checks/`."""

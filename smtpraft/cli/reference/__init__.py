@@ -1,0 +1,1 @@
+"""`smtpraft help`, the manual page and the completions, made from the declarations in `cli/parser/`."""

@@ -1,0 +1,142 @@
+"""Sends and answers the queries between members (`base/queries.py`), as requests (`rpc.py`).
+
+If a member is down, too slow, or too old to know a query, only its own answer is missing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
+from typing import Any, Final
+
+import msgspec
+
+from smtpraft.cluster.base.queries import Absence, Answer, Answers, InvalidAnswer, Query, Request
+from smtpraft.cluster.network.rpc import Arguments, Declined, Requests, Shortenable
+from smtpraft.errors import NotReplicated, OutcomeUnknown, SmtpRaftError, Stopped
+from smtpraft.types import NodeId, node_order
+
+NOT_RUNNING: Final = "the node is not running"
+"""The text with which a node that stops declines every query, in all releases."""
+
+
+class MemberQueries:
+    """One node's `Members`. Event loop thread only."""
+
+    def __init__(self, me: NodeId, requests: Callable[[], Requests], members: Callable[[], Iterable[NodeId]]) -> None:
+        """`requests` and `members` are called for each query, and raise Stopped unless the node is running."""
+        self._me = me
+        self._requests = requests
+        self._members = members
+        self._served: dict[str, tuple[Query[Any, Any], Callable[[Any], Awaitable[Any]]]] = {}
+        self._is_closed = False
+
+    def close(self) -> None:
+        """Decline all queries from now on. Call it before the parts that answer them are closed."""
+        self._is_closed = True
+
+    def serve(self, query: Query[Request, Answer], handler: Callable[[Request], Awaitable[Answer]]) -> None:
+        """See `Members.serve`."""
+        assert query.name not in self._served, query.name
+        self._served[query.name] = query, handler
+
+    def answer(self, operation: str, answering: Callable[[Arguments], Awaitable[object]]) -> None:
+        """Like `serve`, for a query without types. See `Node.ask_members`."""
+        self.serve(Query[Any, object](operation, dict, object, timeout_s=0), answering)
+
+    def knows(self, name: str) -> bool:
+        """True if this node answers the query `name`."""
+        return name in self._served
+
+    async def carry_out(self, name: str, arguments: Arguments) -> object:
+        """Return this node's answer to a peer, for `Requests` to send.
+
+        Raises:
+            Declined: the arguments are invalid.
+            Stopped: `close` was called.
+        """
+        query, _ = self._served[name]
+        try:
+            request = msgspec.convert(arguments, query.request)
+        except msgspec.ValidationError as error:
+            raise Declined(f"not a valid query {name!r}: {error}") from None
+        answer = await self._own_answer(query, request)
+        return answer if query.shorter is None else Shortenable(answer, query.shorter(answer))
+
+    async def ask(self, member: NodeId, query: Query[Request, Answer], request: Request) -> Answer:
+        """See `Members.ask`."""
+        requests = self._requests()
+        if member == self._me:
+            try:
+                async with asyncio.timeout(query.timeout_s):
+                    return await self._own_answer(query, request)
+            except TimeoutError:
+                raise OutcomeUnknown(f"{member} did not answer within {query.timeout_s:g} s") from None
+        try:
+            if query.ask_older is not None and not requests.can_page(member):
+                return await query.ask_older(self, member, request)
+            arguments = msgspec.to_builtins(request, builtin_types=(bytes,))
+            return await requests.ask_for(
+                query.answer, member, query.name, arguments, query.timeout_s, query.answer_bytes_max
+            )
+        except msgspec.DecodeError as error:
+            raise InvalidAnswer(f"{member} sent an invalid answer to {query.name!r}: {error}") from None
+
+    async def ask_all(self, query: Query[Request, Answer], request: Request) -> Answers[Answer]:
+        """See `Members.ask_all`."""
+        found: dict[NodeId, Answer] = {}
+        missing: dict[NodeId, Absence] = {}
+
+        async def ask(member: NodeId) -> None:
+            try:
+                found[member] = await self.ask(member, query, request)
+            except (Declined, InvalidAnswer, NotReplicated, OutcomeUnknown, Stopped) as error:
+                missing[member] = _reason(error)
+
+        members = list(self._members())
+        await asyncio.gather(*map(ask, members))
+        members.sort(key=node_order)
+        return Answers(
+            members,
+            {member: found[member] for member in members if member in found},
+            {member: missing[member] for member in members if member in missing},
+        )
+
+    async def ask_all_untyped(self, operation: str, arguments: Arguments, timeout_s: float) -> dict[NodeId, object]:
+        """See `Node.ask_members`."""
+        requests = self._requests()
+
+        async def ask(member: NodeId) -> object:
+            with suppress(Declined, NotReplicated, OutcomeUnknown, TimeoutError):
+                if member != self._me:
+                    return await requests.ask(member, operation, arguments, timeout_s)
+                if self.knows(operation):
+                    async with asyncio.timeout(timeout_s):
+                        own = await self.carry_out(operation, arguments)
+                    return msgspec.to_builtins(
+                        own.value if isinstance(own, Shortenable) else own, builtin_types=(bytes,)
+                    )
+            return None
+
+        members = list(self._members())
+        return dict(zip(members, await asyncio.gather(*map(ask, members)), strict=True))
+
+    async def _own_answer(self, query: Query[Request, Answer], request: Request) -> Answer:
+        if self._is_closed:
+            raise Stopped(NOT_RUNNING)
+        if query.name not in self._served:
+            raise Declined(f"{self._me} does not answer the query {query.name!r}")
+        handler: Callable[[Request], Awaitable[Answer]] = self._served[query.name][1]
+        return await handler(request)
+
+
+def _reason(error: SmtpRaftError) -> Absence:
+    match error:
+        case Declined() if str(error) != NOT_RUNNING:
+            return Absence.DECLINED
+        case InvalidAnswer():
+            return Absence.INVALID
+        case OutcomeUnknown():
+            return Absence.TOO_SLOW
+    return Absence.DOWN

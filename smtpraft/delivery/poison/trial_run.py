@@ -1,0 +1,41 @@
+"""The trial run: a sandbox step that runs the code which reads a message during delivery, and sends nothing.
+
+New delivery code that reads a message's text or envelope in the node's own process belongs here too. Conversions and
+notifications are left out because they always run in the sandbox.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections import deque
+from collections.abc import Sequence
+from typing import Final
+
+from smtpraft.delivery import addresses, maildir
+from smtpraft.delivery.attempt import OutgoingMail
+from smtpraft.delivery.content.text import MailText
+from smtpraft.delivery.smtp.client import DotStuffer, EnvelopePlan, wire_pieces
+from smtpraft.delivery.smtp.pipeline import plain_envelope
+from smtpraft.delivery.smtp.session import Extensions
+from smtpraft.spool.types import MessageInfo
+
+_SERVERS: Final = (Extensions(), Extensions(pipelining=True, eight_bit=True, smtputf8=True, size=True, dsn=True))
+_HOST: Final = "trial-run.invalid"
+
+
+def rehearsal(info: MessageInfo, content: Sequence[bytes]) -> Sequence[bytes]:  # log messages have this name
+    """Prepare the message for a Maildir, and for servers with all and with no extensions. The result is empty."""
+    text = MailText(content, smtputf8=info.smtputf8)
+    form = text.unconverted
+    deque(wire_pieces(DotStuffer(), form.blocks), maxlen=0)
+    deque(maildir.local_text(text.blocks), maxlen=0)
+    recipients = [recipient.address for recipient in info.recipients]
+    for sender in {info.sender, (info.forwarded or info).sender}:
+        mail = OutgoingMail(info.id, sender, recipients, text, bool, bool, info.dsn)
+        for extensions in _SERVERS:
+            EnvelopePlan(mail, form, extensions, _HOST)
+            plain_envelope(sender, recipients, form.size_bytes, extensions)
+    for address in recipients:
+        with contextlib.suppress(addresses.BadAddress):
+            addresses.mailbox_pieces(address, _HOST)
+    return ()

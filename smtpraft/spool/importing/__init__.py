@@ -1,1 +1,0 @@
-"""Keeps records equal to a table that lives elsewhere."""
