@@ -21,7 +21,7 @@ def trace(commands: Commands) -> None:
     """Declare `trace`."""
     parser = commands.add(
         "trace",
-        "cli.live_commands:trace",
+        "cli.trace:trace",
         "find mail in the cluster, and show what became of it",
         slow_remote(30.0),
         details="It finds waiting, delivered, returned and refused mail, whichever node handled it. Use it where you "
@@ -185,7 +185,7 @@ def where(commands: Commands) -> None:
     """Declare `where`."""
     commands.add(
         "where",
-        "cli.live_commands:where",
+        "cli.trace:where",
         "show which nodes have stored a message, and its log index",
         slow_remote(30.0),
         details="To learn whether it was delivered, use `smtpraft trace`.",

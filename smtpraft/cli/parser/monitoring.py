@@ -97,7 +97,7 @@ def top(commands: Commands) -> None:
     """Declare `top`."""
     commands.add(
         "top",
-        "cli.live_commands:top",
+        "cli.top:top",
         "show nodes, rates and the queue live; q quits",
         remote,
         examples=["smtpraft top"],
@@ -108,7 +108,7 @@ def events(commands: Commands) -> None:
     """Declare `events`."""
     add = commands.add(
         "events",
-        "cli.live_commands:events",
+        "cli.events:events",
         "follow changes of the cluster and the queue as they happen",
         slow_remote(30.0),
         examples=["smtpraft events --recent", "smtpraft events --topics cluster,queue"],

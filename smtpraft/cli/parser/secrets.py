@@ -61,7 +61,7 @@ def dkim(commands: Commands) -> None:
 
     add = actions.add(
         "new",
-        "cli.dkim:new",
+        "cli.secrets.dkim:new",
         "create a key file, for a cluster that runs from files",
         output,
         details="Publish the record, copy the key to every node, add the setting there, and reload. After `init` or "

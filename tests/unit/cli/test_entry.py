@@ -237,5 +237,5 @@ def test_elsewhere_than_on_linux_a_node_is_refused_in_one_line(
 
 
 def test_only_the_screen_of_top_needs_curses() -> None:
-    program = "import sys; sys.modules['curses'] = None; from smtpraft.cli.live_commands import trace"
+    program = "import sys; sys.modules['curses'] = None; from smtpraft.cli import top, trace"
     assert subprocess.run([sys.executable, "-c", program], check=False).returncode == 0
