@@ -52,9 +52,9 @@ test-nodes: test-aiosmtpd
 rota: .venv/.test
 	@$(BIN)/python -m tests.rota $(SLICE)
 
-# Every check, one after the other, also after one has failed. As root on Debian; it takes hours.
-test-all:
-	@$(MAKE) --no-print-directory --keep-going --jobs=1 $(CHECKS)
+# Every check that has not yet passed on this code, one after the other. As root on Debian; it takes hours.
+test-all: .venv/.test
+	@$(BIN)/python -m tests.everything
 
 # The long forms, and the fault tests whose turn it is not, with or without workers.
 test-slow: .venv/.test

@@ -8,6 +8,7 @@ from __future__ import annotations
 import argparse
 import os
 import re
+import shutil
 import subprocess
 import sys
 import tomllib
@@ -19,6 +20,8 @@ import msgspec
 
 ROOT: Final = Path(__file__).parents[1]
 FILE: Final = ROOT / ".ci" / "rota.toml"
+TURN_VARIABLE: Final = "SMTPRAFT_TURN"
+_REQUIRE: Final = "SMTPRAFT_REQUIRE_PROGRAMS"
 
 
 class Slice(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -37,21 +40,38 @@ class Slice(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class Rota(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The whole file."""
 
-    current: int
     slices: tuple[Slice, ...]
     before_release: dict[str, str]
     """The pattern of each long form, and that of its short form."""
+    whole_targets: tuple[str, ...] = ()
+    """The targets of `make` that run before a release, beside the slices."""
+
+    def everything(self) -> list[Slice]:
+        """Return all that must pass before a release, in pieces that can run alone."""
+        targets = [Slice(f"make {name}", (name,), environment={_REQUIRE: ""}) for name in self.whole_targets]
+        other_half = Slice("other-half", ("test-slow",), environment={"ARGS": "-m other_half"})
+        return [*targets, *self.slices, other_half, *(Slice(long, tests=(long,)) for long in self.before_release)]
 
     def slice(self, name: str | None = None) -> Slice:
         """Return the named slice; without a name, the one whose turn it is."""
         if name is None:
-            return self.slices[self.current % len(self.slices)]
-        return {each.name: each for each in self.slices}[name]
+            return self.slices[turn() % len(self.slices)]
+        return {each.name: each for each in self.everything()}[name]
 
 
 def read() -> Rota:
     """Return the rota of this tree."""
     return msgspec.convert(tomllib.loads(FILE.read_text("utf-8")), Rota)
+
+
+def turn() -> int:
+    """Return the rota's number: the day on which the last commit was written, in days since 1970. 0 without git."""
+    if given := os.environ.get(TURN_VARIABLE):
+        return int(given)
+    if not shutil.which("git"):
+        return 0
+    written = subprocess.run(["git", "log", "-1", "--format=%at"], cwd=ROOT, capture_output=True, check=False).stdout
+    return int(written.split()[-1]) // 86_400 if written else 0
 
 
 def matches(pattern: str, test_id: str) -> bool:
@@ -75,15 +95,19 @@ def commands(chosen: Slice) -> list[list[str]]:
 
 
 def main() -> int:
-    """Run a slice. Return the status of its first command that fails, or 0."""
+    """Run the slice that the command line names, or the one whose turn it is."""
     rota = read()
     parser = argparse.ArgumentParser(prog="make rota", usage="make rota [SLICE=NAME]")
     parser.add_argument("name", metavar="SLICE", nargs="?", choices=[each.name for each in rota.slices])
-    chosen = rota.slice(parser.parse_args().name)
+    return run(rota.slice(parser.parse_args().name))
+
+
+def run(chosen: Slice) -> int:
+    """Run a slice. Return the status of its first command that fails, or 0."""
     print(f"rota: {chosen.name}", flush=True)
     environ = os.environ | {"PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"}
     if os.geteuid() == 0:
-        environ["SMTPRAFT_REQUIRE_PROGRAMS"] = "1"  # the slice installs them: a test that lacks one fails
+        environ[_REQUIRE] = "1"  # the slice installs them: a test that lacks one fails
     for command in commands(chosen):
         if status := subprocess.run(command, cwd=ROOT, env=environ | chosen.environment, check=False).returncode:
             return status

@@ -41,7 +41,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """
     left_out = set()
     files = sorted({item.path for item in items if item.path.parent == _HERE})
-    number = rota.read().current
+    number = rota.turn()
     turns = {path: workers_in_turn(path, number) for path in files}
     for item in items:
         if item.path not in turns or (count := _workers_by_fixture(item)) is None:

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import re
+import subprocess
 from collections.abc import Mapping
 
 import pytest
 
 from tests import rota
+from tests.everything import run_all
+from tests.rig.programs import needed
 from tests.rota import ROOT, Rota, Slice, matches, workers_in_turn
 from tests.suites import COLLECTED, LONGEST_FIRST, suite_of, takes_turns
 
@@ -54,20 +57,65 @@ def test_a_forgotten_test_a_stale_pattern_and_a_missing_short_form_are_named() -
         "a.py::endless": slow,
     }
     slices = (Slice("one", tests=("a.py::*-1]", "gone.py")),)
-    assert problems(tests, Rota(0, slices, {"a.py::long": "a.py::sliced", "a.py::endless": "a.py::long"})) == [
+    assert problems(tests, Rota(slices, {"a.py::long": "a.py::sliced", "a.py::endless": "a.py::long"})) == [
         "a.py::forgotten is in neither the fixed part nor a slice",
         "gone.py names no test outside the fixed part",
         "a.py::endless has no short form that runs regularly",
     ]
 
 
-def test_the_slices_take_turns_and_start_over() -> None:
-    slices = (Slice("one"), Slice("two"))
-    assert [Rota(number, slices, {}).slice().name for number in range(3)] == ["one", "two", "one"]
+@pytest.fixture
+def clone(tmp_path):
+    needed("git", "git")
+    subprocess.run(["git", "init", "-q", tmp_path], check=True)
+    (tmp_path / ".gitignore").write_text("/build/\n")
+    return tmp_path
+
+
+def test_the_slices_take_turns_by_the_day_of_the_last_commit(clone, monkeypatch) -> None:
+    monkeypatch.setattr(rota, "ROOT", clone)
+    monkeypatch.delenv(rota.TURN_VARIABLE, raising=False)
+    commit = ["git", "-c", "user.name=a", "-c", "user.email=a@example.org", "commit", "--no-gpg-sign", "--allow-empty"]
+    for when, name in (("01T01", "one"), ("01T23", "one"), ("02T01", "two"), ("03T01", "one")):
+        subprocess.run([*commit, "-qmx", f"--date=2026-01-{when}:00:00Z"], cwd=clone, check=True)
+        assert Rota((Slice("one"), Slice("two")), {}).slice().name == name
+
+
+def test_all_checks_go_on_after_an_interruption_until_the_code_changes(clone, capsys) -> None:
+    pieces, ran, statuses = [Slice(name) for name in "abc"], [], {"a": 0, "b": 1}
+
+    def run(piece):
+        ran.append(piece.name)
+        if piece.name not in statuses:
+            raise KeyboardInterrupt
+        return statuses[piece.name]
+
+    def attempt():
+        ran.clear()
+        return run_all(clone, pieces, run), "".join(ran)
+
+    with pytest.raises(KeyboardInterrupt):
+        attempt()
+    statuses["c"] = 0
+    assert attempt() == (1, "bc")
+    statuses["b"] = 0
+    (clone / "docs").mkdir()
+    (clone / "docs/page.md").write_text("new")
+    assert attempt() == (0, "b")
+    assert "b passed only when run again" in capsys.readouterr().out
+    assert attempt() == (0, "")
+    (clone / "code.py").write_text("new")
+    assert attempt() == (0, "abc")
+
+
+def test_a_check_during_which_the_code_changed_is_not_recorded(clone) -> None:
+    assert run_all(clone, [Slice("a")], lambda _: (clone / "code.py").write_text("")) == 1
+    (clone / "code.py").unlink()
+    assert run_all(clone, [Slice("a")], lambda _: 1) == 1
 
 
 def test_each_slice_has_a_name_of_its_own_and_runs_targets_that_exist() -> None:
-    slices = rota.read().slices
+    slices = rota.read().everything()
     targets = re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text("utf-8"), re.MULTILINE)
     assert len({each.name for each in slices}) == len(slices)
     assert all(rota.commands(each) for each in slices)
