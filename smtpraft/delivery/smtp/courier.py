@@ -30,7 +30,7 @@ from smtpraft.delivery.internet.sites import SiteFull
 from smtpraft.delivery.smtp import sendas
 from smtpraft.delivery.smtp.blame import Course, Failure
 from smtpraft.delivery.smtp.client import RECIPIENTS_PER_TRANSACTION, SmtpConnection, Stage
-from smtpraft.delivery.smtp.pipeline import Attempt, Pipeline, is_simple
+from smtpraft.delivery.smtp.pipeline import Attempt, Pipeline, is_simple, must_give_way
 from smtpraft.delivery.smtp.providers import unless_for_account
 from smtpraft.delivery.smtp.session import Server, Timeouts
 from smtpraft.runtime.sandbox import StepFailed
@@ -107,7 +107,7 @@ class SmtpCourier:
 
     async def _idle(self, connection: SmtpConnection) -> bool:
         """Wait for work with the connection open; return whether to go on."""
-        if not connection.usable or (connection.site is not None and connection.site.is_wanted):
+        if not connection.usable or must_give_way(connection, self._queue):
             return False
         woken: asyncio.Future[bool] = self._loop.create_future()
         connection.lost = self._loop.create_future()

@@ -8,6 +8,7 @@ from smtpraft.delivery.smtp.channel cimport ServerChannel
 cdef object _NEW, _ENVELOPE, _TEXT, _DOT
 
 cpdef bint is_simple(Job job) except -1
+cpdef bint must_give_way(object connection, DestinationQueue queue) except -1
 cpdef bytes plain_envelope(str sender, list recipients, Py_ssize_t size_bytes, object extensions)
 
 

@@ -92,6 +92,14 @@ def is_simple(job: Job) -> bool:
     )
 
 
+def must_give_way(connection: SmtpConnection, queue: DestinationQueue) -> bool:
+    """True if a connection without work should close, because other destinations wait for its slot.
+
+    It stays while the next message has its trial run. That takes milliseconds, and the next turn may take a minute.
+    """
+    return connection.site is not None and connection.site.is_wanted and not queue.awaiting_trial
+
+
 def plain_envelope(sender: str, recipients: list[str], size_bytes: int, extensions: Extensions) -> bytes:
     """Return the commands of `EnvelopePlan`, and DATA, for an ASCII text without DSN parameters.
 
@@ -455,7 +463,7 @@ class Pipeline:
         if (
             self._source.draining
             or not connection.usable
-            or (connection.site is not None and connection.site.is_wanted)
+            or must_give_way(connection, self._queue)
         ):
             self._leave()
             return
