@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import enum
+
 
 class SmtpRaftError(Exception):
     """Base of every error that smtpraft raises on purpose."""
@@ -33,3 +35,18 @@ class Fatal(SmtpRaftError):
 
 class NewerFormat(Fatal):
     """The data was written by a newer release, and was left unchanged. The node must be upgraded."""
+
+
+class RefusalCode(enum.StrEnum):
+    """Why a node has declined a change of the members. Nodes and the admin API send these values."""
+
+    DECLINED = "declined"
+    """Any reason without a code of its own. It may pass, as when a node is down or lags."""
+    NO_SUCH_MEMBER = "no-such-member"
+    WRONG_ADDRESS = "wrong-address"
+    """An id or an address in the request is wrong."""
+    WRONG_STATE = "wrong-state"
+    """The change is made already, or does not apply to this member."""
+    NEEDS_FORCE = "needs-force"
+    MISCONFIGURED = "misconfigured"
+    """A node's settings, secret, release or data directory do not fit the cluster."""

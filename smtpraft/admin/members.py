@@ -1,7 +1,7 @@
 """The routes that change the cluster's members and its leader. Any node takes them and forwards them to the leader.
 
-A declined change is answered with 409 and the reasons. After 503 with the code `outcome-unknown`, the change may have
-been made.
+A declined change is answered with 409, the reasons and a `RefusalCode`. After 503 with the code `outcome-unknown`, the
+change may have been made.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from smtpraft.admin.requests import FieldRule, ReadQuery
 from smtpraft.admin.routes import ALL_NODES_S, AccessRole, Handlers, get, post
 from smtpraft.admin.views import doc
 from smtpraft.cluster.base.status import NodeStatus
+from smtpraft.cluster.network.rpc import Declined
 from smtpraft.cluster.operations.moves import MoveResult
 from smtpraft.errors import OutcomeUnknown
 from smtpraft.types import NodeId
@@ -51,11 +52,13 @@ def _not_a_voter(name: object) -> ApiError:
 
 
 @contextlib.contextmanager
-def _explaining_unknown_outcome() -> Iterator[None]:
-    """Respond with the node's own explanation: the general one blames the majority, and invites a repeat."""
+def _explaining_failure() -> Iterator[None]:
+    """Respond with the code of a refusal, or with the node's own explanation of an unknown outcome."""
     try:
         yield
-    except OutcomeUnknown as error:
+    except Declined as error:
+        raise ApiError(409, str(error), error.code or UNSET) from None
+    except OutcomeUnknown as error:  # the general explanation blames the majority, and invites a repeat
         raise ApiError(503, str(error), "outcome-unknown") from None
 
 
@@ -224,7 +227,7 @@ class MemberHandlers(Handlers):
 
     async def _change(self, operation: str, body: Struct) -> MembersChangedView:
         arguments = msgspec.to_builtins(body)
-        with _explaining_unknown_outcome():
+        with _explaining_failure():
             done = await self._node.change_members(operation, **arguments)
         log.info("member %s arguments=%s", operation, arguments)
         return MembersChangedView(operation, done, msgspec.convert(self._node.members(), list[MemberView]))
@@ -235,7 +238,7 @@ class MemberHandlers(Handlers):
         before = self._node.status()
         if body.to is not None and body.to not in before.voters:
             raise _not_a_voter(body.to)
-        with _explaining_unknown_outcome():
+        with _explaining_failure():
             chosen = await self._node.change_members("transfer", to=body.to)
         if not chosen:
             raise ApiError(503, "nobody took leadership over")
@@ -247,7 +250,7 @@ class MemberHandlers(Handlers):
     async def step_down(self, body: StepDownRequest) -> StepDownView:
         """Make this node give up leadership and not stand for election for a while."""
         node = self._node.status().node_id
-        with _explaining_unknown_outcome():
+        with _explaining_failure():
             to = await self._node.step_down(float(body.seconds))
         log.info("stepped down to=%s for_s=%g", to, body.seconds)
         return StepDownView(from_=node, to=to, seconds=body.seconds)

@@ -6,9 +6,9 @@ import sys
 from argparse import Namespace
 from typing import Final
 
-from smtpraft.admin.client.api import ApiClient, EndpointError, Json
-from smtpraft.admin.client.exits import Exit
-from smtpraft.admin.client.output import print_json, printable
+from smtpraft.admin.client.api import ApiClient, Result
+from smtpraft.admin.client.exits import CommandError, Exit
+from smtpraft.admin.client.output import printable, show
 
 _STATUS: Final = {"issued": Exit.OK, "failed": Exit.FAILED, "ordering": Exit.TEMPFAIL}
 
@@ -16,31 +16,21 @@ _STATUS: Final = {"issued": Exit.OK, "failed": Exit.FAILED, "ordering": Exit.TEM
 def renew(client: ApiClient, arguments: Namespace) -> int:
     """Renew at the endpoints one after the other. The status is OK only if each has a new certificate."""
     status = Exit.OK
-    results: list[Json] = []
-    for endpoint in client.endpoints:
-        failure, result = _renew(client, endpoint)
+    results: list[Result] = []
+    for endpoint, outcome in client.ask_each("POST", "/v1/certificates/renew", {}):
+        if isinstance(outcome, CommandError):
+            failure, result = outcome.status, {"error": str(outcome).removeprefix(f"{endpoint}: ")}
+        else:
+            failure, result = _STATUS.get(str(outcome.get("result")), Exit.FAILED), outcome
         status = max(status, failure)
         results.append({"endpoint": endpoint, **result})
         if arguments.write_out != "json":
             _print(endpoint, result)
-    if arguments.write_out == "json":
-        print_json(results)
+    show(arguments.write_out, results)
     return status
 
 
-def _renew(client: ApiClient, endpoint: str) -> tuple[Exit, Json]:
-    try:
-        answer = client.ask(endpoint, "POST", "/v1/certificates/renew", {})
-    except EndpointError as error:
-        return Exit.UNAVAILABLE, {"error": str(error).removeprefix(f"{endpoint}: ")}
-    if answer.status != 200:
-        failure = answer.failure()
-        return failure.status, {"error": str(failure).removeprefix(f"{endpoint}: ")}
-    result = answer.json()
-    return _STATUS.get(str(result.get("result")), Exit.FAILED), result
-
-
-def _print(endpoint: str, result: Json) -> None:
+def _print(endpoint: str, result: Result) -> None:
     problem = printable(str(result.get("error") or result.get("problem") or ""))
     match result:
         case {"result": "issued", "certificate": {"fingerprint": str(fingerprint)}}:

@@ -8,7 +8,7 @@ from typing import Final
 
 from smtpraft.admin.client.api import ApiClient
 from smtpraft.admin.client.exits import CommandError, Exit
-from smtpraft.admin.client.output import print_json, print_rows, printable
+from smtpraft.admin.client.output import print_json, print_rows, printable, show
 
 _ONE_DOMAIN: Final = (
     "a relay or mail store is suspended as a whole; to hold the queued mail of one domain: smtpraft queue hold DOMAIN"
@@ -18,16 +18,12 @@ _ONE_DOMAIN: Final = (
 def list_destinations(client: ApiClient, arguments: Namespace) -> int:
     """Print the destinations with the most waiting mail across the cluster, and the suspended ones."""
     answer, _ = client.read("/v1/overview")
-    if answer.status != 200:
-        raise answer.failure()
-    found = answer.json()["destinations"]
-    assert isinstance(found, list)
+    found = answer.result()["destinations"]
     if arguments.write_out == "json":
         print_json({"destinations": found})
         return Exit.OK
     rows = []
     for one in found:
-        assert isinstance(one, dict)
         state = "suspended" if one.get("suspended") else "down" if one.get("down") else "up"
         next_try = one.get("next_try")
         at = time.strftime("%H:%M:%S", time.localtime(next_try)) if isinstance(next_try, int | float) else "-"
@@ -49,12 +45,6 @@ def suspend(client: ApiClient, arguments: Namespace) -> int:
     if answer.code() == "no-such-destination":
         hints = [_ONE_DOMAIN] if arguments.action == "suspend" else []
         raise CommandError(Exit.NO_SUCH, answer.error(), *hints)
-    if answer.status != 200:
-        raise answer.failure()
-    facts = answer.json()
-    if arguments.write_out == "json":
-        print_json(facts)
-    else:
-        done = "waits until you resume it" if arguments.action == "suspend" else "is delivered again"
-        print(f"Mail to {printable(str(facts['destination']))} {done}, on all nodes")
-    return Exit.OK
+    facts = answer.result()
+    done = "waits until you resume it" if arguments.action == "suspend" else "is delivered again"
+    return show(arguments.write_out, facts, f"Mail to {facts['destination']} {done}, on all nodes")

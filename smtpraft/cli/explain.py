@@ -64,9 +64,7 @@ def _ask(client: ApiClient, body: dict[str, Any], *, may_do_without: bool) -> An
         return _without_node(body, error)
     if answer.code() == "settings":
         raise CommandError(Exit.CONFIG, *str(answer.json()["error"]).splitlines())
-    if answer.status != 200:
-        raise answer.failure()
-    return answer.json()
+    return answer.result()
 
 
 def _without_node(body: dict[str, Any], unavailable: CommandError) -> Any:

@@ -6,13 +6,11 @@ import base64
 import binascii
 import sys
 from argparse import Namespace
-from dataclasses import replace
-from typing import NoReturn
-from urllib.parse import quote, urlencode
+from urllib.parse import quote
 
-from smtpraft.admin.client.api import ApiClient, HttpResponse, Json, warn_stale
+from smtpraft.admin.client.api import ApiClient, HttpResponse, Json, Result, warn_stale
 from smtpraft.admin.client.exits import CommandError, Exit
-from smtpraft.admin.client.output import print_json, print_rows, printable, write_content
+from smtpraft.admin.client.output import print_json, print_rows, printable, show, show_rows, write_content
 
 PAGE_KEYS = 500
 
@@ -22,12 +20,10 @@ def get(client: ApiClient, arguments: Namespace) -> int:
 
     If no majority is available, the value is one node's and may be stale; the exit status is then TEMPFAIL.
     """
-    answer, status = _read(client, _path(arguments.key), {}, arguments)
+    answer, status = _read(client, _path(arguments.key), arguments)
     if answer.status == 404 and status == Exit.OK:
         raise CommandError(Exit.NO_SUCH, f"{arguments.key!r}: no such key")
-    if answer.status != 200:
-        _fail(answer)
-    found = answer.json()
+    found = _result(answer)
     if arguments.write_out == "json":
         print_json(found)
         return status
@@ -43,11 +39,11 @@ def get(client: ApiClient, arguments: Namespace) -> int:
     return status
 
 
-def _read(client: ApiClient, path: str, query: dict[str, str], arguments: Namespace) -> tuple[HttpResponse, Exit]:
+def _read(client: ApiClient, path: str, arguments: Namespace) -> tuple[HttpResponse, Exit]:
     """Return the response to a read, and TEMPFAIL if a linearizable read had to fall back to one node's state."""
     if arguments.stale:
-        return client.request("GET", f"{path}?{urlencode(query | {'linearizable': '0'})}"), Exit.OK
-    answer, stale = client.read(path, query)
+        return client.request("GET", f"{path}?linearizable=0"), Exit.OK
+    answer, stale = client.read(path)
     if stale:
         warn_stale(answer)
     return answer, Exit.TEMPFAIL if stale else Exit.OK
@@ -64,14 +60,8 @@ def put(client: ApiClient, arguments: Namespace) -> int:
     if arguments.revision is not None:
         body["revision"] = arguments.revision
     answer = client.request_once("POST", _path(arguments.key), body)
-    if answer.status != 200:
-        _fail(answer)
-    facts = answer.json()
-    if arguments.write_out == "json":
-        print_json(facts)
-    else:
-        print(f"revision {facts['revision']}")
-    return Exit.OK
+    facts = _result(answer)
+    return show(arguments.write_out, facts, f"revision {facts['revision']}")
 
 
 def delete(client: ApiClient, arguments: Namespace) -> int:
@@ -80,45 +70,24 @@ def delete(client: ApiClient, arguments: Namespace) -> int:
     if arguments.revision is not None:
         body["revision"] = arguments.revision
     answer = client.request_once("POST", _path(arguments.key), body)
-    if answer.status != 200:
-        _fail(answer)
-    facts = answer.json()
-    if arguments.write_out == "json":
-        print_json(facts)
-    elif facts["deleted"]:
-        print(f"deleted revision {facts['revision']}")
+    facts = _result(answer)
     if not facts["deleted"]:
+        show(arguments.write_out, facts)
         raise CommandError(Exit.NO_SUCH, f"{arguments.key!r}: no such key")
-    return Exit.OK
+    return show(arguments.write_out, facts, f"deleted revision {facts['revision']}")
 
 
 def list_keys(client: ApiClient, arguments: Namespace) -> int:
     """Print keys with their revisions and sizes, in byte order."""
-    keys: list[Json] = []
-    status = Exit.OK
-    after, left = "", arguments.limit
-    while left is None or left > 0:
-        query = {"prefix": arguments.prefix, "limit": str(PAGE_KEYS if left is None else min(left, PAGE_KEYS))}
-        if after:
-            query["after"] = after
-        answer, now = _read(client, "/v1/kv", query, arguments)
-        if now != Exit.OK:  # read all further pages from the same node
-            client, status, arguments.stale = replace(client, endpoints=[answer.endpoint]), now, True
-        if answer.status != 200:
-            _fail(answer)
-        page = answer.json()
-        found = page.get("keys")
-        assert isinstance(found, list)
-        keys += [info for info in found if isinstance(info, dict)]
-        left = None if left is None else left - len(found)
-        after = str(page.get("next") or "")
-        if not after:
-            break
-    if arguments.write_out == "json":
-        print_json({"keys": list(keys)})
-    else:
-        rows = [(printable(str(info["key"])), info["revision"], info["size_bytes"]) for info in keys]
-        print_rows(("KEY", "REVISION", "BYTES"), rows, arguments.write_out)
+    query = {"prefix": arguments.prefix} | ({"linearizable": "0"} if arguments.stale else {})
+    keys, status = [], Exit.OK
+    for page, is_stale in client.pages(
+        "/v1/kv", query, "keys", _result, page_size=PAGE_KEYS, limit=arguments.limit, linearizable=not arguments.stale
+    ):
+        keys += page["keys"]
+        status = Exit.TEMPFAIL if is_stale else Exit.OK
+    rows = [(info["key"], info["revision"], info["size_bytes"]) for info in keys]
+    show_rows(arguments.write_out, {"keys": keys}, ("KEY", "REVISION", "BYTES"), rows)
     return status
 
 
@@ -141,6 +110,7 @@ def _value(found: Json) -> bytes:
         raise CommandError(Exit.UNAVAILABLE, "the answer is not smtpraft's") from None
 
 
-def _fail(answer: HttpResponse) -> NoReturn:
-    code, failure = answer.code(), answer.failure()
-    raise CommandError(failure.status, f"{code}: {answer.error()}") if code else failure
+def _result(answer: HttpResponse) -> Result:
+    if code := answer.code():
+        raise CommandError(answer.failure().status, f"{code}: {answer.error()}")
+    return answer.result()

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import argparse
 
-from smtpraft.admin.client.api import ApiClient, EndpointError
+from smtpraft.admin.client.api import ApiClient
 from smtpraft.admin.client.exits import CommandError, Exit
-from smtpraft.admin.client.output import print_json, print_rows
+from smtpraft.admin.client.output import show_rows
 
 
 def level(client: ApiClient, arguments: argparse.Namespace) -> int:
@@ -17,23 +17,13 @@ def level(client: ApiClient, arguments: argparse.Namespace) -> int:
     """
     rows: list[tuple[str, object]] = []
     failures: list[CommandError] = []
-    for endpoint in client.endpoints:
-        try:
-            if arguments.level is None:
-                answer = client.ask(endpoint, "GET", "/v1/log/level")
-            else:
-                answer = client.ask(endpoint, "POST", "/v1/log/level", {"level": arguments.level})
-        except EndpointError as error:
-            failures.append(CommandError(Exit.UNAVAILABLE, str(error)))
-            continue
-        if answer.status == 200:
-            rows.append((endpoint, answer.json()["level"]))
+    body = None if arguments.level is None else {"level": arguments.level}
+    for endpoint, result in client.ask_each("POST" if body else "GET", "/v1/log/level", body):
+        if isinstance(result, CommandError):
+            failures.append(result)
         else:
-            failures.append(answer.failure())
-    if arguments.write_out == "json":
-        print_json(dict(rows))
-    else:
-        print_rows(("ENDPOINT", "LEVEL"), rows, arguments.write_out)
+            rows.append((endpoint, result["level"]))
+    show_rows(arguments.write_out, dict(rows), ("ENDPOINT", "LEVEL"), rows)
     if failures:
         raise CommandError(max(failure.status for failure in failures), *map(str, failures))
     return Exit.OK

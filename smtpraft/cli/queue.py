@@ -59,7 +59,7 @@ def filters_of(arguments: Namespace, client: ApiClient | None = None) -> dict[st
 def _node_time(client: ApiClient) -> float:
     """Return a node's clock: if ours differed from it, `delete --until 1h` could delete new mail."""
     answer = client.request("GET", f"/v1/queue?{urlencode(_PROBE)}&linearizable=0")
-    clock = answer.json().get("time") if answer.status == 200 else None
+    clock = answer.result_or_empty().get("time")
     return clock if isinstance(clock, float) else time.time()
 
 
@@ -91,7 +91,7 @@ def list_messages(client: ApiClient, arguments: Namespace) -> int:
     count = _print_messages(client.queue(arguments.limit, filters), arguments, is_filtered=bool(filters))
     if count == arguments.limit:
         answer, _ = client.read("/v1/queue", filters | {"limit": "1", "recipients": "0", "total": "1"})
-        total = answer.json().get("total") if answer.status == 200 else None
+        total = answer.result_or_empty().get("total")
         if isinstance(total, int) and total > count:
             is_json = arguments.write_out == "json"
             print(f"-- {count} of {total} messages are shown.", file=sys.stderr if is_json else sys.stdout)
@@ -192,9 +192,7 @@ def show(client: ApiClient, arguments: Namespace) -> int:
         warn_stale(answer)
     if answer.status == 404:
         raise CommandError(Exit.NO_SUCH, f"{arguments.id}: no such message in the queue")
-    if answer.status != 200:
-        raise answer.failure()
-    message = answer.json()
+    message = answer.result()
     if arguments.write_out == "json":
         # A body is bytes, which need not be UTF-8: in JSON it goes as base64.
         body = base64.b64encode(_body(client, arguments.id)).decode() if arguments.body else None
@@ -229,8 +227,7 @@ def _body(client: ApiClient, message_id: str) -> bytes:
             answer = client.request("GET", path, next_on=(404, 503))
     if answer.status == 404:
         raise CommandError(Exit.NO_SUCH, f"{message_id}: no such message in the queue")
-    if answer.status != 200:
-        raise answer.failure()
+    answer.check()
     return answer.body
 
 
@@ -280,10 +277,8 @@ def _keeping_quarantine(client: ApiClient, filters: dict[str, str]) -> ApiClient
         CommandError: the node runs a release up to 0.2.0, which skips nothing, and such a message matches.
     """
     answer, _ = client.read("/v1/queue", _PROBE)
-    if answer.status != 200:
-        raise answer.failure()
     client = replace(client, endpoints=[answer.endpoint])
-    if "time" not in answer.json() and any(
+    if "time" not in answer.result() and any(
         each.get("is_poison") or (each["state"] == "held" and each["last_reply"] and not each["attempts"])
         for each in client.queue(None, filters)
     ):
@@ -323,10 +318,8 @@ def _dry_run(client: ApiClient, arguments: Namespace, filters: dict[str, str], i
             answer, _ = client.read(f"/v1/queue/{text}")
             if answer.status == 404:
                 unknown.append(text)
-            elif answer.status != 200:
-                raise answer.failure()
             else:
-                yield answer.json()
+                yield answer.result()
 
     messages = client.queue(None, filters) if ids is None else with_ids(dict.fromkeys(map(_checked_id, ids)))
     skipped: Counter[str] = Counter()
@@ -403,9 +396,7 @@ def _request_change(client: ApiClient, action: str, body: Json, before: int) -> 
         if answer.error().startswith(_OF_OLDER_NODE):
             text = f"{answer.endpoint} cannot filter the queue in this way: upgrade that node"
             raise CommandError(Exit.UNAVAILABLE, text)
-    if answer.status != 200:
-        raise answer.failure()
-    return answer.json()
+    return answer.result()
 
 
 def _count(facts: Json) -> int:

@@ -5,9 +5,9 @@ from __future__ import annotations
 import sys
 from argparse import Namespace
 
-from smtpraft.admin.client.api import ApiClient, EndpointError, Json
-from smtpraft.admin.client.exits import Exit
-from smtpraft.admin.client.output import print_json, printable
+from smtpraft.admin.client.api import ApiClient, HttpResponse, Result
+from smtpraft.admin.client.exits import CommandError, Exit
+from smtpraft.admin.client.output import printable, show
 from smtpraft.setup.provision.keys import share_key_folder
 
 
@@ -15,35 +15,27 @@ def reload(client: ApiClient, arguments: Namespace) -> int:
     """Reload the endpoints one after the other. The status is CONFIG if a node has refused its settings."""
     share_key_folder()
     status = Exit.OK
-    results: list[Json] = []
-    for endpoint in client.endpoints:
-        failure, result = _reload(client, endpoint)
+    results: list[Result] = []
+    for endpoint, outcome in client.ask_each("POST", "/v1/reload", {}, _result):
+        if isinstance(outcome, CommandError):
+            failure, result = outcome.status, {"error": str(outcome).removeprefix(f"{endpoint}: ")}
+        else:
+            failure, result = Exit.CONFIG if "problems" in outcome else Exit.OK, outcome
         status = max(status, failure)
         results.append({"endpoint": endpoint, "reloaded": failure is Exit.OK, **result})
         if arguments.write_out != "json":
             _print(endpoint, result)
-    if arguments.write_out == "json":
-        print_json(results)
+    show(arguments.write_out, results)
     return status
 
 
-def _reload(client: ApiClient, endpoint: str) -> tuple[Exit, Json]:
-    try:
-        answer = client.ask(endpoint, "POST", "/v1/reload", {})
-    except EndpointError as error:
-        return Exit.UNAVAILABLE, {"error": str(error).removeprefix(f"{endpoint}: ")}
-    match answer.status:
-        case 200:
-            return Exit.OK, answer.json()
-        case 409:
-            return Exit.CONFIG, {"problems": [*str(answer.json().get("error")).splitlines()]}
-        case 404:
-            return Exit.UNAVAILABLE, {"error": "this node runs an older release; send it SIGHUP (`systemctl reload`)"}
-        case _:
-            return answer.failure().status, {"error": answer.error()}
+def _result(answer: HttpResponse) -> Result:
+    if answer.status == 404:
+        raise CommandError(Exit.UNAVAILABLE, "this node runs an older release; send it SIGHUP (`systemctl reload`)")
+    return {"problems": answer.error().splitlines()} if answer.status == 409 else answer.result()
 
 
-def _print(endpoint: str, result: Json) -> None:
+def _print(endpoint: str, result: Result) -> None:
     def lines(key: str) -> list[str]:
         found = result.get(key)
         return [printable(str(line)) for line in found] if isinstance(found, list) else []

@@ -27,7 +27,7 @@ from typing import Final, cast
 from smtpraft._version import __version__
 from smtpraft.admin.client.api import ApiClient, EndpointError, HttpResponse, JsonValue
 from smtpraft.admin.client.exits import CommandError, Exit
-from smtpraft.admin.client.output import print_json
+from smtpraft.admin.client.output import show
 from smtpraft.admin.client.toml_file import parse_document
 from smtpraft.config import SETTINGS, RuleSettings, shown_zone
 from smtpraft.node import compiled_parts
@@ -72,10 +72,11 @@ def report(client: ApiClient, arguments: Namespace) -> int:
         raise CommandError(Exit.FAILED, f"{path} already exists; name another file") from None
     except OSError as error:
         raise CommandError(Exit.FAILED, f"{path}: cannot be written: {error.strerror}") from None
-    if arguments.write_out == "json":
-        print_json({"file": str(path), "endpoints": len(client.endpoints), "answered": answered})
-    else:
-        print(f"{path}: {answered} of {len(client.endpoints)} endpoints answered")
+    show(
+        arguments.write_out,
+        {"file": str(path), "endpoints": len(client.endpoints), "answered": answered},
+        f"{path}: {answered} of {len(client.endpoints)} endpoints answered",
+    )
     if not answered:
         status = max((refusal.status for refusal in refusals), default=Exit.UNAVAILABLE)
         reasons = (line for refusal in refusals for line in refusal.lines)
@@ -113,9 +114,8 @@ def _document(client: ApiClient, endpoint: str) -> Iterator[tuple[str, str]]:
     """Yield the file of the cluster's document, or of why it cannot be read. A cluster may have none."""
     try:
         answer = client.ask(endpoint, "GET", "/v1/config?linearizable=0")
-        if answer.status not in (200, 401, 404):  # `status.json.error` says 401; an older release answers 404
-            raise answer.failure()
-        found = answer.json() if answer.status == 200 else {}
+        # `status.json.error` reports a 401, and an older release answers 404.
+        found = {} if answer.status in (401, 404) else answer.result()
     except (EndpointError, CommandError) as error:
         yield "document.json.error", _public_text(f"{error}\n")
         return

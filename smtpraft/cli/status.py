@@ -115,16 +115,14 @@ def _trouble_lines(found: list[tuple[str, Json]], judged: list[tuple[Json, dict[
 def _overview_of(client: ApiClient, endpoint: str) -> dict[str, Any]:
     """Return the answer of `/v1/overview`, or {}."""
     try:
-        answer = client.ask(endpoint, "GET", "/v1/overview")
-        return dict(answer.json()) if answer.status == 200 else {}
+        return client.ask(endpoint, "GET", "/v1/overview").result_or_empty()
     except (EndpointError, CommandError):
         return {}
 
 
 def _status_of(client: ApiClient, endpoint: str) -> Json | CommandError:
     try:
-        answer = client.ask(endpoint, "GET", "/v1/status")
-        return answer.json() if answer.status == 200 else answer.failure()
+        return client.ask(endpoint, "GET", "/v1/status").result()
     except EndpointError as error:
         return CommandError(Exit.UNAVAILABLE, str(error))
     except CommandError as error:

@@ -37,10 +37,7 @@ def top(client: ApiClient, arguments: Namespace) -> int:
 
 
 def _overview(client: ApiClient) -> dict[str, Any]:
-    answer = client.request("GET", "/v1/overview")
-    if answer.status != 200:
-        raise answer.failure()
-    return dict(answer.json())
+    return client.request("GET", "/v1/overview").result()
 
 
 def _show(screen: curses.window, overview: Callable[[], dict[str, Any]]) -> None:

@@ -8,9 +8,8 @@ import time
 from argparse import Namespace
 from collections.abc import Iterator
 from typing import Any, Final
-from urllib.parse import urlencode
 
-from smtpraft.admin.client.api import ApiClient, HttpResponse, require_filters
+from smtpraft.admin.client.api import ApiClient, HttpResponse, Result, require_filters
 from smtpraft.admin.client.exits import CommandError, Exit
 from smtpraft.admin.client.output import print_json, print_rows, printable
 from smtpraft.cli.queue import checked_text, filters_of
@@ -22,7 +21,7 @@ _QUEUE_OR_RECEIVED_ID: Final = re.compile(r"[A-Za-z0-9-]+")
 
 def where(client: ApiClient, arguments: Namespace) -> int:
     """Print which nodes hold a message: in the log, synced, applied, in the queue."""
-    found = _message(client.request("GET", f"/v1/queue/{_id(arguments)}/where"))
+    found = client.request("GET", f"/v1/queue/{_id(arguments)}/where").result({404: Exit.NO_SUCH})
     if arguments.write_out == "json":
         print_json(found)
         return Exit.OK
@@ -54,7 +53,7 @@ def trace(client: ApiClient, arguments: Namespace) -> int:
     if not filters and _QUEUE_OR_RECEIVED_ID.fullmatch(arguments.id.strip()):
         answer = client.request("GET", f"/v1/queue/{_id(arguments)}/trace")
         if answer.status != 404:
-            return _trace_one(_message(answer), arguments.write_out)
+            return _trace_one(answer.result(), arguments.write_out)
     if arguments.id is not None:
         filters["q"] = checked_text("what to find", arguments.id)
     found = _search(client, filters, arguments.limit)
@@ -90,22 +89,22 @@ def _trace_one(found: dict[str, Any], style: str) -> int:
 
 def _search(client: ApiClient, filters: dict[str, str], limit: int) -> dict[str, Any]:
     """Return the last page of a search, with the results and the silent nodes of all its pages."""
-    results: list[object] = []
-    unanswered: dict[str, None] = {}
-    while True:
-        query = filters | {"limit": str(min(limit - len(results), RESULTS_PER_REQUEST))}
-        answer = client.request("GET", f"/v1/search?{urlencode(query)}")
+
+    def filtered(answer: HttpResponse) -> Result:
         if answer.status == 404:
             raise CommandError(Exit.NO_SUCH, f"no such message; {answer.endpoint} must be upgraded to search for more")
-        if answer.status == 400:
-            raise CommandError(Exit.USAGE, answer.error())
-        page = _message(answer)
-        require_filters(answer, filters.keys() - {"q", "after"})
-        results += page["results"]
-        unanswered |= dict.fromkeys(page["unanswered"])
-        if not page["next"] or len(results) >= limit:
-            return page | {"results": results, "unanswered": list(unanswered)}
-        filters = filters | {"after": page["next"]}
+        page = answer.result({400: Exit.USAGE})
+        require_filters(answer, filters.keys() - {"q"})
+        return page
+
+    found = client.pages(
+        "/v1/search", filters, "results", filtered, page_size=RESULTS_PER_REQUEST, limit=limit, linearizable=False
+    )
+    pages = [page for page, _ in found]
+    return pages[-1] | {
+        "results": [result for page in pages for result in page["results"]],
+        "unanswered": list(dict.fromkeys(node for page in pages for node in page["unanswered"])),
+    }
 
 
 def _heading(result: dict[str, Any]) -> list[str]:
@@ -145,14 +144,6 @@ def _id(arguments: Namespace) -> str:
     if not text.isascii() or not text.replace("-", "").isalnum():
         raise CommandError(Exit.NO_SUCH, f"{printable(text)}: no such message")
     return text
-
-
-def _message(answer: HttpResponse) -> dict[str, Any]:
-    if answer.status == 404:
-        raise CommandError(Exit.NO_SUCH, answer.error())
-    if answer.status != 200:
-        raise answer.failure()
-    return dict(answer.json())
 
 
 def _yes(value: object) -> str:

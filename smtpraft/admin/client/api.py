@@ -10,7 +10,7 @@ import os
 import socket
 import ssl
 import sys
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import urlencode
@@ -46,6 +46,8 @@ FETCH_BYTES: Final = 1024 * 1024
 
 Json = dict[str, "JsonValue"]
 JsonValue = str | int | float | bool | None | list["JsonValue"] | Json
+Result = dict[str, Any]
+"""The JSON of a success, whose fields the route's view declares."""
 
 
 class EndpointError(Exception):
@@ -65,6 +67,27 @@ class HttpResponse:
     body: bytes
     note: str = ""
     """What to do about the client's token; appended to the error text of a 401 or 403."""
+
+    def result(self, refusals: Mapping[int, Exit] | None = None) -> Result:
+        """Return the JSON of a success.
+
+        Raises:
+            CommandError: the request failed. For an HTTP status in `refusals`, the error has that exit status and
+                only the node's words. Otherwise it is `failure()`.
+        """
+        if refusals and self.status in refusals:
+            raise CommandError(refusals[self.status], self.error())
+        self.check()
+        return self.json()
+
+    def result_or_empty(self) -> Result:
+        """Return the JSON of a success, or else {}: for facts that the command can do without."""
+        return self.json() if self.status == 200 else {}
+
+    def check(self) -> None:
+        """Raise `failure()` unless the request has succeeded."""
+        if self.status != 200:
+            raise self.failure()
 
     def json(self) -> Json:
         """Return the body as a JSON object.
@@ -257,6 +280,29 @@ class ApiClient:
         except (http.client.HTTPException, OSError, UnicodeError) as error:
             raise EndpointError(f"{endpoint}: {_reason(error, endpoint)}", sent=sent) from None
 
+    def ask_each(
+        self,
+        method: str,
+        path: str,
+        body: Json | None = None,
+        result: Callable[[HttpResponse], Result] = HttpResponse.result,
+    ) -> Iterator[tuple[str, Result | CommandError]]:
+        """Ask the endpoints one after the other; yield each with the `result` of its response, or with its error.
+
+        Raises:
+            CommandError: a certificate or key file cannot be used.
+        """
+        for endpoint in self.endpoints:
+            try:
+                answer = self.ask(endpoint, method, path, body)
+            except EndpointError as error:
+                yield endpoint, CommandError(Exit.UNAVAILABLE, str(error))
+                continue
+            try:
+                yield endpoint, result(answer)
+            except CommandError as error:
+                yield endpoint, error
+
     def request(
         self,
         method: str,
@@ -399,35 +445,57 @@ class ApiClient:
                 connection.close()
         raise CommandError(status, *failures)
 
+    def pages(
+        self,
+        path: str,
+        query: Mapping[str, str],
+        field: str,
+        result: Callable[[HttpResponse], Result] = HttpResponse.result,
+        *,
+        page_size: int,
+        limit: int | None = None,
+        linearizable: bool = True,
+        warns: bool = True,
+    ) -> Iterator[tuple[Result, bool]]:
+        """Yield (page, stale) for each page of a listing, until the lists in `field` have had `limit` items.
+
+        `result` makes a page of a response, or raises CommandError. A `linearizable` listing uses `read`, any other
+        `request`. After a stale page, all further ones come from the same node, and count as stale. With `warns`, one
+        warning says so.
+        """
+        source, is_stale, asked = self, False, dict(query)
+        while limit is None or limit > 0:
+            asked["limit"] = str(min(limit or page_size, page_size))
+            if linearizable:
+                answer, stale = source.read(path, asked)
+            else:
+                answer, stale = source.request("GET", f"{path}?{urlencode(asked)}"), False
+            if stale and not is_stale:
+                source, is_stale = replace(self, endpoints=[answer.endpoint]), True
+                if warns:
+                    warn_stale(answer)
+            page = result(answer)
+            yield page, is_stale
+            if not page.get("next"):
+                return
+            asked["after"] = str(page["next"])
+            if limit is not None:
+                limit -= len(page[field])
+
     def queue(self, limit: int | None = None, filters: Mapping[str, str] | None = None) -> Iterator[Json]:
-        """Yield the messages of the queue, oldest first, page by page. `filters` are parameters of `/v1/queue`."""
-        after = ""
-        left = limit
-        source: ApiClient = self
-        while left is None or left > 0:
-            page = PAGE_MESSAGES if left is None else min(left, PAGE_MESSAGES)
-            query = {**(filters or {}), "limit": str(page)} | ({"after": after} if after else {})
-            answer, stale = source.read("/v1/queue", query)
-            if stale and source is self:
-                warn_stale(answer)
-                source = replace(self, endpoints=[answer.endpoint])  # read all further pages from the same node
-            if answer.status != 200:
-                raise answer.failure()
-            content = answer.json()
-            if filters and not content.get("filtered"):
+        """Yield the messages of the queue, oldest first. `filters` are parameters of `/v1/queue`."""
+
+        def filtered(answer: HttpResponse) -> Result:
+            page = answer.result()
+            if filters and not page.get("filtered"):
                 raise CommandError(Exit.UNAVAILABLE, f"{answer.endpoint} cannot filter the queue: upgrade that node")
             require_filters(answer, filters or ())
-            messages = content.get("messages")
-            assert isinstance(messages, list)
-            for message in messages:
-                assert isinstance(message, dict)
-                yield message
-            if left is not None:
-                left -= len(messages)
-            next_after = content.get("next")
-            if not next_after:
-                return
-            after = str(next_after)
+            return page
+
+        for page, _ in self.pages(
+            "/v1/queue", filters or {}, "messages", filtered, page_size=PAGE_MESSAGES, limit=limit
+        ):
+            yield from page["messages"]
 
 
 def require_filters(answer: HttpResponse, names: Iterable[str]) -> None:

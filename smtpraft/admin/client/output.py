@@ -8,6 +8,26 @@ import sys
 from collections.abc import Callable, Sequence
 from typing import Final
 
+from smtpraft.admin.client.exits import Exit
+
+
+def show(style: str, facts: object, *lines: str) -> Exit:
+    """Print `facts` if `style` is `json`, or else `lines` with control characters escaped. Return OK."""
+    if style == "json":
+        print_json(facts)
+    elif lines:
+        print("\n".join(map(printable, lines)).rstrip("\n"))
+    return Exit.OK
+
+
+def show_rows(style: str, facts: object, headers: Sequence[str], rows: Sequence[Sequence[object]]) -> Exit:
+    """Like `show`, for a table."""
+    if style == "json":
+        print_json(facts)
+    else:
+        print_rows(headers, rows, style)
+    return Exit.OK
+
 
 def print_rows(headers: Sequence[str], rows: Sequence[Sequence[object]], style: str) -> None:
     """Print rows as `simple` aligned columns or a ruled `table`."""

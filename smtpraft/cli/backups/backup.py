@@ -10,7 +10,7 @@ from argparse import Namespace
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, BinaryIO, Final
+from typing import BinaryIO, Final
 
 from smtpraft.admin.client.api import ApiClient, Json
 from smtpraft.admin.client.exits import CommandError, Exit
@@ -125,9 +125,7 @@ def _bundle(client: ApiClient, *, is_stale: bool) -> bytes:
         raise CommandError(Exit.TEMPFAIL, answer.error(), advice)
     if answer.status == 409:
         raise CommandError(Exit.FAILED, answer.error(), "no backup was written")
-    if answer.status != 200:
-        raise answer.failure()
-    return base64.b64decode(str(answer.json()["bundle"]))
+    return base64.b64decode(answer.result()["bundle"])
 
 
 def _room(client: ApiClient) -> RoomFacts | None:
@@ -135,9 +133,7 @@ def _room(client: ApiClient) -> RoomFacts | None:
     answer = client.request("GET", "/v1/backup/room")
     if answer.status == 404:
         return None
-    if answer.status != 200:
-        raise answer.failure()
-    view: dict[str, Any] = answer.json()
+    view = answer.result()
     return RoomFacts(*(int(view[name]) for name in RoomFacts._fields))
 
 

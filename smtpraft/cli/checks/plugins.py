@@ -16,7 +16,7 @@ from argparse import Namespace
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
-from smtpraft.admin.client.api import PORT_MAX, ApiClient
+from smtpraft.admin.client.api import PORT_MAX, ApiClient, Result
 from smtpraft.admin.client.exits import CommandError, Exit
 from smtpraft.admin.client.output import print_json, printable
 from smtpraft.admin.troubles.certificates import DAY_S, ExpiryLimits, certificate_faults, name_of
@@ -37,7 +37,7 @@ def check(client: ApiClient, arguments: Namespace) -> int:
         if arguments.what == "cert":
             level, text, perf = _cert(client, arguments)
         else:
-            view = _overview(client)
+            view = _get(client, "/v1/overview")
             level, text, perf = {"quorum": _quorum, "disk": _disk, "queue": _queue}[arguments.what](view, arguments)
     except CommandError as error:
         level = CheckLevel.CRITICAL if arguments.what == "quorum" else CheckLevel.UNKNOWN
@@ -58,17 +58,17 @@ def _wait_for_all(client: ApiClient, limit_s: float) -> None:
     until = time.monotonic() + limit_s
     while time.monotonic() < until:
         with contextlib.suppress(CommandError):
-            view = _overview(client)
+            view = _get(client, "/v1/overview")
             if _majority(view)[0] is CheckLevel.OK and not any(node.get("not_ready") for node in view["nodes"]):
                 return
         time.sleep(_POLL_S)
 
 
-def _overview(client: ApiClient) -> dict[str, Any]:
-    answer = client.request("GET", "/v1/overview")
-    if answer.status != 200:
-        raise CommandError(Exit.UNAVAILABLE, f"{answer.endpoint}: {answer.error()}")
-    return dict(answer.json())
+def _get(client: ApiClient, path: str) -> Result:
+    answer = client.request("GET", path)
+    if result := answer.result_or_empty():
+        return result
+    raise CommandError(Exit.UNAVAILABLE, f"{answer.endpoint}: {answer.error()}")
 
 
 def _quorum(view: dict[str, Any], arguments: Namespace) -> Finding:
@@ -149,10 +149,7 @@ def _cert(client: ApiClient, arguments: Namespace) -> Finding:
     """
     if arguments.endpoints:
         return _of_endpoints(client, arguments)
-    answer = client.request("GET", "/v1/certificates")
-    if answer.status != 200:
-        raise CommandError(Exit.UNAVAILABLE, f"{answer.endpoint}: {answer.error()}")
-    view: dict[str, Any] = answer.json()
+    view = _get(client, "/v1/certificates")
     level, text, perf = check_smtp_certificates(view["nodes"], time.time(), arguments, _hostnames(client))
     if all(endpoint.startswith("https://") for endpoint in client.endpoints):
         of_admin = _of_endpoints(client, arguments)
@@ -161,9 +158,8 @@ def _cert(client: ApiClient, arguments: Namespace) -> Finding:
 
 
 def _hostnames(client: ApiClient) -> dict[str, str]:
-    answer = client.request("GET", "/v1/identities")
-    view: dict[str, Any] = answer.json() if answer.status == 200 else {"nodes": ()}
-    return {node["id"]: node["hostname"] or "" for node in view["nodes"]}
+    nodes = client.request("GET", "/v1/identities").result_or_empty().get("nodes", ())
+    return {node["id"]: node["hostname"] or "" for node in nodes}
 
 
 def check_smtp_certificates(

@@ -100,8 +100,8 @@ class _LocalApi:
                     failures.append(str(error))
                     is_down &= not error.sent
                     continue
-                if answer.status == 200:
-                    return answer.json()
+                if result := answer.result_or_empty():
+                    return result
                 failures.append(f"{endpoint}: {'it runs an older release' if answer.status == 404 else answer.error()}")
                 is_down = False
         except CommandError as error:

@@ -4,17 +4,26 @@ from __future__ import annotations
 
 import re
 from argparse import Namespace
-from typing import Final, cast
+from typing import Final
 
-from smtpraft.admin.client.api import ApiClient, HttpResponse, Json, warn_stale
+from smtpraft.admin.client.api import ApiClient, HttpResponse, Json, Result, warn_stale
 from smtpraft.admin.client.exits import CommandError, Exit
-from smtpraft.admin.client.output import print_json, print_rows, printable
+from smtpraft.admin.client.output import show, show_rows
+from smtpraft.errors import RefusalCode
 
 _HEADERS: Final = ("NODE", "ROLE", "LEADER", "ADDRESS", "REACHABLE", "LAG", "STATE", "INCARNATION")
 _IN_DNS: Final = (
     "If DNS names its machine (MX, SPF, the name for mail programs), take it out: `smtpraft dns` shows where"
 )
-_LASTING_REFUSALS: Final = (
+_STATUSES: Final[dict[str, Exit]] = {
+    RefusalCode.NO_SUCH_MEMBER: Exit.NO_SUCH,
+    RefusalCode.WRONG_ADDRESS: Exit.USAGE,
+    RefusalCode.WRONG_STATE: Exit.FAILED,
+    RefusalCode.NEEDS_FORCE: Exit.FAILED,
+    RefusalCode.MISCONFIGURED: Exit.CONFIG,
+}
+"""The refusals that a retry cannot change. Any other gives TEMPFAIL."""
+_OF_OLDER_NODES: Final = (
     (r"is not a member; the members are", Exit.NO_SUCH),
     (r"the same node twice|has the address|at \S+ is \S+, not |Name the address of its cluster\.listen", Exit.USAGE),
     (r"is already rebuilding|old databases: delete", Exit.FAILED),
@@ -23,11 +32,7 @@ _LASTING_REFUSALS: Final = (
     (r"belongs to cluster|with the data directory that it has|does not accept peer connections", Exit.CONFIG),
     (r"refuses: .*(secret|TLS|upgrade)", Exit.CONFIG),
 )
-"""The leader's reasons that a retry cannot change, with their exit statuses.
-
-The leader sends a refusal as text alone (`cluster.operations.changes`). Any other reason may pass, such as a node that
-is down or lags, and gives TEMPFAIL.
-"""
+"""The same for a refusal without a code: the leader, or the node that was asked, runs a release up to 0.3.0."""
 
 
 def list_members(client: ApiClient, arguments: Namespace) -> int:
@@ -39,8 +44,8 @@ def list_members(client: ApiClient, arguments: Namespace) -> int:
             raise
         answer = client.request("GET", "/v1/members?linearizable=0")
         warn_stale(answer)
-    _print_members(_facts(answer), arguments.write_out)
-    return Exit.OK
+    members = _facts(answer)["members"]
+    return show_rows(arguments.write_out, members, _HEADERS, [_cells(row) for row in members])
 
 
 def change(client: ApiClient, arguments: Namespace) -> int:
@@ -54,11 +59,8 @@ def change(client: ApiClient, arguments: Namespace) -> int:
         if operation == "replace" and arguments.address:
             _check_addresses([f"{arguments.node}={arguments.address}"])
             body["address"] = arguments.address
-    in_dns = _dns_advice(client, arguments.node) if operation == "remove" and arguments.write_out != "json" else ""
+    in_dns = _dns_advice(client, arguments.node) if operation == "remove" and arguments.write_out != "json" else []
     facts = _facts(client.request_once("POST", f"/v1/members/{operation}", body))
-    if arguments.write_out == "json":
-        print_json(facts)
-        return Exit.OK
     done = facts.get("done")
     names = ", ".join(map(str, done)) if isinstance(done, list) else str(done)
     match operation:
@@ -73,45 +75,45 @@ def change(client: ApiClient, arguments: Namespace) -> int:
         case "promote":
             what = f"Promoted {names} to voter"
         case _:
-            what = f"Removed {names}; it stops by itself if it runs\n{in_dns}"
-    print(what)
-    return Exit.OK
+            what = f"Removed {names}; it stops by itself if it runs"
+    return show(arguments.write_out, facts, what, *in_dns)
 
 
 def rebuild(client: ApiClient, arguments: Namespace) -> int:
     """Tell a node to give up its database, and to rebuild it."""
     facts = _repair(client, "rebuild", {"node": arguments.node})
-    if arguments.write_out == "json":
-        print_json(facts)
-    else:
-        print(f"{arguments.node} now copies its database, and exits. It rebuilds the database at its next start.")
-    return Exit.OK
+    return show(
+        arguments.write_out,
+        facts,
+        f"{arguments.node} now copies its database, and exits. It rebuilds the database at its next start.",
+    )
 
 
 def recompute(client: ApiClient, arguments: Namespace) -> int:
     """Tell all nodes whose total is wrong to accept their databases as they are."""
     facts = _repair(client, "recompute", {})
-    done, missing = (", ".join(map(str, cast(list[object], facts[name]))) for name in ("nodes", "missing"))
-    if arguments.write_out == "json":
-        print_json(facts)
-    else:
-        print(printable(f"Recomputed the total on {done}" if done else "No node that answered has a wrong total"))
+    done, missing = (", ".join(facts[name]) for name in ("nodes", "missing"))
+    show(
+        arguments.write_out,
+        facts,
+        f"Recomputed the total on {done}" if done else "No node that answered has a wrong total",
+    )
     if missing:
         raise CommandError(Exit.TEMPFAIL, f"not done on {missing}", "see `smtpraft status`, and run this again")
     return Exit.OK
 
 
-def _repair(client: ApiClient, operation: str, body: Json) -> Json:
+def _repair(client: ApiClient, operation: str, body: Json) -> Result:
     return _facts(client.request_once("POST", f"/v1/members/{operation}", body))
 
 
-def _dns_advice(client: ApiClient, node: str) -> str:
+def _dns_advice(client: ApiClient, node: str) -> list[str]:
     """Return what to take out of DNS once `node` is removed."""
     from smtpraft.cli.members.records import fetch_records  # slow to import
 
-    lines = [f"  {printable(line)}" for line in fetch_records(client, node)]
+    lines = [f"  {line}" for line in fetch_records(client, node)]
     heading = "Take these out of DNS before you give its machine back; `smtpraft dns` then shows what is left:"
-    return "\n".join([heading, *lines]) if lines else _IN_DNS
+    return [heading, *lines] if lines else [_IN_DNS]
 
 
 def _check_addresses(entries: list[str]) -> None:
@@ -131,16 +133,10 @@ def transfer(client: ApiClient, arguments: Namespace) -> int:
     body: Json = {"to": arguments.node} if arguments.node else {}
     # Without a target, a repeated request would move leadership a second time.
     answer = client.request("POST", "/v1/leader/transfer", body, next_on=(409, 503), idempotent=bool(arguments.node))
-    if answer.status != 200:
-        raise answer.failure()
-    facts = answer.json()
-    if arguments.write_out == "json":
-        print_json(facts)
-    elif facts.get("from") == facts.get("to"):
-        print(f"{facts.get('to')} is already the leader")
-    else:
-        print(f"Leadership transferred from {facts.get('from')} to {facts.get('to')}")
-    return Exit.OK
+    facts = answer.result()
+    if facts["from"] == facts["to"]:
+        return show(arguments.write_out, facts, f"{facts['to']} is already the leader")
+    return show(arguments.write_out, facts, f"Leadership transferred from {facts['from']} to {facts['to']}")
 
 
 def step_down(client: ApiClient, arguments: Namespace) -> int:
@@ -148,53 +144,42 @@ def step_down(client: ApiClient, arguments: Namespace) -> int:
     body: Json = {"seconds": arguments.seconds}
     answer = client.request("POST", "/v1/leader/step-down", body, next_on=(409, 503), idempotent=False)
     facts = _facts(answer)
-    if arguments.write_out == "json":
-        print_json(facts)
-    else:
-        print(f"{facts.get('from')} stepped down; {facts.get('to') or 'the others elect a leader'}")
-    return Exit.OK
+    return show(
+        arguments.write_out,
+        facts,
+        f"{facts.get('from')} stepped down; {facts.get('to') or 'the others elect a leader'}",
+    )
 
 
 def forget(client: ApiClient, arguments: Namespace) -> int:
     """Make the first reachable endpoint forget its leader, so that it can vote for another node at once."""
     facts = _facts(client.request_once("POST", "/v1/leader/forget", {}))
-    if arguments.write_out == "json":
-        print_json(facts)
-    else:
-        print(f"{facts.get('node')} forgot its leader {facts.get('forgot') or '(it had no leader)'}")
-    return Exit.OK
+    return show(
+        arguments.write_out,
+        facts,
+        f"{facts.get('node')} forgot its leader {facts.get('forgot') or '(it had no leader)'}",
+    )
 
 
-def _facts(answer: HttpResponse) -> Json:
+def _facts(answer: HttpResponse) -> Result:
     if answer.status == 409:
         reason = answer.error().replace("(`force` insists)", "(--force overrides this)")
-        status = next((status for pattern, status in _LASTING_REFUSALS if re.search(pattern, reason)), Exit.TEMPFAIL)
+        if code := answer.code():
+            status = _STATUSES.get(code, Exit.TEMPFAIL)
+        else:
+            status = next((status for pattern, status in _OF_OLDER_NODES if re.search(pattern, reason)), Exit.TEMPFAIL)
         raise CommandError(status, f"{answer.endpoint}: {reason}")
-    if answer.status != 200:
-        raise answer.failure()
-    return answer.json()
+    return answer.result()
 
 
-def _print_members(facts: Json, style: str) -> None:
-    members = facts.get("members")
-    rows = [row for row in members if isinstance(row, dict)] if isinstance(members, list) else []
-    if style == "json":
-        print_json(rows)
-        return
-    print_rows(
-        _HEADERS,
-        [
-            (
-                row["id"],
-                f"{row['role']} ({row['waits_for']})" if row.get("waits_for") else row["role"],
-                "yes" if row["leader"] else "no",
-                row["address"],
-                "-" if row.get("reachable") is None else "yes" if row["reachable"] else "no",
-                row["lag"] if row.get("lag") is not None else "-",
-                row.get("state") or "-",
-                row["incarnation"],
-            )
-            for row in rows
-        ],
-        style,
+def _cells(row: Result) -> tuple[object, ...]:
+    return (
+        row["id"],
+        f"{row['role']} ({row['waits_for']})" if row.get("waits_for") else row["role"],
+        "yes" if row["leader"] else "no",
+        row["address"],
+        "-" if row.get("reachable") is None else "yes" if row["reachable"] else "no",
+        row["lag"] if row.get("lag") is not None else "-",
+        row.get("state") or "-",
+        row["incarnation"],
     )

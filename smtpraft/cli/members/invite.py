@@ -8,8 +8,8 @@ from argparse import Namespace
 from typing import Any
 
 from smtpraft.admin.client.api import ApiClient, HttpResponse
-from smtpraft.admin.client.exits import CommandError, Exit
-from smtpraft.admin.client.output import print_json, print_rows
+from smtpraft.admin.client.exits import Exit
+from smtpraft.admin.client.output import print_json, show, show_rows
 from smtpraft.runtime.manager import manager
 
 
@@ -41,33 +41,25 @@ def print_invitations(client: ApiClient, count: int, *, installs: bool) -> None:
 def list_invitations(client: ApiClient, arguments: Namespace) -> int:
     """Print the invitations that have not expired."""
     rows = _facts(client.request("GET", "/v1/invitations"))["invitations"]
-    if arguments.write_out == "json":
-        print_json(rows)
-    elif not rows:
-        print("There is no invitation: `smtpraft member invite` makes one")
-    else:
-        cells = [
-            (row["id"], _expiry(row), *(row[name] or "-" for name in ("replaces", "used_by", "used_from")))
-            for row in rows
-        ]
-        print_rows(("ID", "EXPIRES", "REPLACES", "USED BY", "FROM"), cells, arguments.write_out)
-    return Exit.OK
+    if not rows:
+        return show(arguments.write_out, rows, "There is no invitation: `smtpraft member invite` makes one")
+    cells = [
+        (row["id"], _expiry(row), *(row[name] or "-" for name in ("replaces", "used_by", "used_from"))) for row in rows
+    ]
+    return show_rows(arguments.write_out, rows, ("ID", "EXPIRES", "REPLACES", "USED BY", "FROM"), cells)
 
 
 def withdraw(client: ApiClient, arguments: Namespace) -> int:
     """Withdraw an invitation. Of a whole invitation, only the id is sent."""
     name = arguments.id.strip().partition(".")[0].lower()
     row = _facts(client.request_once("POST", "/v1/invitations/withdraw", {"id": name}))
-    if arguments.write_out == "json":
-        print_json(row)
-        return Exit.OK
-    print(f"Withdrew invitation {row['id']}")
+    lines = [f"Withdrew invitation {row['id']}"]
     if row["used_by"]:
-        print(
-            f"{row['used_by']} at {row['used_from']} had used it, and has the cluster's secret and the admin token.\n"
-            "If that machine is not yours, remove its node, and change these two, the keys and the passwords."
-        )
-    return Exit.OK
+        lines += [
+            f"{row['used_by']} at {row['used_from']} had used it, and has the cluster's secret and the admin token.",
+            "If that machine is not yours, remove its node, and change these two, the keys and the passwords.",
+        ]
+    return show(arguments.write_out, row, *lines)
 
 
 def _create(client: ApiClient, **body: Any) -> dict[str, Any]:
@@ -91,8 +83,4 @@ def _expiry(row: dict[str, Any]) -> str:
 
 
 def _facts(answer: HttpResponse) -> dict[str, Any]:
-    if answer.status == 409:
-        raise CommandError(Exit.FAILED, answer.error())
-    if answer.status != 200:
-        raise answer.failure()
-    return answer.json()
+    return answer.result({409: Exit.FAILED})

@@ -223,7 +223,7 @@ class _Newcomer:
             answer = self._client.request("GET", path)
         except CommandError:
             return {}
-        return answer.json() if answer.status == 200 else {}
+        return answer.result_or_empty()
 
 
 def _invitation_of(words: list[str]) -> InvitationText:

@@ -42,7 +42,7 @@ def list(commands: Commands) -> None:  # noqa: A001 - a declaration has the name
     delete.add_argument("--all", action="store_true", help="delete the list itself; remove its rules first")
     show = actions.add(
         "show",
-        "cli.people.lists:show",
+        "cli.people.lists:show_list",
         "print a list, or without NAME the names of all",
         slow_remote(15.0),
         examples=["smtpraft list show", "smtpraft list show block example.net"],

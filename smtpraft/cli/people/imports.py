@@ -12,7 +12,7 @@ from typing import Final
 from smtpraft.admin.client.api import ApiClient, HttpResponse, Json
 from smtpraft.admin.client.exits import CommandError, Exit
 from smtpraft.admin.client.output import print_json, print_rows, printable
-from smtpraft.cli.people.commands import fail, listed, warn
+from smtpraft.cli.people.commands import listed, result_of, warn
 from smtpraft.cli.people.passwdfile import read_passwd
 from smtpraft.cli.people.sources import Import, InputRow, print_left_out, read_input
 from smtpraft.policy.recipients.aliases import AliasDraft, AliasError
@@ -111,9 +111,7 @@ def _put_alias(client: ApiClient, row: InputRow) -> RowResult:
 def _result(answer: HttpResponse) -> RowResult:
     if answer.status == 400:
         return RowResult("refused", answer.error())
-    if answer.status != 200:
-        fail(answer)
-    warn(answer.json().get("warnings"))
+    warn(result_of(answer).get("warnings"))
     return RowResult("added")
 
 
@@ -147,11 +145,7 @@ def _local_domains(client: ApiClient, addresses: Iterable[str]) -> set[str]:
     for start in range(0, len(domains), DOMAINS_PER_REQUEST):
         body: Json = {"domains": list(domains[start : start + DOMAINS_PER_REQUEST])}
         answer = client.request_once("POST", "/v1/aliases/domains", body)
-        if answer.status != 200:
-            fail(answer)
-        found = answer.json()["domains"]
-        assert isinstance(found, list)
-        local.update(map(str, found))
+        local.update(result_of(answer)["domains"])
     return local
 
 

@@ -10,9 +10,9 @@ from typing import Any, Final
 
 from smtpraft.admin.client.api import ApiClient, Json
 from smtpraft.admin.client.exits import CommandError, Exit
-from smtpraft.admin.client.output import print_json, print_rows
+from smtpraft.admin.client.output import show, show_rows
 from smtpraft.admin.client.textfile import check_counts
-from smtpraft.cli.people.commands import change, listed, print_done, warn, when
+from smtpraft.cli.people.commands import change, listed, warn, when
 from smtpraft.cli.people.sources import NAMED_MAX, Import, InputRow, print_left_out, read_input
 from smtpraft.policy.rules.listindex import ALLOW, BLOCK, canonical_entry, is_network
 from smtpraft.policy.rules.lists import COMMENT_CHARS_MAX, ENTRIES_MAX
@@ -35,13 +35,12 @@ def add(client: ApiClient, arguments: Namespace) -> int:
     """Add entries to a list."""
     name = arguments.name
     body: Json = {"entries": list(arguments.entries), "comment": arguments.comment, "expire_s": arguments.expire}
-    facts: Any = change(client, "/v1/lists/add", {"name": name, **body}, "lists")
+    facts = change(client, "/v1/lists/add", {"name": name, **body}, "lists")
     text = _size(facts)
     if entries := ", ".join(facts["entries"]):
         until = f" until {when(time.time() + arguments.expire)}" if arguments.expire else ""
         text = f"{_EFFECTS.get(name, 'Added {}').format(entries)}{until}. {text}"
-    print_done(facts, arguments, text)
-    return Exit.OK
+    return show(arguments.write_out, facts, text)
 
 
 def delete(client: ApiClient, arguments: Namespace) -> int:
@@ -50,34 +49,29 @@ def delete(client: ApiClient, arguments: Namespace) -> int:
     if bool(arguments.entries) == arguments.all:
         raise CommandError(Exit.USAGE, "name either the entries to delete, or --all for the whole list")
     body: Json = {"all": True} if arguments.all else {"entries": list(arguments.entries)}
-    facts: Any = change(client, "/v1/lists/delete", {"name": name, **body}, "lists")
+    facts = change(client, "/v1/lists/delete", {"name": name, **body}, "lists")
     if not arguments.all:
         text = f"Deleted {', '.join(facts['entries'])}. {_size(facts)}"
     elif name in _EFFECTS:
         text = _size(facts)
     else:
         text = f"The list {name} is deleted. A rule that still names it defers mail, until `smtpraft list add {name}`."
-    print_done(facts, arguments, text)
-    return Exit.OK
+    return show(arguments.write_out, facts, text)
 
 
-def show(client: ApiClient, arguments: Namespace) -> int:
+def show_list(client: ApiClient, arguments: Namespace) -> int:
     """Print the entries of a list, or the names of all lists."""
     if arguments.name is None:
         found, status = listed(client, "/v1/lists", "lists")
+        sizes = [(one["name"], f"{one['size']}{'' if one['is_complete'] else ' (incomplete)'}") for one in found]
+        show_rows(arguments.write_out, {"lists": found}, ("LIST", "ENTRIES"), sizes)
     else:
         found, status = listed(client, "/v1/lists/entries", "entries", arguments.text, name=arguments.name)
-    if arguments.write_out == "json":
-        print_json({"lists" if arguments.name is None else "entries": found})
-    elif arguments.name is None:
-        sizes = [(one["name"], f"{one['size']}{'' if one['is_complete'] else ' (incomplete)'}") for one in found]
-        print_rows(("LIST", "ENTRIES"), sizes, arguments.write_out)
-    else:
         rows = [
             (one["entry"], when(one["added"]), when(one["expires"]), one["source"] or "-", one["comment"] or "-")
             for one in found
         ]
-        print_rows(("ENTRY", "ADDED", "EXPIRES", "SOURCE", "COMMENT"), rows, arguments.write_out)
+        show_rows(arguments.write_out, {"entries": found}, ("ENTRY", "ADDED", "EXPIRES", "SOURCE", "COMMENT"), rows)
     return status
 
 

@@ -14,11 +14,11 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final, NamedTuple
 
-from smtpraft.admin.client.api import ApiClient, Json
+from smtpraft.admin.client.api import ApiClient, HttpResponse, Json, Result
 from smtpraft.admin.client.exits import CommandError, Exit
 from smtpraft.admin.client.output import print_json, printable
 from smtpraft.admin.client.textfile import read_text
-from smtpraft.cli.people.commands import PAGE, change, fail, warn
+from smtpraft.cli.people.commands import PAGE, change, result_of, warn
 from smtpraft.spool.importing import SOURCE_CHARS_MAX, USERS_PER_BATCH, Overwrite, RowResult
 from smtpraft.spool.records import BATCH_RECORDS_MAX
 
@@ -70,21 +70,21 @@ class Import:
 
     def stored(self) -> list[str] | None:
         """Return the names that the source has now; None if a node runs a release that knows no sources."""
+
+        def if_known(answer: HttpResponse) -> Result:
+            return {} if answer.status == 404 else result_of(answer)
+
         names: list[str] = []
-        query = {"table": self._table, "source": self._source, "limit": str(PAGE)}
-        while True:
-            answer, is_stale = self._client.read("/v1/imports/names", query)
-            if answer.status == 404:
+        query = {"table": self._table, "source": self._source}
+        for page, is_stale in self._client.pages(
+            "/v1/imports/names", query, "names", if_known, page_size=PAGE, warns=False
+        ):
+            if not page:
                 return None
-            if answer.status != 200:
-                fail(answer)
             if is_stale:
                 raise CommandError(Exit.TEMPFAIL, "no majority of the nodes answers; nothing was changed")
-            page: Any = answer.json()
             names += page["names"]
-            if not page["next"]:
-                return names if page["is_supported"] else None
-            query["after"] = page["next"]
+        return names if page["is_supported"] else None
 
     def run(self, stored: Sequence[str] | None, overwrite: Overwrite, *, is_new: bool = False) -> None:
         """Write the rows. `overwrite` applies without `--replace`. `is_new` is for a list that rules lack so far."""

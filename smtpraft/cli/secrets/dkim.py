@@ -14,8 +14,8 @@ from typing import Any
 from smtpraft.admin.client import local_node
 from smtpraft.admin.client.api import ApiClient, Json
 from smtpraft.admin.client.exits import CommandError, Exit
-from smtpraft.admin.client.output import print_json, print_rows
-from smtpraft.cli.secrets.requests import on_socket, result_of, say
+from smtpraft.admin.client.output import print_json, show, show_rows
+from smtpraft.cli.secrets.requests import on_socket, result_of
 from smtpraft.config import ConfigError, DkimKeySettings
 from smtpraft.control.editing import as_toml
 from smtpraft.node.dnscheck.record import in_zone
@@ -38,14 +38,8 @@ def list_keys(client: ApiClient, arguments: Namespace) -> int:
         print("smtpraft: no majority answers; this list may be out of date", file=sys.stderr)
     if not result["adopted"]:
         raise CommandError(Exit.FAILED, "this cluster has its keys in its nodes' files; `smtpraft dns` lists them")
-    if arguments.write_out == "json":
-        print_json(result)
-    else:
-        rows = [
-            (key["domain"], key["selector"], key["state"], _when(key["since"]), _note(key)) for key in result["keys"]
-        ]
-        print_rows(("DOMAIN", "SELECTOR", "STATE", "SINCE", "NOTE"), rows, arguments.write_out)
-    return Exit.OK
+    rows = [(key["domain"], key["selector"], key["state"], _when(key["since"]), _note(key)) for key in result["keys"]]
+    return show_rows(arguments.write_out, result, ("DOMAIN", "SELECTOR", "STATE", "SINCE", "NOTE"), rows)
 
 
 def rotate(client: ApiClient, arguments: Namespace) -> int:
@@ -59,7 +53,7 @@ def rotate(client: ApiClient, arguments: Namespace) -> int:
     result = result_of(client.request_once("POST", "/v1/dkim/rotate", body))
     keys = result["keys"]
     if arguments.now:
-        return say(arguments, result, *_signs_now(keys))
+        return show(arguments.write_out, result, *_signs_now(keys))
     domain, waiting = keys[0]["domain"], _having(keys, "next")
     if missing := [key for key in waiting if key["signs_at"] is None]:
         lines = [f"Publish in the zone of {domain}:", *_records(missing)]
@@ -71,7 +65,7 @@ def rotate(client: ApiClient, arguments: Namespace) -> int:
         lines.append(f"`smtpraft dkim list {domain}` shows the progress, and when the old record may go.")
     else:
         lines.append(f"Until then {domain} has no key that signs. `smtpraft dkim list {domain}` shows the progress.")
-    return say(arguments, result, *lines)
+    return show(arguments.write_out, result, *lines)
 
 
 def withdraw(client: ApiClient, arguments: Namespace) -> int:
@@ -86,7 +80,7 @@ def withdraw(client: ApiClient, arguments: Namespace) -> int:
         lines.append(f"Mail is signed with {signing}.")
     else:
         lines.append(f"{domain} has no key that signs. For a new one, run `smtpraft dkim rotate {domain} --now`.")
-    return say(arguments, result, *lines)
+    return show(arguments.write_out, result, *lines)
 
 
 def import_key(client: ApiClient, arguments: Namespace) -> int:
@@ -100,7 +94,7 @@ def import_key(client: ApiClient, arguments: Namespace) -> int:
         print(f"smtpraft: {warning.removeprefix('dkim.keys: ')}", file=sys.stderr)
     body: Json = {"domain": key.domain, "selector": key.selector, "pem": b64encode(key.pem).decode()}
     result = result_of(client.request("POST", "/v1/dkim/import", body))
-    return say(arguments, result, *_signs_now(result["keys"]), f"No node needs {arguments.file}.")
+    return show(arguments.write_out, result, *_signs_now(result["keys"]), f"No node needs {arguments.file}.")
 
 
 def new(arguments: Namespace) -> int:
@@ -212,7 +206,7 @@ def _names(keys: list[_Key]) -> str:
 
 
 def _records(keys: list[_Key]) -> list[str]:
-    return ["", *(in_zone(key["name"], "TXT", key["record"]) for key in keys), ""]
+    return ["", *(line for key in keys for line in in_zone(key["name"], "TXT", key["record"]).split("\n")), ""]
 
 
 def _when(seconds: float) -> str:

@@ -1,15 +1,14 @@
-"""The requests and the output that `secret` and `dkim` have in common."""
+"""The requests that `secret` and `dkim` have in common."""
 
 from __future__ import annotations
 
 import sys
-from argparse import Namespace
 from dataclasses import replace
 from typing import Any
 
-from smtpraft.admin.client.api import ApiClient, HttpResponse, Json
+from smtpraft.admin.client.api import ApiClient, HttpResponse
 from smtpraft.admin.client.exits import CommandError, Exit
-from smtpraft.admin.client.output import escape_lines, print_json, printable
+from smtpraft.admin.client.output import printable
 
 
 def on_socket(client: ApiClient) -> ApiClient:
@@ -35,18 +34,7 @@ def result_of(answer: HttpResponse) -> dict[str, Any]:
     Raises:
         CommandError: the node has refused the request.
     """
-    if answer.status != 200:
-        raise CommandError(Exit.FAILED, answer.error()) if answer.status == 409 else answer.failure()
-    result: dict[str, Any] = answer.json()
+    result = answer.result({409: Exit.FAILED})
     if behind := printable(", ".join(result.get("behind", ()))):
         print(f"smtpraft: not in use yet on {behind}; such a node takes no mail until it is", file=sys.stderr)
     return result
-
-
-def say(arguments: Namespace, result: Json, *lines: str) -> int:
-    """Print `lines`, or `result` if JSON was asked for. Return the status of a success."""
-    if arguments.write_out == "json":
-        print_json(result)
-    else:
-        print(escape_lines("\n".join(lines).rstrip()))
-    return Exit.OK

@@ -8,9 +8,9 @@ from base64 import b64encode
 
 from smtpraft.admin.client.api import ApiClient, Json
 from smtpraft.admin.client.exits import CommandError, Exit
-from smtpraft.admin.client.output import print_json, print_rows, printable
+from smtpraft.admin.client.output import printable, show, show_rows
 from smtpraft.cli.people.passwords import given_password
-from smtpraft.cli.secrets.requests import on_socket, result_of, say
+from smtpraft.cli.secrets.requests import on_socket, result_of
 from smtpraft.runtime.manager import manager
 
 
@@ -22,12 +22,13 @@ def set_secret(client: ApiClient, arguments: Namespace) -> int:
         file = "-"
     body: Json = {"name": name, "password": b64encode(given_password(name, file).encode()).decode()}
     result = result_of(client.request("POST", "/v1/secrets/set", body))
-    if routes := printable(", ".join(result["routes"])):
-        return say(arguments, result, f"The secret {name} is stored, and in use for mail to {routes}.")
-    return say(
-        arguments,
+    if routes := ", ".join(result["routes"]):
+        return show(arguments.write_out, result, f"The secret {name} is stored, and in use for mail to {routes}.")
+    return show(
+        arguments.write_out,
         result,
-        f"The secret {name} is stored. No route uses it yet; name it in one with `smtpraft config edit`:\n\n"
+        f"The secret {name} is stored. No route uses it yet; name it in one with `smtpraft config edit`:",
+        "",
         f'  {{ domain = "*", to = "smtps://relay.example.net", user = "me", password_secret = "{name}" }}',
     )
 
@@ -35,18 +36,14 @@ def set_secret(client: ApiClient, arguments: Namespace) -> int:
 def list_secrets(client: ApiClient, arguments: Namespace) -> int:
     """Print the names of the secrets, and the routes that use them."""
     result = result_of(on_socket(client).request("GET", "/v1/secrets"))
-    if arguments.write_out == "json":
-        print_json(result)
-    else:
-        rows = [(secret["name"], ", ".join(secret["routes"]) or "-") for secret in result["secrets"]]
-        print_rows(("NAME", "ROUTES"), rows, arguments.write_out)
-    return Exit.OK
+    rows = [(secret["name"], ", ".join(secret["routes"]) or "-") for secret in result["secrets"]]
+    return show_rows(arguments.write_out, result, ("NAME", "ROUTES"), rows)
 
 
 def delete_secret(client: ApiClient, arguments: Namespace) -> int:
     """Delete a secret that is not in use."""
     result = result_of(on_socket(client).request_once("POST", "/v1/secrets/delete", {"name": arguments.name}))
-    return say(arguments, result, f"The secret {arguments.name} is deleted.")
+    return show(arguments.write_out, result, f"The secret {arguments.name} is deleted.")
 
 
 def rekey(client: ApiClient, arguments: Namespace) -> int:
@@ -56,11 +53,14 @@ def rekey(client: ApiClient, arguments: Namespace) -> int:
     client = on_socket(client)
     if arguments.finish:
         result = result_of(client.request("POST", "/v1/secrets/rekey/finish", {}))
-        text = (
-            f"Only the new secret opens the keys and passwords now. Make a new backup: {manager().backup}.\n"
-            "If the old secret has leaked, also rotate the DKIM keys and change the relays' passwords."
+        if not result["changed"]:
+            return show(arguments.write_out, result, "No change of the secret is under way.")
+        return show(
+            arguments.write_out,
+            result,
+            f"Only the new secret opens the keys and passwords now. Make a new backup: {manager().backup}.",
+            "If the old secret has leaked, also rotate the DKIM keys and change the relays' passwords.",
         )
-        return say(arguments, result, text if result["changed"] else "No change of the secret is under way.")
     secret, is_of_backup = _cluster_secret(arguments.file)
     body: Json = {"secret": b64encode(secret).decode(), "is_previous": is_of_backup}
     result = result_of(client.request("POST", "/v1/secrets/rekey", body))
@@ -71,14 +71,14 @@ def rekey(client: ApiClient, arguments: Namespace) -> int:
         "2. Restart the nodes one right after the other. Senders are told to wait until a majority has restarted.\n"
         "3. Run `smtpraft secret rekey --finish`."
     )
-    return say(arguments, result, f"Both secrets open the keys and passwords now.\n{steps}")
+    return show(arguments.write_out, result, "Both secrets open the keys and passwords now.", *steps.split("\n"))
 
 
 def new_token(client: ApiClient, arguments: Namespace) -> int:
     """Change the admin token of all nodes. Only the token goes to stdout."""
     client = on_socket(client)
     result = result_of(client.request_once("POST", "/v1/secrets/admin-token", {}))
-    say(arguments, result, result["token"])
+    show(arguments.write_out, result, result["token"])
     print(
         "smtpraft: this is the admin token of all nodes now. Keep it: it is not shown again. The token in each node's "
         "admin.token_file no longer works; replace it where scripts read that file.",

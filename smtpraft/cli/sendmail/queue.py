@@ -38,9 +38,7 @@ def flush(which: str) -> int:
 
 
 def _flush(client: ApiClient, body: Json) -> None:
-    answer = client.request("POST", "/v1/queue/flush", body)
-    if answer.status != 200:
-        raise answer.failure()
+    client.request("POST", "/v1/queue/flush", body).check()
 
 
 def _searched(message: Json, kind: str) -> str:

@@ -14,7 +14,7 @@ from typing import Final
 from smtpraft.admin.client.api import ApiClient
 from smtpraft.admin.client.exits import CommandError, Exit
 from smtpraft.admin.client.local_node import config_files, unit_variables
-from smtpraft.admin.client.output import print_json, printable
+from smtpraft.admin.client.output import printable, show
 from smtpraft.admin.client.toml_file import read_document
 from smtpraft.cli.endpoints import client_of
 from smtpraft.cli.settings import files, remote
@@ -47,9 +47,7 @@ def adopt_command(client: ApiClient, arguments: Namespace) -> int:
     if not result["unchanged"]:
         where = "each other machine" if arguments.trim else "each machine"
         _say(arguments, f"Left to do: `smtpraft config adopt --trim` on {where}, whose file still has ignored copies.")
-    if arguments.write_out == "json":
-        print_json(result)
-    return Exit.OK
+    return show(arguments.write_out, result)
 
 
 def export(client: ApiClient, arguments: Namespace) -> int:
@@ -82,9 +80,7 @@ def export(client: ApiClient, arguments: Namespace) -> int:
             _say(arguments, f"{folder / KEYS}: the keys and passwords, not encrypted")
     for name in secrets["next_keys"]:
         remote.note(f"warning: the key {name} does not sign yet, and was not exported")
-    if arguments.write_out == "json":
-        print_json({"revision": document["revision"], "file": str(file)})
-    return Exit.OK
+    return show(arguments.write_out, {"revision": document["revision"], "file": str(file)})
 
 
 def detach(client: ApiClient, arguments: Namespace) -> int:
@@ -93,9 +89,7 @@ def detach(client: ApiClient, arguments: Namespace) -> int:
     remote.print_warnings(result)
     state = "unchanged" if result["unchanged"] else "detached"
     _say(arguments, f"{state}: each node runs from its own file. After an edit, run `smtpraft reload` there.")
-    if arguments.write_out == "json":
-        print_json(result)
-    return Exit.OK
+    return show(arguments.write_out, result)
 
 
 def adopt(client: ApiClient, config_path: str | None) -> remote.Answer:

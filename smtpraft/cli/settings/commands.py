@@ -12,7 +12,7 @@ from typing import Final
 from smtpraft.admin.client.api import ApiClient
 from smtpraft.admin.client.exits import CommandError, Exit
 from smtpraft.admin.client.local_node import config_files
-from smtpraft.admin.client.output import print_json, print_rows
+from smtpraft.admin.client.output import print_json, show_rows
 from smtpraft.admin.client.toml_file import read_document
 from smtpraft.cli.settings import remote
 from smtpraft.config import SETTINGS
@@ -86,12 +86,9 @@ def history(client: ApiClient, arguments: Namespace) -> int:
             before = remote.revision(client, number - 1)["text"] if has_previous else ""
             name = f"revision {number - 1}" if has_previous else "nothing"
             remote.print_diff(before, revision["text"], name, f"revision {number}")
-    elif arguments.write_out == "json":
-        print_json(revisions)
-    else:
-        rows = [(each["revision"], _shown_time(each["time"]), each["author"], each["summary"]) for each in revisions]
-        print_rows(("REVISION", "TIME", "AUTHOR", "CHANGE"), rows, arguments.write_out)
-    return Exit.OK
+        return Exit.OK
+    rows = [(each["revision"], _shown_time(each["time"]), each["author"], each["summary"]) for each in revisions]
+    return show_rows(arguments.write_out, revisions, ("REVISION", "TIME", "AUTHOR", "CHANGE"), rows)
 
 
 def undo(client: ApiClient, arguments: Namespace) -> int:

@@ -6,7 +6,7 @@ from argparse import Namespace
 
 from smtpraft.admin.client.api import ApiClient
 from smtpraft.admin.client.exits import CommandError, Exit
-from smtpraft.admin.client.output import print_json, print_rows, printable
+from smtpraft.admin.client.output import print_json, printable, show, show_rows
 from smtpraft.cli.settings import remote
 from smtpraft.node.dnscheck.record import DnsRecord, RecordState
 from smtpraft.node.dnscheck.zone import print_comment, print_records
@@ -51,18 +51,23 @@ def add(client: ApiClient, arguments: Namespace) -> int:
 def remove(client: ApiClient, arguments: Namespace) -> int:
     """Remove a domain, and print what is left to do."""
     result = _change(client, "/v1/domains/remove", {"name": arguments.name, "force": arguments.force})
-    name = printable(result["name"])
-    if arguments.write_out == "json":
-        print_json(result)
-    elif result["unchanged"]:
-        print(f"unchanged: {name} is not a domain of this cluster; `smtpraft domain list` shows them")
-    else:
-        print(f"{_state(result)}: {name} is not a local domain any more, and has no DKIM key.\n\nLeft to do:")
-        print(f"- Take the nodes out of the MX and SPF records of {name}.")
-        for key in result["keys"]:
-            print(f"- Delete the TXT record {key} when `smtpraft dkim list {name}` says that it may go.")
-        print("- Delete its accounts and aliases, if it has any: `smtpraft user list`, `smtpraft alias list`.")
-    return Exit.OK
+    name = result["name"]
+    if result["unchanged"]:
+        line = f"unchanged: {name} is not a domain of this cluster; `smtpraft domain list` shows them"
+        return show(arguments.write_out, result, line)
+    return show(
+        arguments.write_out,
+        result,
+        f"{_state(result)}: {name} is not a local domain any more, and has no DKIM key.",
+        "",
+        "Left to do:",
+        f"- Take the nodes out of the MX and SPF records of {name}.",
+        *(
+            f"- Delete the TXT record {key} when `smtpraft dkim list {name}` says that it may go."
+            for key in result["keys"]
+        ),
+        "- Delete its accounts and aliases, if it has any: `smtpraft user list`, `smtpraft alias list`.",
+    )
 
 
 def list_domains(client: ApiClient, arguments: Namespace) -> int:
@@ -84,12 +89,13 @@ def list_domains(client: ApiClient, arguments: Namespace) -> int:
     for selector, _, domain in (name.partition("._domainkey.") for name in names):
         selectors.setdefault(domain, []).append(selector)
     rows = [(name, to, selectors.get(canonical_domain(name), [])) for name, to in found.items()]
-    if arguments.write_out == "json":
-        print_json([{"name": name, "destination": to, "selectors": keys} for name, to, keys in rows])
-    else:
-        cells = [(name, to, ",".join(keys) or "-") for name, to, keys in rows]
-        print_rows(("DOMAIN", "DESTINATION", "DKIM"), cells, arguments.write_out)
-    return Exit.OK
+    cells = [(name, to, ",".join(keys) or "-") for name, to, keys in rows]
+    return show_rows(
+        arguments.write_out,
+        [{"name": name, "destination": to, "selectors": keys} for name, to, keys in rows],
+        ("DOMAIN", "DESTINATION", "DKIM"),
+        cells,
+    )
 
 
 def _change(client: ApiClient, path: str, body: remote.Answer) -> remote.Answer:

@@ -16,7 +16,7 @@ from typing import Any, Final
 
 from smtpraft.admin.client.api import ApiClient, HttpResponse, warn_stale
 from smtpraft.admin.client.exits import CommandError, Exit
-from smtpraft.admin.client.output import print_json, printable
+from smtpraft.admin.client.output import printable, show
 from smtpraft.runtime.manager import manager
 
 Answer = dict[str, Any]
@@ -104,14 +104,13 @@ def author() -> str:
 def print_result(result: Answer, style: str, *, is_dry_run: bool = False) -> None:
     """Print what a change has done."""
     changed = ", ".join(result["changed"])
-    if style == "json":
-        print_json(result)
-    elif result["unchanged"]:
-        print(f"unchanged: revision {result['revision']}")
+    if result["unchanged"]:
+        line = f"unchanged: revision {result['revision']}"
     elif is_dry_run:
-        print(f"dry run; would change: {changed or 'the text of the document, but no value'}")
+        line = f"dry run; would change: {changed or 'the text of the document, but no value'}"
     else:
-        print(f"revision {result['revision']}: {changed or 'saved; all settings have the same values as before'}")
+        line = f"revision {result['revision']}: {changed or 'saved; all settings have the same values as before'}"
+    show(style, result, line)
     print_warnings(result)
 
 
@@ -135,21 +134,19 @@ def note(text: str) -> None:
 
 
 def _content(answer: HttpResponse) -> Answer:
-    if answer.status == 200:
-        return answer.json()
     if answer.status == 404 and answer.error() == "not found":
         raise CommandError(
             Exit.UNAVAILABLE,
             f"{answer.endpoint} runs an older release, which has no document",
             f"upgrade all nodes, and run `smtpraft config adopt`; until then, {manager().edit}",
         )
-    if answer.status == 404:
-        raise CommandError(Exit.NO_SUCH, answer.error())
     if answer.status == 422:
         raise ChangeRefused(Exit.CONFIG, *answer.error().splitlines(), "nothing was changed")
     if answer.code() == "conflict":
         raise ChangeConflict(Exit.TEMPFAIL, answer.error())
-    raise not_adopted() if answer.code() == "not-adopted" else answer.failure()
+    if answer.code() == "not-adopted":
+        raise not_adopted()
+    return answer.result({404: Exit.NO_SUCH})
 
 
 @contextlib.contextmanager

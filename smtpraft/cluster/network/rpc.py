@@ -5,6 +5,8 @@ They use two of the driver's frame types on the control connection. Both hold Me
     33 ASK     (number, operation, arguments)
     34 ANSWER  (number, error or "", value)
 
+The value of a refusal is its `RefusalCode`. Releases up to 0.3.0 send no code, and ignore one.
+
 A request is never resent. Without a response it ends in `OutcomeUnknown`, and may have been carried out.
 
 A value that is too long for one frame gets the error `TOO_LONG`. From level 4 of the connection on, that response
@@ -25,7 +27,7 @@ import msgspec
 
 from smtpraft.cluster.network.pages import KeptAnswers, Page, read_pages
 from smtpraft.cluster.network.transport import Transport
-from smtpraft.errors import NotReplicated, OutcomeUnknown, SmtpRaftError
+from smtpraft.errors import NotReplicated, OutcomeUnknown, RefusalCode, SmtpRaftError
 from smtpraft.fastlog import CorruptFrame, encode_frame
 from smtpraft.runtime.tasks import Tasks
 from smtpraft.types import NodeId
@@ -48,7 +50,11 @@ Handler = Callable[[str, Arguments], Awaitable[object]]
 
 
 class Declined(SmtpRaftError):
-    """The node refused the request. The message gives the reason."""
+    """The node refused the request. The message gives the reason, and `code` names it ("" from an older node)."""
+
+    def __init__(self, text: str = "", code: str = RefusalCode.DECLINED) -> None:
+        super().__init__(text)
+        self.code = code
 
 
 class Shortenable(NamedTuple):
@@ -182,8 +188,9 @@ class Requests:
                 result = await self._carry_out(question.operation, question.arguments)
             response = self._response(peer, question.number, result)
         except (SmtpRaftError, ValueError, TypeError, KeyError) as error:
-            response = _encode(question.number, str(error) or type(error).__name__)
-            if len(response) > ANSWER_BYTES_MAX:
+            code = error.code if isinstance(error, Declined) else RefusalCode.DECLINED
+            response = _encode(question.number, str(error) or type(error).__name__, code)
+            if len(response) > ANSWER_BYTES_MAX or str(error) == TOO_LONG:  # the value of TOO_LONG is read as a page
                 response = _encode(question.number, TOO_LONG)
         self._reply(peer, response)
 
@@ -210,5 +217,5 @@ def _encode(number: int, error: str, value: object = None) -> bytes:
 
 def _value(answer: _Answer) -> object:
     if answer.error:
-        raise Declined(answer.error)
+        raise Declined(answer.error, answer.value if isinstance(answer.value, str) else "")
     return answer.value

@@ -30,7 +30,7 @@ from smtpraft.cluster.state.members import PAIRED_LEVEL_MIN, Member, encode_cont
 from smtpraft.cluster.upkeep.disk_health import DiskState
 from smtpraft.config import ConfigError
 from smtpraft.consensus import ChangeSingle, ChangeType, ConfChangeV2, ProposalDropped, Role
-from smtpraft.errors import NotReplicated, OutcomeUnknown, Removed
+from smtpraft.errors import NotReplicated, OutcomeUnknown, RefusalCode, Removed
 from smtpraft.types import NodeId, node_order
 
 if TYPE_CHECKING:
@@ -207,7 +207,7 @@ class MembershipChanges:
     async def _add(self, wanted: Sequence[str], promote: bool, paired: bool, deadline: float) -> list[str]:
         members = [await self._check_candidate(text, promote, paired) for text in wanted]
         if len({member.id for member in members}) < len(members):
-            raise Declined("the same node twice")
+            raise Declined("the same node twice", RefusalCode.WRONG_ADDRESS)
         new = [member for member in members if member.id not in self._driver.membership.roster.members]
         moved = [member for member in members if member.id in self._driver.membership.roster.members]
         changes = [ChangeSingle(ChangeType.ADD_LEARNER, member.id) for member in new]
@@ -223,7 +223,7 @@ class MembershipChanges:
     async def _promote(self, node: NodeId, force: bool, deadline: float) -> str:
         state = self._driver.core.conf_state
         if node in state.voters:
-            raise Declined(f"{node} is a voter already")
+            raise Declined(f"{node} is a voter already", RefusalCode.WRONG_STATE)
         self._check_spare({*state.voters, node}, force)
         if not force and (reason := self._driver.membership.leader_duties.waits_for(node)):
             raise Declined(
@@ -279,11 +279,17 @@ class MembershipChanges:
     async def _replace(self, node: NodeId, address: str, force: bool, paired: bool, deadline: float) -> str:
         """Remove the member `node`, whose data directory is lost, and add its new directory as a learner."""
         if node == self._driver.id:
-            raise Declined(f"{node} leads, with the data directory that the cluster knows: nothing to replace")
+            raise Declined(
+                f"{node} leads, with the data directory that the cluster knows: nothing to replace",
+                RefusalCode.WRONG_STATE,
+            )
         old = self._driver.membership.roster.members[node]
         new = await self._check_candidate(f"{node}={address or old.address}", True, paired, replaces=True)
         if new.incarnation == old.incarnation:
-            raise Declined(f"{node} at {new.address} has the data directory that the cluster knows: nothing to replace")
+            raise Declined(
+                f"{node} at {new.address} has the data directory that the cluster knows: nothing to replace",
+                RefusalCode.WRONG_STATE,
+            )
         if self._is_reachable(node) and not force:
             raise Declined(f"{node} is there with the data directory that the cluster knows (`force` insists)")
         await self._remove(node, force, deadline)
@@ -303,10 +309,11 @@ class MembershipChanges:
     # ---- checks -----------------------------------------------------------------------------------------------------
 
     def _node(self, arguments: Arguments) -> NodeId:
-        node = arguments.get("node")
-        if not isinstance(node, str) or node not in self._driver.membership.roster.members:
+        node, members = arguments.get("node"), self._driver.membership.roster.members
+        if not isinstance(node, str) or node not in members:
             raise Declined(
-                f"{node!r} is not a member; the members are {', '.join(sorted(self._driver.membership.roster.members))}"
+                f"{node!r} is not a member; the members are {', '.join(sorted(members))}",
+                RefusalCode.NO_SUCH_MEMBER,
             )
         return NodeId(node)
 
@@ -318,41 +325,55 @@ class MembershipChanges:
         except ConfigError as error:
             raise Declined(str(error).replace("cluster.peers: ", "")) from None
         if peer.id == driver.id:
-            raise Declined(f"{peer.id} is a member already, and leads")
+            raise Declined(f"{peer.id} is a member already, and leads", RefusalCode.WRONG_STATE)
         for member in driver.membership.roster.members.values():
             if member.id != peer.id and (member.host, member.port) == (peer.host, peer.port):
-                raise Declined(f"{member.id} has the address {member.address}")
+                raise Declined(f"{member.id} has the address {member.address}", RefusalCode.WRONG_ADDRESS)
         if not driver.transport.is_listening:
-            raise Declined("this node does not accept peer connections: set cluster.listen and cluster.secret_file")
+            raise Declined(
+                "this node does not accept peer connections: set cluster.listen and cluster.secret_file",
+                RefusalCode.MISCONFIGURED,
+            )
         try:
             answer = await self._ask(driver.transport.identity, peer.host, peer.port, ASK_S)
         except NoAnswer as error:
-            raise Declined(f"{error}{_remedy(error.reason, replaces=replaces)}") from None
+            raise Declined(f"{error}{_remedy(error.reason, replaces=replaces)}", _code(error.reason)) from None
         if answer.node != peer.id:
-            raise Declined(f"at {peer.host}:{peer.port} is {answer.node}, not {peer.id}")
+            raise Declined(f"at {peer.host}:{peer.port} is {answer.node}, not {peer.id}", RefusalCode.WRONG_ADDRESS)
         if answer.cluster_id != driver.options.cluster_id:
             raise Declined(
                 f"{peer.id} belongs to cluster {answer.cluster_name!r} {answer.cluster_id.hex()}, this is "
                 f"{driver.options.cluster_name!r} {driver.options.cluster_id.hex()}: start it with `join`, and with "
-                "the same cluster.name"
+                "the same cluster.name",
+                RefusalCode.MISCONFIGURED,
             )
         member = Member(peer.id, answer.incarnation, peer.host, peer.port, promote, promote and paired)
         known = driver.membership.roster.members.get(peer.id)
         if known is not None and not replaces:
             if known.incarnation != answer.incarnation:
-                raise Declined(f"{peer.id} is a member with another data directory: smtpraft member replace {peer.id}")
+                raise Declined(
+                    f"{peer.id} is a member with another data directory: smtpraft member replace {peer.id}",
+                    RefusalCode.WRONG_STATE,
+                )
             if known.address == member.address:
-                raise Declined(f"{peer.id} is a member already")
+                raise Declined(f"{peer.id} is a member already", RefusalCode.WRONG_STATE)
             who = driver.transport.who(peer.id) if self._is_reachable(peer.id) else None
             if who is not None and answer.process not in (0, who.incarnation):
-                raise Declined(f"{peer.id} is a member already, and runs at {known.address}: this is a copy of it")
+                raise Declined(
+                    f"{peer.id} is a member already, and runs at {known.address}: this is a copy of it",
+                    RefusalCode.WRONG_STATE,
+                )
             if answer.incarnation in driver.membership.roster.moved:
-                raise Declined(f"{peer.id} is a member already: to change its address, use smtpraft member move")
+                raise Declined(
+                    f"{peer.id} is a member already: to change its address, use smtpraft member move",
+                    RefusalCode.WRONG_STATE,
+                )
         elif known is None and answer.takes_part:
             was = "was removed from this cluster" if (peer.id, answer.incarnation) in driver.transport.removed else ""
             raise Declined(
                 f"{peer.id} {was or 'has taken part in a cluster'} with the data directory that it has: stop it, "
-                "move the directory aside, start it with `join`, and try again"
+                "move the directory aside, start it with `join`, and try again",
+                RefusalCode.MISCONFIGURED,
             )
         log.info(
             "asked node=%s address=%s:%d incarnation=%016x release=%s",
@@ -387,9 +408,13 @@ class MembershipChanges:
         if force:
             return
         if len(after) == 1 and len(before) > 1:
-            raise Declined("this leaves one copy of everything: its disk is one failure from loss (`force` insists)")
+            raise Declined(
+                "this leaves one copy of everything: its disk is one failure from loss (`force` insists)",
+                RefusalCode.NEEDS_FORCE,
+            )
         if spare == 0 and spare_before > 0:
-            raise Declined(f"this leaves the cluster one failure from loss: {facts} (`force` insists)")
+            code = RefusalCode.DECLINED if missing else RefusalCode.NEEDS_FORCE  # a missing voter may come back
+            raise Declined(f"this leaves the cluster one failure from loss: {facts} (`force` insists)", code)
 
     def _spare(self, voters: Iterable[NodeId]) -> tuple[int, int, list[NodeId]]:
         nodes = sorted(voters, key=node_order)
@@ -450,6 +475,13 @@ def _remedy(reason: Reason | None, *, replaces: bool) -> str:
             return ". Copy the members' cluster.secret_file to it, and restart it"
         case _:
             return ""
+
+
+def _code(reason: Reason | None) -> RefusalCode:
+    """Return the code of the refusal when a new node cannot be asked."""
+    if reason in (Reason.SECRET, Reason.CLUSTER, Reason.VERSION, Reason.TLS_REQUIRED, Reason.TLS_DECLINED):
+        return RefusalCode.MISCONFIGURED
+    return RefusalCode.WRONG_ADDRESS if reason is Reason.GARBAGE else RefusalCode.DECLINED
 
 
 def _unconfirmed(reason: str) -> OutcomeUnknown:

@@ -105,4 +105,4 @@ def _get(client: ApiClient, path: str) -> dict[str, Any]:
         answer = client.request("GET", path)
     except CommandError:
         return {}
-    return answer.json() if answer.status == 200 else {}
+    return answer.result_or_empty()

@@ -96,10 +96,7 @@ def progress(text: str) -> None:
 
 def answer(client: ApiClient, path: str, method: str = "GET") -> dict[str, Any]:
     """Return the node's answer to a request without arguments, or raise CommandError."""
-    response = client.request(method, path, {} if method == "POST" else None)
-    if response.status != 200:
-        raise response.failure()
-    return response.json()
+    return client.request(method, path, {} if method == "POST" else None).result()
 
 
 class NewMachine:

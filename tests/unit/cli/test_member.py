@@ -3,13 +3,21 @@
 from __future__ import annotations
 
 import json
+from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
+from smtpraft.admin.answers import ApiError
 from smtpraft.admin.client.api import ApiClient, HttpResponse
 from smtpraft.admin.client.exits import Exit
+from smtpraft.admin.members import AddMembersRequest, MemberHandlers, MemberRequest
 from smtpraft.cli import main
 from smtpraft.cli.members.records import records_of
+from smtpraft.cluster.network.handshake import Reason
+from smtpraft.cluster.operations.changes import MembershipChanges
+from smtpraft.cluster.operations.identify import NoAnswer, NodeAnswer
+from smtpraft.consensus import Role
 
 
 @pytest.mark.parametrize("line", ["add mx4=10.0.0.4", "add 10.0.0.4:5001", "add =a:1", "replace mx4 10.0.0.4:port"])
@@ -31,13 +39,57 @@ def test_a_wrong_address_is_a_usage_error(line: str, nobody: str, capsys: pytest
         ("a reason from another release", Exit.TEMPFAIL),
     ],
 )
-def test_only_a_refusal_that_may_pass_is_temporary(
+def test_without_a_code_only_a_refusal_that_may_pass_is_temporary(
     reason: str, status: int, nobody: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     refusal = HttpResponse(nobody, 409, json.dumps({"error": reason}).encode())
     monkeypatch.setattr(ApiClient, "ask", lambda *_: refusal)
     assert main(["member", "remove", "mx4", "--endpoints", nobody]) == status
     assert ("--force" in capsys.readouterr().err) == ("force" in reason)
+
+
+@pytest.mark.parametrize(
+    ("line", "reason", "status"),
+    [
+        ("remove mx9", None, Exit.NO_SUCH),
+        ("remove mx1", None, Exit.FAILED),
+        ("promote mx2", None, Exit.FAILED),
+        ("replace mx1", None, Exit.FAILED),
+        ("add mx1=mx4:1", None, Exit.FAILED),
+        ("add mx4=mx2:1", None, Exit.USAGE),
+        ("add mx4=mx4:1", Reason.GARBAGE, Exit.USAGE),
+        ("add mx4=mx4:1", Reason.SECRET, Exit.CONFIG),
+        ("add mx4=mx4:1", None, Exit.TEMPFAIL),
+    ],
+)
+async def test_the_status_of_a_refusal_does_not_depend_on_its_words(
+    line: str, reason: Reason | None, status: int, nobody: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The refusals are those of the real leader and the real route."""
+
+    async def unreachable(*_: object) -> NodeAnswer:
+        raise NoAnswer("no", reason)
+
+    members = {name: SimpleNamespace(id=name, host=name, port=1, address="") for name in ("mx1", "mx2", "mx3")}
+    driver: Any = SimpleNamespace(
+        id="mx1",
+        now=lambda: 0,
+        core=SimpleNamespace(role=Role.LEADER, conf_state=SimpleNamespace(voters=members)),
+        membership=SimpleNamespace(roster=SimpleNamespace(members=members)),
+        transport=SimpleNamespace(is_listening=True, identity=None),
+    )
+    leader = MembershipChanges(driver, unreachable)
+    monkeypatch.setattr(leader, "_is_reachable", lambda _: True)
+    node: Any = SimpleNamespace(change_members=lambda operation, **arguments: leader.carry_out(operation, arguments))
+    operation, word = line.split()
+    body = AddMembersRequest([word]) if operation == "add" else MemberRequest(word)
+    with pytest.raises(ApiError) as raised:
+        await MemberHandlers(node)._change(operation, body)
+    view = json.loads(raised.value.response().text or "")
+    for words in ("other words", "mx4 is a member already"):
+        refusal = HttpResponse(nobody, 409, json.dumps(view | {"error": words}).encode())
+        monkeypatch.setattr(ApiClient, "ask", lambda *_, refusal=refusal: refusal)
+        assert main(["member", operation, word, "-w", "json", "--endpoints", nobody]) == status
 
 
 def member(name: str, hostname: str | None, *sources: str) -> dict[str, object]:

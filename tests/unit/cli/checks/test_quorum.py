@@ -15,7 +15,7 @@ def test_it_waits_for_readiness_which_is_no_part_of_the_verdict(monkeypatch: pyt
     ready = {"id": "a", "state": "up", "voter": True}
     unready = {**ready, "not_ready": ["filters"]}
     answers = [unready, unready, ready, unready]
-    monkeypatch.setattr(plugins, "_overview", lambda _: {"cluster": cluster, "nodes": [answers.pop(0)]})
+    monkeypatch.setattr(plugins, "_get", lambda *_: {"cluster": cluster, "nodes": [answers.pop(0)]})
     monkeypatch.setattr(plugins, "_POLL_S", 0)
     assert plugins.check(ApiClient([]), Namespace(what="quorum", wait=600, format="json")) == 0
     assert not answers

@@ -9,9 +9,10 @@ import msgspec
 import pytest
 
 from smtpraft.cluster.base.queries import NO_ARGUMENTS, Absence, InvalidAnswer, NoArguments, Query
-from smtpraft.cluster.network import pages
+from smtpraft.cluster.network import pages, rpc
 from smtpraft.cluster.network.pages import KEPT_MAX, KEPT_S, PAGE_BYTES, KeptAnswers, Page, read_pages
 from smtpraft.cluster.network.rpc import ANSWER_BYTES_MAX, PAGE_OPERATION, TOO_LONG, Declined
+from smtpraft.errors import RefusalCode
 from smtpraft.types import NodeId
 from tests.rig.parts.queries import QueryMember, QueryNetwork, always
 
@@ -76,6 +77,24 @@ async def test_an_older_asker_gets_the_longest_form_that_fits_and_no_pages() -> 
     with pytest.raises(Declined, match=TOO_LONG):
         await asking.ask(B, replace(TEXT, name="whole"), NO_ARGUMENTS)
     assert asked.requests._kept.size_bytes == 0
+
+
+@pytest.mark.parametrize(
+    ("text", "is_older", "code"), [("no", False, "needs-force"), ("no", True, ""), (TOO_LONG, False, "")]
+)
+async def test_a_refusal_carries_its_code(
+    text: str, is_older: bool, code: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def refuse(_: NoArguments) -> str:
+        raise Declined(text, RefusalCode.NEEDS_FORCE)
+
+    if is_older:
+        monkeypatch.setattr(rpc, "_encode", lambda number, error, _: msgspec.msgpack.encode([number, error, None]))
+    _, asking, asked = pair()
+    asked.serve(TEXT, refuse)
+    with pytest.raises(Declined) as raised:
+        await asking.ask(B, TEXT, NO_ARGUMENTS)
+    assert (str(raised.value), raised.value.code) == (text, code)
 
 
 async def test_invalid_requests_and_answers_that_cannot_be_encoded_are_declined() -> None:
