@@ -1,6 +1,6 @@
-"""`make docs`: writes the tables of docs/configuration.md from the declarations in `smtpraft/config.py`.
+"""`make docs`: writes the manual's reference of settings, API routes, limits and commands from the code.
 
-The text around the tables is written by hand and is kept.
+The metrics need a running node: see `tests/integration/metrics_reference.py`.
 """
 
 from __future__ import annotations
@@ -12,19 +12,26 @@ import re
 import sys
 from collections.abc import Iterator
 from functools import cache
+from importlib import import_module
 from itertools import pairwise
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from release import command_list
 from smtpraft import config
+from smtpraft.admin.openapi import TAGS, all_handlers, describe
 from smtpraft.config import SECTIONS, SETTINGS, Config, Setting
 
-PAGE: Final = Path(__file__).resolve().parents[1] / "docs" / "configuration.md"
+PAGE: Final = Path(__file__).resolve().parents[1] / "docs" / "settings.md"
+ROUTES_PAGE: Final = PAGE.with_name("api-routes.md")
+LIMITS_PAGES: Final = (PAGE.with_name("limits.md"), PAGE.with_name("all-limits.md"))
+MARK: Final = "<!-- the rest is written by python -m release.reference -->\n"
 HEAD: Final = "| Setting | Default | Range | Of | Reload | Meaning |\n|---|---|---|---|---|---|\n"
 NO_BOUND: Final = 1 << 40  # a maximum this high is shown as no maximum
 SIZES: Final = {"T": 1 << 40, "G": 1 << 30, "M": 1 << 20, "K": 1 << 10}
 TIMES: Final = {"d": 86_400, "h": 3600, "min": 60}
+FIGURE: Final = re.compile(r"(\d+(?:,\d{3})*(?:\.\d+)?)( (?:KiB|MiB|GiB|ms)\b|)")
+FIGURE_UNITS: Final = {"": 1, " KiB": 1 << 10, " MiB": 1 << 20, " GiB": 1 << 30, " ms": 0.001}
 
 
 def shown(value: object) -> str:
@@ -120,29 +127,62 @@ def shared_table() -> str:
 
 
 def rewritten(page: str) -> str:
-    """Return `page` with its tables regenerated.
+    """Return the page of settings with its tables regenerated."""
+    tables = "".join(f"\n## [{section}]\n\n{HEAD}{''.join(rows(section))}" for section in SECTIONS)
+    tables = tables.replace("](#", "](configuration.md#")  # a docstring's bare anchor means that page
+    compared = "The nodes compare these settings, and `smtpraft status` reports any difference."
+    return f"{page.partition(MARK)[0]}{MARK}{tables}\n## Compared settings\n\n{compared}\n\n{shared_table()}"
+
+
+def routes_rewritten(page: str) -> str:
+    """Return the page of API routes with its tables regenerated from the OpenAPI description."""
+    api = json.loads(describe(all_handlers()))
+    head = "| Request | Role | Fields | Meaning |\n|---|---|---|---|\n"
+    tables = {tag: f"\n## {tag}\n\n{text}\n\n{head}" for tag, text in TAGS.items()}
+    for path, operations in api["paths"].items():
+        for method, operation in operations.items():
+            fields = ", ".join(f"`{name}`" for name in _fields(operation, api["components"]["schemas"]))
+            meaning = " ".join(f"{operation['summary']} {operation.get('description', '')}".split())
+            role = operation.get("x-role", "none")
+            tables[operation["tags"][0]] += f"| `{method.upper()} {path}` | {role} | {fields} | {meaning} |\n"
+    return page.partition(MARK)[0] + MARK + "".join(tables.values())
+
+
+def _fields(operation: dict[str, Any], schemas: dict[str, Any]) -> Iterator[str]:
+    yield from (each["name"] for each in operation.get("parameters", ()) if each["in"] == "query")
+    for name in re.findall(r"#/components/schemas/(\w+)", json.dumps(operation.get("requestBody"))):
+        yield from schemas[name]["properties"]
+
+
+def limits_rewritten(page: str) -> str:
+    """Return a page of limits with the values of the code, each in the unit that the page gives it.
+
+    A comment in a cell names the constant of each figure, in order. A name without a module is in the module of the
+    name before it.
 
     Raises:
-        ValueError: a section of the configuration has no heading, or no table under it.
+        ValueError: a cell has more or fewer figures than constants.
     """
-    for section in SECTIONS:
-        begin = page.find(f"\n## [{section}]\n")
-        table = re.compile(r"^\| Setting \|.*\n(?:\|.*\n)+", re.MULTILINE).search(page, max(begin, 0))
-        following = page.find("\n## ", begin + 1)
-        if begin < 0 or table is None or (following >= 0 and table.start() > following):
-            raise ValueError(f"{PAGE.name} has no table under '## [{section}]'")
-        made = HEAD + "".join(rows(section))
-        page = page[: table.start()] + made + page[table.end() :]
-    page, count = re.subn(r"(?m)^\| Section \| Compared settings \|\n(?:\|.*\n)+", lambda _: shared_table(), page)
-    if count != 1:
-        raise ValueError(f"{PAGE.name} must have one table of compared settings")
-    return page
+    return re.sub(r"(?<=\|)([^|\n]*)<!-- (.*?) -->", _limit_cell, page)
+
+
+def _limit_cell(cell: re.Match[str]) -> str:
+    text, *parts = FIGURE.split(cell[1])
+    module = ""
+    for path, unit, following in zip(cell[2].split(), parts[1::3], parts[2::3], strict=True):
+        place, _, name = path.rpartition(".")
+        module = place or module
+        value = getattr(import_module(f"smtpraft.{module}"), name)
+        text += f"{value / FIGURE_UNITS[unit]:,.12g}{unit}{following}"
+    return f"{text}<!-- {cell[2]} -->"
 
 
 def main() -> int:
-    """Rewrite this page and the tables of commands, and print whether each changed."""
+    """Rewrite the pages, and print whether each changed."""
     for page, rewrite in (
         (PAGE, rewritten),
+        (ROUTES_PAGE, routes_rewritten),
+        *((page, limits_rewritten) for page in LIMITS_PAGES),
         (command_list.PAGE, command_list.rewritten),
         (command_list.POSTFIX_PAGE, command_list.postfix_rewritten),
     ):

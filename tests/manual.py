@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 ROOT: Final = Path(__file__).parents[1]
 README: Final = "../README.md"
 PAGES: Final = (README, *sorted(page.name for page in ROOT.glob("docs/*.md")))
-MOVED: Final = ("metrics.md", "monitoring.md")
+MOVED: Final = ("monitoring.md",)
 """Pages that only say where their subject is: earlier releases point to them."""
 
 TASK_PAGES: Final = (
@@ -65,8 +65,8 @@ TYPED_BY: Final[dict[str, dict[str | None, str]]] = {
         **dict.fromkeys(("Send through your provider", "Passwords of relays"), _PROVIDER),
         "Root's mail": "ops/test_one_machine.py::test_mail_for_root_reaches_its_alias",
     },
-    "containers.md": dict.fromkeys(("Begin a cluster", "Add a node", "Replace a node", "Restore a snapshot"), _RUNBOOK)
-    | {
+    "files.md": dict.fromkeys(("Begin a cluster", "Add a node", "Replace a node", "Restore a snapshot"), _RUNBOOK),
+    "containers.md": {
         "A trial on one machine": "ops/test_docker.py::test_the_trial_relays_what_waited_on_the_volumes_of_a_release",
         "A relay in Kubernetes": "ops/test_docker.py::test_the_pods_relay_and_a_lost_one_is_replaced",
         **dict.fromkeys(("Three Docker hosts", "A domain in Kubernetes"), _STORE),

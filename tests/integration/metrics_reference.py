@@ -20,7 +20,7 @@ from smtpraft.node.daemon import Daemon
 from smtpraft.node.systemd import ServiceManager
 from tests.rig.logging_kept import logging_as_it_was
 
-PAGE: Final = Path(__file__).parents[2] / "docs" / "api.md"
+PAGE: Final = Path(__file__).parents[2] / "docs" / "metrics.md"
 BEGIN: Final = "<!-- begin: made by python -m tests.integration.metrics_reference --write -->"
 END: Final = "<!-- end -->"
 

@@ -1,4 +1,4 @@
-"""docs/configuration.md has the names, defaults and ranges of the code, and says of each setting what it means."""
+"""The reference pages have the settings, API routes and limits of the code."""
 
 from __future__ import annotations
 
@@ -17,6 +17,19 @@ reference = pytest.importorskip("release.reference", reason="not in a tree of th
 def test_the_page_is_as_make_docs_writes_it() -> None:
     page = reference.PAGE.read_text("utf-8")
     assert reference.rewritten(page) == page, "make docs"
+
+
+def test_the_routes_are_as_make_docs_writes_them() -> None:
+    page = reference.ROUTES_PAGE.read_text("utf-8")
+    assert reference.routes_rewritten(page) == page, "make docs"
+
+
+def test_the_limits_are_as_make_docs_writes_them() -> None:
+    for path in reference.LIMITS_PAGES:
+        page = path.read_text("utf-8")
+        stale = re.sub(r"\d+ MiB <!--", "77 MiB <!--", page)
+        assert stale != page
+        assert reference.limits_rewritten(stale) == page, "make docs"
 
 
 def test_a_setting_without_a_docstring_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,4 +1,4 @@
-"""The figures in docs/limits.md are those of the code.
+"""The figures in docs/all-limits.md are those of the code.
 
 A comment in the column "Limit" names the constant of each figure, in order. A name without a module is in the module of
 the name before it.
@@ -14,7 +14,7 @@ import pytest
 
 from smtpraft.config import DeliverySettings, SmtpSettings
 
-PAGE = (Path(__file__).parents[2] / "docs" / "limits.md").read_text()
+PAGE = (Path(__file__).parents[2] / "docs" / "all-limits.md").read_text()
 ROWS = [[cell.strip() for cell in line.split("|")[1:-1]] for line in re.findall(r"(?m)^\| (?!What \|).*", PAGE)]
 LIMITS = {what: limit for what, limit, _ in ROWS}
 UNITS = {"": 1, "KiB": 1024, "MiB": 1024**2, "GiB": 1024**3, "ms": 0.001}

@@ -169,6 +169,7 @@ def test_the_source_files_that_the_design_and_the_list_of_tests_name_exist() -> 
         for path in re.findall(r"`(?!build/|dist/|site/)(\w+/[\w/.]*)`", prose(page))
         if not any((ROOT / folder / path).exists() for folder in folders)
     }
+    missing -= {"acme/", "history/"}  # folders of the data directory
     assert missing <= {"interaction/", "quorum/", "confchange/"}
 
 
@@ -179,8 +180,8 @@ def test_only_the_table_of_formats_names_commits() -> None:
 
 
 def test_only_the_upgrade_steps_and_the_table_of_formats_name_older_releases() -> None:
-    exempt = {"operations.md": "Upgrade", "reliability.md": "Stored formats"}
-    for page in PAGES:
+    exempt = {"reliability.md": "Stored formats"}
+    for page in set(PAGES) - {"older-releases.md"}:
         text = read(page)
         if page in exempt:
             text = re.sub(rf"(?ms)^## {exempt[page]}\n.*?(?=^## |\Z)", "", text)
