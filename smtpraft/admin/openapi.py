@@ -25,7 +25,7 @@ TAGS: Final = {
     "cluster": "Membership and leadership.",
     "kv": "The replicated key-value map.",
     "people": "Users, aliases, bans and lists.",
-    "service": "What the nodes share: settings, secrets, DKIM keys, invitations and backups.",
+    "service": "What the nodes share: the document, secrets, DKIM keys, invitations and backups.",
     "page": "The status page and this description.",
 }
 _ERRORS: Final = {

@@ -22,7 +22,8 @@ class WalCorrupt(Fatal):
         super().__init__(
             f"{file}, offset {offset}: {reason}; {lost}. This was synced before, so it is not a torn write. Keep the "
             "directory. A member of a cluster that is started again gets back from the others what it lost; one that "
-            "says this at its start as well cannot, and has to be replaced: smtpraft member replace"
+            "says this at its start as well cannot, and has to be replaced: "
+            "smtpraft member invite --replace (from files: smtpraft member replace)"
         )
 
 

@@ -41,7 +41,7 @@ LOG_DIRECTORY: Final = "wal"
 
 _REPLACE: Final = (
     "move the whole directory aside, keep it in case it has the only copy of some mail, and replace the member: "
-    "smtpraft member replace"
+    "smtpraft member invite --replace (from files: smtpraft member replace)"
 )
 COPY_ADVICE: Final = (
     "to move {0}, stop it where it runs, and then copy its data directory again. If that is lost, move this one aside, "
@@ -351,7 +351,8 @@ def check_identity(facts: IdentityRecord, entries: Log, data_dir: str) -> None:
     if facts.standing is MemberStatus.REMOVED:
         raise IdentityMismatch(
             f"{data_dir}: this node was removed from its cluster. To add it again, move the whole directory "
-            f"aside, start it with --join, and run smtpraft member add {facts.node_id}=HOST:PORT on the cluster"
+            "aside, and run smtpraft member invite on a member. If the cluster runs from files, "
+            f"start it with --join, and run smtpraft member add {facts.node_id}=HOST:PORT on the cluster"
         )
     if facts.standing is MemberStatus.COPY:
         raise IdentityMismatch(f"{data_dir} is an outdated copy: {COPY_ADVICE.format(facts.node_id)}")

@@ -62,7 +62,7 @@ class DocumentNodeView(Struct):
     node: str
     revision: Annotated[int | None, doc("The revision that it has applied last. null: it does not answer.")]
     problem: Annotated[str, doc("Why it cannot use the active revision.")]
-    ignored: Annotated[list[str], doc("Service settings in its file that differ from the document.")]
+    ignored: Annotated[list[str], doc("Settings in its file that differ from the document.")]
 
 
 class DocumentView(RevisionTextView):
@@ -99,7 +99,7 @@ class UndoRequest(_EditRequest, kw_only=True):
 class AdoptRequest(_AuthoredRequest, kw_only=True):
     """The first text of the document."""
 
-    text: Annotated[str, doc("The service's settings as this node runs them.")]
+    text: Annotated[str, doc("The settings that belong in the document, as this node runs them.")]
 
 
 class DetachRequest(_AuthoredRequest, kw_only=True):

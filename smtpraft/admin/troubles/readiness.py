@@ -44,7 +44,7 @@ CHECKS: Final = {
         "It asks a majority for them after each start. If this stays, check the network between the nodes.",
     ),
     "document": ReadyCheck(
-        "it does not use the newest revision of the cluster's settings",
+        "it does not use the newest revision of the document",
         "`smtpraft status` and the node's log say why. Correct that, or run `smtpraft config undo`.",
     ),
     "listening": ReadyCheck("no SMTP worker is listening", "The node starts its workers again. Its log has the cause."),

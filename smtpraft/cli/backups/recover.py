@@ -72,8 +72,10 @@ def recover(arguments: argparse.Namespace) -> int:
         print()
         print_rows(("NAME", "VALUE"), list(built.items()), arguments.write_out)
         if not arguments.config:
-            print(f"\nNow, on each node of the new cluster: smtpraft snapshot restore {target} --config NEW.toml")
-            print(f"Or on one machine, which then invites the others: smtpraft restore {target} --node NAME=ADDRESS")
+            print(
+                f"\nNow, on one machine, which then invites the others: smtpraft restore {target} --node NAME=ADDRESS"
+            )
+            print(f"Or, to run from files, on each new node: smtpraft snapshot restore {target} --config NEW.toml")
     return Exit.OK
 
 

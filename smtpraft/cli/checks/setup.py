@@ -164,7 +164,7 @@ class _Checkup:
 
     def _configuration(self) -> Findings:
         if not self._is_configured:
-            return [critical("there is no configuration here; run `smtpraft setup`, or name a node's file: -c FILE")]
+            return [critical("there is no configuration here; run `smtpraft init`, or name a node's file: -c FILE")]
         found = self._review
         is_stranger = os.geteuid() != 0 and bool(unit_variables(found.loaded.path))
         findings = [

@@ -80,7 +80,7 @@ def join(arguments: Namespace) -> int:
             _get_admitted(inviters, folder, welcome)
         newcomer = _Newcomer(client, folder.node.id)
         machine.wait("the node to catch up", newcomer.has_caught_up)
-        machine.wait("the node to use the cluster's settings", newcomer.has_tried_document)
+        machine.wait("the node to use the document", newcomer.has_tried_document)
         config = _with_service(folder, newcomer.document)
         left = "" if newcomer.problem else what_is_left(client, config, folder.node.public, stays_up=machine.installs)
     machine.print_result(folder)
@@ -285,4 +285,4 @@ def _with_service(folder: NodeFolder, document: str) -> Config:
     try:
         return with_document(folder.config, document)
     except ConfigError as error:
-        raise CommandError(Exit.CONFIG, "this node cannot use the cluster's settings:", *error.problems) from None
+        raise CommandError(Exit.CONFIG, "this node cannot use the document:", *error.problems) from None

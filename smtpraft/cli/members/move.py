@@ -222,7 +222,7 @@ def _left_to_do(address: str, settings: str, gone: Collection[str], kept: Collec
     if addresses := ", ".join(sorted(host for host in gone if ip_address_in(host) is not None)):
         yield f"- Take {addresses} out of DNS (A, SPF, PTR), firewalls, load balancers and Prometheus."
     if lines := [line.strip() for line in settings.splitlines() if _names_only(line, gone, kept)]:
-        yield "- These settings name an old address. Correct them, with `smtpraft config edit` if all nodes share them:"
+        yield "- These settings name an old address. Correct them; for the document, use `smtpraft config edit`:"
         yield from (f"      {line[:200]}" for line in lines[:_LINES_SHOWN])
     yield "- Run `smtpraft check setup`."
 

@@ -70,7 +70,7 @@ _TASKS: Final[Mapping[str, Sequence[Callable[[Commands], None]]]] = {
         cluster.wal,
         cluster.kv,
     ),
-    "Try and measure": (trials.demo, trials.bench, trials.simulate),
+    "Try it out": (trials.demo, trials.bench, trials.simulate),
     "Reference": (reference.help, reference.manual, reference.completion, reference.version),
 }
 """The headings of `--help`. Each function declares the command that has its name."""

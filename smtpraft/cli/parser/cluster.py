@@ -30,7 +30,8 @@ def member(commands: Commands) -> None:
         "cli.members.commands:change",
         "admit nodes that were started with --join",
         slow_remote(15.0),
-        details="Start the new node first, then run this on a member. The node votes once it has caught up.",
+        details="Start the new node first, then run this on a member. The node votes once it has caught up. "
+        "If the cluster has the document, use `smtpraft member invite` instead.",
         examples=["smtpraft member add mx4=10.0.0.4:5001"],
         operation="add",
     )
@@ -40,7 +41,10 @@ def member(commands: Commands) -> None:
         (
             "replace",
             "admit the new data directory of a node that lost the old one",
-            "Start that node first, with its old id and an empty data directory, then run this on another member.",
+            (
+                "Start that node first, with its old id and an empty data directory, then run this on another member. "
+                "If the cluster has the document, use `smtpraft member invite --replace NODE` instead."
+            ),
         ),
         (
             "remove",
@@ -139,12 +143,13 @@ def snapshot(commands: Commands) -> None:
     actions = commands.group(
         "snapshot",
         "save, verify and restore snapshots",
-        "A backup holds the queued mail, the accounts and the aliases, but no configuration files and no mailboxes.",
+        "A snapshot holds the queued mail, the accounts and the aliases, but no configuration files and no mailboxes. "
+        "If the cluster has the document, use `smtpraft backup` and `smtpraft restore` instead.",
     )
     save = actions.add(
         "save",
         "cli.backups.snapshot:save",
-        "save a backup from a running node",
+        "save a snapshot from a running node",
         remote,
         examples=["smtpraft snapshot save /backup/mail.snap"],
     )
@@ -153,7 +158,7 @@ def snapshot(commands: Commands) -> None:
     actions.add(
         "status",
         "cli.backups.snapshot:status",
-        "verify a backup and describe it",
+        "verify a snapshot or a backup, and describe it",
         output,
         details="It exits with 65 if the file is damaged.",
         examples=["smtpraft snapshot status /backup/mail.snap"],
@@ -163,12 +168,12 @@ def snapshot(commands: Commands) -> None:
         "cli.backups.snapshot:restore",
         "create the data directory of a node of a new cluster",
         output,
-        details="Run it for every node, with the same backup. The new cluster needs another cluster.name, and the old "
-        "one must stay off. Mail that was delivered since the backup is delivered again. "
+        details="Run it for every node, with the same file. The new cluster needs another cluster.name, and the old "
+        "one must stay off. Mail that was delivered since the snapshot is delivered again. "
         "For one lost node, use `smtpraft member replace` instead.",
         examples=["smtpraft snapshot restore /backup/mail.snap --config /etc/smtpraft/mx1.toml"],
     )
-    restore.add_argument("file", metavar="FILE", help="the backup")
+    restore.add_argument("file", metavar="FILE", help="the snapshot")
     restore.add_argument(
         "-c", "--config", metavar="FILE", type=named, help="the new node's configuration (SMTPRAFT_CONFIG)"
     )
@@ -182,7 +187,7 @@ def recover(commands: Commands) -> None:
         "start a new cluster from the survivors after losing a majority",
         output,
         details="This is the last resort, for nodes that will never return. Stop the survivors first. For one lost "
-        "node, use `smtpraft member replace` instead.",
+        "node, use `smtpraft member invite --replace NODE` instead.",
         examples=["smtpraft recover /var/lib/smtpraft/mx1 --save /backup/recovered.snap"],
     ).add_argument
     add("directories", metavar="DIR", nargs="+", help="a surviving data directory of a stopped node")

@@ -8,12 +8,23 @@ from collections.abc import Iterable, Sequence
 from typing import Final
 
 from smtpraft.cli.parser.postfix import EQUIVALENTS
-from smtpraft.cli.reference.grammar import CONNECTION, CONNECTION_DETAILS, Option, Subcommand, connection_options
+from smtpraft.cli.reference.grammar import CONNECTION, CONNECTION_DETAILS, Option, Subcommand, connection_options, walk
 
 _WIDTH_MIN: Final = 60
 _WIDTH_MAX: Final = 100
 _NAME_WIDTH_MAX: Final = 26  # a longer name gets a line of its own
+FURTHER: Final = {
+    "For running from files (smtpraft help manual files)": (
+        *("setup", "config adopt", "config export", "config detach", "dkim new"),
+        *("member add", "member replace", "snapshot"),
+    ),
+    "For repairs": ("member promote", "member rebuild", "member recompute", "leader", "recover", "wal", "where"),
+    "For scripts and packages": ("serve", "health", "events", "kv", "manual", "completion"),
+    "For measuring and testing": ("bench", "simulate"),
+}
+"""The commands that `--help` leaves to `smtpraft help all`, by their heading there."""
 _TOPICS: Final = (
+    ("smtpraft help all", "more commands: running from files, repairs, scripts"),
     ("smtpraft help COMMAND", "what a command does, with its options and examples"),
     ("smtpraft help connection", "which node a command asks: --endpoints, --config"),
     ("smtpraft help settings", "how to add a domain, connect rspamd or use a relay"),
@@ -23,8 +34,8 @@ _TOPICS: Final = (
 
 HTML_MANUAL: Final = "/usr/share/doc/smtpraft/html/index.html"
 SETTINGS_HELP: Final = """\
-Domains, routes, networks, filters and limits are one document that all nodes
-share. Change it on any node:
+Domains, routes, networks, filters and limits are in the document, which all
+nodes share. Change it on any node:
   smtpraft domain add example.net
   smtpraft config add smtp.relay_networks 10.0.0.0/24
   smtpraft config add smtp.milters localhost:11332    # rspamd
@@ -43,8 +54,8 @@ all settings in those files. `smtpraft config show --effective` lists them all.
 
 The manual has more:
   smtpraft help manual tasks            # everyday changes
-  smtpraft help manual configuration    # every setting
-  smtpraft help manual containers       # settings that are kept in files
+  smtpraft help manual settings         # every setting
+  smtpraft help manual files            # running from files
 """
 """The text of `smtpraft help settings`."""
 
@@ -58,9 +69,9 @@ def command_help(command: Subcommand) -> str:
     """Return the help of a command, or for the root that of the program."""
     sections = [[usage(command)], _wrap(command.description)]
     if command.path:
-        sections.append(_table("Actions", [(below.path[-1], below.help) for below in command.subcommands]))
+        sections.append(_table("Actions", [(below.path[-1], below.help) for below in _usual(command).subcommands]))
     else:
-        sections += _tasks(command)
+        sections += _tasks(_usual(command))
     sections.append(_table("Arguments", [(word.name, word.help) for word in command.positionals if word.help]))
     own = command.own_options if command.path else ()
     for group in dict.fromkeys(option.group for option in own):
@@ -70,7 +81,16 @@ def command_help(command: Subcommand) -> str:
         sections.append(_table("More help", _TOPICS))
     elif command.connects:
         sections.append(_wrap("Connection options (--endpoints, --config and others): smtpraft help connection"))
+    elif _usual(command) != command:
+        sections.append(_wrap("More actions, as for running from files: smtpraft help all"))
     return _join(sections)
+
+
+def all_help(root: Subcommand) -> str:
+    """Return the text of `smtpraft help all`."""
+    summaries = {" ".join(command.path): command.help for command in walk(root)}
+    further = [_table(title, [(name, summaries[name]) for name in names]) for title, names in FURTHER.items()]
+    return _join([[usage(root)], *_tasks(_usual(root)), *further])
 
 
 def connection_help(root: Subcommand) -> str:
@@ -85,7 +105,7 @@ def postfix_help(rows: Sequence[tuple[str, str]] = EQUIVALENTS) -> str:
     """Return the text of `smtpraft help postfix`, or its part for some `rows`."""
     width = max(len(theirs) for theirs, _ in rows)
     table = ["Instead of Postfix's commands:", *(f"  {theirs:<{width}}  {ours}" for theirs, ours in rows)]
-    return _join([table, _wrap("`smtpraft setup --from-postfix /etc/postfix` converts a Postfix configuration.")])
+    return _join([table, _wrap("`smtpraft init --from-postfix /etc/postfix` converts a Postfix configuration.")])
 
 
 def manual_help(titles: Sequence[tuple[str, str]], folder: str) -> str:
@@ -98,6 +118,12 @@ def manual_help(titles: Sequence[tuple[str, str]], folder: str) -> str:
     ]
     example = ["Examples:", "  smtpraft help manual tasks | less"]
     return _join([["usage: smtpraft help manual PAGE"], _table("Pages", titles), example, places])
+
+
+def _usual(command: Subcommand) -> Subcommand:
+    """Return `command` with only the subcommands that its `--help` lists."""
+    further = {tuple(name.split()) for names in FURTHER.values() for name in names}
+    return command._replace(subcommands=tuple(below for below in command.subcommands if below.path not in further))
 
 
 def _tasks(root: Subcommand) -> list[list[str]]:

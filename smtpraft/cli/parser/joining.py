@@ -14,7 +14,7 @@ def join(commands: Commands) -> None:
         "cli.members.join:join",
         "make this machine a node of a running cluster",
         new_machine,
-        details="It fetches the secrets and settings, starts the node, and prints its DNS records. After an "
+        details="It fetches the secrets and the document, starts the node, and prints its DNS records. After an "
         "interruption, run it again. The second node of a cluster votes once there is a third.",
         examples=["smtpraft join INVITATION --node mx2=203.0.113.2,10.0.0.2"],
     ).add_argument
@@ -27,7 +27,7 @@ def invitations(actions: Commands) -> None:
     add = actions.add(
         "invite",
         "cli.members.invite:invite",
-        "print the command with which a new machine joins",
+        "print the command that adds a machine, or replaces a lost one",
         slow_remote(15.0),
         details="Run it as root on a member. The invitation admits the first machine that uses it, within an hour.",
         examples=["smtpraft member invite", "smtpraft member invite --replace mx2"],

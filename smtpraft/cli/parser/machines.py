@@ -58,7 +58,7 @@ def restore(commands: Commands) -> None:
         "begin a new cluster from a backup",
         details="It starts the first node on this machine, and prints a `join` command for two more. The cluster "
         "accepts mail at once, but delivers none until you give --old-cluster-is-off, now or later. After an "
-        "interruption, run it again.",
+        "interruption, run it again. If a node's disk has survived, `smtpraft recover` makes a newer file from it.",
         examples=["smtpraft restore mail.backup --node mx1=203.0.113.1", "smtpraft restore --old-cluster-is-off"],
     )
     add = parser.add_argument

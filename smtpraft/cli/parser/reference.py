@@ -17,7 +17,7 @@ def help(commands: Commands) -> None:  # noqa: A001 - named after its command, l
         "words",
         metavar="COMMAND",
         nargs="*",
-        help="a command, or a topic: connection, settings, postfix or manual [PAGE]",
+        help="a command, or a topic: all, connection, settings, postfix or manual [PAGE]",
     )
 
 

@@ -23,7 +23,8 @@ def setup(commands: Commands) -> None:
         mail_service,
         details="It writes a folder with configuration and keys for each node, and prints the DNS records. On a "
         "terminal it asks for what is missing. With DIR alone, or without options and terminal, it makes only the "
-        "cluster secret and the admin token. It never overwrites a file.",
+        "cluster secret and the admin token. It never overwrites a file. The cluster runs from files; for one with "
+        "the document, use `smtpraft init`.",
         examples=[
             f"smtpraft setup --domain example.org --mailboxes lmtp://10.0.0.9:24 {_NODES}",
             f"smtpraft setup --from-postfix /etc/postfix --mailboxes lmtp://10.0.0.9:24 {_NODES}",

@@ -15,9 +15,8 @@ def config(commands: Commands) -> None:
     """Declare `config` and its actions."""
     actions = commands.group(
         "config",
-        "show and change the settings of all nodes",
-        "The service's settings are one document in the cluster. A node's own, such as its addresses, are in its file. "
-        "See smtpraft help settings.",
+        "show and change the document: the settings of all nodes",
+        "A node's own settings, such as its addresses, are in its file. See smtpraft help settings.",
     )
     _reading(actions)
     _changing(actions)
@@ -120,8 +119,8 @@ def _changing(actions: Commands) -> None:
         *(remote, _dry_run, _force, _message),
         details="It prints the difference, or `unchanged`. A setting that the file lacks gets its default. "
         "To drop a domain, add --force. `smtpraft config show` with --document prints a file to begin with.",
-        examples=["smtpraft config apply service.toml --dry-run"],
-    ).add_argument("file", metavar="FILE", type=named, help="the service's settings in TOML; - is stdin")
+        examples=["smtpraft config apply document.toml --dry-run"],
+    ).add_argument("file", metavar="FILE", type=named, help="the document in TOML; - is stdin")
 
 
 def _revisions(actions: Commands) -> None:
@@ -150,7 +149,7 @@ def _adoption(actions: Commands) -> None:
         "move settings and keys from the files into the cluster",
         remote,
         details="Run it once, as root on any node. The nodes must have equal settings and a cluster secret. From then "
-        "on, the service's settings in a node's file have no effect.",
+        "on, the document overrules the nodes' files.",
         examples=["smtpraft config adopt --trim"],
     ).add_argument("--trim", action="store_true", help="also remove them from this node's file, and reload it")
     export = actions.add(

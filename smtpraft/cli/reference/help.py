@@ -10,7 +10,14 @@ from typing import Final
 
 from smtpraft.admin.client.exits import CommandError, Exit
 from smtpraft.cli.parser import build_parser
-from smtpraft.cli.parser.helptext import SETTINGS_HELP, command_help, connection_help, manual_help, postfix_help
+from smtpraft.cli.parser.helptext import (
+    SETTINGS_HELP,
+    all_help,
+    command_help,
+    connection_help,
+    manual_help,
+    postfix_help,
+)
 from smtpraft.cli.parser.mistakes import unknown_command
 from smtpraft.cli.parser.postfix import ALIASES, equivalents
 from smtpraft.cli.reference.grammar import read
@@ -35,6 +42,8 @@ def _text(words: list[str]) -> str:
     if words[:1] == ["manual"]:
         return _manual(" ".join(words[1:]))
     command = read(build_parser())
+    if words == ["all"]:
+        return all_help(command)
     if words == ["connection"]:
         return connection_help(command)
     if words == ["settings"]:
@@ -52,7 +61,9 @@ def _text(words: list[str]) -> str:
             lines = unknown_command(command, [word])
             if not command.path:
                 with contextlib.suppress(CommandError):  # the manual is missing
-                    lines += [f"try `smtpraft help manual PAGE`; {hint}" for hint in _pages_on(word, _read_manual()[1])]
+                    if word in (pages := _read_manual()[1]):
+                        return _manual(word)
+                    lines += [f"try `smtpraft help manual PAGE`; {hint}" for hint in _pages_on(word, pages)]
             raise CommandError(Exit.USAGE, *lines)
         command = below
     return command_help(command)
@@ -62,8 +73,9 @@ def _manual(name: str) -> str:
     """Return a page of the manual, named as `tasks`, `docs/tasks.md` or `tasks.md#heading`; for "", list the pages."""
     folder, pages = _read_manual()
     if not name:
-        listed = re.findall(r"(?m)^(?:.*<)?([\w-]+)>?$", "".join(_CONTENTS.findall(pages["index"])))
-        titles = [(page, re.findall(r"(?m)^# (.*)", pages[page])[0]) for page in (*listed, "changelog", "security")]
+        titles = [
+            (page, re.findall(r"(?m)^# (.*)", pages[page])[0]) for page in (*_listed(pages), "changelog", "security")
+        ]
         return manual_help([*titles, ("index", "Terms")], str(folder))
     page = Path(name.partition("#")[0]).stem.lower()
     if page not in pages:
@@ -84,8 +96,14 @@ def _read_manual() -> tuple[Path, dict[str, str]]:
     return folder, pages
 
 
+def _listed(pages: dict[str, str]) -> list[str]:
+    """Return the names of the pages in the table of contents, where the tasks come before the reference."""
+    return re.findall(r"(?m)^(?:.*<)?([\w-]+)>?$", "".join(_CONTENTS.findall(pages["index"])))
+
+
 def _pages_on(word: str, pages: dict[str, str]) -> list[str]:
     """Return a line that names the pages with `word` in their name or in a heading, if there are any."""
     heading = re.compile(rf"^##+ .*\b{re.escape(word)}", re.MULTILINE | re.IGNORECASE)
-    about = sorted(each for each, text in pages.items() if word and (word.lower() in each or heading.search(text)))
+    names = dict.fromkeys((*_listed(pages), *sorted(pages)))
+    about = [each for each in names if word and (word.lower() in each or heading.search(pages[each]))]
     return [f"pages on that subject: {', '.join(about)}"] if about else []

@@ -40,7 +40,7 @@ def adopt_command(client: ApiClient, arguments: Namespace) -> int:
     if result["unchanged"]:
         _say(arguments, f"unchanged: the cluster has a document already, at revision {result['revision']}")
     else:
-        _say(arguments, f"revision {result['revision']}: the cluster now holds the service's settings and keys.")
+        _say(arguments, f"revision {result['revision']}: the cluster now holds the document and the keys.")
         _say(arguments, "Change them on any node, with `smtpraft config`, `domain`, `dkim` and `secret`.")
     if arguments.trim:
         _trim(client, arguments, path)

@@ -156,7 +156,7 @@ class Rebuild:
         elif alone:
             log.error(
                 "the state machine is damaged, and its entries are compacted: restore a snapshot of it "
-                "(`smtpraft snapshot restore`); nothing is changed"
+                "(`smtpraft restore`; from files, `snapshot restore`); nothing is changed"
             )
             raise error
         elif machine is None:

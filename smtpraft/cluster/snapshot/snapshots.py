@@ -160,7 +160,7 @@ def complete(
     if not has_others:
         raise Fatal(
             f"{pending}: it is damaged, and nobody knows which snapshot was being installed. "
-            "Restore one (`smtpraft snapshot restore`); nothing is changed"
+            "Restore one (`smtpraft restore`; from files, `snapshot restore`); nothing is changed"
         )
     log.error("damaged mark of an install: %s; the log is put aside, and all comes from the others", pending)
     state = put_log_aside(entries, wal)

@@ -84,14 +84,16 @@ def initial_hard_state(entries: Log, wal: Wal, stored: StoredHardState, applier:
     if alone and not behind and gap_before_log(entries, applier):
         raise Fatal(
             f"the state machine has copies of what it needs of entries up to {copied}, the log begins at "
-            f"{entries.first_index}: what was synced is gone. Restore a snapshot (`smtpraft snapshot restore`); "
+            f"{entries.first_index}: what was synced is gone. Restore a backup "
+            "(`smtpraft restore`; from files, `snapshot restore`); "
             "nothing is changed"
         )
     if (behind or lost) and alone:
         raise Fatal(
             f"the state machine has applied index {applied}, the log holds {entries.first_index} to "
             f"{entries.last_index}: they do not belong together. "
-            "Put both back from one copy of the data directory, or restore a snapshot (`smtpraft snapshot restore`); "
+            "Put both back from one copy of the data directory, or restore a backup "
+            "(`smtpraft restore`; from files, `snapshot restore`); "
             "never start this node with an empty directory, it could vote twice in one term"
         )
     if lost:

@@ -5,6 +5,10 @@ the server of a local domain   is asked for mailboxes that must exist: the postm
 any other mail store           is asked for its postmaster. Any verdict will do.
 a relay                        is offered mail for a domain that its route covers, and for the postmaster if
                                the route `*` takes that too.
+
+A store is asked for up to 100 addresses by LMTP, or 8 by SMTP. At a relay, the recipient is the postmaster of `--to`,
+of the route's domain or of example.com. The sender is the route's `send_as`, `sender` or `user`, or else the first
+domain's postmaster.
 """
 
 from __future__ import annotations

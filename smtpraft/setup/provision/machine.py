@@ -139,7 +139,9 @@ class NewMachine:
         If it has no settings of the service, it gets those of the bundle: a backup from before `config adopt` has some.
         """
         if service := [name for name in self.settings if SETTINGS[name].service]:
-            raise CommandError(Exit.USAGE, f"--set {service[0]}: all nodes share it; use `smtpraft config set` later")
+            raise CommandError(
+                Exit.USAGE, f"--set {service[0]}: it belongs in the document; use `smtpraft config set` later"
+            )
         node = self.node(bundle)
         settings, files = unpacked(bundle, self.folder)
         try:

@@ -12,7 +12,7 @@ import pytest
 
 from smtpraft.cli import main
 from smtpraft.cli.parser import build_parser
-from smtpraft.cli.parser.helptext import command_help
+from smtpraft.cli.parser.helptext import FURTHER, command_help
 from smtpraft.cli.parser.postfix import EQUIVALENTS
 from smtpraft.cli.reference.grammar import read, walk
 from smtpraft.cli.sendmail import options as sendmail_options
@@ -81,10 +81,30 @@ def test_the_program_lists_each_command_once_under_a_task(capsys: pytest.Capture
     status, output, _ = typed("--help", capsys)
     assert status == 0
     assert "\nFind and manage mail:\n  trace " in output
-    listed = re.findall(r"^  ([a-z]+)  ", output, re.MULTILINE)
-    assert listed == [command.path[0] for command in ROOT.subcommands]
+    listed = re.findall(r"^  ([a-z]+)  ", typed("help all", capsys)[1], re.MULTILINE)
+    assert sorted(listed) == sorted(command.path[0] for command in ROOT.subcommands)
     assert typed("help", capsys) == (0, output, "")
     assert typed("", capsys) == (64, "", output)
+
+
+def test_help_leaves_the_further_commands_to_help_all(capsys: pytest.CaptureFixture[str]) -> None:
+    further = {name for names in FURTHER.values() for name in names}
+    assert {"setup", "snapshot", "recover", "member add", "member replace", "dkim new"} <= further
+    everything = typed("help all", capsys)[1]
+    assert max(map(len, everything.splitlines())) <= 80
+    for command in COMMANDS:
+        text = command_help(command)
+        for below in command.subcommands:
+            name = " ".join(below.path)
+            assert (f"\n  {below.path[-1]}  " in text) == (name not in further), name
+            if name in further:
+                assert "smtpraft help all" in text
+                assert f"\n  {name}  " in everything
+
+
+def test_a_page_of_the_manual_is_a_topic_unless_a_command_has_its_name(capsys: pytest.CaptureFixture[str]) -> None:
+    assert typed("help files", capsys) == (0, typed("help manual files", capsys)[1], "")
+    assert typed("help queue", capsys) == typed("queue --help", capsys)
 
 
 def test_a_command_that_is_declared_alone_is_the_same() -> None:

@@ -47,7 +47,7 @@ def test_a_machine_without_a_configuration_is_told_to_make_one(
     assert main(["check", "setup", "--endpoints", nobody]) == 2
     summary, first, *_ = capsys.readouterr().out.splitlines()
     assert summary.startswith("SMTPRAFT SETUP CRITICAL: 2 critical, ")
-    assert first.startswith("CRITICAL  config       there is no configuration here; run `smtpraft setup`")
+    assert first.startswith("CRITICAL  config       there is no configuration here; run `smtpraft init`")
 
 
 async def test_a_stopped_node_is_checked_as_far_as_possible(
