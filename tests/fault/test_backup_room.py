@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import json
 import shutil
-import smtplib
 import time
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
@@ -17,9 +15,8 @@ import pytest
 from smtpraft.admin.client.api import ApiClient
 from smtpraft.cli import main
 from smtpraft.cli.backups import rotation
-from smtpraft.tools.demo.nodes import DemoNode
-from tests.rig.cluster.nodes import PATIENT, Cluster, Stage, log_of
-from tests.rig.cluster.settings import configure, route_table
+from tests.rig.cluster.nodes import PATIENT, Cluster, RigNode, Stage, log_of
+from tests.rig.cluster.settings import route_table
 from tests.rig.waiting import LIMIT_S, until
 
 from . import mounts
@@ -27,12 +24,17 @@ from . import mounts
 pytestmark = [pytest.mark.fault, pytest.mark.privileged, pytest.mark.slow, pytest.mark.timeout(600)]
 
 
+def mail(lines: int = 1) -> tuple[str, str, str]:
+    """Return sender, recipient and a message with so many lines of 64 bytes."""
+    return "ann@demo.example", "bob@far.example", "Subject: a\n\n" + ("x" * 62 + "\n") * lines
+
+
 @dataclass
 class Backups:
     """A node with waiting mail, and a folder for backups on its disk."""
 
     cluster: Cluster
-    node: DemoNode
+    node: RigNode
     output: pytest.CaptureFixture[str]
 
     @property
@@ -46,15 +48,11 @@ class Backups:
     def names(self) -> list[str]:
         return sorted(path.name for path in self.folder.iterdir())
 
-    def send(self, lines: int = 1) -> None:
-        with smtplib.SMTP("127.0.0.1", self.node.smtp_port, "client.example", LIMIT_S) as client:
-            client.sendmail("ann@demo.example", "bob@far.example", "Subject: a\n\n" + ("x" * 62 + "\n") * lines)
-
     async def run(self, command: str, status: int = 0) -> str:
         """Run a command while mail arrives, none of which may be refused. Return what it printed."""
         running = asyncio.create_task(asyncio.to_thread(main, [*command.split(), "--endpoints", self.endpoint]))
         while not running.done():
-            await asyncio.to_thread(self.send)
+            await self.node.send(*mail())
             await asyncio.wait([running], timeout=0.1)
         printed = "".join(self.output.readouterr())
         assert running.result() == status, printed
@@ -73,7 +71,7 @@ class Backups:
         """Wait until the troubles and notices on backups are these. The node caches them for a second."""
 
         async def are_shown() -> bool:
-            view = json.loads(await self.cluster.ask(self.node, "/v1/troubles"))
+            view = await self.node.api("/v1/troubles")
             found = [each["title"] for each in (*view["troubles"], *view["notices"]) if each["kind"] == "backup"]
             return found == list(titles)
 
@@ -94,13 +92,13 @@ async def backups(
         async with Stage(directory, count=1, settings=settings, start=False) as stage:
             (node,) = stage.cluster.nodes
             nowhere = f"smtp://127.0.0.1:{stage.cluster.spare_ports[0]}"
-            configure(node, delivery={"routes": route_table({"*": nowhere})})
+            node.configure(delivery={"routes": route_table({"*": nowhere})})
             mounted.tmpfs(node.directory / "data", "size=512m")
             await stage.cluster.start()
             made = Backups(stage.cluster, node, output)
             made.folder.mkdir()
             for _ in range(queued_mib):
-                await asyncio.to_thread(made.send, mounts.MIB // 64)
+                await made.node.send(*mail(mounts.MIB // 64))
             yield made
             await stage.cluster.wait_logged([node])
             assert "history is deleted" not in log_of(node)
@@ -181,7 +179,7 @@ async def test_compaction_on_a_nearly_full_disk_crosses_no_watermark(
                 time.sleep(0.002)
 
         async def is_compacted() -> bool:
-            await asyncio.gather(asyncio.to_thread(made.send), asyncio.to_thread(watch))
+            await asyncio.gather(made.node.send(*mail()), asyncio.to_thread(watch))
             return len(list(disk.glob("wal/*.wal"))) <= 2
 
         await until(is_compacted, "the log is compacted")

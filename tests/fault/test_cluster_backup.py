@@ -5,21 +5,19 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-from functools import partial
 from pathlib import Path
 from typing import Final
 
 import pytest
 
-from smtpraft.admin.client.api import ApiClient
 from smtpraft.spool.records import Space
 from smtpraft.tools.demo.nodes import DemoCluster, DemoNode
 from tests.rig.cluster.commands import smtpraft
-from tests.rig.cluster.nodes import Stage
+from tests.rig.cluster.nodes import RigNode, Stage
 from tests.rig.cluster.settings import config_of, configure
 from tests.rig.cluster.state import at_one_index, difference, read_state
 from tests.rig.smtp_client import SmtpClient
-from tests.rig.waiting import until
+from tests.rig.waiting import LIMIT_S, until
 
 pytestmark = [pytest.mark.fault, pytest.mark.timeout(180), pytest.mark.usefixtures("workers")]
 
@@ -43,15 +41,11 @@ async def same_state(nodes: list[DemoNode]) -> bool:
     return not states[0]["messages"]
 
 
-async def settle_people(node: DemoNode) -> list[tuple[object, ...]]:
+async def settle_people(node: RigNode) -> list[tuple[object, ...]]:
     """Have a user, an alias, and the key with which mail is forwarded; return their records."""
-    ask, home = partial(ApiClient([], timeout_s=30.0).ask, f"127.0.0.1:{node.admin_port}"), f"{node.id}.demo.example"
-    for path, body in (
-        ("users/add", {"name": f"ann@{home}", "password": "the right password"}),
-        ("aliases/put", {"name": f"list@{home}", "targets": ["far@away.example"]}),
-    ):
-        answer = await asyncio.to_thread(ask, "POST", f"/v1/{path}", body)
-        assert answer.status == 200, answer.error()
+    home = f"{node.id}.demo.example"
+    await node.api("/v1/users/add", {"name": f"ann@{home}", "password": "the right password"}, timeout_s=LIMIT_S)
+    await node.api("/v1/aliases/put", {"name": f"list@{home}", "targets": ["far@away.example"]}, timeout_s=LIMIT_S)
     async with SmtpClient("127.0.0.1", node.smtp_port) as line:
         for command in ("MAIL FROM:<stranger@far.example>", f"RCPT TO:<list@{home}>", "RSET"):
             assert (await line.say(command)).startswith("250")

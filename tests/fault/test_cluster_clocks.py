@@ -13,13 +13,11 @@ import pytest
 
 from smtpraft.admin.client.api import ApiClient
 from smtpraft.cluster.base.level import LEVEL
-from smtpraft.tools.demo.nodes import DemoNode
 from tests.rig.cluster.commands import run_at
 from tests.rig.cluster.daemon import daemon
-from tests.rig.cluster.nodes import Stage, log_of
-from tests.rig.cluster.settings import configure, route_table
+from tests.rig.cluster.nodes import RigNode, Stage, log_of
+from tests.rig.cluster.settings import route_table
 from tests.rig.servers.smtp_server import OK, Sink
-from tests.rig.smtp_client import send
 from tests.rig.waiting import until
 
 pytestmark = [pytest.mark.fault, pytest.mark.timeout(240), pytest.mark.usefixtures("workers")]
@@ -48,12 +46,12 @@ class Clocks:
         self._directory.mkdir()
         (self._directory / "sitecustomize.py").write_text(SET_BY_A_FILE)
 
-    def set(self, node: DemoNode, ahead_s: int) -> None:
+    def set(self, node: RigNode, ahead_s: int) -> None:
         new = self._directory / f"{node.id}.new"
         new.write_text(str(ahead_s))
         new.replace(self._directory / node.id)
 
-    async def start(self, *nodes: DemoNode) -> None:
+    async def start(self, *nodes: RigNode) -> None:
         environ = self._stage.cluster._environ
         path = os.pathsep.join([str(self._directory), environ["PYTHONPATH"]])
         for node in nodes:
@@ -62,13 +60,10 @@ class Clocks:
             await self._stage.cluster.wait_ready(node)
 
 
-async def lead(stage: Stage, node: DemoNode) -> None:
+async def lead(stage: Stage, node: RigNode) -> None:
     """Give leadership to `node`."""
-    address = f"127.0.0.1:{node.admin_port}"
     while (await stage.cluster.leader()) is not node:
-        await asyncio.to_thread(
-            ApiClient([], timeout_s=5.0).ask, address, "POST", "/v1/leader/transfer", {"to": node.id}
-        )
+        await node.api("/v1/leader/transfer", {"to": node.id}, status=None)
 
 
 async def due_after_two_tries(stage: Stage, count: int) -> dict[str, int]:
@@ -101,7 +96,7 @@ async def test_no_wall_clock_makes_mail_older(directory: Path) -> None:
     async with Stage(directory, start=False) as stage, Sink(rule) as sink:
         nodes = stage.cluster.nodes
         for node in nodes:
-            configure(node, delivery={"routes": route_table({"*": sink.url}), "retry_s": [1, HOUR_S]})
+            node.configure(delivery={"routes": route_table({"*": sink.url}), "retry_s": [1, HOUR_S]})
         clocks = Clocks(stage, directory)
         right, behind, ahead = nodes
         for node, seconds in ((right, 0), (behind, -2 * 3600), (ahead, 10 * DAY_S)):
@@ -109,7 +104,7 @@ async def test_no_wall_clock_makes_mail_older(directory: Path) -> None:
         await clocks.start(*nodes)
         await lead(stage, right)
         for number in range(MESSAGES):
-            await asyncio.to_thread(send, nodes[number % 3].smtp_port, to=f"b{number}@example.net")
+            await nodes[number % 3].send(to=f"b{number}@example.net")
         await due_after_two_tries(stage, MESSAGES)
         await lead(stage, ahead)
         stage.kill(ahead)
@@ -123,7 +118,7 @@ async def test_no_wall_clock_makes_mail_older(directory: Path) -> None:
         await clocks.start(*nodes)
         await lead(stage, right)
         for number, node in enumerate(nodes, MESSAGES):  # each node tries these after all that it thinks is due
-            await asyncio.to_thread(send, node.smtp_port, to=f"b{number}@example.net")
+            await node.send(to=f"b{number}@example.net")
         count = MESSAGES + len(nodes)
         due = await due_after_two_tries(stage, count)
         assert list(tried.values()) == [2] * count
@@ -156,10 +151,10 @@ async def test_a_message_has_one_age_on_all_nodes_after_an_outage_and_after_the_
         nodes = stage.cluster.nodes
         clocks = Clocks(stage, directory)
         for node in nodes:
-            configure(node, delivery={"routes": route_table({"*": sink.url}), "retry_s": [1, 2 * DAY_S]})
+            node.configure(delivery={"routes": route_table({"*": sink.url}), "retry_s": [1, 2 * DAY_S]})
             clocks.set(node, -DAY_S - 2 * HOUR_S)
         await clocks.start(*nodes)
-        await asyncio.to_thread(send, nodes[0].smtp_port, to="b@example.net")
+        await nodes[0].send(to="b@example.net")
         await due_after_two_tries(stage, 1)
         await until(lambda: all(any(node.directory.rglob("clock.json")) for node in nodes))
         stage.kill(*nodes)

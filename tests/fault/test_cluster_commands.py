@@ -9,7 +9,6 @@ import pytest
 
 from tests.rig.cluster.commands import run_at
 from tests.rig.cluster.nodes import Stage
-from tests.rig.smtp_client import send
 
 pytestmark = [pytest.mark.fault, pytest.mark.timeout(120), pytest.mark.usefixtures("workers")]
 
@@ -20,7 +19,7 @@ async def test_without_a_majority_reads_return_the_local_state(tmp_path: Path) -
         await stage.witness.close()
         left, *others = stage.cluster.nodes
         port = left.admin_port
-        await asyncio.to_thread(send, left.smtp_port)
+        await left.send()
         assert (await run_at(port, "kv", "put", "K", "V"))[0] == 0
         status, output, errors = await run_at(port, "queue", "list")
         assert (status, "b@example.net" in output, errors) == (0, True, "")

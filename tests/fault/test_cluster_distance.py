@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import re
 from pathlib import Path
 from typing import Final
 
 import pytest
 
-from smtpraft.tools.demo.nodes import DemoNode
-from tests.rig.cluster.nodes import Stage
+from tests.rig.cluster.nodes import RigNode, Stage
 from tests.rig.waiting import until
 
 from .figures import Figures
@@ -28,7 +26,7 @@ _FAR: Final = re.compile(
 _NEAR: Final = re.compile(r"answers in time again peer=(\S+) ")
 
 
-def said(node: DemoNode, pattern: re.Pattern[str], skip: int = 0) -> list[tuple[str, ...]]:
+def said(node: RigNode, pattern: re.Pattern[str], skip: int = 0) -> list[tuple[str, ...]]:
     """Return what a node's log says, in full, after the first `skip` bytes."""
     text = (node.directory / "log").read_bytes()[skip:].decode()
     return [found.groups() for found in pattern.finditer(text)]
@@ -59,7 +57,7 @@ async def test_a_network_too_slow_for_the_timeout_is_logged_once(directory: Path
             assert advised_ms >= 10 * ROUND_TRIP_MS
 
             for node in cluster.nodes:
-                peers = json.loads(await cluster.ask(node, "/v1/status"))["peers"]
+                peers = (await node.api("/v1/status"))["peers"]
                 assert len(peers) == 2
                 for peer, row in peers.items():
                     is_long = row["round_trip_ms"] >= ROUND_TRIP_MS

@@ -10,20 +10,18 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-import aiohttp
 import pytest
 from cryptography.hazmat.primitives.asymmetric import rsa
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from smtpraft.control import editing
 from smtpraft.protocols.dkim.keys import generate
-from smtpraft.tools.demo.nodes import DemoNode
 from tests.rig.cluster.accounts import FRIEND, STRANGER, offer
 from tests.rig.cluster.membership import succeed
-from tests.rig.cluster.nodes import PATIENT, Stage, log_of
-from tests.rig.cluster.settings import config_of, configure
+from tests.rig.cluster.nodes import PATIENT, RigNode, Stage, log_of
+from tests.rig.cluster.settings import config_of
 from tests.rig.smtp_client import SmtpClient
-from tests.rig.waiting import until
+from tests.rig.waiting import LIMIT_S, until
 
 pytestmark = [pytest.mark.fault, pytest.mark.timeout(300)]
 
@@ -36,6 +34,8 @@ class Check:
         envelope.content += b"message %d, limit %d\\r\\n" % (self.count, server.data_size_limit)
         return "250 OK"
 """
+BOB = "bob@a.example"
+LETTER = f"From: {BOB}\r\n\r\nhello\r\n"
 NOWHERE = "smtp://127.0.0.1:1"
 LOGIN = f'{{ domain = "relayed.example", to = "{NOWHERE}", user = "u", password_secret = "relay" }},'
 
@@ -48,45 +48,27 @@ def document(*domains: str, to: str = NOWHERE, smtp: str = "", routes: str = LOG
     )
 
 
-def write_files(node: DemoNode, key: bytes, *domains: str, password: str = "correct horse") -> None:  # noqa: S107
+def write_files(node: RigNode, key: bytes, *domains: str, password: str = "correct horse") -> None:  # noqa: S107
     """Give a node the files that equal `document(*domains)`."""
     (node.directory / "key").write_bytes(key)
     (node.directory / "password").write_text(password)
     login = {"domain": "relayed.example", "to": NOWHERE, "user": "u", "password_file": str(node.directory / "password")}
-    configure(
-        node,
+    node.configure(
         smtp={"relay_networks": [FRIEND], "local_domains": list(domains)},
         delivery={"retry_s": [0.5], "routes": [login, {"domain": "*", "to": NOWHERE}]},
         dkim={"keys": [{"domain": "a.example", "selector": "s1", "key_file": str(node.directory / "key")}]},
     )
 
 
-async def call(node: DemoNode, path: str, body: object = None, status: int | None = 200, *, tcp: bool = False) -> Any:
-    connector = None if tcp else aiohttp.UnixConnector(str(node.directory / "data" / "admin.sock"))
-    async with (
-        aiohttp.ClientSession(f"http://127.0.0.1:{node.admin_port}", connector=connector) as session,
-        session.request("GET" if body is None else "POST", f"/v1/{path}", json=body) as answer,
-    ):
-        assert status in (None, answer.status), await answer.text()
-        return await answer.json()
+async def refusal(node: RigNode, path: str, **body: object) -> str:
+    return (await node.socket_api(f"/v1/{path}", body, 422))["error"]
 
 
-async def refusal(node: DemoNode, path: str, **body: object) -> str:
-    return (await call(node, path, body, 422))["error"]
+async def column(node: RigNode, name: str) -> list[Any]:
+    return [each[name] for each in (await node.socket_api("/v1/config"))["nodes"]]
 
 
-async def column(node: DemoNode, name: str) -> list[Any]:
-    return [each[name] for each in (await call(node, "config"))["nodes"]]
-
-
-async def send(node: DemoNode, address: str) -> None:
-    async with SmtpClient(FRIEND, node.smtp_port) as line:
-        for text in ("MAIL FROM:<bob@a.example>", f"RCPT TO:<{address}>", "DATA"):
-            assert (await line.say(text))[0] in "23"
-        assert (await line.say("From: bob@a.example\r\n\r\nhello\r\n.")).startswith("250")
-
-
-async def first_verdict(node: DemoNode, address: str) -> str:
+async def first_verdict(node: RigNode, address: str) -> str:
     """Offer mail as soon as the node listens, and return the first answer that is not a 4yz."""
     replies = []
 
@@ -110,12 +92,12 @@ async def test_bad_documents_change_nothing_and_a_node_that_cannot_follow_steps_
         stage.witness.arrived = lambda origin, recipients, content: arrived.append(content)
         for node in cluster.nodes:
             write_files(node, key, "a.example")
-        configure(third, smtp={"max_inflight_bytes": 60_000_000})
+        third.configure(smtp={"max_inflight_bytes": 60_000_000})
         await cluster.start()
         await until(lambda: first.status()["level"] >= 4)
-        assert (await call(first, "config/adopt", {"text": document("a.example")}))["behind"] == []
-        await send(third, "ann@a.example")
-        await call(first, "users/add", {"name": "ann@a.example"})
+        assert (await first.socket_api("/v1/config/adopt", {"text": document("a.example")}))["behind"] == []
+        await third.send(BOB, "ann@a.example", LETTER)
+        await first.socket_api("/v1/users/add", {"name": "ann@a.example"})
 
         big = 'max_message_bytes = "100M"'
         for text, reason in (
@@ -134,18 +116,20 @@ async def test_bad_documents_change_nothing_and_a_node_that_cannot_follow_steps_
             assert re.match(reason, await refusal(second, "config", text=text))
         (directory / "touch.py").write_text(f"open({str(directory / 'touched')!r}, 'w')\n{HANDLER}")
         touching = document("a.example", smtp=f'handlers = ["{directory}/touch.py:Check"]')
-        await call(second, "config", {"text": touching, "dry_run": True}, 403, tcp=True)
+        await second.api("/v1/config", {"text": touching, "dry_run": True}, 403, timeout_s=LIMIT_S)
         assert not (directory / "touched").exists()
-        forced = await call(second, "config", {"text": document("b.example"), "force": True, "dry_run": True})
+        forced = await second.socket_api("/v1/config", {"text": document("b.example"), "force": True, "dry_run": True})
         assert forced["changed"] == ["smtp.local_domains"]
         assert await column(first, "revision") == [1, 1, 1]
 
         edits = [{"text": document("a.example", "b.example", smtp=f"# {each}"), "expected": 1} for each in "xy"]
-        answers = await asyncio.gather(call(first, "config", edits[0], None), call(third, "config", edits[1], None))
+        answers = await asyncio.gather(
+            first.socket_api("/v1/config", edits[0], None), third.socket_api("/v1/config", edits[1], None)
+        )
         assert {each.get("code") or each["revision"] for each in answers} == {2, "conflict"}
         assert [await offer(node, "ann@b.example") for node in cluster.nodes] == ["250"] * 3
         assert await column(first, "ignored") == [["smtp.local_domains"]] * 3
-        reloaded = await call(first, "reload", {})
+        reloaded = await first.socket_api("/v1/reload", {})
         assert reloaded["changed"] == []
         assert "smtpraft config edit" in reloaded["warnings"][-1]
 
@@ -153,7 +137,7 @@ async def test_bad_documents_change_nothing_and_a_node_that_cannot_follow_steps_
         stage.kill(third)
         for name in ("key", "password"):
             (third.directory / name).unlink()
-        assert (await call(first, "config", {"text": document("a.example", smtp=big)}))["behind"] == [third.id]
+        assert (await first.socket_api("/v1/config", {"text": document("a.example", smtp=big)}))["behind"] == [third.id]
         cluster.launch(third)
 
         async def has_stepped_aside() -> bool:
@@ -168,17 +152,18 @@ async def test_bad_documents_change_nothing_and_a_node_that_cannot_follow_steps_
             assert (await line.say("MAIL FROM:<bob@a.example>")).startswith("451")
         alias = {"name": "team@a.example", "targets": ["ann@a.example"]}
         for path, body in (("aliases/add", alias), ("aliases/domains", {"domains": ["a.example"]})):
-            assert (await call(third, path, body, 503))["code"] == "not-replicated", "placeholders decide nothing"
+            answer = await third.socket_api(f"/v1/{path}", body, 503)
+            assert answer["code"] == "not-replicated", "placeholders decide nothing"
         working = document("a.example", smtp=big, to=f"smtp://127.0.0.1:{stage.witness.port}")
-        assert (await call(third, "config", {"text": working}))["behind"] == [third.id], "it has no veto"
+        assert (await third.socket_api("/v1/config", {"text": working}))["behind"] == [third.id], "it has no veto"
         await until(lambda: arrived)
         assert b"DKIM-Signature:" in arrived[0]
-        assert (await call(third, "config/undo", {"revision": 2, "author": "ann"}))["behind"] == []
+        assert (await third.socket_api("/v1/config/undo", {"revision": 2, "author": "ann"}))["behind"] == []
         assert await offer(third, "ann@b.example") == "250"
-        await call(third, "aliases/add", alias)
-        history = (await call(second, "config/history"))["revisions"]
+        await third.socket_api("/v1/aliases/add", alias)
+        history = (await second.socket_api("/v1/config/history"))["revisions"]
         assert [each["revision"] for each in history] == [5, 4, 3, 2, 1]
-        assert (await call(second, "config/revisions/4"))["text"] == working
+        assert (await second.socket_api("/v1/config/revisions/4"))["text"] == working
         await until(lambda: "config changed revision=5 author='ann'" in log_of(first))
 
 
@@ -193,28 +178,28 @@ async def test_no_node_judges_by_stale_settings_between_adopt_and_detach(directo
             write_files(node, key, "a.example", *["b.example"] * (node is second))
         await cluster.start()
         await until(lambda: first.status()["level"] >= 4)
-        assert (await call(first, "config", {"text": text}, 409))["code"] == "not-adopted"
+        assert (await first.socket_api("/v1/config", {"text": text}, 409))["code"] == "not-adopted"
         assert "smtp.local_domains differs: node-2" in await refusal(first, "config/adopt", text=text)
         write_files(second, key, "a.example", password="another")
-        await call(second, "reload", {})
+        await second.socket_api("/v1/reload", {})
         assert "node-2: differs from this node in the password" in await refusal(first, "config/adopt", text=text)
         write_files(second, key, "a.example")
         assert "another smtp.local_domains" in await refusal(first, "config/adopt", text=document())
 
         stage.kill(third)
-        assert (await call(first, "config/adopt", {"text": text}))["behind"] == [third.id]
-        await call(second, "config", {"text": document("b.example")})
-        assert (await call(first, "settings/comparison"))["differences"] == []
+        assert (await first.socket_api("/v1/config/adopt", {"text": text}))["behind"] == [third.id]
+        await second.socket_api("/v1/config", {"text": document("b.example")})
+        assert (await first.socket_api("/v1/settings/comparison"))["differences"] == []
         assert await offer(first, "ann@a.example") == "550", "the last known file of node-3 does not count"
         assert "node-3: does not answer" in await refusal(first, "config/detach")
         cluster.launch(third)
         verdicts = await asyncio.gather(first_verdict(third, "ann@a.example"), first_verdict(third, "ann@b.example"))
         assert verdicts == ["550", "250"]
-        assert (await call(first, "config/adopt", {"text": text}))["unchanged"]
+        assert (await first.socket_api("/v1/config/adopt", {"text": text}))["unchanged"]
 
         stage.pause(third)
         await cluster.leader([first, second])
-        assert (await call(first, "config", {"text": document("c.example")}))["behind"] == [third.id]
+        assert (await first.socket_api("/v1/config", {"text": document("c.example")}))["behind"] == [third.id]
         waiting = asyncio.gather(first_verdict(third, "ann@b.example"), first_verdict(third, "ann@c.example"))
         await asyncio.sleep(0.2)
         stage.resume(third)
@@ -222,28 +207,28 @@ async def test_no_node_judges_by_stale_settings_between_adopt_and_detach(directo
 
         handler = directory / "check.py"
         handler.write_text(HANDLER)
-        await call(first, "config", {"text": document("c.example", smtp=f'handlers = ["{handler}:Check"]')})
-        await call(first, "config/undo", {}, 403, tcp=True)
+        await first.socket_api("/v1/config", {"text": document("c.example", smtp=f'handlers = ["{handler}:Check"]')})
+        await first.api("/v1/config/undo", {}, 403, timeout_s=LIMIT_S)
         stage.kill(third)
         handler.unlink()
         cluster.launch(third)
         await until(lambda: "config not applied revision=4" in log_of(third) and third.status())
-        assert "check.py" in (await call(third, "reload", {}))["warnings"][0]
+        assert "check.py" in (await third.socket_api("/v1/reload", {}))["warnings"][0]
         handler.write_text(HANDLER)
         await until(third.ready, "it tries again by itself")
-        await call(first, "config/undo", {})
+        await first.socket_api("/v1/config/undo", {})
 
         assert "differ from the document in smtp.local_domains" in await refusal(first, "config/detach")
         for node in cluster.nodes:
             write_files(node, key if node is not third else generate(ed25519=True), "c.example")
         assert "node-3: its files differ from the document in dkim.keys" in await refusal(first, "config/detach")
         write_files(third, key, "c.example")
-        assert (await call(first, "config/detach", {}))["behind"] == []
+        assert (await first.socket_api("/v1/config/detach", {}))["behind"] == []
         assert [await offer(node, "ann@c.example") for node in cluster.nodes] == ["250"] * 3
         for node in cluster.nodes:
             write_files(node, key, "d.example")
-            assert (await call(node, "reload", {}))["changed"] == ["smtp.local_domains"]
-        assert (await call(third, "config/adopt", {"text": document("d.example")}))["revision"] == 7
+            assert (await node.socket_api("/v1/reload", {}))["changed"] == ["smtp.local_domains"]
+        assert (await third.socket_api("/v1/config/adopt", {"text": document("d.example")}))["revision"] == 7
 
 
 @pytest.mark.slow
@@ -255,8 +240,8 @@ async def test_defaults_never_stand_in_for_the_document(directory: Path) -> None
             write_files(node, key, "a.example")
         await cluster.start()
         await until(lambda: first.status()["level"] >= 4)
-        await call(first, "config/adopt", {"text": text})
-        await send(third, "ann@far.example")
+        await first.socket_api("/v1/config/adopt", {"text": text})
+        await third.send(BOB, "ann@far.example", LETTER)
         assert "into Maildirs" in await refusal(first, "config", text=editing.unset(text, "delivery.routes"))
 
         file = config_of(third)
@@ -267,22 +252,22 @@ async def test_defaults_never_stand_in_for_the_document(directory: Path) -> None
         assert "config export --install" in await refusal(first, "config/detach", force=True)
         stage.kill(third)
         await cluster.leader(cluster.nodes[:2])
-        await call(first, "config/detach", {"force": True})
+        await first.socket_api("/v1/config/detach", {"force": True})
 
         async def says_why() -> bool:
-            return "its file lacks the service's settings; copy" in str(await call(first, "overview"))
+            return "its file lacks the service's settings; copy" in str(await first.socket_api("/v1/overview"))
 
         for start in (1, 2):  # the second time, only the log tells it that there was a document
             third.kill()
             cluster.launch(third)
             await until(lambda start=start: log_of(third).count("config not applied") == start and third.status())
             await until(says_why)
-            assert "config undo" not in str(await call(first, "overview"))
+            assert "config undo" not in str(await first.socket_api("/v1/overview"))
             async with SmtpClient(FRIEND, third.smtp_port) as line:
                 assert (await line.say("MAIL FROM:<bob@a.example>")).startswith("4")
             await until(lambda: not (third.directory / "data/adopted").exists())
         file.write_text(whole)
-        await call(third, "reload", {})
+        await third.socket_api("/v1/reload", {})
         assert await first_verdict(third, "ann@a.example") == "250"
         assert sum(first.status()["queue"].values()) == 1
 
@@ -297,19 +282,19 @@ async def test_a_new_key_or_limit_does_not_load_the_handlers_again(directory: Pa
         stage.witness.arrived = lambda origin, recipients, content: arrived.append(content)
         write_files(node, generate(ed25519=True), "a.example")
         await stage.cluster.start()
-        await call(node, "config/adopt", {"text": document("a.example")})
+        await node.socket_api("/v1/config/adopt", {"text": document("a.example")})
         to, smtp = f"smtp://127.0.0.1:{stage.witness.port}", f'handlers = ["{handler}:Check"]'
-        await call(node, "config", {"text": document("a.example", to=to, smtp=smtp)})
-        await send(node, "ann@far.example")
+        await node.socket_api("/v1/config", {"text": document("a.example", to=to, smtp=smtp)})
+        await node.send(BOB, "ann@far.example", LETTER)
 
         handler.write_text("class Check(")
         smtp += "\nmax_message_bytes = 123456"
-        await call(node, "config", {"text": document("a.example", "b.example", to=to, smtp=smtp)})
-        await send(node, "ann@far.example")
+        await node.socket_api("/v1/config", {"text": document("a.example", "b.example", to=to, smtp=smtp)})
+        await node.send(BOB, "ann@far.example", LETTER)
         await until(lambda: any(b"message 2, limit 123456" in each for each in arrived), "the handler has the limit")
 
-        await call(node, "dkim/rotate", {"domain": "a.example", "now": True})
-        await send(node, "ann@far.example")
+        await node.socket_api("/v1/dkim/rotate", {"domain": "a.example", "now": True})
+        await node.send(BOB, "ann@far.example", LETTER)
         await until(lambda: any(b"s=s2-" in content for content in arrived), "the new key signs")
 
 
@@ -335,8 +320,7 @@ async def test_a_change_among_3000_domains_causes_no_election(directory: Path) -
     async with Stage(directory, settings=PATIENT, start=False) as stage:
         cluster = stage.cluster
         for node in cluster.nodes:
-            configure(
-                node,
+            node.configure(
                 smtp={"relay_networks": [FRIEND], "local_domains": domains},
                 delivery={"retry_s": [0.5], "routes": [*routes, {"domain": "*", "to": NOWHERE}]},
                 dkim={"keys": keys},
@@ -347,12 +331,12 @@ async def test_a_change_among_3000_domains_causes_no_election(directory: Path) -
             await cluster.wait_ready(node)
         leader = await cluster.leader()
         elections = await cluster.elections(cluster.nodes)
-        await call(leader, "config/adopt", {"text": document(*domains, routes=written)})
+        await leader.socket_api("/v1/config/adopt", {"text": document(*domains, routes=written)}, timeout_s=300)
         await succeed(leader, "domain", "add", "added.example", "--mailboxes", "lmtp://127.0.0.1:1", "--no-dns")
         await succeed(leader, "dkim", "rotate", domains[0], "--now")
         await succeed(cluster.others(leader)[0], "config", "add", "smtp.relay_networks", "127.0.7.0/24")
         assert await column(leader, "revision") == [3, 3, 3]
         text = document(*domains, "new.example", routes=written, smtp="#" * 1_100_000)
-        assert (await call(leader, "config", {"text": text}))["behind"] == []
+        assert (await leader.socket_api("/v1/config", {"text": text}, timeout_s=300))["behind"] == []
         assert [await offer(node, "ann@new.example") for node in cluster.nodes] == ["250"] * 3
         assert await cluster.elections(cluster.nodes) == elections

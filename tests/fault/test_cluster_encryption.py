@@ -9,7 +9,6 @@ from typing import Final
 
 import pytest
 
-from smtpraft.admin.client.api import ApiClient
 from tests.rig.cluster.membership import succeed, wipe
 from tests.rig.cluster.nodes import PATIENT, Stage, log_of
 from tests.rig.cluster.tapped import Tapped, wait_encrypted
@@ -37,9 +36,7 @@ async def test_a_tap_reads_nothing_of_mail_accounts_a_snapshot_or_a_join(directo
             async with stage.load(messages=itertools.repeat(b"Subject: x\r\n\r\n%b\r\n" % TEXT), pace_s=0.01) as load:
                 await load.wait_acknowledged(60)
                 user = {"name": ACCOUNT, "password": "long enough to be taken"}
-                ask = ApiClient([], timeout_s=LIMIT_S).ask
-                answer = await asyncio.to_thread(ask, f"127.0.0.1:{follower.admin_port}", "POST", "/v1/users/add", user)
-                assert answer.status == 200, answer.body
+                await follower.api("/v1/users/add", user, timeout_s=LIMIT_S)
                 await load.finish()
             await until(lambda: (leader.status() or {}).get("first_index", 0) > 1, "the leader has cut its log")
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import re
 import shutil
 from pathlib import Path
@@ -12,23 +11,22 @@ import pytest
 
 from smtpraft.admin.client.api import Json
 from smtpraft.admin.client.exits import Exit
-from smtpraft.tools.demo.nodes import DemoNode
 from tests.rig.cluster.commands import smtpraft
 from tests.rig.cluster.membership import command, succeed
-from tests.rig.cluster.nodes import PATIENT, Cluster, Stage, log_of
+from tests.rig.cluster.nodes import PATIENT, Cluster, RigNode, Stage, log_of
 from tests.rig.cluster.previous import wait_level
-from tests.rig.cluster.settings import config_of, configure
+from tests.rig.cluster.settings import config_of
 from tests.rig.waiting import LIMIT_S, until
 
 pytestmark = [pytest.mark.fault, pytest.mark.timeout(180)]
 
 
-async def wait_told(cluster: Cluster, node: DemoNode, words: str) -> Json:
+async def wait_told(cluster: Cluster, node: RigNode, words: str) -> Json:
     """Return the trouble of `node` that has `words` in its details, once there is one."""
     found: list[Json] = []
 
     async def is_told() -> bool:
-        troubles = json.loads(await cluster.ask(node, "/v1/troubles"))["troubles"]
+        troubles = (await node.api("/v1/troubles"))["troubles"]
         found.extend(each for each in troubles if words in " ".join(each["details"]))
         return bool(found)
 
@@ -36,7 +34,7 @@ async def wait_told(cluster: Cluster, node: DemoNode, words: str) -> Json:
     return found[0]
 
 
-async def stop(stage: Stage, node: DemoNode) -> None:
+async def stop(stage: Stage, node: RigNode) -> None:
     stage.terminate(node)
     assert node.process is not None
     assert await asyncio.to_thread(node.process.wait, LIMIT_S) == 0
@@ -72,7 +70,7 @@ async def test_the_others_say_why_a_node_does_not_start_or_is_refused(directory:
         await cluster.restart(last)
 
         async def is_healthy() -> bool:
-            view = json.loads(await cluster.ask(first, "/v1/troubles"))
+            view = await first.api("/v1/troubles")
             return not [each for each in (*view["troubles"], *view["notices"]) if each["kind"] == "node"]
 
         await until(is_healthy)
@@ -121,7 +119,7 @@ async def test_the_only_copy_of_some_mail_is_delivered_by_the_remedy(directory: 
         trouble = await wait_told(cluster, others[0], f"{only.id} stopped with LogConflict")
         assert trouble["level"] == "critical"
 
-        configure(only, node={"data_dir": str(directory / "new")}, cluster={"name": "recovered", "peers": []})
+        only.configure(node={"data_dir": str(directory / "new")}, cluster={"name": "recovered", "peers": []})
         saving = ("recover", data, "--save", directory / "saved", "--accept-data-loss", "-c", config_of(only))
         code, _, complaint = await smtpraft(*saving)
         assert code == 0, complaint

@@ -29,7 +29,6 @@ from smtpraft.storage.segments.segment import (
 )
 from smtpraft.versions import IDENTITY, NOTES, PROMISES, SEGMENT
 from tests.rig.cluster.nodes import Stage
-from tests.rig.smtp_client import send
 
 pytestmark = [pytest.mark.fault, pytest.mark.timeout(120), pytest.mark.usefixtures("workers")]
 
@@ -123,7 +122,7 @@ async def test_an_entry_of_a_newer_release_stops_a_node_permanently(directory: P
 async def test_files_of_a_newer_release_are_refused_and_left_unchanged(directory: Path) -> None:
     async with Stage(directory, count=1, expected=(" ERROR ", " CRITICAL ")) as stage:
         (node,) = stage.cluster.nodes
-        send(node.smtp_port, "a@x.example", ["b@y.example"])
+        await node.send("a@x.example", ["b@y.example"])
         stage.terminate(node)
         assert node.process is not None
         assert node.process.wait(20) == 0

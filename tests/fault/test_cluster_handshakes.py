@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import time
 from itertools import repeat
 from pathlib import Path
@@ -37,18 +36,18 @@ async def test_a_new_tls_connection_for_each_message_causes_no_election(director
                 cluster.launch(node, **settings)
             await asyncio.gather(*map(cluster.wait_ready, cluster.nodes))
             leader = await cluster.leader()
-            before = json.loads(await cluster.ask(leader, "/v1/status"))
+            before = await leader.api("/v1/status")
             began = time.monotonic()
             async with stage.load([leader], pace_s=0.0, messages=repeat(b"Subject: x\r\n\r\nhello\r\n")) as load:
                 await load.wait_acknowledged(MESSAGES)
                 await load.finish()
 
             async def is_empty() -> bool:
-                return not any(json.loads(await cluster.ask(leader, "/v1/overview"))["queue"].values())
+                return not any((await leader.api("/v1/overview"))["queue"].values())
 
             await until(is_empty, "all is delivered", 60)
             seconds = time.monotonic() - began
-            after = json.loads(await cluster.ask(leader, "/v1/status"))
+            after = await leader.api("/v1/status")
             assert (after["term"], after["leader_id"]) == (before["term"], before["leader_id"])
             metrics = (await cluster.ask(leader, "/metrics")).decode()
             made = sum(

@@ -10,10 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from smtpraft.tools.demo.nodes import DemoNode
 from tests.rig.cluster.accounts import TEAM, Accounts, open_accounts
-from tests.rig.cluster.nodes import PATIENT, log_of
-from tests.rig.cluster.settings import configure
+from tests.rig.cluster.nodes import PATIENT, RigNode, log_of
 from tests.rig.smtp_client import SmtpClient
 from tests.rig.waiting import until
 
@@ -32,19 +30,19 @@ SETTINGS = {
 TABLES_BYTES_MAX = 12_000_000  # as docs/filters.md states it
 
 
-async def try_once(node: DemoNode, client: str, sender: str) -> str:
+async def try_once(node: RigNode, client: str, sender: str) -> str:
     """Return the reply to a stranger's RCPT."""
     async with SmtpClient("", node.smtp_port, proxied=client) as line:
         assert (await line.say(f"MAIL FROM:<{sender}@far.example>")).startswith("250")
         return await line.say(f"RCPT TO:<{TEAM}>")
 
 
-async def is_known(node: DemoNode, client: str, senders: itertools.count[int]) -> bool:
+async def is_known(node: RigNode, client: str, senders: itertools.count[int]) -> bool:
     """True if the client's network has passed. Each call has a new sender, so it is never a retry itself."""
     return (await try_once(node, client, f"new{next(senders)}")).startswith("250")
 
 
-async def send_until_refused(accounts: Accounts, node: DemoNode, user: str) -> int:
+async def send_until_refused(accounts: Accounts, node: RigNode, user: str) -> int:
     """Send messages of 20 pipelined recipients until one recipient is refused. Return the number accepted."""
     async with SmtpClient("127.0.1.1", accounts.submissions_port(node), accounts.tls) as line:
         assert (await line.log_in(user)).startswith("235")
@@ -66,14 +64,14 @@ async def last_index(accounts: Accounts) -> int:
     return max(index for index in indexes if isinstance(index, int))
 
 
-def resident_bytes(node: DemoNode) -> int:
+def resident_bytes(node: RigNode) -> int:
     assert node.process is not None
     found = re.search(r"RssAnon:\s+(\d+) kB", Path(f"/proc/{node.process.pid}/status").read_text())
     assert found is not None
     return int(found[1]) * 1024
 
 
-async def flood(node: DemoNode, networks: range) -> None:
+async def flood(node: RigNode, networks: range) -> None:
     """Make 50 tries from each network, each with a new sender."""
     commands = b"".join(
         b"MAIL FROM:<a%d@far.example>\r\nRCPT TO:<%s>\r\nRSET\r\n" % (n, TEAM.encode()) for n in range(50)
@@ -124,11 +122,11 @@ async def test_strangers_add_no_entry_to_the_log_and_stay_within_the_memory(
         assert (await try_once(cluster.nodes[0], "192.0.2.1", "early")).startswith("250")
         before = [resident_bytes(node) for node in cluster.nodes]
         for node in cluster.nodes:  # a reload turns the greylist on
-            configure(node, smtp={"greylist_s": 3600})
+            node.configure(smtp={"greylist_s": 3600})
             assert node.process is not None
             node.process.send_signal(signal.SIGHUP)
 
-            async def greylists(node: DemoNode = node) -> bool:
+            async def greylists(node: RigNode = node) -> bool:
                 return not await is_known(node, "192.0.2.1", senders)
 
             await until(greylists, f"{node.id} has reloaded")

@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import os
 from pathlib import Path
 
 import pytest
 
 from smtpraft.policy.logins.failed_logins import A_MINUTE
-from smtpraft.tools.demo.nodes import DemoNode
 from tests.rig.cluster.accounts import HOME, TEAM, Accounts, Crowd, open_accounts
+from tests.rig.cluster.nodes import RigNode
 from tests.rig.smtp_client import PASSWORD, SmtpClient
 from tests.rig.waiting import until
 
@@ -28,7 +27,7 @@ SEEN = (*(f"{what} 5" for what in REFUSED), "alias that is new 2", "user who is 
 """What some stranger must have been told, with the first digit of the reply."""
 
 
-async def move(accounts: Accounts, node: DemoNode, number: int) -> None:
+async def move(accounts: Accounts, node: RigNode, number: int) -> None:
     """Have an operator at `node` add a user and an alias, and delete those before them."""
     await accounts.add_user(node, f"user{number}@{HOME}")
     await accounts.add_alias(node, f"list{number}@{HOME}")
@@ -84,7 +83,7 @@ async def test_leaders_are_killed_for_minutes(directory: Path, figures: Figures,
 
 
 async def can_log_in(
-    accounts: Accounts, node: DemoNode, name: str, password: str = PASSWORD, *, client: str = ""
+    accounts: Accounts, node: RigNode, name: str, password: str = PASSWORD, *, client: str = ""
 ) -> str:
     """Return the first digit of what somebody hears who logs in; "": the node hangs up, as on those who are banned."""
     try:
@@ -94,7 +93,7 @@ async def can_log_in(
         return ""
 
 
-async def is_taken(accounts: Accounts, node: DemoNode, address: str) -> str:
+async def is_taken(accounts: Accounts, node: RigNode, address: str) -> str:
     """Return the first digit of what a stranger hears who has mail for `address`."""
     async with SmtpClient("127.0.1.1", node.smtp_port) as line:
         begun = await line.say("MAIL FROM:<stranger@far.example>")
@@ -190,7 +189,7 @@ async def test_a_node_without_a_majority_accepts_no_login_and_refuses_nothing_pe
             assert known != "5"  # the promise is the reply to the final dot
 
 
-async def alone(accounts: Accounts, node: DemoNode, user: str, alias: str) -> list[str]:
+async def alone(accounts: Accounts, node: RigNode, user: str, alias: str) -> list[str]:
     """Return what a node without a majority says to a user, a guesser, and mail for an alias and for nobody."""
     return await asyncio.gather(
         can_log_in(accounts, node, user),
@@ -200,11 +199,11 @@ async def alone(accounts: Accounts, node: DemoNode, user: str, alias: str) -> li
     )
 
 
-async def has_ban(accounts: Accounts, node: DemoNode) -> bool:
+async def has_ban(accounts: Accounts, node: RigNode) -> bool:
     return GUESSER.encode() in await accounts.stage.cluster.ask(node, "/v1/bans")
 
 
-async def is_free(accounts: Accounts, node: DemoNode) -> bool:
+async def is_free(accounts: Accounts, node: RigNode) -> bool:
     return await can_log_in(accounts, node, f"ann@{HOME}", client=GUESSER) == "2"
 
 
@@ -251,5 +250,5 @@ async def test_twenty_logins_a_second_cost_no_heartbeat(directory: Path, figures
             count, total, late = (then - now for then, now in zip(after, before, strict=True))
             figures.add(f"heartbeat and back, {what}: mean", [1000 * total / count], "ms")
             figures.add(f"heartbeats that took more than 16 ms, {what}", [100 * late / count], "%")
-            terms.add(((await cluster.leader()).id, json.loads(await cluster.ask(leader, "/v1/status"))["term"]))
+            terms.add(((await cluster.leader()).id, (await leader.api("/v1/status"))["term"]))
         assert len(terms) == 1, f"the leader lost its place: {terms}"

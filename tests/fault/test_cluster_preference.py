@@ -3,27 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-import json
 from pathlib import Path
 
 import pytest
 
-from smtpraft.admin.client.api import ApiClient, Json
 from smtpraft.cluster.membership.priority import STEADY_S
-from smtpraft.tools.demo.nodes import DemoNode
 from tests.rig.cluster.nodes import PATIENT, Stage
 from tests.rig.waiting import until
 
 from .figures import Figures
 
 pytestmark = [pytest.mark.fault, pytest.mark.timeout(120), pytest.mark.usefixtures("workers")]
-
-
-async def ask(node: DemoNode, method: str, path: str, body: Json | None = None) -> object:
-    client = ApiClient([], timeout_s=5.0)
-    answer = await asyncio.to_thread(client.ask, f"127.0.0.1:{node.admin_port}", method, path, body)
-    assert answer.status == 200, answer.body
-    return json.loads(answer.body)
 
 
 async def test_leadership_returns_to_the_node_of_higher_priority(directory: Path, figures: Figures) -> None:
@@ -38,7 +28,7 @@ async def test_leadership_returns_to_the_node_of_higher_priority(directory: Path
         await asyncio.gather(*map(stage.cluster.wait_ready, stage.cluster.nodes))
 
         async def written_down() -> bool:
-            members = await ask(preferred, "GET", "/v1/members")
+            members = await preferred.api("/v1/members")
             assert isinstance(members, dict)
             hosts = sorted(row["address"].partition(":")[0] for row in members["members"])
             return hosts == ["127.0.0.1", "127.0.0.1", "localhost"]
@@ -50,15 +40,15 @@ async def test_leadership_returns_to_the_node_of_higher_priority(directory: Path
         async with stage.load(clients_per_node=1) as load:
             await load.wait_acknowledged(20)
             before = await stage.cluster.elections(stage.cluster.nodes)
-            await ask(others[0], "POST", "/v1/leader/transfer", {"to": others[0].id})
+            await others[0].api("/v1/leader/transfer", {"to": others[0].id})
             assert await stage.cluster.leader() is others[0]
-            term = (await ask(others[0], "GET", "/v1/status"))["term"]
+            term = (await others[0].api("/v1/status"))["term"]
 
             async def returned() -> bool:
                 return await stage.cluster.leader() is preferred
 
             took = await until(returned, "the preferred node leads", 3 * STEADY_S)
-            assert (await ask(preferred, "GET", "/v1/status"))["term"] == term + 1, "leadership must not wander"
+            assert (await preferred.api("/v1/status"))["term"] == term + 1, "leadership must not wander"
             assert await stage.cluster.elections(stage.cluster.nodes) == before
             figures.add("leadership returned to the preferred node after", [took], "s")
             await load.wait_acknowledged(20)

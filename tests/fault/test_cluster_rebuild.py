@@ -19,9 +19,8 @@ from smtpraft.spool.database.store import Store
 from smtpraft.spool.database.sums import row_sum
 from smtpraft.spool.digest import POINT_INTERVAL
 from smtpraft.spool.types import number_of
-from smtpraft.tools.demo.nodes import DemoNode
 from tests.rig.cluster.commands import run, smtpraft
-from tests.rig.cluster.nodes import PATIENT, Stage, log_of
+from tests.rig.cluster.nodes import PATIENT, RigNode, Stage, log_of
 from tests.rig.cluster.previous import launch_previous, levels, unbuilt
 from tests.rig.cluster.state import at_one_index, read_state
 from tests.rig.waiting import LIMIT_S, until
@@ -37,7 +36,7 @@ ERRORS: Final = (" ERROR ", "Traceback")
 LARGE: Final = b"Subject: waits\r\n\r\n" + (b"x" * 70 + b"\r\n") * 400
 
 
-def database(node: DemoNode) -> Path:
+def database(node: RigNode) -> Path:
     return node.directory / "data" / "spool" / "queue.db"
 
 
@@ -78,7 +77,7 @@ async def deliver(stage: Stage) -> None:
     stage.journal.check_mail()
 
 
-async def takes_mail(stage: Stage, *nodes: DemoNode, count: int = 5) -> None:
+async def takes_mail(stage: Stage, *nodes: RigNode, count: int = 5) -> None:
     for node in nodes:
         await stage.cluster.wait_ready(node)
     async with stage.load(nodes, clients_per_node=1) as load:
@@ -86,13 +85,13 @@ async def takes_mail(stage: Stage, *nodes: DemoNode, count: int = 5) -> None:
         await load.finish()
 
 
-async def says(stage: Stage, node: DemoNode, words: str) -> dict:
+async def says(stage: Stage, node: RigNode, words: str) -> dict:
     """Wait until a trouble's title on `node` has these words; return the trouble."""
     troubles: list[dict] = []
 
     async def is_said() -> bool:
         if await asyncio.to_thread(node.status) is not None:
-            troubles[:] = json.loads(await stage.cluster.ask(node, "/v1/troubles"))["troubles"]
+            troubles[:] = (await node.api("/v1/troubles"))["troubles"]
         return any(words in each["title"] for each in troubles)
 
     await until(is_said, lambda: f"{node.id} says {words!r}: {troubles}")
@@ -100,30 +99,30 @@ async def says(stage: Stage, node: DemoNode, words: str) -> dict:
     return next(each for each in troubles if words in each["title"])
 
 
-async def restarts(stage: Stage, node: DemoNode) -> None:
+async def restarts(stage: Stage, node: RigNode) -> None:
     """Wait until `node` exits, and start it again, as a service manager does."""
     assert node.process is not None
     assert await asyncio.to_thread(node.process.wait, LIMIT_S) == 70
     await stage.cluster.restart(node)
 
 
-def execute(node: DemoNode, statement: str) -> None:
+def execute(node: RigNode, statement: str) -> None:
     with closing(apsw.Connection(str(database(node)))) as connection:
         connection.execute(statement).fetchall()
 
 
-def break_total(node: DemoNode) -> None:
+def break_total(node: RigNode) -> None:
     execute(node, "UPDATE meta SET total = total + 1")
 
 
-def break_pages(node: DemoNode) -> None:
+def break_pages(node: RigNode) -> None:
     execute(node, "PRAGMA wal_checkpoint(TRUNCATE)")
     with database(node).open("r+b") as file:
         file.seek(100)
         file.write(bytes(2000))
 
 
-def diverge(node: DemoNode, loses: int = 0) -> None:
+def diverge(node: RigNode, loses: int = 0) -> None:
     """Give a stopped node another digest, as a bug would. Its database still passes verification.
 
     `loses` is the number of a held message that the bug drops.

@@ -12,10 +12,9 @@ from typing import Final
 
 import pytest
 
-from smtpraft.tools.demo.nodes import DemoNode
 from tests.rig.cluster.commands import smtpraft
-from tests.rig.cluster.nodes import Stage
-from tests.rig.cluster.settings import config_of, configure
+from tests.rig.cluster.nodes import RigNode, Stage
+from tests.rig.cluster.settings import config_of
 from tests.rig.waiting import until
 
 pytestmark = [pytest.mark.fault, pytest.mark.timeout(180), pytest.mark.usefixtures("workers")]
@@ -29,12 +28,12 @@ def tree(directory: Path) -> dict[str, str]:
     return {str(path): hashlib.sha256(path.read_bytes()).hexdigest() for path in files}
 
 
-def as_one(node: DemoNode, directory: Path) -> DemoNode:
+def as_one(node: RigNode, directory: Path) -> RigNode:
     """Return a node with the ports of `node` that is a whole cluster of another name."""
     directory.mkdir()
-    alone = DemoNode(node.id, directory, node.cluster_port, node.smtp_port, node.admin_port)
+    alone = RigNode(node.id, directory, node.cluster_port, node.smtp_port, node.admin_port)
     shutil.copy(config_of(node), config_of(alone))
-    configure(alone, node={"data_dir": str(directory / "data")}, cluster={"name": "recovered", "peers": []})
+    alone.configure(node={"data_dir": str(directory / "data")}, cluster={"name": "recovered", "peers": []})
     return alone
 
 

@@ -12,22 +12,19 @@ import shutil
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import suppress
-from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Final
 
 import pytest
 
-from smtpraft.admin.client.api import ApiClient
 from smtpraft.spool.database.store import DAMAGE, Store
 from smtpraft.spool.database.verify import Verifier
 from smtpraft.spool.digest import POINT_INTERVAL
 from smtpraft.spool.errors import SpoolDamaged
-from smtpraft.tools.demo.nodes import DemoNode
 from tests.rig.cluster.commands import run
 from tests.rig.cluster.load import small_messages
-from tests.rig.cluster.nodes import Stage, log_of
+from tests.rig.cluster.nodes import RigNode, Stage, log_of
 from tests.rig.waiting import LIMIT_S, until
 
 from .figures import Figures
@@ -47,7 +44,7 @@ SETTINGS: Final = {
 }
 
 
-def data_of(node: DemoNode) -> Path:
+def data_of(node: RigNode) -> Path:
     return node.directory / "data"
 
 
@@ -97,7 +94,7 @@ def damage(path: Path, random: Random, older: Path) -> str:
     return kind
 
 
-def rotten(node: DemoNode) -> bool:
+def rotten(node: RigNode) -> bool:
     """True if the node's database has damage that only the scrub would find."""
     try:
         Verifier(str(data_of(node) / "spool" / "queue.db"), gently=False).verify(lambda: None)
@@ -106,7 +103,7 @@ def rotten(node: DemoNode) -> bool:
     return False
 
 
-async def lead(stage: Stage, node: DemoNode) -> None:
+async def lead(stage: Stage, node: RigNode) -> None:
     """Make `node` the leader."""
 
     async def leads() -> bool:
@@ -118,15 +115,11 @@ async def lead(stage: Stage, node: DemoNode) -> None:
     await until(leads, f"{node.id} leads")
 
 
-async def change_people(node: DemoNode, seed: int) -> None:
+async def change_people(node: RigNode, seed: int) -> None:
     """Add an account and change an alias, so that the pages of records differ from their older copies."""
-    ask = partial(ApiClient([], timeout_s=LIMIT_S).ask, f"127.0.0.1:{node.admin_port}", "POST")
-    for path, body in (
-        ("/v1/users/add", {"name": f"user{seed}@example.org", "password": "a long password"}),
-        ("/v1/aliases/put", {"name": "sales@example.org", "targets": [f"user{seed}@example.org"]}),
-    ):
-        answer = await asyncio.to_thread(ask, path, body)
-        assert answer.status == 200, answer.body
+    user = f"user{seed}@example.org"
+    await node.api("/v1/users/add", {"name": user, "password": "a long password"}, timeout_s=LIMIT_S)
+    await node.api("/v1/aliases/put", {"name": "sales@example.org", "targets": [user]}, timeout_s=LIMIT_S)
 
 
 async def check_people(stage: Stage, seed: int) -> None:
@@ -143,7 +136,7 @@ async def newest_applied(stage: Stage) -> int:
     return max((int(str(status["applied_index"])) for _, status in statuses if status is not None), default=0)
 
 
-async def whole(stage: Stage, node: DemoNode, index: int) -> bool:
+async def whole(stage: Stage, node: RigNode, index: int) -> bool:
     """Does it take part, with all that the others had when it was started? Or has it ended?"""
     for other in stage.cluster.others(node):
         assert other.running, f"{other.id} has no damage, and has ended"
@@ -223,7 +216,7 @@ async def test_a_node_heals_or_refuses_wherever_its_disk_was_damaged(
         figures.add(f"damaged places: {outcome}", [count], "places")
 
 
-async def start_again(stage: Stage, node: DemoNode, what: str) -> str:
+async def start_again(stage: Stage, node: RigNode, what: str) -> str:
     """Start a node until it is whole or will not start; return which."""
     for start in range(STARTS_MAX + 1):
         before = len(log_of(node))

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import re
 import signal
 from collections.abc import AsyncIterator, Sequence
@@ -12,13 +11,11 @@ from pathlib import Path
 
 import pytest
 
-from smtpraft.admin.client.api import ApiClient, Json
 from smtpraft.cli.entry import main
-from smtpraft.tools.demo.nodes import DemoNode
 from tests.rig.cluster.accounts import FRIEND, STRANGER, offer
-from tests.rig.cluster.nodes import PATIENT, WAIT_S, Cluster, Stage, log_of
+from tests.rig.cluster.nodes import PATIENT, WAIT_S, Cluster, RigNode, Stage, log_of
 from tests.rig.cluster.recording_sink import RecordingSink
-from tests.rig.cluster.settings import configure, route_table
+from tests.rig.cluster.settings import route_table
 from tests.rig.smtp_client import SmtpClient
 from tests.rig.waiting import until
 
@@ -27,40 +24,25 @@ pytestmark = [pytest.mark.fault, pytest.mark.timeout(180), pytest.mark.parametri
 MANY = [f"customer-{number * 2654435761 % 2**32:x}.example" for number in range(4000)]
 
 
-def set_domains(node: DemoNode, domains: Sequence[str], routes: dict[str, str], **delivery: object) -> None:
+def set_domains(node: RigNode, domains: Sequence[str], routes: dict[str, str], **delivery: object) -> None:
     """Set a node's local domains and routes, and further settings of `[delivery]`."""
-    configure(
-        node,
+    node.configure(
         smtp={"relay_networks": [FRIEND], "local_domains": domains},
         delivery={"routes": route_table(routes), "retry_s": [3600], **delivery},
     )
 
 
-async def reload(node: DemoNode) -> Json:
-    ask = ApiClient([], timeout_s=WAIT_S).ask
-    answer = await asyncio.to_thread(ask, f"127.0.0.1:{node.admin_port}", "POST", "/v1/reload", {})
-    assert answer.status == 200, answer.body
-    return answer.json()
-
-
-async def command(node: DemoNode, *words: str) -> int:
+async def command(node: RigNode, *words: str) -> int:
     return await asyncio.to_thread(main, [*words, "--endpoints", f"127.0.0.1:{node.admin_port}"])
 
 
-async def answers(node: DemoNode, address: str, code: str, client: str = STRANGER) -> None:
+async def answers(node: RigNode, address: str, code: str, client: str = STRANGER) -> None:
     """Wait for a reply that a worker gives only after the node's next frame."""
 
     async def is_given() -> bool:
         return await offer(node, address, client) == code
 
     await until(is_given, f"{node.id} answers {code} for {address}")
-
-
-async def send(node: DemoNode, address: str) -> None:
-    async with SmtpClient(FRIEND, node.smtp_port) as line:
-        for text in ("MAIL FROM:<bob@far.example>", f"RCPT TO:<{address}>", "DATA"):
-            assert (await line.say(text))[0] in "23"
-        assert (await line.say("Subject: x\r\n\r\nhello\r\n.")).startswith("250")
 
 
 @asynccontextmanager
@@ -86,7 +68,8 @@ async def test_a_node_defers_the_domain_that_it_lacks_and_all_nodes_report_it(
 
         async with SmtpClient(STRANGER, first.smtp_port) as older:
             set_domains(first, ["example.org", *MANY], everything)
-            assert await reload(first) == {"changed": ["smtp.local_domains"], "needs_restart": [], "warnings": []}
+            reloaded = await first.api("/v1/reload", {}, timeout_s=WAIT_S)
+            assert reloaded == {"changed": ["smtp.local_domains"], "needs_restart": [], "warnings": []}
             await answers(first, f"ann@{MANY[-1]}", "250")
             await older.say("MAIL FROM:<bob@far.example>")
             assert (await older.say(f"RCPT TO:<ann@{MANY[-1]}>")).startswith("451"), "it has the old settings"
@@ -102,7 +85,7 @@ async def test_a_node_defers_the_domain_that_it_lacks_and_all_nodes_report_it(
         assert b'smtpraft_settings_differ{member="node-1",setting="smtp.local_domains"} 1' in await cluster.ask(
             third, "/metrics"
         )
-        assert json.loads(await cluster.ask(third, "/v1/overview"))["settings_differences"][0]["nodes"] == ["node-1"]
+        assert (await third.api("/v1/overview"))["settings_differences"][0]["nodes"] == ["node-1"]
         await cluster.wait_logged([third])
         assert "nodes differ setting=smtp.local_domains nodes=node-1" in log_of(third)
 
@@ -126,7 +109,7 @@ async def test_a_node_defers_the_domain_that_it_lacks_and_all_nodes_report_it(
         printed = capsys.readouterr().out
         assert "changed: smtp.local_domains\n" in printed
         assert "needs a restart: delivery.inet\n" in printed
-        comparison = json.loads(await cluster.ask(third, "/v1/settings/comparison"))
+        comparison = await third.api("/v1/settings/comparison")
         assert [node["state"] for node in comparison["nodes"]] == ["last-known", "current", "current"]
         assert comparison["differences"] == []
 
@@ -148,7 +131,7 @@ async def test_mail_of_a_dead_node_waits_for_its_route(directory: Path, workers:
                 set_domains(node, [], {"*": to_relay})
             await cluster.start()
             for address in ("ann@example.net", "ben@partner.example"):
-                await send(first, address)
+                await first.send("bob@far.example", address)
             stage.kill(first)
 
             async def are_unrouted() -> bool:
@@ -165,8 +148,8 @@ async def test_mail_of_a_dead_node_waits_for_its_route(directory: Path, workers:
             async with listening(store):
                 for node in others:
                     set_domains(node, ["example.net"], whole)
-                    configure(node, smtp={"hostname": "renamed.demo.example"})
-                    await reload(node)
+                    node.configure(smtp={"hostname": "renamed.demo.example"})
+                    await node.api("/v1/reload", {}, timeout_s=WAIT_S)
                 await until(is_empty, "both are delivered")
     assert store.dots == {"renamed": 2}, "EHLO has the reloaded host name"
     assert {name: sorted(found) for name, found in arrived.items()} == {
@@ -175,7 +158,7 @@ async def test_mail_of_a_dead_node_waits_for_its_route(directory: Path, workers:
     }
 
 
-async def _is_taken_over(cluster: Cluster, node: DemoNode, dead: DemoNode) -> bool:
+async def _is_taken_over(cluster: Cluster, node: RigNode, dead: RigNode) -> bool:
     owners = await cluster.owners(node)
     return owners.total() == 2 and dead.id not in owners
 
@@ -201,7 +184,7 @@ async def test_reloads_under_load_lose_and_repeat_nothing(directory: Path, worke
             for routes, limits in steps:
                 for node in cluster.nodes:
                     set_domains(node, ["demo.example"], routes, limits=limits)
-                    await reload(node)
+                    await node.api("/v1/reload", {}, timeout_s=WAIT_S)
                     await load.wait_acknowledged(10)
             await load.finish()
             await stage.settle()  # no retry is due for an hour: the reloads alone have moved the mail on

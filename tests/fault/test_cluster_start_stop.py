@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import json
 import os
 import signal
 from pathlib import Path
@@ -50,7 +49,7 @@ async def test_a_worker_knows_the_level_while_another_is_still_starting(director
             os.kill(slow, signal.SIGCONT)
         assert all(await asyncio.gather(*clients))
         await stage.cluster.wait_ready(node)
-        found = json.loads(await stage.cluster.ask(node, "/v1/search?q=%3Cfirst@example.org%3E"))
+        found = await node.api("/v1/search?q=%3Cfirst@example.org%3E")
         assert len(found["results"]) == len(clients)
 
 

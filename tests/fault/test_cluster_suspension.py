@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import json
 from pathlib import Path
 
 import pytest
 
 from tests.rig.cluster.commands import run_at
 from tests.rig.cluster.nodes import Stage
-from tests.rig.smtp_client import send
 
 pytestmark = [pytest.mark.fault, pytest.mark.timeout(120), pytest.mark.usefixtures("workers")]
 
@@ -27,10 +25,10 @@ async def test_a_suspended_destination_gets_no_mail_until_it_is_resumed(tmp_path
         assert "until you resume it" in output
 
         for node in stage.cluster.nodes:
-            await asyncio.to_thread(send, node.smtp_port)
+            await node.send()
         stage.cluster.kill()
         await stage.cluster.start()
-        await asyncio.to_thread(send, second.smtp_port)
+        await second.send()
         await asyncio.sleep(1)
         status, output, _ = await run_at(second.admin_port, "queue", "list", "-j")
         assert len(output.splitlines()) == 4, "nothing has gone"
@@ -41,5 +39,5 @@ async def test_a_suspended_destination_gets_no_mail_until_it_is_resumed(tmp_path
 
         assert (await run_at(third.admin_port, "queue", "resume", sink))[0] == 0
         async with asyncio.timeout(30):
-            while json.loads(await stage.cluster.ask(first, "/v1/overview"))["queue"]["queued"]:  # noqa: ASYNC110 - another process empties it
+            while (await first.api("/v1/overview"))["queue"]["queued"]:  # noqa: ASYNC110 - another process empties it
                 await asyncio.sleep(0.1)

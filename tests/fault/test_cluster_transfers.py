@@ -10,7 +10,6 @@ from typing import Final
 
 import pytest
 
-from smtpraft.admin.client.api import ApiClient
 from smtpraft.tools.demo.book import AttemptOutcome
 from tests.rig.cluster.journal import Journal
 from tests.rig.cluster.load import quiet_waits_ms, small_messages
@@ -50,10 +49,7 @@ async def transfer_often(directory: Path, figures: Figures, count: int) -> None:
             for _ in range(count):
                 node = next(asked)
                 moments.append(time.monotonic())
-                answer = await asyncio.to_thread(
-                    ApiClient([], timeout_s=5.0).ask, f"127.0.0.1:{node.admin_port}", "POST", "/v1/leader/transfer", {}
-                )
-                assert answer.status == 200, answer.body
+                await node.api("/v1/leader/transfer", {})
                 await asyncio.sleep(REST_S)
             await load.wait_acknowledged(100)
             await load.finish()

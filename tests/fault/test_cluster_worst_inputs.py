@@ -25,12 +25,10 @@ from smtpraft.delivery.content import asciiheader, mime
 from smtpraft.delivery.smtp.channel import REPLY_LINES_MAX
 from smtpraft.protocols.mail import header
 from smtpraft.smtp.proxy import V2_SIGNATURE
-from smtpraft.tools.demo.nodes import DemoNode
 from smtpraft.tools.demo.sink import SinkSession
 from tests.rig.certificates import CertificateFolder
 from tests.rig.cluster.accounts import HOME, Accounts, furnish
-from tests.rig.cluster.nodes import PATIENT, Stage
-from tests.rig.cluster.settings import configure
+from tests.rig.cluster.nodes import PATIENT, RigNode, Stage
 from tests.rig.growth import LETTER, NUMBER, TEXT, Shape
 from tests.rig.smtp_client import SmtpClient
 from tests.rig.waiting import until
@@ -73,7 +71,7 @@ class Trial:
     def count_arrival(self, recipients: list[str], content: bytes) -> None:
         self.arrived += 1
 
-    async def commands(self, node: DemoNode, number: int, text: bytes) -> None:
+    async def commands(self, node: RigNode, number: int, text: bytes) -> None:
         async with SmtpClient(f"{STRANGERS}.{number}", node.smtp_port) as line:
             assert (await line.say(f"MAIL FROM:<a@{OLD}> SMTPUTF8")).startswith("250")
             # Each command names another domain, so that no cache has it.
@@ -82,29 +80,29 @@ class Trial:
             while await line.reply():
                 pass
 
-    async def login(self, node: DemoNode, number: int, text: bytes) -> None:
+    async def login(self, node: RigNode, number: int, text: bytes) -> None:
         mechanism, _, said = text.replace(b"#", b"%d" % number).partition(b" ")
         async with SmtpClient(f"{STRANGERS}.{number}", self.accounts.submissions_port(node), self.accounts.tls) as line:
             assert (await line.say(f"AUTH {mechanism.decode()}")).startswith("334")
             assert (await line.say(base64.b64encode(said).decode())).startswith(("334", "4", "5"))
 
-    async def proxy_header(self, node: DemoNode, number: int, text: bytes) -> None:
+    async def proxy_header(self, node: RigNode, number: int, text: bytes) -> None:
         assert (await _first_line(f"{BALANCERS}.{number}", node.smtp_port, text)).startswith(b"220")
 
-    async def request(self, node: DemoNode, number: int, text: bytes) -> None:
+    async def request(self, node: RigNode, number: int, text: bytes) -> None:
         with contextlib.suppress(ConnectionError):  # one connection too many is closed
             await _first_line(f"{STRANGERS}.{number}", node.admin_port, text)
 
-    async def message(self, node: DemoNode, number: int, text: bytes) -> None:
+    async def message(self, node: RigNode, number: int, text: bytes) -> None:
         await self._send(node, f"{STRANGERS}.{number}", f"old@{HOME}", text)
 
-    async def returned(self, node: DemoNode, number: int, text: bytes) -> None:
+    async def returned(self, node: RigNode, number: int, text: bytes) -> None:
         await self._send(node, f"{STRANGERS}.{number}", f"gone@{HOME}", text)
 
-    async def signed(self, node: DemoNode, number: int, text: bytes) -> None:
+    async def signed(self, node: RigNode, number: int, text: bytes) -> None:
         await self._send(node, f"{RELAY_CLIENTS}.{number}", f"old@{HOME}", text)
 
-    async def _send(self, node: DemoNode, host: str, recipient: str, text: bytes) -> None:
+    async def _send(self, node: RigNode, host: str, recipient: str, text: bytes) -> None:
         async with SmtpClient(host, node.smtp_port) as line:
             for command in (f"MAIL FROM:<a@{OLD}> SMTPUTF8 BODY=8BITMIME", f"RCPT TO:<{recipient}>", "DATA"):
                 reply = await line.say(command)
@@ -130,7 +128,7 @@ async def _first_line(host: str, port: int, text: bytes) -> bytes:
 class Worst(NamedTuple):
     """The slowest shape for a parser, and the most of it that the parser reads."""
 
-    send: Callable[[Trial, DemoNode, int, bytes], Awaitable[None]]
+    send: Callable[[Trial, RigNode, int, bytes], Awaitable[None]]
     frame: str | bytes
     units: tuple[str | bytes, ...]
     size_bytes: int
@@ -189,7 +187,7 @@ async def open_trial(directory: Path, **settings: str) -> AsyncIterator[Trial]:
         }
         for node in cluster.nodes:
             furnish(node, trial.accounts.submissions_port(node), shop.files(HOME))
-            configure(node, dkim={"keys": [{"domain": HOME, "selector": "s", "key_file": str(key)}]})
+            node.configure(dkim={"keys": [{"domain": HOME, "selector": "s", "key_file": str(key)}]})
             cluster.launch(node, **settings)
             resource.prlimit(stage.pid_of(node.id), resource.RLIMIT_DATA, (MEMORY_BYTES_MAX, MEMORY_BYTES_MAX))
         await asyncio.gather(*map(cluster.wait_ready, cluster.nodes))
@@ -198,7 +196,7 @@ async def open_trial(directory: Path, **settings: str) -> AsyncIterator[Trial]:
                 cluster.nodes[0], "aliases/put", name=f"{name}@{HOME}", targets=[f"{name}@{OLD}"]
             )
         for node in cluster.nodes:
-            await cluster.ask(node, "/v1/aliases")
+            await node.api("/v1/aliases")
         elections = await cluster.elections(cluster.nodes)
         watch = asyncio.create_task(_watch_memory(trial), name="memory")
         try:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import re
 import time
 from collections.abc import Sequence
@@ -12,11 +11,9 @@ from typing import Final
 
 import pytest
 
-from smtpraft.admin.client.api import ApiClient
 from smtpraft.admin.client.exits import Exit
-from smtpraft.tools.demo.nodes import DemoNode
 from tests.rig.cluster.journal import Fault
-from tests.rig.cluster.nodes import Stage, log_of
+from tests.rig.cluster.nodes import RigNode, Stage, log_of
 from tests.rig.smtp_client import RawClient
 from tests.rig.waiting import until
 
@@ -35,29 +32,29 @@ RESUME_S: Final = 10.0
 SETTLE_S: Final = 1.0  # what was sent just before a disk failed may still be on two others
 
 
-def data(node: DemoNode) -> Path:
+def data(node: RigNode) -> Path:
     return node.directory / "data"
 
 
-async def mail_from(node: DemoNode, stage: Stage) -> str:
+async def mail_from(node: RigNode, stage: Stage) -> str:
     async with RawClient(node, stage.journal) as client:
         return await client.say("MAIL FROM:<a@demo.example>")
 
 
-async def refuses(node: DemoNode, stage: Stage) -> bool:
+async def refuses(node: RigNode, stage: Stage) -> bool:
     return (await mail_from(node, stage)).startswith("452 4.3.1 ")
 
 
-async def takes(node: DemoNode, stage: Stage) -> bool:
+async def takes(node: RigNode, stage: Stage) -> bool:
     return (await mail_from(node, stage)).startswith("250 ")
 
 
-async def disk_of(node: DemoNode) -> object:
+async def disk_of(node: RigNode) -> object:
     status = await asyncio.to_thread(node.status)
     return status and status["disk"]
 
 
-async def is_full(node: DemoNode, stage: Stage) -> bool:
+async def is_full(node: RigNode, stage: Stage) -> bool:
     fill(data(node))  # again: a node makes room by itself, by deleting its ballast, its history and old segments
     return await refuses(node, stage) and await disk_of(node) == "full"
 
@@ -68,7 +65,7 @@ async def start_small(stage: Stage, mounts: Mounts, options: str = "size=96m") -
     await stage.cluster.start()
 
 
-async def resumes(stage: Stage, nodes: Sequence[DemoNode], figures: Figures, what: str) -> None:
+async def resumes(stage: Stage, nodes: Sequence[RigNode], figures: Figures, what: str) -> None:
     began = time.monotonic()
     for node in nodes:
         await until(lambda node=node: takes(node, stage), f"{node.id} takes mail again", RESUME_S)  # type: ignore[misc]
@@ -110,7 +107,7 @@ async def test_a_full_disk_takes_no_mail_and_loses_none(directory: Path, figures
             stage.check_mail()
 
 
-async def any_leads(stage: Stage, nodes: Sequence[DemoNode]) -> bool:
+async def any_leads(stage: Stage, nodes: Sequence[RigNode]) -> bool:
     return any(status is not None and status["role"] == "leader" for _, status in await stage.cluster.statuses(nodes))
 
 
@@ -127,23 +124,15 @@ async def test_a_full_node_still_deletes_from_the_queue(directory: Path) -> None
             for each in stage.cluster.nodes:
                 await until(lambda each=each: refuses(each, stage), f"{each.id} says 452")  # type: ignore[misc]
             # As `smtpraft queue list` asks: after what is committed, which a full disk applies when it has its ballast.
-            (message,) = json.loads(await stage.cluster.ask(node, "/v1/queue"))["messages"]
-            answer = await asyncio.to_thread(
-                ApiClient([], timeout_s=10.0).ask,
-                f"127.0.0.1:{node.admin_port}",
-                "POST",
-                "/v1/queue/delete",
-                {"ids": [message["id"]]},
-            )
-            assert answer.status == 200, answer.body
-            assert json.loads(answer.body)
+            (message,) = (await node.api("/v1/queue"))["messages"]
+            assert await node.api("/v1/queue/delete", {"ids": [message["id"]]}, timeout_s=10.0)
             for each in stage.cluster.nodes:
                 await until(lambda each=each: queue_empty(stage, each), f"{each.id} has forgotten it")  # type: ignore[misc]
             for filler in fillers:
                 filler.unlink()
 
 
-async def queue_empty(stage: Stage, node: DemoNode) -> bool:
+async def queue_empty(stage: Stage, node: RigNode) -> bool:
     return not await stage.cluster.queue(node)
 
 
@@ -221,12 +210,12 @@ async def test_a_node_whose_file_system_becomes_read_only_acknowledges_nothing_m
             stage.journal.check_sessions()
 
 
-def promised_since(stage: Stage, node: DemoNode, moment: float) -> int:
+def promised_since(stage: Stage, node: RigNode, moment: float) -> int:
     """Return how much mail that was sent after `moment` the node has taken."""
     return sum(answer.node == node.id and answer.sent_at > moment for answer in stage.journal.answers)
 
 
-async def ended_or_refuses(node: DemoNode, stage: Stage) -> bool:
+async def ended_or_refuses(node: RigNode, stage: Stage) -> bool:
     if not node.running:
         return True
     try:
@@ -235,7 +224,7 @@ async def ended_or_refuses(node: DemoNode, stage: Stage) -> bool:
         return False  # it is ending just now
 
 
-async def stays_and_serves(stage: Stage, node: DemoNode) -> bool:
+async def stays_and_serves(stage: Stage, node: RigNode) -> bool:
     """If it has not ended: does it still answer those who ask what it knows? False: it has ended."""
     try:
         await stage.cluster.queue(node)

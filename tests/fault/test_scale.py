@@ -70,9 +70,9 @@ async def test_a_long_queue_can_be_looked_at_and_changed(directory: Path) -> Non
 
         async def look(node: int) -> None:
             while True:
-                await cluster.ask(cluster.nodes[node], "/v1/queue?linearizable=0&limit=12&recipients=1")
-                await cluster.ask(cluster.nodes[node], "/v1/overview")
-                await cluster.ask(cluster.nodes[node], "/v1/queue")
+                await cluster.nodes[node].api("/v1/queue?linearizable=0&limit=12&recipients=1")
+                await cluster.nodes[node].api("/v1/overview")
+                await cluster.nodes[node].api("/v1/queue")
                 await asyncio.sleep(1)
 
         more = ((f"flowing{number}", ["u@d1.example"]) for number in range(1 << 30))
@@ -86,7 +86,7 @@ async def test_a_long_queue_can_be_looked_at_and_changed(directory: Path) -> Non
         await asyncio.gather(*beside, return_exceptions=True)
 
         async def only_dead_mail_is_left() -> bool:
-            status = json.loads(await cluster.ask(cluster.nodes[0], "/v1/status"))
+            status = await cluster.nodes[0].api("/v1/status")
             return bool(status["totals"]["messages"] == count)
 
         await until(only_dead_mail_is_left, "what flowed has left the queue", 60)

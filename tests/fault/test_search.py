@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import json
+from functools import partial
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -13,11 +13,10 @@ from smtpraft.admin.client.api import ApiClient
 from smtpraft.admin.client.exits import Exit
 from smtpraft.cluster.base.level import LEVEL
 from smtpraft.spool.types import id_of_number, number_of
-from smtpraft.tools.demo.nodes import DemoNode
 from tests.rig.cluster.commands import run
-from tests.rig.cluster.nodes import PATIENT, Stage, log_of
+from tests.rig.cluster.nodes import PATIENT, RigNode, Stage, log_of
 from tests.rig.cluster.search import search, send_with_id
-from tests.rig.waiting import until
+from tests.rig.waiting import LIMIT_S, until
 
 pytestmark = [pytest.mark.fault, pytest.mark.timeout(300)]
 
@@ -39,7 +38,7 @@ async def wait_level(stage: Stage) -> None:
     await until(is_raised, "the level")
     for node in stage.cluster.nodes:
 
-        async def is_found(node: DemoNode = node) -> bool:
+        async def is_found(node: RigNode = node) -> bool:
             await send_with_id(node, "probe@example.com", "probe@bench.invalid", f"<probe@{node.id}>")
             return bool(await search(stage, node, f"message_id=probe@{node.id}"))
 
@@ -93,7 +92,7 @@ async def test_the_history_of_a_message_outlives_the_node_that_accepted_it(direc
         assert "refused" in deferral["reply"].lower()
         assert (delivery["reply"][:3], delivery["tls"], delivery["server"][:9]) == ("250", "plain", "127.0.0.1")
         assert f"no answer from {first.id}" in errors
-        by_id = json.loads(await cluster.ask(third, f"/v1/queue/{found['received_id']}/trace"))
+        by_id = await third.api(f"/v1/queue/{found['received_id']}/trace")
         assert (by_id["id"], by_id["steps"]) == (queued, found["steps"])
 
         # Node 2 becomes the server of a domain, with a filter.
@@ -136,11 +135,9 @@ async def test_queue_commands_act_on_a_filter(directory: Path) -> None:
             return {message["id"]: message["state"] for message in await stage.cluster.queue(node)}
 
         async def listed(query: str) -> list[str]:
-            return [each["id"] for each in json.loads(await stage.cluster.ask(node, f"/v1/queue?{query}"))["messages"]]
+            return [each["id"] for each in (await node.api(f"/v1/queue?{query}"))["messages"]]
 
-        async def post(action: str, body: dict[str, Any]) -> tuple[int, dict[str, Any]]:
-            answer = await asyncio.to_thread(api.ask, endpoint, "POST", f"/v1/queue/{action}", body)
-            return answer.status, answer.json()
+        delete = partial(node.api, "/v1/queue/delete", timeout_s=LIMIT_S)
 
         async def are_deferred() -> bool:
             return await states() == dict.fromkeys((ann, eve, null), "deferred")
@@ -163,13 +160,13 @@ async def test_queue_commands_act_on_a_filter(directory: Path) -> None:
         for arguments in ((), ("--sender", "", "--state", "deferred"), ("example.net",), ("ALL", "--state", "held")):
             assert (await run(node, "queue", "delete", *arguments))[0] == Exit.USAGE, arguments
         for wrong in ({}, {"since": 0}, {"sender": "", "state": "deferred"}, {"recipent": "a@b", "state": "deferred"}):
-            assert (await post("delete", {"filter": wrong}))[0] == 400, wrong
+            await delete({"filter": wrong}, status=400)
         for wrong in ({"sender": "\ud800@b"}, {"sender": "example.com"}, {"state": "delivered"}, {"message_id": "<>"}):
-            assert (await post("delete", {"filter": wrong}))[0] == 400, wrong
-        assert (await post("delete", {"all": True, "filter": {"state": "held"}}))[0] == 400
-        assert (await post("delete", {"all": True, "dry_run": "yes"}))[0] == 400
+            await delete({"filter": wrong}, status=400)
+        await delete({"all": True, "filter": {"state": "held"}}, status=400)
+        await delete({"all": True, "dry_run": "yes"}, status=400)
         for body, count in (({"all": True}, 3), ({"ids": [ann]}, 1), ({"filter": {"domain": "example.net"}}, 2)):
-            _, answer = await post("delete", body | {"dry_run": True})
+            answer = await delete(body | {"dry_run": True})
             assert (answer["matched"], answer["changed"]) == (count, 0)
         status, out, _ = await run(node, "queue", "delete", "--sender", "@example.com", "--dry-run")
         assert (status, eve in out, out.splitlines()[-1]) == (0, True, "Dry run: delete would apply to 1 message")
@@ -178,11 +175,14 @@ async def test_queue_commands_act_on_a_filter(directory: Path) -> None:
             assert (status, f"--sender @{arguments[0]} or --recipient @{arguments[0]}" in error) == (Exit.USAGE, True)
         for wrong in ({"domain": "example.org"}, {"domain": "example.net", "sender": "<>"}):
             for more in ({}, {"dry_run": True}, {"piece": True}):
-                status, answer = await post("delete", {"filter": wrong} | more)
-                assert (status, answer["code"]) == (400, "ambiguous-domain"), (wrong, more)
+                answer = await delete({"filter": wrong} | more, status=400)
+                assert answer["code"] == "ambiguous-domain", (wrong, more)
         continued = {"filter": {"domain": "example.org"}, "piece": True, "after": id_of_number(number_of(ann) - 1)}
-        assert (await post("delete", continued))[1]["matched"] == 0, "a later piece does not match by the sender"
-        assert (await post("hold", {"filter": {"domain": "example.org"}, "dry_run": True}))[1]["matched"] == 1
+        assert (await delete(continued))["matched"] == 0, "a later piece does not match by the sender"
+        answer = await node.api(
+            "/v1/queue/hold", {"filter": {"domain": "example.org"}, "dry_run": True}, timeout_s=LIMIT_S
+        )
+        assert answer["matched"] == 1
         status, out, _ = await run(node, "queue", "delete", "--domain", "example.net", "--dry-run")
         assert (status, out.splitlines()[-1]) == (0, "Dry run: delete would apply to 2 messages")
         _, out, error = await run(node, "queue", "hold", "--domain", "example.org", "--dry-run")
@@ -190,7 +190,8 @@ async def test_queue_commands_act_on_a_filter(directory: Path) -> None:
         assert await are_deferred()
 
         assert (await run(node, "queue", "hold", "example.net"))[1] == "Placed on hold: 2 messages\n"
-        assert (await post("release", {"filter": {"message_id": "<0@x>"}}))[1]["changed"] == 1
+        answer = await node.api("/v1/queue/release", {"filter": {"message_id": "<0@x>"}}, timeout_s=LIMIT_S)
+        assert answer["changed"] == 1
         assert (await run(node, "queue", "delete", "--state", "held"))[1] == "Deleted: 1 message\n"
         assert await states() == dict.fromkeys((ann, null), "deferred")
         assert [each["id"] for each in await search(stage, node, "state=deleted")] == [eve]

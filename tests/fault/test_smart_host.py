@@ -13,13 +13,12 @@ from typing import Final
 
 import pytest
 
-from smtpraft.tools.demo.nodes import DemoNode
 from tests import manual
 from tests.rig.certificates import Authority, context
 from tests.rig.cluster.accounts import FRIEND, STRANGER
 from tests.rig.cluster.commands import smtpraft
 from tests.rig.cluster.nodes import PATIENT, Cluster, Stage
-from tests.rig.cluster.settings import config_of, configure
+from tests.rig.cluster.settings import config_of
 from tests.rig.dkim import made, verdicts
 from tests.rig.servers.smart_host import (
     QUOTA_EXCEEDED,
@@ -31,7 +30,6 @@ from tests.rig.servers.smart_host import (
 )
 from tests.rig.servers.smtp_server import OK, Sink
 from tests.rig.servers.token_endpoint import CLIENT_ID, CLIENT_SECRET, TokenEndpoint
-from tests.rig.smtp_client import SmtpClient
 from tests.rig.waiting import until
 
 pytestmark = [pytest.mark.fault, pytest.mark.slow, pytest.mark.timeout(300)]
@@ -70,7 +68,7 @@ class Relay:
 
     async def states(self) -> list[str]:
         """Return the state of each queued message, or why it is held."""
-        messages = json.loads(await self.cluster.ask(self.cluster.nodes[0], "/v1/queue?limit=1000"))["messages"]
+        messages = (await self.cluster.nodes[0].api("/v1/queue?limit=1000"))["messages"]
         return [message.get("held_as") or message["state"] for message in messages]
 
 
@@ -93,7 +91,7 @@ async def running(folder: Path, authority: Authority, count: int, domain: str = 
         Stage(folder, count=count, settings=PATIENT, start=False) as stage,
     ):
         for node in stage.cluster.nodes:
-            configure(node, dkim={"keys": [{"domain": domain, "selector": "s1", "key_file": str(folder / "key")}]})
+            node.configure(dkim={"keys": [{"domain": domain, "selector": "s1", "key_file": str(folder / "key")}]})
         await stage.cluster.start()
         relay = Relay(stage.cluster, provider, endpoint, domain)
         await relay.type("config", "adopt")
@@ -101,16 +99,8 @@ async def running(folder: Path, authority: Authority, count: int, domain: str = 
         yield relay
 
 
-async def hand_in(node: DemoNode, client: str, mail: Submitted) -> None:
-    async with SmtpClient(client, node.smtp_port) as line:
-        for command in (f"MAIL FROM:<{mail.sender}>", *(f"RCPT TO:<{each}>" for each in mail.recipients), "DATA"):
-            assert (reply := await line.say(command))[0] in "23", reply
-        line.write(mail.content)
-        assert (reply := await line.say(".")).startswith("250"), reply
-
-
-def letter(sender: str, recipient: str, subject: object, author: str = "") -> Submitted:
-    return Submitted(sender, [recipient], f"From: {author or sender}\r\nSubject: {subject}\r\n\r\nhello\r\n".encode())
+def letter(sender: str, recipient: str, subject: object, author: str = "") -> tuple[str, str, str]:
+    return sender, recipient, f"From: {author or sender}\r\nSubject: {subject}\r\n\r\nhello\r\n"
 
 
 async def send_everyday_mail(relay: Relay, count: int) -> dict[str, tuple[str, str, str]]:
@@ -119,11 +109,11 @@ async def send_everyday_mail(relay: Relay, count: int) -> dict[str, tuple[str, s
     nodes, expected = relay.cluster.nodes, {}
     for number in range(count):
         name, author = f"Program {number % 5}", f"program{number % 5}@{('lan.example', 'example.org')[number % 2]}"
-        await hand_in(nodes[number % len(nodes)], FRIEND, letter(author, FAR, number, f"{name} <{author}>"))
+        await nodes[number % len(nodes)].send(*letter(author, FAR, number, f"{name} <{author}>"), source=FRIEND)
         expected[str(number)] = name, author, FAR
-    await hand_in(nodes[0], FRIEND, letter("root@pve.lan", "root@example.org", "cron", "root (Cron Daemon)"))
-    await hand_in(
-        nodes[0], STRANGER, letter("eve@else.example", "root@example.org", "stranger", "Eve <e@else.example>")
+    await nodes[0].send(*letter("root@pve.lan", "root@example.org", "cron", "root (Cron Daemon)"), source=FRIEND)
+    await nodes[0].send(
+        *letter("eve@else.example", "root@example.org", "stranger", "Eve <e@else.example>"), source=STRANGER
     )
     return expected | {
         "cron": ("Cron Daemon", "root@pve.lan", "admin@far.example"),
@@ -148,7 +138,7 @@ async def test_all_mail_arrives_as_the_quota_is_renewed(directory: Path, authori
         provider.quota = QUOTA
         await relay.apply(EXAMPLE)
         expected = await send_everyday_mail(relay, 97)
-        await hand_in(relay.cluster.nodes[0], FRIEND, letter("shop@lan.example", UNKNOWN, "wrong address"))
+        await relay.cluster.nodes[0].send(*letter("shop@lan.example", UNKNOWN, "wrong address"), source=FRIEND)
         bounce = "Mail Delivery System", "MAILER-DAEMON@node-1.demo.example", "shop@lan.example"
         expected["Undelivered Mail Returned to Sender"] = bounce
         while provider.quota < len(expected):
@@ -175,7 +165,7 @@ async def test_without_send_as_mail_is_kept_until_the_route_is_corrected(directo
             return await relay.states() == ["kept"] * len(expected)
 
         async def troubles_by_kind() -> dict[str, str]:
-            overview = json.loads(await cluster.ask(cluster.nodes[1], "/v1/overview"))
+            overview = await cluster.nodes[1].api("/v1/overview")
             return {trouble["kind"]: json.dumps(trouble) for trouble in overview["health"]["troubles"]}
 
         async def is_on_the_page() -> bool:
@@ -229,11 +219,12 @@ async def test_two_clusters_that_refuse_each_others_mail_come_to_rest(
 
         async def hand_on(mail: Submitted) -> None:
             seen.append(mail.sender)
-            await hand_in((one if mail.recipients[0].endswith(one.domain) else other).cluster.nodes[0], client, mail)
+            node = (one if mail.recipients[0].endswith(one.domain) else other).cluster.nodes[0]
+            await node.send(mail.sender, mail.recipients, mail.content, source=client)
 
         one.provider.hand_on = other.provider.hand_on = hand_on
         await asyncio.gather(one.apply(EXAMPLE, store.url), other.apply(EXAMPLE, store.url))
-        await hand_in(one.cluster.nodes[0], FRIEND, letter("ann@a.example", "bob@b.example", "hello"))
+        await one.cluster.nodes[0].send(*letter("ann@a.example", "bob@b.example", "hello"), source=FRIEND)
         await wait_at_rest(one, other)
         assert seen == ["relay@a.example", *(["relay@b.example"] if client == FRIEND else []), ""]
 
@@ -245,12 +236,12 @@ async def test_an_address_that_is_an_alias_for_a_dead_one_comes_to_rest(director
 
         async def bounce(mail: Submitted) -> None:
             if mail.sender:
-                await hand_in(node, STRANGER, letter("", mail.sender, "Undeliverable", "postmaster@provider.test"))
+                await node.send(*letter("", mail.sender, "Undeliverable", "postmaster@provider.test"), source=STRANGER)
 
         relay.provider.hand_on = bounce
         await relay.apply(EXAMPLE)
         await relay.type("alias", "add", MAILBOX, "dead@far.example")
         for client, sender in ((FRIEND, "ann@lan.example"), (STRANGER, "eve@else.example")):
-            await hand_in(node, client, letter(sender, MAILBOX, sender))
+            await node.send(*letter(sender, MAILBOX, sender), source=client)
             await wait_at_rest(relay)
         assert [mail.parsed["Subject"] for mail in relay.provider.taken] == ["ann@lan.example", "eve@else.example"]

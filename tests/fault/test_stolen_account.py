@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 
 from smtpraft.spool.machine import COMPILED
-from smtpraft.tools.demo.nodes import DemoNode
 from tests.rig.cluster.accounts import HOME, Accounts, open_accounts
 from tests.rig.cluster.commands import typed
+from tests.rig.cluster.nodes import RigNode
 from tests.rig.smtp_client import PASSWORD, SmtpClient
 from tests.rig.waiting import until
 
@@ -43,7 +43,7 @@ async def send(line: SmtpClient, sender: str) -> str:
     return reply.rpartition(" ")[2] if reply.startswith("250") else ""
 
 
-def connect(accounts: Accounts, node: DemoNode, host: str = "127.0.1.1") -> SmtpClient:
+def connect(accounts: Accounts, node: RigNode, host: str = "127.0.1.1") -> SmtpClient:
     return SmtpClient(host, accounts.submissions_port(node), accounts.tls)
 
 
@@ -55,18 +55,18 @@ async def test_one_command_stops_a_stolen_login(
         cluster = accounts.stage.cluster
         first, second, third = cluster.nodes
 
-        async def run(node: DemoNode, *words: str) -> Any:
+        async def run(node: RigNode, *words: str) -> Any:
             status, output, errors = await typed(capsys, *words, "--endpoints", f"127.0.0.1:{node.admin_port}")
             assert status == 0, errors
             return json.loads(output) if "json" in words else output
 
-        async def logged_in(node: DemoNode, name: str, password: str = PASSWORD, host: str = "127.0.1.1") -> SmtpClient:
+        async def logged_in(node: RigNode, name: str, password: str = PASSWORD, host: str = "127.0.1.1") -> SmtpClient:
             line = await lines.enter_async_context(connect(accounts, node, host))
             assert (await line.log_in(name, password)).startswith("235")
             return line
 
         async def held() -> dict[str, bool]:
-            await cluster.ask(third, "/v1/queue?limit=1")  # it catches up for this
+            await third.api("/v1/queue?limit=1")  # it catches up for this
             return {str(message["id"]): message["state"] == "held" for message in await cluster.queue(third)}
 
         async def traced(*filters: str) -> set[str]:

@@ -49,7 +49,7 @@ async def test_no_background_task_fails_unnoticed(directory: Path) -> None:
             return planted.read_text().split()[-1]
 
         async def is_noticed(name: str) -> bool:
-            troubles = json.loads(await cluster.ask(observer, "/v1/troubles"))["troubles"]
+            troubles = (await observer.api("/v1/troubles"))["troubles"]
             return not node.running or any(each["kind"] == "task" and name in each["title"] for each in troubles)
 
         for workers in (0, 1):

@@ -31,13 +31,16 @@ def send(
     message: bytes | str = MESSAGE,
     *,
     host: str = "127.0.0.1",
+    source: str = "",
 ) -> dict[str, tuple[int, bytes]]:
     """Send one message on a new connection, and return the refused recipients. Blocks.
+
+    `source` is the address that the client connects from.
 
     Raises:
         smtplib.SMTPException: the message or all of its recipients were refused.
     """
-    with smtplib.SMTP(host, port, "client.example", LIMIT_S) as client:
+    with smtplib.SMTP(host, port, "client.example", LIMIT_S, (source, 0) if source else None) as client:
         return client.sendmail(sender, to, message)
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import smtplib
 from pathlib import Path
 
 import pytest
@@ -23,6 +22,7 @@ from smtpraft.spool.history import search
 from tests.rig.cluster.commands import typed
 from tests.rig.cluster.daemon import ask, endpoint, started
 from tests.rig.ports import reserved_port
+from tests.rig.smtp_client import send
 from tests.rig.waiting import until
 
 from .api_requests import ANN, DESTINATION
@@ -70,14 +70,10 @@ async def test_a_node_with_the_service_in_its_file_answers_from_that(tmp_path: P
 
 
 async def test_a_body_comes_from_the_node_that_has_it(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    def send() -> None:
-        with smtplib.SMTP(*member.mail.smtp.addresses[0], "client.example") as client:
-            client.sendmail("ann@a.example", "bob@b.example", "\r\nhello")
-
     own = replace(config(tmp_path / "a"), delivery=DeliverySettings(routes=[RouteSettings("*", "smtp://127.0.0.1:1")]))
     async with started(own, SECRET) as (member, session), started(config(tmp_path / "b", own), SECRET) as (joining, _):
         await until(lambda: not member.mail.readiness.failed())
-        await asyncio.to_thread(send)
+        await asyncio.to_thread(send, member.mail.smtp.addresses[0][1], "ann@a.example", "bob@b.example", "\r\nhello")
         [message] = (await ask(session, "/v1/queue"))[1]["messages"]
         at = f"--endpoints={endpoint(joining)},{endpoint(member)}"
         status, output, _ = await typed(capsys, "queue", "show", message["id"], "--body", at)

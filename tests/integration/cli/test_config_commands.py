@@ -14,12 +14,11 @@ import pytest
 
 from smtpraft.control import editing
 from smtpraft.setup.provision.keys import new_dkim_key, write_private
-from smtpraft.tools.demo.nodes import DemoNode
 from tests.integration.admin.fake_admin import Bench
 from tests.rig.cluster.accounts import FRIEND, offer
 from tests.rig.cluster.commands import typed, words_of
-from tests.rig.cluster.nodes import PATIENT, Stage
-from tests.rig.cluster.settings import config_of, configure, settings_of
+from tests.rig.cluster.nodes import PATIENT, RigNode, Stage
+from tests.rig.cluster.settings import config_of, settings_of
 from tests.rig.servers.dns_server import NameServer
 
 pytestmark = [pytest.mark.nodes, pytest.mark.timeout(180)]
@@ -31,7 +30,7 @@ BOOKS = "xn--bcher-kva.example"
 class Shell:
     """The command line of one node's machine."""
 
-    node: DemoNode
+    node: RigNode
     capsys: pytest.CaptureFixture[str]
 
     async def __call__(self, line: str, status: int = 0) -> str:
@@ -98,8 +97,7 @@ def write_files(stage: Stage, folder: Path, dns: str) -> None:
         {"domain": "*", "to": relay, "user": "me", "password_file": str(folder / "relay.pass")},
     ]
     for node in stage.cluster.nodes:
-        configure(
-            node,
+        node.configure(
             smtp={"local_domains": ["a.example"], "relay_networks": []},
             delivery={"routes": routes, "nameservers": [dns]},
             dkim={"keys": [{"domain": "a.example", "selector": "old", "key_file": str(folder / "dkim.pem")}]},

@@ -17,6 +17,7 @@ from smtpraft.cluster.commands import lane
 from smtpraft.spool.types import Envelope
 from tests.rig.cluster.commands import typed
 from tests.rig.cluster.daemon import daemon, endpoint
+from tests.rig.smtp_client import send
 from tests.rig.waiting import LIMIT_S, until
 
 
@@ -136,16 +137,11 @@ async def test_a_message_is_traced_by_the_id_of_its_received_line(
 ) -> None:
     """It is all that a recipient can tell. Short and long messages, also when they have left the queue."""
 
-    def send(port: int, size: int) -> None:
-        with smtplib.SMTP("127.0.0.1", port, timeout=30) as client:
-            client.sendmail(
-                "a@x.example", ["b@y.example"], b"Subject: x\r\n\r\n" + (b"x" * 70 + b"\r\n") * (size // 72)
-            )
-
     async with daemon(tmp_path) as (node, _):
         at = ("--endpoints", endpoint(node))
         for size in (100, 2_500_000, 100):
-            await asyncio.to_thread(send, node.mail.smtp.addresses[0][1], size)
+            text = b"Subject: x\r\n\r\n" + (b"x" * 70 + b"\r\n") * (size // 72)
+            await asyncio.to_thread(send, node.mail.smtp.addresses[0][1], "a@x.example", "b@y.example", text)
         ids = [json.loads(text)["id"] for text in (await node.client.listing(limit=10)).messages]
         assert len(ids) == 3
         received = {}
@@ -169,7 +165,7 @@ async def test_status_says_how_much_of_the_mail_took_the_lane(
 ) -> None:
     """Three usual messages, and one for which the rules are needed."""
 
-    def send(port: int) -> None:
+    def send_four(port: int) -> None:
         with smtplib.SMTP("127.0.0.1", port, timeout=30) as client:
             for options in ([], [], ["BODY=8BITMIME"], ["SMTPUTF8"]):
                 client.sendmail("a@x.example", ["b@y.example"], b"Subject: x\r\n\r\n", mail_options=options)
@@ -178,7 +174,7 @@ async def test_status_says_how_much_of_the_mail_took_the_lane(
         at = ("--endpoints", endpoint(node))
         assert "LANE" not in (await typed(capsys, "status", *at, "-w", "table"))[1], "there was no mail yet"
         await until(node.node.lease_valid, "the node has a session, without which the lane declines")
-        await asyncio.to_thread(send, node.mail.smtp.addresses[0][1])
+        await asyncio.to_thread(send_four, node.mail.smtp.addresses[0][1])
         status, output, errors = await typed(capsys, "status", *at, "-w", "json")
         assert status == 0, errors
         assert json.loads(output)[0]["status"]["lane"] == {"received": 4, "in_lane": 3 if lane.COMPILED else 0}

@@ -18,7 +18,6 @@ from typing import Any
 import msgspec
 import pytest
 
-from smtpraft.admin.client.api import ApiClient
 from smtpraft.cluster.commands.lane import COMPILED as LANE_COMPILED
 from smtpraft.config import RuleSettings
 from smtpraft.policy.rules.rule import parse_rule
@@ -26,7 +25,7 @@ from smtpraft.protocols.mail import header
 from tests.rig.certificates import CertificateFolder
 from tests.rig.cluster.commands import typed
 from tests.rig.cluster.nodes import PATIENT, Stage, log_of
-from tests.rig.cluster.settings import config_of, configure
+from tests.rig.cluster.settings import config_of
 from tests.rig.dkim import key_pair
 from tests.rig.servers.smtp_server import Sink
 from tests.rig.waiting import LIMIT_S, until
@@ -80,12 +79,6 @@ class Site:
         self.ports = [self.node.smtp_port, self.stage.cluster.spare_ports[0]]
         self.socket = f"unix:{self.node.directory}/data/admin.sock"
 
-    async def ask(self, path: str, body: Json | None = None) -> Any:
-        method = "GET" if body is None else "POST"
-        answer = await asyncio.to_thread(ApiClient([], LIMIT_S).ask, self.socket, method, path, body)
-        assert answer.status == 200, answer.body
-        return answer.json()
-
     async def run(self, command: str, status: int = 0, endpoint: str = "") -> str:
         result = await typed(self.capsys, *command.split(), "--endpoints", endpoint or self.socket)
         assert result[0] == status, result
@@ -115,7 +108,7 @@ class Site:
             await self.run(f"queue release {queue_id}")
 
         async def is_empty() -> bool:
-            return not (await self.ask("/v1/queue"))["messages"]
+            return not (await self.node.socket_api("/v1/queue"))["messages"]
 
         await until(is_empty)
         arrived = [(sink.url, each) for sink in self.sinks for each in sink.received]
@@ -145,8 +138,7 @@ async def running(folder: Path, capsys: pytest.CaptureFixture[str], **variables:
         listen = [f"mx=127.0.0.1:{site.ports[0]}", f"submission=127.0.0.1:{site.ports[1]}"]
         smtp = {"listen": listen, "relay_networks": [NEIGHBOUR], "mx_logins": True}
         smtp["local_domains"] = ["shop.test", "store.test"]
-        configure(
-            site.node,
+        site.node.configure(
             cluster={"segment_bytes": 1 << 20},
             smtp=smtp | {"recipient_delimiter": "-", "default_domain": "shop.test"},
             tls=msgspec.to_builtins(site.shop.files("127.0.0.1")),
@@ -157,8 +149,9 @@ async def running(folder: Path, capsys: pytest.CaptureFixture[str], **variables:
             dkim={"keys": [{"domain": "shop.test", "selector": "s1", "key_file": str(key)}]},
         )
         await stage.cluster.start()
-        await site.ask("/v1/users/add", {"name": ANN})
-        site.password = (await site.ask("/v1/users/app-passwords/add", {"name": ANN, "label": "test"}))["password"]
+        await site.node.socket_api("/v1/users/add", {"name": ANN})
+        added = await site.node.socket_api("/v1/users/app-passwords/add", {"name": ANN, "label": "test"})
+        site.password = added["password"]
         await site.run(f"alias add team@shop.test {ANN} bert@shop.test")
         await site.run("alias add away@shop.test home@far.test")
         await site.run("alias add @store.test @shop.test")
@@ -206,13 +199,13 @@ async def test_explain_says_what_the_node_then_does(
         for seed in range(15):
             random = Random(seed)
             rules = generated_rules(random, site.ports)
-            configure(site.node, smtp={"rules": rules, "greylist_s": random.choice([0, 0, 3600])})
+            site.node.configure(smtp={"rules": rules, "greylist_s": random.choice([0, 0, 3600])})
             for number in range(12):
                 mail = generated_mail(random, site.ports)
                 draft = {} if number else {"settings": config_of(site.node).read_text()}
-                said = await site.ask("/v1/explain", mail | draft)
+                said = await site.node.socket_api("/v1/explain", mail | draft)
                 if draft:
-                    await site.ask("/v1/reload", {})
+                    await site.node.socket_api("/v1/reload", {})
                 try:
                     await site.check(mail, said)
                 except AssertionError as error:
@@ -236,8 +229,8 @@ async def test_rules_follow_an_alias_domain_as_it_changes_and_a_discard_is_trace
             {"recipient": "team@shop.test", "refuse": "550 5.7.1 closed"},
             {"name": "void", "recipient": "void@shop.test", "discard": True},
         ]
-        configure(site.node, smtp={"rules": rules})
-        await site.ask("/v1/reload", {})
+        site.node.configure(smtp={"rules": rules})
+        await site.node.socket_api("/v1/reload", {})
 
         async def send(sender: str, *recipients: str) -> list[str]:
             mail = {"client": STRANGER, "listener": site.ports[0], "helo": "a.test", "login": "", "message": "\r\n"}
@@ -268,7 +261,7 @@ async def test_explain_leaves_no_trace_and_the_token_tries_only_what_it_may_chan
     limits = {"SMTP__CLIENT_RECIPIENTS_PER_HOUR": "1"}
     explain = f"explain --client {STRANGER} --from bob@far.test --to away@shop.test --to {ANN} --to eve@far.test"
     async with running(folder, capsys, **limits) as site:
-        before = (await site.ask("/v1/status"))["commit_index"]
+        before = (await site.node.socket_api("/v1/status"))["commit_index"]
         threads = Path(f"/proc/{site.stage.pid_of(site.node.id)}/task")
         threads_max = len(os.listdir(threads)) + 8  # the node's pool may grow
         for _ in range(10):
@@ -295,7 +288,7 @@ async def test_explain_leaves_no_trace_and_the_token_tries_only_what_it_may_chan
         draft.write_text("[[rules]]\nsender = 'a@b.test'\n")
         assert "new.toml:1" in await site.run(f"{explain} --config {draft}", 78)
 
-        assert (await site.ask("/v1/status"))["commit_index"] == before
+        assert (await site.node.socket_api("/v1/status"))["commit_index"] == before
         assert not any(sink.sessions for sink in site.sinks)
         assert not await site.stage.cluster.metric(site.node, "smtpraft_smtp_recipients_deferred_total")
         await site.stage.cluster.wait_logged([site.node])

@@ -21,16 +21,14 @@ import pytest
 
 from smtpraft.admin.client.api import ApiClient, HttpResponse
 from smtpraft.control.editing import as_toml
-from smtpraft.tools.demo.nodes import DemoNode
 from tests import manual
 from tests.rig.certificates import Authority, context
 from tests.rig.cluster.commands import typed
-from tests.rig.cluster.nodes import PATIENT, Stage
-from tests.rig.cluster.settings import config_of, configure
+from tests.rig.cluster.nodes import PATIENT, RigNode, Stage
+from tests.rig.cluster.settings import config_of
 from tests.rig.dkim import key_pair, verdicts
 from tests.rig.servers.dns_server import Listener, Zone
 from tests.rig.servers.smtp_server import Sink
-from tests.rig.smtp_client import send
 from tests.rig.waiting import LIMIT_S, until
 
 pytestmark = pytest.mark.nodes
@@ -61,7 +59,7 @@ class Story:
     pems: set[str] = field(default_factory=set)
 
     @property
-    def node(self) -> DemoNode:
+    def node(self) -> RigNode:
         return self.stage.cluster.running[0]
 
     @property
@@ -103,20 +101,15 @@ class Story:
         assert shell.returncode == 0, errors
         return output.decode()
 
-    async def ask(self, path: str, body: Any = None, *, at: str = "") -> HttpResponse:
+    async def ask(self, path: str, body: Any = None) -> HttpResponse:
         """Send a request with the token."""
-        endpoint, method = at or f"127.0.0.1:{self.node.admin_port}", "GET" if body is None else "POST"
+        endpoint, method = f"127.0.0.1:{self.node.admin_port}", "GET" if body is None else "POST"
         return await asyncio.to_thread(ApiClient([], LIMIT_S, TOKEN).ask, endpoint, method, path, body)
 
-    async def ask_socket(self, path: str, body: Any = None) -> Any:
-        answer = await self.ask(path, body, at=f"unix:{self.node.directory}/data/admin.sock")
-        assert answer.status == 200, answer.body
-        return answer.json()
-
-    async def send(self, node: DemoNode) -> None:
+    async def send(self, node: RigNode) -> None:
         await self.stage.cluster.wait_ready(node)
         message = f"From: ann@{DOMAIN}\r\nSubject: Hello\r\n\r\nText\r\n"
-        await asyncio.to_thread(send, node.smtp_port, f"ann@{DOMAIN}", "bob@far.test", message)
+        await node.send(f"ann@{DOMAIN}", "bob@far.test", message)
 
     async def selectors(self) -> set[str]:
         """Send mail through each node, verify what the relay gets, and return the selectors without their dates."""
@@ -126,7 +119,7 @@ class Story:
         for mail in await self.relay.wait_received(len(self.stage.cluster.running), LIMIT_S):
             assert all(verdicts(mail.content, self.published))
             found.update(re.findall(r"; s=(\w+)", mail.content.decode()) or ["unsigned"])
-        self.pems.update(key["pem"] for key in (await self.ask_socket("/v1/secrets/export"))["keys"])
+        self.pems.update(key["pem"] for key in (await self.node.socket_api("/v1/secrets/export"))["keys"])
         return found
 
     async def wait_listed(self, text: str) -> None:
@@ -158,21 +151,20 @@ async def adopt(story: Story, nameserver: str) -> None:
     key_file, password_file = story.write("key.pem", pem), story.write("relay.pass", FIRST.encode())
     route = {"domain": "*", "to": story.relay.url, "tls": "unchecked", "user": "me", "password_file": password_file}
     for node in story.stage.cluster.nodes:
-        configure(
-            node,
+        node.configure(
             cluster={"segment_bytes": 1 << 20},
             admin={"token_file": story.write("token", TOKEN.encode())},
             delivery={"routes": [route], "nameservers": [nameserver], "retry_s": [3600]},
             dkim={"keys": [{"domain": DOMAIN, "selector": "s1", "key_file": key_file}]},
         )
-    configure(story.stage.cluster.nodes[-1], smtp={"workers": 1})
+    story.stage.cluster.nodes[-1].configure(smtp={"workers": 1})
     await story.stage.cluster.start()
     refusal = await story.run(f"dkim rotate {DOMAIN}", fails=True)
     assert "smtpraft config adopt" in refusal
     assert "smtpraft dkim new" in refusal
     del route["password_file"]
     text = f"[delivery]\nretry_s = [3600]\nroutes = {as_toml([route | {'password_secret': 'relay'}])}\n"
-    await story.ask_socket("/v1/config/adopt", {"text": text})
+    await story.node.socket_api("/v1/config/adopt", {"text": text})
     os.unlink(key_file)
     os.unlink(password_file)
     assert await story.selectors() == {"s1"}
@@ -248,7 +240,7 @@ async def token_is_refused(story: Story) -> None:
         for dry_run in (True, False):
             assert (await story.ask("/v1/config", {"text": changed, "dry_run": dry_run})).status == 403
     assert not loaded.exists()
-    await story.ask_socket("/v1/config", {"text": with_filters})
+    await story.node.socket_api("/v1/config", {"text": with_filters})
     assert loaded.exists()
     assert (await story.ask("/v1/config/undo", {})).status == 403
 

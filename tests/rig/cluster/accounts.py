@@ -18,15 +18,13 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from pathlib import Path
 from typing import Final, Self
 
-from smtpraft.admin.client.api import ApiClient
 from smtpraft.config import CertificateSettings
 from smtpraft.tools.demo.book import ID_FIELD, AttemptOutcome
-from smtpraft.tools.demo.nodes import DemoNode
 from tests.rig.certificates import CertificateFolder
-from tests.rig.cluster.nodes import Stage
-from tests.rig.cluster.settings import configure, route_table, settings_of
+from tests.rig.cluster.nodes import RigNode, Stage
+from tests.rig.cluster.settings import route_table, settings_of
 from tests.rig.smtp_client import PASSWORD, SmtpClient, outcome_of
-from tests.rig.waiting import until
+from tests.rig.waiting import LIMIT_S, until
 
 HOME: Final = "people.example"
 TARGETS: Final = ("one@demo.example", "two@demo.example")
@@ -52,34 +50,32 @@ class Accounts:
         """Replies to unauthorized clients, by attempt and first digit; `-` if the connection ended."""
         self._ports = dict(zip((node.id for node in stage.cluster.nodes), stage.cluster.spare_ports, strict=False))
 
-    def submissions_port(self, node: DemoNode) -> int:
+    def submissions_port(self, node: RigNode) -> int:
         """Return the node's submission port."""
         return self._ports[node.id]
 
-    async def change(self, node: DemoNode, what: str, **body: object) -> None:
+    async def change(self, node: RigNode, what: str, **body: object) -> None:
         """Have an operator POST to `/v1/<what>` at `node`."""
-        ask = ApiClient([], timeout_s=30.0).ask
-        answer = await asyncio.to_thread(ask, f"127.0.0.1:{node.admin_port}", "POST", f"/v1/{what}", dict(body))
-        assert answer.status == 200, f"{node.id} {what} {body}: {answer.status} {answer.error()}"
+        await node.api(f"/v1/{what}", body, timeout_s=LIMIT_S)
 
-    async def add_user(self, node: DemoNode, name: str) -> None:
+    async def add_user(self, node: RigNode, name: str) -> None:
         await self.change(node, "users/add", name=name, password=PASSWORD)
         self.known.add(name)
 
-    async def delete_user(self, node: DemoNode, name: str) -> None:
+    async def delete_user(self, node: RigNode, name: str) -> None:
         self.known.discard(name)
         await self.change(node, "users/delete", name=name)
         self.gone.add(name)
 
-    async def add_alias(self, node: DemoNode, name: str) -> None:
+    async def add_alias(self, node: RigNode, name: str) -> None:
         await self.change(node, "aliases/put", name=name, targets=list(TARGETS))
         self.known.add(name)
 
-    async def delete_alias(self, node: DemoNode, name: str) -> None:
+    async def delete_alias(self, node: RigNode, name: str) -> None:
         self.known.discard(name)
         await self.change(node, "aliases/delete", name=name)
         for other in self.stage.cluster.running:  # mail is taken for an old alias until a node hears of the change
-            await self.stage.cluster.ask(other, "/v1/aliases")
+            await other.api("/v1/aliases")
         self.gone.add(name)
 
     def check(self) -> None:
@@ -87,11 +83,10 @@ class Accounts:
         assert not self.wrongs, f"{len(self.wrongs)}\n  " + "\n  ".join(self.wrongs[:10])
 
 
-def furnish(node: DemoNode, port: int, files: CertificateSettings) -> None:
+def furnish(node: RigNode, port: int, files: CertificateSettings) -> None:
     """Configure a stopped node with a certificate, the submission port `port`, and a local domain."""
     [route] = settings_of(node)["delivery"]["routes"]
-    configure(
-        node,
+    node.configure(
         smtp={
             "listen": [f"mx=127.0.0.1:{node.smtp_port}", f"submissions=127.0.0.1:{port}"],
             "local_domains": [HOME],
@@ -123,7 +118,7 @@ async def open_accounts(directory: Path, *, people: int = 0, **settings: str) ->
 class Person:
     """A user who sends through one node until stopped, and retries as a mail client does."""
 
-    def __init__(self, accounts: Accounts, node: DemoNode, name: str, *, keeps: bool, pace_s: float) -> None:
+    def __init__(self, accounts: Accounts, node: RigNode, name: str, *, keeps: bool, pace_s: float) -> None:
         """`keeps`: one session for all messages, not one for each."""
         self._accounts = accounts
         self._node = node
@@ -191,7 +186,7 @@ class Person:
 class Stranger:
     """An unauthorized client that tries logins and recipients at one node."""
 
-    def __init__(self, accounts: Accounts, node: DemoNode, number: int, *, pace_s: float) -> None:
+    def __init__(self, accounts: Accounts, node: RigNode, number: int, *, pace_s: float) -> None:
         self._accounts = accounts
         self._node = node
         self._number = number
@@ -315,7 +310,7 @@ class Crowd:
 STRANGER, FRIEND = "127.0.7.1", "127.0.0.1"
 
 
-async def offer(node: DemoNode, address: str, client: str = STRANGER) -> str:
+async def offer(node: RigNode, address: str, client: str = STRANGER) -> str:
     """Return the code of the reply to RCPT."""
     async with SmtpClient(client, node.smtp_port) as line:
         assert (await line.say("MAIL FROM:<bob@far.example>")).startswith("250")

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import json
 import smtplib
 import ssl
 from collections.abc import AsyncIterator, Mapping
@@ -18,9 +17,7 @@ from typing import Any, Final
 from cryptography import x509
 
 from smtpraft.node.acme.store import new_key
-from smtpraft.tools.demo.nodes import DemoNode
-from tests.rig.cluster.nodes import PATIENT, Stage
-from tests.rig.cluster.settings import configure
+from tests.rig.cluster.nodes import PATIENT, RigNode, Stage
 from tests.rig.servers.dns_server import NameServer, Zone
 from tests.rig.servers.pebble import Pebble
 
@@ -45,26 +42,26 @@ class AcmeCluster:
     names: NameServer
     key_file: Path
 
-    def address(self, node: DemoNode) -> str:
+    def address(self, node: RigNode) -> str:
         return f"127.0.0.1{node.id[-1]}"
 
-    def submission_port(self, node: DemoNode, *, implicit: bool) -> int:
+    def submission_port(self, node: RigNode, *, implicit: bool) -> int:
         return self.stage.cluster.spare_ports[2 * int(node.id[-1]) - implicit]
 
-    def ask_first(self, first: DemoNode) -> None:
+    def ask_first(self, first: RigNode) -> None:
         """Put this node's address first in the records of the shared name. The authority tries only that one."""
         nodes = [first, *self.stage.cluster.others(first)]
         records = "".join(f"{node.id} A {self.address(node)}; mail A {self.address(node)};" for node in nodes)
         self.names.add(Zone(DOMAIN, records, {}, lambda line: None))
 
-    async def report(self, node: DemoNode) -> dict[str, Any]:
+    async def report(self, node: RigNode) -> dict[str, Any]:
         """Return the node's own entry in `/v1/certificates`, or {} if it does not answer yet."""
         if await asyncio.to_thread(node.status) is None:
             return {}
-        nodes = json.loads(await self.stage.cluster.ask(node, "/v1/certificates"))["nodes"]
+        nodes = (await node.api("/v1/certificates"))["nodes"]
         return next((entry for entry in nodes if entry["id"] == node.id and entry["answers"]), {})
 
-    async def state(self, node: DemoNode, field: str) -> Any:
+    async def state(self, node: RigNode, field: str) -> Any:
         return (await self.report(node)).get("acme", {}).get(field)
 
     async def verifying_client(self) -> ssl.SSLContext:
@@ -115,16 +112,15 @@ async def acme_cluster(
             cluster.key_file.write_bytes(new_key())
             for node in stage.cluster.nodes:
                 _configure(cluster, node, http_port)
-                configure(node, delivery={"nameservers": [dns]})
+                node.configure(delivery={"nameservers": [dns]})
             cluster.ask_first(stage.cluster.nodes[-1])
             yield cluster
 
 
-def _configure(cluster: AcmeCluster, node: DemoNode, http_port: int) -> None:
+def _configure(cluster: AcmeCluster, node: RigNode, http_port: int) -> None:
     implicit, starttls = (cluster.submission_port(node, implicit=implicit) for implicit in (True, False))
     listen = [f"submissions=127.0.0.1:{implicit}", f"submission=127.0.0.1:{starttls}", f"127.0.0.1:{node.smtp_port}"]
-    configure(
-        node,
+    node.configure(
         smtp={"workers": int(node.id == "node-1"), "listen": listen},
         tls={"key_file": str(cluster.key_file)},
         acme={

@@ -11,16 +11,14 @@ async with Stage(directory) as stage:
 from __future__ import annotations
 
 import asyncio
-import json
 import os
 import re
 import signal
 import time
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from functools import partial
 from pathlib import Path
-from typing import ClassVar, Final, Self
+from typing import Any, ClassVar, Final, Self
 
 import smtpraft
 from smtpraft.admin.client.api import ApiClient, Json
@@ -29,9 +27,11 @@ from tests.rig.cluster.forking import Forked
 from tests.rig.cluster.journal import Fault, Journal, Outage
 from tests.rig.cluster.load import CLIENTS_PER_NODE, PACE_S, Load
 from tests.rig.cluster.recording_sink import RecordingSink
+from tests.rig.cluster.settings import configure
 from tests.rig.cluster.state import at_one_index, difference, read_state
 from tests.rig.ports import PortBlock
-from tests.rig.waiting import until
+from tests.rig.smtp_client import MESSAGE, send
+from tests.rig.waiting import LIMIT_S, until
 
 WAIT_S: Final = 30.0  # for what takes a second or two on an idle machine
 LAST_LINES: Final = 40
@@ -44,7 +44,48 @@ _ROUTINE: Final = re.compile(r" smtp\.handler Reception | delivery\.records Deli
 _BAD: Final = re.compile(r" (ERROR|CRITICAL) |Traceback|never retrieved|never awaited|was destroyed")
 
 
-class ForkedNode(DemoNode):
+class RigNode(DemoNode):
+    """A real node, with the ways in which a test talks to it. No method retries."""
+
+    async def api(
+        self, path: str, body: Json | None = None, status: int | None = 200, *, timeout_s: float = 5.0
+    ) -> Any:
+        """GET `path` at the admin port, or POST `body` to it, and return the answer's JSON.
+
+        Fails unless the answer has `status`. None accepts any status.
+        """
+        return await self._request(f"127.0.0.1:{self.admin_port}", path, body, status, timeout_s)
+
+    async def socket_api(
+        self, path: str, body: Json | None = None, status: int | None = 200, *, timeout_s: float = LIMIT_S
+    ) -> Any:
+        """As `api`, but at the Unix socket, which may also read secrets and change handlers."""
+        return await self._request(f"unix:{self.directory}/data/admin.sock", path, body, status, timeout_s)
+
+    async def send(
+        self,
+        sender: str = "a@example.org",
+        to: str | Sequence[str] = "b@example.net",
+        message: bytes | str = MESSAGE,
+        *,
+        source: str = "127.0.0.1",
+    ) -> None:
+        """Send one message on a new connection from `source`. Fails unless it is accepted for all recipients."""
+        refused = await asyncio.to_thread(send, self.smtp_port, sender, to, message, source=source)
+        assert not refused, f"{self.id} refused {refused}"
+
+    def configure(self, **sections: Mapping[str, object]) -> None:
+        """Change the node's file, without a reload: `configure(smtp={"greylist_s": 60})`. None restores a default."""
+        configure(self, **sections)
+
+    async def _request(self, endpoint: str, path: str, body: Json | None, status: int | None, timeout_s: float) -> Json:
+        method = "GET" if body is None else "POST"
+        answer = await asyncio.to_thread(ApiClient([], timeout_s).ask, endpoint, method, path, body)
+        assert status in (None, answer.status), f"{self.id} {path} {body!r:.200}: {answer.status} {answer.body!r:.2000}"
+        return answer.json()
+
+
+class ForkedNode(RigNode):
     """A node that starts in a tenth of the time, unless a launcher has to run it, or it is to run other code."""
 
     def start(self, environ: Mapping[str, str]) -> None:
@@ -70,25 +111,25 @@ class Cluster(DemoCluster):
         Without `forks` each start is that of a new interpreter, as an operator's is.
         """
         super().__init__(directory, count, ports[0], ports[1 : 1 + 3 * count])
-        if forks:
-            self.nodes = [ForkedNode(**vars(node)) for node in self.nodes]
+        kind = ForkedNode if forks else RigNode
+        self.nodes: list[RigNode] = [kind(**vars(node)) for node in self.nodes]
         self.spare_ports = ports[1 + 3 * count :]
         self._environ |= {f"SMTPRAFT_{name}": value for name, value in {**self.common_settings, **settings}.items()}
         self.digests: defaultdict[int, dict[str, str]] = defaultdict(dict)
 
     @property
-    def running(self) -> list[DemoNode]:
+    def running(self) -> list[RigNode]:
         return [node for node in self.nodes if node.running]
 
-    def others(self, *nodes: DemoNode) -> list[DemoNode]:
+    def others(self, *nodes: RigNode) -> list[RigNode]:
         """Return all nodes but these."""
         return [node for node in self.nodes if node not in nodes]
 
-    def launch(self, node: DemoNode, **settings: str) -> None:
+    def launch(self, node: RigNode, **settings: str) -> None:
         """Start a node, with settings of its own, and do not wait for it."""
         node.start(self._environ | {f"SMTPRAFT_{name}": value for name, value in settings.items()})
 
-    async def fails_to_start(self, node: DemoNode, **settings: str) -> tuple[int, str]:
+    async def fails_to_start(self, node: RigNode, **settings: str) -> tuple[int, str]:
         """Start a node that must end by itself; return its exit status and what it logged."""
         log = node.directory / "log"
         before = log.stat().st_size if log.exists() else 0
@@ -97,7 +138,7 @@ class Cluster(DemoCluster):
         code = await asyncio.to_thread(node.process.wait, WAIT_S)
         return code, log.read_bytes()[before:].decode()
 
-    async def statuses(self, nodes: Sequence[DemoNode] | None = None) -> list[tuple[DemoNode, Json | None]]:
+    async def statuses(self, nodes: Sequence[RigNode] | None = None) -> list[tuple[RigNode, Json | None]]:
         """Return these nodes (None: all) with their statuses; fail if two differ at the same index."""
         asked = self.nodes if nodes is None else nodes
         answers = await asyncio.gather(*(asyncio.to_thread(node.status) for node in asked))
@@ -109,11 +150,11 @@ class Cluster(DemoCluster):
                 assert len(set(self.digests[index].values())) == 1, f"digests at {index}: {self.digests[index]}"
         return list(zip(asked, answers, strict=True))
 
-    async def leader(self, among: Sequence[DemoNode] | None = None) -> DemoNode:
+    async def leader(self, among: Sequence[RigNode] | None = None) -> RigNode:
         """Return the node that leads in the highest term, of those that run."""
         async with asyncio.timeout(WAIT_S):
             while True:
-                found: list[tuple[int, DemoNode]] = []
+                found: list[tuple[int, RigNode]] = []
                 for node, status in await self.statuses(self.running if among is None else among):
                     if status is not None and status["role"] == "leader":
                         term = status["term"]
@@ -123,52 +164,50 @@ class Cluster(DemoCluster):
                     return max(found, key=lambda pair: pair[0])[1]
                 await asyncio.sleep(0.02)
 
-    async def ask(self, node: DemoNode, path: str) -> bytes:
-        """GET from a node's admin address."""
+    async def ask(self, node: RigNode, path: str) -> bytes:
+        """GET from a node's admin address, and return the bytes. For JSON, use `node.api`."""
         answer = await asyncio.to_thread(ApiClient([], timeout_s=5.0).ask, f"127.0.0.1:{node.admin_port}", "GET", path)
         assert answer.status == 200, f"{node.id} {path}: {answer.status} {answer.body[:200]!r}"
         return answer.body
 
-    async def queue(self, node: DemoNode) -> list[Json]:
+    async def queue(self, node: RigNode) -> list[Json]:
         """Return the messages that `node` knows of, without asking the others."""
         messages: list[Json] = []
         after = ""
         while True:
-            page = json.loads(await self.ask(node, f"/v1/queue?linearizable=0&limit=1000{after}"))
+            page = await node.api(f"/v1/queue?linearizable=0&limit=1000{after}")
             messages += page["messages"]
             if not page["next"]:
                 return messages
             after = f"&after={page['next']}"
 
-    async def owners(self, node: DemoNode) -> Counter[str]:
+    async def owners(self, node: RigNode) -> Counter[str]:
         """Return how many messages each node owns, as `node` knows it."""
         return Counter(str(message["owner"]) for message in await self.queue(node))
 
-    async def metric(self, node: DemoNode, name: str) -> float:
+    async def metric(self, node: RigNode, name: str) -> float:
         """Return the sum of a metric's samples of exactly this name."""
         text = (await self.ask(node, "/metrics")).decode()
         lines = [line for line in text.splitlines() if re.match(rf"{re.escape(name)}[{{ ]", line)]
         assert lines, f"{node.id} has no metric {name}"
         return sum(float(line.rsplit(" ", 1)[1]) for line in lines)
 
-    async def wait_logged(self, nodes: Iterable[DemoNode]) -> None:
+    async def wait_logged(self, nodes: Iterable[RigNode]) -> None:
         """Return when all that these nodes have logged so far is in their files: a thread writes it a little later.
 
         Each is told to keep its log level, and logs that behind all else.
         """
 
-        async def wait_for_one(node: DemoNode) -> None:
-            ask = partial(ApiClient([], timeout_s=WAIT_S).ask, f"127.0.0.1:{node.admin_port}")
-            level = json.loads(await self.ask(node, "/v1/log/level"))
+        async def wait_for_one(node: RigNode) -> None:
+            level = await node.api("/v1/log/level")
             with (node.directory / "log").open("rb") as log:
                 end = log.seek(0, os.SEEK_END)
-                answer = await asyncio.to_thread(ask, "POST", "/v1/log/level", level)
-                assert answer.status == 200, answer.body
+                await node.api("/v1/log/level", level, timeout_s=WAIT_S)
                 await until(lambda: b"log level changed" in os.pread(log.fileno(), 1 << 22, end), f"{node.id} logs")
 
         await asyncio.gather(*map(wait_for_one, nodes))
 
-    async def elections(self, nodes: Sequence[DemoNode]) -> int:
+    async def elections(self, nodes: Sequence[RigNode]) -> int:
         """Return how often these nodes have missed their leader and asked for votes."""
         await self.wait_logged(nodes)
         return sum(log_of(node).count("role=pre-candidate") for node in nodes)
@@ -194,12 +233,12 @@ class Cluster(DemoCluster):
         return "\n\n".join(ends)
 
 
-def log_of(node: DemoNode) -> str:
+def log_of(node: RigNode) -> str:
     """Return all that the processes of a node have logged."""
     return "".join(_lines(node))
 
 
-def _lines(node: DemoNode) -> Iterator[str]:
+def _lines(node: RigNode) -> Iterator[str]:
     path = node.directory / "log"
     if path.exists():
         with path.open(encoding="utf-8", errors="replace") as log:
@@ -253,7 +292,7 @@ class Stage:
 
     def load(
         self,
-        nodes: Sequence[DemoNode] | None = None,
+        nodes: Sequence[RigNode] | None = None,
         *,
         clients_per_node: int = CLIENTS_PER_NODE,
         pace_s: float = PACE_S,
@@ -265,7 +304,7 @@ class Stage:
 
     # ---- faults ----
 
-    def kill(self, *nodes: DemoNode) -> list[Outage]:
+    def kill(self, *nodes: RigNode) -> list[Outage]:
         """SIGKILL these nodes at once. A paused process never runs again, so it counts as dead since its pause."""
         outages = [self.journal.outage(node.id, Fault.ENDS) for node in nodes]
         for outage in outages:
@@ -282,7 +321,7 @@ class Stage:
         await self.cluster.restart(self.node(outage.node))
         outage.until = time.monotonic()
 
-    def pause(self, node: DemoNode) -> Outage:
+    def pause(self, node: RigNode) -> Outage:
         """Pause a node with SIGSTOP. Its sockets stay open, and its clocks keep running."""
         outage = self.journal.outage(node.id, Fault.STANDS_STILL)
         self._paused_since[outage.pid] = outage.since
@@ -290,19 +329,19 @@ class Stage:
         os.waitid(os.P_PID, outage.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
         return outage
 
-    def resume(self, node: DemoNode) -> None:
+    def resume(self, node: RigNode) -> None:
         """SIGCONT."""
         self._paused_since.pop(self.pid_of(node.id), None)
         self._signal(node, signal.SIGCONT)
 
-    def terminate(self, *nodes: DemoNode) -> list[Outage]:
+    def terminate(self, *nodes: RigNode) -> list[Outage]:
         """SIGTERM these nodes at once."""
         outages = [self.journal.outage(node.id, Fault.ENDS) for node in nodes]
         for node in nodes:
             self._signal(node, signal.SIGTERM)
         return outages
 
-    def node(self, node_id: str) -> DemoNode:
+    def node(self, node_id: str) -> RigNode:
         return next(node for node in self.cluster.nodes if node.id == node_id)
 
     def pid_of(self, node_id: str) -> int:
@@ -310,7 +349,7 @@ class Stage:
         return next((node.process.pid for node in self.cluster.nodes if node.id == node_id and node.process), -1)
 
     @staticmethod
-    def _signal(node: DemoNode, number: signal.Signals) -> None:
+    def _signal(node: RigNode, number: signal.Signals) -> None:
         assert node.process is not None
         node.process.send_signal(number)
 
@@ -325,7 +364,7 @@ class Stage:
                 journal.check_mail()
             await asyncio.sleep(0.01)
 
-    async def settle(self, nodes: Sequence[DemoNode] | None = None, timeout_s: float = WAIT_S) -> None:
+    async def settle(self, nodes: Sequence[RigNode] | None = None, timeout_s: float = WAIT_S) -> None:
         """Return when the queue is empty on all of these nodes and they have the same state at the same index.
 
         Messages that nobody knew the outcome of are delivered by then or never will be, and the logs are written.

@@ -12,7 +12,7 @@ from typing import Final
 
 from smtpraft.tools.bench.processes import cpu_seconds
 from tests.rig.cluster.nodes import Cluster
-from tests.rig.cluster.settings import configure, route_table
+from tests.rig.cluster.settings import route_table
 from tests.rig.cluster.workers import pids
 from tests.rig.ports import PortBlock
 from tests.rig.servers.far_side import ID_FIELD, FarSide, resolving
@@ -27,7 +27,7 @@ async def cluster_for(directory: Path, far: FarSide) -> AsyncIterator[Cluster]:
     block = PortBlock()
     cluster = Cluster(directory, block.ports, 3, {})
     for node in cluster.nodes:
-        configure(node, delivery={"routes": route_table(dict(far.routes)), "retry_s": None})
+        node.configure(delivery={"routes": route_table(dict(far.routes)), "retry_s": None})
         node.launcher = resolving(far.resolver, str(node.directory))  # asks the far side's name server, and no other
     try:
         await cluster.start()
