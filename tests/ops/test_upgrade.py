@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import os
 import re
 import shutil
+import signal
 import subprocess
 import sys
 import time
@@ -22,6 +24,7 @@ from smtpraft.cluster.base.level import LEVEL
 from smtpraft.protocols.dkim.keys import generate
 from smtpraft.tools.demo.book import ID_FIELD, AttemptOutcome
 from smtpraft.tools.demo.nodes import DemoNode
+from tests.rig import faulty_handler
 from tests.rig.certificates import CertificateFolder
 from tests.rig.cluster.accounts import HOME, POSTMASTER, TEAM, Accounts, Person, furnish
 from tests.rig.cluster.load import Load
@@ -30,6 +33,7 @@ from tests.rig.cluster.nodes import PATIENT, Cluster, Stage, log_of
 from tests.rig.cluster.previous import (
     FIRST,
     RELEASES,
+    ROOT,
     Environment,
     build_previous,
     launch_previous,
@@ -165,6 +169,46 @@ async def upgrade(tmp_path: Path, release: str, previous: Environment, first: st
         assert not journal.repeats()
         assert not journal.of(AttemptOutcome.UNKNOWN)
         print(f"\n{first} first: acknowledged={len(journal.answers)} lost=0 repeats={len(journal.repeats())}")
+
+
+@pytest.mark.parametrize("release", ["6f1245e8"])
+async def test_nodes_that_run_on_after_the_package_was_replaced_lose_no_mail(
+    tmp_path: Path, tmp_path_factory: pytest.TempPathFactory, release: str
+) -> None:
+    """Their children end meanwhile, and cannot be started again: the module of the filter process has another name."""
+    previous, installed = unbuilt(release, tmp_path_factory), tmp_path / "installed"
+    installed.symlink_to(previous["PYTHONPATH"])
+    handlers = [{"use": f"{faulty_handler.__file__}:Faulty", "args": [str(tmp_path / "checked")]}]
+    expected = ["verdict=fail", "filter process ", "worker"]
+    async with Stage(tmp_path, settings=PATIENT, expected=expected, start=False) as stage:
+        cluster, journal = stage.cluster, stage.journal
+        filtering, with_worker, _ = cluster.nodes
+        configure(filtering, smtp={"handlers": handlers})
+        configure(with_worker, smtp={"workers": 1})
+        await start_previous(cluster, release, previous | running(installed))
+        async with stage.load(clients_per_node=2) as load:
+            await works(cluster, load, 50)
+            (tmp_path / "new").symlink_to(ROOT)
+            (tmp_path / "new").replace(installed)
+            for node in cluster.nodes:
+                for children in Path(f"/proc/{stage.pid_of(node.id)}/task").glob("*/children"):
+                    for pid in children.read_text().split():
+                        os.kill(int(pid), signal.SIGKILL)
+            await until(lambda: "No module named" in log_of(filtering), "the filter process cannot start")
+            await until(lambda: "after an upgrade, restart the node" in log_of(with_worker), "nor can the worker")
+            for node in cluster.nodes:
+                await works(cluster, load, 50)
+                await stop(stage, node)
+                await cluster.restart(node)
+            await wait_level(cluster)
+            await works(cluster, load, 50)
+            await load.finish()
+        await stage.settle()
+        journal.check_mail()
+        assert not [each for each in journal.troubles if re.search(r"\b5\d\d 5\.", str(each))]
+        checked = {line.removeprefix(ID_FIELD).decode() for line in (tmp_path / "checked").read_bytes().splitlines()}
+        assert {answer.attempt for answer in journal.answers if answer.node == filtering.id} <= checked
+        print(f"\nacknowledged={len(journal.answers)} lost=0")
 
 
 async def on_machine(node: DemoNode, *words: str) -> subprocess.CompletedProcess[str]:

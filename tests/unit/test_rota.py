@@ -100,7 +100,7 @@ def test_all_checks_go_on_after_an_interruption_until_the_code_changes(clone, ca
     assert attempt() == (1, "bc")
     statuses["b"] = 0
     (clone / "docs").mkdir()
-    (clone / "docs/page.md").write_text("new")
+    (clone / "docs" / "page.md").write_text("new")
     assert attempt() == (0, "b")
     assert "b passed only when run again" in capsys.readouterr().out
     assert attempt() == (0, "")

@@ -460,11 +460,7 @@ class Pipeline:
 
     def _idle(self) -> None:
         connection = self._connection
-        if (
-            self._source.draining
-            or not connection.usable
-            or must_give_way(connection, self._queue)
-        ):
+        if self._source.draining or not connection.usable or must_give_way(connection, self._queue):
             self._leave()
             return
         self._queue.idle.append(self._wake)
