@@ -162,7 +162,7 @@ deb: .venv/.release .venv/.group-site
 lock: .venv/.made
 	@$(BIN)/python -m release.lock
 
-# The tables of docs/configuration.md, from the code.
+# The manual's tables of settings, API routes, limits and commands, from the code.
 docs: .venv/.run
 	@$(BIN)/python -m release.reference
 

@@ -5,7 +5,7 @@ A setting is declared once, as a field of its section:
     max_connections: Annotated[int, between(1, 1_000_000), RELOADABLE] = 1000
 
 `between` or `one_of` limits its value, and `RELOADABLE` lets SIGHUP change it. The suffix of its name (`_bytes`, `_ms`,
-`_s`) selects the units that it may be written in. The docstring below the field is its text in docs/configuration.md
+`_s`) selects the units that it may be written in. The docstring below the field is its text in docs/settings.md
 (`make docs`).
 
 `smtpraft.node.settings.loading` reads the values from a TOML file and the environment. A setting never holds a secret,

@@ -1,4 +1,12 @@
-"""The status page, the API description, and the routes for the page: events, headers and the client's role."""
+"""The status page, the API description, and the routes for the page: events, headers and the client's role.
+
+In the page's search for mail:
+
+- "Told to retry" marks a refusal with a 4xx reply: the sender still has the message.
+- "Block" and "Allow" put the sender, domain or client on a list. These buttons appear for mail that was sent without a
+  login.
+- Control characters in addresses, headers and replies are shown as codes.
+"""
 
 from __future__ import annotations
 

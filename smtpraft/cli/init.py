@@ -2,6 +2,10 @@
 
 The node starts from a file with all settings. Once the cluster has them, the service's settings leave that file, and
 the files with DKIM keys and passwords are deleted.
+
+Three nodes can share a machine if each has its own loopback address: `--node mx1=127.0.0.1`, `mx2=127.0.0.2` and
+`mx3=127.0.0.3`. To run them without root, also give `init` the options `--set acme.enabled=false` and `--set
+smtp.listen=0.0.0.0:2525`.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 The node copies its state to its own disk, and sends that copy. The client may store it on the same disk, through any
 pipe. So the node checks the free space before it makes the copy, and again before each block that it sends.
+
+With default settings, 168 MB must stay free for mail.
 """
 
 from __future__ import annotations

@@ -7,6 +7,8 @@ the record by compare-and-set before it asks, and stores the result the same way
 
 Its name and its key derive from the refresh token that the operator has configured. So sealing needs neither a document
 nor a cluster secret, and outlasts a change of either. Another configured token begins another record.
+
+The newest token can be lost if a backup is restored, or if a node is killed during a renewal.
 """
 
 from __future__ import annotations

@@ -1,4 +1,10 @@
-"""Rate and connection limits per domain or relay (`delivery.limits`). They are cluster-wide: each node gets a share."""
+"""Rate and connection limits per domain or relay (`delivery.limits`). They are cluster-wide: each node gets a share.
+
+- All routes to a relay share its `messages_per_minute`. Routes with different logins count their `connections`
+  separately.
+- The default limit (`*`) applies to a relay only if a default route (`*`) uses that relay.
+- If a route lists several relays, the first relay with an entry in `limits` sets the limit for all of them.
+"""
 
 from __future__ import annotations
 

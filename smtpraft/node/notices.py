@@ -1,4 +1,9 @@
-"""Looks up the recipients of a notification as for submitted mail: aliases, `+tag` and catch-all apply."""
+"""Looks up the recipients of a notification as for submitted mail: aliases, `+tag` and catch-all apply.
+
+If the lookup cannot be completed, for example because the mail store is down, the bounce waits for the next delivery
+attempt. Meanwhile the original message stays queued, and its failed recipients show status `4.4.3`. Once the message's
+age reaches 2 * `delivery.expire_s`, the bounce is sent without the lookup.
+"""
 
 from __future__ import annotations
 

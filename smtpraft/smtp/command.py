@@ -7,6 +7,15 @@ keeps its case. Control characters are refused, so an address can never end a co
 A domain may have 255 bytes, as the RFC says. The RFC's 64 bytes for a local part are a minimum that every server must
 accept, not a limit to enforce (§4.5.3.1), and the return paths of mailing lists (VERP, SRS) often exceed it. Our limit
 is 255 bytes, the maximum length of a file name.
+
+Trusted clients may send these faulty paths, for which strangers get 501:
+
+- no domain: `smtp.default_domain` is appended. Anybody may write `<postmaster>`;
+- no angle brackets, spaces inside them, or a display name before them;
+- `<try..this.@example.org>`, whose local part is then quoted, and `<a@example.org.>`, whose last dot is removed.
+
+A stranger gets 550 for `%`, `!` or a quoted `@` in a recipient's local part: the next server could treat the address as
+a source route, and relay the message.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@ after its week.
 
 Each node looks after the messages that it owns. No sender is notified: those of quarantined mail are mostly forged,
 and those of kept mail could not be reached.
+
+Downtime of the whole cluster does not count towards the quarantine. No quarantined message expires while the nodes have
+different values for the setting.
 """
 
 from __future__ import annotations

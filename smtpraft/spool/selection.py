@@ -2,6 +2,10 @@
 """Selects mail by Message-ID, address, login, client, time and state: the filter, and its query on the queue.
 
 `mail.mailbox.is_same_mailbox` decides whether an address matches.
+
+A recipient matches before or after alias expansion, and a domain does not include its subdomains. In the queue, mail
+that was sent to a local alias is found by the alias's full address, not by `@domain`. A Message-ID finds only messages
+that are still in the history.
 """
 
 from __future__ import annotations

@@ -25,7 +25,7 @@ from tests.rig.servers.names import asking
 
 from .signatures import SigningKey
 
-_PAGE: Final = Path(__file__).parents[2] / "docs" / "configuration.md"
+_PAGE: Final = Path(__file__).parents[2] / "docs" / "files.md"
 _EXAMPLE: Final = "## Example: mail servers of a domain"
 CONFIGURATION: Final = _PAGE.read_text("utf-8").partition(_EXAMPLE)[2].partition("```toml\n")[2].partition("```")[0]
 """The file of mx1, as the manual has it."""

@@ -129,7 +129,7 @@ def test_promtool_accepts_the_rules_and_their_tests_pass() -> None:
 @pytest.mark.quick
 def test_every_metric_that_is_asked_for_is_in_the_reference() -> None:
     """Without a Prometheus: a renamed metric must not leave an alert asleep."""
-    reference = (Path(__file__).parents[2] / "docs" / "api.md").read_text()
+    reference = (Path(__file__).parents[2] / "docs" / "metrics.md").read_text()
     known = set(re.findall(r"^\| `(smtpraft_\w+)", reference, re.MULTILINE))
     asked = {
         name

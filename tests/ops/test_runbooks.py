@@ -1,4 +1,4 @@
-"""The runbooks of docs/operations.md and docs/containers.md, typed on booted machines with the Debian package."""
+"""The runbooks of docs/operations.md and docs/files.md, typed on booted machines with the Debian package."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from .rack import DOMAIN, RELAY, Rack, rack, set_options
 pytestmark = [pytest.mark.ops, pytest.mark.timeout(400, func_only=True)]
 
 OPERATIONS: Final = "operations.md"
-FILES: Final = "containers.md"
+FILES: Final = "files.md"
 BEGIN: Final = "Begin a cluster"
 ALL_UP: Final = "smtpraft check quorum --wait 120\n"
 SHORT_LOG: Final = {"cluster.max_log_entries": 10, "cluster.snapshot_threshold": 10, "cluster.segment_bytes": 1 << 20}

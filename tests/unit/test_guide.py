@@ -8,7 +8,7 @@ from pathlib import Path
 from smtpraft.node.settings.loading import load
 
 ROOT = Path(__file__).parents[2]
-GUIDE = (ROOT / "docs" / "containers.md").read_text().partition("## Begin a cluster")[2]
+GUIDE = (ROOT / "docs" / "files.md").read_text().partition("## Begin a cluster")[2]
 
 
 def test_the_settings_of_the_guide_are_those_of_a_node(tmp_path: Path) -> None:

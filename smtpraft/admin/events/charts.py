@@ -3,6 +3,17 @@
 Each node counts its own mail in slots that are numbered by the wall clock, and keeps a copy of the other members'
 slots, so that the charts keep the share of a member that is down. All of it is saved to `charts.json` in the data
 directory: `{period: {node: [slot, …]}}`. Nothing goes through the log. The file is not synced, and ignored if damaged.
+
+A bar covers one minute for `hour`, 30 minutes for `day`, and three hours for `week`. The rows count:
+
+- accepted: messages that got `250`
+- delivered, returned: recipients
+- deferred: recipients, once for each attempt
+- refused: senders, recipients and messages that got a 5xx reply. In the API, `refused` also counts 4xx replies
+- told to retry: 4xx replies, such as those of the greylist
+
+The nodes copy each other's counts every 20 s, and save them every minute. If a node is killed, up to a minute of its
+counts may be missing. A message that is delivered twice counts twice.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Judges the cluster's backups, for the troubles and the metrics. No I/O."""
+"""Judges the cluster's backups, for the troubles and the metrics. No I/O.
+
+If a backup with `--keep` has failed, such as the timer's, only another with `--keep` on that node ends the warning.
+"""
 
 from __future__ import annotations
 

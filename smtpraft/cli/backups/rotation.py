@@ -1,4 +1,7 @@
-"""Decides whether a backup fits, and deletes old backups for `--keep`. Only names that we give are touched."""
+"""Decides whether a backup fits, and deletes old backups for `--keep`. Only names that we give are touched.
+
+If the disk is short of room, the timer deletes the oldest backups first, but never the newest good one.
+"""
 
 from __future__ import annotations
 

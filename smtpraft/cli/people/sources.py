@@ -1,6 +1,15 @@
 """Sends the rows of an import in batches, and with `--replace` then deletes what its source no longer has.
 
 An import that is cut short has deleted nothing that the input has, and running it again completes it.
+
+- An import does not overwrite records that you added by hand or imported from another source. It warns instead. Pass
+  `--take-over` once to overwrite them.
+- Mass deletions need `--force`. The import refuses empty input. It also refuses input that would reduce the number of
+  records from that source by over 25% and by at least three.
+- An invalid line gives exit status 65. The valid lines are imported, but nothing is deleted without `--force`. If a
+  node refuses a password hash or an alias target, the old record stays.
+- Importing a different hash changes the user's password. The user keeps app passwords and send-as grants. Until that
+  user next logs in, the nodes do not offer SCRAM to any client.
 """
 
 from __future__ import annotations

@@ -4,6 +4,8 @@
 /etc/smtpraft/smtp-servers         the same, or one per line: for a machine without a node, or to add other machines
 SMTPRAFT_CONFIG, /etc/smtpraft/*.toml, SMTPRAFT_SMTP__LISTEN      smtp.listen of this machine's own nodes
 none of these                      127.0.0.1:2525
+
+Listeners that need a login are skipped. Those for a load balancer are tried last, with a PROXY header.
 """
 
 from __future__ import annotations

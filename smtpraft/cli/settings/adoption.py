@@ -1,4 +1,8 @@
-"""`smtpraft config adopt`, `export` and `detach`: from the nodes' files to the cluster's document, and back."""
+"""`smtpraft config adopt`, `export` and `detach`: from the nodes' files to the cluster's document, and back.
+
+`detach --force` proceeds even if files differ or nodes are down. It still fails if a running node's file has no
+`delivery.routes`, or no service settings at all. A node that wants no routes has `routes = []`.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,10 @@
-"""`smtpraft config set`, `unset`, `add`, `remove`, `apply`, `history` and `undo`."""
+"""`smtpraft config set`, `unset`, `add`, `remove`, `apply`, `history` and `undo`.
+
+- Every reachable node checks a change first. If a node rejects the change, nothing is applied, and the command exits
+  with 78.
+- If two commands change the document at the same time, one of them fails with exit status 75.
+- `--force` is needed to remove the only route while mail waits, and to add a mandatory milter that a node cannot reach.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""`smtpraft domain add`, `remove` and `list`. The node does the work, as it does for the status page."""
+"""`smtpraft domain add`, `remove` and `list`. The node does the work, as it does for the status page.
+
+If `domain add` is interrupted, it can be run again. To bring a domain back, run `smtpraft domain add` and publish the
+new DKIM record. `config undo` restores the routes, but not the retired keys.
+"""
 
 from __future__ import annotations
 

@@ -6,6 +6,9 @@ the wall clock, it runs 0.1% faster.
 
 A stamp that is further ahead than the locally elapsed time is a *jump*: all nodes were off, or a leader of an older
 release trusted its wall clock. A jump does not count towards the age of mail accepted before it (`jumped_since`).
+
+Commands accept and print times by the answering node's wall clock. Relative times work even if that clock is wrong.
+While cluster time catches up, reported ages are 0.1% too high.
 """
 
 from __future__ import annotations

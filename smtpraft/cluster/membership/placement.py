@@ -13,6 +13,8 @@ The leader transfers leadership when `SURVEYS` consecutive surveys agree:
 
 This is Raft's ordinary leadership transfer, so a wrong choice costs time but never safety. Event loop thread only;
 times are in seconds.
+
+The first kind of transfer comes after about 2 s, and the second after about 15 s.
 """
 
 from __future__ import annotations

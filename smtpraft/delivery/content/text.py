@@ -9,6 +9,9 @@ without saying so, and the sender's signature then stays valid. Mailman refuses 
 
 Nearly all mail needs no change, which a few searches show (`suits_all`). Delivery converts other mail in the
 sandbox, once for all transactions of an attempt. A conversion breaks DKIM signatures, so ours are then made again.
+
+A converted message is signed again only if the original had a valid signature from one of the node's current keys. When
+signed mail goes to a server without SMTPUTF8, a non-ASCII local part in `From:` is MIME-encoded, and the domain stays.
 """
 
 from __future__ import annotations

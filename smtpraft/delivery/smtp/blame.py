@@ -11,6 +11,18 @@ affects only its own message (`Course`), and other mail is affected only by a pa
     otherwise, all their sessions broke         the site's       the destination is down, but for probes
 
 Any transaction that ends normally at the first server ends the row.
+
+If a destination has several servers:
+
+- Deferred recipients are offered to the next server in the same attempt. Even if that server refuses them, they stay
+  queued, because the first server only deferred them. Other mail still goes to the preferred server first.
+- If the destination's backup MX refuses a recipient, the node tries the preferred servers again. If none of them
+  accepts a session, the mail bounces.
+- If the final dot gets no reply, the attempt ends, because the server may have the message. The retry may deliver a
+  duplicate. If a retry gets no reply either, the next attempt begins at another server.
+- A server that refuses connections is tried last for 5 minutes. If all do, the destination is down.
+- If a server refuses the node's login with `5xx`, the node retries after a minute, or after the first `retry_s` delay
+  if shorter. `queue flush` retries at once.
 """
 
 from __future__ import annotations

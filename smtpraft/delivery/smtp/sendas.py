@@ -15,6 +15,8 @@ rules end the loops. Mail from <> to the address does not leave, nor to the targ
 bounce would come to the address again. For the same reason, a copy of such mail keeps <>, be it a rule's, a filter's or
 a mail store's. And a notification about a report keeps <>: the report may be that of a server which sends as one
 address too.
+
+Mail from <> to the address fails with 5.4.6.
 """
 
 from __future__ import annotations

@@ -1,6 +1,17 @@
 """Connects to the hosts or Unix sockets that a route names, trying them and each host's addresses in order.
 
 For `mx:` routes, see `internet.servers`.
+
+The next server is tried
+
+- at once, if one refuses the connection or the session, fails TLS, or has no address;
+- after 10 s if it does not greet, or after 1 s for an LMTP lookup;
+- after 15 to 30 s (LMTP) or 1 to 2 minutes (SMTP) if it is frozen or cut off, and the next server works;
+- after `command_timeout_s` if it hangs in a session; for a lookup, after 5 s (LMTP) or 30 s (SMTP).
+
+The failed server is preferred again after 30 s in the first case, and otherwise after 5 minutes. A connection to a
+later server is reused for only 30 s, so that deliveries switch back. The destination's name is the URLs joined with
+commas.
 """
 
 from __future__ import annotations

@@ -3,6 +3,28 @@
 The waits keep a node within the limits of Let's Encrypt: five failed validations of a name in an hour, and five
 certificates for the same names in a week. It also pauses an account, until a person steps in, after about a thousand
 failed validations in a row. At four an hour that would take twelve days, so the waits grow.
+
+A node renews its certificate when a third of the lifetime is left, or when the names, key or `acme.directory` change.
+The CA can also request an early renewal (ARI, RFC 9773). The node checks for such requests every six hours by default.
+Renewal keeps the key, and needs no leader or majority.
+
+A failed order is repeated:
+
+- when the port is free, if the node could not listen;
+- after 2 s, doubling up to an hour, if the authority gave no usable answer;
+- after 15 minutes, if the validation failed, or the order was refused or not completed (but see `early_retries`);
+- after 36 hours, if the new certificate cannot be used, or is already due for renewal.
+
+These rules change the waits:
+
+- The node obeys the CA's `Retry-After`, up to a day.
+- After an hour of failures, the 15-minute wait starts to grow. Each wait then equals a quarter of the time that has
+  passed since the first failure, but is at most four hours.
+- While the old certificate is valid, each wait is capped at 1/60 of the certificate's lifetime. The cap does not apply
+  to `Retry-After` or the 36-hour wait.
+- An interrupted order is resumed, even after a restart. The node abandons an unfinished order after a day, or after a
+  sixth of the certificate's lifetime if that is shorter.
+- If the CA keeps requesting immediate renewal, the node waits 1, 6 and then 36 hours between orders.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Checks that an SPF record (RFC 7208) lets the nodes send mail for a domain, and proposes one that does."""
+"""Checks that an SPF record (RFC 7208) lets the nodes send mail for a domain, and proposes one that does.
+
+The proposal keeps the existing senders. Invalid terms are either corrected or left out with a note.
+"""
 
 from __future__ import annotations
 

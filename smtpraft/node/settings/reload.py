@@ -2,6 +2,9 @@
 
 Settings marked `RELOADABLE` take effect, and changes to the others are reported as needing a restart. An invalid file
 changes nothing. An open SMTP session keeps the settings that it started with.
+
+The record of a new DKIM key is looked up. If DNS does not return it within two seconds, the node warns but uses the
+key. If a key file is invalid, the node keeps its old keys.
 """
 
 from __future__ import annotations

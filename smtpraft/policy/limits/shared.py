@@ -9,6 +9,20 @@ small table that the node keeps to itself, where they push out only each other.
 Invariant: for a login, a node counts at most `_slack` recipients that a member which answers has not confirmed.
 Further ones wait for that confirmation. So all nodes together exceed a login's limit by a tenth at most,
 or by one recipient for each other node if that is more.
+
+- A rule counts the recipients that it matches, per user or else per IP address. Its hourly limit overrides the
+  settings, and its daily limit applies in addition.
+- Hourly limits use a sliding window of 55 to 60 minutes; daily limits use 23 to 24 hours. An alias counts as one
+  recipient.
+- If a message is refused or abandoned, its recipients are subtracted from the count. They stay counted if the node or
+  its worker process is killed during the session.
+- If another node hangs, a user is delayed once, for 2 seconds.
+- A stranger can overshoot a limit until the nodes next exchange counts.
+- During a network partition, nodes count separately. They merge their counts afterwards.
+- A greylisted client must retry with the same network, sender and recipient. Tags, numbers, and BATV or SRS signatures
+  in the sender are ignored.
+- A network's hourly share is 100 tries and 100 exemptions. A full table drops the entries closest to expiry.
+- Clients that are subject to the greylist or to a limit do not use the fast path.
 """
 
 from __future__ import annotations

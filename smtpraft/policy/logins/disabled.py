@@ -5,6 +5,12 @@ The queue reads it too, and holds the mail that commits after it (`spool/queue.p
 
 The record stays after `enable`, and its revision is a part of each session's credential. So a thief's idle session does
 not become valid again.
+
+- A login gets 535. An open session gets 421 at MAIL, or at the end of a message. Grants and aliases stay.
+- A delivery that has begun may still complete.
+- If you delete a disabled account, the login name stays disabled until the held mail has left the queue.
+- A node appends a domain to a bare Dovecot login such as `ann`. If your nodes append different domains, disable
+  `ann@DOMAIN` for each domain.
 """
 
 from __future__ import annotations

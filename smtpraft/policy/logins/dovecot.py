@@ -3,6 +3,8 @@
 If a server fails during a login, the client's responses are replayed to the next one. That works as long as both send
 the same challenges: always with PLAIN and LOGIN, and with SCRAM until the client has got a server's nonce. A refusal is
 final, and only a refusal counts as a failed login.
+
+An account that Dovecot marks `nologin` or `proxy` cannot log in.
 """
 
 from __future__ import annotations

@@ -9,6 +9,11 @@ while another server is connected. If there are several, a server that fails is 
     its backend hangs                        it passes the checks, but a reply takes `FAILOVER_S`
 
 A late reply alone proves nothing, because Dovecot delays its reply to a wrong password.
+
+A server that hangs is left after 3 s, and used again when it greets a new connection. One whose backend fails is tried
+again every 30 s, and used when it answers a login. The node offers the mechanisms of the first connected server.
+
+A missing `passwd-file` does not look like an outage: Dovecot reports every password as wrong, which leads to bans.
 """
 
 from __future__ import annotations

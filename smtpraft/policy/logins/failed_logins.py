@@ -2,6 +2,9 @@
 
 The same name and password count once a day. A repeat tells a guesser nothing, and a device with an old password would
 otherwise lock out all users behind its address.
+
+With SCRAM, the node cannot see what was typed. It therefore recognises a repeated wrong password only if that was one
+of the account's last few passwords. If Dovecot checks the logins, every failed SCRAM login counts.
 """
 
 from __future__ import annotations

@@ -7,6 +7,18 @@
 All three release the interpreter lock. The pure-Python SHA-crypt of other packages would compete with the event loop.
 
 Any client can make a node compute a stored hash, so `parse` refuses costs above about a second or 256 MiB.
+
+The schemes, and the highest cost that is imported:
+
+- `SHA512-CRYPT`, `SHA256-CRYPT`, `PBKDF2`, `SCRAM-SHA-1`, `SCRAM-SHA-256`: 1,000,000 rounds
+- `BLF-CRYPT` (bcrypt): 14
+- `CRYPT` with yescrypt: 9
+- `ARGON2ID`, `ARGON2I`: 256 MiB of memory and 16 lanes. Memory times passes must not exceed 1 GiB
+- `SSHA`, `SSHA256`, `SSHA512`, `SMD5`, `SHA1`, `SHA256`, `SHA512`, `MD5-CRYPT`, `PLAIN-MD5`, `LDAP-MD5`
+- `PLAIN`: (hashed on import)
+
+A user needs a new password if the old one is empty, is longer than 255 bytes, or was hashed as Latin-1. Until the first
+login, the nodes and backups store the imported hash, which may be weak.
 """
 
 from __future__ import annotations

@@ -7,6 +7,8 @@
 
 Channel binding needs TLS 1.3 data that Python's `ssl` does not expose, so no `-PLUS` mechanism is offered. The flag `y`
 (the client supports binding and thinks that we do not) is therefore valid.
+
+Accounts use 65,536 rounds for SCRAM-SHA-256. Postfix and other Cyrus SASL clients refuse higher counts.
 """
 
 from __future__ import annotations

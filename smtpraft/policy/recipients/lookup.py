@@ -20,6 +20,18 @@ How a domain's recipients are known (`smtp.recipients`) depends on its route:
 Whatever the row, a recipient is refused if its mail needs SMTPUTF8, and goes only to LMTP servers that lack it.
 
 This module does not decide who may relay.
+
+- Listing the node's own name in `smtp.local_domains` lets its mail take the `*` route.
+- If `smtp.postmaster` does not exist either, strangers get 451 4.3.5. So does mail for an alias that a change to
+  another alias has broken.
+- If `info@` is an alias for `bert@`, mail for `info+shop@` goes to `bert+shop@`, provided that the LMTP server accepts
+  that address. An alias does not pass the tag on to targets outside the local domains. A target on an SMTP route gets
+  the tag only if that target is the alias's own address (here, `info@`).
+- While the mail store is down, the node accepts a user's address with any tag. That mail bounces later if the store
+  does not support tags.
+- The commands `smtpraft trace` and `smtpraft queue` recognize only `+` tags.
+- If Dovecot checks logins, users may add only `+` tags to their sender address. If `-` tags were allowed, `ann@` could
+  send as `ann-marie@`, who may be another user.
 """
 
 from __future__ import annotations

@@ -1,6 +1,17 @@
 r"""The addresses that rules write: `ann@example.org`, `@example.org`, which keeps the local part, or `\1@example.org`.
 
 Invariant: text from a client never chooses the domain of a recipient, and never names a route in its local part.
+
+The condition that supplies the groups of each action:
+
+- `set_sender`: `sender`
+- `set_from`: the `sender` regex, applied to the address in `From:`. If that address does not match, it stays unchanged.
+  If the rule has no `sender`, the groups come from `header`
+- `set_recipient`: `recipient`
+- `copy_to`: `recipient`, or else `sender`. Captured characters outside `A-Za-z0-9._+=-` become `=`
+
+`set_from` builds the address from the envelope sender if `From:` is missing or malformed, as in `From: root`. If a
+`set_` action yields no valid address, the client gets `451`, and the log says why.
 """
 
 from __future__ import annotations

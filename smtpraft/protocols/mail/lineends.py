@@ -2,6 +2,9 @@
 
 LF ends a line, with or without CRs before it. Any other CR becomes a space. Programs draw progress bars with it, and
 treating it as a line end would allow header injection through text that was only checked for LF.
+
+A stranger who sends a bare LF gets 554 with DATA. With BDAT the lines are converted for anybody, because a byte count
+marks the end of the message.
 """
 
 from __future__ import annotations

@@ -3,6 +3,8 @@
 The `ssl` module cannot reorder the groups: it can only restrict a context to one, and that overrides the system's
 policy. So a group is accepted only if the system offers it by itself, and delivery connects again with the system's
 groups if a handshake with the preferred one fails.
+
+The setting helps if the system's first group is costly, such as P-384.
 """
 
 from __future__ import annotations

@@ -1,4 +1,41 @@
-"""Makes the plan of a cluster from the configuration of a Postfix server. Postfix need not be installed."""
+"""Makes the plan of a cluster from the configuration of a Postfix server. Postfix need not be installed.
+
+What each part of Postfix's configuration becomes:
+
+- `smtpd` services of `master.cf` with their `-o` options; `inet_interfaces`, `inet_protocols` → `smtp.listen`, with
+  each port's role, such as submission
+- clients that may relay because of `mynetworks` or an `OK` in an access table → `smtp.relay_networks`; on ports 587 and
+  465, `smtp.submission_relay`
+- restrictions and their classes; access tables for client, HELO, login, sender and recipient → rules. If more than 200
+  table entries share an action, they become a named list
+- `header_checks` of each port's cleanup service, `smtp_header_checks` → rules; `smtp.hide_client_address`
+- canonical, generic, BCC and relocated tables, masquerading, the `error` transport → rules
+- tables that give all mail one sender → the routes' `send_as`
+- `DISCARD`; `smtpd_tls_security_level = encrypt` on port 25, `reject_plaintext_session` → rules with `discard`; rules
+  with `tls`
+- `localhost` in `mydestination` → a rule that redirects its mail to the first other domain in `mydestination`
+- `myorigin`, `recipient_delimiter`, logins on port 25 → `smtp.default_domain`, `smtp.recipient_delimiter`,
+  `smtp.mx_logins`
+- `mydestination`, `virtual_alias_domains`, `virtual_mailbox_domains`, `relay_domains` → `smtp.local_domains`
+- `relayhost`, `transport_maps`, the `*_transport` and `sender_dependent_*` parameters → `delivery.routes`
+- `smtp_sasl_password_maps`, `smtp_tls_security_level`, `smtp_tls_policy_maps`, `smtp_tls_wrappermode` → the routes'
+  login and TLS; XOAUTH2 from `/etc/sasl-xoauth2.conf` and the token file
+- `virtual_alias_maps`, `alias_maps` → a file `aliases`, for `alias import`. Patterns, and addresses outside your
+  domains, become rules
+- `relay_recipient_maps` → each address becomes an alias of itself, so the nodes accept it while the primary MX is down
+- `smtpd_sender_login_maps` → the script `grants.sh`, which sets each user's permitted sender addresses
+- `smtpd_sasl_type = dovecot` → `auth.users`
+- certificates and keys → copies in `keys/`; switch to ACME for renewals
+- `smtpd_milters` of each port, with their macros → `smtp.milters`
+- `reject_rbl_client`, `reject_unknown_sender_domain` → `smtp.blocklists`, `smtp.sender_domain_check`; an `OK` before
+  these checks becomes a rule that skips them
+- opendkim's `KeyFile`, `KeyTable` and `SigningTable` → `dkim.keys`. The opendkim milter is dropped, unless a key was
+  unreadable or a later milter, such as opendmarc, depends on opendkim
+- limits on size, recipients, connections and time in the queue → the equivalent settings
+
+The import reads plain files and tables of the types `hash:`, `btree:`, `lmdb:`, `cdb:`, `texthash:`, `inline:`,
+`static:`, `cidr:`, `regexp:` and `pcre:`.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,17 @@
 
 Invariant: no client relays that Postfix refused. The nodes let users and `smtp.relay_networks` relay on all ports, so
 each refusal that can concern one of them becomes a rule for its port.
+
+The import omits
+
+- `mynetworks`, or a submission port, if an earlier restriction might reject these clients: a host name check, a policy
+  server or an unreadable table;
+- a network that is wider than /7, because `0.0.0.0/0` would make the nodes an open relay;
+- a port that is behind a load balancer, or needs client certificates;
+- relay domains for which Postfix did not accept outside mail on any port.
+
+DNS checks, content checks, address verification, required TLS, and policy servers for SPF, greylisting or quotas never
+cause a relay client to be omitted. An `OK` in a sender or recipient access table is never a permission to relay.
 """
 
 from __future__ import annotations

@@ -1,4 +1,13 @@
-"""Collects what a conversion could not carry over. A note names a place and a setting, and never a password."""
+"""Collects what a conversion could not carry over. A note names a place and a setting, and never a password.
+
+The parts of the report list:
+
+- Do this before the nodes get mail: table lines that the import skipped, and differences that would refuse, delay,
+  misdirect or alter mail
+- Not carried over, or different: unknown parameters, and differences that do not affect legitimate mail, such as a
+  missing spam check
+- Not carried over, and nothing to do: settings that had no effect on mail in Postfix either
+"""
 
 from __future__ import annotations
 

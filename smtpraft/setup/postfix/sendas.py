@@ -1,6 +1,11 @@
 """Gives the routes `send_as` if Postfix sent all mail as one address.
 
 Postfix's tables also rewrite forwarded mail and bounces, and a provider refuses both otherwise. Rules reach neither.
+
+The import sets `send_as` on all routes that lead outside if a table replaces every `From:`, and no table writes a
+second address. Examples are `/.+/` in a canonical or generic table, and `/From:.*/ REPLACE` in `smtp_header_checks`.
+The routes then rewrite forwarded mail and bounces too. Unlike Postfix, they put the author's address into `Reply-To:`,
+and return failed mail to its original sender.
 """
 
 from __future__ import annotations

@@ -5,6 +5,9 @@ user could also give in MAIL (`Recipients.may_send_as`). Clients in the relay ne
 
 Filters and rules may rewrite the field. The signature needs the right to the final one. A user is refused only without
 the right to either.
+
+A `From:` field also fails the check if it is missing, repeated or malformed, or if it exceeds a limit. Display names,
+`Sender:` and `Reply-To:` are not checked, and every user may use the envelope sender `<>`.
 """
 
 from __future__ import annotations

@@ -5,6 +5,11 @@
 
 Invariant: a hidden copy changes nothing for the sender or for the other recipients. It causes no refusal and no
 notification. A copy that cannot be made is logged as an error.
+
+A milter can choose the kind of an added recipient: `NOTIFY=NEVER` selects a hidden copy, and any other NOTIFY an
+ordinary recipient. If an ordinary one is malformed, or local and unknown, the client gets 451. A later server without
+DSN may still bounce a hidden copy to the sender. A name without a domain gets `smtp.default_domain`; without that
+setting, it gets the node's own name if `smtp.local_domains` lists it, and otherwise the first local domain.
 """
 
 from __future__ import annotations

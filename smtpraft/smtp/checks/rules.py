@@ -8,6 +8,8 @@ Python can take over at any later command.
 
 A sender or recipient in an alias domain matches under all of its names. Only the node knows those, so they are looked
 up first. A recipient that is discarded at RCPT joins neither `rcpt_tos` nor `recipients_seen`: no other check sees it.
+
+Redirected and copied mail is forwarded like mail to an alias.
 """
 
 from __future__ import annotations

@@ -3,6 +3,12 @@
 There are two signs. A *probe* goes through the real filter process: it creates each handler, and connects to each
 milter. It calls no hook, because a handler may act on any message that it gets. So a filter that fails only on mail is
 known by a *run*: several failed messages, and none between them that it has judged.
+
+The probe runs every 5 s. The node is not ready in either of these cases:
+
+- A filter has failed its last two tests. A milter must answer each test within 5 s.
+- A filter has failed on three messages in a row. Messages from the same stranger (IPv4 address or IPv6 /64) count as
+  one. The node is ready again after 5 to 10 s.
 """
 
 from __future__ import annotations

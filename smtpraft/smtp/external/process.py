@@ -6,6 +6,14 @@ the process's event loop: the process is killed, and the next step starts anothe
 While `FilterProcess.watch` runs, the filters that mail must pass are probed, and the statistics name those that fail.
 
 Content crosses the link a part or two per pass of the event loop, so a large message does not stall the node.
+
+- The node, or each worker, has its own process, with its own instance of each handler. The systemd unit hides `/home`.
+- A reload is refused if a handler does not load. A new process starts while the old one finishes its sessions, so two
+  instances of a handler can run at once.
+- A change of the document starts a new process only if it changes `milters`, `handlers`, `sender_checks` or
+  `sender_domain_check`, adds the first block list, or removes the last.
+- Until the node replies, a message counts towards `smtp.max_inflight_bytes`. So does anything that filters add to it.
+  The filter process holds its own copy of the message, and a second copy if a filter changes it.
 """
 
 from __future__ import annotations

@@ -5,6 +5,8 @@ memory, up to a limit. What cannot be written is dropped, and reported in the lo
 
 The history also yields the disk to the Raft log. It stops growing when the disk is nearly full, and deletes its files,
 oldest first, before the node would refuse mail.
+
+Nearly full means less free space than twice the sum of `cluster.disk_reserve_bytes` and `cluster.segment_bytes`.
 """
 
 from __future__ import annotations

@@ -3,6 +3,21 @@
 1. Each node returns the positions of the messages that match, and its own refusals.
 2. The queue adds the messages that are older than the histories, and says what state a message is in.
 3. The stories come from this node's history, and from the others where that has a gap.
+
+A search for a network wider than /24 (IPv6: /48) is slow, because it reads much of the history. These warnings say what
+a result may lack:
+
+- `no answer from node-2`: The node is down or slow, or its smtpraft version lacks this search filter. Mail that this
+  node refused is missing from the result
+- `node-2: it has no refusals from before this time`: The node lost its disk, or `history.refusals_max_bytes` is too
+  small
+- `node-2: …`: The node's history is turned off, damaged, deleted, out of space, or lagging
+- `no node that answers has the history from … to …`: All nodes lost the same part of the history. Mail that left the
+  queue during that time has the state `unknown`. A node that is killed loses up to half a second of history
+
+A search by address finds queued mail even without any history. In the first seconds after you create a cluster, the
+history records no Message-IDs, server names or TLS details. You can still find the Message-ID of such early mail in the
+log's `Reception` line.
 """
 
 from __future__ import annotations

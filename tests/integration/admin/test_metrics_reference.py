@@ -1,4 +1,4 @@
-"""docs/api.md says what a node exports: no more, no less."""
+"""docs/metrics.md says what a node exports: no more, no less."""
 
 from __future__ import annotations
 

@@ -5,6 +5,17 @@
                                      └────────────────────────────── ABORT ◀─────────────────────────────────┘
 
 A milter that answers "accept" gets no further steps: before MAIL for the session, and afterwards for the message.
+
+Protocol versions 2 to 6 work, with these differences from Postfix:
+
+- A milter's connect and EHLO steps run at the first MAIL, and its DATA step runs after the final dot. Refusals from
+  these steps therefore reach the client later.
+- The node does not pass unknown commands or refused recipients to a milter.
+- For a logged-in client, the node skips the reverse DNS lookup, unless the milter or `macro_lists` asks for
+  `{client_name}`, `{client_ptr}` or `{client_resolve}`.
+- The macros `{client_connections}`, `{cert_subject}`, `{cert_issuer}` and `{auth_author}` are missing.
+- If a milter changes the sender, any ESMTP parameters that it supplies are ignored.
+- A recipient that a milter adds gets a hidden copy by default. A recipient that is added twice gets one copy.
 """
 
 from __future__ import annotations

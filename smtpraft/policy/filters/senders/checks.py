@@ -6,6 +6,14 @@
 
 It never refuses: RFC 9989 §7.4 forbids that for `p=reject` alone. What DNS leaves open is `temperror`. Alignment has a
 share of the time to itself, or a forger's slow name server could use it all up and turn `fail` into `temperror`.
+
+- A DKIM key under 1024 bits gives `dkim=policy`.
+- If a DMARC record has `t=y` or `pct=0`, its policy drops from `reject` to `quarantine`, or from `quarantine` to
+  `none`. Other values of `pct` are ignored.
+- A message cannot pass DMARC if its `From:` field is repeated, is malformed or names several domains. The node still
+  checks every domain in `From:`. Of the domains that fail, it reports the one whose policy is strictest. If none fails,
+  the DMARC result is `permerror`, or `temperror` after a DNS failure. An odd display name does not count as malformed.
+- An oversized `From:` fails DMARC with the policy `reject`, so that padding cannot hide a forgery.
 """
 
 from __future__ import annotations
