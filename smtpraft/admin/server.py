@@ -13,28 +13,19 @@ import logging
 import os
 import socket
 import stat
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from typing import Final, Protocol
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Final
 
 from aiohttp import web
 from aiohttp.http_exceptions import HttpProcessingError, LineTooLong
-from prometheus_client import Metric
 
 from smtpraft.admin.access import Access, server_context
 from smtpraft.admin.answers import ApiError
 from smtpraft.admin.connection_limiter import ConnectionLimiter, Slots
-from smtpraft.admin.kv import KeyHandlers
-from smtpraft.admin.loglevel import LogLevel
-from smtpraft.admin.members import MemberHandlers, MemberNode
-from smtpraft.admin.queue import QueueHandlers
 from smtpraft.admin.routes import ANSWER_S, AccessRole, ChangeObserver, Endpoint, Route, WaitSettings
 from smtpraft.admin.site import DescriptionHandlers
-from smtpraft.admin.status import ProbeHandlers, StatusHandlers, StatusNode
 from smtpraft.admin.token import read_token as read_token_file
-from smtpraft.admin.tracing.search import SearchHandlers
-from smtpraft.admin.views import DifferenceView, JsonObject
 from smtpraft.config import AdminSettings, ConfigError
-from smtpraft.control.snapshot_room import SnapshotRoom
 from smtpraft.errors import NotReplicated, OutcomeUnknown, SmtpRaftError, Stopped
 from smtpraft.protocols.tls.layer import shared_buffer
 from smtpraft.protocols.tls.server import ServerLayer
@@ -42,9 +33,6 @@ from smtpraft.protocols.tls.threads import HandshakeThreads
 from smtpraft.runtime.addresses import parse_address
 from smtpraft.runtime.metering import metered
 from smtpraft.runtime.turns import LoopBudget
-from smtpraft.spool.client import SpoolClient
-from smtpraft.spool.history.search import MailSearch
-from smtpraft.spool.keyclient import KeyValues
 from smtpraft.spool.types import MessageNotFound
 
 log = logging.getLogger(__name__)
@@ -61,41 +49,18 @@ _HTTP_LOG: Final = logging.getLogger("aiohttp.server")
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 
-class AdminNode(MemberNode, StatusNode, Protocol):
-    """The part of `cluster.Node` that the API uses."""
-
-
 class Admin:
-    """The admin server of one node. The daemon sets `draining` when it begins to stop.
-
-    `routes` are served in addition to those that this class creates. `ProbeHandlers` and `StatusHandlers` explain the
-    other arguments.
-    """
+    """The admin server of one node. The daemon sets `draining` when it begins to stop."""
 
     def __init__(
         self,
         settings: AdminSettings,
-        node: AdminNode,
-        client: SpoolClient,
-        keys: KeyValues,
+        routes: Sequence[Route],
         *,
-        readiness: Callable[[], Mapping[str, bool]],
-        digest: Callable[[], tuple[str, int]],
-        compiled: bool,
-        compiled_parts: Mapping[str, bool],
-        workers: Callable[[], Sequence[JsonObject]] = list,
-        lane: Callable[[], JsonObject] = dict,
-        metrics: Sequence[Callable[[], Iterable[Metric]]] = (),
-        routes: Sequence[Route] = (),
-        search: MailSearch | None = None,
-        serves: Callable[[str], bool] = lambda domain: False,
         token: bytes = b"",
         token_hash: Callable[[], bytes | None] = lambda: None,
         lacks_state: Callable[[], bool] = lambda: False,
         data_dir: str = "",
-        room: SnapshotRoom | None = None,
-        log_level: LogLevel | None = None,
-        differences: Callable[[], Sequence[DifferenceView]] = list,
         on_change: ChangeObserver | None = None,
         wait_settings: WaitSettings | None = None,
         wait_applied: Callable[[float], Awaitable[object]] | None = None,
@@ -113,31 +78,7 @@ class Admin:
         self._socket_path = os.path.join(data_dir, settings.socket) if settings.socket else ""
         self.draining = False
         self._address = address
-        status = StatusHandlers(
-            node=node,
-            client=client,
-            draining=lambda: self.draining,
-            digest=digest,
-            compiled=compiled,
-            compiled_parts=compiled_parts,
-            workers=workers,
-            lane=lane,
-            metrics=metrics,
-            data_dir=data_dir,
-            differences=differences,
-            room=room,
-        )
-        self._routes = [
-            *ProbeHandlers(node, readiness, draining=lambda: self.draining).routes(),
-            *status.routes(),
-            *QueueHandlers(client, search, serves, wait_settings).routes(),
-            *(SearchHandlers(search).routes() if search is not None else ()),
-            *KeyHandlers(keys).routes(),
-            *MemberHandlers(node).routes(),
-            *routes,
-            *(log_level.routes() if log_level is not None else ()),
-        ]
-        self._routes = [Route(route.endpoint, route.handlers, on_change) for route in self._routes]
+        self._routes = [Route(route.endpoint, route.handlers, on_change) for route in routes]
         self._routes += DescriptionHandlers(self._routes).routes()
         self._endpoints: dict[Handler, Endpoint] = {route.handle: route.endpoint for route in self._routes}
         self._non_http = _NonHttpFilter()

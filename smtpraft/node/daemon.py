@@ -27,20 +27,10 @@ from prometheus_client import Metric
 
 from smtpraft.admin.certificates import NodeCertificates
 from smtpraft.admin.client.exits import CommandError, Exit
-from smtpraft.admin.control.backups import BackupHandlers
-from smtpraft.admin.control.dkim import DkimHandlers
-from smtpraft.admin.control.document import DocumentHandlers
-from smtpraft.admin.control.domains import DomainChangeHandlers
-from smtpraft.admin.control.invitations import InvitationHandlers
-from smtpraft.admin.control.secrets import SecretHandlers
 from smtpraft.admin.identities import Identities
-from smtpraft.admin.loglevel import LogLevel
 from smtpraft.admin.metrics import build_info, history_metrics, queue_metrics, raft_metrics, readiness_metrics
-from smtpraft.admin.routes import Route
 from smtpraft.admin.server import Admin
-from smtpraft.admin.settings import ReloadView, SettingsHandlers
-from smtpraft.admin.tracing.explain import ExplainHandlers
-from smtpraft.admin.troubles.repairs import RepairHandlers
+from smtpraft.admin.settings import ReloadView
 from smtpraft.admin.troubles.service import ServiceFacts
 from smtpraft.admin.views import QUEUE_STATES
 from smtpraft.cluster import NodeStatus
@@ -52,22 +42,19 @@ from smtpraft.control.bundle import Bundle, read_bundle
 from smtpraft.control.document import DocumentRefused, NotAdopted
 from smtpraft.control.invitations import Invitations
 from smtpraft.control.reception import JoinResponder
-from smtpraft.control.snapshot_room import SnapshotRoom
 from smtpraft.delivery.delivery import Delivery
 from smtpraft.delivery.smtp.source import internet_sources
 from smtpraft.errors import Removed, SmtpRaftError, Stopped
 from smtpraft.node import compiled_parts, exits, garbage, logs, preflight, worker
+from smtpraft.node.api import admin_routes
 from smtpraft.node.certificates import ServerCertificates
-from smtpraft.node.document.domains import edit_in_child
 from smtpraft.node.document.files import remember_adopted, with_placeholders
 from smtpraft.node.document.host import DocumentHost
-from smtpraft.node.explain.explainer import Explainer
 from smtpraft.node.mail import MailService, Surroundings
 from smtpraft.node.metrics import (
     certificate_metrics,
     declared_metrics,
     delivery_metrics,
-    lane_view,
     node_metrics,
     worker_metrics,
 )
@@ -92,7 +79,7 @@ from smtpraft.runtime.tasks import Tasks, supervise
 from smtpraft.smtp import Services, SmtpServer
 from smtpraft.spool.client import SpoolClient
 from smtpraft.spool.database.revisions import Revision
-from smtpraft.spool.history.node import NodeHistory, disk_limits
+from smtpraft.spool.history.node import NodeHistory
 from smtpraft.spool.keyclient import KeyValues
 from smtpraft.spool.machine import SpoolMachine
 from smtpraft.types import NodeId
@@ -303,49 +290,28 @@ class Daemon:
             )
             invitations = Invitations(self.node, self.mail.records, self.client.now_ms)
             self._reception = JoinResponder(self.node, invitations, self.mail.document, self._join_bundle)
+            routes = admin_routes(
+                self,
+                certificates,
+                invitations,
+                data_dir=str(self._data_dir),
+                is_draining=lambda: self.admin.draining,
+                member_ids=self._member_ids,
+                metrics=self._metrics,
+                backup_bundle=self._backup_bundle,
+                known_settings=self._known_settings,
+                wait_reloaded=self._wait_reloaded,
+            )
             self.admin = Admin(
                 config.admin,
-                self.node,
-                self.client,
-                self.keys,
-                readiness=self.mail.readiness.checks,
-                digest=self.machine.digest_now,
-                workers=self.mail.smtp.view if isinstance(self.mail.smtp, SmtpWorkers) else list,
-                lane=lambda: lane_view(self.mail.smtp.statistics),
-                compiled=compiled_parts.complete(compiled_parts.parts()),
-                compiled_parts=compiled_parts.parts(),
-                metrics=[self._metrics],
-                routes=[
-                    *self.monitoring.routes,
-                    *self.identities.routes(),
-                    *InvitationHandlers(invitations, self.mail.document, self.client.to_wall_ms).routes(),
-                    *certificates.routes(),
-                    *RepairHandlers(self.node, self._member_ids).routes(),
-                    *self._secret_routes(),
-                    *DomainChangeHandlers(
-                        edit_in_child,
-                        self.mail.document,
-                        self.mail.dkim_keys,
-                        self.monitoring.check_dns,
-                        uses_dovecot=lambda: bool(self.mail.accounts.logins.elsewhere),
-                    ).routes(),
-                    *self.mail.accounts.routes(),
-                    *ExplainHandlers(Explainer(self.mail).explain).routes(),
-                    *SettingsHandlers(self._wait_reloaded, self.mail.comparison.view).routes(),
-                    *DocumentHandlers(self.mail.document, self.client.to_wall_ms).routes(),
-                ],
-                on_change=self.monitoring.activity.observe_change,
-                search=self.history.search,
-                serves=self.mail.accounts.book.serves,
-                wait_settings=self.mail.follower.wait_current,
-                wait_applied=self.node.wait_applied,
+                routes,
                 token=self._token,
                 token_hash=partial(admin_token_hash, self.mail.records),
                 lacks_state=self._lacks_state,
                 data_dir=str(self._data_dir),
-                room=self._snapshot_room(),
-                log_level=LogLevel(logs.level_now, logs.set_level),
-                differences=lambda: self.mail.comparison.differences,
+                on_change=self.monitoring.activity.observe_change,
+                wait_settings=self.mail.follower.wait_current,
+                wait_applied=self.node.wait_applied,
             )
         except ConfigError as error:
             raise CommandError(Exit.CONFIG, *error.problems) from None
@@ -360,22 +326,6 @@ class Daemon:
 
     def _service_facts(self) -> ServiceFacts:
         return service_facts(self.mail, self.config, self.client.to_wall_ms, self._member_ids())
-
-    def _snapshot_room(self) -> SnapshotRoom:
-        """The history is the first part to give way on a full disk. The slack is for mail that arrives meanwhile."""
-        cluster = self.config.cluster
-        limits, slack = disk_limits(cluster.disk_reserve_bytes, cluster.segment_bytes), cluster.disk_reserve_bytes // 4
-        floor_bytes, ample_bytes = limits.keep_bytes + slack, limits.write_bytes + slack
-        return SnapshotRoom(str(self._data_dir), self.client.snapshot_bytes, floor_bytes, ample_bytes)
-
-    def _secret_routes(self) -> list[Route]:
-        document, records, keys = self.mail.document, self.mail.records, self.mail.dkim_keys
-        vault, now_ms, room = self.mail.vault, self.client.now_ms, self._snapshot_room()
-        return [
-            *BackupHandlers(self.node.id, records, now_ms, self._backup_bundle, document, vault, room).routes(),
-            *SecretHandlers(document, records, vault, self.mail.secrets, keys).routes(),
-            *DkimHandlers(document, records, keys, self.client, self._known_settings).routes(),
-        ]
 
     def _build_delivery(self, *arguments: Any, **options: Any) -> Delivery:
         is_us = OwnAddresses(

@@ -11,8 +11,12 @@ from contextlib import AbstractAsyncContextManager
 from typing import Any
 
 from smtpraft.admin.client.api import ApiClient, HttpResponse
+from smtpraft.admin.kv import KeyHandlers
+from smtpraft.admin.members import MemberHandlers
 from smtpraft.admin.metrics import queue_metrics, raft_metrics
+from smtpraft.admin.queue import QueueHandlers
 from smtpraft.admin.server import Admin
+from smtpraft.admin.status import ProbeHandlers, StatusHandlers
 from smtpraft.admin.troubles.readiness import LEVEL_WAIT_S, Readiness
 from smtpraft.admin.views import QUEUE_STATES
 from smtpraft.cli.parser import build_parser
@@ -245,27 +249,32 @@ class Bench:
         self.node = FakeNode()
         self.queue = FakeQueue()
         self.filters_work = True
-        self.admin = Admin(
-            AdminSettings(listen="127.0.0.1:0", socket=""),
-            self.node,
-            queue or self.queue,  # type: ignore[arg-type]
-            None,  # type: ignore[arg-type]  # the map has tests of its own
-            readiness=Readiness(
-                node=self.node,
-                has_majority=lambda: self.node.quorum,
-                clock=itertools.count(step=LEVEL_WAIT_S).__next__,
-                is_draining=lambda: self.admin.draining,
-                filters_work=lambda: self.filters_work,
-            ).checks,
+        readiness = Readiness(
+            node=self.node,
+            has_majority=lambda: self.node.quorum,
+            clock=itertools.count(step=LEVEL_WAIT_S).__next__,
+            is_draining=lambda: self.admin.draining,
+            filters_work=lambda: self.filters_work,
+        )
+        status = StatusHandlers(
+            node=self.node,
+            client=queue or self.queue,
+            draining=lambda: self.admin.draining,
             digest=lambda: ("abcd", 64),
             compiled=True,
             compiled_parts={"log": True, "core": False},
+            workers=list,
+            lane=dict,
             metrics=[
                 lambda: raft_metrics(self.node.status()),
                 lambda: queue_metrics(self.queue.counts(), QUEUE_STATES),
             ],
-            token=token,
+            data_dir="",
         )
+        probes = ProbeHandlers(self.node, readiness.checks, status.draining)
+        handlers = (probes, status, QueueHandlers(status.client), KeyHandlers(None), MemberHandlers(self.node))
+        routes = [route for each in handlers for route in each.routes()]
+        self.admin = Admin(AdminSettings(listen="127.0.0.1:0", socket=""), routes, token=token)
 
     def client(self, token: str = "") -> ApiClient:
         return ApiClient([f"127.0.0.1:{self.admin.address[1]}"], 5.0, token)

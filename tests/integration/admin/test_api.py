@@ -18,7 +18,7 @@ from smtpraft.spool.commands import DELETE, FLUSH, HOLD
 from smtpraft.spool.types import (
     message_id,
 )
-from tests.integration.admin.fake_admin import Bench, FakeNode, FakeQueue, made_message
+from tests.integration.admin.fake_admin import Bench, made_message
 
 TOKEN = b"0123456789abcdef"
 
@@ -212,16 +212,7 @@ async def test_a_token_guards_all_but_the_probes() -> None:
 
 def test_without_a_token_only_loopback_is_served() -> None:
     with pytest.raises(ConfigError, match="token_file"):
-        Admin(
-            AdminSettings(listen="0.0.0.0:8025"),
-            FakeNode(),
-            FakeQueue(),  # type: ignore[arg-type]
-            None,  # type: ignore[arg-type]
-            readiness=dict,
-            digest=lambda: ("", 0),
-            compiled=False,
-            compiled_parts={},
-        )
+        Admin(AdminSettings(listen="0.0.0.0:8025"), [])
 
 
 async def test_leadership_is_handed_to_a_voter_only(bench: Bench) -> None:

@@ -14,11 +14,11 @@ from typing import Any
 import pytest
 
 from smtpraft.admin.client.api import ApiClient, HttpResponse
+from smtpraft.admin.kv import KeyHandlers
 from smtpraft.admin.server import Admin
 from smtpraft.cli import main
 from smtpraft.cluster import Node, NodeId, NodeOptions, derive_cluster_id
 from smtpraft.config import AdminSettings
-from smtpraft.spool.client import SpoolClient
 from smtpraft.spool.keyclient import KeyValues
 from smtpraft.spool.machine import SpoolMachine
 
@@ -33,17 +33,7 @@ class DeliveryRig:
         self.node = Node(options, machine)
         machine.read_entry = self.node.read_entry_blocking
         self.keys = KeyValues(self.node, machine)
-        self.admin = Admin(
-            AdminSettings(listen="127.0.0.1:0", socket=""),
-            self.node,
-            SpoolClient(self.node, machine),
-            self.keys,
-            readiness=dict,
-            digest=machine.digest_now,
-            compiled=True,
-            compiled_parts={},
-            token=token,
-        )
+        self.admin = Admin(AdminSettings(listen="127.0.0.1:0", socket=""), KeyHandlers(self.keys).routes(), token=token)
 
     @property
     def endpoint(self) -> str:

@@ -9,11 +9,11 @@ import pytest
 
 from smtpraft.admin import server
 from smtpraft.admin.client.api import ApiClient
+from smtpraft.admin.queue import QueueHandlers
 from smtpraft.cluster import Node, NodeId, NodeOptions, derive_cluster_id
 from smtpraft.cluster.state import applier
 from smtpraft.config import AdminSettings
 from smtpraft.spool.client import SpoolClient
-from smtpraft.spool.keyclient import KeyValues
 from smtpraft.spool.machine import SpoolMachine
 from smtpraft.spool.types import Envelope
 
@@ -30,13 +30,7 @@ async def test_a_local_read_shows_the_mail_that_the_node_has_acknowledged(
     client = SpoolClient(node, machine)
     admin = server.Admin(
         AdminSettings(listen="127.0.0.1:0", socket=""),
-        node,
-        client,
-        KeyValues(node, machine),
-        readiness=dict,
-        digest=machine.digest_now,
-        compiled=True,
-        compiled_parts={},
+        QueueHandlers(client).routes(),
         wait_applied=node.wait_applied,
     )
     await node.start()

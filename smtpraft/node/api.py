@@ -1,0 +1,122 @@
+"""Builds all routes of the admin API from the parts of a node."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable
+from typing import Protocol
+
+from prometheus_client import Metric
+
+from smtpraft.admin.certificates import NodeCertificates
+from smtpraft.admin.control.backups import BackupHandlers
+from smtpraft.admin.control.dkim import DkimHandlers
+from smtpraft.admin.control.document import DocumentHandlers
+from smtpraft.admin.control.domains import DomainChangeHandlers
+from smtpraft.admin.control.invitations import InvitationHandlers
+from smtpraft.admin.control.secrets import SecretHandlers
+from smtpraft.admin.identities import Identities
+from smtpraft.admin.kv import KeyHandlers
+from smtpraft.admin.loglevel import LogLevel
+from smtpraft.admin.members import MemberHandlers
+from smtpraft.admin.queue import QueueHandlers
+from smtpraft.admin.routes import Route
+from smtpraft.admin.settings import ReloadView, SettingsHandlers
+from smtpraft.admin.status import ProbeHandlers, StatusHandlers
+from smtpraft.admin.tracing.explain import ExplainHandlers
+from smtpraft.admin.tracing.search import SearchHandlers
+from smtpraft.admin.troubles.repairs import RepairHandlers
+from smtpraft.cluster.node import Node
+from smtpraft.config import Config
+from smtpraft.control.bundle import Bundle
+from smtpraft.control.invitations import Invitations
+from smtpraft.control.snapshot_room import SnapshotRoom
+from smtpraft.node import compiled_parts, logs
+from smtpraft.node.document.domains import edit_in_child
+from smtpraft.node.explain.explainer import Explainer
+from smtpraft.node.mail import MailService
+from smtpraft.node.metrics import lane_view
+from smtpraft.node.monitoring.monitoring import Monitoring
+from smtpraft.node.workers.pool import SmtpWorkers
+from smtpraft.spool.client import SpoolClient
+from smtpraft.spool.history.node import NodeHistory, disk_limits
+from smtpraft.spool.keyclient import KeyValues
+from smtpraft.spool.machine import SpoolMachine
+
+
+class Daemon(Protocol):
+    """The parts of a node that the routes use."""
+
+    config: Config
+    node: Node
+    machine: SpoolMachine
+    client: SpoolClient
+    keys: KeyValues
+    history: NodeHistory
+    identities: Identities
+    mail: MailService
+    monitoring: Monitoring
+
+
+def admin_routes(
+    daemon: Daemon,
+    certificates: NodeCertificates,
+    invitations: Invitations,
+    *,
+    data_dir: str,
+    is_draining: Callable[[], bool],
+    member_ids: Callable[[], list[str]],
+    metrics: Callable[[], Iterable[Metric]],
+    backup_bundle: Callable[[], Awaitable[Bundle]],
+    known_settings: Callable[[], Awaitable[Config]],
+    wait_reloaded: Callable[[], Awaitable[ReloadView]],
+) -> list[Route]:
+    """Return the routes, except those that describe the API: `Admin` adds these."""
+    node, client, mail, search = daemon.node, daemon.client, daemon.mail, daemon.history.search
+    document, records, keys = mail.document, mail.records, mail.dkim_keys
+    room = _snapshot_room(daemon, data_dir)
+    status = StatusHandlers(
+        node=node,
+        client=client,
+        draining=is_draining,
+        digest=daemon.machine.digest_now,
+        compiled=compiled_parts.complete(compiled_parts.parts()),
+        compiled_parts=compiled_parts.parts(),
+        workers=mail.smtp.view if isinstance(mail.smtp, SmtpWorkers) else list,
+        lane=lambda: lane_view(mail.smtp.statistics),
+        metrics=[metrics],
+        data_dir=data_dir,
+        differences=lambda: mail.comparison.differences,
+        room=room,
+    )
+    domains = DomainChangeHandlers(
+        edit_in_child, document, keys, daemon.monitoring.check_dns, lambda: bool(mail.accounts.logins.elsewhere)
+    )
+    return [
+        *ProbeHandlers(node, mail.readiness.checks, is_draining).routes(),
+        *status.routes(),
+        *QueueHandlers(client, search, mail.accounts.book.serves, mail.follower.wait_current).routes(),
+        *SearchHandlers(search).routes(),
+        *KeyHandlers(daemon.keys).routes(),
+        *MemberHandlers(node).routes(),
+        *daemon.monitoring.routes,
+        *daemon.identities.routes(),
+        *InvitationHandlers(invitations, document, client.to_wall_ms).routes(),
+        *certificates.routes(),
+        *RepairHandlers(node, member_ids).routes(),
+        *BackupHandlers(node.id, records, client.now_ms, backup_bundle, document, mail.vault, room).routes(),
+        *SecretHandlers(document, records, mail.vault, mail.secrets, keys).routes(),
+        *DkimHandlers(document, records, keys, client, known_settings).routes(),
+        *domains.routes(),
+        *mail.accounts.routes(),
+        *ExplainHandlers(Explainer(mail).explain).routes(),
+        *SettingsHandlers(wait_reloaded, mail.comparison.view).routes(),
+        *DocumentHandlers(document, client.to_wall_ms).routes(),
+        *LogLevel(logs.level_now, logs.set_level).routes(),
+    ]
+
+
+def _snapshot_room(daemon: Daemon, data_dir: str) -> SnapshotRoom:
+    """The history is the first part to give way on a full disk. The slack is for mail that arrives meanwhile."""
+    cluster = daemon.config.cluster
+    limits, slack = disk_limits(cluster.disk_reserve_bytes, cluster.segment_bytes), cluster.disk_reserve_bytes // 4
+    return SnapshotRoom(data_dir, daemon.client.snapshot_bytes, limits.keep_bytes + slack, limits.write_bytes + slack)
