@@ -171,6 +171,12 @@ async def upgrade(tmp_path: Path, release: str, previous: Environment, first: st
         print(f"\n{first} first: acknowledged={len(journal.answers)} lost=0 repeats={len(journal.repeats())}")
 
 
+def kill_children(parent: int) -> None:
+    for children in Path(f"/proc/{parent}/task").glob("*/children"):
+        for pid in children.read_text().split():
+            os.kill(int(pid), signal.SIGKILL)
+
+
 @pytest.mark.parametrize("release", ["6f1245e8"])
 async def test_nodes_that_run_on_after_the_package_was_replaced_lose_no_mail(
     tmp_path: Path, tmp_path_factory: pytest.TempPathFactory, release: str
@@ -191,9 +197,7 @@ async def test_nodes_that_run_on_after_the_package_was_replaced_lose_no_mail(
             (tmp_path / "new").symlink_to(ROOT)
             (tmp_path / "new").replace(installed)
             for node in cluster.nodes:
-                for children in Path(f"/proc/{stage.pid_of(node.id)}/task").glob("*/children"):
-                    for pid in children.read_text().split():
-                        os.kill(int(pid), signal.SIGKILL)
+                kill_children(stage.pid_of(node.id))
             await until(lambda: "No module named" in log_of(filtering), "the filter process cannot start")
             await until(lambda: "after an upgrade, restart the node" in log_of(with_worker), "nor can the worker")
             for node in cluster.nodes:
