@@ -185,7 +185,7 @@ async def test_nodes_that_run_on_after_the_package_was_replaced_lose_no_mail(
     previous, installed = unbuilt(release, tmp_path_factory), tmp_path / "installed"
     installed.symlink_to(previous["PYTHONPATH"])
     handlers = [{"use": f"{faulty_handler.__file__}:Faulty", "args": [str(tmp_path / "checked")]}]
-    expected = ["verdict=fail", "filter process ", "worker"]
+    expected = ["verdict=fail", "filter process ", "worker", "no child process can be started"]
     async with Stage(tmp_path, settings=PATIENT, expected=expected, start=False) as stage:
         cluster, journal = stage.cluster, stage.journal
         filtering, with_worker, _ = cluster.nodes
