@@ -1,6 +1,6 @@
 """`smtpraft cert renew`: makes each given endpoint order a new certificate, and prints the result.
 
-It exits with 1 if the order fails, and with 75 if it takes more than 25 seconds.
+The command exits with 1 if the order fails, and with 75 if the order takes more than 25 seconds.
 """
 
 from __future__ import annotations

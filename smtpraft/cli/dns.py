@@ -1,6 +1,6 @@
 """`smtpraft dns [DOMAIN]`: prints the required DNS records as a zone file, each with its current state.
 
-It exits with 1 if something is missing or wrong, and with 75 if DNS or a node does not answer.
+The command exits with 1 if something is missing or wrong, and with 75 if DNS or a node does not answer.
 """
 
 from __future__ import annotations

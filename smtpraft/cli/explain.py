@@ -1,13 +1,13 @@
 """`smtpraft explain`: prints what a node would do with a message.
 
+How the simulation differs from a real session:
+
 - The simulated session is not logged, and does not count towards the greylist or the limits. The node does ask the mail
   store whether a mailbox exists, and may renew an OAuth token to do so.
 - MX hosts and their TLS policies are not looked up.
-- If you pass a message file, `explain` uses its size and its first 256 KiB. The default message has only a `From:`
-  field.
+- Of a message file, only the size and the first 256 KiB are used. The default message has only a `From:` field.
 - With `--config`, omitted settings have their defaults. Users, aliases and lists come from the running cluster, if any.
-  If you use the admin token, its restrictions also apply to the settings that you test.
-- The exit status is 0 even if the message would be refused. In a script, pass `-w json` and read the field `outcome`.
+  The admin token's restrictions also apply to these settings.
 """
 
 from __future__ import annotations

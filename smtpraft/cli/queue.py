@@ -1,7 +1,9 @@
 """`smtpraft queue …`: list, show and change queued messages, in the formats of postqueue, postsuper and postcat.
 
-- While a destination is down, its untried messages are listed without a delay reason. Run `queue destinations` to see
-  why they are waiting.
+Corner cases of listing and selecting:
+
+- While a destination is down, its untried messages are listed without a delay reason. `queue destinations` shows why
+  they are waiting.
 - Without a majority, `list` and `show` print one node's copy of the queue with a warning, and exit with 0.
 - Queue ids sort in order of acceptance, and a cluster never reuses an id.
 - `flush`, `hold` and `release` also take a domain, as in `flush example.net`. This selects the mail addressed to that
@@ -10,9 +12,7 @@
 - Mail that arrives while the command runs is not changed.
 - `delete --domain` needs the API role `operate`, even with `--dry-run`.
 
-In `list -j`, `forced_expire` is always false. `recipients` has only those that wait, each with its `state`, and
-`delay_reason` may give the reason for a hold. `recipient_count` counts all recipients. `held_as` and `is_poison`
-describe held mail. `show --body -w json` has the content in `body_base64`.
+In `list -j`, `delay_reason` may give the reason for a hold.
 """
 
 from __future__ import annotations

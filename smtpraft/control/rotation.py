@@ -3,8 +3,8 @@
 All progress is in the key's record, so a new leader goes on with the same wait. A missing or wrong record begins the
 wait again. A lookup that fails proves nothing, and changes nothing.
 
-The leader asks at least once a minute. A key replaces the domain's older keys of the same algorithm; if a domain has
-RSA and Ed25519 keys, `rotate` replaces both. A retired key's record is needed for `delivery.expire_s` plus two days.
+A key replaces the domain's older keys of the same algorithm; if a domain has RSA and Ed25519 keys, `rotate` replaces
+both. A retired key's record is needed for `delivery.expire_s` plus two days.
 """
 
 from __future__ import annotations

@@ -12,8 +12,8 @@ Its envelope sender is <>, and a message from <> never gets one (RFC 5321 §6.1)
 reported to the postmaster, in the same form: that report is a double bounce. Either is built before the failure is
 proposed to the cluster and travels in the same command, so there is exactly one.
 
-A report is signed like a notification. To prevent loops, an undeliverable report causes no further report, and neither
-does mail that the cluster received with the sender <>.
+A double bounce is signed like a notification. To prevent loops, none is sent about another double bounce, or about mail
+that the cluster received with the sender <>.
 """
 
 from __future__ import annotations

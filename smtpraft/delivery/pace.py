@@ -1,5 +1,7 @@
 """Rate and connection limits per domain or relay (`delivery.limits`). They are cluster-wide: each node gets a share.
 
+For relays:
+
 - All routes to a relay share its `messages_per_minute`. Routes with different logins count their `connections`
   separately.
 - The default limit (`*`) applies to a relay only if a default route (`*`) uses that relay.

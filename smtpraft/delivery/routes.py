@@ -14,6 +14,8 @@ is deferred with an error in the log, not bounced. Mail for `bench.invalid` is a
 If other members of the cluster have a domain or a route that this node lacks, `*` must not take that mail: see
 `with_members` and `must_wait`.
 
+Routes by sender:
+
 - In a route with `sender`, `domain = "*"` excludes local domains and domains with their own LMTP or Maildir route.
   Recipient lookups ignore routes that have `sender`.
 - Forwarded mail is routed by its rewritten sender, which is in the alias's domain. `send_as` applies after the route is

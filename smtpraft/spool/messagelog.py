@@ -8,9 +8,6 @@ quoted, and no line contains a body. Callers check the logger's level before the
 
 Every message causes at least two events. So a process that writes its own log passes them directly to the handler
 (`set_sink`). Otherwise they are ordinary log records.
-
-In JSON, the event's name is in `type`. `Reception` may also have `user`, `spf`, `dkim`, `dmarc`, and `rules` (the first
-20 rules that acted).
 """
 
 from __future__ import annotations

@@ -2,8 +2,7 @@
 
 A node keeps its own in memory. Changes name users, so they have a route of their own, with the role `operate`.
 
-Each node keeps 50 of either kind. Deferred and returned mail is summed over ten minutes. The author of a change is the
-local user, or the client's address and certificate.
+The author of a change is the local user, or the client's address and certificate.
 """
 
 from __future__ import annotations

@@ -2,18 +2,6 @@
 
 The feed stores the latest cluster events. Each listener has its own bounded queue, and is dropped when that overflows,
 so publishing never waits for a listener.
-
-The topics:
-
-- `cluster` (default): changes of leader, roles, members, quorum, disks, leases and reachable peers, as seen by this
-  node
-- `queue`: what happens to this node's messages: `accepted`, `bounce`, `deferred`, `done`, `moved`, `held`, `released`,
-  `flushed`, `deleted`. At most 200 events are sent at a time. An event of the kind `more` says how many were omitted
-- `overview`: the answer of `/v1/overview`, once a second and whenever the cluster changes
-
-A node keeps its last 500 `cluster` events. It numbers its own events, and the ids keep increasing across restarts. A
-reader that is more than 1,000 events behind gets `dropped`, whose field `missed` counts the lost events. A client that
-reads nothing for 10 s is disconnected. A node serves up to 64 streams, and answers 503 to further ones.
 """
 
 from __future__ import annotations

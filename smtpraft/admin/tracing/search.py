@@ -1,7 +1,7 @@
 """The route that searches the mail of the cluster, and the filter that it shares with the routes of the queue.
 
 A search by recipient shows only what happened for that recipient. A Message-ID does not find notifications that
-smtpraft wrote. `smtpraft trace` exits with 67 if nothing is found, and with 64 if the text is invalid.
+smtpraft wrote.
 """
 
 from __future__ import annotations

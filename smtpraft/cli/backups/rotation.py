@@ -1,7 +1,4 @@
-"""Decides whether a backup fits, and deletes old backups for `--keep`. Only names that we give are touched.
-
-If the disk is short of room, the timer deletes the oldest backups first, but never the newest good one.
-"""
+"""Decides whether a backup fits, and deletes old backups for `--keep`. Only names that we give are touched."""
 
 from __future__ import annotations
 

@@ -6,7 +6,7 @@ Each step can be repeated, and a node that has read its file is not restarted. T
 of a cluster that moves: each takes its own addresses from it, and looks for the other members at theirs.
 `cluster/operations/moves.py` says why a move is safe.
 
-- A member that is down learns the new address when it returns.
+A member that is down learns the new address when it returns.
 """
 
 from __future__ import annotations

@@ -2,8 +2,10 @@
 
 An import that is cut short has deleted nothing that the input has, and running it again completes it.
 
-- An import does not overwrite records that you added by hand or imported from another source. It warns instead. Pass
-  `--take-over` once to overwrite them.
+What an import does to existing records:
+
+- An import does not overwrite records that were added by hand or imported from another source. It warns instead.
+  `--take-over` overwrites them.
 - Mass deletions need `--force`. The import refuses empty input. It also refuses input that would reduce the number of
   records from that source by over 25% and by at least three.
 - An invalid line gives exit status 65. The valid lines are imported, but nothing is deleted without `--force`. If a

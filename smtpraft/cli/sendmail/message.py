@@ -3,10 +3,9 @@
 The input may lack a header, begin with an mbox `From ` line, have addresses without a domain, or lack the last line
 end. Missing required fields are added, and Bcc is removed.
 
-- With `-t`, a malformed address in the header is reported on stderr and skipped.
-- If an address still lacks a domain, `sendmail` appends one. The domain comes from `smtp.default_domain`,
-  `smtp.hostname`, `/etc/mailname` or the host name, in order of preference. A short host name is qualified through DNS,
-  with a one-second timeout.
+With `-t`, a malformed address in the header is reported on stderr and skipped. If an address lacks a domain, `sendmail`
+appends one. The domain comes from `smtp.default_domain`, `smtp.hostname`, `/etc/mailname` or the host name, in order of
+preference. A short host name is qualified through DNS, with a one-second timeout.
 """
 
 from __future__ import annotations

@@ -1,5 +1,7 @@
 """`smtpraft config set`, `unset`, `add`, `remove`, `apply`, `history` and `undo`.
 
+A change can be refused:
+
 - Every reachable node checks a change first. If a node rejects the change, nothing is applied, and the command exits
   with 78.
 - If two commands change the document at the same time, one of them fails with exit status 75.

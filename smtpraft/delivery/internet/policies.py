@@ -12,7 +12,7 @@ renewed `IDLE_RENEWALS_MAX` times.
 
 Enforced policies are also records of the cluster (`policy_records`), and so outlive this node and its cache.
 
-Renewals also stop at a restart. They resume with the next message to the domain.
+Background renewals stop at a restart. They resume with the next message to the domain.
 """
 
 from __future__ import annotations

@@ -4,8 +4,6 @@ A new connection costs five or six round trips and a TLS handshake, and an open 
 every waiting message got its own, a backlog would cause handshakes, and those more backlog.
 
 Other routes are not held back: they are few, so their connections stay open and are paid for once.
-
-A domain's mail waits 0.25 to 0.5 s before it gets another connection.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """What the large mail providers demand of an account that relays through them, and how they refuse it. No I/O.
 
 On a route with a login, a reply about a used-up quota defers the mail, and so does 530. After three such replies in a
-row, the route pauses as if the server were down. An entry of `defer_replies` that begins with a digit must match the
-start of the reply, with or without its three-digit code. Any other entry may be anywhere in the reply. Case is ignored.
+row, the route pauses as if the server were down. Entries of `defer_replies` ignore case.
 """
 
 from __future__ import annotations

@@ -9,8 +9,8 @@
 No mail leaves while the machine lacks a configured address, as with Postfix's `smtp_bind_address_enforce`: from another
 address it would fail SPF, and bounce. It waits, or moves to another node.
 
-Such mail is deferred with 4.3.5, and `config check` fails. A connection to loopback does use a configured loopback
-address.
+While the address is missing, mail is deferred with 4.3.5, and `config check` fails. A connection to loopback does use a
+configured loopback address.
 """
 
 from __future__ import annotations

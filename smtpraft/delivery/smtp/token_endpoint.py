@@ -3,8 +3,8 @@
 No redirect is followed and no proxy is used, so only the configured server sees the secrets.
 
 The endpoint is `https://`, or `http://` on loopback. The scope is optional, and with a refresh token so is the client
-secret. `Retry-After` is obeyed for up to an hour. Tokens are never logged. `smtpraft check setup` tests the client
-credentials grant. It does not test refresh tokens, because some work only once.
+secret. Tokens are never logged. `smtpraft check setup` tests the client credentials grant. It does not test refresh
+tokens, because some work only once.
 """
 
 from __future__ import annotations

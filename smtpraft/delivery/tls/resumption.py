@@ -7,8 +7,8 @@ run again; the session therefore ends with the certificate's validity, and with 
 
 Resuming does not extend a session's life: each server does a full handshake at least every `KEPT_S`.
 
-A node caches 1,000 sessions. If resuming fails, it logs `TLS session not resumed`, reconnects at once, and uses full
-handshakes with that server for an hour.
+If resuming fails, the node logs `TLS session not resumed`, reconnects at once, and uses full handshakes with that
+server for an hour.
 """
 
 from __future__ import annotations

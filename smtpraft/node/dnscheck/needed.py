@@ -3,17 +3,19 @@
 A record may also name too much. That is a fault where clients are sent to a machine that is no node. Where the operator
 may intend it, as with a backup MX or another sender in SPF, the record is right, and its advice names the machine.
 
-Below, a name or address is foreign if it belongs to no node.
+A name or address is foreign if it belongs to no node. These are faults:
 
-- a foreign IP address for an MX host, for the name that mail clients use, or for a name in `acme.names` → wrong
-- an address for a node's own name that the node neither has nor answers at (not checked behind NAT) → wrong
-- a foreign MX host that has no address, or is at least as preferred as a node → wrong
-- an SPF record that permits one of the foreign machines above, or has `+all` → wrong
-- a foreign primary MX, if the nodes are backup MX with an `smtp://` route → right
-- a foreign MX host that is less preferred than all nodes → a remark
-- any other foreign `ip4:`, `ip6:` or `a:NAME` in SPF (`include:` is not followed) → a remark
-- a foreign name in the MTA-STS policy, or an address in a node's A or AAAA records from which the node sends no mail →
-  a remark
+- a foreign IP address for an MX host, for the name that mail clients use, or for a name in `acme.names`;
+- an address for a node's own name that the node neither has nor answers at (not checked behind NAT);
+- a foreign MX host that has no address, or is at least as preferred as a node. A foreign primary MX is right, however,
+  if the nodes are its backup MX with an `smtp://` route;
+- an SPF record that permits one of these wrongly named machines, or has `+all`.
+
+These get only a remark:
+
+- a foreign MX host that is less preferred than all nodes;
+- any other foreign `ip4:`, `ip6:` or `a:NAME` in SPF (`include:` is not followed);
+- a foreign name in the MTA-STS policy, or an address in a node's A or AAAA records from which the node sends no mail.
 """
 
 from __future__ import annotations

@@ -5,8 +5,8 @@ queries and MTA-STS requests of `mx:` routes. The main process keeps the Raft lo
 outages, the choice of servers, the caches of DNS and MTA-STS, Maildirs, notifications, users' logins, recipient
 lookups, and DNS lookups of a route's host.
 
-- Outgoing connections are spread over the workers, even if every connection goes to the same relay or mail store.
-- A worker caches successful checks of logins, senders and recipients for up to five minutes. A change to accounts,
-  aliases or settings empties that cache at once.
-- `/metrics` sums the workers' counters, and `/v1/status` lists the workers under `smtp_workers`.
+Outgoing connections are spread over the workers, even if every connection goes to the same relay or mail store. A
+worker caches successful checks of logins, senders and recipients for up to five minutes. A change to accounts, aliases
+or settings empties that cache at once. `/metrics` sums the workers' counters, and `/v1/status` lists the workers under
+`smtp_workers`.
 """

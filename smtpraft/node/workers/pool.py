@@ -12,9 +12,6 @@ the package on disk was replaced by another release, the node serves those liste
 
 The workers exit when their links close, so they never outlive the node. The node's memory is bounded by the workers'
 budgets: it stops reading from a worker whose unanswered messages exceed that worker's share.
-
-The node replaces a dead worker after 0.2 s. If workers keep dying, the delay grows to 5 s. A worker that has not
-responded for 30 s is killed.
 """
 
 from __future__ import annotations

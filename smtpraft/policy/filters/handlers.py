@@ -2,11 +2,6 @@
 
 A 2yz from a hook means "no objection": the client's 250 comes from the server, for a message after its commit. A 4yz or
 5yz is the client's reply. Anything else is a failure, where aiosmtpd would answer 500 and make the sender bounce.
-
-`handle_EHLO` and `handle_HELO` are called at the first MAIL, and only a refusal has an effect. `handle_RSET` is called
-at MAIL, if the previous transaction ended before `handle_DATA`. Hooks for AUTH, STARTTLS, PROXY, VRFY, NOOP, QUIT or
-exceptions have no effect, and neither has `server.push`; `config check` warns of them. Closing `server.transport` ends
-the session with 421. Lines written with `logging` appear in the node's log.
 """
 
 from __future__ import annotations

@@ -10,6 +10,8 @@ Invariant: for a login, a node counts at most `_slack` recipients that a member 
 Further ones wait for that confirmation. So all nodes together exceed a login's limit by a tenth at most,
 or by one recipient for each other node if that is more.
 
+How the limits and the greylist count:
+
 - A rule counts the recipients that it matches, per user or else per IP address. Its hourly limit overrides the
   settings, and its daily limit applies in addition.
 - Hourly limits use a sliding window of 55 to 60 minutes; daily limits use 23 to 24 hours. An alias counts as one

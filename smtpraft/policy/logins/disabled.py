@@ -6,11 +6,13 @@ The queue reads it too, and holds the mail that commits after it (`spool/queue.p
 The record stays after `enable`, and its revision is a part of each session's credential. So a thief's idle session does
 not become valid again.
 
+While a login is disabled:
+
 - A login gets 535. An open session gets 421 at MAIL, or at the end of a message. Grants and aliases stay.
 - A delivery that has begun may still complete.
-- If you delete a disabled account, the login name stays disabled until the held mail has left the queue.
-- A node appends a domain to a bare Dovecot login such as `ann`. If your nodes append different domains, disable
-  `ann@DOMAIN` for each domain.
+- If a disabled account is deleted, the login name stays disabled until the held mail has left the queue.
+- A node appends a domain to a bare Dovecot login such as `ann`. If the nodes append different domains, each
+  `ann@DOMAIN` must be disabled.
 """
 
 from __future__ import annotations

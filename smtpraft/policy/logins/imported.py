@@ -15,7 +15,7 @@ The schemes, and the highest cost that is imported:
 - `CRYPT` with yescrypt: 9
 - `ARGON2ID`, `ARGON2I`: 256 MiB of memory and 16 lanes. Memory times passes must not exceed 1 GiB
 - `SSHA`, `SSHA256`, `SSHA512`, `SMD5`, `SHA1`, `SHA256`, `SHA512`, `MD5-CRYPT`, `PLAIN-MD5`, `LDAP-MD5`
-- `PLAIN`: (hashed on import)
+- `PLAIN`, which is hashed on import
 
 A user needs a new password if the old one is empty, is longer than 255 bytes, or was hashed as Latin-1. Until the first
 login, the nodes and backups store the imported hash, which may be weak.

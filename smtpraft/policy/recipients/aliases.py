@@ -9,11 +9,9 @@ Record, in the space ALIASES: canonical name â†’ MessagePack `[name, [target, â€
 is a domain is canonical. An imported alias also has its source, which a change by hand keeps.
 
 An alias domain also covers tagged and unknown addresses, `postmaster`, the recipients of bounces, and the targets of
-other aliases, but not login names.
-
-- Both domains must be in `smtp.local_domains`. The alias domain needs no route.
-- An alias domain has one target domain, and uses that domain's catch-all.
-- The target may be an alias domain too, but loops are refused.
+other aliases, but not login names. Both domains must be in `smtp.local_domains`. The alias domain needs no route. An
+alias domain has one target domain, and uses that domain's catch-all. The target may be an alias domain too, but loops
+are refused.
 """
 
 from __future__ import annotations

@@ -7,10 +7,8 @@ Record, in the space GRANTS: the user's canonical name → MessagePack `[[addres
 The user needs no account in the cluster, because Dovecot's users have none. Deleting an account deletes its grants in
 the same log entry (`spool/records.py`).
 
-A grant covers any `+tag`, and may name a domain that is not local. Without one, a user may send as the own address with
-any tag, as an alias that forwards to the user, and as any address without a mailbox in a domain whose catch-all does.
-Each also holds under an alias domain. But a tag, a catch-all or an alias domain never permits an address that is itself
-an account or an alias. Changes reach all nodes within a second, and apply to open sessions.
+A grant covers any `+tag`, and may name a domain that is not local. Changes reach all nodes within a second, and apply
+to open sessions.
 """
 
 from __future__ import annotations

@@ -21,17 +21,23 @@ Whatever the row, a recipient is refused if its mail needs SMTPUTF8, and goes on
 
 This module does not decide who may relay.
 
-- Listing the node's own name in `smtp.local_domains` lets its mail take the `*` route.
-- If `smtp.postmaster` does not exist either, strangers get 451 4.3.5. So does mail for an alias that a change to
-  another alias has broken.
+Listing the node's own name in `smtp.local_domains` lets its mail take the `*` route. Strangers' mail for `postmaster`
+or `abuse` gets 451 4.3.5 if neither that address nor `smtp.postmaster` exists. So does mail for an alias that a change
+to another alias has broken.
+
+Tags:
+
 - If `info@` is an alias for `bert@`, mail for `info+shop@` goes to `bert+shop@`, provided that the LMTP server accepts
   that address. An alias does not pass the tag on to targets outside the local domains. A target on an SMTP route gets
   the tag only if that target is the alias's own address (here, `info@`).
 - While the mail store is down, the node accepts a user's address with any tag. That mail bounces later if the store
   does not support tags.
 - The commands `smtpraft trace` and `smtpraft queue` recognize only `+` tags.
-- If Dovecot checks logins, users may add only `+` tags to their sender address. If `-` tags were allowed, `ann@` could
-  send as `ann-marie@`, who may be another user.
+- If Dovecot checks logins, users may add only `+` tags to their sender address.
+
+Without a grant, a user may send as the account's address with any tag, as an alias that forwards to the user, and as
+any address without a mailbox in a domain whose catch-all forwards to the user. Each also holds under an alias domain.
+But a tag, a catch-all or an alias domain never permits an address that is itself an account or an alias.
 """
 
 from __future__ import annotations

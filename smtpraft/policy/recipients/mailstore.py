@@ -1,10 +1,8 @@
 """Caches the mail store's answers about mailboxes, so that mail for known ones is accepted while it is down.
 
-- A mailbox counts as missing if the server reports an unknown address with `550`, `551` or `553`, or gives the status
-  `5.1.1` or `5.4.1`. The node also refuses strangers' mail if the mailbox is full (`5.2.2`) or disabled (`5.2.1`).
-- The node caches a refusal for one second, and a valid address for 7 days. It tries to refresh a cached address after
-  an hour, or after a failed delivery.
-- Lookups ignore `delivery.limits`.
+A mailbox counts as missing if the server reports an unknown address with `550`, `551` or `553`, or gives the status
+`5.1.1` or `5.4.1`. The node also refuses strangers' mail if the mailbox is full (`5.2.2`) or disabled (`5.2.1`). A
+failed delivery refreshes the cached answer. Lookups ignore `delivery.limits`.
 """
 
 from __future__ import annotations

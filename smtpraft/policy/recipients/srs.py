@@ -7,8 +7,8 @@ M is an HMAC over the day, the domain and the local part, so a forged address ca
 are in base 32, because a server on the way may change the case. Only we parse the fields of SRS0; other forwarders also
 parse those of SRS1.
 
-A sender is not rewritten if a rule has set it, if a filter has moved it to another domain, or if it is an own client's
-in `smtp.default_domain`.
+A sender is not rewritten if a rule has set it, if a filter has moved it to another domain, or if a trusted client sends
+from `smtp.default_domain`.
 """
 
 from __future__ import annotations

@@ -8,9 +8,9 @@ Records, in the space LISTS:
 NAME is written last and deleted first, because a rule that refuses all but a list must never see a part of it.
 An entry expires when the leader deletes it. So a look-up reads no clock, and all nodes and workers agree.
 
-Expired entries are deleted within about a second. A `helo` condition compares the EHLO name with the list's domains. A
-node that is cut off from the majority uses its old lists for about 3 s, and then answers 451. With a cluster secret,
-such a node, or a restarted one, accepts no mail until it has caught up.
+A `helo` condition compares the EHLO name with the list's domains. A node that is cut off from the majority uses its old
+lists for about 3 s, and then answers 451. With a cluster secret, such a node, or a restarted one, accepts no mail until
+it has caught up.
 """
 
 from __future__ import annotations

@@ -5,6 +5,8 @@ A plain pattern is a key in canonical form. It matches a value if it is among th
     Ann+shop@Mail.Example.org      ann+shop@mail.example.org   ann@mail.example.org   ann+shop@   ann@
                                    @mail.example.org   .example.org   .org
 
+How patterns are written and matched:
+
 - Several patterns may be written as `"a, b"` if none of them is a regex or a field with a value.
 - Patterns ignore case, and any quotes around an address's local part. A domain matches in either Unicode or Punycode.
 - `login` does not match tagged addresses.
@@ -13,8 +15,8 @@ A plain pattern is a key in canonical form. It matches a value if it is among th
 - The address that a regex tests includes any `+tag`, and has its domain in Punycode.
 - A header pattern with a character beyond ASCII or with a Unicode class, such as `/^Subject:.*[äöü]/`, matches the
   MIME-decoded field. All others match its raw bytes.
-- `dmarc` and `spf` need the sender checks. After a DNS error, neither the condition nor its negated form holds. The
-  same goes for `spf` if the sender is not checked, as with users.
+- After a DNS error, neither `dmarc` and `spf` nor their negated forms hold. The same goes for `spf` if the sender is
+  not checked, as with users.
 """
 
 from __future__ import annotations

@@ -1,10 +1,11 @@
 """One rule, parsed, and all that makes a table of rules invalid.
 
+What a rule can do depends on its conditions:
+
 - A rule with `header`, `dmarc` or `spf` runs at the final dot. Such a rule cannot set a limit, and can skip only
   milters and handlers.
 - Mail to `postmaster` and `abuse` skips the greylist and DNS block lists. To remove that exemption for `abuse`, write a
   rule with `recipient = "abuse@"` and `skip = []`.
-- `trace` finds an accepted message by its rewritten sender, and a refused message by its original sender.
 - A rule with `recipient` can refuse, discard, quarantine, copy, redirect and set limits. It can skip the greylist, DNS
   block lists and limits. It cannot have a `header`, `dmarc` or `spf` condition.
 """

@@ -4,9 +4,6 @@ Fields that need no change keep every byte. Signatures and milters work on this 
 
 `mended` runs on the event loop. Its patterns begin with a line end, which `re` finds much faster than it tests `^` at
 each octet, and a section is limited in lines as well as in bytes.
-
-Like Postfix, the node always removes `Bcc:`, `Resent-Bcc:`, `Return-Path:` and `Content-Length:`. In signed mail, a
-malformed line becomes an `X-Malformed-Line:` field, so that receivers can verify the signature.
 """
 
 from __future__ import annotations

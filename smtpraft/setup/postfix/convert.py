@@ -20,7 +20,7 @@ What each part of Postfix's configuration becomes:
 - `relayhost`, `transport_maps`, the `*_transport` and `sender_dependent_*` parameters → `delivery.routes`
 - `smtp_sasl_password_maps`, `smtp_tls_security_level`, `smtp_tls_policy_maps`, `smtp_tls_wrappermode` → the routes'
   login and TLS; XOAUTH2 from `/etc/sasl-xoauth2.conf` and the token file
-- `virtual_alias_maps`, `alias_maps` → a file `aliases`, for `alias import`. Patterns, and addresses outside your
+- `virtual_alias_maps`, `alias_maps` → a file `aliases`, for `alias import`. Patterns, and addresses outside the local
   domains, become rules
 - `relay_recipient_maps` → each address becomes an alias of itself, so the nodes accept it while the primary MX is down
 - `smtpd_sender_login_maps` → the script `grants.sh`, which sets each user's permitted sender addresses

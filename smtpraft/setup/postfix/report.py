@@ -1,6 +1,6 @@
 """Collects what a conversion could not carry over. A note names a place and a setting, and never a password.
 
-The parts of the report list:
+The report has three parts:
 
 - Do this before the nodes get mail: table lines that the import skipped, and differences that would refuse, delay,
   misdirect or alter mail

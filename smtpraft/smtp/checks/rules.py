@@ -10,6 +10,8 @@ A sender or recipient in an alias domain matches under all of its names. Only th
 up first. A recipient that is discarded at RCPT joins neither `rcpt_tos` nor `recipients_seen`: no other check sees it.
 
 Redirected and copied mail is forwarded like mail to an alias.
+
+`trace` finds an accepted message by its rewritten sender, and a refused message by its original sender.
 """
 
 from __future__ import annotations

@@ -6,7 +6,7 @@ known by a *run*: several failed messages, and none between them that it has jud
 
 The probe runs every 5 s. The node is not ready in either of these cases:
 
-- A filter has failed its last two tests. A milter must answer each test within 5 s.
+- A filter has failed its last two probes. A milter must answer each probe within 5 s.
 - A filter has failed on three messages in a row. Messages from the same stranger (IPv4 address or IPv6 /64) count as
   one. The node is ready again after 5 to 10 s.
 """

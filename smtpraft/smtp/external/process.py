@@ -7,6 +7,8 @@ While `FilterProcess.watch` runs, the filters that mail must pass are probed, an
 
 Content crosses the link a part or two per pass of the event loop, so a large message does not stall the node.
 
+Instances, restarts and memory:
+
 - The node, or each worker, has its own process, with its own instance of each handler. The systemd unit hides `/home`.
 - A reload is refused if a handler does not load. A new process starts while the old one finishes its sessions, so two
   instances of a handler can run at once.

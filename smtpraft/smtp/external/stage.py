@@ -5,7 +5,7 @@ in a new process, from its MAIL on, and so is one whose failed filter has `failu
 
 Invariant: a message passes only with a result from the filter process, or if all of its filters may be skipped.
 
-A filter's 421 also ends the session. A changed message gets CRLF line ends, and its unqualified envelope addresses get
+A filter's 421 ends the session. A changed message gets CRLF line ends, and its unqualified envelope addresses get
 `smtp.default_domain`. Each verdict is logged with its step: `connect`, `hello`, `mail`, `rcpt` or `message`. `pass` is
 logged only for `message`. The `trace=` id also appears in the message's `Received:` header and `Reception` log line.
 """

@@ -7,7 +7,7 @@ The rule that a refusal names:
 - `relay`: the client may not send to that domain
 - `recipient`: the local address does not exist, or could not be looked up
 - `greylist`, `recipient-limit`: the mail was greylisted, or its sender exceeded a rate limit
-- `rule NAME`, `rule #2`; `rule block`: the mail matched one of your rules, or the list `block`
+- `rule NAME`, `rule #2`; `rule block`: the mail matched a configured rule, or the list `block`
 - `login`, `login-check`: the client has not logged in, or its login was revoked
 - `sender-check`, `author-check`: the user may not use this envelope sender, or this `From:`
 - `size`, `recipient-count`, `hop-limit`, `syntax`: the message or command is beyond a limit, or malformed

@@ -15,9 +15,9 @@ a result may lack:
 - `no node that answers has the history from … to …`: All nodes lost the same part of the history. Mail that left the
   queue during that time has the state `unknown`. A node that is killed loses up to half a second of history
 
-A search by address finds queued mail even without any history. In the first seconds after you create a cluster, the
-history records no Message-IDs, server names or TLS details. You can still find the Message-ID of such early mail in the
-log's `Reception` line.
+A search by address finds queued mail even without any history. In the first seconds of a new cluster, the history
+records no Message-IDs, server names or TLS details. The Message-ID of such early mail is still in the log's `Reception`
+line.
 """
 
 from __future__ import annotations

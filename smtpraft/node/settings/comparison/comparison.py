@@ -1,21 +1,18 @@
 """One node's conclusions from the members' profiles: the differences to report, and what the others serve and route.
 
-The stricter node defers mail that another would accept. Each item names what a node has, compared with another member,
-and then what it does:
+The stricter node defers mail that another would accept. Compared with another member, a node with
 
-- fewer local domains: answers `451` for the missing domains. It delivers queued mail for such a domain only by a route
+- fewer local domains answers `451` for the missing domains. It delivers queued mail for such a domain only by a route
   that names the domain. If both nodes have identical routes, it may also use a `*` route other than `mx:`.
-- fewer relay networks: answers `451` when a client in a missing network tries to relay.
-- a stricter `max_message_bytes`, `max_received_headers`, `recipients` or `foreign_from`: answers `451` instead of
+- fewer relay networks answers `451` when a client in a missing network tries to relay.
+- a stricter `max_message_bytes`, `max_received_headers`, `recipients` or `foreign_from` answers `451` instead of
   refusing permanently. EHLO announces the largest `SIZE` of all members.
-- no route for a domain that is named in one of the other member's routes: uses its `*` route for that domain, except
-  for mail that it took over from another node.
+- no route for a domain that is named in one of the other member's routes uses its `*` route for that domain, except for
+  mail that it took over from another node.
 
-Also:
-
-- A starting node first asks the members for their settings. Until a majority has replied, the node delivers nothing,
-  and answers `451` instead of `550 relaying denied`.
-- The comparison ignores the order of servers in a route or in `auth.users`.
+A starting node first asks the members for their settings. Until a majority has replied, the node delivers nothing, and
+answers `451` instead of `550 relaying denied`. The comparison ignores the order of servers in a route or in
+`auth.users`.
 """
 
 from __future__ import annotations

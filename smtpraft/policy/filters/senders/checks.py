@@ -7,6 +7,8 @@
 It never refuses: RFC 9989 §7.4 forbids that for `p=reject` alone. What DNS leaves open is `temperror`. Alignment has a
 share of the time to itself, or a forger's slow name server could use it all up and turn `fail` into `temperror`.
 
+Results in corner cases:
+
 - A DKIM key under 1024 bits gives `dkim=policy`.
 - If a DMARC record has `t=y` or `pct=0`, its policy drops from `reject` to `quarantine`, or from `quarantine` to
   `none`. Other values of `pct` are ignored.
