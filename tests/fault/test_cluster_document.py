@@ -255,7 +255,7 @@ async def test_defaults_never_stand_in_for_the_document(directory: Path) -> None
         await first.socket_api("/v1/config/detach", {"force": True})
 
         async def says_why() -> bool:
-            return "its file lacks the service's settings; copy" in str(await first.socket_api("/v1/overview"))
+            return "its file lacks the document's settings; copy" in str(await first.socket_api("/v1/overview"))
 
         for start in (1, 2):  # the second time, only the log tells it that there was a document
             third.kill()

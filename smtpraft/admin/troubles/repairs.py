@@ -6,7 +6,7 @@ import logging
 from collections.abc import Callable, Sequence
 from typing import Annotated
 
-from msgspec import Struct
+from msgspec import UNSET, Struct
 
 from smtpraft.admin.answers import ApiError
 from smtpraft.admin.requests import FieldRule
@@ -14,6 +14,8 @@ from smtpraft.admin.routes import ALL_NODES_S, Handlers, post
 from smtpraft.admin.views import doc
 from smtpraft.cluster.base.queries import NO_ARGUMENTS, Members
 from smtpraft.cluster.base.repairs import REBUILD, RECOMPUTE
+from smtpraft.cluster.network.rpc import Declined
+from smtpraft.errors import RefusalCode
 from smtpraft.types import NodeId
 
 log = logging.getLogger(__name__)
@@ -51,8 +53,13 @@ class RepairHandlers(Handlers):
     async def rebuild_member(self, body: RebuildRequest) -> RebuildView:
         """Make a member keep a copy of its database, exit, and rebuild the database at its next start."""
         if body.node not in (ids := self._member_ids()):
-            raise ApiError(409, f"{body.node!r} is not a member; the members are {', '.join(ids)}")
-        await self._members.ask(NodeId(body.node), REBUILD, NO_ARGUMENTS)
+            raise ApiError(
+                409, f"{body.node!r} is not a member; the members are {', '.join(ids)}", RefusalCode.NO_SUCH_MEMBER
+            )
+        try:
+            await self._members.ask(NodeId(body.node), REBUILD, NO_ARGUMENTS)
+        except Declined as error:
+            raise ApiError(409, str(error), error.code or UNSET) from None
         log.info("member rebuild node=%s", body.node)
         return RebuildView(body.node)
 

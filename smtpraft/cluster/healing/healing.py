@@ -31,7 +31,7 @@ from smtpraft.cluster.network.member_queries import MemberQueries
 from smtpraft.cluster.network.rpc import Declined
 from smtpraft.cluster.snapshot.files import SnapshotFiles
 from smtpraft.cluster.snapshot.snapshots import SnapshotUnavailable
-from smtpraft.errors import Fatal, Stopped
+from smtpraft.errors import Fatal, RefusalCode, Stopped
 from smtpraft.runtime.tasks import Tasks
 from smtpraft.types import NodeId
 
@@ -289,9 +289,12 @@ class Healing:
         if self._machine is None:
             raise Declined(f"the state machine of {me} cannot be rebuilt")
         if self._host.applier.is_held:
-            raise Declined(f"{me} is already rebuilding its database; see `smtpraft status`")
+            raise Declined(f"{me} is already rebuilding its database; see `smtpraft status`", RefusalCode.WRONG_STATE)
         if len(self._outvoted) >= OUTVOTED_MAX:
-            raise Declined(f"{me} keeps {len(self._outvoted)} old databases: delete those that `smtpraft status` names")
+            raise Declined(
+                f"{me} keeps {len(self._outvoted)} old databases: delete those that `smtpraft status` names",
+                RefusalCode.WRONG_STATE,
+            )
         if not self._rebuild.can_replay:
             answers = await self._members.ask_all(DIGESTS, Digests([]))
             if not any(answer.has_state for node, answer in answers.by_node.items() if node != me):

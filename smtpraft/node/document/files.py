@@ -55,7 +55,7 @@ def missing_service(file: Loaded, document: Config) -> str:
     written = _written_service(file)
     changed = differing(file.config, document)
     if changed and not written:
-        return "the service's settings"
+        return "the document's settings"
     return ROUTES if ROUTES in changed and ROUTES not in written else ""
 
 

@@ -44,7 +44,7 @@ class Operator:
         self.spool.raise_level()
         self.node = Single(self.spool)
         self.client = SpoolClient(self.node, self.spool.machine)
-        self.api = fake_admin.AppliedSpool(queue=self.client)
+        self.api = fake_admin.Bench(queue=self.client)
         self._capsys = capsys
 
     async def types(self, *words: str) -> str:
