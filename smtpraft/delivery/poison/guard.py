@@ -106,7 +106,11 @@ class PoisonGuard:
         for waiting in self._waiting.pop(item):
             waiting.queue.awaiting_trial -= 1
             give_back(waiting)
-            self._source.kick(waiting.queue)
+            self._source.kick(queue := waiting.queue)
+            if queue.destination.mx and not queue.awaiting_trial:  # idle connections ask `must_give_way` again
+                idle, queue.idle[:] = list(queue.idle), []
+                for wake in idle:
+                    wake()
 
     async def _run_trial(self, job: Job) -> None:
         if job.item.workers_lost >= WORKERS_LOST_MAX:

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import pytest
+
 from smtpraft.delivery.internet.sites import Site
 from tests.integration.delivery.failing_sandbox import Scripted
 from tests.integration.delivery.mx_routes import TwoHosts, lead_by_dns
-from tests.rig.parts.fake_queue import ME, OTHER
+from tests.rig.parts.fake_queue import CONTENT, ME, OTHER
 from tests.rig.servers.smtp_server import Sink
 
 
-async def test_a_domain_keeps_its_turn_while_its_next_message_has_a_trial_run(rig, extensions) -> None:
+@pytest.mark.parametrize("is_poison", [False, True])
+async def test_a_domain_keeps_its_turn_while_its_next_message_has_a_trial_run(rig, extensions, is_poison) -> None:
     class SlowerThanADelivery(Scripted):
         async def run(self, step, info, blocks):
             new = info.recipients[0].address.replace("taken-over", "new")
@@ -22,8 +25,8 @@ async def test_a_domain_keeps_its_turn_while_its_next_message_has_a_trial_run(ri
         lead_by_dns(delivery, sink, TwoHosts()).sites._make = lambda: Site(lambda: 1, first=1, most=1)
         rig.queue.commit([[address] for address in addresses[::2]])
         for address in addresses[1::2]:
-            rig.queue.move(rig.queue.accept([address], owner=OTHER), ME)
-        await rig.queue.wait_empty()
+            rig.queue.move(rig.queue.accept([address], CONTENT + b"poison\r\n" * is_poison, owner=OTHER), ME)
+        await rig.queue.wait(lambda: all(each.held for each in rig.queue.infos.values()))
     assert rig.sandbox.steps == {"rehearsal": 3}
-    assert [received.recipients[0] for received in sink.received] == addresses
+    assert [received.recipients[0] for received in sink.received] == (addresses[::2] if is_poison else addresses)
     assert len(sink.sessions) == 3
