@@ -1,19 +1,6 @@
 """Refused mail in an archive. A block is MessagePack: [[number, `RefusedMail`], …].
 
 A number is `cluster time in ms << 12`, plus a counter.
-
-The rule that a refusal names:
-
-- `relay`: the client may not send to that domain
-- `recipient`: the local address does not exist, or could not be looked up
-- `greylist`, `recipient-limit`: the mail was greylisted, or its sender exceeded a rate limit
-- `rule NAME`, `rule #2`; `rule block`: the mail matched a configured rule, or the list `block`
-- `login`, `login-check`: the client has not logged in, or its login was revoked
-- `sender-check`, `author-check`: the user may not use this envelope sender, or this `From:`
-- `size`, `recipient-count`, `hop-limit`, `syntax`: the message or command is beyond a limit, or malformed
-- `cluster`, `disk-space`, `memory`, `internal-error`: the node could not accept mail at that time
-- `client-left`: the client disconnected before the filters had finished
-- `blocklists`, `sender_checks`, a milter's address, a handler's name: that filter refused the mail, or failed
 """
 
 from __future__ import annotations
