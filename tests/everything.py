@@ -20,6 +20,8 @@ from tests import rota
 
 RECORD: Final = Path("build", "test-all.json")
 DOCUMENTS: Final = ("*.md", "docs/*.png", "*.svg", "benches/figures.json")
+NARROWING: Final = ("ARGS", "TESTS", "MAKEFLAGS", "PYTEST_ADDOPTS", "SMTPRAFT_SCALE", "SMTPRAFT_PURE", "SMTPRAFT_DEB")
+"""Variables that would make a piece test less, or something else. They are ignored."""
 
 
 def code_digest(root: Path) -> str:
@@ -61,6 +63,8 @@ def run_all(root: Path, pieces: Sequence[rota.Slice], run: Callable[[rota.Slice]
 if __name__ == "__main__":
     if os.geteuid() != 0 or not (rota.ROOT / ".git").exists():
         sys.exit("make test-all installs programs and builds earlier releases: run it as root, in a git clone")
+    for name in NARROWING:
+        os.environ.pop(name, None)
     os.environ[rota.TURN_VARIABLE] = "0"  # else a commit between two runs could swap the halves of the fault tests
     try:
         sys.exit(run_all(rota.ROOT, rota.read().everything(), rota.run))

@@ -26,7 +26,6 @@ _STATUSES: Final[dict[str, Exit]] = {
 _OF_OLDER_NODES: Final = (
     (r"is not a member; the members are", Exit.NO_SUCH),
     (r"the same node twice|has the address|at \S+ is \S+, not |Name the address of its cluster\.listen", Exit.USAGE),
-    (r"is already rebuilding|old databases: delete", Exit.FAILED),
     (r"is a (member|voter) already|nothing to replace|is a member with another data directory", Exit.FAILED),
     (r"leaves one copy|one failure from loss: of \d+ voters then, \d+ must be there \(", Exit.FAILED),
     (r"belongs to cluster|with the data directory that it has|does not accept peer connections", Exit.CONFIG),

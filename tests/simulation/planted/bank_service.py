@@ -76,8 +76,8 @@ SERVICE: Final = (
     Bug(
         "a domain is refused before the members have answered",
         _COMPARISON,
-        "self.exchange.is_complete, terms",
-        "True, terms",
+        "self.exchange.is_complete, acceptance",
+        "True, acceptance",
         needs="settings",
     ),
     Bug(

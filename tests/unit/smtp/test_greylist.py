@@ -132,7 +132,7 @@ async def test_a_rule_limits_any_client_by_hour_and_day_and_neither_counts_the_o
         assert codes(await peer.say(DATA)) == [354, 250]
     other = await connect(members, "192.0.2.2", rules=[rule])
     assert await offer(other, 4) == [250] * 4
-    assert other.server.host.handler.chain_for(other.session.session).grant is not None
+    assert other.server.host.handler.chain_for(other.session.session).limits is not None
 
 
 async def test_an_unknown_recipient_is_refused_at_once_and_does_not_count(members: Members) -> None:
@@ -169,7 +169,7 @@ async def test_only_the_clients_concerned_are_checked_and_lose_the_fast_path(
     peer = await connect(members, host, user=user, **settings)
     assert (await offer(peer, 2))[-1] == (451 if is_concerned else 250)
     if peer.engine == "fast":
-        assert (peer.server.host.handler.chain_for(peer.session.session).grant is None) is is_concerned
+        assert (peer.server.host.handler.chain_for(peer.session.session).limits is None) is is_concerned
 
 
 async def test_open_transactions_count_and_the_refusal_names_the_login(

@@ -86,7 +86,7 @@ async def test_mail_on_which_no_rule_acts_stays_on_the_fast_path() -> None:
     assert peer.server.statistics.messages_in_lane == (peer.server.host.front is not None)
     assert peer.server.statistics.rules_applied == {}
     assert peer.accepted[0][0].sender == "joe@far.example"
-    [check] = peer.session._chain.grant.message_checks
+    [check] = peer.session._chain.limits.message_checks
     added = (b"", b"X-Spam: 1\r\n", b"User-Agent: 1\r\n")
     assert [check(peer.session.session, [field + LETTER]) for field in added] == [True, False, False]
     assert await send(peer, "joe@far.example", ANN, "x@mx.test") == [250, 250, 550, 354, 250]
