@@ -31,7 +31,7 @@ def member(commands: Commands) -> None:
         "admit nodes that were started with --join",
         slow_remote(15.0),
         details="Start the new node first, then run this on a member. The node votes once it has caught up. "
-        "If the cluster has the document, use `smtpraft member invite` instead.",
+        "After `init` or `config adopt`, use `smtpraft member invite` instead.",
         examples=["smtpraft member add mx4=10.0.0.4:5001"],
         operation="add",
     )
@@ -43,7 +43,7 @@ def member(commands: Commands) -> None:
             "admit the new data directory of a node that lost the old one",
             (
                 "Start that node first, with its old id and an empty data directory, then run this on another member. "
-                "If the cluster has the document, use `smtpraft member invite --replace NODE` instead."
+                "After `init` or `config adopt`, use `smtpraft member invite --replace NODE` instead."
             ),
         ),
         (
@@ -144,7 +144,7 @@ def snapshot(commands: Commands) -> None:
         "snapshot",
         "save, verify and restore snapshots",
         "A snapshot holds the queued mail, the accounts and the aliases, but no configuration files and no mailboxes. "
-        "If the cluster has the document, use `smtpraft backup` and `smtpraft restore` instead.",
+        "After `init` or `config adopt`, use `smtpraft backup` and `smtpraft restore` instead.",
     )
     save = actions.add(
         "save",

@@ -29,7 +29,7 @@ _TOPICS: Final = (
     ("smtpraft help connection", "which node a command asks: --endpoints, --config"),
     ("smtpraft help settings", "how to add a domain, connect rspamd or use a relay"),
     ("smtpraft help postfix", "what replaces postqueue, postsuper and postconf"),
-    ("smtpraft help manual", "the manual: setting up, everyday tasks, troubleshooting"),
+    ("smtpraft help manual", "the manual: setting up, everyday tasks, upgrades, troubleshooting"),
 )
 
 HTML_MANUAL: Final = "/usr/share/doc/smtpraft/html/index.html"
@@ -43,9 +43,10 @@ nodes share. Change it on any node:
 
 To send through a provider's server, store the password:
   smtpraft secret set relay
-and give the route for "*" these keys:
+then run `smtpraft config edit`, and give the route for "*" these keys:
   to = "smtps://relay.example.net", user = "me", password_secret = "relay",
   send_as = "me@example.org"
+send_as rewrites every sender: omit it if the provider takes your whole domain.
 
 A node's own settings, such as addresses and certificates, are in its file, such
 as /etc/smtpraft/mx1.toml. Edit it, and run `smtpraft reload` on that machine.

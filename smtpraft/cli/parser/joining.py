@@ -32,7 +32,7 @@ def invitations(actions: Commands) -> None:
         details="Run it as root on a member. The invitation admits the first machine that uses it, within an hour.",
         examples=["smtpraft member invite", "smtpraft member invite --replace mx2"],
     ).add_argument
-    add("--replace", metavar="NAME", type=named, help="the machine takes the place of this member, which lost its disk")
+    add("--replace", metavar="NAME", type=named, help="take the place of this member, whose machine or disk is lost")
     add("--seconds", metavar="S", type=positive, default=3600, help="a shorter time for which it is valid (3600)")
     actions.add(
         "invitations",

@@ -40,8 +40,8 @@ def backup(commands: Commands) -> None:
         "save queue, accounts, settings and keys in one file",
         remote,
         details="Run it as root on a node's machine. The file holds the cluster's secrets, and is not encrypted. For a "
-        "backup every night, enable smtpraft-backup.timer; with containers, use cron. `smtpraft snapshot status FILE` "
-        "verifies a copy.",
+        "backup every night, run `systemctl enable --now smtpraft-backup.timer`; with containers, use cron. "
+        "`smtpraft snapshot status FILE` verifies a copy.",
         examples=["smtpraft backup /root/mail.backup", "smtpraft backup /var/backups/smtpraft --keep 7"],
     ).add_argument
     add("file", metavar="FILE", type=named, help="a new file; a directory, for a name with the time; or - for a pipe")

@@ -91,7 +91,8 @@ def _add_disable_and_enable(actions: Commands) -> None:
         "stop a stolen account, and hold its mail",
         slow_remote(300.0),
         details="Its password and app passwords stop working on all nodes, its sessions end, and all waiting mail that "
-        "was sent with this login is held. Mail to the account still arrives. It works for Dovecot's users too.",
+        "was sent with this login is held. Mail to the account still arrives. It works for Dovecot's users too. "
+        "To keep the thief out of the mailbox, also change the password in the mail store.",
         examples=["smtpraft user disable ann@example.org"],
     ).add_argument("name", metavar="NAME", help="the login, as in ann@example.org")
     actions.add(

@@ -108,9 +108,8 @@ class PoisonGuard:
             give_back(waiting)
             self._source.kick(queue := waiting.queue)
             if queue.destination.mx and not queue.awaiting_trial:  # idle connections ask `must_give_way` again
-                idle, queue.idle[:] = list(queue.idle), []
-                for wake in idle:
-                    wake()
+                while queue.idle:
+                    queue.idle.pop()()
 
     async def _run_trial(self, job: Job) -> None:
         if job.item.workers_lost >= WORKERS_LOST_MAX:

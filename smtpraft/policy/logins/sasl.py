@@ -1,4 +1,7 @@
-"""Runs a SASL mechanism, written as a coroutine, behind the callback interface `conversation.Conversation`."""
+"""Runs a SASL mechanism, written as a coroutine, behind the callback interface `conversation.Conversation`.
+
+The mechanisms themselves are in `cluster.py`.
+"""
 
 from __future__ import annotations
 
