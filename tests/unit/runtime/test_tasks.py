@@ -90,7 +90,7 @@ def test_a_task_that_no_tasks_object_starts_has_a_reader_for_its_result():
     found = {
         str(name): count
         for path in package.rglob("*.py")
-        if (name := path.relative_to(package)).parts[0] not in ("bench", "cli", "demo", "simulator")
+        if (name := path.relative_to(package)).parts[0] not in ("cli", "setup", "tools")
         and (count := len(bare.findall(path.read_text())))
     }
     assert found == {
