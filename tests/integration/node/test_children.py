@@ -154,7 +154,7 @@ def test_only_the_runtime_starts_the_processes_of_a_node() -> None:
         r"^\s*(import|from) (subprocess|multiprocessing)|os\.(fork|posix_spawn)|subprocess_exec", re.MULTILINE
     )
     found = {path.relative_to(package).parts[0] for path in package.rglob("*.py") if starts.search(path.read_text())}
-    assert found - {"cli", "bench", "demo", "simulator"} == {"runtime"}
+    assert found - {"cli", "setup", "tools"} == {"runtime"}
 
 
 async def test_a_child_for_one_call_yields_before_it_imports_anything():
