@@ -2,7 +2,7 @@
 
 Builds the data directory of a single-node cluster directly, with the real log, applier and state machine, then starts
 `smtpraft serve` on it. The queued messages are on hold, so none is delivered. Not measured: replication, delivery from
-such a queue, and a cold disk cache.
+such a queue, the background scrub, and a cold disk cache.
 """
 
 from __future__ import annotations
@@ -175,6 +175,7 @@ def node(directory: Path) -> Iterator[Running]:
         "CLUSTER__MAX_LOG_ENTRIES": "2000000",
         "CLUSTER__SNAPSHOT_THRESHOLD": "2000000",
         "CLUSTER__SNAPSHOT_THRESHOLD_BYTES": str(1 << 34),
+        "CLUSTER__SCRUB_BYTES_PER_S": "0",  # its cost goes by time, not by messages, and would hit only some rounds
         "DELIVERY__ROUTES": "*=discard:",
         "SMTP__LISTEN": f'["127.0.0.1:{smtp}"]',
         "ADMIN__LISTEN": f"127.0.0.1:{admin}",
