@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable
-from typing import Protocol
+from typing import Any, Protocol
 
 from prometheus_client import Metric
 
@@ -53,7 +53,7 @@ class Daemon(Protocol):
     keys: KeyValues
     history: NodeHistory
     identities: Identities
-    mail: MailService
+    mail: MailService[Any]
     monitoring: Monitoring
 
 
