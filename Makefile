@@ -8,6 +8,7 @@ PYTHON ?= $(shell command -v python3.11 || command -v python3)
 TESTS ?=
 ARGS ?=
 SLICE ?=
+KEY :=
 BIN := .venv/bin
 SOURCES := pyproject.toml setup.py release/parts.py \
 	$(foreach room,smtpraft smtpraft/* smtpraft/*/*,$(wildcard $(addprefix $(room)/*,.pyx .pxi .pxd .h))) \
@@ -20,7 +21,7 @@ export PIP_ROOT_USER_ACTION := ignore
 unexport PYTHONDONTWRITEBYTECODE
 
 CHECKS := lint site demo test test-nodes test-faults test-swarm test-slow test-internet test-parity test-ops test-distance \
-	test-scale test-power test-sick test-swarm-long test-soak simulate fuzz wheels deb
+	test-scale test-power test-sick test-swarm-long test-soak simulate fuzz wheels deb release
 GROUPS := test interface bench peers lint ops release site
 # On uvloop the signal of pytest-timeout ends no test: faulthandler ends its process, and prints where it hung.
 BY_FILE := --dist loadfile --no-loadscope-reorder -o faulthandler_timeout=400 -o faulthandler_exit_on_timeout=true
@@ -28,7 +29,7 @@ BY_FILE := --dist loadfile --no-loadscope-reorder -o faulthandler_timeout=400 -o
 NODE_PROCESSES ?= 2
 
 .PHONY: $(CHECKS) compile test-aiosmtpd test-all rota lint-source simulate-again mail-programs ops-programs power-programs docs bench \
-	bench-peers bench-scale bench-distance bench-sick lock clean
+	bench-peers bench-scale bench-distance bench-sick sign lock clean
 .DELETE_ON_ERROR:
 
 # Compiled if this tree has been compiled before. Otherwise in pure Python, so that mail flows within a minute.
@@ -157,6 +158,18 @@ wheels: .venv/.release
 # with the modules that are already compiled.
 deb: .venv/.release .venv/.group-site
 	@$(BIN)/python -m release.deb $(ARGS)
+
+# Into dist/: all of a release for this architecture, signed with the gpg key KEY=FINGERPRINT. ARGS goes to `make wheels`.
+release: .venv/.group-release .venv/.group-site
+	@test -z "$(KEY)" || $(BIN)/python -m release.signing --check "$(KEY)"
+	@$(BIN)/python -m release.wheels --for-debian $(ARGS)
+	@for debian in 12 13; do $(BIN)/python -m release.deb --debian $$debian || exit 1; done
+	@if test -n "$(KEY)"; then $(BIN)/python -m release.signing "$(KEY)"; \
+		else echo "release: dist/ is not signed. For the apt repository and the checksums: make sign KEY=FINGERPRINT"; fi
+
+# The last step of a release alone, for a dist/ into which the files of several architectures were copied.
+sign:
+	@$(PYTHON) -m release.signing "$(KEY)"
 
 # release/requirements.txt, from which the Debian package and the image install: the newest versions, with hashes.
 lock: .venv/.made

@@ -41,12 +41,9 @@ from pathlib import Path
 from typing import Final
 
 from release.building import run_pip
-from release.lock import LOCK
-from release.wheels import DIST, ROOT, TOOLS, Wrong, clean_environ, run
+from release.wheels import DEBIAN_PYTHONS, DIST, LOCK, ROOT, TOOLS, Wrong, clean_environ, run
 
 DEBIAN_PYTHON: Final = "/usr/bin/python3"
-PYTHONS: Final = {"12": "3.11", "13": "3.13"}
-"""The Python of each release of Debian."""
 UNITS: Final = (
     *("smtpraft@.service", "smtpraft@.socket", "smtpraft@.service.d/keys.conf"),
     *("smtpraft-backup.service", "smtpraft-backup.timer"),
@@ -136,6 +133,10 @@ if [ "$1" = configure ]; then
     py3compile -p smtpraft /usr/lib/smtpraft || true
     if [ -d /run/systemd/system ]; then
         systemctl --system daemon-reload || true
+        if systemctl --quiet is-active 'smtpraft@*.service'; then
+            echo "smtpraft: the node still runs the earlier build. Restart it now, on one machine at a time:"
+            echo "  smtpraft config check && systemctl restart 'smtpraft@*.service' && smtpraft check quorum --wait 120"
+        fi
     fi
 fi
 exit 0
@@ -370,18 +371,20 @@ def main() -> int:
         "--wheel", type=Path, help="the wheel to pack; default: dist/'s for this Python, else the source"
     )
     parser.add_argument("--source", action="store_true", help="pack the source as it is, whatever is in dist/")
-    parser.add_argument("--debian", choices=PYTHONS, help="the release to pack a wheel for; default: this machine's")
+    parser.add_argument(
+        "--debian", choices=DEBIAN_PYTHONS, help="the release to pack a wheel for; default: this machine's"
+    )
     parser.add_argument("--out", type=Path, default=DIST, help="the folder for the packages; default: dist/")
     arguments = parser.parse_args()
     out = arguments.out.resolve()
     epoch = os.environ.get("SOURCE_DATE_EPOCH") or run("git", "log", "-1", "--format=%ct").strip()
     if shutil.which("dpkg-deb") is None:
         raise Wrong("deb: no dpkg-deb here; apt-get install dpkg")
-    python = PYTHONS.get(arguments.debian) or python_of_debian()
+    python = DEBIAN_PYTHONS.get(arguments.debian) or python_of_debian()
     wheel = arguments.wheel or (None if arguments.source else find_wheel(python))
     if arguments.debian and wheel is None:
         raise Wrong(f"deb: --debian needs a wheel for Python {python}: run `make wheels` with that, or give --wheel")
-    suffix = next((f"+deb{release}" for release, its in PYTHONS.items() if its == python), "")
+    suffix = next((f"+deb{release}" for release, its in DEBIAN_PYTHONS.items() if its == python), "")
     major, minor = python.split(".")
     with tempfile.TemporaryDirectory(prefix="smtpraft-deb-") as name:
         tree, links = Path(name) / "tree", Path(name) / "links"

@@ -15,9 +15,8 @@ from collections.abc import Iterator
 from itertools import product
 from typing import Final
 
-from release.wheels import ROOT, WANTED, Wrong, run
+from release.wheels import LOCK, ROOT, WANTED, Wrong, run
 
-LOCK: Final = ROOT / "release" / "requirements.txt"
 MACHINES: Final = ("x86_64", "aarch64")
 PLATFORMS: Final = (*(f"manylinux_2_{minor}" for minor in range(28, 16, -1)), "manylinux2014")  # libc6 (>= 2.28)
 

@@ -4,7 +4,7 @@
     smtpraft-V-cp312-abi3-….whl         for every CPython from 3.12 on, made by the oldest of these that is here
     smtpraft-V-py3-none-any.whl         pure Python, for all other platforms
     smtpraft-V.tar.gz                   the source; every wheel is built from it, in a tree of its own
-    smtpraft-V.cdx.json                 the software bill of materials (CycloneDX)
+    smtpraft-V.cdx.json                 the libraries that the Debian packages bundle (a CycloneDX SBOM)
 
 Reproducible: SOURCE_DATE_EPOCH (the last commit's time, unless set) is the only date in a file; --twice proves it.
 --quick leaves the unit tests out; --lists compiles nothing, and takes seconds: see `check_lists`. The tests also run
@@ -41,7 +41,10 @@ from release.parts import EXTENSIONS, FORMATS, compiled_modules
 
 ROOT: Final = Path(__file__).resolve().parents[1]
 DIST: Final = ROOT / "dist"
+LOCK: Final = ROOT / "release" / "requirements.txt"
 WANTED: Final = ("3.11", "3.12", "3.13")
+DEBIAN_PYTHONS: Final = {"12": "3.11", "13": "3.13"}
+"""The Python of each release of Debian."""
 ABI3_SINCE: Final = (3, 12)
 GLIBC_MAX: Final = (2, 28)
 MINIMUMS_TESTS: Final = (
@@ -93,7 +96,7 @@ def run(*command: str | Path, cwd: Path = ROOT, environ: Mapping[str, str] | Non
         check=False,
     )
     if done.returncode:
-        raise Wrong(f"wheels: {' '.join(map(str, command))}\n{done.stdout[-3000:]}\n{done.stderr[-3000:]}")
+        raise Wrong(f"this failed: {' '.join(map(str, command))}\n{done.stdout[-3000:]}\n{done.stderr[-3000:]}")
     return done.stdout
 
 
@@ -122,7 +125,7 @@ def pythons() -> list[Python]:
             continue
         version = (int(answer[0]), int(answer[1]))
         if answer[2] == "cpython" and (named or "{}.{}".format(*version) in WANTED):
-            found.setdefault(version, Python(candidate, version))
+            found.setdefault(version, Python(os.path.abspath(shutil.which(candidate) or candidate), version))
     if not found:
         raise Wrong(f"wheels: no CPython {', '.join(WANTED)} here; install one, or name it in SMTPRAFT_PYTHONS")
     return [found[version] for version in sorted(found)]
@@ -175,7 +178,8 @@ def make_wheel(work: Path, sdist: Path, python: Python, epoch: str, **environ: s
             archive.extractall(place)  # noqa: S202 - our own archive
         (tree,) = place.iterdir()
         run(
-            *(python.path, "-m", "pip", "wheel", "--no-deps", "--disable-pip-version-check", "-w", place / "w", tree),
+            *(sys.executable, "-m", "pip", "--python", python.path),  # Debian's Python has no pip of its own
+            *("wheel", "--no-deps", "--disable-pip-version-check", "-w", place / "w", tree),
             environ={"SOURCE_DATE_EPOCH": epoch} | environ,
         )
         (made,) = (place / "w").glob("*.whl")
@@ -208,6 +212,15 @@ def make_all(work: Path, found: Sequence[Python], epoch: str) -> dict[Path, list
     say("pure-Python wheel")
     made[make_wheel(work, sdist, found[-1], epoch, SMTPRAFT_NO_EXTENSIONS="1")] = [found[-1]]
     return made
+
+
+def list_libraries(work: Path, python: Python, target: Path) -> None:
+    """Write the SBOM of smtpraft's wheel with exactly the locked libraries, which the Debian packages bundle."""
+    run(python.path, "-m", "venv", "--without-pip", work / "bundled")
+    pip = (sys.executable, "-m", "pip", "--python", work / "bundled", "install", "--no-deps", "--no-compile")
+    run(*pip, "--require-hashes", "-r", LOCK)
+    run(*pip, "--no-index", "--find-links", work / "out", "smtpraft")
+    run(TOOLS / "cyclonedx-py", "environment", "--output-reproducible", "--of", "JSON", "-o", target, work / "bundled")
 
 
 # ---- check
@@ -479,6 +492,7 @@ def main() -> int:
     parser.add_argument("--twice", action="store_true", help="build all a second time: every file must be the same")
     parser.add_argument("--lists", action="store_true", help="compile nothing: check what a release is made of")
     parser.add_argument("--minimums", action="store_true", help="compile nothing: try the oldest allowed dependencies")
+    parser.add_argument("--for-debian", action="store_true", help="require the Python of each Debian release")
     arguments = parser.parse_args()
     began = time.monotonic()
     epoch = os.environ.get("SOURCE_DATE_EPOCH") or run("git", "log", "-1", "--format=%ct").strip()
@@ -489,6 +503,8 @@ def main() -> int:
     check_parts()
     check_limited_api()
     found = pythons()
+    if arguments.for_debian and (lacking := sorted({*DEBIAN_PYTHONS.values()} - {python.name for python in found})):
+        raise Wrong(f"wheels: a release needs Python {lacking[0]}: install it, or name all Pythons in SMTPRAFT_PYTHONS")
     say(f"for {', '.join(f'{python.name} ({python.path})' for python in found)}; dated {epoch}")
     with tempfile.TemporaryDirectory(prefix="smtpraft-wheels-") as name:
         work = Path(name)
@@ -517,10 +533,7 @@ def main() -> int:
                 if digest(file) != digest(again / "out" / file.name):
                     raise Wrong(f"wheels: {file.name} is another file when it is built again")
             say(f"reproducible: {len(files)} files built twice, every one the same")
-        with installed(work, next(iter(made)), found[0]) as (binaries, _):
-            bill = work / "out" / (files[-1].name.removesuffix(".tar.gz") + ".cdx.json")
-            options = ("--output-reproducible", "--of", "JSON", "-o", bill)
-            run(TOOLS / "cyclonedx-py", "environment", *options, binaries / "python")
+        list_libraries(work, found[0], work / "out" / (files[-1].name.removesuffix(".tar.gz") + ".cdx.json"))
         shutil.rmtree(DIST, ignore_errors=True)
         shutil.copytree(work / "out", DIST)
     for file in sorted(DIST.iterdir()):

@@ -20,7 +20,10 @@ from tests import rota
 
 RECORD: Final = Path("build", "test-all.json")
 DOCUMENTS: Final = ("*.md", "docs/*.png", "*.svg", "benches/figures.json")
-NARROWING: Final = ("ARGS", "TESTS", "MAKEFLAGS", "PYTEST_ADDOPTS", "SMTPRAFT_SCALE", "SMTPRAFT_PURE", "SMTPRAFT_DEB")
+NARROWING: Final = (
+    *("ARGS", "TESTS", "MAKEFLAGS", "PYTEST_ADDOPTS"),
+    *("SMTPRAFT_SCALE", "SMTPRAFT_PURE", "SMTPRAFT_DEB", "SMTPRAFT_DEB_13"),
+)
 """Variables that would make a piece test less, or something else. They are ignored."""
 
 

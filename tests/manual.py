@@ -27,6 +27,7 @@ TASK_PAGES: Final = (
 TRIAL: Final = ("Install", "A first message", "Start three nodes", "Kill the leader", "Stop")
 """The sections of getting-started.md that are typed one after the other, on a machine without smtpraft."""
 WITHOUT_THE_PACKAGE: Final = "Without the Debian package"
+FROM_APT: Final = "The apt repository"
 FROM_GIT: Final = "From a git URL"
 RUNBOOKS: Final = (
     *("Add a node", "Replace a node", "Remove a node", "Upgrade", "Back up", "Restore"),
@@ -51,6 +52,7 @@ TYPED_BY: Final[dict[str, dict[str | None, str]]] = {
     **{page: {None: _TASK} for page in TASK_PAGES},
     "getting-started.md": {
         **dict.fromkeys((*TRIAL, WITHOUT_THE_PACKAGE), _NEW_USER),
+        FROM_APT: "ops/test_repository.py::test_a_machine_installs_from_the_repository_and_takes_a_later_build",
         FROM_GIT: "ops/test_installation.py::test_a_new_user_installs_from_a_git_url",
         **dict.fromkeys(("The Debian package", "Uninstall"), _PACKAGE),
     },

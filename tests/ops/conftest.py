@@ -36,6 +36,30 @@ def package() -> Path:
     return ROOT / "dist" / made[1]
 
 
+def plain_package(variable: str, source: Path, directory: Path, *options: str) -> Path:
+    """Return the package that the environment names, or else make one of `source` that ends up in `directory`."""
+    if given := os.environ.get(variable):
+        return Path(given)
+    environ = fetching() | {"SMTPRAFT_NO_EXTENSIONS": "1", "SOURCE_DATE_EPOCH": "1767225600"}
+    environ.pop("SMTPRAFT_REQUIRE_EXTENSIONS", None)  # CI sets it
+    subprocess.run(
+        [sys.executable, "-m", "pip", "wheel", "-q", "--no-deps", "-w", directory, source], env=environ, check=True
+    )
+    (wheel,) = directory.glob("*.whl")
+    subprocess.run(
+        [sys.executable, "-m", "release.deb", "--wheel", wheel, *options], cwd=source, env=environ, check=True
+    )
+    (package,) = directory.glob("smtpraft_*.deb")
+    return package
+
+
+@pytest.fixture(scope="session")
+def package_13(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The package for Debian 13: SMTPRAFT_DEB_13 in the environment, else made of this tree, in pure Python."""
+    directory = tmp_path_factory.mktemp("debian-13")
+    return plain_package("SMTPRAFT_DEB_13", ROOT, directory, "--debian=13", f"--out={directory}")
+
+
 @pytest.fixture(scope="module")
 def image(package: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machine]:
     """A machine with the package installed, switched off. Copying its disk is faster than installing again."""

@@ -6,10 +6,7 @@ The previous package and the one for Debian 13 have no compiled modules, which w
 from __future__ import annotations
 
 import json
-import os
 import shutil
-import subprocess
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -17,12 +14,12 @@ from typing import Final
 
 import pytest
 
-from tests.manual import ROOT, to_type
+from tests.manual import to_type
 from tests.rig.cluster.previous import unpack
 from tests.rig.debian_releases import root_of, upgradable_root
-from tests.rig.programs import fetching
 from tests.rig.waiting import until_blocking
 
+from .conftest import plain_package
 from .machine import Machine, machine
 from .rack import DOMAIN, Rack, rack, set_options
 from .steady_mail import SteadyMail
@@ -38,23 +35,6 @@ echo /mnt/disk /var/lib/private none bind >> /etc/fstab
 systemctl daemon-reload
 mount /var/lib/private
 """
-
-
-def plain_package(variable: str, source: Path, directory: Path, *options: str) -> Path:
-    """Return the package that the environment names, or else make one of `source` that ends up in `directory`."""
-    if given := os.environ.get(variable):
-        return Path(given)
-    environ = fetching() | {"SMTPRAFT_NO_EXTENSIONS": "1", "SOURCE_DATE_EPOCH": "1767225600"}
-    environ.pop("SMTPRAFT_REQUIRE_EXTENSIONS", None)  # CI sets it
-    subprocess.run(
-        [sys.executable, "-m", "pip", "wheel", "-q", "--no-deps", "-w", directory, source], env=environ, check=True
-    )
-    (wheel,) = directory.glob("*.whl")
-    subprocess.run(
-        [sys.executable, "-m", "release.deb", "--wheel", wheel, *options], cwd=source, env=environ, check=True
-    )
-    (package,) = directory.glob("smtpraft_*.deb")
-    return package
 
 
 def hand_over(package: Path, to: Machine) -> None:
@@ -123,22 +103,21 @@ def upgrade_debian(made: Rack, mail: SteadyMail, package: Path) -> None:
 
 
 def test_a_cluster_moves_to_this_release_and_debian_13_under_load(
-    tmp_path: Path, tmp_path_factory: pytest.TempPathFactory, package: Path
+    tmp_path: Path, tmp_path_factory: pytest.TempPathFactory, package: Path, package_13: Path
 ) -> None:
     """Then a new machine with Debian 13 replaces one. The third machine has its data on a disk at /var/lib/private."""
     source = unpack(PREVIOUS, tmp_path_factory.mktemp("previous"))
     previous = plain_package("SMTPRAFT_DEB_PREVIOUS", source, source / "dist")
-    for_13 = plain_package("SMTPRAFT_DEB_13", ROOT, tmp_path / "13", "--debian=13", f"--out={tmp_path / '13'}")
     with (
         installed(tmp_path / "old", upgradable_root(), previous) as old,
-        installed(tmp_path / "new", root_of(13), for_13) as new,
+        installed(tmp_path / "new", root_of(13), package_13) as new,
         rack(tmp_path, old) as made,
     ):
         mail = SteadyMail(tmp_path, made.stack, pause_s=0.5)
         made.type(3, PRIVATE_DISK)
         made.init_and_join(f"{DOMAIN} {set_options({})}")
         upgrade_smtpraft(made, mail, package)
-        upgrade_debian(made, mail, for_13)
+        upgrade_debian(made, mail, package_13)
         assert (made[3].share / "disk/smtpraft/node-3/identity.json").exists()
 
         made.machines.pop(2).switch_off()

@@ -54,6 +54,8 @@ OPS: Final = {
     **CONTAINERS,
     **{name: name for name in ("prometheus", "haproxy", "chromium", "openssl", "git", "caddy")},
     "promtool": "prometheus",
+    "gpg-agent": "gnupg",
+    "apt-ftparchive": "apt-utils",
 }
 FAULTS: Final = {"strace": "strace", "mkfs.ext4": "e2fsprogs", "fsfreeze": "util-linux"}
 POWER: Final = {

@@ -1,0 +1,109 @@
+# Tests every change. For a tag, it also builds the release and leaves it as a draft (CONTRIBUTING.md, "Make a release").
+# This file passes actionlint. It has not yet run on GitHub.
+name: ci
+
+on:
+  push:
+    branches: [main]
+    tags: ["v*"]
+  pull_request:
+
+permissions:
+  contents: read
+
+defaults:
+  run:
+    shell: bash
+
+env:
+  DEBIAN_FRONTEND: noninteractive
+  SMTPRAFT_REQUIRE_EXTENSIONS: "1"
+
+jobs:
+  test:
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - runner: ubuntu-24.04
+            command: .ci/run
+          - runner: ubuntu-24.04-arm # some slices of the rota need x86-64
+            command: make mail-programs test test-nodes
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 90
+    container:
+      image: debian:12
+      options: --privileged --init # the tests make file systems and networks of their own
+    steps:
+      - run: |
+          apt-get update
+          apt-get install -y git gcc make python3-dev python3-venv
+          git config --system safe.directory '*'
+      - uses: actions/checkout@v6
+        with:
+          fetch-depth: 0 # the tests of upgrades begin at earlier commits
+          persist-credentials: false
+      - run: ${{ matrix.command }}
+
+  build:
+    if: github.ref_type == 'tag'
+    strategy:
+      matrix:
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 150
+    container:
+      image: debian:12 # wheels that are built on a newer system may need a newer C library
+      options: --init
+    steps:
+      - run: |
+          apt-get update
+          apt-get install -y git gcc make python3-dev python3-venv lintian
+          git config --system safe.directory '*'
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - name: The tag must name the version
+        run: grep -Fx "__version__ = \"${GITHUB_REF_NAME#v}\"" smtpraft/_version.py
+      - name: Install the newer Pythons
+        run: |
+          python3 -m venv /opt/uv
+          /opt/uv/bin/pip install uv
+          /opt/uv/bin/uv python install --install-dir /opt/pythons 3.12 3.13
+          echo SMTPRAFT_PYTHONS=/usr/bin/python3 /opt/pythons/*/bin/python3 >> "$GITHUB_ENV"
+      - run: make release
+      - uses: actions/upload-artifact@v6
+        with:
+          name: ${{ matrix.runner }}
+          path: dist/
+
+  # Only this job sees the key, and it runs nothing from PyPI.
+  sign:
+    needs: [test, build]
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    environment: release
+    permissions:
+      contents: write
+    steps:
+      - run: sudo apt-get update && sudo apt-get install -y gnupg apt-utils
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - uses: actions/download-artifact@v7
+        with:
+          path: build/artifacts
+      - env:
+          SIGNING_KEY: ${{ secrets.SIGNING_KEY }}
+        run: |
+          mkdir dist
+          for folder in build/artifacts/*; do cp "$folder"/* dist/; done
+          gpg --batch --import <<< "${SIGNING_KEY:?add this secret to the environment named release}"
+          make sign KEY="$(gpg --with-colons --list-secret-keys | awk -F: '$1 == "sec" { print $5 }')"
+      - env:
+          GH_TOKEN: ${{ github.token }}
+        run: |
+          cp dist/apt/smtpraft.asc dist/
+          tar -C dist -cf dist/apt.tar --remove-files apt
+          awk '/^## / { sections++ } sections == 1' CHANGELOG.md > build/notes.md
+          gh release create "$GITHUB_REF_NAME" --draft --verify-tag --notes-file build/notes.md dist/*

@@ -1,0 +1,92 @@
+"""The signed apt repository of a release, as minimal Debian machines use it. Each machine serves it to itself."""
+
+from __future__ import annotations
+
+import re
+import shutil
+
+import pytest
+
+from release.signing import SUITES, sign, usable_key
+from release.wheels import Wrong, run
+from smtpraft._version import __version__
+from tests.manual import FROM_APT, to_type
+from tests.rig.debian_releases import root_with
+from tests.rig.programs import needed
+from tests.rig.waiting import until_blocking
+
+from .machine import machine
+
+pytestmark = [pytest.mark.ops, pytest.mark.nodes, pytest.mark.timeout(900)]
+
+URL = "http://127.0.0.1:8000/apt"
+LATER = f"{__version__}.1"
+UNIT = "smtpraft@node-1"
+
+
+@pytest.fixture
+def key(tmp_path_factory, monkeypatch):
+    """The maintainer's key, in a keyring that also has a stranger's."""
+    needed("apt-ftparchive", "apt-utils")
+    monkeypatch.setenv("GNUPGHOME", str(tmp_path_factory.mktemp("gpg")))
+    for name in ("maintainer@example.org", "stranger@example.org"):
+        run(needed("gpg", "gnupg"), "--batch", "--passphrase=", "--quick-generate-key", name, "ed25519", "sign")
+    yield usable_key("maintainer@example.org")
+    run("gpgconf", "--kill", "all")
+
+
+def repack(package, folder, architecture=None):
+    """Write the package into `folder` with a later version."""
+    tree = folder / "tree"
+    run("dpkg-deb", "--raw-extract", package, tree)
+    for file in (tree / "DEBIAN/control", tree / "usr/lib/smtpraft/smtpraft/_version.py"):
+        text = file.read_text().replace(__version__, LATER)
+        file.write_text(re.sub("(?<=Architecture: ).*", architecture, text) if architecture else text)
+    run("dpkg-deb", "-Znone", "--build", tree, folder)
+    shutil.rmtree(tree)
+
+
+@pytest.mark.parametrize("release", SUITES)
+def test_a_machine_installs_from_the_repository_and_takes_a_later_build(release, key, package, package_13, tmp_path):
+    packages = {"12": package, "13": package_13}
+    root = root_with(int(release), f"{SUITES[release]}-minimal", ("python3", "ca-certificates", "curl", "iproute2"))
+    with machine(tmp_path, root) as made:
+        for each in packages.values():
+            shutil.copy(each, made.share)
+        repack(packages[release], made.share, "s390x")
+        sign(made.share, key)
+        run("gpg", "--verify", "SHA256SUMS.asc", "SHA256SUMS", cwd=made.share)
+        assert run("sha256sum", "--check", "SHA256SUMS", cwd=made.share).count(".deb: ") == 3
+
+        made.type("rm /etc/apt/sources.list; systemd-run python3 -m http.server --bind 127.0.0.1 --directory /mnt")
+        until_blocking(lambda: made.run("curl", "-f", URL, check=False).returncode == 0, "the web server answers")
+        (install,) = to_type("getting-started.md", FROM_APT)
+        printed = made.type(f"exec 2>&1\n{install.replace('URL', URL)}")
+        assert not re.findall(r"(?m)^[WE]: .*|.*restart.*", printed)
+        assert made.type("dpkg-query -Wf '${Version}' smtpraft") == f"{__version__}+deb{release}"
+        made.type("ip address add 10.0.0.1/24 dev lo")
+        made.type("smtpraft init --node node-1.example.org=10.0.0.1 --relay smtp://10.0.0.1:2525")
+        process = made.shown(UNIT, "MainPID")
+
+        repack(packages[release], made.share)
+        sign(made.share, usable_key("stranger@example.org"))
+        refused = made.run("apt-get", "update", "--error-on=any", check=False)
+        assert refused.returncode and "signature" in refused.stderr
+        sign(made.share, key)
+        assert "restart" in made.type("apt-get update --error-on=any; apt upgrade -y")
+        assert made.shown(UNIT, "MainPID") == process
+        made.type(f"systemctl restart {UNIT}")
+        assert LATER in made.type("smtpraft status -w json")
+
+
+@pytest.mark.parametrize(("name", "words"), [("", "no key"), ("nobody", "cannot sign"), ("example.org", "2 keys")])
+def test_a_name_must_mean_one_key(key, name, words):
+    with pytest.raises(Wrong, match=words):
+        usable_key(name)
+
+
+def test_a_release_that_lacks_a_package_is_not_signed(key, tmp_path):
+    (tmp_path / "smtpraft_1+deb12_amd64.deb").touch()
+    with pytest.raises(Wrong, match="no package for Debian 13"):
+        sign(tmp_path, key)
+    assert len(list(tmp_path.iterdir())) == 1
