@@ -276,13 +276,21 @@ def furnish(tree: Path, version: str, epoch: str) -> None:
         (units / name).write_text(_unit(name))
     (tree / "etc/smtpraft").mkdir(parents=True)
     papers = tree / "usr/share/doc/smtpraft"
-    shutil.copytree(ROOT / "deploy", papers / "examples", ignore=shutil.ignore_patterns(".*", "systemd"))
-    no_bytecode = shutil.ignore_patterns("__pycache__")
-    shutil.copytree(ROOT / "docs/examples", papers / "examples", ignore=no_bytecode, dirs_exist_ok=True)
+    copy_examples(ROOT, papers / "examples")
     write_manual(papers / "html", epoch)
     (papers / "NEWS.md").write_text((ROOT / "CHANGELOG.md").read_text("utf-8"))
     _gzip(papers / "NEWS.md")
     _explain(tree, "smtpraft", version, epoch, OVERRIDES)
+
+
+def copy_examples(source: Path, target: Path) -> None:
+    """Copy the examples of the tree `source`, but not the secrets that a trial of them has left there."""
+    ignore = shutil.ignore_patterns(".*", "systemd", "__pycache__", "secret", "admin-token", "smtpraft-setup")
+    for folder in (source / "deploy", source / "docs/examples"):
+        shutil.copytree(folder, target, ignore=ignore, dirs_exist_ok=True)
+        if (source / ".git").exists():
+            for untracked in run("git", "ls-files", "-z", "--others", cwd=folder).split("\0")[:-1]:
+                (target / untracked).unlink(missing_ok=True)
 
 
 def write_manual(folder: Path, epoch: str) -> None:

@@ -33,12 +33,13 @@ jobs:
     timeout-minutes: 90
     container:
       image: debian:12
-      options: --privileged --init # the tests make file systems and networks of their own
+      options: --privileged --init --volume /tmp # the tests make file systems and networks of their own
     steps:
       - run: |
           apt-get update
-          apt-get install -y git gcc make python3-dev python3-venv
+          apt-get install -y git gcc make python3-dev python3-venv strace bzip2
           git config --system safe.directory '*'
+      - uses: mamba-org/setup-micromamba@v2 # one slice takes Kubernetes from conda-forge
       - uses: actions/checkout@v6
         with:
           fetch-depth: 0 # the tests of upgrades begin at earlier commits

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 import shutil
 import subprocess
 import sys
@@ -23,17 +22,17 @@ ROOT: Final = Path(__file__).parents[2]
 
 
 @pytest.fixture(scope="session")
-def package() -> Path:
+def package(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The package: SMTPRAFT_DEB in the environment, else made of this tree."""
     needed("dpkg-deb", "dpkg")
     if given := os.environ.get("SMTPRAFT_DEB"):
         return Path(given)
-    command = [sys.executable, "-m", "release.deb", "--source"]
+    directory = tmp_path_factory.mktemp("package")  # dist/ may hold a release
+    command = [sys.executable, "-m", "release.deb", "--source", f"--out={directory}"]
     done = subprocess.run(command, cwd=ROOT, env=fetching(), capture_output=True, text=True, check=False, timeout=900)
     assert done.returncode == 0, done.stdout + done.stderr
-    made = re.search(r"dist/(\S+\.deb)", done.stdout)
-    assert made, done.stdout
-    return ROOT / "dist" / made[1]
+    (made,) = directory.glob("smtpraft_*.deb")
+    return made
 
 
 def plain_package(variable: str, source: Path, directory: Path, *options: str) -> Path:

@@ -7,6 +7,7 @@ import shutil
 
 import pytest
 
+from release.deb import copy_examples
 from release.signing import SUITES, sign, usable_key
 from release.wheels import Wrong, run
 from smtpraft._version import __version__
@@ -71,7 +72,8 @@ def test_a_machine_installs_from_the_repository_and_takes_a_later_build(release,
         repack(packages[release], made.share)
         sign(made.share, usable_key("stranger@example.org"))
         refused = made.run("apt-get", "update", "--error-on=any", check=False)
-        assert refused.returncode and "signature" in refused.stderr
+        assert refused.returncode
+        assert "signature" in refused.stderr
         sign(made.share, key)
         assert "restart" in made.type("apt-get update --error-on=any; apt upgrade -y")
         assert made.shown(UNIT, "MainPID") == process
@@ -90,3 +92,17 @@ def test_a_release_that_lacks_a_package_is_not_signed(key, tmp_path):
     with pytest.raises(Wrong, match="no package for Debian 13"):
         sign(tmp_path, key)
     assert len(list(tmp_path.iterdir())) == 1
+
+
+def test_the_examples_of_a_package_have_no_secret_of_its_builder(tmp_path):
+    examples = ("deploy/docker/compose.yaml", "docs/examples/handler.py")
+    for name in (*examples, "deploy/docker/secret", "deploy/docker/admin-token", "deploy/smtpraft-setup/key"):
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).touch()
+    copy_examples(tmp_path, tmp_path / "from-archive")
+    run("git", "init", cwd=tmp_path)
+    run("git", "add", *examples, cwd=tmp_path)
+    (tmp_path / "deploy/my password").touch()
+    copy_examples(tmp_path, tmp_path / "from-clone")
+    for name in ("from-archive", "from-clone"):
+        assert {path.name for path in (tmp_path / name).rglob("*")} == {"docker", "compose.yaml", "handler.py"}
