@@ -95,7 +95,7 @@ def test_a_release_that_lacks_a_package_is_not_signed(key, tmp_path):
 
 
 def test_the_examples_of_a_package_have_no_secret_of_its_builder(tmp_path):
-    examples = ("deploy/docker/compose.yaml", "docs/examples/handler.py")
+    examples = ("deploy/docker/compose.yaml", "docs/examples/join.py")
     for name in (*examples, "deploy/docker/secret", "deploy/docker/admin-token", "deploy/smtpraft-setup/key"):
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).touch()
@@ -105,4 +105,4 @@ def test_the_examples_of_a_package_have_no_secret_of_its_builder(tmp_path):
     (tmp_path / "deploy/my password").touch()
     copy_examples(tmp_path, tmp_path / "from-clone")
     for name in ("from-archive", "from-clone"):
-        assert {path.name for path in (tmp_path / name).rglob("*")} == {"docker", "compose.yaml", "handler.py"}
+        assert {path.name for path in (tmp_path / name).rglob("*")} == {"docker", "compose.yaml", "join.py"}
