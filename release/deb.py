@@ -372,6 +372,14 @@ def find_wheel(python: str) -> Path | None:
     return next((wheel for wheel in reversed(found) if machine in wheel.name and zipfile.is_zipfile(wheel)), None)
 
 
+def check_current(wheel: Path, source: Path) -> None:
+    """Raise `Wrong` if a file in the folder `source` has changed since the wheel was built."""
+    built = wheel.stat().st_mtime
+    for file in source.rglob("*"):
+        if file.is_file() and file.suffix not in {".pyc", ".so", ".c"} and file.stat().st_mtime > built:
+            raise Wrong(f"deb: {wheel} is older than {file}: run `make wheels` again, or give --source or --wheel")
+
+
 def main() -> int:
     """Build the packages and print a summary."""
     parser = argparse.ArgumentParser(prog="make deb ARGS=…", description="A package for Debian, in dist/.")
@@ -390,6 +398,8 @@ def main() -> int:
         raise Wrong("deb: no dpkg-deb here; apt-get install dpkg")
     python = DEBIAN_PYTHONS.get(arguments.debian) or python_of_debian()
     wheel = arguments.wheel or (None if arguments.source else find_wheel(python))
+    if wheel and not arguments.wheel:
+        check_current(wheel, ROOT / "smtpraft")
     if arguments.debian and wheel is None:
         raise Wrong(f"deb: --debian needs a wheel for Python {python}: run `make wheels` with that, or give --wheel")
     suffix = next((f"+deb{release}" for release, its in DEBIAN_PYTHONS.items() if its == python), "")

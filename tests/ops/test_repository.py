@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import os
 import re
 import shutil
 
 import pytest
 
-from release.deb import copy_examples
+from release.deb import check_current, copy_examples
 from release.signing import SUITES, sign, usable_key
 from release.wheels import Wrong, run
 from smtpraft._version import __version__
@@ -92,6 +93,16 @@ def test_a_release_that_lacks_a_package_is_not_signed(key, tmp_path):
     with pytest.raises(Wrong, match="no package for Debian 13"):
         sign(tmp_path, key)
     assert len(list(tmp_path.iterdir())) == 1
+
+
+def test_a_wheel_that_is_older_than_the_source_is_not_packed(tmp_path):
+    for time, name in enumerate(["code.py", "built.whl", "code.so"]):
+        (tmp_path / name).touch()
+        os.utime(tmp_path / name, (time, time))
+    check_current(tmp_path / "built.whl", tmp_path)
+    (tmp_path / "code.py").touch()
+    with pytest.raises(Wrong, match=r"older than .*code\.py"):
+        check_current(tmp_path / "built.whl", tmp_path)
 
 
 def test_the_examples_of_a_package_have_no_secret_of_its_builder(tmp_path):
