@@ -471,9 +471,10 @@ class DeliverySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     tls: Annotated[str, one_of("auto", "off"), RELOADABLE, SHARED, SERVICE] = "auto"
     """`"auto"`: opportunistic TLS. `"off"`: no TLS, unless a route [requires it](#tls-and-login-at-a-mail-server)."""
     tls_group: str = ""
-    """Preferred key exchange group of outgoing TLS, if the system allows it: `"X25519"`, `"X448"`, `"P-256"`, `"P-384"`
-    or `"P-521"`. A server that lacks it costs one more connection an hour, and gets the system's groups. Empty: the
-    system's order, which may begin with a post-quantum group."""
+    """Preferred key exchange group of outgoing TLS, if the system allows it: `"P-256"`, `"P-384"` or `"P-521"`. A newer
+    Python than Debian 12's can also select `"X25519"` or `"X448"`. A server that lacks the group costs one more
+    connection an hour, and gets the system's groups. Empty: the system's order, which may begin with a post-quantum
+    group."""
     idle_timeout_s: Annotated[float, between(0, 3600), RELOADABLE, SERVICE] = 5.0
     """An idle connection is closed after this long."""
     nameservers: list[str] = []

@@ -148,7 +148,8 @@ class StateMachine(Protocol):
       gets the run instead of its commands, and its result is a list of (session, seq, result) for the commands that
       this node proposed.
     - `is_urgent(entries)`, which is required with `read_run` and called on the event loop. It returns True if one of
-      the entries must be applied without delay, even though no caller waits for its result.
+      the entries must be applied without delay, even though no caller waits for its result. A read with
+      `only_urgent` waits for these entries alone.
     """
 
     def open(self) -> Applied:
