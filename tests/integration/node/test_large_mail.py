@@ -60,6 +60,11 @@ class Client:
         self._writer.write(b"text\r\n.\r\n")
         return await self.answer()
 
+    async def quit(self) -> None:
+        self._writer.write(b"QUIT\r\n")
+        assert (await self._reader.read()).startswith(b"221 ")
+        self._writer.close()
+
 
 async def connect(port: int) -> Client:
     client = Client(*await asyncio.open_connection("127.0.0.1", port))
@@ -87,6 +92,7 @@ async def small(port: int, count: int, over: Callable[[int], bool]) -> None:
             await client.begin()
             assert (await client.end()).startswith(b"250 ")
             if over(sent):
+                await client.quit()
                 return
             await asyncio.sleep(PACE_S)
 
