@@ -153,6 +153,8 @@ async def test_both_ways_of_the_manual_let_a_client_connect_that_has_only_rsa(tm
         await until(lambda: shown(RSA_ONLY), lambda: log_of(one.node), 60)
         assert isinstance((await presented(one.node.smtp_port, one.client())).public_key(), rsa.RSAPublicKey)
 
-        assert await shown(WITHOUT_FORWARD_SECRECY) == ""
+        # Debian's Python uses the system's ciphers, which include this one. Python's own list does not.
+        defaults = {each["name"] for each in ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).get_ciphers()}
+        assert await shown(WITHOUT_FORWARD_SECRECY) == ("RSA" if WITHOUT_FORWARD_SECRECY in defaults else "")
         await reload(min_version="1.0")
         assert await shown(WITHOUT_FORWARD_SECRECY) == "RSA"
