@@ -16,8 +16,9 @@ class Clocks:
     """The checker of cluster time and lease expiry for one cluster."""
 
     def __init__(self, plan: Plan) -> None:
-        self._outages = plan.has("wall-jump") and plan.has("power")
-        """True if cluster time may jump: after a total outage it follows the wall clocks, which may be wrong here."""
+        self._plan = plan
+        self.rebooted: set[NodeId] = set()
+        """The nodes that have lost their power, and with it their count of the time."""
         self._first_stamp_ms = self._first_index = 0
         self.ended_sessions: set[int] = set()
 
@@ -34,7 +35,9 @@ class Clocks:
             raise Violation("T1", f"entry {index} is stamped {stamp_ms}, which comes from no wall clock")
         self._first_index = self._first_index or index
         ahead_ms = stamp_ms - self._first_stamp_ms - now_us * 21 // 20_000
-        if ahead_ms > 1000 and not self._outages:
+        # A majority that has lost its count follows its wall clocks.
+        may_jump = self._plan.has("wall-jump") and len(self.rebooted) > self._plan.nodes // 2
+        if ahead_ms > 1000 and not may_jump:
             raise Violation("T1", f"entry {index} is stamped {ahead_ms} ms ahead of its time")
 
     def works(self, node: NodeId, session: int, left_s: float) -> None:
