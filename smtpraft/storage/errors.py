@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
+import errno
+from typing import Final
+
 from smtpraft.errors import Fatal, NewerFormat, SmtpRaftError
+
+NO_SPACE: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
 
 
 class WalCorrupt(Fatal):

@@ -121,5 +121,7 @@ PINNED: Final[tuple[tuple[RunSpec, str], ...]] = (
         RunSpec(773338476, seconds=20),
         "a bug of the simulator: it missed the commit of a leader that told one follower, and crashed in that turn",
     ),
+    (RunSpec(708), "a bug of the simulator: it overlooked that `torn` cuts the power, after which wall clocks count"),
+    (RunSpec(3810), "a new node stopped when it was admitted while its disk was full"),
 )
 """Pairs of a run's parameters and the bug that it exposed."""

@@ -19,6 +19,7 @@ from smtpraft.cluster.network.transport import Transport
 from smtpraft.cluster.state.members import Member, Members
 from smtpraft.consensus import ConfState
 from smtpraft.storage import Identity, IdentityRecord, MemberStatus
+from smtpraft.storage.errors import NO_SPACE
 from smtpraft.types import NodeId, node_order
 
 log = logging.getLogger("smtpraft.cluster.admission")
@@ -81,6 +82,7 @@ class Admission:
         founders = {NodeId(node): incarnation for node, incarnation in facts.founders.items()}
         self._founding = Founding(options.node_id, facts.incarnation, self._addresses, founders)
         self._resend_at = 0.0
+        self._is_disk_full = False
         self._log_at = clock() + LOG_INTERVAL_S / 3
         self.taking_part = facts.standing is not MemberStatus.FRESH
 
@@ -132,8 +134,15 @@ class Admission:
     def admitted_by(self, peer: NodeId) -> bool:
         """True if a message from `peer` may be processed. A peer that names our data directory admits this node."""
         if not self.taking_part and self._transport.knows_us(peer):
+            try:
+                self._identity.record(MemberStatus.ADMITTED)
+            except OSError as error:
+                if error.errno not in NO_SPACE:
+                    raise
+                self._is_disk_full = True  # the next message tries again
+                return False
             log.info("admitted by=%s incarnation=%016x", peer, self.incarnation)
-            self._begin(MemberStatus.ADMITTED, ConfState())
+            self._begin(ConfState())
         return self.taking_part
 
     def removed(self) -> None:
@@ -142,6 +151,8 @@ class Admission:
 
     def waits_for(self) -> str:
         """Return a log line that says what this node is waiting for, and what the operator can do."""
+        if self._is_disk_full:
+            return "waiting for disk space: the cluster has admitted this node; free some space in node.data_dir"
         if not self._options.found:
             return "waiting to be admitted: this data directory is new, and cluster.found is false; " + readmission(
                 self._options.node_id
@@ -176,11 +187,9 @@ class Admission:
         self._identity.record(MemberStatus.FOUNDER, {str(node): incarnation for node, incarnation in founders.items()})
         for peer in self._options.peers:
             self._transport.set_peer(peer, founders[peer.id])
-        self._begin(None, ConfState(voters=tuple(sorted(founders, key=node_order))))
+        self._begin(ConfState(voters=tuple(sorted(founders, key=node_order))))
 
-    def _begin(self, standing: MemberStatus | None, voters: ConfState) -> None:
-        if standing is not None:
-            self._identity.record(standing)
+    def _begin(self, voters: ConfState) -> None:
         self.taking_part = True
         self._transport.take_part()
         self._began(voters)

@@ -15,7 +15,6 @@ starting node makes both new before it uses them. The mark is removed once both 
 from __future__ import annotations
 
 import contextlib
-import errno
 import hashlib
 import itertools
 import logging
@@ -28,6 +27,7 @@ import msgspec
 from smtpraft.cluster.snapshot.format import SnapshotInfo, decode_info, encode_file_header, encode_info
 from smtpraft.fastlog import crc32c
 from smtpraft.storage import Disk, File, HardState, WalFull
+from smtpraft.storage.errors import NO_SPACE
 
 log = logging.getLogger("smtpraft.cluster.snapshot_files")
 
@@ -40,7 +40,6 @@ MARK: Final = "install.json"
 RECORD: Final = "rebuild.json"
 OUTVOTED: Final = "outvoted-"
 SYNC_BYTES: Final = 8 * 1024 * 1024  # sync at this interval, so that neither the last sync nor the WAL's is slow
-NO_SPACE: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
 
 _SUM: Final = struct.Struct(">I")
 

@@ -15,7 +15,7 @@ from typing import Final, TypeVar
 
 from smtpraft.cluster.base.clock import passed_s
 from smtpraft.cluster.base.durations import SNAPSHOT_BUCKETS_S, Durations
-from smtpraft.cluster.snapshot.files import NO_SPACE, Part, SnapshotBroken, SnapshotFiles
+from smtpraft.cluster.snapshot.files import Part, SnapshotBroken, SnapshotFiles
 from smtpraft.cluster.snapshot.format import (
     CHUNK_BYTES_MAX,
     FRAME_SNAPSHOT_BEGIN,
@@ -28,6 +28,7 @@ from smtpraft.cluster.snapshot.format import (
 )
 from smtpraft.fastlog import CorruptFrame
 from smtpraft.runtime.tasks import Tasks
+from smtpraft.storage.errors import NO_SPACE
 from smtpraft.types import NodeId
 
 log = logging.getLogger("smtpraft.cluster.snapshot_receiver")

@@ -19,7 +19,7 @@ from typing import Final
 from smtpraft.storage.batch import BATCH_ALIGN_BYTES
 from smtpraft.storage.disk import Disk
 from smtpraft.storage.disk_space import look
-from smtpraft.storage.errors import WalFull
+from smtpraft.storage.errors import NO_SPACE, WalFull
 
 log = logging.getLogger("smtpraft.storage.spares")
 
@@ -31,7 +31,6 @@ SPARES_MAX: Final = SPARES_WANTED + 5
 and each one that is deleted must be filled with zeros again before the next step."""
 RETRY_S: Final = 1.0
 
-NO_SPACE: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
 
 _SPARE_NAME: Final = re.compile(r"([0-9a-f]{16})\.(spare|tmp)")
 

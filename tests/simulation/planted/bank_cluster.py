@@ -103,8 +103,8 @@ CLUSTER: Final = (
     Bug(
         "an admission is not written down",
         "cluster/membership/admission.py",
-        "            self._begin(MemberStatus.ADMITTED, ConfState())",
-        "            self._begin(None, ConfState())",
+        "                self._identity.record(MemberStatus.ADMITTED)",
+        "                pass",
         needs="wipe",
     ),
     Bug(
