@@ -123,5 +123,9 @@ PINNED: Final[tuple[tuple[RunSpec, str], ...]] = (
     ),
     (RunSpec(708), "a bug of the simulator: it overlooked that `torn` cuts the power, after which wall clocks count"),
     (RunSpec(3810), "a new node stopped when it was admitted while its disk was full"),
+    (
+        RunSpec(679873284, seconds=20),
+        "a bug of the simulator: it added a clock's drift during a long pause to a lease that had already expired",
+    ),
 )
 """Pairs of a run's parameters and the bug that it exposed."""

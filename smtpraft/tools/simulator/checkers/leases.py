@@ -54,7 +54,8 @@ class Leases:
         """Check Q5 for a received heartbeat. `expired_before` is the lease's previous expiry on the node's clock."""
         now = self._heard_at[sender, node.id] = self._now()
         expires_at = node.heartbeats.holder.expires_at
-        if expires_at > expired_before and node.core.role is not Role.LEADER:  # a leader extends its own: see `leads`
+        # A grant that is read after its end gives no lease. A leader extends its own: see `leads`.
+        if expires_at > max(expired_before, node.now()) and node.core.role is not Role.LEADER:
             lasts_us = now - self._granted_at.get(node.id, LONG_AGO_US) + (expires_at - node.now()) * S
             if self._exceeds(lasts_us, node.options.lease_ms * MS):
                 raise Violation("Q5", f"the lease of {node.id} ends {lasts_us / MS:.1f} ms after its grant")
