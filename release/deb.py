@@ -377,7 +377,7 @@ def check_current(wheel: Path, source: Path) -> None:
     built = wheel.stat().st_mtime
     for file in source.rglob("*"):
         if file.is_file() and file.suffix not in {".pyc", ".so", ".c"} and file.stat().st_mtime > built:
-            raise Wrong(f"deb: {wheel} is older than {file}: run `make wheels` again, or give --source or --wheel")
+            raise Wrong(f"deb: {wheel} is older than {file}: run `make wheels` again, or name it with --wheel")
 
 
 def main() -> int:

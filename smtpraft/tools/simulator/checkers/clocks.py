@@ -35,7 +35,7 @@ class Clocks:
             raise Violation("T1", f"entry {index} is stamped {stamp_ms}, which comes from no wall clock")
         self._first_index = self._first_index or index
         ahead_ms = stamp_ms - self._first_stamp_ms - now_us * 21 // 20_000
-        # A majority that has lost its count follows its wall clocks.
+        # Once a majority has lost power, even one by one, a leader may have had only wall clocks to go by.
         may_jump = self._plan.has("wall-jump") and len(self.rebooted) > self._plan.nodes // 2
         if ahead_ms > 1000 and not may_jump:
             raise Violation("T1", f"entry {index} is stamped {ahead_ms} ms ahead of its time")
