@@ -26,6 +26,7 @@ from typing import Final
 from smtpraft.cluster.base.machine import Applied, Command, Item, NodeDown, NodeUp, NoRoom
 from smtpraft.errors import CommandFailed, Fatal
 from smtpraft.runtime.files import sync_directory
+from smtpraft.storage.errors import NO_SPACE
 from smtpraft.types import NodeId
 
 log = logging.getLogger(__name__)
@@ -203,7 +204,7 @@ class MemoryMachine(ABC):
             try:
                 applied = self.write_snapshot(new)
             except OSError as error:
-                if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+                if error.errno not in NO_SPACE:
                     raise
                 log.warning("state not written: no room path=%s error=%s", self.path, error)  # delays compaction
             else:

@@ -31,7 +31,6 @@ SPARES_MAX: Final = SPARES_WANTED + 5
 and each one that is deleted must be filled with zeros again before the next step."""
 RETRY_S: Final = 1.0
 
-
 _SPARE_NAME: Final = re.compile(r"([0-9a-f]{16})\.(spare|tmp)")
 
 
