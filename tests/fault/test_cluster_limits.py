@@ -6,6 +6,7 @@ import asyncio
 import itertools
 import re
 import signal
+from collections.abc import Iterable
 from pathlib import Path
 
 import pytest
@@ -71,15 +72,15 @@ def resident_bytes(node: RigNode) -> int:
     return int(found[1]) * 1024
 
 
-async def flood(node: RigNode, networks: range) -> None:
+async def flood(node: RigNode, networks: Iterable[int], recipient: str = TEAM, code: str = "451") -> None:
     """Make 50 tries from each network, each with a new sender."""
     commands = b"".join(
-        b"MAIL FROM:<a%d@far.example>\r\nRCPT TO:<%s>\r\nRSET\r\n" % (n, TEAM.encode()) for n in range(50)
+        b"MAIL FROM:<a%d@far.example>\r\nRCPT TO:<%s>\r\nRSET\r\n" % (n, recipient.encode()) for n in range(50)
     )
     for number in networks:
         async with SmtpClient("", node.smtp_port, proxied=f"10.{number >> 8}.{number & 255}.1") as line:
             line.write(commands)
-            assert [(await line.reply())[:3] for _ in range(150)] == ["250", "451", "250"] * 50
+            assert [(await line.reply())[:3] for _ in range(150)] == ["250", code, "250"] * 50
 
 
 @pytest.mark.parametrize("workers", ["0", "1"])
@@ -120,6 +121,8 @@ async def test_strangers_add_no_entry_to_the_log_and_stay_within_the_memory(
     async with open_accounts(directory, LOG__LEVEL="warning", **PATIENT) as accounts:
         cluster, senders = accounts.stage.cluster, itertools.count()
         assert (await try_once(cluster.nodes[0], "192.0.2.1", "early")).startswith("250")
+        # The history writes a flood of refusals with about 3 MB of its own. Only further growth counts.
+        await asyncio.gather(*(flood(node, [0] * (tries // 1000), "a@far.example", "550") for node in cluster.nodes))
         before = [resident_bytes(node) for node in cluster.nodes]
         for node in cluster.nodes:  # a reload turns the greylist on
             node.configure(smtp={"greylist_s": 3600})
