@@ -25,6 +25,7 @@ import signal
 import socket
 import subprocess
 import sys
+import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Final, Self
@@ -49,6 +50,8 @@ NODE_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 _POLL_S: Final = 0.01
 _PR_SET_PDEATHSIG: Final = 1
 
+_unreaped: Final[set[int]] = set()  # the process ids of the children
+
 
 class ChildEnded(SmtpRaftError):
     """A child has ended without a reply. The text says how."""
@@ -64,6 +67,16 @@ class TaskFailed(SmtpRaftError):
 def command_of(module: str, *options: str) -> list[str]:
     """Return the command line that runs `module`, with these options of the interpreter."""
     return [sys.executable, "-P", *options, "-m", module]
+
+
+def cpu_s_with_children() -> float:
+    """Return the processor time that this process and its children have used. Running children count only on Linux."""
+    reaped = os.times()
+    total_s = time.process_time() + reaped.children_user + reaped.children_system
+    for pid in tuple(_unreaped):
+        with contextlib.suppress(OSError):
+            total_s += time.clock_gettime(~pid << 3 | 2)  # the result of clock_getcpuclockid(3), which Python lacks
+    return total_s
 
 
 class Child:
@@ -100,6 +113,7 @@ class Child:
             )
             undo.pop_all()
         self.pid = self._process.pid
+        _unreaped.add(self.pid)
         self._own_group = own_group
         self._link: Link | None = None
 
@@ -149,7 +163,9 @@ class Child:
 
     def reap(self) -> int | None:
         """Return the exit status, which is negative for a signal; None if the process still runs."""
-        return self._process.poll()
+        if self._process.returncode is None and self._process.poll() is not None:
+            _unreaped.discard(self.pid)
+        return self._process.returncode
 
     async def end(self, wait_s: float) -> int:
         """Close the channel, give the process `wait_s` to exit, kill it, and return its exit status."""

@@ -3,8 +3,8 @@
 Age alone says nothing about the state machine: moving a million messages takes seconds. So its thread also counts as
 making progress while it uses processor time, which a thread that waits for a disk or a lock does not.
 
-The node is *starved* if its event loop runs late most of the time although its process gets little processor time. A
-loop that is late from overload uses a whole core.
+The node is *starved* if its event loop runs late most of the time although it gets little processor time. The time of
+its child processes counts: a node whose own workers and filters take the processor is overloaded, not starved.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class Vitals:
     def __init__(
         self, options: NodeOptions, writer: WalWriter, applier: Applier, cpu_s: Callable[[], float], now: float
     ) -> None:
-        """`cpu_s` returns the processor time of this process."""
+        """`cpu_s` returns the processor time of this process and its children."""
         self._writer = writer
         self._applier = applier
         self._cpu_s = cpu_s

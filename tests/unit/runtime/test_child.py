@@ -1,13 +1,16 @@
-"""What a child's main task does when a background task fails, and the open calls of its link."""
+"""What a child's main task does when a background task fails, the open calls of its link, and its processor time."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import sys
+import time
 
 import pytest
 
-from smtpraft.runtime.child import TaskFailed, supervised
+from smtpraft.cluster.state.runtime import REAL
+from smtpraft.runtime.child import Child, TaskFailed, supervised
 from smtpraft.runtime.link import OpenCalls
 from smtpraft.runtime.tasks import Tasks
 
@@ -43,3 +46,29 @@ async def test_each_call_gets_its_own_reply_or_none_at_the_loss_of_the_link() ->
     calls.fail_all()
     assert (await answered, await lost, await calls.wait(calls.new_number())) == ("one", None, None)
     assert cancelled.cancelled()
+
+
+BUSY_CHILD = """
+import sys, time
+from smtpraft.runtime.child import receive_request, run_as_child, send_reply
+
+def serve(channel):
+    while receive_request(channel):
+        while time.process_time() < 0.5:
+            pass
+        send_reply(channel, b"%f" % time.process_time())
+
+run_as_child(serve, sys.argv)
+"""
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="reads the clock of another process")
+async def test_a_childs_processor_time_counts_once_for_its_node_while_it_runs_and_afterwards() -> None:
+    def children_s() -> float:
+        return REAL.cpu_s() - time.process_time()
+
+    before_s = children_s()
+    async with Child([sys.executable, "-c", BUSY_CHILD]) as child:
+        used_s = float(await child.call(b"work"))
+        assert round((children_s() - before_s) / used_s) == 1
+    assert round((children_s() - before_s) / used_s) == 1
