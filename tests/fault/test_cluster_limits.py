@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from smtpraft.spool.history.keeper import PENDING_BYTES_MAX
 from tests.rig.cluster.accounts import TEAM, Accounts, open_accounts
 from tests.rig.cluster.nodes import PATIENT, RigNode, log_of
 from tests.rig.smtp_client import SmtpClient
@@ -121,9 +122,12 @@ async def test_strangers_add_no_entry_to_the_log_and_stay_within_the_memory(
     async with open_accounts(directory, LOG__LEVEL="warning", **PATIENT) as accounts:
         cluster, senders = accounts.stage.cluster, itertools.count()
         assert (await try_once(cluster.nodes[0], "192.0.2.1", "early")).startswith("250")
-        # The history writes a flood of refusals with about 3 MB of its own. Only further growth counts.
+        idle = [resident_bytes(node) for node in cluster.nodes]
         await asyncio.gather(*(flood(node, [0] * (tries // 1000), "a@far.example", "550") for node in cluster.nodes))
         before = [resident_bytes(node) for node in cluster.nodes]
+        grown = [size - idle_size for size, idle_size in zip(before, idle, strict=True)]
+        figures.add(f"memory of a node's history after {tries // 20} refusals", [size / 1e6 for size in grown], "MB")
+        assert max(grown) < PENDING_BYTES_MAX  # it depends on the rate, so it is kept out of the greylist's figure
         for node in cluster.nodes:  # a reload turns the greylist on
             node.configure(smtp={"greylist_s": 3600})
             assert node.process is not None
