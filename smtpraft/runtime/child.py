@@ -69,10 +69,9 @@ def command_of(module: str, *options: str) -> list[str]:
     return [sys.executable, "-P", *options, "-m", module]
 
 
-def cpu_s_with_children() -> float:
-    """Return the processor time that this process and its children have used. Running children count only on Linux."""
-    reaped = os.times()
-    total_s = time.process_time() + reaped.children_user + reaped.children_system
+def children_cpu_s() -> float:
+    """Return the total processor time of all running `Child` processes, without their descendants. Linux only."""
+    total_s = 0.0
     for pid in tuple(_unreaped):
         with contextlib.suppress(OSError):
             total_s += time.clock_gettime(~pid << 3 | 2)  # the result of clock_getcpuclockid(3), which Python lacks

@@ -219,7 +219,7 @@ class Driver:
             clock=self.now,
         )
         self.transport = runtime.connections(options, identity, self, self.fail)
-        self._vitals = Vitals(options, self.writer, self.applier, runtime.cpu_s, self.now())
+        self._vitals = Vitals(options, self.writer, self.applier, runtime, self.now())
         self.stalls = Stalls(options, core, beats, self.proposals, self.transport, self._vitals)
         self.idle = Idle(core, beats, options.heartbeat_ticks * self._tick_s, self.now())
         self.transport.is_idle = lambda: self.idle.is_steady(self.now())

@@ -20,7 +20,7 @@ from smtpraft.cluster.base.timekeeping import machine_start
 from smtpraft.cluster.network.transport import Receiver, Transport
 from smtpraft.cluster.state.applier import Applier
 from smtpraft.consensus import RawNode
-from smtpraft.runtime.child import cpu_s_with_children
+from smtpraft.runtime.child import children_cpu_s
 from smtpraft.runtime.threads import started_pool
 from smtpraft.storage import Identity, MemberStatus, WalWriter, begin_writing
 from smtpraft.storage.disk_space import Room, watch_room
@@ -34,8 +34,10 @@ class Runtime:
     """Return the seconds since boot, including time spent suspended."""
     wall: Callable[[], float] = time.time
     """Return the seconds since the epoch by the machine's wall clock, which may jump."""
-    cpu_s: Callable[[], float] = cpu_s_with_children
-    """Return the processor time that this process and its children have used."""
+    cpu_s: Callable[[], float] = time.process_time
+    """Return the processor time that this process has used."""
+    children_cpu_s: Callable[[], float] = children_cpu_s
+    """Return that of its workers and filters. It falls when one of them ends."""
     start_id: Callable[[], str] = machine_start
     """Return an id that is unique to this boot of the host."""
     random_bytes: Callable[[int], bytes] = secrets.token_bytes

@@ -3,19 +3,19 @@
 Age alone says nothing about the state machine: moving a million messages takes seconds. So its thread also counts as
 making progress while it uses processor time, which a thread that waits for a disk or a lock does not.
 
-The node is *starved* if its event loop runs late most of the time although it gets little processor time. The time of
-its child processes counts: a node whose own workers and filters take the processor is overloaded, not starved.
+The node is *starved* if its event loop runs late most of the time although it gets little processor time. A loop
+that is late from overload uses a whole core, or competes with the node's own workers and filters. So their time counts.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from math import inf
 from typing import Final
 
 from smtpraft.cluster.base.settings import NodeOptions
 from smtpraft.cluster.network.progress import Cause
 from smtpraft.cluster.state.applier import Applier
+from smtpraft.cluster.state.runtime import Runtime
 from smtpraft.storage import WalWriter
 
 LIMIT_S_MIN: Final = 2.0  # a very short lease must not make a stall of an ordinary pause
@@ -35,18 +35,15 @@ SLOW_REMEMBERED_S: Final = 10.0  # nodes that share a cause pause at different m
 class Vitals:
     """One node's measurements of itself. Event loop thread only; times are monotonic seconds."""
 
-    def __init__(
-        self, options: NodeOptions, writer: WalWriter, applier: Applier, cpu_s: Callable[[], float], now: float
-    ) -> None:
-        """`cpu_s` returns the processor time of this process and its children."""
+    def __init__(self, options: NodeOptions, writer: WalWriter, applier: Applier, runtime: Runtime, now: float) -> None:
         self._writer = writer
         self._applier = applier
-        self._cpu_s = cpu_s
+        self._runtime = runtime
         self.limit_s = max(LIMIT_S_MIN, options.lease_ms / 1000)
         """A part is stuck after this long without progress."""
         self._observed_at = self._awake_since = self._applied_at = now
         self._applied = (0, 0.0)  # the applied index, and the apply thread's processor time
-        self._window = (now, cpu_s(), 0.0)  # its start, and the processor time and the loop's lateness then
+        self._window = (now, runtime.cpu_s(), runtime.children_cpu_s(), 0.0)  # at its start; the last is `late_s`
         self._starved_windows = 0
         self._slow_at = self._starved_at = -inf
         self.stuck: Cause | None = None
@@ -92,12 +89,12 @@ class Vitals:
         return now - self._applied_at
 
     def _end_window(self, now: float, late_s: float) -> None:
-        began, cpu_before_s, late_before_s = self._window
-        cpu_s, length_s = self._cpu_s(), now - began
-        self._window = now, cpu_s, late_s
-        starved = late_s - late_before_s > LATE_SHARE * length_s and cpu_s - cpu_before_s < CORE_SHARE * length_s
+        before, self._window = self._window, (now, self._runtime.cpu_s(), self._runtime.children_cpu_s(), late_s)
+        length_s, own_s, children_s, delay_s = (end - start for start, end in zip(before, self._window, strict=True))
+        is_slow = delay_s > LATE_SHARE * length_s and own_s < CORE_SHARE * length_s
+        starved = is_slow and own_s + children_s < CORE_SHARE * length_s
         self._starved_windows = self._starved_windows + 1 if starved else 0
-        if starved:
+        if is_slow:
             self._slow_at = now  # a window earlier than any node is starved, in case the cause is common to all
         if self._starved_windows >= STARVED_WINDOWS:
             self._starved_at = now

@@ -453,6 +453,7 @@ def _runtime(host: Host, loop: VirtualLoop) -> Runtime:
         now=host.monotonic_s,
         wall=host.wall_s,
         cpu_s=host.cpu_s,
+        children_cpu_s=lambda: 0.0,
         start_id=host.start_id,
         random_bytes=host.random.randbytes,
         pool=pool,

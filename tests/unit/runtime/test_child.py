@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import sys
-import time
 
 import pytest
 
@@ -54,7 +53,7 @@ from smtpraft.runtime.child import receive_request, run_as_child, send_reply
 
 def serve(channel):
     while receive_request(channel):
-        while time.process_time() < 0.5:
+        while time.process_time() < 0.3:
             pass
         send_reply(channel, b"%f" % time.process_time())
 
@@ -63,12 +62,9 @@ run_as_child(serve, sys.argv)
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="reads the clock of another process")
-async def test_a_childs_processor_time_counts_once_for_its_node_while_it_runs_and_afterwards() -> None:
-    def children_s() -> float:
-        return REAL.cpu_s() - time.process_time()
-
-    before_s = children_s()
+async def test_a_childs_processor_time_counts_for_its_node_while_it_runs() -> None:
+    before_s = REAL.children_cpu_s()
     async with Child([sys.executable, "-c", BUSY_CHILD]) as child:
         used_s = float(await child.call(b"work"))
-        assert round((children_s() - before_s) / used_s) == 1
-    assert round((children_s() - before_s) / used_s) == 1
+        assert round((REAL.children_cpu_s() - before_s) / used_s) == 1
+    assert round((REAL.children_cpu_s() - before_s) / used_s) == 0

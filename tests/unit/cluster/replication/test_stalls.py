@@ -33,7 +33,8 @@ def starve_leader(*, compacted_index=0, well_seconds=()):
     core.members, core.log = lambda: rows, SimpleNamespace(last_index=0, prev_index=compacted_index)
     core.conf_state, core.transfer_leader = SimpleNamespace(voters="abc"), lambda node: transfers.append(now)
     beats = SimpleNamespace(contact_at=lambda node: now, round_trip_s={}, applied={}, short_of_room=())
-    vitals = Vitals(options, SimpleNamespace(write_age_s=lambda: 0.0), core, lambda: 0.05 * now, now)
+    runtime = SimpleNamespace(cpu_s=lambda: 0.05 * now, children_cpu_s=lambda: 0.0)
+    vitals = Vitals(options, SimpleNamespace(write_age_s=lambda: 0.0), core, runtime, now)
     stalls = Stalls(options, core, beats, SimpleNamespace(first_began=1e9), SimpleNamespace(who={}.get), vitals)
     causes = {}
     while (now := now + 0.25) <= 15:

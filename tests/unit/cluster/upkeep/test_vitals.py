@@ -15,12 +15,13 @@ class Machine:
     """A node that has committed entry 1, and has not applied it."""
 
     def __init__(self) -> None:
-        self.now = self.late_s = self.cpu_s = self.apply_cpu_s = self.write_age_s = 0.0
+        self.now = self.late_s = self.cpu_s = self.children_s = self.apply_cpu_s = self.write_age_s = 0.0
         self.applier: Any = SimpleNamespace(applied_index=0, waiting_for_room=False, cpu_s=lambda: self.apply_cpu_s)
         self.applier.is_awaited = False
         writer: Any = SimpleNamespace(write_age_s=lambda: self.write_age_s)
         options: Any = SimpleNamespace(lease_ms=3000)
-        self.vitals = Vitals(options, writer, self.applier, lambda: self.cpu_s, self.now)
+        runtime: Any = SimpleNamespace(cpu_s=lambda: self.cpu_s, children_cpu_s=lambda: self.children_s)
+        self.vitals = Vitals(options, writer, self.applier, runtime, self.now)
 
     def run(self, seconds: float, *, step_s: float = 0.1, **shares: float) -> Vitals:
         """Let time pass. Each named quantity grows by its share of that time."""
@@ -68,6 +69,12 @@ def test_a_late_loop_is_starved_only_if_it_gets_little_processor_time(
     machine = Machine()
     assert (machine.run(3.5, late_s=late_s, cpu_s=cpu_s).starved_s == 3) == is_starved
     assert not machine.run(REMEMBERED_S + 2).starved_s
+
+
+@pytest.mark.parametrize(("children_s", "starved_s"), [(0.3, 0), (0.05, 3)])
+def test_a_node_whose_workers_take_the_processor_is_slow_but_not_starved(children_s: float, starved_s: int) -> None:
+    vitals = Machine().run(3.5, late_s=0.9, cpu_s=0.15, apply_cpu_s=0.1, children_s=children_s)
+    assert (vitals.starved_s, vitals.is_slow) == (starved_s, True)
 
 
 def test_a_long_spell_before_a_hand_over_counts_as_a_short_one() -> None:
