@@ -50,7 +50,7 @@ NODE_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 _POLL_S: Final = 0.01
 _PR_SET_PDEATHSIG: Final = 1
 
-_unreaped: Final[set[int]] = set()  # the process ids of the children
+_running: Final[set[int]] = set()  # the process ids of the children
 
 
 class ChildEnded(SmtpRaftError):
@@ -72,7 +72,7 @@ def command_of(module: str, *options: str) -> list[str]:
 def children_cpu_s() -> float:
     """Return the total processor time of all running `Child` processes, without their descendants. Linux only."""
     total_s = 0.0
-    for pid in tuple(_unreaped):
+    for pid in tuple(_running):
         with contextlib.suppress(OSError):
             total_s += time.clock_gettime(~pid << 3 | 2)  # the result of clock_getcpuclockid(3), which Python lacks
     return total_s
@@ -112,7 +112,7 @@ class Child:
             )
             undo.pop_all()
         self.pid = self._process.pid
-        _unreaped.add(self.pid)
+        _running.add(self.pid)
         self._own_group = own_group
         self._link: Link | None = None
 
@@ -163,7 +163,7 @@ class Child:
     def reap(self) -> int | None:
         """Return the exit status, which is negative for a signal; None if the process still runs."""
         if self._process.returncode is None and self._process.poll() is not None:
-            _unreaped.discard(self.pid)
+            _running.discard(self.pid)
         return self._process.returncode
 
     async def end(self, wait_s: float) -> int:
@@ -179,6 +179,7 @@ class Child:
                 await asyncio.sleep(_POLL_S)
         finally:
             self.kill()
+            _running.discard(self.pid)  # after a cancellation, `subprocess` reaps it
         while (status := self.reap()) is None:  # noqa: ASYNC110
             await asyncio.sleep(_POLL_S)
         return status
