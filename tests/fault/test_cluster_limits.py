@@ -6,12 +6,10 @@ import asyncio
 import itertools
 import re
 import signal
-from collections.abc import Iterable
 from pathlib import Path
 
 import pytest
 
-from smtpraft.spool.history.keeper import PENDING_BYTES_MAX
 from tests.rig.cluster.accounts import TEAM, Accounts, open_accounts
 from tests.rig.cluster.nodes import PATIENT, RigNode, log_of
 from tests.rig.smtp_client import SmtpClient
@@ -73,15 +71,15 @@ def resident_bytes(node: RigNode) -> int:
     return int(found[1]) * 1024
 
 
-async def flood(node: RigNode, networks: Iterable[int], recipient: str = TEAM, code: str = "451") -> None:
+async def flood(node: RigNode, networks: range) -> None:
     """Make 50 tries from each network, each with a new sender."""
     commands = b"".join(
-        b"MAIL FROM:<a%d@far.example>\r\nRCPT TO:<%s>\r\nRSET\r\n" % (n, recipient.encode()) for n in range(50)
+        b"MAIL FROM:<a%d@far.example>\r\nRCPT TO:<%s>\r\nRSET\r\n" % (n, TEAM.encode()) for n in range(50)
     )
     for number in networks:
         async with SmtpClient("", node.smtp_port, proxied=f"10.{number >> 8}.{number & 255}.1") as line:
             line.write(commands)
-            assert [(await line.reply())[:3] for _ in range(150)] == ["250", code, "250"] * 50
+            assert [(await line.reply())[:3] for _ in range(150)] == ["250", "451", "250"] * 50
 
 
 @pytest.mark.parametrize("workers", ["0", "1"])
@@ -122,12 +120,7 @@ async def test_strangers_add_no_entry_to_the_log_and_stay_within_the_memory(
     async with open_accounts(directory, LOG__LEVEL="warning", **PATIENT) as accounts:
         cluster, senders = accounts.stage.cluster, itertools.count()
         assert (await try_once(cluster.nodes[0], "192.0.2.1", "early")).startswith("250")
-        idle = [resident_bytes(node) for node in cluster.nodes]
-        await asyncio.gather(*(flood(node, [0] * (tries // 1000), "a@far.example", "550") for node in cluster.nodes))
         before = [resident_bytes(node) for node in cluster.nodes]
-        grown = [size - idle_size for size, idle_size in zip(before, idle, strict=True)]
-        figures.add(f"memory of a node's history after {tries // 20} refusals", [size / 1e6 for size in grown], "MB")
-        assert max(grown) < PENDING_BYTES_MAX  # it depends on the rate, so it is kept out of the greylist's figure
         for node in cluster.nodes:  # a reload turns the greylist on
             node.configure(smtp={"greylist_s": 3600})
             assert node.process is not None

@@ -8,13 +8,15 @@ Rows are stored as they are sent, big endian. Times are cluster time; a row whos
 A count for a limit per day has periods of an hour, and its time is 1 ms after the period's start. To an older release
 it is an ordinary row, with a key that nobody asks for.
 
-A table is one `bytearray`, divided into sets of `WAYS` rows. A key belongs to one set, and a full set drops the row
+A table is one mapping, divided into sets of `WAYS` rows. A key belongs to one set, and a full set drops the row
 that expires first. So a table never grows, never pauses the event loop to resize, and gives the garbage collector
-nothing to visit. Keys come from a keyed hash, so a stranger cannot aim at a set.
+nothing to visit. Keys come from a keyed hash, so a stranger cannot aim at a set. A page of the mapping takes memory
+only once it is written, so the tables of a feature that is off take none.
 """
 
 from __future__ import annotations
 
+import mmap
 import struct
 from collections.abc import Iterator, Sequence
 from typing import Final
@@ -41,16 +43,16 @@ class Table:
         self.row_bytes = row_bytes
         self.set_count = -(-rows_max // WAYS)
         self._kept_ms = kept_ms
-        self._data = bytearray(self.set_count * WAYS * row_bytes)
+        self._data = mmap.mmap(-1, self.set_count * WAYS * row_bytes, mmap.MAP_PRIVATE)
         self._times = struct.Struct(">" + f"{KEY_BYTES}xQ{row_bytes - _TIME_ROW.size}x" * WAYS)
 
-    def row(self, slot: int) -> bytearray:
+    def row(self, slot: int) -> bytes:
         """Return a copy of the row in `slot`."""
         return self._data[slot * self.row_bytes : (slot + 1) * self.row_bytes]
 
     def is_unused(self, set_number: int) -> bool:
         """True if a set has never held a row."""
-        return self._data.startswith(_FREE, set_number * self._times.size + KEY_BYTES)  # it fills from its first slot
+        return self.row(set_number * WAYS).startswith(_FREE, KEY_BYTES)  # it fills from its first slot
 
     def live_slots(self, set_number: int, now_ms: int) -> list[int]:
         """Return the slots of one set whose rows have not expired."""

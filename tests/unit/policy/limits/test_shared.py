@@ -225,7 +225,7 @@ async def test_an_invalid_batch_is_declined_as_a_whole(wrong: dict[str, Any]) ->
         await member.carry_out("limits", valid)
         with pytest.raises((Declined, ValueError)):
             await member.carry_out("limits", valid | wrong)
-        assert not any(any(table._data.strip(b"\0")) for table in node._tables)
+        assert not any(any(table._data[:].strip(b"\0")) for table in node._tables)
 
 
 @pytest.mark.parametrize("tries", [20_000, pytest.param(1_000_000, marks=[pytest.mark.slow, pytest.mark.timeout(900)])])
@@ -256,7 +256,9 @@ async def test_a_flood_of_strangers_changes_neither_memory_nor_the_rate_of_the_e
 async def test_the_tables_of_a_node_take_the_memory_that_the_manual_states() -> None:
     tracemalloc.start()
     try:
-        async with Members("1"):
-            assert 0.8 * MEMORY_BYTES_MAX < tracemalloc.get_traced_memory()[0] < MEMORY_BYTES_MAX
+        async with Members("1") as members:
+            node = members.nodes["1"]
+            mapped_bytes = sum(len(table._data) for table in (*node._tables, node._excess_tries))
+            assert 0.8 * MEMORY_BYTES_MAX < mapped_bytes + tracemalloc.get_traced_memory()[0] < MEMORY_BYTES_MAX
     finally:
         tracemalloc.stop()
