@@ -127,5 +127,6 @@ PINNED: Final[tuple[tuple[RunSpec, str], ...]] = (
         RunSpec(679873284, seconds=20),
         "a bug of the simulator: it added a clock's drift during a long pause to a lease that had already expired",
     ),
+    (RunSpec(159124290, seconds=20), "a deposed leader forwarded a membership change, which was appended as a command"),
 )
 """Pairs of a run's parameters and the bug that it exposed."""

@@ -94,11 +94,15 @@ class Proposing:
         return self.has_some
 
     def forwarded(self, sender: NodeId, payloads: Sequence[tuple[int, bytes]]) -> None:
-        """Queue the proposals that a follower forwarded, keeping their order."""
+        """Queue the proposals that a follower forwarded, keeping their order.
+
+        A membership change is dropped, because this leader has not checked it. A deposed leader of release 0.3.0 or
+        older may send one.
+        """
         if self._held_bytes > HELD_BYTES_MAX:
             log.debug("dropped proposals=%d sender=%s reason='too many wait'", len(payloads), sender)
             return
-        commands = [payload for _, payload in payloads]
+        commands = [payload for kind, payload in payloads if kind == ENTRY_NORMAL]
         self._forwarded += commands
         self._held_bytes += sum(map(len, commands))
         self._senders[sender] = None

@@ -117,8 +117,7 @@ class MembershipChanges:
         Raises:
             Declined, NotReplicated, OutcomeUnknown: as for `request`.
         """
-        if self._driver.core.role is not Role.LEADER:
-            raise Declined(f"{self._driver.id} does not lead any more; try again")
+        self._check_leads()
         force = arguments.get("force") is True
         paired = arguments.get("paired") is True
         if paired and self._driver.membership.leader_duties.known.level.cluster < PAIRED_LEVEL_MIN:
@@ -267,6 +266,7 @@ class MembershipChanges:
         state = self._driver.core.conf_state
         if node in state.voters:
             await self._contacts_known()
+            self._check_leads()  # only a leader knows who is reachable
             self._check_spare(set(state.voters) - {node}, force)
         await self._change(
             [ChangeSingle(ChangeType.REMOVE_NODE, node)],
@@ -307,6 +307,10 @@ class MembershipChanges:
         return node
 
     # ---- checks -----------------------------------------------------------------------------------------------------
+
+    def _check_leads(self) -> None:
+        if self._driver.core.role is not Role.LEADER:
+            raise Declined(f"{self._driver.id} does not lead any more; try again")
 
     def _node(self, arguments: Arguments) -> NodeId:
         node, members = arguments.get("node"), self._driver.membership.roster.members
@@ -446,6 +450,7 @@ class MembershipChanges:
             raise Declined("another change of the members is under way; try again")
         if deadline - driver.now() < COMMIT_S_MIN:
             raise Declined("the checks, or an earlier change, took too long; nothing was changed, try again")
+        self._check_leads()  # a follower's core would forward the change to a leader that has not checked it
         try:
             core.propose_conf_change(ConfChangeV2(tuple(changes), context=encode_context(added)))
         except ProposalDropped as error:

@@ -121,6 +121,25 @@ async def test_a_change_is_not_proposed_once_its_time_is_up(cluster: Cluster, mo
 
 
 @pytest.mark.nodes
+async def test_a_leader_that_is_deposed_during_its_checks_declines_the_change(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def deposed_first(*arguments: object) -> None:
+        await leader.change_members("transfer", to=successor.id)
+        await until(lambda: leader._driver.core.leader_id == successor.id)
+        await change(*arguments)
+
+    change = changes.MembershipChanges._change
+    leader = await cluster.leader()
+    successor, other = (node for node in cluster.nodes.values() if node is not leader)
+    monkeypatch.setattr(changes.MembershipChanges, "_change", deposed_first)
+    with pytest.raises(Declined, match="does not lead any more; try again"):
+        await leader.change_members("remove", node=other.id, force=True)
+    await successor.replicate(b"colour=blue")
+    assert len(successor.members()) == 3
+
+
+@pytest.mark.nodes
 @pytest.mark.parametrize("operation", ["remove", "transfer", "step down"])
 async def test_a_change_that_is_only_late_is_not_reported_as_refused(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, operation: str

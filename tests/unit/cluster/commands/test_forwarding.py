@@ -13,7 +13,7 @@ from smtpraft.cluster.network.heartbeats import NEAR_S, Heartbeats
 from smtpraft.cluster.network.outbound import Outbound
 from smtpraft.consensus import ConfState, ProposalDropped, RawNode, Role
 from smtpraft.errors import NotReplicated
-from smtpraft.fastlog import ENTRY_NORMAL, FRAME_HEADER_BYTES, encode_heartbeat_response
+from smtpraft.fastlog import ENTRY_CONF_CHANGE_V2, ENTRY_NORMAL, FRAME_HEADER_BYTES, encode_heartbeat_response
 from smtpraft.types import NodeId
 
 N1, N2 = NodeId("node-1"), NodeId("node-2")
@@ -62,6 +62,12 @@ class Bench:
 @pytest.fixture
 def bench() -> Bench:
     return Bench()
+
+
+def test_a_forwarded_membership_change_does_not_become_a_command(bench: Bench) -> None:
+    bench.proposing.forwarded(N2, [(ENTRY_CONF_CHANGE_V2, b"change")])
+    bench.forward(b"a")
+    assert bench.proposed == [[b"a"]]
 
 
 def test_proposals_held_during_a_transfer_are_appended_if_it_fails(bench: Bench) -> None:
