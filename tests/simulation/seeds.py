@@ -128,5 +128,9 @@ PINNED: Final[tuple[tuple[RunSpec, str], ...]] = (
         "a bug of the simulator: it added a clock's drift during a long pause to a lease that had already expired",
     ),
     (RunSpec(159124290, seconds=20), "a deposed leader forwarded a membership change, which was appended as a command"),
+    (
+        RunSpec(290528852, seconds=20),
+        "a bug of the simulator: it took the late result of a lost session for the record of a later delivery",
+    ),
 )
 """Pairs of a run's parameters and the bug that it exposed."""

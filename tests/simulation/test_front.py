@@ -66,7 +66,7 @@ def test_mail_without_faults_takes_the_fast_path_and_chunks_in_the_formats_of_le
     reported = [header for header in headers if isinstance(header, commands.FullOutcomesHeader)]
     assert any(header.message_id.endswith("@client.example>") for header in accepted)
     assert any(header.outcomes[0].results[0].server for header in reported)
-    assert accepted[-1].recipients[0] in check.arguments[1]
+    assert accepted[-1].recipients[0] in {recipient for recipient, _ in check.arguments[1]}
 
 
 def test_fast_jobs_deliver_messages_with_several_recipients(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -166,7 +166,7 @@ class MailChecker:
     def completed(self, speaker: MailOrigin, recipient: str) -> None:
         """Check that a final dot is no forbidden duplicate, whatever the destination will answer."""
         for before in self.arrivals.get(recipient, ()):
-            self._check_duplicate(recipient, before, Arrival(speaker, self._now()), set())
+            self._check_duplicate(recipient, before, Arrival(speaker, self._now()), 0)
 
     def refused(self, recipient: str) -> None:
         """Record that a destination permanently refused a recipient, at RCPT or at the final dot."""
@@ -262,8 +262,8 @@ class MailChecker:
 
     # The final check.
 
-    def check(self, recorded: dict[str, set[int]]) -> None:
-        """Check all duplicates. `recorded` maps each recipient to the sessions that logged it as delivered.
+    def check(self, recorded: dict[tuple[str, int], int]) -> None:
+        """Check all duplicates. `recorded` has the index at which a session last logged a recipient as delivered.
 
         Raises:
             Violation: M4, W1.
@@ -271,15 +271,16 @@ class MailChecker:
         for recipient, arrivals in [*self.arrivals.items(), *self._notifications.items()]:
             for number, again in enumerate(arrivals[1:], 1):
                 for before in arrivals[:number]:
-                    self._check_duplicate(recipient, before, again, recorded.get(recipient, set()))
+                    recorded_at = recorded.get((recipient, before.speaker.session), 0)
+                    self._check_duplicate(recipient, before, again, recorded_at)
 
-    def _check_duplicate(self, recipient: str, before: Arrival, again: Arrival, recorded: set[int]) -> None:
+    def _check_duplicate(self, recipient: str, before: Arrival, again: Arrival, recorded_at: int) -> None:
         one, rule = before.speaker, "M4" if again.speaker.worker is None else "W1"
         if again.speaker.node in self.misled:
             return
         if one.worker is not None and self._died.get(one.worker, NEVER) <= again.at:
             return
-        if before.was_read and one.session in recorded:
+        if before.was_read and recorded_at > one.commit_index:  # an earlier entry reports an earlier delivery
             raise Violation(rule, f"{recipient} gets a duplicate from {again.speaker}; {one} had recorded its own")
         died, left = self._died.get(one.process, NEVER), self._left.get(one.session, NEVER)
         if before.was_read and min(died, left) > again.at:

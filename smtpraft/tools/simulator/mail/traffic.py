@@ -149,7 +149,7 @@ class MailTraffic:
             Violation: M4, M8.
         """
         recipients: dict[int, list[str]] = {}
-        recorded: dict[str, set[int]] = {}
+        recorded: dict[tuple[str, int], int] = {}
         for session, command in written:
             decoded = commands.decode(command.data)
             assert not isinstance(decoded, commands.Refusal), decoded
@@ -160,7 +160,7 @@ class MailTraffic:
                     for outcome in header.outcomes:
                         for result in outcome.results:
                             if result.state == DELIVERED and outcome.number in recipients:
-                                recorded.setdefault(recipients[outcome.number][result.ordinal], set()).add(session)
+                                recorded[recipients[outcome.number][result.ordinal], session] = command.index
         for message in self.checker.messages:
             if message.outcome == "taken" and tuple(recipients.get(number_of(message.id), ())) != message.recipients:
                 raise Violation(
