@@ -92,10 +92,12 @@ class Vitals:
         before, self._window = self._window, (now, self._runtime.cpu_s(), self._runtime.children_cpu_s(), late_s)
         length_s, own_s, children_s, delay_s = (end - start for start, end in zip(before, self._window, strict=True))
         is_slow = delay_s > LATE_SHARE * length_s and own_s < CORE_SHARE * length_s
-        starved = is_slow and own_s + children_s < CORE_SHARE * length_s
-        self._starved_windows = self._starved_windows + 1 if starved else 0
         if is_slow:
             self._slow_at = now  # a window earlier than any node is starved, in case the cause is common to all
+            if children_s < 0:
+                return  # a child has ended, so the children's time in this window is unknown
+        starved = is_slow and own_s + children_s < CORE_SHARE * length_s
+        self._starved_windows = self._starved_windows + 1 if starved else 0
         if self._starved_windows >= STARVED_WINDOWS:
             self._starved_at = now
             self.starved_s = max(self.starved_s, round(self._starved_windows * WINDOW_S))

@@ -77,6 +77,10 @@ def test_a_node_whose_workers_take_the_processor_is_slow_but_not_starved(childre
     assert (vitals.starved_s, vitals.is_slow) == (starved_s, True)
 
 
+def test_children_that_end_do_not_make_a_node_starved() -> None:
+    assert not Machine().run(3.5, late_s=0.9, cpu_s=0.15, children_s=-60).starved_s
+
+
 def test_a_long_spell_before_a_hand_over_counts_as_a_short_one() -> None:
     machine = Machine()
     vitals = machine.run(8.5, late_s=0.9, cpu_s=0.05)
