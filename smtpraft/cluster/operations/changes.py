@@ -266,7 +266,6 @@ class MembershipChanges:
         state = self._driver.core.conf_state
         if node in state.voters:
             await self._contacts_known()
-            self._check_leads()  # only a leader knows who is reachable
             self._check_spare(set(state.voters) - {node}, force)
         await self._change(
             [ChangeSingle(ChangeType.REMOVE_NODE, node)],
@@ -401,6 +400,7 @@ class MembershipChanges:
 
         The *spare* count is the number of reachable voters that can fail while the rest still form a majority.
         """
+        self._check_leads()  # only a leader knows who is reachable
         before = set(self._driver.core.conf_state.voters)
         spare_before, _, _ = self._spare(before)
         spare, needed, missing = self._spare(after)
