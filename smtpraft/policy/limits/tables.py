@@ -8,10 +8,10 @@ Rows are stored as they are sent, big endian. Times are cluster time; a row whos
 A count for a limit per day has periods of an hour, and its time is 1 ms after the period's start. To an older release
 it is an ordinary row, with a key that nobody asks for.
 
-A table is one mapping, divided into sets of `WAYS` rows. A key belongs to one set, and a full set drops the row
+A table is one memory map, divided into sets of `WAYS` rows. A key belongs to one set, and a full set drops the row
 that expires first. So a table never grows, never pauses the event loop to resize, and gives the garbage collector
-nothing to visit. Keys come from a keyed hash, so a stranger cannot aim at a set. A page of the mapping takes memory
-only once it is written, so the tables of a feature that is off take none.
+nothing to visit. Keys come from a keyed hash, so a stranger cannot aim at a set. A page of the map takes memory
+only once it is written, so the tables of a feature that is off cost little.
 """
 
 from __future__ import annotations
