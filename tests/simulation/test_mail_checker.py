@@ -1,5 +1,7 @@
 """The simulator's verdict on duplicates."""
 
+from __future__ import annotations
+
 import pytest
 
 from smtpraft.tools.simulator.mail.checker import Arrival, MailChecker, MailOrigin
