@@ -40,7 +40,7 @@ PATIENT: Final = {"CLUSTER__ELECTION_TIMEOUT_MS": "1000", "CLUSTER__LEASE_MS": "
 
 _PACKAGE_ROOT: Final = str(Path(smtpraft.__file__).resolve().parents[1])
 _LEADS: Final = re.compile(r" role=leader was=\S+ term=(\d+) ")
-_ROUTINE: Final = re.compile(r" smtp\.handler Reception | delivery\.records Delivery ")
+_ROUTINE: Final = re.compile(r" smtp\.handler Reception | delivery\.records (Delivery|TransientFailure) ")
 _BAD: Final = re.compile(r" (ERROR|CRITICAL) |Traceback|never retrieved|never awaited|was destroyed")
 
 

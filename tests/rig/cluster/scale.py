@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from smtpraft.tools.bench.processes import cpu_seconds
-from tests.rig.cluster.nodes import LAST_LINES, Cluster, log_of
+from tests.rig.cluster.nodes import Cluster
 from tests.rig.cluster.settings import route_table
 from tests.rig.cluster.workers import pids
 from tests.rig.ports import PortBlock
@@ -34,9 +34,6 @@ async def cluster_for(directory: Path, far: FarSide) -> AsyncIterator[Cluster]:
         yield cluster
     except BaseException as error:
         error.add_note(cluster.log_tail())
-        for node in cluster.nodes:  # thousands of deferrals push the cause of an election out of the tail
-            lines = [line for line in log_of(node).splitlines() if " delivery." not in line and " smtp." not in line]
-            error.add_note("\n".join(f"  {node.id}: {line}" for line in lines[-10 * LAST_LINES :]))
         raise
     finally:
         cluster.kill()
