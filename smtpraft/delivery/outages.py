@@ -16,6 +16,11 @@ log = logging.getLogger("smtpraft.delivery.delivery")
 
 DEFERRED_IN_TURN: Final = 32
 DEFER_PAUSE_S: Final = 0.05
+FEW_RECIPIENTS: Final = 8
+RECIPIENT_PAUSE_S: Final = 0.0001
+"""The pause, per recipient, after a job with more than a few. The outbox limits only the number of jobs, and so many
+large ones in a row would delay the heartbeats.
+"""
 
 
 class Outages:
@@ -95,7 +100,10 @@ class Outages:
                 self._follow()  # the remaining messages must be loaded first
                 await asyncio.sleep(DEFER_PAUSE_S)
                 return True
+            count = len(job.recipients)
             await self._source.defer(job, outage.answer)
+            if count > FEW_RECIPIENTS:
+                await asyncio.sleep(count * RECIPIENT_PAUSE_S)
         return True
 
     def _set_probe_timer(self, queue: DestinationQueue, delay_s: float) -> None:

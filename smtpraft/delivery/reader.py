@@ -20,6 +20,7 @@ from smtpraft.types import NodeId
 log = logging.getLogger(__name__)
 
 READ_AGAIN_S: Final = 1.0
+LOAD_AT_ONCE: Final = 1000  # recipients; a whole page of mailing-list mail would delay the heartbeats
 
 
 class QueueLoader:
@@ -97,8 +98,15 @@ class QueueLoader:
                 case ById(number, due_by_ms, limit):
                     first = id_of_number(number) if number else None
                     infos = await client.owned(self._node, first, limit, due_by_ms)
+            start = recipients = 0
+            for end, info in enumerate(infos):
+                if recipients >= LOAD_AT_ONCE:
+                    schedule.load_found(search, infos[start:end], client.now_ms())
+                    start, recipients = end, 0
+                    await asyncio.sleep(0)
+                recipients += len(info.recipients)
+            now_ms = client.now_ms()
+            schedule.end_search(search, infos, now_ms, now_ms - began_ms)
         except BaseException:
             schedule.give_up_search(search)
             raise
-        now_ms = client.now_ms()
-        schedule.end_search(search, infos, now_ms, now_ms - began_ms)

@@ -48,10 +48,11 @@ NOT_FOUND_RETRY_MS: Final = 10_000
 ATTEMPT_RECIPIENTS_MAX: Final = 500  # per attempt: its results and its notification must fit into one log entry
 FAST_RECIPIENTS: Final = 20  # a message with more gets ordinary jobs
 WAITING_STALE_MAX: Final = 1000
-KEPT_SHARE: Final = 8  # an eviction keeps the earliest 1/8 of the waiting jobs
+KEPT_SHARE: Final = 8  # an eviction keeps at least the earliest 1/8 of the waiting jobs
 LEVEL_SHARE: Final = 64  # levelling frees 1/64 of the capacity at once, which takes some milliseconds
 PROMOTE_AT_ONCE: Final = 500
 REGROUP_AT_ONCE: Final = 250  # recipients
+EVICT_AT_ONCE: Final = 1000  # recipients; to evict all would take as long as an election timeout
 SEARCH_PAUSE_MS: Final = 50  # the pause after a search that loaded nothing
 TIME_PAUSE_MS: Final = 250
 SEARCH_MESSAGES: Final = 256
@@ -645,6 +646,7 @@ class Schedule:
                 self._mark_unsure(item)
             else:
                 self._drop(item)
+        self._waiting.clear()
         self._needs_refill.clear()
         self.backlog.forget(now_ms)
 
@@ -789,9 +791,19 @@ class Schedule:
             found.append(ByTime(backlog.horizon, TIME_MAX_MS if roomy else now_ms, SEARCH_MESSAGES))
         return found
 
+    def load_found(self, search: Search, infos: Iterable[MessageInfo], now_ms: int) -> None:
+        """Load a part of a search's result, except messages that have changed since it began, or are loaded already."""
+        assert self._touched is not None
+        for info in infos:
+            if info.id not in self._touched and not self._overtaken:
+                self._touched.add(info.id)
+                self.load(info, now_ms, noted=isinstance(search, ByNumber))
+
     def end_search(self, search: Search, infos: Sequence[MessageInfo], now_ms: int, took_ms: int) -> None:
-        """Load the result of a search, except messages that changed during it. A short page ends the scan."""
-        touched = self.end_reading()
+        """Take the whole result of a search, and load what `load_found` has not. A short page ends the scan."""
+        before = self.loaded
+        self.load_found(search, infos, now_ms)
+        self.end_reading()
         if self._overtaken:
             return  # a resync happened meanwhile, and reads everything again
         whole = isinstance(search, ByNumber) or len(infos) < search.limit
@@ -806,11 +818,6 @@ class Schedule:
             self._time_is_next = True
             if not whole:
                 self.backlog.mark_unseen(number_of(infos[-1].id), search.due_by_ms)
-        before = self.loaded
-        noted = isinstance(search, ByNumber)
-        for info in infos:
-            if info.id not in touched:
-                self.load(info, now_ms, noted=noted)
         if isinstance(search, ById) and self.loaded == before:
             self._look_ms = now_ms + LOOK_SHARE * max(1, took_ms)
         if not isinstance(search, ByNumber):
@@ -864,7 +871,7 @@ class Schedule:
             return True
         if now_ms < self._level_ms:
             return False
-        self._evict_waiting(now_ms)
+        self._evict_waiting(needed, now_ms)
         if self.loaded + needed > self._loaded_max:
             self._level_out(needed, now_ms, kept)
         if self.loaded + needed > self._loaded_max:
@@ -884,10 +891,13 @@ class Schedule:
             self.backlog.lower_horizon(due_ms, number)
         return True
 
-    def _evict_waiting(self, now_ms: int) -> None:
-        """Evict the waiting messages, except the earliest. A search by time finds them again."""
-        entries = sorted(entry for entry in self._waiting if _waits(entry))
-        for _, _, job in entries[len(entries) // KEPT_SHARE :]:
+    def _evict_waiting(self, needed: int, now_ms: int) -> None:
+        """Evict the waiting messages that are due last. A search by time finds them again."""
+        entries = sorted([entry for entry in self._waiting if _waits(entry)])
+        enough = self._loaded_max - max(needed, EVICT_AT_ONCE)
+        for _, _, job in reversed(entries[len(entries) // KEPT_SHARE :]):
+            if self.loaded <= enough:
+                break
             if all(other.state is _WAITING for other in job.item.jobs.values()):
                 info = job.item.info
                 number, due_ms = number_of(info.id), info.next_attempt_ms

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+from itertools import pairwise
 
 import pytest
 from msgspec.structs import replace
 
 from tests.rig.parts.delivery import DeliveryRig
+from tests.rig.ports import reserved_port
 from tests.rig.servers.far_side import FarSide
 from tests.rig.servers.smtp_server import HANG, OK, Sink
 
@@ -46,6 +48,23 @@ async def test_a_start_reads_no_more_deferred_mail_than_memory_holds(rig: Delive
         await rig.queue.wait(lambda: last.id not in rig.queue.infos)
         assert delivery.loaded <= 100
         assert rig.queue.found <= 500 + 1
+
+
+@pytest.mark.parametrize("step", ["load", "defer"])
+async def test_one_pass_of_the_loop_handles_a_bounded_number_of_recipients(
+    rig: DeliveryRig, monkeypatch: pytest.MonkeyPatch, step: str
+) -> None:
+    """A pass that takes 0.15 s on the leader causes an election."""
+    monkeypatch.setattr("smtpraft.delivery.destination.KEEP_WAITING_S", 0.5)
+    for _ in range(8):
+        rig.queue.accept([f"u{number}@example.org" for number in range(500)], silent=True)
+    async with rig.deliver(("*", f"smtp://127.0.0.1:{reserved_port()}"), retry_s=[60.0]) as delivery:
+        counts = [0]
+        async with asyncio.timeout(10):
+            while counts[-1] < 4000:
+                counts.append(delivery.loaded if step == "load" else delivery.metrics.recipients["deferred"])
+                await asyncio.sleep(0 if step == "load" and len(counts) < 100 else 0.01)
+        assert max(after - before for before, after in pairwise(counts)) <= 1000
 
 
 async def test_mail_behind_a_long_queue_for_another_destination_is_found(

@@ -275,6 +275,10 @@ class World:
         if self.reading is not None:
             while self.heard < self.told_before:
                 self.hear()
+            if self.random.random() < 0.3 and not self.quiet:
+                search, found = self.reading
+                self.plan.load_found(search, found[: self.random.randint(0, len(found))], self.now_ms)
+                return
             (search, found), self.reading = self.reading, None
             if self.random.random() < 0.1 and not self.quiet:
                 self.plan.give_up_search(search)

@@ -205,6 +205,17 @@ def test_waiting_mail_gives_way_to_mail_that_is_due() -> None:
     assert search.after < (1000, number_of(message_id(1)))
 
 
+def test_one_eviction_takes_only_the_thousand_recipients_that_are_due_last() -> None:
+    plan = schedule(loaded_max=4000)
+    for i in range(1, 3001):
+        plan.load(message(i, "a@one.example", due_ms=i, attempts=1), 0)
+    plan.load(message(3001, *[f"u{n}@example.org" for n in range(1000)]), 0)
+    assert plan.loaded == 4000
+    plan.load(message(3002), 0)
+    assert plan.loaded == 3001
+    assert plan.backlog.horizon == (2001, number_of(message_id(2001)) - 1)
+
+
 def test_deferred_mail_beyond_memory_is_loaded_when_due() -> None:
     plan = schedule(loaded_max=8)
     waiting = [message(i, due_ms=1000 * i, attempts=1) for i in range(1, 21)]
