@@ -18,7 +18,7 @@ DEFERRED_IN_TURN: Final = 32
 DEFER_PAUSE_S: Final = 0.05
 FEW_RECIPIENTS: Final = 8
 RECIPIENT_PAUSE_S: Final = 0.0001
-"""The pause, per recipient, after a job with more than a few. The outbox limits only the number of jobs, and so many
+"""The pause, per recipient, after a job with more than a few. The outbox limits only the number of jobs. Dozens of
 large ones in a row would delay the heartbeats.
 """
 

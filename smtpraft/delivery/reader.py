@@ -98,6 +98,7 @@ class QueueLoader:
                 case ById(number, due_by_ms, limit):
                     first = id_of_number(number) if number else None
                     infos = await client.owned(self._node, first, limit, due_by_ms)
+            took_ms = client.now_ms() - began_ms
             start = recipients = 0
             for end, info in enumerate(infos):
                 if recipients >= LOAD_AT_ONCE:
@@ -105,8 +106,7 @@ class QueueLoader:
                     start, recipients = end, 0
                     await asyncio.sleep(0)
                 recipients += len(info.recipients)
-            now_ms = client.now_ms()
-            schedule.end_search(search, infos, now_ms, now_ms - began_ms)
+            schedule.end_search(search, infos, client.now_ms(), took_ms)
         except BaseException:
             schedule.give_up_search(search)
             raise

@@ -13,7 +13,7 @@ cdef bint _is_as_committed(object info, Job job) except -1
 cdef class Schedule:
     cdef object _revoke, _on_rerouted, _node, _routes, _to_regroup, _make_queue, _order
     cdef object _level_ms, _refill_ms, _time_ms, _look_ms
-    cdef Py_ssize_t _routing, _loaded_max
+    cdef Py_ssize_t _routing, _loaded_max, _growth
     cdef readonly dict _items, _fast, _needs_refill
     cdef readonly list _waiting
     cdef set _touched

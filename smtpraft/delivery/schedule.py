@@ -107,6 +107,7 @@ class Schedule:
         self._waiting: list[tuple[int, int, Job]] = []
         self._order = itertools.count()
         self._touched: set[MessageId] | None = None
+        self._growth = 0  # of `loaded`, by the current search
         self._overtaken = False
         self._needs_refill: dict[DestinationQueue, None] = {}
         self._level_ms = self._refill_ms = self._time_ms = self._look_ms = 0  # the earliest time for each step
@@ -705,10 +706,11 @@ class Schedule:
         """Start tracking changes: from now on they are newer than the result of the read that begins."""
         assert self._touched is None
         self._touched = set()
+        self._growth = 0
         self._overtaken = False
 
     def end_reading(self) -> set[MessageId]:
-        """Return the messages that have changed since `begin_reading`. The read's result is stale for them."""
+        """Return the messages that were changed or loaded since `begin_reading`. Skip them in the read's result."""
         touched, self._touched = self._touched, None
         assert touched is not None
         return touched
@@ -792,16 +794,17 @@ class Schedule:
         return found
 
     def load_found(self, search: Search, infos: Iterable[MessageInfo], now_ms: int) -> None:
-        """Load a part of a search's result, except messages that have changed since it began, or are loaded already."""
+        """Load a part of a search's result, except messages that have changed since, or were in an earlier part."""
         assert self._touched is not None
+        before = self.loaded
         for info in infos:
             if info.id not in self._touched and not self._overtaken:
                 self._touched.add(info.id)
                 self.load(info, now_ms, noted=isinstance(search, ByNumber))
+        self._growth += self.loaded - before
 
     def end_search(self, search: Search, infos: Sequence[MessageInfo], now_ms: int, took_ms: int) -> None:
         """Take the whole result of a search, and load what `load_found` has not. A short page ends the scan."""
-        before = self.loaded
         self.load_found(search, infos, now_ms)
         self.end_reading()
         if self._overtaken:
@@ -818,11 +821,11 @@ class Schedule:
             self._time_is_next = True
             if not whole:
                 self.backlog.mark_unseen(number_of(infos[-1].id), search.due_by_ms)
-        if isinstance(search, ById) and self.loaded == before:
+        if isinstance(search, ById) and self._growth == 0:
             self._look_ms = now_ms + LOOK_SHARE * max(1, took_ms)
         if not isinstance(search, ByNumber):
             return
-        if self.loaded > before or not infos:
+        if self._growth > 0 or not infos:
             self._refill_ms = now_ms
         for queue in search.asked:
             self._request_refill(queue)
@@ -897,6 +900,7 @@ class Schedule:
         enough = self._loaded_max - max(needed, EVICT_AT_ONCE)
         for _, _, job in reversed(entries[len(entries) // KEPT_SHARE :]):
             if self.loaded <= enough:
+                self._level_ms = now_ms + SEARCH_PAUSE_MS  # or a batch of large messages would evict all at once
                 break
             if all(other.state is _WAITING for other in job.item.jobs.values()):
                 info = job.item.info

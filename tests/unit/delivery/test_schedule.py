@@ -214,6 +214,8 @@ def test_one_eviction_takes_only_the_thousand_recipients_that_are_due_last() -> 
     plan.load(message(3002), 0)
     assert plan.loaded == 3001
     assert plan.backlog.horizon == (2001, number_of(message_id(2001)) - 1)
+    plan.load(message(3003, *[f"u{n}@example.org" for n in range(1000)]), 0)
+    assert (plan.loaded, plan.backlog.noted) == (3001, 1), "the next eviction comes in a later pass"
 
 
 def test_deferred_mail_beyond_memory_is_loaded_when_due() -> None:
