@@ -53,7 +53,7 @@ LEVEL_SHARE: Final = 64  # levelling frees 1/64 of the capacity at once, which t
 PROMOTE_AT_ONCE: Final = 500
 REGROUP_AT_ONCE: Final = 250  # recipients
 EVICT_AT_ONCE: Final = 1000  # recipients; to evict all would take as long as an election timeout
-SEARCH_PAUSE_MS: Final = 50  # the pause after a search that loaded nothing
+SEARCH_PAUSE_MS: Final = 50  # the pause after a search that loaded nothing, and between evictions
 TIME_PAUSE_MS: Final = 250
 SEARCH_MESSAGES: Final = 256
 LOOK_SHARE: Final = 10  # a scan of unseen messages that loaded nothing is followed by a pause 10 times as long
@@ -874,7 +874,11 @@ class Schedule:
             return True
         if now_ms < self._level_ms:
             return False
-        self._evict_waiting(needed, now_ms)
+        enough = self._loaded_max - max(needed, EVICT_AT_ONCE)
+        self._evict_waiting(enough, now_ms)
+        # Pause, so that a batch of large messages does not evict all at once. A refill may yet need more for its mail.
+        if self.loaded <= enough and not kept:
+            self._level_ms = now_ms + SEARCH_PAUSE_MS
         if self.loaded + needed > self._loaded_max:
             self._level_out(needed, now_ms, kept)
         if self.loaded + needed > self._loaded_max:
@@ -894,13 +898,11 @@ class Schedule:
             self.backlog.lower_horizon(due_ms, number)
         return True
 
-    def _evict_waiting(self, needed: int, now_ms: int) -> None:
-        """Evict the waiting messages that are due last. A search by time finds them again."""
+    def _evict_waiting(self, enough: int, now_ms: int) -> None:
+        """Evict the waiting messages that are due last, until `loaded` is `enough`. A search by time finds them."""
         entries = sorted([entry for entry in self._waiting if _waits(entry)])
-        enough = self._loaded_max - max(needed, EVICT_AT_ONCE)
         for _, _, job in reversed(entries[len(entries) // KEPT_SHARE :]):
             if self.loaded <= enough:
-                self._level_ms = now_ms + SEARCH_PAUSE_MS  # or a batch of large messages would evict all at once
                 break
             if all(other.state is _WAITING for other in job.item.jobs.values()):
                 info = job.item.info

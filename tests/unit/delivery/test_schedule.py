@@ -218,6 +218,20 @@ def test_one_eviction_takes_only_the_thousand_recipients_that_are_due_last() -> 
     assert (plan.loaded, plan.backlog.noted) == (3001, 1), "the next eviction comes in a later pass"
 
 
+def test_a_refill_makes_room_for_a_message_that_needs_more_than_one_eviction() -> None:
+    plan = schedule(loaded_max=6000)
+    for i in range(1, 46):
+        plan.load(message(i, *["a@one.example"] * 100, due_ms=1000 + i, attempts=1), 0)
+    for i, count in ((46, 1500), (47, 1000)):
+        plan.load(message(i, *["a@one.example"] * count), 0)
+    plan.load(large := message(48, *["b@example.org"] * 2000), 0)
+    assert (plan.loaded, plan.backlog.noted) == (6000, 1)
+    search = plan.begin_search(100)
+    assert isinstance(search, ByNumber)
+    plan.end_search(search, [large], 101, 1)
+    assert (plan.loaded, plan.backlog.noted) == (6000, 0)
+
+
 def test_deferred_mail_beyond_memory_is_loaded_when_due() -> None:
     plan = schedule(loaded_max=8)
     waiting = [message(i, due_ms=1000 * i, attempts=1) for i in range(1, 21)]
