@@ -8,6 +8,7 @@ import os
 import pathlib
 import sqlite3
 import tempfile
+import threading
 from collections.abc import Sequence
 
 from smtpraft.cluster import Applied, Command, Item, Node, NodeId, NodeOptions, Peer, derive_cluster_id, free_port
@@ -19,6 +20,7 @@ class KeyValue:
     def __init__(self, path: str) -> None:
         self.path = path
         self.db = sqlite3.connect(":memory:")  # until it is opened
+        self.files_lock = threading.Lock()  # keeps readers out while a snapshot replaces the files
 
     def open(self) -> Applied:
         self.db = sqlite3.connect(self.path, check_same_thread=False)
@@ -43,7 +45,9 @@ class KeyValue:
         return results
 
     def get(self, key: str) -> object:
-        row = self.db.execute("SELECT v FROM kv WHERE k=?", (key,)).fetchone()
+        """Read on any thread. `self.db` belongs to the thread that applies, so this takes another connection."""
+        with self.files_lock, contextlib.closing(sqlite3.connect(self.path)) as db:
+            row = db.execute("SELECT v FROM kv WHERE k=?", (key,)).fetchone()
         return row[0] if row else None
 
     def checkpoint(self) -> int:
@@ -59,10 +63,11 @@ class KeyValue:
             return Applied(*copy.execute("SELECT i, notes FROM applied").fetchone())
 
     def install_snapshot(self, path: str) -> None:
-        self.close()
-        for old in (self.path + "-wal", self.path + "-shm"):
-            pathlib.Path(old).unlink(missing_ok=True)  # or they would be taken for the new file's
-        os.replace(path, self.path)
+        with self.files_lock:
+            self.close()
+            for old in (self.path + "-wal", self.path + "-shm"):
+                pathlib.Path(old).unlink(missing_ok=True)  # or they would be taken for the new file's
+            os.replace(path, self.path)
         folder = os.open(os.path.dirname(self.path), os.O_RDONLY)
         os.fsync(folder)  # a new name is only safe once its folder is synced
         os.close(folder)
