@@ -362,12 +362,14 @@ class Applier:
         except BaseException as error:
             self._deliver(lambda error=error: self._on_failure(error))  # type: ignore[misc]
         finally:
-            self._machine.close()
-            with self._lock:
-                self._over = True
-                for future in self._jobs:
-                    if future.set_running_or_notify_cancel():
-                        future.set_exception(Stopped("the node is stopping"))
+            try:
+                self._machine.close()
+            finally:
+                with self._lock:
+                    self._over = True
+                    for future in self._jobs:
+                        if future.set_running_or_notify_cancel():
+                            future.set_exception(Stopped("the node is stopping"))
 
     def work(self) -> bool:
         """Run the next batch or job on the calling thread; return False if there was none."""

@@ -218,6 +218,28 @@ def test_a_waiting_caller_learns_that_the_thread_has_ended(tmp_path: Path, error
     assert isinstance(applier.run(lambda: None).exception(timeout=10), Stopped)
 
 
+def test_the_thread_counts_as_ended_also_if_the_machine_fails_to_close(tmp_path: Path, monkeypatch) -> None:
+    """Otherwise a job would wait for ever, and `cpu_s` would use the id of a thread that is gone."""
+    machine, escaped = Indexes(str(tmp_path / "state")), []
+    monkeypatch.setattr(machine, "close", lambda: _raise(OSError("cannot close")))
+    monkeypatch.setattr(threading, "excepthook", escaped.append)
+    applier = Applier(
+        machine,
+        ME,
+        deliver=lambda act: act(),
+        on_result=lambda result: None,
+        on_failure=lambda error: None,
+        read_entries=lambda first, last: b"",
+    )
+    applier.run(lambda: _raise(Fatal("broken")))
+    behind = applier.run(lambda: None)
+    applier.open()
+    applier.close()
+    assert isinstance(behind.exception(timeout=0), Stopped)
+    assert applier.cpu_s() == 0
+    assert [str(one.exc_value) for one in escaped] == ["cannot close"]
+
+
 def test_lazy_entries_are_batched_also_right_after_a_transaction(tmp_path: Path) -> None:
     applied, idle = [], threading.Semaphore(0)
 
