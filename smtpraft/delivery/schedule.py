@@ -869,7 +869,10 @@ class Schedule:
         return not self._has_room(len(info.recipients), now_ms)
 
     def _has_room(self, needed: int, now_ms: int, kept: int = 0) -> bool:
-        """True if `needed` recipients fit, after evictions. `kept` cuts only stalled queues, to that length."""
+        """True if `needed` recipients fit, after evictions.
+
+        A refill gives `kept`. Then only stalled queues are cut, to that length.
+        """
         if self.loaded + needed <= self._loaded_max:
             return True
         if now_ms < self._level_ms:
