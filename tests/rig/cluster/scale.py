@@ -93,14 +93,11 @@ class Served:
     """From the first message's beginning to the last one's arrival."""
     cpu_s: float
     """Processor time of the nodes and their workers until then."""
-    elections: int
-    twice: int
-    """Messages that arrived more than once."""
     longest_reply_s: float
 
 
 async def serve(directory: Path, kinds: Sequence[str], messages: int) -> Served:
-    """Send `messages` for servers of these kinds in turn; return when all have arrived that can."""
+    """Send `messages` for servers of these kinds in turn; each that can must arrive once, with no election."""
     async with FarSide(kinds) as far, cluster_for(directory, far) as cluster:
         live = sum(kinds[number % len(kinds)] == "live" for number in range(messages))
         before, began = await term(cluster), time.monotonic()
@@ -114,4 +111,6 @@ async def serve(directory: Path, kinds: Sequence[str], messages: int) -> Served:
         )
         await asyncio.sleep(5)  # for what comes twice
         twice = sum(count > 1 for count in far.arrived.values())
-        return Served(far.last_arrival - began, cpu_s, await term(cluster) - before, twice, longest_s)
+        elections = await term(cluster) - before
+        assert (elections, twice) == (0, 0), f"{elections} elections, {twice} messages arrived more than once"
+        return Served(far.last_arrival - began, cpu_s, longest_s)
