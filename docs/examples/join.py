@@ -49,7 +49,8 @@ async def main() -> None:
         await fourth.start()
         await admit(nodes[0], new)
         await fourth.read_index()
-        print("node 4 knows of", tally.counts)
+        with tally.reading():
+            print("node 4 knows of", tally.counts)
 
         print("voters:", *nodes[0].status().voters)
         await asyncio.gather(*(node.stop() for node in [*nodes, fourth]))

@@ -21,6 +21,7 @@ class KeyValue:
         self.path = path
         self.db = sqlite3.connect(":memory:")  # until it is opened
         self.files_lock = threading.Lock()  # keeps readers out while a snapshot replaces the files
+        self.copy_lock = threading.Lock()  # the same for `write_snapshot`, for which readers should not wait
 
     def open(self) -> Applied:
         self.db = sqlite3.connect(self.path, check_same_thread=False)
@@ -57,13 +58,13 @@ class KeyValue:
 
     def before_compaction(self, to_index: int) -> None: ...  # nothing of ours is only in the log
     def write_snapshot(self, path: str) -> Applied:  # beside `apply`, on another thread: so on another connection
-        with contextlib.closing(sqlite3.connect(self.path)) as db:
+        with self.copy_lock, contextlib.closing(sqlite3.connect(self.path)) as db:
             db.execute("VACUUM INTO ?", (path,))
         with contextlib.closing(sqlite3.connect(path)) as copy:
             return Applied(*copy.execute("SELECT i, notes FROM applied").fetchone())
 
     def install_snapshot(self, path: str) -> None:
-        with self.files_lock:
+        with self.copy_lock, self.files_lock:
             self.close()
             for old in (self.path + "-wal", self.path + "-shm"):
                 pathlib.Path(old).unlink(missing_ok=True)  # or they would be taken for the new file's

@@ -43,7 +43,8 @@ async def main() -> None:
         await nodes[0].replicate(b"apples")  # at any node: a majority has it on disk when this returns
         print("apples:", await nodes[1].replicate(b"apples"))
         await nodes[2].read_index()  # now this node has applied both commands
-        print("node 3 knows of", tallies[2].counts)
+        with tallies[2].reading():
+            print("node 3 knows of", tallies[2].counts)
 
         await asyncio.gather(*(node.stop() for node in nodes))
 

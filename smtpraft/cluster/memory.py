@@ -20,6 +20,7 @@ import threading
 import zlib
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Sequence
+from contextlib import AbstractContextManager
 from hashlib import sha256
 from typing import Final
 
@@ -45,7 +46,7 @@ _FACTS: Final = struct.Struct(">QI")
 class MemoryMachine(ABC):
     """Subclass this, implement `command`, `dump` and `load`, and pass an instance to `Node`. `path` is its state file.
 
-    The methods run on one worker thread. Code on the event loop that reads the state runs concurrently with them.
+    The methods run on one worker thread. Other code reads the state within `with machine.reading():`.
     """
 
     dump_version: int = 0
@@ -94,6 +95,13 @@ class MemoryMachine(ABC):
     def node_changed(self, item: NodeUp | NodeDown) -> None:  # noqa: B027 - most machines do not care
         """Called when a node comes up or goes down. Override this in a machine that assigns work to nodes."""
 
+    def reading(self) -> AbstractContextManager[object]:
+        """Return the lock that hides a half-done command, rollback or `load` from a reader.
+
+        Do not await while you hold it. `command`, `dump` and `load` must not take it.
+        """
+        return self._state
+
     # The `StateMachine` interface.
 
     def open(self) -> Applied:
@@ -108,12 +116,13 @@ class MemoryMachine(ABC):
         except FileNotFoundError:
             self._first = b"".join(_pieces(self.dump()))
             return self._applied
-        self._applied, state = _decode(self.path, content)
-        self._durable_index = self._applied.index
-        self._since, self._since_bytes = [], 0
-        self._inconsistent = False
-        self._compares = len(state) <= COMPARED_BYTES_MAX
-        self.load(state)
+        with self._state:  # after an install, `write_snapshot` or a reader may be running
+            self._applied, state = _decode(self.path, content)
+            self._durable_index = self._applied.index
+            self._since, self._since_bytes = [], 0
+            self._inconsistent = False
+            self._compares = len(state) <= COMPARED_BYTES_MAX
+            self.load(state)
         return self._applied
 
     def serve(self, node: NodeId) -> None:

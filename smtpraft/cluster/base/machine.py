@@ -175,8 +175,9 @@ class StateMachine(Protocol):
     def write_snapshot(self, path: str) -> Applied:
         """Write a full copy of the state to the new file `path`; return the copy's index and notes.
 
-        This runs on its own thread, concurrently with `apply`, and must still produce a consistent copy. The log is not
-        compacted meanwhile. Raise SmtpRaftError or OSError if no snapshot can be made now.
+        This runs on its own thread, concurrently with `apply`, `install_snapshot` and `open`, and must still produce a
+        consistent copy. The log is not compacted meanwhile. Raise SmtpRaftError or OSError if no snapshot can be made
+        now.
         """
 
     def install_snapshot(self, path: str) -> None:

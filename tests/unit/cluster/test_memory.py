@@ -274,3 +274,43 @@ def test_a_rollback_that_has_no_room_either_is_repeated_and_never_stored(tmp_pat
     assert machine.apply(items(3, ["c", "d"]), b"") == [3, 4]
     assert machine.checkpoint() == 4
     assert reopened(tmp_path / "state")[0].names == ["a", "b", "c", "d"]
+
+
+class Watched(Names):
+    """Runs `look` on another thread in the middle of `load`."""
+
+    def load(self, state: bytes) -> None:
+        self.names = []
+        self.looking = threading.Thread(target=self.look)
+        self.looking.start()
+        self.looking.join(0.05)  # it ends here only if nothing keeps it out
+        super().load(state)
+
+
+def test_a_reader_sees_nothing_of_a_rollback(tmp_path: Path) -> None:
+    machine, seen = Watched(str(tmp_path / "state")), []
+
+    def look() -> None:
+        with machine.reading():
+            seen.extend(machine.names)
+
+    machine.look = look
+    machine.open()
+    machine.apply(items(1, ["a"]), b"")
+    (result,) = machine.apply([Command(2, 1, 0, 0, N1, b"\xff")], b"")
+    machine.looking.join()
+    assert isinstance(result, CommandFailed)
+    assert seen == ["a"]
+
+
+def test_a_snapshot_that_is_written_during_an_install_is_consistent(tmp_path: Path) -> None:
+    other, _ = reopened(tmp_path / "other")
+    other.apply(items(1, ["a"]), b"")
+    other.write_snapshot(str(tmp_path / "received"))
+    machine = Watched(str(tmp_path / "state"))
+    machine.look = lambda: machine.write_snapshot(str(tmp_path / "copy"))
+    machine.install_snapshot(str(tmp_path / "received"))
+    machine.open()
+    machine.looking.join()
+    copy, applied = reopened(tmp_path / "copy")
+    assert (copy.names, applied.index) == (["a"], 1)
