@@ -782,7 +782,7 @@ class Driver:
     def _sweep(self, now: float) -> None:
         self.core.stamp = self.clock.now_ms()  # for the entries that the core appends outside a turn
         self.proposals.sweep(now)
-        self._vitals.observe(now, min(self.core.commit_index, self.durable_index), self.ticker.late_s)
+        self._vitals.observe(now, min(self.core.commit_index, self.durable_index), self.ticker.late_s(now))
         self.stalls.sweep(now)
         self.contact.judge_leases(now)
         self.snapshots.sweep(now)

@@ -17,7 +17,7 @@ cdef class Ticker:
     cdef double _next_sweep
     cdef public long skipping
     cdef public double lag_s
-    cdef public double late_s
+    cdef double _late_s
 
     @cython.locals(now="double", count="long")
     cpdef long advance(self) except -1
@@ -25,6 +25,7 @@ cdef class Ticker:
     cpdef long wake(self) except -1
     @cython.locals(now="double", timer_at="double", ticks_until_due="long long")
     cpdef schedule(self, long idle_ticks, double due_at)
+    cpdef double late_s(self, double now) except -1
     cpdef bint check_due(self, double now) except -1
     cpdef bint sweep_due(self, double now) except -1
     cpdef swept(self, double now)

@@ -50,8 +50,7 @@ class Ticker:
         """The number of ticks before the one for which the timer is set. If not 0, `wake` must precede any event."""
         self.lag_s = 0.0
         """How late the last tick was."""
-        self.late_s = 0.0
-        """The total delay of all ticks."""
+        self._late_s = 0.0
 
     def start(self, callback: Callable[[], None]) -> None:
         """Schedule the first tick."""
@@ -70,7 +69,7 @@ class Ticker:
         now = self._clock()
         count, self.skipping, self._handle = self.skipping + 1, 0, None
         self.lag_s = max(0.0, now - self._timer_at)
-        self.late_s += self.lag_s
+        self._late_s += self.lag_s
         # Do not make up missed ticks after a pause: a burst of them would look like a silent leader.
         self._next_tick = max(self._timer_at + self._tick_s, now + self._tick_s / 2)
         return count
@@ -101,6 +100,10 @@ class Ticker:
             self._handle.cancel()
         self._timer_at = timer_at
         self._handle = self._loop.call_later(max(0.0, timer_at - now), self._callback)
+
+    def late_s(self, now: float) -> float:
+        """Return the total delay of all ticks until `now`, including that of a tick that is overdue."""
+        return self._late_s + max(0.0, now - self._next_tick - self.skipping * self._tick_s)
 
     def check_due(self, now: float) -> bool:
         """True at most once every `check_s` seconds."""

@@ -45,6 +45,7 @@ class Vitals:
         self._applied = (0, 0.0)  # the applied index, and the apply thread's processor time
         self._window = (now, runtime.cpu_s(), runtime.children_cpu_s(), 0.0)  # at its start; the last is `late_s`
         self._starved_windows = 0
+        self._spell_s = 0.0  # the length of these windows together
         self._slow_at = self._starved_at = -inf
         self.stuck: Cause | None = None
         self.stuck_s = 0.0
@@ -98,6 +99,8 @@ class Vitals:
                 return  # a child has ended, so the children's time in this window is unknown
         starved = is_slow and own_s + children_s < CORE_SHARE * length_s
         self._starved_windows = self._starved_windows + 1 if starved else 0
+        # A late loop ends its windows late. Beyond `PAUSE_S`, the process was paused.
+        self._spell_s = self._spell_s + min(length_s, WINDOW_S + PAUSE_S) if starved else 0.0
         if self._starved_windows >= STARVED_WINDOWS:
             self._starved_at = now
-            self.starved_s = max(self.starved_s, round(self._starved_windows * WINDOW_S))
+            self.starved_s = max(self.starved_s, int(self._spell_s))

@@ -97,3 +97,22 @@ def test_the_lag_of_an_old_stall_is_forgotten_although_the_timer_never_fires_aga
     clockwork.now += 2
     clockwork.ticker.wake()
     assert clockwork.ticker.lag_s == 0
+
+
+def test_a_delay_counts_while_it_lasts_and_only_once() -> None:
+    """A sweep may run before the overdue tick. If it missed that delay, a starved node would seem well for a while."""
+    clockwork = Clockwork()
+    ticker = clockwork.ticker
+    ticker.schedule(3, inf)
+    assert ticker.late_s(4.0) == 0  # asleep
+    clockwork.now = 10.0
+    ticker.wake()
+    assert ticker.late_s(10.0) == 6
+    ticker.schedule(3, inf)
+    clockwork.fire()
+    assert ticker.late_s(10.0) == 6
+    clockwork.now = 20.5  # held up within the tick
+    assert ticker.late_s(20.5) == 16
+    ticker.schedule(3, inf)
+    clockwork.fire()
+    assert ticker.late_s(20.5) == 16

@@ -87,3 +87,13 @@ def test_a_long_spell_before_a_hand_over_counts_as_a_short_one() -> None:
     led_at = machine.now
     assert (vitals.starved_s_since(0.0), vitals.starved_s_since(led_at)) == (8, 2)
     assert machine.run(3.5, late_s=0.9, cpu_s=0.05).starved_s_since(led_at) == 5
+
+
+def test_a_spell_has_its_true_length_also_if_sweeps_are_rare() -> None:
+    assert Machine().run(5.4, step_s=0.9, late_s=0.99, cpu_s=0.05).starved_s == 5
+
+
+def test_a_pause_does_not_make_a_short_spell_a_long_one() -> None:
+    machine = Machine()
+    machine.run(60, step_s=60, late_s=1.0)
+    assert machine.run(1.5, late_s=0.9, cpu_s=0.05).starved_s == 3
