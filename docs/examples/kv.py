@@ -25,10 +25,11 @@ class KeyValue:
 
     def open(self) -> Applied:
         self.db = sqlite3.connect(self.path, check_same_thread=False)
-        self.db.executescript(
-            "PRAGMA journal_mode=WAL; CREATE TABLE IF NOT EXISTS kv(k PRIMARY KEY, v);"
-            "CREATE TABLE IF NOT EXISTS applied(one PRIMARY KEY, i, notes)"
-        )
+        with self.copy_lock, self.files_lock:  # the switch to WAL needs the file for itself
+            self.db.executescript(
+                "PRAGMA journal_mode=WAL; CREATE TABLE IF NOT EXISTS kv(k PRIMARY KEY, v);"
+                "CREATE TABLE IF NOT EXISTS applied(one PRIMARY KEY, i, notes)"
+            )
         return Applied(*(self.db.execute("SELECT i, notes FROM applied").fetchone() or (0, b"")))
 
     def apply(self, items: Sequence[Item], notes: bytes) -> Sequence[object]:

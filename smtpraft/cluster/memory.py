@@ -98,7 +98,8 @@ class MemoryMachine(ABC):
     def reading(self) -> AbstractContextManager[object]:
         """Return the lock that hides a half-done command, rollback or `load` from a reader.
 
-        Do not await while you hold it. `command`, `dump` and `load` must not take it.
+        While you hold it, do not await, call the node, or take it again. The machine's own methods must not take it.
+        If one of them raises `NoRoom` during a rollback, the state is incomplete until a retry succeeds.
         """
         return self._state
 
