@@ -34,7 +34,7 @@ from smtpraft.cluster.network import progress
 from smtpraft.cluster.network.heartbeats import Heartbeats
 from smtpraft.cluster.network.progress import Cause, ProgressReport, StallVerdict
 from smtpraft.cluster.network.transport import Transport
-from smtpraft.cluster.replication.link_test import LinkTest
+from smtpraft.cluster.replication.link_test import LinkTest, crowded_out
 from smtpraft.cluster.upkeep.vitals import PAUSE_S, Vitals
 from smtpraft.consensus import RawNode, Role
 from smtpraft.consensus.config import ELECTION_RAFT
@@ -45,7 +45,7 @@ log = logging.getLogger(__name__)
 STEP_S: Final = 0.15  # between two reports or verdicts: every other sweep
 OVERDUE_S: Final = 0.5  # an entry or proposal that waits this long starts a test of the links
 PAD_AFTER_S: Final = 0.4
-TEST_S: Final = 2.0  # leaves the padding 1.6 s: a link fails below about 160 kbit/s
+TEST_S: Final = 2.0  # leaves the padding 1.6 s: a link fails below about 160 kbit/s, unless `crowded_out`
 FRESH_S: Final = 1.5  # an older report or heartbeat response is ignored
 SILENT_S: Final = 10.0  # a node that is silent for this long is down, not stalled; several reconnects fit in
 STARVED_S_MAX: Final = 5  # such a node accepts more mail than it can deliver, even if it keeps up with the log
@@ -304,6 +304,10 @@ class Stalls:
             test.inward.count(self._transport.bulk_bytes(node))
         failed = {node for node, test in self._tests.items() if not test.passed}
         if failed and now - self._tested_at < self._test_s:
+            return
+        good = {node for node, member in present.items() if not member.is_link_bad}
+        if failed and failed <= crowded_out(self._tests) & good:
+            self._tests = {}  # this test decides nothing
             return
         suspects = {node for node, member in present.items() if self._is_suspect(node, member)}
         passed = self._tests.keys() - failed
