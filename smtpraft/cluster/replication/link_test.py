@@ -14,8 +14,8 @@ from typing import Final
 from smtpraft.cluster.network.progress import PADDING_BYTES
 from smtpraft.types import NodeId
 
-# What all followers send in one test if they fill a narrow link. On a wider one, even a small share passes.
-CROWDING_BYTES: Final = range(8 * PADDING_BYTES, 32 * PADDING_BYTES)
+# What all followers send beyond the test's needs if they fill a narrow link. On a wider one, even a small share passes.
+CROWDING_BYTES: Final = range(6 * PADDING_BYTES, 32 * PADDING_BYTES)
 CROWDED_BYTES_MIN: Final = PADDING_BYTES // 4
 
 
@@ -59,9 +59,10 @@ class LinkTest:
 def crowded_out(tests: Mapping[NodeId, LinkTest]) -> set[NodeId]:
     """Return the followers that may send slowly only because the others fill the leader's own link.
 
-    TCP may then leave a connection less than a tenth of that link.
+    TCP may then leave a connection less than a tenth of that link. The price: while they do, a follower that really can
+    send only 40 to 160 kbit/s gets no verdict.
     """
-    if sum(test.inward.carried_bytes for test in tests.values()) not in CROWDING_BYTES:
+    if sum(max(0, test.inward.carried_bytes - PADDING_BYTES) for test in tests.values()) not in CROWDING_BYTES:
         return set()
     return {
         node

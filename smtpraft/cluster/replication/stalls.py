@@ -121,7 +121,7 @@ class Stalls:
         self._members: dict[NodeId, _Member] = {}
         self._tests: dict[NodeId, LinkTest] = {}
         self._timed_out: set[NodeId] = set()
-        self._tested_at = self._stepped_at = self._resign_at = self._unfit_until = -inf
+        self._tested_at = self._next_test_at = self._stepped_at = self._resign_at = self._unfit_until = -inf
         self._well_at = 0.0  # when this node last was no leader with a verdict on itself
         self._excused_until = 0.0  # earlier starvation is not counted: a leader may recover by handing over
         self._unfit_s = UNFIT_S
@@ -294,7 +294,7 @@ class Stalls:
     def _test_links(self, now: float, present: Mapping[NodeId, _Member]) -> None:
         """Begin a test of all links if something waits, or evaluate the test that is running."""
         if not self._tests:
-            if any(self._is_suspect(node, member) for node, member in present.items()):
+            if now >= self._next_test_at and any(self._is_suspect(node, member) for node, member in present.items()):
                 self._tests = {node: LinkTest() for node in present if node != self._me and self._reads_frames(node)}
                 self._tested_at = now
                 if not self._tests:
@@ -305,6 +305,8 @@ class Stalls:
         failed = {node for node, test in self._tests.items() if not test.passed}
         if failed and now - self._tested_at < self._test_s:
             return
+        # Tests without a break would fill a narrow link with their padding.
+        self._next_test_at = self._tested_at + self._test_s
         good = {node for node, member in present.items() if not member.is_link_bad}
         if failed and failed <= crowded_out(self._tests) & good:
             self._tests = {}  # this test decides nothing

@@ -27,3 +27,8 @@ def carried(outward_bytes, inward_bytes):
 )
 def test_only_a_follower_that_is_crowded_out_is_excused(slow, other_bytes, excused):
     assert crowded_out({"n2": carried(*slow), "n3": carried(40_000, other_bytes)}) == excused
+
+
+def test_the_padding_of_many_followers_excuses_nobody():
+    tests = {f"n{number}": carried(40_000, 40_000) for number in range(8)}
+    assert not crowded_out(tests | {"slow": carried(300_000, 25_000)})

@@ -4,10 +4,12 @@ from types import SimpleNamespace
 
 import pytest
 
+from smtpraft.cluster.network import progress
 from smtpraft.cluster.network.progress import Cause, ProgressReport
 from smtpraft.cluster.replication.stalls import Stalls, are_half_well
 from smtpraft.cluster.upkeep.vitals import Vitals
 from smtpraft.consensus import Role
+from smtpraft.fastlog import FRAME_HEADER_BYTES
 
 
 @pytest.mark.parametrize(
@@ -58,3 +60,42 @@ def test_a_starved_leader_that_cannot_hand_over_is_stalled_in_the_end():
 def test_short_spells_of_starvation_do_not_stall_a_leader_before_it_tries_to_hand_over():
     causes, transfers = starve_leader(compacted_index=1, well_seconds=(3, 7))
     assert (transfers[0], causes[14]) == (13, {"a": "starved"})
+
+
+def lead_over_links(bytes_per_s, padding_bytes=0):
+    """Lead for 20 s while an entry waits. Return all verdicts, and how often "b" was asked for padding."""
+    now, asked, verdicts = 0.0, dict.fromkeys(bytes_per_s, 0), {}
+    options = SimpleNamespace(node_id="a", election="raft", contact_window_s=0.3, lease_ms=3000)
+    rows = [SimpleNamespace(id=name, match_index=0) for name in "abc"]
+    core = SimpleNamespace(role=Role.LEADER, term=1, leader_id="a", applied_index=0, commit_index=0)
+    core.members, core.log = lambda: rows, SimpleNamespace(last_index=1)
+    core.conf_state = SimpleNamespace(voters="abc", voters_outgoing="")
+    beats = SimpleNamespace(contact_at=lambda node: now, round_trip_s={}, applied={})
+
+    def send_control(node, frame):
+        asked[node] += progress.decode(progress.StallVerdict, frame[FRAME_HEADER_BYTES:]).wants_padding
+
+    transport = SimpleNamespace(
+        who=lambda node: SimpleNamespace(version=progress.VERSION_MIN),
+        bulk_bytes=lambda node: int(now * bytes_per_s[node]) + asked[node] * padding_bytes,
+        backlog_bytes=lambda node: 1,
+        send_control=send_control,
+    )
+    vitals = Vitals(options, None, core, SimpleNamespace(cpu_s=float, children_cpu_s=float), now)
+    stalls = Stalls(options, core, beats, SimpleNamespace(first_began=1e9), transport, vitals)
+    while (now := now + 0.25) <= 20:
+        stalls.sweep(now)
+        report = progress.encode(ProgressReport(received_bytes=int(now * 250_000)))
+        for node in bytes_per_s:
+            stalls.receive(node, progress.FRAME_REPORT, report[FRAME_HEADER_BYTES:], now)
+        verdicts |= stalls.causes()
+    return verdicts, asked["b"]
+
+
+@pytest.mark.parametrize(("other_bytes_per_s", "verdicts"), [(200_000, {}), (30_000, {"b": "link"})])
+def test_a_slow_follower_is_stalled_unless_another_one_fills_the_link(other_bytes_per_s, verdicts):
+    assert lead_over_links({"b": 15_000, "c": other_bytes_per_s})[0] == verdicts
+
+
+def test_a_link_that_passes_gets_padding_at_most_every_two_seconds():
+    assert lead_over_links({"b": 0, "c": 200_000}, progress.PADDING_BYTES) == ({}, 10)
