@@ -28,6 +28,7 @@ cdef class Heartbeats:
     cdef public set near
     cdef public bint majority_is_near
     cdef public dict _sent_us
+    cdef public unsigned long long accepted_term
     cdef public double leader_contact_at
     cdef public dict heard_as_leader_at
 

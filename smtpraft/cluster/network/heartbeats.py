@@ -71,6 +71,8 @@ class Heartbeats:
         self.applied: dict[NodeId, int] = {}
         self.round_trip_s: dict[NodeId, float] = {}
         self._sent_us: dict[NodeId, int] = {}
+        self.accepted_term = 0
+        """The term of the last heartbeat that the core accepted."""
         self.leader_contact_at = 0.0
         self.heard_as_leader_at: dict[NodeId, float] = {}
         """Last contact with each leader. Kept per node, so that a successor's first frame does not overwrite it."""
@@ -170,6 +172,7 @@ class Heartbeats:
             self.leader_heard(sender, now)
             # Kept per sender, because leaders of two different terms may be answered in one turn.
             self._sent_us[sender] = sent_us
+            self.accepted_term = term
             self.retain_index = retain_index
             if nonce:
                 self.holder.granted(nonce, session)

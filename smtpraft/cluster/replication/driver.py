@@ -58,6 +58,7 @@ from smtpraft.cluster.network.wire import (
 from smtpraft.cluster.replication.appends import Appends
 from smtpraft.cluster.replication.idle import REST_S, Idle
 from smtpraft.cluster.replication.leadership import Leadership
+from smtpraft.cluster.replication.lost_heartbeats import LostHeartbeats
 from smtpraft.cluster.replication.quorum_contact import Contact
 from smtpraft.cluster.replication.reads import Reads
 from smtpraft.cluster.replication.stalls import Stalls
@@ -221,6 +222,7 @@ class Driver:
         self.transport = runtime.connections(options, identity, self, self.fail)
         self._vitals = Vitals(options, self.writer, self.applier, runtime, self.now())
         self.stalls = Stalls(options, core, beats, self.proposals, self.transport, self._vitals)
+        self._lost_heartbeats = LostHeartbeats(options, core, beats, self.transport.bulk_bytes)
         self.idle = Idle(core, beats, options.heartbeat_ticks * self._tick_s, self.now())
         self.transport.is_idle = lambda: self.idle.is_steady(self.now())
         self.acknowledging = Acknowledging(self.transport, self.writer, self.waits_for_disk, self.fail)
@@ -721,6 +723,9 @@ class Driver:
             if self.ticker.lag_s >= self._tick_s:
                 self.core.beat()
             admission = self.membership.admission
+            if admission.taking_part and not self._rests:
+                for message in self._lost_heartbeats.duplicates(self.now(), self.contact.silence_s()):
+                    self._run_guarded(partial(self.step, message))
             self._run_guarded(self.core.tick if admission.taking_part else admission.tick)
             self._upkeep(self.now())
         finally:

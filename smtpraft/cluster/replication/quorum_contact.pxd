@@ -20,4 +20,4 @@ cdef class Contact:
     cdef public str _lost_why
     cdef public unsigned long long leader_started_index
 
-    cdef double _silence_s(self) except? -1
+    cpdef double silence_s(self) except? -1

@@ -72,20 +72,21 @@ class Contact:
 
     def has_quorum(self) -> bool:
         """True if a proposal made now would probably commit: there is a leader, and contact is recent."""
-        return self._silence_s() <= self._window_s
+        return self.silence_s() <= self._window_s
 
     def is_fresh(self) -> bool:
         """True if the leader, or on the leader a majority, responded within an election timeout. Thread-safe.
 
         This stricter test is for work that can wait, and whose result must be recorded. A false alarm only delays it.
         """
-        return self._silence_s() <= self._fresh_s
+        return self.silence_s() <= self._fresh_s
 
     def fresh_for_s(self) -> float:
         """Return the seconds for which `is_fresh` stays true without further contact, or 0."""
-        return max(0.0, self._fresh_s - self._silence_s())
+        return max(0.0, self._fresh_s - self.silence_s())
 
-    def _silence_s(self) -> float:
+    def silence_s(self) -> float:
+        """Return the seconds since the last contact with the leader or, on the leader, with a majority."""
         now = self._clock()
         if self._core.role is Role.LEADER:
             return now - self._heartbeats.quorum_contact_at(now)
