@@ -50,7 +50,22 @@ def test_the_leader_stays_while_bulk_data_arrives_but_no_lease_is_extended(losin
 )
 def test_the_leader_is_given_up_in_the_end(losing, monkeypatch, duration_ms, size_bytes):
     world, leader, links = losing
-    assert congest(world, monkeypatch, links, duration_ms, size_bytes)[leader.id] != {leader.id}
+    leaders = congest(world, monkeypatch, links, duration_ms, size_bytes)
+    assert all(leaders[recipient.id] != {leader.id} for _, recipient in links)
+
+
+def test_the_response_to_a_duplicate_gets_no_lease_and_is_no_round_trip(calm, monkeypatch):
+    world, leader, (cut, _) = calm()
+    assert congest(world, monkeypatch, [(leader, cut)], 600)[cut.id] == {leader.id}
+    beats = leader.process.heartbeats
+    assert beats.round_trip_s[cut.id] < 0.05
+    assert not beats.granter.live([cut.id], leader.id, leader.process.now() + beats.granter.lease_s - 0.5)
+
+
+def test_a_follower_repeats_no_heartbeat_of_an_earlier_term(calm, monkeypatch):
+    world, leader, (cut, _) = calm()
+    cut.process.heartbeats.accepted_term -= 1
+    assert congest(world, monkeypatch, [(leader, cut)], 400)[cut.id] != {leader.id}
 
 
 def test_data_from_before_a_silence_does_not_delay_the_failover(calm, monkeypatch):

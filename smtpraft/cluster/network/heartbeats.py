@@ -197,17 +197,18 @@ class Heartbeats:
         fields = fastlog.decode_heartbeat_response(head)
         answer_term, context, nonce, applied_index, digest_index, digest, disk, sent_us = fields
         if answer_term == term and self.granter is not None:
-            self.granter.asked(sender, nonce)
             sent_at = sent_us / 1e6
-            self.round_trip_s[sender] = now - sent_at
-            if now - sent_at < NEAR_S and sender not in self.near:
-                self.near.add(sender)
-                self._count_near()
-            if (trips := self.round_trips.get(sender)) is None:
-                trips = self.round_trips[sender] = Durations(ROUND_TRIP_BUCKETS_S)
-            trips.add(now - sent_at)
-            self._contact_at[sender] = max(self._contact_at.get(sender, 0.0), min(sent_at, now))
-            self._contact()
+            if sent_at != self._contact_at.get(sender):  # a second response to the same heartbeat is no new contact
+                self.granter.asked(sender, nonce)
+                self.round_trip_s[sender] = now - sent_at
+                if now - sent_at < NEAR_S and sender not in self.near:
+                    self.near.add(sender)
+                    self._count_near()
+                if (trips := self.round_trips.get(sender)) is None:
+                    trips = self.round_trips[sender] = Durations(ROUND_TRIP_BUCKETS_S)
+                trips.add(now - sent_at)
+                self._contact_at[sender] = max(self._contact_at.get(sender, 0.0), min(sent_at, now))
+                self._contact()
             self.applied[sender] = applied_index
             self.on_digest(sender, digest_index, digest)
             self.disk_lag_ms[sender] = disk & ~NO_ROOM_BIT

@@ -1,7 +1,7 @@
 """Lets bulk data take the place of the heartbeats that it pushes off a full link.
 
 A full link drops packets. All heartbeats and responses behind a lost one then wait until TCP has sent it again, which
-can take several election timeouts. Entries would prove contact too, but on such a link a frame takes as long to arrive.
+can take several election timeouts. Entries prove contact too, but one frame of them can take seconds on such a link.
 
 So while heartbeats are overdue, part of a frame counts: the core gets a duplicate of an earlier heartbeat or response,
 as a network may deliver one. That only postpones an election or a step-down. The time of the last contact, on which
@@ -39,16 +39,19 @@ class LostHeartbeats:
 
     def duplicates(self, now: float, silence_s: float) -> list[Message]:
         """Return the messages to pass to the core. Call this on each tick, with `Contact.silence_s`."""
-        if now < self._next_at or not self._timeout_s / 2 <= silence_s <= TIMEOUTS_MAX * self._timeout_s:
+        core, beats = self._core, self._heartbeats
+        leads = core.role is Role.LEADER
+        overdue_s = self._timeout_s if leads else self._timeout_s / 2  # half of what the core waits at least
+        if now < self._next_at or not overdue_s <= silence_s <= TIMEOUTS_MAX * self._timeout_s:
             return []
         if self._counted_since < now - silence_s:  # data from before this silence must not delay a failover
             self._counted_bytes, self._counted_since = {}, now
-        core, beats, messages = self._core, self._heartbeats, []
-        if core.role is Role.LEADER:
+        if leads:
             kind, peers = MessageType.HEARTBEAT_RESP, [row.id for row in core.members() if beats.contact_at(row.id)]
         else:
             # The response echoes the time in the last real heartbeat, so there must be one of this term.
             kind, peers = MessageType.HEARTBEAT, [core.leader_id] if beats.accepted_term == core.term else []
+        messages = []
         for peer in peers:
             total_bytes = self._bulk_bytes(peer)
             if total_bytes - self._counted_bytes.setdefault(peer, total_bytes) >= BYTES_MIN:
