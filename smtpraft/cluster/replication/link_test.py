@@ -7,16 +7,9 @@ is too quiet gets padding, because otherwise an idle direction could not be told
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Final
 
 from smtpraft.cluster.network.progress import PADDING_BYTES
-from smtpraft.types import NodeId
-
-# What all followers send beyond the test's needs if they fill a narrow link. On a wider one, even a small share passes.
-CROWDING_BYTES: Final = range(6 * PADDING_BYTES, 32 * PADDING_BYTES)
-CROWDED_BYTES_MIN: Final = PADDING_BYTES // 4
 
 
 @dataclass(slots=True)
@@ -24,7 +17,6 @@ class Direction:
     """The bulk data that has arrived in one direction since the test began."""
 
     first_bytes: int | None = None
-    carried_bytes: int = 0
     passed: bool = False
     padded: bool = False
 
@@ -32,8 +24,7 @@ class Direction:
         """Take the receiver's counter. The first call sets the starting point."""
         if self.first_bytes is None or total_bytes < self.first_bytes:  # a counter starts anew with its process
             self.first_bytes = total_bytes
-        self.carried_bytes = total_bytes - self.first_bytes
-        self.passed |= self.carried_bytes >= PADDING_BYTES
+        self.passed |= total_bytes - self.first_bytes >= PADDING_BYTES
 
     def take_padding(self) -> bool:
         """True, once, if padding must be sent. Padding that arrived before the starting point would not count."""
@@ -54,18 +45,3 @@ class LinkTest:
     def passed(self) -> bool:
         """True if both directions have carried `PADDING_BYTES`."""
         return self.outward.passed and self.inward.passed
-
-
-def crowded_out(tests: Mapping[NodeId, LinkTest]) -> set[NodeId]:
-    """Return the followers that may send slowly only because the others fill the leader's own link.
-
-    TCP may then leave a connection less than a tenth of that link. The price: while they do, a follower that really can
-    send only 40 to 160 kbit/s gets no verdict.
-    """
-    if sum(max(0, test.inward.carried_bytes - PADDING_BYTES) for test in tests.values()) not in CROWDING_BYTES:
-        return set()
-    return {
-        node
-        for node, test in tests.items()
-        if test.outward.passed and CROWDED_BYTES_MIN <= test.inward.carried_bytes < PADDING_BYTES
-    }

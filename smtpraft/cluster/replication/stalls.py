@@ -31,10 +31,11 @@ from msgspec.structs import replace
 from smtpraft.cluster.base.settings import NodeOptions
 from smtpraft.cluster.commands.proposals import Proposals
 from smtpraft.cluster.network import progress
+from smtpraft.cluster.network.distance import TIMEOUT_ROUND_TRIPS, median_s
 from smtpraft.cluster.network.heartbeats import Heartbeats
 from smtpraft.cluster.network.progress import Cause, ProgressReport, StallVerdict
 from smtpraft.cluster.network.transport import Transport
-from smtpraft.cluster.replication.link_test import LinkTest, crowded_out
+from smtpraft.cluster.replication.link_test import LinkTest
 from smtpraft.cluster.upkeep.vitals import PAUSE_S, Vitals
 from smtpraft.consensus import RawNode, Role
 from smtpraft.consensus.config import ELECTION_RAFT
@@ -45,7 +46,8 @@ log = logging.getLogger(__name__)
 STEP_S: Final = 0.15  # between two reports or verdicts: every other sweep
 OVERDUE_S: Final = 0.5  # an entry or proposal that waits this long starts a test of the links
 PAD_AFTER_S: Final = 0.4
-TEST_S: Final = 2.0  # leaves the padding 1.6 s: a link fails below about 160 kbit/s, unless `crowded_out`
+TEST_S: Final = 2.0  # leaves the padding 1.6 s: a link fails below about 160 kbit/s
+CONGESTED_TEST_S: Final = 8.0  # TCP can leave a connection no share of a full link until it times out and is replaced
 FRESH_S: Final = 1.5  # an older report or heartbeat response is ignored
 SILENT_S: Final = 10.0  # a node that is silent for this long is down, not stalled; several reconnects fit in
 STARVED_S_MAX: Final = 5  # such a node accepts more mail than it can deliver, even if it keeps up with the log
@@ -113,6 +115,7 @@ class Stalls:
         self._transport = transport
         self._may_resign = options.election == ELECTION_RAFT
         self._late_s = options.contact_window_s
+        self._slow_ping_s = options.election_timeout_ms / 1000 / TIMEOUT_ROUND_TRIPS
         self._limit_s = vitals.limit_s
         self._test_s = max(TEST_S, 4 * self._late_s)
         self._vitals = vitals
@@ -303,16 +306,15 @@ class Stalls:
         for node, test in self._tests.items():
             test.inward.count(self._transport.bulk_bytes(node))
         failed = {node for node, test in self._tests.items() if not test.passed}
-        if failed and now - self._tested_at < self._test_s:
+        passed, age_s = self._tests.keys() - failed, now - self._tested_at
+        if failed and age_s < self._test_s:
+            return
+        is_new = any(not present[node].is_link_bad for node in failed & present.keys())
+        if is_new and age_s < CONGESTED_TEST_S and self._is_congested(passed):
             return
         # Tests without a break would fill a narrow link with their padding.
         self._next_test_at = self._tested_at + self._test_s
-        good = {node for node, member in present.items() if not member.is_link_bad}
-        if failed and failed <= crowded_out(self._tests) & good:
-            self._tests = {}  # this test decides nothing
-            return
         suspects = {node for node, member in present.items() if self._is_suspect(node, member)}
-        passed = self._tests.keys() - failed
         if not failed or self._is_majority({self._me, *passed}):
             present[self._me].is_link_bad = False
             for node in self._tests.keys() & present.keys():
@@ -326,6 +328,12 @@ class Stalls:
                 member.is_link_bad = node == self._me or (member.is_link_bad and member.report.gave_up)
         self._timed_out -= passed  # a test that ends between two connections has decided nothing
         self._tests = {}
+
+    def _is_congested(self, passed: Collection[NodeId]) -> bool:
+        """True if the good links make a majority, but all have slow pings. This node's own link may then be full."""
+        traffic = self._transport.traffic()
+        are_slow = all((median_s(traffic.get(node)) or 0.0) > self._slow_ping_s for node in passed)
+        return bool(passed) and are_slow and self._is_majority({self._me, *passed})
 
     def _is_suspect(self, node: NodeId, member: _Member) -> bool:
         """True if something waits for the link of `node`, or the link has failed before."""
