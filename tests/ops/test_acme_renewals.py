@@ -46,6 +46,12 @@ class Clients:
                 self.handshakes += 1
                 await asyncio.sleep(0.1)
 
+    async def has_failed(self, node: DemoNode, renewals: int) -> bool:
+        """Pebble skips one repeated validation in a hundred, even if told not to. The node then orders again."""
+        if len(self.serials[node.id]) > renewals + 1:
+            await node.command("cert", "renew")
+        return bool(await self._acme.state(node, "failures"))
+
     async def wait_renewed(self, nodes: list[DemoNode], times: int) -> None:
         for node in nodes:
             await until(lambda node=node: len(self.serials[node.id]) > times, f"{node.id} renews", times * VALIDITY_S)
@@ -71,7 +77,7 @@ async def test_no_client_sees_an_expired_certificate_and_the_tlsa_record_stays_r
             last = await presented(leaving.smtp_port, trusting_client())
             [outage] = stage.kill(leaving)
             for node in staying:
-                await until(lambda node=node: acme.state(node, "failures"), f"an order of {node.id} fails", VALIDITY_S)
+                await until(lambda node=node: clients.has_failed(node, 2), f"an order of {node.id} fails", VALIDITY_S)
                 assert f"Not serving the challenge: {leaving.id} " in await acme.state(node, "problem")
             acme.ask_first(staying[0])
             await clients.wait_renewed(staying, 3)
