@@ -8,6 +8,7 @@ is too quiet gets padding, because otherwise an idle direction could not be told
 from __future__ import annotations
 
 from dataclasses import dataclass
+from math import inf
 
 from smtpraft.cluster.network.progress import PADDING_BYTES
 
@@ -18,7 +19,7 @@ class Direction:
 
     first_bytes: int | None = None
     passed: bool = False
-    padded: bool = False
+    padded_at: float = -inf
 
     def count(self, total_bytes: int) -> None:
         """Take the receiver's counter. The first call sets the starting point."""
@@ -26,11 +27,14 @@ class Direction:
             self.first_bytes = total_bytes
         self.passed |= total_bytes - self.first_bytes >= PADDING_BYTES
 
-    def take_padding(self) -> bool:
-        """True, once, if padding must be sent. Padding that arrived before the starting point would not count."""
-        if self.passed or self.padded or self.first_bytes is None:
+    def take_padding(self, now: float, interval_s: float) -> bool:
+        """True if padding must be sent: once in `interval_s`, because it may be lost with its connection.
+
+        Padding that arrived before the starting point would not count.
+        """
+        if self.passed or now - self.padded_at < interval_s or self.first_bytes is None:
             return False
-        self.padded = True
+        self.padded_at = now
         return True
 
 

@@ -311,6 +311,8 @@ class Stalls:
             return
         is_new = any(not present[node].is_link_bad for node in failed & present.keys())
         if is_new and age_s < CONGESTED_TEST_S and self._is_congested(passed):
+            for node in present.keys() & {self._me, *passed}:
+                present[node].is_link_bad = False
             return
         # Tests without a break would fill a narrow link with their padding.
         self._next_test_at = self._tested_at + self._test_s
@@ -376,11 +378,11 @@ class Stalls:
             if node == self._me or not self._reads_frames(node):
                 continue
             test = self._tests.get(node)
-            wants_padding = test is not None and pads and test.inward.take_padding()
+            wants_padding = test is not None and pads and test.inward.take_padding(now, self._test_s)
             wants_report = test is not None and not test.passed
             verdict = StallVerdict(self._term, self._causes, member.reported_at > -inf, wants_report, wants_padding)
             self._transport.send_control(node, progress.encode(verdict))
-            if test is not None and pads and test.outward.take_padding():
+            if test is not None and pads and test.outward.take_padding(now, self._test_s):
                 self._pad(node)
 
     def _resign(self, now: float, cause: Cause, present: Mapping[NodeId, _Member]) -> None:

@@ -108,3 +108,7 @@ def test_a_follower_gets_more_time_only_while_the_good_links_are_congested(bytes
 
 def test_a_link_that_passes_gets_padding_at_most_every_two_seconds():
     assert lead_over_links({"b": 0, "c": 200_000}, progress.PADDING_BYTES) == ({}, 10)
+
+
+def test_padding_that_a_full_link_has_lost_in_part_is_sent_again():
+    assert lead_over_links({"b": 0, "c": 200_000}, progress.PADDING_BYTES // 2, ping_s=0.08)[0] == {}
