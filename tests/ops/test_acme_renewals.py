@@ -17,6 +17,7 @@ from smtpraft.config import Config, TlsSettings
 from smtpraft.node.acme.store import key_hash
 from smtpraft.tools.demo.nodes import DemoNode
 from tests.rig.cluster.acme import AcmeCluster, acme_cluster, presented, trusting_client
+from tests.rig.cluster.nodes import RigNode
 from tests.rig.waiting import until
 
 pytestmark = [pytest.mark.ops, pytest.mark.nodes, pytest.mark.timeout(600)]
@@ -46,10 +47,10 @@ class Clients:
                 self.handshakes += 1
                 await asyncio.sleep(0.1)
 
-    async def has_failed(self, node: DemoNode, renewals: int) -> bool:
+    async def has_failed(self, node: RigNode, renewals: int) -> bool:
         """Pebble skips one repeated validation in a hundred, even if told not to. The node then orders again."""
         if len(self.serials[node.id]) > renewals + 1:
-            await node.command("cert", "renew")
+            await node.api("/v1/certificates/renew", {})
         return bool(await self._acme.state(node, "failures"))
 
     async def wait_renewed(self, nodes: list[DemoNode], times: int) -> None:
