@@ -4,13 +4,12 @@ SMTPRAFT_NO_EXTENSIONS=1       builds pure Python only.
 SMTPRAFT_REQUIRE_EXTENSIONS=1  makes a compiler failure an error; without it, the build falls back to pure Python.
 SMTPRAFT_ABI3=1                builds one wheel for CPython 3.12 and later, which creates Python objects more slowly.
 
-If the tree holds modules that were compiled in place from the same sources by the same Python, they are reused.
+A module that was compiled in place is reused if its sources, its flags, Python and Cython are the same.
 """
 
 from __future__ import annotations
 
 import itertools
-import json
 import multiprocessing
 import os
 import platform
@@ -29,69 +28,103 @@ sys.path.insert(0, str(Path(__file__).resolve().parent))
 try:
     from release import building
     from release.documents import FOLDER, documents
-    from release.parts import EXTENSIONS, plain_modules
+    from release.parts import EXTENSIONS, SHARED, plain_modules
 finally:
     del sys.path[0]
 
 # For compiled .py modules. `annotation_typing` is off: annotations are for mypy, where `int` is an unbounded
-# integer. `overflowcheck` makes a value that exceeds 64 bits an error instead of wrapping.
-CORE_DIRECTIVES = {"annotation_typing": False, "overflowcheck": True, "initializedcheck": False}
+# integer. `overflowcheck` makes a value that exceeds 64 bits an error instead of wrapping. The last two
+# leave out code that nothing uses.
+CORE_DIRECTIVES = {
+    "annotation_typing": False,
+    "overflowcheck": True,
+    "initializedcheck": False,
+    "auto_pickle": False,
+    "autotestdict": False,
+}
 # For messages.py, whose objects are created many times per turn and never form cycles: use a free list, and skip
 # garbage collection. These are class directives, which Cython ignores in a .pxd.
 MESSAGES_DIRECTIVES = CORE_DIRECTIVES | {"freelist": 64, "no_gc": True}
 ABI3 = 0x030C0000  # the first version with the full buffer protocol and vectorcall in the limited API
+FLAGS = [
+    "-fno-strict-aliasing",
+    "-g0",  # debugging symbols are most of the file, and hold the path of the build
+    # Cython gives this attribute to the code that runs once, at the import. Optimising it is a quarter of gcc's work.
+    '-DCYTHON_SMALL_CODE=__attribute__((cold, optimize("O0")))',
+]
 
 
 def asked_for(name: str) -> bool:
     return os.environ.get(name, "0") not in ("", "0")
 
 
-# The SHA-256 of each source of an in-place build. tests/conftest.py refuses to test stale modules.
-MADE_OF = Path("build", "compiled-from.json")
-SOURCE_SUFFIXES = (".pyx", ".pxi", ".pxd", ".h")
-# Read before the compile, so that an edit during it makes the modules stale.
-SOURCES = building.digests(
-    sorted(path for suffix in SOURCE_SUFFIXES for path in Path("smtpraft").rglob(f"*{suffix}"))
-    + [Path(*name.split(".")).with_suffix(".py") for name in sorted(plain_modules())]
-)
-OPTIONS = building.digests([Path("setup.py"), Path("release", "parts.py")])
-
 JOBS = building.jobs_count()
 METADATA = {"egg_info", "dist_info", "sdist"}
 
 REQUIRED = asked_for("SMTPRAFT_REQUIRE_EXTENSIONS")
+LIMITED = asked_for("SMTPRAFT_ABI3")
 
 
-def recipe() -> dict[str, object]:
+def declared() -> list[Extension]:
+    """Return the modules of this build, with their Cython sources."""
+    limited = [f"-DPy_LIMITED_API={ABI3:#x}"] if LIMITED else []
+    found = [
+        Extension(
+            part.name,
+            [f"{part.name.replace('.', '/')}.pyx"],
+            depends=list(part.includes),
+            extra_compile_args=[part.optimisation, *FLAGS, *limited],
+        )
+        for part in EXTENSIONS
+        if part.in_limited_api or not LIMITED
+    ]
+    if LIMITED:
+        return found
+    for name in plain_modules():
+        # The driver and delivery wait for memory, not for instructions: -Os is as fast there, and smaller.
+        optimisation = "-Os" if name.startswith(("smtpraft.cluster.", "smtpraft.delivery.")) else "-O2"
+        found.append(Extension(name, [f"{name.replace('.', '/')}.py"], extra_compile_args=[optimisation, *FLAGS]))
+    return [*found, Extension(SHARED, [], extra_compile_args=["-O2", *FLAGS])]
+
+
+@cache
+def recipes() -> dict[str, building.Recipe]:
+    """Return each module's recipe. The first call precedes the compile, so an edit during it makes the module stale."""
     from Cython import __version__
 
-    return building.recipe_of(SOURCES | OPTIONS, __version__)
+    inputs = building.inputs_of({each.name: map(Path, each.sources) for each in declared()}, Path("smtpraft"))
+    return {
+        each.name: building.recipe_of([*inputs[each.name], Path("setup.py")], [__version__, *each.extra_compile_args])
+        for each in declared()
+    }
 
 
 @cache
 def reused() -> dict[str, Path]:
-    return building.reusable(recipe())
+    return building.reusable(recipes())
 
 
 class BuildExtensions(build_ext):
-    """Compiles on all cores, or copies the modules of an equal in-place build. Reports its progress."""
+    """Compiles on all cores, and copies the modules that can be reused. Reports its progress."""
 
     def finalize_options(self) -> None:
         """Default to as many parallel jobs as the machine allows."""
         super().finalize_options()
         self.parallel = self.parallel or JOBS
+        self.force = True  # setuptools would go by the times of files
         self._count = itertools.count(1)
-        self._has_failed = False
 
     def run(self) -> None:
         """Compile all extensions. For an in-place build, also record what they were made of."""
-        self.extensions.sort(key=lambda ext: -Path(ext.sources[0]).stat().st_size)  # so that no long job starts last
+        # So that no long job starts last.
+        self.extensions.sort(key=lambda ext: -sum(Path(source).stat().st_size for source in ext.sources))
+        is_in_place = self.inplace or self.editable_mode
+        if is_in_place:  # Else an old module would stay if its compile fails, or if it is no longer listed.
+            for stale in set(Path("smtpraft").rglob("*.so")) - set(reused().values()):
+                stale.unlink()
         super().run()
-        if self.inplace or self.editable_mode:
-            MADE_OF.parent.mkdir(exist_ok=True)
-            MADE_OF.write_text(json.dumps(SOURCES, indent=1))
-            if not self._has_failed:  # else an older module may still be in place
-                building.record(recipe(), {ext.name: Path(self.get_ext_filename(ext.name)) for ext in self.extensions})
+        if is_in_place:
+            building.record(recipes(), {ext.name: Path(self.get_ext_filename(ext.name)) for ext in self.extensions})
 
     def build_extension(self, ext: Extension) -> None:
         """Compile or copy one extension, and explain a failure if the extensions are required."""
@@ -103,7 +136,6 @@ class BuildExtensions(build_ext):
         try:
             super().build_extension(ext)
         except (CCompilerError, ExecError, PlatformError) as error:
-            self._has_failed = True
             if REQUIRED:
                 raise SystemExit(
                     f"\n{ext.name} cannot be compiled: {error}\n"
@@ -111,7 +143,7 @@ class BuildExtensions(build_ext):
                     "or set SMTPRAFT_NO_EXTENSIONS=1 instead of SMTPRAFT_REQUIRE_EXTENSIONS=1: correct, but slow.\n"
                 ) from None
             raise  # setuptools warns, and goes on without it
-        building.report(f"compiled {next(self._count)} of {len(self.extensions)} modules")
+        building.report(f"compiled {next(self._count)} of {len(self.extensions) - len(reused())} modules")
 
 
 class BuildPackage(build_py):
@@ -142,55 +174,31 @@ def extensions() -> list[Extension]:
             "Cython is missing: build with `pip wheel .`, which brings it, or install Cython>=3.2"
         ) from None
 
-    limited = [("Py_LIMITED_API", hex(ABI3))] if asked_for("SMTPRAFT_ABI3") else []
-    wanted = [
-        Extension(
-            part.name,
-            [f"{part.name.replace('.', '/')}.pyx"],
-            depends=list(part.includes),
-            # -g0: debugging symbols are most of the file, and hold the path of the build.
-            extra_compile_args=[part.optimisation, "-fno-strict-aliasing", "-g0"],
-            define_macros=limited,
-        )
-        for part in EXTENSIONS
-        if part.in_limited_api or not limited
-    ]
-    core = [
-        Extension(
-            name,
-            [f"{name.replace('.', '/')}.py"],
-            # The driver and delivery wait for memory, not for instructions: -Os is as fast there, and smaller.
-            extra_compile_args=[
-                "-Os" if name.startswith(("smtpraft.cluster.", "smtpraft.delivery.")) else "-O2",
-                "-fno-strict-aliasing",
-                "-g0",
-            ],
-        )
-        for name in plain_modules()
-        if not limited
-    ]
     if METADATA & set(sys.argv):
-        return wanted + core  # pip asks for these before it builds: Cython would do all its work three times
-    if reused():
+        return declared()  # pip asks for these before it builds: Cython would do all its work three times
+    built = [each for each in declared() if each.name in reused()]
+    stale = [each for each in declared() if each.name not in reused()]
+    if not stale:
         building.report("compiled modules are up to date")
-        return finished(wanted + core, abi3=bool(limited))
-    building.report(f"compiling {len(wanted + core)} modules, {JOBS} at a time; this takes some minutes")
+    elif built:
+        building.report(f"compiling {len(stale)} of {len(stale + built)} modules; the others are up to date")
+    else:
+        building.report(f"compiling {len(stale)} modules, {JOBS} at a time; this takes some minutes")
     # Use worker processes only with fork: any other start method would run this file again.
     workers = JOBS if multiprocessing.get_start_method() == "fork" else 0
     # force: a .c file from another version of Cython or of the source must never be compiled.
     translate = partial(cythonize, force=True, language_level=3, nthreads=workers)
-    built: list[Extension] = translate(wanted)
+    core = [each for each in stale if each.name in (SHARED, *plain_modules())]
+    built += translate([each for each in stale if each not in core])
     get_directive_defaults().update(freelist=0, no_gc=False)  # registers them as module-level directives
     for is_messages, given in ((True, MESSAGES_DIRECTIVES), (False, CORE_DIRECTIVES)):
-        some = [extension for extension in core if extension.name.endswith(".messages") == is_messages]
-        built += translate(some, build_dir="build/core", compiler_directives=given)
-    return finished(built, abi3=bool(limited))
-
-
-def finished(built: list[Extension], *, abi3: bool) -> list[Extension]:
+        some = [each for each in core if each.name.endswith(".messages") == is_messages]
+        built += translate(
+            some, build_dir="build/core", compiler_directives=given, shared_utility_qualified_name=SHARED
+        )
     for extension in built:
         extension.optional = not REQUIRED  # cythonize() would drop this if it were set earlier
-        extension.py_limited_api = abi3
+        extension.py_limited_api = LIMITED
     return built
 
 
@@ -231,5 +239,5 @@ setup(
     ext_modules=extensions(),
     cmdclass={"build_ext": BuildExtensions, "build_py": BuildPackage},
     data_files=grammar_files(),
-    options={"bdist_wheel": {"py_limited_api": "cp312"}} if asked_for("SMTPRAFT_ABI3") else {},
+    options={"bdist_wheel": {"py_limited_api": "cp312"}} if LIMITED else {},
 )

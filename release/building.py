@@ -17,13 +17,18 @@ import subprocess
 import sys
 import sysconfig
 from collections.abc import Iterable, Iterator, Mapping
+from functools import cache
 from pathlib import Path
 from typing import Final
 
+Recipe = dict[str, object]
+
 JOB_BYTES: Final = 512 << 20  # twice what gcc 12 needs for a large module
-RECORD: Final = Path("build", "compiled-modules.json")
-"""The recipe of the last complete in-place build, and the path and SHA-256 of each of its modules."""
-_VARIABLES: Final = ("CC", "CFLAGS", "CPPFLAGS", "LDFLAGS", "LDSHARED", "SMTPRAFT_ABI3")
+RECORD: Final = Path("build", "compiled.json")
+"""The recipe, path and SHA-256 of each module that was compiled in place. tests/conftest.py refuses stale modules."""
+_SHARED_SUFFIXES: Final = (".pxd", ".pxi", ".h")
+_REFERENCE: Final = re.compile(r"^.*\b(?:cimports?|include|extern)\b[^(\n]*(?:\([^)]*)?", re.MULTILINE)
+_VARIABLES: Final = ("CC", "CFLAGS", "CPPFLAGS", "LDFLAGS", "LDSHARED")
 _PROGRESS: Final = re.compile(r"smtpraft: (compil.*)")
 _COUNT: Final = re.compile(r"compiled (\d+) of (\d+) ")
 _LINES_SHOWN: Final = 60
@@ -66,37 +71,61 @@ def _text(path: Path) -> str:
 # ---- reuse
 
 
-def digests(files: Iterable[Path]) -> dict[str, str]:
-    """Return the SHA-256 of each file that exists, by its path."""
-    return {str(file): hashlib.sha256(file.read_bytes()).hexdigest() for file in files if file.exists()}
+def inputs_of(sources: Mapping[str, Iterable[Path]], package: Path) -> dict[str, set[Path]]:
+    """Return each module's `sources`, and the .pxd, .pxi and .h files of `package` that its compile may read.
+
+    A file counts if its stem is a word of a statement with `cimport`, `include` or `extern`, in a file that counts.
+    That may find too many files, but not too few. Cython's own scan misses the headers that a header includes.
+    """
+    shared = [path for path in package.rglob("*") if path.suffix in _SHARED_SUFFIXES]
+
+    @cache
+    def named_by(file: Path) -> set[Path]:
+        statements = _REFERENCE.findall(file.read_text("utf-8").replace("\\\n", " "))
+        words = set(re.findall(r"\w+", " ".join(statements)))
+        return {path for path in shared if path.stem in words or path == file.with_suffix(".pxd")}
+
+    inputs = {name: set(files) for name, files in sources.items()}
+    for found in inputs.values():
+        while more := set().union(*map(named_by, found)) - found:
+            found |= more
+    return inputs
 
 
-def recipe_of(sources: Mapping[str, str], cython_version: str) -> dict[str, object]:
-    """Return what compiled modules depend on, for this interpreter. `sources` are digests."""
+def recipe_of(inputs: Iterable[Path], options: Iterable[str]) -> Recipe:
+    """Return all that one compiled module depends on. `options` are its flags, and the version of Cython."""
     return {
-        "sources": dict(sources),
+        "inputs": {str(file): _digest(file) for file in inputs},
+        "options": list(options),
         "python": [sys.version, sys.base_prefix, sysconfig.get_config_var("EXT_SUFFIX"), *platform.libc_ver()],
-        "cython": cython_version,
         "environment": {name: os.environ.get(name) for name in _VARIABLES},
     }
 
 
-def record(recipe: Mapping[str, object], modules: Mapping[str, Path]) -> None:
-    """Note that the files of `modules`, by module name, were compiled by `recipe`."""
-    paths = {name: str(path) for name, path in modules.items()}
+def record(recipes: Mapping[str, Recipe], modules: Mapping[str, Path]) -> None:
+    """Note that the files of `modules` were compiled by `recipes`. Both are by module name."""
+    noted = {
+        name: {"recipe": recipes[name], "path": str(path), "digest": _digest(path)}
+        for name, path in modules.items()
+        if path.exists()
+    }
     RECORD.parent.mkdir(exist_ok=True)
-    RECORD.write_text(json.dumps({"recipe": recipe, "paths": paths, "digests": digests(modules.values())}, indent=1))
+    RECORD.write_text(json.dumps(noted, indent=1))
 
 
-def reusable(recipe: Mapping[str, object]) -> dict[str, Path]:
-    """Return the files of the in-place modules by name, if `recipe` made them and all are unchanged; else nothing."""
-    with contextlib.suppress(OSError, ValueError, KeyError):
-        noted = json.loads(RECORD.read_text())
-        modules = {name: Path(path) for name, path in noted["paths"].items()}
-        found = digests(modules.values())
-        if noted["recipe"] == recipe and found == noted["digests"] and len(found) == len(modules):
-            return modules
-    return {}
+def reusable(recipes: Mapping[str, Recipe]) -> dict[str, Path]:
+    """Return the files of the in-place modules that were made by these recipes and are unchanged, by module name."""
+    found = {}
+    with contextlib.suppress(OSError, ValueError):
+        for name, noted in json.loads(RECORD.read_text()).items():
+            path = Path(noted["path"])
+            if noted["recipe"] == recipes.get(name) and path.exists() and _digest(path) == noted["digest"]:
+                found[name] = path
+    return found
+
+
+def _digest(file: Path) -> str:
+    return hashlib.sha256(file.read_bytes()).hexdigest()
 
 
 # ---- progress

@@ -72,6 +72,8 @@ PLAIN: Final = {
 They call each other in C, so either all are compiled or none. The abi3 wheel omits them: through the limited API they
 are no faster than pure Python.
 """
+SHARED: Final = "smtpraft._cython_shared"
+"""Cython's helper functions for all modules of `PLAIN`, compiled once. Cython generates it; it has no source."""
 
 
 def plain_modules() -> tuple[str, ...]:
@@ -82,4 +84,4 @@ def plain_modules() -> tuple[str, ...]:
 def compiled_modules(*, abi3: bool = False) -> tuple[str, ...]:
     """Return the names of all compiled modules in a wheel."""
     extensions = tuple(each.name for each in EXTENSIONS if each.in_limited_api or not abi3)
-    return extensions if abi3 else extensions + plain_modules()
+    return extensions if abi3 else (*extensions, *plain_modules(), SHARED)

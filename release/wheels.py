@@ -37,7 +37,7 @@ from pathlib import Path
 from typing import Final
 
 from release.documents import FOLDER, documents
-from release.parts import EXTENSIONS, FORMATS, compiled_modules
+from release.parts import EXTENSIONS, FORMATS, SHARED, compiled_modules
 
 ROOT: Final = Path(__file__).resolve().parents[1]
 DIST: Final = ROOT / "dist"
@@ -231,6 +231,11 @@ def library_names(*, abi3: bool = False) -> list[str]:
     return sorted(name.replace(".", "/") for name in compiled_modules(abi3=abi3))
 
 
+def source_names() -> list[str]:
+    """Like `library_names`, for the modules that have a source."""
+    return [name for name in library_names() if name != SHARED.replace(".", "/")]
+
+
 def check_parts() -> None:
     """Compare the list of compiled parts with the sources, and with what is compiled in this tree.
 
@@ -239,8 +244,8 @@ def check_parts() -> None:
     """
     tracked = run("git", "ls-files", "-co", "--exclude-standard", "smtpraft/*.pyx", "smtpraft/*.pxd").splitlines()
     sources = sorted({name.rpartition(".")[0] for name in tracked if (ROOT / name).exists() and name != FORMATS})
-    if sources != library_names():
-        raise Wrong(f"wheels: release/parts.py names {library_names()}, the sources to compile are {sources}")
+    if sources != source_names():
+        raise Wrong(f"wheels: release/parts.py names {source_names()}, the sources to compile are {sources}")
     here = sorted(str(path.relative_to(ROOT)).partition(".")[0] for path in (ROOT / "smtpraft").rglob("*.so"))
     if here and here != library_names():
         raise Wrong(f"wheels: compiled in this tree are {here}, release/parts.py names {library_names()}")
@@ -278,7 +283,7 @@ def check_contents(wheel: Path) -> None:
             raise Wrong(f"wheels: {wheel.name} lacks smtpraft/{name}")
     if missing := [name for name in documents() if f"{FOLDER}/{name}" not in names]:
         raise Wrong(f"wheels: {wheel.name} lacks {', '.join(missing)} in {FOLDER}")
-    for name in library_names():
+    for name in source_names():
         if f"{name}.pyi" not in names and f"{name}.py" not in names:
             raise Wrong(f"wheels: {wheel.name} lacks {name}.pyi")
     for name in names:

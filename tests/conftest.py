@@ -31,7 +31,7 @@ settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "smtpraft"))
 # /etc/hosts still answers. `tests.rig.servers.far_side.resolving` takes this away for a server on loopback.
 os.environ["RES_OPTIONS"] = "attempts:0"
 
-MADE_OF = Path(__file__).parents[1] / "build" / "compiled-from.json"
+MADE_OF = Path(__file__).parents[1] / "build" / "compiled.json"  # see release/building.py
 
 
 def pytest_configure() -> None:
@@ -41,11 +41,12 @@ def pytest_configure() -> None:
     root = Path(str(package.origin)).parents[1]
     if root != MADE_OF.parents[1] or not MADE_OF.exists():
         return  # an installed wheel, or nothing was compiled here
-    made_of: dict[str, str] = json.loads(MADE_OF.read_text())
-    for name, known in made_of.items():
+    modules = [each for each in json.loads(MADE_OF.read_text()).values() if (root / each["path"]).exists()]
+    files = {pair for each in modules for pair in (*each["recipe"]["inputs"].items(), (each["path"], each["digest"]))}
+    for name, known in sorted(files):
         file = root / name
         if not file.exists() or hashlib.sha256(file.read_bytes()).hexdigest() != known:
-            pytest.exit(f"{name} is not what was compiled: `pip install -e .`, or delete *.so in smtpraft", 4)
+            pytest.exit(f"{name} is not what was compiled: run `make compile`, or delete *.so in smtpraft", 4)
 
 
 @pytest.fixture(params=["_purelog", "_fastlog"])

@@ -9,6 +9,7 @@ import os
 import re
 import shlex
 import subprocess
+import sys
 from pathlib import Path
 from typing import Final
 
@@ -60,3 +61,62 @@ def test_the_comparison_with_postfix_runs(tried: tuple[Path, str]) -> None:
     block = f"make test-parity\nmake test-parity {one}"
     printed = shell(block, tried[0], ARGS="-k mx.rcpt.451.once.refusing")
     assert len(re.findall(r"= \d+ passed, \d+ deselected in ", printed)) == 2
+
+
+SMALL_BUILD: Final = {
+    "smtpraft/_outer.h": '#include "_inner.h"\n',
+    "smtpraft/_inner.h": "#define NUMBER 1\n#ifndef FLAG\n#define FLAG 1\n#endif\n",
+    "smtpraft/_header.pyx": 'cdef extern from "_outer.h":\n    int NUMBER, FLAG\n\nnumber, flag = NUMBER, FLAG\n',
+    "smtpraft/base.py": "def number():\n    return 1\n",
+    "smtpraft/base.pxd": "cdef enum:\n    SHARED = 1\n",
+    "smtpraft/user.py": "def number():\n    return SHARED\n",
+    "smtpraft/user.pxd": "from smtpraft.base cimport SHARED\n",
+    "release/parts.py": """
+EXTENSIONS = (Extension("smtpraft._header", (), "-O1", True),)
+PLAIN = {"smtpraft": ("base", "user")}
+""",
+}
+"""Appended to these files of a clone, this replaces its compiled modules by three that compile in a moment."""
+
+
+def test_a_build_compiles_what_has_changed_and_leaves_no_stale_module(tmp_path: Path) -> None:
+    if not (ROOT / ".git").exists():
+        pytest.skip("no git history here to clone")
+    needed("gcc", "gcc")
+    shell(f"git clone -q {shlex.quote(str(ROOT))} .", tmp_path)
+    for name, text in SMALL_BUILD.items():
+        with (tmp_path / name).open("a") as file:
+            file.write(text)
+
+    def modules() -> set[str]:
+        return {path.name.partition(".")[0] for path in (tmp_path / "smtpraft").rglob("*.so")}
+
+    def build(name: str, old: str, new: str) -> str:
+        """Edit a file but keep its time, as a restored copy would, and build. Return what the build printed."""
+        file = tmp_path / name
+        assert old in file.read_text()
+        file.write_text(file.read_text().replace(old, new))
+        os.utime(file, (1e9, 1e9))
+        command = f"rm -f .venv/.built; make .venv/.built PYTHON={shlex.quote(sys.executable)}"
+        return shell(command, tmp_path, SMTPRAFT_NO_EXTENSIONS="0")
+
+    def values() -> str:
+        script = "from smtpraft import _header as h, base, user; print(base.number(), user.number(), h.number, h.flag)"
+        return shell(f".venv/bin/python -c '{script}'", tmp_path).splitlines()[-1]
+
+    assert "compiled 4 of 4 modules" in build("setup.py", "", "")
+    assert values() == "1 1 1 1"
+    assert "up to date" in build("setup.py", "", "")
+    for name, old, new, count, expected in (
+        ("smtpraft/base.py", "1", "2", 1, "2 1 1 1"),
+        ("smtpraft/base.pxd", "1", "2", 2, "2 2 1 1"),
+        ("smtpraft/_inner.h", "NUMBER 1", "NUMBER 2", 1, "2 2 2 1"),
+        ("release/parts.py", '"-O1"', '"-DFLAG=2"', 1, "2 2 2 2"),
+        ("setup.py", "FLAGS = [", 'FLAGS = ["-UFLAG", ', 4, "2 2 2 1"),
+    ):
+        assert f"compiled {count} of {count} modules" in build(name, old, new), name
+        assert values() == expected, name
+    build("release/parts.py", '("base", "user")', '("base",)')
+    assert modules() == {"_cython_shared", "_header", "base"}, "a module that is no longer listed"
+    build("smtpraft/_inner.h", "#define NUMBER", "#error")
+    assert modules() == {"_cython_shared", "base"}, "a module whose compile has failed"
