@@ -99,6 +99,9 @@ class NodeCondition(Struct, kw_only=True, omit_defaults=True):
     """Why no Dovecot server checks its logins."""
     stray_domains: list[str] = []
     """Some of the foreign domains whose mail it has put into the default Maildirs."""
+    loop_percent: int = 0
+    """The share of a core that its event loop has used in the last minutes."""
+    workers: int = 0
 
     def page_url(self, cluster_address: str) -> str | None:
         """Return the URL of the member's status page, or None if it listens only on another machine's loopback."""

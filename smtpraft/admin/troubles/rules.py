@@ -31,11 +31,14 @@ KINDS: Final = (
     *("majority", "restored", "document", "store", "relay", "refusals", "logins", "filter", "ready"),
     *("kept", "lost", "maildir", "ageing", "poison", "certificate"),
     *("way-out", "settings", "suspended", "disk", "node", "copies", "clock", "history", "task", "dkim", "secret"),
-    "backup",
+    *("backup", "load"),
 )
 """In the order in which troubles of one level are listed."""
 HEALTHY: Final = "Healthy: mail is accepted, and no delivery problem is known"
 FILTER_WINDOW_S: Final = 300
+LOAD_WINDOW_S: Final = 180
+FULL_PERCENT: Final = 75  # a full loop stays below 100: it also waits for other threads to release the interpreter
+WORKERS: Final = 2  # docs/scaling.md has the reason
 SUSPENSIONS_MAX: Final = 5
 KEYS_MAX: Final = 5
 KEY_PATIENCE_S: Final = 86_400  # publishing a record is a step of each rotation, and no fault at first
@@ -130,7 +133,9 @@ class TroublesView(Struct):
     headline: Annotated[str, doc("The title of the first trouble, or a line that says that there is none.")]
     troubles: list[TroubleView]
     node_id: Annotated[str, doc("The node that judged them.")]
-    notices: Annotated[list[TroubleView], doc("Steps that are left of a task. They do not change `level`.")] = []
+    notices: Annotated[
+        list[TroubleView], doc("Advice, and steps that are left of a task. They do not change `level`.")
+    ] = []
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -749,11 +754,27 @@ def _tasks(facts: ClusterFacts) -> Iterator[TroubleView]:
             )
 
 
+def _load(facts: ClusterFacts) -> Iterator[TroubleView]:
+    if full := {node: each for node, each in facts.conditions.items() if each.loop_percent >= FULL_PERCENT}:
+        details = [
+            f"The event loop of {node} has used {each.loop_percent} % of a core for {_span(LOAD_WINDOW_S)}."
+            for node, each in full.items()
+        ]
+        remedy = "More cores or workers gain little. If clients prefer one node, spread them. Otherwise add a cluster."
+        if few := [node for node, each in full.items() if each.workers < WORKERS]:
+            remedy = (
+                f"On {', '.join(few)}, provide four cores, set `smtp.workers = {WORKERS}`, and restart one node at a "
+                "time. That helps mail with TLS or DKIM. For a relay with neither, add a cluster instead."
+            )
+        remedy += " See `smtpraft help manual scaling`."
+        yield TroubleView("load", _NOTICE, "The cluster carries nearly as much mail as it can", details, remedy)
+
+
 RULES: Final[list[Callable[[ClusterFacts], Iterator[TroubleView]]]] = [
     *(_stalls, _majority, _outages, _ways_out, _filters, _readiness, _queue, _certificates),
     *(_refusals, _losses, _logins, _maildirs),
     *(_settings, _document, _restored, _copies, _keys, _databases, _disks, _sightings, _nodes, _clocks, _tasks),
-    _backups,
+    *(_backups, _load),
 ]
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Final, Literal
 
@@ -25,7 +25,7 @@ from smtpraft.admin.troubles.condition import (
     ServerOutage,
     cut,
 )
-from smtpraft.admin.troubles.rules import FILTER_WINDOW_S
+from smtpraft.admin.troubles.rules import FILTER_WINDOW_S, LOAD_WINDOW_S
 from smtpraft.cluster.base.queries import NoArguments
 from smtpraft.cluster.base.repairs import StateReport
 from smtpraft.config import Config, configured_filters
@@ -69,6 +69,22 @@ class FilterFailures:
         return {name: count for name, (count, at) in self._runs.items() if now - at < FILTER_WINDOW_S}
 
 
+class LoopLoad:
+    """Finds the share of a core that the event loop has used in the last `LOAD_WINDOW_S`."""
+
+    def __init__(self) -> None:
+        self._samples: deque[tuple[float, float]] = deque()
+        self.percent = 0
+        """0 until the node has run for a whole window."""
+
+    def observe(self, cpu_s: float, now: float) -> None:
+        """Note the CPU time of the loop's thread."""
+        self._samples.append((now, cpu_s))
+        while now - self._samples[0][0] >= LOAD_WINDOW_S:
+            since, before_s = self._samples.popleft()
+            self.percent = round(100 * (cpu_s - before_s) / (now - since))
+
+
 class OwnCondition:
     """Answers the RPC `condition`, and knows which destinations are the operator's own."""
 
@@ -107,6 +123,7 @@ class OwnCondition:
         self._on_outages = on_outages
         self._stores: tuple[Routes, dict[Destination, str]] | None = None
         self.filters = FilterFailures()
+        self.load = LoopLoad()
 
     async def report(self, _: NoArguments) -> NodeCondition:
         """Answer `CONDITION`."""
@@ -144,6 +161,8 @@ class OwnCondition:
             refusing=self.refusing_routes()[:OUTAGES_MAX],
             login_problem=cut(self.login_problem(), REASON_BYTES_MAX),
             stray_domains=[cut(domain, NAME_BYTES_MAX) for domain in self.stray_domains()[-DOMAINS_MAX:]],
+            loop_percent=self.load.percent,
+            workers=config.smtp.workers,
         )
 
     def refusing_routes(self) -> list[RefusingRoute]:

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import time
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import aiohttp
@@ -27,6 +29,7 @@ from smtpraft.config import (
 from smtpraft.delivery.routes import Routes
 from smtpraft.features import Feature
 from smtpraft.node.daemon import Daemon
+from smtpraft.node.monitoring import condition, monitoring
 from tests.rig.cluster.daemon import ask, started
 from tests.rig.servers.smtp_server import OK, Sink
 from tests.rig.smtp_client import send
@@ -174,3 +177,26 @@ async def test_a_dovecot_that_is_down_is_a_trouble_before_anybody_logs_in(tmp_pa
         trouble = await node.wait_trouble("logins")
         assert (trouble["level"], f"{tmp_path}/auth" in trouble["details"][0]) == ("critical", True)
         assert "smtpraft_logins_failing 1.0" in await node.metrics()
+
+
+async def test_a_full_loop_gives_a_notice_until_it_has_room_again(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The loop's CPU clock first keeps up with the time, and then stands still."""
+    clocks = SimpleNamespace(time=time.time, monotonic=time.monotonic, thread_time=time.monotonic)
+    monkeypatch.setattr(monitoring, "time", clocks)
+    monkeypatch.setattr(monitoring, "SAMPLE_S", 0.02)
+    monkeypatch.setattr(condition, "LOAD_WINDOW_S", 0.1)
+    async with watched(tmp_path) as node:
+
+        async def advice() -> list[str]:
+            notices = (await ask(node.session, "/v1/troubles"))[1]["notices"]
+            return [each["remedy"] for each in notices if each["kind"] == "load"]
+
+        async def has_room() -> bool:
+            return not await advice()
+
+        await until(advice, "the notice")
+        assert "`smtp.workers = 2`" in (await advice())[0]
+        clocks.thread_time = float
+        await until(has_room, "the notice has ended")

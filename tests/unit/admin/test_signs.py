@@ -44,6 +44,7 @@ EVERYTHING_WRONG: Final = ClusterFacts(
             refusing=[RefusingRoute(kind, "route", "why", 5) for kind in ("store", "relay", "mx")],
             login_problem="why",
             stray_domains=["example.net"],
+            loop_percent=99,
             not_ready=["session"],
             no_way_out=[NoWayOut("smtp.example.net", "why", "mx2")],
             wall_ahead_s=3600,

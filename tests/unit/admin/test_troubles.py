@@ -12,11 +12,11 @@ from smtpraft.admin.troubles.ageing import AgedMail, OldMessage, aged_mail
 from smtpraft.admin.troubles.condition import FilterFailure, NodeCondition, NoWayOut, ServerOutage, cut
 from smtpraft.admin.troubles.losses import LOSS_S, current_losses
 from smtpraft.admin.troubles.readiness import CHECKS
-from smtpraft.admin.troubles.rules import FILTER_WINDOW_S, ClusterFacts, TroublesView, judge
+from smtpraft.admin.troubles.rules import FILTER_WINDOW_S, LOAD_WINDOW_S, ClusterFacts, TroublesView, judge
 from smtpraft.admin.troubles.service import NextKey, RetiredKey, ServiceFacts
 from smtpraft.cluster.base.repairs import REQUESTED, StateReport
 from smtpraft.cluster.network.sightings import Sighting
-from smtpraft.node.monitoring.condition import FilterFailures
+from smtpraft.node.monitoring.condition import FilterFailures, LoopLoad
 from smtpraft.spool.types import Loss
 
 DAY_S = 86_400
@@ -204,6 +204,37 @@ def test_a_filter_has_failed_until_a_window_passes_without_a_failure() -> None:
     assert failures.recent(1000) == {"f": 1}
 
 
+def test_the_loops_load_is_the_mean_of_a_whole_window() -> None:
+    load, cpu_s, now = LoopLoad(), 0.0, 0
+
+    def run(seconds: int, share: float) -> int:
+        nonlocal cpu_s, now
+        for _ in range(seconds):
+            cpu_s, now = cpu_s + share, now + 1
+            load.observe(cpu_s, now)
+        return load.percent
+
+    assert run(LOAD_WINDOW_S, 0.9) == 0, "a busy start is no reason for advice"
+    assert run(1, 0.9) == 90
+    assert run(LOAD_WINDOW_S // 2, 0.1) == 50
+    assert run(LOAD_WINDOW_S, 0.0) == 0
+
+
+@pytest.mark.parametrize(
+    ("nodes", "remedy"),
+    [
+        ({"a": (74, 0), "b": (0, 0)}, None),
+        ({"a": (75, 0), "b": (74, 0)}, "On a, provide four cores, set `smtp.workers = 2`"),
+        ({"a": (90, 2), "b": (90, 1), "c": (90, 0)}, "On b, c, provide four cores"),
+        ({"a": (90, 2), "b": (10, 0)}, "More cores or workers gain little."),
+    ],
+)
+def test_full_loops_give_one_notice_that_advises_workers_only_where_they_are_lacking(nodes, remedy) -> None:
+    view = judged(conditions={node: NodeCondition(loop_percent=p, workers=w) for node, (p, w) in nodes.items()})
+    assert (view.level, view.troubles) == ("ok", [])
+    assert [(each.kind, each.remedy[: len(remedy)]) for each in view.notices] == [("load", remedy)] * bool(remedy)
+
+
 @pytest.mark.parametrize(
     ("listen", "tls", "address", "url"),
     [
@@ -232,5 +263,7 @@ def test_the_largest_condition_fits_one_answer() -> None:
         not_ready=list(CHECKS),
         history_problem=name,
         failed_tasks=[cut(name, condition.TASK_BYTES_MAX)] * condition.TASKS_MAX,
+        loop_percent=100,
+        workers=64,
     )
     assert len(msgspec.msgpack.encode(largest)) < 11 * 1024
