@@ -23,6 +23,8 @@ FIGURES: Final = Path("benches/figures.json")
 ALL: Final = {
     "real": realmail.measure,
     "rules": realmail.measure_rules,
+    "model": realmail.measure_model,
+    "model-check": lambda plan: realmail.measure_model(plan, "--check"),
     "sizes": builds.measure,
     "writes": builds.measure_writes,
     "peers": peers.mail_beside_peers,
@@ -34,7 +36,7 @@ ALL: Final = {
     **SUITES,
 }
 _REAL_MAIL: Final = (
-    *(tables.beside_postfix, tables.headlines, tables.by_cores),
+    *(tables.beside_postfix, tables.headlines, tables.modelled, tables.by_cores, tables.model_check),
     *(tables.against_before, tables.cpu_against_before),
 )
 

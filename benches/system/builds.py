@@ -55,8 +55,8 @@ class Build(BenchCluster):
         """Yield a dict that gets what the block cost. A change of the leader is added to `warnings`.
 
         `cpu_us` is of all processes, and `busiest_cpu_us` of one node with its part of the shared programs.
-        `leader_cpu_us` is of the leader's main process, `leader_loop_us` of its event loop, and `leader_workers_us` of
-        its child processes. `leader_sent_bytes` went to the followers.
+        `leader_cpu_us` is of the leader's main process, and `leader_loop_us` of its event loop. `leader_sent_bytes`
+        went to the followers.
         """
         leader, changes = self.find_leader(), self.leader_changes()
         assert leader.process is not None
@@ -74,7 +74,6 @@ class Build(BenchCluster):
         spent["busiest_cpu_us"] = max(nodes) + shared / len(nodes)
         spent["leader_cpu_us"] = process
         spent["leader_loop_us"] = loop
-        spent["leader_workers_us"] = max(0.0, nodes[self.nodes.index(leader)] - process)
         if self.leader_changes() != changes:
             warnings.append(f"{self.name} changed its leader without a fault")
             self._show_election()

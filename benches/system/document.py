@@ -1,4 +1,4 @@
-"""Generates the tables and charts of `docs/performance.md`, `benches/README.md` and the README from benchmark results.
+"""Generates the tables and charts of the manual, `benches/README.md` and the README from benchmark results.
 
 python -m benches.system --read benches/figures.json --write docs/performance.md
 """
@@ -62,7 +62,7 @@ def write(page: Path, figures: Figures, verdicts: Sequence[TargetResult]) -> Non
 
 
 def fill(page: Path, name: str, part: str) -> None:
-    """Write `part` between the markers `name`: in `page`, and in the README and `DETAILS` of the same source tree.
+    """Write `part` between the markers `name`: in `page`, and in the other pages of the same tree that have figures.
 
     Raises:
         ValueError: none of these pages has the markers.
@@ -73,7 +73,7 @@ def fill(page: Path, name: str, part: str) -> None:
 
 def _marked(page: Path, name: str) -> list[Path]:
     root = page.absolute().parent.parent
-    pages = (page, root / DETAILS, root / "README.md")
+    pages = (page, root / DETAILS, root / "README.md", root / "docs/scaling.md")
     return [one for one in pages if one.exists() and f"<!-- {name} -->" in one.read_text("utf-8")]
 
 
@@ -99,6 +99,9 @@ def parts(figures: Figures, verdicts: Sequence[TargetResult]) -> dict[str, str]:
         "targets": _targets(verdicts),
         "headlines": _real_mail(tables.headlines(figures)),
         "cores": _real_mail(tables.by_cores(figures)),
+        "capacity": _real_mail(tables.capacity(figures)),
+        "model": _real_mail(tables.modelled(figures)),
+        "model-check": _real_mail(tables.model_check(figures)),
         "real": _real_mail(tables.beside_postfix(figures)),
         "peers": _peers(figures),
         "tls": _tls(figures),

@@ -166,7 +166,9 @@ class Instance:
         deadline = time.monotonic() + DELIVERY_TIMEOUT_S
         while any(self._has_mail(name) for name in _UNDELIVERED):
             if time.monotonic() > deadline:
-                raise BenchFailed(f"Postfix did not deliver within {DELIVERY_TIMEOUT_S:.0f} s")
+                log = (self.directory / "mail.log").read_text(errors="replace").splitlines()
+                reasons = [line for line in log if "status=deferred" in line or "warning:" in line][:5]
+                raise BenchFailed("\n".join([f"Postfix did not deliver within {DELIVERY_TIMEOUT_S:.0f} s", *reasons]))
             time.sleep(0.02)
 
     def _has_mail(self, name: str) -> bool:

@@ -63,17 +63,9 @@ class Receiver:
         while self._ask("arrived") < count and time.monotonic() < deadline:
             time.sleep(_POLL_S)
 
-    def wait_disconnected(self) -> None:
-        """Wait until no domain's mail server has a connection.
-
-        Raises:
-            BenchFailed: a connection stays open.
-        """
-        deadline = time.monotonic() + DELIVERY_TIMEOUT_S
-        while count := self._ask("connected"):
-            if time.monotonic() > deadline:
-                raise BenchFailed(f"{count} idle connections are still open after {DELIVERY_TIMEOUT_S:.0f} s")
-            time.sleep(_POLL_S)
+    def disconnect(self) -> None:
+        """Close the idle connections to all domains' mail servers."""
+        self._ask("disconnect")
 
     def take(self) -> list[Arrival]:
         """Return the arrivals since the last call."""
@@ -163,23 +155,25 @@ async def _serve(pipe: Connection, certificate: Path) -> None:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(certificate)
     arrivals: list[Arrival] = []
-    connected: set[asyncio.BaseTransport] = set()
+    connected: set[asyncio.Transport] = set()
 
     class Exchanger(ReceivingSession):
         def connection_made(self, transport: asyncio.BaseTransport) -> None:
             super().connection_made(transport)
-            connected.add(transport)
+            connected.add(self._transport)
 
     def answer() -> None:
         match pipe.recv():
             case "arrived":
                 pipe.send(len(arrivals))
-            case "connected":
-                pipe.send(sum(not transport.is_closing() for transport in connected))
+            case "disconnect":
+                for transport in connected:
+                    transport.abort()
+                pipe.send(len(connected))
+                connected.clear()
             case "take":
                 pipe.send(arrivals)
                 arrivals.clear()
-                connected.difference_update([transport for transport in connected if transport.is_closing()])
 
     for address in ((network.MAIL_STORE, network.LMTP_PORT), (network.SMART_HOST, network.SMTP_PORT)):
         await loop.create_server(partial(ReceivingSession, arrivals), *address, backlog=BACKLOG)

@@ -14,7 +14,8 @@ import os
 import resource
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -84,9 +85,9 @@ class Rounds:
         else:
             workload = WORKLOADS[WITH_WORKERS[row][0] if row in WITH_WORKERS else row]
             count = plan.count(workload.messages, QUICK_MESSAGES)
-            run = partial(self._mail, workload, count)
+            run = partial(self.mail, workload, count)
             for system in () if plan.quick else systems:
-                self._alone(row, system, systems, partial(self._warm_up, workload, round(count * WARM_UP_SHARE)))
+                self._alone(row, system, systems, partial(self.warm_up, workload, round(count * WARM_UP_SHARE)))
         for number in range(1, plan.rounds + 1):
             for system in systems if number % 2 else reversed(systems):
                 record(plan, f"{system.name}.real.{row}", self._alone(row, system, systems, run), number)
@@ -101,12 +102,24 @@ class Rounds:
             logs = [node.log_tail(5) for node in system.nodes] if isinstance(system, Nodes) else []
             raise BenchFailed("\n".join([f"{row}, {system.name}: {error}", *logs])) from None
 
-    def _warm_up(self, workload: Workload, count: int, system: MailSystem) -> Measured:
+    def warm_up(self, workload: Workload, count: int, system: MailSystem) -> Measured:
+        """Like `mail`, but first have the nodes' logs compacted once."""
         if isinstance(system, Nodes):
             system.fill_log(self._plan, SmtpServerAccess(system.hosts[0], network.SMTP_PORT, source=network.LOCALHOST))
-        return self._mail(workload, count, system)
+        return self.mail(workload, count, system)
 
-    def _mail(self, workload: Workload, count: int, system: MailSystem) -> Measured:
+    def mail(
+        self,
+        workload: Workload,
+        count: int,
+        system: MailSystem,
+        during: Callable[[], AbstractContextManager[None]] = nullcontext,
+    ) -> Measured:
+        """Send `count` messages, and account for them. `during` surrounds the time that the rate is taken from.
+
+        Raises:
+            BenchFailed: mail was refused, lost, repeated or changed.
+        """
         sent = letters(workload, self._next_numbers(count))
         if verified := workload.filters is Filters.SENDER_CHECKS:
             sent = [signed(letter, self._signer) for letter in sent]
@@ -114,14 +127,16 @@ class Rounds:
         first = system.nodes.index(system.find_leader()) if isinstance(system, Nodes) else 0
         clients = Clients(workload, [*system.hosts[first:], *system.hosts[:first]])
         self._run(clients.connect())
-        gc.collect()  # between the runs only: see the function `measure`
+        gc.collect()  # between the runs only: see `set_up`
         with system.costs(self._plan.figures.warnings) as spent:
-            began_s = time.thread_time()
-            timings = self._run(clients.send(sent))
-            clients_s = time.thread_time() - began_s
-            self._wait_delivered(system, sent)
+            with during():
+                began_s = time.thread_time()
+                timings = self._run(clients.send(sent))
+                clients_s = time.thread_time() - began_s
+                self._wait_arrived(sent)
+            system.wait_delivered()
         self._run(clients.quit())
-        self._receiver.wait_disconnected()  # every run pays for its own outgoing connections
+        self._receiver.disconnect()  # every run pays for its own outgoing connections
         arrivals = self._receiver.take()
         is_signed = verified or workload.path is MailPath.OUTBOUND
         account(sent, arrivals, signed=is_signed, encrypted=workload.tls_out, verified=verified)
@@ -158,31 +173,37 @@ class Rounds:
             network.call(*system.sendmail, "-f", sender, *recipients, text=text)
             calls_s.append(time.monotonic() - began)
             calls_cpu_s.append(_children_cpu_s() - before_s)
-        self._wait_delivered(system, sent)
+        self._wait_arrived(sent)
+        system.wait_delivered()
         account(sent, self._receiver.take(), signed=False, encrypted=False)
         return {"p50_ms": percentile(sorted(calls_s), 50) * 1e3, "cpu_us": percentile(sorted(calls_cpu_s), 50) * 1e6}
 
-    def _wait_delivered(self, system: MailSystem, sent: Sequence[Letter]) -> None:
-        """Ask the receiver first, which costs the system nothing. Once its queue is empty, no repeat can follow."""
+    def _wait_arrived(self, sent: Sequence[Letter]) -> None:
+        """Ask the receiver, which costs the system nothing. Repeats may follow until the system's queue is empty."""
         self._receiver.wait_arrived(sum(len(letter.recipients) for letter in sent))
-        system.wait_delivered()
 
     def _next_numbers(self, count: int) -> range:
         self._numbers = range(self._numbers.stop, self._numbers.stop + count)
         return self._numbers
 
 
-def measure(plan: BenchPlan, rows: Sequence[str], programs: dict[str, Path], *, with_postfix: bool) -> None:
-    """Measure `rows` with a cluster for each of `programs`, and with Postfix. Only this build runs the filter rows."""
+@contextmanager
+def set_up(plan: BenchPlan) -> Iterator[tuple[Rounds, network.Keys]]:
+    """Bring up the network, the receiver and the clients' event loop."""
     keys = network.set_up(plan.directory)
     receiver = Receiver(keys.certificate)
     gc.disable()  # a collection within a run would count as the clients' CPU time, and delay them
+    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+        yield Rounds(plan, runner, receiver, keys), keys
+
+
+def measure(plan: BenchPlan, rows: Sequence[str], programs: dict[str, Path], *, with_postfix: bool) -> None:
+    """Measure `rows` with a cluster for each of `programs`, and with Postfix. Only this build runs the filter rows."""
     plan.figures.facts["TLS group"] = preferred = tls_group()
     if not all(map(has_tls_group, set(programs.values()))):
         plan.figures.warnings.append("a build lacks delivery.tls_group, so all nodes follow the system's TLS groups")
         preferred = ""
-    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-        rounds = Rounds(plan, runner, receiver, keys)
+    with set_up(plan) as (rounds, keys):
         for group, ((workers, filters), in_group) in enumerate(itertools.groupby(rows, _setup_of)):
             chosen, place = list(in_group), plan.directory / str(group)
             place.mkdir()
@@ -216,33 +237,42 @@ def _children_cpu_s() -> float:
     return usage.ru_utime + usage.ru_stime
 
 
-def main() -> int:
-    """Measure, and save the figures as `figures.json` in the directory."""
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("directory", type=Path)
-    parser.add_argument("rows", nargs="+", choices=ROWS)
+def run_inside(parser: argparse.ArgumentParser, run: Callable[[BenchPlan, argparse.Namespace], None]) -> int:
+    """Read the arguments that `suite` passes, call `run`, and save the figures as `figures.json` in the directory."""
+    parser.add_argument("--directory", type=Path, required=True)
     parser.add_argument("--rounds", type=int, required=True)
     parser.add_argument("--quick", action="store_true")
-    parser.add_argument("--program", type=Path, default=THIS_BUILD)
-    parser.add_argument("--against", type=Path)
-    parser.add_argument("--without-postfix", action="store_true")
-    parser.add_argument("--with-rules", action="store_true")
     arguments = parser.parse_args()
-    programs = {"smtpraft": arguments.program}
-    if arguments.against:
-        programs["before"] = arguments.against
-    if arguments.with_rules:
-        programs[WITH_RULES] = arguments.program
     os.chdir(arguments.directory)  # no program may import smtpraft from the working directory
     progress = partial(print, file=sys.stderr, flush=True)
     plan = BenchPlan(Figures(), arguments.directory, arguments.rounds, arguments.quick, progress)
     try:
-        measure(plan, arguments.rows, programs, with_postfix=not arguments.without_postfix)
+        run(plan, arguments)
     except (BenchFailed, NodeFailed) as error:
         progress(str(error))
         return 1
     plan.figures.dump(plan.directory / "figures.json")
     return 0
+
+
+def main() -> int:
+    """Measure the rows that the command line names."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("rows", nargs="+", choices=ROWS)
+    parser.add_argument("--program", type=Path, default=THIS_BUILD)
+    parser.add_argument("--against", type=Path)
+    parser.add_argument("--without-postfix", action="store_true")
+    parser.add_argument("--with-rules", action="store_true")
+
+    def run(plan: BenchPlan, arguments: argparse.Namespace) -> None:
+        programs = {"smtpraft": arguments.program}
+        if arguments.against:
+            programs["before"] = arguments.against
+        if arguments.with_rules:
+            programs[WITH_RULES] = arguments.program
+        measure(plan, arguments.rows, programs, with_postfix=not arguments.without_postfix)
+
+    return run_inside(parser, run)
 
 
 if __name__ == "__main__":

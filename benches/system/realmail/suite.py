@@ -8,11 +8,13 @@ import subprocess
 import sys
 from collections.abc import Sequence
 from pathlib import Path
+from types import ModuleType
 from typing import Final
 
 from benches.system import postfix
-from benches.system.realmail import rounds
+from benches.system.realmail import model, rounds, slowdown
 from benches.system.realmail.systems import WITH_RULES
+from benches.system.realmail.tables import MODEL_CPU
 from smtpraft.tools.bench import figures as kept
 from smtpraft.tools.bench.suite import BenchFailed, BenchPlan
 
@@ -30,6 +32,7 @@ PACKAGES: Final = {
 
 _ROOT: Final = Path(__file__).resolve().parents[3]
 _UNSHARE: Final = ("setpriv", "--pdeathsig", "KILL", "unshare", "--net", "--pid", "--mount-proc", "--kill-child")
+_NO_GROUPS: Final = "the model needs control groups of version 1: boot with systemd.unified_cgroup_hierarchy=0"
 
 
 def why_not() -> str:
@@ -52,7 +55,7 @@ def measure(plan: BenchPlan, rows: Sequence[str] = rounds.ROWS, against: Path | 
     if reason := why_not():
         plan.figures.reasons["smtpraft.real."] = reason
         return
-    found = _run(plan, rows, [f"--against={against}"] * bool(against))
+    found = _run(plan, rounds, *rows, *[f"--against={against}"] * bool(against))
     plan.figures.values |= found.values
     plan.figures.warnings += dict.fromkeys(found.warnings)
     plan.figures.facts |= found.facts
@@ -69,11 +72,27 @@ def measure_rules(plan: BenchPlan) -> None:
         plan.figures.reasons["rules."] = reason
         return
     rows = ("mx-clear", "relay")
-    found = _run(plan, rows, ["--with-rules", "--without-postfix"])
+    found = _run(plan, rounds, *rows, "--with-rules", "--without-postfix")
     plan.figures.warnings += dict.fromkeys(found.warnings)
     for row in rows:
         for system, side in ((WITH_RULES, "with"), ("smtpraft", "without")):
             plan.figures.values[f"rules.{row}.{side}.cpu_us"] = found.values[f"{system}.real.{row}.cpu_us"]
+
+
+def measure_model(plan: BenchPlan, *options: str) -> None:
+    """Run the scale model, or with the option `--check` its check.
+
+    Raises:
+        BenchFailed: as `measure`.
+    """
+    if reason := why_not() or ("" if slowdown.own_group() else _NO_GROUPS):
+        plan.progress(f"left out: {reason}")
+        return
+    found = _run(plan, model, *options)
+    plan.figures.values |= found.values
+    plan.figures.warnings += dict.fromkeys(found.warnings)
+    if not options:  # its rates stand apart from the other figures, which may be of another machine
+        plan.figures.facts[MODEL_CPU] = plan.figures.facts["cpus"].partition(", ")[2]
 
 
 def compare(plan: BenchPlan, rows: Sequence[str], first: Path, second: Path) -> kept.Figures:
@@ -84,13 +103,13 @@ def compare(plan: BenchPlan, rows: Sequence[str], first: Path, second: Path) -> 
     """
     if reason := why_not():
         raise BenchFailed(reason)
-    return _run(plan, rows, [f"--program={first}", f"--against={second}", "--without-postfix"])
+    return _run(plan, rounds, *rows, f"--program={first}", f"--against={second}", "--without-postfix")
 
 
-def _run(plan: BenchPlan, rows: Sequence[str], options: Sequence[str]) -> kept.Figures:
+def _run(plan: BenchPlan, module: ModuleType, *arguments: str) -> kept.Figures:
     with plan.temp_dir("real") as place:
-        command = [*_UNSHARE, sys.executable, "-m", rounds.__name__, str(place), *rows, "--rounds", str(plan.rounds)]
-        command += [*["--quick"] * plan.quick, *options]
+        command = [*_UNSHARE, sys.executable, "-m", module.__name__, f"--directory={place}", f"--rounds={plan.rounds}"]
+        command += [*["--quick"] * plan.quick, *arguments]
         if subprocess.run(command, stdin=subprocess.DEVNULL, cwd=_ROOT, check=False).returncode:
             raise BenchFailed("the run is invalid, for the reason above")
         return kept.read(place / "figures.json")

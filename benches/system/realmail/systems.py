@@ -7,7 +7,7 @@ import os
 import signal
 import subprocess
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 from typing import Final, Protocol
@@ -184,6 +184,10 @@ class MailSystem(Protocol):
         """Wait until its queue is empty."""
         ...
 
+    def machines(self) -> list[list[int]]:
+        """Return the pids that it has started, by the machine that they would run on."""
+        ...
+
 
 class Nodes(Build):
     """A build's three nodes, set up for real mail."""
@@ -200,14 +204,18 @@ class Nodes(Build):
         filters: Filters,
         tls_group: str,
         pauses: bool,
+        more: Mapping[str, str] | None = None,
     ) -> None:
-        """`number` selects the nodes' addresses. If `tls_group` is "", the nodes follow the system."""
+        """`number` selects the nodes' addresses, and `more` adds to their environment.
+
+        If `tls_group` is "", the nodes follow the system.
+        """
         self.hosts: Sequence[str] = [network.node_host(number, place) for place in range(3)]
         sendmail = launcher.sendmail_of(program, directory / "package")
         self.sendmail: Sequence[str] = [*sendmail, "--servers", f"{self.hosts[0]}:{SMTP_PORT}"]
         self._program = program
         self._keys = keys
-        environ = {"SMTPRAFT_DELIVERY__ROUTES": _ROUTES, "SMTPRAFT_SMTP__WORKERS": str(workers)}
+        environ = {"SMTPRAFT_DELIVERY__ROUTES": _ROUTES, "SMTPRAFT_SMTP__WORKERS": str(workers), **(more or {})}
         if tls_group:
             environ[_TLS_GROUP] = tls_group
         self._rspamd_directory = directory / "rspamd" if filters is Filters.RSPAMD else None
@@ -246,6 +254,9 @@ class Nodes(Build):
         if [status["term"] for status in self.status()] != terms:
             raise BenchFailed("loading the list and the rules caused an election")
 
+    def machines(self) -> list[list[int]]:
+        return [[node.process.pid] for node in self.nodes if node.process]
+
     def shared_cpu_s(self) -> float:
         return _cpu_s(self._helpers)
 
@@ -261,9 +272,10 @@ class PostfixWithHelpers(postfix.Instance):
     name = "postfix"
     hosts: Sequence[str] = (LOCALHOST,)
 
-    def __init__(self, directory: Path, keys: Keys, filters: Filters) -> None:
+    def __init__(self, directory: Path, keys: Keys, filters: Filters, more: str = "") -> None:
+        """`more` has further lines for main.cf."""
         self._filters = filters
-        main = _POSTFIX_MAIN + postfix.preferred_group()
+        main = _POSTFIX_MAIN + postfix.preferred_group() + more
         if filters is Filters.RSPAMD:  # our nodes look up the client's name for a milter, too
             main = main.replace("smtpd_peername_lookup = no", "smtpd_peername_lookup = yes")
         main += f"smtpd_milters = {_POSTFIX_MILTERS.get(filters, '')}\n"
@@ -300,6 +312,9 @@ class PostfixWithHelpers(postfix.Instance):
         """Stop Postfix and its helpers."""
         super().end()
         _kill(self._helpers)
+
+    def machines(self) -> list[list[int]]:
+        return [[process.pid for process in (self._process, *self._helpers) if process]]
 
     @contextmanager
     def costs(self, warnings: list[str]) -> Iterator[Measured]:

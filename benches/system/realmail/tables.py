@@ -6,14 +6,15 @@ from collections.abc import Sequence
 from statistics import median
 from typing import Final
 
+from benches.system.realmail import model
 from smtpraft.tools.bench.figures import Figures, spread
 
 Table = tuple[list[str], list[list[str]]]
 
 PER_MACHINE: Final = "Postfix's CPU ÷ our busiest node's"
-CORES: Final = (2, 4, 8)
-README_CORES: Final = 4
-MAIN_CORES: Final = 2  # docs/scaling.md advises as many workers as a node has further cores
+MODEL_CPU: Final = "the model's cpu"
+README_CORES: Final = "4"
+WORKERS_GAIN: Final = 1.2  # the README names workers only if they gain more than runs vary
 
 _SYSTEMS: Final = {"smtpraft": "smtpraft, three nodes", "before": "the other build", "postfix": "Postfix"}
 _HEADLINES: Final = {
@@ -33,6 +34,11 @@ _SPEED: Final = {
     "submission.rate": "sign and send for users",
     "relay.rate": "relay for programs",
     "single.arrival_p50_ms": "deliver a lone message",
+}
+_CAPACITY: Final = {
+    "mx": "from other servers, with TLS, 80 KB",
+    "submission": "from users, signed, with TLS, 33 KB",
+    "relay": "relayed without TLS, 33 KB",
 }
 _QUANTITIES: Final = {
     "rate": ("messages/s", 0),
@@ -56,55 +62,73 @@ def headlines(figures: Figures) -> Table:
 
 
 def speed(figures: Figures) -> Table:
-    """Return the README's short form of the headlines. CPU time predicts a rate, so a wait gets no estimate."""
+    """Return the README's short form of the headlines. The model gives only rates."""
     lines = []
     for figure, label in _SPEED.items():
         if medians := _medians(figures, figure):
             ours, theirs, ratio = medians
-            best = "no estimate"
+            best = "not modelled"
             if figure.endswith(".rate"):
                 cells = [f"{ours:,.0f}/s", f"{theirs:,.0f}/s", f"{ratio:.1f}x as fast"]
-                if found := _estimates(figures, figure.removesuffix(".rate"), README_CORES):
-                    has_workers = max(found, key=found.__getitem__)
-                    best = f"{found[has_workers]:.1f}x as fast{', with workers' * has_workers}"
+                row, counts = figure.removesuffix(".rate"), model.APART[README_CORES].workers
+                if found := {n: median(each) for n in counts if (each := _modelled(figures, row, README_CORES, n))}:
+                    workers = max(found, key=lambda n: found[n] / (WORKERS_GAIN if n else 1))
+                    best = f"{found[workers]:.1f}x as fast{', with workers' * bool(workers)}"
             else:
                 cells = [f"{ours:.1f} ms", f"{theirs:.1f} ms", f"{ratio:.1f}x as long"]
             lines.append([label, *cells, best])
-    return ["Messages", "Three nodes", "One Postfix", "On shared cores", f"{README_CORES} cores each (estimate)"], lines
+    return ["Messages", "Three nodes", "One Postfix", "On shared cores", f"{README_CORES} cores each (model)"], lines
 
 
 def by_cores(figures: Figures) -> Table:
-    """Return the estimates for machines with each number of `CORES`. Rows that were not measured are left out."""
+    """Return the model's ratios, with a column for each size of machine. Rows that were not run are left out."""
     lines = []
-    for row in (figure.removesuffix(".rate") for figure in _SPEED if figure.endswith(".rate")):
-        estimates = [_estimates(figures, row, cores) for cores in CORES]
-        for has_workers in (False, True):
-            cells = [f"{found[has_workers]:.1f}" if has_workers in found else "" for found in estimates]
-            if any(cells):
-                lines.append([f"`{row}`{', with workers' * has_workers}", *cells])
-    return ["estimated rate ÷ Postfix's", *(f"{cores} cores" for cores in CORES)], lines
+    for row in model.ROWS:
+        for workers in model.WORKERS:
+            found = (_modelled(figures, row, cores, workers) for cores in model.APART)
+            if any(cells := [f"{median(ratios):.1f}" if ratios else "" for ratios in found]):
+                lines.append([f"`{row}`{f', {workers} workers' * bool(workers)}", *cells])
+    return ["modelled rate ÷ Postfix's", *(f"{cores} cores" for cores in model.APART)], lines
 
 
-def _estimates(figures: Figures, row: str, cores: int) -> dict[bool, float]:
-    """Estimate our rate ÷ Postfix's if each node and Postfix has `cores` of its own: without workers, and with them.
+def capacity(figures: Figures) -> Table:
+    """Return the nodes' rates in the model, rounded to two digits."""
+    lines = []
+    for cores, setup in model.APART.items():
+        for workers in setup.workers:
+            rates = [figures.median(f"workers{workers}.model.{row}.{cores}.rate") for row in _CAPACITY]
+            if all(rates):
+                lines.append([cores, str(workers), *(f"{float(f'{rate:.2g}'):,.0f}" for rate in rates)])
+    return [f"Cores ({figures.facts.get(MODEL_CPU)})", "Workers", *_CAPACITY.values()], lines
 
-    Postfix uses all cores. Our rate is limited by the busiest node on all cores, by the leader's loop on one, and by
-    the leader's workers on the cores that the manual advises for them.
-    """
-    found = {}
-    for has_workers in (False, True) if cores > MAIN_CORES else (False,):
-        name = f"real.{row}{'-workers' * has_workers}"
-        spread_over = {"busiest_cpu_us": cores, "leader_loop_us": 1}
-        if has_workers:
-            spread_over["leader_workers_us"] = cores - MAIN_CORES
-        limits = [
-            [cost / count for cost in figures.values.get(f"smtpraft.{name}.{quantity}", ())]
-            for quantity, count in spread_over.items()
-        ]
-        theirs = [cost / cores for cost in figures.values.get(f"postfix.{name}.cpu_us", ())]
-        if ratios := _ratios(theirs, [max(each) for each in zip(*limits, strict=False)]):
-            found[has_workers] = median(ratios)
-    return found
+
+def modelled(figures: Figures) -> Table:
+    """Return a line for each run of the model."""
+    lines = []
+    for row in model.ROWS:
+        for cores, setup in model.APART.items():
+            systems = {f"workers{count}": f"{count} workers" for count in setup.workers} | {"postfix": "Postfix"}
+            for system, label in systems.items():
+                names = (f"{system}.model.{row}.{cores}.{each}" for each in ("rate", "cpu_us", "leader_loop_percent"))
+                if any(cells := [spread(values, 0) if (values := figures.values.get(name)) else "" for name in names]):
+                    lines.append([row, cores, label, *cells])
+    return ["", "cores", "", "messages/s", "CPU (µs)", "the leader's loop is busy (%)"], lines
+
+
+def model_check(figures: Figures) -> Table:
+    """Return the ratios on the real cores, beside those of a model of these cores."""
+    lines = []
+    for row in model.ROWS:
+        measured, shared = (_modelled(figures, row, setup, 0) for setup in model.CHECK)
+        if measured and shared:
+            lines.append([row, spread(measured, 2), spread(shared, 2), f"{median(shared) / median(measured):.2f}"])
+    return ["rate ÷ Postfix's, on shared cores", "measured", "modelled", "modelled ÷ measured"], lines
+
+
+def _modelled(figures: Figures, row: str, setup: str, workers: int) -> list[float]:
+    """Return the nodes' rate ÷ Postfix's, for each round of the model."""
+    systems = (f"workers{workers}", "postfix")
+    return _ratios(*(figures.values.get(f"{system}.model.{row}.{setup}.rate", ()) for system in systems))
 
 
 def per_machine(figures: Figures, row: str) -> str:

@@ -34,8 +34,8 @@ def figures() -> Figures:
 @pytest.fixture
 def page(tmp_path: Path) -> Path:
     """The page of the manual, in a copy of the tree."""
-    for name in ("docs/performance.md", document.DETAILS):
-        (tmp_path / name).parent.mkdir()
+    for name in ("docs/performance.md", "docs/scaling.md", document.DETAILS):
+        (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).write_bytes((ROOT / name).read_bytes())
     return tmp_path / "docs" / "performance.md"
 
@@ -55,20 +55,22 @@ def test_the_page_has_a_place_for_everything(page: Path, tmp_path: Path) -> None
     assert details.read_text("utf-8") == text
 
 
-def test_real_mail_reaches_both_pages_and_the_readme(page: Path, tmp_path: Path) -> None:
+def test_real_mail_reaches_all_pages_and_the_readme(page: Path, tmp_path: Path) -> None:
     readme = tmp_path / "README.md"
     readme.write_text("<!-- speed -->\n<!-- /speed -->\n")
     found = Figures(values={"smtpraft.real.mx.rate": [10.0, 80.0, 90.0], "postfix.real.mx.rate": [5.0, 20.0, 30.0]})
-    found.values |= {"smtpraft.real.mx.busiest_cpu_us": [200.0], "postfix.real.mx.cpu_us": [900.0]}
-    found.values |= {"smtpraft.real.mx.leader_loop_us": [150.0]}
+    for cores, rate in {2: 200.0, 4: 400.0, 8: 800.0}.items():
+        found.values |= {f"workers0.model.mx.{cores}.rate": [612.0], f"postfix.model.mx.{cores}.rate": [rate]}
+    found.values |= {"workers0.model.submission.2.rate": [49.4], "workers0.model.relay.2.rate": [3080.0]}
     found.values |= {"smtpraft.real.single.arrival_p50_ms": [3.0], "postfix.real.single.arrival_p50_ms": [2.0]}
     document.write(page, found, [check_target(row, found) for row in rows()])
     assert re.search(r"^\| `mx`: .*\| 80 +\| 20 +\| 3\.00 +\|$", page.read_text("utf-8"), re.MULTILINE)
-    assert "| `mx` | 3.0 | 1.5 | 0.8 |" in re.sub(" +", " ", page.read_text("utf-8"))
+    assert "| `mx` | 3.1 | 1.5 | 0.8 |" in re.sub(" +", " ", page.read_text("utf-8"))
+    assert "| 2 | 0 | 610 | 49 | 3,100 |" in re.sub(" +", " ", page.with_name("scaling.md").read_text("utf-8"))
     assert "80 (10 to 90)" in (tmp_path / document.DETAILS).read_text("utf-8")
     speed = re.sub(" +", " ", readme.read_text("utf-8"))
     assert "| 80/s | 20/s | 3.0x as fast | 1.5x as fast |" in speed
-    assert "| 3.0 ms | 2.0 ms | 1.5x as long | no estimate |" in speed
+    assert "| 3.0 ms | 2.0 ms | 1.5x as long | not modelled |" in speed
 
 
 def test_the_manual_gets_medians_and_the_machine_but_no_date(page: Path) -> None:

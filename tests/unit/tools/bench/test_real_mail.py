@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import subprocess
+import sys
+import time
 from pathlib import Path
 from statistics import mean, median
 from typing import cast
@@ -15,10 +17,12 @@ from benches.system.launcher import sendmail_of
 from benches.system.realmail import network, tables
 from benches.system.realmail.receiver import Arrival, ReceivingSession, account
 from benches.system.realmail.rounds import ROWS, WITH_WORKERS
+from benches.system.realmail.slowdown import SlowClock, own_group, slow_machines
 from benches.system.realmail.workloads import SIZES_COUNT, WORKLOADS, letters
 from smtpraft.tools.bench.figures import Figures
 from smtpraft.tools.bench.suite import BenchFailed
 from smtpraft.tools.bench.targets import rows
+from tests.rig.programs import needed
 
 
 class Wire:
@@ -87,7 +91,7 @@ def test_a_run_is_invalid_unless_every_recipient_got_its_message_once() -> None:
 
 
 def test_every_row_has_a_target() -> None:
-    """The rows with workers only compare builds, and feed the estimate by cores."""
+    """The rows with workers only compare builds."""
     assert {row.figure.split(".")[2] for row in rows() if ".real." in row.figure} == set(ROWS) - set(WITH_WORKERS)
 
 
@@ -97,16 +101,51 @@ def test_postfix_is_compared_with_the_busiest_node() -> None:
     assert tables.per_machine(Figures(values=values), "real.sendmail") == ""
 
 
-def test_the_estimate_by_cores_takes_the_tightest_limit_and_only_measured_rows() -> None:
-    values = {"postfix.real.mx.cpu_us": [2400.0], "smtpraft.real.mx.rate": [1.0], "postfix.real.mx.rate": [1.0]}
-    values |= {"smtpraft.real.mx.busiest_cpu_us": [1600.0], "smtpraft.real.mx.leader_loop_us": [600.0]}
-    assert tables.by_cores(Figures(values=values))[1] == [["`mx`", "1.5", "1.0", "0.5"]]
-    assert tables.speed(Figures(values=values))[1][0][-1] == "1.0x as fast"
-    values["postfix.real.mx-workers.cpu_us"] = [2400.0]
-    for quantity, cost in {"busiest_cpu_us": 1200.0, "leader_loop_us": 250.0, "leader_workers_us": 800.0}.items():
-        values[f"smtpraft.real.mx-workers.{quantity}"] = [cost]
-    assert tables.by_cores(Figures(values=values))[1][1] == ["`mx`, with workers", "", "1.5", "1.2"]
+def test_the_model_is_compared_with_postfix_within_each_round_and_only_where_it_ran() -> None:
+    values = {"smtpraft.real.mx.rate": [1.0], "postfix.real.mx.rate": [1.0]}
+    values |= {"postfix.model.mx.4.rate": [100.0, 200.0, 400.0], "workers0.model.mx.4.rate": [90.0, 400.0, 200.0]}
+    assert tables.by_cores(Figures(values=values))[1] == [["`mx`", "", "0.9", ""]]
+    assert tables.speed(Figures(values=values))[1][0][-1] == "0.9x as fast"
+    values["workers2.model.mx.4.rate"] = [150.0, 300.0, 600.0]
+    assert tables.by_cores(Figures(values=values))[1][1] == ["`mx`, 2 workers", "", "1.5", ""]
     assert tables.speed(Figures(values=values))[1][0][-1] == "1.5x as fast, with workers"
+    for setup, ours in {"measured": 200.0, "shared": 240.0}.items():
+        values |= {f"workers0.model.mx.{setup}.rate": [ours], f"postfix.model.mx.{setup}.rate": [100.0]}
+    assert tables.model_check(Figures(values=values))[1] == [["mx", "2.00", "2.40", "1.20"]]
+
+
+def test_a_slowed_clock_falls_behind_and_keeps_its_lag(tmp_path: Path) -> None:
+    needed("gcc", "gcc")
+    clock = SlowClock(tmp_path)
+    script = "import sys, time\nfor _ in sys.stdin: print(time.monotonic_ns(), flush=True)"
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+    with subprocess.Popen([sys.executable, "-Sc", script], env=clock.environ, **pipes) as child:
+
+        def read() -> int:
+            print(file=child.stdin, flush=True)
+            return int(child.stdout.readline())
+
+        assert time.monotonic_ns() <= read() <= time.monotonic_ns()
+        with clock.slowed(1000):
+            began, first, last, ended = time.monotonic_ns(), read(), read(), time.monotonic_ns()
+        assert 0 <= last - first <= (ended - began) / 1000 + 2
+        assert last <= read() <= time.monotonic_ns() - (ended - began) * 0.99
+
+
+def test_each_thread_gets_one_slow_core_of_its_machine_and_is_released() -> None:
+    if (home := own_group()) is None:
+        pytest.skip("needs root, and control groups of version 1")
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as child:
+        with slow_machines([[child.pid]], cores=4, factor=10):
+            (group,) = home.glob(f"smtpraft-model-*/0/{child.pid}")
+            assert (group / "tasks").read_text().split() == [str(child.pid)]
+            limits = [
+                [int((each / f"cpu.cfs_{name}_us").read_text()) for name in ("quota", "period")]
+                for each in (group, group.parent)
+            ]
+            assert [quota / period for quota, period in limits] == [0.1, 0.4]
+        assert not group.parents[1].exists()
+        assert str(child.pid) in (home / "tasks").read_text().split()
 
 
 def test_a_slow_moment_of_the_machine_does_not_count_against_a_build() -> None:
