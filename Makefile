@@ -42,8 +42,9 @@ demo: .venv/.dependencies
 compile: .venv/.run
 
 # What needs no real node and no server of others, and the main job (tests/suites.py). TESTS or ARGS choose others.
+# These tests wait for a fifth of their time, so it takes three processes to keep two cores busy.
 test: .venv/.test
-	@$(BIN)/python -m pytest $(or $(strip $(TESTS) $(ARGS)),-m '' --suite quick --numprocesses 2 $(BY_FILE))
+	@$(BIN)/python -m pytest $(or $(strip $(TESTS) $(ARGS)),-m '' --suite quick --numprocesses 3 $(BY_FILE))
 
 # The tests with real nodes. A test whose program is missing, or that needs root, is skipped and says so.
 test-nodes: test-aiosmtpd
@@ -205,7 +206,7 @@ bench-distance:
 bench-sick: .venv/.test
 	@$(BIN)/python -m tests.swarm.table $(or $(strip $(ARGS)),sicknesses strains)
 
-# Everything with peers beside it, as root on Debian: half an hour. ARGS=--quick, '--only real.mx,peers', '--write docs/performance.md'
+# Everything with peers beside it, as root on Debian: over an hour. ARGS=--quick, '--only real.mx,peers', '--write docs/performance.md'
 bench-peers: .venv/.peers
 	@test "$$(id -u)" = 0 || { echo "make bench-peers installs and starts Postfix, Exim and etcd: run it as root"; exit 1; }
 	@command -v smtp-source etcd >/dev/null && test "$$(command -v smtp-source etcd | wc -l)" = 2 \

@@ -1,8 +1,8 @@
 """The rules that divide the tests into suites, as a plugin of pytest.
 
 A test that starts a node's process or a server of others has the mark `nodes`, and runs with `make test-nodes`.
-`make test` has all other tests, and the one with the mark `main_job`. A test that starts such a process without the
-mark fails, so the rule holds for tests that are yet to be written.
+So does a test with the mark `costly`. `make test` has all other tests, and those with the mark `main_job`. A test that
+starts such a process without the mark fails, so the rule holds for tests that are yet to be written.
 
 These two, `make test-faults` and `make test-swarm` are the fixed part of CI. The rest is in `.ci/rota.toml`.
 """
@@ -61,7 +61,7 @@ def suite_of(marks: frozenset[str]) -> str | None:
         return "swarm"
     if "privileged" in marks:
         return "faults"
-    return "nodes" if "nodes" in marks and "main_job" not in marks else "quick"
+    return "nodes" if marks & {"nodes", "costly"} and "main_job" not in marks else "quick"
 
 
 def takes_turns(marks: frozenset[str]) -> bool:

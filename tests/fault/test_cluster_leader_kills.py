@@ -23,6 +23,7 @@ from .figures import Figures
 
 pytestmark = [pytest.mark.fault, pytest.mark.timeout(300)]
 
+ROUNDS_QUICK: Final = 5
 ROUNDS: Final = 20
 ROUNDS_SLOW: Final = 60
 
@@ -69,11 +70,18 @@ async def kill_leaders(
         return Rounds(journal, queues, compared, noticed)
 
 
+@pytest.fixture(scope="module", params=[pytest.param(ROUNDS_QUICK, marks=pytest.mark.main_job), ROUNDS])
+def count(request: pytest.FixtureRequest) -> int:
+    """The number of rounds: a few in `make test`, and more in `make test-nodes`."""
+    return request.param
+
+
 @pytest.fixture(scope="module")
-def rounds(module_directory: Path, figures: Figures) -> Rounds:
-    """Twenty rounds, once for all tests here. The slow tests restart each node in a new interpreter."""
+def rounds(count: int, module_directory: Path, figures: Figures) -> Rounds:
+    """One run for all tests here. The slow tests restart each node in a new interpreter."""
+    (directory := module_directory / str(count)).mkdir()
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-        result = runner.run(kill_leaders(module_directory, ROUNDS, forks=True))
+        result = runner.run(kill_leaders(directory, count, forks=True))
     note(figures, result, "leader killed")
     return result
 
@@ -87,37 +95,32 @@ def note(figures: Figures, result: Rounds, name: str) -> None:
     figures.add(f"{name}: acknowledged", [journal.acknowledged], "messages")
 
 
-@pytest.mark.main_job
-def test_every_acknowledged_message_arrives_unchanged_and_no_refused_one(rounds: Rounds) -> None:
+def test_every_acknowledged_message_arrives_unchanged_and_no_refused_one(rounds: Rounds, count: int) -> None:
     """Promise 1 and 5; RFC 5321 §4.2.5."""
-    assert len(rounds.kills) == ROUNDS
-    assert rounds.journal.acknowledged > ROUNDS * 40
+    assert len(rounds.kills) == count
+    assert rounds.journal.acknowledged > count * 40
     rounds.journal.check_mail()
 
 
-@pytest.mark.main_job
 def test_repeats_are_only_what_was_in_flight_on_the_killed_node(rounds: Rounds) -> None:
     """Promise 4; RFC 1047: delivered, and the outcome not yet recorded."""
     rounds.journal.check_repeats()
 
 
-@pytest.mark.main_job
 def test_sessions_with_survivors_notice_nothing(rounds: Rounds) -> None:
     """Promise 2: a session waits, and gets its 250."""
     rounds.journal.check_sessions()
     assert all(kill.seconds is not None for kill in rounds.kills)
 
 
-@pytest.mark.main_job
-def test_clients_of_the_killed_node_had_messages_in_flight(rounds: Rounds) -> None:
+def test_clients_of_the_killed_node_had_messages_in_flight(rounds: Rounds, count: int) -> None:
     """Otherwise these rounds would prove little."""
     open_at_the_kill = len(rounds.journal.of(AttemptOutcome.UNKNOWN)) + len(
         rounds.journal.of(AttemptOutcome.BROKEN_OFF)
     )
-    assert open_at_the_kill >= ROUNDS // 2
+    assert open_at_the_kill >= count // 2
 
 
-@pytest.mark.main_job
 def test_the_queue_drains_to_empty_and_all_nodes_agree(rounds: Rounds) -> None:
     """Digests at equal indexes are compared at every look at the nodes; `settle` has waited for the last one."""
     assert rounds.queues == [0, 0, 0]

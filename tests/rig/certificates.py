@@ -117,9 +117,7 @@ class CertificateFolder(Authority):
 
     def client(self) -> ssl.SSLContext:
         """Return a client's TLS context that trusts this authority."""
-        made = ssl.create_default_context()
-        self._ca.configure_trust(made)
-        return made
+        return ssl.create_default_context(cadata=self.pem.decode())
 
 
 def context(certificate: trustme.LeafCert, *more: bytes) -> ssl.SSLContext:

@@ -39,8 +39,11 @@ needs_lane = pytest.mark.skipif(
 
 
 @pytest.fixture(scope="module")
-def copy(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PlantedCopy]:
-    with PlantedCopy(tmp_path_factory.mktemp("planted"), [*QUICK, LANE_UNUSED]) as copy:
+def copy(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[PlantedCopy]:
+    """Has only the bugs of the selected tests, because a bug in a compiled module costs a compile."""
+    selected = [item.callspec.params for item in request.session.items if hasattr(item, "callspec")]
+    bugs = [bug for bug in (*QUICK, LANE_UNUSED) if any(each.get("bug") is bug for each in selected)]
+    with PlantedCopy(tmp_path_factory.mktemp("planted"), bugs) as copy:
         yield copy
 
 
@@ -69,16 +72,20 @@ def test_a_switch_turns_on_its_own_bug_and_no_other(monkeypatch: pytest.MonkeyPa
 
 
 @needs_lane
-@pytest.mark.parametrize("bug", QUICK, ids=lambda bug: bug.name)
+@pytest.mark.parametrize(
+    "bug", [QUICK[0], *(pytest.param(bug, marks=pytest.mark.costly) for bug in QUICK[1:])], ids=lambda bug: bug.name
+)
 def test_a_planted_bug_is_caught(copy: PlantedCopy, bug: Bug) -> None:
     """`make simulate-again` hunts all of them."""
     assert copy.hunt(bug, seeds=20, timeout_s=100).seed is not None
 
 
 @needs_lane
-def test_a_hunt_that_does_not_use_the_fast_path_is_an_error(copy: PlantedCopy) -> None:
+@pytest.mark.costly
+@pytest.mark.parametrize("bug", [LANE_UNUSED], ids=[pytest.HIDDEN_PARAM])
+def test_a_hunt_that_does_not_use_the_fast_path_is_an_error(copy: PlantedCopy, bug: Bug) -> None:
     with pytest.raises(RuntimeError, match="the lane is not on: nothing went through round"):
-        copy.hunt(LANE_UNUSED, first=3, seeds=20)
+        copy.hunt(bug, first=3, seeds=20)
 
 
 @needs_lane

@@ -14,7 +14,7 @@ import pytest
 from tests.suites import is_server
 
 ROOT: Final = Path(__file__).parents[2]
-SETTINGS: Final = "[pytest]\nmarkers =\n  nodes\n  main_job\n  fault\n  internet\n  distance\n"
+SETTINGS: Final = "[pytest]\nmarkers =\n  nodes\n  main_job\n  costly\n  fault\n  internet\n  distance\n"
 TESTS: Final = """
 import subprocess, pytest
 
@@ -33,6 +33,8 @@ def test_distance(): start()
 @pytest.mark.nodes
 @pytest.mark.main_job
 def test_main_job(): start()
+@pytest.mark.costly
+def test_costly(): pass
 """
 
 
@@ -61,7 +63,7 @@ def test_a_test_that_starts_a_node_without_the_mark_fails(reports: dict[str, str
 
 def test_each_test_is_in_exactly_one_suite(reports: dict[str, str]) -> None:
     assert named(reports["quick"], "PASSED|ERROR") == {"unmarked", "plain", "main_job"}
-    assert named(reports["nodes"], "PASSED|ERROR") == {"nodes", "fault", "internet", "distance"}
+    assert named(reports["nodes"], "PASSED|ERROR") == {"nodes", "fault", "internet", "distance", "costly"}
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,9 @@ from pathlib import Path
 from typing import Any
 
 import aiohttp
+import pytest
 
+from smtpraft.cluster.membership import leader_duties
 from smtpraft.config import (
     AdminSettings,
     AuthSettings,
@@ -53,6 +55,8 @@ async def started(
     node._build()
     async with contextlib.AsyncExitStack() as parts:
         parts.enter_context(logging_as_it_was())
+        # A new cluster would wait for a second between its founding and the rise of its level.
+        parts.enter_context(pytest.MonkeyPatch.context()).setattr(leader_duties, "RETRY_S", 0.05)
         await node._start(parts)
         async with aiohttp.ClientSession(f"http://{endpoint(node)}") as session:
             yield node, session
