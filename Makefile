@@ -10,9 +10,14 @@ ARGS ?=
 SLICE ?=
 KEY :=
 BIN := .venv/bin
-SOURCES := pyproject.toml setup.py release/parts.py \
-	$(foreach room,smtpraft smtpraft/* smtpraft/*/*,$(wildcard $(addprefix $(room)/*,.pyx .pxi .pxd .h))) \
-	$(patsubst %.pxd,%.py,$(wildcard smtpraft/*/[a-z]*.pxd smtpraft/*/*/[a-z]*.pxd))
+CYTHON := $(foreach room,smtpraft smtpraft/* smtpraft/*/*,$(wildcard $(addprefix $(room)/*,.pyx .pxi .pxd .h)))
+SOURCES := pyproject.toml setup.py release/parts.py release/building.py $(CYTHON) \
+	$(wildcard $(patsubst %.pxd,%.py,$(filter %.pxd,$(CYTHON))))
+# By content, because a restored file can be older than the build. setup.py then finds the modules that are affected.
+MADE_OF := $(shell { echo "$$CC $$CFLAGS $$CPPFLAGS $$LDFLAGS"; cat $(SOURCES); } | cksum)
+ifneq ($(MADE_OF),$(shell cat .venv/.built 2>/dev/null))
+.PHONY: .venv/.built
+endif
 
 export PIP_DISABLE_PIP_VERSION_CHECK := 1
 export PIP_NO_WARN_SCRIPT_LOCATION := 1
@@ -239,10 +244,10 @@ lint: lint-source .venv/.lint
 	@$(BIN)/python -m pip install -qq --requirement .venv/dependencies.txt
 	@touch $@
 
-.venv/.built: .venv/.made $(SOURCES)
+.venv/.built: .venv/.made
 	@echo "venv: smtpraft"
 	@$(BIN)/python -m release.building install --no-deps --editable .
-	@touch $@
+	@echo "$(MADE_OF)" > $@
 
 # compileall: a node that is started by hand under PYTHONDONTWRITEBYTECODE would compile all modules each time.
 .venv/.run: .venv/.dependencies .venv/.built

@@ -128,8 +128,9 @@ class BuildExtensions(build_ext):
 
     def build_extension(self, ext: Extension) -> None:
         """Compile or copy one extension, and explain a failure if the extensions are required."""
+        target = Path(self.get_ext_fullpath(ext.name))
+        target.unlink(missing_ok=True)  # if the compile fails, setuptools would install an earlier build's file
         if ext.name in reused():
-            target = Path(self.get_ext_fullpath(ext.name))
             target.parent.mkdir(parents=True, exist_ok=True)
             shutil.copy(reused()[ext.name], target)
             return

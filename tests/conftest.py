@@ -39,14 +39,16 @@ def pytest_configure() -> None:
     package = find_spec("smtpraft")
     assert package is not None
     root = Path(str(package.origin)).parents[1]
-    if root != MADE_OF.parents[1] or not MADE_OF.exists():
-        return  # an installed wheel, or nothing was compiled here
-    modules = [each for each in json.loads(MADE_OF.read_text()).values() if (root / each["path"]).exists()]
+    if root != MADE_OF.parents[1]:
+        return  # an installed wheel
+    noted = {each["path"]: each for each in json.loads(MADE_OF.read_text()).values()} if MADE_OF.exists() else {}
+    found = (str(path.relative_to(root)) for path in root.glob("smtpraft/**/*.so"))
+    modules = [noted.get(path, {"recipe": {"inputs": {}}, "path": path, "digest": ""}) for path in found]
     files = {pair for each in modules for pair in (*each["recipe"]["inputs"].items(), (each["path"], each["digest"]))}
     for name, known in sorted(files):
         file = root / name
         if not file.exists() or hashlib.sha256(file.read_bytes()).hexdigest() != known:
-            pytest.exit(f"{name} is not what was compiled: run `make compile`, or delete *.so in smtpraft", 4)
+            pytest.exit(f"{name} is not what was compiled: run `make compile`, or else `make clean`", 4)
 
 
 @pytest.fixture(params=["_purelog", "_fastlog"])

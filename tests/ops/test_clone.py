@@ -97,7 +97,7 @@ def test_a_build_compiles_what_has_changed_and_leaves_no_stale_module(tmp_path: 
         assert old in file.read_text()
         file.write_text(file.read_text().replace(old, new))
         os.utime(file, (1e9, 1e9))
-        command = f"rm -f .venv/.built; make .venv/.built PYTHON={shlex.quote(sys.executable)}"
+        command = f"make .venv/.built PYTHON={shlex.quote(sys.executable)}"
         return shell(command, tmp_path, SMTPRAFT_NO_EXTENSIONS="0")
 
     def values() -> str:
@@ -106,7 +106,7 @@ def test_a_build_compiles_what_has_changed_and_leaves_no_stale_module(tmp_path: 
 
     assert "compiled 4 of 4 modules" in build("setup.py", "", "")
     assert values() == "1 1 1 1"
-    assert "up to date" in build("setup.py", "", "")
+    assert "modules are up to date" in build("pyproject.toml", "[project]", "# edited\n[project]")
     for name, old, new, count, expected in (
         ("smtpraft/base.py", "1", "2", 1, "2 1 1 1"),
         ("smtpraft/base.pxd", "1", "2", 2, "2 2 1 1"),

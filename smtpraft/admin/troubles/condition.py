@@ -100,7 +100,7 @@ class NodeCondition(Struct, kw_only=True, omit_defaults=True):
     stray_domains: list[str] = []
     """Some of the foreign domains whose mail it has put into the default Maildirs."""
     loop_percent: int = 0
-    """The share of a core that its event loop has used in the last minutes."""
+    """The share of the last minutes in which its event loop was busy."""
     workers: int = 0
 
     def page_url(self, cluster_address: str) -> str | None:

@@ -37,7 +37,7 @@ KINDS: Final = (
 HEALTHY: Final = "Healthy: mail is accepted, and no delivery problem is known"
 FILTER_WINDOW_S: Final = 300
 LOAD_WINDOW_S: Final = 180
-FULL_PERCENT: Final = 75  # a full loop stays below 100: it also waits for other threads to release the interpreter
+FULL_PERCENT: Final = 65  # a full loop may show only 70: its waits for the interpreter's lock are not counted
 WORKERS: Final = 2  # docs/scaling.md has the reason
 SUSPENSIONS_MAX: Final = 5
 KEYS_MAX: Final = 5
@@ -757,17 +757,17 @@ def _tasks(facts: ClusterFacts) -> Iterator[TroubleView]:
 def _load(facts: ClusterFacts) -> Iterator[TroubleView]:
     if full := {node: each for node, each in facts.conditions.items() if each.loop_percent >= FULL_PERCENT}:
         details = [
-            f"The event loop of {node} has used {each.loop_percent} % of a core for {_span(LOAD_WINDOW_S)}."
+            f"The event loop of {node} was busy for {each.loop_percent} % of the last {_span(LOAD_WINDOW_S)}."
             for node, each in full.items()
         ]
         remedy = "More cores or workers gain little. If clients prefer one node, spread them. Otherwise add a cluster."
         if few := [node for node, each in full.items() if each.workers < WORKERS]:
             remedy = (
-                f"On {', '.join(few)}, provide four cores, set `smtp.workers = {WORKERS}`, and restart one node at a "
-                "time. That helps mail with TLS or DKIM. For a relay with neither, add a cluster instead."
+                f"If the mail has TLS or DKIM, set `smtp.workers = {WORKERS}` on {', '.join(few)}, and restart "
+                "one node at a time. A node then needs four cores. For a relay without TLS and DKIM, add a cluster."
             )
         remedy += " See `smtpraft help manual scaling`."
-        yield TroubleView("load", _NOTICE, "The cluster carries nearly as much mail as it can", details, remedy)
+        yield TroubleView("load", _NOTICE, "The cluster is near the limit of its message rate", details, remedy)
 
 
 RULES: Final[list[Callable[[ClusterFacts], Iterator[TroubleView]]]] = [

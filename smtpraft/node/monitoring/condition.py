@@ -70,19 +70,28 @@ class FilterFailures:
 
 
 class LoopLoad:
-    """Finds the share of a core that the event loop has used in the last `LOAD_WINDOW_S`."""
+    """Finds the share of the last `LOAD_WINDOW_S` in which the event loop was busy."""
 
     def __init__(self) -> None:
         self._samples: deque[tuple[float, float]] = deque()
         self.percent = 0
         """0 until the node has run for a whole window."""
 
-    def observe(self, cpu_s: float, now: float) -> None:
-        """Note the CPU time of the loop's thread."""
-        self._samples.append((now, cpu_s))
-        while now - self._samples[0][0] >= LOAD_WINDOW_S:
-            since, before_s = self._samples.popleft()
-            self.percent = round(100 * (cpu_s - before_s) / (now - since))
+    def observe(self, now: float) -> None:
+        """Take a sample. Call it on the loop's thread."""
+        with contextlib.suppress(OSError):  # no descriptor is left, or the kernel does not count
+            busy_s = _busy_s()
+            self._samples.append((now, busy_s))
+            while now - self._samples[0][0] >= LOAD_WINDOW_S:
+                since, before_s = self._samples.popleft()
+                self.percent = round(100 * (busy_s - before_s) / (now - since))
+
+
+def _busy_s() -> float:
+    """Return for how long this thread has run, or waited for a core."""
+    with open("/proc/thread-self/schedstat", "rb", buffering=0) as file:
+        running_ns, waiting_ns, _ = file.read().split()
+    return (int(running_ns) + int(waiting_ns)) / 1e9
 
 
 class OwnCondition:

@@ -219,7 +219,7 @@ class Monitoring:
             self._charts.add(sample := self._history.take_sample())
             self.activity.observe_counts(sample)
             self._condition.filters.observe(self._smtp.statistics.filter_verdicts, time.monotonic())
-            self._condition.load.observe(time.thread_time(), time.monotonic())
+            self._condition.load.observe(time.monotonic())
 
     async def _keep(self) -> None:
         while True:

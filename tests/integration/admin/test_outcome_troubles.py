@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import time
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import aiohttp
@@ -33,7 +31,7 @@ from smtpraft.node.monitoring import condition, monitoring
 from tests.rig.cluster.daemon import ask, started
 from tests.rig.servers.smtp_server import OK, Sink
 from tests.rig.smtp_client import send
-from tests.rig.waiting import until
+from tests.rig.waiting import LIMIT_S, until
 
 SHOP = "shop@example.org"
 
@@ -182,9 +180,7 @@ async def test_a_dovecot_that_is_down_is_a_trouble_before_anybody_logs_in(tmp_pa
 async def test_a_full_loop_gives_a_notice_until_it_has_room_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The loop's CPU clock first keeps up with the time, and then stands still."""
-    clocks = SimpleNamespace(time=time.time, monotonic=time.monotonic, thread_time=time.monotonic)
-    monkeypatch.setattr(monitoring, "time", clocks)
+    """A task that keeps computing fills the loop, however busy the machine is."""
     monkeypatch.setattr(monitoring, "SAMPLE_S", 0.02)
     monkeypatch.setattr(condition, "LOAD_WINDOW_S", 0.1)
     async with watched(tmp_path) as node:
@@ -196,7 +192,9 @@ async def test_a_full_loop_gives_a_notice_until_it_has_room_again(
         async def has_room() -> bool:
             return not await advice()
 
-        await until(advice, "the notice")
-        assert "`smtp.workers = 2`" in (await advice())[0]
-        clocks.thread_time = float
+        async def spin() -> None:
+            while not any("`smtp.workers = 2`" in remedy for remedy in await advice()):
+                sum(range(500_000))
+
+        await asyncio.wait_for(spin(), LIMIT_S)
         await until(has_room, "the notice has ended")

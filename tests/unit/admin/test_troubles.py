@@ -204,14 +204,15 @@ def test_a_filter_has_failed_until_a_window_passes_without_a_failure() -> None:
     assert failures.recent(1000) == {"f": 1}
 
 
-def test_the_loops_load_is_the_mean_of_a_whole_window() -> None:
+def test_the_loops_load_is_the_mean_of_a_whole_window(monkeypatch: pytest.MonkeyPatch) -> None:
     load, cpu_s, now = LoopLoad(), 0.0, 0
+    monkeypatch.setattr("smtpraft.node.monitoring.condition._busy_s", lambda: cpu_s)
 
     def run(seconds: int, share: float) -> int:
         nonlocal cpu_s, now
         for _ in range(seconds):
             cpu_s, now = cpu_s + share, now + 1
-            load.observe(cpu_s, now)
+            load.observe(now)
         return load.percent
 
     assert run(LOAD_WINDOW_S, 0.9) == 0, "a busy start is no reason for advice"
@@ -223,9 +224,12 @@ def test_the_loops_load_is_the_mean_of_a_whole_window() -> None:
 @pytest.mark.parametrize(
     ("nodes", "remedy"),
     [
-        ({"a": (74, 0), "b": (0, 0)}, None),
-        ({"a": (75, 0), "b": (74, 0)}, "On a, provide four cores, set `smtp.workers = 2`"),
-        ({"a": (90, 2), "b": (90, 1), "c": (90, 0)}, "On b, c, provide four cores"),
+        ({"a": (64, 0), "b": (0, 0)}, None),
+        ({"a": (65, 0), "b": (64, 0)}, "If the mail has TLS or DKIM, set `smtp.workers = 2` on a, and"),
+        (
+            {"a": (90, 2), "b": (90, 1), "c": (90, 0)},
+            "If the mail has TLS or DKIM, set `smtp.workers = 2` on b, c, and",
+        ),
         ({"a": (90, 2), "b": (10, 0)}, "More cores or workers gain little."),
     ],
 )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 import errno
 import os
 import threading
@@ -394,3 +395,9 @@ def test_a_sync_that_a_read_only_file_system_refuses_ends_the_writer(path: str) 
     bench.writer.close()
     assert bench.done == [1]
     assert [type(failure) for failure in bench.failures] == [WalFailed]
+
+
+def test_a_program_can_copy_the_counters() -> None:
+    stats = WalStats()
+    stats.sync_counts[0] = 7
+    assert copy.deepcopy(stats).sync_counts == stats.sync_counts
