@@ -83,8 +83,9 @@ def test_no_text_shows_a_private_key(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("option", [[], ["--ed25519"], ["--selector", "x2026"]])
 def test_a_new_key_signs_mail_that_its_record_verifies(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str], option: list[str]
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, option: list[str]
 ) -> None:
+    monkeypatch.setattr("smtpraft.setup.provision.keys.KEY_GROUP", "no such group")  # the package may be installed here
     path = tmp_path / "key.pem"
     assert main(["dkim", "new", "Example.org", "--out", str(path), *option]) == 0
     said = capsys.readouterr().out
