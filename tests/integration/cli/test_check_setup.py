@@ -306,7 +306,8 @@ def real_store() -> Iterator[tuple[dovecot.Dovecot, Path, Config]]:
         ("plain login", "login", "OK answers", "OK refuses a wrong one"),
         ("plain login", "", "OK answers", "OK refuses a wrong one"),
         ("ssl = no", "ssl = no\nprotocol lmtp {\nauth_username_format = %Ln\n}", "CRITICAL their domain", "OK offers"),
-        ("/people", "/lost", "CRITICAL its user database", "CRITICAL mend its passdb"),
+        # Not a missing file: at its first look-up in each second, Dovecot takes that for an empty one.
+        ("/people", "/people/no-folder", "CRITICAL its user database", "CRITICAL mend its passdb"),
         ("passdb {", "passdb {\ndriver = static\nargs = nopassword\n}\npassdb {", "OK answers", "CRITICAL anyone may"),
     ],
 )
