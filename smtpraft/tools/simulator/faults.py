@@ -10,7 +10,7 @@ from smtpraft.cluster.state.members import encode_context
 from smtpraft.consensus import LEAVE_JOINT, ChangeSingle, ChangeType, ConfChangeV2, Role, Transition
 from smtpraft.tools.simulator.cluster import Cluster
 from smtpraft.tools.simulator.host import Host
-from smtpraft.tools.simulator.plan import FAULTS, MODIFIERS, SICK_DRILLS, WITH_MAIL
+from smtpraft.tools.simulator.plan import FAULTS, LAST_PHASE, MODIFIERS, SICK_DRILLS, WITH_MAIL
 from smtpraft.tools.simulator.process import Process
 from smtpraft.tools.simulator.sick.kinds import ONLY_IN_DRILLS, SICKNESSES, Cure, sicken
 from smtpraft.tools.simulator.timeline import MS, S
@@ -22,6 +22,8 @@ STANDING: Final = frozenset(
     {"delay", "loss", "repeat", "reorder", "slow", "drift", "snapshot", "crawl", "late-mail", "again", "mail"}
 ) | {"drills", "exile", "slow-copy", "poison", "half-replaced", "lost-commit", "document", "bodies", *WITH_MAIL}
 """Faults that are conditions of a whole run rather than events."""
+
+COST_A_VOTER: Final = ("membership", "wipe", "damage", "rot")
 
 MUTE_US_MAX: Final = 4 * S
 MUTE_POLL_US: Final = 10 * MS
@@ -71,12 +73,14 @@ class Faults:
             **{kind: partial(self._sicken, kind) for kind in SICKNESSES if kind not in ONLY_IN_DRILLS},
         }
         self._cures: dict[NodeId, Cure] = {}
-        known = {*acts, *AIMED, *STANDING, *MODIFIERS, *SICK_DRILLS, *ONLY_IN_DRILLS}
+        known = {*acts, *AIMED, *STANDING, *MODIFIERS, *SICK_DRILLS, *ONLY_IN_DRILLS, *LAST_PHASE}
         assert known == set(FAULTS), known ^ set(FAULTS)
         self._acts = [(name, act) for name, act in acts.items() if world.plan.has(name)]
 
-    def start(self) -> None:
+    def start(self, *, keeps_voters: bool = False) -> None:
         """Start injecting faults, and restart the nodes that the previous round left down."""
+        if keeps_voters:
+            self._acts = [(name, act) for name, act in self._acts if name not in COST_A_VOTER]
         self.world.network.apply_plan(self.world.plan)
         for host in self.world.hosts.values():
             host.stays_down = False
@@ -86,7 +90,7 @@ class Faults:
             self.world.timeline.after(self.random.randrange(2 * self.world.plan.fault_every_us), self._again)
 
     def _again(self) -> None:
-        if self.world.calm:
+        if self.world.calm or not self._acts:
             return
         self._act()
         self.world.timeline.after(self.random.randrange(2 * self.world.plan.fault_every_us), self._again)
@@ -97,7 +101,7 @@ class Faults:
 
     def led(self, host: Host) -> None:
         """Sometimes schedule a membership change right after `host` becomes leader, when it is most vulnerable."""
-        if self.world.plan.has("membership") and self.random.random() < 0.4 and not self.world.calm:
+        if "membership" in dict(self._acts) and self.random.random() < 0.4 and not self.world.calm:
             self.world.timeline.after(self.random.randrange(50 * MS), self._change_at, host)
 
     # Choosing victims.
@@ -598,7 +602,7 @@ class Faults:
 
     # The recovery phase.
 
-    def heal_a_majority(self) -> list[Host]:
+    def heal_a_majority(self, *, of_all: bool = False) -> list[Host]:
         """Heal a random majority and return it. The others stay down, or disconnected in one or both directions."""
         world, random = self.world, self.random
         hosts = list(world.hosts.values())
@@ -617,7 +621,7 @@ class Faults:
             core = hosts  # The membership may be changing right now, and a drill injects one more fault.
         if world.plan.has("damage") or world.plan.has("rot"):
             core = [host for host in hosts if not host.refused]  # A node that lost data cannot vote yet.
-        if world.plan.is_sick:
+        if world.plan.is_sick or of_all:
             core = hosts
         for node in list(self._cures):
             self._cure(node)

@@ -224,7 +224,7 @@ class Host:
     def disk_latency_us(self) -> int:
         """Return how long the next write and sync takes."""
         if self.slow_disk_us:
-            return self._slow_write_us()
+            return max(self._slow_write_us(), self.stalled_until - self.world.timeline.now)
         if self.world.calm:
             return CALM_US
         typical = self.world.plan.disk_us

@@ -80,7 +80,10 @@ class VirtualWriter(WalWriter):
         group = self._gather()
         self._host.mirror.writing = tuple(self._batches[number] for number in range(len(group)))
         self.in_flight = group
-        self._loop.after_us(self._host.disk_latency_us(), self._write, group, self._clock())
+        # The hard state's second copy costs a sync of its own, which matters only on slow disks.
+        stored, states = self._host.mirror.hard_state, filter(None, (item.hard_state for item in group))
+        is_vote = self._host.slow_disk_us and any((x.term, x.vote) != (stored.term, stored.vote) for x in states)
+        self._loop.after_us(self._host.disk_latency_us() * (2 if is_vote else 1), self._write, group, self._clock())
 
     def _write(self, group: list[WriteRequest], began: float) -> None:
         """Write a group once its latency has passed. The write succeeds, crashes, or finds the disk full."""

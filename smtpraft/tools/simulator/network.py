@@ -12,6 +12,7 @@ from random import Random
 from typing import Final, NamedTuple
 
 from smtpraft.cluster.network.body_frames import FRAME_CACHED_PROP, FRAME_SHORT_APP
+from smtpraft.cluster.network.progress import FRAME_PADDING
 from smtpraft.cluster.network.rpc import FRAME_ASK
 from smtpraft.cluster.network.wire import FRAME_APP, FRAME_PROP
 from smtpraft.fastlog import FRAME_HEADER_BYTES, FRAME_HEARTBEAT
@@ -37,6 +38,8 @@ class Frame(NamedTuple):
     """The data directory ids of the sender and the intended receiver; 0 accepts any receiver with that name."""
     is_control: bool = False
     """True if it takes the control connection."""
+    is_counted: bool = False
+    """True if `Streams` counts its bytes as they pass."""
 
     @property
     def size_bytes(self) -> int:
@@ -63,6 +66,8 @@ class Network:
         self._last_at: dict[tuple[NodeId, NodeId], int] = {}
         self.delay_us = plan.delay_us
         self.jitter_us = plan.jitter_us
+        self.distance_us = 0
+        """The extra delay of all frames, also in calm phases."""
         self.loss_ppm = plan.loss_ppm
         self.repeat_ppm = plan.repeat_ppm
         self.cut: set[tuple[NodeId, NodeId]] = set()
@@ -103,7 +108,8 @@ class Network:
             self._held[link].append(frame)
             return True
         if self.streams.holds(link, frame.is_control):
-            self.streams.send(link, frame.is_control, frame.size_bytes, partial(self._deliver, link, frame))
+            deliver = partial(self._deliver, link, frame._replace(is_counted=True))
+            self.streams.send(link, frame.is_control, frame.size_bytes, deliver, is_small=frame.kind != FRAME_PADDING)
             return True
         chance = self._random.random
         if self.loss_ppm and chance() * MILLION < self.loss_ppm:
@@ -118,7 +124,7 @@ class Network:
     def _deliver(self, link: tuple[NodeId, NodeId], frame: Frame) -> None:
         draw = self._random.random()
         # Most frames are quick; a few get ten times the jitter.
-        delay = self.delay_us + int(draw * self.jitter_us * (10 if draw > 0.97 else 1))
+        delay = self.delay_us + self.distance_us + int(draw * self.jitter_us * (10 if draw > 0.97 else 1))
         if self.late_us:
             delay += self.late_us.get(link[1], 0)
         if self.late_link == link:
@@ -155,7 +161,7 @@ class Network:
 
     def round_trip_us(self, one: NodeId, other: NodeId) -> int:
         """Return the round-trip time, without jitter."""
-        return 2 * self.delay_us + self.late_us.get(one, 0) + self.late_us.get(other, 0)
+        return 2 * (self.delay_us + self.distance_us) + self.late_us.get(one, 0) + self.late_us.get(other, 0)
 
     def separate(self, ones: Iterable[NodeId], others: Iterable[NodeId], *, both_ways: bool = True) -> None:
         """Cut the links from `ones` to `others`, and the reverse links if `both_ways`."""

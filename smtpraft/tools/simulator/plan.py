@@ -83,8 +83,11 @@ SICK: Final = (
 SICK_DRILLS: Final = ("sick-drills", "slow-disks", "slow-links")
 """In the last two, all machines are slow together."""
 
+LAST_PHASE: Final = ("weather", "operator")
+"""See `liveness`. Half of all runs have the first, and all the second, with the troubles of its history."""
+
 KINDS: Final = (*NETWORK, *PROCESS, *DISK, *TIME, *RAFT)
-FAULTS: Final = (*KINDS, *LATE, *SICK, *SICK_DRILLS)
+FAULTS: Final = (*KINDS, *LATE, *SICK, *SICK_DRILLS, *LAST_PHASE)
 """Every kind of fault, by name."""
 
 THEMES: Final = (
@@ -458,7 +461,9 @@ class Plan:
             wanted["faults"] = faults.union(kind for kind in WITH_MAIL if mail.random() < WITH_MAIL_SHARE)
         if isinstance(rounds := wanted.get("rounds"), int):
             wanted["rounds"] = min(rounds, max(1, seconds // 5))
-        return replace(plan, **wanted)  # type: ignore[arg-type]
+        plan = replace(plan, **wanted)  # type: ignore[arg-type]
+        last = LAST_PHASE[Random(f"weather {seed}").randrange(2) :] if only is None else ()
+        return replace(plan, faults=plan.faults.union(last))
 
     def has(self, fault: str) -> bool:
         """True if this kind of fault is enabled in the run."""

@@ -360,7 +360,7 @@ class Process(Driver):
     def receive(self, peer: NodeId, frame: Frame) -> None:
         """Deliver a frame from `peer`, if the handshake would admit that peer."""
         if self.wires.admits(peer, *frame.directories):
-            self.wires.received_bytes[peer] += len(frame.tail)
+            self.wires.received_bytes[peer] += 0 if frame.is_counted else len(frame.tail)
             self._puts_off = self._is_lazy()
             expires_at = self.heartbeats.holder.expires_at
             self.frames_received(peer, [(frame.kind, frame.head, frame.tail)])

@@ -221,7 +221,8 @@ class Pipe:
             delay += self._host.random.randrange(1 * S)
         link = self._host.id, self._peer
         if world.network.streams.holds(link, False):
-            world.network.streams.send(link, False, frame.size_bytes, functools.partial(self._travel, frame, delay))
+            travel = functools.partial(self._travel, frame, delay)
+            world.network.streams.send(link, False, frame.size_bytes, travel, is_small=False)
         else:
             self._travel(frame, delay)
         return True

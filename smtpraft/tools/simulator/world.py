@@ -1,4 +1,7 @@
-"""One simulation run: a phase of random faults, after which a majority is healed and must make progress."""
+"""One simulation run: a phase of random faults, after which a majority is healed and must make progress.
+
+The drills of the plan follow, and then the phase for liveness.
+"""
 
 from __future__ import annotations
 
@@ -14,6 +17,7 @@ from smtpraft.tools.simulator.cluster import Cluster
 from smtpraft.tools.simulator.drills import BodyDrills, Drills
 from smtpraft.tools.simulator.faults import Faults
 from smtpraft.tools.simulator.host import Host
+from smtpraft.tools.simulator.liveness.phase import Liveness
 from smtpraft.tools.simulator.mail.document import DocumentChanges
 from smtpraft.tools.simulator.mail.greylist import Greylisting
 from smtpraft.tools.simulator.mail.kept_drill import KeptDrill
@@ -103,7 +107,15 @@ class World(Cluster):
             wait_ready(self, self.serving(core))
             check_ready(self, core, self.traffic)
             self._deliver(self.traffic)
+        Liveness(self, self.faults, self.workload, self.traffic).run()
+        core = [host for host in self.hosts.values() if not host.refused]
+        self._wait_agreed(core)
+        if self.traffic is not None:
+            self._deliver(self.traffic)
             self._wait_agreed(core)
+        for host in self.serving(core):
+            assert host.process is not None
+            self.reference.compare(host.id, host.process.machine, host.applied)
         commands = self._commands()
         self.workload.check(core, commands)
         if self.traffic is not None:

@@ -1,11 +1,18 @@
-"""Checks L8: a leader whose disk hangs transfers leadership, if it knows a voter with a working disk."""
+"""Checks L8: a leader whose disk hangs transfers leadership, if it knows a voter with a far faster disk."""
 
 from __future__ import annotations
 
+from math import inf
+from typing import Final
+
 from smtpraft.cluster.replication.driver import Driver
+from smtpraft.cluster.replication.succession import PAUSE_TIMEOUTS
 from smtpraft.consensus import Role
 from smtpraft.tools.simulator.checkers.specification_node import SpecifiedNode
 from smtpraft.tools.simulator.violation import Violation
+
+FAR: Final = 5
+"""A write is far slower than another if it takes this many times as long."""
 
 
 class HangingLeader:
@@ -15,22 +22,25 @@ class HangingLeader:
         self._node = node
         self._ticks = 0
         """The ticks for which the leader could have started a transfer but has not."""
-        self._asked = 0
+        self._asked, self._asked_at = 0, -inf
 
     def look(self) -> None:
         """Check the node after a tick.
 
         Raises:
-            Violation: the leader has not started a transfer for two election timeouts.
+            Violation: the leader has not started a transfer for two election timeouts, plus the pause after one.
         """
         node, core = self._node, self._node.core
         assert isinstance(core, SpecifiedNode)
         timeout_s = node.options.election_timeout_ms / 1000
-        if core.role is not Role.LEADER or node.writer.write_age_s() <= 2 * timeout_s:
+        age_s = node.writer.write_age_s()
+        if core.role is not Role.LEADER or age_s <= max(2 * timeout_s, FAR * node.writer.pace.median_s):
             self._ticks = 0
             return
-        if core.transfers != self._asked or node.writer.waiting_for_room or not self._knows_better(timeout_s):
-            self._asked = core.transfers
+        if core.transfers != self._asked:
+            self._asked, self._asked_at = core.transfers, node.now()
+        is_pausing = node.now() - self._asked_at < PAUSE_TIMEOUTS * timeout_s
+        if is_pausing or node.writer.waiting_for_room or not self._knows_better(age_s / FAR):
             self._ticks = 0
             return
         self._ticks += 1
@@ -39,12 +49,12 @@ class HangingLeader:
                 "L8", f"{node.id} still leads although its disk has hung for {node.writer.write_age_s():.3f} s"
             )
 
-    def _knows_better(self, timeout_s: float) -> bool:
+    def _knows_better(self, limit_s: float) -> bool:
         node, beats = self._node, self._node.heartbeats
         return any(
             other != node.id
-            and beats.disk_lag_ms.get(other, 1e9) < 1000 * timeout_s
-            and other not in beats.short_of_room
+            and beats.disk_lag_ms.get(other, inf) / 1000 + node.now() - beats.contact_at(other) < limit_s
+            and other not in beats.stalled
             and node.transport.connected(other)
             for other in node.core.conf_state.voters
         )

@@ -6,8 +6,7 @@ H3  No node says "ready" or "Healthy" for longer than `UNTRUE_S` while that is f
 H4  No false alarm: if all disks or all links are slow together, there is no election, and no mail changes its owner.
 H5  Once the machine is cured, its node is ready again. A wrong database is right again within `HEAL_S`.
 H6  A damaged database does not cost a vote: mail is accepted even if the majority needs that node.
-H7  Leaders do not take turns. A machine that cannot lead is not elected again. If large packets pass nowhere, each
-    node leads at most once.
+H7  A machine that cannot lead is not elected again. If large packets pass nowhere, each leader stays for a link test.
 """
 
 from __future__ import annotations
@@ -21,12 +20,13 @@ from typing import Final, NamedTuple
 from smtpraft.cluster.base.machine import StateDamaged
 from smtpraft.cluster.base.queries import NO_ARGUMENTS
 from smtpraft.cluster.base.repairs import REBUILD
+from smtpraft.cluster.replication.link_test import TEST_S
 from smtpraft.tools.simulator.cluster import Cluster
 from smtpraft.tools.simulator.host import Host
 from smtpraft.tools.simulator.mail.checker import SentMessage
 from smtpraft.tools.simulator.mail.traffic import MailTraffic
 from smtpraft.tools.simulator.ready import failed_checks, wait_ready
-from smtpraft.tools.simulator.sick.kinds import SICKNESSES, sicken
+from smtpraft.tools.simulator.sick.kinds import SICKNESSES, UNFIT_TO_LEAD, sicken
 from smtpraft.tools.simulator.timeline import MS, S
 from smtpraft.tools.simulator.violation import Violation
 from smtpraft.types import NodeId
@@ -40,7 +40,6 @@ LATE_S: Final = 3
 PROBE_US: Final = 500 * MS
 IDLE_US: Final = 1200 * MS  # until the connections to the destinations are closed
 PROBES: Final = 2 * (UNTRUE_S + 3)
-UNFIT_TO_LEAD: Final = ("hung-disk", "hung-database", "small-mtu", "slow-link", "half-link", "starved")
 SLOW_DISKS_US: Final = (300 * MS, 3 * S)
 SLOW_LINKS_BITS_PER_S: Final = (2_000_000, 200_000)
 
@@ -126,7 +125,7 @@ class SickDrills:
         world.network.streams.small_mtu.update(permutations(world.hosts, 2))
         probes = self._probe(2 * PROBES)
         self._check_claims(story, probes)
-        if world.elections - elections >= len(self._hosts):
+        if world.elections - elections > 2 * PROBES * PROBE_US / (TEST_S * S):
             raise Violation("H7", f"{story}: {world.elections - elections} elections")
         world.network.streams.small_mtu.clear()
         self._wait_well()

@@ -44,21 +44,32 @@ class Streams:
         """The links that drop large packets."""
         self.bits_per_s: dict[NodeId, int] = {}
         """The rate of each slow port, for each of its connections."""
+        self.line_bits_per_s = 0
+        """If set, the rate of all other ports."""
         self.trickled_bytes: Counter[Link] = Counter()
         """The bulk bytes that have passed slow ports, also of frames that are not complete yet."""
 
     def holds(self, link: Link, is_control: bool) -> bool:
         """True if frames of this connection must go through `send`."""
+        if self.line_bits_per_s:
+            return True
         if not (self._streams or self.small_mtu or self.bits_per_s):
             return False
         return (link, is_control) in self._streams or link in self.small_mtu or any(map(self.bits_per_s.get, link))
 
-    def send(self, link: Link, is_control: bool, size_bytes: int, deliver: Callable[[], object]) -> None:
-        """Call `deliver` once the frame has passed."""
-        if not is_control:
+    def has_backlog(self, nodes: set[NodeId]) -> bool:
+        """True if bulk data waits for a link between two of `nodes`."""
+        return any(nodes.issuperset(link) and not is_control for link, is_control in self._streams)
+
+    def send(
+        self, link: Link, is_control: bool, size_bytes: int, deliver: Callable[[], object], *, is_small: bool = True
+    ) -> None:
+        """Call `deliver` once the frame has passed. `is_small`: it is far smaller than in a real cluster."""
+        if is_small and not is_control:
             size_bytes += (SCALE - 1) * max(0, size_bytes - BARE_BYTES)
         if (stream := self._streams.get((link, is_control))) is None:
             if not self._is_stuck(link, size_bytes) and size_bytes <= self._step_bytes(link):
+                self.trickled_bytes[link] += 0 if is_control or size_bytes <= BARE_BYTES else size_bytes
                 deliver()
                 return
             stream = self._streams[link, is_control] = _Stream()
@@ -89,4 +100,4 @@ class Streams:
         return size_bytes > MTU_BYTES and link in self.small_mtu
 
     def _step_bytes(self, link: Link) -> int:
-        return min(self.bits_per_s.get(node, 1 << 40) for node in link) * STEP_US // (8 * S)
+        return min(self.bits_per_s.get(node, self.line_bits_per_s or 1 << 40) for node in link) * STEP_US // (8 * S)

@@ -1,0 +1,200 @@
+"""The last phase of a run. It finds defences that are right alone, and together leave no node that may act.
+
+First comes a short history, in the run's weather: troubles that pass, mostly at the leader, and the operator's orders.
+Then a minority dies or falls sick for good. Nothing else is reset, so every node keeps what it remembers.
+
+V1  Within `ACCEPT_S`, all voters of the sound majority accept a message at once; in runs without mail, a write.
+V2  Then all accepted mail arrives within `ARRIVE_S`, also that of the minority.
+
+Time does not count while a narrow link carries a backlog, or while the operator's order to stand aside is in the way.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from random import Random
+from typing import Final
+
+from smtpraft.tools.simulator.cluster import Cluster
+from smtpraft.tools.simulator.faults import Faults
+from smtpraft.tools.simulator.host import Host
+from smtpraft.tools.simulator.liveness.operator import ORDERS, give_order
+from smtpraft.tools.simulator.liveness.weather import begin_weather, end_weather
+from smtpraft.tools.simulator.mail.traffic import MailTraffic
+from smtpraft.tools.simulator.ready import failed_checks
+from smtpraft.tools.simulator.sick.kinds import UNFIT_TO_LEAD, Cure, sicken
+from smtpraft.tools.simulator.timeline import MS, S
+from smtpraft.tools.simulator.violation import Violation
+from smtpraft.tools.simulator.workload import Workload
+
+ACCEPT_S: Final = 20
+ARRIVE_S: Final = 30
+EXCUSED_S_MAX: Final = 120
+STEP_US: Final = 100 * MS
+PROBE_US: Final = 1 * S
+PLANNED_US: Final = 2 * S
+TROUBLES: Final = (*UNFIT_TO_LEAD, "full", "dead")
+LENGTHS_US: Final = (300 * MS, 4 * S, 6 * S)  # a link test takes 2 to 4 s
+RESTS_US: Final = (0, 1 * S, 2 * S)
+
+
+class Liveness:
+    """The last phase of one run. Raises Violation if a rule does not hold."""
+
+    def __init__(self, world: Cluster, faults: Faults, workload: Workload, traffic: MailTraffic | None) -> None:
+        self._world = world
+        self._faults = faults
+        self._workload = workload
+        self._traffic = traffic
+        self._random = Random(f"liveness {world.plan.seed}")
+        self._rounds: list[list[Callable[[], bool]]] = []
+        """For each round of probes, and each watched node: whether it has accepted its probe."""
+        self._watched: Sequence[Host] = ()
+        self._probe_at = 0
+
+    def run(self) -> None:
+        """Run the phase, and then cure all machines."""
+        world, random = self._world, self._random
+        self._faults.heal_a_majority(of_all=True)
+        if world.plan.has("weather"):
+            begin_weather(world, random)
+        cures = self._make_history() if world.plan.has("operator") else {}
+        sound = [host for host in self._voters() if host not in cures and not host.refused]
+        story = f"sound are {', '.join(host.id for host in sound)}"
+        world.note("-", "liveness", story)
+        self._rounds, self._watched, self._probe_at = [], sound, 0
+        if not self._within(ACCEPT_S, lambda: any(all(is_taken() for is_taken in each) for each in self._rounds)):
+            raise Violation("V1", f"{story}, and not all of them accept within {ACCEPT_S} s: {self._states()}")
+        self._probe_at = -1
+        if (traffic := self._traffic) and not self._within(ARRIVE_S, lambda: traffic.checker.settled):
+            raise Violation("V2", f"{story}, and mail waits for {traffic.checker.owed_text()}: {self._states()}")
+        for cure in cures.values():
+            cure()
+        end_weather(world)
+
+    def _make_history(self) -> dict[Host, Cure]:
+        """Return the minority that stays in trouble. Every second history repeats one kind of event."""
+        random = self._random
+        if random.random() < 0.3:
+            self._run_planned_faults()
+        kinds = [random.choice((*TROUBLES, *ORDERS))] if random.random() < 0.5 else [*TROUBLES, *ORDERS]
+        self._wait(random.choice(RESTS_US))
+        for _ in range(random.randrange(4)):
+            kind, victims = random.choice(kinds), self._victims()
+            if kind in ORDERS:
+                self._order(kind, victims)
+            else:
+                cures = [self._strike(host, kind) for host in victims[: random.choice((1, 1, 1, len(victims)))]]
+                self._wait(random.choice(LENGTHS_US))
+                for cure in cures:
+                    cure()
+            self._wait(random.choice(RESTS_US))
+        kinds = [kind for kind in kinds if kind in TROUBLES] or [*TROUBLES]
+        return {host: self._strike(host, random.choice(kinds)) for host in self._minority()}
+
+    def _run_planned_faults(self) -> None:
+        """Let the plan's own faults meet the weather and the operator."""
+        world = self._world
+        world.calm = False
+        self._faults.start(keeps_voters=True)
+        self._workload.start()
+        self._wait(PLANNED_US // 2)
+        self._order(self._random.choice(ORDERS), self._victims())
+        self._wait(PLANNED_US // 2)
+        self._workload.stop_on(self._faults.heal_a_majority(of_all=True))
+        world.calm = True
+
+    def _order(self, order: str, victims: list[Host]) -> None:
+        for host in victims[: self._random.choice((1, 2, len(victims)))]:
+            give_order(self._world, self._random, order, host)
+
+    def _voters(self) -> list[Host]:
+        state = self._world.members()
+        return [host for node, host in self._world.hosts.items() if node in (*state.voters, *state.voters_outgoing)]
+
+    def _victims(self) -> list[Host]:
+        """Return all voters, mostly with the leader first."""
+        hosts = self._voters()
+        self._random.shuffle(hosts)
+        return sorted(hosts, key=lambda host: not _leads(host)) if self._random.random() < 0.8 else hosts
+
+    def _minority(self) -> list[Host]:
+        """Return voters that the others can do without. A node that has lost data may need all others."""
+        state, hosts = self._world.members(), self._victims()
+        if not hosts or any(host.damaged or host.rotten or host.replaced or host.refused for host in hosts):
+            return []
+        spare = min((len(voters) - 1) // 2 for voters in (state.voters, state.voters_outgoing) if voters)
+        return hosts[: max(self._random.randint(0, spare), self._random.randint(0, spare), min(1, spare))]
+
+    def _strike(self, host: Host, kind: str) -> Cure:
+        world = self._world
+        if kind in UNFIT_TO_LEAD:
+            return sicken(world, host, kind)
+        if kind == "full":
+            world.fault(host.id, kind)
+            host.disk.capacity_bytes = 0
+            return host.make_room
+        host.stays_down = True
+        if host.process is not None:
+            host.crash("down", power=False)
+        return partial(_bring_back, host)
+
+    def _wait(self, duration_us: int) -> None:
+        """Let time pass, while each voter gets a probe every second."""
+        timeline = self._world.timeline
+        for _ in range(duration_us // STEP_US):
+            if 0 <= self._probe_at <= timeline.now:
+                self._probe_at = timeline.now + PROBE_US
+                probes = {host: self._probe(host) for host in self._voters()}
+                self._rounds.append([probes[host] for host in self._watched])
+            self._world.wait(STEP_US)
+
+    def _probe(self, host: Host) -> Callable[[], bool]:
+        if host.process is None:
+            return bool
+        if self._traffic is not None:
+            message = self._traffic.send_one(host, self._random)
+            return lambda: message.outcome == "taken"
+        write = self._workload.write(host, 3.0)
+        return lambda: write.outcome == "done"
+
+    def _within(self, limit_s: int, condition: Callable[[], bool]) -> bool:
+        counted_us = 0
+        for _ in range((limit_s + EXCUSED_S_MAX) * S // STEP_US):
+            if condition() or counted_us >= limit_s * S:
+                break
+            self._wait(STEP_US)
+            counted_us += 0 if self._is_excused() else STEP_US
+        return condition()
+
+    def _is_excused(self) -> bool:
+        if self._world.network.streams.has_backlog({host.id for host in self._watched}):
+            return True
+        processes = [host.process for host in self._watched if host.process is not None]
+        if any(process.leads for process in processes):
+            return False
+        # The best log always wins a vote.
+        best = max(((process.log.last_term, process.log.last_index) for process in processes), default=None)
+        return bool(processes) and all(
+            process.now() < process.succession.stand_aside_until
+            for process in processes
+            if (process.log.last_term, process.log.last_index) == best
+        )
+
+    def _states(self) -> str:
+        return "; ".join(
+            f"{host.id} {process.core.role.value} term {process.core.term} log {process.log.last_index} "
+            f"applied {process.applier.applied_index} {process.stalls.causes()} not ready: {failed_checks(host)}"
+            for host in self._voters()
+            if (process := host.process) is not None
+        )
+
+
+def _leads(host: Host) -> bool:
+    return host.process is not None and host.process.leads
+
+
+def _bring_back(host: Host) -> None:
+    host.stays_down = False
+    host.start()
