@@ -460,7 +460,7 @@ class Node:
         return await self._driver.wait_until(self.has_quorum, timeout_s) and self.has_quorum()
 
     async def transfer_leadership(self, to: NodeId | None = None) -> NodeId | None:
-        """Transfer leadership to `to`, or to the most up-to-date peer with a healthy disk.
+        """Transfer leadership to `to`, or to the best voter that takes over.
 
         Returns that node, or None if the transfer did not succeed within a second. Proposals wait meanwhile.
 
@@ -477,13 +477,13 @@ class Node:
             SmtpRaftError: this node is not the leader, or reaches no other voter.
         """
         self._check_running()
-        self._driver.leadership.stand_aside_until = self._driver.now() + seconds
+        self._driver.succession.stand_aside_until = self._driver.now() + seconds
         try:
             to = await hand_over_on_request(self._driver, None)
             if to is None:
                 raise NotReplicated("nobody took leadership over; this node leads on")
         except SmtpRaftError:
-            self._driver.leadership.stand_aside_until = 0.0
+            self._driver.succession.stand_aside_until = 0.0
             raise
         return to
 

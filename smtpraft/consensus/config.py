@@ -52,7 +52,7 @@ class Config:
     as_reference: bool = False
     """Send exactly the messages that the reference implementation sends. Used by the scenario files.
 
-    Without this setting, five things differ from the reference:
+    Without this setting, six things differ from the reference:
 
     - A candidate does not become leader before its own vote is on disk, even if the other votes suffice. Otherwise it
       could crash, win the same term again with another log, and create two entries with the same index and term.
@@ -62,7 +62,10 @@ class Config:
     - Lease reads check an actual lease. The reference trusts any leader, even one that was paused or has just
       transferred leadership.
     - If the requests of two pre-candidates cross, one withdraws. Otherwise both win the pre-vote and split the vote.
+    - The election timeout grows after failed elections. Otherwise they may never end on slow disks.
     """
+    doublings_max: int = 4
+    """How often the election timeout may double after terms in which nobody was elected."""
 
     @property
     def priority_ticks(self) -> int:

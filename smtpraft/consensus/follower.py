@@ -234,7 +234,7 @@ def _on_forget_leader(raft: Raft, _message: Message) -> None:
 
 
 def leader_gone(raft: Raft) -> None:
-    """Campaign early because the leader's process has exited. Only a low priority delays the campaign.
+    """Campaign early because the leader's process has exited. Only a low priority or `delay_ticks` delay it.
 
     A false alarm is harmless: the other nodes still receive heartbeats and ignore the pre-vote. With lease reads this
     does nothing, because the node has promised to wait.
@@ -243,7 +243,7 @@ def leader_gone(raft: Raft) -> None:
     if raft.role is not Role.FOLLOWER or config.lease_reads or not (config.pre_vote and config.check_quorum):
         return
     raft.leader_id = NO_NODE
-    if config.priority_ticks:
+    if config.priority_ticks or raft.delay_ticks:
         raft.election_elapsed = max(raft.election_elapsed, raft.timeout_ticks - config.priority_ticks)
     else:
         raft.campaign()

@@ -20,6 +20,7 @@ cdef class Raft:
     cdef public object superseded
     cdef public object stamp
     cdef public bint barred
+    cdef public long long delay_ticks
     cdef public object lease_held
     cdef public long long promised_ticks
     cdef public bint handed_over

@@ -10,7 +10,7 @@ from random import Random
 from typing import Protocol
 
 from smtpraft.consensus.confchange import Membership
-from smtpraft.consensus.config import Config
+from smtpraft.consensus.config import ELECTION_RAFT, Config
 from smtpraft.consensus.messages import (
     ConfState,
     HardState,
@@ -91,6 +91,8 @@ class Raft:
         """The state machine's older membership, kept until a received snapshot is stored."""
         self.stamp = 0
         self.barred = False
+        self.delay_ticks = 0
+        """Added to the election timeout, so that other nodes campaign first. A transfer does not wait for it."""
         self.lease_held: Callable[[], bool] = lambda: False
         """Callback for lease reads: returns True while a majority is bound by its promise not to vote."""
         self.promised_ticks = config.election_ticks if config.lease_reads and not config.as_reference else 0
@@ -171,6 +173,17 @@ class Raft:
         and is more up to date than the log that was lost.
         """
         return self.abstains_through > 0 and self.log.last_term <= self.abstains_through
+
+    @property
+    def patience_ticks(self) -> int:
+        """The ticks without a leader after which this node campaigns.
+
+        A timeout that is shorter than a vote's writes spoils every election. So while no leader is known, the timeout
+        doubles with each term that has ended without an entry.
+        """
+        is_plain = self.leader_id or self.as_reference or self.config.election != ELECTION_RAFT
+        failed_terms = 0 if is_plain else max(0, self.term - self.log.last_term - 1)
+        return (self.timeout_ticks << min(failed_terms, self.config.doublings_max)) + self.delay_ticks
 
     @property
     def hard_state(self) -> HardState:

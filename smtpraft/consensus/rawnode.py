@@ -152,7 +152,7 @@ class RawNode:
 
     @property
     def barred(self) -> bool:
-        """True if this node must not campaign, e.g. with a slow disk. It still votes, and a leader stays leader."""
+        """True if this node must not campaign, not even on a transfer. It still votes, and a leader stays leader."""
         return self.raft.barred
 
     @barred.setter

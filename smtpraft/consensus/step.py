@@ -32,7 +32,8 @@ def tick(raft: Raft) -> None:
         return
     if raft.config.election != ELECTION_RAFT:
         raft.election.tick(raft)
-    if raft.election_elapsed >= raft.timeout_ticks and raft.promotable and (raft.config.priority or raft.needed):
+    is_due = raft.election_elapsed >= raft.timeout_ticks and raft.election_elapsed >= raft.patience_ticks
+    if is_due and raft.promotable and (raft.config.priority or raft.needed):
         raft.election_elapsed = 0
         raft.campaign()
 

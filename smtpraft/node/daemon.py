@@ -375,9 +375,7 @@ class Daemon:
         except OSError as error:
             log.warning("the disk was not measured: %s", error.strerror or error)  # a full disk is reported later
             return
-        refusal, warning = preflight.check_disk(took_s, self.config.cluster.election_timeout_ms)
-        if refusal is not None:
-            raise exits.SlowDisk(Exit.UNAVAILABLE, refusal)
+        warning = preflight.disk_warning(took_s, self.config.cluster.election_timeout_ms)
         if warning is not None:
             log.warning("%s", warning)
 

@@ -62,10 +62,6 @@ class WrongClock(CommandError):
     """The machine's clock is certainly wrong."""
 
 
-class SlowDisk(CommandError):
-    """The disk is too slow for the election timeout."""
-
-
 @contextlib.contextmanager
 def start_errors(data_dir: Path) -> Iterator[None]:
     """Convert the errors of a node's start into a `CommandError` with an exit status."""

@@ -1,7 +1,6 @@
 """Checks before a node starts: its clock, the speed of its disk, its source addresses and its certificate authorities.
 
-The clock dates `Received:` lines, notifications and log lines. If a disk sync takes longer than the election timeout,
-no leader can last: the followers start a new election before it has written an entry.
+The clock dates `Received:` lines, notifications and log lines. A slow disk only earns a warning.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ CLOCK_MIN: Final = dt.datetime(2026, 1, 1, tzinfo=dt.UTC).timestamp()
 CLOCK_BACK_S: Final = 86_400.0  # no normal clock correction goes back by a whole day
 SYNCS: Final = 5
 SYNC_BYTES: Final = 4096
-SLOW_FRACTION: Final = 0.1  # of the election timeout; heartbeats and votes sometimes wait for a sync
+SLOW_FRACTION: Final = 0.1  # of the election timeout
 
 
 def clock_problem(now: float) -> str | None:
@@ -126,22 +125,12 @@ def measure_syncs_s(data_dir: Path, sync: Callable[[int], None] = os.fdatasync) 
     return sorted(took)
 
 
-def check_disk(took_s: list[float], election_timeout_ms: int) -> tuple[str | None, str | None]:
-    """Return (error, warning) for the sorted sync times `took_s`; either may be None. An error prevents the start."""
-    best_ms, median_ms = took_s[0] * 1000, took_s[len(took_s) // 2] * 1000
-    if best_ms > election_timeout_ms:
-        wanted = _round_up(best_ms * 10)
-        return (
-            f"cluster.election_timeout_ms = {election_timeout_ms}: a synced write takes {best_ms:.0f} ms or more here, "
-            f"so no leader could last; use a faster disk, or set {wanted} on all nodes (and lease_ms above twice that)"
-        ), None
-    if median_ms > election_timeout_ms * SLOW_FRACTION:
-        return None, (
-            f"a synced write takes {median_ms:.0f} ms here, and cluster.election_timeout_ms is {election_timeout_ms}: "
-            f"expect needless elections; {_round_up(median_ms * 10)} on all nodes is safer"
-        )
-    return None, None
-
-
-def _round_up(milliseconds: float) -> int:
-    return int(-(-milliseconds // 100) * 100)
+def disk_warning(took_s: list[float], election_timeout_ms: int) -> str | None:
+    """Return a warning if the sorted sync times `took_s` are long beside the election timeout, or None."""
+    median_ms = took_s[len(took_s) // 2] * 1000
+    if median_ms <= election_timeout_ms * SLOW_FRACTION:
+        return None
+    return (
+        f"a synced write takes {median_ms:.0f} ms here, and cluster.election_timeout_ms is {election_timeout_ms}: "
+        "each message and each failover waits for several such writes; a faster disk helps"
+    )

@@ -17,6 +17,7 @@ from smtpraft.types import NodeId, node_order, parse_node_id
 
 CLUSTER_ID_BYTES: Final = 16
 ENTRY_PAYLOAD_BYTES_MAX: Final = 1024 * 1024  # so that no entry holds up a heartbeat for long
+ELECTION_BACKOFF_MS_MAX: Final = 2400  # failed elections double the timeout up to this, but at least once
 _DEFAULTS: Final = ClusterSettings()
 
 
@@ -185,6 +186,7 @@ class NodeOptions:
             max_apply_bytes=self.max_apply_bytes,
             lease_reads=self.lease_reads,
             election=self.election,
+            doublings_max=max(1, (ELECTION_BACKOFF_MS_MAX // self.election_timeout_ms).bit_length() - 1),
         )
 
     @property

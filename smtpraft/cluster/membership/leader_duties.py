@@ -34,7 +34,7 @@ class LeaderDuties:
 
     A learner has caught up when all of the following have held for `STEADY_S`. Its disk has what the leader's log had
     one election timeout ago, so waiting for it delays a commit no more than an election would (cf. thesis §4.2.1). It
-    lags by few entries and bytes. Its disk does not hang.
+    lags by few entries and bytes. Its disk does not hang. If the leader's own disk is slow, a learner gets more time.
 
     Two voters stop when either of them fails, so they are less available than one. A `paired` learner therefore never
     becomes the second voter: it waits for another learner, and one joint change promotes both.
@@ -52,6 +52,7 @@ class LeaderDuties:
         known: KnownMembers,
         *,
         election_timeout_s: float,
+        slow_write_s: Callable[[], float],
         clock: Callable[[], float] = passed_s,
     ) -> None:
         self._clock = clock
@@ -63,12 +64,17 @@ class LeaderDuties:
         self._heartbeats = heartbeats
         self._admission = admission
         self._election_timeout_s = election_timeout_s
+        self._slow_write_s = slow_write_s
         self.known = known
         """The level in use, and the level that all members support."""
         self._propose_at = 0.0
         self._lengths: deque[tuple[float, int]] = deque()
-        """Samples of (time, last index) of the log, covering the last election timeout."""
+        """Samples of (time, last index) of the log, covering the last `_patience_s`."""
         self._steady_since: dict[NodeId, float] = {}
+
+    @property
+    def _patience_s(self) -> float:
+        return max(self._election_timeout_s, self._slow_write_s())
 
     def sweep(self, now: float) -> None:
         """As leader, propose whatever is due. Call this several times a second."""
@@ -77,7 +83,7 @@ class LeaderDuties:
             self._steady_since.clear()
             return
         self._lengths.append((now, self._entries.last_index))
-        while len(self._lengths) > 1 and self._lengths[1][0] <= now - self._election_timeout_s:
+        while len(self._lengths) > 1 and self._lengths[1][0] <= now - self._patience_s:
             self._lengths.popleft()
         learners = self._core.conf_state.learners
         for node in self._steady_since.keys() - set(learners):
@@ -118,21 +124,21 @@ class LeaderDuties:
         row = self._core.progress(node)
         if row is None or not self._transport.connected(node):
             return "it cannot be reached"
-        if node in self._heartbeats.unfit:
-            return "it is stalled or short of processor time, or was a short while ago"
+        if node in self._heartbeats.stalled:
+            return "it is stalled"
         if row.state is not ProgressState.REPLICATE:
             return "it is waiting for data from the leader"
         if row.match_index < self._entries.prev_index:
             return "it has not acknowledged all that the leader's log has forgotten"
         last = self._entries.last_index
-        before = next((length for at, length in self._lengths if at <= now - self._election_timeout_s), None)
+        before = next((length for at, length in self._lengths if at <= now - self._patience_s), None)
         lag_bytes = self._entries.size_bytes(row.match_index + 1, last) if row.match_index < last else 0
         if last - row.match_index > LAG_ENTRIES_MAX or lag_bytes > LAG_BYTES_MAX:
             return f"it lags by {last - row.match_index} entries, {lag_bytes} bytes"
         if before is None or row.match_index < before:
-            return f"its disk is more than {self._election_timeout_s * 1000:.0f} ms behind"
+            return f"its disk is more than {self._patience_s * 1000:.0f} ms behind"
         disk_lag_ms = self._heartbeats.disk_lag_ms.get(node)
-        if disk_lag_ms is None or disk_lag_ms > self._election_timeout_s * 1000:
+        if disk_lag_ms is None or disk_lag_ms > self._patience_s * 1000:
             return "its disk hangs" if disk_lag_ms is not None else "it has not answered a heartbeat yet"
         return ""
 

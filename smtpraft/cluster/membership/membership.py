@@ -11,7 +11,7 @@ from smtpraft.cluster.base.settings import NodeOptions
 from smtpraft.cluster.membership.admission import Admission
 from smtpraft.cluster.membership.bootstrap import FRAME_FOUNDING
 from smtpraft.cluster.membership.leader_duties import LeaderDuties
-from smtpraft.cluster.membership.placement import PLACEMENT_QUESTIONS, Placement
+from smtpraft.cluster.membership.placement import PLACEMENT_QUESTIONS, Offer, Placement
 from smtpraft.cluster.membership.roster import Roster
 from smtpraft.cluster.network.distance import Distances
 from smtpraft.cluster.network.heartbeats import Heartbeats
@@ -44,12 +44,14 @@ class OwnMembership:
         entries: fastlog.Log,
         heartbeats: Heartbeats,
         transport: Transport,
+        slow_write_s: Callable[[], float],
+        offer: Offer,
         carry_out: Handler,
         on_joined: Callable[[], None],
         on_failure: Callable[[BaseException], None],
         clock: Callable[[], float] = passed_s,
     ) -> None:
-        """`carry_out` serves requests from peers.
+        """`carry_out` serves requests from peers. `slow_write_s` returns what is far slower than this node's writes.
 
         `on_joined` is called when this node becomes a member, and `on_failure` with `Removed` when it is removed.
         """
@@ -84,12 +86,13 @@ class OwnMembership:
             self.admission,
             applied.known,
             election_timeout_s=options.election_timeout_ms / 1000,
+            slow_write_s=slow_write_s,
             clock=clock,
         )
         self.distances = Distances(options.election_timeout_ms, transport.traffic)
         self.requests = Requests(transport, self._answer)
         self.placement = Placement(
-            options, core, heartbeats, self.requests, self.distances, self.leader_duties.lags, clock
+            options, core, heartbeats, self.requests, self.distances, self.leader_duties.lags, offer, clock
         )
         transport.on_removed = self._was_removed
         transport.need(applied.known.level.cluster)

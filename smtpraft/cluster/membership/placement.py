@@ -53,7 +53,7 @@ GAIN_S_MIN: Final = 0.010  # more than the difference between busy machines at o
 
 
 class Reach(msgspec.Struct, frozen=True):
-    """One voter's report. `priority` is 0 while the voter must not lead, for example with a slow disk."""
+    """One voter's report. `priority` is 0 while the voter must not lead, for example after `leader step-down`."""
 
     priority: int
     round_trips_s: dict[NodeId, float]
@@ -70,6 +70,8 @@ class Move(NamedTuple):
 
 Survey = Mapping[NodeId, Reach]
 """The voters' reports from one round, including the leader's own."""
+Offer = Callable[[NodeId, bool, float], bool]
+"""See `Succession.offer`."""
 
 
 def choose(leader: NodeId, voters: Collection[NodeId], surveys: Sequence[Survey]) -> list[Move]:
@@ -122,6 +124,7 @@ class Placement:
         requests: Requests,
         distances: Distances,
         lags: Callable[[NodeId, float], str],
+        offer: Offer,
         clock: Callable[[], float],
     ) -> None:
         self._options = options
@@ -130,6 +133,7 @@ class Placement:
         self._requests = requests
         self._distances = distances
         self._lags = lags
+        self._offer = offer
         self._clock = clock
         self._ping_s = options.election_timeout_ms / 1000 / 3  # four round trips, where the timeout suits the network
         self._missed_s = max(MISSED_S_MIN, options.heartbeat_interval_ms / 1000 + self._ping_s / 2)
@@ -199,10 +203,9 @@ class Placement:
         if len(surveys) < SURVEYS or core.conf_change_pending or core.transfer_in_progress:
             return
         for move in choose(core.id, core.conf_state.voters, surveys):
-            if move.urgent == urgent and not self._lags(move.to, now):
+            if move.urgent == urgent and not self._lags(move.to, now) and self._offer(move.to, urgent, now):
                 log.info("handing over to a better placed node to=%s reason=%r", move.to, move.reason)
                 self.close()
-                core.transfer_leader(move.to)
                 return
 
     def _peers(self) -> list[NodeId]:

@@ -8,7 +8,7 @@ indefinitely. So the preferred node requests a leadership transfer, which takes 
                          ◀── its own priority    ───  and the follower has caught up; otherwise declines
 
 To keep leadership stable, a follower that was declined waits for `AGAIN_S`, and a leader whose priority is not lower is
-not asked again. A node that has stepped down on request, or whose disk is slow or full, does not ask.
+not asked again. A node that has stepped down on request, or that has a fault or had one lately, does not ask.
 """
 
 from __future__ import annotations

@@ -66,8 +66,6 @@ class Heartbeats:
         self.short_of_room: set[NodeId] = set()
         self.stalled: frozenset[NodeId] = frozenset()
         """The nodes that get no lease; see `replication/stalls.py`."""
-        self.unfit: frozenset[NodeId] = frozenset()
-        """As leader: the nodes that should not lead, because they are stalled or starved, or gave up leading lately."""
         self.applied: dict[NodeId, int] = {}
         self.round_trip_s: dict[NodeId, float] = {}
         self._sent_us: dict[NodeId, int] = {}

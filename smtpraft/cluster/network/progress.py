@@ -35,9 +35,9 @@ class Cause(StrEnum):
     LINK = "link"
     """Its link carries heartbeats, but not `PADDING_BYTES` in both directions."""
     CPU = "cpu"
-    """It has been starved for long, or is starved and has fallen behind."""
+    """It gets too little processor time."""
     STARVED = "starved"
-    """It has got too little processor time for a few seconds, but keeps up with the log."""
+    """Only from a leader of release 0.4.0: it has got too little processor time for a few seconds."""
 
 
 def is_stall(cause: str | None) -> bool:
@@ -51,7 +51,7 @@ class ProgressReport(msgspec.Struct, frozen=True, array_like=True):
     stuck: Cause | None = None
     """`DISK` or `DATABASE`, if that part has made no progress for a lease period."""
     is_slow: bool = False
-    """True if its disk, database or event loop has paused lately. Such a node does not prove that another is worse."""
+    """True if its disk or database has paused lately. Such a node does not prove that another is worse."""
     starved_s: int = 0
     """The length of its longest recent spell of starvation."""
     is_waiting: bool = False
@@ -62,6 +62,8 @@ class ProgressReport(msgspec.Struct, frozen=True, array_like=True):
     """The last verdict on this node, possibly from an earlier leader."""
     received_bytes: int = 0
     """The bulk data that it has received from the leader."""
+    is_late: bool = False
+    """True if its event loop has waited for a processor lately. Release 0.4.0 ignores this, and sets `is_slow`."""
 
 
 class StallVerdict(msgspec.Struct, frozen=True, array_like=True):

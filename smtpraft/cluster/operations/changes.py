@@ -27,7 +27,6 @@ from smtpraft.cluster.network.rpc import Arguments, Declined
 from smtpraft.cluster.operations.handover import MAY_STILL, hand_over, hand_over_on_request
 from smtpraft.cluster.operations.identify import NoAnswer, NodeAnswer, ask
 from smtpraft.cluster.state.members import PAIRED_LEVEL_MIN, Member, encode_context
-from smtpraft.cluster.upkeep.disk_health import DiskState
 from smtpraft.config import ConfigError
 from smtpraft.consensus import ChangeSingle, ChangeType, ConfChangeV2, ProposalDropped, Role
 from smtpraft.errors import NotReplicated, OutcomeUnknown, RefusalCode, Removed
@@ -153,12 +152,8 @@ class MembershipChanges:
         while True:
             await asyncio.sleep(priority.LOOK_EVERY_S)
             now = self._driver.now()
-            able = (
-                driver.id in core.conf_state.voters and not core.abstains and now >= driver.leadership.stand_aside_until
-            )
-            well = (
-                able and driver.disk.state is DiskState.OK and driver.applier.lag(core.commit_index) <= LAG_ENTRIES_MAX
-            )
+            able = driver.id in core.conf_state.voters and not core.abstains and driver.succession.is_quiet
+            well = able and driver.applier.lag(core.commit_index) <= LAG_ENTRIES_MAX
             if seeker.due(now, core.leader_id, well=well):
                 await seeker.ask(now)
 

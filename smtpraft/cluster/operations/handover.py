@@ -1,4 +1,4 @@
-"""Leadership transfer on request: chooses the successor, and waits for the result."""
+"""Leadership transfer on request: asks `replication/succession.py` for it, and waits for the result."""
 
 from __future__ import annotations
 
@@ -16,15 +16,14 @@ MAY_STILL: Final = "; it may still "
 
 
 async def hand_over(driver: Driver, to: NodeId | None) -> NodeId | None:
-    """Transfer leadership to `to`, or to the most up-to-date peer with a healthy disk.
+    """Transfer leadership to `to`, or to the best voter that takes over.
 
     Returns that node, or None if the transfer did not succeed within `TRANSFER_S`. Proposals wait meanwhile.
 
     Raises:
         SmtpRaftError: this node is not the leader, or `to` is not another reachable voter.
     """
-    target = _begin(driver, to)
-    return target if target is not None and await _wait_replaced(driver, TRANSFER_S) else None
+    return driver.succession.successor if _begin(driver, to) and await _wait_replaced(driver, TRANSFER_S) else None
 
 
 async def hand_over_on_request(driver: Driver, to: NodeId | None) -> NodeId | None:
@@ -34,9 +33,11 @@ async def hand_over_on_request(driver: Driver, to: NodeId | None) -> NodeId | No
         OutcomeUnknown: the successor has not taken over yet. TIMEOUT_NOW cannot be withdrawn, so it still can.
         SmtpRaftError: as for `hand_over`.
     """
-    target = _begin(driver, to)
+    if not _begin(driver, to):
+        return None
     wait_s = min(max(TRANSFER_S, driver.options.election_timeout_ms / 1000), REQUESTED_S_MAX)
-    if target is not None and not await _wait_replaced(driver, wait_s):
+    is_replaced, target = await _wait_replaced(driver, wait_s), driver.succession.successor
+    if not is_replaced:
         raise OutcomeUnknown(
             f"{target} has not taken leadership over within {wait_s:g} s{MAY_STILL}do so: check with member list"
         )
@@ -47,26 +48,14 @@ async def _wait_replaced(driver: Driver, timeout_s: float) -> bool:
     return await driver.wait_until(lambda: driver.core.role is not Role.LEADER, timeout_s)
 
 
-def _begin(driver: Driver, to: NodeId | None) -> NodeId | None:
-    """Start the transfer, and return the successor; None if there is no reachable voter."""
+def _begin(driver: Driver, to: NodeId | None) -> bool:
+    """Start the transfer. Return False if there is no reachable voter."""
     core = driver.core
     if core.role is not Role.LEADER:
         advice = f"{core.leader_id} does; ask there" if core.leader_id else "and knows no leader; try again later"
         raise SmtpRaftError(f"node {driver.id} does not lead, {advice}")
-    matched = {
-        node: row.match_index
-        for node, row in core.status().progress.items()
-        if node != driver.id and not row.is_learner and driver.transport.connected(node)
-    }
-    if to is None:
-        beats, limit_ms = driver.heartbeats, driver.options.election_timeout_ms // 2
-        slow = {node for node, lag_ms in beats.disk_lag_ms.items() if lag_ms >= limit_ms}
-        slow |= beats.short_of_room | beats.unfit
-        to = max(matched, key=lambda node: (node not in slow, matched[node]), default=None)
-    elif to not in matched:
+    voters = driver.succession.ranked(driver.now())
+    if to is not None and to not in voters:
         raise SmtpRaftError(f"{to} is not another reachable voter of this cluster")
-    if to is None:
-        return None
-    target = to
-    driver.guard(lambda: core.transfer_leader(target))
-    return target
+    driver.guard(lambda: driver.succession.hand_over(voters if to is None else [to], driver.now()))
+    return bool(voters)

@@ -32,6 +32,7 @@ cdef class Driver:
     cdef public object membership
     cdef public object disk
     cdef public object stalls
+    cdef public object succession
     cdef public RawNode core
     cdef public Proposals proposals
     cdef public Reads reads

@@ -62,6 +62,7 @@ from smtpraft.cluster.replication.lost_heartbeats import LostHeartbeats
 from smtpraft.cluster.replication.quorum_contact import Contact
 from smtpraft.cluster.replication.reads import Reads
 from smtpraft.cluster.replication.stalls import Stalls
+from smtpraft.cluster.replication.succession import Succession
 from smtpraft.cluster.replication.ticker import Ticker
 from smtpraft.cluster.snapshot.files import SnapshotFiles
 from smtpraft.cluster.snapshot.format import SNAPSHOT_FRAMES
@@ -203,7 +204,7 @@ class Driver:
         core, beats = self.core, self.heartbeats
         self.contact = Contact(options, core, beats, self.proposals, clock=self.now)
         self.core.lease_held = self.contact.read_lease_held
-        self.disk = DiskHealth(options, self.writer, self.applier, core, beats, self.reader, self._connected, runtime)
+        self.disk = DiskHealth(options, self.writer, self.applier, self.reader, runtime)
         self.appends = Appends(self.core, entries)
         self._housekeeping = Housekeeping(
             options=options,
@@ -222,6 +223,7 @@ class Driver:
         self.transport = runtime.connections(options, identity, self, self.fail)
         self._vitals = Vitals(options, self.writer, self.applier, runtime, self.now())
         self.stalls = Stalls(options, core, beats, self.proposals, self.transport, self._vitals)
+        self.succession = Succession(options, core, beats, self.transport, self.disk, self.stalls)
         self._lost_heartbeats = LostHeartbeats(options, core, beats, self.transport.bulk_bytes)
         self.idle = Idle(core, beats, options.heartbeat_ticks * self._tick_s, self.now())
         self.transport.is_idle = lambda: self.idle.is_steady(self.now())
@@ -235,6 +237,8 @@ class Driver:
             entries=entries,
             heartbeats=beats,
             transport=self.transport,
+            slow_write_s=lambda: self.disk.far_slower_s,
+            offer=self.succession.offer,
             carry_out=carry_out,
             on_joined=self.proposals.open_wanted,
             on_failure=self.fail,
@@ -765,7 +769,11 @@ class Driver:
 
     def _watches_disk(self) -> bool:
         """True if the disk must be checked every `JUDGE_S`. A healthy, idle one is checked only in the sweep."""
-        return self.core.raft.barred or self.writer.write_age_s() > 0
+        return not self.succession.is_quiet or self.writer.write_age_s() > 0
+
+    def _check(self, now: float) -> None:
+        self.disk.judge(now)
+        self.succession.check(now)
 
     def _upkeep(self, now: float) -> None:
         """Run the periodic work that is due, other than the core's."""
@@ -773,9 +781,9 @@ class Driver:
             return
         self._end_rest()
         self.applier.hurry_old(now)
-        sweeps, stands_aside = self.ticker.sweep_due(now), now < self.leadership.stand_aside_until
-        if sweeps or (self.ticker.check_due(now) and (stands_aside or self._watches_disk())):
-            self._run_guarded(lambda: self.disk.judge(now, stand_aside=stands_aside, is_stalled=self.stalls.is_stalled))
+        sweeps = self.ticker.sweep_due(now)
+        if sweeps or (self.ticker.check_due(now) and self._watches_disk()):
+            self._run_guarded(partial(self._check, now))
         if sweeps:
             self.ticker.swept(now)
             self._run_guarded(lambda: self._sweep(now))
@@ -799,8 +807,8 @@ class Driver:
             self.clock.steer()
         if self.clock.wants_saving(now):
             self.reader.submit(self.clock.save)
-        is_well = not self.core.barred and self.contact.is_fresh() and self.contact.lease_expires_in_s(self.leads) > 0
-        self.idle.observe(now, is_well and self.stalls.is_quiet)
+        is_well = self.contact.is_fresh() and self.contact.lease_expires_in_s(self.leads) > 0
+        self.idle.observe(now, is_well and self.succession.is_quiet and self.stalls.is_quiet)
         for poll in self.pollers:
             poll()
         self._call_watchers()
@@ -825,9 +833,9 @@ class Driver:
     def _rests_on(self, now: float) -> bool:
         """True if the rest goes on. This also takes the result of the last sweep's look at the free space."""
         if self._awaits_room and now - self._swept_at >= JUDGE_S:
-            self._run_guarded(partial(self.disk.judge, now))
+            self._run_guarded(partial(self._check, now))
             self._awaits_room = self._rests and self.disk.is_looking
-        return self.idle.is_on_time(now) and not (self.ticker.sweep_due(now) or self.core.raft.barred)
+        return self.idle.is_on_time(now) and not self.ticker.sweep_due(now) and self.succession.is_quiet
 
     def _end_rest(self) -> None:
         """Sweep every `SWEEP_S` again, counted from the last sweep."""

@@ -6,4 +6,3 @@ cdef class Leadership:
     cdef public object role
     cdef public object term
     cdef public double since
-    cdef public double stand_aside_until

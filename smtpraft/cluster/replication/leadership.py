@@ -45,8 +45,6 @@ class Leadership:
         self.term = 0
         self.since = 0.0
         """The time at which this node last became leader."""
-        self.stand_aside_until = 0.0
-        """Until this time the node does not campaign, because it was asked to step down."""
         self.elections_started = 0
         self.leader_changes = 0
 

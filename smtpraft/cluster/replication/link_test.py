@@ -1,4 +1,4 @@
-"""The leader's test of whether the link to a follower carries bulk data in both directions. No I/O.
+"""The leader's test of whether the links to its followers carry bulk data in both directions.
 
 Heartbeats are small, so they pass a link with a wrong MTU, or a very slow one, while entries do not. A missing
 acknowledgement proves nothing either: at 2 Mbit/s, one entry can take 4 s. So the test counts bytes. A direction that
@@ -9,8 +9,19 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from math import inf
+from typing import Final, NamedTuple
 
+from smtpraft.cluster.base.settings import NodeOptions
+from smtpraft.cluster.network.distance import TIMEOUT_ROUND_TRIPS, median_s
 from smtpraft.cluster.network.progress import PADDING_BYTES
+from smtpraft.cluster.network.transport import Transport
+from smtpraft.cluster.replication.verdicts import blame
+from smtpraft.consensus import RawNode
+from smtpraft.types import NodeId
+
+PAD_AFTER_S: Final = 0.4
+TEST_S: Final = 2.0  # leaves the padding 1.6 s: a link fails below about 160 kbit/s
+CONGESTED_TEST_S: Final = 8.0  # TCP can leave a connection no share of a full link until it times out and is replaced
 
 
 @dataclass(slots=True)
@@ -38,14 +49,65 @@ class Direction:
         return True
 
 
+class Link(NamedTuple):
+    """The link to one follower during a test."""
+
+    outward: Direction
+    inward: Direction
+
+
 class LinkTest:
-    """One test of the link to one follower."""
+    """One leader's tests, each of all its links at once."""
 
-    def __init__(self) -> None:
-        self.outward = Direction()
-        self.inward = Direction()
+    def __init__(self, options: NodeOptions, core: RawNode, transport: Transport) -> None:
+        self._core = core
+        self._transport = transport
+        self._slow_ping_s = options.election_timeout_ms / 1000 / TIMEOUT_ROUND_TRIPS
+        self._test_s = max(TEST_S, 4 * options.contact_window_s)
+        self._began_at = -inf
+        self.links: dict[NodeId, Link] = {}
+        """The links of the running test."""
+        self.bad: set[NodeId] = set()
+        """The nodes whose links have failed, and not passed since."""
+        self.timed_out: set[NodeId] = set()
+        """The nodes whose connection has timed out since their link passed. A lost large packet may be the cause."""
+        self.blames_leader = False
+        """True if this leader's own link has failed, and the others that answer are a majority without it."""
 
-    @property
-    def passed(self) -> bool:
-        """True if both directions have carried `PADDING_BYTES`."""
-        return self.outward.passed and self.inward.passed
+    def step(self, now: float, present: set[NodeId], testable: set[NodeId], waiting: set[NodeId]) -> None:
+        """Begin a test if something is `waiting` for a link or a link has failed before, or go on with the test."""
+        me = self._core.id
+        # A lost large packet can hold up heartbeats, too. A node that has shaken hands again since is not down.
+        suspects = waiting | (self.bad & present) | set(filter(self._transport.connected, self.timed_out))
+        if not self.links:
+            # Tests without a break would fill a narrow link with their padding.
+            if not suspects & present or now - self._began_at < self._test_s:
+                return
+            self.links, self._began_at = {node: Link(Direction(), Direction()) for node in testable}, now
+        for node, link in self.links.items():
+            link.inward.count(self._transport.bulk_bytes(node))
+        passed = {node for node, link in self.links.items() if link.outward.passed and link.inward.passed}
+        failed = self.links.keys() - passed
+        is_sound = not failed or self._is_majority({me, *passed})
+        self.bad -= {me, *passed} if is_sound else passed
+        self.timed_out -= passed
+        is_crowded_out = is_sound and (failed & present) - self.bad and self._are_slow(passed)
+        if not failed or now - self._began_at >= (CONGESTED_TEST_S if is_crowded_out else self._test_s):
+            blamed = blame(me, passed, failed, present - self.links.keys(), suspects, self._is_majority)
+            self.bad |= blamed
+            self.blames_leader = me in blamed and self._is_majority(present - {me})
+            self.links = {}
+
+    def take_padding(self, direction: Direction, now: float) -> bool:
+        """True if padding must be sent in `direction` now."""
+        return now - self._began_at >= PAD_AFTER_S and direction.take_padding(now, self._test_s)
+
+    def _are_slow(self, nodes: set[NodeId]) -> bool:
+        """True if all these links have slow pings. The leader's own link may then be full."""
+        traffic = self._transport.traffic()
+        return bool(nodes) and all((median_s(traffic.get(node)) or 0.0) > self._slow_ping_s for node in nodes)
+
+    def _is_majority(self, nodes: set[NodeId]) -> bool:
+        state = self._core.conf_state
+        sets = filter(None, (state.voters, state.voters_outgoing))
+        return all(2 * len(nodes & set(voters)) > len(voters) for voters in sets)

@@ -1,28 +1,17 @@
 """Finds nodes that answer heartbeats but do not do their work, and takes their duties away.
 
-The leader judges, because a follower cannot see how far it is behind. A node is *stalled* if
+The leader judges, because a follower cannot see how far it is behind. Followers report what they measure of themselves
+(`vitals.py`), the leader tests the links (`link_test.py`), and `verdicts.py` says who is *stalled*. A stalled node gets
+no lease, so the usual DOWN entry moves its work, and it opens no session. `succession.py` replaces a stalled leader.
 
-    disk, database   it has made no progress for a lease period (`vitals.py`), and a node without pauses is ahead of it
-    cpu              it is starved, and has been for long as a follower or is a lease period behind; half of the others
-                     have no pauses
-    link             something waits, and its link fails the test (`link_test.py`). If the links that pass do not make a
-                     majority, the verdict is on the leader instead
-
-So if all nodes are slow together, none is stalled. A stalled node gets no lease, and the usual DOWN entry moves its
-work. Until it has caught up, it opens no session, and campaigns only if the cluster stays without a leader.
-
-A leader that is stalled or starved hands over. With a bad link it steps down instead, because no follower can get its
-last entries. It then counts as unfit for a while, so that leaders do not step down in turn. The last one stays for
-`UNFIT_S`, and all nodes report that nothing commits.
-
-No verdict affects safety: withholding a lease, handing over and stepping down are allowed at any time. Members of older
-releases are not judged. Event loop thread only; times are monotonic seconds.
+No verdict affects safety: a lease may be withheld at any time. Members of older releases are not judged. Event loop
+thread only; times are monotonic seconds.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection, Mapping
+from functools import partial
 from math import inf
 from typing import Final
 
@@ -31,40 +20,24 @@ from msgspec.structs import replace
 from smtpraft.cluster.base.settings import NodeOptions
 from smtpraft.cluster.commands.proposals import Proposals
 from smtpraft.cluster.network import progress
-from smtpraft.cluster.network.distance import TIMEOUT_ROUND_TRIPS, median_s
 from smtpraft.cluster.network.heartbeats import Heartbeats
 from smtpraft.cluster.network.progress import Cause, ProgressReport, StallVerdict
 from smtpraft.cluster.network.transport import Transport
 from smtpraft.cluster.replication.link_test import LinkTest
+from smtpraft.cluster.replication.verdicts import Observation, judge
 from smtpraft.cluster.upkeep.vitals import PAUSE_S, Vitals
 from smtpraft.consensus import RawNode, Role
-from smtpraft.consensus.config import ELECTION_RAFT
 from smtpraft.types import NodeId
 
 log = logging.getLogger(__name__)
 
 STEP_S: Final = 0.15  # between two reports or verdicts: every other sweep
 OVERDUE_S: Final = 0.5  # an entry or proposal that waits this long starts a test of the links
-PAD_AFTER_S: Final = 0.4
-TEST_S: Final = 2.0  # leaves the padding 1.6 s: a link fails below about 160 kbit/s
-CONGESTED_TEST_S: Final = 8.0  # TCP can leave a connection no share of a full link until it times out and is replaced
 FRESH_S: Final = 1.5  # an older report or heartbeat response is ignored
 SILENT_S: Final = 10.0  # a node that is silent for this long is down, not stalled; several reconnects fit in
-STARVED_S_MAX: Final = 5  # such a node accepts more mail than it can deliver, even if it keeps up with the log
-UNFIT_S: Final = 60.0
-UNFIT_S_MAX: Final = 3600.0
 
 _WELL: Final = ProgressReport()
 _PADDING: Final = (bytes(progress.PADDING_BYTES),)
-
-
-def are_half_well(reports: Collection[ProgressReport]) -> bool:
-    """True if at least half of these nodes have no pauses. One would not do: on a crowded host, one is often lucky.
-
-    Stalled nodes are left out: they have no pauses because they have no work.
-    """
-    working = [report for report in reports if not progress.is_stall(report.cause)]
-    return 2 * sum(not report.is_slow for report in working) >= len(working) > 0
 
 
 class _Lag:
@@ -90,10 +63,8 @@ class _Member:
     def __init__(self) -> None:
         self.report = _WELL
         self.reported_at = -inf
-        self.applied_index = 0
         self.storing = _Lag()
         self.applying = _Lag()
-        self.is_link_bad = False
 
 
 class Stalls:
@@ -113,23 +84,18 @@ class Stalls:
         self._heartbeats = heartbeats
         self._proposals = proposals
         self._transport = transport
-        self._may_resign = options.election == ELECTION_RAFT
         self._late_s = options.contact_window_s
-        self._slow_ping_s = options.election_timeout_ms / 1000 / TIMEOUT_ROUND_TRIPS
-        self._limit_s = vitals.limit_s
-        self._test_s = max(TEST_S, 4 * self._late_s)
         self._vitals = vitals
         self._causes: dict[NodeId, Cause] = {}
         self._term = 0
         self._members: dict[NodeId, _Member] = {}
-        self._tests: dict[NodeId, LinkTest] = {}
-        self._timed_out: set[NodeId] = set()
-        self._tested_at = self._next_test_at = self._stepped_at = self._resign_at = self._unfit_until = -inf
-        self._well_at = 0.0  # when this node last was no leader with a verdict on itself
-        self._excused_until = 0.0  # earlier starvation is not counted: a leader may recover by handing over
-        self._unfit_s = UNFIT_S
+        self._new_test = partial(LinkTest, options, core, transport)
+        self._test = self._new_test()
+        self._stepped_at = -inf
         self._is_asked = False  # a report has arrived; the answer corrects a follower that has missed a verdict
         self._reported = _WELL
+        self.gave_up = False
+        """True if this node gave up leading lately. `succession.py` sets it, and the reports carry it."""
         self.is_stalled = False
         """True if this node is stalled."""
         self.blocks_commits = False
@@ -138,7 +104,16 @@ class Stalls:
     @property
     def is_quiet(self) -> bool:
         """True if there is nothing to report or to judge, so that the node may rest."""
-        return not (self._causes or self._tests or self._is_asked) and self._reported is _WELL
+        return not (self._causes or self._test.links or self._is_asked) and self._reported is _WELL
+
+    @property
+    def is_blamed(self) -> bool:
+        """True if this leader's link is bad, and the others can do without it."""
+        return self._test.blames_leader and self._term == self._core.term
+
+    def has_given_up(self, node: NodeId) -> bool:
+        """As leader: true if `node` reports that it gave up leading lately."""
+        return node in self._members and self._members[node].report.gave_up
 
     def causes(self) -> dict[NodeId, str]:
         """Return the cause for each node that does not do its work, as far as this node knows.
@@ -146,14 +121,14 @@ class Stalls:
         This node is included if it has been stuck for long, even if no other node does better.
         """
         causes = {node: cause.value for node, cause in self._causes.items()}
-        if self._vitals.stuck is not None and self._vitals.stuck_s >= 2 * self._limit_s:
+        if self._vitals.stuck is not None and self._vitals.stuck_s >= 2 * self._vitals.limit_s:
             causes[self._me] = self._vitals.stuck.value
         return causes
 
     def timed_out(self, peer: NodeId) -> None:
         """Test the link to `peer` when it is back: a lost large packet ends a connection, even an idle cluster's."""
         if self._core.role is Role.LEADER:
-            self._timed_out.add(peer)
+            self._test.timed_out.add(peer)
 
     def receive(self, peer: NodeId, kind: int, head: bytes, now: float) -> None:
         """Process one of `PROGRESS_FRAMES`.
@@ -164,13 +139,8 @@ class Stalls:
         core = self._core
         self._follow_term()
         if kind == progress.FRAME_REPORT and (member := self._members.get(peer)) is not None:
-            member.report = report = progress.decode(ProgressReport, head)
-            # An earlier leader's verdict on a link stands until a test passes.
-            member.is_link_bad |= member.reported_at == -inf and report.cause is Cause.LINK
-            member.reported_at = now
+            self._hear(peer, member, progress.decode(ProgressReport, head), now)
             self._is_asked = True
-            if (test := self._tests.get(peer)) is not None:
-                test.outward.count(report.received_bytes)
         elif kind == progress.FRAME_VERDICT:
             verdict = progress.decode(StallVerdict, head)
             if (peer, verdict.term) == (core.leader_id, core.term):
@@ -187,13 +157,12 @@ class Stalls:
         if now - self._stepped_at < STEP_S:
             return
         if now - self._stepped_at > PAUSE_S:
-            self._tests.clear()  # this node was paused, and has not read what arrived meanwhile
+            self._test.links.clear()  # this node was paused, and has not read what arrived meanwhile
         self._stepped_at = now
         self._follow_term()
         if self._core.role is Role.LEADER:
             self._lead(now)
         else:
-            self._well_at = now
             self._report(now, is_asked=False)
 
     def _follow_term(self) -> None:
@@ -201,8 +170,7 @@ class Stalls:
         core = self._core
         if core.term != self._term or (self._members and core.role is not Role.LEADER):
             self._term, self._is_asked = core.term, False
-            self._members, self._tests, self._timed_out = {}, {}, set()
-            self._heartbeats.unfit = frozenset()
+            self._members, self._test = {}, self._new_test()
             self._take({node: cause for node, cause in self._causes.items() if node == self._me})
 
     def _take(self, causes: dict[NodeId, Cause]) -> None:
@@ -224,8 +192,9 @@ class Stalls:
         vitals = self._vitals
         is_waiting = now - self._proposals.first_began >= OVERDUE_S
         cause = self._causes.get(self._me)
-        starved_s = vitals.starved_s_since(self._excused_until)
-        return ProgressReport(vitals.stuck, vitals.is_slow, starved_s, is_waiting, now < self._unfit_until, cause)
+        return ProgressReport(
+            vitals.stuck, vitals.is_slow, vitals.starved_s, is_waiting, self.gave_up, cause, is_late=vitals.is_late
+        )
 
     def _pad(self, peer: NodeId) -> None:
         if not self._transport.backlog_bytes(peer):
@@ -251,26 +220,29 @@ class Stalls:
 
     # ---- as the leader ----------------------------------------------------------------------------------------------
 
+    def _hear(self, node: NodeId, member: _Member, report: ProgressReport, now: float) -> None:
+        if member.reported_at == -inf and report.cause is Cause.LINK:
+            self._test.bad.add(node)  # an earlier leader's verdict on a link stands until a test passes
+        member.report, member.reported_at = report, now
+        if link := self._test.links.get(node):
+            link.outward.count(report.received_bytes)
+
     def _lead(self, now: float) -> None:
-        # A leader that is still here after `STARVED_S_MAX` has failed to hand over, and is judged like a follower.
-        if now - self._well_at < STARVED_S_MAX or self._vitals.starved_s <= STARVED_S_MAX:
-            self._excused_until = now
-        present = self._observe(now)
-        self._test_links(now, present)
-        causes = self._judge(present)
-        is_due = bool(causes or self._causes or self._tests) or self._is_asked
+        test, present = self._test, self._observe(now)
+        testable = {node for node in present if node != self._me and self._reads_frames(node)}
+        test.step(now, set(present), testable, set(filter(self._is_waiting, testable)))
+        seen = {
+            node: present.get(node, Observation())._replace(is_link_bad=node in test.bad, before=self._causes.get(node))
+            for node in self._members
+            if node in present or node in test.bad
+        }
+        causes = judge(seen)
+        is_due = bool(causes or self._causes or test.links) or self._is_asked
         self._take(causes)
-        self._heartbeats.unfit = frozenset(
-            node for node, member in self._members.items() if node in causes or member.report.gave_up
-        )
         if is_due:
             self._send_verdicts(now)
-        if self._me not in causes:
-            self._well_at = now
-        elif self._may_resign and now >= self._resign_at:
-            self._resign(now, causes[self._me], present)
 
-    def _observe(self, now: float) -> dict[NodeId, _Member]:
+    def _observe(self, now: float) -> dict[NodeId, Observation]:
         """Update `_members`, and return those that answer heartbeats, with this node."""
         core, beats = self._core, self._heartbeats
         members, present = {}, {}
@@ -278,148 +250,35 @@ class Stalls:
             node = row.id
             member = members[node] = self._members.get(node) or _Member()
             if node == self._me:
-                member.is_link_bad |= not self._members and self._causes.get(node) is Cause.LINK
-                member.report, member.applied_index = self._own_report(now), core.applied_index
+                self._hear(node, member, self._own_report(now), now)
             elif (silent_s := now - beats.contact_at(node) - beats.round_trip_s.get(node, 0.0)) > FRESH_S:
-                member.is_link_bad &= silent_s < SILENT_S
+                if silent_s >= SILENT_S:
+                    self._test.bad.discard(node)
                 member.storing = _Lag()
                 continue
-            else:
-                member.applied_index = beats.applied.get(node, 0)
-                if now - member.reported_at > FRESH_S:
-                    member.report = _WELL
+            elif now - member.reported_at > FRESH_S:
+                member.report = _WELL
+            applied_index = core.applied_index if node == self._me else beats.applied.get(node, 0)
             member.storing.observe(now, row.match_index, core.log.last_index)
-            member.applying.observe(now, member.applied_index, core.commit_index)
-            present[node] = member
+            member.applying.observe(now, applied_index, core.commit_index)
+            present[node] = Observation(member.report, applied_index, member.applying.seconds >= self._vitals.limit_s)
         self._members = members
         return present
 
-    def _test_links(self, now: float, present: Mapping[NodeId, _Member]) -> None:
-        """Begin a test of all links if something waits, or evaluate the test that is running."""
-        if not self._tests:
-            if now >= self._next_test_at and any(self._is_suspect(node, member) for node, member in present.items()):
-                self._tests = {node: LinkTest() for node in present if node != self._me and self._reads_frames(node)}
-                self._tested_at = now
-                if not self._tests:
-                    present[self._me].is_link_bad = False
-            return
-        for node, test in self._tests.items():
-            test.inward.count(self._transport.bulk_bytes(node))
-        failed = {node for node, test in self._tests.items() if not test.passed}
-        passed, age_s = self._tests.keys() - failed, now - self._tested_at
-        if failed and age_s < self._test_s:
-            return
-        is_new = any(not present[node].is_link_bad for node in failed & present.keys())
-        if is_new and age_s < CONGESTED_TEST_S and self._is_congested(passed):
-            for node in present.keys() & {self._me, *passed}:
-                present[node].is_link_bad = False
-            return
-        # Tests without a break would fill a narrow link with their padding.
-        self._next_test_at = self._tested_at + self._test_s
-        suspects = {node for node, member in present.items() if self._is_suspect(node, member)}
-        if not failed or self._is_majority({self._me, *passed}):
-            present[self._me].is_link_bad = False
-            for node in self._tests.keys() & present.keys():
-                present[node].is_link_bad = node in failed and node in suspects
-            # A lost large packet can hold up heartbeats, too. A node that has shaken hands again since is not down.
-            for node in failed & self._timed_out & self._members.keys():
-                self._members[node].is_link_bad |= self._transport.connected(node)
-        elif suspects and not self._is_majority(present.keys() - failed):  # even if all untested links are good
-            for node, member in present.items():
-                # A node that has failed as the leader stays stalled, so that one which has not is elected.
-                member.is_link_bad = node == self._me or (member.is_link_bad and member.report.gave_up)
-        self._timed_out -= passed  # a test that ends between two connections has decided nothing
-        self._tests = {}
-
-    def _is_congested(self, passed: Collection[NodeId]) -> bool:
-        """True if the good links make a majority, but all have slow pings. This node's own link may then be full."""
-        traffic = self._transport.traffic()
-        are_slow = all((median_s(traffic.get(node)) or 0.0) > self._slow_ping_s for node in passed)
-        return bool(passed) and are_slow and self._is_majority({self._me, *passed})
-
-    def _is_suspect(self, node: NodeId, member: _Member) -> bool:
-        """True if something waits for the link of `node`, or the link has failed before."""
-        if node == self._me or member.is_link_bad or not self._reads_frames(node):
-            return member.is_link_bad
-        is_late = member.storing.seconds >= OVERDUE_S or self._heartbeats.round_trip_s.get(node, 0.0) > self._late_s
-        return is_late or member.report.is_waiting or node in self._timed_out
-
-    def _judge(self, present: Mapping[NodeId, _Member]) -> dict[NodeId, Cause]:
-        causes = {}
-        for node, member in self._members.items():
-            if node in present:
-                cause = self._cause(node, member, present.values())
-            else:
-                cause = self._causes.get(node, Cause.LINK) if member.is_link_bad else None
-            if cause is not None:
-                causes[node] = cause
-        return causes
-
-    def _cause(self, node: NodeId, member: _Member, present: Collection[_Member]) -> Cause | None:
-        report, before = member.report, self._causes.get(node)
-        is_overtaken = any(other.applied_index > member.applied_index and not other.report.is_slow for other in present)
-        if report.stuck is not None and is_overtaken:
-            return report.stuck
-        others = [other.report for other in present if other is not member and not other.is_link_bad]
-        is_starved = report.starved_s > 0 and are_half_well(others)
-        is_behind = member.is_link_bad or member.applying.seconds >= self._limit_s
-        if is_starved and (is_behind or before is Cause.CPU or report.starved_s >= STARVED_S_MAX):
-            return Cause.CPU
-        if member.is_link_bad:
-            return Cause.LINK
-        if progress.is_stall(before) and is_overtaken and member.applying.seconds >= self._limit_s / 2:
-            return before  # it has not caught up yet
-        return Cause.STARVED if is_starved else None
+    def _is_waiting(self, node: NodeId) -> bool:
+        """True if an entry, a heartbeat or a proposal waits for the link of `node`."""
+        member, round_trip_s = self._members[node], self._heartbeats.round_trip_s.get(node, 0.0)
+        return member.storing.seconds >= OVERDUE_S or round_trip_s > self._late_s or member.report.is_waiting
 
     def _send_verdicts(self, now: float) -> None:
-        self._is_asked = False
-        pads = now - self._tested_at >= PAD_AFTER_S
+        self._is_asked, test = False, self._test
         for node, member in self._members.items():
             if node == self._me or not self._reads_frames(node):
                 continue
-            test = self._tests.get(node)
-            wants_padding = test is not None and pads and test.inward.take_padding(now, self._test_s)
-            wants_report = test is not None and not test.passed
+            link = test.links.get(node)
+            wants_padding = link is not None and test.take_padding(link.inward, now)
+            wants_report = link is not None and not link.outward.passed
             verdict = StallVerdict(self._term, self._causes, member.reported_at > -inf, wants_report, wants_padding)
             self._transport.send_control(node, progress.encode(verdict))
-            if test is not None and pads and test.outward.take_padding(now, self._test_s):
+            if link is not None and test.take_padding(link.outward, now):
                 self._pad(node)
-
-    def _resign(self, now: float, cause: Cause, present: Mapping[NodeId, _Member]) -> None:
-        """Give up leading, if another voter may do better."""
-        core = self._core
-        beats = self._heartbeats
-        able = [node for node in core.conf_state.voters if node in present and node not in beats.short_of_room]
-        fit = [node for node in able if node not in beats.unfit]
-        is_urgent = self.is_stalled or self._vitals.starved_s >= STARVED_S_MAX
-        if not is_urgent and any(row.id in present and row.match_index < core.log.prev_index for row in core.members()):
-            return  # making that member's snapshot may be the cause, and the next leader would begin it again
-        if cause is Cause.LINK:
-            # The links between the others may have been repaired, which this node cannot see.
-            is_due = fit or now - self._well_at >= UNFIT_S
-            if not is_due or not self._is_majority(present.keys() - {self._me}):
-                return
-        elif not fit:
-            fit = [node for node in able if node not in self._causes and is_urgent]
-            if not fit:
-                return
-        self._resign_at = now + 2 * self._late_s  # proposals wait during a transfer, and it may fail
-        if now >= self._unfit_until:
-            is_relapse = now - self._unfit_until < UNFIT_S_MAX
-            self._unfit_s = min(2 * self._unfit_s, UNFIT_S_MAX) if is_relapse else UNFIT_S
-            log.warning("giving up leadership cause=%s unfit_s=%d", cause.value, self._unfit_s)
-        self._unfit_until = now + self._unfit_s
-        if cause is Cause.LINK:
-            core.step_down()
-        else:
-            core.transfer_leader(
-                max(fit, key=lambda node: (not present[node].report.is_slow, present[node].applied_index))
-            )
-
-    def _is_majority(self, nodes: Collection[NodeId]) -> bool:
-        state = self._core.conf_state
-        return all(
-            2 * sum(node in nodes for node in voters) > len(voters)
-            for voters in (state.voters, state.voters_outgoing)
-            if voters
-        )

@@ -9,10 +9,7 @@ cdef class DiskHealth:
     cdef public object _options
     cdef public object _writer
     cdef public object _applier
-    cdef public object _core
-    cdef public object _heartbeats
     cdef public object _files
-    cdef public object _connected
     cdef public double _timeout_s
     cdef public object _look_at_room
     cdef public object _room
@@ -22,13 +19,10 @@ cdef class DiskHealth:
     cdef public bint nearly_full
     cdef public object _nearly_full_bytes
     cdef public double _slow_since
-    cdef public double _led_at
-    cdef public double _hand_over_at
-    cdef public object _proof_index
     cdef public bint _probing
+    cdef public bint hangs
 
     cpdef report(self)
     cdef _judge_room(self, double now)
-    cdef bint _hangs(self, double age_s) except -1
-    @cython.locals(pace=WriteTimes, limit_s=double, age_s=double, hangs=bint)
-    cdef bint _judge_pace(self, double now) except -1
+    @cython.locals(pace=WriteTimes, limit_s=double, age_s=double)
+    cdef _judge_pace(self, double now)

@@ -23,7 +23,8 @@ PAUSE_S: Final = 1.0  # a longer gap between two sweeps means that the whole pro
 SLOW_S: Final = 1.0  # twice the longest time for which entries are deferred on purpose
 WORK_S: Final = 0.02  # processor time that counts as progress; far more than waiting for a lock costs in a lease period
 WINDOW_S: Final = 1.0
-LATE_SHARE: Final = 0.7
+LATE_SHARE: Final = 0.2
+STARVED_SHARE: Final = 0.7
 CORE_SHARE: Final = 0.25
 STARVED_WINDOWS: Final = 2  # one pause, however long, spoils only one window
 # A starved node that has lost its work looks well at once. With a last window and a new session, a node that is really
@@ -46,11 +47,11 @@ class Vitals:
         self._window = (now, runtime.cpu_s(), runtime.children_cpu_s(), 0.0)  # at its start; the last is `late_s`
         self._starved_windows = 0
         self._spell_s = 0.0  # the length of these windows together
-        self._slow_at = self._starved_at = -inf
+        self._slow_at = self._late_at = self._starved_at = -inf
         self.stuck: Cause | None = None
         self.stuck_s = 0.0
         """For how long the log or the state machine has made no progress."""
-        self.is_slow = False
+        self.is_slow = self.is_late = False
         self.starved_s = 0
         """The length of the longest recent spell of starvation, or 0."""
 
@@ -74,12 +75,9 @@ class Vitals:
         if now - self._window[0] >= WINDOW_S:
             self._end_window(now, late_s)
         self.is_slow = now - self._slow_at < SLOW_REMEMBERED_S
+        self.is_late = now - self._late_at < SLOW_REMEMBERED_S
         if now - self._starved_at >= REMEMBERED_S:
             self.starved_s = 0
-
-    def starved_s_since(self, since: float) -> int:
-        """Return `starved_s`, but count at most `STARVED_WINDOWS` of the time before `since`."""
-        return min(self.starved_s, round(STARVED_WINDOWS * WINDOW_S + max(0.0, self._starved_at - since)))
 
     def _unapplied_s(self, now: float, applicable_index: int) -> float:
         index = self._applier.applied_index
@@ -92,12 +90,11 @@ class Vitals:
     def _end_window(self, now: float, late_s: float) -> None:
         before, self._window = self._window, (now, self._runtime.cpu_s(), self._runtime.children_cpu_s(), late_s)
         length_s, own_s, children_s, delay_s = (end - start for start, end in zip(before, self._window, strict=True))
-        is_slow = delay_s > LATE_SHARE * length_s and own_s < CORE_SHARE * length_s
-        if is_slow:
-            self._slow_at = now  # a window earlier than any node is starved, in case the cause is common to all
+        if delay_s > LATE_SHARE * length_s and own_s < CORE_SHARE * length_s:
+            self._late_at = now  # long before any node is starved, in case the cause is common to all
             if children_s < 0:
                 return  # a child has ended, so the children's time in this window is unknown
-        starved = is_slow and own_s + children_s < CORE_SHARE * length_s
+        starved = delay_s > STARVED_SHARE * length_s and own_s + children_s < CORE_SHARE * length_s
         self._starved_windows = self._starved_windows + 1 if starved else 0
         # A late loop ends its windows late. Beyond `PAUSE_S`, the process was paused.
         self._spell_s = self._spell_s + min(length_s, WINDOW_S + PAUSE_S) if starved else 0.0

@@ -10,7 +10,14 @@ from types import SimpleNamespace
 import pytest
 
 from smtpraft.config import DeliverySettings, RouteSettings
-from smtpraft.node.preflight import CLOCK_MIN, check_disk, clock_problem, clock_warning, measure_syncs_s, trust_warning
+from smtpraft.node.preflight import (
+    CLOCK_MIN,
+    clock_problem,
+    clock_warning,
+    disk_warning,
+    measure_syncs_s,
+    trust_warning,
+)
 from tests.rig.certificates import Authority
 
 
@@ -51,19 +58,11 @@ def test_syncs_are_measured_and_nothing_is_left_behind(tmp_path: Path, monkeypat
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_disk_too_slow_for_the_timeout_is_refused_with_a_suggested_timeout() -> None:
-    refusal, _ = check_disk([0.2] * 5, 150)
-    assert refusal is not None
-    assert "set 2000 on all nodes" in refusal
-    assert check_disk([0.2] * 5, 2000) == (None, None)
-
-
-def test_an_occasionally_slow_disk_is_only_a_warning() -> None:
-    refusal, warning = check_disk([0.001, 0.001, 0.02, 0.3, 0.9], 150)
-    assert refusal is None
-    assert warning is not None
-    assert "20 ms" in warning
-    assert check_disk([0.001] * 4 + [0.9], 150) == (None, None)
+def test_a_slow_disk_earns_a_warning_and_one_slow_write_does_not() -> None:
+    assert "takes 200 ms" in disk_warning([0.2] * 5, 150)
+    assert "takes 20 ms" in disk_warning([0.001, 0.001, 0.02, 0.3, 0.9], 150)
+    assert disk_warning([0.2] * 5, 2000) is None
+    assert disk_warning([0.001] * 4 + [0.9], 150) is None
 
 
 @pytest.mark.parametrize(("to", "effect"), [("mx:", "no MTA-STS policy"), ("smtps://relay.example", "smtps://")])

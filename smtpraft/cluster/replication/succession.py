@@ -1,0 +1,150 @@
+"""Decides who leads: when this node campaigns, when it gives leadership up, and to whom.
+
+A fault never forbids a node to lead. It earns a *penalty*, which delays the node's own campaign, and lowers its rank as
+a successor. Only two things bar a node: the operator's order to stand aside, and a write that hangs, behind which its
+vote would wait.
+
+A leader hands over on request, or if it is stalled, full or hung and another voter has a lower penalty. It tries the
+voters in the order of their rank, each for one election timeout, because it cannot see who is barred. A leader with a
+bad link steps down instead, because no follower can get its last entries.
+
+None of this affects safety. Event loop thread only; times are monotonic seconds.
+"""
+
+from __future__ import annotations
+
+import logging
+from enum import IntEnum
+from math import inf
+from typing import Final
+
+from smtpraft.cluster.base.settings import NodeOptions
+from smtpraft.cluster.network.heartbeats import Heartbeats
+from smtpraft.cluster.network.transport import Transport
+from smtpraft.cluster.replication.stalls import Stalls
+from smtpraft.cluster.upkeep.disk_health import FAR_SLOWER, DiskHealth, DiskState
+from smtpraft.consensus import RawNode, Role
+from smtpraft.consensus.config import ELECTION_RAFT
+from smtpraft.types import NO_NODE, NodeId
+
+stalls_log = logging.getLogger("smtpraft.cluster.replication.stalls")
+disk_log = logging.getLogger("smtpraft.cluster.disk_health")
+
+PENALTY_TIMEOUTS: Final = 2  # the delay for each step of the penalty: a node with a lower one has campaigned by then
+VOTE_WRITES: Final = 3  # a vote costs two syncs, and may wait for a third
+PAUSE_TIMEOUTS: Final = 10  # between two rounds, because a leader takes no proposals while it tries to hand over
+UNFIT_S: Final = 60
+
+
+class Penalty(IntEnum):
+    """What speaks against a node as leader."""
+
+    NONE = 0
+    DOUBTFUL = 1
+    """It gave up leading within the last `UNFIT_S`, or its disk is far slower than the leader's."""
+    FULL = 2
+    STALLED = 3
+
+
+class Succession:
+    """One node's decisions about leadership, and the only caller of `RawNode.transfer_leader`."""
+
+    def __init__(
+        self,
+        options: NodeOptions,
+        core: RawNode,
+        heartbeats: Heartbeats,
+        transport: Transport,
+        disk: DiskHealth,
+        stalls: Stalls,
+    ) -> None:
+        self._options = options
+        self._core = core
+        self._heartbeats = heartbeats
+        self._transport = transport
+        self._disk = disk
+        self._stalls = stalls
+        self._timeout_s = options.election_timeout_ms / 1000
+        self._untried: list[NodeId] = []
+        self._round_at = self._gave_up_at = -inf
+        self.stand_aside_until = 0.0
+        """Until this time the node does not campaign, because it was asked to step down."""
+        self.successor = NO_NODE
+        """The voter that was last asked to take over."""
+        self.is_quiet = True
+        """True if nothing speaks against this node and no round is under way, so that `check` is not urgent."""
+
+    def check(self, now: float) -> None:
+        """Act on the node's state. Call this several times per election timeout, unless `is_quiet`."""
+        core, disk = self._core, self._disk
+        self._stalls.gave_up = now - self._gave_up_at < UNFIT_S
+        penalty = _penalty(self._stalls.is_stalled, disk.short_of_room, self._stalls.gave_up)
+        delay_s = penalty * PENALTY_TIMEOUTS * self._timeout_s
+        if disk.state is DiskState.SLOW:  # a timeout that is shorter than the vote would only spoil the election
+            delay_s += min(VOTE_WRITES * disk.usual_s, PAUSE_TIMEOUTS * self._timeout_s)
+        core.raft.delay_ticks = round(delay_s * 1000 / self._options.tick_ms)
+        core.barred = disk.hangs or now < self.stand_aside_until
+        if core.role is not Role.LEADER:
+            self._untried, self._round_at = [], -inf
+        elif self._stalls.is_blamed and self._options.election == ELECTION_RAFT:
+            self._give_up(now)
+            core.step_down()
+        elif self._untried and not core.transfer_in_progress:
+            self.hand_over(self._untried, now)
+        elif now >= self._round_at and (disk.hangs or penalty >= Penalty.FULL):
+            better = [node for node in self.ranked(now) if self._is_better(node, penalty, now)]
+            if better and self._stalls.is_stalled:
+                self._give_up(now)
+            elif better:
+                disk_log.warning("disk is not fit to lead state=%s, handing over to=%s", disk.state.value, better[0])
+            self.hand_over(better, now)
+        self.is_quiet = not (penalty or core.barred or self._untried) and disk.state is DiskState.OK
+
+    def offer(self, node: NodeId, is_urgent: bool, now: float) -> bool:
+        """As leader: hand over to the better placed `node`. Return False if a fault of its own outweighs that."""
+        suits = self._penalty_of(node) < (Penalty.FULL if is_urgent else Penalty.DOUBTFUL)
+        self.hand_over([node] if suits else [], now)
+        return suits
+
+    def hand_over(self, voters: list[NodeId], now: float) -> None:
+        """As leader: begin a round, in which each of `voters` in turn is asked to take over."""
+        if voters:
+            self.successor, *self._untried = voters
+            self._round_at, self.is_quiet = now + PAUSE_TIMEOUTS * self._timeout_s, False
+            self._core.transfer_leader(self.successor)
+
+    def _give_up(self, now: float) -> None:
+        if not self._stalls.gave_up:
+            stalls_log.warning(
+                "giving up leadership cause=%s unfit_s=%d", self._stalls.causes()[self._core.id], UNFIT_S
+            )
+        self._gave_up_at, self._stalls.gave_up = now, True
+
+    def ranked(self, now: float) -> list[NodeId]:
+        """Return the other reachable voters, the best first. One that does not answer heartbeats comes last."""
+        ranks = {
+            row.id: (self._lag_s(row.id, now) > self._disk.hang_s, self._penalty_of(row.id), -row.match_index)
+            for row in self._core.members()
+            if row.id != self._core.id and not row.is_learner and self._transport.connected(row.id)
+        }
+        return sorted(ranks, key=ranks.__getitem__)
+
+    def _is_better(self, node: NodeId, own: Penalty, now: float) -> bool:
+        """True if `node` would lead better. A hang counts only against a far faster disk: all disks may have paused."""
+        is_faster = self._disk.hangs and FAR_SLOWER * self._lag_s(node, now) < self._disk.writing_s
+        return self._penalty_of(node) < (Penalty.STALLED if is_faster else own if own >= Penalty.FULL else Penalty.NONE)
+
+    def _penalty_of(self, node: NodeId) -> Penalty:
+        beats = self._heartbeats
+        is_slower = beats.disk_lag_ms.get(node, 0) / 1000 > max(self._timeout_s / 2, self._disk.far_slower_s)
+        return _penalty(
+            node in beats.stalled, node in beats.short_of_room, is_slower or self._stalls.has_given_up(node)
+        )
+
+    def _lag_s(self, node: NodeId, now: float) -> float:
+        """Return how long a write of `node` may take by now: its disk may have paused right after its last report."""
+        return self._heartbeats.disk_lag_ms.get(node, 0) / 1000 + now - self._heartbeats.contact_at(node)
+
+
+def _penalty(is_stalled: bool, is_full: bool, is_doubtful: bool) -> Penalty:
+    return Penalty(max(Penalty.STALLED * is_stalled, Penalty.FULL * is_full, Penalty.DOUBTFUL * is_doubtful))
