@@ -124,17 +124,17 @@ class Store:
         self._connection: apsw.Connection | None = None
         self._cursor: apsw.Cursor
 
-    def open(self) -> Meta:
+    def open(self, *, heeds_mark: bool = True) -> Meta:
         """Open or create the file; return its `meta`.
 
         Raises:
-            SpoolDamaged: the database is damaged, or was marked as damaged earlier.
+            SpoolDamaged: the database is damaged, or (with `heeds_mark`) was marked as damaged earlier.
             SpoolUnusable: the file is not a spool, or the SQLite library is too old.
             SpoolNewer: a newer version wrote it.
         """
         if apsw.SQLITE_VERSION_NUMBER < SQLITE_VERSION_MIN:
             raise SpoolUnusable(self.path, f"SQLite {apsw.sqlite_lib_version()} is too old: 3.51.3 or newer is needed")
-        if (reason := noted_damage(self.path)) is not None:
+        if heeds_mark and (reason := noted_damage(self.path)) is not None:
             raise SpoolDamaged(self.path, f"found damaged before: {reason}")
         created = not os.path.exists(self.path)
         try:
