@@ -10,6 +10,7 @@ belong to the apply thread.
 from __future__ import annotations
 
 import logging
+import os
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -25,6 +26,7 @@ from smtpraft.spool.commands import OF_NAMED_MESSAGES, NewerCommand
 from smtpraft.spool.counters import decode_counters
 from smtpraft.spool.database.aside import STAND_IN_SUFFIX, only_put_aside, remove_stand_in
 from smtpraft.spool.database.checkpointer import Checkpointer
+from smtpraft.spool.database.files import remove_mark
 from smtpraft.spool.database.reader import Reader
 from smtpraft.spool.database.snapshot import group_parts, peak_bytes, put_bodies, replace_database, write_copy
 from smtpraft.spool.database.store import DAMAGE, Store
@@ -88,6 +90,8 @@ class SpoolMachine:
         """Called on the event loop after each pass of the scrub that reported no damage."""
         self.accepts_wrong_total = False
         """If True, `open` and the scrub carry on where they would raise or report `TotalMismatch`."""
+        self.ignores_note = False
+        """If True, `open` takes no notice of a marker that says that the database is damaged."""
         self.reader = Reader(path, self._report_damage)
         """Runs queries against the committed state, on its own thread."""
         self.was_empty = False
@@ -125,7 +129,7 @@ class SpoolMachine:
         """
         try:
             with self._translate_damage():
-                meta = self._store.open()
+                meta = self._store.open(heeds_mark=not (self.ignores_note and self.size_bytes()))
                 self._verifier.resume()
                 self._verifier.verify_start(checks_total=not self.accepts_wrong_total)
                 needed = self._store.needed_from(meta.copied_index)
@@ -482,6 +486,18 @@ class SpoolMachine:
     def condemn(self, reason: str) -> SpoolDamaged:
         """Return an error that declares the database damaged, although it may pass verification."""
         return SpoolDamaged(self._path, reason)
+
+    def acquit(self) -> None:
+        """Remove the marker that says that the database is damaged."""
+        remove_mark(self._path)
+        self.ignores_note = False
+
+    def size_bytes(self) -> int:
+        """Return the size of the real database's file, or 0 if it is gone."""
+        try:
+            return os.path.getsize(self._path)
+        except FileNotFoundError:
+            return 0
 
     def only_put_aside(self) -> list[str]:
         """Return the ids of the messages that only the database that was put aside knows. Raises OSError."""

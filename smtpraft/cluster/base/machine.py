@@ -211,6 +211,8 @@ class VerifiedMachine(StateMachine, Protocol):
 
     accepts_wrong_total: bool
     """If True, `open` does not raise `StateUnproven`."""
+    ignores_note: bool
+    """If True, `open` judges the state by its own checks, whatever `StateDamaged.note` has recorded."""
 
     def verify(self) -> None:
         """Read and check the whole state, on any thread. Raises `StateDamaged`; `Stopped` or OSError if it cannot."""
@@ -226,6 +228,12 @@ class VerifiedMachine(StateMachine, Protocol):
 
     def condemn(self, reason: str) -> StateDamaged:
         """Return an error that declares the state damaged, although it may pass verification."""
+
+    def acquit(self) -> None:
+        """Durably take back what `StateDamaged.note` has recorded, and reset `ignores_note`."""
+
+    def size_bytes(self) -> int:
+        """Return about how large the stored state is, even if it is damaged or a stand-in is in use."""
 
     def use_stand_in(self, is_used: bool) -> None:
         """Switch to an empty state, or back to the real one, which stays untouched. `open` is called next.

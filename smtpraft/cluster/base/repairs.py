@@ -10,6 +10,8 @@ from smtpraft.cluster.base.queries import NoArguments, Query
 
 REBUILD: Final[Query[NoArguments, None]] = Query("smtpraft.rebuild-state", NoArguments, type(None), timeout_s=3.0)
 """The member keeps a copy of its state, stops, and rebuilds the state at its next start. It answers before that."""
+REINSTATE: Final[Query[NoArguments, None]] = Query("smtpraft.reinstate-state", NoArguments, type(None), timeout_s=3.0)
+"""The member stops waiting for a snapshot, and takes back the state that it has set aside. It answers before that."""
 RECOMPUTE: Final = Query("smtpraft.recompute-total", NoArguments, bool, timeout_s=10.0)
 """The member accepts its state as it is, and answers True, if only the total was wrong."""
 
@@ -24,6 +26,8 @@ class StateReport(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """What is wrong with the state now."""
     awaited: str = ""
     """Set while the node waits for a snapshot to replace the damaged state: how far that is."""
+    can_reinstate: bool = False
+    """True if `REINSTATE` would end that wait."""
     has_wrong_total: bool = False
     """True if the node carries on with a state that passes all checks but the total."""
     dispute: str = ""
@@ -32,6 +36,8 @@ class StateReport(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Why the node does not rebuild its state, although it is outvoted or was told to."""
     rebuilt: str = ""
     """Why the state was rebuilt within the last day."""
+    reinstated: str = ""
+    """Like `rebuilt`, if the node has taken its old state back instead."""
     outvoted: list[str] = []
     """The snapshot files of states that the node gave up, although they passed verification."""
     unmatched: list[str] = []

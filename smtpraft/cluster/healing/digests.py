@@ -38,6 +38,8 @@ class Digests(Struct, frozen=True):
     points: list[tuple[int, int]]
     has_state: bool = True
     """False while the node waits for a snapshot to replace its state."""
+    is_giving_up: bool = False
+    """True if the node may be about to set its state aside, and would then need a snapshot too."""
 
 
 DIGESTS: Final = Query("smtpraft.digests", Digests, Digests, timeout_s=1.0)

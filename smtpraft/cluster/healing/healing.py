@@ -23,10 +23,11 @@ from msgspec import Struct
 
 from smtpraft.cluster.base.machine import NoRoom, StateDamaged, StateMachine, StateUnproven, VerifiedMachine
 from smtpraft.cluster.base.queries import NoArguments, Query
-from smtpraft.cluster.base.repairs import REBUILD, RECOMPUTE, REQUESTED, StateReport
+from smtpraft.cluster.base.repairs import REBUILD, RECOMPUTE, REINSTATE, REQUESTED, StateReport
 from smtpraft.cluster.healing.digests import DIGESTS, Difference, DigestComparison, Digests
 from smtpraft.cluster.healing.host import Host
 from smtpraft.cluster.healing.rebuild import SNAPSHOT, Rebuild, SnapshotOffer, SnapshotRequest
+from smtpraft.cluster.healing.verdicts import DIFFERS, UNPROVEN, UNVERIFIED, WayBack
 from smtpraft.cluster.network.member_queries import MemberQueries
 from smtpraft.cluster.network.rpc import Declined
 from smtpraft.cluster.snapshot.files import SnapshotFiles
@@ -76,6 +77,7 @@ class Healing:
         self._verified_at, self._verified_index = -inf, 0  # when the last verification that passed began
         self._damage = ""  # with which a node without peers carries on
         self._obstacle = ""
+        self._requests_count = 0  # requests for a rebuild that wait for the members' answers
         self._outvoted = files.outvoted()
         host.snapshots.withheld = self._withheld
 
@@ -83,10 +85,11 @@ class Healing:
         """Answer the other members' queries from now on, and ask through `members`."""
         self._members = members
         if not members.knows(DIGESTS.name):
-            members.serve(DIGESTS, self.comparison.answer)
+            members.serve(DIGESTS, self._answer_digests)
             members.serve(SNAPSHOT, self._offer_snapshot)
             members.serve(_VERIFIED, self._is_verified)
             members.serve(REBUILD, self._rebuild_on_request)
+            members.serve(REINSTATE, self._reinstate)
             members.serve(RECOMPUTE, self._recompute)
 
     def start(self) -> None:
@@ -104,13 +107,16 @@ class Healing:
         """Return what an operator should know."""
         rebuild, record, dispute = self._rebuild, self._rebuild.record, self.comparison.dispute
         is_shown = dispute is not None and self._host.now() - self._disputed_at > DISPUTE_SHOWN_AFTER_S
+        recent = record.reason[:TEXT_MAX] if self._wall() - record.at < REBUILD_SHOWN_S else ""
         return StateReport(
             damage=(rebuild.reason or self._damage)[:TEXT_MAX],
             awaited=(rebuild.awaited[:TEXT_MAX] or "it is asking the members") if rebuild.reason else "",
+            can_reinstate=bool(rebuild.reason) and rebuild.way_back is not WayBack.NONE,
             has_wrong_total=self._has_wrong_total,
             dispute=str(dispute) if is_shown else "",
             obstacle=self._obstacle[:TEXT_MAX] if is_shown else "",
-            rebuilt=record.reason[:TEXT_MAX] if self._wall() - record.at < REBUILD_SHOWN_S else "",
+            rebuilt="" if record.is_reinstated else recent,
+            reinstated=recent if record.is_reinstated else "",
             outvoted=self._outvoted,
             unmatched=list(record.unmatched) if self._outvoted else [],
             unmatched_count=record.unmatched_count if self._outvoted else 0,
@@ -123,8 +129,11 @@ class Healing:
             with contextlib.suppress(Stopped):
                 await work()
 
-        if not self._is_closed and (name not in self._running or self._running[name].done()):
+        if not self._is_closed and not self._is_running(name):
             self._running[name] = self._tasks.start(until_stopped(), f"healing-{name}")
+
+    def _is_running(self, name: str) -> bool:
+        return name in self._running and not self._running[name].done()
 
     # ---- damage -----------------------------------------------------------------------------------------------------
 
@@ -197,6 +206,10 @@ class Healing:
         self._is_comparison_due = True
         self._run("compare", self._compare)
 
+    async def _answer_digests(self, request: Digests) -> Digests:
+        is_giving_up = (self._requests_count > 0 or self._is_running("condemn")) and not self._rebuild.can_replay
+        return msgspec.structs.replace(await self.comparison.answer(request), is_giving_up=is_giving_up)
+
     async def _compare(self) -> None:
         while self._is_comparison_due or self.comparison.dispute is not None:
             self._is_comparison_due = False
@@ -218,7 +231,7 @@ class Healing:
                 f"state diverged: a majority has another digest than this node: {difference}. It stops. Keep its data "
                 "directory; do not start it with an empty one, it would forget its votes"
             )
-        self._run("condemn", lambda: self._condemn(f"a majority has another digest: {difference}"))
+        self._run("condemn", lambda: self._condemn(f"a majority {DIFFERS}: {difference}"))
 
     async def _condemn(self, reason: str) -> None:
         """Stop for a rebuild. A state that passes verification is copied first: two wrong nodes are a majority too."""
@@ -229,12 +242,13 @@ class Healing:
                 raise SnapshotUnavailable(f"it already keeps {len(self._outvoted)} copies, which must be deleted first")
             await self._host.snapshots.keep_outvoted()
         except (StateDamaged, SnapshotUnavailable, OSError) as error:
-            if not isinstance(error, StateDamaged) and not isinstance(error.__cause__, StateDamaged):
+            found = error if isinstance(error, StateDamaged) else error.__cause__
+            if not isinstance(found, StateDamaged):
                 self._obstacle = str(error)
                 log.error("the state is not rebuilt, because no copy of it can be kept reason=%r", self._obstacle)
                 await asyncio.sleep(RETRY_S)
                 return
-            reason += "; and it fails verification"
+            reason += UNPROVEN if isinstance(found, StateUnproven) else UNVERIFIED
         self._host.fail(self._machine.condemn(reason))
 
     def _withheld(self) -> str:
@@ -245,7 +259,9 @@ class Healing:
     # ---- rebuilding -------------------------------------------------------------------------------------------------
 
     async def _offer_snapshot(self, request: SnapshotRequest) -> SnapshotOffer:
-        if self._host.applier.is_held or self._has_wrong_total:
+        if self._host.applier.is_held:
+            return SnapshotOffer("it waits for one too", is_damaged=True)
+        if self._has_wrong_total:
             return SnapshotOffer("its own database is damaged", is_damaged=True)
         return SnapshotOffer(self._host.snapshots.send_for_rebuild(NodeId(request.node), request.index))
 
@@ -296,10 +312,27 @@ class Healing:
                 RefusalCode.WRONG_STATE,
             )
         if not self._rebuild.can_replay:
-            answers = await self._members.ask_all(DIGESTS, Digests([]))
-            if not any(answer.has_state for node, answer in answers.by_node.items() if node != me):
-                raise Declined(f"the log of {me} is compacted, and no other member that answers has a database")
+            self._requests_count += 1  # before asking: of two nodes that ask each other, one must see the other's
+            try:
+                answers = await self._members.ask_all(DIGESTS, Digests([]))
+            finally:
+                self._requests_count -= 1
+            if not any(
+                each.has_state and not each.is_giving_up for node, each in answers.by_node.items() if node != me
+            ):
+                raise Declined(
+                    f"the log of {me} is compacted, and no other member that answers has a database and keeps it: "
+                    "rebuild one node at a time"
+                )
         self._run("condemn", lambda: self._condemn(REQUESTED))
+
+    async def _reinstate(self, _: NoArguments) -> None:
+        me, rebuild = self._host.id, self._rebuild
+        if not rebuild.reason:
+            raise Declined(f"{me} does not wait for a snapshot", RefusalCode.WRONG_STATE)
+        if rebuild.way_back is WayBack.NONE:
+            raise Declined(f"the database of {me} is damaged or lost; see `smtpraft status`", RefusalCode.WRONG_STATE)
+        rebuild.is_ordered_back = True
 
     async def _recompute(self, _: NoArguments) -> bool:
         machine = self._machine

@@ -9,7 +9,7 @@ applies nothing, has no session, and does not campaign, because only the state n
 the snapshot: without this node's log, there may be no leader. The damaged state stays in place until the snapshot has
 arrived. The log must hold the snapshot's last entry, and keeps the entries after it (Raft §7).
 
-If only the total is wrong, and no member has a verified state either, the node carries on with its own.
+If no snapshot comes, the node may take its own state back: `verdicts.py` says when.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Callable
+from functools import partial
 from math import inf
 from typing import Final, Literal
 
@@ -27,11 +28,12 @@ from msgspec import Struct
 from smtpraft.cluster.base.machine import StateDamaged, StateMachine, StateUnproven, VerifiedMachine
 from smtpraft.cluster.base.queries import Members, Query
 from smtpraft.cluster.healing.host import Host, is_older
+from smtpraft.cluster.healing.verdicts import WayBack, is_stuck, way_back
 from smtpraft.cluster.snapshot.files import SnapshotFiles
 from smtpraft.cluster.snapshot.format import FOR_REBUILD, SnapshotInfo
 from smtpraft.cluster.state.applier import Applier
 from smtpraft.cluster.state.log_loss import gap_before_log, initial_hard_state, put_log_aside
-from smtpraft.consensus import HardState
+from smtpraft.consensus import ConfState, HardState
 from smtpraft.errors import Fatal, SmtpRaftError
 from smtpraft.fastlog import Log
 from smtpraft.storage import HardState as StoredHardState
@@ -43,6 +45,8 @@ log = logging.getLogger(__name__)
 AGAIN_S: Final = 0.1
 CONNECT_S: Final = 2.0  # by then, every running member has dialled this node again
 SAY_EVERY_S: Final = 10.0
+SILENT_S: Final = 4.0  # how long a member may take to begin or continue a snapshot, besides the time to make it
+COPY_BYTES_PER_S: Final = 10_000_000  # a slow machine makes and verifies a snapshot at this rate
 
 
 class SnapshotRequest(Struct, frozen=True):
@@ -76,6 +80,8 @@ class RebuildRecord(Struct, frozen=True):
     unmatched: tuple[str, ...] = ()
     """The first few things that only an outvoted state holds."""
     unmatched_count: int = 0
+    is_reinstated: bool = False
+    """True if the node has taken its old state back instead."""
 
 
 class Rebuild:
@@ -93,7 +99,10 @@ class Rebuild:
         self._source = NO_NODE
         self._received: SnapshotInfo | None = None
         self._is_installing = False
-        self._voters: tuple[NodeId, ...] = ()  # according to a state with a wrong total
+        self._voters = ConfState()  # according to the state that was set aside
+        self._patience_s = SILENT_S
+        self._progress, self._progress_at = (NO_NODE, 0, 0), 0.0
+        self._silent_at: dict[NodeId, float] = {}  # when each member was last passed over as a source
         self.record = RebuildRecord()
         with contextlib.suppress(OSError, ValueError, msgspec.DecodeError):
             self.record = msgspec.json.decode(files.read_record() or b"{}", type=RebuildRecord)
@@ -103,6 +112,10 @@ class Rebuild:
         """What keeps the snapshot from arriving."""
         self.unproven: StateUnproven | None = None
         """Set if the state has a wrong total, and can be used in spite of that."""
+        self.way_back = WayBack.BY_ITSELF
+        """What it takes to end the wait with the node's own state."""
+        self.is_ordered_back = False
+        """Set this at an operator's order to end the wait in that way."""
 
     @property
     def can_replay(self) -> bool:
@@ -118,11 +131,7 @@ class Rebuild:
             Fatal: the state is damaged or does not fit the log, and there are no peers.
         """
         applier, entries, drops_log = self._applier, self._entries, self.record.drops_log and not alone
-        try:
-            _, sessions = applier.open()
-        except StateDamaged as error:
-            self._set_aside(error, alone=alone, at_once=drops_log)
-            _, sessions = applier.open()
+        sessions = self._open_applier(alone=alone, at_once=drops_log)
         gap = gap_before_log(entries, applier)
         if drops_log:
             self.store(RebuildRecord(self.record.reason, self._wall(), "unknown"))
@@ -132,28 +141,46 @@ class Rebuild:
         hard_state = initial_hard_state(entries, wal, stored, applier, alone=alone)
         if gap:
             self.reason, self.unproven = self.reason or f"{gap}: it is damaged, or lost", None
+            self.way_back = WayBack.NONE
+        if alone and self.reason and self._verified is not None:
+            self._verified.acquit()
+            self.store(self._reinstated())
         if not self.reason:
             return hard_state, sessions
         log.error("the state machine is damaged; this node keeps its log, and waits for a snapshot: %s", self.reason)
-        self._voters = applier.members.conf_state.voters
+        self._voters = applier.members.conf_state
         if self._verified is not None:
+            size_bytes = self._verified.size_bytes()
+            if entries.last_index >= entries.first_index:
+                size_bytes += entries.size_bytes(entries.first_index, entries.last_index)
+            self._patience_s += size_bytes / COPY_BYTES_PER_S
             self._verified.use_stand_in(True)
             self._verified.open()
         applier.hold(entries.prev_index)
         return hard_state, {}
 
+    def _open_applier(self, *, alone: bool, at_once: bool) -> dict[NodeId, int]:
+        for _ in ("a stored verdict", "a wrong total", "damage"):  # each may hide the next
+            try:
+                return self._applier.open()[1]
+            except StateDamaged as error:
+                self._set_aside(error, alone=alone, at_once=at_once)
+        return self._applier.open()[1]
+
     def _set_aside(self, error: StateDamaged, *, alone: bool, at_once: bool) -> None:
-        """Let the machine's next `open` succeed."""
+        """Let the machine's next `open` get past `error`."""
         machine = self._verified
         replays = at_once or self.can_replay
+        way = WayBack.NONE if machine is None else way_back(error)
         if isinstance(error, StateUnproven) and machine and (not replays or self.record.outcome == "failed"):
             machine.accepts_wrong_total = True
-            self.reason, self.unproven = "" if alone else str(error), error
+            self.reason, self.unproven = self.reason or ("" if alone else str(error)), error
         elif replays:
             log.error("the state machine is damaged; it is put aside and rebuilt from the log: %s", error)
             self.store(RebuildRecord(str(error), self._wall(), "unknown"))
             error.put_aside()
-        elif alone:
+            return
+        elif alone and way is not WayBack.BY_ITSELF:
             log.error(
                 "the state machine is damaged, and its entries are compacted: restore a snapshot of it "
                 "(`smtpraft restore`; from files, `snapshot restore`); nothing is changed"
@@ -162,9 +189,20 @@ class Rebuild:
         elif machine is None:
             self.reason = str(error)
             error.put_aside()  # such a machine has no other way to open
+        elif way is not WayBack.NONE and not machine.ignores_note:
+            self.reason, machine.ignores_note = str(error), True
         else:
-            self.reason = str(error)
+            self.reason, way = str(error), WayBack.NONE
             machine.use_stand_in(True)
+        self.way_back = max(self.way_back, way)
+
+    def _reinstated(self) -> RebuildRecord:
+        """End the wait, because the node carries on with its own state. Return the record to store."""
+        reason, self.reason = self.reason, ""
+        log.warning("no snapshot has come; this node carries on with its own state: %s", reason)
+        if reason != str(self.unproven):  # a wrong total is reported as long as it lasts
+            self.record = RebuildRecord(reason, self._wall(), self.record.outcome, is_reinstated=True)
+        return self.record
 
     def store(self, record: RebuildRecord) -> None:
         """Replace `record`. This blocks on the disk, and may run on another thread."""
@@ -193,19 +231,32 @@ class Rebuild:
     # ---- waiting for a snapshot -------------------------------------------------------------------------------------
 
     async def fetch(self, host: Host, members: Members) -> None:
-        """Return once the applier has a state: a member's snapshot, or the node's own with `unproven` still set."""
+        """Return once the applier has a state: a member's snapshot, or the node's own.
+
+        Raises:
+            Fatal: the node must restart, to get a snapshot from a leader of an older release.
+        """
         began, said_at = host.now(), -inf
+        hoped_at = began  # a member needs a moment to connect, or to notice that its dispute with this node is over
         while self._applier.is_held:
+            self._pass_over_silent_source(host)
             if (info := self._received) is None:
                 offers = await self._ask(host, members)
-                if host.now() - began > CONNECT_S and await self._do_without(host, offers):
-                    return
+                if not self._is_stuck(host, offers):
+                    hoped_at = host.now()
+                if host.now() - began > CONNECT_S:
+                    await self._restart_for_older_leader(host, offers)
             elif info.index <= host.durable_index and self._entries.term(info.index) == info.term:
                 await self._resume(self._install)
                 log.info("installed a snapshot index=%d term=%d from=%s", info.index, info.term, info.node_id)
                 break
             else:
-                self.awaited = f"a leader must send the log up to entry {info.index}"
+                self.awaited, hoped_at = f"a leader must send the log up to entry {info.index}", host.now()
+            goes_back = self.is_ordered_back
+            goes_back |= self.way_back is WayBack.BY_ITSELF and host.now() - hoped_at > CONNECT_S
+            if goes_back and await self._resume(self._reinstate):
+                await host.snapshots.run(partial(self.store, self._reinstated()))
+                return
             if host.now() - began > CONNECT_S and host.now() - said_at > SAY_EVERY_S:
                 said_at = host.now()
                 log.warning("waiting for a snapshot that reaches index %d: %s", self._entries.prev_index, self.awaited)
@@ -213,55 +264,69 @@ class Rebuild:
         self.record = record = RebuildRecord(self.reason, self._wall(), "unknown")
         self.reason, self.unproven = "", None
         if self._verified is not None:
-            self._verified.accepts_wrong_total = False
+            self._verified.accepts_wrong_total = self._verified.ignores_note = False
         log.warning("the state machine is rebuilt from a snapshot")
         await host.snapshots.run(lambda: self.store(record))
 
+    def _pass_over_silent_source(self, host: Host) -> None:
+        """Give up on a member that has promised a snapshot and sends none, or whose snapshot the log does not reach."""
+        progress = self._source, host.snapshots.receiver.received_bytes, host.durable_index if self._received else 0
+        if progress != self._progress:
+            self._progress, self._progress_at = progress, host.now()
+        elif self._source and host.now() - self._progress_at > self._patience_s:
+            self._silent_at[self._source] = host.now()
+            self._source, self._received = NO_NODE, None
+
     async def _ask(self, host: Host, members: Members) -> dict[NodeId, SnapshotOffer]:
-        """Ask one connected member after another until one sends a snapshot; return their answers.
+        """Ask one connected member after another until one, the `_source`, sends a snapshot; return their answers.
 
         The leader comes first. It may have to send a snapshot anyway, and two transfers would displace each other.
         """
         peers = sorted(filter(host.transport.connected, host.transport.traffic()), key=node_order)
-        peers.sort(key=lambda peer: (peer != host.core.leader_id, peer != self._source))
+        peers.sort(
+            key=lambda peer: (self._silent_at.get(peer, -inf), peer != host.core.leader_id, peer != self._source)
+        )
         offers: dict[NodeId, SnapshotOffer] = {}
+        problems: list[str] = []
         for peer in peers:
-            if is_older(host, peer):
+            if host.now() - self._silent_at.get(peer, -inf) < SILENT_S:
+                offers[peer] = SnapshotOffer("the one that it promised has not arrived")
+            elif is_older(host, peer):
                 offers[peer] = SnapshotOffer("its release is too old: upgrade it")
-                continue
-            source, self._source = self._source, peer  # the transfer may begin before the answer arrives
-            try:
-                offers[peer] = await members.ask(peer, SNAPSHOT, SnapshotRequest(host.id, self._entries.prev_index))
-            except SmtpRaftError as error:
-                offers[peer] = SnapshotOffer(str(error))
-            if not offers[peer].problem:
-                self.awaited = f"{peer} is sending one"
-                return offers
-            self._source = source
-        problems = [f"{peer} has none to send, because {offer.problem}" for peer, offer in offers.items()]
+            else:
+                source, self._source = self._source, peer  # the transfer may begin before the answer arrives
+                try:
+                    offers[peer] = await members.ask(peer, SNAPSHOT, SnapshotRequest(host.id, self._entries.prev_index))
+                except SmtpRaftError as error:
+                    self._source = source
+                    problems.append(f"{peer} has none to send, because {error}")
+                    continue
+                if not offers[peer].problem:
+                    self.awaited = f"{peer} is sending one"
+                    return offers
+                self._source = NO_NODE if source == peer else source
+            problems.append(f"{peer} has none to send, because {offers[peer].problem}")
         self.awaited = "; ".join(problems) or "no other member is connected"
         return offers
 
-    async def _do_without(self, host: Host, offers: dict[NodeId, SnapshotOffer]) -> bool:
-        """Act if no member will send a snapshot. Return True if the node carries on with its own state.
+    def _is_stuck(self, host: Host, offers: dict[NodeId, SnapshotOffer]) -> bool:
+        if self._received or not all(offer.problem for offer in offers.values()):
+            return False
+        needs_state = {peer: offer.is_damaged for peer, offer in offers.items()} | {host.id: True}
+        # The core of a node that never campaigns does not forget a leader that has fallen silent.
+        return is_stuck(
+            self._voters, needs_state, has_leader=host.now() - host.heartbeats.leader_contact_at < CONNECT_S
+        )
 
-        Raises:
-            Fatal: the node must restart, to get a snapshot from a leader of an older release.
-        """
-        machine = self._verified
-        is_hopeless = all(offer.is_damaged for offer in offers.values()) and (offers or self._voters == (host.id,))
+    async def _restart_for_older_leader(self, host: Host, offers: dict[NodeId, SnapshotOffer]) -> None:
         others_suffice = 2 * len(offers) > len(host.transport.traffic()) + 1  # to elect while this node abstains
-        if self.unproven is not None and machine is not None and is_hopeless and not self._received:
-            if await self._resume(lambda: machine.use_stand_in(False)):
-                self.reason = ""
-                return True
-        elif others_suffice and host.core.leader_id in offers and all(is_older(host, peer) for peer in offers):
+        peers = filter(host.transport.connected, host.transport.traffic())
+        if others_suffice and host.core.leader_id in offers and all(is_older(host, peer) for peer in peers):
             await host.snapshots.run(lambda: self.store(RebuildRecord(self.reason, drops_log=True)))
             raise Fatal(
                 "the state machine is damaged, and the other members run a release that sends a snapshot only to a "
                 "node without a log. Start this node again: it then puts its log aside, and gets all from the leader"
             )
-        return False
 
     async def _resume(self, replace: Callable[[], None]) -> bool:
         """Let the applier go on with the state of `replace`. Return False if the leader's snapshot came first."""
@@ -280,3 +345,8 @@ class Rebuild:
     def _install(self) -> None:
         self._machine.install_snapshot(self._files.ready_path)
         self._files.drop_ready()
+
+    def _reinstate(self) -> None:
+        assert self._verified is not None
+        self._verified.acquit()
+        self._verified.use_stand_in(False)
