@@ -39,6 +39,7 @@ CHANGES: Final = {
     "/v1/members/promote": "{node} promoted",
     "/v1/members/rebuild": "Rebuild of the database of {node} requested",
     "/v1/members/recompute": "Databases with a wrong total accepted",
+    "/v1/members/reinstate": "Database of {node} reinstated",
     "/v1/members/remove": "{node} removed",
     "/v1/members/replace": "{node} replaced",
     "/v1/leader/transfer": "Leadership transferred",

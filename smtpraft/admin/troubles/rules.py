@@ -632,14 +632,20 @@ def _keys(facts: ClusterFacts) -> Iterator[TroubleView]:
 
 def _databases(facts: ClusterFacts) -> Iterator[TroubleView]:
     reports = {node: each.database for node, each in facts.conditions.items() if each.database is not None}
+    way_out = (
+        "If no member has a sound database, copy all data directories away. `smtpraft recover` then saves what is "
+        "left in them. If that is not enough, run `smtpraft restore` with a backup."
+    )
+    if intact := [f"`smtpraft member reinstate {node}`" for node, report in reports.items() if report.can_reinstate]:
+        way_out = f"If no member can send a snapshot, let one carry on with its own database: {' or '.join(intact)}."
     for node, report in reports.items():
-        was_requested = report.rebuilt.endswith(REQUESTED)
+        was_requested = (report.rebuilt or report.reinstated).endswith(REQUESTED)
         if report.awaited:
-            title = f"The database of {node} is damaged: it takes no mail until it has a snapshot"
+            state = "is set aside" if report.can_reinstate else "is damaged"
+            title = f"The database of {node} {state}: it takes no mail until it has a snapshot"
             remedy = (
                 f"Keep the other members running, and start those that are down. Do not replace {node} or empty its "
-                "data directory: it still votes, and its log may hold the only copy of recent mail. If no member has a "
-                "sound database, copy all data directories away, and run `smtpraft restore` with a backup."
+                f"data directory: it still votes, and its log may hold the only copy of recent mail. {way_out}"
             )
             yield TroubleView("database", _CRITICAL, title, [report.damage, f"Now, {report.awaited}."], remedy)
         elif report.damage:
@@ -651,6 +657,10 @@ def _databases(facts: ClusterFacts) -> Iterator[TroubleView]:
             yield TroubleView(
                 "database", _WARNING, f"{node} has rebuilt its damaged database", [report.rebuilt], remedy
             )
+        elif report.reinstated:
+            title = f"{node} has taken its old database back, because no snapshot came"
+            remedy = f"If you still want it rebuilt, run `smtpraft member rebuild {node}` while the others are well."
+            yield TroubleView("database", _NOTICE, title, [report.reinstated], remedy)
         if report.outvoted:
             more = ", …" if report.unmatched_count > len(report.unmatched) else ""
             only = f"Only the old database knows {_count(report.unmatched_count, 'message', 'messages')}"

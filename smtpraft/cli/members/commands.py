@@ -88,6 +88,12 @@ def rebuild(client: ApiClient, arguments: Namespace) -> int:
     )
 
 
+def reinstate(client: ApiClient, arguments: Namespace) -> int:
+    """Tell a node that waits for a snapshot to carry on with its own database."""
+    facts = _repair(client, "reinstate", {"node": arguments.node})
+    return show(arguments.write_out, facts, f"{arguments.node} now carries on with its own database.")
+
+
 def recompute(client: ApiClient, arguments: Namespace) -> int:
     """Tell all nodes whose total is wrong to accept their databases as they are."""
     facts = _repair(client, "recompute", {})

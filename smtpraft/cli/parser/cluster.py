@@ -100,6 +100,15 @@ def member(commands: Commands) -> None:
         examples=["smtpraft member rebuild mx2"],
     ).add_argument("node", metavar="NODE", help="its id, as `member list` shows it")
     actions.add(
+        "reinstate",
+        "cli.members.commands:reinstate",
+        "make a node take its old database back",
+        remote,
+        details="Use it if `status` says that a node waits for a snapshot, and no member can send one. The node "
+        "carries on with the database that it has set aside. Other nodes that wait get a snapshot of that database.",
+        examples=["smtpraft member reinstate mx2"],
+    ).add_argument("node", metavar="NODE", help="its id, as `status` shows it")
+    actions.add(
         "recompute",
         "cli.members.commands:recompute",
         "accept the databases that have a wrong total",

@@ -18,7 +18,10 @@ FURTHER: Final = {
         *("setup", "config adopt", "config export", "config detach", "dkim new"),
         *("member add", "member replace", "snapshot"),
     ),
-    "For repairs": ("member promote", "member rebuild", "member recompute", "leader", "recover", "wal", "where"),
+    "For repairs": (
+        *("member promote", "member rebuild", "member reinstate", "member recompute"),
+        *("leader", "recover", "wal", "where"),
+    ),
     "For scripts and packages": ("serve", "health", "events", "kv", "manual", "completion"),
     "For measuring and testing": ("bench", "simulate"),
 }

@@ -66,6 +66,7 @@ UNMAKING: Final = (
     ("/v1/secrets/rekey/finish", {}, 403),
     ("/v1/members/promote", {"node": "nobody"}, 409),
     ("/v1/members/rebuild", {"node": "nobody"}, 409),
+    ("/v1/members/reinstate", {"node": "nobody"}, 409),
     ("/v1/members/recompute", {}, 200),
     ("/v1/certificates/renew", {}, 409),
     ("/v1/config", {"text": ""}, 409),
