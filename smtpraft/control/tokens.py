@@ -79,7 +79,7 @@ class SharedTokens:
             await asyncio.sleep(AGAIN_S)
 
     async def _read(self, name: str) -> tuple[bytes, bytes, int]:
-        await self._records.catch_up()
+        await self._records.catch_up(with_mail=False)
         value = self._records.of(Space.SECRETS).get(name, _NO_CLAIM)
         return value[:_CLAIM_BYTES], value[_CLAIM_BYTES:], self._records.revision(Space.SECRETS, name)
 

@@ -51,6 +51,7 @@ from smtpraft.runtime.sandbox import Sandbox
 from smtpraft.runtime.tasks import Tasks
 from smtpraft.smtp import Services, SmtpServer
 from smtpraft.smtp.policy import MemberDomains
+from smtpraft.smtp.state import BEHIND_WAIT_S
 from smtpraft.spool.client import SpoolClient
 from smtpraft.spool.machine import SpoolMachine
 from smtpraft.spool.quarantine import expire_quarantine
@@ -269,6 +270,7 @@ class MailService(Generic[_Server]):
 
     async def start(self, parts: contextlib.AsyncExitStack) -> None:
         """Start all parts but the SMTP listeners. Leaving `parts` closes them all, in the reverse order."""
+        self._node.wait_longer_while_behind(BEHIND_WAIT_S)
         self.follower.set_gate()
         if isinstance(self.smtp, SmtpServer):
             self.smtp.use_lane(self._node.lane, self._client)

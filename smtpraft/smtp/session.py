@@ -55,6 +55,7 @@ from smtpraft.smtp.scan import ContentReader
 from smtpraft.smtp.scan.faults import BareOctet, LineFault
 from smtpraft.smtp.state import (
     AUTH,
+    BEHIND_WAIT_S,
     COMMAND,
     COMMIT_BYTES_PER_S,
     COMMITTING,
@@ -78,7 +79,7 @@ JUNK_COMMANDS_MAX: Final = 100  # NOOP, RSET, EHLO, refused MAIL between message
 RECIPIENTS_REFUSED_MAX: Final = 1000  # Postfix: smtpd_recipient_overshoot_limit
 FAILED_LOGINS_MAX: Final = 5
 AUTH_LINE_BYTES_MAX: Final = 12_288  # RFC 4954 §4
-OVERDUE_COMMIT_S: Final = 30.0  # a backstop beyond the commit deadline, which the cluster enforces
+OVERDUE_COMMIT_S: Final = BEHIND_WAIT_S + 10.0  # a backstop beyond the commit deadline, which the cluster enforces
 RESERVE_BYTES: Final = 64 * 1024  # memory is reserved in steps of this size; SIZE is only the client's claim
 
 _HTTP_VERBS: Final = frozenset((b"GET", b"POST", b"PUT", b"HEAD", b"OPTIONS", b"CONNECT", b"HOST:", b"USER-AGENT:"))

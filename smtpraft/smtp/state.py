@@ -19,6 +19,9 @@ from smtpraft.smtp.chunks import Chunks
 from smtpraft.smtp.command import original_recipient
 from smtpraft.smtp.policy import IpAddress, Rights, address_literal
 
+BEHIND_WAIT_S: Final = (
+    60.0  # beyond the commit deadline, on a node that is catching up: a closed session is a duplicate
+)
 COMMIT_BYTES_PER_S: Final = 1024 * 1024  # each MiB of a message adds a second to its commit deadline
 OVERLAPPING_MAX: Final = 50  # aliases of one message that are kept although they lead to a recipient that it has
 ALIASES_BYTES_MAX: Final = 16 * 1024

@@ -22,6 +22,7 @@ from smtpraft import compiled
 from smtpraft.cluster.base.level import LEVEL
 from smtpraft.cluster.base.machine import Applied, Command, Item, NodeDown, NodeUp, Raised, Skipped
 from smtpraft.features import Feature
+from smtpraft.spool.binding import is_binding
 from smtpraft.spool.commands import OF_NAMED_MESSAGES, NewerCommand
 from smtpraft.spool.counters import decode_counters
 from smtpraft.spool.database.aside import STAND_IN_SUFFIX, only_put_aside, remove_stand_in
@@ -67,6 +68,7 @@ class SpoolMachine:
     """
 
     level_known: Final = LEVEL
+    is_binding: Final = staticmethod(is_binding)
 
     def __init__(
         self,

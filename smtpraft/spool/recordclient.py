@@ -119,7 +119,7 @@ class Records:
     async def catch_up(self, *, deadline_s: float = DEADLINE_S, with_mail: bool = True) -> None:
         """Wait until `of` reflects every write that had completed, on any node, before this call.
 
-        So does the queue, unless `with_mail` is False. Mail then stays deferred, and is cheaper to apply.
+        So does the queue. Without `with_mail`, wait only for the commands of `binding.py`, however far the node lags.
 
         Raises:
             NotReplicated: no majority confirmed the read in time; the records may be stale.

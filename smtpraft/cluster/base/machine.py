@@ -1,7 +1,7 @@
 """The interface that a replicated state machine implements, and the items that it applies.
 
 Methods are called one at a time on a single worker thread, never on the event loop. The exceptions are `digest_at`,
-`write_snapshot` and the optional `is_urgent`.
+`write_snapshot`, and the optional `is_urgent` and `is_binding`.
 """
 
 from __future__ import annotations
@@ -148,8 +148,9 @@ class StateMachine(Protocol):
       gets the run instead of its commands, and its result is a list of (session, seq, result) for the commands that
       this node proposed.
     - `is_urgent(entries)`, which is required with `read_run` and called on the event loop. It returns True if one of
-      the entries must be applied without delay, even though no caller waits for its result. A read with
-      `only_urgent` waits for these entries alone.
+      the entries must be applied without delay, even though no caller waits for its result.
+    - `is_binding(command)`, which is called on the event loop. A read with `only_urgent` waits only for the commands
+      for which it returns True. `is_urgent`, if there is one, must be True for these.
     """
 
     def open(self) -> Applied:

@@ -35,6 +35,8 @@ cdef class Proposals:
     cdef public Lane lane
     cdef public bint _ordered_in_lane
     cdef public Py_ssize_t failed_count
+    cdef public double behind_wait_s
+    cdef public double _applied_at
 
     cpdef bint propose_in_lane(self, object command, object done, double deadline_s, object predicted) except -1
     cpdef number_for_lane(self, Py_ssize_t lane_bytes)

@@ -12,7 +12,7 @@ Sessions make duplicates harmless.
 
 A proposal is cancelled when its deadline passes. If it was never sent, it fails at once. Otherwise a CANCEL is
 proposed, and whichever of the two comes first in the log decides. The outcome is unknown only if neither is applied in
-time.
+time. A node that is catching up will learn the outcome, so it may wait longer (`behind_wait_s`).
 
 Event loop thread only; nothing here awaits. Times are monotonic seconds, passed in by the caller.
 """
@@ -150,6 +150,9 @@ class Proposals:
         self._ordered_in_lane = False  # True while a command from `propose_in_lane` may still be unsent
         self.failed_count = 0
         """The number of proposals that ended with an error."""
+        self.behind_wait_s = 0.0
+        """The longest wait for the outcome of a cancelled command, while this node keeps applying entries."""
+        self._applied_at = -math.inf
 
     def __len__(self) -> int:
         return len(self._unassigned) + len(self._by_seq) + len(self._certain) + len(self.lane)
@@ -448,6 +451,7 @@ class Proposals:
         Raises:
             Fatal: a command that got an early reply, or was reported as committed, was not applied.
         """
+        self._applied_at = self._clock()
         if self._predicted:
             seq, (at, answer) = next(iter(self._predicted.items()))
             if at <= index:
@@ -573,6 +577,10 @@ class Proposals:
             del self._by_seq[proposal.seq]
             self._fail(proposal, NotReplicated("no majority in time"))
         elif proposal.cancelling:
+            # The command's whole time counts anew from the last applied entry: one large append can take seconds.
+            extension_s = min(self._applied_at - proposal.began, self.behind_wait_s - proposal.give_up_after_s)
+            if now < proposal.deadline + extension_s:
+                return
             # Later commands carry a `done_below` above this seq, so a copy that arrives after them is skipped.
             del self._by_seq[proposal.seq]
             self._fail(proposal, OutcomeUnknown("neither the command nor its withdrawal reached a majority in time"))

@@ -3,11 +3,11 @@
 cdef class Reads:
     cdef public double _retry_s
     cdef public bytes _prefix
-    cdef public object _numbers
-    cdef public list _new
-    cdef public dict _rounds
+    cdef public object binding
+    cdef public object _round
+    cdef public double _retry_at
+    cdef public list _asked
     cdef public list _confirmed
-    cdef public list _confirmed_urgent
 
     cpdef applied(self, unsigned long long applied_index)
     cpdef bint has_work(self, double now) except -1

@@ -4,6 +4,7 @@
     a change          commit t1 ──────────── waits until t1 + EXPIRED_S for a node that does not answer ─┤
 
 A read that begins after t1 shows the change. So by the end of that wait, every node knows of it or has stopped.
+The read does not wait for mail (`spool/binding.py`), so a node that lags behind a large message keeps its lease.
 
 A node without a document reads only after its start and after a lapse. In between, contact with the leader renews its
 lease, so a cluster that never adopts sends nothing more. That is enough, because adopting changes no setting.
@@ -49,7 +50,7 @@ class Confirmation:
         self.is_valid = False
 
     async def confirm(self) -> None:
-        """Wait until the node's records have all that is committed. Raises what `Records.catch_up` does."""
+        """Wait until the node has applied all binding commands. Raises what `Records.catch_up` does."""
         asked_at = self._clock()
         await self._catch_up()
         self._valid_until = max(self._valid_until, asked_at + VALID_S)

@@ -10,6 +10,7 @@ import contextlib
 import logging
 from collections.abc import AsyncIterator, Callable, Iterable
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Final
 
 from prometheus_client import Metric
@@ -90,7 +91,7 @@ class DocumentFollower:
         self.problem = ""
         """Why the last try has failed, or ""."""
         self.confirmation = Confirmation(
-            catch_up=records.catch_up,
+            catch_up=partial(records.catch_up, with_mail=False),
             in_contact=node.in_contact,
             has_document=lambda: self._wanted.revision is not None,
             clock=clock,

@@ -146,7 +146,7 @@ class ConfirmedBook:
                 asked, self._waiting = self._waiting, []
                 is_current = False
                 try:
-                    await self._records.catch_up()
+                    await self._records.catch_up(with_mail=False)
                     is_current = True
                     while len(asked) > ANSWERS_PER_PASS:
                         self._answer([asked.pop() for _ in range(ANSWERS_PER_PASS)], is_current=True)

@@ -278,3 +278,24 @@ def test_a_command_that_was_handed_out_stays_in_the_lane_when_another_is_propose
 def test_the_lane_declines_a_deadline_that_it_would_miss(with_lane: Proposals) -> None:
     assert not with_lane.propose_in_lane(b"a", lambda *_: None, 0.5, int)
     assert len(with_lane) == 0
+
+
+@pytest.mark.parametrize(
+    ("behind_wait_s", "applies_until", "gives_up_at"), [(60, 0, 15), (60, 20, 35), (60, 99, 70), (0, 99, 15)]
+)
+def test_a_node_that_keeps_applying_entries_waits_longer_for_the_outcome(
+    loop: asyncio.AbstractEventLoop, behind_wait_s: float, applies_until: int, gives_up_at: int
+) -> None:
+    now = 0
+    proposals = Proposals(ME, max_pending_bytes=1000, clock=lambda: now)
+    proposals.behind_wait_s = behind_wait_s
+    proposals.open_wanted()
+    open_session(proposals, 5)
+    result = proposals.submit(b"a", loop, 10.0, 5.0)
+    proposals.take(0.1)
+    while not result.done():
+        now += 1
+        if now <= applies_until:
+            proposals.applied(now)
+        proposals.sweep(now)
+    assert (now, type(result.exception())) == (gives_up_at, OutcomeUnknown)
