@@ -308,6 +308,10 @@ class Node:
         else:
             self._loop.call_later(PATIENCE_S, proposals.hurry, driver.want_turn)
 
+    def wait_longer_while_behind(self, limit_s: float) -> None:
+        """Extend `give_up_after_s` up to `limit_s` while this node keeps applying entries. Call it after `start`."""
+        self._driver.proposals.behind_wait_s = limit_s
+
     @property
     def lane(self) -> Lane:
         """The fast path for proposals, through which compiled code proposes without a Python object per command."""
@@ -316,13 +320,13 @@ class Node:
     async def read_index(self, *, deadline_s: float = 10.0, only_urgent: bool = False) -> int:
         """Wait until this node has applied every write that finished before this call (a linearizable read).
 
-        With `only_urgent`, writes for which the machine's `is_urgent` is False may still be unapplied.
+        With `only_urgent`, writes for which the machine's `is_binding` is False may still be unapplied.
 
         Raises:
             NotReplicated: no majority responded in time, so the local state may be stale.
         """
         self._check_running()
-        future = self._driver.reads.ask(self._loop, only_urgent and self._driver.applier.knows_urgent)
+        future = self._driver.reads.ask(self._loop, only_urgent)
         self._driver.want_turn()
         try:
             async with asyncio.timeout(deadline_s):

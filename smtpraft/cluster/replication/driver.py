@@ -56,6 +56,7 @@ from smtpraft.cluster.network.wire import (
     decode_message,
 )
 from smtpraft.cluster.replication.appends import Appends
+from smtpraft.cluster.replication.binding import BindingEntries
 from smtpraft.cluster.replication.idle import REST_S, Idle
 from smtpraft.cluster.replication.leadership import Leadership
 from smtpraft.cluster.replication.lost_heartbeats import LostHeartbeats
@@ -85,6 +86,7 @@ log = logging.getLogger("smtpraft.cluster.driver")
 
 HEARTBEAT, HEARTBEAT_RESP, SNAP = MessageType.HEARTBEAT, MessageType.HEARTBEAT_RESP, MessageType.SNAP
 APP, PROP, READ_INDEX = MessageType.APP, MessageType.PROP, MessageType.READ_INDEX
+READ_INDEX_RESP = MessageType.READ_INDEX_RESP
 LEADER = Role.LEADER
 JUDGE_S: Final = 0.02  # interval of disk health checks: several per election timeout
 SWEEP_S: Final = 0.1  # interval of checks on deadlines, leases and housekeeping
@@ -137,7 +139,8 @@ class Driver:
             clock=runtime.now,
         )
         self._commit_replies = CommitReplies(self.id, self.proposals)
-        self.reads = Reads(runtime.random_bytes(8), options.contact_window_s)
+        binding = BindingEntries(entries, machine, lambda: self.core.commit_index)
+        self.reads = Reads(runtime.random_bytes(8), binding, options.contact_window_s)
         self._loop = asyncio.get_running_loop()
         self._running = self._turning = self._turn_wanted = False
         self.clock = Timekeeper(
@@ -176,6 +179,7 @@ class Driver:
         hard_state, sessions = rebuild.open(wal, stored, alone=alone)
         begin_index = max(self.applier.applied_index, entries.prev_index)
         self._commit_replies.begin_at(begin_index)
+        binding.skip(begin_index)
         conf_state, members = first_members(options, identity.facts, self.applier.members)
         if self.applier.is_held:
             conf_state = ConfState()  # the founders may no longer be the voters; without any, it never campaigns
@@ -556,12 +560,10 @@ class Driver:
                 self._proposing.turn(self.leadership.since)
             for state in output.read_states:
                 self.reads.confirmed(state, self.applier.applied_index)
-                self.reads.settled(self.applier.settled_index())
             if self.reads.waiting:
                 self.writer.be_quiet(False)
                 self.writer.catch_up()
-                if self.reads.waiting_for_all:
-                    self.applier.hurry()
+                self.applier.hurry()
             for message in output.messages:  # start the disk write first
                 if message.to == APPEND_THREAD:
                     self.store(message, output.must_sync)
@@ -626,12 +628,9 @@ class Driver:
         except fastlog.NotCached:
             spans = None
         self._applying.append(message)
-        has_readers = self.reads.waiting
-        is_awaited = self.proposals.waiting or (has_readers and self.reads.waiting_for_all)
+        is_awaited = self.proposals.waiting or self.reads.waiting
         urgent = spans is None or self._commit_replies.urgent(first) or is_awaited
         self.applier.submit(Batch(first, last, self.entries.size_bytes(first, last), spans), urgent)
-        if has_readers:
-            self.reads.settled(self.applier.settled_index())
 
     def _applied(self, result: ApplyResult) -> None:
         """Handle a result from the apply thread, and wake the callers that wait for it."""
@@ -660,7 +659,6 @@ class Driver:
             self.membership.change(changed)
         self._commit_replies.applied(result.last)
         self.reads.applied(result.last)
-        self.reads.settled(self.applier.settled_index())
         for _ in range(result.batches):
             for response in self._applying.popleft().responses:
                 self.core.step(response)
@@ -699,6 +697,8 @@ class Driver:
         elif kind is SNAP:
             self.snapshots.send(message)
         else:
+            if kind is READ_INDEX_RESP:
+                message.context = self.reads.answer_context(message.context, message.index)
             self.outbound.send(message)
 
     def _connected(self, peer: NodeId) -> bool:
@@ -795,6 +795,7 @@ class Driver:
     def _sweep(self, now: float) -> None:
         self.core.stamp = self.clock.now_ms()  # for the entries that the core appends outside a turn
         self.proposals.sweep(now)
+        self.reads.binding.inspect()
         self._vitals.observe(now, min(self.core.commit_index, self.durable_index), self.ticker.late_s(now))
         self.stalls.sweep(now)
         self.contact.judge_leases(now)
