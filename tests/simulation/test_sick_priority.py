@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from smtpraft.cluster.membership.priority import AGAIN_S
-from smtpraft.cluster.replication.stalls import UNFIT_S
+from smtpraft.cluster.replication.succession import UNFIT_S
 from smtpraft.tools.simulator import process
 from smtpraft.tools.simulator.sick.kinds import sicken
 from smtpraft.tools.simulator.timeline import S

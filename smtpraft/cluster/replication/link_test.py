@@ -83,12 +83,13 @@ class LinkTest:
             # Tests without a break would fill a narrow link with their padding.
             if not suspects & present or now - self._began_at < self._test_s:
                 return
-            self.links, self._began_at = {node: Link(Direction(), Direction()) for node in testable}, now
+            self.links = {node: Link(Direction(), Direction()) for node in testable}
+            self._began_at = now if testable else -inf
         for node, link in self.links.items():
             link.inward.count(self._transport.bulk_bytes(node))
         passed = {node for node, link in self.links.items() if link.outward.passed and link.inward.passed}
         failed = self.links.keys() - passed
-        is_sound = not failed or self._is_majority({me, *passed})
+        is_sound = self._is_majority(passed | (present - testable))  # nodes of older releases cannot be tested
         self.bad -= {me, *passed} if is_sound else passed
         self.timed_out -= passed
         is_crowded_out = is_sound and (failed & present) - self.bad and self._are_slow(passed)

@@ -44,6 +44,8 @@ class Penalty(IntEnum):
     """It gave up leading within the last `UNFIT_S`, or its disk is far slower than the leader's."""
     FULL = 2
     STALLED = 3
+    DEPOSED = 8
+    """It has stepped down in this term. Even a stalled node comes first, because its verdict may be out of date."""
 
 
 class Succession:
@@ -67,6 +69,7 @@ class Succession:
         self._timeout_s = options.election_timeout_ms / 1000
         self._untried: list[NodeId] = []
         self._round_at = self._gave_up_at = -inf
+        self._deposed_term = -1
         self.stand_aside_until = 0.0
         """Until this time the node does not campaign, because it was asked to step down."""
         self.successor = NO_NODE
@@ -79,7 +82,7 @@ class Succession:
         core, disk = self._core, self._disk
         self._stalls.gave_up = now - self._gave_up_at < UNFIT_S
         penalty = _penalty(self._stalls.is_stalled, disk.short_of_room, self._stalls.gave_up)
-        delay_s = penalty * PENALTY_TIMEOUTS * self._timeout_s
+        delay_s = (Penalty.DEPOSED if core.term == self._deposed_term else penalty) * PENALTY_TIMEOUTS * self._timeout_s
         if disk.state is DiskState.SLOW:  # a timeout that is shorter than the vote would only spoil the election
             delay_s += min(VOTE_WRITES * disk.usual_s, PAUSE_TIMEOUTS * self._timeout_s)
         core.raft.delay_ticks = round(delay_s * 1000 / self._options.tick_ms)
@@ -88,6 +91,7 @@ class Succession:
             self._untried, self._round_at = [], -inf
         elif self._stalls.is_blamed and self._options.election == ELECTION_RAFT:
             self._give_up(now)
+            self._deposed_term = core.term
             core.step_down()
         elif self._untried and not core.transfer_in_progress:
             self.hand_over(self._untried, now)

@@ -48,8 +48,7 @@ def judge(nodes: Mapping[NodeId, Observation]) -> dict[NodeId, Cause]:
 
 def _is_on_time(seen: Observation) -> bool:
     """True if this node shows that there is enough processor time. One that has lost its work shows nothing."""
-    report = seen.report
-    return not (report.is_late or report.is_slow or report.gave_up or seen.before)
+    return not (seen.report.is_late or seen.report.is_slow or seen.before)
 
 
 def blame(

@@ -31,6 +31,7 @@ STARVED_WINDOWS: Final = 2  # one pause, however long, spoils only one window
 # well again still takes mail within 10 s.
 REMEMBERED_S: Final = 7.0
 SLOW_REMEMBERED_S: Final = 10.0  # nodes that share a cause pause at different moments
+LATE_REMEMBERED_S: Final = 60.0  # after starvation; otherwise equal machines would be stalled in turn
 
 
 class Vitals:
@@ -75,7 +76,7 @@ class Vitals:
         if now - self._window[0] >= WINDOW_S:
             self._end_window(now, late_s)
         self.is_slow = now - self._slow_at < SLOW_REMEMBERED_S
-        self.is_late = now - self._late_at < SLOW_REMEMBERED_S
+        self.is_late = now - self._late_at < SLOW_REMEMBERED_S or now - self._starved_at < LATE_REMEMBERED_S
         if now - self._starved_at >= REMEMBERED_S:
             self.starved_s = 0
 

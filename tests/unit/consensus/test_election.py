@@ -314,8 +314,35 @@ def test_timeout_now_starts_an_election_without_pre_vote() -> None:
     ]
 
 
+def ticks_until_campaign(solo: Solo) -> int:
+    solo.core.raft.timeout_ticks = 20
+    for ticks in range(1, 1000):
+        solo.core.tick()
+        if solo.role() is Role.PRE_CANDIDATE:
+            return ticks
+    raise AssertionError("no campaign")
+
+
+@pytest.mark.parametrize(("term", "ticks"), [(1, 20), (2, 40), (3, 80), (5, 320), (9, 320)])
+def test_the_timeout_doubles_with_each_failed_election_until_a_leader_is_heard(term: int, ticks: int) -> None:
+    waiting, following = Solo(), Solo()
+    waiting.receive(VOTE, N2, term=term)
+    following.receive(MessageType.HEARTBEAT, N2, term=term)
+    assert (ticks_until_campaign(waiting), ticks_until_campaign(following)) == (ticks, 20)
+
+
+def test_a_delay_holds_up_a_campaign_but_not_a_transfer() -> None:
+    silent, bereaved, asked = Solo(), Solo(), Solo()
+    for solo in (silent, bereaved, asked):
+        solo.core.raft.delay_ticks = 30
+        solo.receive(MessageType.HEARTBEAT, N2, term=1)
+    bereaved.core.raft.timeout_ticks = 20
+    bereaved.core.report_gone(N2)
+    asked.receive(MessageType.TIMEOUT_NOW, N2, term=1)
+    assert (ticks_until_campaign(silent), ticks_until_campaign(bereaved), asked.role()) == (50, 30, Role.CANDIDATE)
+
+
 def test_a_barred_node_votes_but_does_not_campaign() -> None:
-    """A node whose disk is too slow must not lead."""
     solo = Solo()
     solo.core.barred = True
     for _ in range(100):

@@ -52,6 +52,7 @@ class Liveness:
         """For each round of probes, and each watched node: whether it has accepted its probe."""
         self._watched: Sequence[Host] = ()
         self._probe_at = 0
+        self._members = world.members()
 
     def run(self) -> None:
         """Run the phase, and then cure all machines."""
@@ -59,6 +60,7 @@ class Liveness:
         self._faults.heal_a_majority(of_all=True)
         if world.plan.has("weather"):
             begin_weather(world, random)
+        world.poll(ACCEPT_S * S, lambda: any(map(_leads, self._voters())))
         cures = self._make_history() if world.plan.has("operator") else {}
         sound = [host for host in self._voters() if host not in cures and not host.refused]
         story = f"sound are {', '.join(host.id for host in sound)}"
@@ -110,7 +112,8 @@ class Liveness:
             give_order(self._world, self._random, order, host)
 
     def _voters(self) -> list[Host]:
-        state = self._world.members()
+        # While all nodes rebuild their databases, none knows the members.
+        self._members = state = self._world.members() if self._world.members().voters else self._members
         return [host for node, host in self._world.hosts.items() if node in (*state.voters, *state.voters_outgoing)]
 
     def _victims(self) -> list[Host]:
@@ -121,8 +124,8 @@ class Liveness:
 
     def _minority(self) -> list[Host]:
         """Return voters that the others can do without. A node that has lost data may need all others."""
-        state, hosts = self._world.members(), self._victims()
-        if not hosts or any(host.damaged or host.rotten or host.replaced or host.refused for host in hosts):
+        hosts, state = self._victims(), self._members
+        if any(host.damaged or host.rotten or host.replaced or host.refused for host in hosts):
             return []
         spare = min((len(voters) - 1) // 2 for voters in (state.voters, state.voters_outgoing) if voters)
         return hosts[: max(self._random.randint(0, spare), self._random.randint(0, spare), min(1, spare))]
@@ -141,10 +144,10 @@ class Liveness:
         return partial(_bring_back, host)
 
     def _wait(self, duration_us: int) -> None:
-        """Let time pass, while each voter gets a probe every second."""
+        """Let time pass, while each voter gets a probe every second, or as often as the links allow."""
         timeline = self._world.timeline
         for _ in range(duration_us // STEP_US):
-            if 0 <= self._probe_at <= timeline.now:
+            if 0 <= self._probe_at <= timeline.now and not self._has_backlog():
                 self._probe_at = timeline.now + PROBE_US
                 probes = {host: self._probe(host) for host in self._voters()}
                 self._rounds.append([probes[host] for host in self._watched])
@@ -168,8 +171,11 @@ class Liveness:
             counted_us += 0 if self._is_excused() else STEP_US
         return condition()
 
+    def _has_backlog(self) -> bool:
+        return self._world.network.streams.has_backlog({host.id for host in self._watched})
+
     def _is_excused(self) -> bool:
-        if self._world.network.streams.has_backlog({host.id for host in self._watched}):
+        if self._has_backlog():
             return True
         processes = [host.process for host in self._watched if host.process is not None]
         if any(process.leads for process in processes):

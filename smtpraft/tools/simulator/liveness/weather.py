@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from random import Random
 from typing import Final
 
@@ -10,11 +11,19 @@ from smtpraft.tools.simulator.timeline import MS
 
 SYNCS_US: Final = (20 * MS, 80 * MS, 150 * MS, 200 * MS, 300 * MS)
 BITS_PER_S: Final = (2_000_000, 10_000_000)
-DISTANCES_US: Final = (10 * MS, 25 * MS)  # one way; the timeouts of a run suit that distance
+DISTANCES_US: Final = (10 * MS, 25 * MS)  # one way; a longer distance needs longer timeouts
 
 
 def begin_weather(world: Cluster, random: Random) -> None:
-    """Draw a weather, which lasts until `end_weather`."""
+    """Draw a weather, which lasts until `end_weather`, and restart all nodes in it.
+
+    They get the product's timeouts. They also get wider windows: one small entry for each slow sync would be overload.
+    """
+    plan = replace(world.plan, tick_us=25 * MS, election_ticks=6, heartbeat_ticks=2)
+    world.plan = replace(plan, append_bytes=4_000, inflight_messages=256)
+    for host in world.hosts.values():
+        if host.process is not None:
+            host.crash("restart", power=False, back_us=random.randrange(100 * MS))
     disks, link = random.choice(("alike", "alike", "mixed", "fast")), random.choice(("narrow", "distant", "fast"))
     sync_us = random.choice(SYNCS_US)
     for host in world.hosts.values() if disks != "fast" else ():

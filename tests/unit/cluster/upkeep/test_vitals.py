@@ -72,21 +72,20 @@ def test_a_late_loop_is_starved_only_if_it_gets_little_processor_time(
 
 
 @pytest.mark.parametrize(("children_s", "starved_s"), [(0.3, 0), (0.05, 3)])
-def test_a_node_whose_workers_take_the_processor_is_slow_but_not_starved(children_s: float, starved_s: int) -> None:
+def test_a_node_whose_workers_take_the_processor_is_late_but_not_starved(children_s: float, starved_s: int) -> None:
     vitals = Machine().run(3.5, late_s=0.9, cpu_s=0.15, apply_cpu_s=0.1, children_s=children_s)
-    assert (vitals.starved_s, vitals.is_slow) == (starved_s, True)
+    assert (vitals.starved_s, vitals.is_late, vitals.is_slow) == (starved_s, True, False)
 
 
 def test_children_that_end_do_not_make_a_node_starved() -> None:
     assert not Machine().run(3.5, late_s=0.9, cpu_s=0.15, children_s=-60).starved_s
 
 
-def test_a_long_spell_before_a_hand_over_counts_as_a_short_one() -> None:
+@pytest.mark.parametrize(("late_s", "remembered_s"), [(0.1, 0), (0.3, 10), (0.9, 60)])
+def test_a_node_that_was_late_is_no_measure_for_others_for_a_while(late_s: float, remembered_s: int) -> None:
     machine = Machine()
-    vitals = machine.run(8.5, late_s=0.9, cpu_s=0.05)
-    led_at = machine.now
-    assert (vitals.starved_s_since(0.0), vitals.starved_s_since(led_at)) == (8, 2)
-    assert machine.run(3.5, late_s=0.9, cpu_s=0.05).starved_s_since(led_at) == 5
+    machine.run(4, late_s=late_s, cpu_s=0.05)
+    assert [machine.run(each).is_late for each in (8, 4, 44, 8)] == [at < remembered_s for at in (8, 12, 56, 64)]
 
 
 def test_a_spell_has_its_true_length_also_if_sweeps_are_rare() -> None:

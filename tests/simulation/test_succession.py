@@ -1,0 +1,144 @@
+"""Each reason to give up leading, against each kind of unwilling successor: a defence may prefer, but not forbid."""
+
+from __future__ import annotations
+
+import itertools
+from dataclasses import replace
+from functools import partial
+
+import pytest
+
+from smtpraft.cluster.replication import succession
+from smtpraft.storage.disk_space import Room
+from smtpraft.tools.simulator.liveness.operator import give_order
+from smtpraft.tools.simulator.sick.kinds import sicken
+from smtpraft.tools.simulator.timeline import MS, S
+
+REASONS = ("step-down", "restart", "full", "hung-disk", "hung-database", "starved", "small-mtu")
+BARRED = ("stands aside", "abstains")
+PENALISED = ("full", "slow", "gave up")
+UNWILLING = (*BARRED, *PENALISED, "priority 0")
+NO_MAJORITY = {("hung-disk", "abstains"), ("small-mtu", "abstains")}
+"""The leader cannot store its vote, or has entries that the candidate lacks."""
+
+
+def some_quick(cases, every):
+    return [pytest.param(*case, marks=pytest.mark.slow if number % every else ()) for number, case in enumerate(cases)]
+
+
+def make_unwilling(host, kind):
+    node = host.process
+    match kind:
+        case "stands aside":
+            node.succession.stand_aside_until = node.now() + 60
+        case "abstains":
+            node.core.raft.abstains_through = node.core.term
+        case "full":  # it takes no mail, but its log still has room
+            host.room = partial(Room, 0, 1000, read_only=False)
+        case "slow":
+            host.slow_disk_us = 100 * MS
+        case "gave up":
+            node.succession._gave_up_at = node.now()
+        case "priority 0":
+            node.core.raft.config = replace(node.core.raft.config, priority=0)
+
+
+def write(world, hosts, seconds, stop=lambda: False):
+    """Write twice a second at each host, and return the last writes."""
+    for _ in range(2 * seconds):
+        writes = [world.workload.write(host, 3.0) for host in hosts if host.process is not None]
+        if world.wait(500 * MS, stop):
+            break
+    return writes
+
+
+def begin(world, leader, reason):
+    if reason in ("step-down", "restart"):
+        give_order(world, world.random, reason, leader)
+    elif reason == "full":
+        leader.disk.capacity_bytes = 0
+    else:
+        sicken(world, leader, reason)
+
+
+def successor_after(world, leader, followers, reason):
+    write(world, followers, 1)
+    begin(world, leader, reason)
+    write(world, followers, 8, lambda: any(host.process.leads for host in followers))
+    world.wait(500 * MS)  # one that had to win, for its longer log, may hand over again
+    return next((host for host in followers if host.process.leads), None)
+
+
+@pytest.mark.parametrize(
+    ("reason", "kind", "place"),
+    some_quick([case for case in itertools.product(REASONS, UNWILLING, (0, 1)) if case[:2] not in NO_MAJORITY], 13),
+)
+def test_the_willing_voter_takes_over(calm, reason, kind, place):
+    world, leader, followers = calm()
+    make_unwilling(unwilling := followers[place], kind)
+    successor = successor_after(world, leader, followers, reason)
+    assert successor is not None
+    assert successor is not unwilling or kind == "priority 0"  # that is only about campaigns of its own
+
+
+@pytest.mark.parametrize(("reason", "kind"), some_quick(itertools.product(REASONS, PENALISED), 11))
+def test_a_voter_with_a_penalty_takes_over_if_there_is_no_better_one(calm, reason, kind):
+    world, leader, followers = calm()
+    for host in followers:
+        make_unwilling(host, kind)
+    assert successor_after(world, leader, followers, reason) is not None
+
+
+def test_a_leader_that_nobody_relieves_takes_proposals_between_its_rounds(calm):
+    world, leader, followers = calm()
+    for host in followers:
+        make_unwilling(host, "stands aside")
+    assert successor_after(world, leader, followers, "full") is None
+    assert 4 <= leader.process.core.transfers <= 2 * (8 / (succession.PAUSE_TIMEOUTS * 0.15) + 1)
+    assert sum(each.outcome == "done" for each in world.workload.writes) >= len(world.workload.writes) - 2
+
+
+@pytest.mark.parametrize("sync_ms", [(80, 80, 80), (300, 300, 300), (1, 1, 300), (1, 300, 1)], ids=str)
+def test_an_election_ends_on_slow_disks(calm, sync_ms):
+    world, leader, followers = calm()
+    for host, each in zip((leader, *followers), sync_ms, strict=True):
+        host.slow_disk_us = each * MS
+    write(world, followers, 2)
+    term = leader.process.core.term
+    assert leader.process.leads
+    leader.stays_down = True
+    leader.crash("down", power=False)
+    assert world.wait(4 * S, lambda: any(host.process.leads for host in followers))
+    assert followers[0].process.core.term - term <= (1 if len(set(sync_ms)) == 1 else 4)
+
+
+def test_a_transfer_on_slow_disks_reaches_the_node_that_it_names(calm):
+    world, leader, followers = calm()
+    for host in (leader, *followers):
+        host.slow_disk_us = 200 * MS
+    write(world, followers, 2)
+    for host in (*followers, leader):
+        asked = followers[0].process
+        asked.host.run(asked, lambda asked=asked, to=host.id: asked.command("transfer", to=to))
+        write(world, followers, 2)
+        assert host.process.leads
+
+
+@pytest.mark.parametrize("late_ms", [0, 60])
+def test_a_pause_of_all_disks_deposes_nobody(calm, late_ms):
+    world, leader, followers = calm()
+    for host in (leader, *followers):
+        world.timeline.after(0 if host is leader else late_ms * MS, host.hanging.add, "log")
+        world.timeline.after(4 * S, host.hanging.clear)
+    for _ in range(100):
+        world.workload.write(leader, 3.0)
+        world.wait(60 * MS)
+    assert world.elections == 1
+
+
+def test_machines_that_are_all_short_of_processor_time_stall_nobody(calm):
+    world, leader, followers = calm()
+    for host in (leader, *followers):
+        sicken(world, host, "starved")
+    write(world, followers, 8, lambda: any(host.process.stalls.causes() for host in (leader, *followers)))
+    assert [host.process.stalls.causes() for host in (leader, *followers)] == [{}] * 3
