@@ -115,30 +115,25 @@ async def test_a_leader_whose_disk_hangs_is_replaced(directory: Path, figures: F
         stage.journal.check_sessions()
 
 
-async def test_a_leader_with_a_slow_disk_is_replaced_and_does_not_lead_again(directory: Path, figures: Figures) -> None:
-    """Each sync is done, but late: whoever leads waits for it. It is named, and leads again when it keeps up."""
+async def test_a_leader_with_a_slow_disk_is_named_and_mail_flows(directory: Path) -> None:
+    """Each sync is done, but late. The followers' disks make the majority."""
     async with Stage(directory) as stage:
         async with stage.load() as load:
             await load.wait_acknowledged(60)
             leader = await stage.cluster.leader()
-            others = stage.cluster.others(leader)
-            began = time.monotonic()
+
+            async def is_disk(state: str) -> bool:
+                status = await asyncio.to_thread(leader.status)
+                return status is not None and status["disk"] == state
+
             async with Strace(
                 [leader], directory / "trace", inject=f"fdatasync:delay_enter={CRAWL_US}", only=log_files(leader)
             ):
-                await until(lambda: led_by_one_of(stage, others), "another leads")
-                figures.add("leader with a crawling disk: replaced after", [time.monotonic() - began], "s")
+                await until(lambda: is_disk("slow"), "its disk is named")
                 for _ in range(10):
                     await load.wait_acknowledged(20)
-                    status = await asyncio.to_thread(leader.status)
-                    assert status is not None
-                    assert (status["role"], status["disk"]) == ("follower", "slow")
-
-            async def quick() -> bool:
-                status = await asyncio.to_thread(leader.status)
-                return status is not None and status["disk"] == "ok"
-
-            await until(quick, "its disk keeps up")
+                    assert await is_disk("slow")
+            await until(lambda: is_disk("ok"), "its disk keeps up")
             await load.finish()
         await stage.settle()
         stage.check_mail()

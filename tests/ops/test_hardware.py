@@ -32,7 +32,7 @@ WantedBy=multi-user.target
 
 
 def test_after_a_power_cut_the_nodes_outlast_slow_syncs_and_a_late_address(tmp_path: Path, image: Machine) -> None:
-    """The test only ends the hindrances, each once all nodes have named it. It touches no node."""
+    """The test only adds the address, once all nodes have named it. It touches no node, and the disks stay slow."""
     with rack(tmp_path, image) as made:
 
         def wait_all_say(reason: str, restarts: int) -> None:
@@ -53,10 +53,7 @@ def test_after_a_power_cut_the_nodes_outlast_slow_syncs_and_a_late_address(tmp_p
         for step in (Machine.switch_off, Machine.switch_on):
             for each in made.machines.values():
                 step(each)
-        wait_all_say("keeps trying: cluster.election_timeout_ms", 1)
-        for each in made.machines.values():
-            each.type("systemctl stop busy-disk")
-        wait_all_say("no network interface of this machine has that address", 2 + STARTS_BY_DEFAULT)
+        wait_all_say("no network interface of this machine has that address", 1 + STARTS_BY_DEFAULT)
         for number, each in made.machines.items():
             each.type(f"ip address add 10.0.0.{number}/24 dev wire")
         for number in made.machines:

@@ -1,4 +1,4 @@
-"""Gives processes a twentieth of a core: by a cgroup of the run's own, or else by stopping them most of the time."""
+"""Gives processes a small share of a core: by a cgroup of the run's own, or else by stopping them most of the time."""
 
 from __future__ import annotations
 
@@ -13,7 +13,6 @@ from typing import Final
 from .faults import frozen
 
 _PERIOD_US: Final = 100_000
-_QUOTA_US: Final = _PERIOD_US // 20
 _CONTROLLER: Final = Path("/sys/fs/cgroup/cpu")
 
 
@@ -29,16 +28,17 @@ def group_of(directory: Path) -> Path | None:
     return None
 
 
-def starved(pids: Sequence[int], group: Path | None) -> contextlib.AbstractContextManager[None]:
-    return _limited(pids, group) if group else _interrupted(pids)
+def starved(pids: Sequence[int], group: Path | None, share: float = 1 / 20) -> contextlib.AbstractContextManager[None]:
+    quota_us = round(share * _PERIOD_US)
+    return _limited(pids, group, quota_us) if group else _interrupted(pids, quota_us)
 
 
 @contextlib.contextmanager
-def _limited(pids: Sequence[int], group: Path) -> Iterator[None]:
+def _limited(pids: Sequence[int], group: Path, quota_us: int) -> Iterator[None]:
     """`launch` removes the cgroup, when all processes have ended."""
     group.mkdir(exist_ok=True)
     (group / "cpu.cfs_period_us").write_text(str(_PERIOD_US))
-    (group / "cpu.cfs_quota_us").write_text(str(_QUOTA_US))
+    (group / "cpu.cfs_quota_us").write_text(str(quota_us))
     _move(pids, group)
     try:
         yield
@@ -55,13 +55,13 @@ def _move(pids: Sequence[int], group: Path) -> None:
 
 
 @contextlib.contextmanager
-def _interrupted(pids: Sequence[int]) -> Iterator[None]:
+def _interrupted(pids: Sequence[int], quota_us: int) -> Iterator[None]:
     is_over = threading.Event()
 
     def interrupt() -> None:
-        while not is_over.wait(_QUOTA_US / 1e6):
+        while not is_over.wait(quota_us / 1e6):
             with frozen(pids):
-                time.sleep((_PERIOD_US - _QUOTA_US) / 1e6)
+                time.sleep((_PERIOD_US - quota_us) / 1e6)
 
     thread = threading.Thread(target=interrupt, name="starving", daemon=True)
     thread.start()

@@ -13,7 +13,7 @@ from .bank_cluster import CLUSTER
 from .bank_distance import DISTANCE
 from .bank_lane import LANE
 from .bank_service import SERVICE
-from .bank_sick import SICK
+from .bank_sick import FORBIDDING, SICK
 from .bug import Bug
 
 BANK: Final = (
@@ -591,4 +591,5 @@ BANK: Final = (
     *SERVICE,
     *BODIES,
     *SICK,
+    *FORBIDDING,
 )

@@ -225,9 +225,9 @@ CLUSTER: Final = (
     # The disk's health.
     Bug(
         "a leader whose disk hangs leads on",
-        "cluster/upkeep/disk_health.py",
-        "            self._hand_over(now)\n",
-        "            pass\n",
+        "cluster/replication/succession.py",
+        "(disk.hangs or penalty >= Penalty.FULL)",
+        "False",
         needs="stall",
     ),
     # Long messages.

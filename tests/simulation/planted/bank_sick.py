@@ -7,6 +7,7 @@ from typing import Final
 from .bug import Bug
 
 _STALLS, _READINESS = "cluster/replication/stalls.py", "admin/troubles/readiness.py"
+_SUCCESSION, _VERDICTS = "cluster/replication/succession.py", "cluster/replication/verdicts.py"
 _DIGESTS, _REBUILD = "cluster/healing/digests.py", "cluster/healing/rebuild.py"
 
 SICK: Final = (
@@ -24,7 +25,7 @@ SICK: Final = (
         "self._heartbeats.stalled = frozenset()",
         needs="hung-disk",
     ),
-    Bug("a leader whose appends are lost leads on", _STALLS, "core.step_down()", "pass", needs="small-mtu"),
+    Bug("a leader whose appends are lost leads on", _SUCCESSION, "core.step_down()", "pass", needs="small-mtu"),
     Bug(
         "mail stays with an owner that has no way out",
         "delivery/wayout/moves.py",
@@ -48,7 +49,7 @@ SICK: Final = (
     ),
     Bug(
         "a slow node is stalled, although no other does better",
-        _STALLS,
+        _VERDICTS,
         "if report.stuck is not None and is_overtaken:",
         "if report.stuck is not None:",
         needs="slow-disks",
@@ -75,11 +76,42 @@ SICK: Final = (
         "pass",
         needs="bad-row",
     ),
+)
+"""Caught by the drills with one sick machine."""
+
+FORBIDDING: Final = (
     Bug(
-        "leaders forget that they have stepped down",
-        _STALLS,
-        "self._unfit_until = now + self._unfit_s",
-        "self._unfit_until = now",
-        needs="small-mtu",
+        "the election timeout never grows",
+        "consensus/raft.py",
+        "failed_terms = 0 if is_plain else",
+        "failed_terms = 0 if True else",
+        needs="weather",
+    ),
+    Bug(
+        "a slow disk bars a node",
+        _SUCCESSION,
+        "core.barred = disk.hangs or",
+        "core.barred = disk.state is DiskState.SLOW or",
+        needs="weather",
+    ),
+    Bug(
+        "a leader asks only the best successor",
+        _SUCCESSION,
+        "self.successor, *self._untried = voters",
+        "self.successor = voters[0]",
+        needs="mail",
+    ),
+    Bug(
+        "a leader with a bad link stays if all others have given up before",
+        _SUCCESSION,
+        "elif self._stalls.is_blamed and",
+        "elif self._stalls.is_blamed and not all(map(self._stalls.has_given_up, self.ranked(now))) and",
+    ),
+    Bug(
+        "nodes that all wait for a snapshot wait for ever",
+        _REBUILD,
+        "goes_back |= self.way_back is WayBack.BY_ITSELF and",
+        "goes_back |= False and",
     ),
 )
+"""Defences that leave a sound majority unable to act. Caught by the phase for liveness."""
