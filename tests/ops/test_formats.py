@@ -22,7 +22,7 @@ from smtpraft.tools.demo.nodes import DemoNode
 from tests.rig.cluster.acme import acme_cluster, presented
 from tests.rig.cluster.commands import smtpraft
 from tests.rig.cluster.nodes import Stage
-from tests.rig.cluster.previous import RELEASES, ROOT, launch_previous, unbuilt, wait_level
+from tests.rig.cluster.previous import IN_EVERY_RUN, RELEASES, ROOT, launch_previous, unbuilt, wait_level
 from tests.rig.cluster.search import search, send_with_id
 from tests.rig.cluster.settings import config_of
 from tests.rig.smtp_client import SmtpClient, send
@@ -38,6 +38,7 @@ WRITERS = {
     "d13857e": "level 2, notes 3, commands 3",
     "69cfb317": "level 3, commands 4; the first history, charts, member settings and ACME files",
     "6f1245e8": "level 4, commands 5; the first backup file",
+    "2ee4c895": "level 5, commands 6, queue 4",
 }
 """Among them are all that the table in docs/reliability.md names."""
 ALIAS = {"name": "sales@example.org", "targets": ["ann@y.example"]}
@@ -50,7 +51,7 @@ async def stop(node: DemoNode) -> None:
 
 
 @pytest.mark.parametrize(
-    "commit", [pytest.param(commit, marks=[pytest.mark.quick] if commit in RELEASES else []) for commit in WRITERS]
+    "commit", [pytest.param(commit, marks=[pytest.mark.quick] if commit in IN_EVERY_RUN else []) for commit in WRITERS]
 )
 @pytest.mark.nodes
 async def test_data_of_an_older_release_is_readable(

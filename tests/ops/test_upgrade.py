@@ -32,6 +32,7 @@ from tests.rig.cluster.membership import succeed, wipe
 from tests.rig.cluster.nodes import PATIENT, Cluster, Stage, log_of
 from tests.rig.cluster.previous import (
     FIRST,
+    IN_EVERY_RUN,
     RELEASES,
     ROOT,
     Environment,
@@ -113,8 +114,9 @@ def encryption(node: DemoNode) -> dict[str, bool | None]:
     return {name: peer["encrypted"] for name, peer in (node.status() or {}).get("peers", {}).items()}
 
 
-@pytest.mark.quick
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize(
+    "release", [pytest.param(each, marks=[pytest.mark.quick] if each in IN_EVERY_RUN else []) for each in RELEASES]
+)
 async def test_a_cluster_is_upgraded_under_load(
     tmp_path: Path, tmp_path_factory: pytest.TempPathFactory, release: str
 ) -> None:
@@ -272,6 +274,43 @@ async def test_a_cluster_is_upgraded_and_adopts_its_settings_under_load(
         assert not journal.repeats()
         assert not journal.of(AttemptOutcome.UNKNOWN)
         print(f"\nacknowledged={len(journal.answers)} lost=0")
+
+
+@pytest.mark.parametrize("release", ["2ee4c895"])
+async def test_a_change_of_the_document_applies_at_once_on_both_releases(
+    tmp_path: Path, release: str, previous: Environment
+) -> None:
+    """Only a new leader names the entry that a confirmation needs, and only a new follower asks for it."""
+    sizes = itertools.count(7_000_000)
+    async with Stage(tmp_path, settings=PATIENT, start=False) as stage:
+        cluster = stage.cluster
+        await start_previous(cluster, release, previous)
+
+        async def typed(*words: str) -> None:
+            done = await on_machine(await cluster.leader(), *words)
+            assert done.returncode == 0, done.stderr
+
+        await typed("config", "adopt")
+        async with stage.load(clients_per_node=1) as load:
+            for upgraded in cluster.nodes:
+                (outage,) = stage.terminate(upgraded)
+                assert upgraded.process is not None
+                assert await asyncio.to_thread(upgraded.process.wait, LIMIT_S) == 0
+                await stage.restart(outage)
+                await typed("check", "quorum", "--wait", str(LIMIT_S))
+                for leader in (cluster.nodes[-1], upgraded):
+                    await lead(cluster, leader)
+                    await typed("config", "set", "smtp.max_message_bytes", size := str(next(sizes)))
+                    for node in cluster.nodes:
+                        async with SmtpClient("127.0.0.1", node.smtp_port) as line:
+                            assert f"SIZE {size}" in [offer[4:] for offer in line.heard]
+                    await works(cluster, load, 20)
+            await wait_level(cluster)
+            await load.finish()
+        await stage.settle()
+        stage.check_mail()
+        stage.journal.check_sessions()
+        assert not stage.journal.repeats()
 
 
 @pytest.mark.quick

@@ -9,6 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from smtpraft.cluster.base.level import LEVEL
+from smtpraft.features import Feature
 from smtpraft.spool import commands, queue
 from smtpraft.spool.client import SpoolClient
 from smtpraft.spool.kept import KEPT_MS
@@ -243,7 +244,7 @@ async def test_the_owner_drops_mail_a_week_after_it_was_kept(
 def test_below_its_level_nothing_is_kept_or_counted(tmp_path: Path) -> None:
     """An older release applies the same entries."""
     bench = AppliedSpool(str(tmp_path / "older.db"))
-    bench.journal.level = LEVEL - 1
+    bench.journal.level = Feature.KEPT - 1
     notification = fail(bench, bench.accept())
     assert [(info.id, info.notifies_own) for info in bench.queue()] == [(notification, False)]
     bench.raise_level()
