@@ -26,13 +26,14 @@ from smtpraft.admin.events.rates import SLOT_S, SLOTS, ClusterHistory, History, 
 from smtpraft.admin.events.watch import Moment, Watch, epoch_of
 from smtpraft.admin.routes import AccessRole, Handlers, get
 from smtpraft.admin.troubles.ageing import AgedMail
-from smtpraft.admin.troubles.condition import CONDITION, NodeCondition, abridged
+from smtpraft.admin.troubles.condition import CONDITION, abridged
 from smtpraft.admin.troubles.losses import Losses
 from smtpraft.admin.troubles.rules import ClusterFacts, TroublesView, judge
 from smtpraft.admin.troubles.service import ServiceFacts
 from smtpraft.admin.views import QUEUE_STATES, DifferenceView, DiskStateName, Time, doc
 from smtpraft.cluster.base.queries import NO_ARGUMENTS, Members, NoArguments, Query
 from smtpraft.cluster.base.status import NodeStatus
+from smtpraft.cluster.network.progress import is_stall
 from smtpraft.cluster.network.sightings import SIGHTINGS
 from smtpraft.types import NodeId
 
@@ -95,6 +96,8 @@ class NodeReport(NodeFacts, kw_only=True):
 
     round_trips: dict[str, float] = {}
     """By peer, in milliseconds."""
+    behind_bytes: dict[str, int] = {}
+    """From a leader: `PeerStatus.behind_bytes` of the peers that lag."""
     destinations: list[Destination] = []
     """The busiest first."""
     next_tries: dict[str, float] = {}
@@ -130,6 +133,9 @@ class UpMemberView(NodeFacts, kw_only=True, tag_field="state", tag="up"):
     page: Annotated[str | None, doc("The URL of its status page; null for this node, or if none is known to work.")]
     revision: Annotated[int, doc("The revision of the document that it has applied last, if any.")] | UnsetType = UNSET
     not_ready: Annotated[list[str], doc("The checks of its `/readyz` that fail, if any.")] | UnsetType = UNSET
+    stalled: Annotated[str, doc("If it is stalled, the cause: `disk`, `database`, `link` or `cpu`.")] | UnsetType = (
+        UNSET
+    )
 
 
 class UnreachableMemberView(Struct, tag_field="state", tag="unreachable"):
@@ -316,6 +322,7 @@ class Overview(Handlers):
             messages=self._counts().get("messages", 0),
             compiled=self._compiled,
             round_trips={peer.id: peer.round_trip_ms for peer in status.peers if peer.round_trip_ms is not None},
+            behind_bytes={peer.id: peer.behind_bytes for peer in status.peers if peer.behind_bytes},
             destinations=[(name[:TEXT_MAX], count, links, _shortened(why)) for name, count, links, why in waiting],
             next_tries={name: round(at, 1) for name, at in self._next_tries().items()},
             slot=History.slot_now(),
@@ -394,6 +401,7 @@ class Overview(Handlers):
                 **{str(node): cause for node, cause in status.stalled.items()},
             },
             leader_id=status.leader_id,
+            behind_bytes=leader.behind_bytes if leader else {},
             draining=[each.id for each in facts.values() if each.draining],
             disks={each.id: each.disk for each in facts.values()},
             conditions=conditions,
@@ -421,8 +429,7 @@ class Overview(Handlers):
                 commit_index=commit,
             ),
             nodes=[
-                self._member_view(node, facts.get(node), conditions.get(node), status, commit, trips.get(node))
-                for node in members
+                self._member_view(node, facts.get(node), judged, status, commit, trips.get(node)) for node in members
             ],
             queue=QueueSummaryView(
                 **{name: counts.get(name, 0) for name in (*QUEUE_STATES, "recipients", "bytes", "poison")},
@@ -445,7 +452,7 @@ class Overview(Handlers):
         self,
         node: NodeId,
         facts: NodeFacts | None,
-        told: NodeCondition | None,
+        judged: ClusterFacts,
         status: NodeStatus,
         commit: int,
         round_trip_ms: float | None,
@@ -455,6 +462,7 @@ class Overview(Handlers):
         if facts is None:
             view = SilentMemberView if peer is not None and peer.reachable else UnreachableMemberView
             return view(node, address, voter, epoch_of(self._watch.lost_since.get(node)), round_trip_ms)
+        told, cause = judged.conditions.get(node), judged.stalled.get(node)
         return UpMemberView(
             **{name: getattr(facts, name) for name in NodeFacts.__struct_fields__},
             address=address,
@@ -465,6 +473,7 @@ class Overview(Handlers):
             page=told.page_url(address) if told and address else None,
             revision=told.revision if told and told.revision else UNSET,
             not_ready=told.not_ready if told and told.not_ready else UNSET,
+            stalled=cause if cause and is_stall(cause) else UNSET,
         )
 
     async def _ages(self) -> tuple[float | None, AgedMail]:

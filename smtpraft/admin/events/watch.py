@@ -89,9 +89,11 @@ class Watch:
         if now.role != before.role:
             self._publish("role", f"{me} is {now.role} in term {now.term}", node=me, role=now.role, term=now.term)
         if now.has_quorum != before.has_quorum:
-            why = (
-                "it or its leader is stalled" if {me, now.leader_id} & now.stalled.keys() else "no majority in contact"
-            )
+            why = "no majority in contact"
+            if {me, now.leader_id} & now.stalled.keys():
+                why = "it or its leader is stalled"
+            elif now.stalled or (now.role == "leader" and now.lease_held):
+                why = "no majority that answers and can store"
             text = f"{me} can commit" if now.has_quorum else f"{me} cannot commit: {why}"
             self._publish("quorum", text, node=me, quorum=now.has_quorum)
         reached = {peer.id: peer.reachable for peer in before.peers}

@@ -44,8 +44,8 @@ CHECKS: Final = {
         "It asks a majority for them after each start. If this stays, check the network between the nodes.",
     ),
     "document": ReadyCheck(
-        "it does not use the newest revision of the document",
-        "`smtpraft status` and the node's log say why. Correct that, or run `smtpraft config undo`.",
+        "it does not use the newest revision of the document, or cannot confirm that it does",
+        "It waits for a majority's answer, or for a recent change. If this stays, check its network to the leader.",
     ),
     "listening": ReadyCheck("no SMTP worker is listening", "The node starts its workers again. Its log has the cause."),
     "filters": ReadyCheck(

@@ -28,7 +28,7 @@ from smtpraft.runtime.manager import manager
 
 KINDS: Final = (
     *("database", "stalled"),
-    *("majority", "restored", "document", "store", "relay", "refusals", "logins", "filter", "ready"),
+    *("majority", "restored", "document", "store", "relay", "refusals", "logins", "filter", "ready", "behind"),
     *("kept", "lost", "maildir", "ageing", "poison", "certificate"),
     *("way-out", "settings", "suspended", "disk", "node", "copies", "clock", "history", "task", "dkim", "secret"),
     *("backup", "load"),
@@ -43,6 +43,7 @@ SUSPENSIONS_MAX: Final = 5
 KEYS_MAX: Final = 5
 KEY_PATIENCE_S: Final = 86_400  # publishing a record is a step of each rotation, and no fault at first
 OLD_RECORD_S: Final = 7 * 86_400  # no node looks whether the record is gone
+BEHIND_MB: Final = 8  # more than a sound node lags while a large message is being replicated
 CLOCK_S: Final = 300
 CLOCKS_APART_S: Final = 5.0  # well above the second that collecting the answers may take
 
@@ -100,6 +101,8 @@ _STALLS: Final[Mapping[str, tuple[str, str]]] = {
     Cause.STARVED: ("gets too little processor time", _MORE_CPU),
 }
 """The state and the remedy, by the cause in `NodeStatus.stalled`."""
+_CAUSED_BY_LAG: Final = frozenset({"progress", "session", "settings", "document"})
+"""The checks of readiness that may fail only because a node is behind."""
 _LOGIN_WITH_DOCUMENT: Final = "Correct the route's `user`, or its password with `smtpraft secret set`."
 
 
@@ -157,6 +160,8 @@ class ClusterFacts:
     stalled: Mapping[str, str] = field(default_factory=dict)
     """The cause for each member that does not do its work, as in `NodeStatus.stalled`. It need not have answered."""
     leader_id: str | None = None
+    behind_bytes: Mapping[str, int] = field(default_factory=dict)
+    """The committed entries that each member lacks, according to the leader."""
     draining: Sequence[str] = ()
     disks: Mapping[str, str] = field(default_factory=dict)
     conditions: Mapping[str, NodeCondition] = field(default_factory=dict)
@@ -198,7 +203,8 @@ def _stalls(facts: ClusterFacts) -> Iterator[TroubleView]:
             yield TroubleView("stalled", _CRITICAL, title, [*details, *_unanswered(facts)], remedy)
         else:
             is_last = all(voter in facts.stalled or voter in facts.missing for voter in facts.voters)
-            details = ["It is not ready for mail.", *([] if is_last else ["The other nodes deliver its mail."])]
+            is_stuck = is_last or _lacks_storing_majority(facts)
+            details = ["It is not ready for mail.", *([] if is_stuck else ["The other nodes deliver its mail."])]
             title = f"{node} is stalled: it {state}"
             remedy += " The node returns by itself when it has caught up."
             yield TroubleView("stalled", _CRITICAL if is_last else _WARNING, title, details, remedy)
@@ -209,7 +215,25 @@ def _is_stalled(facts: ClusterFacts, node: str) -> bool:
     return is_stall(facts.stalled.get(node)) or facts.stalled.get(facts.leader_id or "") == Cause.LINK
 
 
+def _hung_voters(facts: ClusterFacts) -> list[str]:
+    return [voter for voter in facts.voters if facts.stalled.get(voter) == Cause.DISK and voter not in facts.missing]
+
+
+def _lacks_storing_majority(facts: ClusterFacts) -> bool:
+    """True if a majority of the voters answers, but hung disks leave no majority that can store."""
+    up = sum(voter not in facts.missing for voter in facts.voters)
+    return up - len(_hung_voters(facts)) <= len(facts.voters) // 2 < up
+
+
 def _majority(facts: ClusterFacts) -> Iterator[TroubleView]:
+    if _lacks_storing_majority(facts):
+        hung = _hung_voters(facts)
+        storing = sum(voter not in (*facts.missing, *hung) for voter in facts.voters)
+        title = f"No majority: {storing} of {len(facts.voters)} nodes can store, no mail is accepted"
+        details = [*(f"{node} answers, but cannot write to its disk." for node in hung), *_unanswered(facts)]
+        remedy = f"Repair the disk of {', '.join(hung)}. {_how_to_reach(facts, facts.missing)}".rstrip()
+        yield TroubleView("majority", _CRITICAL, title, details, remedy)
+        return
     if facts.has_quorum or (facts.leader_id and _is_stalled(facts, facts.node_id)):
         return
     if _awaits_snapshot(facts, facts.node_id) or facts.node_id in absence.misplaced(facts.seen):
@@ -405,10 +429,31 @@ def _readiness(facts: ClusterFacts) -> Iterator[TroubleView]:
         reported |= {"room", "not-draining", *(() if facts.has_quorum and node not in facts.abstaining else ["quorum"])}
         reported |= {"session", "progress"} if node in facts.stalled else set()
         reported |= {"document"} if condition.document_problem else set()
+        reported |= _CAUSED_BY_LAG if _behind_mb(facts, node) else set()
+        reported |= {"quorum", *_CAUSED_BY_LAG} if _lacks_storing_majority(facts) else set()
         for name in condition.not_ready:
             if name in CHECKS and name not in reported:
                 reason, remedy = CHECKS[name]
                 yield TroubleView("ready", _CRITICAL, f"{node} is not ready for mail: {reason}", [], remedy)
+
+
+def _lags(facts: ClusterFacts) -> Iterator[TroubleView]:
+    for node, condition in facts.conditions.items():
+        megabytes, failed = _behind_mb(facts, node), _CAUSED_BY_LAG.intersection(condition.not_ready)
+        if megabytes < (1 if failed else BEHIND_MB) or _is_stalled(facts, node) or _awaits_snapshot(facts, node):
+            continue
+        takes_mail = failed <= {"progress"}
+        yield TroubleView(
+            "behind",
+            _WARNING if takes_mail else _CRITICAL,
+            f"{node} is {megabytes} MB behind",
+            [f"{'Its clients wait' if takes_mail else 'It takes no mail'} until it has copied that from the leader."],
+            "It catches up by itself. If this stays or returns often, its link or its disk is too slow for your mail.",
+        )
+
+
+def _behind_mb(facts: ClusterFacts, node: str) -> int:
+    return round(facts.behind_bytes.get(node, 0) / 1e6)
 
 
 def _clocks(facts: ClusterFacts) -> Iterator[TroubleView]:
@@ -712,7 +757,7 @@ def _disks(facts: ClusterFacts) -> Iterator[TroubleView]:
 
 def _nodes(facts: ClusterFacts) -> Iterator[TroubleView]:
     missing = [node for node in facts.missing if node not in facts.stalled]
-    if missing and facts.has_quorum:
+    if missing and facts.has_quorum and not _lacks_storing_majority(facts):
         title = f"Mail is accepted, but {', '.join(missing)} {'is' if len(missing) == 1 else 'are'} missing"
         explained = _explained(facts)
         if len(missing) == 1 and missing[0] in explained:
@@ -781,7 +826,7 @@ def _load(facts: ClusterFacts) -> Iterator[TroubleView]:
 
 
 RULES: Final[list[Callable[[ClusterFacts], Iterator[TroubleView]]]] = [
-    *(_stalls, _majority, _outages, _ways_out, _filters, _readiness, _queue, _certificates),
+    *(_stalls, _majority, _outages, _ways_out, _filters, _readiness, _lags, _queue, _certificates),
     *(_refusals, _losses, _logins, _maildirs),
     *(_settings, _document, _restored, _copies, _keys, _databases, _disks, _sightings, _nodes, _clocks, _tasks),
     *(_backups, _load),

@@ -1,6 +1,6 @@
 """`smtpraft check`: monitoring plugins in the style of Nagios. Exit status: 0 OK, 1 warning, 2 critical, 3 unknown.
 
-quorum   the cluster can commit, and all members are up
+quorum   the cluster can commit, and all members are up and can store
 disk     free space and sync latency on every node
 queue    the number of waiting messages, and the age of the oldest
 cert     no SMTP or HTTPS certificate expires soon; every node presents the newest one, with its chain and its name
@@ -27,15 +27,22 @@ Finding = tuple[CheckLevel, str, Perf]
 
 CERT_TIMEOUT_S: Final = 5.0
 _POLL_S: Final = 0.25
+_FAULTS: Final = {
+    "full": "has a full disk",
+    "read-only": "has a read-only disk",
+    "disk": "cannot write to its disk",
+    "link": "gets no entries over its link",
+}
+"""The states of a disk, and the causes of a stall, with which a node cannot store."""
 
 
 def check(client: ApiClient, arguments: Namespace) -> int:
     """Run one check, print its result, and return its level as the exit status."""
-    if arguments.what == "quorum" and arguments.wait:
-        _wait_for_all(client, arguments.wait)
     try:
         if arguments.what == "cert":
             level, text, perf = _cert(client, arguments)
+        elif arguments.what == "quorum" and arguments.wait:
+            level, text, perf = _wait_for_all(client, arguments)
         else:
             view = _get(client, "/v1/overview")
             level, text, perf = {"quorum": _quorum, "disk": _disk, "queue": _queue}[arguments.what](view, arguments)
@@ -53,15 +60,24 @@ def check(client: ApiClient, arguments: Namespace) -> int:
     return int(level)
 
 
-def _wait_for_all(client: ApiClient, limit_s: float) -> None:
-    """Return once `check quorum` would be OK and no member says that it is not ready, or after `limit_s`."""
-    until = time.monotonic() + limit_s
+def _wait_for_all(client: ApiClient, arguments: Namespace) -> Finding:
+    """Return OK once `check quorum` is OK and all members are ready, or else what is wrong when the time is up."""
+    until = time.monotonic() + arguments.wait
     while time.monotonic() < until:
         with contextlib.suppress(CommandError):
-            view = _get(client, "/v1/overview")
-            if _majority(view)[0] is CheckLevel.OK and not any(node.get("not_ready") for node in view["nodes"]):
-                return
+            if (finding := _all_ready(client, arguments))[0] is CheckLevel.OK:
+                return finding
         time.sleep(_POLL_S)
+    return _all_ready(client, arguments)
+
+
+def _all_ready(client: ApiClient, arguments: Namespace) -> Finding:
+    view = _get(client, "/v1/overview")
+    level, text, perf = _quorum(view, arguments)
+    unready = [f"{node['id']} ({', '.join(node['not_ready'])})" for node in view["nodes"] if node.get("not_ready")]
+    if unready and level is CheckLevel.OK:
+        return CheckLevel.WARNING, f"not ready after {arguments.wait:g} s: {', '.join(unready)}; {text}", perf
+    return level, text, perf
 
 
 def _get(client: ApiClient, path: str) -> Result:
@@ -82,12 +98,25 @@ def _majority(view: dict[str, Any]) -> Finding:
     cluster, nodes = view["cluster"], view["nodes"]
     voters = len(cluster["voters"])
     up = sum(node["state"] == "up" and node["voter"] for node in nodes)
+    faults = {node["id"]: fault for node in nodes if (fault := _fault(node, cluster["has_quorum"]))}
+    storing = up - sum(node["voter"] and faults.get(node["id"]) in _FAULTS for node in nodes)
     perf: Perf = {"voters": (voters, ""), "up": (up, ""), "term": (cluster["term"], "")}
+    missing = [node["id"] for node in nodes if node["state"] != "up"]
+    causes = "; ".join(
+        [
+            *(f"{node} {_FAULTS.get(fault, 'is stalled')}" for node, fault in faults.items()),
+            *(f"{node} is missing" for node in missing),
+        ]
+    )
+    if storing <= voters // 2 < up and cluster["leader_id"]:
+        return CheckLevel.CRITICAL, f"no majority can store: {storing} of {voters} voters; {causes}", perf
     if not cluster["has_quorum"] or not cluster["leader_id"]:
         stalls = [each["title"] for each in view.get("health", {}).get("troubles", ()) if each["kind"] == "stalled"]
         reason = stalls[0] if stalls and up > voters // 2 else "no majority in contact"
         return CheckLevel.CRITICAL, f"{reason}: {up} of {voters} voters answer", perf
-    missing = [node["id"] for node in nodes if node["state"] != "up"]
+    if faults:
+        risk = "one failure from loss: " if storing == voters // 2 + 1 and voters > 1 else ""
+        return CheckLevel.WARNING, f"{risk}{storing} of {voters} voters can store; {causes}", perf
     if up == voters // 2 + 1 and voters > 1:
         return (
             CheckLevel.WARNING,
@@ -101,6 +130,15 @@ def _majority(view: dict[str, Any]) -> Finding:
         f"{up} of {voters} voters answer, {cluster['leader_id']} leads in term {cluster['term']}",
         perf,
     )
+
+
+def _fault(node: Mapping[str, Any], has_quorum: bool) -> str:
+    """Return why a member that answers does not do its work, or ""."""
+    if node.get("disk") in _FAULTS:
+        return str(node["disk"])
+    # Release 0.4.0 names no cause. Its stalled nodes have no quorum, although the cluster has.
+    is_stalled = has_quorum and "progress" in node.get("not_ready", ()) and not node["has_quorum"]
+    return str(node.get("stalled", "unknown" if is_stalled else ""))
 
 
 def _disk(view: dict[str, Any], arguments: Namespace) -> Finding:

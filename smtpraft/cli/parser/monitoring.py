@@ -50,7 +50,10 @@ def check(commands: Commands) -> None:
     ).add_argument("--to", metavar="DOMAIN", help="also try whether this domain, or an address, would get mail")
 
     _add_plugin(checks, "quorum", "check that the cluster has a majority and all members are up", "").add_argument(
-        "--wait", metavar="S", type=seconds, help="first wait up to S seconds for that, and until all are ready"
+        "--wait",
+        metavar="S",
+        type=seconds,
+        help="fail unless that holds, and all are ready, within S seconds",
     )
 
     add = _add_plugin(

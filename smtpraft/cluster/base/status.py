@@ -27,6 +27,8 @@ class PeerStatus:
     """(bytes received, total bytes) of the snapshot that this node is sending to the peer."""
     encrypted: bool | None = None
     """True if all connections between the two nodes are encrypted; None if there are none."""
+    behind_bytes: int | None = None
+    """The size of the committed entries that the peer has not stored, as far as the leader's log still has them."""
 
 
 @dataclass(frozen=True, slots=True)

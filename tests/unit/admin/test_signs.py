@@ -29,6 +29,7 @@ EVERYTHING_WRONG: Final = ClusterFacts(
     missing=["mx2"],
     abstaining=["mx1"],
     stalled={"mx4": "disk", "mx5": "starved"},
+    behind_bytes={"mx6": 14_000_000},
     draining=["mx1"],
     disks={"mx1": "slow", "mx2": "full", "mx3": "read-only"},
     conditions={

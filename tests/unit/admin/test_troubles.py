@@ -23,6 +23,7 @@ DAY_S = 86_400
 INVITED = ServiceFacts(grows_by_invitation=True)
 STORE = NodeCondition(outages=[ServerOutage("store", "lmtp://store:24", "connection refused", 2)])
 BEHIND = NodeCondition(not_ready=["progress", "document"])
+WAITING = NodeCondition(not_ready=["progress"])
 BROKEN_FILTER = NodeCondition(filters=[FilterFailure("f", 0, False, "cannot connect")], not_ready=["filters"])
 
 
@@ -75,6 +76,15 @@ def certificates(days_left: float, **acme: Any) -> list[dict[str, Any]]:
         ({"stalled": {"b": "starved"}}, "warning", "b gets too little processor time"),
         ({"stalled": {"a": "link"}, "leader_id": "a", "has_quorum": False}, "critical", "No mail is accepted: heartb"),
         ({"stalled": {"a": "disk"}, "voters": ["a"]}, "critical", "a is stalled"),
+        ({"stalled": {"b": "disk"}, "missing": ["c"]}, "critical", "No majority: 1 of 3 nodes can store"),
+        ({"stalled": {"b": "disk", "c": "disk"}, "has_quorum": False}, "critical", "No majority: 1 of 3 nodes can st"),
+        ({"stalled": {"b": "database"}, "missing": ["c"]}, "warning", "b is stalled"),
+        ({"stalled": {"learner": "disk"}, "missing": ["c"]}, "warning", "learner is stalled"),
+        ({"behind_bytes": {"b": 5e6}, "conditions": {"b": NodeCondition()}}, "ok", "Healthy"),
+        ({"behind_bytes": {"b": 14e6}, "conditions": {"b": NodeCondition()}}, "warning", "b is 14 MB behind"),
+        ({"behind_bytes": {"b": 2e6}, "conditions": {"b": WAITING}}, "warning", "b is 2 MB behind"),
+        ({"behind_bytes": {"b": 2e6}, "conditions": {"b": BEHIND}}, "critical", "b is 2 MB behind"),
+        ({"behind_bytes": {"b": 2e3}, "conditions": {"b": WAITING}}, "critical", "b is not ready"),
         ({"voters": ["a"]}, "ok", "Healthy"),
         ({"service": INVITED}, "ok", "Healthy"),
         ({"voters": ["a"], "service": INVITED}, "warning", "Mail has fewer copies"),
@@ -89,6 +99,21 @@ def test_the_most_serious_trouble_is_the_headline(facts: dict[str, Any], level: 
     assert view.level == level
     assert view.headline.startswith(headline)
     assert all(trouble.remedy for trouble in view.troubles)
+
+
+def test_nothing_says_that_mail_is_accepted_while_no_majority_can_store() -> None:
+    view = judged(stalled={"b": "disk"}, missing=["c"], conditions={"a": WAITING})
+    assert [trouble.kind for trouble in view.troubles] == ["majority", "stalled"]
+    assert "deliver" not in str(view.troubles)
+
+
+@pytest.mark.parametrize("behind_bytes", [0, 14_000_000])
+@pytest.mark.parametrize("problem", ["", "cannot use revision 2"])
+def test_undo_is_advised_only_if_a_node_cannot_use_the_document(behind_bytes: int, problem: str) -> None:
+    conditions = {"b": NodeCondition(not_ready=["document"], document_problem=problem)}
+    view = judged(conditions=conditions, behind_bytes={"b": behind_bytes}, service=ServiceFacts(revision=2))
+    assert view.level == "critical"
+    assert ("undo" in str(view.troubles)) == bool(problem)
 
 
 def test_a_node_that_is_without_a_leader_for_longer_than_an_election_is_critical() -> None:
