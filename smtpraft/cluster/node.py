@@ -451,7 +451,7 @@ class Node:
         self._driver.on_early_expiry = callback
 
     def has_quorum(self) -> bool:
-        """True if a proposal would probably commit now: there is a leader, recent contact, and disk space."""
+        """True if a proposal would probably commit now: there is a leader, and a majority answers and can store."""
         return self._started and not self._stopping and self._driver.has_quorum()
 
     @property
@@ -753,9 +753,15 @@ class Node:
                     disk_full=peer.id in beats.short_of_room if leading else None,
                     snapshot=driver.snapshots.sender.progress(peer.id),
                     encrypted=traffic[peer.id].encrypted if peer.id in traffic else None,
+                    behind_bytes=self._bytes_after(row.match_index) if row and row.match_index else None,
                 )
             )
         return tuple(peers)
+
+    def _bytes_after(self, index: int) -> int:
+        entries, commit_index = self._driver.entries, self._driver.core.commit_index
+        first = max(index, entries.prev_index) + 1
+        return entries.size_bytes(first, commit_index) if first <= commit_index else 0
 
     # ---- requests between members, and helpers ----------------------------------------------------------------------
 

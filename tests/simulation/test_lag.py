@@ -68,6 +68,7 @@ def test_a_node_that_copies_a_large_message_answers_each_client_with_250(cluster
     world, leader, _, far = cluster
     upload(world, leader, 13)
     commit(world, leader, commands.encode_record(Space.BANS, "192.0.2.9", None))
+    assert {peer.id for peer in leader.process.node.status().peers if peer.behind_bytes > 10 * MB / SCALE} == {far.id}
     sent = []
     for number in range(4):
         sent.append(world.traffic.send_one(far, Random(number)))

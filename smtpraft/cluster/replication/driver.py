@@ -63,6 +63,7 @@ from smtpraft.cluster.replication.lost_heartbeats import LostHeartbeats
 from smtpraft.cluster.replication.quorum_contact import Contact
 from smtpraft.cluster.replication.reads import Reads
 from smtpraft.cluster.replication.stalls import Stalls
+from smtpraft.cluster.replication.storing import StoringMajority
 from smtpraft.cluster.replication.succession import Succession
 from smtpraft.cluster.replication.ticker import Ticker
 from smtpraft.cluster.snapshot.files import SnapshotFiles
@@ -228,6 +229,7 @@ class Driver:
         self._vitals = Vitals(options, self.writer, self.applier, runtime, self.now())
         self.stalls = Stalls(options, core, beats, self.proposals, self.transport, self._vitals)
         self.succession = Succession(options, core, beats, self.transport, self.disk, self.stalls)
+        self._storing_majority = StoringMajority(core, beats, self.stalls.causes, self._connected)
         self._lost_heartbeats = LostHeartbeats(options, core, beats, self.transport.bulk_bytes)
         self.idle = Idle(core, beats, options.heartbeat_ticks * self._tick_s, self.now())
         self.transport.is_idle = lambda: self.idle.is_steady(self.now())
@@ -351,7 +353,7 @@ class Driver:
         """See `Node.has_quorum`."""
         if self.failed.done() or self.writer.waiting_for_room or self.core.abstains or self.stalls.blocks_commits:
             return False
-        return self.membership.roster.is_member and self.contact.has_quorum()
+        return self.membership.roster.is_member and self.contact.has_quorum() and not self._storing_majority.is_missing
 
     def read_entries_blocking(self, first: int, last: int) -> bytes:
         """Read the encoded entries `first` to `last` from disk. Blocks, so never call this on the event loop.
@@ -798,6 +800,7 @@ class Driver:
         self.reads.binding.inspect()
         self._vitals.observe(now, min(self.core.commit_index, self.durable_index), self.ticker.late_s(now))
         self.stalls.sweep(now)
+        self._storing_majority.sweep(now)
         self.contact.judge_leases(now)
         self.snapshots.sweep(now)
         self.bodies.sweep(now)
