@@ -26,7 +26,6 @@ SEGMENTS_MAX: Final = 3  # at rest in a soak: the log keeps up to 15,000 entries
 GROWTH_BYTES_MAX: Final = (1 << 20) / 10_000  # of one process for each message, in the second half of a soak
 
 _LOSES_REPORTS: Final = ("killed", "frozen", "minority", "link", "sick")
-_BEYOND_CAPACITY: Final = ("overload", "narrow links")  # a commit may then take longer than its deadline
 
 
 def violations(ledger: Ledger) -> list[str]:
@@ -60,7 +59,7 @@ def stray(ledger: Ledger) -> Iterator[str]:
 
 def failover_error(ledger: Ledger) -> Iterator[str]:
     """Promise 2: the cluster's state is no reason for an undisturbed node with a majority to fail a session."""
-    if any(strain.kind in _BEYOND_CAPACITY for strain in ledger.strains):
+    if any(strain.kind == "overload" for strain in ledger.strains):  # the cluster then has to refuse mail
         return
     for sent in ledger.sent:
         if sent.is_cut or any(map(_blames_cluster, sent.objections)):

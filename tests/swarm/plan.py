@@ -18,6 +18,8 @@ SICKNESSES: Final = (
     *("small MTU", "slow link", "one-way link", "no way out", "no resolver", "starved"),
 )
 STRAINS: Final = ("overload", "slow disks", "narrow links", "greylisting")
+FAR_NODE: Final = "far node"
+"""A strain that takes minutes, and so has a test of its own."""
 ROLES: Final = ("leader", "follower")
 LANES: Final = {
     "nodes": ("kill minority", "freeze", "kill leader", "freeze leader", "kill all"),

@@ -38,7 +38,7 @@ from .ledger import Fate, Ledger, Usage
 from .lists import Lists
 from .mail import Mail
 from .operations import Operator
-from .plan import CHANGING_LANES, STRAINS, Plan, Step
+from .plan import CHANGING_LANES, FAR_NODE, STRAINS, Plan, Step
 from .settings import FIRST_DOCUMENT, FIRST_SECRETS, KEY
 from .sickness import Sicknesses
 from .strain import Strains
@@ -130,7 +130,7 @@ class Run:
     def _trial(self) -> None:
         self._cluster.wait_healthy()
         kind = self._plan.trial
-        if kind in STRAINS:
+        if kind in (*STRAINS, FAR_NODE):
             self._say(f"{kind}: {Strains(self._cluster, self._far_side, self._mail, self.ledger).inflict(kind)}")
             return
         victim = self._sicknesses.make_sick(Step(kind, 0, 0, self._plan.seed), is_leader=self._plan.victim == "leader")

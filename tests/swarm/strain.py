@@ -23,6 +23,9 @@ _LENGTH_S: Final = 20  # ten leases
 _SYNC_US: Final = 300_000  # two election timeouts
 _NARROW_KBIT_PER_S: Final = 2000
 _LARGE_BYTES: Final = 10_000_000
+_FAR_KBIT_PER_S: Final = 10_000
+_LARGEST_BYTES: Final = 25_000_000
+_LARGEST_EVERY_S: Final = 60
 _SESSIONS: Final = 60  # with each node; three times as many stay below the limit for one client
 _FLOOD_COUNT: Final = 5000  # messages, all due at once, that measure the capacity
 _FLOOD_S: Final = 0.1
@@ -79,6 +82,20 @@ class Strains:
                 taken = list(pool.map(lambda machine: self._mail.probe(machine, recipient, _LARGE_BYTES), senders))
         assert all(taken), f"the leader and a follower have taken a large message: {taken}"
         return "2 Mbit/s; the leader and a follower each take 10 MB at once"
+
+    def _far_node(self) -> str:
+        leader = self._cluster.wait_leader().machine
+        near, far = (node.machine for node in self._cluster.nodes if node.machine is not leader)
+        recipient = self._far_side.new_mailboxes()[0]
+        with contextlib.ExitStack() as stack:
+            for machine, senders in ((far, [leader, near]), (leader, [far]), (near, [far])):
+                stack.enter_context(machine.narrowed(senders, _FAR_KBIT_PER_S))
+            due_s = time.monotonic()
+            for machine in (leader, near, far):
+                time.sleep(max(0, due_s - time.monotonic()))
+                due_s += _LARGEST_EVERY_S
+                assert self._mail.probe(machine, recipient, _LARGEST_BYTES), f"{machine.name} has taken a large message"
+        return f"{far.name} is behind 10 Mbit/s; each minute another node takes 25 MB"
 
     def _greylisting(self) -> str:
         time.sleep(_LENGTH_S)
