@@ -329,7 +329,8 @@ class SmtpSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     # The maximum stays well below the client's ten minutes (RFC 5321 §4.5.3.2.6).
     commit_timeout_s: Annotated[float, between(0.5, 300), RELOADABLE] = 10.0
     """Timeout for committing a message after its final dot. Each MiB of the message adds a second. On timeout, the
-    client gets 451. If the message might still be delivered, the node instead disconnects without a reply."""
+    client gets 451. If the message might still be delivered, the node instead disconnects without a reply. A node that
+    is catching up first waits up to a minute longer."""
     max_inflight_bytes: Annotated[int, between(MIB, 1 << 40)] = 128 * MIB
     """Memory for messages that are being received. When it is used up, large messages are received one at a time, while
     small messages still pass. A client that has to wait for more than a minute or two gets 452. The memory is divided

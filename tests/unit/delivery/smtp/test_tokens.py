@@ -160,7 +160,7 @@ async def test_a_new_refresh_token_is_stored_once_the_majority_is_back(
 ) -> None:
     shared = SharedTokens(site.records, site.clock)
 
-    async def cut_off() -> None:
+    async def cut_off(*, with_mail: bool) -> None:
         monkeypatch.undo()
         site.now_ms += 2 * CLAIM_MS
         raise NotReplicated("no majority")
