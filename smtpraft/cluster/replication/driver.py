@@ -196,7 +196,7 @@ class Driver:
         )
         self.healing = Healing(self, machine, rebuild, snapshot_files, runtime.wall)
         self.heartbeats.on_digest = self.healing.comparison.heard
-        self.core = runtime.core(
+        self.core: RawNode = runtime.core(
             options.core_config,
             entries,
             conf_state,

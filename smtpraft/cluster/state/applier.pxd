@@ -24,8 +24,6 @@ cdef class Applier:
     cdef public double _lazy_since
     cdef public unsigned long long _submitted_index
     cdef public unsigned long long _summoned_index
-    cdef public unsigned long long _patient_after
-    cdef public unsigned long long _patient_last
     cdef public unsigned long long _machine_index
     cdef public unsigned long long applied_index
 

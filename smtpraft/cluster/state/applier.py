@@ -131,7 +131,6 @@ class Applier:
         self._lazy_since = 0.0
         self._periods = self._period_index = 0  # periods deferred so far; last index before the current period
         self._submitted_index = self._summoned_index = 0  # last index submitted; last index that is due
-        self._patient_after = self._patient_last = 0  # the latest consecutive entries that `is_urgent` has let wait
         self._closing = False
         self._sessions = Sessions()
         self._thread = threading.Thread(target=self._run, name="smtpraft-apply", daemon=True)
@@ -197,10 +196,6 @@ class Applier:
         """
         if not urgent and self._is_urgent is not None:
             urgent = batch.spans is None or any(map(self._is_urgent, batch.spans))
-            if not urgent:
-                if batch.first != self._patient_last + 1:  # an urgent batch or a snapshot lies in between
-                    self._patient_after = batch.first - 1
-                self._patient_last = batch.last
         with self._lock:
             if self._held is not None:
                 self._held.append(batch)
@@ -211,16 +206,6 @@ class Applier:
             if urgent or self._work_bytes > self._lazy_bytes_max:
                 self._summoned_index = batch.last
                 self._summon()
-
-    @property
-    def knows_urgent(self) -> bool:
-        """True if the machine tells urgent entries from others."""
-        return self._is_urgent is not None
-
-    def settled_index(self) -> int:
-        """Return an index up to which each entry is either applied, or deferred because `is_urgent` has let it wait."""
-        applied = self.applied_index
-        return max(applied, self._patient_last) if applied >= self._patient_after else applied
 
     def hurry(self) -> None:
         """Apply all deferred batches now."""

@@ -419,29 +419,6 @@ def test_operators_commands_are_applied_at_once_and_mail_is_not(tmp_path: Path) 
     assert node.results[-1].last == 14, "in one transaction"
 
 
-def test_only_mail_after_applied_entries_is_settled_without_being_applied(tmp_path: Path) -> None:
-    node = Node(str(tmp_path / "compiled.db"), A, compiled=True)
-    node.restart(lambda: None)
-    mail, record = commands.encode_accept(PLAIN, [b"x"]), commands.encode_record(1, "user", b"x")
-
-    def submit(command: bytes, *, urgent: bool = False, is_cached: bool = True) -> int:
-        node.index += 1
-        payload = envelope.encode_command(9, node.index, 0, command)
-        block = fastlog.encode_entries(3, node.index, START_MS, fastlog.ENTRY_NORMAL, [payload])
-        node.applier.submit(Batch(node.index, node.index, len(block), [block] if is_cached else None), urgent)
-        return node.applier.settled_index()
-
-    assert [submit(mail), submit(mail), submit(record)] == [1, 2, 2]
-    assert submit(mail) < 3
-    node.applier.work()
-    assert [node.applier.settled_index(), submit(mail), node.applier.applied_index] == [4, 5, 4]
-    assert max(submit(record, urgent=True), submit(mail)) < 6, "what a caller waits for is not looked at"
-    node.applier.work()
-    node.index += 10  # a snapshot, which the apply thread has yet to install
-    assert submit(mail) == 7
-    assert submit(mail, is_cached=False) == 7
-
-
 @pytest.mark.parametrize(
     "counts", [[1], [2, 2, 0], [2] * 5, [2100, 2100]], ids=["calm", "load ends", "load lasts", "too many"]
 )
