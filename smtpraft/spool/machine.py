@@ -441,8 +441,18 @@ class SpoolMachine:
 
     def give_back_room(self) -> None:
         """Free disk space: release the database's free pages, and delete any damaged database kept for inspection."""
-        shrink(self._store)
+        self._shrink(is_disk_full=True)
         forget_damaged(self._store.path)  # nothing while a stand-in is in use
+
+    def release_unused_space(self) -> None:
+        """Shrink the database's files if little of them is live."""
+        self._shrink(is_disk_full=False)
+
+    def _shrink(self, *, is_disk_full: bool) -> None:
+        try:
+            shrink(self._store, is_disk_full=is_disk_full)
+        except DAMAGE as error:  # reported and not raised: a node without peers may carry on
+            self.reader.damaged(error)
 
     def write_snapshot(self, path: str, *, force: bool = False) -> Applied:
         """Write the applied state, including the bodies of all queued messages, to the new file `path`.

@@ -140,6 +140,7 @@ class StateMachine(Protocol):
       nodes of two releases agree. See `level.py`.
     - `give_back_room()`, which releases unused space in the machine's files. It is called periodically while the disk
       is full.
+    - `release_unused_space()`, which does the same if it takes little time. It is called periodically at other times.
     - `bytes_to_copy(to_index)`, which returns the most disk space that `before_compaction(to_index)` would take, if it
       is reached in pieces of a few MiB with this call before each. It is called only while the disk is tight.
     - `read_run(entries, start, sessions)`, for a machine that is faster with many commands at once. It decodes

@@ -1,5 +1,6 @@
-"""Frees disk space automatically when the disk fills up, starting with the least valuable data.
+"""Frees disk space automatically. As the disk fills up, it starts with the least valuable data.
 
+always          the unused space in the state machine's files, if that is cheap
 nearly full     all spare segments but one; `compaction` also drops the entries that are applied and synced
 mail refused    damaged files that are kept for inspection, and free pages in the state machine's files
 """
@@ -21,7 +22,8 @@ log = logging.getLogger("smtpraft.cluster.upkeep.relief")
 
 SPARES_MIN: Final = 1  # keeps votes and deliveries going if another process takes the last free space
 EVERY_S: Final = 5.0
-SHRINK_EVERY_S: Final = 60.0  # shrinking rewrites a database
+RELEASE_EVERY_S: Final = 15.0
+SHRINK_EVERY_S: Final = 60.0  # on a full disk, shrinking may rewrite a large database
 
 
 class SpaceReclaimer:
@@ -44,12 +46,16 @@ class SpaceReclaimer:
         self._applier = applier
         self._files = files
         self._at = self._shrink_at = 0.0
+        self._release_at = clock() + RELEASE_EVERY_S
+        self._release: Future[None] | None = None
         self._limited = False
         self._work: Future[None] | None = None
 
     def sweep(self) -> None:
-        """Free space if the disk is nearly full, or restore the spares once it is not. Call this periodically."""
+        """Free what is due, or restore the spares once the disk is no longer nearly full. Call this periodically."""
         now = self._clock()
+        if now >= self._release_at:
+            self._release_unused(now)
         if now < self._at or (self._work is not None and not self._work.done()):
             return
         nearly_full, full = self._disk.nearly_full, self._disk.short_of_room
@@ -63,6 +69,12 @@ class SpaceReclaimer:
         if full and shrink is not None and now >= self._shrink_at:
             self._shrink_at = now + SHRINK_EVERY_S
             self._applier.run(shrink)
+
+    def _release_unused(self, now: float) -> None:
+        self._release_at = now + RELEASE_EVERY_S
+        release = getattr(self._machine, "release_unused_space", None)
+        if release is not None and not self._disk.short_of_room and (self._release is None or self._release.done()):
+            self._release = self._applier.run(release)
 
     def _give_back(self, spares: int | None, full: bool) -> None:
         try:

@@ -1,16 +1,19 @@
 """Creates a snapshot as a self-contained copy of the live database, and installs a snapshot as the database.
 
-The copy is read in one transaction, so it is the state at one index even while the machine keeps applying. The bodies
-that exist only in the log are then added, so that the copy refers to nothing outside itself and any node can use it.
+The copy is read in one transaction, so it is the state at one index even while the machine keeps applying. It is
+written row by row, because free pages, and the free space within pages, still hold deleted mail. The bodies that exist
+only in the log are then added, so that the copy refers to nothing outside itself and any node can use it.
 """
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
 import shutil
 import threading
 from collections.abc import Callable
+from pathlib import Path
 from time import monotonic
 from typing import Final
 
@@ -20,13 +23,13 @@ from smtpraft.fastlog import Compacted
 from smtpraft.runtime.files import sync_directory
 from smtpraft.spool.database.files import remove_mark, remove_sides
 from smtpraft.spool.database.scrub import check_all
-from smtpraft.spool.database.store import CorruptRow, Meta, Store
+from smtpraft.spool.database.store import BUSY_MS, PAGE_COUNTS, CorruptRow, Meta, Store
 from smtpraft.spool.database.total import TotalMismatch, adds_up
 from smtpraft.spool.database.verify import REST_S, check_structure
 from smtpraft.spool.errors import SpoolFull
 from smtpraft.spool.types import ORDINAL_BITS, BodyPart
 
-STEP_PAGES: Final = 256  # 1 MiB
+STEP_INSTRUCTIONS: Final = 1000  # of SQLite, between two pauses of a copy: about 250 rows
 COPY_BYTES: Final = 4 * 1024 * 1024  # of bodies in one transaction: about 10 ms
 
 
@@ -44,44 +47,49 @@ def write_copy(
         TotalMismatch: only the total is wrong.
         apsw.Error, CorruptRow, UnicodeDecodeError: one of the files is damaged, or the disk failed.
     """
-    pause = threading.Event()
-    live = apsw.Connection(source, flags=apsw.SQLITE_OPEN_READONLY)
-    copy = apsw.Connection(target)
-    try:
-        # Use one read transaction for all pages, or a concurrent commit would restart the backup.
-        live.execute("BEGIN").fetchall()
+    pause = threading.Event() if gently else None
+    with contextlib.closing(apsw.Connection(source, flags=apsw.SQLITE_OPEN_READONLY)) as live:
+        live.set_busy_timeout(BUSY_MS)
         size_bytes, free_bytes = copy_bytes(live), shutil.disk_usage(os.path.dirname(os.path.abspath(target))).free
         if size_bytes > free_bytes:  # each attempt would fill the disk
             raise SpoolFull(f"{target}: it needs {size_bytes} bytes, and {free_bytes} are free")
-        copy.execute("PRAGMA journal_mode = OFF").fetchall()
-        with copy.backup("main", live, "main") as backup:
-            while not backup.done:
-                began = monotonic()
-                backup.step(STEP_PAGES)
-                if gently:
-                    pause.wait(monotonic() - began)
-        live.execute("COMMIT").fetchall()
-    except apsw.FullError as error:
-        raise SpoolFull(f"{target}: {error}") from error
-    finally:
-        live.close()
-        copy.close()
-    meta, is_total_right = _complete(target, read_entry, pause if gently else None)
+        _copy_rows(live, target, pause)
+    meta, is_total_right = _complete(target, read_entry, pause)
     if not (is_total_right or force):
         raise TotalMismatch(source)
     return meta
 
 
+def _copy_rows(live: apsw.Connection, target: str, pause: threading.Event | None) -> None:
+    began = monotonic()
+
+    def rest() -> bool:
+        nonlocal began
+        if pause is not None:
+            pause.wait(monotonic() - began)
+        began = monotonic()
+        return False
+
+    Path(target).write_bytes(b"")  # SQLite refuses a target that has content, with the error that it has for damage
+    live.pragma("trusted_schema", "OFF")
+    live.pragma("synchronous", "OFF")  # the copy need not survive a crash, and a large sync would delay the log's
+    live.set_progress_handler(rest, STEP_INSTRUCTIONS)
+    try:
+        live.execute("VACUUM INTO ?", (os.path.abspath(target),))
+    except apsw.FullError as error:
+        raise SpoolFull(f"{target}: {error}") from error
+
+
 def copy_bytes(live: apsw.Connection) -> int:
-    """Estimate the size of a copy: the database, and the bodies that only the log has, which fill free pages first."""
-    page_bytes, pages, free_pages = (live.pragma(name) for name in ("page_size", "page_count", "freelist_count"))
+    """Estimate the size of a copy: the pages that are in use, and the bodies that only the log has."""
+    page_bytes, pages, free_pages = live.execute(PAGE_COUNTS).get
     ((body_bytes,),) = live.execute(
         "SELECT total(body_bytes + min(body_bytes, ?1 / 2)) FROM ("  # a body may leave half of a page unused
         "SELECT body_bytes FROM messages WHERE id >= (SELECT copied_index + 1 FROM meta) << ?2 UNION ALL "
         "SELECT body_bytes FROM chunks WHERE entry > (SELECT copied_index FROM meta))",
         (page_bytes, ORDINAL_BITS),
     )
-    return int(pages * page_bytes + max(0, body_bytes - free_pages * page_bytes))
+    return int((pages - free_pages) * page_bytes + body_bytes)
 
 
 def peak_bytes(store: Store, parts: list[BodyPart]) -> int:

@@ -59,6 +59,8 @@ EXTRAS_TABLE: Final = (
 IS_IN_CUSTODY: Final = f"held >= {HELD_AS_NOTIFYING}"
 CUSTODY_INDEX: Final = f"CREATE INDEX messages_custody ON messages (held) WHERE {IS_IN_CUSTODY}"  # since format 4
 
+PAGE_COUNTS: Final = "SELECT * FROM pragma_page_size, pragma_page_count, pragma_freelist_count"
+
 _SCHEMA: Final = importlib.resources.files("smtpraft.spool.database").joinpath("schema.sql")
 
 _MESSAGE_COLUMNS: Final = (
@@ -276,12 +278,15 @@ class Store:
             move_pages(self._connection)
 
     def cut_log(self) -> None:
-        """Checkpoint the whole WAL and truncate it to free its space, unless a reader prevents that."""
+        """Checkpoint the whole WAL and truncate it to free its space, unless a reader or the disk forbids that."""
         assert self._connection is not None
         self._connection.set_busy_timeout(0)
         try:
             with contextlib.suppress(apsw.BusyError, apsw.FullError):
                 self._cursor.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
+        except apsw.IOError as error:
+            if self._connection.system_errno != errno.EROFS or error.extendedresult == apsw.SQLITE_IOERR_FSYNC:
+                raise
         finally:
             self._connection.set_busy_timeout(BUSY_MS)
 

@@ -1,6 +1,7 @@
-"""Returns the database's free pages to the file system.
+"""Returns the unused space of the database and of its WAL to the file system.
 
-SQLite keeps free pages for future rows, so the file stays large after a long queue is delivered, even on a full disk.
+SQLite keeps free pages for future rows, so the file would stay large after a long queue is delivered. VACUUM rewrites
+the live data, and nothing is applied meanwhile. So it waits until little is live, unless the disk is full.
 """
 
 from __future__ import annotations
@@ -8,37 +9,52 @@ from __future__ import annotations
 import logging
 import os
 from time import monotonic
-from typing import Final, cast
+from typing import Final
 
 import apsw
 
-from smtpraft.spool.database.store import Store
+from smtpraft.spool.database.store import PAGE_COUNTS, Store
+from smtpraft.storage.disk_space import look
 
 log = logging.getLogger(__name__)
 
+UNUSED_BYTES_MAX: Final = 8 * 1024 * 1024  # in both files; ordinary work takes a WAL of 4 MB
 FREE_BYTES_MIN: Final = 4 * 1024 * 1024
-LIVE_BYTES_MAX: Final = 256 * 1024 * 1024  # VACUUM rewrites the live data: a second or two, in which nothing is applied
+LIVE_BYTES_MAX: Final = 32 * 1024 * 1024  # a pause of a few tenths of a second
+FULL_LIVE_BYTES_MAX: Final = 256 * 1024 * 1024  # a second or two
 
 
-def shrink(store: Store) -> int:
-    """Run VACUUM if it is worthwhile and there is room; return the bytes freed. Call this on the apply thread."""
+def shrink(store: Store, *, is_disk_full: bool) -> int:
+    """Empty the WAL and run VACUUM, if that is worthwhile and there is room; return the bytes of the freed pages.
+
+    Call this on the apply thread. A reader may keep the files from shrinking; a later call then completes the work.
+
+    Raises:
+        apsw.Error: the database is damaged, or the disk failed.
+    """
+    page_bytes, pages, free_pages = map(int, store.cursor().execute(PAGE_COUNTS).get)
+    live_bytes, free_bytes = (pages - free_pages) * page_bytes, free_pages * page_bytes
+    if not is_disk_full and _files_bytes(store) - live_bytes <= UNUSED_BYTES_MAX:
+        return 0
     store.cut_log()
-    cursor = store.cursor()
-    size, pages, free = (
-        cast(int, cursor.execute(f"PRAGMA {name}").fetchall()[0][0])
-        for name in ("page_size", "page_count", "freelist_count")
-    )
-    live_bytes = (pages - free) * size
-    found = os.statvfs(os.path.dirname(os.path.abspath(store.path)))
-    # VACUUM first writes the new pages to SQLite's WAL, which needs free space.
-    if free * size < FREE_BYTES_MIN or live_bytes > min(LIVE_BYTES_MAX, found.f_bavail * found.f_frsize // 2):
+    # If it never rewrites more than it frees, a queue that drains costs only a few runs.
+    live_bytes_max = FULL_LIVE_BYTES_MAX if is_disk_full else min(LIVE_BYTES_MAX, free_bytes)
+    room = look(os.path.dirname(os.path.abspath(store.path)))  # VACUUM first writes the new pages to the WAL
+    if free_bytes < FREE_BYTES_MIN or live_bytes > min(live_bytes_max, room.free_bytes // 2) or room.read_only:
         return 0
     began = monotonic()
     try:
-        cursor.execute("VACUUM")
-        store.cut_log()
+        store.cursor().execute("VACUUM")
     except (apsw.BusyError, apsw.FullError, apsw.IOError) as error:
         log.warning("database not shrunk path=%s error=%s", store.path, error)
         return 0
-    log.info("database shrunk path=%s bytes=%d seconds=%.2f", store.path, free * size, monotonic() - began)
-    return free * size
+    store.cut_log()
+    log.info("database shrunk path=%s bytes=%d seconds=%.2f", store.path, free_bytes, monotonic() - began)
+    return free_bytes
+
+
+def _files_bytes(store: Store) -> int:
+    try:
+        return os.path.getsize(store.path) + os.path.getsize(f"{store.path}-wal")
+    except OSError:  # the scrub reports a file that is gone
+        return 0

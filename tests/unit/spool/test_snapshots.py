@@ -171,3 +171,23 @@ def test_a_body_that_the_log_has_forgotten_is_an_error_not_a_hole(bench: Applied
 
     with pytest.raises(CorruptRow, match="copies of bodies"):
         snapshot.write_copy(str(tmp_path / "spool.db"), str(tmp_path / "copy"), forgotten)
+
+
+@pytest.mark.parametrize("size_bytes", [100, 3000, 200_000])
+def test_a_copy_has_neither_the_space_nor_a_byte_of_delivered_mail(
+    bench: AppliedSpool, tmp_path: Path, size_bytes: int
+) -> None:
+    """Small bodies share their pages with those that stay, and large ones leave whole pages free."""
+    bench.machine.write_snapshot(str(tmp_path / "empty"))
+    waiting, gone = [], []
+    for _ in range(10):
+        gone.append(bench.accept(body=b"private " * (size_bytes // 8)))
+        waiting.append(bench.accept(body=b"it waits"))
+    bench.machine.before_compaction(len(bench.journal.items))
+    for message in gone:
+        bench.outcome(message, delivered(Recipient(0, "")))
+    bench.machine.write_snapshot(str(tmp_path / "copy"))
+    content = (tmp_path / "copy").read_bytes()
+    assert b"private" not in content
+    assert content.count(b"it waits") == len(waiting)
+    assert len(content) <= bench.machine.reader.snapshot_bytes() <= (tmp_path / "empty").stat().st_size + 32 * 1024

@@ -77,7 +77,7 @@ def test_the_database_releases_the_space_of_removed_mail(tmp_path: Path) -> None
     store = Store(str(path))
     store.open()
     reader = apsw.Connection(str(path), flags=apsw.SQLITE_OPEN_READONLY)
-    assert not shrink(store), "nothing is free"
+    assert not shrink(store, is_disk_full=True), "nothing is free"
     with store.transaction():
         for number in range(1, 21):
             store.put_body(number, memoryview(bytes([number]) * MIB))
@@ -85,7 +85,7 @@ def test_the_database_releases_the_space_of_removed_mail(tmp_path: Path) -> None
     assert path.stat().st_size > 20 * MIB
     with store.transaction():
         store.delete_bodies(list(range(2, 21)))
-    assert shrink(store) >= 18 * MIB
+    assert shrink(store, is_disk_full=True) >= 18 * MIB
     assert path.stat().st_size < 2 * MIB
     assert (tmp_path / "queue.db-wal").stat().st_size == 0
     assert reader.execute("SELECT part, length(content) FROM bodies").fetchall() == [(1, MIB)]
