@@ -32,7 +32,7 @@ from smtpraft.node.supervisor import PartDied
 from smtpraft.node.workers.pool import WorkersFailed
 from smtpraft.runtime.keyfiles.files import UnusableFile
 from smtpraft.storage.disk import UNREADABLE
-from smtpraft.storage.errors import DirectoryInUse, IdentityMismatch
+from smtpraft.storage.errors import NO_SPACE, DirectoryInUse, IdentityMismatch, WalFull
 
 log = logging.getLogger("smtpraft.cli.daemon")
 
@@ -48,6 +48,7 @@ BIND_HINTS: Final = {
         "the entrypoint `serve-low-ports`"
     ),
 }
+_MAKE_ROOM: Final = "free some space on that disk, keep the data directory, and start the node again"
 _DISK_ERRORS: Final = UNREADABLE | {errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EFBIG, errno.EISDIR, errno.ENOLCK}
 _PASSING: Final = frozenset(
     (errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EIO, errno.ESTALE, errno.ENOMEM, errno.ENFILE, errno.EAGAIN)
@@ -70,7 +71,10 @@ def start_errors(data_dir: Path) -> Iterator[None]:
     except OSError as error:
         if not _is_of_disk(error):
             raise
-        raise CommandError(Exit.UNAVAILABLE, f"{error.filename or data_dir}: {error.strerror}") from error
+        advice = f"; {_MAKE_ROOM}" if error.errno in NO_SPACE else ""
+        raise CommandError(Exit.UNAVAILABLE, f"{error.filename or data_dir}: {error.strerror}{advice}") from error
+    except WalFull as error:
+        raise CommandError(Exit.UNAVAILABLE, f"{error}; {_MAKE_ROOM}") from error
     except (DirectoryInUse, CannotJoin, WorkersFailed) as error:
         raise CommandError(Exit.UNAVAILABLE, str(error)) from error
     except (IdentityMismatch, ConfigError, NewerFormat) as error:

@@ -2,13 +2,14 @@
 
 On a completely full disk, mail can be neither delivered nor deleted: the queue's database needs space to record that a
 message is gone. The ballast file reserves that space. It is deleted when the disk is full, and recreated afterwards.
+A start needs space too, because SQLite creates two files beside the database.
 """
 
 from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
@@ -20,6 +21,7 @@ BALLAST_BYTES: Final = 8 * 1024 * 1024
 BALLAST_RELEASE_BYTES: Final = 256 * 1024
 READ_ONLY: Final = "the file system is read-only"
 INODES_MIN: Final = 64  # Rolling the log, the database and a snapshot with its parts each need a few.
+START_INODES: Final = 2
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,6 +31,11 @@ class Room:
     free_bytes: int
     free_inodes: int
     read_only: bool
+
+    @property
+    def suffices_to_start(self) -> bool:
+        """True if there is space for the files that a node creates at its start."""
+        return self.free_bytes >= BALLAST_RELEASE_BYTES and self.free_inodes >= START_INODES
 
     def short_of(self, reserve_bytes: int) -> str:
         """Return the reason why there is no space for new mail, or "" if there is enough."""
@@ -105,6 +112,16 @@ class Ballast:
             except OSError:
                 with suppress(OSError):
                     os.unlink(self._path)
+
+
+def make_room_to_start(directory: str, expendable: Iterable[str]) -> None:
+    """Delete the ballast, and then the files in `expendable`, until there is enough space for a node's start."""
+    for path in (f"{directory}/{BALLAST_FILE}", *expendable):
+        with suppress(OSError):
+            if look(directory).suffices_to_start:
+                return
+            os.unlink(path)
+            log.warning("disk full: deleted a file to start path=%s", path)
 
 
 def watch_room(directory: str) -> Callable[[int], Room]:

@@ -8,6 +8,8 @@ from typing import Final
 from smtpraft.errors import Fatal, NewerFormat, SmtpRaftError
 
 NO_SPACE: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
+NO_ROOM: Final = NO_SPACE | {errno.EROFS}
+"""The errors of a write that may succeed later."""
 
 
 class WalCorrupt(Fatal):
@@ -28,7 +30,8 @@ class WalCorrupt(Fatal):
             f"{file}, offset {offset}: {reason}; {lost}. This was synced before, so it is not a torn write. Keep the "
             "directory. A member of a cluster that is started again gets back from the others what it lost; one that "
             "says this at its start as well cannot, and has to be replaced: "
-            "smtpraft member invite --replace (from files: smtpraft member replace)"
+            "smtpraft member invite --replace (from files: smtpraft member replace). If no other member is left, "
+            "smtpraft recover saves what is intact"
         )
 
 

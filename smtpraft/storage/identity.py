@@ -15,25 +15,35 @@ chosen when the directory is created and never changes, and a *standing*, which 
     restored            created offline, empty or from a snapshot; the configured members are the first voters
     any ────▶ removed   the cluster has removed this incarnation permanently
     any ────▶ copy      another directory with this incarnation has taken part since this one was copied
+
+A full or read-only disk never stops a node here. A fact that lets the node do more is *recorded* first, and the caller
+waits if that fails. A fact that the cluster would tell it again is only *noted*, and is written once there is room.
 """
 
 from __future__ import annotations
 
+import contextlib
 import enum
 import errno
 import fcntl
 import json
+import logging
 import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from pathlib import Path
 from typing import Final, NamedTuple
 
 from smtpraft.fastlog import Log, crc32c
 from smtpraft.storage.disk import Disk, RealDisk
-from smtpraft.storage.errors import DirectoryInUse, IdentityMismatch
+from smtpraft.storage.disk_space import make_room_to_start
+from smtpraft.storage.errors import NO_ROOM, DirectoryInUse, IdentityMismatch
 from smtpraft.storage.hard_state_copy import PROMISES_FILE
 from smtpraft.storage.segments.segment import parse_segment_name
+from smtpraft.storage.segments.spares import is_spare_name
 from smtpraft.versions import IDENTITY, check_version
+
+log = logging.getLogger(__name__)
 
 IDENTITY_FILE: Final = "identity.json"
 LOCK_FILE: Final = "lock"
@@ -41,7 +51,8 @@ LOG_DIRECTORY: Final = "wal"
 
 _REPLACE: Final = (
     "move the whole directory aside, keep it in case it has the only copy of some mail, and replace the member: "
-    "smtpraft member invite --replace (from files: smtpraft member replace)"
+    "smtpraft member invite --replace (from files: smtpraft member replace). If no other member is left, "
+    "smtpraft recover saves what the directory holds"
 )
 COPY_ADVICE: Final = (
     "to move {0}, stop it where it runs, and then copy its data directory again. If that is lost, move this one aside, "
@@ -97,7 +108,7 @@ class Identity:
         self._lock_fd = lock_fd
         self._disk = disk
         self._directory = directory
-        self.facts = facts
+        self._stored = self.facts = facts
 
     @classmethod
     def open(
@@ -106,7 +117,7 @@ class Identity:
         """Lock a data directory, and claim it for this node if it has no owner yet.
 
         A directory that already belongs to a cluster keeps that cluster's id. `cluster_name`, if given, must match the
-        stored name.
+        stored name. On a full disk, this deletes the ballast and spare segments, as far as the start needs their space.
 
         Raises:
             DirectoryInUse: another process has locked the directory.
@@ -117,6 +128,8 @@ class Identity:
         disk.make_directory(directory)
         lock_fd = _lock(directory)
         try:
+            spares = (str(path) for path in Path(directory, LOG_DIRECTORY).glob("*") if is_spare_name(path.name))
+            make_room_to_start(directory, spares)
             wanted = IdentityRecord(cluster_id, node_id, election, cluster_name)
             facts = claim_directory(disk, directory, wanted)
         except BaseException:
@@ -125,29 +138,48 @@ class Identity:
         return cls(lock_fd, disk, directory, facts)
 
     def record(self, standing: MemberStatus, founders: Mapping[str, int] | None = None) -> None:
-        """Durably store a new standing, and the founders if given. Blocks for two syncs."""
-        facts = replace(
-            self.facts, standing=standing, founders=dict(self.facts.founders if founders is None else founders)
-        )
-        _write(self._disk, self._directory, self._disk.list_directory(self._directory), _encode(facts))
-        self.facts = facts
-
-    def record_has_peers(self, has_peers: bool) -> None:
-        """Durably store whether the cluster has other members. Blocks for two syncs if the value changed."""
-        if has_peers != self.facts.has_peers:
-            facts = replace(self.facts, has_peers=has_peers)
-            _write(self._disk, self._directory, self._disk.list_directory(self._directory), _encode(facts))
-            self.facts = facts
+        """Durably store a new standing, and the founders if given. Blocks for two syncs. Raises OSError."""
+        founders = dict(self.facts.founders if founders is None else founders)
+        self._store(replace(self.facts, standing=standing, founders=founders))
 
     def record_moves(self, moves: Sequence[StoredMove], hints: Mapping[str, str]) -> None:
-        """Durably store the moves and the hints. Blocks for two syncs."""
-        facts = replace(self.facts, moves=tuple(moves), hints=dict(hints))
+        """Durably store the moves and the hints. Blocks for two syncs. Raises OSError."""
+        self._store(replace(self.facts, moves=tuple(moves), hints=dict(hints)))
+
+    def record_has_peers(self, has_peers: bool) -> None:
+        """Note whether the cluster has other members."""
+        self.note(replace(self.facts, has_peers=has_peers))
+
+    def note_standing(self, standing: MemberStatus) -> None:
+        """Note a standing that ends this node's part in the cluster."""
+        self.note(replace(self.facts, standing=standing))
+
+    def note(self, facts: IdentityRecord) -> None:
+        """Adopt `facts`. If they are new, store them now, which blocks for two syncs, or else in a later `flush`."""
+        if facts != self.facts:
+            self.facts = facts
+            if not self.flush():
+                log.warning("no room to write %s/%s; it is written later", self._directory, IDENTITY_FILE)
+
+    def flush(self) -> bool:
+        """Store what `note` could not. Return False if there is still no room. Raises OSError if the disk fails."""
+        try:
+            if self._stored is not self.facts:
+                self._store(self.facts)
+        except OSError as error:
+            if error.errno not in NO_ROOM:
+                raise
+        return self._stored is self.facts
+
+    def _store(self, facts: IdentityRecord) -> None:
         _write(self._disk, self._directory, self._disk.list_directory(self._directory), _encode(facts))
-        self.facts = facts
+        self._stored = self.facts = facts
 
     def close(self) -> None:
         """Unlock the directory. Idempotent."""
         if self._lock_fd >= 0:
+            with contextlib.suppress(OSError):
+                self.flush()
             os.close(self._lock_fd)
             self._lock_fd = -1
 
@@ -337,8 +369,9 @@ def _lock(directory: str) -> int:
         if error.errno in (errno.EWOULDBLOCK, errno.EACCES):
             raise DirectoryInUse(f"{directory} is in use by process {holder}; stop that one first") from None
         raise
-    os.ftruncate(fd, 0)
-    os.pwrite(fd, f"{os.getpid()}\n".encode(), 0)
+    with contextlib.suppress(OSError):  # only the message above needs it, and the disk may be full
+        os.ftruncate(fd, 0)
+        os.pwrite(fd, f"{os.getpid()}\n".encode(), 0)
     return fd
 
 

@@ -255,3 +255,33 @@ async def test_a_leader_whose_file_system_is_frozen_is_replaced(directory: Path,
                 await load.finish()
             await stage.settle()
             stage.check_mail()
+
+
+async def test_a_node_starts_on_a_disk_that_filled_up_while_it_was_stopped(directory: Path) -> None:
+    """First it gives up its ballast, then its spare segments. With nothing left to give, it says what to do."""
+    with Mounts() as mounts:
+        async with Stage(directory, count=1, settings=SMALL, expected=["free some space"], start=False) as stage:
+            await start_small(stage, mounts)
+            (node,) = stage.cluster.nodes
+            ballast = data(node) / "ballast"
+
+            async def stop() -> None:
+                stage.terminate(node)
+                await until(lambda: not node.running, "it has stopped")
+
+            await until(lambda: ballast.exists() and any(data(node).glob("wal/*.spare")), "it has its reserves")
+            for _ in range(2):
+                await stop()
+                fill(data(node))
+                stage.cluster.launch(node)
+                await until(lambda: disk_of(node), "it runs")
+                assert not ballast.exists()
+            await stop()
+            for spare in data(node).glob("wal/*.spare"):
+                spare.unlink()
+            filler = fill(data(node))
+            status, said = await stage.cluster.fails_to_start(node)
+            assert (status, "free some space" in said) == (Exit.UNAVAILABLE, True), said
+            filler.unlink()
+            stage.cluster.launch(node)
+            await stage.cluster.wait_ready(node)

@@ -293,7 +293,7 @@ class MemberMoves:
     def _stop_for_good(self, reason: str) -> str:
         """Mark the data directory as a copy, and stop the node. Return the message."""
         text = f"this is an outdated copy of {self._driver.id} ({reason}); {COPY_ADVICE.format(self._driver.id)}"
-        self._identity.record(MemberStatus.COPY)
+        self._identity.note_standing(MemberStatus.COPY)
         self._driver.fail(Removed(text))
         return text
 

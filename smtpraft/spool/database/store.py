@@ -30,6 +30,7 @@ from smtpraft.spool.database.total import FORMAT_WITH_TOTAL, has_total, keep_tot
 from smtpraft.spool.errors import SpoolDamaged, SpoolNewer, SpoolUnusable
 from smtpraft.spool.message import HELD_AS_NOTIFYING, Extras, QueuedMessage
 from smtpraft.spool.types import ORDINAL_BITS, BodyPart, Recipient
+from smtpraft.storage.disk_space import look
 from smtpraft.types import NodeId
 
 APPLICATION_ID: Final = 0x736D7471  # "smtq"
@@ -133,6 +134,7 @@ class Store:
             SpoolDamaged: the database is damaged, or (with `heeds_mark`) was marked as damaged earlier.
             SpoolUnusable: the file is not a spool, or the SQLite library is too old.
             SpoolNewer: a newer version wrote it.
+            OSError: the disk is full, or has failed.
         """
         if apsw.SQLITE_VERSION_NUMBER < SQLITE_VERSION_MIN:
             raise SpoolUnusable(self.path, f"SQLite {apsw.sqlite_lib_version()} is too old: 3.51.3 or newer is needed")
@@ -168,6 +170,8 @@ class Store:
                 keep_total(self._cursor)
         except DAMAGE as error:
             raise SpoolDamaged(self.path, f"damaged: {error}") from error
+        except (apsw.FullError, apsw.IOError, apsw.CantOpenError) as error:
+            raise _disk_error(self.path, error) from error
         if created:
             # The file's name lives in the directory, and SQLite does not sync that.
             sync_directory(os.path.dirname(os.path.abspath(self.path)))
@@ -285,7 +289,8 @@ class Store:
             with contextlib.suppress(apsw.BusyError, apsw.FullError):
                 self._cursor.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
         except apsw.IOError as error:
-            if self._connection.system_errno != errno.EROFS or error.extendedresult == apsw.SQLITE_IOERR_FSYNC:
+            failed_sync = getattr(error, "extendedresult", 0) == apsw.SQLITE_IOERR_FSYNC
+            if failed_sync or self._connection.system_errno != errno.EROFS:
                 raise
         finally:
             self._connection.set_busy_timeout(BUSY_MS)
@@ -507,6 +512,14 @@ class Store:
 
     def set_copied(self, index: int) -> None:
         self._cursor.execute("UPDATE meta SET copied_index = ?, copied_sum = ?", (index, row_sum((index,))))
+
+
+def _disk_error(path: str, error: apsw.Error) -> OSError:
+    """Return the system's error behind SQLite's, which names neither the file nor always the cause."""
+    room = look(os.path.dirname(os.path.abspath(path)))
+    if isinstance(error, apsw.FullError) or not room.suffices_to_start:
+        return OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), path)
+    return OSError(errno.EIO, str(error), path)
 
 
 def check_header(cursor: apsw.Cursor) -> None:
