@@ -19,7 +19,7 @@ from smtpraft.cluster.network.transport import Transport
 from smtpraft.cluster.state.members import Member, Members
 from smtpraft.consensus import ConfState
 from smtpraft.storage import Identity, IdentityRecord, MemberStatus
-from smtpraft.storage.errors import NO_SPACE
+from smtpraft.storage.errors import NO_ROOM
 from smtpraft.types import NodeId, node_order
 
 log = logging.getLogger("smtpraft.cluster.admission")
@@ -107,8 +107,10 @@ class Admission:
         now = self._clock()
         if now >= self._resend_at and not self._options.awaits_admission:
             self._resend_at = now + RESEND_INTERVAL_S
+            if self._founding.founders:
+                self._found()  # the disk was full
             self._tell(*self._addresses)
-        if now >= self._log_at:
+        if now >= self._log_at and not self.taking_part:
             self._log_at = now + LOG_INTERVAL_S
             log.warning("%s", self.waits_for())
 
@@ -122,8 +124,8 @@ class Admission:
             return
         answer = self._founding.hear(peer, head)
         if self._founding.founders and not self.taking_part:
-            self._found()
-            self._tell(*self._addresses)
+            if self._found():
+                self._tell(*self._addresses)
         elif answer:
             self._tell(peer)
 
@@ -134,25 +136,20 @@ class Admission:
     def admitted_by(self, peer: NodeId) -> bool:
         """True if a message from `peer` may be processed. A peer that names our data directory admits this node."""
         if not self.taking_part and self._transport.knows_us(peer):
-            try:
-                self._identity.record(MemberStatus.ADMITTED)
-            except OSError as error:
-                if error.errno not in NO_SPACE:
-                    raise
-                self._is_disk_full = True  # the next message tries again
+            if not self._record(MemberStatus.ADMITTED):
                 return False
             log.info("admitted by=%s incarnation=%016x", peer, self.incarnation)
             self._begin(ConfState())
         return self.taking_part
 
     def removed(self) -> None:
-        """Durably record this node's removal, so that it never takes part again with this data directory."""
-        self._identity.record(MemberStatus.REMOVED)
+        """Note this node's removal, so that it never takes part again with this data directory."""
+        self._identity.note_standing(MemberStatus.REMOVED)
 
     def waits_for(self) -> str:
         """Return a log line that says what this node is waiting for, and what the operator can do."""
         if self._is_disk_full:
-            return "waiting for disk space: the cluster has admitted this node; free some space in node.data_dir"
+            return "waiting for disk space: this node cannot record that it takes part; free some in node.data_dir"
         if not self._options.found:
             return "waiting to be admitted: this data directory is new, and cluster.found is false; " + readmission(
                 self._options.node_id
@@ -181,13 +178,27 @@ class Admission:
         for node in nodes:
             self._transport.send_control(node, word)
 
-    def _found(self) -> None:
+    def _found(self) -> bool:
+        """Begin to take part as a founder. Return False if that cannot be recorded yet."""
         founders = self._founding.founders
+        if not self._record(MemberStatus.FOUNDER, {str(node): incarnation for node, incarnation in founders.items()}):
+            return False
         log.info("founded cluster=%s members=%s", self._options.cluster_id.hex(), ",".join(sorted(founders)))
-        self._identity.record(MemberStatus.FOUNDER, {str(node): incarnation for node, incarnation in founders.items()})
         for peer in self._options.peers:
             self._transport.set_peer(peer, founders[peer.id])
         self._begin(ConfState(voters=tuple(sorted(founders, key=node_order))))
+        return True
+
+    def _record(self, standing: MemberStatus, founders: Mapping[str, int] | None = None) -> bool:
+        """Durably record why this node takes part. Return False if the disk has no room; it is tried again later."""
+        try:
+            self._identity.record(standing, founders)
+        except OSError as error:
+            if error.errno not in NO_ROOM:
+                raise
+            self._is_disk_full = True
+            return False
+        return True
 
     def _begin(self, voters: ConfState) -> None:
         self.taking_part = True

@@ -129,6 +129,7 @@ class OwnMembership:
 
     def sweep(self, now: float) -> None:
         """Run the periodic work that is due. Call this several times a second."""
+        self._identity.flush()
         self.leader_duties.sweep(now)
         self.distances.sweep(now)
         self.placement.sweep(now)

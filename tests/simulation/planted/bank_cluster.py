@@ -103,8 +103,8 @@ CLUSTER: Final = (
     Bug(
         "an admission is not written down",
         "cluster/membership/admission.py",
-        "                self._identity.record(MemberStatus.ADMITTED)",
-        "                pass",
+        "            if not self._record(MemberStatus.ADMITTED):",
+        "            if False:",
         needs="wipe",
     ),
     Bug(

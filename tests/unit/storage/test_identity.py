@@ -9,12 +9,15 @@ import shutil
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
+from smtpraft.cluster import NodeOptions
+from smtpraft.cluster.membership.admission import Admission
 from smtpraft.errors import NewerFormat
 from smtpraft.storage import DirectoryInUse, Identity, IdentityMismatch, MemberStatus
-from smtpraft.storage.identity import IdentityRecord, claim_directory
+from smtpraft.storage.identity import IdentityRecord, claim_directory, read_facts
 from smtpraft.storage.segments.segment import segment_name
 from smtpraft.storage.simdisk import PowerCut, PowerLoss, SimulatedDisk
 from tests.rig import long_forms
@@ -238,3 +241,41 @@ def test_after_bootstrap_the_cluster_name_is_checked_and_its_id_is_fixed(tmp_pat
     assert again.facts.cluster_id == CLUSTER
     with pytest.raises(IdentityMismatch, match=r"belongs to cluster 'mail'.*this is cluster 'post'. Set cluster.name"):
         named("post", CLUSTER)
+
+
+# A full disk
+
+
+def on_a_disk() -> tuple[SimulatedDisk, Identity]:
+    disk = SimulatedDisk()
+    disk.make_directory("/data")
+    return disk, Identity(-1, disk, "/data", claim_directory(disk, "/data", WANTED))
+
+
+def test_what_is_noted_on_a_full_disk_counts_at_once_and_is_written_when_there_is_room() -> None:
+    disk, identity = on_a_disk()
+    before, disk.capacity_bytes = identity.facts, 0
+    identity.record_has_peers(True)
+    identity.note_standing(MemberStatus.REMOVED)
+    assert (identity.facts.has_peers, identity.facts.standing) == (True, MemberStatus.REMOVED)
+    assert not identity.flush()
+    assert read_facts(disk, "/data") == before
+    disk.capacity_bytes = None
+    assert identity.flush()
+    assert read_facts(disk, "/data") == identity.facts
+
+
+def test_a_node_with_a_full_disk_founds_its_cluster_only_when_it_has_recorded_that() -> None:
+    disk, identity = on_a_disk()
+    disk.capacity_bytes, now, began = 0, 0.0, []
+    options = NodeOptions(node_id="node-1", data_dir="/data", listen=("127.0.0.1", 5001), cluster_id=CLUSTER)
+    transport = SimpleNamespace(take_part=lambda: None)
+    admission = Admission(options, identity, transport, began.append, clock=lambda: now)
+    admission.start()
+    admission.tick()
+    assert not began
+    assert "disk space" in admission.waits_for()
+    disk.capacity_bytes, now = None, 1.0
+    admission.tick()
+    assert [state.voters for state in began] == [("node-1",)]
+    assert read_facts(disk, "/data").standing is MemberStatus.FOUNDER
