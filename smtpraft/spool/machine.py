@@ -14,7 +14,7 @@ import os
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING, Final, cast
+from typing import TYPE_CHECKING, Final, Self, cast
 
 import apsw
 
@@ -29,6 +29,7 @@ from smtpraft.spool.database.aside import STAND_IN_SUFFIX, only_put_aside, remov
 from smtpraft.spool.database.checkpointer import Checkpointer
 from smtpraft.spool.database.files import remove_mark
 from smtpraft.spool.database.reader import Reader
+from smtpraft.spool.database.salvage import salvage, take_back
 from smtpraft.spool.database.snapshot import group_parts, peak_bytes, put_bodies, replace_database, write_copy
 from smtpraft.spool.database.store import DAMAGE, Store
 from smtpraft.spool.database.total import TotalMismatch, recompute
@@ -515,6 +516,16 @@ class SpoolMachine:
         """Return the ids of the messages that only the database that was put aside knows. Raises OSError."""
         with _translate_failure(self._path):
             return only_put_aside(self._path)
+
+    def take_back(self, *, or_earlier: bool) -> tuple[int, str]:
+        """Undo the setting aside of the database, before `open`; see `Salvageable`."""
+        return take_back(self._path, or_earlier=or_earlier)
+
+    def salvage(self, others: Sequence[Self], skip_to: int = 0) -> list[str]:
+        """Keep only what is intact, and name the rest. The caller then calls `open`; see `Salvageable`."""
+        self._release_file()
+        with _translate_failure(self._path), self._translate_damage():
+            return salvage(self._path, self._reader_of_entries(), [other._path for other in others], skip_to)
 
     def digest(self) -> tuple[int, int]:
         """Return (index, first 8 bytes of the digest) at the last applied index that is a multiple of 64, or (0, 0)."""

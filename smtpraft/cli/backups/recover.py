@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from smtpraft.admin.client.exits import CommandError, Exit
-from smtpraft.admin.client.output import print_json, print_rows
+from smtpraft.admin.client.output import print_json, print_rows, printable
 from smtpraft.cli.backups.snapshot import facts, options_of, restore_into
 from smtpraft.cluster.snapshot.recover import CannotRecover, Salvage
 from smtpraft.errors import SmtpRaftError
@@ -80,7 +80,9 @@ def recover(arguments: argparse.Namespace) -> int:
 
 
 def _machine(directory: str, node: NodeId, read_entry: Callable[[int], bytes]) -> SpoolMachine:
-    machine = SpoolMachine(os.path.join(directory, "spool", "queue.db"), node)
+    spool = os.path.join(directory, "spool")
+    os.makedirs(spool, exist_ok=True)
+    machine = SpoolMachine(os.path.join(spool, "queue.db"), node)
     machine.read_entry = read_entry
     return machine
 
@@ -96,28 +98,37 @@ def _report(salvage: Salvage) -> dict[str, object]:
             "last_index": each.last_index,
             "commit_index": each.commit_index,
             "applied_index": each.applied_index,
-            "problem": each.problem or each.damage or each.doubt,
+            "problem": each.problem or "; ".join(filter(None, (each.damage, each.doubt))),
         }
         for each in salvage.survivors
     ]
     report: dict[str, object] = {"survivors": survivors}
     try:
-        base = salvage.base()
+        base, state, last_index = salvage.base(), salvage.state(), salvage.last_index
         committed = salvage.committed_index
         unconfirmed = [message_id(index) for index, command in salvage.unconfirmed() if _accepts(command)]
         dropped = [message_id(index) for _, index, command in salvage.dropped() if _accepts(command)]
     except CannotRecover:
         _show(report, "simple")
         raise
-    lost = [message_id(base.last_index + 1), message_id(committed)] if committed > base.last_index else []
+    lost = [message_id(last_index + 1), message_id(committed)] if committed > last_index else []
+    gone = list(state.gone)
+    if gap := salvage.gap:
+        gone.append(
+            f"what happened from id {message_id(gap[0])} to {message_id(gap[-1])}: the messages with these ids, and "
+            "the changes to accounts, keys and settings. Mail that was delivered may be delivered again"
+        )
     return report | {
         "base": base.node_id,
+        "database": state.node_id,
+        "uses_log": last_index == base.last_index,
         "voters": list(base.voters),
         "committed_index": committed,
         "lost": lost,
+        "gone": gone,
         "unconfirmed": list(itertools.islice(unconfirmed, IDS_MAX)),
         "dropped": list(itertools.islice(dropped, IDS_MAX)),
-        "unknown_from": message_id(max(base.last_index, committed) + 1),
+        "unknown_from": message_id(max(last_index, committed) + 1),
     }
 
 
@@ -139,7 +150,16 @@ def _show(report: dict[str, object], style: str) -> None:
     sys.stdout.flush()
     if "base" not in report:
         return
-    lines = ["", f"The new cluster begins with the log of {report['base']}: it is the most complete surviving log."]
+    base, database = report["base"], report["database"]
+    if not report["uses_log"]:
+        lines = ["", f"The new cluster begins with the database of {database}: no surviving log reaches as far."]
+    elif base != database:
+        lines = ["", f"The new cluster begins with the database of {database}, and the log of {base} after it."]
+    else:
+        lines = ["", f"The new cluster begins with the log of {base}: it is the most complete surviving log."]
+    if gone := report["gone"]:
+        assert isinstance(gone, list)
+        lines += ["LOST: no surviving directory has an intact copy of:", *(f"  {printable(each)}" for each in gone)]
     if lost := report["lost"]:
         assert isinstance(lost, list)
         lines.append(

@@ -195,7 +195,8 @@ def recover(commands: Commands) -> None:
         "cli.backups.recover:recover",
         "start a new cluster from the survivors after losing a majority",
         output,
-        details="This is the last resort, for nodes that will never return. Stop the survivors first. For one lost "
+        details="This is the last resort, if a majority of the nodes will never return, or has lost its log or its "
+        "database. Stop the survivors first, and name all their directories, also the damaged ones. For one lost "
         "node, use `smtpraft member invite --replace NODE` instead.",
         examples=["smtpraft recover /var/lib/smtpraft/mx1 --save /backup/recovered.snap"],
     ).add_argument

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
@@ -12,13 +13,17 @@ import pytest
 from smtpraft.cluster.base import envelope
 from smtpraft.cluster.snapshot.backup import check_file
 from smtpraft.cluster.snapshot.recover import CannotRecover, Salvage
+from smtpraft.cluster.state.applier import Applier, Batch
 from smtpraft.cluster.state.members import Member, encode_found
 from smtpraft.fastlog import ENTRY_NORMAL, Log
 from smtpraft.spool import commands
+from smtpraft.spool.errors import SpoolDamaged
 from smtpraft.spool.machine import SpoolMachine
-from smtpraft.spool.types import Envelope, number_of
+from smtpraft.spool.records import Space
+from smtpraft.spool.types import Envelope, Outcome, Recipient, delivered, message_id, number_of
 from smtpraft.storage import HardState, Identity, MemberStatus, RealDisk, Wal
 from smtpraft.types import NodeId
+from tests.rig.parts.spool import outcomes_command
 
 CLUSTER = b"0123456789abcdef"
 VOTERS = [NodeId(f"n{number}") for number in range(1, 6)]
@@ -35,8 +40,10 @@ def accept(seq: int, body: bytes) -> bytes:
 COMMON = [(1, FOUND), (1, OPEN), (1, accept(1, b"all have it"))]
 
 
-def node_directory(tmp_path: Path, node: str, entries: list[tuple[int, bytes]], commit: int) -> str:
-    """Return the data directory of a node that has stored these entries, (term, payload), and applied none yet."""
+def node_directory(
+    tmp_path: Path, node: str, entries: list[tuple[int, bytes]], commit: int, *, applied: int = 0, compacted: int = 0
+) -> str:
+    """Return the data directory of a node that has stored these entries, (term, payload), and applied some."""
     directory = tmp_path / node
     directory.mkdir()
     (directory / "spool").mkdir()
@@ -52,11 +59,24 @@ def node_directory(tmp_path: Path, node: str, entries: list[tuple[int, bytes]], 
         background=False,
         promises=str(directory),
     )
-    for index, (term, payload) in enumerate(entries, 1):
-        wal.write([log.append(term, 0, ENTRY_NORMAL, [payload])], index, index, HardState(term, "", min(commit, index)))
+    spans = [bytes(log.append(term, 0, ENTRY_NORMAL, [payload])) for term, payload in entries]
+    if compacted:
+        wal.restart(compacted, entries[compacted - 1][0], HardState(entries[compacted - 1][0], "", compacted))
+    for index in range(compacted + 1, len(entries) + 1):
+        wal.write([spans[index - 1]], index, index, HardState(entries[index - 1][0], "", min(commit, index)))
     wal.close()
     identity.record(MemberStatus.ADMITTED)
     identity.close()
+    if applied:
+        start = envelope.COMMAND_HEADER_BYTES
+        with closing(make_machine(str(directory), NodeId(node), lambda at: entries[at - 1][1][start:])) as machine:
+            applier = Applier(
+                machine, NodeId(node), deliver=id, on_result=id, on_failure=id, read_entries=lambda *_: b""
+            )
+            applier.open(background=False)
+            applier.submit(Batch(1, applied, 0, spans[:applied]))
+            applier.work()
+            machine.before_compaction(min(applied, compacted))
     return str(directory)
 
 
@@ -136,3 +156,122 @@ def test_a_damaged_database_is_replayed_from_a_complete_log(tmp_path: Path) -> N
     with closing(salvaged(tmp_path, directory)) as salvage:
         assert salvage.save(str(tmp_path / "file")).index == 3
     assert Path(directory, "spool", "queue.db").read_bytes() == before
+
+
+# Directories with which no cluster starts
+
+ACCOUNT = envelope.encode_command(SESSION, 1, 0, commands.encode_record(Space.USERS, "ann", b"her password"))
+BODIES = {4: b"the fourth", 5: b"the fifth", 6: b"the sixth", 7: b"the seventh"}
+LIFE = [(1, FOUND), (1, OPEN), (1, ACCOUNT), *((1, accept(index, body)) for index, body in BODIES.items())]
+
+
+def majority(tmp_path: Path, compacted: tuple[int, int, int] = (5, 5, 5)) -> list[str]:
+    """Return three of five directories, in which all of `LIFE` is applied."""
+    nodes = zip(VOTERS, compacted, strict=False)
+    return [node_directory(tmp_path, node, LIFE, 7, applied=7, compacted=index) for node, index in nodes]
+
+
+def delete(directory: str, *patterns: str) -> None:
+    for path in [path for pattern in patterns for path in Path(directory).glob(pattern)]:
+        shutil.rmtree(path) if path.is_dir() else path.unlink()
+
+
+def recovered(tmp_path: Path, *directories: str) -> tuple[dict[int, bytes], bool, list[str]]:
+    """Return the saved bodies by index, whether the account is saved, and what is said to be gone."""
+    with closing(salvaged(tmp_path, *directories)) as salvage:
+        info, gone = salvage.save(str(tmp_path / "file")), list(salvage.state().gone)
+    assert check_file(str(tmp_path / "file"))[0] == info
+    content = (tmp_path / "file").read_bytes()
+    (tmp_path / "state").write_bytes(content[-info.size_bytes :])
+    with closing(SpoolMachine(str(tmp_path / "state"), NodeId("n1"))) as machine:
+        assert machine.open().index == info.index
+        machine.verify()
+        bodies = machine.reader.bodies([message.parts[0] for message in machine.reader.page(0, 10)])
+    return {number >> 12: body for number, body in bodies.items()}, b"her password" in content, gone
+
+
+def named(*indexes: int) -> list[str]:
+    return [f"message {message_id(index)} from <a@example.org> to <b@example.org>" for index in indexes]
+
+
+@pytest.mark.parametrize(
+    "lost", [["wal/*.wal"], ["wal"], ["wal", "promises"], ["wal", "promises", "identity.json"]], ids="+".join
+)
+def test_without_logs_the_databases_are_saved_and_the_mail_that_only_the_logs_had_is_named(
+    tmp_path: Path, lost: list[str]
+) -> None:
+    """Each node has compacted at another time, and one of them has the copy of a body that the others lack."""
+    directories = majority(tmp_path, (3, 5, 4))
+    for directory in directories:
+        delete(directory, *lost)
+    assert recovered(tmp_path, *directories) == ({4: BODIES[4], 5: BODIES[5]}, True, named(6, 7))
+
+
+def test_nodes_that_abstain_since_an_earlier_start_are_no_majority(tmp_path: Path) -> None:
+    directories = majority(tmp_path, (7, 7, 7))
+    for node, directory in zip(VOTERS, directories, strict=False):
+        delete(directory, "wal/*.wal")
+        place = {"cluster_id": CLUSTER, "node_id": node, "promises": directory, "segment_bytes": 64 * 1024}
+        Wal.open(RealDisk(), f"{directory}/wal", log=Log(), background=False, heal=True, **place)[0].close()
+    assert recovered(tmp_path, *directories) == (BODIES, True, [])
+
+
+def test_a_database_without_a_log_gets_bodies_from_the_committed_entries_of_another_node(tmp_path: Path) -> None:
+    """The other node's sixth entry is one that a later leader has replaced."""
+    ahead = node_directory(tmp_path, "n1", [*LIFE[:5], *((2, each) for _, each in LIFE[5:])], 7, applied=7, compacted=3)
+    delete(ahead, "wal")
+    behind = node_directory(tmp_path, "n2", [*LIFE[:5], (1, accept(6, b"not the sixth"))], 5, applied=4, compacted=3)
+    assert recovered(tmp_path, ahead, behind) == ({4: BODIES[4], 5: BODIES[5]}, True, named(6, 7))
+
+
+@pytest.mark.parametrize("compacted", [3, 5])
+def test_the_log_of_one_node_continues_the_database_of_another(tmp_path: Path, compacted: int) -> None:
+    """At once, or after that node's own log."""
+    with_state = node_directory(tmp_path, "n1", LIFE[:5], 4, applied=4, compacted=3)
+    with_log = node_directory(tmp_path, "n2", LIFE, 6, compacted=compacted)
+    assert recovered(tmp_path, with_state, with_log) == (BODIES, True, [])
+
+
+@pytest.mark.parametrize("step", ["note", "put_aside"])
+def test_databases_that_all_nodes_have_set_aside_are_saved(tmp_path: Path, step: str) -> None:
+    directories = majority(tmp_path)
+    for directory in directories:
+        getattr(SpoolDamaged(f"{directory}/spool/queue.db", "an operator asked for it"), step)()
+    assert recovered(tmp_path, *directories) == (BODIES, True, [])
+
+
+def test_a_majority_with_one_sound_database_is_told_to_start(tmp_path: Path) -> None:
+    directories = majority(tmp_path)
+    SpoolDamaged(f"{directories[0]}/spool/queue.db", "an operator asked for it").note()
+    delete(directories[1], "spool/*")
+    with closing(salvaged(tmp_path, *directories)) as salvage, pytest.raises(CannotRecover, match="Start these"):
+        salvage.base()
+
+
+def spoil(directory: str, text: bytes) -> None:
+    path = Path(directory, "spool", "queue.db")
+    path.write_bytes(path.read_bytes().replace(text, text.upper()))
+
+
+def test_databases_that_are_all_damaged_complete_each_other(tmp_path: Path) -> None:
+    directories = majority(tmp_path)
+    for directory, text in zip(directories, (b"her password", BODIES[4], BODIES[5]), strict=True):
+        spoil(directory, text)
+    assert recovered(tmp_path, *directories) == (BODIES, True, [])
+
+
+def test_one_damaged_body_does_not_cost_the_last_survivor_the_rest(tmp_path: Path) -> None:
+    directory = node_directory(tmp_path, "n1", LIFE, 7, applied=6, compacted=5)
+    spoil(directory, BODIES[4])
+    assert recovered(tmp_path, directory) == ({index: BODIES[index] for index in (5, 6, 7)}, True, named(4))
+
+
+@pytest.mark.parametrize("applied", [0, 4])
+def test_the_mail_in_a_log_is_saved_although_no_database_reaches_its_beginning(tmp_path: Path, applied: int) -> None:
+    outcome = Outcome(message_id(6), 6, (delivered(Recipient(0, "")),))
+    entries = [*LIFE, (1, envelope.encode_command(SESSION, 8, 0, outcomes_command(outcome)))]
+    directory = node_directory(tmp_path, "n1", entries, 8, applied=applied, compacted=5)
+    with closing(salvaged(tmp_path, directory)) as salvage:
+        assert (salvage.last_index, salvage.gap) == (8, range(applied + 1, 6))
+    saved = {index: BODIES[index] for index in (4, 7) if index <= applied or index > 5}
+    assert recovered(tmp_path, directory) == (saved, applied > 0, [])
