@@ -53,6 +53,7 @@ EXITS: Final = {
     "WalFailed": Explanation(
         "its disk failed to write", "Check the disk of {node} before you start it again.", may_pass=True
     ),
+    "WalFull": Explanation("its disk has no room for its log", "Free some space on {node}, and start it."),
     "SpoolUnusable": Explanation(
         "it cannot use its database", "{log} names the file and the reason. Repair that, and start it.", may_pass=True
     ),

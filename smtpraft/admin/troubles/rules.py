@@ -257,6 +257,14 @@ def _majority(facts: ClusterFacts) -> Iterator[TroubleView]:
                 "prints here."
             )
         yield TroubleView("majority", _CRITICAL, "This node waits for its cluster: no mail is accepted", [], remedy)
+    elif _lacks_whole_majority(facts):
+        title = "No leader can be elected: too many nodes have lost parts of their logs"
+        remedy = (
+            "Stop all nodes, and keep their data directories. Copy these to one machine: `smtpraft recover` saves what "
+            "they hold for a new cluster, and lists what is gone. `smtpraft help manual operations` has the steps."
+        )
+        details = [f"{each} does not vote: its log is damaged." for each in facts.abstaining]
+        yield TroubleView("majority", _CRITICAL, title, details, remedy)
     elif up > voters // 2 and "quorum" in facts.conditions.get(node, NodeCondition()).not_ready:
         details = [f"{node} reaches a majority, but no leader that has one.", *_unanswered(facts)]
         remedy = "If this stays, check the network between all nodes, and see `smtpraft events`."
@@ -694,7 +702,10 @@ def _databases(facts: ClusterFacts) -> Iterator[TroubleView]:
             )
             yield TroubleView("database", _CRITICAL, title, [report.damage, f"Now, {report.awaited}."], remedy)
         elif report.damage:
-            remedy = "Do not restart it while it still delivers mail. Then run `smtpraft restore` with a backup."
+            remedy = (
+                "Do not restart it while it still delivers mail. Then stop it: `smtpraft recover` saves what is "
+                "intact, and lists the rest. If that is not enough, run `smtpraft restore` with a backup."
+            )
             title = f"The database of {node} is damaged, and cannot be rebuilt"
             yield TroubleView("database", _CRITICAL, title, [report.damage], remedy)
         elif report.rebuilt and not was_requested:
@@ -755,6 +766,12 @@ def _disks(facts: ClusterFacts) -> Iterator[TroubleView]:
             yield TroubleView("disk", _CRITICAL, f"{title}: it refuses mail", [], "Make room, or repair the disk.")
 
 
+def _lacks_whole_majority(facts: ClusterFacts) -> bool:
+    """True if nobody leads, and the voters that do not abstain are too few for an election."""
+    whole = set(facts.voters).difference(facts.abstaining)
+    return bool(facts.abstaining) and not facts.leader_id and len(whole) <= len(facts.voters) // 2
+
+
 def _nodes(facts: ClusterFacts) -> Iterator[TroubleView]:
     missing = [node for node in facts.missing if node not in facts.stalled]
     if missing and facts.has_quorum and not _lacks_storing_majority(facts):
@@ -767,7 +784,7 @@ def _nodes(facts: ClusterFacts) -> Iterator[TroubleView]:
             "" if strands_mail else " Meanwhile the other nodes deliver all mail."
         )
         yield TroubleView("node", _CRITICAL if strands_mail else _WARNING, title, _unanswered(facts), remedy)
-    for node in facts.abstaining:
+    for node in () if _lacks_whole_majority(facts) else facts.abstaining:
         remedy = "Keep the other nodes running until it has copied the missing part from them, and check its disk."
         yield TroubleView("node", _WARNING, f"{node} does not vote: its log is damaged", [], remedy)
     for node in facts.draining:

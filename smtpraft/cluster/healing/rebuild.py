@@ -183,7 +183,8 @@ class Rebuild:
         elif alone and way is not WayBack.BY_ITSELF:
             log.error(
                 "the state machine is damaged, and its entries are compacted: restore a snapshot of it "
-                "(`smtpraft restore`; from files, `snapshot restore`); nothing is changed"
+                "(`smtpraft restore`; from files, `snapshot restore`), or save what is left with `smtpraft recover`; "
+                "nothing is changed"
             )
             raise error
         elif machine is None:

@@ -85,7 +85,7 @@ def initial_hard_state(entries: Log, wal: Wal, stored: StoredHardState, applier:
         raise Fatal(
             f"the state machine has copies of what it needs of entries up to {copied}, the log begins at "
             f"{entries.first_index}: what was synced is gone. Restore a backup "
-            "(`smtpraft restore`; from files, `snapshot restore`); "
+            "(`smtpraft restore`; from files, `snapshot restore`), or save what is left with `smtpraft recover`; "
             "nothing is changed"
         )
     if (behind or lost) and alone:
@@ -93,7 +93,7 @@ def initial_hard_state(entries: Log, wal: Wal, stored: StoredHardState, applier:
             f"the state machine has applied index {applied}, the log holds {entries.first_index} to "
             f"{entries.last_index}: they do not belong together. "
             "Put both back from one copy of the data directory, or restore a backup "
-            "(`smtpraft restore`; from files, `snapshot restore`); "
+            "(`smtpraft restore`; from files, `snapshot restore`), or save what is left with `smtpraft recover`; "
             "never start this node with an empty directory, it could vote twice in one term"
         )
     if lost:
@@ -157,7 +157,7 @@ class Abstention:
             "abstains: this node's disk lost part of the log, and no leader was elected without its vote for %.0f s. "
             "If a majority of the members lost theirs, the cluster stops here, for it cannot tell what it had "
             "acknowledged: keep every data directory, and bring back the members that are whole. `smtpraft status` "
-            "shows who abstains",
+            "shows who abstains. If too few are whole, stop all: `smtpraft recover` saves what their directories hold",
             SAY_EVERY_S,
         )
 

@@ -70,6 +70,7 @@ def certificates(days_left: float, **acme: Any) -> list[dict[str, Any]]:
         ),
         ({"now": 100, "clocks": {"a": 100, "b": 40}}, "warning", "The clock of b is 60 s behind the others"),
         ({"abstaining": ["b"]}, "warning", "b does not vote"),
+        ({"abstaining": ["b", "c"], "has_quorum": False}, "critical", "No leader can be elected"),
         ({"stalled": {"b": "disk"}, "disks": {"b": "slow"}}, "warning", "b is stalled: it cannot write to its disk"),
         ({"stalled": {"b": "link"}, "missing": ["b"]}, "warning", "b is stalled: it has a link that drops large"),
         ({"stalled": {"b": "database"}, "conditions": {"b": BEHIND}}, "warning", "b is stalled: it cannot update"),
