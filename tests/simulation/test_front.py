@@ -78,7 +78,10 @@ def test_fast_jobs_deliver_messages_with_several_recipients(monkeypatch: pytest.
         return deliver(job, *arguments)
 
     monkeypatch.setattr(reporter, "fast_delivery", watched)
-    history(RunSpec(2, nodes=3, only=frozenset({"mail"})))
+    for seed in range(2, 8):  # not every history has such a message on the fast path
+        history(RunSpec(seed, nodes=3, only=frozenset({"mail"})))
+        if ordinals > {0}:
+            break
     assert ordinals > {0}
 
 
