@@ -6,6 +6,7 @@
     install.snap                       completely received, verified and synced
     install.json                       the mark: an install is in progress
     rebuild.json                       the record of the last rebuild of the state; see `healing/rebuild.py`
+    members                            the members' addresses, for a rebuild; see `healing/addresses.py`
     outvoted-INDEX.snap                a verified state that this node gave up; only the operator deletes it
 
 Invariant: while `install.json` exists, the state machine and the log are each either wholly old or wholly new, and a
@@ -38,6 +39,7 @@ DESCRIPTION: Final = f"{INCOMING}.json"
 READY: Final = "install.snap"
 MARK: Final = "install.json"
 RECORD: Final = "rebuild.json"
+MEMBERS: Final = "members"
 OUTVOTED: Final = "outvoted-"
 SYNC_BYTES: Final = 8 * 1024 * 1024  # sync at this interval, so that neither the last sync nor the WAL's is slow
 
@@ -257,6 +259,14 @@ class SnapshotFiles:
     def write_record(self, record: bytes) -> None:
         """Durably store the record of a rebuild."""
         self._write(RECORD, record)
+
+    def read_members(self) -> bytes | None:
+        """Return what `write_members` stored, or None."""
+        return self._read(MEMBERS) if MEMBERS in self._disk.list_directory(self.directory) else None
+
+    def write_members(self, members: bytes) -> None:
+        """Durably store the members' addresses."""
+        self._write(MEMBERS, members)
 
     def keep_outvoted(self, info: SnapshotInfo, path: str) -> None:
         """Durably store the copy at `path` in the format of `smtpraft snapshot save`, so that it can be restored."""
