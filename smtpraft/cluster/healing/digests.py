@@ -85,11 +85,17 @@ class DigestComparison:
         self._differing: dict[NodeId, Difference] = {}  # the first difference seen, until that peer agrees again
         self._confirmed_index = 0  # a majority agreed with this node here
         self._asked_point = 0
+        self._unasked_index = 0  # of the newest difference that `ask` has not looked into yet
 
     @property
     def dispute(self) -> Difference | None:
         """A difference that no majority has decided in this node's favour, or None."""
         return next((each for each in self._differing.values() if each.at_index > self._confirmed_index), None)
+
+    @property
+    def is_in_doubt(self) -> bool:
+        """True in a dispute, and from the first sight of a difference until the members have answered."""
+        return self._unasked_index > self._confirmed_index or self.dispute is not None
 
     def heard(self, peer: NodeId, index: int, digest: int) -> None:
         """Take the digest in a heartbeat or in its response. Index 0 means that `peer` has none."""
@@ -97,7 +103,7 @@ class DigestComparison:
         if not index or self._host.applier.is_held or (own := self._machine.digest_at(index)) is None:
             return
         if own != digest:
-            self._on_difference()
+            self._differs(index)
         elif self._differing:
             self._agrees(peer, index)
 
@@ -106,8 +112,9 @@ class DigestComparison:
         if self._host.applier.is_held:
             return Digests([], has_state=False)
         own = self._own(index for index, _ in request.points)
-        if any(own.get(index, digest) != digest for index, digest in request.points):
-            self._on_difference()
+        for index, digest in request.points:
+            if own.get(index, digest) != digest:
+                self._differs(index)
         return Digests(list(own.items()))
 
     async def ask(self, members: Members) -> Difference | None:
@@ -115,12 +122,16 @@ class DigestComparison:
         host, heard = self._host, dict(self._heard)
         if host.applier.is_held:
             return None
-        installed_count = host.snapshots.installed_count
+        installed_count, unasked_index = host.snapshots.installed_count, self._unasked_index
         # A member that lags may have reached the point of the previous question by now.
         point, self._asked_point = self._asked_point, self._host.heartbeats.digest[0]
         indexes = [point, self._asked_point, *(index for index, _ in heard.values())]
-        own = self._own([*indexes, *(each.at_index for each in self._differing.values())], with_newest=True)
+        own = self._own(
+            [*indexes, *(each.at_index for each in self._differing.values()), unasked_index], with_newest=True
+        )
         answers = await members.ask_all(DIGESTS, Digests(list(own.items())))
+        if self._unasked_index == unasked_index:
+            self._unasked_index = 0
         if host.snapshots.installed_count != installed_count:
             return None  # `own` is of a state that is gone
         votes: dict[NodeId, Mapping[int, int]] = {peer: dict([vote]) for peer, vote in heard.items()}
@@ -150,6 +161,10 @@ class DigestComparison:
             elif majority is not None:
                 outvoted = outvoted or Difference(index, digests)
         return outvoted
+
+    def _differs(self, index: int) -> None:
+        self._unasked_index = max(self._unasked_index, index)
+        self._on_difference()
 
     def _agrees(self, peer: NodeId, index: int) -> None:
         if peer in self._differing and self._differing[peer].at_index <= index:

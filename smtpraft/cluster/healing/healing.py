@@ -6,7 +6,9 @@
     it is in dispute            it verifies its state, and carries on if that passes; an operator may choose it
 
 A node only ever condemns itself. In a dispute it gives its state to nobody: a copy of the wrong state would be a second
-vote against the only right one. A machine that cannot verify itself is not rebuilt: if outvoted, its node only stops.
+vote against the only right one. Nor does a leader's snapshot replace its state before a copy is safe.
+
+A machine that cannot verify itself is not rebuilt: if outvoted, its node only stops.
 """
 
 from __future__ import annotations
@@ -15,6 +17,7 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Callable, Coroutine
+from functools import partial
 from math import inf
 from typing import Any, Final
 
@@ -24,6 +27,7 @@ from msgspec import Struct
 from smtpraft.cluster.base.machine import NoRoom, StateDamaged, StateMachine, StateUnproven, VerifiedMachine
 from smtpraft.cluster.base.queries import NoArguments, Query
 from smtpraft.cluster.base.repairs import REBUILD, RECOMPUTE, REINSTATE, REQUESTED, StateReport
+from smtpraft.cluster.healing.addresses import read_addresses, store_addresses
 from smtpraft.cluster.healing.digests import DIGESTS, Difference, DigestComparison, Digests
 from smtpraft.cluster.healing.host import Host
 from smtpraft.cluster.healing.rebuild import SNAPSHOT, Rebuild, SnapshotOffer, SnapshotRequest
@@ -32,6 +36,7 @@ from smtpraft.cluster.network.member_queries import MemberQueries
 from smtpraft.cluster.network.rpc import Declined
 from smtpraft.cluster.snapshot.files import SnapshotFiles
 from smtpraft.cluster.snapshot.snapshots import SnapshotUnavailable
+from smtpraft.cluster.state.members import Member
 from smtpraft.errors import Fatal, RefusalCode, Stopped
 from smtpraft.runtime.tasks import Tasks
 from smtpraft.types import NodeId
@@ -42,6 +47,7 @@ AGAIN_S: Final = 0.5
 RETRY_S: Final = 5.0
 DISPUTE_SHOWN_AFTER_S: Final = 2.0  # a voter that merely lags decides it sooner
 REBUILD_SHOWN_S: Final = 86_400  # a disk that lost one write will lose more
+FAILED_SOURCE_S: Final = 600  # each stop for a member that then sends no snapshot may interrupt all mail
 OUTVOTED_MAX: Final = 3  # a bug that recurs after each rebuild must not fill the disk
 UNMATCHED_MAX: Final = 10
 TEXT_MAX: Final = 400  # SQLite may quote a damaged row at any length
@@ -79,7 +85,10 @@ class Healing:
         self._obstacle = ""
         self._requests_count = 0  # requests for a rebuild that wait for the members' answers
         self._outvoted = files.outvoted()
-        host.snapshots.withheld = self._withheld
+        self._addresses = set(read_addresses(files).values())
+        if not host.applier.is_held:
+            host.heartbeats.digest = machine.digest()  # a node that is far behind applies nothing before its snapshot
+        host.snapshots.withheld, host.snapshots.may_replace = self._withheld, self._may_replace
 
     def attach(self, members: MemberQueries) -> None:
         """Answer the other members' queries from now on, and ask through `members`."""
@@ -94,7 +103,12 @@ class Healing:
 
     def start(self) -> None:
         """Go on with what the node's start has found."""
-        rebuild = self._rebuild
+        host, rebuild, roster = self._host, self._rebuild, self._host.membership.roster
+        roster.on_change = self._store_addresses
+        if rebuild.reason:
+            roster.assume(rebuild.members, Member(host.id, host.membership.admission.incarnation, *host.options.listen))
+        elif roster.founded:
+            self._store_addresses()
         if rebuild.reason or rebuild.unproven or rebuild.record.outcome == "unknown" or self._outvoted:
             self._run("rebuild", self._finish_rebuild)
 
@@ -106,7 +120,7 @@ class Healing:
     def report(self) -> StateReport:
         """Return what an operator should know."""
         rebuild, record, dispute = self._rebuild, self._rebuild.record, self.comparison.dispute
-        is_shown = dispute is not None and self._host.now() - self._disputed_at > DISPUTE_SHOWN_AFTER_S
+        is_shown = self._is_dispute_lasting
         recent = record.reason[:TEXT_MAX] if self._wall() - record.at < REBUILD_SHOWN_S else ""
         return StateReport(
             damage=(rebuild.reason or self._damage)[:TEXT_MAX],
@@ -170,9 +184,11 @@ class Healing:
         while self._has_wrong_total and host.membership.roster.has_others:
             # A member that lags, or that verified its state earlier, may not have met the bug yet.
             answers = await self._members.ask_all(_VERIFIED, _Proof(index, host.now() - began))
+            failed = self._rebuild.failed_sources if host.now() - began < FAILED_SOURCE_S else ()
+            has_source = any(is_verified and node not in failed for node, is_verified in answers.by_node.items())
             if host.snapshots.installed_count != installed_count:
                 self._total_is_right()
-            elif any(answers.by_node.values()) and (error := self._rebuild.unproven) is not None:
+            elif has_source and (error := self._rebuild.unproven) is not None:
                 host.fail(error)
             await asyncio.sleep(AGAIN_S if host.now() - began < 60 else RETRY_S)
 
@@ -251,12 +267,35 @@ class Healing:
             reason += UNPROVEN if isinstance(found, StateUnproven) else UNVERIFIED
         self._host.fail(self._machine.condemn(reason))
 
+    @property
+    def _is_dispute_lasting(self) -> bool:
+        return self.comparison.dispute is not None and self._host.now() - self._disputed_at > DISPUTE_SHOWN_AFTER_S
+
+    def _may_replace(self) -> bool:
+        """True unless the state may hold what no other node has. The node then keeps a copy first, and restarts."""
+        comparison = self.comparison
+        if self._machine is None:
+            return True
+        if self._is_dispute_lasting:  # no majority decides, and without the snapshot this node cannot go on
+            reason = f"it needs the leader's snapshot, and a member {DIFFERS}: {comparison.dispute}"
+            self._run("condemn", lambda: self._condemn(reason))
+        return not (comparison.is_in_doubt or self._is_running("condemn"))
+
     def _withheld(self) -> str:
         if self.comparison.dispute is not None:
             return "its database differs from another member's, and no majority says which is right"
         return "its database has a wrong total" if self._has_wrong_total else ""
 
     # ---- rebuilding -------------------------------------------------------------------------------------------------
+
+    def _store_addresses(self) -> None:
+        host, founders = self._host, self._host.membership.admission.founders
+        others = {member for member in host.membership.roster.members.values() if member.id != host.id}
+        configured = {Member(peer.id, founders.get(peer.id, 0), peer.host, peer.port) for peer in host.options.peers}
+        if others != (self._addresses or configured) and not self._is_closed:
+            self._addresses = others
+            store = partial(store_addresses, self._files, sorted(others, key=lambda member: member.id))
+            self._tasks.start(host.snapshots.run(store), "healing-addresses")
 
     async def _offer_snapshot(self, request: SnapshotRequest) -> SnapshotOffer:
         if self._host.applier.is_held:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final, Protocol
 
+from smtpraft.cluster.base.settings import NodeOptions
 from smtpraft.cluster.membership.membership import OwnMembership
 from smtpraft.cluster.network.heartbeats import Heartbeats
 from smtpraft.cluster.network.transport import Transport
@@ -20,6 +21,7 @@ class Host(Protocol):
     """The part of `Driver` that healing uses."""
 
     id: NodeId
+    options: NodeOptions
     now: Callable[[], float]
     core: RawNode
     applier: Applier

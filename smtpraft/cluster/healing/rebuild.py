@@ -1,6 +1,6 @@
 """Replaces a damaged state after a start. That never costs the node its log or its vote.
 
-    the log is complete       the state is put aside, and the log is applied again
+    the log is complete       the state is put aside, and the log is applied again, unless that has just failed
     it is compacted           the node asks the members for a snapshot that reaches the log's beginning
     there are no members      the node does not start, and changes nothing
 
@@ -27,12 +27,14 @@ from msgspec import Struct
 
 from smtpraft.cluster.base.machine import StateDamaged, StateMachine, StateUnproven, VerifiedMachine
 from smtpraft.cluster.base.queries import Members, Query
+from smtpraft.cluster.healing.addresses import read_addresses
 from smtpraft.cluster.healing.host import Host, is_older
-from smtpraft.cluster.healing.verdicts import WayBack, is_stuck, way_back
+from smtpraft.cluster.healing.verdicts import DIFFERS, WayBack, is_stuck, way_back
 from smtpraft.cluster.snapshot.files import SnapshotFiles
 from smtpraft.cluster.snapshot.format import FOR_REBUILD, SnapshotInfo
 from smtpraft.cluster.state.applier import Applier
 from smtpraft.cluster.state.log_loss import gap_before_log, initial_hard_state, put_log_aside
+from smtpraft.cluster.state.members import Member
 from smtpraft.consensus import ConfState, HardState
 from smtpraft.errors import Fatal, SmtpRaftError
 from smtpraft.fastlog import Log
@@ -45,6 +47,7 @@ log = logging.getLogger(__name__)
 AGAIN_S: Final = 0.1
 CONNECT_S: Final = 2.0  # by then, every running member has dialled this node again
 SAY_EVERY_S: Final = 10.0
+AGAIN_WITHIN_S: Final = 3600  # a later outvote has a cause of its own
 SILENT_S: Final = 4.0  # how long a member may take to begin or continue a snapshot, besides the time to make it
 COPY_BYTES_PER_S: Final = 10_000_000  # a slow machine makes and verifies a snapshot at this rate
 
@@ -114,6 +117,10 @@ class Rebuild:
         """Set if the state has a wrong total, and can be used in spite of that."""
         self.way_back = WayBack.BY_ITSELF
         """What it takes to end the wait with the node's own state."""
+        self.members: dict[NodeId, Member] = {}
+        """Whom to dial during the wait."""
+        self.failed_sources: set[NodeId] = set()
+        """The members that had a verified state and sent no snapshot, if the node has taken its own state back."""
         self.is_ordered_back = False
         """Set this at an operator's order to end the wait in that way."""
 
@@ -149,6 +156,7 @@ class Rebuild:
             return hard_state, sessions
         log.error("the state machine is damaged; this node keeps its log, and waits for a snapshot: %s", self.reason)
         self._voters = applier.members.conf_state
+        self.members = read_addresses(self._files) if self.way_back is WayBack.NONE else dict(applier.members.by_id)
         if self._verified is not None:
             size_bytes = self._verified.size_bytes()
             if entries.last_index >= entries.first_index:
@@ -170,8 +178,12 @@ class Rebuild:
     def _set_aside(self, error: StateDamaged, *, alone: bool, at_once: bool) -> None:
         """Let the machine's next `open` get past `error`."""
         machine = self._verified
-        replays = at_once or self.can_replay
         way = WayBack.NONE if machine is None else way_back(error)
+        # If the log itself differs from the majority's, each replay gives the same state.
+        is_again = (
+            way is WayBack.BY_ORDER and DIFFERS in self.record.reason and self._wall() - self.record.at < AGAIN_WITHIN_S
+        )
+        replays = not self.reason and (at_once or (self.can_replay and (alone or not is_again)))
         if isinstance(error, StateUnproven) and machine and (not replays or self.record.outcome == "failed"):
             machine.accepts_wrong_total = True
             self.reason, self.unproven = self.reason or ("" if alone else str(error)), error
@@ -238,6 +250,7 @@ class Rebuild:
             Fatal: the node must restart, to get a snapshot from a leader of an older release.
         """
         began, said_at = host.now(), -inf
+        offers: dict[NodeId, SnapshotOffer] = {}
         hoped_at = began  # a member needs a moment to connect, or to notice that its dispute with this node is over
         while self._applier.is_held:
             self._pass_over_silent_source(host)
@@ -256,6 +269,7 @@ class Rebuild:
             goes_back = self.is_ordered_back
             goes_back |= self.way_back is WayBack.BY_ITSELF and host.now() - hoped_at > CONNECT_S
             if goes_back and await self._resume(self._reinstate):
+                self.failed_sources = {peer for peer, offer in offers.items() if not offer.is_damaged}
                 await host.snapshots.run(partial(self.store, self._reinstated()))
                 return
             if host.now() - began > CONNECT_S and host.now() - said_at > SAY_EVERY_S:

@@ -52,6 +52,9 @@ class Roster:
         self.unlogged: tuple[NodeId, ...] = ()
         """The members whose address the log does not have yet."""
         self.founded = founded
+        self.on_change: Callable[[], None] = lambda: None
+        """Called after each `change`."""
+        self._is_assumed = False
         # Not read from the core later: it has a snapshot's voters before the snapshot's members arrive here.
         self._knows_voters = bool(core.conf_state.voters)
         self._set(members, removed)
@@ -59,7 +62,7 @@ class Roster:
     @property
     def has_others(self) -> bool:
         """True if this node knows of other members."""
-        return self.members.keys() != {self._me}
+        return self._is_assumed or self.members.keys() != {self._me}
 
     @property
     def is_member(self) -> bool:
@@ -76,6 +79,11 @@ class Roster:
             self._on_joined()
         self.campaign_if_alone()
 
+    def assume(self, members: Mapping[NodeId, Member], own: Member) -> None:
+        """Dial and ask `members` until the next `change`, on a node that has no state. The core gets no voters."""
+        self._is_assumed = True
+        self._set({self._me: own, **(members or self._logged)}, self._transport.removed)
+
     def relocate(self, moved: Mapping[int, Peer]) -> None:
         """Use the addresses of `moved` from now on."""
         if moved != self.moved:
@@ -89,7 +97,7 @@ class Roster:
 
     def change(self, changed: Changed) -> None:
         """Adopt a membership that the state machine has applied. Call this before reporting the entry as applied."""
-        self.founded = True
+        self.founded, self._is_assumed = True, False
         was_member = self.is_member
         if changed.change is None:
             self._core.found(changed.conf_state)
@@ -107,6 +115,7 @@ class Roster:
             ",".join(state.learners) or "-",
             f" outgoing={','.join(state.voters_outgoing)}" if state.voters_outgoing else "",
         )
+        self.on_change()
         if self.is_member and not was_member:
             self._on_joined()
         if removed_index := changed.removed.get((self._me, self._incarnation)):

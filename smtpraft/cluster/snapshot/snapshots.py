@@ -208,6 +208,8 @@ class Snapshots:
     ) -> None:
         self.withheld: Callable[[], str] = str
         """Returns why this node's state must not be copied unless an operator insists, or ""."""
+        self.may_replace: Callable[[], bool] = lambda: True
+        """Returns False while a leader's snapshot must not replace this node's state. The leader tries again."""
         self._rebuilder = rebuilder
         self._files = files
         self._machine = machine
@@ -498,7 +500,7 @@ class Snapshots:
             return None
         if term != FOR_REBUILD and info.index <= self._core.commit_index:
             return False
-        return self._rebuilder.wants(term, info) or None
+        return (self.may_replace() and self._rebuilder.wants(term, info)) or None
 
     def _complete(self, peer: NodeId, term: int, info: SnapshotInfo) -> None:
         if term != FOR_REBUILD:
@@ -511,7 +513,8 @@ class Snapshots:
         if self._ready is not None:
             return
         meta = SnapshotMeta(info.index, info.term, info.conf_state, bytes.fromhex(info.id))
-        self._step(Message(MessageType.SNAP, to=self._core.id, sender=peer, term=term, snapshot=meta))
+        if self.may_replace():
+            self._step(Message(MessageType.SNAP, to=self._core.id, sender=peer, term=term, snapshot=meta))
         if self._core.pending_snapshot_index == info.index:
             self._ready = info
         else:

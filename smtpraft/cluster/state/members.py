@@ -153,7 +153,7 @@ class Members:
         """
         try:
             change = decode_conf_change(kind, payload)
-            added = {member.id: member for member in map(_member, _decode_rows(change.context))}
+            added = decode_context(change.context)
             if not self.founded:
                 raise InvalidConfChange("there are no members yet")
             membership, _ = self._membership.applied(change)
@@ -255,6 +255,15 @@ def encode_context(members: Iterable[Member]) -> bytes:
     """Return the context of a membership change that adds `members`; empty for none."""
     rows = rows_of(members)
     return msgspec.msgpack.encode(rows) if rows else b""
+
+
+def decode_context(context: bytes) -> dict[NodeId, Member]:
+    """Return the members that `encode_context` has encoded.
+
+    Raises:
+        ValueError: `context` is malformed.
+    """
+    return {member.id: member for member in map(_member, _decode_rows(context))}
 
 
 def rows_of(members: Iterable[Member]) -> list[Row]:
