@@ -18,8 +18,8 @@ from smtpraft.consensus.messages import (
     Role,
     SnapshotMeta,
 )
-from smtpraft.consensus.raft import Raft
-from smtpraft.fastlog import ENTRY_HEADER_BYTES, CorruptEntry, block_range
+from smtpraft.consensus.raft import SCAN_BYTES, Raft
+from smtpraft.fastlog import ENTRY_HEADER_BYTES, ENTRY_NORMAL, CorruptEntry, NotCached, block_range
 from smtpraft.types import NO_NODE
 
 APP_RESP = MessageType.APP_RESP
@@ -207,6 +207,47 @@ def _restore(raft: Raft, snapshot: SnapshotMeta) -> bool:
     raftlog.restore(snapshot)
     raft.tracker.install(membership, membership.tracked, log.last_index)
     return True
+
+
+# A leader that cannot exist.
+
+
+def check_new_leader(raft: Raft, message: Message) -> None:
+    """Check that the sender of an append, heartbeat or snapshot can be a leader. Call this before changing the term.
+
+    Nobody is elected without a sole voter, and its log has every change of the membership. So if another node leads,
+    this node's disk has gone back to the time before the others joined. Both would acknowledge entries, each unaware of
+    the other, and following that leader would drop this node's.
+
+    Raises:
+        LogConflict: this node is the sole voter.
+    """
+    if message.term < raft.term or not raft.tracker.is_singleton or raft.id not in raft.tracker.membership.voters:
+        return
+    if raft.as_reference or raft.stranger or raft.abstains:
+        return  # It applies the past of another data directory, or it knows that its log is incomplete.
+    follows = message.term == raft.term and raft.role in (Role.FOLLOWER, Role.PRE_CANDIDATE)
+    if follows and (raft.vote == message.sender or raft.log.last_term == raft.term):
+        return  # A late message of the leader whose entry has left this node as the sole voter.
+    if not _may_change_members(raft):
+        raise LogConflict(
+            f"{message.sender} leads in term {message.term}, but by its own log this node is the only voter: its data "
+            "directory has gone back to an earlier state"
+        )
+
+
+def _may_change_members(raft: Raft) -> bool:
+    """True unless it is certain that the unapplied entries, committed or not, hold no membership change."""
+    log, first = raft.log, max(raft.raftlog.applied_index, raft.log.prev_index) + 1
+    while first <= log.last_index:
+        end = log.upto_bytes(first, log.last_index, SCAN_BYTES)
+        try:
+            if any(kind != ENTRY_NORMAL for _, _, _, kind, _ in log.entries(first, end)):
+                return True
+        except NotCached:
+            return True
+        first = end + 1
+    return False
 
 
 # Requests that are forwarded to the leader, and changes of leader.

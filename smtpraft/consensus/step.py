@@ -56,6 +56,8 @@ def step(raft: Raft, message: Message) -> None:
     kind = message.type
     if raft.promised_ticks and (kind is VOTE or kind is PRE_VOTE) and message.context != TRANSFER:
         return  # We promised not to vote. Leader stickiness is not enough, because a higher term resets it.
+    if (kind is APP or kind is HEARTBEAT or kind is SNAP) and message.sender != raft.leader_id:
+        follower.check_new_leader(raft, message)
     if message.term and message.term != raft.term:
         if message.term > raft.term:
             if not _step_higher(raft, message):
