@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 from smtpraft import fastlog
 from smtpraft.cluster.base import envelope, timekeeping
+from smtpraft.cluster.base.addresses import Peer
 from smtpraft.cluster.base.clock import passed_s
 from smtpraft.cluster.base.durations import COMMIT_BUCKETS_S, Durations
 from smtpraft.cluster.base.machine import StateDamaged, StateMachine
@@ -612,6 +613,10 @@ class Node:
     def proposals_failed(self) -> int:
         """The number of local proposals since the start that were not applied, or whose outcome is unknown."""
         return self._driver.proposals.failed_count
+
+    def dialled_peers(self) -> list[Peer]:
+        """Return the nodes that this one dials: the other members, and those that its log does not name yet."""
+        return [link.peer for link in self._driver.transport.links.values()]
 
     def traffic(self) -> dict[NodeId, PeerStats]:
         """Return the transport's counters of each peer."""

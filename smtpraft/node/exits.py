@@ -12,14 +12,13 @@ import errno
 import logging
 import os
 import sqlite3
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
 from smtpraft.admin.client.exits import CommandError, Exit
 from smtpraft.admin.troubles.absence import EXITS, explain_exit
 from smtpraft.cluster import NodeOptions, NodeStatus, Peer
-from smtpraft.cluster.base.addresses import parse_peer
 from smtpraft.cluster.network.handshake import ANY_CLUSTER, NodeIdentity
 from smtpraft.cluster.operations.discovery import CannotJoin
 from smtpraft.cluster.operations.identify import report_exit
@@ -137,8 +136,10 @@ def cause_of(error: BaseException) -> str:
     return next((name for name in EXITS if name in names), "Exception")
 
 
-async def report(error: BaseException, config: Config, secret: bytes | None, status: NodeStatus | None) -> None:
-    """Tell the members why this node stops. There is no `status` if its start failed early."""
+async def report(
+    error: BaseException, config: Config, secret: bytes | None, status: NodeStatus | None, peers: Sequence[Peer] = ()
+) -> None:
+    """Tell the members why this node stops. There are no `status` and `peers` if its start failed early."""
     cause = cause_of(error)
     if (known := explain_exit(config.node.id, cause)).strands_mail:
         with contextlib.suppress(OSError):
@@ -146,7 +147,6 @@ async def report(error: BaseException, config: Config, secret: bytes | None, sta
         log.error("%s %s", known.cause, known.remedy.replace("DATA_DIR", config.node.data_dir))
     try:
         options = node_options(config, secret)
-        peers = [parse_peer(f"{peer.id}={peer.address}") for peer in status.peers] if status else []
     except ConfigError:
         return
     peers = peers or await asyncio.to_thread(_stored_peers, options) or list(options.peers)

@@ -143,10 +143,10 @@ async def _run(daemon: Daemon, secret: bytes | None) -> tuple[int, BaseException
         status, failure = Exit.SOFTWARE, error
     if failure is not None:
         try:
-            last_status = daemon.node.status()
+            last_status, peers = daemon.node.status(), daemon.node.dialled_peers()
         except (AttributeError, Stopped):  # the node was not built, or not started
-            last_status = None
-        await exits.report(failure, daemon.config, secret, last_status)
+            last_status, peers = None, []
+        await exits.report(failure, daemon.config, secret, last_status, peers)
     return status, failure
 
 
