@@ -402,6 +402,7 @@ class Overview(Handlers):
             },
             leader_id=status.leader_id,
             behind_bytes=leader.behind_bytes if leader else {},
+            leader_terms={each.id: each.term for each in facts.values() if each.role == "leader"},
             draining=[each.id for each in facts.values() if each.draining],
             disks={each.id: each.disk for each in facts.values()},
             conditions=conditions,

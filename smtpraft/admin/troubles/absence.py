@@ -41,8 +41,8 @@ _HEALS: Final = "Check the disk of {node}, and start it: it fetches what it lack
 EXITS: Final = {
     "LogConflict": Explanation(
         "it has committed entries that the leader lacks, so it may have the only copy of some mail",
-        "The other nodes have probably gone back to an earlier state of their disks. Do not start or replace {node} "
-        f"yet. On its machine, {_SAVE} Then {_REPLACE}.",
+        "Its disk, or the other nodes' disks, have probably gone back to an earlier state. Do not start or replace "
+        f"{{node}} yet. On its machine, {_SAVE} Then {_REPLACE}.",
         may_pass=True,
         strands_mail=True,
     ),

@@ -162,6 +162,8 @@ class ClusterFacts:
     leader_id: str | None = None
     behind_bytes: Mapping[str, int] = field(default_factory=dict)
     """The committed entries that each member lacks, according to the leader."""
+    leader_terms: Mapping[str, int] = field(default_factory=dict)
+    """The term of each member that says that it leads."""
     draining: Sequence[str] = ()
     disks: Mapping[str, str] = field(default_factory=dict)
     conditions: Mapping[str, NodeCondition] = field(default_factory=dict)
@@ -223,6 +225,19 @@ def _lacks_storing_majority(facts: ClusterFacts) -> bool:
     """True if a majority of the voters answers, but hung disks leave no majority that can store."""
     up = sum(voter not in facts.missing for voter in facts.voters)
     return up - len(_hung_voters(facts)) <= len(facts.voters) // 2 < up
+
+
+def _leaders(facts: ClusterFacts) -> Iterator[TroubleView]:
+    terms = list(facts.leader_terms.values())
+    if rivals := [node for node, term in facts.leader_terms.items() if terms.count(term) > 1]:
+        details = [
+            "Each accepts mail that the other does not know. A data directory has gone back to an earlier state."
+        ]
+        remedy = (
+            "Stop the node whose disk was restored, at once, and keep its data directory. Save its mail, and then "
+            "replace it: `smtpraft help manual troubleshooting` has the steps."
+        )
+        yield TroubleView("database", _CRITICAL, f"{' and '.join(rivals)} lead in the same term", details, remedy)
 
 
 def _majority(facts: ClusterFacts) -> Iterator[TroubleView]:
@@ -843,7 +858,7 @@ def _load(facts: ClusterFacts) -> Iterator[TroubleView]:
 
 
 RULES: Final[list[Callable[[ClusterFacts], Iterator[TroubleView]]]] = [
-    *(_stalls, _majority, _outages, _ways_out, _filters, _readiness, _lags, _queue, _certificates),
+    *(_leaders, _stalls, _majority, _outages, _ways_out, _filters, _readiness, _lags, _queue, _certificates),
     *(_refusals, _losses, _logins, _maildirs),
     *(_settings, _document, _restored, _copies, _keys, _databases, _disks, _sightings, _nodes, _clocks, _tasks),
     *(_backups, _load),

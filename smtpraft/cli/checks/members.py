@@ -58,6 +58,7 @@ def _facts_of_older(view: Mapping[str, Any]) -> ClusterFacts:
         clocks={node["id"]: node["clock"] for node in up if "clock" in node},
         missing=[node["id"] for node in nodes if node["state"] != "up"],
         abstaining=[node["id"] for node in up if node.get("abstains")],
+        leader_terms={node["id"]: node["term"] for node in up if node.get("role") == "leader"},
         draining=[node["id"] for node in up if node.get("draining")],
         disks={node["id"]: node["disk"] for node in up},
         differences=msgspec.convert(view.get("settings_differences", []), list[DifferenceView]),

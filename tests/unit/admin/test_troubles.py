@@ -155,6 +155,12 @@ def test_a_node_without_a_way_out_is_named_with_the_cause(way: NoWayOut, title: 
     assert trouble.details[0].endswith(way.reason)
 
 
+def test_two_leaders_are_critical_only_in_one_term() -> None:
+    assert judged(leader_terms={"a": 3, "b": 4}).level == "ok"  # the old one has not heard of the election yet
+    view = judged(leader_terms={"a": 3, "b": 3})
+    assert (view.level, view.headline) == ("critical", "a and b lead in the same term")
+
+
 def test_a_rebuild_that_an_operator_asked_for_is_neither_damage_nor_a_bug() -> None:
     report = StateReport(rebuilt=f"queue.db: {REQUESTED}", outvoted=["outvoted-7.snap"])
     seen = {"a": [Sighting("b", "returned", "StateDamaged")]}
