@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
+import shutil
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing
 from pathlib import Path
@@ -13,13 +15,18 @@ import apsw
 import pytest
 from msgspec.json import encode
 
+from smtpraft.admin.client.exits import Exit
 from smtpraft.cluster.base.level import LEVEL
+from smtpraft.cluster.healing.verdicts import DIFFERS
 from smtpraft.cluster.snapshot.backup import check_file
 from smtpraft.spool.database.store import Store
 from smtpraft.spool.database.sums import row_sum
 from smtpraft.spool.digest import POINT_INTERVAL
+from smtpraft.spool.errors import SpoolDamaged
 from smtpraft.spool.types import number_of
-from tests.rig.cluster.commands import run, smtpraft
+from tests.rig.cluster.commands import run, smtpraft, typed
+from tests.rig.cluster.forking import Forked
+from tests.rig.cluster.machines import loopback_machines
 from tests.rig.cluster.nodes import PATIENT, RigNode, Stage, log_of
 from tests.rig.cluster.previous import launch_previous, levels, unbuilt
 from tests.rig.cluster.state import at_one_index, read_state
@@ -272,6 +279,26 @@ async def test_the_messages_that_only_an_outvoted_database_holds_are_named(direc
         await until(names_it, "the trouble names the message")
 
 
+@pytest.mark.slow
+async def test_if_only_an_outvoted_database_is_left_the_operator_reinstates_it(directory: Path) -> None:
+    async with with_waiting_mail(directory) as stage:
+        outvoted, *damaged = stage.cluster.nodes
+        stage.kill(*stage.cluster.nodes)
+        SpoolDamaged(str(database(outvoted)), f"a majority {DIFFERS}").note()
+        for node in damaged:
+            break_pages(node)
+        for node in stage.cluster.nodes:
+            stage.cluster.launch(node)
+        await says(stage, damaged[0], f"database of {outvoted.id} is set aside")
+        trouble = await says(stage, damaged[0], f"database of {damaged[0].id} is damaged")
+        assert f"`smtpraft member reinstate {outvoted.id}`" in trouble["remedy"]
+        assert "damaged or lost" in (await run(damaged[0], "member", "reinstate", damaged[0].id)).stderr
+
+        assert (await run(damaged[0], "member", "reinstate", outvoted.id)).returncode == 0
+        await takes_mail(stage, *stage.cluster.nodes)
+        assert "does not wait" in (await run(damaged[0], "member", "reinstate", outvoted.id)).stderr
+
+
 async def test_a_wrong_total_on_all_nodes_stops_nobody(directory: Path) -> None:
     async with with_waiting_mail(directory) as stage:
         nodes = stage.cluster.nodes
@@ -344,3 +371,40 @@ async def test_a_damaged_database_comes_back_from_members_of_the_previous_releas
         await restarts(stage, damaged)
         await says(stage, damaged, f"{damaged.id} has rebuilt")
         await deliver(stage)
+
+
+@pytest.mark.slow
+async def test_a_first_node_from_before_the_others_joined_stops_and_tells_them(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    async with loopback_machines(capsys) as machines:
+        invitations = await machines.init()
+        data, image = machines.folder(1) / "data", machines.directory / "image"
+        await machines.wait_takes_mail(1)
+        machines.kill(1)
+        shutil.copytree(data, image, ignore=shutil.ignore_patterns("*.sock"))
+        await machines.serve(1)
+        for number, invitation in enumerate(invitations, 2):
+            await machines.join(number, invitation, "--force")
+            await machines.serve(number)
+
+        async def all_vote() -> bool:
+            return [list((await machines.roles(number)).values()) for number in (2, 3)] == [["voter"] * 3] * 2
+
+        await until(all_vote)
+        machines.kill(1)
+        shutil.rmtree(data)
+        image.rename(data)
+        await machines.wait_takes_mail(2)
+
+        (log := machines.directory / "last.log").touch()
+        first = machines.running[1] = Forked(["serve", machines.file(1)], os.environ, log)
+        assert await asyncio.to_thread(first.wait, LIMIT_S) == Exit.CONFIG
+        assert "this node is the only voter" in log.read_text()
+
+        async def is_told() -> bool:
+            _, output, errors = await typed(capsys, "status", "--config", machines.file(2))
+            return "mx1 stopped with LogConflict" in output + errors
+
+        await until(is_told)
+        await machines.wait_takes_mail(2)

@@ -17,8 +17,10 @@ from smtpraft.cluster.base.queries import NO_ARGUMENTS
 from smtpraft.cluster.base.repairs import REBUILD, RECOMPUTE, REINSTATE
 from smtpraft.cluster.network.rpc import Declined
 from smtpraft.spool import commands
+from smtpraft.spool.digest import POINT_INTERVAL
 from smtpraft.spool.errors import ASIDE_SUFFIX, SpoolDamaged
 from smtpraft.tools.simulator.plan import Plan
+from smtpraft.tools.simulator.sick.database import flip_digest
 from smtpraft.tools.simulator.timeline import MS, S
 from smtpraft.tools.simulator.world import World
 
@@ -62,6 +64,12 @@ class Scene:
         world.wait(500 * MS)
         for host in self.hosts:
             host.has_wrong_database = True  # the simulator then lets it stop for a rebuild
+        if compacts and nodes > 1:
+            self.stop(*self.hosts)
+            for host in self.hosts:
+                host.has_lost_its_file = True  # as after `init` and `join`, its settings name no peer
+                host.start()
+            self.wait_serving(self.hosts)
 
     def begin(self, host, work):
         """Start the coroutine that `work` makes of the host's node; return its task."""
@@ -77,10 +85,10 @@ class Scene:
     def order(self, host, query):
         return self.begin(host, lambda node: node.ask(node.id, query, NO_ARGUMENTS))
 
-    def write(self, host, count):
+    def write(self, host, count, size_bytes=4000):
         for _ in range(count):
             key = f"key-{len(self.keys)}"
-            command = commands.encode_key(commands.KEY_PUT, key, None, b"." * 4000)
+            command = commands.encode_key(commands.KEY_PUT, key, None, b"." * size_bytes)
             self.call(host, lambda node, command=command: node.replicate(command))
             self.keys.append(key)
 
@@ -220,6 +228,7 @@ def test_every_wait_for_a_snapshot_has_a_way_out(scene, why, states):
     if WAY_BACK[why] == "none":
         assert "`smtpraft recover`" in remedies(waiting)
         assert "reinstate" not in remedies(waiting)
+        assert all(waiting[0].process.wires.connected(host.id) for host in majority[1:])
         assert isinstance(order.exception(), Declined)
         assert not any(map(was_replaced, waiting))
         return
@@ -280,3 +289,56 @@ def test_a_node_without_peers_takes_its_database_back_at_once(scene):
     host.start()
     assert report(host).reinstated
     scene.check_all_is_there([host])
+
+
+def test_a_node_with_a_damaged_copy_of_the_addresses_is_still_dialled(scene):
+    scene = scene()
+    host = scene.hosts[2]
+    scene.stop(host)
+    spoil(host, "damaged")
+    host.disk.flip("snapshot/members", 200)
+    host.start()
+    assert list(host.process.roster.members) == [host.id]
+    scene.check_all_is_there(scene.hosts)
+
+
+def diverge_and_fall_behind(scene):
+    """Return a stopped node whose digest differs at its last point, and that needs the leader's snapshot."""
+    first, _, wrong = scene.hosts
+    flip_digest(scene.world, wrong)
+    wrong.process.healing._outvote = lambda _: None  # it stops before it has learned the verdict
+    scene.write(first, POINT_INTERVAL, 10)
+    scene.world.wait(1 * S)
+    scene.leave_behind(wrong)
+    return wrong
+
+
+@pytest.mark.parametrize("is_decided", [True, pytest.param(False, marks=pytest.mark.slow)])
+def test_the_leaders_snapshot_waits_until_the_copy_of_a_differing_database_is_safe(scene, is_decided):
+    scene = scene()
+    wrong = diverge_and_fall_behind(scene)
+    wrong.start()
+    index, snapshots = wrong.process.applier.applied_index, wrong.process.snapshots
+    keep = snapshots.keep_outvoted
+
+    async def keep_slowly():
+        await asyncio.sleep(2)
+        await keep()
+
+    snapshots.keep_outvoted = keep_slowly
+    if not is_decided:
+        wrong.process.healing._outvote = lambda _: None
+    scene.check_all_is_there(scene.hosts)
+    assert report(wrong).outvoted == [f"snapshot/outvoted-{index}.snap"]
+
+
+def test_a_node_that_is_outvoted_again_after_a_replay_takes_a_snapshot(scene):
+    """Its log may differ from the majority's. It would then replay it, and be outvoted, for ever."""
+    scene = scene(compacts=False)
+    host = scene.hosts[2]
+    for waits in (False, True):
+        scene.stop(host)
+        spoil(host, "outvoted")
+        host.start()
+        assert bool(report(host).awaited) == waits
+        scene.check_all_is_there(scene.hosts)
