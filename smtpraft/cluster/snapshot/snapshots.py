@@ -500,7 +500,9 @@ class Snapshots:
             return None
         if term != FOR_REBUILD and info.index <= self._core.commit_index:
             return False
-        return (self.may_replace() and self._rebuilder.wants(term, info)) or None
+        if term != FOR_REBUILD and not self.may_replace():
+            return None
+        return self._rebuilder.wants(term, info) or None
 
     def _complete(self, peer: NodeId, term: int, info: SnapshotInfo) -> None:
         if term != FOR_REBUILD:
