@@ -310,6 +310,8 @@ def diverge_and_fall_behind(scene):
     scene.write(first, POINT_INTERVAL, 10)
     scene.world.wait(1 * S)
     scene.leave_behind(wrong)
+    scene.write(first, POINT_INTERVAL, 10)  # the leader's heartbeats now show a digest that it cannot compare
+    scene.world.wait(1 * S)
     return wrong
 
 
