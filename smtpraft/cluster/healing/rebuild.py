@@ -335,7 +335,7 @@ class Rebuild:
 
     async def _restart_for_older_leader(self, host: Host, offers: dict[NodeId, SnapshotOffer]) -> None:
         others_suffice = 2 * len(offers) > len(host.transport.traffic()) + 1  # to elect while this node abstains
-        peers = filter(host.transport.connected, host.transport.traffic())
+        peers = {*offers, *filter(host.transport.connected, host.transport.traffic())}
         if others_suffice and host.core.leader_id in offers and all(is_older(host, peer) for peer in peers):
             await host.snapshots.run(lambda: self.store(RebuildRecord(self.reason, drops_log=True)))
             raise Fatal(

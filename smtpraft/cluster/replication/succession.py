@@ -5,8 +5,8 @@ a successor. Only two things bar a node: the operator's order to stand aside, an
 vote would wait.
 
 A leader hands over on request, or if it is stalled, full or hung and another voter has a lower penalty. It tries the
-voters in the order of their rank, each for one election timeout, because it cannot see who is barred. A leader with a
-bad link steps down instead, because no follower can get its last entries.
+voters in the order of their rank, each for one election timeout, because it cannot see who is barred. It steps down
+instead if no follower can get its last entries: its link is bad, or nothing has committed since its last round.
 
 None of this affects safety. Event loop thread only; times are monotonic seconds.
 """
@@ -20,6 +20,7 @@ from typing import Final
 
 from smtpraft.cluster.base.settings import NodeOptions
 from smtpraft.cluster.network.heartbeats import Heartbeats
+from smtpraft.cluster.network.progress import Cause
 from smtpraft.cluster.network.transport import Transport
 from smtpraft.cluster.replication.stalls import Stalls
 from smtpraft.cluster.upkeep.disk_health import FAR_SLOWER, DiskHealth, DiskState
@@ -69,7 +70,7 @@ class Succession:
         self._timeout_s = options.election_timeout_ms / 1000
         self._untried: list[NodeId] = []
         self._round_at = self._gave_up_at = -inf
-        self._deposed_term = -1
+        self._deposed_term = self._round_index = -1  # the second is the commit index at the last round
         self.stand_aside_until = 0.0
         """Until this time the node does not campaign, because it was asked to step down."""
         self.successor = NO_NODE
@@ -88,20 +89,13 @@ class Succession:
         core.raft.delay_ticks = round(delay_s * 1000 / self._options.tick_ms)
         core.barred = disk.hangs or now < self.stand_aside_until
         if core.role is not Role.LEADER:
-            self._untried, self._round_at = [], -inf
-        elif self._stalls.is_blamed and self._options.election == ELECTION_RAFT:
-            self._give_up(now)
-            self._deposed_term = core.term
-            core.step_down()
+            self._untried, self._round_at, self._round_index = [], -inf, -1
+        elif self._stalls.is_blamed:
+            self._step_down(now)
         elif self._untried and not core.transfer_in_progress:
             self.hand_over(self._untried, now)
         elif now >= self._round_at and (disk.hangs or penalty >= Penalty.FULL):
-            better = [node for node in self.ranked(now) if self._is_better(node, penalty, now)]
-            if better and self._stalls.is_stalled:
-                self._give_up(now)
-            elif better:
-                disk_log.warning("disk is not fit to lead state=%s, handing over to=%s", disk.state.value, better[0])
-            self.hand_over(better, now)
+            self._make_way([node for node in self.ranked(now) if self._is_better(node, penalty, now)], now)
         self.is_quiet = not (penalty or core.barred or self._untried) and disk.state is DiskState.OK
 
     def offer(self, node: NodeId, is_urgent: bool, now: float) -> bool:
@@ -117,11 +111,30 @@ class Succession:
             self._round_at, self.is_quiet = now + PAUSE_TIMEOUTS * self._timeout_s, False
             self._core.transfer_leader(self.successor)
 
+    def _make_way(self, better: list[NodeId], now: float) -> None:
+        core = self._core
+        if not better:
+            return
+        if self._round_index == core.commit_index < core.log.last_index:
+            self._step_down(now)  # nothing has committed since the last round, so nobody can get its entries
+            return
+        if self._stalls.is_stalled:
+            self._give_up(now)
+        else:
+            disk_log.warning("disk is not fit to lead state=%s, handing over to=%s", self._disk.state.value, better[0])
+        self._round_index = core.commit_index
+        self.hand_over(better, now)
+
+    def _step_down(self, now: float) -> None:
+        if self._options.election == ELECTION_RAFT:
+            self._give_up(now)
+            self._deposed_term = self._core.term
+            self._core.step_down()
+
     def _give_up(self, now: float) -> None:
         if not self._stalls.gave_up:
-            stalls_log.warning(
-                "giving up leadership cause=%s unfit_s=%d", self._stalls.causes()[self._core.id], UNFIT_S
-            )
+            cause = self._stalls.causes().get(self._core.id, Cause.DISK.value)
+            stalls_log.warning("giving up leadership cause=%s unfit_s=%d", cause, UNFIT_S)
         self._gave_up_at, self._stalls.gave_up = now, True
 
     def ranked(self, now: float) -> list[NodeId]:

@@ -25,7 +25,7 @@ SICK: Final = (
         "self._heartbeats.stalled = frozenset()",
         needs="hung-disk",
     ),
-    Bug("a leader whose appends are lost leads on", _SUCCESSION, "core.step_down()", "pass", needs="small-mtu"),
+    Bug("a leader whose appends are lost leads on", _SUCCESSION, "self._core.step_down()", "pass", needs="small-mtu"),
     Bug(
         "mail stays with an owner that has no way out",
         "delivery/wayout/moves.py",
@@ -104,8 +104,8 @@ FORBIDDING: Final = (
     Bug(
         "a leader with a bad link stays if all others have given up before",
         _SUCCESSION,
-        "elif self._stalls.is_blamed and",
-        "elif self._stalls.is_blamed and not all(map(self._stalls.has_given_up, self.ranked(now))) and",
+        "elif self._stalls.is_blamed:",
+        "elif self._stalls.is_blamed and not all(map(self._stalls.has_given_up, self.ranked(now))):",
     ),
     Bug(
         "nodes that all wait for a snapshot wait for ever",
