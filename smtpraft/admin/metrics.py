@@ -87,7 +87,7 @@ def raft_metrics(status: NodeStatus) -> list[Metric]:
         gauge("raft_abstains", "1 if this node does not vote, because its disk lost part of the log.", status.abstains),
         labelled(
             "raft_stalled",
-            "1 with the cause if this node does not do its work: disk, database, link, cpu; or starved.",
+            "1 with the cause if this node does not do its work: disk, database, link or cpu.",
             "cause",
             {cause.value: status.stalled.get(status.node_id) == cause for cause in Cause},
         ),

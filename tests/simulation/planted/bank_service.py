@@ -254,4 +254,11 @@ SERVICE: Final = (
         "",
         needs="document",
     ),
+    Bug(
+        "no entry is binding",
+        "cluster/replication/binding.py",
+        "if session and self._is_binding(command):",
+        "if False:",
+        needs="document",
+    ),
 )

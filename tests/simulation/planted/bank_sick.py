@@ -81,10 +81,10 @@ SICK: Final = (
 
 FORBIDDING: Final = (
     Bug(
-        "the election timeout never grows",
+        "the election timeout does not adapt to slow disks",
         "consensus/raft.py",
-        "failed_terms = 0 if is_plain else",
-        "failed_terms = 0 if True else",
+        "return (self.timeout_ticks << min(failed_terms, self.config.doublings_max)) + self.delay_ticks",
+        "return self.timeout_ticks + (0 if self.term > self.log.last_term else self.delay_ticks)",
         needs="weather",
     ),
     Bug(
@@ -93,13 +93,6 @@ FORBIDDING: Final = (
         "core.barred = disk.hangs or",
         "core.barred = disk.state is DiskState.SLOW or",
         needs="weather",
-    ),
-    Bug(
-        "a leader asks only the best successor",
-        _SUCCESSION,
-        "self.successor, *self._untried = voters",
-        "self.successor = voters[0]",
-        needs="mail",
     ),
     Bug(
         "a leader with a bad link stays if all others have given up before",

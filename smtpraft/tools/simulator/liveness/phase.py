@@ -23,13 +23,13 @@ from smtpraft.tools.simulator.liveness.operator import ORDERS, give_order
 from smtpraft.tools.simulator.liveness.weather import begin_weather, end_weather
 from smtpraft.tools.simulator.mail.traffic import MailTraffic
 from smtpraft.tools.simulator.ready import failed_checks
+from smtpraft.tools.simulator.sick.drills import ARRIVE_S
 from smtpraft.tools.simulator.sick.kinds import UNFIT_TO_LEAD, Cure, sicken
 from smtpraft.tools.simulator.timeline import MS, S
 from smtpraft.tools.simulator.violation import Violation
 from smtpraft.tools.simulator.workload import Workload
 
 ACCEPT_S: Final = 20
-ARRIVE_S: Final = 30
 EXCUSED_S_MAX: Final = 120
 STEP_US: Final = 100 * MS
 PROBE_US: Final = 1 * S
@@ -76,24 +76,36 @@ class Liveness:
         end_weather(world)
 
     def _make_history(self) -> dict[Host, Cure]:
-        """Return the minority that stays in trouble. Every second history repeats one kind of event."""
+        """Return the minority that stays in trouble."""
         random = self._random
         if random.random() < 0.3:
             self._run_planned_faults()
-        kinds = [random.choice((*TROUBLES, *ORDERS))] if random.random() < 0.5 else [*TROUBLES, *ORDERS]
         self._wait(random.choice(RESTS_US))
-        for _ in range(random.randrange(4)):
-            kind, victims = random.choice(kinds), self._victims()
-            if kind in ORDERS:
-                self._order(kind, victims)
-            else:
-                cures = [self._strike(host, kind) for host in victims[: random.choice((1, 1, 1, len(victims)))]]
-                self._wait(random.choice(LENGTHS_US))
-                for cure in cures:
-                    cure()
-            self._wait(random.choice(RESTS_US))
-        kinds = [kind for kind in kinds if kind in TROUBLES] or [*TROUBLES]
-        return {host: self._strike(host, random.choice(kinds)) for host in self._minority()}
+        if random.random() < 0.3:  # one trouble strikes one leader after the other, so that all remember it
+            troubles = [random.choice(TROUBLES)]
+            for _ in self._voters()[1:3]:
+                self._pass_through(troubles[0], self._victims(1.0)[:1], LENGTHS_US[-1])
+        else:
+            troubles = [*TROUBLES]
+            for kind in random.choices((*TROUBLES, *ORDERS), k=random.randrange(4)):
+                self._pass_through(kind, self._some(self._victims(0.8)), random.choice(LENGTHS_US))
+        minority = self._minority()
+        if random.random() < 0.5:  # an order is still being carried out
+            others = [host for host in self._voters() if host not in minority]
+            self._pass_through(random.choice(ORDERS), random.choice((others, others[:1])), 0, rests_us=(STEP_US,))
+        return {host: self._strike(host, random.choice(troubles)) for host in minority}
+
+    def _pass_through(self, kind: str, hosts: list[Host], length_us: int, rests_us: Sequence[int] = RESTS_US) -> None:
+        """Give an order to `hosts`, or put them in trouble for `length_us`."""
+        if kind in ORDERS:
+            for host in hosts:
+                give_order(self._world, self._random, kind, host)
+        else:
+            cures = [self._strike(host, kind) for host in hosts]
+            self._wait(length_us)
+            for cure in cures:
+                cure()
+        self._wait(self._random.choice(rests_us))
 
     def _run_planned_faults(self) -> None:
         """Let the plan's own faults meet the weather and the operator."""
@@ -102,29 +114,27 @@ class Liveness:
         self._faults.start(keeps_voters=True)
         self._workload.start()
         self._wait(PLANNED_US // 2)
-        self._order(self._random.choice(ORDERS), self._victims())
-        self._wait(PLANNED_US // 2)
+        self._pass_through(self._random.choice(ORDERS), self._some(self._victims(0.8)), 0, (PLANNED_US // 2,))
         self._workload.stop_on(self._faults.heal_a_majority(of_all=True))
         world.calm = True
 
-    def _order(self, order: str, victims: list[Host]) -> None:
-        for host in victims[: self._random.choice((1, 2, len(victims)))]:
-            give_order(self._world, self._random, order, host)
+    def _some(self, hosts: list[Host]) -> list[Host]:
+        return hosts[: self._random.choice((1, 1, 2, len(hosts)))]
 
     def _voters(self) -> list[Host]:
         # While all nodes rebuild their databases, none knows the members.
         self._members = state = self._world.members() if self._world.members().voters else self._members
         return [host for node, host in self._world.hosts.items() if node in (*state.voters, *state.voters_outgoing)]
 
-    def _victims(self) -> list[Host]:
-        """Return all voters, mostly with the leader first."""
+    def _victims(self, chance: float) -> list[Host]:
+        """Return all voters in a random order. With that chance, the leader comes first."""
         hosts = self._voters()
         self._random.shuffle(hosts)
-        return sorted(hosts, key=lambda host: not _leads(host)) if self._random.random() < 0.8 else hosts
+        return sorted(hosts, key=lambda host: not _leads(host)) if self._random.random() < chance else hosts
 
     def _minority(self) -> list[Host]:
         """Return voters that the others can do without. A node that has lost data may need all others."""
-        hosts, state = self._victims(), self._members
+        hosts, state = self._victims(0.8), self._members
         if any(host.damaged or host.rotten or host.replaced or host.refused for host in hosts):
             return []
         spare = min((len(voters) - 1) // 2 for voters in (state.voters, state.voters_outgoing) if voters)

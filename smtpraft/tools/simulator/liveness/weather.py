@@ -27,7 +27,7 @@ def begin_weather(world: Cluster, random: Random) -> None:
     disks, link = random.choice(("alike", "alike", "mixed", "fast")), random.choice(("narrow", "distant", "fast"))
     sync_us = random.choice(SYNCS_US)
     for host in world.hosts.values() if disks != "fast" else ():
-        host.slow_disk_us = sync_us if disks == "alike" else random.choice(SYNCS_US)
+        host.slow_disk_us = sync_us if disks == "alike" else random.choice((1 * MS, *SYNCS_US[-2:]))
     if link == "narrow":
         world.network.streams.line_bits_per_s = random.choice(BITS_PER_S)
     if link == "distant" or (link, disks) == ("fast", "fast"):
