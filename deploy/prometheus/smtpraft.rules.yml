@@ -115,7 +115,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The disk of {{ $labels.instance }} is slow"
-          description: "It does not lead while that lasts."
+          description: "Mail may be delayed. If it leads, `smtpraft leader transfer` moves that work."
 
       - alert: SmtpraftDiskFull
         expr: smtpraft_disk_full == 1

@@ -12,6 +12,7 @@ _MAY_LAG_OPS: Final = frozenset(
     for op in (
         *(commands.ACCEPT, commands.CHUNK, commands.FORGET_UPLOAD, commands.OUTCOMES),
         *(commands.RELEASE, commands.FLUSH, commands.MOVE, commands.KEY_PUT, commands.KEY_DELETE),
+        *(commands.EXPIRE_QUARANTINE, commands.EXPIRE_KEPT),  # such mail is not being delivered
     )
 )
 # Strangers cause bans and policies. If those were binding, a stranger could stop the mail of a node that lags.

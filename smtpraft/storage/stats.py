@@ -64,10 +64,6 @@ class WriteTimes:
         """Return the longest duration, or 0 if no write has finished within the last `within_s`."""
         return max(self._seconds) if self._clock() - self._at <= within_s else 0.0
 
-    def least_s(self, count: int) -> float:
-        """Return the shortest duration of the last `count` writes."""
-        return min(self._seconds[-count:])
-
     @property
     def median_s(self) -> float:
         """The median duration of the last three writes."""
@@ -76,7 +72,3 @@ class WriteTimes:
     def last_at_least(self, count: int, seconds: float) -> bool:
         """True if each of the last `count` writes took at least `seconds`."""
         return min(self._seconds[-count:]) >= seconds
-
-    def last_below(self, count: int, seconds: float) -> bool:
-        """True if each of the last `count` writes took less than `seconds`."""
-        return max(self._seconds[-count:]) < seconds

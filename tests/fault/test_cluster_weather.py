@@ -13,8 +13,8 @@ import pytest
 
 from tests.rig.cluster.journal import Fault
 from tests.rig.cluster.nodes import RigNode, Stage, log_of
+from tests.rig.starving import group_of, starved
 from tests.rig.waiting import until
-from tests.swarm.starving import group_of, starved
 
 from .figures import Figures
 from .syscalls import Strace

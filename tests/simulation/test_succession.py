@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import itertools
 from dataclasses import replace
-from functools import partial
 
 import pytest
 
+from smtpraft.cluster.network.progress import Cause
 from smtpraft.cluster.replication import succession
-from smtpraft.storage.disk_space import Room
 from smtpraft.tools.simulator.liveness.operator import give_order
 from smtpraft.tools.simulator.sick.kinds import sicken
 from smtpraft.tools.simulator.timeline import MS, S
@@ -33,8 +32,8 @@ def make_unwilling(host, kind):
             node.succession.stand_aside_until = node.now() + 60
         case "abstains":
             node.core.raft.abstains_through = node.core.term
-        case "full":  # it takes no mail, but its log still has room
-            host.room = partial(Room, 0, 1000, read_only=False)
+        case "full":
+            host.is_nearly_full = True
         case "slow":
             host.slow_disk_us = 100 * MS
         case "gave up":
@@ -62,7 +61,7 @@ def begin(world, leader, reason):
 
 
 def successor_after(world, leader, followers, reason):
-    write(world, followers, 1)
+    write(world, followers, 2)
     begin(world, leader, reason)
     write(world, followers, 8, lambda: any(host.process.leads for host in followers))
     world.wait(500 * MS)  # one that had to win, for its longer log, may hand over again
@@ -87,6 +86,21 @@ def test_a_voter_with_a_penalty_takes_over_if_there_is_no_better_one(calm, reaso
     for host in followers:
         make_unwilling(host, kind)
     assert successor_after(world, leader, followers, reason) is not None
+
+
+@pytest.mark.parametrize("fault", ["full", "link"])
+def test_a_fault_that_all_voters_share_does_not_pass_leadership_around(calm, fault):
+    world, leader, followers = calm()
+    world.network.distance_us = 10 * MS
+    for host in (*followers, leader):
+        if fault == "full":
+            make_unwilling(host, fault)
+            world.wait(1 * S)
+        else:  # a verdict from before a repair
+            host.process.stalls._causes = {host.id: Cause.LINK}
+    give_order(world, world.random, "restart", leader)
+    writes = write(world, followers, 5)
+    assert (world.elections, {each.outcome for each in writes}) == (2, {"done"})
 
 
 def test_a_leader_that_nobody_relieves_takes_proposals_between_its_rounds(calm):

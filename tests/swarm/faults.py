@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import contextlib
-import os
 import random
 import signal
 import threading
 import time
 from collections import Counter
 from collections.abc import Iterator, Sequence
+
+from tests.rig.starving import frozen, signal_all
 
 from .cluster import Cluster, Node
 from .far_side import FarSide
@@ -81,7 +82,7 @@ class Faults:
                 with frozen([pid]):
                     time.sleep(step.length_s)
             else:
-                _signal([pid], signal.SIGKILL)
+                signal_all([pid], signal.SIGKILL)
         return f"{kind} of {node.name}"
 
     def _partition(self, step: Step) -> str:
@@ -113,18 +114,3 @@ def kill(nodes: Sequence[Node], length_s: float) -> None:
             node.start()
         for node in nodes:
             node.wait_alive()
-
-
-@contextlib.contextmanager
-def frozen(pids: Sequence[int]) -> Iterator[None]:
-    _signal(pids, signal.SIGSTOP)
-    try:
-        yield
-    finally:
-        _signal(pids, signal.SIGCONT)
-
-
-def _signal(pids: Sequence[int], how: signal.Signals) -> None:
-    for pid in pids:
-        with contextlib.suppress(ProcessLookupError):
-            os.kill(pid, how)

@@ -14,11 +14,11 @@ from typing import Final
 import msgspec
 
 from tests.manual import ROOT
+from tests.rig.starving import group_of
 from tests.rig.waiting import until_blocking
 
 from .ledger import Ledger
 from .plan import Plan
-from .starving import group_of
 
 _UNSHARE: Final = ("unshare", "--net", "--pid", "--fork", "--kill-child", "--mount-proc")
 _INIT: Final = ("sh", "-c", '"$@"; exit $?', "init")  # as process 1, a shell collects the orphans of killed nodes

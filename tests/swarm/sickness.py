@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from smtpraft.spool.database.scrub import FIRST_AFTER_S
+from tests.rig.starving import group_of, starved
 from tests.rig.strace import attached, injecting
 from tests.rig.waiting import until_blocking
 
@@ -27,7 +28,6 @@ from .faults import Faults
 from .ledger import Ledger, Sickness
 from .mail import Mail
 from .plan import Step
-from .starving import group_of, starved
 from .watch import watching
 
 _JUDGED_S: Final = 8.0  # probes of so many seconds have to be accepted, and to arrive

@@ -5,9 +5,8 @@ from __future__ import annotations
 import subprocess
 from pathlib import Path
 
+from tests.rig.starving import starved
 from tests.rig.waiting import until_blocking
-
-from .starving import starved
 
 
 def test_without_a_cgroup_a_process_is_stopped_again_and_again_and_left_running() -> None:

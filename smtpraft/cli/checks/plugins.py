@@ -99,7 +99,9 @@ def _majority(view: dict[str, Any]) -> Finding:
     voters = len(cluster["voters"])
     up = sum(node["state"] == "up" and node["voter"] for node in nodes)
     faults = {node["id"]: fault for node in nodes if (fault := _fault(node, cluster["has_quorum"]))}
-    storing = up - sum(node["voter"] and faults.get(node["id"]) in _FAULTS for node in nodes)
+    # A full node takes no mail. It still stores the log, until it has no quorum.
+    unable = [node for node in nodes if faults.get(node["id"]) in _FAULTS and node["voter"]]
+    storing = up - sum(faults[node["id"]] != "full" or not node["has_quorum"] for node in unable)
     perf: Perf = {"voters": (voters, ""), "up": (up, ""), "term": (cluster["term"], "")}
     missing = [node["id"] for node in nodes if node["state"] != "up"]
     causes = "; ".join(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from typing import Final
 
 from smtpraft.cluster.replication.driver import Driver
@@ -23,39 +24,29 @@ async def hand_over(driver: Driver, to: NodeId | None) -> NodeId | None:
     Raises:
         SmtpRaftError: this node is not the leader, or `to` is not another reachable voter.
     """
-    return driver.succession.successor if _begin(driver, to) and await _wait_replaced(driver, TRANSFER_S) else None
+    with contextlib.suppress(OutcomeUnknown):
+        return await hand_over_on_request(driver, to, TRANSFER_S)
+    return None
 
 
-async def hand_over_on_request(driver: Driver, to: NodeId | None) -> NodeId | None:
+async def hand_over_on_request(driver: Driver, to: NodeId | None, wait_s_max: float = REQUESTED_S_MAX) -> NodeId | None:
     """As `hand_over`, for an operator. None means that there is no reachable voter, and that nothing was begun.
 
     Raises:
         OutcomeUnknown: the successor has not taken over yet. TIMEOUT_NOW cannot be withdrawn, so it still can.
         SmtpRaftError: as for `hand_over`.
     """
-    if not _begin(driver, to):
-        return None
-    wait_s = min(max(TRANSFER_S, driver.options.election_timeout_ms / 1000), REQUESTED_S_MAX)
-    is_replaced, target = await _wait_replaced(driver, wait_s), driver.succession.successor
-    if not is_replaced:
-        raise OutcomeUnknown(
-            f"{target} has not taken leadership over within {wait_s:g} s{MAY_STILL}do so: check with member list"
-        )
-    return target
-
-
-async def _wait_replaced(driver: Driver, timeout_s: float) -> bool:
-    return await driver.wait_until(lambda: driver.core.role is not Role.LEADER, timeout_s)
-
-
-def _begin(driver: Driver, to: NodeId | None) -> bool:
-    """Start the transfer. Return False if there is no reachable voter."""
-    core = driver.core
+    core, succession = driver.core, driver.succession
     if core.role is not Role.LEADER:
         advice = f"{core.leader_id} does; ask there" if core.leader_id else "and knows no leader; try again later"
         raise SmtpRaftError(f"node {driver.id} does not lead, {advice}")
-    voters = driver.succession.ranked(driver.now())
-    if to is not None and to not in voters:
+    if not (voters := [node for node in succession.ranked(driver.now()) if to in (None, node)]):
+        if to is None:
+            return None
         raise SmtpRaftError(f"{to} is not another reachable voter of this cluster")
-    driver.guard(lambda: driver.succession.hand_over(voters if to is None else [to], driver.now()))
-    return bool(voters)
+    driver.guard(lambda: succession.hand_over(voters, driver.now()))
+    wait_s = min(max(TRANSFER_S, len(voters) * driver.options.election_timeout_ms / 1000), wait_s_max)
+    if not await driver.wait_until(lambda: core.role is not Role.LEADER, wait_s):
+        waited = f"{succession.successor} has not taken leadership over within {wait_s:g} s"
+        raise OutcomeUnknown(f"{waited}{MAY_STILL}do so: check with member list")
+    return succession.successor

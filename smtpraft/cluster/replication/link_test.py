@@ -2,14 +2,14 @@
 
 Heartbeats are small, so they pass a link with a wrong MTU, or a very slow one, while entries do not. A missing
 acknowledgement proves nothing either: at 2 Mbit/s, one entry can take 4 s. So the test counts bytes. A direction that
-is too quiet gets padding, because otherwise an idle direction could not be told from a broken one.
+has not passed yet gets padding, because otherwise an idle direction could not be told from a broken one.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 from math import inf
-from typing import Final, NamedTuple
+from typing import Final
 
 from smtpraft.cluster.base.settings import NodeOptions
 from smtpraft.cluster.network.distance import TIMEOUT_ROUND_TRIPS, median_s
@@ -19,8 +19,7 @@ from smtpraft.cluster.replication.verdicts import blame
 from smtpraft.consensus import RawNode
 from smtpraft.types import NodeId
 
-PAD_AFTER_S: Final = 0.4
-TEST_S: Final = 2.0  # leaves the padding 1.6 s: a link fails below about 160 kbit/s
+TEST_S: Final = 2.0  # a link fails below about 160 kbit/s
 CONGESTED_TEST_S: Final = 8.0  # TCP can leave a connection no share of a full link until it times out and is replaced
 
 
@@ -39,21 +38,11 @@ class Direction:
         self.passed |= total_bytes - self.first_bytes >= PADDING_BYTES
 
     def take_padding(self, now: float, interval_s: float) -> bool:
-        """True if padding must be sent: once in `interval_s`, because it may be lost with its connection.
-
-        Padding that arrived before the starting point would not count.
-        """
+        """True if padding must be sent: once in `interval_s`, because it may be lost with its connection."""
         if self.passed or now - self.padded_at < interval_s or self.first_bytes is None:
-            return False
+            return False  # before the starting point, it would not count
         self.padded_at = now
         return True
-
-
-class Link(NamedTuple):
-    """The link to one follower during a test."""
-
-    outward: Direction
-    inward: Direction
 
 
 class LinkTest:
@@ -63,10 +52,10 @@ class LinkTest:
         self._core = core
         self._transport = transport
         self._slow_ping_s = options.election_timeout_ms / 1000 / TIMEOUT_ROUND_TRIPS
-        self._test_s = max(TEST_S, 4 * options.contact_window_s)
+        self.length_s = max(TEST_S, 4 * options.contact_window_s)
         self._began_at = -inf
-        self.links: dict[NodeId, Link] = {}
-        """The links of the running test."""
+        self.links: dict[NodeId, tuple[Direction, Direction]] = {}
+        """The links of the running test: outward, and inward."""
         self.bad: set[NodeId] = set()
         """The nodes whose links have failed, and not passed since."""
         self.timed_out: set[NodeId] = set()
@@ -81,27 +70,23 @@ class LinkTest:
         suspects = waiting | (self.bad & present) | set(filter(self._transport.connected, self.timed_out))
         if not self.links:
             # Tests without a break would fill a narrow link with their padding.
-            if not suspects & present or now - self._began_at < self._test_s:
+            if not suspects & present or now - self._began_at < self.length_s:
                 return
-            self.links = {node: Link(Direction(), Direction()) for node in testable}
+            self.links = {node: (Direction(), Direction()) for node in testable}
             self._began_at = now if testable else -inf
-        for node, link in self.links.items():
-            link.inward.count(self._transport.bulk_bytes(node))
-        passed = {node for node, link in self.links.items() if link.outward.passed and link.inward.passed}
+        for node, (_, inward) in self.links.items():
+            inward.count(self._transport.bulk_bytes(node))
+        passed = {node for node, (outward, inward) in self.links.items() if outward.passed and inward.passed}
         failed = self.links.keys() - passed
         is_sound = self._is_majority(passed | (present - testable))  # nodes of older releases cannot be tested
         self.bad -= {me, *passed} if is_sound else passed
         self.timed_out -= passed
         is_crowded_out = is_sound and (failed & present) - self.bad and self._are_slow(passed)
-        if not failed or now - self._began_at >= (CONGESTED_TEST_S if is_crowded_out else self._test_s):
+        if not failed or now - self._began_at >= (CONGESTED_TEST_S if is_crowded_out else self.length_s):
             blamed = blame(me, passed, failed, present - self.links.keys(), suspects, self._is_majority)
             self.bad |= blamed
             self.blames_leader = me in blamed and self._is_majority(present - {me})
             self.links = {}
-
-    def take_padding(self, direction: Direction, now: float) -> bool:
-        """True if padding must be sent in `direction` now."""
-        return now - self._began_at >= PAD_AFTER_S and direction.take_padding(now, self._test_s)
 
     def _are_slow(self, nodes: set[NodeId]) -> bool:
         """True if all these links have slow pings. The leader's own link may then be full."""

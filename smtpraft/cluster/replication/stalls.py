@@ -23,7 +23,7 @@ from smtpraft.cluster.network import progress
 from smtpraft.cluster.network.heartbeats import Heartbeats
 from smtpraft.cluster.network.progress import Cause, ProgressReport, StallVerdict
 from smtpraft.cluster.network.transport import Transport
-from smtpraft.cluster.replication.link_test import LinkTest
+from smtpraft.cluster.replication.link_test import Direction, LinkTest
 from smtpraft.cluster.replication.verdicts import Observation, judge
 from smtpraft.cluster.upkeep.vitals import PAUSE_S, Vitals
 from smtpraft.consensus import RawNode, Role
@@ -37,6 +37,7 @@ FRESH_S: Final = 1.5  # an older report or heartbeat response is ignored
 SILENT_S: Final = 10.0  # a node that is silent for this long is down, not stalled; several reconnects fit in
 
 _WELL: Final = ProgressReport()
+_PASSED: Final = Direction(passed=True)
 _PADDING: Final = (bytes(progress.PADDING_BYTES),)
 
 
@@ -44,10 +45,7 @@ class _Lag:
     """Measures how long a node takes to reach an index that the leader had."""
 
     def __init__(self) -> None:
-        self._goal = 0
-        self._since = inf
-        self._took_s = 0.0
-        self.seconds = 0.0
+        self._goal, self._since, self._took_s, self.seconds = 0, inf, 0.0, 0.0
 
     def observe(self, now: float, reached: int, wanted: int) -> None:
         if reached >= wanted:
@@ -61,10 +59,8 @@ class _Member:
     """What the leader has seen of one member in this term."""
 
     def __init__(self) -> None:
-        self.report = _WELL
-        self.reported_at = -inf
-        self.storing = _Lag()
-        self.applying = _Lag()
+        self.report, self.reported_at = _WELL, -inf
+        self.storing, self.applying = _Lag(), _Lag()
 
 
 class Stalls:
@@ -97,7 +93,6 @@ class Stalls:
         self.gave_up = False
         """True if this node gave up leading lately. `succession.py` sets it, and the reports carry it."""
         self.is_stalled = False
-        """True if this node is stalled."""
         self.blocks_commits = False
         """True if this node is stalled, or its leader cannot commit."""
 
@@ -174,8 +169,6 @@ class Stalls:
             self._take({node: cause for node, cause in self._causes.items() if node == self._me})
 
     def _take(self, causes: dict[NodeId, Cause]) -> None:
-        if not causes and not self._causes:
-            return
         for node, cause in causes.items():
             if cause is not self._causes.get(node):
                 log.warning("node does not do its work node=%s cause=%s", node, cause.value)
@@ -189,12 +182,9 @@ class Stalls:
         self._proposals.is_stalled = self.is_stalled
 
     def _own_report(self, now: float) -> ProgressReport:
-        vitals = self._vitals
+        own, cause = self._vitals, self._causes.get(self._me)
         is_waiting = now - self._proposals.first_began >= OVERDUE_S
-        cause = self._causes.get(self._me)
-        return ProgressReport(
-            vitals.stuck, vitals.is_slow, vitals.starved_s, is_waiting, self.gave_up, cause, is_late=vitals.is_late
-        )
+        return ProgressReport(own.stuck, own.is_slow, own.starved_s, is_waiting, self.gave_up, cause, 0, own.is_late)
 
     def _pad(self, peer: NodeId) -> None:
         if not self._transport.backlog_bytes(peer):
@@ -224,8 +214,8 @@ class Stalls:
         if member.reported_at == -inf and report.cause is Cause.LINK:
             self._test.bad.add(node)  # an earlier leader's verdict on a link stands until a test passes
         member.report, member.reported_at = report, now
-        if link := self._test.links.get(node):
-            link.outward.count(report.received_bytes)
+        if node in self._test.links:
+            self._test.links[node][0].count(report.received_bytes)
 
     def _lead(self, now: float) -> None:
         test, present = self._test, self._observe(now)
@@ -237,9 +227,8 @@ class Stalls:
             if node in present or node in test.bad
         }
         causes = judge(seen)
-        is_due = bool(causes or self._causes or test.links) or self._is_asked
-        self._take(causes)
-        if is_due:
+        if causes or self._causes or test.links or self._is_asked:
+            self._take(causes)
             self._send_verdicts(now)
 
     def _observe(self, now: float) -> dict[NodeId, Observation]:
@@ -275,10 +264,9 @@ class Stalls:
         for node, member in self._members.items():
             if node == self._me or not self._reads_frames(node):
                 continue
-            link = test.links.get(node)
-            wants_padding = link is not None and test.take_padding(link.inward, now)
-            wants_report = link is not None and not link.outward.passed
+            outward, inward = test.links.get(node, (_PASSED, _PASSED))
+            wants_report, wants_padding = not outward.passed, inward.take_padding(now, test.length_s)
             verdict = StallVerdict(self._term, self._causes, member.reported_at > -inf, wants_report, wants_padding)
             self._transport.send_control(node, progress.encode(verdict))
-            if link is not None and test.take_padding(link.outward, now):
+            if outward.take_padding(now, test.length_s):
                 self._pad(node)

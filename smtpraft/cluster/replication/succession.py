@@ -1,14 +1,7 @@
 """Decides who leads: when this node campaigns, when it gives leadership up, and to whom.
 
-A fault never forbids a node to lead. It earns a *penalty*, which delays the node's own campaign, and lowers its rank as
-a successor. Only two things bar a node: the operator's order to stand aside, and a write that hangs, behind which its
-vote would wait.
-
-A leader hands over on request, or if it is stalled, full or hung and another voter has a lower penalty. It tries the
-voters in the order of their rank, each for one election timeout, because it cannot see who is barred. It steps down
-instead if no follower can get its last entries: its link is bad, or nothing has committed since its last round.
-
-None of this affects safety. Event loop thread only; times are monotonic seconds.
+A fault never forbids a node to lead: it earns a `Penalty`. A leader cannot see who is barred, so it asks each voter
+in turn: a *round*. None of this affects safety. Event loop thread only; times are monotonic seconds.
 """
 
 from __future__ import annotations
@@ -32,13 +25,12 @@ stalls_log = logging.getLogger("smtpraft.cluster.replication.stalls")
 disk_log = logging.getLogger("smtpraft.cluster.disk_health")
 
 PENALTY_TIMEOUTS: Final = 2  # the delay for each step of the penalty: a node with a lower one has campaigned by then
-VOTE_WRITES: Final = 3  # a vote costs two syncs, and may wait for a third
 PAUSE_TIMEOUTS: Final = 10  # between two rounds, because a leader takes no proposals while it tries to hand over
 UNFIT_S: Final = 60
 
 
 class Penalty(IntEnum):
-    """What speaks against a node as leader."""
+    """What speaks against a node as leader. It delays the node's own campaign, and lowers its rank as a successor."""
 
     NONE = 0
     DOUBTFUL = 1
@@ -68,6 +60,7 @@ class Succession:
         self._disk = disk
         self._stalls = stalls
         self._timeout_s = options.election_timeout_ms / 1000
+        self._pause_s = PAUSE_TIMEOUTS * self._timeout_s
         self._untried: list[NodeId] = []
         self._round_at = self._gave_up_at = -inf
         self._deposed_term = self._round_index = -1  # the second is the commit index at the last round
@@ -85,17 +78,19 @@ class Succession:
         penalty = _penalty(self._stalls.is_stalled, disk.short_of_room, self._stalls.gave_up)
         delay_s = (Penalty.DEPOSED if core.term == self._deposed_term else penalty) * PENALTY_TIMEOUTS * self._timeout_s
         if disk.state is DiskState.SLOW:  # a timeout that is shorter than the vote would only spoil the election
-            delay_s += min(VOTE_WRITES * disk.usual_s, PAUSE_TIMEOUTS * self._timeout_s)
+            delay_s += min(disk.far_slower_s, self._pause_s)
         core.raft.delay_ticks = round(delay_s * 1000 / self._options.tick_ms)
         core.barred = disk.hangs or now < self.stand_aside_until
-        if core.role is not Role.LEADER:
-            self._untried, self._round_at, self._round_index = [], -inf, -1
+        if core.role is not Role.LEADER:  # a new leader must first learn whether the others share its fault
+            self._untried, self._round_at, self._round_index = [], now + self._pause_s, -1
         elif self._stalls.is_blamed:
             self._step_down(now)
         elif self._untried and not core.transfer_in_progress:
             self.hand_over(self._untried, now)
-        elif now >= self._round_at and (disk.hangs or penalty >= Penalty.FULL):
-            self._make_way([node for node in self.ranked(now) if self._is_better(node, penalty, now)], now)
+        elif (
+            now >= self._round_at and (disk.hangs or penalty >= Penalty.FULL) and (better := self._better(penalty, now))
+        ):
+            self._make_way(better, now)
         self.is_quiet = not (penalty or core.barred or self._untried) and disk.state is DiskState.OK
 
     def offer(self, node: NodeId, is_urgent: bool, now: float) -> bool:
@@ -108,13 +103,11 @@ class Succession:
         """As leader: begin a round, in which each of `voters` in turn is asked to take over."""
         if voters:
             self.successor, *self._untried = voters
-            self._round_at, self.is_quiet = now + PAUSE_TIMEOUTS * self._timeout_s, False
+            self._round_at, self.is_quiet = now + self._pause_s, False
             self._core.transfer_leader(self.successor)
 
     def _make_way(self, better: list[NodeId], now: float) -> None:
         core = self._core
-        if not better:
-            return
         if self._round_index == core.commit_index < core.log.last_index:
             self._step_down(now)  # nothing has committed since the last round, so nobody can get its entries
             return
@@ -138,25 +131,25 @@ class Succession:
         self._gave_up_at, self._stalls.gave_up = now, True
 
     def ranked(self, now: float) -> list[NodeId]:
-        """Return the other reachable voters, the best first. One that does not answer heartbeats comes last."""
-        ranks = {
-            row.id: (self._lag_s(row.id, now) > self._disk.hang_s, self._penalty_of(row.id), -row.match_index)
-            for row in self._core.members()
-            if row.id != self._core.id and not row.is_learner and self._transport.connected(row.id)
-        }
-        return sorted(ranks, key=ranks.__getitem__)
+        """Return the other reachable voters, the best first. One that hangs, or does not answer, comes last."""
+        rows = [row for row in self._core.members() if not row.is_learner and self._transport.connected(row.id)]
+        rows.sort(key=lambda x: (self._lag_s(x.id, now) > self._disk.hang_s, self._penalty_of(x.id), -x.match_index))
+        return [row.id for row in rows]
 
-    def _is_better(self, node: NodeId, own: Penalty, now: float) -> bool:
-        """True if `node` would lead better. A hang counts only against a far faster disk: all disks may have paused."""
-        is_faster = self._disk.hangs and FAR_SLOWER * self._lag_s(node, now) < self._disk.writing_s
-        return self._penalty_of(node) < (Penalty.STALLED if is_faster else own if own >= Penalty.FULL else Penalty.NONE)
+    def _better(self, own: Penalty, now: float) -> list[NodeId]:
+        """Return the voters that would lead better. A hang counts only against a far faster disk: all may pause."""
+        own = own if own >= Penalty.FULL else Penalty.NONE
+        limit_s = self._disk.writing_s / FAR_SLOWER if self._disk.hangs else 0.0
+        bounds = {node: Penalty.STALLED if self._lag_s(node, now) < limit_s else own for node in self.ranked(now)}
+        return [node for node, bound in bounds.items() if self._penalty_of(node) < bound]
 
     def _penalty_of(self, node: NodeId) -> Penalty:
         beats = self._heartbeats
-        is_slower = beats.disk_lag_ms.get(node, 0) / 1000 > max(self._timeout_s / 2, self._disk.far_slower_s)
-        return _penalty(
-            node in beats.stalled, node in beats.short_of_room, is_slower or self._stalls.has_given_up(node)
-        )
+        if node not in beats.disk_lag_ms:
+            return Penalty.STALLED  # it has not answered this leader
+        is_slower = beats.disk_lag_ms[node] / 1000 > max(self._timeout_s / 2, self._disk.far_slower_s)
+        is_doubtful = is_slower or self._stalls.has_given_up(node)
+        return _penalty(node in beats.stalled, node in beats.short_of_room, is_doubtful)
 
     def _lag_s(self, node: NodeId, now: float) -> float:
         """Return how long a write of `node` may take by now: its disk may have paused right after its last report."""

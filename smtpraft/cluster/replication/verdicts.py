@@ -1,18 +1,17 @@
 """Which nodes are stalled, and whose link is at fault: pure functions of what the leader has observed.
 
-A verdict needs a node that does better. So if all nodes are slow together, none is stalled. The tables of cases are in
-`tests/unit/cluster/replication/test_verdicts.py`.
+A verdict needs a node that does better. So if all nodes are slow together, none is stalled.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from smtpraft.cluster.network.progress import Cause, ProgressReport
 from smtpraft.types import NodeId
 
-STARVED_S_MAX: Final = 4  # such a node accepts more mail than it can deliver, even if it keeps up with the log
+Nodes = set[NodeId]
 
 
 class Observation(NamedTuple):
@@ -30,14 +29,14 @@ class Observation(NamedTuple):
 def judge(nodes: Mapping[NodeId, Observation]) -> dict[NodeId, Cause]:
     """Return the cause for each node that is stalled."""
     best_index = max((seen.applied_index for seen in nodes.values() if not seen.report.is_slow), default=0)
-    are_most_on_time = 2 * sum(map(_is_on_time, nodes.values())) > len(nodes)
+    # A stalled node is on time only because it has lost its work.
+    on_time = [seen for seen in nodes.values() if not (seen.report.is_late or seen.report.is_slow or seen.before)]
     causes = {}
     for node, seen in nodes.items():
         report, is_overtaken = seen.report, seen.applied_index < best_index
-        is_evident = are_most_on_time and (report.starved_s >= STARVED_S_MAX or seen.is_link_bad)
         if report.stuck is not None and is_overtaken:
             causes[node] = report.stuck
-        elif report.starved_s and (is_evident or seen.before is Cause.CPU):
+        elif report.starved_s and (2 * len(on_time) > len(nodes) or seen.before is Cause.CPU):
             causes[node] = Cause.CPU
         elif seen.is_link_bad:
             causes[node] = Cause.LINK
@@ -46,19 +45,9 @@ def judge(nodes: Mapping[NodeId, Observation]) -> dict[NodeId, Cause]:
     return causes
 
 
-def _is_on_time(seen: Observation) -> bool:
-    """True if this node shows that there is enough processor time. One that has lost its work shows nothing."""
-    return not (seen.report.is_late or seen.report.is_slow or seen.before)
-
-
 def blame(
-    leader: NodeId,
-    passed: set[NodeId],
-    failed: set[NodeId],
-    untested: set[NodeId],
-    suspects: set[NodeId],
-    is_majority: Callable[[set[NodeId]], bool],
-) -> set[NodeId]:
+    leader: NodeId, passed: Nodes, failed: Nodes, untested: Nodes, suspects: Nodes, is_majority: Callable[[Nodes], bool]
+) -> Nodes:
     """Return the nodes whose links a finished test blames. A link matters only if something waits for it: `suspects`.
 
     A link has two ends. The leader's end is at fault if it has no majority, even with all `untested` links.

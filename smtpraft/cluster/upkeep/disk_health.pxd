@@ -18,11 +18,10 @@ cdef class DiskHealth:
     cdef public str _short
     cdef public bint nearly_full
     cdef public object _nearly_full_bytes
-    cdef public double _slow_since
-    cdef public bint _probing
+    cdef public double _slow_at
     cdef public bint hangs
 
     cpdef report(self)
     cdef _judge_room(self, double now)
-    @cython.locals(pace=WriteTimes, limit_s=double, age_s=double)
+    @cython.locals(pace=WriteTimes, age_s=double)
     cdef _judge_pace(self, double now)

@@ -1,11 +1,9 @@
 """Measures whether this node's disk has enough space, and how fast it is. `replication/succession.py` acts on it.
 
-    nearly full mail is accepted, and the node frees the space that it can do without (`relief`, `compaction`)
-    full        too little space is left: no new mail; votes, reads and deliveries continue while they can
-    read-only   like full, and the node cannot vote either
-    slow        a write hangs, or the last few were all slow; probed until several in a row are fast
-
-A write *hangs* if it takes long, and far longer than this disk usually needs.
+nearly full mail is accepted, and the node frees the space that it can do without (`relief`, `compaction`)
+full        too little space is left: no new mail; votes, reads and deliveries continue while they can
+read-only   like full, and the node cannot vote either
+slow        the last few writes were all slow, or one *hangs*: it takes long, and far longer than usual
 """
 
 from __future__ import annotations
@@ -28,10 +26,8 @@ LOOK_EVERY_S: Final = 0.5
 HANG_TIMEOUTS: Final = 1.5  # election timeouts until a write counts as hanging; leaves 0.5 of 2 for the transfer
 FAR_SLOWER: Final = 4  # twice what a vote costs
 SLOW_WRITES: Final = 3  # consecutive writes that each take over half an election timeout; one alone may be chance
-QUICK_WRITES: Final = 6
 SPARES_ROOM: Final = 4  # the most segments that the log allocates as spares once there is space again
-QUICK_FOR_S: Final = 1.5
-REPORTED_S: Final = 2.0  # older writes are left out of the lag reported to the leader
+RECENT_S: Final = 2.0  # an older write says nothing about the disk
 
 
 class DiskState(Enum):
@@ -62,10 +58,8 @@ class DiskHealth:
         self.nearly_full = False
         """True if space is low enough to drop all unneeded log entries. Set long before mail is refused."""
         self._nearly_full_bytes = Watermarks(options.disk_reserve_bytes, options.segment_bytes).nearly_full_bytes
-        self._slow_since = 0.0
-        self._probing = self.hangs = False
-
-    # ---- properties -------------------------------------------------------------------------------------------------
+        self._slow_at = 0.0
+        self.hangs = False
 
     @property
     def state(self) -> DiskState:
@@ -73,7 +67,7 @@ class DiskHealth:
         if self._short:
             read_only = self._writer.read_only or (self._room is not None and self._room.read_only)
             return DiskState.READ_ONLY if read_only else DiskState.FULL
-        return DiskState.SLOW if self._slow_since else DiskState.OK
+        return DiskState.SLOW if self._slow_at else DiskState.OK
 
     @property
     def short_of_room(self) -> bool:
@@ -96,14 +90,9 @@ class DiskHealth:
         return 0.0 if self._writer.waiting_for_room else self._writer.write_age_s()
 
     @property
-    def usual_s(self) -> float:
-        """How long a write has taken lately."""
-        return self._writer.pace.median_s
-
-    @property
     def far_slower_s(self) -> float:
         """A write that takes this long is far slower than this disk's usual ones."""
-        return FAR_SLOWER * self.usual_s
+        return FAR_SLOWER * self._writer.pace.median_s
 
     @property
     def hang_s(self) -> float:
@@ -115,10 +104,8 @@ class DiskHealth:
 
         The latency is the worst recent one. Otherwise nodes that share a disk or a load would pass leadership around.
         """
-        lag_s = max(self._writer.write_age_s(), self._writer.pace.worst_s(REPORTED_S))
+        lag_s = max(self._writer.write_age_s(), self._writer.pace.worst_s(RECENT_S))
         return round(lag_s * 1000) | (NO_ROOM_BIT if self._short else 0)
-
-    # ---- checks -----------------------------------------------------------------------------------------------------
 
     def judge(self, now: float) -> None:
         """Update the disk's state. Call this several times per election timeout while it writes, or is not healthy."""
@@ -146,38 +133,23 @@ class DiskHealth:
         if self._room is not None:
             enough = (SPARES_ROOM - 1) * self._options.segment_bytes if self.nearly_full else 0
             self.nearly_full = bool(short) or self._room.free_bytes - self._nearly_full_bytes < enough
+        directory = self._options.data_dir
         if bool(short) != bool(self._short) or (short == READ_ONLY) != (self._short == READ_ONLY):
             if short:
-                log.warning("disk short of room, no new mail is taken reason=%r directory=%s", short, self._directory)
+                log.warning("disk short of room, no new mail is taken reason=%r directory=%s", short, directory)
             else:
-                log.warning("disk has room again directory=%s", self._directory)
+                log.warning("disk has room again directory=%s", directory)
         self._short = short
 
-    @property
-    def _directory(self) -> str:
-        return self._options.data_dir
-
     def _judge_pace(self, now: float) -> None:
-        pace, limit_s, age_s = self._writer.pace, self._timeout_s / 2, self.writing_s
+        pace, age_s = self._writer.pace, self.writing_s
         self.hangs = age_s > self.hang_s
-        if not self._slow_since and (self.hangs or pace.last_at_least(SLOW_WRITES, limit_s)):
-            log.warning("disk is slow writing_for_ms=%d usual_write_ms=%d", age_s * 1000, pace.median_s * 1000)
-            self._slow_since = now
-        elif self._slow_since and not (age_s < limit_s and pace.last_below(QUICK_WRITES, limit_s)):
-            self._slow_since = now
-            # Only after a rest: real writes would wait behind the probes of a disk that is never idle.
-            if not pace.worst_s(FAR_SLOWER * min(pace.least_s(1), limit_s)):
-                self._probe()
-        elif self._slow_since and now - self._slow_since > QUICK_FOR_S:
-            self._slow_since = 0.0
+        if self.hangs or pace.last_at_least(SLOW_WRITES, self._timeout_s / 2):
+            if not self._slow_at:
+                log.warning("disk is slow writing_for_ms=%d usual_write_ms=%d", age_s * 1000, pace.median_s * 1000)
+            self._slow_at = now
+            if not (pace.worst_s(RECENT_S) or self._writer.write_age_s()):
+                self._writer.submit([], 0, 0, None, True, bool)  # an idle disk could never show that it has recovered
+        elif self._slow_at and now - self._slow_at > RECENT_S:
+            self._slow_at = 0.0
             log.warning("disk keeps up again usual_write_ms=%d", pace.median_s * 1000)
-
-    def _probe(self) -> None:
-        """Submit an empty synced write, to measure a disk that would otherwise be idle and look fast."""
-        if self._probing or self._writer.write_age_s():
-            return
-        self._probing = True
-        self._writer.submit([], 0, 0, None, True, self._probed)
-
-    def _probed(self) -> None:
-        self._probing = False

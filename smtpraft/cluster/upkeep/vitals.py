@@ -26,7 +26,7 @@ WINDOW_S: Final = 1.0
 LATE_SHARE: Final = 0.2
 STARVED_SHARE: Final = 0.7
 CORE_SHARE: Final = 0.25
-STARVED_WINDOWS: Final = 2  # one pause, however long, spoils only one window
+STARVED_S: Final = 4  # such a node accepts more mail than it can deliver, even if it keeps up with the log
 # A starved node that has lost its work looks well at once. With a last window and a new session, a node that is really
 # well again still takes mail within 10 s.
 REMEMBERED_S: Final = 7.0
@@ -46,15 +46,14 @@ class Vitals:
         self._observed_at = self._awake_since = self._applied_at = now
         self._applied = (0, 0.0)  # the applied index, and the apply thread's processor time
         self._window = (now, runtime.cpu_s(), runtime.children_cpu_s(), 0.0)  # at its start; the last is `late_s`
-        self._starved_windows = 0
-        self._spell_s = 0.0  # the length of these windows together
+        self._spell_s = 0.0  # for how long it has been starved without a break
         self._slow_at = self._late_at = self._starved_at = -inf
         self.stuck: Cause | None = None
         self.stuck_s = 0.0
         """For how long the log or the state machine has made no progress."""
         self.is_slow = self.is_late = False
         self.starved_s = 0
-        """The length of the longest recent spell of starvation, or 0."""
+        """The length of the longest recent spell of starvation, or 0 if that is below `STARVED_S`."""
 
     def observe(self, now: float, applicable_index: int, late_s: float) -> None:
         """Update the measurements, in each sweep.
@@ -96,9 +95,8 @@ class Vitals:
             if children_s < 0:
                 return  # a child has ended, so the children's time in this window is unknown
         starved = delay_s > STARVED_SHARE * length_s and own_s + children_s < CORE_SHARE * length_s
-        self._starved_windows = self._starved_windows + 1 if starved else 0
         # A late loop ends its windows late. Beyond `PAUSE_S`, the process was paused.
         self._spell_s = self._spell_s + min(length_s, WINDOW_S + PAUSE_S) if starved else 0.0
-        if self._starved_windows >= STARVED_WINDOWS:
+        if self._spell_s >= STARVED_S:
             self._starved_at = now
             self.starved_s = max(self.starved_s, int(self._spell_s))

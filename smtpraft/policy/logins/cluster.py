@@ -150,7 +150,7 @@ class ClusterLogins:
             self._failed_logins.failed(client)
             return self._refused(client, typed, LONG_PASSWORD)
         account, revision = await self._account(name)
-        if self._failed_logins.refuses(client):  # only now does this node know all bans
+        if self._failed_logins.refuses(client):  # a ban may have arrived meanwhile
             return self._refused(client, typed, BANNED)
         kept = (account.password or account.imported) if account is not None else None
         proof = hmac.digest(self._key, f"{name}\0{password}".encode(), "sha256")

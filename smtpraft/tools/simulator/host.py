@@ -107,6 +107,8 @@ class Host:
         self.apply_stalled_until = 0
         self.hanging: set[str] = set()
         """The parts whose writes do not return: "log", "database"."""
+        self.is_nearly_full = False
+        """True if the node takes no mail for lack of space, although its log still has room."""
         self.slow_disk_us = 0
         """If set, the time that each write of the log or the database takes."""
         self._cpu = (0, 0.0)  # when the processor time was last read, and its value then
@@ -251,7 +253,8 @@ class Host:
 
     def room(self) -> Room:
         """Return the free space of the simulated file system."""
-        return Room(0 if self.disk.capacity_bytes is not None else 1 << 40, 2 * INODES_MIN, read_only=False)
+        is_full = self.is_nearly_full or self.disk.capacity_bytes is not None
+        return Room(0 if is_full else 1 << 40, 2 * INODES_MIN, read_only=False)
 
     # Running.
 

@@ -107,6 +107,7 @@ class Host(facts.Machine, Protocol):
     replaced: bool
     has_lost_its_file: bool
     hanging: set[str]
+    slow_disk_us: int
     has_wrong_database: bool
 
     @property

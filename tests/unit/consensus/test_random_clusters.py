@@ -116,7 +116,7 @@ class Day:
         """Once nothing is broken any more, there is one leader, and what it takes is applied everywhere."""
         cluster = self.cluster
         cluster.heal()
-        for _ in range(20):
+        for _ in range(20 << cluster.config(cluster.ids[0]).doublings_max):  # about 80 elections
             cluster.settle(30)
             if cluster.leader() is not None:
                 break

@@ -28,7 +28,7 @@ class HangingLeader:
         """Check the node after a tick.
 
         Raises:
-            Violation: the leader has not started a transfer for two election timeouts, plus the pause after one.
+            Violation: the leader has not started a transfer for two election timeouts, not counting its pauses.
         """
         node, core = self._node, self._node.core
         assert isinstance(core, SpecifiedNode)
@@ -39,7 +39,7 @@ class HangingLeader:
             return
         if core.transfers != self._asked:
             self._asked, self._asked_at = core.transfers, node.now()
-        is_pausing = node.now() - self._asked_at < PAUSE_TIMEOUTS * timeout_s
+        is_pausing = node.now() - max(self._asked_at, node.leadership.since) < PAUSE_TIMEOUTS * timeout_s
         if is_pausing or node.writer.waiting_for_room or not self._knows_better(age_s / FAR):
             self._ticks = 0
             return

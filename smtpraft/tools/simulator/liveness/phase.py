@@ -3,16 +3,19 @@
 First comes a short history, in the run's weather: troubles that pass, mostly at the leader, and the operator's orders.
 Then a minority dies or falls sick for good. Nothing else is reset, so every node keeps what it remembers.
 
-V1  Within `ACCEPT_S`, all voters of the sound majority accept a message at once; in runs without mail, a write.
+V1  Within `ACCEPT_S`, all voters of the sound majority accept two messages in a row; without mail, writes.
 V2  Then all accepted mail arrives within `ARRIVE_S`, also that of the minority.
+V3  Leadership does not race: a second has at most `ELECTIONS_MAX` elections, whatever happens.
 
 Time does not count while a narrow link carries a backlog, or while the operator's order to stand aside is in the way.
 """
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
+from itertools import pairwise
 from random import Random
 from typing import Final
 
@@ -31,10 +34,11 @@ from smtpraft.tools.simulator.workload import Workload
 
 ACCEPT_S: Final = 20
 EXCUSED_S_MAX: Final = 120
+ELECTIONS_MAX: Final = 4
 STEP_US: Final = 100 * MS
 PROBE_US: Final = 1 * S
 PLANNED_US: Final = 2 * S
-TROUBLES: Final = (*UNFIT_TO_LEAD, "full", "dead")
+TROUBLES: Final = (*UNFIT_TO_LEAD, "full", "nearly-full", "dead")
 LENGTHS_US: Final = (300 * MS, 4 * S, 6 * S)  # a link test takes 2 to 4 s
 RESTS_US: Final = (0, 1 * S, 2 * S)
 
@@ -53,6 +57,7 @@ class Liveness:
         self._watched: Sequence[Host] = ()
         self._probe_at = 0
         self._members = world.members()
+        self._elections: deque[int] = deque(maxlen=S // STEP_US)
 
     def run(self) -> None:
         """Run the phase, and then cure all machines."""
@@ -66,14 +71,18 @@ class Liveness:
         story = f"sound are {', '.join(host.id for host in sound)}"
         world.note("-", "liveness", story)
         self._rounds, self._watched, self._probe_at = [], sound, 0
-        if not self._within(ACCEPT_S, lambda: any(all(is_taken() for is_taken in each) for each in self._rounds)):
+        if not self._within(ACCEPT_S, self._have_all_accepted):
             raise Violation("V1", f"{story}, and not all of them accept within {ACCEPT_S} s: {self._states()}")
         self._probe_at = -1
-        if (traffic := self._traffic) and not self._within(ARRIVE_S, lambda: traffic.checker.settled):
+        traffic = self._traffic
+        if traffic is not None and not self._within(ARRIVE_S, lambda: traffic.checker.settled):
             raise Violation("V2", f"{story}, and mail waits for {traffic.checker.owed_text()}: {self._states()}")
         for cure in cures.values():
             cure()
         end_weather(world)
+
+    def _have_all_accepted(self) -> bool:
+        return any(all(is_taken() for is_taken in (*one, *other)) for one, other in pairwise(self._rounds))
 
     def _make_history(self) -> dict[Host, Cure]:
         """Return the minority that stays in trouble."""
@@ -81,8 +90,9 @@ class Liveness:
         if random.random() < 0.3:
             self._run_planned_faults()
         self._wait(random.choice(RESTS_US))
-        if random.random() < 0.3:  # one trouble strikes one leader after the other, so that all remember it
-            troubles = [random.choice(TROUBLES)]
+        turn, kind_of_run = divmod(self._world.plan.seed, 3)
+        if not kind_of_run:  # one trouble strikes one leader after the other, so that all remember it
+            troubles = [TROUBLES[turn % len(TROUBLES)]]
             for _ in self._voters()[1:3]:
                 self._pass_through(troubles[0], self._victims(1.0)[:1], LENGTHS_US[-1])
         else:
@@ -148,6 +158,10 @@ class Liveness:
             world.fault(host.id, kind)
             host.disk.capacity_bytes = 0
             return host.make_room
+        if kind == "nearly-full":
+            world.fault(host.id, kind)
+            host.is_nearly_full = True
+            return partial(setattr, host, "is_nearly_full", False)
         host.stays_down = True
         if host.process is not None:
             host.crash("down", power=False)
@@ -161,7 +175,11 @@ class Liveness:
                 self._probe_at = timeline.now + PROBE_US
                 probes = {host: self._probe(host) for host in self._voters()}
                 self._rounds.append([probes[host] for host in self._watched])
+            before = self._world.elections
             self._world.wait(STEP_US)
+            self._elections.append((self._world.elections - before) * self._world.calm)
+            if sum(self._elections) > ELECTIONS_MAX:
+                raise Violation("V3", f"{sum(self._elections)} elections in a second: {self._states()}")
 
     def _probe(self, host: Host) -> Callable[[], bool]:
         if host.process is None:

@@ -37,7 +37,8 @@ def check(monkeypatch: pytest.MonkeyPatch, views: list[dict[str, Any]], wait_s: 
         (UNREADY, {}, 0, "3 of 3 voters answer"),
         (HUNG, {}, 1, "one failure from loss: 2 of 3 voters can store; b cannot write to its disk"),
         ({"stalled": "link"}, {}, 1, "one failure from loss: 2 of 3 voters can store"),
-        ({"disk": "full"}, {}, 1, "2 of 3 voters can store; b has a full disk"),
+        ({"disk": "full"}, {"disk": "full"}, 1, "3 of 3 voters can store; b has a full disk; c has a full disk"),
+        ({"disk": "full", "has_quorum": False}, {}, 1, "2 of 3 voters can store; b has a full disk"),
         ({"stalled": "database"}, {}, 1, "3 of 3 voters can store; b is stalled"),
         ({"not_ready": ["progress"], "has_quorum": False}, {}, 1, "b is stalled"),  # as release 0.4.0 shows it
         (HUNG, DOWN, 2, "no majority can store: 1 of 3 voters; b cannot write to its disk; c is missing"),

@@ -7,7 +7,7 @@ import itertools
 import pytest
 
 from smtpraft.cluster.network.progress import Cause, ProgressReport
-from smtpraft.cluster.replication.verdicts import STARVED_S_MAX, Observation, blame, judge
+from smtpraft.cluster.replication.verdicts import Observation, blame, judge
 
 
 def seen(applied_index=9, is_behind=False, is_link_bad=False, before=None, **report):
@@ -27,10 +27,9 @@ NODES = {
     "caught up": seen(8, before=Cause.DISK),
     "bad link": seen(5, is_link_bad=True),
     "bad link, hung": seen(5, is_link_bad=True, stuck=Cause.DISK, is_slow=True),
-    "starving": seen(starved_s=STARVED_S_MAX - 1, is_late=True),
-    "starving, bad link": seen(starved_s=STARVED_S_MAX - 1, is_late=True, is_link_bad=True),
-    "starved": seen(starved_s=STARVED_S_MAX, is_late=True),
-    "still starved": seen(starved_s=STARVED_S_MAX, is_late=True, before=Cause.CPU),
+    "starved, bad link": seen(starved_s=4, is_late=True, is_link_bad=True),
+    "starved": seen(starved_s=4, is_late=True),
+    "still starved": seen(starved_s=4, is_late=True, before=Cause.CPU),
 }
 
 
@@ -50,8 +49,7 @@ NODES = {
         ("caught up", ("well", "well"), None),
         ("bad link", ("paused", "late"), "link"),
         ("bad link, hung", ("well", "well"), "disk"),
-        ("starving", ("well", "well"), None),
-        ("starving, bad link", ("well", "well"), "cpu"),
+        ("starved, bad link", ("well", "well"), "cpu"),
         ("starved", ("well", "well"), "cpu"),
         ("starved", ("well",), None),
         ("starved", ("well", "late"), None),

@@ -10,7 +10,7 @@ import pytest
 
 from smtpraft.cluster.base.settings import NodeOptions
 from smtpraft.cluster.network.heartbeats import NO_ROOM_BIT
-from smtpraft.cluster.upkeep.disk_health import QUICK_FOR_S, DiskHealth, DiskState
+from smtpraft.cluster.upkeep.disk_health import RECENT_S, DiskHealth, DiskState
 from smtpraft.storage.disk_space import BALLAST_BYTES, BALLAST_FILE, Ballast, Room
 from smtpraft.storage.stats import WriteTimes
 from smtpraft.types import NodeId
@@ -66,16 +66,11 @@ def test_one_slow_write_is_tolerated(bench: Bench) -> None:
 def test_an_idle_slow_disk_is_probed_until_it_keeps_up(bench: Bench) -> None:
     bench.writes(0.1, 0.1, 0.1)
     assert bench.judge() is DiskState.SLOW
-    states = [bench.judge() for _ in range(40)]
-    assert states.index(DiskState.OK) * 0.1 > QUICK_FOR_S
-    assert bench.probes == 6
-
-
-def test_probes_leave_a_slow_disk_idle_most_of_the_time(bench: Bench) -> None:
-    bench.writes(0.1, 0.1, 0.1)
     bench.probe_s = 0.1
-    assert {bench.judge(0.02) for _ in range(100)} == {DiskState.SLOW}
-    assert 0 < bench.probes <= 7
+    assert ({bench.judge() for _ in range(50)}, bench.probes) == ({DiskState.SLOW}, 2)
+    bench.probe_s = 0.001
+    assert [bench.judge(1.1 * RECENT_S) for _ in range(2)] == [DiskState.SLOW, DiskState.OK]
+    assert bench.probes == 3
 
 
 def test_a_node_reports_its_worst_recent_write(bench: Bench) -> None:

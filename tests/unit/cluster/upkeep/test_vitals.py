@@ -67,24 +67,24 @@ def test_a_late_loop_is_starved_only_if_it_gets_little_processor_time(
     late_s: float, cpu_s: float, is_starved: bool
 ) -> None:
     machine = Machine()
-    assert (machine.run(3.5, late_s=late_s, cpu_s=cpu_s).starved_s == 3) == is_starved
+    assert (machine.run(4.5, late_s=late_s, cpu_s=cpu_s).starved_s == 4) == is_starved
     assert not machine.run(REMEMBERED_S + 2).starved_s
 
 
-@pytest.mark.parametrize(("children_s", "starved_s"), [(0.3, 0), (0.05, 3)])
+@pytest.mark.parametrize(("children_s", "starved_s"), [(0.3, 0), (0.05, 4)])
 def test_a_node_whose_workers_take_the_processor_is_late_but_not_starved(children_s: float, starved_s: int) -> None:
-    vitals = Machine().run(3.5, late_s=0.9, cpu_s=0.15, apply_cpu_s=0.1, children_s=children_s)
+    vitals = Machine().run(4.5, late_s=0.9, cpu_s=0.15, apply_cpu_s=0.1, children_s=children_s)
     assert (vitals.starved_s, vitals.is_late, vitals.is_slow) == (starved_s, True, False)
 
 
 def test_children_that_end_do_not_make_a_node_starved() -> None:
-    assert not Machine().run(3.5, late_s=0.9, cpu_s=0.15, children_s=-60).starved_s
+    assert not Machine().run(4.5, late_s=0.9, cpu_s=0.15, children_s=-60).starved_s
 
 
 @pytest.mark.parametrize(("late_s", "remembered_s"), [(0.1, 0), (0.3, 10), (0.9, 60)])
 def test_a_node_that_was_late_is_no_measure_for_others_for_a_while(late_s: float, remembered_s: int) -> None:
     machine = Machine()
-    machine.run(4, late_s=late_s, cpu_s=0.05)
+    machine.run(4.5, late_s=late_s, cpu_s=0.05)
     assert [machine.run(each).is_late for each in (8, 4, 44, 8)] == [at < remembered_s for at in (8, 12, 56, 64)]
 
 
@@ -95,4 +95,4 @@ def test_a_spell_has_its_true_length_also_if_sweeps_are_rare() -> None:
 def test_a_pause_does_not_make_a_short_spell_a_long_one() -> None:
     machine = Machine()
     machine.run(60, step_s=60, late_s=1.0)
-    assert machine.run(1.5, late_s=0.9, cpu_s=0.05).starved_s == 3
+    assert not machine.run(1.5, late_s=0.9, cpu_s=0.05).starved_s

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import os
+import signal
 import threading
 import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final
-
-from .faults import frozen
 
 _PERIOD_US: Final = 100_000
 _CONTROLLER: Final = Path("/sys/fs/cgroup/cpu")
@@ -35,7 +34,7 @@ def starved(pids: Sequence[int], group: Path | None, share: float = 1 / 20) -> c
 
 @contextlib.contextmanager
 def _limited(pids: Sequence[int], group: Path, quota_us: int) -> Iterator[None]:
-    """`launch` removes the cgroup, when all processes have ended."""
+    """The caller removes the cgroup, when all processes have ended."""
     group.mkdir(exist_ok=True)
     (group / "cpu.cfs_period_us").write_text(str(_PERIOD_US))
     (group / "cpu.cfs_quota_us").write_text(str(quota_us))
@@ -70,3 +69,18 @@ def _interrupted(pids: Sequence[int], quota_us: int) -> Iterator[None]:
     finally:
         is_over.set()
         thread.join()
+
+
+@contextlib.contextmanager
+def frozen(pids: Sequence[int]) -> Iterator[None]:
+    signal_all(pids, signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        signal_all(pids, signal.SIGCONT)
+
+
+def signal_all(pids: Sequence[int], how: signal.Signals) -> None:
+    for pid in pids:
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(pid, how)
