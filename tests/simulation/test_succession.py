@@ -98,7 +98,7 @@ def test_a_fault_that_all_voters_share_does_not_pass_leadership_around(calm, fau
             world.wait(1 * S)
         else:  # a verdict from before a repair
             host.process.stalls._causes = {host.id: Cause.LINK}
-    give_order(world, world.random, "restart", leader)
+    leader.run(leader.process, leader.process.transfer, followers[0].id)
     writes = write(world, followers, 5)
     assert (world.elections, {each.outcome for each in writes}) == (2, {"done"})
 

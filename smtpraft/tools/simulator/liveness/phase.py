@@ -200,7 +200,8 @@ class Liveness:
         return condition()
 
     def _has_backlog(self) -> bool:
-        return self._world.network.streams.has_backlog({host.id for host in self._watched})
+        network = self._world.network
+        return any(network.connected(*link) for link in network.streams.backlogged())
 
     def _is_excused(self) -> bool:
         if self._has_backlog():

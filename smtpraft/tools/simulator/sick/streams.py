@@ -57,9 +57,10 @@ class Streams:
             return False
         return (link, is_control) in self._streams or link in self.small_mtu or any(map(self.bits_per_s.get, link))
 
-    def has_backlog(self, nodes: set[NodeId]) -> bool:
-        """True if bulk data waits for a link between two of `nodes`."""
-        return any(nodes.issuperset(link) and not is_control for link, is_control in self._streams)
+    def backlogged(self) -> list[Link]:
+        """Return the links on which bulk data waits, although no sick port is in its way."""
+        links = (link for link, is_control in self._streams if not is_control and link not in self.small_mtu)
+        return [link for link in links if self.bits_per_s.keys().isdisjoint(link)]
 
     def send(
         self, link: Link, is_control: bool, size_bytes: int, deliver: Callable[[], object], *, is_small: bool = True
