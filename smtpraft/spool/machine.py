@@ -517,11 +517,11 @@ class SpoolMachine:
         with _translate_failure(self._path):
             return only_put_aside(self._path)
 
-    def take_back(self, *, or_earlier: bool) -> tuple[int, str]:
+    def take_back(self, *, or_earlier: bool) -> tuple[int, int, str]:
         """Undo the setting aside of the database, before `open`; see `Salvageable`."""
         return take_back(self._path, or_earlier=or_earlier)
 
-    def salvage(self, others: Sequence[Self], skip_to: int = 0) -> list[str]:
+    def salvage(self, others: Sequence[Self], skip_to: int = 0) -> dict[str, int]:
         """Keep only what is intact, and name the rest. The caller then calls `open`; see `Salvageable`."""
         self._release_file()
         with _translate_failure(self._path), self._translate_damage():

@@ -408,3 +408,9 @@ async def test_a_first_node_from_before_the_others_joined_stops_and_tells_them(
 
         await until(is_told)
         await machines.wait_takes_mail(2)
+
+        saved = machines.directory / "saved"
+        assert f"smtpraft recover {data} --save FILE --accept-data-loss" in log.read_text()
+        (data / "conflict").unlink()  # as if the operator had stopped it first
+        await machines.run("recover", str(data), "--save", str(saved), "--accept-data-loss")
+        assert check_file(str(saved))[0].conf_state.voters == ("mx1",)

@@ -704,7 +704,11 @@ def _databases(facts: ClusterFacts) -> Iterator[TroubleView]:
         "If no member has a sound database, copy all data directories away. `smtpraft recover` then saves what is "
         "left in them. If that is not enough, run `smtpraft restore` with a backup."
     )
-    if intact := [f"`smtpraft member reinstate {node}`" for node, report in reports.items() if report.can_reinstate]:
+    if intact := [
+        f"`smtpraft member reinstate {node}`{' (it was outvoted, and is probably wrong)' if report.is_outvoted else ''}"
+        for node, report in sorted(reports.items(), key=lambda each: each[1].is_outvoted)
+        if report.can_reinstate
+    ]:
         way_out = f"If no member can send a snapshot, let one carry on with its own database: {' or '.join(intact)}."
     for node, report in reports.items():
         was_requested = (report.rebuilt or report.reinstated).endswith(REQUESTED)
@@ -760,7 +764,10 @@ def _databases(facts: ClusterFacts) -> Iterator[TroubleView]:
             "database",
             _CRITICAL,
             f"The database of {', '.join(unproven)} has a wrong total, and no node has a verified copy",
-            ["Mail flows. Either a disk has lost a write and some rows are out of date, or smtpraft has a bug."],
+            [
+                "Either a disk has lost a write and some rows are out of date, or smtpraft has a bug.",
+                "Such a node sends no snapshot. Mail flows, unless the majority needs a member that waits for one.",
+            ],
             "Start the members that are down: one may have a sound copy. Otherwise save `smtpraft backup --force`, "
             "check accounts and aliases, and run `smtpraft member recompute` to accept the databases as they are.",
         )

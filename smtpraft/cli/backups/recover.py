@@ -16,6 +16,7 @@ from smtpraft.admin.client.output import print_json, print_rows, printable
 from smtpraft.cli.backups.snapshot import facts, options_of, restore_into
 from smtpraft.cluster.snapshot.recover import CannotRecover, Salvage
 from smtpraft.errors import SmtpRaftError
+from smtpraft.node.exits import CONFLICT_FILE
 from smtpraft.spool.commands import ACCEPT, NewerCommand, Refusal, decode
 from smtpraft.spool.machine import SpoolMachine
 from smtpraft.spool.types import message_id
@@ -37,7 +38,8 @@ def recover(arguments: argparse.Namespace) -> int:
         options_of(arguments.config)  # fail on a bad configuration before anything is created
     try:
         workspace = tempfile.mkdtemp(prefix=".smtpraft-recover-", dir=target.parent)
-        salvage = Salvage(arguments.directories, workspace, _machine)
+        barred = [each for each in arguments.directories if Path(each, CONFLICT_FILE).exists()]
+        salvage = Salvage(arguments.directories, workspace, _machine, barred=barred)
     except CannotRecover as error:
         raise CommandError(Exit.FAILED, str(error)) from None
     except OSError as error:
@@ -112,21 +114,21 @@ def _report(salvage: Salvage) -> dict[str, object]:
         _show(report, "simple")
         raise
     lost = [message_id(last_index + 1), message_id(committed)] if committed > last_index else []
-    gone = list(state.gone)
-    if gap := salvage.gap:
-        gone.append(
-            f"what happened from id {message_id(gap[0])} to {message_id(gap[-1])}: the messages with these ids, and "
-            "the changes to accounts, keys and settings. Mail that was delivered may be delivered again"
-        )
+    gone = list(state.gone) + [
+        f"what happened from id {message_id(gap[0])} to {message_id(gap[-1])}: the messages with these ids, and "
+        "the changes to accounts, keys and settings. Mail that was delivered may be delivered again"
+        for gap in salvage.gaps
+    ]
     return report | {
         "base": base.node_id,
         "database": state.node_id,
-        "uses_log": last_index == base.last_index,
+        "logs": [each.node_id for each in salvage.logs()],
         "voters": list(base.voters),
         "committed_index": committed,
         "lost": lost,
         "gone": gone,
         "unconfirmed": list(itertools.islice(unconfirmed, IDS_MAX)),
+        "unconfirmed_from": message_id(salvage.unconfirmed_index) if salvage.unconfirmed_index else None,
         "dropped": list(itertools.islice(dropped, IDS_MAX)),
         "unknown_from": message_id(max(last_index, committed) + 1),
     }
@@ -150,27 +152,26 @@ def _show(report: dict[str, object], style: str) -> None:
     sys.stdout.flush()
     if "base" not in report:
         return
-    base, database = report["base"], report["database"]
-    if not report["uses_log"]:
-        lines = ["", f"The new cluster begins with the database of {database}: no surviving log reaches as far."]
-    elif base != database:
-        lines = ["", f"The new cluster begins with the database of {database}, and the log of {base} after it."]
-    else:
-        lines = ["", f"The new cluster begins with the log of {base}: it is the most complete surviving log."]
+    logs = report["logs"]
+    assert isinstance(logs, list)
+    rest = f", then the log of {', then that of '.join(logs)}" if logs else ": no surviving log continues it"
+    lines = ["", f"The new cluster begins with the database of {report['database']}{rest}."]
     if gone := report["gone"]:
         assert isinstance(gone, list)
         lines += ["LOST: no surviving directory has an intact copy of:", *(f"  {printable(each)}" for each in gone)]
     if lost := report["lost"]:
         assert isinstance(lost, list)
-        lines.append(
-            f"LOST: acknowledged messages with ids from {lost[0]} to {lost[1]}: every surviving copy is damaged."
-        )
+        lines.append(f"LOST: acknowledged messages with ids from {lost[0]} to {lost[1]}: no intact copy is left.")
     lines.append(
         f"POSSIBLY LOST: acknowledged messages with ids from {report['unknown_from']} on. Only "
         "nodes that are gone had them; the logs of clients and of these nodes may name some."
     )
+    if doubtful := report["unconfirmed_from"]:
+        lines.append(f"POSSIBLY LOST: also from {doubtful} on, if a later leader replaced what is kept from there.")
     lines += _listed("kept, though perhaps never acknowledged (a client may send them again)", report["unconfirmed"])
-    lines += _listed("not kept: no majority can have had them, so no client received a 250", report["dropped"])
+    lines += _listed(
+        "not kept: another leader replaced them, so most likely no client received a 250", report["dropped"]
+    )
     print("\n".join(lines))
 
 

@@ -28,6 +28,8 @@ class StateReport(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Set while the node waits for a snapshot to replace the damaged state: how far that is."""
     can_reinstate: bool = False
     """True if `REINSTATE` would end that wait."""
+    is_outvoted: bool = False
+    """True if the state that `REINSTATE` would bring back differs from the other members'."""
     has_wrong_total: bool = False
     """True if the node carries on with a state that passes all checks but the total."""
     dispute: str = ""

@@ -126,6 +126,7 @@ class Healing:
             damage=(rebuild.reason or self._damage)[:TEXT_MAX],
             awaited=(rebuild.awaited[:TEXT_MAX] or "it is asking the members") if rebuild.reason else "",
             can_reinstate=bool(rebuild.reason) and rebuild.way_back is not WayBack.NONE,
+            is_outvoted=bool(rebuild.reason) and rebuild.way_back is WayBack.BY_ORDER,
             has_wrong_total=self._has_wrong_total,
             dispute=str(dispute) if is_shown else "",
             obstacle=self._obstacle[:TEXT_MAX] if is_shown else "",

@@ -2,17 +2,17 @@
 
 The data directories are only read; all work is done on copies in a workspace. Each may give a log, a state, or both.
 
-The *base* is the most up-to-date log by Raft's rule (§5.4.1: last term, then last index) that continues one of the
-states, its own or another's. All its entries are kept, even those that are not known to be committed, because
-delivering an unacknowledged message is better than losing an acknowledged one. Entries that only other survivors have
-are from an older term than the base's last entry. No majority can have had them, so they were never acknowledged. A
-state that is ahead of that log is the base by itself: all that it has applied was committed.
+1. What a state has applied is committed, and so is what a log's node knew to be. Log matching (Raft §5.3) then divides
+   each log: its first entries are *confirmed*, and those from the first that contradicts a committed one are *stale*.
+2. The state that is saved is the furthest, or a less damaged one from which confirmed entries lead as far.
+3. The most up-to-date log (§5.4.1), without its stale entries, gives all that it has after that state. The next one
+   gives what comes before that log, and so on. Unconfirmed entries are kept and listed, because delivering an
+   unacknowledged message is better than losing an acknowledged one. What no log gives is a *gap*, and is named.
 
 A state that its node has set aside counts too. Of a state that is damaged, or that needs entries which are gone, the
-machine saves what is intact, and names the rest. If a log begins only after all that, its entries are applied across
-the gap, even to an empty state.
+machine saves what is intact in any survivor, and names the rest.
 
-It cannot be known which acknowledged messages only the lost nodes had. Their ids are all above the base's last id.
+It cannot be known which acknowledged messages only the lost nodes had.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ import secrets
 import shutil
 import stat
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
@@ -58,16 +58,18 @@ _BLOCK_BYTES: Final = 1024 * 1024
 class Salvageable(VerifiedMachine, Protocol):
     """A machine that can save a state which its node could not use."""
 
-    def take_back(self, *, or_earlier: bool) -> tuple[int, str]:
-        """Undo `StateDamaged.note`; return the applied index, or 0, and why the state was set aside, or "".
+    def take_back(self, *, or_earlier: bool) -> tuple[int, int, str]:
+        """Undo `StateDamaged.note`; return the applied index and its stamp, or 0, and why it was set aside, or "".
 
         With `or_earlier`, a state that has nothing is replaced with the one that was put aside before it.
         """
 
-    def salvage(self, others: Sequence[Self], skip_to: int = 0) -> Sequence[str]:
+    def salvage(self, others: Sequence[Self], skip_to: int = 0) -> Mapping[str, int]:
         """Reduce the state to what is intact, with copies of all entries that it needs; name each thing that is gone.
 
-        `others` are the machines of the other survivors. With `skip_to`, the entries up to there count as applied.
+        Each name comes with the number of things that it stands for.
+
+        `others` are the other survivors, the furthest first. With `skip_to`, the entries up to there count as applied.
         `open` is called next. Raises `StateDamaged` if the state cannot be read.
         """
 
@@ -98,8 +100,8 @@ class Survivor:
     last_term: int = 0
     applied_index: int = 0
     voters: tuple[NodeId, ...] = ()
-    gone: Sequence[str] = ()
-    """What its state held, and has lost."""
+    gone: dict[str, int] = field(default_factory=dict)
+    """What its state held, and has lost; see `Salvageable.salvage`."""
 
 
 @dataclass(slots=True, eq=False)
@@ -112,18 +114,22 @@ class _Copy:
     entries: fastlog.Log = field(default_factory=fastlog.Log)
     confirmed_index: int = 0
     """The log's entries up to here are known to be the committed ones."""
+    usable_index: int = 0
+    """The log's entries after this one are stale."""
+    abstain_term: int = 0
+    """If a part of the log is lost, the latest term in which its node can have seen an entry committed."""
     state_index: int = 0
     """The index that the state had applied when it was last opened."""
+    state_stamp: int = 0
+    """The latest stamp of the entries up to `found.applied_index`."""
     applier: Applier | None = None
     """Set if the state can be used."""
     is_whole: bool = False
     """True if its node would start with this state."""
-    continued_by: _Copy | None = None
-    """Set on the state that is saved: the copy whose log has the entries after it."""
 
     @property
     def log_end(self) -> tuple[int, int]:
-        return self.entries.last_term, self.entries.last_index
+        return self.entries.term(self.usable_index), self.usable_index
 
     def read(self, first: int, last: int) -> bytes:
         assert self.wal is not None, "a log with entries is open"
@@ -133,8 +139,12 @@ class _Copy:
 class Salvage:
     """Compares the surviving data directories. All methods block; `close` removes the workspace."""
 
-    def __init__(self, directories: Sequence[str], workspace: str, make_machine: MakeMachine) -> None:
+    def __init__(
+        self, directories: Sequence[str], workspace: str, make_machine: MakeMachine, *, barred: Collection[str] = ()
+    ) -> None:
         """Copy `directories` into the new directory `workspace`, and inspect the copies.
+
+        The nodes of the directories in `barred` would refuse to start.
 
         Raises:
             CannotRecover: a directory is in use, or they belong to different clusters.
@@ -144,7 +154,10 @@ class Salvage:
         self._make_machine = make_machine
         self._copies: list[_Copy] = []
         self.survivors = [Survivor(directory) for directory in directories]
-        self.gap = range(0)
+        self._barred = barred
+        self._furthest = 0  # the highest index that a usable state has applied
+        self._pieces: list[tuple[_Copy, range]] = []  # the entries that follow the saved state, and their logs
+        self.gaps: list[range] = []
         """The indexes below `last_index` of which no state and no log is left. Set by `base`."""
         try:
             for number, found in enumerate(self.survivors):
@@ -153,6 +166,7 @@ class Salvage:
             clusters = {survivor.cluster_id for survivor in self.survivors if survivor.cluster_id}
             if len(clusters) > 1:
                 raise CannotRecover(f"these are directories of {len(clusters)} clusters: {', '.join(sorted(clusters))}")
+            self._match_logs()
             for copy in self._copies:  # only now, because a state may need the logs of all
                 if not copy.found.problem:
                     with _noting_problem(copy.found):
@@ -188,81 +202,122 @@ class Salvage:
         Raises:
             CannotRecover: no directory is usable, or the survivors are still a majority.
         """
-        return (self._saved.continued_by or self._saved).found
+        return (self.logs() or [self.state()])[-1]
 
     def state(self) -> Survivor:
         """Return the survivor whose state is saved. Raises as `base`."""
         return self._saved.found
 
+    def logs(self) -> list[Survivor]:
+        """Return the survivors whose logs continue that state, in that order. Raises as `base`."""
+        return [log.found for log, _ in self._used()]
+
+    @property
+    def unconfirmed_index(self) -> int:
+        """The first entry that is kept although no survivor knows it to be committed, or 0. Raises as `base`."""
+        indexes = (index for log, piece in self._used() for index in piece if index > log.confirmed_index)
+        return next(indexes, 0)
+
     def unconfirmed(self) -> Iterator[tuple[int, bytes]]:
-        """Yield (index, command) for the base's entries that no survivor knows to be committed. They are kept."""
-        if (base := self._saved.continued_by) is not None:
-            yield from _commands(base, self.committed_index + 1, base.found.last_index)
+        """Yield (index, command) for the entries that are kept although no survivor knows them to be committed."""
+        for log, piece in self._used():
+            yield from _commands(log, max(piece[0], log.confirmed_index + 1), piece[-1])
 
     def dropped(self) -> Iterator[tuple[str, int, bytes]]:
-        """Yield (directory, index, command) for entries that the base lacks. They were never acknowledged."""
-        if (base := self._saved.continued_by) is None:
-            return
-        for other in (each for each in self._copies if each.log_end < base.log_end):
-            first = max(other.found.first_index, base.entries.prev_index + 1, other.confirmed_index + 1)
-            for index in range(first, other.found.last_index + 1):
-                if index > base.entries.last_index or base.entries.term(index) != other.entries.term(index):
-                    for _, command in _commands(other, index, index):
-                        yield other.found.directory, index, command
+        """Yield (directory, index, command) for the entries that are stale, or that a later leader's log lacks."""
+        pieces, applied = self._used(), self._furthest
+        for other in self._copies:
+            first = max(other.confirmed_index, min(other.usable_index, applied)) + 1
+            for index, command in _commands(other, first, other.entries.last_index):
+                term = other.entries.term(index)
+                if not any(index in piece and log.entries.term(index) == term for log, piece in pieces):
+                    yield other.found.directory, index, command
+
+    def _used(self) -> list[tuple[_Copy, range]]:
+        assert self._saved is not None  # which fills `_pieces`
+        return self._pieces
 
     # ---- choosing ---------------------------------------------------------------------------------------------------
 
+    def _match_logs(self) -> None:
+        """Find out which entries of each log are confirmed, and which are stale."""
+        for log in self._copies * len(self._copies):  # what one log learns may decide about the entries of another
+            for index in range(log.confirmed_index + 1, log.usable_index + 1):
+                verdicts = {_is_committed(log, index, witness) for witness in self._copies}
+                if False in verdicts:
+                    log.usable_index = index - 1
+                    break
+                if True in verdicts:
+                    log.confirmed_index = index
+
     @cached_property
     def _saved(self) -> _Copy:
-        """The copy whose state is saved, once that has applied the base's log."""
-        state, base = self._choose()
-        if base is not None:
-            _replay(state, base)
-        applier, last = _applier_of(state), max(self._copies, key=lambda copy: copy.log_end)
-        index, entries = applier.applied_index, last.entries
-        if max(index, entries.prev_index) < entries.last_index and (
-            index < entries.prev_index or (base is not None and base.entries.last_term == entries.term(index))
-        ):
-            self.gap = range(index + 1, entries.first_index)
-            _change_log(state, last, self.gap)
-            _replay(state, base := last)
+        """The copy whose state is saved, once that has applied all entries that are kept."""
+        states = [copy for copy in self._copies if copy.applier is not None]
+        has_entries = any(each.entries.prev_index < each.usable_index for each in self._copies)
+        if not states or not (has_entries or any(each.state_index for each in states)):
+            raise CannotRecover("none of the directories is of any use")
+        self._furthest = max(each.state_index for each in states)
+        state = min(
+            (each for each in states if self._confirmed_reach(each.state_index) >= self._furthest),
+            key=lambda copy: (sum(copy.found.gone.values()), bool(copy.found.doubt), -copy.state_index),
+        )
+        applier, self._pieces, self.gaps = _applier_of(state), self._pieces_after(state), []
+        for log, piece in self._pieces:
+            if gap := range(applier.applied_index + 1, piece[0]):
+                self.gaps.append(gap)
+                self._cross(state, gap, log)
+            _replay(applier, log, piece)
         members = applier.members  # as of the last entry, whether or not that is known to be committed
         voters = members.conf_state.voters if members.founded else state.found.voters
-        state.found.voters = (base or state).found.voters = voters
+        for each in (state, *(log for log, _ in self._pieces)):
+            each.found.voters = voters
         here = [node for node in voters if node in self._able_to_start()]
-        if len(here) > len(voters) // 2:
+        # A sole voter cannot know whether the cluster has grown since, and gone on without it.
+        if len(voters) > 1 and len(here) > len(voters) // 2:
             raise CannotRecover(
                 f"{', '.join(here)} are a majority of {', '.join(voters)}: nothing is lost. Start these nodes instead"
             )
         return state
 
-    def _choose(self) -> tuple[_Copy, _Copy | None]:
-        """Return the state to save, and the log that continues it, if any."""
-        states = [copy for copy in self._copies if copy.applier is not None]
-        states.sort(key=lambda copy: (len(copy.found.gone), bool(copy.found.doubt)))  # `max` takes the first of equals
-        pairs = [(state, log) for state in states for log in (state, *self._copies) if self._continues(log, state)]
-        best = max(pairs, key=lambda pair: pair[1].log_end, default=None)
-        newest = max(states, key=lambda copy: copy.state_index, default=None)
-        if newest is None or not any(
-            each.state_index or each.entries.first_index <= each.entries.last_index for each in self._copies
-        ):
-            raise CannotRecover("none of the directories is of any use")
-        return best if best is not None and best[1].entries.last_index >= newest.state_index else (newest, None)
+    def _confirmed_reach(self, index: int) -> int:
+        """Return how far confirmed entries lead from `index` without a gap."""
+        for log in sorted(self._copies, key=lambda copy: copy.entries.prev_index):
+            if log.entries.prev_index <= index:
+                index = max(index, log.confirmed_index)
+        return index
 
-    def _continues(self, log: _Copy, state: _Copy) -> bool:
-        """True if the entries of `log` follow on the last one that `state` has applied (Raft §5.3)."""
-        index = state.state_index
-        if not (log.entries.last_index and log.entries.prev_index <= index <= log.entries.last_index):
-            return False
-        term = log.entries.term(index)
-        return any(
-            each.entries.prev_index <= index <= each.confirmed_index and each.entries.term(index) == term
-            for each in self._copies
-        )
+    def _pieces_after(self, state: _Copy) -> list[tuple[_Copy, range]]:
+        """Return the entries that are applied to `state`, in order."""
+        pieces, limit = [], max(each.usable_index for each in self._copies)
+        for log in sorted(self._copies, key=lambda copy: (copy.log_end, copy is state), reverse=True):
+            last = log.usable_index if log.usable_index > self._furthest else log.confirmed_index
+            if piece := range(max(state.state_index, log.entries.prev_index) + 1, min(last, limit) + 1):
+                pieces.append((log, piece))
+                limit = piece[0] - 1
+        return pieces[::-1]
+
+    def _cross(self, state: _Copy, gap: range, log: _Copy) -> None:
+        """Free a state from the entries that it has applied, and move it across the `gap` before `log`.
+
+        A command counts only within its session. So each session that began earlier and is not open is opened for a
+        made-up node: it began in the gap, or an unconfirmed entry has closed it.
+        """
+        machine = state.machine
+        state.found.gone.update(machine.salvage([], gap[-1] - 1))
+        sessions = Sessions.decode(machine.open().notes)
+        payloads = (each for log, piece in self._pieces if piece[0] > gap[-1] for each in _payloads(log, piece))
+        for session in sorted({envelope.unpack_command(payload)[1] for _, payload in payloads}):
+            if session <= gap[-1] and sessions.of_id(session) is None:
+                opening = envelope.encode_open(bytes(envelope.NONCE_BYTES), NodeId(f"lost-{session}"))
+                sessions.admit(session, 0, 0, 0, opening)
+        machine.apply([Skipped(gap[-1], log.entries.term(gap[-1]), 0, 0)], sessions.encode())
+        _reopen(state, _applier_of(state))
 
     def _able_to_start(self) -> set[str]:
         """Return the nodes that would vote if they were started, and that have a state or would get one."""
         sound = [each for each in self._copies if each.found.last_index and not each.found.damage]
+        sound = [each for each in sound if each.found.directory not in self._barred]
         reach = max((each.found.commit_index for each in sound if each.is_whole), default=-1)
         return {each.found.node_id for each in sound if each.entries.prev_index <= reach}
 
@@ -287,13 +342,13 @@ class Salvage:
             entries.last_index,
             entries.last_term,
         )
-        copy.confirmed_index = commit
-        applied, reason = copy.machine.take_back(or_earlier=bool(entries.prev_index or found.damage))
+        copy.confirmed_index, copy.usable_index = min(commit, entries.last_index), entries.last_index
+        copy.abstain_term = abstain_term and max(abstain_term, entries.last_term)
+        applied, copy.state_stamp, reason = copy.machine.take_back(or_earlier=bool(entries.prev_index or found.damage))
         found.commit_index, found.applied_index, copy.state_index = max(commit, applied), applied, applied
         found.doubt = reason and f"its database was set aside ({reason})"
-        # What a log has lost may have replaced its last entries, but only in a later term than theirs.
-        if applied <= entries.last_index or 0 < abstain_term <= entries.last_term:
-            copy.confirmed_index = min(found.commit_index, entries.last_index)
+        if applied <= entries.last_index:
+            copy.confirmed_index = max(copy.confirmed_index, applied)
         if applied > entries.last_index and not found.damage:
             found.damage = f"its log ends at index {entries.last_index}, before its database"
 
@@ -306,7 +361,7 @@ class Salvage:
             deliver=lambda callback: callback(),
             on_result=lambda _: None,
             on_failure=_raise,
-            read_entries=lambda first, last: (copy.continued_by or copy).read(first, last),
+            read_entries=copy.read,
         )
         is_damaged = False
         try:
@@ -329,7 +384,8 @@ class Salvage:
         lacks_entries = copied < copy.state_index and not (is_within_log and entries.prev_index <= copied)
         if is_damaged or lacks_entries:
             try:
-                found.gone = machine.salvage([each.machine for each in self._copies if each is not copy])
+                others = sorted(self._copies, key=lambda each: -each.state_index)
+                found.gone.update(machine.salvage([each.machine for each in others if each is not copy]))
             except StateDamaged:
                 _begin_anew(copy)
                 found.doubt = "its database cannot be read"
@@ -340,7 +396,7 @@ class Salvage:
 
     def _command(self, state: _Copy, index: int) -> bytes:
         """Return the command at `index` in the history of `state`. Raises LookupError."""
-        log = state.continued_by if index > state.state_index else None
+        log = next((log for log, piece in self._pieces if index in piece), None)
         holders = (each for each in (state, *self._copies) if each.entries.prev_index < index <= each.confirmed_index)
         if (log := log or next(holders, None)) is not None:
             for _, command in _commands(log, index, index):
@@ -367,7 +423,7 @@ class Salvage:
             base.cluster_id or bytes(CLUSTER_ID_BYTES).hex(),
             base.node_id,
             last,
-            base.last_term if saved.continued_by else max(1, *(each.term for each in self.survivors)),
+            self._last_term(last),
             conf_state,
             os.path.getsize(state),
             _digest(state),
@@ -382,6 +438,28 @@ class Salvage:
         os.rename(part, path)
         RealDisk().sync_directory(os.path.dirname(os.path.abspath(path)))
         return info
+
+    def _last_term(self, last: int) -> int:
+        """Return the term of the entry at `last`, or else the highest that is known."""
+        terms = (log.entries.term(last) for log, piece in self._pieces if last in piece)
+        return next(terms, max(1, *(each.term for each in self.survivors)))
+
+
+def _is_committed(log: _Copy, index: int, witness: _Copy) -> bool | None:
+    """Return whether an entry of `log` is the committed one, or None if `witness` cannot tell."""
+    term, theirs = log.entries.term(index), witness.entries
+    if (known := max(index, theirs.prev_index)) <= witness.confirmed_index:
+        # The entries of one term are those of one leader's log, and terms never fall along a log.
+        return term == theirs.term(known) if known == index or term >= theirs.term(known) else None
+    if index == witness.found.applied_index and witness.state_stamp:
+        # A state knows no term, but the latest stamp that it has applied. A new leader's clock may be a little behind.
+        block = log.read(max(log.entries.first_index, index - REPLAY_ENTRIES), index)
+        stamps = [stamp for _, _, stamp, _, _ in fastlog.decode_entries(block)]
+        if max(stamps) != witness.state_stamp or stamps[-1] == witness.state_stamp:
+            return max(stamps) == witness.state_stamp
+    if index <= witness.found.commit_index and 0 < witness.abstain_term <= log.entries.last_term:
+        return True  # the leader of that term had all that the witness saw committed (§5.4)
+    return None
 
 
 @contextlib.contextmanager
@@ -466,42 +544,23 @@ def _begin_anew(state: _Copy) -> None:
     state.machine.condemn("it is given up").put_aside()
 
 
-def _change_log(state: _Copy, log: _Copy, gap: range) -> None:
-    """Free a state from the log that it has applied, and move it across the `gap` before `log`, which may be empty.
-
-    A command counts only within its session. So the sessions that began in the gap are opened, each for a made-up node.
-    """
-    entries, machine = log.entries, state.machine
-    state.found.gone = [*state.found.gone, *machine.salvage([], entries.prev_index - 1)]
-    if gap:
-        sessions = Sessions.decode(machine.open().notes)
-        payloads = _payloads(log, entries.first_index, entries.last_index)
-        for session in sorted({envelope.unpack_command(payload)[1] for _, payload in payloads}):
-            if session in gap:
-                opening = envelope.encode_open(bytes(envelope.NONCE_BYTES), NodeId(f"lost-{session}"))
-                sessions.admit(session, 0, 0, 0, opening)
-        machine.apply([Skipped(gap[-1], entries.term(gap[-1]), 0, 0)], sessions.encode())
-    _reopen(state, _applier_of(state))
-
-
-def _replay(state: _Copy, log: _Copy) -> None:
-    """Apply all remaining entries of a log."""
-    applier, entries, state.continued_by = _applier_of(state), log.entries, log
-    for first in range(applier.applied_index + 1, entries.last_index + 1, REPLAY_ENTRIES):
-        last = min(first + REPLAY_ENTRIES - 1, entries.last_index)
-        applier.submit(Batch(first, last, entries.size_bytes(first, last), None))
+def _replay(applier: Applier, log: _Copy, piece: range) -> None:
+    for first in piece[::REPLAY_ENTRIES]:
+        last = min(first + REPLAY_ENTRIES - 1, piece[-1])
+        applier.submit(Batch(first, last, log.entries.size_bytes(first, last), [log.read(first, last)]))
         while applier.work():
             pass
 
 
 def _commands(log: _Copy, first: int, last: int) -> Iterator[tuple[int, bytes]]:
-    return ((index, payload[envelope.COMMAND_HEADER_BYTES :]) for index, payload in _payloads(log, first, last))
+    payloads = _payloads(log, range(first, last + 1))
+    return ((index, payload[envelope.COMMAND_HEADER_BYTES :]) for index, payload in payloads)
 
 
-def _payloads(log: _Copy, first: int, last: int) -> Iterator[tuple[int, bytes]]:
+def _payloads(log: _Copy, indexes: range) -> Iterator[tuple[int, bytes]]:
     """Yield (index, payload) for the entries that are commands."""
-    for start in range(max(first, log.found.first_index), last + 1, REPLAY_ENTRIES):
-        block = log.read(start, min(start + REPLAY_ENTRIES - 1, last))
+    for start in indexes[::REPLAY_ENTRIES]:
+        block = log.read(start, min(start + REPLAY_ENTRIES - 1, indexes[-1]))
         for index, _, _, kind, payload in fastlog.decode_entries(block):
             if kind == fastlog.ENTRY_NORMAL and payload and payload[0] == envelope.COMMAND:
                 yield index, payload

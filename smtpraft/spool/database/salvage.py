@@ -1,9 +1,9 @@
 # ruff: noqa: S608 -- statements are built from names in this file, never from values
 """Saves what is intact in a copy of a queue's database that no node could use: it is damaged, or its log is gone.
 
-Each row that passes its checksum goes into a new file, with new counters and a new total. A message also needs its
-body: from this database, from a log, or from another node's database. All that is left out is named. The result differs
-from the other nodes' states, so it serves only to begin a new cluster.
+Each row that passes its checksum goes into a new file, with new counters and a new total. A damaged row is taken from
+another node's database. A message also needs its body: from this database, from a log, or from another database. All
+that is left out is named. The result differs from the other nodes' states, so it serves only to begin a new cluster.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from __future__ import annotations
 import contextlib
 import os
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final
 
 import apsw
@@ -57,14 +57,16 @@ _TABLES: Final[dict[str, tuple[str, str, Callable[[Row], bool]]]] = {
         lambda row: row[8:] in ((), (chunk_sum((*row[:4], *row[5:8]), row[4]),)),
     ),
 }
+_LASTING: Final = ("records", "revisions", "keys")  # an older version of such a row is better than none
+_UNKNOWN_COUNT: Final = 1000  # stands for the rows of pages that cannot be read
 _GAUGES: Final = (
     *("queued", "deferred", "held", "recipients", "size_bytes"),
     *("poison", "kept", "kept_bytes", "notifying", "notifying_bytes"),
 )
 
 
-def take_back(path: str, *, or_earlier: bool) -> tuple[int, str]:
-    """Undo the setting aside of the closed database; return its applied index, or 0, and why it was set aside, or "".
+def take_back(path: str, *, or_earlier: bool) -> tuple[int, int, str]:
+    """Undo the setting aside of the closed database; return its applied index and stamp, or 0, and the reason, or "".
 
     With `or_earlier`, a database that has nothing is replaced with the one that was put aside before it.
 
@@ -73,23 +75,24 @@ def take_back(path: str, *, or_earlier: bool) -> tuple[int, str]:
     """
     reason = noted_damage(path) or ""
     remove_mark(path)
-    index = 0
+    index = stamp_ms = 0
     with contextlib.closing(Store(path)) as store, contextlib.suppress(SpoolDamaged):
-        index = store.open().applied_index
+        meta = store.open()
+        index, stamp_ms = meta.applied_index, meta.stamp_ms
     if index or not (or_earlier and os.path.exists(path + ASIDE_SUFFIX)):
-        return index, reason
+        return index, stamp_ms, reason
     remove_sides(path)
     for suffix in ("", "-wal"):
         with contextlib.suppress(FileNotFoundError):
             os.rename(path + ASIDE_SUFFIX + suffix, path + suffix)
-    return take_back(path, or_earlier=False)[0], "no later one is left"
+    return *take_back(path, or_earlier=False)[:2], "no later one is left"
 
 
-def salvage(path: str, read_entry: Callable[[int], bytes], others: Sequence[str], skip_to: int = 0) -> list[str]:
-    """Replace the closed database at `path` with what is intact in it; return a line for each thing that is gone.
+def salvage(path: str, read_entry: Callable[[int], bytes], others: Sequence[str], skip_to: int = 0) -> dict[str, int]:
+    """Replace the closed database at `path` with what is intact; return lines that name what is gone, with its count.
 
-    `read_entry` raises LookupError for an entry that no log has. `others` are the databases of other nodes. A
-    `skip_to` above the applied index takes its place.
+    `read_entry` raises LookupError for an entry that no log has. `others` are the databases of other nodes, the newest
+    first. A `skip_to` above the applied index takes its place.
 
     Raises:
         apsw.Error, CorruptRow, UnicodeDecodeError: its schema or its `meta` is damaged, or the disk failed.
@@ -134,10 +137,10 @@ class _Copying:
         self._meta = meta
         self._read_entry = read_entry
         self._others = others
-        self._gone: list[str] = []
+        self._gone: dict[str, int] = {}
         self._reported: defaultdict[int, list[tuple[int, ...]]] = defaultdict(list)  # by each saved notification
 
-    def run(self) -> list[str]:
+    def run(self) -> dict[str, int]:
         target = self._target
         target.has_total = has_total(target.cursor())
         for (table,) in target.cursor().execute("SELECT name FROM sqlite_schema WHERE type = 'table'").fetchall():
@@ -149,23 +152,42 @@ class _Copying:
         return self._gone
 
     def _copy_table(self, table: str) -> None:
-        what, key, is_intact = _TABLES[table]
-        keys, is_whole = _read_keys(self._source, table, key)
-        saved_count = 0
-        for each in sorted(keys):
-            with contextlib.suppress(*_UNREADABLE, TypeError):
-                row = self._source.execute(f"SELECT * FROM {table} WHERE {key} = ?", (each,)).fetchone()
-                if row is not None and is_intact(row):
-                    _insert(self._target.cursor(), table, row)
-                    saved_count += 1
-        if saved_count < len(keys) or not is_whole:
-            self._gone.append(f"{what}: {len(keys) - saved_count if is_whole else 'some'} cannot be read")
+        what, key, _ = _TABLES[table]
+        cursor, (keys, is_whole) = self._target.cursor(), _read_keys(self._source, table, key)
+        missing_count, damaged = len(keys), []
+        for row, is_intact in _read_rows(self._source, table, keys):
+            if is_intact:
+                missing_count -= _insert(cursor, table, row)
+            else:
+                damaged.append(row)
+        if is_whole and not missing_count:
+            return
+        spare = [
+            row
+            for other in self._others
+            for row, is_intact in _read_rows(other, table, _read_keys(other, table, key)[0])
+            if is_intact
+        ]
+        for row in damaged:  # another version of a row differs in its checksum too
+            twins = (each for each in spare if sum(a != b for a, b in zip(row, each, strict=False)) == 1)
+            missing_count -= any(_insert(cursor, table, each) for each in twins)
+        if missing_count or not is_whole:
+            line = f"{what}: {missing_count if is_whole else 'some'} cannot be read"
+            if table in _LASTING and (added_count := sum(_insert(cursor, table, row) for row in spare)):
+                line += f"; {added_count} from other databases stand in, and may be out of date or deleted"
+            self._gone[line] = missing_count if is_whole else _UNKNOWN_COUNT
 
     def _copy_messages(self) -> Counters:
         """Copy the messages, the newest first, so that a notification comes before the message that it is about."""
         stored = decode_counters(self._meta.counters)
         counters = msgspec.structs.replace(stored, owners={}, **dict.fromkeys(_GAUGES, 0))
         found = _read_keys(self._source, "messages", "id")[0] | _read_keys(self._source, "recipients", "message")[0]
+        if (unnamed_count := stored.queued + stored.deferred + stored.held - len(found)) > 0:
+            self._gone[f"{unnamed_count} messages, whose ids cannot be read, unless another database has them"] = (
+                unnamed_count
+            )
+            known = {number for other in self._others for number in _read_keys(other, "messages", "id")[0]}
+            found |= {number for number in known if number >> ORDINAL_BITS <= self._meta.applied_index}
         gone = []
         for number in sorted(found, reverse=True):
             if (message := self._read_message(number)) is None:
@@ -175,16 +197,15 @@ class _Copying:
             else:
                 waiting = ", ".join(f"<{each.address}>" for each in message.recipients if not each.state.final)
                 gone.append(f"message {id_of_number(number)} from <{message.sender}> to {waiting or 'nobody any more'}")
-        self._gone += reversed(gone)
-        if (unnamed_count := stored.queued + stored.deferred + stored.held - len(found)) > 0:
-            self._gone.append(f"{unnamed_count} messages, whose ids cannot be read")
+        self._gone |= dict.fromkeys(reversed(gone), 1)
         return counters
 
     def _read_message(self, number: int) -> QueuedMessage | None:
-        with contextlib.suppress(*_UNREADABLE):
-            for message in read_messages(self._source.cursor(), "id = ?", (number,)):
-                if message.open_count or message.held == HELD_AS_NOTIFYING:
-                    return message
+        for database in (self._source, *self._others):
+            with contextlib.suppress(*_UNREADABLE):
+                for message in read_messages(database.cursor(), "id = ?", (number,)):
+                    if message.open_count or message.held == HELD_AS_NOTIFYING:
+                        return message
         return None
 
     def _copy_message(self, message: QueuedMessage) -> bool:
@@ -227,7 +248,7 @@ class _Copying:
                 self._target.put_body(entry << ORDINAL_BITS, content)
             else:
                 cursor.execute("DELETE FROM chunks WHERE entry = ?", (entry,))
-                self._gone.append(f"a part of a long message that was still arriving, in entry {entry}")
+                self._gone[f"a part of a long message that was still arriving, in entry {entry}"] = 1
 
     def _find_body(self, part: BodyPart, message: QueuedMessage | None) -> bytes:
         """Return the content of a part, or nothing if no intact copy is left."""
@@ -274,5 +295,18 @@ def _read_keys(source: apsw.Connection, table: str, key: str) -> tuple[set[Any],
     return keys, False
 
 
-def _insert(cursor: apsw.Cursor, table: str, row: Row) -> None:
-    cursor.execute(f"INSERT INTO {table} VALUES ({', '.join('?' * len(row))})", row)
+def _read_rows(source: apsw.Connection, table: str, keys: set[Any]) -> Iterator[tuple[Row, bool]]:
+    """Yield each row that can be read, and True if it is intact."""
+    _, key, is_intact = _TABLES[table]
+    for each in sorted(keys):
+        with contextlib.suppress(*_UNREADABLE, TypeError):
+            if (row := source.execute(f"SELECT * FROM {table} WHERE {key} = ?", (each,)).fetchone()) is not None:
+                yield row, is_intact(row)
+
+
+def _insert(cursor: apsw.Cursor, table: str, row: Row) -> bool:
+    """Add a row. Return False if its key is taken, or if it does not fit the table."""
+    with contextlib.suppress(apsw.ConstraintError, apsw.MismatchError, apsw.SQLError):
+        cursor.execute(f"INSERT INTO {table} VALUES ({', '.join('?' * len(row))})", row)
+        return True
+    return False

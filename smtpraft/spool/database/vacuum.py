@@ -34,9 +34,11 @@ def shrink(store: Store, *, is_disk_full: bool) -> int:
     """
     page_bytes, pages, free_pages = map(int, store.cursor().execute(PAGE_COUNTS).get)
     live_bytes, free_bytes = (pages - free_pages) * page_bytes, free_pages * page_bytes
-    if not is_disk_full and _files_bytes(store) - live_bytes <= UNUSED_BYTES_MAX:
+    unused_bytes = _files_bytes(store) - live_bytes
+    if not is_disk_full and unused_bytes <= UNUSED_BYTES_MAX:
         return 0
-    store.cut_log()
+    if is_disk_full or unused_bytes - free_bytes > UNUSED_BYTES_MAX:  # free pages are no reason: they may stay for long
+        store.cut_log()
     # If it never rewrites more than it frees, a queue that drains costs only a few runs.
     live_bytes_max = FULL_LIVE_BYTES_MAX if is_disk_full else min(LIVE_BYTES_MAX, free_bytes)
     room = look(os.path.dirname(os.path.abspath(store.path)))  # VACUUM first writes the new pages to the WAL

@@ -170,6 +170,17 @@ def test_a_rebuild_that_an_operator_asked_for_is_neither_damage_nor_a_bug() -> N
     assert "bug" not in trouble.remedy
 
 
+def test_an_outvoted_database_is_offered_last_and_with_a_warning() -> None:
+    reports = {
+        node: StateReport(damage="why", awaited="nobody sends one", can_reinstate=True, is_outvoted=node == "a")
+        for node in "ab"
+    }
+    view = judged(conditions={node: NodeCondition(database=report) for node, report in reports.items()})
+    assert view.troubles[0].remedy.endswith(
+        "`smtpraft member reinstate b` or `smtpraft member reinstate a` (it was outvoted, and is probably wrong)."
+    )
+
+
 def test_a_relay_that_refuses_the_login_is_not_called_down() -> None:
     outage = ServerOutage("relay", "smtps://relay:465", "535 5.7.8 no", 1, "login")
     (trouble,) = judged(conditions={"a": NodeCondition(outages=[outage])}).troubles

@@ -24,7 +24,7 @@ def salvaged(path: Path) -> tuple[dict[str, tuple[MessageInfo, bytes]], list[str
     """Return each saved message with its body, and what is said to be gone."""
     with closing(SpoolMachine(str(path), A, background=False)) as machine:
         machine.read_entry = no_log
-        gone = machine.salvage([])
+        gone = list(machine.salvage([]))
         machine.open()
         machine.verify()
         assert recounted(str(path), A).items() <= machine.counts().items()

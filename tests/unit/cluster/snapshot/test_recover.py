@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import random
+import re
 import shutil
 from collections.abc import Callable
 from contextlib import closing
@@ -10,6 +12,7 @@ from pathlib import Path
 import apsw
 import pytest
 
+from smtpraft.cli.backups.recover import _report
 from smtpraft.cluster.base import envelope
 from smtpraft.cluster.snapshot.backup import check_file
 from smtpraft.cluster.snapshot.recover import CannotRecover, Salvage
@@ -23,6 +26,7 @@ from smtpraft.spool.records import Space
 from smtpraft.spool.types import Envelope, Outcome, Recipient, delivered, message_id, number_of
 from smtpraft.storage import HardState, Identity, MemberStatus, RealDisk, Wal
 from smtpraft.types import NodeId
+from tests.rig import long_forms
 from tests.rig.parts.spool import outcomes_command
 
 CLUSTER = b"0123456789abcdef"
@@ -41,7 +45,14 @@ COMMON = [(1, FOUND), (1, OPEN), (1, accept(1, b"all have it"))]
 
 
 def node_directory(
-    tmp_path: Path, node: str, entries: list[tuple[int, bytes]], commit: int, *, applied: int = 0, compacted: int = 0
+    tmp_path: Path,
+    node: str,
+    entries: list[tuple[int, bytes]],
+    commit: int,
+    *,
+    applied: int = 0,
+    compacted: int = 0,
+    term: int = 0,
 ) -> str:
     """Return the data directory of a node that has stored these entries, (term, payload), and applied some."""
     directory = tmp_path / node
@@ -59,11 +70,12 @@ def node_directory(
         background=False,
         promises=str(directory),
     )
-    spans = [bytes(log.append(term, 0, ENTRY_NORMAL, [payload])) for term, payload in entries]
+    spans = [bytes(log.append(of, 1000 * of + at, ENTRY_NORMAL, [data])) for at, (of, data) in enumerate(entries)]
+    term = max(term, entries[-1][0])
     if compacted:
-        wal.restart(compacted, entries[compacted - 1][0], HardState(entries[compacted - 1][0], "", compacted))
+        wal.restart(compacted, entries[compacted - 1][0], HardState(term, "", compacted))
     for index in range(compacted + 1, len(entries) + 1):
-        wal.write([spans[index - 1]], index, index, HardState(entries[index - 1][0], "", min(commit, index)))
+        wal.write([spans[index - 1]], index, index, HardState(term, "", min(commit, index)))
     wal.close()
     identity.record(MemberStatus.ADMITTED)
     identity.close()
@@ -181,13 +193,8 @@ def recovered(tmp_path: Path, *directories: str) -> tuple[dict[int, bytes], bool
     with closing(salvaged(tmp_path, *directories)) as salvage:
         info, gone = salvage.save(str(tmp_path / "file")), list(salvage.state().gone)
     assert check_file(str(tmp_path / "file"))[0] == info
-    content = (tmp_path / "file").read_bytes()
-    (tmp_path / "state").write_bytes(content[-info.size_bytes :])
-    with closing(SpoolMachine(str(tmp_path / "state"), NodeId("n1"))) as machine:
-        assert machine.open().index == info.index
-        machine.verify()
-        bodies = machine.reader.bodies([message.parts[0] for message in machine.reader.page(0, 10)])
-    return {number >> 12: body for number, body in bodies.items()}, b"her password" in content, gone
+    bodies, password = saved_in(tmp_path / "file")
+    return bodies, password == b"her password", gone
 
 
 def named(*indexes: int) -> list[str]:
@@ -272,6 +279,175 @@ def test_the_mail_in_a_log_is_saved_although_no_database_reaches_its_beginning(t
     entries = [*LIFE, (1, envelope.encode_command(SESSION, 8, 0, outcomes_command(outcome)))]
     directory = node_directory(tmp_path, "n1", entries, 8, applied=applied, compacted=5)
     with closing(salvaged(tmp_path, directory)) as salvage:
-        assert (salvage.last_index, salvage.gap) == (8, range(applied + 1, 6))
+        assert (salvage.last_index, salvage.gaps) == (8, [range(applied + 1, 6)])
     saved = {index: BODIES[index] for index in (4, 7) if index <= applied or index > 5}
     assert recovered(tmp_path, directory) == (saved, applied > 0, [])
+
+
+@pytest.mark.parametrize("lost", [["wal/*.wal"], ["wal", "promises"], ["spool/*"]], ids="+".join)
+def test_a_longer_log_of_a_deposed_leader_displaces_nothing(tmp_path: Path, lost: list[str]) -> None:
+    """The other node has the committed entries only in its database, or only in its log."""
+    entries = [*LIFE[:5], *((2, each) for _, each in LIFE[5:])]
+    current = node_directory(tmp_path, "n1", entries, 7, applied=7, compacted=5 if "spool/*" in lost else 7)
+    delete(current, *lost)
+    stale = [(1, accept(10 + number, b"stale")) for number in range(3)]
+    deposed = node_directory(tmp_path, "n2", [*LIFE[:5], *stale], 4, applied=4, compacted=3)
+    assert recovered(tmp_path, deposed, current) == (BODIES, True, [])
+
+
+@pytest.mark.parametrize("lost", [["wal/*.wal"], ["wal", "promises"]], ids="+".join)
+def test_a_log_continues_a_database_although_its_commit_index_lags(tmp_path: Path, lost: list[str]) -> None:
+    with_state = node_directory(tmp_path, "n1", LIFE[:5], 5, applied=5, compacted=4)
+    delete(with_state, *lost)
+    assert recovered(tmp_path, with_state, node_directory(tmp_path, "n2", LIFE, 4, compacted=3)) == (BODIES, True, [])
+
+
+def test_a_node_that_would_not_start_is_no_part_of_a_majority(tmp_path: Path) -> None:
+    directories = majority(tmp_path)
+    with closing(Salvage(directories, str(tmp_path / "workspace"), make_machine, barred=directories[:1])) as salvage:
+        assert salvage.last_index == 7
+
+
+def test_the_only_voter_is_saved_although_it_is_a_majority(tmp_path: Path) -> None:
+    alone = encode_found([Member(VOTERS[0], 1 << 40, "127.0.0.1", 5000)])
+    assert recovered(tmp_path, node_directory(tmp_path, "n1", [(1, alone), *LIFE[1:]], 7)) == (BODIES, True, [])
+
+
+@pytest.mark.parametrize("text", [b"her password", b"b@example.org"])
+def test_a_damaged_row_comes_from_a_database_that_is_behind(tmp_path: Path, text: bytes) -> None:
+    entries = [*LIFE, (1, envelope.encode_command(SESSION, 8, 0, commands.encode_record(Space.USERS, "bob", b"his")))]
+    ahead = node_directory(tmp_path, "n1", entries, 8, applied=8, compacted=8)
+    behind = node_directory(tmp_path, "n2", LIFE, 7, applied=7, compacted=7)
+    spoil(ahead, text)
+    assert recovered(tmp_path, ahead, behind) == (BODIES, True, [])
+    assert check_file(str(tmp_path / "file"))[0].index == 8
+
+
+def test_a_loss_counts_by_its_rows_although_one_line_names_them(tmp_path: Path) -> None:
+    """Databases are ranked by that count."""
+    users = [commands.encode_record(Space.USERS, name, name.encode() * 9) for name in ("a", "b", "c")]
+    entries = [*LIFE[:2], *((1, envelope.encode_command(SESSION, seq, 0, each)) for seq, each in enumerate(users, 1))]
+    directory = node_directory(tmp_path, "n1", entries, 5, applied=5, compacted=5)
+    for name in (b"a", b"b", b"c"):
+        spoil(directory, name * 9)
+    with closing(salvaged(tmp_path, directory)) as salvage:
+        assert list(salvage.state().gone.values()) == [3]
+
+
+# Any history, and any losses
+
+Entries = list[tuple[int, bytes]]
+LOSSES = [[], [], ["wal/*.wal"], ["wal", "promises"], ["spool/*"], ["spool/*"], ["wal/*.wal", "spool/*"]]
+
+
+def entry(draw: random.Random, term: int, index: int) -> tuple[int, bytes]:
+    """Return a message or a new password, with a text that no other entry has."""
+    seq, text = 100 * term + index, b"<text %d of term %d>" % (index, term)
+    password = envelope.encode_command(SESSION, seq, 0, commands.encode_record(Space.USERS, "ann", text))
+    return term, password if draw.random() < 0.25 else accept(seq, text)
+
+
+def text_of(payload: bytes) -> bytes:
+    return b"".join(re.findall(rb"<text .*>", payload))
+
+
+def histories(draw: random.Random) -> tuple[Entries, dict[int, Entries]]:
+    """Return the committed entries, and the logs of deposed leaders, each by the last index that it has in common."""
+    committed, term = [(2, FOUND), (2, OPEN)], 2
+    for index in range(3, 13):
+        term += 2 * (draw.random() < 0.25)
+        committed.append(entry(draw, term, index))
+    deposed = {}
+    for term in {term for term, _ in committed[:-1]} - {committed[-1][0]}:
+        indexes = [index for index, (each, _) in enumerate(committed, 1) if each == term and index > 1]
+        # It wrote on after its successor was elected, or it led in between and reached nobody (Raft Figure 8).
+        fork, of = draw.choice([(indexes[-1], term), (draw.choice(indexes), term + 1)])
+        deposed[fork] = committed[:fork] + [entry(draw, of, fork + step) for step in range(1, draw.randint(2, 6))]
+    return committed, deposed
+
+
+@long_forms.seeds(range(10), short=1)
+def test_whatever_is_left_of_any_history_is_saved_or_named(tmp_path: Path, seed: int) -> None:
+    for run in range(10 * seed, 10 * seed + 10):
+        (folder := tmp_path / f"run-{run}").mkdir()
+        judge_recovery(folder, random.Random(run))
+
+
+def judge_recovery(folder: Path, draw: random.Random) -> None:
+    committed, deposed = histories(draw)
+    directories, logs = [], []
+    held: set[int] = set()  # the committed entries that a directory has
+    certain: set[int] = set()  # those of which it also knows that
+    furthest = 0
+    for node in VOTERS[: draw.randint(2, 3)]:
+        common = draw.choice([*deposed, *deposed, draw.randint(3, 12), draw.randint(3, 12), 12])
+        entries = deposed.get(common, committed[:common])
+        applied = draw.randint(2, common)
+        compacted = draw.choice([0, draw.randint(1, applied), applied])
+        commit = draw.randint(compacted, common)
+        term = max((log[-1][0] + 1 for fork, log in deposed.items() if fork < max(commit, applied)), default=0)
+        directory = node_directory(folder, node, entries, commit, applied=applied, compacted=compacted, term=term)
+        directories.append(directory)
+        spoilt = draw.randint(3, 12) if draw.random() < 0.3 else 0
+        if spoilt:
+            spoil(directory, text_of(committed[spoilt - 1][1]))
+        lost = draw.choice(LOSSES)
+        delete(directory, *lost)
+        if has_database := "spool/*" not in lost:
+            furthest = max(furthest, applied)
+            certain |= set(range(3, compacted + 1)) - {spoilt}
+        if not any(each.startswith("wal") for each in lost):
+            logs.append(entries)
+            held |= set(range(compacted + 1, common + 1))
+            certain |= set(range(compacted + 1, max(commit, applied * has_database) + 1))
+    try:
+        with closing(Salvage(directories, str(folder / "look"), make_machine, barred=directories)) as salvage:
+            report, gaps = _report(salvage), {index for gap in salvage.gaps for index in gap}
+            last, doubtful = salvage.last_index, {index for index, _ in salvage.unconfirmed()}
+            salvage.save(str(folder / "file"))
+    except CannotRecover:
+        assert (furthest, held) == (0, set())
+        return
+    bodies, password = saved_in(folder / "file")
+    texts = {index: text_of(payload) for index, (_, payload) in enumerate(committed, 1)}
+    mail = {index for index, (_, payload) in enumerate(committed, 1) if b"b@example.org" in payload}
+    named_gone = {
+        index
+        for index in mail
+        if message_id(index) in "".join(each for each in report["gone"] if each.startswith("message"))
+    }
+    dropped = {index for index in mail if message_id(index) in report["dropped"]}
+
+    assert last >= furthest
+    assert not gaps & (certain | set(range(furthest + 1)))
+    assert not doubtful & (certain | set(range(furthest + 1)))
+    assert all(body == texts.get(index) for index, body in bodies.items() if index not in doubtful)
+    assert not named_gone & (certain | bodies.keys())
+    for index in sorted(mail):
+        if bodies.get(index) != texts[index] and index not in named_gone | gaps and index <= last:
+            assert index > furthest
+            assert index >= (number_of(report["unconfirmed_from"]) >> 12), "lost in silence"
+        if bodies.get(index) != texts[index] and index in held | certain:
+            assert index not in certain
+            assert index in named_gone | dropped
+            if index not in named_gone:  # only a later leader's log makes it seem stale
+                assert any(log in deposed.values() and log[-1][0] > committed[index - 1][0] for log in logs)
+    changes = [index for index in texts if index > 2 and index not in mail and (index <= furthest or index in certain)]
+    if changes and not any("accounts, aliases" in line for line in report["gone"]):
+        index = int(password.split()[1])
+        assert index >= changes[-1]
+        assert password == texts.get(index) or index in doubtful
+    assert all(any(Path(folder, node, "wal").glob("*.wal")) for node in report["logs"])
+
+
+def saved_in(file: Path) -> tuple[dict[int, bytes], bytes]:
+    """Return the bodies by index, and the password of the one account, from a snapshot."""
+    state, (info, _) = file.with_name("state"), check_file(str(file))
+    state.write_bytes(file.read_bytes()[-info.size_bytes :])
+    with closing(SpoolMachine(str(state), NodeId("n1"))) as machine:
+        assert machine.open().index == info.index
+        machine.verify()
+        bodies = machine.reader.bodies([message.parts[0] for message in machine.reader.page(0, 100)])
+    with closing(apsw.Connection(str(state))) as connection:
+        password = connection.execute("SELECT value FROM records WHERE key = 'ann'").get
+    return {number >> 12: body for number, body in bodies.items()}, password or b""

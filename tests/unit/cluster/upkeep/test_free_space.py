@@ -67,6 +67,17 @@ def test_the_files_shrink_once_little_has_to_be_rewritten(outage: Outage) -> Non
     assert list(outage.bench.machine.reader.bodies(parts).values()) == [bytes(UNIT)]
 
 
+def test_free_pages_that_stay_are_no_reason_to_cut_a_small_wal(outage: Outage) -> None:
+    outage.deliver(40)
+    outage.units_later()
+    outage.bench.accept(body=b"short")
+    wal = outage.path.with_name("queue.db-wal")
+    outage.bench.machine.before_compaction(len(outage.bench.journal.items))
+    assert wal.stat().st_size
+    assert outage.units_later() >= 100
+    assert wal.stat().st_size
+
+
 def test_a_long_read_only_delays_that(outage: Outage) -> None:
     with closing(apsw.Connection(str(outage.path))) as reader, reader:
         assert reader.execute("SELECT count(*) FROM bodies").get == 100
