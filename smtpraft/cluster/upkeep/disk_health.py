@@ -149,7 +149,11 @@ class DiskHealth:
                 log.warning("disk is slow writing_for_ms=%d usual_write_ms=%d", age_s * 1000, pace.median_s * 1000)
             self._slow_at = now
             if not (pace.worst_s(RECENT_S) or self._writer.write_age_s()):
-                self._writer.submit([], 0, 0, None, True, bool)  # an idle disk could never show that it has recovered
+                self._writer.submit([], 0, 0, None, True, _ignore)  # an idle disk could not show that it has recovered
         elif self._slow_at and now - self._slow_at > RECENT_S:
             self._slow_at = 0.0
             log.warning("disk keeps up again usual_write_ms=%d", pace.median_s * 1000)
+
+
+def _ignore() -> None:
+    pass
