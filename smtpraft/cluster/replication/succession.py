@@ -15,6 +15,7 @@ from smtpraft.cluster.base.settings import NodeOptions
 from smtpraft.cluster.network.heartbeats import Heartbeats
 from smtpraft.cluster.network.progress import Cause
 from smtpraft.cluster.network.transport import Transport
+from smtpraft.cluster.replication.link_test import TEST_S
 from smtpraft.cluster.replication.stalls import Stalls
 from smtpraft.cluster.upkeep.disk_health import FAR_SLOWER, DiskHealth, DiskState
 from smtpraft.consensus import RawNode, Role
@@ -82,7 +83,7 @@ class Succession:
         core.raft.delay_ticks = round(delay_s * 1000 / self._options.tick_ms)
         core.barred = disk.hangs or now < self.stand_aside_until
         if core.role is not Role.LEADER:  # a new leader must first learn whether the others share its fault
-            self._untried, self._round_at, self._round_index = [], now + self._pause_s, -1
+            self._untried, self._round_at, self._round_index = [], now + min(self._pause_s, TEST_S), -1
         elif self._stalls.is_blamed:
             self._step_down(now)
         elif self._untried and not core.transfer_in_progress:
