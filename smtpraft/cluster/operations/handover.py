@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+from math import inf
 from typing import Final
 
 from smtpraft.cluster.replication.driver import Driver
@@ -29,7 +30,7 @@ async def hand_over(driver: Driver, to: NodeId | None) -> NodeId | None:
     return None
 
 
-async def hand_over_on_request(driver: Driver, to: NodeId | None, wait_s_max: float = REQUESTED_S_MAX) -> NodeId | None:
+async def hand_over_on_request(driver: Driver, to: NodeId | None, wait_s_max: float = inf) -> NodeId | None:
     """As `hand_over`, for an operator. None means that there is no reachable voter, and that nothing was begun.
 
     Raises:
@@ -45,7 +46,7 @@ async def hand_over_on_request(driver: Driver, to: NodeId | None, wait_s_max: fl
             return None
         raise SmtpRaftError(f"{to} is not another reachable voter of this cluster")
     driver.guard(lambda: succession.hand_over(voters, driver.now()))
-    wait_s = min(max(TRANSFER_S, len(voters) * driver.options.election_timeout_ms / 1000), wait_s_max)
+    wait_s = min(max(TRANSFER_S, len(voters) * driver.options.election_timeout_ms / 1000), REQUESTED_S_MAX, wait_s_max)
     if not await driver.wait_until(lambda: core.role is not Role.LEADER, wait_s):
         waited = f"{succession.successor} has not taken leadership over within {wait_s:g} s"
         raise OutcomeUnknown(f"{waited}{MAY_STILL}do so: check with member list")
