@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+import shutil
 import time
 from collections.abc import Sequence
 from pathlib import Path
@@ -57,6 +58,15 @@ async def disk_of(node: RigNode) -> object:
 async def is_full(node: RigNode, stage: Stage) -> bool:
     fill(data(node))  # again: a node makes room by itself, by deleting its ballast, its history and old segments
     return await refuses(node, stage) and await disk_of(node) == "full"
+
+
+async def stays_short(node: RigNode, stage: Stage) -> bool:
+    """If the node has made room for mail by itself, take that room, but leave it half of its reserve to work in."""
+    reserve_bytes = int(SMALL["CLUSTER__DISK_RESERVE_BYTES"])
+    if (free_bytes := shutil.disk_usage(data(node)).free) >= reserve_bytes:
+        with (data(node) / "filler").open("ab") as filler:
+            filler.write(bytes(free_bytes - reserve_bytes // 2))
+    return await refuses(node, stage)
 
 
 async def start_small(stage: Stage, mounts: Mounts, options: str = "size=96m") -> None:
@@ -122,7 +132,7 @@ async def test_a_full_node_still_deletes_from_the_queue(directory: Path) -> None
                 assert (await client.send()).startswith("250 ")
             fillers = [fill(data(each)) for each in stage.cluster.nodes]
             for each in stage.cluster.nodes:
-                await until(lambda each=each: refuses(each, stage), f"{each.id} says 452")  # type: ignore[misc]
+                await until(lambda each=each: stays_short(each, stage), f"{each.id} says 452")  # type: ignore[misc]
             # As `smtpraft queue list` asks: after what is committed, which a full disk applies when it has its ballast.
             (message,) = (await node.api("/v1/queue"))["messages"]
             assert await node.api("/v1/queue/delete", {"ids": [message["id"]]}, timeout_s=10.0)
