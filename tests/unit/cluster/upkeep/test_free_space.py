@@ -16,6 +16,7 @@ from smtpraft.cluster.upkeep.free_space import RELEASE_EVERY_S, SpaceReclaimer
 from smtpraft.spool.database import vacuum
 from smtpraft.spool.types import Recipient, delivered
 from tests.rig.parts.spool import A, AppliedSpool
+from tests.rig.waiting import until_blocking
 
 UNIT: Final = 64 * 1024  # stands for a MiB
 
@@ -40,6 +41,8 @@ class Outage:
 
     def units_later(self) -> int:
         """Let some time pass, and return the size of the database and its WAL."""
+        # A checkpoint in the background would put the shrinking off until the next call.
+        until_blocking(lambda: not self.bench.machine._checkpointer._running, "the checkpoint has ended")
         self._now += RELEASE_EVERY_S
         self._reclaimer.sweep()
         self._applier.work()
