@@ -8,6 +8,7 @@ from dataclasses import replace
 import pytest
 
 from smtpraft.cluster.network.progress import Cause
+from smtpraft.cluster.network.wire import FRAME_APP
 from smtpraft.cluster.replication import succession
 from smtpraft.tools.simulator.liveness.operator import give_order
 from smtpraft.tools.simulator.sick.kinds import sicken
@@ -156,3 +157,26 @@ def test_machines_that_are_all_short_of_processor_time_stall_nobody(calm):
         sicken(world, host, "starved")
     write(world, followers, 8, lambda: any(host.process.stalls.causes() for host in (leader, *followers)))
     assert [host.process.stalls.causes() for host in (leader, *followers)] == [{}] * 3
+
+
+def test_the_appends_that_still_drain_from_a_deposed_leader_put_off_no_election(calm, monkeypatch):
+    world, leader, followers = calm()
+    send, appends = world.network.send, {}
+
+    def noting(sender, recipient, frame):
+        if frame.kind == FRAME_APP:
+            appends.setdefault(recipient, frame)
+        return send(sender, recipient, frame)
+
+    monkeypatch.setattr(world.network, "send", noting)
+    write(world, followers, 1)
+    world.network.streams.bits_per_s[leader.id] = 100_000
+    for _ in range(1000):
+        world.workload.write(leader, 3.0)
+        if world.wait(5 * MS, lambda: not leader.process.leads):
+            break
+    for _ in range(20):
+        for recipient, frame in appends.items():
+            world.network._deliver((leader.id, recipient), frame)
+        world.wait(100 * MS)
+    assert any(host.process.leads for host in followers)

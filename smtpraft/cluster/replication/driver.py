@@ -445,6 +445,8 @@ class Driver:
         elif kind == FRAME_HEARTBEAT_RESP:
             term = core.raft.term if core.raft.role is LEADER else 0
             self.step(heartbeats.decode_response(peer, head, term, self.now()))
+        elif kind == FRAME_APP and self.stalls.blocks_commits and self.stalls.has_quit(peer, self.now()):
+            pass
         elif self.fast_path is not None and self.fast_path.take(peer, kind, head, tail):
             if kind == FRAME_APP and core.raft.leader_id == peer:
                 heartbeats.leader_heard(peer, self.now())

@@ -87,7 +87,7 @@ class Stalls:
         self._members: dict[NodeId, _Member] = {}
         self._new_test = partial(LinkTest, options, core, transport)
         self._test = self._new_test()
-        self._stepped_at = -inf
+        self._stepped_at = self._told_at = -inf  # the second is the time of the leader's last verdict
         self._is_asked = False  # a report has arrived; the answer corrects a follower that has missed a verdict
         self._reported = _WELL
         self.gave_up = False
@@ -105,6 +105,15 @@ class Stalls:
     def is_blamed(self) -> bool:
         """True if this leader's link is bad, and the others can do without it."""
         return self._test.blames_leader and self._term == self._core.term
+
+    def has_quit(self, peer: NodeId, now: float) -> bool:
+        """True if `peer` has blamed its own link as the leader, and has sent no verdict since: it has stepped down.
+
+        Its appends may drain for minutes, and each would restart the election timer. So they must be dropped.
+        """
+        return (
+            self._causes.get(peer) is Cause.LINK and self._term == self._core.term and now - self._told_at > 2 * STEP_S
+        )
 
     def has_given_up(self, node: NodeId) -> bool:
         """As leader: true if `node` reports that it gave up leading lately."""
@@ -139,6 +148,7 @@ class Stalls:
         elif kind == progress.FRAME_VERDICT:
             verdict = progress.decode(StallVerdict, head)
             if (peer, verdict.term) == (core.leader_id, core.term):
+                self._told_at = now
                 # This leader must first learn of an earlier leader's verdict on this node.
                 is_unheard = self._me in self._causes and not verdict.has_report
                 self._take(verdict.causes | ({self._me: self._causes[self._me]} if is_unheard else {}))
