@@ -132,5 +132,6 @@ PINNED: Final[tuple[tuple[RunSpec, str], ...]] = (
         RunSpec(290528852, seconds=20),
         "a bug of the simulator: it took the late result of a lost session for the record of a later delivery",
     ),
+    (RunSpec(317902950, seconds=5), "a leader that stepped down for its link won again before that link had drained"),
 )
 """Pairs of a run's parameters and the bug that it exposed."""

@@ -180,3 +180,14 @@ def test_the_appends_that_still_drain_from_a_deposed_leader_put_off_no_election(
             world.network._deliver((leader.id, recipient), frame)
         world.wait(100 * MS)
     assert any(host.process.leads for host in followers)
+
+
+def test_a_node_that_cannot_store_its_vote_spoils_no_election(calm):
+    world, leader, (full, _) = calm()
+    full.disk.capacity_bytes = 0
+    for _ in range(2000):
+        world.workload.write(leader, 3.0)
+        if world.wait(5 * MS, lambda: full.process.writer.waiting_for_room):
+            break
+    world.wait(200 * MS)
+    assert (full.process.writer.waiting_for_room, full.process.core.barred) == (True, True)

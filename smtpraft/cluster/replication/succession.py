@@ -15,7 +15,7 @@ from smtpraft.cluster.base.settings import NodeOptions
 from smtpraft.cluster.network.heartbeats import Heartbeats
 from smtpraft.cluster.network.progress import Cause
 from smtpraft.cluster.network.transport import Transport
-from smtpraft.cluster.replication.link_test import TEST_S
+from smtpraft.cluster.replication.link_test import CONGESTED_TEST_S, TEST_S
 from smtpraft.cluster.replication.stalls import Stalls
 from smtpraft.cluster.upkeep.disk_health import FAR_SLOWER, DiskHealth, DiskState
 from smtpraft.consensus import RawNode, Role
@@ -78,10 +78,12 @@ class Succession:
         self._stalls.gave_up = now - self._gave_up_at < UNFIT_S
         penalty = _penalty(self._stalls.is_stalled, disk.short_of_room, self._stalls.gave_up)
         delay_s = (Penalty.DEPOSED if core.term == self._deposed_term else penalty) * PENALTY_TIMEOUTS * self._timeout_s
+        if core.term == self._deposed_term and self._stalls.causes().get(core.id) == Cause.LINK:
+            delay_s += CONGESTED_TEST_S  # the others hear its heartbeats until its link has drained
         if disk.state is DiskState.SLOW:  # a timeout that is shorter than the vote would only spoil the election
             delay_s += min(disk.far_slower_s, self._pause_s)
         core.raft.delay_ticks = round(delay_s * 1000 / self._options.tick_ms)
-        core.barred = disk.hangs or now < self.stand_aside_until
+        core.barred = disk.hangs or disk.waits_for_room or now < self.stand_aside_until
         if core.role is not Role.LEADER:  # a new leader must first learn whether the others share its fault
             self._untried, self._round_at, self._round_index = [], now + min(self._pause_s, TEST_S), -1
         elif self._stalls.is_blamed:

@@ -75,6 +75,11 @@ class DiskHealth:
         return bool(self._short)
 
     @property
+    def waits_for_room(self) -> bool:
+        """True if the log cannot store anything, not even a vote."""
+        return self._writer.waiting_for_room
+
+    @property
     def surplus_bytes(self) -> int | None:
         """How far the disk was from being nearly full at the last look. It may be negative; None before a look."""
         return None if self._room is None else self._room.free_bytes - self._nearly_full_bytes
