@@ -213,17 +213,17 @@ tests:
   - name: a relay that refuses the sender, until the route is corrected and the kept mail is released
     interval: 15s
     input_series:
-      - {series: 'smtpraft_routes_refusing{instance="a", level="critical"}', values: "0 1 1 0 0"}
+      - {series: 'smtpraft_route_trouble_messages{instance="a", route="smtp://relay:25", reply="554 No", level="critical"}', values: "0 1 1 0 0"}
       - {series: 'smtpraft_queue_kept_messages{job="smtpraft", instance="a"}', values: "0 25 25 25 0"}
       - {series: 'smtpraft_queue_kept_messages{job="smtpraft", instance="b"}', values: "0 25 25 25 0"}
     alert_rule_test:
       - eval_time: 15s
         alertname: SmtpraftRouteRefuses
         exp_alerts:
-          - exp_labels: {severity: critical, instance: a, level: critical}
+          - exp_labels: {severity: critical, instance: a, level: critical, route: "smtp://relay:25", reply: 554 No}
             exp_annotations:
-              summary: "A route of a refuses nearly all mail"
-              description: "`smtpraft status` has the reply. If a relay refuses the sender, set `send_as` on its route. Then run `smtpraft queue release --state kept`."
+              summary: "Mail of a does not leave by smtp://relay:25"
+              description: "`smtpraft status` says what to do. The reply: 554 No"
       - eval_time: 15s
         alertname: SmtpraftMailKept
         exp_alerts:
@@ -237,8 +237,7 @@ tests:
   - name: bounces to forged senders fail, and nothing is critical
     interval: 15s
     input_series:
-      - {series: 'smtpraft_routes_refusing{instance="a", level="critical"}', values: "0x4"}
-      - {series: 'smtpraft_routes_refusing{instance="a", level="warning"}', values: "1x4"}
+      - {series: 'smtpraft_route_trouble_messages{instance="a", route="smtp://relay:25", reply="554 No", level="warning"}', values: "1x4"}
       - {series: 'smtpraft_mail_lost_recently{job="smtpraft", instance="a", senders="users"}', values: "0x4"}
       - {series: 'smtpraft_mail_lost_recently{job="smtpraft", instance="a", senders="strangers"}', values: "1x4"}
     alert_rule_test:
@@ -247,10 +246,10 @@ tests:
       - eval_time: 1m
         alertname: SmtpraftRouteBounces
         exp_alerts:
-          - exp_labels: {severity: warning, instance: a, level: warning}
+          - exp_labels: {severity: warning, instance: a, level: warning, route: "smtp://relay:25", reply: 554 No}
             exp_annotations:
-              summary: "A route of a refuses nearly all recipients, or strangers' mail"
-              description: "`smtpraft status` has the reply. If a relay refuses the sender, set `send_as` on its route."
+              summary: "smtp://relay:25 refuses many recipients of a, or strangers' mail"
+              description: "`smtpraft status` says what to do. The reply: 554 No"
       - eval_time: 1m
         alertname: SmtpraftStrangersMailLost
         exp_alerts:

@@ -166,18 +166,18 @@ groups:
           description: "Processing them fails. smtpraft queue list shows why; smtpraft queue release ID tries again."
 
       - alert: SmtpraftRouteRefuses
-        expr: smtpraft_routes_refusing{level="critical"} > 0
+        expr: smtpraft_route_trouble_messages{level="critical"} > 0
         labels: {severity: critical}
         annotations:
-          summary: "A route of {{ $labels.instance }} refuses nearly all mail"
-          description: "`smtpraft status` has the reply. If a relay refuses the sender, set `send_as` on its route. Then run `smtpraft queue release --state kept`."
+          summary: "Mail of {{ $labels.instance }} does not leave by {{ $labels.route }}"
+          description: "`smtpraft status` says what to do. The reply: {{ $labels.reply }}"
 
       - alert: SmtpraftRouteBounces
-        expr: smtpraft_routes_refusing{level="warning"} > 0
+        expr: smtpraft_route_trouble_messages{level="warning"} > 0
         labels: {severity: warning}
         annotations:
-          summary: "A route of {{ $labels.instance }} refuses nearly all recipients, or strangers' mail"
-          description: "`smtpraft status` has the reply. If a relay refuses the sender, set `send_as` on its route."
+          summary: "{{ $labels.route }} refuses many recipients of {{ $labels.instance }}, or strangers' mail"
+          description: "`smtpraft status` says what to do. The reply: {{ $labels.reply }}"
 
       - alert: SmtpraftRelayDefers
         expr: smtpraft_routes_deferring > 0

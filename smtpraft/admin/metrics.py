@@ -12,12 +12,14 @@ from prometheus_client.exposition import CONTENT_TYPE_PLAIN_0_0_4
 from prometheus_client.registry import Collector
 
 from smtpraft._version import __version__
+from smtpraft.admin.troubles.condition import RefusingRoute
 from smtpraft.admin.troubles.readiness import CHECKS
 from smtpraft.cluster.base.status import NodeStatus
 from smtpraft.cluster.network.progress import Cause
 from smtpraft.spool.history.keeper import HistoryKeeper
 
 CONTENT_TYPE = CONTENT_TYPE_PLAIN_0_0_4
+REPLY_CHARS_MAX = 200
 
 
 class _Families(Collector):
@@ -65,6 +67,18 @@ def labelled(name: str, text: str, label: str, values: dict[str, float], *, coun
     family = kind(f"smtpraft_{name}", text, labels=[label])
     for key, value in values.items():
         family.add_metric([key], value)
+    return family
+
+
+def route_troubles(routes: Iterable[RefusingRoute]) -> Metric:
+    """Return a gauge whose labels name each of `routes`, and quote its reply."""
+    text = "Messages that have failed or wait on a route where mail does not leave, with the commonest reply."
+    family = GaugeMetricFamily("smtpraft_route_trouble_messages", text, labels=["route", "level", "reply"])
+    for route in routes:
+        level = "critical" if route.stops_own_mail else "warning"
+        family.add_metric(
+            [route.name, level, " ".join(route.reason.split())[:REPLY_CHARS_MAX]], route.count + route.waiting
+        )
     return family
 
 

@@ -21,6 +21,7 @@ from smtpraft.delivery.attempt import NO_HOST, Answer, OutgoingMail, RemoteHost,
 from smtpraft.delivery.content.text import SignAgain, examined
 from smtpraft.delivery.destination import DestinationQueue, FailureEffect, Job
 from smtpraft.delivery.discard import DISCARDED
+from smtpraft.delivery.judge import Judge
 from smtpraft.delivery.maildir import Deposit, MaildirWriter, mailbox_path
 from smtpraft.delivery.outcomes import DeliveryMetrics
 from smtpraft.delivery.smtp.sendas import SenderRewriter
@@ -47,6 +48,7 @@ class WorkSource(Protocol):
     settings: DeliverySettings
     hostname: str
     metrics: DeliveryMetrics
+    judge: Judge
     tls: TlsClient
     sandbox: Sandbox
     sign_again: SignAgain | None
@@ -95,7 +97,7 @@ class WorkSource(Protocol):
         """Hold the job's message as poison. The caller then concludes the job or puts it back."""
 
     async def defer(self, job: Job, answer: Answer) -> None:
-        """Conclude a job without an attempt, with the temporary failure `answer`. The message may expire."""
+        """Conclude a job without an attempt, with the failure `answer`. The message may expire."""
 
     def session_failed(self, queue: DestinationQueue, answer: Answer) -> FailureEffect:
         """Record that no session could be opened. Return what that means for the destination."""

@@ -15,9 +15,9 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from smtpraft.delivery.attempt import Answer, Concern
+from smtpraft.delivery.judge import Evidence
 from smtpraft.delivery.pace import Pace
 from smtpraft.delivery.routes import Destination
-from smtpraft.delivery.smtp.blame import Evidence
 from smtpraft.delivery.smtp.login import AUTH
 from smtpraft.delivery.smtp.servers import ServerSet, servers_of
 from smtpraft.spool.types import Announced, MessageId, MessageInfo, Recipient, Reportable
@@ -90,7 +90,7 @@ class DestinationQueue:
         self.loaded = 0
         """The number of jobs in memory."""
         self.awaiting_trial = 0
-        """The number of jobs that wait for their message's trial run. At `AWAITING_TRIAL_MAX`, no more are taken."""
+        """The jobs that wait for a trial run, or to be deferred. At `AWAITING_TRIAL_MAX`, no more are taken."""
         self.slots = 0
         """The number of running couriers."""
         self.connections = 0

@@ -10,10 +10,9 @@ from smtpraft.delivery.schedule cimport Schedule
 @cython.final
 cdef class Reporter:
     cdef dict __dict__
-    cdef object _metrics, _concluder
+    cdef object _metrics, _concluder, _judge
     cdef Schedule _schedule
     cdef readonly Outbox outbox
-    cdef readonly object recent
     cdef readonly Py_ssize_t notices_weight
 
     cpdef conclude(self, Job job, object answered, object content, object peer, object seconds)

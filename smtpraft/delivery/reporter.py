@@ -17,6 +17,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from smtpraft.delivery.addresses import canonical_domain, split
 from smtpraft.delivery.attempt import NO_HOST, Answer, RemoteHost, Reply, Verdict
 from smtpraft.delivery.couriers import Answered, WorkSource
 from smtpraft.delivery.destination import Job
@@ -32,7 +33,7 @@ from smtpraft.delivery.outcomes import (
 )
 from smtpraft.delivery.routes import RouteKind
 from smtpraft.delivery.schedule import Schedule
-from smtpraft.delivery.smtp.recent import RecentOutcomes
+from smtpraft.runtime.cache import put_bounded
 from smtpraft.runtime.sandbox import StepFailed
 from smtpraft.spool.reports import fits_one_command
 from smtpraft.spool.types import (
@@ -51,6 +52,7 @@ log = logging.getLogger("smtpraft.delivery.delivery")
 NOTICE_WEIGHT_BYTES: Final = 128 * 1024
 """A notification being written counts as one unreported result, plus one per this many bytes of its message."""
 
+DOMAINS_MAX: Final = 100
 LOOKUP_QUICK_S: Final = 0.5
 LOOKUP_SLOW_S: Final = 6.0  # longer than the lookup waits for a mail store
 SLOW_WEIGHT_MAX: Final = UNREPORTED_MAX // 4
@@ -92,7 +94,9 @@ class Reporter:
         self._on_no_way_out = on_no_way_out
         self._find_recipients = find_recipients
         self._signer = signer
-        self.recent = RecentOutcomes(client.now_ms, concluder.origins.is_own, has_routes=bool(source.settings.routes))
+        self._judge = source.judge
+        self.maildir_domains: dict[str, None] = {}
+        """Without routes: the last `DOMAINS_MAX` domains whose mail has gone into the default Maildirs."""
         self._slow_weight = 0
         self._notices: dict[asyncio.Task[None], tuple[Job, Outcome]] = {}
         self._is_closed = False
@@ -135,8 +139,8 @@ class Reporter:
         self._metrics.observe(job.queue.transport_name, seconds)
         try:
             delivered = self._concluder.all_delivered(job, answered, peer)
-            if delivered is None or self.recent.wants_deliveries:
-                self.recent.concluded(job.queue.destination, job.item.info, answered)
+            if delivered is None or self._judge.is_watching or not self._source.settings.routes:
+                answered = self._judged(job, answered, seconds)
             if delivered is None:
                 unreached = [recipient for recipient, answer in answered if answer.no_way_out]
                 outcome, notice = self._concluder.outcome(
@@ -169,14 +173,26 @@ class Reporter:
     def conclude_fast(self, job: Job, replies: list[Reply], peer: RemoteHost, seconds: float) -> None:
         """Like `conclude`, for a fast job with positive replies: one for all recipients, or one for each."""
         self._metrics.observe(job.queue.transport_name, seconds)
-        if self.recent.wants_deliveries:
-            self.recent.delivered(job.queue.destination, job.sender)
+        if self._judge.is_watching:
+            self._judge.delivered(job.queue.destination, job.origin.info() if job.is_fast else job.item.info)
         try:
             outcome = fast_delivery(job, replies, peer, self._metrics)
         except Exception:
             self._hold_unrecorded(job)
             return
         self._report(job, outcome)
+
+    def _judged(self, job: Job, answered: Answered, seconds: float) -> Answered:
+        """Tell the judge of an attempt, and return its answers as they are to be recorded."""
+        destination, info = job.queue.destination, job.item.info
+        taken = [recipient.address for recipient, answer in answered if answer.verdict is Verdict.DELIVERED]
+        if not taken and not job.reported:
+            return self._judge.concluded(destination, info, answered, seconds)
+        self._judge.delivered(destination, info)
+        if not self._source.settings.routes and destination.transport is RouteKind.MAILDIR:
+            for address in taken:
+                put_bounded(self.maildir_domains, canonical_domain(split(address)[1]), None, DOMAINS_MAX)
+        return answered
 
     def _hold_unrecorded(self, job: Job) -> None:
         """Hold the job's message as poison, because of the exception that is being handled."""
@@ -200,7 +216,7 @@ class Reporter:
         """Conclude a job without an attempt. This may expire the message, or warn its sender of a delay."""
         content: list[bytes] = []
         info = job.item.info
-        if self._concluder.needs_content(info, self._client.now_ms()):
+        if answer.verdict is Verdict.FAILED or self._concluder.needs_content(info, self._client.now_ms()):
             try:
                 content = await self._source.body(info)
             except MessageNotFound:

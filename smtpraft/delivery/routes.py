@@ -551,6 +551,12 @@ class Routes:
         rows = (table.get("*") for table in (self._general, *self._by_sender.values()))
         return frozenset(row.destination for row in rows if row is not None)
 
+    @cached_property
+    def relays(self) -> frozenset[Destination]:
+        """The SMTP servers that pass mail on. One that has a route of its own for a local domain is a mail store."""
+        stores = {self._find(domain, ()) for domain in self._local} - self.smart_hosts
+        return frozenset(to for to in self.destinations if to.transport is RouteKind.SMTP and not to.mx) - stores
+
     def is_default(self, destination: Destination) -> bool:
         """True if `destination`, a result of `find`, comes from the route for `*` that has no sender."""
         row = self._general.get("*")

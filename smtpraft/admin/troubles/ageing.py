@@ -1,4 +1,4 @@
-"""Decides whether the queue ages: whether mail waits long for other reasons than one foreign domain that is down."""
+"""Decides whether the queue ages: whether mail waits long for other reasons than one domain's own servers."""
 
 from __future__ import annotations
 
@@ -42,26 +42,30 @@ class OldMessage(NamedTuple):
     """A message that has waited for more than `AGED_S`."""
 
     foreign_domain: str
-    """The domain that it waits for; "" if it waits for a mail store."""
+    """The domain that it waits for by `mx:`; "" on any other route."""
     reply: str
+    case: str
+    """Messages with the same case count as one: a dead domain, a full mailbox."""
 
 
 def aged_mail(old: Iterable[OldMessage]) -> AgedMail:
-    """Count `old` without the foreign domain that has most of them. Fewer than `AGED_MIN` count as none."""
+    """Count `old` without the foreign domain that has most cases. Fewer than `AGED_MIN` cases count as none."""
     messages = list(old)
-    domains = Counter(message.foreign_domain for message in messages if message.foreign_domain)
+    domains = Counter(domain for domain in {each.case: each.foreign_domain for each in messages}.values() if domain)
     excused = [domain for domain, _ in domains.most_common(1)]
-    replies = Counter(message.reply for message in messages if message.foreign_domain not in excused)
-    return AgedMail(replies.total(), replies.most_common(1)[0][0]) if replies.total() >= AGED_MIN else AgedMail()
+    counted = [message for message in messages if message.foreign_domain not in excused]
+    if len({message.case for message in counted}) < AGED_MIN:
+        return AgedMail()
+    return AgedMail(len(counted), Counter(message.reply for message in counted).most_common(1)[0][0])
 
 
 class QueueAgeing:
     """Examines the oldest messages, on request and at most every `FRESH_S`."""
 
-    def __init__(self, client: SpoolClient, is_ours: Callable[[str], bool]) -> None:
-        """`is_ours` returns True if mail for an address goes to a mail store."""
+    def __init__(self, client: SpoolClient, as_old: Callable[[MessageView, str], OldMessage | None]) -> None:
+        """`as_old` gets a message and an address that it waits for. It returns None if the message does not count."""
         self._client = client
-        self._is_ours = is_ours
+        self._as_old = as_old
         self._found = AgedMail()
         self._found_at = -FRESH_S
         self._tasks = Tasks(log, vital=False)
@@ -100,7 +104,6 @@ class QueueAgeing:
             )
             for message in map(_MESSAGE.decode, page):
                 waiting = (each.address for each in message.recipients if each.state in ("queued", "deferred"))
-                if (address := next(waiting, None)) is not None:
-                    domain = "" if self._is_ours(address) else address.rpartition("@")[2].lower()
-                    found.append(OldMessage(domain, message.last_reply or ""))
+                if (address := next(waiting, None)) is not None and (old := self._as_old(message, address)):
+                    found.append(old)
         return found

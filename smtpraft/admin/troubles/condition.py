@@ -38,7 +38,7 @@ class ServerOutage(Struct):
 
 
 class RefusingRoute(Struct):
-    """A route that refuses nearly all mail. `count` is the number of messages since that began."""
+    """A route on which mail does not leave. `count` messages have failed, and others are `waiting`."""
 
     kind: Literal["store", "relay", "mx"]
     name: str
@@ -47,6 +47,16 @@ class RefusingRoute(Struct):
     is_about_sender: bool = False
     stops_own_mail: bool = False
     """True if it refuses mail of users or trusted clients, and not just for wrong addresses."""
+    waiting: int = 0
+    cause: str = ""
+    """Empty if the server refuses with `5xx`. Otherwise `account` as in `ServerOutage`, `no-route`, or `other`."""
+    only_sender: str = ""
+    """One of the senders whose mail it refuses, if it takes that of the others."""
+
+    @property
+    def described(self) -> str:
+        """The reason, with the sender if it concerns only some."""
+        return f"for {self.only_sender}: {self.reason}" if self.only_sender else self.reason
 
 
 class NoWayOut(Struct):

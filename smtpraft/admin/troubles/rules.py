@@ -76,14 +76,23 @@ _OUTAGES: Final = {
 }
 """The state and the remedy, by `ServerOutage.cause`."""
 _REFUSALS: Final = {
-    "store": ("The mail store refuses", "Its reply says why. Check its log, and its list of mailboxes."),
-    "relay": ("The relay refuses", "Its reply says why. Let it relay for the nodes, or correct the route."),
+    "store": (
+        "The mail store refuses",
+        "reach the mail store",
+        "Its reply says why. Check its log, and its list of mailboxes.",
+    ),
+    "relay": (
+        "The relay refuses",
+        "leave by the relay",
+        "Its reply says why. Let it relay for the nodes, or correct the route.",
+    ),
     "mx": (
         "Other domains refuse",
-        "The replies say why. Check the DNS records with `smtpraft dns`, and whether block lists have the nodes.",
+        "reach other domains",
+        "The replies say why. Check `smtpraft dns`, the block lists, and that the nodes reach DNS and port 25.",
     ),
 }
-"""The start of the title and the remedy, by `RefusingRoute.kind`."""
+"""Who refuses, what mail fails to do, and the remedy, by `RefusingRoute.kind`."""
 _SEND_AS: Final = "set `send_as` on its route to the address that it allows"
 _RELEASE: Final = "`smtpraft queue release --state kept`"
 _MORE_CPU: Final = "Find what takes its machine's processors, or raise its CPU quota."
@@ -326,18 +335,37 @@ def _refusals(facts: ClusterFacts) -> Iterator[TroubleView]:
     for node, condition in facts.conditions.items():
         for route in condition.refusing:
             routes.setdefault((route.kind, route.name), {})[node] = route
+    down = {outage.name for condition in facts.conditions.values() for outage in condition.outages}
     for (kind, name), seen in routes.items():
-        who, remedy = _REFUSALS[kind]
-        if kind == "relay" and any(route.is_about_sender for route in seen.values()):
+        if name in down:
+            continue  # `_outages` says why
+        (who, verb, remedy), causes = _REFUSALS[kind], {route.cause for route in seen.values()}
+        senders = [route.only_sender for route in seen.values() if route.only_sender]
+        title = f"Mail {f'of {senders[0]} ' if senders else ''}does not {verb}"
+        if "" in causes:
+            title = f"{who} {f'the mail of {senders[0]}' if senders else 'nearly all mail'}"
+        if "no-route" in causes:
+            title, remedy = "Mail has no route", "Add a route for its domain, or for `*`, to `delivery.routes`."
+        elif "account" in causes:
+            remedy = _OUTAGES["account"][1]
+        elif kind == "relay" and any(route.is_about_sender for route in seen.values()):
             remedy = f"It refuses the sender: {_SEND_AS}."
+        failed, waiting = sum(each.count for each in seen.values()), sum(each.waiting for each in seen.values())
+        counts = [_count(failed, "message has failed", "messages have failed")] if failed else []
+        if waiting:
+            counts.append(
+                _count(waiting, "waits", "wait") if failed else _count(waiting, "message waits", "messages wait")
+            )
+            remedy += " The mail that waits is retried by itself, or at once after `smtpraft queue flush`."
         if facts.losses.kept.messages:
             remedy += f" Then {_RELEASE} sends the mail that was kept."
         yield TroubleView(
             "refusals",
             _CRITICAL if any(route.stops_own_mail for route in seen.values()) else _WARNING,
-            f"{who} nearly all mail: {sum(route.count for route in seen.values())} messages have failed",
+            f"{title}: {', '.join(counts)}",
             _reasons(name, {node: route.reason for node, route in seen.items()}),
-            f"{remedy} This ends when the route is changed or takes mail again, or an hour after its last refusal.",
+            f"{remedy} This ends when the route is changed or takes such mail again; failures count for an hour.",
+            [_RETRY] if waiting else [],
         )
 
 

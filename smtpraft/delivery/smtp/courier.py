@@ -27,11 +27,11 @@ from smtpraft.delivery.content.text import MailText, examined
 from smtpraft.delivery.couriers import INTERNAL_ERROR, Answered, WorkSource
 from smtpraft.delivery.destination import DestinationQueue, FailureEffect, Job
 from smtpraft.delivery.internet.sites import SiteFull
+from smtpraft.delivery.judge import LOGIN_NEEDED
 from smtpraft.delivery.smtp import sendas
-from smtpraft.delivery.smtp.blame import Course, Failure
 from smtpraft.delivery.smtp.client import RECIPIENTS_PER_TRANSACTION, SmtpConnection, Stage
+from smtpraft.delivery.smtp.course import Course
 from smtpraft.delivery.smtp.pipeline import Attempt, Pipeline, is_simple, must_give_way
-from smtpraft.delivery.smtp.providers import unless_for_account
 from smtpraft.delivery.smtp.session import Server, Timeouts
 from smtpraft.runtime.sandbox import StepFailed
 from smtpraft.spool.types import DsnRequest, MessageInfo, MessageNotFound, Recipient
@@ -244,7 +244,7 @@ class SmtpCourier:
         answered: Answered,
         begun: Attempt | None,
     ) -> None:
-        """Move recipients from `pending` to `answered`, at as many servers as `blame` allows."""
+        """Move recipients from `pending` to `answered`, at as many servers as `Course` allows."""
         queue = self._queue
         if queue.rewrites:
             rewriter, address = self._source.rewriter, queue.destination.send_as
@@ -267,7 +267,7 @@ class SmtpCourier:
         text = await self._examined(info, content)
         course = Course(pending, answered)
         try:
-            silent = queue.evidence.pop_unanswered(info.id) if begun is None else None
+            silent = queue.evidence.unanswered.pop(info.id, None) if begun is None else None
             if silent is not None and self._has_other_than(silent.server):
                 course.skip(silent.server, silent.answer)
                 server: Server | None = silent.server
@@ -277,7 +277,7 @@ class SmtpCourier:
                 server = await self._detour(job, info, text, course, server)
         finally:
             course.end()
-        self._judge(info, course)
+        self._act(job, info, course)
         if course.first is not None and course.first.answer.code == TOO_MANY_SESSIONS and queue.connections > 1:
             self._leave()
             self._source.session_failed(queue, course.first.answer)
@@ -318,7 +318,9 @@ class SmtpCourier:
                 answers = await connection.send(transaction)
             else:
                 answers, begun = await connection.send(transaction, begun.stage, begun.unsent), None
-            answers = [unless_for_account(each, self._queue.destination)._replace(peer=self._peer) for each in answers]
+            answers = [
+                self._source.judge.heard(self._queue.destination, each)._replace(peer=self._peer) for each in answers
+            ]
             if course.record(
                 server, answers, is_reused=is_reused, is_usable=connection.usable, preferred=connection.preferred
             ):
@@ -328,13 +330,15 @@ class SmtpCourier:
         return server
 
     def _has_other_than(self, server: Server) -> bool:
-        return self._queue.servers.has_other({server}) and self._queue.evidence.allows_detour(self._loop.time())
+        return (
+            self._queue.servers.has_other({server}) and self._loop.time() >= self._queue.evidence.detours_paused_until
+        )
 
     def _may_detour(self, course: Course, server: Server) -> bool:
         return course.wants_preferred_server or (
             course.wants_other_server
             and self._queue.servers.has_other({*course.asked, server})
-            and (course.has_broken or self._queue.evidence.allows_detour(self._loop.time()))
+            and (course.has_broken or self._loop.time() >= self._queue.evidence.detours_paused_until)
         )
 
     async def _detour(self, job: Job, info: MessageInfo, text: MailText, course: Course, last: Server) -> Server | None:
@@ -365,28 +369,21 @@ class SmtpCourier:
             queue.evidence.found_no_other(self._loop.time())
         return server
 
-    def _judge(self, info: MessageInfo, course: Course) -> None:
-        """Add a finished attempt to the destination's evidence, and act on the result."""
-        queue = self._queue
-        if course.first is None:
+    def _act(self, job: Job, info: MessageInfo, course: Course) -> None:
+        """Do what the judge says of a finished attempt's servers. `info` is the message as it was sent."""
+        queue, first = self._queue, course.first
+        slows = first is not None and self._source.judge.slows(queue.destination, job.item.info)
+        concern, is_tried_last = queue.evidence.ended(
+            job.item.info if slows else info, course, self._loop.time(), is_down=queue.outage is not None, slows=slows
+        )
+        if concern is None:
             self._source.session_worked(queue)
-            return
-        server, recipient, answer = course.first
-        failure = Failure(info.id, info.sender_for(recipient), recipient.address, answer, server)
-        if course.unanswered is not None and not course.asked and recipient.attempts:
-            queue.evidence.add_unanswered(failure._replace(answer=course.unanswered))
-        if course.taken_at and server not in course.taken_at and queue.outage is None:
-            if queue.evidence.passed_on(failure) is Concern.SERVER:
-                queue.servers.failed(server)
-        elif answer.concern is Concern.ACCOUNT and not course.taken_at:
-            self._leave()  # after a 530, a new login may help
-            self._source.session_broke(queue, answer)  # the third in a row pauses the destination
-        elif course.served:
-            self._source.session_worked(queue)
-        elif queue.evidence.broke(failure, self._loop.time()) is Concern.SITE:
-            if course.unanswered is not None and not course.asked:
-                queue.servers.failed(server)  # no other server was asked, so the probe begins with one
-            self._source.session_broke(queue, answer._replace(concern=Concern.SITE))
+        if first is not None and is_tried_last:
+            queue.servers.failed(first.server)
+        if first is not None and concern is Concern.SITE:
+            self._source.session_broke(queue, first.answer._replace(concern=concern))
+        if first is not None and first.answer.code == LOGIN_NEEDED:
+            self._leave()  # a new login may help
 
     def _reusable_connection(self) -> SmtpConnection | None:
         """Return the open connection, if it can take another message."""

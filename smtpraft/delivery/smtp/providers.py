@@ -1,21 +1,14 @@
-"""What the large mail providers demand of an account that relays through them, and how they refuse it. No I/O.
+"""The hosts of the large mail providers, and the statuses and words that servers are known to reply with.
 
-On a route with a login, a reply about a used-up quota defers the mail, and so does 530. After three such replies in a
-row, the route pauses as if the server were down. Entries of `defer_replies` ignore case.
+No list is complete. The judge goes by what becomes of the mail; these tables only make it quicker.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
 from typing import Final
 
-from smtpraft.delivery.attempt import Answer, Concern, Verdict, as_deferral
-from smtpraft.delivery.routes import Destination
-
-LOGIN_NEEDED: Final = 530  # RFC 4954 §6
-
-_HOSTS: Final = {
+HOSTS: Final = {  # these take only the account's own senders
     "Microsoft 365": r"smtp(?:-legacy)?\.office365\.(?:com|us)|outlook\.office365\.com",
     "Outlook.com": r"smtp-mail\.outlook\.com",
     "Gmail": r"smtp\.(?:gmail|googlemail)\.com",
@@ -25,39 +18,28 @@ _HOSTS: Final = {
     "Zoho Mail": r"smtp(?:pro)?\.zoho\.(?:com|eu|in)",
     "GMX": r"mail\.gmx\.(?:com|net)",
 }
-_QUOTA_STATUSES: Final = (
-    "5.4.5",  # Gmail: the account's daily limit
-    "5.1.90",  # Microsoft 365: the mailbox's daily limit on recipients
-    *("5.7.232", "5.7.233"),  # Microsoft 365: the tenant's
+ACCOUNT: Final = re.compile(  # 5.4.5 is Gmail's, the others Microsoft's. "Quota" alone is a recipient's full mailbox.
+    r"(?i)^5\.(?:4\.5|1\.90|7\.23[23]|2\.25[1345])\b|SubmissionQuotaExceeded|Submission\.Exception:QuotaExceeded"
+    r"|RefuseQuota|bad outbound sender|sender throttled|sending (?:paused|suspended)|unusual sending activity"
+    r"|\b(?:daily (?:message|smtp relay)|sending) (?:limit|quota)\b"
 )
-_QUOTA_WORDS: Final = re.compile(  # not "quota" alone: that is a recipient's full mailbox
-    r"SubmissionQuotaExceeded|Submission\.Exception:QuotaExceeded|bad outbound sender"
-    r"|\b(?:daily (?:message|smtp relay)|sending) (?:limit|quota)\b",
-    re.IGNORECASE,
+ADDRESS_STATUSES: Final = ("5.1.1", "5.1.2", "5.1.3", "5.1.10", "5.2.1", "5.2.2", "4.1.1", "4.1.2")  # RFC 3463
+VAGUE_ADDRESS: Final = ("5.0.0", "5.1.0", "5.4.1", "5.4.4")  # about an address before DATA, unless a relay says so
+ADDRESS: Final = re.compile(
+    r"(?i)\b(?:user unknown|(?:unknown|no such|invalid) (?:user|mailbox|recipient)\b(?! ?name)|illegal address"
+    r"|(?:user|mailbox|recipient|domain) (?:not found|does not exist)|unrouteable address|mailbox (?:is )?full)"
 )
+SIZE: Final = re.compile(
+    r"(?i)^5\.3\.4\b|message (?:is |file )?too (?:big|large|long)|(?:size|length) (?:limit )?exceed"
+)
+LATER: Final = re.compile(r"(?i)^4\.2\.2\b|^4\.7\.1 (?:please )?try again later|gr[ae]y.?list|mailbox (?:is )?full")
+SENDER: Final = re.compile(  # RFC 3463 §3.2, and two statuses of Microsoft
+    r"(?i)^[45]\.(?:1\.[78]|2\.252|7\.60)\b|sender(?![\w.+-]{0,64}@)|send ?as\b|not owned|not verified"
+)
+RELAYING: Final = re.compile(r"(?i)\brelay(ing)?\b(?![.-]\w|@)|rcpthosts")
 
 
 def provider_of(host: str) -> str:
-    """Return the name of the provider whose server `host` takes only the account's own senders; "" for other hosts."""
+    """Return the name of the provider in `HOSTS` that `host` belongs to, or ""."""
     name = host.lower().removesuffix(".")
-    return next((provider for provider, pattern in _HOSTS.items() if re.fullmatch(pattern, name)), "")
-
-
-def unless_for_account(answer: Answer, destination: Destination) -> Answer:
-    """Return a server's permanent refusal as a deferral if it concerns our account there, or the route lists it."""
-    if answer.verdict is not Verdict.FAILED or not answer.code:
-        return answer
-    if destination.login is not None and (
-        answer.code == LOGIN_NEEDED or answer.status in _QUOTA_STATUSES or _QUOTA_WORDS.search(answer.text)
-    ):
-        return as_deferral(answer)._replace(concern=Concern.ACCOUNT)
-    return as_deferral(answer) if _is_listed(answer, destination.defer_replies) else answer
-
-
-def _is_listed(answer: Answer, entries: Sequence[str]) -> bool:
-    """True if the reply begins with an entry such as `550 5.4.6` or `5.4.6`, or has one such as `limit` anywhere."""
-    reply = " ".join(f"{answer.code} {answer.text}".lower().split())
-    return any(
-        re.match(rf"(?:\d{{3}} )?{re.escape(entry)}(?!\d)", reply) if entry[0].isdigit() else entry in reply
-        for entry in entries
-    )
+    return next((provider for provider, pattern in HOSTS.items() if re.fullmatch(pattern, name)), "")

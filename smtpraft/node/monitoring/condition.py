@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Final, Literal
 
 from smtpraft.admin.domains import DomainView
+from smtpraft.admin.troubles.ageing import OldMessage
 from smtpraft.admin.troubles.condition import (
     DOMAINS_MAX,
     FILTERS_MAX,
@@ -26,16 +27,18 @@ from smtpraft.admin.troubles.condition import (
     cut,
 )
 from smtpraft.admin.troubles.rules import FILTER_WINDOW_S, LOAD_WINDOW_S
+from smtpraft.admin.views import MessageView
 from smtpraft.cluster.base.queries import NoArguments
 from smtpraft.cluster.base.repairs import StateReport
 from smtpraft.config import Config, configured_filters
 from smtpraft.control.document import DocumentState
 from smtpraft.delivery.attempt import Answer, Concern
 from smtpraft.delivery.delivery import Delivery
+from smtpraft.delivery.judge import RouteTrouble, Words, is_listed, words_of
 from smtpraft.delivery.routes import NO_ROUTE, Destination, RouteKind, Routes
 from smtpraft.delivery.smtp.login import AUTH, REFUSED_STATUS
 from smtpraft.delivery.smtp.mailboxes import Mailboxes
-from smtpraft.delivery.smtp.recent import is_about_sender
+from smtpraft.delivery.smtp.providers import LATER
 from smtpraft.delivery.smtp.session import STARTTLS
 from smtpraft.delivery.smtp.tokens import NO_TOKEN_STATUS
 from smtpraft.node.preflight import source_problems
@@ -175,23 +178,27 @@ class OwnCondition:
         )
 
     def refusing_routes(self) -> list[RefusingRoute]:
-        """Return the routes that refuse nearly all mail, the most serious first."""
+        """Return the routes on which mail does not leave, the most serious first."""
         found = [
             RefusingRoute(
-                "mx" if route.mx else self._kind(route) or "relay",
-                cut(str(route), NAME_BYTES_MAX),
-                cut(f"{run.answer.code} {run.answer.text}", REASON_BYTES_MAX),
-                run.count,
-                is_about_sender(run.answer),
-                run.stops_own_mail,
+                "mx" if each.route.mx else self._kind(each.route) or "relay",
+                cut(str(each.route), NAME_BYTES_MAX),
+                cut(f"{each.answer.code or ''} {each.answer.text}".lstrip(), REASON_BYTES_MAX),
+                each.failed,
+                words_of(each.answer) is Words.SENDER,
+                each.stops_own_mail,
+                each.waiting,
+                _trouble_cause(each),
+                cut("".join(each.only_senders[:1]), NAME_BYTES_MAX),
             )
-            for route, run in self._delivery.recent.refusing().items()
+            for each in self._delivery.judge.troubles(self._delivery.suspended)
+            if not self._delivery.moves.is_own_fault(each.route)
         ]
         return sorted(found, key=lambda route: not route.stops_own_mail)
 
     def stray_domains(self) -> list[str]:
         """Return the foreign domains whose mail has gone into the default Maildirs, the latest last."""
-        if not (domains := self._delivery.recent.maildir_domains):
+        if not (domains := self._delivery.maildir_domains):
             return []
         smtp = self._config().smtp
         local = {"", "localhost", *map(canonical_domain, (*smtp.local_domains, smtp.hostname))}
@@ -208,18 +215,24 @@ class OwnCondition:
         for domain in self._config().smtp.local_domains:
             yield DomainView(domain, str(self._delivery.routes.find(f"postmaster@{domain}") or NO_ROUTE))
 
-    def is_ours(self, address: str) -> bool:
-        """True if mail for `address` goes to a mail store, or has no route."""
-        destination = self._delivery.routes.find(address)
-        return destination is None or self._kind(destination) == "store"
+    def as_old(self, message: MessageView, address: str) -> OldMessage | None:
+        """Return what `ageing` needs of a message that waits for `address`, or None if it does not count."""
+        destination = self._delivery.routes.find(address, message.sender) or NO_ROUTE
+        if not message.sender or str(destination) in self._delivery.suspended:
+            return None
+        reply, domain = message.last_reply or "", address.rpartition("@")[2].lower()
+        is_dead = reply[4:].startswith("4.1.2") or (destination.mx and reply != "" and not reply[:3].isdigit())
+        case = domain if is_dead else address.lower() if LATER.search(reply[4:]) else message.id
+        return OldMessage(domain if destination.mx else "", reply, case)
 
     def _outages(self) -> Iterator[ServerOutage]:
         # A mail store that cannot confirm recipients may get no mail queued, so delivery alone would miss it.
         down = {store: (reason, 0, "") for store, reason in self._failed_lookups().items()}
+        for each in self._delivery.judge.troubles():
+            if each.waiting and not each.only_senders and _trouble_cause(each) == "account":
+                down[each.route] = f"{each.answer.code} {each.answer.text}", each.waiting, "account"
         for queue, waiting in self._delivery.busiest(DESTINATIONS_MAX):
             # Without waiting mail a destination is not probed, so its outage may be over.
-            if waiting and (refusal := self._delivery.recent.account_refusal(queue.destination)):
-                down[queue.destination] = f"{refusal.code} {refusal.text}", waiting, "account"
             if queue.outage is not None and waiting:
                 cause = _cause(queue.outage.answer)
                 cause = "token" if cause == "login" and _has_oauth(queue.destination) else cause
@@ -267,15 +280,19 @@ class OwnCondition:
 
     def _kind(self, destination: Destination) -> Literal["store", "relay"] | None:
         """Return None for the servers of a foreign domain."""
-        if destination.mx:
+        if destination.mx or destination.transport in (RouteKind.NONE, RouteKind.DISCARD):
             return None
-        if destination.transport in (RouteKind.LMTP, RouteKind.MAILDIR):
-            return "store"
-        if destination in self._delivery.routes.smart_hosts:
-            return "relay"
-        if destination in self._postmasters():
-            return "store"
-        return "relay" if destination.login is not None else None
+        return "relay" if destination in self._delivery.routes.relays else "store"
+
+
+def _trouble_cause(trouble: RouteTrouble) -> str:
+    """Return the `RefusingRoute.cause`."""
+    answer = trouble.answer
+    if trouble.route is NO_ROUTE:
+        return "no-route"
+    if answer.concern is Concern.ACCOUNT or is_listed(answer, trouble.route.defer_replies):
+        return "account"
+    return "" if answer.code >= 500 or trouble.failed > trouble.waiting else "other"
 
 
 def _has_oauth(destination: Destination) -> bool:
@@ -284,8 +301,6 @@ def _has_oauth(destination: Destination) -> bool:
 
 def _cause(answer: Answer) -> str:
     """Return the `ServerOutage.cause` of the answer that made a destination count as down."""
-    if answer.concern is Concern.ACCOUNT:
-        return "account"
     if answer.status == NO_TOKEN_STATUS and answer.command == AUTH and not answer.code:
         return "endpoint"
     if answer.status == REFUSED_STATUS and answer.code // 100 != 4:

@@ -25,7 +25,7 @@ from smtpraft.admin.events.rates import SAMPLE_S, History, Sample
 from smtpraft.admin.events.watch import Watch
 from smtpraft.admin.identities import Identities
 from smtpraft.admin.links import LinkHandlers
-from smtpraft.admin.metrics import gauge, labelled
+from smtpraft.admin.metrics import gauge, labelled, route_troubles
 from smtpraft.admin.overview import Destination, Overview
 from smtpraft.admin.routes import Route
 from smtpraft.admin.site import StatusPages
@@ -118,7 +118,7 @@ class Monitoring:
             login_problem=login_problem,
             on_outages=self.activity.observe_outages,
         )
-        self._ageing = QueueAgeing(client, self._condition.is_ours)
+        self._ageing = QueueAgeing(client, self._condition.as_old)
         self._domains = DomainHandlers(self._condition.domains, self.check_dns)
         self._overview = Overview(
             node,
@@ -189,7 +189,9 @@ class Monitoring:
         """Yield the metrics of the event streams, and those of the troubles that are about outcomes."""
         yield from self._site.metrics()
         own, losses = self._condition, self._losses()
-        stops = [route.stops_own_mail for route in own.refusing_routes()]
+        routes = own.refusing_routes()
+        yield route_troubles(routes)
+        stops = [route.stops_own_mail for route in routes if not route.cause]
         yield labelled(
             "routes_refusing",
             "Routes that refuse nearly all mail; `critical` if that stops mail of users or trusted clients.",
@@ -225,7 +227,6 @@ class Monitoring:
         while True:
             await asyncio.sleep(KEEP_S)
             self._condition.observe_outages()
-            self._delivery.recent.refusing()
             with contextlib.suppress(Stopped):
                 await asyncio.gather(self._overview.keep(), self._charts.keep())
 
@@ -267,8 +268,10 @@ class Monitoring:
 
     def _destinations(self) -> list[Destination]:
         found, stranded = [], {each.destination for each in self._delivery.moves.stranded}
+        refusing = {route.name: route.described for route in self._condition.refusing_routes()}
         for queue, waiting in self._delivery.busiest(overview.DESTINATIONS_MAX):
-            down = (queue.outage.answer.text or "no connection") if queue.outage is not None else ""
+            outage = queue.outage
+            down = refusing.get(str(queue.destination), "") if outage is None else outage.answer.text or "no connection"
             if down and queue.destination in stranded:
                 down = f"from {self._node.id}, but not from another node: {down}"
             found.append((str(queue.destination), waiting, queue.connections, down))

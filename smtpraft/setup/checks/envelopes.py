@@ -24,10 +24,10 @@ from typing import Final, NamedTuple
 from smtpraft.admin.troubles.findings import CheckFinding, critical, ok, unknown, warning
 from smtpraft.config import Config, RouteSettings
 from smtpraft.delivery.attempt import MAIL, Answer, Verdict
+from smtpraft.delivery.judge import Words, words_of
 from smtpraft.delivery.routes import Destination, RouteKind, Routes, parse_destination
 from smtpraft.delivery.smtp.mailboxes import SMTP_PROBES_MAX, meaning
-from smtpraft.delivery.smtp.providers import provider_of
-from smtpraft.delivery.smtp.recent import ABOUT_RELAYING, is_about_sender
+from smtpraft.delivery.smtp.providers import RELAYING, provider_of
 from smtpraft.policy.recipients.expansion import ExpansionError, expanded
 from smtpraft.protocols.mail.mailbox import canonical_address, canonical_domain, split, without_tag
 from smtpraft.protocols.mail.mailboxstate import MailboxState
@@ -241,8 +241,8 @@ def _relay_fault(server: Destination, envelope: TrialEnvelope, answer: Answer) -
     about = f"the relay {server} refuses mail from <{envelope.sender}> to <{envelope.recipient}>: {_reply(answer)}"
     if not answer.code:
         return critical(f"{about}; its log says why")
-    if not (answer.code == 530 or _NEEDS_LOGIN.search(answer.text) or ABOUT_RELAYING.search(answer.text)):
-        if is_about_sender(answer):
+    if not (answer.code == 530 or _NEEDS_LOGIN.search(answer.text) or RELAYING.search(answer.text)):
+        if words_of(answer) is Words.SENDER:
             return warning(f"{about}; let it allow every address that you send from, or set the route's send_as to one")
         is_missing = meaning(answer) is MailboxState.MISSING and not _ABOUT_ACCESS.search(answer.text)
         if answer.command != MAIL and (is_missing or answer.status[2:3] == "1"):
@@ -263,7 +263,7 @@ def _store_faults(
     about = f"the mail store {server}"
     for envelope, answer in answers.items():
         state = meaning(answer)
-        is_denied = answer.code >= 500 and (state is MailboxState.EXISTS or ABOUT_RELAYING.search(answer.text))
+        is_denied = answer.code >= 500 and (state is MailboxState.EXISTS or RELAYING.search(answer.text))
         if state is MailboxState.UNKNOWN or (is_denied and answer.status[2:3] != "2"):
             remedy = (
                 "let it take this domain's mail from the nodes" if is_denied else "see its log, and its user database"

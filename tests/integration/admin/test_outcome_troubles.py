@@ -126,7 +126,7 @@ async def test_a_few_wrong_addresses_are_no_trouble(tmp_path: Path) -> None:
         await node.send(["right@example.net"] * 10)
         await node.wait_count("messages", 0)
         assert await node.troubles() == {}
-        assert not node.daemon.mail.delivery.recent.wants_deliveries
+        assert not node.daemon.mail.delivery.judge.is_watching
 
 
 async def test_failed_bounces_to_forged_senders_are_counted_and_not_critical(tmp_path: Path) -> None:

@@ -18,7 +18,7 @@ from smtpraft.admin import queue as routes
 from smtpraft.admin.client.api import ApiClient, HttpResponse
 from smtpraft.admin.client.exits import CommandError, Exit
 from smtpraft.admin.troubles import ageing
-from smtpraft.admin.troubles.ageing import AGED_MIN, QueueAgeing
+from smtpraft.admin.troubles.ageing import AGED_MIN, OldMessage, QueueAgeing
 from smtpraft.cli import queue
 from smtpraft.cli.parser import build_parser
 from smtpraft.spool import SpoolClient, commands
@@ -223,7 +223,9 @@ async def test_held_mail_neither_raises_nor_hides_an_alarm_about_age(
     operator.next_entry_at(0)
     spool.accept(MAIL)
     assert await client.oldest_age_s() // 3600 == 2
-    aged = await QueueAgeing(client, is_ours=lambda _: True).current(await client.oldest_age_s(), LIMIT_S)
+    aged = await QueueAgeing(client, lambda message, _: OldMessage("", "", message.id)).current(
+        await client.oldest_age_s(), LIMIT_S
+    )
     assert aged.messages == AGED_MIN
     await client.release(viruses[:1])
     assert await client.oldest_age_s() // 3600 == 9

@@ -188,7 +188,8 @@ def with_login(sink: Sink, directory: Path) -> RouteSettings:
         ("mail", "530 5.7.57 Client not authenticated to send mail", True, True),
         ("rcpt", "552 5.2.2 Quota exceeded: the mailbox is full", True, False),
         ("dot", "554 5.2.252 SendAsDenied", True, False),
-        ("dot", QUOTA, False, False),
+        ("dot", QUOTA, False, True),
+        ("mail", "530 5.7.0 Log in first", False, False),
         ("rcpt", "550 5.4.6 Unusual activity", False, True),
         ("rcpt", "550 5.4.60 See 5.4.6", False, False),
         ("dot", "554-5.7.1 Your Credit\r\n554 is used up", False, True),
@@ -205,7 +206,7 @@ async def test_a_refusal_of_the_account_and_a_listed_reply_defer(
     assert result.last_reply.startswith(reply[:3])
 
 
-async def test_a_used_up_quota_pauses_the_route_until_it_is_renewed(signing: DeliveryRig, tmp_path: Path) -> None:
+async def test_a_used_up_quota_slows_the_mail_until_it_is_renewed(signing: DeliveryRig, tmp_path: Path) -> None:
     rig, quota, refused = signing, 20, []
 
     def rule(stage: str, said: str) -> str:
@@ -217,9 +218,8 @@ async def test_a_used_up_quota_pauses_the_route_until_it_is_renewed(signing: Del
     async with smart_host(rule) as sink, rig.deliver(with_login(sink, tmp_path), retry_s=[60]) as delivery:
         rig.queue.commit([[FAR]] * 100)
         await rig.queue.wait(lambda: len(rig.queue.outcomes) >= 100, 3600)
-        (queue,) = delivery.destinations
-        assert queue.outage is not None
-        assert queue.outage.answer.concern is Concern.ACCOUNT
+        (trouble,) = delivery.judge.troubles()
+        assert (trouble.answer.concern, trouble.waiting) == (Concern.ACCOUNT, 80)
         assert len(refused) < 20, "most of the mail is deferred without being sent"
         quota = 100
         await sink.wait_received(100, 3600)

@@ -42,7 +42,12 @@ EVERYTHING_WRONG: Final = ClusterFacts(
                 ),
             ],
             filters=[FilterFailure("rspamd", 1, is_optional=False)],
-            refusing=[RefusingRoute(kind, "route", "why", 5) for kind in ("store", "relay", "mx")],
+            refusing=[
+                *(RefusingRoute(kind, "route", "why", 5) for kind in ("store", "relay", "mx")),
+                *(RefusingRoute(kind, "slow", "why", 0, waiting=5, cause="other") for kind in ("store", "relay", "mx")),
+                RefusingRoute("relay", "one", "why", 5, only_sender="shop@example.org"),
+                RefusingRoute("relay", "no route", "why", 0, waiting=1, cause="no-route"),
+            ],
             login_problem="why",
             stray_domains=["example.net"],
             loop_percent=99,

@@ -229,11 +229,11 @@ def test_a_broken_filter_is_one_trouble_with_its_reason() -> None:
 
 
 def test_the_foreign_domain_with_most_old_mail_does_not_count() -> None:
-    dead = [OldMessage("dead.example", "timed out")] * 500
-    others = [OldMessage(f"{number}.example", "blocked") for number in range(5)]
-    assert aged_mail(dead + others[:4]) == AgedMail()
-    assert aged_mail(dead + others) == AgedMail(5, "blocked")
-    assert aged_mail([OldMessage("", "over quota")] * 5) == AgedMail(5, "over quota")
+    large = [OldMessage("large.example", "too fast", str(number)) for number in range(500)]
+    dead = [OldMessage(f"{number}.example", "timed out", f"{number}.example") for number in range(5)]
+    assert aged_mail(large + dead[:4] * 100) == AgedMail()
+    assert aged_mail(large + dead * 200) == AgedMail(1000, "timed out")
+    assert aged_mail(message._replace(foreign_domain="") for message in large) == AgedMail(500, "too fast")
 
 
 def test_a_filter_has_failed_until_a_window_passes_without_a_failure() -> None:

@@ -1,18 +1,4 @@
-"""Decides whose fault a failed transaction is, and what follows: another session, another server, or a pause. No I/O.
-
-A reply's digits do not say whom it concerns: `421` may mean a shutdown, or that one sender is too fast. So one failure
-affects only its own message (`Course`), and other mail is affected only by a pattern (`Evidence`):
-
-    three messages fail in a row, and           the fault is     and then
-    they have a recipient in common             the recipient's  nothing
-    they have one sender, refused at MAIL       the sender's     that sender's mail is deferred, but for probes
-    they have one sender's domain, after MAIL   the sender's     nothing
-    otherwise, another server took them         the server's     it is tried last for some minutes
-    otherwise, all their sessions broke         the site's       the destination is down, but for probes
-
-Any transaction that ends normally at the first server ends the row.
-
-If a destination has several servers:
+"""Leads one attempt through the servers of its destination. No I/O.
 
 - Deferred recipients are offered to the next server in the same attempt. Even if that server refuses them, they stay
   queued, because the first server only deferred them. Other mail still goes to the preferred server first.
@@ -20,24 +6,18 @@ If a destination has several servers:
   accepts a session, the mail bounces.
 - If the final dot gets no reply, the attempt ends, because the server may have the message. The retry may deliver a
   duplicate. If a retry gets no reply either, the next attempt begins at another server.
-- A server that refuses connections is tried last for 5 minutes. If all do, the destination is down.
-- If a server refuses the node's login with `5xx`, the node retries after a minute, or after the first `retry_s` delay
-  if shorter. `queue flush` retries at once.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Collection, Sequence
 from typing import Final, NamedTuple
 
-from smtpraft.delivery.attempt import END_OF_DATA, MAIL, RCPT, Answer, Concern, Verdict, as_deferral
+from smtpraft.delivery.attempt import END_OF_DATA, MAIL, Answer, Concern, Verdict, as_deferral
 from smtpraft.delivery.smtp.session import Server
-from smtpraft.runtime.cache import put_bounded
 from smtpraft.spool.types import Recipient
 
-MESSAGES_IN_A_ROW: Final = 3
 SERVERS_MAX: Final = 2  # per attempt, unless sessions break; as Postfix: smtp_mx_session_limit
-UNANSWERED_MAX: Final = 100  # messages per destination
 
 
 class Setback(NamedTuple):
@@ -189,105 +169,3 @@ def _breakdown(answers: Sequence[Answer], *, is_usable: bool) -> Answer | None:
     else:  # RFC 3463 §3.4, §3.5: the mail system or its network
         broke = all(answer.command == MAIL and answer.status[:4] in ("4.3.", "4.4.") for answer in answers)
     return answers[-1] if broke else None
-
-
-class Failure(NamedTuple):
-    """The failure of one message at one server."""
-
-    message_id: str
-    sender: str
-    recipient: str
-    answer: Answer
-    server: Server
-
-
-def concern_of_all(failures: Sequence[Failure]) -> Concern:
-    """Return the narrowest scope that explains all `failures`, which are of different messages and came in a row."""
-    if len(failures) < MESSAGES_IN_A_ROW:
-        return Concern.MESSAGE
-    if any(_precedes_the_mail(failure) for failure in failures):
-        return Concern.SERVER
-    if all(failure.answer.command == MAIL for failure in failures):
-        return Concern.SENDER if len({failure.sender for failure in failures}) == 1 else Concern.SERVER
-    if len({failure.recipient for failure in failures}) == 1:
-        return Concern.RECIPIENT
-    if all(failure.answer.command == RCPT and not failure.answer.code for failure in failures):
-        return Concern.SERVER
-    # By domain, because a mailing list has another sender address for each recipient.
-    domains = {failure.sender.rpartition("@")[2].lower() for failure in failures}
-    return Concern.SENDER if len(domains) == 1 else Concern.SERVER
-
-
-def _precedes_the_mail(failure: Failure) -> bool:
-    """True if MAIL got no reply, or one about the mail system (RFC 3463 §3.4) that does not name the sender."""
-    answer = failure.answer
-    if answer.command != MAIL:
-        return False
-    names_sender = failure.sender != "" and failure.sender in answer.text
-    return not answer.code or (answer.status[1:4] == ".3." and not names_sender)
-
-
-class Evidence:
-    """The latest failures at one destination since a transaction ended normally. The caller passes the time."""
-
-    def __init__(self, pause_s: Callable[[], float]) -> None:
-        """`pause_s` returns the time between probes for a refused sender, or for other servers that were all down."""
-        self._pause_s = pause_s
-        self._broken: list[Failure] = []
-        self._passed_on: list[Failure] = []
-        self._unanswered: dict[str, Failure] = {}
-        self._sender_paused_until = 0.0
-        self._detours_paused_until = 0.0
-        self.has_failures = False
-
-    def clear(self) -> None:
-        """Record that a transaction ended normally."""
-        self._broken, self._passed_on = [], []
-        self._sender_paused_until = 0.0
-        self.has_failures = False
-
-    def end_pauses(self) -> None:
-        """Allow all probes at once."""
-        self._sender_paused_until = self._detours_paused_until = 0.0
-
-    def broke(self, failure: Failure, now: float) -> Concern:
-        """Record a message whose sessions all broke. Return whose fault that is; SITE means an outage."""
-        self._broken = self._with(self._broken, failure)
-        concern = concern_of_all(self._broken)
-        is_paused = concern is Concern.SENDER and all(each.answer.command == MAIL for each in self._broken)
-        self._sender_paused_until = now + self._pause_s() if is_paused else 0.0
-        return Concern.SITE if concern is Concern.SERVER else concern
-
-    def passed_on(self, failure: Failure) -> Concern:
-        """Record a message that one server deferred and another took. Return whose fault that is."""
-        same_server = [each for each in self._passed_on if each.server == failure.server]
-        self.clear()
-        self._passed_on = self._with(same_server, failure)
-        return concern_of_all(self._passed_on)
-
-    def _with(self, failures: list[Failure], failure: Failure) -> list[Failure]:
-        self.has_failures = True
-        others = [each for each in failures if each.message_id != failure.message_id]
-        return [*others, failure][-MESSAGES_IN_A_ROW:]
-
-    def refusal_of(self, sender: str, now: float) -> Answer | None:
-        """Return the answer to defer the mail of `sender` with, if it should not be offered now."""
-        if now < self._sender_paused_until and self._broken[-1].sender == sender:
-            return self._broken[-1].answer
-        return None
-
-    def add_unanswered(self, failure: Failure) -> None:
-        """Record that a retry's final dot got no reply. The next attempt for that message begins at another server."""
-        put_bounded(self._unanswered, failure.message_id, failure, UNANSWERED_MAX)
-
-    def pop_unanswered(self, message_id: str) -> Failure | None:
-        """Return and forget what `add_unanswered` has recorded for a message."""
-        return self._unanswered.pop(message_id, None)
-
-    def found_no_other(self, now: float) -> None:
-        """Record that a detour reached no server."""
-        self._detours_paused_until = now + self._pause_s()
-
-    def allows_detour(self, now: float) -> bool:
-        """True unless a detour has just reached no server."""
-        return now >= self._detours_paused_until

@@ -1,0 +1,147 @@
+"""An office's mail on one route, as its senders, its recipients and `status` see it."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import defaultdict
+from dataclasses import dataclass, field
+from types import SimpleNamespace
+
+from msgspec.structs import replace
+
+from smtpraft.admin.troubles import rules
+from smtpraft.admin.troubles.ageing import AGED_S, aged_mail
+from smtpraft.cluster.base.queries import NoArguments
+from smtpraft.config import Config, DeliverySettings, RouteSettings, SmtpSettings
+from smtpraft.control.document import DocumentState
+from smtpraft.delivery.routes import Routes, parse_destination
+from smtpraft.delivery.smtp.servers import Servers
+from smtpraft.node.monitoring.condition import OwnCondition
+from smtpraft.spool.types import RecipientState
+from tests.rig.certificates import Authority, context
+from tests.rig.parts.fake_queue import ME, FakeQueue
+from tests.rig.servers.smtp_server import OK, Sink
+
+KINDS = ("plain", "login", "send_as", "store", "mx")
+RELAYS = KINDS[:3]
+ACCOUNT, STORE_DOMAIN = "account@provider.example", "store.example"
+TRUSTED, STRANGER = "10.0.0.7", "192.0.2.1"
+
+
+class NotifyingQueue(FakeQueue):
+    """Queues each notification, as the real queue does."""
+
+    def put(self, sender, recipients, content, **fields):
+        info = replace(self.accept(recipients, content, sender=sender, silent=True), **fields)
+        self.infos[info.id] = info
+        self.tell(accepted=(info,))
+        return info
+
+    def _apply(self, outcome):
+        counted = super()._apply(outcome)
+        if counted and (outcome := self.outcomes[-1]).bounce:
+            sender = (self.infos.get(outcome.message) or self.ended[outcome.message]).sender
+            for letter in filter(None, (outcome, getattr(outcome, "copy", None))):
+                text, to = letter_of(letter)
+                self.put("", to or [sender], text, is_bounce=True, notifies_own=outcome.is_own)
+        return counted
+
+
+def letter_of(letter):
+    return (
+        (letter.bounce, letter.bounce_recipients) if hasattr(letter, "bounce") else (letter.content, letter.recipients)
+    )
+
+
+@dataclass
+class Office:
+    """`refuse(stage, sender, recipient)` gives the server's replies. It knows only what it has been told by then."""
+
+    rig: object
+    kind: str
+    refuse: object = lambda *_: OK
+    delivery: object = None
+    sink: Sink = None
+    refusals: list = field(default_factory=list)
+    """The time, sender and recipient of each."""
+    sent: list = field(default_factory=list)
+    _envelopes: dict = field(default_factory=lambda: defaultdict(dict))
+
+    def reply(self, stage, said):
+        envelope = self._envelopes[asyncio.current_task()]
+        if stage == "mail":
+            envelope.clear()
+        if stage in ("mail", "rcpt"):
+            envelope[stage] = said
+        sender, recipient = envelope.get("mail"), envelope.get("rcpt")
+        if told := self.refuse(stage, sender, recipient):
+            self.refusals.append((asyncio.get_running_loop().time(), sender, recipient))
+        return told
+
+    def send(self, sender, name, domain=None, client=TRUSTED):
+        number = len(self.sent)
+        domain = STORE_DOMAIN if self.kind == "store" else domain or f"far{number}.example"
+        text = f"From: {sender}\r\nSubject: note {number}.\r\n\r\nhello\r\n".encode()
+        self.sent.append(self.rig.queue.put(sender, [f"{name}@{domain}"], text, client_host=client))
+        return self.sent[-1]
+
+    def copies(self, info, to=None):
+        """Return how often the server has taken the message; with `to`, a notification about it for that mailbox."""
+        subject = f"Subject: note {self.sent.index(info)}.".encode()
+        to = to or info.recipients[0].address
+        return sum(to in mail.recipients and subject in mail.content for mail in self.sink.received)
+
+    def failed(self):
+        ended = self.rig.queue.ended
+        return [
+            x for x in self.sent if x.id in ended and ended[x.id].recipients[0].state is not RecipientState.DELIVERED
+        ]
+
+    async def status(self):
+        queue = self.rig.queue
+        waiting = [x for x in queue.infos.values() if not x.held and queue.now_ms() - x.accepted_ms > AGED_S * 1000]
+        views = [(SimpleNamespace(id=x.id, sender=x.sender, last_reply=x.recipients[0].last_reply), x) for x in waiting]
+        aged = aged_mail(filter(None, (self.own.as_old(view, info.recipients[0].address) for view, info in views)))
+        conditions = {ME: await self.own.report(NoArguments())}
+        return rules.judge(rules.ClusterFacts(now=0, voters=[ME], has_quorum=True, conditions=conditions, aged=aged))
+
+
+@contextlib.asynccontextmanager
+async def office_of(rig, folder, kind, *, host="127.0.0.1", has_tls=False, domain="*", defer_replies=(), **settings):
+    """The retry schedule is the default one."""
+    rig.queue = NotifyingQueue()
+    office = Office(rig, kind)
+    tls = context(Authority().issue("relay.example")) if has_tls or kind == "login" else None
+    async with Sink(office.reply, tls=tls, passwords={"me": "secret"}) as office.sink:
+        url = f"smtp://{host}:{office.sink.port}"
+        (folder / "password").write_text("secret")
+        route = RouteSettings(domain, url, tls="unchecked" if tls else "auto", defer_replies=list(defer_replies))
+        routes = {
+            "plain": [route],
+            "login": [replace(route, user="me", password_file=str(folder / "password"))],
+            "send_as": [replace(route, send_as=ACCOUNT)],
+            "store": [replace(route, domain=STORE_DOMAIN), RouteSettings("*", "discard:")],
+            "mx": [RouteSettings("*", "mx:")],
+        }[kind]
+        async with rig.deliver(*routes, **{"retry_s": DeliverySettings().retry_s, **settings}) as delivery:
+            local = [STORE_DOMAIN] if kind == "store" else []
+            delivery.configure(delivery.settings, Routes(routes, local_domains=local), is_first=True)
+            delivery.origins.use([TRUSTED])
+            if kind == "mx":
+                delivery._queues._domains.servers = lambda _: Servers(parse_destination(url))
+            config = Config(smtp=SmtpSettings(local_domains=local), delivery=delivery.settings)
+            office.delivery = delivery
+            office.own = OwnCondition(
+                lambda: config,
+                delivery,
+                SimpleNamespace(unavailable=lambda _: {}),
+                **dict.fromkeys(("history_problem", "stall", "login_problem"), str),
+                broken_filters=dict,
+                not_ready=list,
+                wall_ahead_ms=int,
+                admin_address=lambda: ("", 0),
+                document=DocumentState,
+                on_outages=lambda _: None,
+            )
+            yield office
