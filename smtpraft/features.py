@@ -68,3 +68,6 @@ class Feature:
     """The cluster stores how each node's last backup has ended."""
     ADMIN_TOKEN: Final = 5
     """The cluster may store the admin token's hash. An older node would go on accepting the token of its file."""
+
+    REPEATS: Final = 6
+    """ACCEPT may carry a fingerprint, and the queue's database has their table: see `smtp/checks/repeats.py`."""

@@ -19,7 +19,7 @@ SNAPSHOT: Final = 1  # the description that precedes the state
 SNAPSHOT_FILE: Final = 1  # the backup file that `snapshot save` writes
 BACKUP_FILE: Final = 1  # what `backup` writes before such a file
 NOTES: Final = 3  # the cluster's sessions, members and level, inside the state. 1: sessions alone; 2: no level
-QUEUE: Final = 4  # the database. 1: no keys; 2: no checksums; 3: no total, written below level 5
+QUEUE: Final = 5  # the database. 1: no keys; 2: no checksums; 3: no total, below level 5; 4: no fingerprints, below 6
 HISTORY: Final = 1  # a file of the history. One of a newer version is deleted, not refused
 
 

@@ -12,7 +12,8 @@ an offset into the command, and applying a command does not parse it.
                     reason for which it is held, the id in its
                     `Received:` line, TLS, and its Message-ID; in
                     version 5 also the results of the sender
-                    checks, and the names of the rules that acted
+                    checks, and the names of the rules that acted;
+                    in version 7 also its fingerprint
     CHUNK           upload id, number from 0                       a part of a message
     FORGET_UPLOAD   upload id                                      -
     OUTCOMES        outcomes; each with its bounce's length        the bounces, one after the other
@@ -42,7 +43,7 @@ KEY_PUT and KEY_DELETE have version 2, RECORD has 3, HOLD_POISON has 4, those af
 EXPIRE_KEPT have 6, and all others 1.
 ACCEPT also exists in version 3, for a message whose sender asked for notifications or that an alias forwards. ACCEPT
 and OUTCOMES also exist in version 4, which a cluster uses from level 3 on. Version 5 of ACCEPT is only for mail that
-has one of its fields.
+has one of its fields, and so is version 7.
 A new command gets the version of the next release, and is proposed only once the cluster has reached that release's
 level (`cluster/base/level.py`): version 3 from level 2, version 4 from level 3, version 5 from level 4, and so on.
 
@@ -108,6 +109,7 @@ FLAG_WARNED: Final = 32
 FLAG_DOUBLE_BOUNCE: Final = 64
 FLAG_OWN: Final = 128  # of an outcome, and of its notification: the mail is from a user or a trusted client
 FLAG_FAILURE: Final = 256  # of a notification: it reports a failure to a sender
+FLAG_KEYED: Final = 4096  # of a message: it got a row in table `fingerprints`
 FLAGS_FROM_CLIENT: Final = FLAG_SMTPUTF8 | FLAG_8BITMIME
 
 STATES: Final = tuple(RecipientState)
@@ -117,6 +119,7 @@ STATE_NUMBERS: Final = {state: number for number, state in enumerate(STATES)}
 REPLY_CHARS_MAX: Final = 1000  # a reply can have several lines of 512 (RFC 5321 §4.5.3.1.5)
 REASON_CHARS_MAX: Final = 200  # it is stored with each open recipient
 SERVER_CHARS_MAX: Final = 320  # a host name and an address
+FINGERPRINT_BYTES: Final = 16
 OUTCOMES_MAX: Final = 1000  # per command; each may need one of the 4095 ordinals for its bounce
 OPERATOR_BATCH_MAX: Final = 2000  # messages per operator command: about 20 ms to apply
 
@@ -172,6 +175,12 @@ class FullAcceptHeader(AcceptMoreHeader, array_like=True, frozen=True, gc=False)
 class JudgedAcceptHeader(FullAcceptHeader, array_like=True, frozen=True, gc=False):
     sender_results: str = ""
     rules: tuple[str, ...] = ()
+
+
+class KeyedAcceptHeader(JudgedAcceptHeader, array_like=True, frozen=True, gc=False):
+    """Invariant: no node predicts the result of this command. It is the id of an earlier message if it repeats that."""
+
+    fingerprint: Annotated[bytes, msgspec.Meta(max_length=FINGERPRINT_BYTES)] = b""
 
 
 class ChunkHeader(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -324,16 +333,19 @@ _VERSIONS: Final = dict.fromkeys(_decoders, 1) | {
 _MORE_VERSION: Final = 3
 _FULL_VERSION: Final = 4
 _JUDGED_VERSION: Final = 5
+_KEYED_VERSION: Final = 7
 _ACCEPT_VERSIONS: Final = {
     AcceptHeader: 1,
     AcceptMoreHeader: _MORE_VERSION,
     FullAcceptHeader: _FULL_VERSION,
     JudgedAcceptHeader: _JUDGED_VERSION,
+    KeyedAcceptHeader: _KEYED_VERSION,
 }
 _later_decoders: Final[dict[tuple[int, int], msgspec.msgpack.Decoder[Header]]] = {
     (ACCEPT, _MORE_VERSION): msgspec.msgpack.Decoder(AcceptMoreHeader),
     (ACCEPT, _FULL_VERSION): msgspec.msgpack.Decoder(FullAcceptHeader),
     (ACCEPT, _JUDGED_VERSION): msgspec.msgpack.Decoder(JudgedAcceptHeader),
+    (ACCEPT, _KEYED_VERSION): msgspec.msgpack.Decoder(KeyedAcceptHeader),
     (OUTCOMES, _FULL_VERSION): msgspec.msgpack.Decoder(FullOutcomesHeader),
 }
 
@@ -387,13 +399,14 @@ def accept_header(envelope: Envelope, *, upload: int = 0, chunk_count: int = 0, 
         chunk_count,
         chunk_bytes,
     )
-    if envelope.held or envelope.trace:
+    if envelope.held or envelope.trace or envelope.fingerprint:
         reason = envelope.held and _utf8(envelope.held[:REASON_CHARS_MAX])
-        details = (envelope.trace, envelope.tls, envelope.message_id)
+        more = (envelope.dsn, envelope.forwarded, reason, envelope.trace, envelope.tls, envelope.message_id)
+        if envelope.fingerprint:
+            return KeyedAcceptHeader(*fields, *more, envelope.sender_results, envelope.rules, envelope.fingerprint)
         if envelope.sender_results or envelope.rules:
-            verdicts = (envelope.sender_results, envelope.rules)
-            return JudgedAcceptHeader(*fields, envelope.dsn, envelope.forwarded, reason, *details, *verdicts)
-        return FullAcceptHeader(*fields, envelope.dsn, envelope.forwarded, reason, *details)
+            return JudgedAcceptHeader(*fields, *more, envelope.sender_results, envelope.rules)
+        return FullAcceptHeader(*fields, *more)
     if envelope.dsn is None and envelope.forwarded is None:
         return AcceptHeader(*fields)
     return AcceptMoreHeader(*fields, envelope.dsn, envelope.forwarded)

@@ -13,8 +13,8 @@ from smtpraft.spool.types import Loss
 class Counters(msgspec.Struct, omit_defaults=True):
     """The queue's statistics, stored with each batch.
 
-    The first five fields, `owners`, `keys`, `key_bytes`, and those from `poison` to `notifying_bytes` are gauges. The
-    other numbers only grow.
+    The first five fields, `owners`, `keys`, `key_bytes`, `fingerprints`, and those from `poison` to `notifying_bytes`
+    are gauges. The other numbers only grow.
     """
 
     queued: int = 0
@@ -48,6 +48,10 @@ class Counters(msgspec.Struct, omit_defaults=True):
     """Failures of strangers' mail whose notification failed too."""
     losses: dict[str, Loss] = {}
     """The newest case of `kept`, `kept_dropped` and `lost`, by those names."""
+    fingerprints: int = 0
+    """The rows of that table, expired ones included."""
+    repeats: int = 0
+    """Messages that were answered with the id of their first copy, and not queued."""
 
     def add(self, message: QueuedMessage, sign: int = 1) -> None:
         """Add a message to the gauges. With `sign=-1`, subtract it: do that before changing or removing it."""

@@ -12,16 +12,18 @@ import msgspec
 
 EXPIRED: Final = b"x"
 """The `effects` of a DELETE that stands for EXPIRE_QUARANTINE."""
+REPEATED: Final = "repeated"
+"""The only event that can follow the end of a message. It says nothing about its delivery."""
 FATES: Final = 255
-"""The `op` of the record that follows all others of a command that has decided about failed own mail; see `kept`."""
+"""The `op` of the record that follows all others of a command that has decided a `Fate`."""
 
 
 class Fate(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """What became of an own message that had failed."""
+    """What became of an own message that had failed (see `kept`), or that a client has sent a message again."""
 
     number: int
     what: str
-    """`kept`, `done` or `deleted`."""
+    """`kept`, `done`, `deleted` or `REPEATED`."""
     reason: str = ""
     ordinals: tuple[int, ...] = ()
     """For `kept`: the recipients that are open again."""

@@ -21,7 +21,6 @@ import apsw
 from smtpraft import compiled
 from smtpraft.cluster.base.level import LEVEL
 from smtpraft.cluster.base.machine import Applied, Command, Item, NodeDown, NodeUp, Raised, Skipped
-from smtpraft.features import Feature
 from smtpraft.spool.binding import is_binding
 from smtpraft.spool.commands import OF_NAMED_MESSAGES, NewerCommand
 from smtpraft.spool.counters import decode_counters
@@ -33,7 +32,7 @@ from smtpraft.spool.database.salvage import salvage, take_back
 from smtpraft.spool.database.snapshot import group_parts, peak_bytes, put_bodies, replace_database, write_copy
 from smtpraft.spool.database.store import DAMAGE, Store
 from smtpraft.spool.database.total import TotalMismatch, recompute
-from smtpraft.spool.database.upgrade import add_total
+from smtpraft.spool.database.upgrade import upgrade
 from smtpraft.spool.database.vacuum import shrink
 from smtpraft.spool.database.verify import Verifier
 from smtpraft.spool.digest import KIND_COMMAND, KIND_NODE_DOWN, KIND_NODE_UP, KIND_RAISED, KIND_SKIPPED, RollingDigest
@@ -364,12 +363,9 @@ class SpoolMachine:
             case NodeDown():
                 result, effect = queue.node_down(item)
                 return result, KIND_NODE_DOWN, effect
-            case Raised() if item.level >= Feature.TOTAL and not self._store.has_total:
-                # The total in the digest exposes, once, a node whose rows already differ from the others'.
-                queue.write()
-                return None, KIND_RAISED, add_total(self._store).to_bytes(8, "big")
             case Raised():
-                return None, KIND_RAISED, b""
+                queue.write()
+                return None, KIND_RAISED, upgrade(self._store, item.level)
             case Skipped():
                 return None, KIND_SKIPPED, b""
 

@@ -31,6 +31,7 @@ from smtpraft.spool.commands import (
     FLAG_DOUBLE_BOUNCE,
     FLAG_EXTRAS,
     FLAG_FAILURE,
+    FLAG_KEYED,
     FLAG_OWN,
     FLAG_SMTPUTF8,
     FLAG_WARNED,
@@ -52,6 +53,7 @@ from smtpraft.spool.commands import (
     ForgetHeader,
     FullOutcomeHeader,
     FullOutcomesHeader,
+    KeyedAcceptHeader,
     KeyHeader,
     MoveHeader,
     OperatorHeader,
@@ -64,9 +66,10 @@ from smtpraft.spool.commands import (
     ResultHeader,
 )
 from smtpraft.spool.counters import Counters
+from smtpraft.spool.database.fingerprints import Fingerprints
 from smtpraft.spool.database.revisions import change_revisions
 from smtpraft.spool.database.store import HISTORY_MESSAGES, HistoryRow, Store, recipient_row
-from smtpraft.spool.journal import EXPIRED, FATES, Fate, JournalRecord
+from smtpraft.spool.journal import EXPIRED, FATES, REPEATED, Fate, JournalRecord
 from smtpraft.spool.kept import KEPT_BYTES_MAX, KEPT_MESSAGES_MAX
 from smtpraft.spool.keyvalues import ABSENT, KEYS_MAX, MAP_BYTES_MAX, VALUE_BYTES_MAX, KeyResult, key_problem
 from smtpraft.spool.message import HELD_AS_KEPT, HELD_AS_NOTIFYING, HELD_AS_POISON, QueuedMessage
@@ -97,6 +100,7 @@ EFFECT_DONE: Final = 4
 
 _COUNT: Final = struct.Struct(">I")
 _KEY_EFFECT: Final = struct.Struct(">BQ")  # done | revision
+_REPEAT_EFFECT: Final = struct.Struct(">BQ")  # 2 | the number of the first copy
 _REFUSED: Final = {refusal: b"\x00" + bytes([refusal]) for refusal in Refusal}
 _APPLIED: Final = b"\x01"
 _NO_ORDINALS: Final[tuple[int, ...]] = ()
@@ -121,6 +125,7 @@ class Queue:
         self._store = store
         self._node = node
         self._nodes = store.nodes()
+        self._fingerprints = Fingerprints(store.cursor(), counters)
         self._unfit = marked_keys(store.cursor(), Space.UNFIT)  # see `service.handover`
         self._messages: dict[int, QueuedMessage] = {}
         self._cached_recipients = 0
@@ -188,6 +193,11 @@ class Queue:
         if not header.recipients:
             return _refused(Refusal.NO_RECIPIENTS)
         node = item.node
+        fingerprint = header.fingerprint if isinstance(header, KeyedAcceptHeader) else b""
+        is_keyed = fingerprint != b"" and self._store.has_fingerprints
+        if is_keyed and (first := self._fingerprints.first_copy(fingerprint, self.now_ms)):
+            assert isinstance(header, KeyedAcceptHeader)
+            return self._repeat(item, header, first)
         message = QueuedMessage.accepted(
             header, node, item.index, self.now_ms, body_offset, len(item.data) - body_offset
         )
@@ -203,9 +213,26 @@ class Queue:
             message.size_bytes += header.chunk_bytes
             message.chunks = chunks
         self._add(message)
+        if is_keyed and not message.held:  # held mail may never leave, so it must not stand for a later try
+            message.flags |= FLAG_KEYED
+            self._fingerprints.remember(fingerprint, message.number, self.now_ms)
         self.counters.accepted += 1
         self._note(ACCEPT, item, item.data[PREFIX_BYTES:body_offset], message.size_bytes)
         return id_of_number(message.number), _APPLIED
+
+    def _repeat(self, item: Command, header: KeyedAcceptHeader, first: int) -> tuple[object, bytes]:
+        """Answer a repeat with the id of its first copy, and queue nothing."""
+        if header.chunk_count:
+            self._store.forget_uploads("node = ? AND upload = ?", (item.node, header.upload))
+        self.counters.repeats += 1
+        named = f" as {header.message_id}" if header.message_id else ""
+        self._note_fate(item, Fate(first, REPEATED, f"{header.client_host} sent it again{named}; not queued twice"))
+        return id_of_number(first), _REPEAT_EFFECT.pack(2, first)
+
+    def _allow_again(self, message: QueuedMessage) -> None:
+        """Forget the fingerprint of a message that was given up: a sender who tries again then means it."""
+        if message.flags & FLAG_KEYED:
+            self._fingerprints.forget(message.number)
 
     def _note(self, op: int, item: Command, header: bytes, size_bytes: int = 0, effects: bytes = b"") -> None:
         """Add a command to the journal."""
@@ -338,6 +365,8 @@ class Queue:
             if message.owner == self._node:
                 self._changes.deferred[number] = None
         else:
+            if gave_up and not any(each.state is RecipientState.DELIVERED for each in message.recipients):
+                self._allow_again(message)
             if message.owner == self._node:
                 self._changes.done[number] = None
             if self._finish(item, message, changed):
@@ -596,6 +625,8 @@ class Queue:
     def _end(self, item: Command, message: QueuedMessage, how: str) -> None:
         """Remove a message and add it to the history. The caller has already subtracted it from the counters."""
         number = message.number
+        if how != DONE:
+            self._allow_again(message)
         del self._messages[number]
         self._cached_recipients -= len(message.recipients)
         self._dirty.pop(number, None)

@@ -188,6 +188,8 @@ class Envelope(msgspec.Struct, frozen=True, gc=False):
     """As in `spf=pass dkim=none dmarc=fail`. This and `rules` may be set only from level `Feature.VERDICTS` on."""
     rules: tuple[str, ...] = ()
     """The names of the rules that acted on the message."""
+    fingerprint: bytes = b""
+    """Unless empty, a later message with this fingerprint is a repeat. May be set only from `Feature.REPEATS` on."""
 
 
 class RecipientState(enum.StrEnum):

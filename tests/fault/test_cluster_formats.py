@@ -19,7 +19,7 @@ from smtpraft.cluster.base import envelope
 from smtpraft.fastlog import crc32c
 from smtpraft.node.settings.loading import load, node_options, read_secrets
 from smtpraft.spool.database.store import FORMAT, meta_sum
-from smtpraft.spool.database.total import has_total
+from smtpraft.spool.database.total import format_of
 from smtpraft.spool.machine import SpoolMachine
 from smtpraft.storage.hard_state_copy import SLOT_BYTES
 from smtpraft.storage.segments.segment import (
@@ -82,7 +82,7 @@ def newer_notes(data: Path) -> str:
     notes = msgspec.msgpack.decode(row[-1])
     assert notes[0] <= NOTES
     changed = (*row[:-1], msgspec.msgpack.encode([NOTES + 1, *notes[1:]]))
-    checksum = meta_sum(changed, has_total(connection.cursor()))
+    checksum = meta_sum(changed, format_of(connection.cursor()))
     connection.execute("UPDATE meta SET notes = ?, sum = ?", (changed[-1], checksum))
     connection.close()
     return f"has format {NOTES + 1}; this program knows 1 to {NOTES}"

@@ -4,6 +4,8 @@
 Each row that passes its checksum goes into a new file, with new counters and a new total. A damaged row is taken from
 another node's database. A message also needs its body: from this database, from a log, or from another database. All
 that is left out is named. The result differs from the other nodes' states, so it serves only to begin a new cluster.
+
+No fingerprint is saved. Its message may be among those that are gone, and the sender's next try must then be queued.
 """
 
 from __future__ import annotations
@@ -32,7 +34,7 @@ from smtpraft.spool.database.store import (
     recipient_row,
 )
 from smtpraft.spool.database.sums import body_sum, chunk_sum, row_sum
-from smtpraft.spool.database.total import has_total, keep_total, recompute
+from smtpraft.spool.database.total import keep_total, recompute
 from smtpraft.spool.errors import ASIDE_SUFFIX, SpoolDamaged
 from smtpraft.spool.message import HELD_AS_NOTIFYING, QueuedMessage
 from smtpraft.spool.types import ORDINAL_BITS, BodyPart, RecipientState, id_of_number
@@ -61,7 +63,7 @@ _LASTING: Final = ("records", "revisions", "keys")  # an older version of such a
 _UNKNOWN_COUNT: Final = 1000  # stands for the rows of pages that cannot be read
 _GAUGES: Final = (
     *("queued", "deferred", "held", "recipients", "size_bytes"),
-    *("poison", "kept", "kept_bytes", "notifying", "notifying_bytes"),
+    *("poison", "kept", "kept_bytes", "notifying", "notifying_bytes", "fingerprints"),
 )
 
 
@@ -142,7 +144,6 @@ class _Copying:
 
     def run(self) -> dict[str, int]:
         target = self._target
-        target.has_total = has_total(target.cursor())
         for (table,) in target.cursor().execute("SELECT name FROM sqlite_schema WHERE type = 'table'").fetchall():
             if table in _TABLES:
                 self._copy_table(table)

@@ -1,6 +1,6 @@
 -- The replicated mail queue, format 3. All nodes have the same rows, except for the table `bodies`, the columns
 -- `copied_index`, `syncs` and `copied_sum` of `meta`, and checksums that are null (see sums.py).
--- A new database has this format too, until the cluster's level allows format 4: see upgrade.py.
+-- A new database has this format too, until the cluster's level allows formats 4 and 5: see upgrade.py.
 -- A message's id is `log index << 12 | ordinal`: see types.py.
 
 CREATE TABLE meta (
@@ -27,7 +27,8 @@ CREATE TABLE messages (             -- a row goes when its last recipient is fin
     held INTEGER NOT NULL,          -- 0 no, 1 by an operator, 2 as poison, 3 notifying, 4 kept: see kept.py
     due_ms INTEGER NOT NULL,        -- the earliest next attempt; 0: one may be made now
     flags INTEGER NOT NULL,         -- 1 SMTPUTF8, 2 8BITMIME, 4 bounce, 8 has chunks, 16 is in `extras`, 32 warned,
-                                    -- 64 double bounce, 128 notifies our own people, 256 notifies of a failure
+                                    -- 64 double bounce, 128 notifies our own people, 256 notifies of a failure,
+                                    -- 4096 got a row in `fingerprints`
     accepted_ms INTEGER NOT NULL,
     size_bytes INTEGER NOT NULL,    -- of the whole body
     body_offset INTEGER NOT NULL,   -- where the body, or what follows its chunks, is in the command of entry `id >> 12`

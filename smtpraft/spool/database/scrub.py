@@ -18,10 +18,11 @@ import msgspec
 
 from smtpraft.errors import Stopped
 from smtpraft.spool.counters import decode_counters
+from smtpraft.spool.database.fingerprints import read_fingerprints
 from smtpraft.spool.database.revisions import read_next_text, read_revisions
 from smtpraft.spool.database.store import CorruptRow, each_body, read_messages, read_meta, read_nodes
 from smtpraft.spool.database.sums import chunk_sum, row_sum
-from smtpraft.spool.database.total import has_total
+from smtpraft.spool.database.total import has_total, tables_in_total
 from smtpraft.spool.errors import SpoolDamaged
 from smtpraft.spool.message import HELD_AS_NOTIFYING, QueuedMessage
 from smtpraft.spool.records import read_records
@@ -31,6 +32,8 @@ log = logging.getLogger(__name__)
 
 PIECE_ROWS: Final = 200
 PIECE_BODIES: Final = 500
+PIECE_FINGERPRINTS: Final = 1000
+FINGERPRINT_ROW_BYTES: Final = 70  # with its entry in the index
 PIECE_BYTES: Final = 1024 * 1024  # of bodies per piece; a single body may be this large
 ROW_BYTES: Final = 300  # the approximate size of a message's or a recipient's row
 REST_S: Final = 600.0
@@ -41,7 +44,7 @@ Place = tuple[str, int | str]
 """A scrub position: the table, and the last key read from it."""
 START: Final[Place] = ("messages", 0)
 AFTER_QUEUE: Final[Place] = ("chunks", 0)
-"""The position after the messages and their bodies."""
+"""The position after the messages, their bodies and their fingerprints."""
 
 
 def check_piece(cursor: apsw.Cursor, place: Place) -> tuple[Place | None, int]:
@@ -67,7 +70,11 @@ def check_piece(cursor: apsw.Cursor, place: Place) -> tuple[Place | None, int]:
                 size_bytes += ROW_BYTES + len(content)
                 if size_bytes >= PIECE_BYTES:
                     break
-            return (table, after) if size_bytes else AFTER_QUEUE, size_bytes
+            return (table, after) if size_bytes else ("fingerprints", 0), size_bytes
+        case "fingerprints":
+            is_present = table in tables_in_total(cursor)
+            keyed = read_fingerprints(cursor, cast(int, after), PIECE_FINGERPRINTS) if is_present else []
+            return (table, keyed[-1].message) if keyed else AFTER_QUEUE, len(keyed) * FINGERPRINT_ROW_BYTES
         case "chunks":
             last = _check_chunks(cursor, after) if has_total(cursor) else None
             return (("keys", ""), 0) if last is None else ((table, last), PIECE_ROWS * ROW_BYTES)

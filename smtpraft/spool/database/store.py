@@ -26,7 +26,7 @@ from smtpraft.spool.commands import FLAG_EXTRAS, STATE_NUMBERS, STATES
 from smtpraft.spool.database.checkpointer import move_pages
 from smtpraft.spool.database.files import noted_damage
 from smtpraft.spool.database.sums import body_sum, chunk_sum, message_sum, owner_sum, row_sum
-from smtpraft.spool.database.total import FORMAT_WITH_TOTAL, has_total, keep_total
+from smtpraft.spool.database.total import FORMAT_WITH_FINGERPRINTS, FORMAT_WITH_TOTAL, format_of, keep_total
 from smtpraft.spool.errors import SpoolDamaged, SpoolNewer, SpoolUnusable
 from smtpraft.spool.message import HELD_AS_NOTIFYING, Extras, QueuedMessage
 from smtpraft.spool.types import ORDINAL_BITS, BodyPart, Recipient
@@ -34,7 +34,7 @@ from smtpraft.storage.disk_space import look
 from smtpraft.types import NodeId
 
 APPLICATION_ID: Final = 0x736D7471  # "smtq"
-FORMAT: Final = 4
+FORMAT: Final = 5
 # older versions can corrupt a WAL database that has two connections and a checkpoint
 SQLITE_VERSION_MIN: Final = 3_051_003
 WAL_KEPT_BYTES: Final = 32 * 1024 * 1024
@@ -122,10 +122,20 @@ class Store:
         self.path = path
         self.wal_pages = 0
         """Pages in SQLite's write-ahead log after the last commit."""
-        self.has_total = False
-        """True if the database has format 4; see `total`."""
+        self.format = 0
+        """The format of the open database. It rises with the cluster's level; see `upgrade`."""
         self._connection: apsw.Connection | None = None
         self._cursor: apsw.Cursor
+
+    @property
+    def has_total(self) -> bool:
+        """True if the database keeps the total of its checksums; see `total`."""
+        return self.format >= FORMAT_WITH_TOTAL
+
+    @property
+    def has_fingerprints(self) -> bool:
+        """True if the database has that table; see `fingerprints`."""
+        return self.format >= FORMAT_WITH_FINGERPRINTS
 
     def open(self, *, heeds_mark: bool = True) -> Meta:
         """Open or create the file; return its `meta`.
@@ -165,7 +175,7 @@ class Store:
                 with self.transaction():
                     self._cursor.execute(_UPGRADES[version])
             meta = self.meta()
-            self.has_total = has_total(self._cursor)
+            self.format = version
             if self.has_total:
                 keep_total(self._cursor)
         except DAMAGE as error:
@@ -188,6 +198,7 @@ class Store:
         self._check_format()
         for pragma in ("locking_mode = EXCLUSIVE", "journal_mode = MEMORY", "synchronous = OFF"):
             self._cursor.execute(f"PRAGMA {pragma}").fetchall()
+        self.format = format_of(self._cursor)
         return self.meta()
 
     def cursor(self) -> apsw.Cursor:
@@ -251,7 +262,7 @@ class Store:
         if self._connection is not None:
             if self._connection.in_transaction:
                 self._cursor.execute("ROLLBACK")
-            self.has_total = has_total(self._cursor)  # the transaction may have been the upgrade
+            self.format = format_of(self._cursor)  # the transaction may have been an upgrade
 
     @contextlib.contextmanager
     def transaction(self) -> Iterator[None]:
@@ -300,7 +311,7 @@ class Store:
     ) -> None:
         columns = (applied_index, stamp_ms, digest, point[0], point[1], counters, notes)
         self._cursor.execute(
-            _SET_META_AND_TOTAL if self.has_total else _SET_META, (*columns, meta_sum(columns, self.has_total))
+            _SET_META_AND_TOTAL if self.has_total else _SET_META, (*columns, meta_sum(columns, self.format))
         )
 
     # Messages
@@ -544,16 +555,17 @@ def read_meta(cursor: apsw.Cursor) -> Meta:
     if len(rows) != 1:
         raise CorruptRow(f"table meta has {len(rows)} rows")
     *columns, copied_index, found, copied = rows[0]
-    allowed = {meta_sum(columns, True)} if has_total(cursor) else {meta_sum(columns, False), None}
-    if found in allowed and copied in {None, row_sum((copied_index,))}:
+    version = format_of(cursor)
+    is_intact = found == meta_sum(columns, version) or (found is None and version < FORMAT_WITH_TOTAL)
+    if is_intact and copied in {None, row_sum((copied_index,))}:
         with contextlib.suppress(msgspec.ValidationError):
             return msgspec.convert((*columns, copied_index), Meta)
     raise CorruptRow("table meta is not what was written")
 
 
-def meta_sum(columns: Sequence[object], with_total: bool) -> int:
-    """Return the checksum of the row of `meta`; see `sums`."""
-    return row_sum((*columns, FORMAT_WITH_TOTAL) if with_total else columns)
+def meta_sum(columns: Sequence[object], version: int) -> int:
+    """Return the checksum of the row of `meta` in the format `version`; see `sums`."""
+    return row_sum((*columns, version) if version >= FORMAT_WITH_TOTAL else columns)
 
 
 def read_nodes(cursor: apsw.Cursor) -> dict[NodeId, tuple[int, bool]]:

@@ -6,11 +6,11 @@ which is checked on every read and by the scrub. NULL marks a row written by a r
 when it is next written, or in the upgrade to format 4. That format adds those of `nodes` and `chunks`, and `total`.
 
     meta        over all columns before `copied_index`, which has its own checksum in `copied_sum`;
-                in format 4 also over that number, so that a stale first page cannot turn the total off
+                from format 4 on also over the format, so that a stale first page cannot turn a table or the total off
     messages    over the number of recipients, the locations of the chunks, and all columns but `owner` and `epoch`;
                 plus the CRC of the owner, plus the epoch, so that one statement can reassign all messages of a node
     chunks      over all columns but `message`; plus the checksum of `message` once that is set
-    recipients, extras, nodes, keys, records    over the preceding columns
+    recipients, extras, nodes, keys, records, fingerprints    over the preceding columns
     bodies      over the content, with the part number as the initial CRC value
 """
 
@@ -27,7 +27,7 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 
 
 def row_sum(columns: Sequence[object]) -> int:
-    """Return the checksum of a row of `meta`, `recipients`, `extras`, `nodes`, `keys` or `records`."""
+    """Return the checksum of a row of any table that has no function of its own here."""
     return crc32c(_encode(columns))
 
 

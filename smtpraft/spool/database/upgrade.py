@@ -1,18 +1,23 @@
 # ruff: noqa: S608 -- statements are built from names in this file, never from values
-"""Upgrades the queue's database to format 4, in which every replicated row has a checksum and `meta` has their total.
+"""Upgrades the queue's database to the formats that wait for a level of the cluster.
 
-Older formats are upgraded when the file is opened. This one waits for the entry that raises the cluster to
-`Feature.TOTAL`: until then an older release must be able to open the file, or a snapshot of it.
+    4   `Feature.TOTAL`     every replicated row has a checksum, and `meta` has their total
+    5   `Feature.REPEATS`   table `fingerprints`
+
+Older formats are upgraded when the file is opened. These wait for the entry that raises the level: until then an older
+release must be able to open the file, or a snapshot of it.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
+from smtpraft.features import Feature
+from smtpraft.spool.database.fingerprints import FINGERPRINTS_TABLE
 from smtpraft.spool.database.revisions import REVISIONS_TABLE
 from smtpraft.spool.database.store import CUSTODY_INDEX, EXTRAS_TABLE, RECIPIENT_COLUMNS, Store, read_messages
 from smtpraft.spool.database.sums import chunk_sum, row_sum
-from smtpraft.spool.database.total import FORMAT_WITH_TOTAL, keep_total, recompute
+from smtpraft.spool.database.total import FORMAT_WITH_FINGERPRINTS, FORMAT_WITH_TOTAL, keep_total, recompute
 from smtpraft.spool.records import RECORDS_TABLE
 
 PAGE_MESSAGES: Final = 500
@@ -35,8 +40,23 @@ _MISSING_SUMS: Final = {
 }
 
 
-def add_total(store: Store) -> int:
-    """Upgrade the database within the machine's transaction, and return the total. All changes must be written."""
+def upgrade(store: Store, level: int) -> bytes:
+    """Upgrade to the format of `level`, within the machine's transaction. Return the effect for the digest.
+
+    All changes must be written. A restored cluster rises from level 1 again, and may have the format already.
+    """
+    effect = b""
+    if level >= Feature.TOTAL and not store.has_total:
+        # The total in the digest exposes, once, a node whose rows already differ from the others'.
+        effect = _add_total(store).to_bytes(8, "big")
+    if level >= Feature.REPEATS and not store.has_fingerprints:
+        store.cursor().execute(f"{FINGERPRINTS_TABLE}; PRAGMA user_version = {FORMAT_WITH_FINGERPRINTS}")
+        keep_total(store.cursor())
+        store.format = FORMAT_WITH_FINGERPRINTS
+    return effect
+
+
+def _add_total(store: Store) -> int:
     cursor = store.cursor()
     for statement in _SCHEMA_CHANGES:
         cursor.execute(statement)
@@ -49,5 +69,5 @@ def add_total(store: Store) -> int:
         store.upsert_messages(messages)
         after = messages[-1].number
     keep_total(cursor)
-    store.has_total = True
+    store.format = FORMAT_WITH_TOTAL
     return recompute(cursor)

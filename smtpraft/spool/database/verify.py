@@ -20,13 +20,13 @@ import apsw
 
 from smtpraft.errors import Stopped
 from smtpraft.spool.database.scrub import AFTER_QUEUE, check_all
-from smtpraft.spool.database.store import BUSY_MS, IS_IN_CUSTODY, CorruptRow, check_header
-from smtpraft.spool.database.total import TABLES, TotalMismatch, adds_up, has_total
+from smtpraft.spool.database.store import BUSY_MS, CACHE_KIB, IS_IN_CUSTODY, CorruptRow, check_header
+from smtpraft.spool.database.total import TABLES, TotalMismatch, adds_up, has_total, tables_in_total
 
 SMALL_BYTES_MAX: Final = 64 * 1024 * 1024  # SQLite checks a file of this size in about half a second
 REST_S: Final = 0.002  # between two verified pieces, to let other threads take the GIL
 
-_LARGE_TABLES: Final = ("messages", "recipients", "extras")
+_LARGE_TABLES: Final = ("messages", "recipients", "extras", "fingerprints")
 # `integrity_check` finds a row that a partial index lacks, but not an entry too many.
 _PARTIAL_INDEXES: Final = {
     "messages_due": ("messages", "due_ms > 0"),
@@ -48,7 +48,7 @@ def check_structure(cursor: apsw.Cursor, *, is_copy: bool = False, is_start: boo
     check_header(cursor)
     size_bytes = cursor.execute("PRAGMA page_count").get * cursor.execute("PRAGMA page_size").get
     is_whole = is_copy or size_bytes <= SMALL_BYTES_MAX
-    required = set(TABLES if has_total(cursor) else ())  # older formats create some tables with their first row
+    required = set(tables_in_total(cursor))  # older formats create some tables with their first row
     present = {name for (name,) in cursor.execute("SELECT name FROM sqlite_schema WHERE type = 'table'")}
     if missing := required - present:
         raise CorruptRow(f"table {min(missing)} is missing")
@@ -99,8 +99,8 @@ class Verifier:
     def verify_start(self, *, checks_total: bool) -> None:
         """Run the checks that must pass before the node acts on the database.
 
-        The rows of messages and bodies are left to the scrub. Each read verifies them anyway, and one damaged message
-        must not keep a node without peers from delivering the others.
+        The rows of messages, bodies and fingerprints are left to the scrub. Each read verifies them anyway, and one
+        damaged message must not keep a node without peers from delivering the others.
         """
         with self._connected() as cursor:
             check_structure(cursor, is_start=True)
@@ -128,6 +128,8 @@ class Verifier:
             try:
                 connection.set_busy_timeout(BUSY_MS)
                 connection.execute("PRAGMA trusted_schema = OFF").fetchall()
+                # The check of an index jumps between its pages, and that of the fingerprints has up to 8 MB.
+                connection.pragma("cache_size", -CACHE_KIB)
                 yield connection.cursor()
             except apsw.InterruptError:
                 raise Stopped("the queue is closed") from None

@@ -25,7 +25,7 @@ from smtpraft.spool.types import (
 )
 from tests.rig.parts.spool import AppliedSpool, outcomes_command
 
-GOLDEN = [Path(__file__).parents[2] / "data" / f"spool_commands_v{version}.txt" for version in (1, 2, 3, 4)]
+GOLDEN = [Path(__file__).parents[2] / "data" / f"spool_commands_v{version}.txt" for version in (1, 2, 3, 4, 7)]
 
 
 def golden_commands() -> dict[str, bytes]:
@@ -51,6 +51,9 @@ def golden_commands() -> dict[str, bytes]:
         "accept-held": commands.encode_accept(msgspec.structs.replace(envelope, held="a virus"), [b"\r\nbody\r\n"]),
         "accept-full": commands.encode_accept(
             msgspec.structs.replace(envelope, trace="5be2-1", tls="TLSv1.3 C", message_id="<1@a>"), [b"\r\nbody\r\n"]
+        ),
+        "accept-keyed": commands.encode_accept(
+            msgspec.structs.replace(envelope, trace="5be2-1", fingerprint=bytes(range(16))), [b"\r\nbody\r\n"]
         ),
         "outcomes-full": outcomes_command(
             Outcome(message_id(78), 9, (Result(0, 1, RecipientState.DELIVERED, 0, "2.0.0", "250", "mx", "plain"),)),

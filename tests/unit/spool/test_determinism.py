@@ -298,9 +298,9 @@ def test_a_file_of_a_newer_format_is_refused(tmp_path: Path) -> None:
     path = str(tmp_path / "spool.db")
     AppliedSpool(path).machine.close()
     connection = apsw.Connection(path)
-    connection.execute("PRAGMA user_version = 5")
+    connection.execute("PRAGMA user_version = 6")
     connection.close()
-    with pytest.raises(SpoolNewer, match=r"format 5, this version reads up to 4: upgrade this node"):
+    with pytest.raises(SpoolNewer, match=r"format 6, this version reads up to 5: upgrade this node"):
         SpoolMachine(path, A).open()
 
 

@@ -61,6 +61,7 @@ UNUSUAL: Final = (
     Envelope("alice@example.org", ("bob@example.net",), held="quarantined"),
     replace(FULL, message_id="<zoë@example.org>"),
     replace(FULL, held="quarantined"),
+    replace(FULL, fingerprint=bytes(16)),
     replace(FULL, dsn=DsnRequest("HDRS", "id", (("SUCCESS", ""),))),
     replace(FULL, forwarded=Forwarded("SRS0=x@example.com", (0,))),
 )

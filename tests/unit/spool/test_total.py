@@ -20,7 +20,9 @@ from smtpraft.errors import Stopped
 from smtpraft.features import Feature
 from smtpraft.spool import Result, commands
 from smtpraft.spool.client import SpoolClient
+from smtpraft.spool.counters import Counters
 from smtpraft.spool.database import scrub, vacuum, verify
+from smtpraft.spool.database.fingerprints import Fingerprints, read_fingerprints
 from smtpraft.spool.database.total import TABLES, TotalMismatch, adds_up
 from smtpraft.spool.errors import SpoolDamaged, SpoolFull, SpoolNewer
 from smtpraft.spool.machine import SpoolMachine
@@ -43,7 +45,9 @@ def work(bench: AppliedSpool, turn: int) -> None:
         bench.up(node)
     for number in range(40):
         mail = Envelope(f"s-{number}@example.org", (f"one-{number}@example.net", f"two-{turn}@example.net"))
-        mail = msgspec.structs.replace(mail, dsn=DSN if number % 4 == 0 else None)
+        mail = msgspec.structs.replace(
+            mail, dsn=DSN if number % 4 == 0 else None, fingerprint=random.randbytes(16) if number % 3 else b""
+        )
         bench.accept(mail, random.randbytes(9000 if number % 20 == 0 else 200), NODES[number % 3])
         value = random.randbytes(100) if (number + turn) % 5 else None
         bench.do(commands.encode_record(Space.ALIASES, f"alias-{number}", value))
@@ -71,6 +75,7 @@ def answers(machine: SpoolMachine) -> list[object]:
     infos = reader.page(0, 10**6)
     keys = reader.keys("", "", 1000)
     revisions = reader.revisions()
+    fingerprints = read_fingerprints(store.cursor(), 0, 1000)
     return [
         *(infos, keys, revisions, reader.records(), store.nodes(), machine.counts(), machine.digest_now()),
         reader.numbered([number_of(info.id) for info in infos]),
@@ -79,6 +84,8 @@ def answers(machine: SpoolMachine) -> list[object]:
         [reader.key(f"k{number}") for number in range(40)],
         [reader.packed_text(each.draft) for each in revisions],
         [store.uploaded(A, upload) for upload in range(2 * ROUNDS)],
+        [Fingerprints(store.cursor(), Counters()).first_copy(row.fingerprint, 0) for row in fingerprints],
+        fingerprints,
         store.cursor().execute("SELECT key, value FROM records WHERE space = ?", (Space.ALIASES,)).fetchall(),
     ]
 
@@ -146,7 +153,7 @@ def life(tmp_path_factory: pytest.TempPathFactory) -> Life:
 
 @pytest.fixture
 def path(life: Life, tmp_path: Path) -> Path:
-    """A sound database of format 4."""
+    """A sound database of the newest format."""
     (tmp_path / "queue.db").write_bytes(life.files[-1])
     return tmp_path / "queue.db"
 
@@ -254,7 +261,7 @@ def test_overwriting_a_stale_row_does_not_hide_it(tmp_path: Path) -> None:
 # The upgrade
 
 
-def test_the_format_changes_only_at_the_level_of_the_total(tmp_path: Path) -> None:
+def test_the_format_changes_only_at_its_level(tmp_path: Path) -> None:
     path = tmp_path / "queue.db"
     bench = AppliedSpool(str(path))
     schema = run_sql(path, "SELECT sql FROM sqlite_schema")
@@ -262,8 +269,12 @@ def test_the_format_changes_only_at_the_level_of_the_total(tmp_path: Path) -> No
     bench.accept()
     assert run_sql(path, "SELECT sql FROM sqlite_schema") == schema
     assert run_sql(path, "PRAGMA user_version") == [(3,)]
-    bench.raise_level()
-    assert run_sql(path, "PRAGMA user_version") == [(4,)]
+    for level, version in ((Feature.TOTAL, 4), (Feature.REPEATS, 5), (Feature.TOTAL, 5), (Feature.REPEATS, 5)):
+        bench.machine.apply(
+            [msgspec.structs.replace(bench.journal.raised(), level=level)], b""
+        )  # twice, as if restored
+        assert run_sql(path, "PRAGMA user_version") == [(version,)]
+        bench.machine.verify()
     bench.machine.close()
 
 
