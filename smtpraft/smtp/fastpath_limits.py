@@ -35,6 +35,8 @@ class FastPathLimits:
     check_domain: Callable[[str], DomainVerdict]
     may_commit: bool = True
     """True if the fast path may propose a message itself. Otherwise it only reads it, and Python submits it."""
+    may_have_key: bool = True
+    """True if the fast path may also propose a message that has an `Idempotency-Key:`."""
     received_max: int = 2**31 - 1
     """The most `Received:` lines that a message may have."""
     sender_checks: list[Callable[[Client, str], bool]] = field(default_factory=list)

@@ -162,6 +162,9 @@ class Transaction(Envelope):
     message_id = ""
     """The `Message-ID:` field, once the content is complete."""
 
+    fingerprint = b""
+    """Set by `RepeatKey` if the message has a key against repeats."""
+
     recipients_bytes = 0
     """An upper bound for the size of the recipients in the message's log entry."""
 
