@@ -61,6 +61,7 @@ from smtpraft.protocols.dns.resolver import Found, Kind
 from smtpraft.protocols.mail import lineends, mailbox, mending
 from smtpraft.protocols.tls.certificate import public_key
 from smtpraft.smtp import command, scan, trace
+from smtpraft.smtp.checks.repeats import fingerprint_of
 from smtpraft.smtp.chunks import Chunks
 from smtpraft.smtp.completion import completion_of
 from smtpraft.smtp.policy import STRANGER, Rights
@@ -588,6 +589,16 @@ PARSERS: Final[dict[str, Parser]] = {
         (milter.OFFER[5:] + TEXT,),
         _each("\0", "a", " ", ",", "{a} "),
         (FilterFailed,),
+    ),
+    # ---- the key against repeats ----
+    "fingerprint": Parser(
+        lambda text: fingerprint_of(b"", [b"Idempotency-Key: 1\r\n" + text]),
+        30_000,
+        _each("…", "Content-Type: multipart/a…\r\n", "Content-Type: multipart/a; boundary=b\r\n\r\n--b\r\n…"),
+        _each(
+            *("a", " ", "\r\n", "\r\n ", '"', "; a=b", "; boundary=", "Date:\r\n", "--b", "\r\n--b\r\n", "\r\n--b "),
+            "Content-Type: multipart/a; boundary=bb\r\n\r\n--bb\r\n",
+        ),
     ),
     # ---- rules ----
     "rule-header": Parser(_ruled_header, 30_000, _HEADERS, (*_HEADER, b"a :\r\n"), (RefusedByRule,)),

@@ -13,7 +13,8 @@ it. At the final dot that buffer becomes the payload of the log entry (`spool.co
     command header, 25 bytes | prefix | envelope, MessagePack | Received: … | added fields | content
 
 `ProposedMessage` carries it through the lane (`commands.lane`), and writes the 250 at the commit. A message that must
-be signed, was received by a worker, or is declined by the lane is checked and submitted by the Python session.
+be signed, has a key against repeats, was received by a worker, or is declined by the lane is checked and submitted by
+the Python session.
 """
 
 from __future__ import annotations
@@ -556,6 +557,8 @@ cdef class FrontSession(SmtpSession):
         cdef HeaderFacts header = scan_header(self._text.at(self._text.start), self._text.size())
         front.update_date()
         self._stage = IDLE
+        if header.has_key and not self._fast_limits.may_have_key:
+            needs_python = True
         if self._message_checks and not needs_python:
             needs_python = not self._passes(self._message_checks, [self._text.copy_start(header.size)])
         if not needs_python and (front.was_ready(self.loop.time()) or not front._is_full()) and self._to_lane(header):
