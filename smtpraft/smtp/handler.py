@@ -227,6 +227,12 @@ class MailHandler:
         """True if the client's listener takes AUTH."""
         return client.needs_login or self._settings.mx_logins
 
+    def honours_keys(self, client: Client) -> bool:
+        """True if `RepeatKey` acts on the client's mail, or will after a login."""
+        may_log_in = self._services.people.logins is not None and self.offers_login(client)
+        is_own = client.rights.relay or (may_log_in and (client.needs_login or client.tls != ""))
+        return is_own and self._services.level() >= Feature.REPEATS
+
     def chain_for(self, client: Client) -> CheckChain:
         """Return the checks that apply to a client. Clients with the same rights and checks share one chain."""
         client.candidates = 0  # they may be of another table
@@ -504,6 +510,7 @@ class MailHandler:
             message_id=envelope.message_id if has_details else "",
             sender_results=envelope.sender_results if has_verdicts else "",
             rules=envelope.rules[:RULES_NAMED_MAX] if has_verdicts else (),
+            fingerprint=envelope.fingerprint,
         )
         deadline_s = self._settings.commit_timeout_s + envelope.size_bytes // COMMIT_BYTES_PER_S
         reception = Reception(self, session, envelope, trace, mail, content, deadline_s)

@@ -105,7 +105,7 @@ class SessionHost:
 
     def _follow_cluster(self) -> None:
         self._domains.use_acceptance(AcceptanceLimits.of(self.settings) | self._domains.members.acceptance)
-        self._ehlo_replies: dict[tuple[bool, bool], bytes] = {}
+        self._ehlo_replies: dict[tuple[bool, bool, bool], bytes] = {}
         for handler in self._handlers:
             handler.forget_verdicts()
 
@@ -179,9 +179,9 @@ class SessionHost:
             client.denial = self.admission.ban_reply(address, self.settings)
         return client
 
-    def ehlo_reply(self, is_secure: bool, takes_dsn: bool) -> bytes:
+    def ehlo_reply(self, is_secure: bool, takes_dsn: bool, honours_keys: bool) -> bytes:
         """Return the reply to EHLO (RFC 5321 §4.1.1.1), without AUTH. `is_secure`: the client already uses TLS."""
-        reply = self._ehlo_replies.get((is_secure, takes_dsn))
+        reply = self._ehlo_replies.get((is_secure, takes_dsn, honours_keys))
         if reply is None:
             settings = self.settings
             size_bytes = (
@@ -193,8 +193,10 @@ class SessionHost:
                 lines.append("STARTTLS")
             if takes_dsn:
                 lines.append("DSN")
+            if honours_keys:
+                lines.append("XIDEMPOTENCY")
             reply = "".join(f"250-{line}\r\n" for line in lines).encode() + b"250 HELP\r\n"
-            self._ehlo_replies[is_secure, takes_dsn] = reply
+            self._ehlo_replies[is_secure, takes_dsn, honours_keys] = reply
         if self.handler.is_gated and not self.gate.is_open:
             return reply.replace(b"-SIZE %d" % self._domains.acceptance.max_message_bytes, b"-SIZE")  # RFC 1870 §4
         return reply

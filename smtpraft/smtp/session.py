@@ -373,7 +373,7 @@ class SmtpSession(ClientConnection):
         if not is_extended:
             self._replies.append(self._host.helo_reply)
             return
-        reply = self._host.ehlo_reply(client.tls != "", self._takes_dsn())
+        reply = self._host.ehlo_reply(client.tls != "", self._takes_dsn(), self._handler.honours_keys(client))
         self._replies.append(self._with_mechanisms(reply) if self._handler.offers_login(client) else reply)
 
     def _takes_dsn(self) -> bool:

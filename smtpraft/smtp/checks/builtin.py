@@ -9,6 +9,7 @@ from typing import Final
 from smtpraft.smtp.checks.authors import WrittenHeader
 from smtpraft.smtp.checks.chain import PASS, SmtpCheck, Verdict, after_lookup, is_true_at_once
 from smtpraft.smtp.checks.limits import Greylist, RecipientLimit, RuleLimit
+from smtpraft.smtp.checks.repeats import RepeatKey
 from smtpraft.smtp.command import MailArguments
 from smtpraft.smtp.fastpath_limits import FastPathLimits
 from smtpraft.smtp.state import Client, Transaction
@@ -126,6 +127,7 @@ class LateSenderCheck(SenderCheck):
 
 
 CHECKS: Final[list[type[SmtpCheck]]] = [
+    RepeatKey,
     HopLimit,
     DiskSpace,
     LoginCheck,
