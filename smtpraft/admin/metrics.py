@@ -166,6 +166,8 @@ def queue_metrics(counts: dict[str, int], states: Sequence[str]) -> list[Metric]
             "queue_kept_dropped", "Kept messages deleted for their age, or for room.", counts.get("kept_dropped", 0)
         ),
         counter("queue_lost", "Strangers' messages that failed with their notification.", counts.get("lost", 0)),
+        counter("queue_repeats", "Repeats of messages with a key, which were not queued.", counts.get("repeats", 0)),
+        gauge("queue_fingerprints", "Stored fingerprints of messages with a key.", counts.get("fingerprints", 0)),
         gauge("queue_bytes", "Bytes of the messages in the queue.", counts.get("bytes", 0)),
         gauge("queue_recipients", "Recipients that wait for delivery.", counts.get("recipients", 0)),
         gauge("kv_keys", "Keys in the key-value map.", counts.get("keys", 0)),

@@ -13,6 +13,7 @@ from smtpraft.spool.history.refusals import RefusedMail
 from smtpraft.spool.history.scanning import Position
 from smtpraft.spool.history.search import FoundMessage
 from smtpraft.spool.history.story import EVENTS_FIRST, EVENTS_MAX, NAMED_MAX, Acceptance, Story, StoryEvent
+from smtpraft.spool.journal import REPEATED
 from smtpraft.spool.types import (
     ORDINAL_BITS,
     EndedMessage,
@@ -90,7 +91,7 @@ def _own_events(story: Story) -> Sequence[StoryEvent]:
     if not story.is_settled:
         return story.events
     last = max((event.index for event in story.events if event.ordinals), default=0)
-    return [event for event in story.events if event.index <= last]
+    return [event for event in story.events if event.index <= last or event.what == REPEATED]
 
 
 def refusal_step(position: Position, refusal: RefusedMail) -> TraceStepView:

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from smtpraft.spool.commands import JudgedAcceptHeader
 from smtpraft.spool.history.scanning import Asked
+from smtpraft.spool.journal import REPEATED
 from smtpraft.spool.types import RecipientState
 
 EVENTS_MAX: Final = 200  # of one story; those in the middle are left out
@@ -41,7 +42,7 @@ class StoryEvent(msgspec.Struct, array_like=True, frozen=True, order=True):
     at_ms: int
     node: str
     what: str
-    """A `RecipientState`, or `notified`, `done`, `held`, `released`, `flushed`, `moved`, `kept` or `deleted`."""
+    """A `RecipientState`, or `notified`, `done`, `held`, `released`, `flushed`, `moved`, or that of a `Fate`."""
     reply: str = ""
     ordinals: tuple[int, ...] = ()
     """The recipients for which an attempt had this result, or which were kept."""
@@ -132,7 +133,7 @@ class Story(msgspec.Struct, array_like=True):
     @property
     def end(self) -> str:
         """`delivered`, `returned`, `deleted` or `unknown`; "" if the story has no end."""
-        last = self.events[-1].what if self.events else ""
+        last = next((event.what for event in reversed(self.events) if event.what != REPEATED), "")
         if last == "done" or self.is_settled:
             return "returned" if self.is_returned else "unknown" if self._lacks_results else "delivered"
         return last if last == "deleted" else ""
