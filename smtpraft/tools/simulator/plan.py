@@ -6,7 +6,8 @@ else, one uses one to three kinds, and two use a random subset.
 
 Odd seeds instead cycle through the `TARGETED` plans. Each aims at one narrow race, with parameters that make it
 frequent. Seeds that end in 2 cycle through `FURTHER_TARGETED`, the seeds 4, 24, 44 … through `WITH_DOCUMENT`, the
-seeds 18, 38, 58 … through `WITH_SICKNESS`, and the seeds 20, 60, 100 … through `WITH_BODIES`.
+seeds 18, 38, 58 … through `WITH_SICKNESS`, the seeds 20, 60, 100 … through `WITH_BODIES`, and the seeds 26, 66, 106 …
+through `WITH_KEYS`.
 """
 
 from __future__ import annotations
@@ -71,6 +72,7 @@ LATE: Final = (
     "lost-commit",
     "document",
     "bodies",
+    "keys",
 )
 """Kinds drawn from a separate random stream, so that they do not affect the runs that lack them."""
 
@@ -294,6 +296,14 @@ WITH_BODIES: Final[tuple[tuple[str, Choices], ...]] = (
 )
 """As `TARGETED`, for clusters in which all commands count as large (`cluster.network.bodies`)."""
 
+WITH_KEYS: Final = (
+    "keys crash isolate-leader pause",
+    "keys power crash crash-apply crash-all",
+    "keys snapshot outrun partition",
+    "keys late-mail usurp transfer",
+)
+"""The faults of the runs in which programs send their mail again, with a key against repeats."""
+
 WITH_SICKNESS: Final = (
     "hung-disk crash",
     "small-mtu transfer",
@@ -408,12 +418,14 @@ class Plan:
         elif only is None and seed % 40 == 20:
             kinds, targeted = WITH_BODIES[seed // 40 % len(WITH_BODIES)]
             drawn = frozenset(kinds.split())
+        elif only is None and seed % 40 == 26:
+            drawn, targeted = frozenset(WITH_KEYS[seed // 40 % len(WITH_KEYS)].split()), {"nodes": (3, 3, 5)}
         elif only is None and seed % 20 == 18:
             drawn = frozenset(WITH_SICKNESS[seed // 20 % len(WITH_SICKNESS)].split()) | {"sick-drills"}
         faults = drawn if only is None else only
         if not faults.isdisjoint((*SICK, *SICK_DRILLS)):
             targeted = _SICK
-        if not faults.isdisjoint((*WITH_MAIL, "document", *SICK, *SICK_DRILLS)):
+        if not faults.isdisjoint((*WITH_MAIL, "document", "keys", *SICK, *SICK_DRILLS)):
             faults |= {"mail"}
         # Some runs use the product's default tick; most use coarser ones, which simulate faster.
         tick_ms, election_ticks, heartbeat_ticks = draw.choice(

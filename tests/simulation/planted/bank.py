@@ -11,6 +11,7 @@ from typing import Final
 from .bank_bodies import BODIES
 from .bank_cluster import CLUSTER
 from .bank_distance import DISTANCE
+from .bank_keys import KEYS
 from .bank_lane import LANE
 from .bank_service import SERVICE
 from .bank_sick import FORBIDDING, SICK
@@ -592,4 +593,5 @@ BANK: Final = (
     *BODIES,
     *SICK,
     *FORBIDDING,
+    *KEYS,
 )

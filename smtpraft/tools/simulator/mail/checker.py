@@ -6,6 +6,8 @@ M4  It arrives twice only if the sending node died, lost its session, or got no 
 M5  A message answered with 4yz or 5yz, or never finished, is not delivered.
 M6  A message arrives with its sender, recipients and content unchanged, except for one added `Received:` field.
 M8  The id in a 250 names a committed entry, and that entry holds this message.
+M12 A message with a key is queued once, however often it is sent, unless its destination has refused it. M1 and M8
+    find a message that is wrongly taken for a repeat.
 W1  A worker sends a final dot only while its node lives and has a lease. A message arrives twice as M4 allows, or if
     the worker that sent it died.
 
@@ -57,6 +59,10 @@ class SentMessage:
     sender: str = ""
     finished: bool = False
     """True once the client has sent the final dot."""
+    is_keyed: bool = False
+    """True if it has an `Idempotency-Key:` and one recipient, and may be sent again. `outcome` covers all tries."""
+    arrived_as: bytes = b""
+    """Its last copy, whose `Received:` field names the try."""
 
     @property
     def id(self) -> MessageId:
@@ -112,6 +118,10 @@ class MailChecker:
 
         `commit_index` is the node's commit index when it wrote the reply.
         """
+        if message.is_keyed and message.outcome != "open" and outcome != "taken":
+            return  # an earlier try may be queued
+        if message.outcome == "taken" and answer != message.answer and not self._may_be_queued_again(message):
+            raise Violation("M12", f"message {message.number} is answered {message.answer!r}, and then {answer!r}")
         message.outcome, message.answer = outcome, answer
         there = [recipient for recipient in message.recipients if recipient in self.arrivals]
         if outcome == "refused" and there:
@@ -125,6 +135,10 @@ class MailChecker:
                 )
             settled = self.arrivals.keys() | self._returned.keys()
             self._owed.update(dict.fromkeys(each for each in message.recipients if each not in settled))
+
+    def _may_be_queued_again(self, message: SentMessage) -> bool:
+        """True if a message with a key may have failed, so that its next try is a new message."""
+        return message.is_keyed and message.recipients[0] in self._refused
 
     @property
     def settled(self) -> bool:
@@ -154,7 +168,7 @@ class MailChecker:
 
     def begun(self, speaker: MailOrigin, recipient: str) -> None:
         """Record a node's RCPT, and check that no other node is delivering to that recipient (M4)."""
-        if speaker.node in self.misled:
+        if speaker.node in self.misled or self._may_be_queued_again(self.message_of(recipient)):
             return
         if speaker.worker is not None:
             return  # A worker that stood still may send an old envelope: only its final dot needs a permit.
@@ -201,6 +215,10 @@ class MailChecker:
             )
         if not speaker.leased:
             raise Violation("M4", f"{speaker.node} completes message {message.number} without a lease")
+        if message.is_keyed:
+            if message.arrived_as not in (b"", content) and not self._may_be_queued_again(message):
+                raise Violation("M12", f"two tries of message {message.number} reach {recipient}")
+            message.arrived_as = content
         self._worked_in_time(speaker, recipient)
         self.arrivals.setdefault(recipient, []).append(arrival)
         self._owed.pop(recipient, None)
@@ -220,7 +238,8 @@ class MailChecker:
         for recipient in recipients:
             if recipient not in self._refused:
                 raise Violation("M1", f"{speaker.node} bounces the message to {recipient}, which was not refused")
-            if self._returned.setdefault(recipient, notification) != notification:
+            is_second = self._returned.setdefault(recipient, notification) != notification
+            if is_second and not self._may_be_queued_again(self.message_of(recipient)):
                 raise Violation("M4", f"the message to {recipient} bounces twice, last at {speaker.node}")
             self._owed.pop(recipient, None)
         return arrival

@@ -16,6 +16,7 @@ from smtpraft.tools.simulator.internet import Address
 from smtpraft.tools.simulator.mail.checker import MailChecker, MailOrigin, SentMessage
 from smtpraft.tools.simulator.mail.client import DOMAINS, MailClient, PlainClient
 from smtpraft.tools.simulator.mail.destination import RemoteServer
+from smtpraft.tools.simulator.mail.repeating import TRIES_MAX, RepeatingClient, write_keyed
 from smtpraft.tools.simulator.mail.settings import DESTINATIONS, STORE, smtp_address
 from smtpraft.tools.simulator.timeline import MS, S
 from smtpraft.tools.simulator.violation import Violation
@@ -123,6 +124,24 @@ class MailTraffic:
         world.timeline.after(random.randrange(2 * world.plan.mail_every_us), self._connect_client)
         host = random.choice(list(world.hosts.values()))
         client = MailClient(world.timeline, random, self.checker, host.id, self._clients.pop)
+        self._clients[client] = None
+        world.internet.call(client, ("127.0.0.1", 40_000), smtp_address(host.number))
+        if world.plan.has("keys"):
+            self._try_keyed(write_keyed(self.checker, random.choice((1, 1, 100))), random.randint(1, TRIES_MAX))
+
+    def _try_keyed(self, message: SentMessage, tries: int) -> None:
+        """Send a message to any node, `tries` times in all, whatever the replies are."""
+        if not (self._going and tries):
+            return
+        world, random = self._world, self._random
+
+        def over(client: MailClient) -> None:
+            del self._clients[client]
+            world.timeline.after(random.choice((0, 0, 20 * MS, 2 * S)), self._try_keyed, message, tries - 1)
+
+        host = random.choice(list(world.hosts.values()))
+        client = RepeatingClient(world.timeline, random, self.checker, host.id, over)
+        client.message = message
         self._clients[client] = None
         world.internet.call(client, ("127.0.0.1", 40_000), smtp_address(host.number))
 
