@@ -95,6 +95,13 @@ def repeated(ledger: Ledger) -> Iterator[str]:
                 yield f"{message_id} reached {mailbox} {arrivals}"
 
 
+def queued_twice(ledger: Ledger) -> Iterator[str]:
+    """Promise 4. Every 250 for a message with a key names the same id."""
+    for sent in ledger.sent:
+        if len(replies := {each.reply for each in (sent, *sent.repeats) if each.is_acknowledged}) > 1:
+            yield f"{sent.message_id} got {sorted(replies)}"
+
+
 def refused_but_delivered(ledger: Ledger) -> Iterator[str]:
     """Promise 5."""
     seen = _seen(ledger)
@@ -306,6 +313,7 @@ RULES: Final[tuple[Callable[[Ledger], Iterator[str]], ...]] = (
     false_alarm,
     minority_accepted,
     repeated,
+    queued_twice,
     refused_but_delivered,
     notifications,
     unfiltered,
@@ -394,7 +402,11 @@ def _seen(ledger: Ledger) -> set[str]:
 def _committed(ledger: Ledger) -> list[Sent]:
     """Return the messages that were acknowledged, or got no reply and had an effect."""
     seen = _seen(ledger)
-    return [sent for sent in ledger.sent if sent.is_acknowledged or (not sent.reply and sent.message_id in seen)]
+    return [
+        sent
+        for sent in ledger.sent
+        if any(each.is_acknowledged for each in (sent, *sent.repeats)) or (not sent.reply and sent.message_id in seen)
+    ]
 
 
 def _pairs(ledger: Ledger) -> list[tuple[Sent, Copy]]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import contextlib
 import itertools
+import math
 import random
 import smtplib
 import ssl
@@ -26,6 +27,7 @@ from .settings import ALLOWED, DENIED, MX, NETWORK, SIZE, STORE, TRUSTED, client
 _T = TypeVar("_T")
 
 _SIZES_BYTES: Final = {1_000: 60, 4_000: 20, 30_000: 12, 300_000: 5, 2_000_000: 2, 10_000_000: 1}  # with weights
+_KEYED_SIZES_BYTES: Final = {1_000: 80, 300_000: 15, 2_000_000: 5}
 _RECIPIENT_COUNTS: Final = {1: 60, 2: 20, 5: 16, 60: 4}
 _SOAK_BYTES: Final = 4_000
 _SESSION_LENGTHS: Final = {1: 70, 2: 20, 6: 10}  # in messages
@@ -34,7 +36,9 @@ _SOAK_USER_SHARE: Final = 0.25
 _SOAK_PLAIN_SHARE: Final = 0.8  # goes to a local mailbox that takes it; the rest has the swarm's mix of recipients
 _PAUSE_S: Final = 1.5  # of one client between its sessions, on average
 _WATCH_PAUSE_S: Final = 0.5
+_KEY: Final = b"Idempotency-Key: swarm\r\n"
 _TRIES: Final = 4
+_KEYED_SHARE: Final = 0.3  # of users' sessions: a message with a key follows
 _RETRY_S: Final = 0.6  # the third try passes the greylist
 _TIMEOUT_S: Final = 90.0
 _PROBE_TIMEOUT_S: Final = 300.0  # 10 MB take minutes over narrow links
@@ -45,6 +49,8 @@ class Letter:
     author: str
     recipients: Sequence[str]
     body: bytes
+    tries: list[Sent] | None = None
+    """If it has a key: empty, and then the first try that may have been queued."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,7 +107,18 @@ class Mail:
                     break
                 time.sleep(_RETRY_S)
             if not self._ledger.is_soak:
+                if caller.is_user and chance.random() < _KEYED_SHARE:
+                    self._repeat(chance, caller, is_over)
                 time.sleep(chance.uniform(0, 2 * _PAUSE_S))
+
+    def _repeat(self, chance: random.Random, caller: Caller, is_over: Callable[[], bool]) -> None:
+        """Send two messages that share their key and differ in one byte, each to several nodes whatever they reply."""
+        recipient = f"box-{chance.randrange(100)}@{HOME}"
+        text = _text_of(chance, _weighted(chance, _KEYED_SIZES_BYTES))
+        letters = [Letter(caller.sender, [recipient], text + last, []) for last in (b"1\r\n", b"2\r\n")]
+        for machine in chance.choices(self._machines, k=_TRIES):
+            if not is_over() and self._send(caller, letters, machine):
+                time.sleep(_RETRY_S)
 
     def watch(self, machine: Machine, is_over: Callable[[], bool]) -> None:
         """Keep sending the watchers' mail to one node, in sessions that stay open across changes."""
@@ -143,15 +160,15 @@ class Mail:
         with contextlib.ExitStack() as stack:
             client = None
             for place, letter in enumerate(letters):
-                message_id = f"<{next(self._numbers)}@swarm.test>"
+                message_id = letter.tries[0].message_id if letter.tries else f"<{next(self._numbers)}@swarm.test>"
                 head = f"From: {letter.author}\r\nTo: list:;\r\nSubject: swarm\r\nMessage-ID: {message_id}\r\n\r\n"
-                content = head.encode() + letter.body
+                content = (b"" if letter.tries is None else _KEY) + head.encode() + letter.body
                 sent = Sent(
                     message_id, machine.name, caller.sender, caller.is_user, digest_of(content), time.monotonic()
                 )
                 sent.is_marked = caller.sender.startswith(MARKED)
                 sent.is_probe = caller.is_probe
-                self._ledger.sent.append(sent)
+                (letter.tries[0].repeats if letter.tries else self._ledger.sent).append(sent)
                 try:
                     if client is None:
                         client = stack.enter_context(contextlib.closing(self._connect(caller, machine)))
@@ -165,6 +182,8 @@ class Mail:
                 except OSError:
                     sent.is_cut = True
                 sent.ended_s = time.monotonic()
+                if letter.tries == [] and sent.data_s < math.inf and (sent.is_acknowledged or not sent.reply):
+                    letter.tries.append(sent)
                 if sent.is_acknowledged:
                     with self._counting:
                         self._ledger.acknowledged_count += 1

@@ -56,6 +56,10 @@ def again(place: int, **changes: Any) -> Doctoring:
     return lambda ledger: ledger.copies.append(dataclasses.replace(ledger.copies[place], **{"at_s": 130, **changes}))
 
 
+def tried_again(reply: str) -> Doctoring:
+    return lambda ledger: ledger.sent[USERS].repeats.append(dataclasses.replace(ledger.sent[USERS], reply=reply))
+
+
 def add(name: str, entry: object) -> Doctoring:
     return lambda ledger: getattr(ledger, name).append(entry)
 
@@ -168,6 +172,7 @@ def strained(kind: str = "overload", **changes: int) -> Doctoring:
 
 CASES: Final[dict[str, list[list[Doctoring]]]] = {
     "": [
+        [tried_again("250 Ok"), tried_again("451 4.3.0 not now")],
         [],
         [soak],
         [soak, left_open("socket:[81]", "pipe:[82]", "/log/7.wal", "/log/8.wal", "/log/9.wal")],
@@ -250,7 +255,11 @@ CASES: Final[dict[str, list[list[Doctoring]]]] = {
     "failed": [[add("tracebacks", "mx1.log:7")], [add("failures", "mx1 is not ready")]],
     "not_healed": [[lambda ledger: ledger.serving.pop()], [add("left_in_queue", "Q9")]],
     "idle": [[edit("sent", USERS, reply=""), drop(USERS)], [signed_with("s1"), changed("key", "s2", 110, 111)]],
-    "lost": [[drop(USERS)], [edit("sent", USERS, to_deliver=["bob@far", "eve@far"])]],
+    "lost": [
+        [tried_again("250 Ok"), edit("sent", USERS, reply=""), drop(USERS), one_more],
+        [drop(USERS)],
+        [edit("sent", USERS, to_deliver=["bob@far", "eve@far"])],
+    ],
     "damaged": [[edit("copies", USERS, digest="other")]],
     "stray": [[again(USERS, mailbox="eve@far")], [edit("copies", NOTIFICATION, mailbox="eve@far")]],
     "failover_error": [
@@ -262,6 +271,7 @@ CASES: Final[dict[str, list[list[Doctoring]]]] = {
         [edit("sent", USERS, objections=["451 4.3.0 No leader"]), outage("killed", "mx2", 99, 110)],
     ],
     "minority_accepted": [[outage("minority", "mx1", 99, 110)]],
+    "queued_twice": [[tried_again("250 Ok: another id")]],
     "repeated": [
         [again(USERS)],
         [again(NOTIFICATION)],
