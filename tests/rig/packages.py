@@ -30,10 +30,11 @@ MAIL: Final = {
     "swaks": "swaks",
     "curl": "curl",
     "php": "php-cli",
+    "node": "nodejs",
     "pebble": "pebble",
 }
-LIBRARIES: Final = ("libphp-phpmailer", "libnet-ssleay-perl", "libsasl2-modules")
-"""Packages without a program: for php, swaks and Postfix."""
+LIBRARIES: Final = ("libphp-phpmailer", "libnet-ssleay-perl", "libsasl2-modules", "node-nodemailer")
+"""Packages without a program: for php, swaks, Postfix and node."""
 DOMAIN: Final = {
     **{name: name for name in ("pebble", "unbound", "postfix", "opendkim", "opendmarc")},
     "knotd": "knot",
