@@ -71,3 +71,7 @@ class Feature:
 
     REPEATS: Final = 6
     """ACCEPT may carry a fingerprint, and the queue's database has their table: see `smtp/checks/repeats.py`."""
+    COPIED_NOTICES: Final = 6
+    """An outcome may carry a second notification, and may record a delay for which none is sent."""
+    LOSS_KINDS: Final = 6
+    """The queue counts routine losses apart, and mail that is dropped as a loop: see `spool/kept.py`."""

@@ -42,6 +42,8 @@ class BulkChanges:
         self._replicate = replicate
         self._reader = reader
         self._read = read
+        self.before_release: Callable[[Sequence[int]], Awaitable[int]] | None = None
+        """Called with the numbers to release. It may release some in its own way, and returns how many."""
 
     async def these(self, op: int, ids: Iterable[MessageId]) -> int:
         """Propose `op` for the messages `ids`; return how many changed."""
@@ -53,7 +55,7 @@ class BulkChanges:
             # This node may lag, so messages that it does not know are included too.
             unknown = [(number, 1) for number in numbers[at : at + PIECE_MESSAGES] if number not in known]
             for piece in _pieces([*found, *unknown]):
-                changed += await self._propose(commands.encode_operator(op, piece))
+                changed += await self._propose(op, piece, commands.encode_operator(op, piece))
         return changed
 
     async def all(self, op: int, after: int, through: int, seconds: float | None = None) -> BulkProgress:
@@ -72,7 +74,7 @@ class BulkChanges:
                     return BulkProgress(changed, id_of_number(after), id_of_number(through))
                 command = commands.encode_operator(op, None, after, piece[-1], OPERATOR_BATCH_MAX)
                 try:
-                    changed += await self._propose(command)
+                    changed += await self._propose(op, piece, command)
                 except (NotReplicated, OutcomeUnknown):
                     if end is None or after == first:
                         raise
@@ -80,11 +82,12 @@ class BulkChanges:
                 after = piece[-1]
         return BulkProgress(changed, None, id_of_number(through))
 
-    async def _propose(self, command: bytes) -> int:
+    async def _propose(self, op: int, numbers: Sequence[int], command: bytes) -> int:
+        count = await self.before_release(numbers) if op == commands.RELEASE and self.before_release else 0
         answer = await self._replicate(command)
         assert isinstance(answer, tuple), f"an operator's command was refused: {answer!r}"
         changed: int = answer[0]
-        return changed
+        return count + changed
 
 
 def _pieces(found: Sequence[tuple[int, int]]) -> Iterator[list[int]]:

@@ -18,7 +18,9 @@ an offset into the command, and applying a command does not parse it.
     FORGET_UPLOAD   upload id                                      -
     OUTCOMES        outcomes; each with its bounce's length        the bounces, one after the other
                     and, in version 4, the bounce's recipients,
-                    and the server and TLS of each result
+                    and the server and TLS of each result; in
+                    version 7 also a second bounce's length,
+                    flags and recipients
     HOLD, RELEASE,  ids; or none, and then up to `limit` of those  -
     DELETE, FLUSH   above `after` and not above `to`
     KEY_PUT         key, revision it must be at (nil: any)         the value
@@ -109,6 +111,9 @@ FLAG_WARNED: Final = 32
 FLAG_DOUBLE_BOUNCE: Final = 64
 FLAG_OWN: Final = 128  # of an outcome, and of its notification: the mail is from a user or a trusted client
 FLAG_FAILURE: Final = 256  # of a notification: it reports a failure to a sender
+FLAG_ROUTINE: Final = 512  # `Outcome.is_routine`; also of its notification, and of the message if that is kept
+FLAG_NO_REPLY: Final = 1024  # `Outcome.is_no_reply`; also of its notification
+FLAG_LOOP: Final = 2048  # `Outcome.is_loop`
 FLAG_KEYED: Final = 4096  # of a message: it got a row in table `fingerprints`
 FLAGS_FROM_CLIENT: Final = FLAG_SMTPUTF8 | FLAG_8BITMIME
 
@@ -121,6 +126,7 @@ REASON_CHARS_MAX: Final = 200  # it is stored with each open recipient
 SERVER_CHARS_MAX: Final = 320  # a host name and an address
 FINGERPRINT_BYTES: Final = 16
 OUTCOMES_MAX: Final = 1000  # per command; each may need one of the 4095 ordinals for its bounce
+COPY_ORDINAL_OFFSET: Final = 2048  # a second bounce has the first one's ordinal plus this
 OPERATOR_BATCH_MAX: Final = 2000  # messages per operator command: about 20 ms to apply
 
 _PREFIX: Final = struct.Struct(">BBI")
@@ -228,6 +234,21 @@ class FullOutcomesHeader(msgspec.Struct, array_like=True, frozen=True, gc=False)
     outcomes: Annotated[list[FullOutcomeHeader], msgspec.Meta(max_length=ORDINAL_MAX)]
 
 
+class CopiedOutcomeHeader(FullOutcomeHeader, array_like=True, frozen=True, gc=False):
+    copy_bytes: _I32 = 0
+    """How many of `bounce_bytes`, at their end, are the second bounce."""
+    copy_flags: _I32 = 0
+    copy_recipients: tuple[str, ...] = ()
+
+    def __post_init__(self) -> None:
+        if self.copy_bytes and not (self.copy_bytes < self.bounce_bytes and self.copy_recipients):
+            raise ValueError("a second bounce needs a first one, and a recipient")
+
+
+class CopiedOutcomesHeader(FullOutcomesHeader, array_like=True, frozen=True, gc=False):
+    outcomes: Annotated[list[CopiedOutcomeHeader], msgspec.Meta(max_length=OUTCOMES_MAX)]  # type: ignore[assignment]
+
+
 class OperatorHeader(msgspec.Struct, array_like=True, frozen=True, gc=False):
     numbers: list[_I63] | None
     after: _I63 = 0
@@ -331,6 +352,7 @@ _VERSIONS: Final = dict.fromkeys(_decoders, 1) | {
     EXPIRE_KEPT: 6,
 }
 _MORE_VERSION: Final = 3
+_COPIED_VERSION: Final = 7
 _FULL_VERSION: Final = 4
 _JUDGED_VERSION: Final = 5
 _KEYED_VERSION: Final = 7
@@ -347,6 +369,7 @@ _later_decoders: Final[dict[tuple[int, int], msgspec.msgpack.Decoder[Header]]] =
     (ACCEPT, _JUDGED_VERSION): msgspec.msgpack.Decoder(JudgedAcceptHeader),
     (ACCEPT, _KEYED_VERSION): msgspec.msgpack.Decoder(KeyedAcceptHeader),
     (OUTCOMES, _FULL_VERSION): msgspec.msgpack.Decoder(FullOutcomesHeader),
+    (OUTCOMES, _COPIED_VERSION): msgspec.msgpack.Decoder(CopiedOutcomesHeader),
 }
 
 
@@ -500,7 +523,11 @@ def outcome_header(outcome: Outcome, *, names_servers: bool = False) -> OutcomeH
         flags |= FLAG_WARNED
     if outcome.is_own:
         flags |= FLAG_OWN
-    fields = (number_of(outcome.message), outcome.epoch, results, len(outcome.bounce), flags)
+    flags |= FLAG_ROUTINE * outcome.is_routine | FLAG_NO_REPLY * outcome.is_no_reply | FLAG_LOOP * outcome.is_loop
+    fields = (number_of(outcome.message), outcome.epoch, results, len(outcome.notifications), flags)
+    if (copy := outcome.copy) is not None:
+        copy_flags = flags & FLAG_ROUTINE | FLAG_NO_REPLY * copy.is_no_reply
+        return CopiedOutcomeHeader(*fields, outcome.bounce_recipients, len(copy.content), copy_flags, copy.recipients)
     if is_full:
         return FullOutcomeHeader(*fields, outcome.bounce_recipients if outcome.bounce else ())
     return OutcomeHeader(*fields)
@@ -512,7 +539,7 @@ def outcome_headers(outcomes: Sequence[Outcome], *, names_servers: bool = False)
     kind: type[OutcomeHeader] = FullOutcomeHeader if names_servers else OutcomeHeader
     shared = None
     for outcome in outcomes:
-        is_plain = not (outcome.bounce or outcome.bounce_smtputf8 or outcome.warns or outcome.is_own)
+        is_plain = not (outcome.bounce or outcome.bounce_smtputf8 or outcome.warns or outcome.is_own or outcome.is_loop)
         if is_plain and outcome.results is shared:
             headers.append(kind(number_of(outcome.message), outcome.epoch, headers[-1].results, 0, 0))
         else:
@@ -528,9 +555,10 @@ def outcome_bytes(header: OutcomeHeader) -> int:
 
 def encode_outcomes(headers: Sequence[OutcomeHeader | msgspec.Raw], bounces: Sequence[bytes]) -> bytes:
     """Return an OUTCOMES command. `bounces` has the non-empty bounces, in the order of the outcomes."""
-    is_full = not {FullOutcomeHeader, msgspec.Raw}.isdisjoint(map(type, headers))
+    kinds = set(map(type, headers))
+    version = _COPIED_VERSION if CopiedOutcomeHeader in kinds else 0 if kinds <= {OutcomeHeader} else _FULL_VERSION
     listed: list[Any] = list(headers)  # msgspec copies a `Raw` into its output
-    return _encode(OUTCOMES, OutcomesHeader(listed), bounces, _FULL_VERSION if is_full else 0)
+    return _encode(OUTCOMES, OutcomesHeader(listed), bounces, version)
 
 
 def encode_operator(op: int, numbers: Sequence[int] | None, after: int = 0, to: int = 0, limit: int = 0) -> bytes:

@@ -6,6 +6,7 @@ from typing import Final
 
 import msgspec
 
+from smtpraft.spool.commands import FLAG_ROUTINE
 from smtpraft.spool.message import HELD_AS_KEPT, HELD_AS_NOTIFYING, HELD_AS_POISON, QueuedMessage
 from smtpraft.spool.types import Loss
 
@@ -37,6 +38,8 @@ class Counters(msgspec.Struct, omit_defaults=True):
     poison: int = 0
     """How many of the held messages are held as poison."""
     kept: int = 0
+    kept_routine: int = 0
+    """Like each `_routine` below: the part of the count before it that is routine; see `kept`."""
     kept_bytes: int = 0
     notifying: int = 0
     notifying_bytes: int = 0
@@ -44,10 +47,14 @@ class Counters(msgspec.Struct, omit_defaults=True):
     """The highest number of a notifying message that had to go because of the bound."""
     kept_dropped: int = 0
     """Own messages that are gone although their sender was not told: after their week, or because of the bound."""
+    kept_dropped_routine: int = 0
     lost: int = 0
     """Failures of strangers' mail whose notification failed too."""
+    lost_routine: int = 0
+    looped: int = 0
+    """Messages that were not sent on because they could loop, and are not kept."""
     losses: dict[str, Loss] = {}
-    """The newest case of `kept`, `kept_dropped` and `lost`, by those names."""
+    """The newest case of `kept`, `kept_dropped`, `lost` and `looped`, and apart from those of each `_routine`."""
     fingerprints: int = 0
     """The rows of that table, expired ones included."""
     repeats: int = 0
@@ -60,6 +67,7 @@ class Counters(msgspec.Struct, omit_defaults=True):
             self.poison += sign * (message.held == HELD_AS_POISON)
             if message.held == HELD_AS_KEPT:
                 self.kept += sign
+                self.kept_routine += sign * (message.flags & FLAG_ROUTINE != 0)
                 self.kept_bytes += sign * message.size_bytes
             elif message.held == HELD_AS_NOTIFYING:
                 self.notifying += sign
@@ -71,6 +79,10 @@ class Counters(msgspec.Struct, omit_defaults=True):
         self.recipients += sign * message.open_count
         self.size_bytes += sign * message.size_bytes
         self.own(message.owner, sign)
+
+    def note_loss(self, name: str, loss: Loss, *, is_routine: bool) -> None:
+        """Make `loss` the newest case of the count `name`, or of its routine part."""
+        self.losses[f"{name}_routine" if is_routine else name] = loss
 
     def own(self, node: str, count: int) -> None:
         """Add `count`, which may be negative, to the number of messages that `node` owns."""

@@ -14,6 +14,11 @@ to just those. A recipient whose NOTIFY asks for no report of a failure is not k
 A message is held only when none of its recipients waits any more, and all its notifications have ended. An earlier
 hold would stop mail that can still be delivered. A report to the postmaster does not count: the sender is not told.
 
+With `send_as`, a failure has a second notification, for that mailbox. The message is kept if either fails.
+
+A loss is *routine* if nothing is there to mend: we only forwarded the message, or an address was refused and the sender
+is a local address without a mailbox, such as `noreply@`. Such mail is kept and counted like any other, and also apart.
+
 Invariant: only a message that is held as `HELD_AS_NOTIFYING` has no open recipient.
 
 The bounds apply once to the kept messages and once to the notifying ones, so that neither push the others out. They are
@@ -34,6 +39,7 @@ from smtpraft.spool.types import MessageInfo
 KEPT_MS: Final = 7 * 24 * 3600 * 1000
 KEPT_MESSAGES_MAX: Final = 10_000
 KEPT_BYTES_MAX: Final = 1024**3
+NO_MAILBOX_STATUSES: Final = ("5.0.0", "5.1.0", "5.1.1", "5.1.10", "5.2.1", "5.4.1")  # part of the state machine too
 
 
 class Custody(msgspec.Struct, frozen=True, gc=False, array_like=True):

@@ -12,7 +12,9 @@ from smtpraft.spool.commands import (
     FLAG_BOUNCE,
     FLAG_DOUBLE_BOUNCE,
     FLAG_EXTRAS,
+    FLAG_NO_REPLY,
     FLAG_OWN,
+    FLAG_ROUTINE,
     FLAG_SMTPUTF8,
     FLAG_WARNED,
     REPLY_CHARS_MAX,
@@ -23,7 +25,7 @@ from smtpraft.spool.commands import (
     OutcomeHeader,
     message_flags,
 )
-from smtpraft.spool.kept import Custody
+from smtpraft.spool.kept import NO_MAILBOX_STATUSES, Custody
 from smtpraft.spool.types import (
     ORDINAL_BITS,
     QUARANTINE_STATUS,
@@ -292,9 +294,19 @@ class QueuedMessage(msgspec.Struct, gc=False):
         """Add `count`, which may be negative, to the notifications that the message stays for."""
         self.change_custody(awaited_count=(self.custody or Custody()).awaited_count + count)
 
-    def note_unreported(self, ordinals: Sequence[int], reason: str) -> None:
-        """Note that the sender will not hear of the failure of these recipients."""
-        self.change_custody(unreported=(*(self.custody or Custody()).unreported, *ordinals), reason=reason)
+    def note_unreported(self, ordinals: Sequence[int], reason: str, *, is_routine: bool) -> None:
+        """Note that the sender will not hear of the failure of these recipients. It is routine only if all such are."""
+        before = (self.custody or Custody()).unreported
+        is_routine &= not before or self.is_routine
+        self.flags = self.flags | FLAG_ROUTINE if is_routine else self.flags & ~FLAG_ROUTINE
+        self.change_custody(unreported=tuple(dict.fromkeys((*before, *ordinals))), reason=reason)
+
+    @property
+    def is_routine(self) -> bool:
+        """True if the loss of this kept message, or the failure of this notification, is routine; see `kept`."""
+        if self.flags & FLAG_NO_REPLY and self.recipients[0].last_status in NO_MAILBOX_STATUSES:
+            return True
+        return self.flags & FLAG_ROUTINE != 0
 
     def keep(self, epoch: int, now_ms: int) -> list[Recipient]:
         """Hold the message as kept, open the recipients again whose failure was not reported, and return them.

@@ -22,6 +22,7 @@ from smtpraft.spool import commands
 from smtpraft.spool.changes import CHANGES_MAX, ChangeSet
 from smtpraft.spool.commands import (
     ACCEPT,
+    COPY_ORDINAL_OFFSET,
     DELETE,
     EXPIRE_KEPT,
     EXPIRE_QUARANTINE,
@@ -32,7 +33,10 @@ from smtpraft.spool.commands import (
     FLAG_EXTRAS,
     FLAG_FAILURE,
     FLAG_KEYED,
+    FLAG_LOOP,
+    FLAG_NO_REPLY,
     FLAG_OWN,
+    FLAG_ROUTINE,
     FLAG_SMTPUTF8,
     FLAG_WARNED,
     FLUSH,
@@ -49,6 +53,7 @@ from smtpraft.spool.commands import (
     AcceptHeader,
     ActivateHeader,
     ChunkHeader,
+    CopiedOutcomeHeader,
     DraftHeader,
     ForgetHeader,
     FullOutcomeHeader,
@@ -75,9 +80,11 @@ from smtpraft.spool.keyvalues import ABSENT, KEYS_MAX, MAP_BYTES_MAX, VALUE_BYTE
 from smtpraft.spool.message import HELD_AS_KEPT, HELD_AS_NOTIFYING, HELD_AS_POISON, QueuedMessage
 from smtpraft.spool.records import Space, change_record, change_records, disabled_logins, marked_keys
 from smtpraft.spool.types import (
+    LOOP_STATUS,
     ORDINAL_BITS,
     ORDINAL_MAX,
     Changes,
+    Loss,
     Recipient,
     RecipientState,
     id_of_number,
@@ -239,7 +246,7 @@ class Queue:
         if self.journal is not None:
             number = item.index << ORDINAL_BITS
             self.journal.append(JournalRecord(op, number, self.now_ms, item.node, header, size_bytes, effects))
-            self.journal += self._notifications
+            self.journal += sorted(self._notifications, key=lambda record: record.number)
         self._notifications.clear()
 
     def _note_fate(self, item: Command, fate: Fate) -> None:
@@ -345,6 +352,13 @@ class Queue:
         if item.level >= Feature.KEPT and not message.flags & FLAG_BOUNCE:
             is_own = outcome.bounce_flags & FLAG_OWN != 0
             failures = message.failures_to_report(changed) if gave_up else ()
+        flags = outcome.bounce_flags
+        if item.level < Feature.LOSS_KINDS:
+            flags &= ~(FLAG_ROUTINE | FLAG_NO_REPLY | FLAG_LOOP)
+        if flags & FLAG_LOOP and not is_own:
+            counters.looped += 1
+            looped = next((each for each in changed if each.last_status == LOOP_STATUS), changed[0])
+            counters.losses["looped"] = Loss(self.now_ms, message.sender, looped.address, looped.last_reply)
         # Never notify a null reverse-path: that would be a bounce of a bounce (RFC 5321 §6.1).
         if outcome.bounce_bytes and (
             (gave_up or _is_notice(item, message, outcome))
@@ -352,13 +366,15 @@ class Queue:
             else gave_up and _is_double_bounce(item, message, outcome)
         ):
             effect |= EFFECT_BOUNCED
-            bounce = self._bounce(item, message, outcome, ordinal, offset)
-            bounce.flags |= (FLAG_OWN if is_own else 0) | (FLAG_FAILURE if failures else 0)
-            if is_own and failures:
-                bounce.change_custody(original=number, reported=failures)
-                message.await_notifications(1)
+            for bounce in self._bounces(item, message, outcome, flags, ordinal, offset):
+                bounce.flags |= (FLAG_OWN if is_own else 0) | (FLAG_FAILURE if failures else 0)
+                if is_own and failures:
+                    bounce.change_custody(original=number, reported=failures)
+                    message.await_notifications(1)
         elif is_own and failures:
-            message.note_unreported(failures, "its sender cannot be notified")
+            message.note_unreported(failures, "its sender cannot be notified", is_routine=flags & FLAG_ROUTINE != 0)
+        elif item.level >= Feature.COPIED_NOTICES:
+            message.flags |= flags & FLAG_WARNED
         if message.open_count:
             self._change(message, changed)
             self.counters.add(message)
@@ -388,28 +404,35 @@ class Queue:
             self._changes.done[message.number] = None
         return EFFECT_RECORDED | EFFECT_DONE
 
+    def _bounces(
+        self, item: Command, about: QueuedMessage, outcome: OutcomeHeader, flags: int, ordinal: int, offset: int
+    ) -> list[QueuedMessage]:
+        """Queue the notification of an outcome, and its copy if it has one."""
+        to = (outcome.bounce_recipients if isinstance(outcome, FullOutcomeHeader) else ()) or (about.sender,)
+        end = offset + outcome.bounce_bytes
+        if not (isinstance(outcome, CopiedOutcomeHeader) and outcome.copy_bytes):
+            return [self._bounce(item, about, to, flags, ordinal, range(offset, end))]
+        cut, second = end - outcome.copy_bytes, ordinal + COPY_ORDINAL_OFFSET
+        return [
+            self._bounce(item, about, to, flags, ordinal, range(offset, cut)),
+            self._bounce(item, about, outcome.copy_recipients, outcome.copy_flags, second, range(cut, end)),
+        ]
+
     def _bounce(
-        self, item: Command, about: QueuedMessage, outcome: OutcomeHeader, ordinal: int, offset: int
+        self, item: Command, about: QueuedMessage, to: Sequence[str], flags: int, ordinal: int, body: range
     ) -> QueuedMessage:
         number = item.index << ORDINAL_BITS | ordinal
-        flags = FLAG_BOUNCE | (outcome.bounce_flags & (FLAG_SMTPUTF8 | FLAG_8BITMIME))
+        flags = FLAG_BOUNCE | (flags & (FLAG_SMTPUTF8 | FLAG_8BITMIME | FLAG_ROUTINE | FLAG_NO_REPLY))
         if not about.sender:
             flags |= FLAG_DOUBLE_BOUNCE
-        named = outcome.bounce_recipients if isinstance(outcome, FullOutcomeHeader) else ()
         bounce = QueuedMessage.bounce(
-            number,
-            owner=item.node,
-            to=named or (about.sender,),
-            flags=flags,
-            now_ms=self.now_ms,
-            offset=offset,
-            size_bytes=outcome.bounce_bytes,
+            number, owner=item.node, to=to, flags=flags, now_ms=self.now_ms, offset=body.start, size_bytes=len(body)
         )
         self._add(bounce)
         self.counters.bounces += 1
-        header = commands.encode_header(AcceptHeader("", list(named or (about.sender,)), flags, "", "", ""))
+        header = commands.encode_header(AcceptHeader("", list(to), flags, "", "", ""))
         self._notifications.append(
-            JournalRecord(ACCEPT, number, self.now_ms, item.node, header, outcome.bounce_bytes, cause=about.number)
+            JournalRecord(ACCEPT, number, self.now_ms, item.node, header, len(body), cause=about.number)
         )
         return bounce
 
@@ -424,7 +447,7 @@ class Queue:
         message.held, message.due_ms = HELD_AS_NOTIFYING, 0
         self._change(message, changed)
         if not custody.awaited_count:
-            self.counters.losses["kept"] = message.loss(self.now_ms)
+            self.counters.note_loss("kept", message.loss(self.now_ms), is_routine=message.is_routine)
             self._change(message, message.keep(item.index, self.now_ms))
             self._note_fate(item, Fate(message.number, "kept", custody.reason, tuple(sorted(custody.unreported))))
         self.counters.add(message)
@@ -440,14 +463,15 @@ class Queue:
         if link is None or (original := self._messages.get(link.original)) is None:
             if how == DONE and not is_heard and link is None:
                 counters.lost += 1
-                counters.losses["lost"] = notification.loss(self.now_ms)
+                counters.lost_routine += notification.is_routine
+                counters.note_loss("lost", notification.loss(self.now_ms), is_routine=notification.is_routine)
             elif how == DONE and not is_heard and link is not None and link.original <= counters.notifying_cut:
                 self._count_dropped(notification)  # a later message is gone only if an operator has deleted it
             return
         original.await_notifications(-1)
         if not is_heard:
             fate = "was deleted" if how == DELETED else f"failed too: {notification.recipients[0].last_reply}"
-            original.note_unreported(link.reported, f"its notification {fate}")
+            original.note_unreported(link.reported, f"its notification {fate}", is_routine=notification.is_routine)
         if original.open_count:
             self._change(original, ())
             return
@@ -486,7 +510,8 @@ class Queue:
 
     def _count_dropped(self, message: QueuedMessage) -> None:
         self.counters.kept_dropped += 1
-        self.counters.losses["kept_dropped"] = message.loss(self.now_ms)
+        self.counters.kept_dropped_routine += message.is_routine
+        self.counters.note_loss("kept_dropped", message.loss(self.now_ms), is_routine=message.is_routine)
 
     # Operators, and owners that hold or move mail
 

@@ -93,7 +93,7 @@ class Reports:
             sizes = [commands.outcome_bytes(header) for header in headers]
         if max(sizes) > COMMAND_BYTES_MAX:
             raise ValueError(f"an outcome of {max(sizes)} bytes: at most {COMMAND_BYTES_MAX}")
-        return zip(headers, [outcome.bounce for outcome in outcomes], sizes, strict=True)
+        return zip(headers, [outcome.notifications for outcome in outcomes], sizes, strict=True)
 
     async def close(self) -> None:
         """Stop proposing. Reports that are still pending fail with Stopped."""

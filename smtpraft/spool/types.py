@@ -31,6 +31,8 @@ CHUNK_BYTES: Final = 960 * 1024
 QUARANTINE_STATUS: Final = "4.7.1"
 """The last status of the recipients of a message that was accepted into quarantine, until their first attempt."""
 
+LOOP_STATUS: Final = "5.4.6"  # RFC 3463: routing loop
+
 _ALPHABET: Final = "0123456789ABCDEFGHJKMNPQRSTVWXYZ"
 _PAIRS: Final = tuple(a + b for a in _ALPHABET for b in _ALPHABET)
 # A table for `int(…, 32)`. Other characters map to "!", because `int` accepts signs, spaces and "_".
@@ -368,6 +370,14 @@ def expired(recipient: Recipient, reply: str = "", status: str = "4.4.7") -> Res
     return Result(recipient.ordinal, recipient.attempts + 1, RecipientState.EXPIRED, 0, status, reply)
 
 
+class NoticeCopy(msgspec.Struct, frozen=True, gc=False):
+    """A second notification about the failures of an outcome, in ASCII. `is_no_reply` is as in `Outcome`."""
+
+    content: bytes
+    recipients: tuple[str, ...]
+    is_no_reply: bool = False
+
+
 class Outcome(msgspec.Struct, frozen=True, gc=False):
     """The results of one delivery attempt for some of a message's recipients. They are recorded all or not at all.
 
@@ -385,6 +395,8 @@ class Outcome(msgspec.Struct, frozen=True, gc=False):
 
     `is_own` says that the message is from a user or a trusted client, so that it is kept if its sender does not hear of
     a failure (see `kept`). It may be set only from level `Feature.KEPT` on.
+
+    `copy` needs a `bounce`, and level `Feature.COPIED_NOTICES`. The last three fields need `Feature.LOSS_KINDS`.
     """
 
     message: MessageId
@@ -395,6 +407,18 @@ class Outcome(msgspec.Struct, frozen=True, gc=False):
     warns: bool = False
     bounce_recipients: tuple[str, ...] = ()
     is_own: bool = False
+    copy: NoticeCopy | None = None
+    is_routine: bool = False
+    """True if it is routine that the sender does not hear of these failures."""
+    is_no_reply: bool = False
+    """True if that is routine provided that the notification's recipient has no mailbox."""
+    is_loop: bool = False
+    """True if a recipient has failed because its mail could loop."""
+
+    @property
+    def notifications(self) -> bytes:
+        """What it adds to the body of a command."""
+        return self.bounce if self.copy is None else self.bounce + self.copy.content
 
 
 Reportable = Outcome | msgspec.Raw

@@ -63,7 +63,7 @@ _LASTING: Final = ("records", "revisions", "keys")  # an older version of such a
 _UNKNOWN_COUNT: Final = 1000  # stands for the rows of pages that cannot be read
 _GAUGES: Final = (
     *("queued", "deferred", "held", "recipients", "size_bytes"),
-    *("poison", "kept", "kept_bytes", "notifying", "notifying_bytes", "fingerprints"),
+    *("poison", "kept", "kept_routine", "kept_bytes", "notifying", "notifying_bytes", "fingerprints"),
 )
 
 

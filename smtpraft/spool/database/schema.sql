@@ -28,6 +28,7 @@ CREATE TABLE messages (             -- a row goes when its last recipient is fin
     due_ms INTEGER NOT NULL,        -- the earliest next attempt; 0: one may be made now
     flags INTEGER NOT NULL,         -- 1 SMTPUTF8, 2 8BITMIME, 4 bounce, 8 has chunks, 16 is in `extras`, 32 warned,
                                     -- 64 double bounce, 128 notifies our own people, 256 notifies of a failure,
+                                    -- 512 its loss is routine, 1024 it is if the recipient has no mailbox,
                                     -- 4096 got a row in `fingerprints`
     accepted_ms INTEGER NOT NULL,
     size_bytes INTEGER NOT NULL,    -- of the whole body

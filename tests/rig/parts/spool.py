@@ -125,7 +125,7 @@ class AppliedSpool:
 def outcomes_command(*outcomes: Outcome, names_servers: bool = False) -> bytes:
     return commands.encode_outcomes(
         [commands.outcome_header(outcome, names_servers=names_servers) for outcome in outcomes],
-        [o.bounce for o in outcomes if o.bounce],
+        [o.notifications for o in outcomes if o.bounce],
     )
 
 

@@ -15,6 +15,7 @@ from smtpraft.spool.types import (
     DsnRequest,
     Envelope,
     Forwarded,
+    NoticeCopy,
     Outcome,
     Recipient,
     RecipientState,
@@ -72,6 +73,9 @@ def golden_commands() -> dict[str, bytes]:
         "key-delete": commands.encode_key(commands.KEY_DELETE, "k", 0, b""),
         "record": commands.encode_record(3, "anna@example.org", b"value", 77),
         "record-delete": commands.encode_record(1, "mx:example.org", None),
+        "outcomes-copied": outcomes_command(
+            msgspec.structs.replace(outcome, copy=NoticeCopy(b"header", ("info@example.org",), True), is_routine=True)
+        ),
     }
 
 
