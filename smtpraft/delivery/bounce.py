@@ -118,6 +118,8 @@ class OriginalMessage:
     """When the message expires; 0 omits that from the notification."""
     is_notification: bool = False
     """True if the message is one of our notifications. The postmaster is notified, as it has no sender."""
+    mailbox: str = ""
+    """If set, the notification is not for the sender, but for this `send_as` address. It has only the header."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,7 +137,7 @@ def notification(
 
     `token` becomes part of the MIME boundary, so it must be unguessable. Times are milliseconds since the epoch.
     """
-    to = f"postmaster@{hostname}" if returned.is_notification else returned.sender
+    to = f"postmaster@{hostname}" if returned.is_notification else returned.mailbox or returned.sender
     if not to:
         return None
     try:
@@ -150,7 +152,8 @@ def notification(
     report, programs = _status_report(returned, recipients, hostname, now_ms, limit)
     has_failed = Action.FAILED in actions
     # RFC 3461 §4.3: only a failure returns the whole message.
-    kind, original = _original(returned.content, utf8, only_header=returned.only_header or not has_failed)
+    only_header = returned.only_header or not has_failed or returned.mailbox != ""
+    kind, original = _original(returned.content, utf8, only_header=only_header)
     boundary = f"{returned.id}.{token}"
     blocks: list[bytes] = []
     for description, content_type, body in (
@@ -186,6 +189,9 @@ def _explanation(
     returned: OriginalMessage, recipients: Sequence[ReportedRecipient], hostname: str, limit: int
 ) -> bytes:
     lines = [f"This is the mail system at host {hostname}.", ""]
+    if returned.mailbox:
+        sender = _one_line(addresses.downgraded(returned.sender) or returned.sender)
+        lines += [*_folded(f"It sends mail as {returned.mailbox}. This is about a message from <{sender}>.", ""), ""]
     told = recipients[:EXPLAINED_RECIPIENTS_MAX]
     for action, words in _WORDS.items():
         if concerned := [recipient for recipient in told if recipient.action is action]:

@@ -20,7 +20,6 @@ import asyncio
 import logging
 import math
 import random
-import re
 from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
@@ -42,14 +41,15 @@ from smtpraft.delivery.attempt import (
     success_status,
 )
 from smtpraft.delivery.bounce import Action
+from smtpraft.delivery.content.marks import HeaderMarks
 from smtpraft.delivery.destination import Job
+from smtpraft.delivery.loops import is_loop
 from smtpraft.delivery.retry import RetrySchedule
 from smtpraft.delivery.routes import Destination, RouteKind
 from smtpraft.delivery.tls.demand import PLAIN_TEXT, PROOFS
 from smtpraft.errors import Stopped
 from smtpraft.features import Feature
 from smtpraft.protocols.mail.benchdomain import is_bench_address
-from smtpraft.protocols.mail.header import section_of
 from smtpraft.runtime.counters import counter, gauge, histograms, labelled
 from smtpraft.runtime.histogram import Histogram
 from smtpraft.spool import types as spool
@@ -103,9 +103,6 @@ Answered = Callable[["Job | None", Reportable, bool], None]
 RESULTS: Final = ("delivered", "deferred", "bounced", "expired")
 DURATION_BUCKETS_S: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 300, 600)
 
-_AUTOMATIC_REPLY: Final = re.compile(
-    rb"(?im)^(?:auto-submitted:\s{0,9}auto-replied|content-type:\s{0,9}multipart/report)"  # RFC 3834 §5, RFC 6522
-)
 _IS_DELIVERED: Final = Verdict.DELIVERED
 _DELIVERED: Final = RecipientState.DELIVERED
 _DELIVERED_NUMBER: Final = STATE_NUMBERS[_DELIVERED]
@@ -156,6 +153,7 @@ class Concluder:
         to_wall_ms: Callable[[int], int] = lambda cluster_ms: cluster_ms,
         delay_notice_s: float = 0.0,
         level: Callable[[], int] = lambda: 1,
+        is_local: Callable[[str], bool] = lambda address: False,
     ) -> None:
         """`domains_retry` is the retry schedule for `mx:` routes.
 
@@ -170,6 +168,7 @@ class Concluder:
         self._jumped_since = jumped_since
         self._to_wall_ms = to_wall_ms
         self._level = level
+        self._is_local = is_local
         self.origins = Origins()
         self.configure(retry, domains_retry or retry, delay_notice_s)
 
@@ -271,22 +270,39 @@ class Concluder:
             late += _late_elsewhere(info, {*reported, *(recipient.ordinal for recipient, _ in answered)})
             recipients = [one for one in late if _wants(info, one, "DELAY")]
         recipients = [one for one in recipients if not is_bench_address(one.address)]
+        is_own = bool(recipients) and self._is_own(info, content)
+        has_loop = not info.is_bounce and any(is_loop(one.answer) for one in lost)
+        is_only_loop = has_loop and all(is_loop(one.answer) for one in recipients)
         notice = None
-        if not info.sender and not (double_bounces and info.is_bounce and not info.is_double_bounce):
+        if is_only_loop or not (info.sender or (double_bounces and info.is_bounce and not info.is_double_bounce)):
             self._dead_letter(info, recipients)
         elif recipients:
             notice = self._notice(info, recipients, content, now_ms)
-        is_own = bool(recipients) and self._is_own(info, content)
-        return Outcome(info.id, epoch, tuple(results), warns=warns and notice is not None, is_own=is_own), notice
+        outcome = Outcome(info.id, epoch, tuple(results), warns=warns and notice is not None, is_own=is_own)
+        if lost and self._level() >= Feature.LOSS_KINDS:
+            outcome = replace(
+                outcome, is_loop=has_loop, is_routine=not has_loop and self._is_forwarded(info, lost, content)
+            )
+        return outcome, notice
 
     def _is_own(self, info: MessageInfo, content: Sequence[bytes]) -> bool:
         """True if the message is to be kept in case its sender does not hear of a failure.
 
         The bounces and vacation replies of a trusted mail store are not: like ours, they may go to forged senders.
+        Nor is what it redirects, which anybody may have sent.
         """
         if info.is_bounce or self._level() < Feature.KEPT or not self.origins.is_own(info):
             return False
-        return info.sender != "" or not _AUTOMATIC_REPLY.search(section_of(content, bounce.HEADER_BYTES_MAX))
+        marks = HeaderMarks(content)
+        return not (marks.is_sieve_redirect and not info.auth) and (info.sender != "" or not marks.is_automatic_reply)
+
+    def _is_forwarded(
+        self, info: MessageInfo, lost: Sequence[bounce.ReportedRecipient], content: Sequence[bytes]
+    ) -> bool:
+        """True if we have only forwarded the message to these recipients, for a stranger or for a trusted client."""
+        if info.is_bounce or info.auth or any(self._is_local(one.address) for one in lost):
+            return False
+        return not self.origins.is_own(info) or HeaderMarks(content).is_passed_on
 
     def with_notification(self, info: MessageInfo, outcome: Outcome, notice: Notice, written: bytes) -> Outcome:
         """Return `outcome` with its notification; `written` is the result of the step `notification`, or empty."""

@@ -13,11 +13,13 @@ import asyncio
 import logging
 import traceback
 from collections.abc import Callable, Coroutine, Sequence
+from functools import partial
 from typing import Final
 
 from msgspec.structs import replace
 
 from smtpraft.delivery.addresses import canonical_domain, split
+from smtpraft.delivery.addressing import Addressing, Letter
 from smtpraft.delivery.attempt import NO_HOST, Answer, RemoteHost, Reply, Verdict
 from smtpraft.delivery.couriers import Answered, WorkSource
 from smtpraft.delivery.destination import Job
@@ -39,6 +41,7 @@ from smtpraft.spool.reports import fits_one_command
 from smtpraft.spool.types import (
     MessageId,
     MessageNotFound,
+    NoticeCopy,
     Outcome,
     Recipient,
     RecipientState,
@@ -75,6 +78,7 @@ class Reporter:
         on_room: Callable[[], None],
         on_store_refusal: Callable[[str], None],
         on_no_way_out: Callable[[Job, Recipient], bool],
+        addressing: Addressing,
         find_recipients: FindRecipients | None = None,
         signer: QueueSigner | None = None,
     ) -> None:
@@ -93,6 +97,7 @@ class Reporter:
         self._on_store_refusal = on_store_refusal
         self._on_no_way_out = on_no_way_out
         self._find_recipients = find_recipients
+        self._addressing = addressing
         self._signer = signer
         self._judge = source.judge
         self.maildir_domains: dict[str, None] = {}
@@ -266,7 +271,9 @@ class Reporter:
         elif not info.sender and not recipients:
             self._report(job, self._concluder.with_notification(info, outcome, due, b""))
         else:
-            await self._write_and_report(job, outcome, due, recipients or ())
+            find = partial(self._recipients_for, weight=weight)
+            letters = await self._addressing.letters(outcome, due, recipients or (), job.queue.destination, find)
+            await self._write_and_report(job, outcome, letters)
         self.notices_weight -= weight
         self._on_room()
 
@@ -288,22 +295,40 @@ class Reporter:
             self._slow_weight -= weight
         return found.result() if found.done() else None
 
-    async def _write_and_report(self, job: Job, outcome: Outcome, notice: Notice, recipients: Sequence[str]) -> None:
-        """Write the notification in the sandbox, sign it, and report it together with `outcome`."""
+    async def _write_and_report(self, job: Job, outcome: Outcome, letters: Sequence[Letter]) -> None:
+        """Report `outcome` together with its notifications. Without any, the message is not kept for want of one."""
+        if not letters:
+            self._report(job, replace(outcome, is_own=False))
+            return
         try:
-            written = b"".join(await self._source.sandbox.run(notification, notice, ()))
+            written = [await self._written(job, outcome, letter) for letter in letters]
         except StepFailed as error:
             self._report_unnotified(job, outcome, str(error))
             if len(_deliveries(outcome)) < len(outcome.results):
                 await self._source.hold(job, error)
             self._source.put_back(job)
             return
+        first, copy = written[0], written[-1]
+        if copy is not first and first.bounce and copy.bounce:
+            first = replace(first, copy=NoticeCopy(copy.bounce, copy.bounce_recipients, copy.is_no_reply))
+            if not (self._addressing.allows_copies and fits_one_command(first)):  # the copy then serves both
+                first = _addressed(
+                    copy, (*copy.bounce_recipients, *(first.bounce_recipients or (job.item.info.sender,)))
+                )
+        self._report(job, first)
+
+    async def _written(self, job: Job, outcome: Outcome, letter: Letter) -> Outcome:
+        """Return `outcome` with one notification, which is written in the sandbox and signed. Raises StepFailed."""
+        notice = letter.notice
+        written = b"".join(await self._source.sandbox.run(notification, notice, ()))
         outcome = self._concluder.with_notification(job.item.info, outcome, notice, written)
-        if outcome.bounce and self._signer is not None:
+        if not outcome.bounce:
+            return outcome
+        if self._signer is not None:
             signed = replace(outcome, bounce=await self._signer.signed(outcome.bounce, notice.date_ms / 1000))
             if fits_one_command(signed):
                 outcome = signed
-        self._report(job, _addressed(outcome, recipients) if outcome.bounce else outcome)
+        return _addressed(replace(outcome, is_no_reply=letter.is_no_reply), letter.recipients)
 
     def _on_answered(self, job: Job | None, outcome: Reportable, counted: bool) -> None:
         if not counted:

@@ -37,6 +37,7 @@ pytestmark = [pytest.mark.fault, pytest.mark.slow, pytest.mark.timeout(300)]
 (EXAMPLE,) = [block.text for block in manual.blocks("relay.md") if block.section == "OAuth"]
 MAILBOX, FAR = "relay@example.org", "bob@far.example"
 QUOTA: Final = 20
+BOUNCE = "Undelivered Mail Returned to Sender"
 KEY, ZONE = made("example.org", "s1")
 
 
@@ -139,9 +140,7 @@ async def test_all_mail_arrives_as_the_quota_is_renewed(directory: Path, authori
         await relay.apply(EXAMPLE)
         expected = await send_everyday_mail(relay, 97)
         await relay.cluster.nodes[0].send(*letter("shop@lan.example", UNKNOWN, "wrong address"), source=FRIEND)
-        bounce = "Mail Delivery System", "MAILER-DAEMON@node-1.demo.example", "shop@lan.example"
-        expected["Undelivered Mail Returned to Sender"] = bounce
-        while provider.quota < len(expected):
+        while provider.quota < len(expected) + 2:
             await until(lambda: provider.refusals[QUOTA_EXCEEDED], "the quota is used up")
             del provider.refusals[QUOTA_EXCEEDED]
             provider.quota += QUOTA
@@ -151,7 +150,11 @@ async def test_all_mail_arrives_as_the_quota_is_renewed(directory: Path, authori
 
         await until(is_empty, lambda: f"{len(provider.taken)} have arrived")
         assert set(provider.refusals) <= {TOO_MANY_CONNECTIONS}
-        check_arrivals(provider.taken, expected)
+        bounces = [mail for mail in provider.taken if mail.parsed["Subject"] == BOUNCE]
+        for to in ("shop@lan.example", MAILBOX):
+            author = "Mail Delivery System", "MAILER-DAEMON@node-1.demo.example"
+            check_arrivals([mail for mail in bounces if to in mail.recipients], {BOUNCE: (*author, to)})
+        check_arrivals([mail for mail in provider.taken if mail not in bounces], expected)
 
 
 async def test_without_send_as_mail_is_kept_until_the_route_is_corrected(directory: Path, authority: Authority) -> None:
@@ -170,7 +173,7 @@ async def test_without_send_as_mail_is_kept_until_the_route_is_corrected(directo
 
         async def is_on_the_page() -> bool:
             troubles = await troubles_by_kind()
-            return {"kept", "lost"} <= troubles.keys() and "send_as" in troubles.get("refusals", "")
+            return "kept" in troubles and "send_as" in troubles.get("refusals", "")
 
         await until(is_kept, provider.refusals.copy)
         await until(is_on_the_page)
@@ -178,7 +181,7 @@ async def test_without_send_as_mail_is_kept_until_the_route_is_corrected(directo
         status = await relay.type("status")
         assert "send_as" in status
         assert "Healthy" not in status
-        assert "Mail from strangers failed" in status
+        assert "Forwarded or misaddressed mail failed" in status
         alerts = (manual.ROOT / "deploy" / "prometheus" / "smtpraft.rules.yml").read_text()
         (alert,) = [text for text in alerts.split("- alert: ") if text.startswith("SmtpraftMailKept")]
         assert "smtpraft_queue_kept_messages" in alert

@@ -128,11 +128,12 @@ def test_mail_leaves_as_it_did_or_the_first_part_of_the_report_says_how(name: st
     if reason := postfix.why_not() or ("" if shutil.which("ip") else "needs iproute2"):
         missing(reason)
     recipe = RECIPES[name]
+    tells_account = recipe.has_send_as and name != "generic for all"  # there, no mail of ours fails
     with tempfile.TemporaryDirectory(prefix="smtpraft-leaving-") as directory, own_network([SERVER, OFFICE, STRANGER]):
         Path(directory).chmod(0o755)  # Postfix has a user of its own
         migration = Migration(Path(directory), Move(MAIN + recipe.main, MASTER, {"table": f"{recipe.table}\n"}, []))
         try:
-            old, new = asyncio.run(what_leaves(migration))
+            old, new = asyncio.run(what_leaves(migration, tells_account))
         finally:
             print(*(log.read_text() for log in Path(directory).rglob("*.log")))
         first_part = migration.report().partition("\n\n")[0]
@@ -152,7 +153,7 @@ def test_mail_leaves_as_it_did_or_the_first_part_of_the_report_says_how(name: st
         assert [kind for kind, mail in new.items() if mail.sender != ONE] == ["stranger's bounce"]
 
 
-async def what_leaves(migration: Migration) -> tuple[dict[str, Left], dict[str, Left]]:
+async def what_leaves(migration: Migration, tells_account: bool) -> tuple[dict[str, Left], dict[str, Left]]:
     """Return what the provider takes from Postfix, and then from the node, for each of `MAILS`."""
     provider = Provider()
     listen = asyncio.get_running_loop().create_server
@@ -162,7 +163,7 @@ async def what_leaves(migration: Migration) -> tuple[dict[str, Left], dict[str, 
             with migration.postfix():
                 old = await provider.mail_after_sending()
             async with migration.node():
-                return old, await provider.mail_after_sending()
+                return old, await provider.mail_after_sending(tells_account=tells_account)
 
 
 class Provider:
@@ -171,13 +172,17 @@ class Provider:
     def __init__(self) -> None:
         self._taken: asyncio.Queue[Left] = asyncio.Queue()
 
-    async def mail_after_sending(self) -> dict[str, Left]:
-        """Send each of `MAILS`, and wait for the one message that it makes arrive."""
+    async def mail_after_sending(self, *, tells_account: bool = False) -> dict[str, Left]:
+        """Send each of `MAILS`, and wait for the message that it makes arrive, and for the account's own bounce."""
         left = {}
         for kind, mail in MAILS.items():
             await asyncio.to_thread(submit, *mail)
             async with asyncio.timeout(LIMIT_S):
-                left[kind] = await self._taken.get()
+                taken = [await self._taken.get()]
+                if tells_account and kind == "bounce":
+                    taken.append(await self._taken.get())
+                    taken.remove(Left(ONE, ONE, ONE))
+                (left[kind],) = taken
         return left
 
     async def handle_RCPT(self, _: SMTP, __: Session, envelope: Envelope, address: str, *___: Any) -> str:  # noqa: N802
@@ -188,7 +193,8 @@ class Provider:
 
     async def handle_DATA(self, _: SMTP, __: Session, envelope: Any) -> str:  # noqa: N802
         author = parseaddr(email.message_from_bytes(envelope.content)["From"])[1]
-        self._taken.put_nowait(Left(envelope.mail_from, author, ", ".join(envelope.rcpt_tos)))
+        for recipient in envelope.rcpt_tos:
+            self._taken.put_nowait(Left(envelope.mail_from, author, recipient))
         return "250 Ok"
 
 

@@ -82,14 +82,14 @@ class Mailboxes:
         self._open_session: OpenSession = SmtpConnection.open if tokens is None else tokens.around(SmtpConnection.open)
         self._settings = settings
         self._hostname = canonical_domain(hostname)
-        self._routes = Routes(
+        self.routes = Routes(
             settings.routes, default=Destination(RouteKind.MAILDIR, path="/"), local_domains=local_domains
         )
         self._servers: dict[Destination, _Server] = {}
 
     def configure(self, routes: Routes, *, hostname: str) -> None:
         """Apply a reload. Pending lookups are answered by the servers that they were put to."""
-        self._routes = routes
+        self.routes = routes
         self._hostname = canonical_domain(hostname)
         for server in self._servers.values():
             server.hostname = self._hostname
@@ -105,12 +105,12 @@ class Mailboxes:
 
         An SMTP route for `*` is a `relay`: its server is not known to be responsible for this domain.
         """
-        destination = self._routes.find(f"@{domain}")
+        destination = self.routes.find(f"@{domain}")
         if destination is None:
             return ""
         if destination.mx:
             return "mx"
-        if destination.transport is RouteKind.SMTP and self._routes.is_default(destination):
+        if destination.transport is RouteKind.SMTP and self.routes.is_default(destination):
             return "relay"
         return destination.transport.value
 
@@ -119,7 +119,7 @@ class Mailboxes:
 
         `answered` is called once with the result, on the loop, possibly before this returns.
         """
-        destination = self._routes.find(address)
+        destination = self.routes.find(address)
         if destination is None or destination.mx or destination.transport not in (RouteKind.LMTP, RouteKind.SMTP):
             answered(MailboxState.UNKNOWN)  # the route has changed during the lookup
             return
@@ -133,7 +133,7 @@ class Mailboxes:
         is_sender_utf8 = downgraded(sender) is None
         pending: dict[_Server, str] = {}
         for address in addresses:
-            store = self._routes.find(address, sender) if is_sender_utf8 or downgraded(address) is None else None
+            store = self.routes.find(address, sender) if is_sender_utf8 or downgraded(address) is None else None
             if store is None or store.transport is not RouteKind.LMTP:
                 answered(False)
                 return

@@ -10,27 +10,25 @@
 
 `From:` has the address in all of them (`content.author`).
 
-The null sender is what stops a bounce of a bounce (RFC 5321 §6.1), and a server may ignore NOTIFY=NEVER. So three more
-rules end the loops. Mail from <> to the address does not leave, nor to the targets of an alias of that name: its
-bounce would come to the address again. For the same reason, a copy of such mail keeps <>, be it a rule's, a filter's or
-a mail store's. And a notification about a report keeps <>: the report may be that of a server which sends as one
-address too.
-
-Mail from <> to the address fails with 5.4.6.
+The null sender is what stops a bounce of a bounce (RFC 5321 §6.1), and a server may ignore NOTIFY=NEVER. So mail from
+<> to the address does not leave (`delivery.loops`), and two more rules end the loops. A copy of such mail keeps <>, be
+it a rule's, a filter's or a mail store's. And a notification about a report keeps <>: the report may be that of a
+server which sends as one address too.
 """
 
 from __future__ import annotations
 
-import re
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from msgspec.structs import replace
 
 from smtpraft.delivery.attempt import Answer, failed
 from smtpraft.delivery.content.author import UNSIGNED, with_author
+from smtpraft.delivery.content.marks import HeaderMarks
 from smtpraft.delivery.interfaces import QueueSigner
-from smtpraft.protocols.mail.header import block_count, section_of
+from smtpraft.delivery.loops import looping, returned_mail
+from smtpraft.protocols.mail.header import block_count
 from smtpraft.protocols.mail.mailbox import is_same_mailbox, split
 from smtpraft.runtime.sandbox import Sandbox
 from smtpraft.spool.types import DsnRequest, MessageInfo
@@ -38,10 +36,6 @@ from smtpraft.spool.types import DsnRequest, MessageInfo
 STEP: Final = "send_as"
 HEADER_TOO_LONG: Final = failed("5.6.0", "the header is too long to put the route's send_as address into it", STEP)
 
-_SEARCHED_BYTES_MAX: Final = 64 * 1024
-_RECIPIENT_FIELD: Final = re.compile(rb"^(?:delivered-)?to:(.*+(?:\n[ \t].*+)*+)", re.IGNORECASE | re.MULTILINE)
-_REDIRECTED: Final = re.compile(rb"^(?:x-sieve-redirected-from|delivered-to):", re.IGNORECASE | re.MULTILINE)
-_WORD: Final = re.compile(rb'[^\s<>(),;:"]++')
 _NEVER: Final = "NEVER"
 _REPORT: Final = b"\ncontent-type: multipart/report"  # RFC 6522
 
@@ -62,6 +56,10 @@ class SenderRewriter:
         self._signer = signer
         self._is_own = is_own
         self._wall_ms = wall_ms
+
+    def loops(self, info: MessageInfo, content: Sequence[bytes], address: str) -> dict[int, Answer]:
+        """Return the result of `looping`. `address` is "" for a route without `send_as`."""
+        return looping(info, content, address, is_own=self._is_own(info))
 
     def envelope(self, info: MessageInfo, content: Sequence[bytes], address: str) -> MessageInfo:
         """Return `info` with the sender and the DSN parameters that the server gets."""
@@ -93,26 +91,13 @@ class SenderRewriter:
         """A mail store is a trusted client, also for what it redirects. Its fields are above the author's."""
         if info.is_bounce:
             return True
-        return self._is_own(info) and not _REDIRECTED.search(section_of(content, _SEARCHED_BYTES_MAX))
-
-
-def loops(sender: str, recipients: Iterable[str], dsn: DsnRequest | None, address: str) -> dict[int, Answer]:
-    """Return the failure of each recipient that must not leave by a route that sends as `address`, by ordinal."""
-    if sender:
-        return {}
-    ordinals = [ordinal for ordinal, each in enumerate(recipients) if is_same_mailbox(address, each)]
-    for given, targets in (dsn.given_addresses() if dsn is not None else {}).items():
-        ordinals += targets if is_same_mailbox(address, given) else ()
-    text = f"mail from <> to {address} could loop, because that is the route's send_as address"
-    return dict.fromkeys(ordinals, failed("5.4.6", text, STEP))  # RFC 3463: routing loop
+        return self._is_own(info) and not HeaderMarks(content).is_passed_on
 
 
 def _was_sent_to(address: str, info: MessageInfo, content: Sequence[bytes]) -> bool:
     """True if mail from <> has come for `address`. After a mail store's redirect, only its header shows that."""
-    if loops("", (each.address for each in info.recipients), info.dsn, address):
-        return True
-    named = b" ".join(_RECIPIENT_FIELD.findall(section_of(content, _SEARCHED_BYTES_MAX)))
-    return address.lower().encode() in _WORD.findall(named.lower())
+    recipients = (each.address for each in info.recipients)
+    return bool(returned_mail("", recipients, info.dsn, address)) or HeaderMarks(content).is_to(address)
 
 
 def _with_notify(info: MessageInfo, changed: Callable[[str], str]) -> DsnRequest:

@@ -15,8 +15,8 @@ from smtpraft.admin.tracing.explain import (
 )
 from smtpraft.config import Config
 from smtpraft.control.editing import as_toml
+from smtpraft.delivery.loops import returned_mail
 from smtpraft.delivery.routes import NO_ROUTE, Destination, Routes
-from smtpraft.delivery.smtp.sendas import loops
 from smtpraft.delivery.tls.demand import Check, Use
 from smtpraft.node.explain.dryrun import DryCommand, DryRun, filters_for
 from smtpraft.policy.rules.rule import ACTIONS, LIMITS, RECIPIENT_CHECKS
@@ -166,7 +166,7 @@ class DryRunReport:
         signing = "signed if its domain has a key" if run.client.rights.relay else "not signed"
         yield "send_as", address, f"replaces the sender, and the address in From:, as the mail leaves; then {signing}"
         mail = run.submission.envelope
-        for ordinal, answer in loops(mail.sender, mail.recipients, mail.dsn, address).items():
+        for ordinal, answer in returned_mail(mail.sender, mail.recipients, mail.dsn, address).items():
             if self._deliveries[ordinal][2] == destination:
                 yield "warning", mail.recipients[ordinal], f"it fails: {answer.text}"
 

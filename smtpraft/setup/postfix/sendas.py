@@ -62,6 +62,7 @@ def carry_send_as(report: Report, plan: ClusterPlan, maps: SenderRewriting, chec
     text = f"all mail that leaves, also forwarded mail and bounces, now has the sender and From: {address}"
     report.urgent(where, f"{text} (send_as); the author's name stays, and their address goes into Reply-To:")
     text = "bounces now go to the original sender, and those for strangers keep the sender <>"
+    text += f"; {address} gets the header of your own mail that fails"
     report.urgent(where, f"{text}; mail for your own domains is not rewritten")
     return True
 

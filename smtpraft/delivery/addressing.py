@@ -1,0 +1,117 @@
+"""Decides who gets the notification that an attempt has made due. No I/O.
+
+A provider accepts a notification for any address, even for that of a scanner in the LAN. So on a route with `send_as`,
+its acceptance proves nothing:
+
+- If mail of a user or a trusted client fails, that address is told too, with the header only. This holds if the message
+  or its notification goes by such a route.
+- No delay notification leaves by such a route: the provider has deferred the mail, and counts each message.
+
+A rule that discards the mail for an address also takes its notifications. The message is then not kept for them.
+"""
+
+from __future__ import annotations
+
+import logging
+import re
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import replace
+from typing import Final, NamedTuple
+
+from smtpraft.delivery.attempt import Answer
+from smtpraft.delivery.bounce import Action
+from smtpraft.delivery.outcomes import Notice
+from smtpraft.delivery.routes import Destination, Routes
+from smtpraft.features import Feature
+from smtpraft.protocols.mail.mailbox import canonical_address
+from smtpraft.spool.types import Outcome
+
+log = logging.getLogger("smtpraft.delivery.delivery")
+
+_ADDRESS_STATUSES: Final = ("5.1.1", "5.1.2", "5.1.3", "5.1.6", "5.1.10", "5.2.1", "5.2.2", "5.4.4")  # RFC 3463
+_ADDRESS_WORDS: Final = re.compile(
+    r"(?:no such|unknown|invalid) (?:user|recipient|mailbox|address)|unroute?able address|recipient address rejected"
+    r"|(?:user|recipient|mailbox|address)\S{0,9} (?:unknown|unavailable|not found|does not exist)",
+    re.IGNORECASE,
+)
+
+
+class Letter(NamedTuple):
+    """One notification to write. `is_no_reply` is as in `Outcome`."""
+
+    notice: Notice
+    recipients: tuple[str, ...]
+    """Empty for the sender's address as it is."""
+    is_no_reply: bool = False
+
+
+class Addressing:
+    """Turns a notice into letters. One per node."""
+
+    def __init__(self, routes: Callable[[], Routes], level: Callable[[], int], discarder: Callable[[str], str]) -> None:
+        """`discarder` returns the name of the rule that discards notifications for an address, or ""."""
+        self._routes = routes
+        self._level = level
+        self._discarder = discarder
+
+    @property
+    def allows_copies(self) -> bool:
+        """True if an outcome may carry two letters."""
+        return self._level() >= Feature.COPIED_NOTICES
+
+    async def letters(
+        self,
+        outcome: Outcome,
+        notice: Notice,
+        recipients: Sequence[str],
+        destination: Destination,
+        find: Callable[[str], Awaitable[Sequence[str] | None]],
+    ) -> list[Letter]:
+        """Return the letter for the sender and then that for the `send_as` address, as far as they are due.
+
+        `recipients` is what `find` has returned for the sender. The attempt was made at `destination`.
+        """
+        sender = notice.returned.sender
+        to = [] if sender and self._is_discarded(sender, outcome) else list(recipients or (sender,))
+        if outcome.warns:
+            to = [address for address in to if not self._send_as(address)]
+        failures = [one for one in notice.recipients if one.action is Action.FAILED]
+        is_refused = bool(failures) and all(not one.expired and _refuses_address(one.answer) for one in failures)
+        copies = []
+        mailbox = next(filter(None, map(self._send_as, to)), destination.send_as)
+        if mailbox and failures and outcome.is_own and not self._is_discarded(mailbox, outcome):
+            readers = await find(mailbox) or (mailbox,)
+            told = set(map(canonical_address, readers))
+            to = [address for address in to if canonical_address(address) not in told]
+            copy = notice._replace(
+                returned=replace(notice.returned, mailbox=mailbox),
+                recipients=failures if to else notice.recipients,
+                token=f"{notice.token}.2",  # for a Message-ID of its own
+            )
+            copies.append(Letter(copy, tuple(readers), is_refused and self._is_plain_local(mailbox, readers)))
+        if not to:
+            return copies
+        named = () if to == [sender] else tuple(to)
+        return [Letter(notice, named, is_refused and self._is_plain_local(sender, to)), *copies]
+
+    def _is_discarded(self, address: str, outcome: Outcome) -> bool:
+        if rule := self._discarder(address):
+            log.info("notification discarded id=%s recipient=%r rule=%r", outcome.message, address, rule)
+        return rule != ""
+
+    def _send_as(self, address: str) -> str:
+        """Return `send_as` of the route that a notification for `address` takes."""
+        destination = self._routes().find(address, "")
+        return "" if destination is None else destination.send_as
+
+    def _is_plain_local(self, address: str, recipients: Sequence[str]) -> bool:
+        """True for a local address that is no alias. Its mail store will say whether it has a mailbox."""
+        is_local = self._routes().has_domain_of(address)
+        return is_local and list(recipients) == [address] and self._level() >= Feature.LOSS_KINDS
+
+
+def _refuses_address(answer: Answer) -> bool:
+    """True if a failure says that the recipient's address is wrong, or that its mailbox takes no mail."""
+    if answer.status in _ADDRESS_STATUSES:
+        return True
+    return not answer.status.startswith("5.7.") and _ADDRESS_WORDS.search(answer.text) is not None

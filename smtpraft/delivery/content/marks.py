@@ -1,0 +1,58 @@
+"""Reads from a message's header whether a program has sent it, or has passed it on. No I/O."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from typing import Final
+
+from smtpraft.protocols.mail.header import COLON, VALUE, section_of
+
+SEARCHED_BYTES_MAX: Final = 64 * 1024
+
+_WORD: Final = re.compile(rb'[^\s<>(),;:"]++')
+_FLAGS: Final = re.IGNORECASE | re.MULTILINE
+
+
+class HeaderMarks:
+    """The fields in the first `SEARCHED_BYTES_MAX` of a header. Whoever sends a message can forge them."""
+
+    def __init__(self, content: Sequence[bytes]) -> None:
+        self._section = section_of(content, SEARCHED_BYTES_MAX)
+        self._authors: set[bytes] | None = None
+
+    def _words(self, name: bytes) -> list[bytes]:
+        """Return the words of all fields whose names the expression `name` matches, in lower case."""
+        values = re.findall(rb"^(?:%b)%b(%b)" % (name, COLON, VALUE), self._section, _FLAGS)
+        return _WORD.findall(b" ".join(values).lower())
+
+    @property
+    def is_auto_submitted(self) -> bool:
+        """True if a program has written the message (RFC 3834 §5)."""
+        return self._words(b"auto-submitted")[:1] not in ([], [b"no"])
+
+    @property
+    def is_automatic_reply(self) -> bool:
+        """True for a vacation reply, and for a report (RFC 6522)."""
+        is_report = self._words(b"content-type")[:1] == [b"multipart/report"]
+        return is_report or b"auto-replied" in self._words(b"auto-submitted")
+
+    @property
+    def is_sieve_redirect(self) -> bool:
+        """True if a mail store has passed the message on for one of its users."""
+        return bool(self._words(b"x-sieve-redirected-from"))
+
+    @property
+    def is_passed_on(self) -> bool:
+        """True if the message was delivered somewhere before: a mail store, a list or a `.forward` file sends it."""
+        return self.is_sieve_redirect or bool(self._words(b"delivered-to"))
+
+    def is_from(self, address: str) -> bool:
+        """True if `From:` has this address."""
+        if self._authors is None:  # it is asked for each of a thousand recipients
+            self._authors = set(self._words(b"from"))
+        return address.lower().encode() in self._authors
+
+    def is_to(self, address: str) -> bool:
+        """True if `To:` or `Delivered-To:` has this address."""
+        return address.lower().encode() in self._words(b"to|delivered-to")
