@@ -32,6 +32,7 @@ from smtpraft.delivery.delivery import Delivery
 from smtpraft.delivery.routes import MemberRoutes
 from smtpraft.node.accounts import Accounts
 from smtpraft.node.cluster_view import ClusterView
+from smtpraft.node.corrections import Corrections
 from smtpraft.node.document.changes import ClusterDocument
 from smtpraft.node.document.follower import DocumentFollower
 from smtpraft.node.document.host import DocumentHost
@@ -46,6 +47,7 @@ from smtpraft.node.workers.outgoing.network import WorkerNetwork
 from smtpraft.node.workers.pool import SmtpWorkers
 from smtpraft.policy.limits.node import NodeLimits
 from smtpraft.policy.rules.lists import Lists
+from smtpraft.policy.rules.queued import AddressRules
 from smtpraft.protocols.dkim.keys import DkimKey, generate
 from smtpraft.runtime.sandbox import Sandbox
 from smtpraft.runtime.tasks import Tasks
@@ -172,6 +174,9 @@ class MailService(Generic[_Server]):
         )
         recipients = self.accounts.people.recipients
         assert recipients is not None
+        self._rules = AddressRules(config.smtp, self.lists.index, self.accounts.book.main_addresses)
+        self._corrections = Corrections(client, recipients, self.accounts.book.serves, self._rules)
+        client.before_release(self._corrections.apply)
         self.delivery: Delivery = around.delivery(
             config.delivery,
             client=client,
@@ -185,6 +190,7 @@ class MailService(Generic[_Server]):
             level=view.level,
             sandbox=around.sandbox,
             find_recipients=NoticeRecipients(recipients, self.accounts.book, level=view.level).find,
+            discarding_rule=self._rules.discarding_rule,
             on_store_refusal=self.accounts.book.recheck,
             network=around.network,
             flush=client.flush,
@@ -281,6 +287,7 @@ class MailService(Generic[_Server]):
         parts.push_async_callback(self.rotation.close)
         self.accounts.start()
         parts.push_async_callback(self.accounts.close)
+        parts.push_async_callback(self._corrections.close)
         self.limits.configure(self._config.smtp)
         parts.push_async_callback(self.limits.close)
         parts.push_async_callback(self.delivery.close)
@@ -348,6 +355,7 @@ class MailService(Generic[_Server]):
             self._member_routes = self.comparison.member_routes(self._profile)
             self._configure_delivery()
         self.accounts.reload(config, self.own_routes, prepared.moved_domains)
+        self._rules.reload(config.smtp)
         self.limits.configure(config.smtp)
 
     def _apply_revision(self, prepared: Prepared) -> None:
