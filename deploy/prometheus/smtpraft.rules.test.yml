@@ -216,6 +216,8 @@ tests:
       - {series: 'smtpraft_route_trouble_messages{instance="a", route="smtp://relay:25", reply="554 No", level="critical"}', values: "0 1 1 0 0"}
       - {series: 'smtpraft_queue_kept_messages{job="smtpraft", instance="a"}', values: "0 25 25 25 0"}
       - {series: 'smtpraft_queue_kept_messages{job="smtpraft", instance="b"}', values: "0 25 25 25 0"}
+      - {series: 'smtpraft_queue_kept_messages{job="shop", instance="c"}', values: "3x4"}
+      - {series: 'smtpraft_queue_kept_routine_messages{job="shop", instance="c"}', values: "3x4"}
     alert_rule_test:
       - eval_time: 15s
         alertname: SmtpraftRouteRefuses

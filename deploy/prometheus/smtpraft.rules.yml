@@ -187,7 +187,7 @@ groups:
           description: "The mail waits. Wait until the quota is renewed, or have the provider raise it or unblock the account."
 
       - alert: SmtpraftMailKept
-        expr: max by (job) (smtpraft_queue_kept_messages) > 0
+        expr: max by (job) (smtpraft_queue_kept_messages - smtpraft_queue_kept_routine_messages or smtpraft_queue_kept_messages) > 0
         labels: {severity: warning}
         annotations:
           summary: "Messages that failed, and whose senders could not be told: {{ $value }}"

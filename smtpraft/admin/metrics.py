@@ -165,6 +165,10 @@ def queue_metrics(counts: dict[str, int], states: Sequence[str]) -> list[Metric]
         counter(
             "queue_kept_dropped", "Kept messages deleted for their age, or for room.", counts.get("kept_dropped", 0)
         ),
+        gauge(
+            "queue_kept_routine_messages", "The kept messages that are only a notice.", counts.get("kept_routine", 0)
+        ),
+        counter("queue_looped", "Messages that were dropped because they could loop.", counts.get("looped", 0)),
         counter("queue_lost", "Strangers' messages that failed with their notification.", counts.get("lost", 0)),
         counter("queue_repeats", "Repeats of messages with a key, which were not queued.", counts.get("repeats", 0)),
         gauge("queue_fingerprints", "Stored fingerprints of messages with a key.", counts.get("fingerprints", 0)),

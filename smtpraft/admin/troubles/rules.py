@@ -370,7 +370,7 @@ def _refusals(facts: ClusterFacts) -> Iterator[TroubleView]:
 
 
 def _losses(facts: ClusterFacts) -> Iterator[TroubleView]:
-    kept, dropped, of_strangers = facts.losses
+    kept, dropped, of_strangers, looped, *_ = facts.losses
     if dropped.messages:
         yield TroubleView(
             "lost",
@@ -402,6 +402,36 @@ def _losses(facts: ClusterFacts) -> Iterator[TroubleView]:
             f"If a relay refuses the sender, {_SEND_AS}. If the senders are forged, refuse their mail when it arrives: "
             "see `smtp.recipients`, and the filters. This ends an hour after the last such message.",
         )
+    if looped.messages:
+        yield TroubleView(
+            "lost",
+            _WARNING,
+            "Bounces or automatic replies were dropped, because they could loop",
+            [f"{_count(looped.messages, 'message', 'messages')} so far.", *_last(looped)],
+            "If a route's `send_as` address is an alias, let it lead to a local mailbox: `smtpraft config check` names "
+            "it. `smtpraft trace --state returned` finds the messages. This ends an hour after the last one.",
+        )
+
+
+def _routine_losses(facts: ClusterFacts) -> Iterator[TroubleView]:
+    kept, losses = facts.losses.kept_routine, facts.losses
+    why = "Such mail was only forwarded, or had a wrong address and a local sender without a mailbox."
+    remedy = "A rule that discards the mail for a sender such as `noreply@` also takes its notifications."
+    if kept.messages:
+        title = f"{_count(kept.messages, 'message', 'messages')} failed, and no sender reads that: kept for a week"
+        yield TroubleView(
+            "kept", _NOTICE, title, [why, *_last(kept)], f"See `smtpraft queue list --state kept`. {remedy}"
+        )
+    for gone, title in (
+        (losses.dropped_routine, "Kept mail that no sender asks for was deleted"),
+        (
+            losses.of_strangers_routine,
+            "Forwarded or misaddressed mail failed, and no sender could be told",
+        ),
+    ):
+        if gone.messages:
+            details = [f"{_count(gone.messages, 'message', 'messages')} so far. {why}", *_last(gone)]
+            yield TroubleView("lost", _NOTICE, title, details, "This ends an hour after the last such message.")
 
 
 def _last(failed: FailedMail) -> list[str]:
@@ -894,7 +924,7 @@ def _load(facts: ClusterFacts) -> Iterator[TroubleView]:
 
 RULES: Final[list[Callable[[ClusterFacts], Iterator[TroubleView]]]] = [
     *(_leaders, _stalls, _majority, _outages, _ways_out, _filters, _readiness, _lags, _queue, _certificates),
-    *(_refusals, _losses, _logins, _maildirs),
+    *(_refusals, _losses, _routine_losses, _logins, _maildirs),
     *(_settings, _document, _restored, _copies, _keys, _databases, _disks, _sightings, _nodes, _clocks, _tasks),
     *(_backups, _load),
 ]

@@ -204,7 +204,10 @@ class Monitoring:
             "mail_lost_recently",
             "1 for an hour after a failed message was deleted, and its sender could not be told.",
             "senders",
-            {"users": bool(losses.dropped.messages), "strangers": bool(losses.of_strangers.messages)},
+            {
+                "users": bool(losses.dropped.messages),
+                "strangers": bool(losses.of_strangers.messages or losses.looped.messages),
+            },
         )
         yield gauge("logins_failing", "1 while no Dovecot server checks logins.", bool(own.login_problem()))
         text = "1 if mail for other domains has gone into the default Maildirs."
