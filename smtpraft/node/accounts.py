@@ -14,6 +14,7 @@ from smtpraft.admin.routes import Route
 from smtpraft.cluster.base.queries import NO_ARGUMENTS, Members, NoArguments, Query
 from smtpraft.config import Config
 from smtpraft.control.tokens import SharedTokens
+from smtpraft.delivery.loops import alias_warnings
 from smtpraft.delivery.routes import Routes
 from smtpraft.delivery.smtp.mailboxes import Mailboxes
 from smtpraft.delivery.smtp.tokens import AccessTokens
@@ -86,6 +87,7 @@ class Accounts:
             catch_up_all=self._catch_up_all,
             wait_settings=wait_settings,
             submission=lambda: submission_of(self._config, client_facing_name(self._config.smtp.hostname)),
+            route_warnings=lambda: list(alias_warnings(self.mailboxes.routes, self.book.alias_targets)),
         )
         imports = ImportHandlers(
             records,

@@ -300,12 +300,15 @@ class PeopleHandlers(Handlers):
         catch_up_all: Callable[[], Awaitable[list[str]]],
         wait_settings: Callable[[], Awaitable[None]],
         submission: Callable[[], SubmissionView],
+        route_warnings: Callable[[], list[str]],
     ) -> None:
         """`catch_up` returns once this node has applied all changes that were committed before the call.
 
         `catch_up_all` waits for that on all members, and returns those that did not confirm it. `wait_settings`
         precedes each verdict that rests on the local domains or on `auth.users`, and raises if those are not current.
+        `route_warnings` returns what is wrong between the aliases and the routes.
         """
+        self._route_warnings = route_warnings
         self._users = logins.users
         self._disabled = logins.disabled
         self._bans = logins.bans
@@ -548,6 +551,7 @@ class PeopleHandlers(Handlers):
                 alias = self._aliases.get(name)
                 source = alias.source if alias is not None else ""
                 targets = change(alias.targets if alias is not None else ())
+                known = self._route_warnings()
                 try:
                     if targets:
                         await self._aliases.put(name, targets)
@@ -561,6 +565,7 @@ class PeopleHandlers(Handlers):
                 log.info("alias changed name=%r targets=%d", alias.name, len(alias.targets))
                 key = key or canonical_address(alias.name)
                 warnings = self._effects.of_shared_name(key) if targets else await self._effects.of_deletion(key)
+                warnings += [text for text in self._route_warnings() if text not in known or text.startswith(key)]
                 if source:
                     warnings.append(f"{key} was imported from {source}, and its next import undoes this change")
                 return ChangedAliasView(alias.name, alias.targets, warnings=warnings or UNSET)

@@ -246,6 +246,15 @@ class AddressBook:
             steps.append(address := f"{local_part}@{domain}")
         return tuple(steps)
 
+    def alias_targets(self, address: str) -> tuple[str, ...]:
+        """Return the final recipients of the alias or catch-all that gets the mail for `address`; none if in doubt."""
+        key = canonical_address(self._target_address(address) or address)
+        name, domain = self._named(key), key.rpartition("@")[2]
+        if name is None and self._has_catch_all(domain) and not self._is_verified_by_server(domain):
+            name = f"@{domain}"
+        reached = self._reached_by(name) if name is not None and name in self.aliases else None
+        return reached[0] if reached else ()
+
     def remembers(self, address: str) -> bool:
         """True if the mail store has confirmed this mailbox, and that answer still counts."""
         return self._mailboxes.is_known(canonical_address(address))
