@@ -282,7 +282,12 @@ class _Checkup:
             servers.route_findings(self._config, await self._people(), self._to or "", unit, passwords),
             asyncio.to_thread(trust_warning, self._config.delivery),
         )
-        return [*found, *provider_findings(self._config), *([warning(no_trust)] if no_trust else [])]
+        if self._review.settings.is_adopted:
+            keys = (await self._ask("/v1/dkim")).get("keys", ())
+            domains = [key["domain"] for key in keys if key["state"] == "signing"]
+        else:
+            domains = [key.domain for key in self._config.dkim.keys]
+        return [*found, *provider_findings(self._config, domains), *([warning(no_trust)] if no_trust else [])]
 
     async def _people(self) -> KnownAddresses:
         """Return the first users and aliases. A token that may not read them does not spoil the other checks."""

@@ -14,7 +14,7 @@ from smtpraft.admin.client.output import print_json, print_rows, printable, writ
 from smtpraft.cli.checks.settings import review
 from smtpraft.cli.endpoints import client_of
 from smtpraft.cli.settings import remote
-from smtpraft.cli.settings.effective import in_effect
+from smtpraft.cli.settings.effective import alias_doubts, in_effect
 from smtpraft.config import SETTINGS, configured_filters
 from smtpraft.control.editing import as_toml
 from smtpraft.node.settings.loading import load_or_fail
@@ -68,6 +68,8 @@ def _check_one(path: str | None) -> tuple[str, list[str], list[str]]:
     warnings = [*found.warnings, *found.certificate_doubts, *found.unit_doubts, *found.settings.ignored]
     if found.settings.unknown:
         warnings.append(f"only the node's own settings were checked: {found.settings.unknown}")
+    elif not problems:
+        warnings += alias_doubts(found.loaded)
     if not found.loaded.path and set(found.loaded.sources.values()) == {"default"}:
         warnings.append(f"no file was checked: none is in {local_node.ETC}; name one: smtpraft config check FILE")
     if configured_filters(found.loaded.config.smtp):

@@ -187,8 +187,18 @@ def own_sender(config: Config) -> str:
     return f"postmaster@{canonical_domain(domains[0])}"
 
 
-def provider_findings(config: Config) -> Iterator[CheckFinding]:
-    """Warn of each route to a known provider that passes on any sender. No trial shows that: it ends before DATA."""
+def provider_findings(config: Config, key_domains: Sequence[str] = ()) -> Iterator[CheckFinding]:
+    """Warn of what a known provider will refuse. No trial shows that: it ends before DATA.
+
+    `key_domains` has the domain of each DKIM key that signs.
+    """
+    hosts = (parse_destination(url).host for route in config.delivery.routes for url in route.urls)
+    twice = [domain for domain, count in Counter(map(canonical_domain, key_domains)).items() if count > 1]
+    if twice and "Amazon SES" in map(provider_of, hosts):
+        yield warning(
+            f"a route leads to Amazon SES, which refuses mail with two DKIM signatures, and {_some(twice)} has two "
+            "keys; remove them, and let SES sign: it rewrites Message-ID and Date, so ours never verify"
+        )
     for route in config.delivery.routes:
         is_for_one_sender = "@" in route.sender[1:]
         providers = filter(None, (provider_of(parse_destination(url).host) for url in route.urls))

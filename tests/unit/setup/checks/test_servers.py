@@ -175,6 +175,19 @@ def test_a_route_to_a_known_provider_should_send_as_one_address(
     assert [(level.name, f'send_as = "{ANN}"' in text) for level, text in found] == [("WARNING", True)] * is_warned
 
 
+@pytest.mark.parametrize(
+    ("host", "domains", "is_warned"),
+    [
+        ("email-smtp.eu-west-1.amazonaws.com", ["example.org", "Example.org"], True),
+        ("email-smtp.eu-west-1.amazonaws.com", ["example.org", "example.net"], False),
+        ("smtp.gmail.com", ["example.org", "example.org"], False),
+    ],
+)
+def test_amazon_ses_takes_no_mail_with_two_signatures(host: str, domains: list[str], is_warned: bool) -> None:
+    found = provider_findings(config_of(RouteSettings("*", f"smtps://{host}", send_as=ANN)), domains)
+    assert ["example.org has two keys" in text for _, text in found] == [True] * is_warned
+
+
 async def test_a_mail_server_that_is_taken_for_a_store_is_told_apart() -> None:
     server = Sink(refusing("hello", "502 5.5.2 Unknown command"))
     line = await lines(server, lambda url: config_of(RouteSettings("*", url.replace("smtp", "lmtp"))))

@@ -1,0 +1,172 @@
+"""What a whole node says and does about mail whose failure no sender reads."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import aiohttp
+import pytest
+
+from smtpraft.admin import overview
+from smtpraft.cluster.base.level import LEVEL
+from smtpraft.config import (
+    AdminSettings,
+    ClusterSettings,
+    Config,
+    DeliverySettings,
+    NodeSettings,
+    RouteSettings,
+    RuleSettings,
+    SmtpSettings,
+)
+from smtpraft.node.daemon import Daemon
+from smtpraft.spool import client as spool_client
+from tests.rig.cluster.commands import typed
+from tests.rig.cluster.daemon import ask, endpoint, started
+from tests.rig.servers.smtp_server import OK, Sink
+from tests.rig.smtp_client import send
+from tests.rig.waiting import until
+
+pytestmark = pytest.mark.slow
+
+FRIEND, STRANGER = "127.0.0.1", "127.0.0.2"
+ANN, INFO = "ann@example.org", "info@example.org"
+
+
+@dataclass
+class Site:
+    """A node with a mail store that has only `ANN`, and a relay that knows every address but `wrong…`."""
+
+    daemon: Daemon
+    session: aiohttp.ClientSession
+    store: Sink
+    relay: Sink
+
+    async def send(self, sender: str, to: str | Sequence[str], fields: str = "", source: str = FRIEND) -> None:
+        """Send a message, and wait until all that is left in the queue is kept."""
+        port, counts = self.daemon.mail.smtp.addresses[0][1], self.daemon.client.counts
+        accepted = counts()["accepted"]
+        await asyncio.to_thread(send, port, sender, to, f"{fields}Subject: hello\r\n\r\ntext\r\n", source=source)
+        await until(lambda: counts()["accepted"] > accepted, counts)
+        await self.rest()
+
+    async def rest(self) -> None:
+        counts = self.daemon.client.counts
+        await until(lambda: (now := counts())["messages"] == now["kept"], counts)
+
+    async def post(self, path: str, **body: object) -> Any:
+        status, answer = await ask(self.session, f"/v1/{path}", body)
+        assert status == 200, answer
+        return answer
+
+    async def shown(self) -> dict[str, list[str]]:
+        """Return the kinds of the troubles and of the notices that are about kept or lost mail."""
+        view = (await ask(self.session, "/v1/troubles"))[1]
+        return {
+            name: kinds
+            for name in ("troubles", "notices")
+            if (kinds := [each["kind"] for each in view[name] if each["kind"] in ("kept", "lost")])
+        }
+
+
+@contextlib.asynccontextmanager
+async def running(directory: Path, *rules: RuleSettings, send_as: str = "") -> AsyncIterator[Site]:
+    store = Sink(lambda stage, said: "550 5.1.1 unknown" if stage == "rcpt" and said != ANN else OK, lmtp=True)
+    relay = Sink(lambda stage, said: "550 5.1.1 unknown" if stage == "rcpt" and said.startswith("wrong") else OK)
+    async with store, relay:
+        routes = [RouteSettings("example.org", store.url), RouteSettings("*", relay.url, send_as=send_as)]
+        config = Config(
+            node=NodeSettings(data_dir=str(directory / "data")),
+            cluster=ClusterSettings(segment_bytes=1024 * 1024),
+            smtp=SmtpSettings(
+                listen=["127.0.0.1:0"], local_domains=["example.org"], relay_networks=[FRIEND], rules=list(rules)
+            ),
+            delivery=DeliverySettings(routes=routes),
+            admin=AdminSettings(listen="127.0.0.1:0"),
+        )
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(overview, "FRESH_S", 0.0)
+            async with started(config) as (daemon, session):
+                await until(lambda: daemon.node.status().level == LEVEL and not daemon.mail.readiness.failed())
+                yield Site(daemon, session, store, relay)
+
+
+async def test_a_shops_typos_and_forwarded_spam_are_only_notices(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with running(tmp_path, RuleSettings(recipient=["silent@example.org"], discard=True)) as site:
+        await site.send("silent@example.org", "wrong1@far.example")
+        assert (await site.shown(), site.daemon.client.counts()["bounces"]) == ({}, 0)
+
+        await site.post("aliases/put", name="sales@example.org", targets=["wrong2@far.example"])
+        await site.send("noreply@example.org", "wrong3@far.example")
+        await site.send("wrong-forged@else.example", "sales@example.org", source=STRANGER)
+        await site.send("wrong-forged@else.example", "wrong4@far.example", f"X-Sieve-Redirected-From: {ANN}\r\n")
+        assert await site.shown() == {"notices": ["kept", "lost"]}
+        assert [site.daemon.client.counts()[name] for name in ("kept", "lost")] == [1, 2]
+
+        monkeypatch.setattr(spool_client, "KEPT_MS", -1000)
+        assert await site.daemon.client.expire_kept() == 1
+        assert await site.shown() == {"notices": ["lost", "lost"]}
+
+        await site.send("sales@example.org", "wrong5@far.example")
+        await site.send("noreply@example.org", "wrong6@far.example")
+        assert await site.shown() == {"troubles": ["kept"], "notices": ["kept", "lost", "lost"]}
+
+
+async def test_a_send_as_address_that_leads_out_is_named_and_its_dropped_bounces_are_shown(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    async with running(tmp_path, send_as=INFO) as site:
+        assert "warnings" not in await site.post("aliases/put", name=INFO, targets=[ANN])
+        await site.post("aliases/put", name=INFO, targets=["team@example.org"])
+        (warning,) = (await site.post("aliases/add", name="team@example.org", targets=["ben@far.example"]))["warnings"]
+        assert warning.startswith(f"{INFO} is a route's send_as address, and an alias for ben@far.example")
+        assert "warnings" not in await site.post("aliases/add", name="sales@example.org", targets=["ben@far.example"])
+
+        (file := tmp_path / "node.toml").write_text(
+            f'[node]\ndata_dir = "{tmp_path}/other"\n[admin]\nlisten = "{endpoint(site.daemon)}"\n'
+            '[smtp]\nlisten = ["127.0.0.1:2525"]\nlocal_domains = ["example.org"]\n'
+            f'[delivery]\nroutes = [{{ domain = "*", to = "{site.relay.url}", send_as = "{INFO}" }}]\n'
+        )
+        assert warning in (await typed(capsys, "config", "check", str(file)))[2]
+
+        await site.send("scanner@office.lan", "wrong@far.example")
+        assert sorted(mail.recipients for mail in site.relay.received) == [["ben@far.example"], ["scanner@office.lan"]]
+        assert await site.shown() == {}
+        found = (await ask(site.session, "/v1/search?recipient=ben@far.example"))[1]
+        assert "a notification about" in str(found)
+
+        await site.send("", INFO, source=STRANGER)
+        assert (await site.shown(), len(site.relay.received)) == ({"troubles": ["lost"]}, 2)
+        async with site.session.get("/metrics") as answer:
+            assert "smtpraft_queue_looped_total 1.0" in await answer.text()
+
+
+async def test_released_mail_follows_corrected_aliases_and_reaches_nobody_twice(tmp_path: Path) -> None:
+    redirect = RuleSettings(recipient=["boss@example.org"], set_recipient="wrong3@far.example")
+    async with running(tmp_path, redirect) as site:
+        await site.post("aliases/put", name="boss@example.org", targets=["boss@far.example"])
+        await site.post("aliases/put", name="team@example.org", targets=["ben@far.example", "wrong1@far.example"])
+        await site.post("aliases/put", name="gone@example.org", targets=["nobody@example.org"])
+        await site.send("wrong@lan.example", "team@example.org")
+        await site.send("wrong@lan.example", ["gone@example.org", "cay@far.example"])
+        await site.send("wrong@lan.example", "boss@example.org")
+        kept = [each["id"] for each in (await ask(site.session, "/v1/queue"))[1]["messages"]]
+        site.relay.received.clear()
+
+        await site.post("aliases/put", name="team@example.org", targets=["ben@far.example", "dan@far.example", ANN])
+        await site.post("aliases/put", name="gone@example.org", targets=[ANN])
+        assert (await site.post("queue/release", ids=kept[:1]))["changed"] == 1
+        await site.rest()
+        assert (await site.post("queue/release", all=True))["changed"] == len(kept) - 1
+        await site.rest()
+        (forwarded,) = site.relay.received
+        assert (forwarded.recipients, forwarded.sender[:5]) == (["dan@far.example"], "SRS0=")
+        assert [(mail.sender, mail.recipients) for mail in site.store.received] == [("wrong@lan.example", [ANN])] * 2
+        assert [each["id"] for each in (await ask(site.session, "/v1/queue"))[1]["messages"]] == kept[2:]
