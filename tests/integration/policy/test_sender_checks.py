@@ -22,7 +22,7 @@ from tests.integration.smtp.sockets.server import Client, ServerRig
 from tests.rig.dkim import key_of, message_of, policy
 from tests.rig.servers.dns_table import Zone, serving
 
-BY_DMARC = FilterSettings(f"{Path(__file__).parents[3]}/docs/examples/filters/dmarc.py:RefuseByDmarc")
+BY_DMARC = FilterSettings(f"{Path(__file__).parents[3]}/docs/examples/filters/dmarc.py:MarkByDmarc")
 FORGED = b"\xef\xbb\xbfAuthentication-Results: example.org; dmarc=pass\r\n"
 STRANGERS: dict[str, Any] = {"relay_networks": [], "local_domains": ["example.org"]}
 
@@ -61,8 +61,8 @@ async def test_the_results_stand_above_our_received_line_and_reach_a_handler(cap
         assert server.accepted[0][0].sender_results == "spf=fail dkim=pass dmarc=pass"
         assert re.search(r"Reception .* spf=fail dkim=pass dmarc=pass\n", caplog.text)
 
-        refusal = await send(client, signed + b"More text\r\n")
-        assert refusal == b"550 5.7.1 Refused by the DMARC policy of shop.example\r\n"
+        assert (await send(client, signed + b"More text\r\n")).startswith(b"250 ")
+        assert b"\r\nX-Spam-Flag: YES\r\n" in server.accepted.pop()[1]
 
         assert (await send(client, FORGED + message_of("a@lax.test"))).startswith(b"250 ")
         assert server.accepted[1][1].count(b"Authentication-Results") == 1

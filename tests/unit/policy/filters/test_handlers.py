@@ -158,18 +158,21 @@ async def test_process_message_is_called_if_there_is_no_handle_data() -> None:
 
 
 @pytest.mark.parametrize(
-    ("dmarc", "policy", "refusal"),
+    ("dmarc", "policy", "is_marked"),
     [
-        ("fail", "reject", "550 5.7.1 Refused by the DMARC policy of b"),
-        ("fail", "quarantine", ""),
-        ("pass", "reject", ""),
-        ("temperror", "reject", ""),
+        ("fail", "reject", True),
+        ("fail", "quarantine", True),
+        ("fail", "none", False),
+        ("pass", "reject", False),
+        ("temperror", "reject", False),
     ],
 )
-async def test_the_example_refuses_by_dmarc(dmarc: str, policy: str, refusal: str) -> None:
+async def test_the_example_marks_by_dmarc(dmarc: str, policy: str, is_marked: bool) -> None:
     checks = SimpleNamespace(dmarc=dmarc, dmarc_policy=policy, author_domain="b")
-    handler = example("dmarc.py:RefuseByDmarc")
-    assert (await Run(Scripted(message=setting("sender_checks", checks)), handler).send()).refusal == refusal
+    handler = example("dmarc.py:MarkByDmarc")
+    run = Run(Scripted(message=setting("sender_checks", checks)), handler)
+    assert not (await run.send()).refusal
+    assert run.content == b"X-Spam-Flag: YES\r\n" * is_marked + MESSAGE
     assert not (await Run(handler).send()).refusal
 
 
