@@ -13,13 +13,12 @@ A rule that discards the mail for an address also takes its notifications. The m
 from __future__ import annotations
 
 import logging
-import re
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
-from smtpraft.delivery.attempt import Answer
 from smtpraft.delivery.bounce import Action
+from smtpraft.delivery.judge import refuses_address
 from smtpraft.delivery.outcomes import Notice
 from smtpraft.delivery.routes import Destination, Routes
 from smtpraft.features import Feature
@@ -27,13 +26,6 @@ from smtpraft.protocols.mail.mailbox import canonical_address
 from smtpraft.spool.types import Outcome
 
 log = logging.getLogger("smtpraft.delivery.delivery")
-
-_ADDRESS_STATUSES: Final = ("5.1.1", "5.1.2", "5.1.3", "5.1.6", "5.1.10", "5.2.1", "5.2.2", "5.4.4")  # RFC 3463
-_ADDRESS_WORDS: Final = re.compile(
-    r"(?:no such|unknown|invalid) (?:user|recipient|mailbox|address)|unroute?able address|recipient address rejected"
-    r"|(?:user|recipient|mailbox|address)\S{0,9} (?:unknown|unavailable|not found|does not exist)",
-    re.IGNORECASE,
-)
 
 
 class Letter(NamedTuple):
@@ -76,7 +68,7 @@ class Addressing:
         if outcome.warns:
             to = [address for address in to if not self._send_as(address)]
         failures = [one for one in notice.recipients if one.action is Action.FAILED]
-        is_refused = bool(failures) and all(not one.expired and _refuses_address(one.answer) for one in failures)
+        is_refused = bool(failures) and all(not one.expired and refuses_address(one.answer) for one in failures)
         copies = []
         mailbox = next(filter(None, map(self._send_as, to)), destination.send_as)
         if mailbox and failures and outcome.is_own and not self._is_discarded(mailbox, outcome):
@@ -108,10 +100,3 @@ class Addressing:
         """True for a local address that is no alias. Its mail store will say whether it has a mailbox."""
         is_local = self._routes().has_domain_of(address)
         return is_local and list(recipients) == [address] and self._level() >= Feature.LOSS_KINDS
-
-
-def _refuses_address(answer: Answer) -> bool:
-    """True if a failure says that the recipient's address is wrong, or that its mailbox takes no mail."""
-    if answer.status in _ADDRESS_STATUSES:
-        return True
-    return not answer.status.startswith("5.7.") and _ADDRESS_WORDS.search(answer.text) is not None

@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from smtpraft.delivery.attempt import DATA, END_OF_DATA, MAIL, RCPT, Answer, Concern, Verdict, as_deferral
+from smtpraft.delivery.loops import is_loop
 from smtpraft.delivery.routes import MX, NO_ROUTE, Destination, Routes
 from smtpraft.delivery.smtp import providers
 from smtpraft.delivery.smtp.course import Course
@@ -56,6 +57,13 @@ def words_of(answer: Answer) -> Words:
     if providers.SENDER.search(text):
         return Words.SENDER
     return Words.ADDRESS if names_recipient and providers.ADDRESS.search(text) else Words.UNKNOWN
+
+
+def refuses_address(answer: Answer, *, is_relay: bool = False) -> bool:
+    """True if a failure says that the recipient's address takes no mail. A relay must say so in known words."""
+    if (words := words_of(answer)) is not Words.UNKNOWN or is_relay or providers.RELAYING.search(answer.text):
+        return words is Words.ADDRESS
+    return answer.status in providers.VAGUE_ADDRESS and answer.command not in (MAIL, DATA, END_OF_DATA)
 
 
 class Failure(NamedTuple):
@@ -344,13 +352,11 @@ class Judge:
         return as_deferral(answer)._replace(wait_ms=wait_ms)
 
     def _note(self, route: _Route, to: Destination, message: str, name: str, address: str, answer: Answer) -> None:
-        words, before, since_ms = words_of(answer), route.failed.pop(message, None), self._now_ms()
-        is_vague = answer.status in providers.VAGUE_ADDRESS and words is Words.UNKNOWN and to not in self._relays
-        is_vague = is_vague and not providers.RELAYING.search(answer.text)
-        is_address = words is Words.ADDRESS or (is_vague and answer.command not in (MAIL, DATA, END_OF_DATA))
+        before, since_ms = route.failed.pop(message, None), self._now_ms()
         if before is not None and before.deliveries == route.deliveries and answer.verdict is Verdict.DEFERRED:
             since_ms = before.since_ms
-        if words is not Words.LATER:  # such mail is a trouble only when it ages
+        if words_of(answer) is not Words.LATER and not is_loop(answer):  # these have troubles of their own
+            is_address = refuses_address(answer, is_relay=to in self._relays)
             failed = _Failed(to, name, address.lower(), answer, is_address, since_ms, route.deliveries)
             put_bounded(route.failed, message, failed, REMEMBERED_MAX)
 

@@ -556,6 +556,7 @@ class Routes:
         """The SMTP servers that pass mail on. One that has a route of its own for a local domain is a mail store."""
         stores = {self._find(domain, ()) for domain in self._local} - self.smart_hosts
         return frozenset(to for to in self.destinations if to.transport is RouteKind.SMTP and not to.mx) - stores
+
     def has_domain_of(self, address: str) -> bool:
         """True if `address` is in a local domain."""
         return canonical_domain(split(address)[1]) in self._local

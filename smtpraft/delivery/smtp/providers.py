@@ -24,7 +24,13 @@ ACCOUNT: Final = re.compile(  # 5.4.5 is Gmail's, the others Microsoft's. "Quota
     r"|\b(?:daily (?:message|smtp relay)|sending) (?:limit|quota)\b"
 )
 ADDRESS_STATUSES: Final = ("5.1.1", "5.1.2", "5.1.3", "5.1.10", "5.2.1", "5.2.2", "4.1.1", "4.1.2")  # RFC 3463
-VAGUE_ADDRESS: Final = ("5.0.0", "5.1.0", "5.4.1", "5.4.4")  # about an address before DATA, unless a relay says so
+VAGUE_ADDRESS: Final = (
+    "5.0.0",
+    "5.1.0",
+    "5.1.6",
+    "5.4.1",
+    "5.4.4",
+)  # before DATA, and not at a relay
 ADDRESS: Final = re.compile(
     r"(?i)\b(?:user unknown|(?:unknown|no such|invalid) (?:user|mailbox|recipient)\b(?! ?name)|illegal address"
     r"|(?:user|mailbox|recipient|domain) (?:not found|does not exist)|unrouteable address|mailbox (?:is )?full)"
