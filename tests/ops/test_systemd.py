@@ -172,7 +172,7 @@ def test_programs_send_through_the_node_or_their_mail_waits_for_it(booted: Machi
     message = "From: www (a page)\nTo: root\nSubject: hello\n\nIt works.\n"
     as_user = ("runuser", "-u", "nobody", "--", "/usr/sbin/sendmail", "-t", "-i")
     kept = booted.run(*as_user, given=message, check=False)
-    assert (kept.returncode, "is kept in /var/spool/smtpraft" in kept.stderr) == (75, True), kept
+    assert (kept.returncode, "is kept in /var/spool/smtpraft" in kept.stderr) == (0, True), kept
     assert "1 more in /var/spool/smtpraft" in booted.run("mailq", check=False).stdout
     booted.run("systemctl", "start", NODE)
     booted.wait("smtpraft-kept.service", "ActiveState", "inactive", timeout_s=60)

@@ -1,15 +1,16 @@
-"""Keeps mail on the local disk until a node accepts it, as exit status 75 of sendmail(8) promises.
+"""Keeps mail on the local disk until a node accepts it. `sendmail` then exits with 0, as Postfix's does.
 
-PHP's mail() treats that status as success and cron ignores it, so a message that is not kept would be lost.
+PHP's mail() treats the status 75 as success and cron ignores it, so a message that is not kept would be lost.
 
     /var/spool/smtpraft     created by the package smtpraft-sendmail with mode 1733: anyone can add a file, and
                             only root can list and send them. Without this directory nothing is kept.
-    NAME.mail               {"sender": …, "recipients": […]} on one line, then the message
+    NAME.mail               {"sender": …, "recipients": […], "reports": […]} on one line, then the message
     NAME.refused            the same, if it could be neither sent nor bounced; needs an operator
 """
 
 from __future__ import annotations
 
+import contextlib
 import fcntl
 import json
 import os
@@ -22,16 +23,16 @@ from typing import Final
 from smtpraft.admin.client.exits import CommandError, Exit
 from smtpraft.cli.sendmail.message import Mail
 from smtpraft.cli.sendmail.servers import SubmissionServer
-from smtpraft.cli.sendmail.submission import submit
+from smtpraft.cli.sendmail.submission import NO_REPORTS, SubmissionReports, submit, xtext
 
 DIRECTORY: Final = Path("/var/spool/smtpraft")
 _BYTES_MAX: Final = 1 << 31  # the highest value of smtp.max_message_bytes
 
 
-def keep(mail: Mail) -> bool:
-    """Write `mail` to the maildrop directory. Return False if the directory is missing or the write fails."""
+def keep(mail: Mail, reports: SubmissionReports = NO_REPORTS) -> bool:
+    """Write `mail` to the maildrop directory, and sync it. If that fails, leave no file, and return False."""
     name = DIRECTORY / f"{time.time_ns():x}.{os.getpid()}"
-    envelope = json.dumps({"sender": mail.sender, "recipients": mail.recipients}).encode()
+    envelope = json.dumps({"sender": mail.sender, "recipients": mail.recipients, "reports": reports}).encode()
     try:
         with open(os.open(name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
             file.write(envelope + b"\n" + mail.content)
@@ -40,7 +41,9 @@ def keep(mail: Mail) -> bool:
             os.rename(name, f"{name}.mail")
             os.fsync(file.fileno())  # for the rename: only root may open the directory to sync it
     except OSError:
-        name.unlink(missing_ok=True)
+        for path in (name, f"{name}.mail"):  # the caller will send the message again
+            with contextlib.suppress(OSError):
+                os.unlink(path)
         return False
     return True
 
@@ -73,7 +76,8 @@ def send_kept(servers: Sequence[SubmissionServer], domain: str) -> None:
                     raise ValueError("not a message file")
                 envelope = json.loads(file.readline())
                 mail = Mail(str(envelope["sender"]), tuple(map(str, envelope["recipients"])), file.read())
-                problem = _forward(mail, servers, domain, about.st_mtime_ns // 1_000_000)
+                reports = SubmissionReports(*map(str, envelope.get("reports", ())))  # 0.4.0 wrote none
+                problem = _forward(mail, reports, servers, domain, about.st_mtime_ns // 1_000_000)
                 if not problem:
                     path.unlink()
         except BlockingIOError:
@@ -87,22 +91,26 @@ def send_kept(servers: Sequence[SubmissionServer], domain: str) -> None:
         raise CommandError(Exit.DATA, *problems)
 
 
-def _forward(mail: Mail, servers: Sequence[SubmissionServer], domain: str, kept_ms: int) -> str:
+def _forward(
+    mail: Mail, reports: SubmissionReports, servers: Sequence[SubmissionServer], domain: str, kept_ms: int
+) -> str:
     """Send one message, or its bounce if it is refused. Return "" if either worked, otherwise the reason.
 
     Raises:
         CommandError: TEMPFAIL.
     """
-    reason = _refusal(mail, servers, domain)
+    reason = _refusal(mail, servers, domain, reports)
     if not reason:
         return ""
-    notice = _notice(mail, reason, domain, kept_ms)
+    notice = _notice(mail, reports, reason, domain, kept_ms) if reports.wants_bounce else None
     return reason if notice is None or _refusal(notice, servers, domain) else ""
 
 
-def _refusal(mail: Mail, servers: Sequence[SubmissionServer], domain: str) -> str:
+def _refusal(
+    mail: Mail, servers: Sequence[SubmissionServer], domain: str, reports: SubmissionReports = NO_REPORTS
+) -> str:
     try:
-        submit(mail, servers, domain)
+        submit(mail, servers, domain, reports)
     except CommandError as error:
         if error.status == Exit.TEMPFAIL:
             raise
@@ -110,14 +118,15 @@ def _refusal(mail: Mail, servers: Sequence[SubmissionServer], domain: str) -> st
     return ""
 
 
-def _notice(mail: Mail, reason: str, domain: str, kept_ms: int) -> Mail | None:
+def _notice(mail: Mail, reports: SubmissionReports, reason: str, domain: str, kept_ms: int) -> Mail | None:
     """Return the bounce for a refused `mail`, or None if it has no usable sender."""
     from smtpraft.delivery.attempt import Answer, Verdict
     from smtpraft.delivery.bounce import OriginalMessage, ReportedRecipient, notification
 
     answer = Answer(Verdict.FAILED, 0, "5.0.0", reason)
     lost = [ReportedRecipient(recipient, answer, answer.status, False, "") for recipient in mail.recipients]
-    returned = OriginalMessage("kept", mail.sender, kept_ms, [mail.content])
+    envelope_id, only_header = xtext(reports.envelope_id), reports.returned.lower() == "hdrs"
+    returned = OriginalMessage("kept", mail.sender, kept_ms, [mail.content], envelope_id, only_header)
     now_ms = time.time_ns() // 1_000_000
     notice = notification(returned, lost, hostname=domain, now_ms=now_ms, token=os.urandom(16).hex())
     return None if notice is None else Mail("", (mail.sender,), notice.content)

@@ -15,11 +15,11 @@ import codecs
 import os
 import re
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from typing import BinaryIO, Final, NamedTuple
 
 from smtpraft.admin.client.exits import CommandError, Exit
-from smtpraft.cli.sendmail.aliases import expanded
+from smtpraft.cli.sendmail.aliases import MachineAliases
 from smtpraft.protocols.mail import header
 from smtpraft.protocols.mail.addresslist import read_list
 from smtpraft.protocols.mail.lineends import crlf
@@ -46,6 +46,15 @@ class Mail(NamedTuple):
     recipients: tuple[str, ...]
     content: bytes
 
+    @property
+    def has_key(self) -> bool:
+        """True if the header has a key against repeats."""
+        return any(header.name(field) == b"idempotency-key" for field in header.leading_fields(self.content))
+
+    def keyed(self, key: str) -> Mail:
+        """Return the message with `key` as its key against repeats, unless it has one."""
+        return self if self.has_key else self._replace(content=f"Idempotency-Key: {key}\r\n".encode() + self.content)
+
 
 class Author(NamedTuple):
     """The sender's identity, from the command line and the system."""
@@ -57,8 +66,7 @@ class Author(NamedTuple):
     sender: str | None = None
     """The value of `-f`: "" or <> for the null sender, None if the option is absent."""
     name: str = ""
-    aliases: Mapping[str, list[str]] | None = None
-    """Maps local names to the addresses that receive their mail."""
+    aliases: MachineAliases | None = None
     find_domain: Callable[[], str] | None = None
     """Returns the domain for addresses without one, in place of `domain`. It may wait for DNS."""
 
@@ -67,6 +75,10 @@ class Author(NamedTuple):
         if split(address)[1]:
             return address
         return complete(address, self.find_domain() if self.find_domain else self.domain)
+
+    def recipients(self, addresses: Sequence[str]) -> tuple[str, ...]:
+        """Return the addresses that get the mail for `addresses`, each once and with a domain."""
+        return tuple(dict.fromkeys(map(self.complete, self.aliases.expanded(addresses) if self.aliases else addresses)))
 
 
 class _Field(NamedTuple):
@@ -127,8 +139,7 @@ def compose(
         fields = [_completed(field, author) for field in fields]
     fields = _with_missing(fields, resent, author, sender)
     content = b"".join(field.raw for field in fields if field.name not in _DROPPED) + b"\r\n" + body
-    everybody = dict.fromkeys(map(author.complete, expanded(found, author.aliases or {})))
-    return Mail(sender, tuple(everybody), content), unreadable
+    return Mail(sender, author.recipients(found), content), unreadable
 
 
 def _split(text: bytes) -> tuple[list[_Field], bytes]:

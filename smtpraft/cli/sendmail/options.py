@@ -31,7 +31,7 @@ OPTIONS: Final = (
     SendmailOption("fr", "ADDRESS", "the envelope sender, which receives bounces; <> for none"),
     SendmailOption("F", "NAME", "the sender's name, if the header has no From"),
     SendmailOption(
-        "b", "MODE", "m: send (default); s: SMTP on stdin; p: list the queue; v: check addresses; i: nothing to do"
+        "b", "MODE", "m: send (default); s: SMTP on stdin; p: list the queue; v: check addresses; i: check aliases"
     ),
     SendmailOption(
         "q", "WHAT", "try deferred mail now; -qI: with this in its id, -qR: recipient, -qS: sender", attached=True
@@ -57,7 +57,7 @@ MODES: Final = {
     "s": "smtp",
     "p": "list",
     "v": "verify",
-    "i": "nothing",  # /etc/aliases is read for each message
+    "i": "aliases",
     "h": "nothing",  # the host status database, which does not exist, as in Postfix
     "H": "nothing",
     "d": "daemon",
@@ -68,7 +68,7 @@ MODES: Final = {
 _BY_LETTER: Final = {letter: option for option in OPTIONS for letter in option.letters}
 _EXIM_PAIRS: Final = re.compile(r"M[a-z]{1,2}|[APX]")  # `-oMr spam-scanned`: the value is the next word
 _NUMBER: Final = re.compile(r"[0-9][0-9.,smhdw-]*")  # a value, not an address: `-d 0.1`, `-q 30m`
-_LONG: Final = ("servers", "send-kept", "help", "version")
+_LONG: Final = ("servers", "send-kept", "no-keep", "help", "version")
 
 
 class Request:
@@ -82,6 +82,7 @@ class Request:
     full_name: str | None = None
     as_named: bool = False
     gateway: bool = False
+    keeps: bool = True
     quiet: bool = False
     verbose: bool = False
     which: str = ""
@@ -117,7 +118,7 @@ def read(words: Sequence[str]) -> Request:
             case "b":
                 request.mode = _mode(value)
             case "I":
-                request.mode = "nothing"
+                request.mode = "aliases"
             case "q":
                 _read_flush(request, value)
             case "o" if value[:1] == "i":
@@ -142,6 +143,8 @@ def read(words: Sequence[str]) -> Request:
                 request.servers = value
             case "send-kept":
                 request.mode = "kept"
+            case "no-keep":
+                request.keeps = False
             case "help" | "version":
                 request.mode = name
     if request.mode == "flush" and request.recipients:

@@ -1,11 +1,11 @@
 """Runs sendmail's modes. The exit statuses are those of sysexits.h:
 
-0   a majority of nodes has the message on disk
+0   a majority of nodes has the message on disk or, without --no-keep, this machine has and will send it
 64  the command line is wrong, or names no recipient
 65  the message or an address is invalid
 67  a recipient is refused, and the message is not sent to any
 69  the message is refused
-75  no node accepts mail now; stderr says whether the message is kept
+75  no node accepts mail now, and the message is not kept
 78  a configuration file cannot be read
 
 Programs start sendmail once for each message, so what an ordinary message does not need is imported where it is used.
@@ -13,19 +13,21 @@ Programs start sendmail once for each message, so what an ordinary message does 
 
 from __future__ import annotations
 
+import contextlib
 import os
 import pwd
 import sys
 from collections.abc import Sequence
-from functools import cache
+from functools import cache, partial
 from typing import BinaryIO
 
 from smtpraft._version import __version__
 from smtpraft.admin.client.exits import CommandError, Exit
-from smtpraft.cli.sendmail.aliases import expanded, machine_aliases
+from smtpraft.admin.client.output import printable
+from smtpraft.cli.sendmail.aliases import MachineAliases
 from smtpraft.cli.sendmail.message import Author, compose, named, read_text
 from smtpraft.cli.sendmail.options import Request, read
-from smtpraft.cli.sendmail.servers import default_domain, find_servers
+from smtpraft.cli.sendmail.servers import SubmissionServer, default_domain, find_servers
 from smtpraft.cli.sendmail.submission import NotTaken, SubmissionReports, submit, verify
 from smtpraft.protocols.mail.hostdomain import RESOLVER_S, host_domain
 
@@ -50,7 +52,7 @@ def _run(request: Request) -> int:
         case "smtp":
             from smtpraft.cli.sendmail.dialogue import converse
 
-            servers, _ = find_servers(request.servers, os.environ)
+            servers, _ = _servers(request)
             if sys.stdout is None:
                 raise CommandError(Exit.USAGE, "-bs: stdout is closed")
             converse(servers, _stdin().fileno(), sys.stdout.fileno())
@@ -70,6 +72,8 @@ def _run(request: Request) -> int:
             return flush(request.which)
         case "kept":
             _send_kept(request)
+        case "aliases":
+            MachineAliases("", partial(_warn, request)).check()
         case "daemon":
             advice = (
                 "`smtpraft serve` runs a node, which tries deferred mail by itself; with systemd: smtpraft@.service"
@@ -85,12 +89,13 @@ def _run(request: Request) -> int:
 
 
 def _send(request: Request) -> int:
-    servers, hostname = find_servers(request.servers, os.environ)
+    servers, hostname = _servers(request)
     text = read_text(_stdin(), dot_ends=not request.ignore_dots)
     author = _author(request, hostname)
     mail, unreadable = compose(
         text, author, request.recipients, from_header=request.from_header, gateway=request.gateway
     )
+    mail = mail.keyed(os.urandom(16).hex())
     reports = SubmissionReports(request.notify, request.returned, request.envelope_id)
     try:
         said = submit(mail, servers, author.domain, reports)
@@ -99,31 +104,42 @@ def _send(request: Request) -> int:
             raise
         from smtpraft.cli.sendmail.maildrop import DIRECTORY, keep
 
-        if keep(mail._replace(recipients=error.left)):
-            kept = f"the message is kept in {DIRECTORY} and sent as soon as a node takes mail"
-        else:
-            kept = "the message is not sent, and not kept here: send it again"
-        raise CommandError(error.status, *error.lines, kept) from None
-    if request.verbose:
-        print(said)
-    for piece in unreadable:
-        print(f"smtpraft: sent, but not to {piece!r}, which is not a valid address", file=sys.stderr)
+        if not (request.keeps and keep(mail._replace(recipients=error.left), reports)):
+            lost = "the message is not sent, and not kept here: send it again"
+            raise CommandError(error.status, *error.lines, lost) from None
+        _warn(request, *error.lines, f"the message is kept in {DIRECTORY} and sent as soon as a node takes mail")
+    else:
+        if request.verbose:
+            print(said)
+    _warn(request, *(f"sent, but not to {piece!r}, which is not a valid address" for piece in unreadable))
     return Exit.OK
+
+
+def _warn(request: Request, *lines: str) -> None:
+    """Print to stderr. A failure must not change the exit status, or the caller would send the message again."""
+    if not request.quiet and sys.stderr is not None:
+        with contextlib.suppress(OSError):
+            for line in lines:
+                print(f"smtpraft: {printable(line)}", file=sys.stderr)
+
+
+def _servers(request: Request) -> tuple[list[SubmissionServer], str]:
+    return find_servers(request.servers, os.environ, partial(_warn, request))
 
 
 def _send_kept(request: Request) -> None:
     from smtpraft.cli.sendmail.maildrop import send_kept, waiting
 
-    servers, hostname = find_servers(request.servers, os.environ)
+    servers, hostname = _servers(request)
     if waiting():
         send_kept(servers, host_domain(hostname, wait_s=RESOLVER_S))
 
 
 def _verify(request: Request) -> int:
     """Print for each address whether a node would accept mail for it. Nothing is sent."""
-    servers, hostname = find_servers(request.servers, os.environ)
+    servers, hostname = _servers(request)
     author = _author(request, hostname)
-    addresses = [author.complete(address) for address in expanded(named(request.recipients), author.aliases or {})]
+    addresses = author.recipients(named(request.recipients))
     if not addresses:
         raise CommandError(Exit.USAGE, "-bv: name the addresses to check")
     status = Exit.OK
@@ -143,9 +159,10 @@ def _author(request: Request, hostname: str) -> Author:
     name = request.full_name
     if name is None:
         name = os.environ.get("NAME") or ("" if request.sender else whole)
-    aliases = {} if request.as_named else machine_aliases()
+    domain = host_domain(hostname, dns=False)
+    aliases = None if request.as_named else MachineAliases(domain, partial(_warn, request))
     find_domain = cache(lambda: default_domain(os.environ) or host_domain(hostname, wait_s=RESOLVER_S))
-    return Author(user, host_domain(hostname, dns=False), request.sender, _decoded(name), aliases, find_domain)
+    return Author(user, domain, request.sender, _decoded(name), aliases, find_domain)
 
 
 def _decoded(name: str) -> str:

@@ -12,11 +12,12 @@ from __future__ import annotations
 
 import ipaddress
 import os
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Final, NamedTuple
 
 from smtpraft.admin.client import local_node
 from smtpraft.admin.client.exits import CommandError, Exit
+from smtpraft.cli.sendmail.machinefile import read_machine_file
 
 SERVERS_FILE: Final = "smtp-servers"
 SERVERS_VARIABLE: Final = "SMTPRAFT_SMTP_SERVERS"
@@ -37,19 +38,22 @@ class SubmissionServer(NamedTuple):
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
 
 
-def find_servers(given: str, environ: Mapping[str, str]) -> tuple[list[SubmissionServer], str]:
+def find_servers(
+    given: str, environ: Mapping[str, str], warn: Callable[[str], None] = lambda _: None
+) -> tuple[list[SubmissionServer], str]:
     """Return the servers to try, in order, and the local node's `smtp.hostname` (`localhost` without a node).
 
-    `given` is the value of `--servers`.
+    `given` is the value of `--servers`. `warn` is called if the file of servers cannot be read.
 
     Raises:
         CommandError: USAGE or CONFIG; a server or a configuration file is invalid.
     """
-    named = _items(given or environ.get(SERVERS_VARIABLE, "") or _in_file())
+    named = given or environ.get(SERVERS_VARIABLE, "")
+    servers = [_server(text) for text in _items(named)] if named else _in_file(warn)
     nodes = local_node.local_nodes(None, environ)
     hostname = next((name for node in nodes if (name := node.setting("smtp.hostname")) != "localhost"), "localhost")
-    if named:
-        return [_server(text) for text in named], hostname
+    if servers:
+        return servers, hostname
     found: list[SubmissionServer] = []
     for node in nodes:
         has_certificate = node.has_certificate
@@ -95,22 +99,20 @@ def _wants_login(role: str, address: str, has_certificate: bool) -> bool:
     )
 
 
-def _in_file() -> str:
-    try:
-        text = (local_node.ETC / SERVERS_FILE).read_text("utf-8")
-    except OSError:
-        return ""
-    return ",".join(line.partition("#")[0] for line in text.splitlines())
+def _in_file(warn: Callable[[str], None]) -> list[SubmissionServer]:
+    path = local_node.ETC / SERVERS_FILE
+    lines = enumerate(read_machine_file(path, warn).split("\n"), start=1)
+    return [_server(text, f"{path}:{number}: ") for number, line in lines for text in _items(line.partition("#")[0])]
 
 
 def _items(text: str) -> list[str]:
     return [item.strip() for item in text.split(",") if item.strip()]
 
 
-def _server(text: str) -> SubmissionServer:
+def _server(text: str, place: str = "") -> SubmissionServer:
     host, _, port = text.rpartition(":")
     if not host or not port.isascii() or not port.isdigit() or not 0 < int(port[:6]) < 65536:
-        raise CommandError(Exit.USAGE, f"{text!r} is not a valid server: write host:port")
+        raise CommandError(Exit.USAGE, f"{place}{text!r} is not a valid server: write host:port")
     return SubmissionServer(host.strip("[]"), int(port))
 
 

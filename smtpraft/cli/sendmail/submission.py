@@ -4,7 +4,8 @@
     failure before the final dot      no server has the message yet: try the next
     4yz to the final dot              the message will not be delivered (RFC 5321 §4.2.5): try the next
     5yz to the final dot              stop: the next server would refuse it too
-    no reply to the final dot         stop: it may have been accepted, and could arrive twice (RFC 1047)
+    no reply to the final dot         it may have been accepted. Try the next only if the message has a key, and the
+                                      server has offered XIDEMPOTENCY: otherwise it could arrive twice (RFC 1047)
 
 smtplib sends the text and the dot in one write, so it cannot tell the last case from the second.
 """
@@ -55,8 +56,13 @@ class SubmissionReports(NamedTuple):
     returned: str = ""
     envelope_id: str = ""
 
+    @property
+    def wants_bounce(self) -> bool:
+        """True unless a valid `-N` leaves failures out."""
+        return "failure" in self.notify.lower() or not re.fullmatch(_NOTIFY, self.notify)
 
-_NO_REPORTS: Final = SubmissionReports()
+
+NO_REPORTS: Final = SubmissionReports()
 
 
 class MessageRefused(Exception):
@@ -67,6 +73,10 @@ class MessageRefused(Exception):
         self.status = status
         self.final = final
         """True if no other server may be tried."""
+
+
+class ReplyLost(Exception):
+    """The final dot got no reply, so the server may have accepted the message. The text says why."""
 
 
 class NotTaken(CommandError):
@@ -166,16 +176,18 @@ class SubmissionConnection:
         return {keyword.upper(): parameters for keyword, _, parameters in offered}
 
 
-def submit(mail: Mail, servers: Sequence[SubmissionServer], name: str, reports: SubmissionReports = _NO_REPORTS) -> str:
+def submit(mail: Mail, servers: Sequence[SubmissionServer], name: str, reports: SubmissionReports = NO_REPORTS) -> str:
     """Send `mail` to `servers`, in order, until it is accepted for all recipients. Return the last reply.
 
     `name` is this machine's name, for EHLO.
 
     Raises:
-        NotTaken: recipients remain. The status is TEMPFAIL unless a recipient or the message was refused for good.
+        NotTaken: recipients remain. The status is TEMPFAIL unless a recipient or the message was refused for good,
+            and no server can have accepted it.
     """
     failures: list[str] = []
     status = Exit.TEMPFAIL
+    may_be_taken = False
     left = list(mail.recipients)
     for number, server in enumerate(servers, start=1):
         patience_s = REPLY_WITH_OTHERS_S if number < len(servers) else REPLY_S
@@ -192,6 +204,13 @@ def submit(mail: Mail, servers: Sequence[SubmissionServer], name: str, reports: 
                         return str(answer)
         except NoReply as error:
             failures.append(f"{server}: {error}")
+        except ReplyLost as error:
+            may_be_taken = True
+            is_safe = "XIDEMPOTENCY" in extensions and mail.has_key
+            risk = "" if is_safe else ": sent again, that may arrive twice"
+            failures.append(f"{server}: {error}; it may have taken the message{risk}")
+            if not is_safe:
+                break
         except MessageRefused as refusal:
             failures.append(f"{server}: {refusal}")
             status = refusal.status if status is Exit.TEMPFAIL else status
@@ -199,7 +218,7 @@ def submit(mail: Mail, servers: Sequence[SubmissionServer], name: str, reports: 
                 break
     if len(left) < len(mail.recipients):
         failures.append(f"{len(mail.recipients) - len(left)} recipients have it; these do not: {', '.join(left)}")
-    raise NotTaken(status, left, *failures)
+    raise NotTaken(Exit.TEMPFAIL if may_be_taken else status, left, *failures)
 
 
 def verify(addresses: Sequence[str], servers: Sequence[SubmissionServer], name: str) -> dict[str, ServerReply]:
@@ -227,7 +246,8 @@ def _text(connection: SubmissionConnection, content: bytes) -> ServerReply:
     """Send DATA and the content, and return the positive reply to the final dot.
 
     Raises:
-        NoReply, MessageRefused: the message was not accepted, or the outcome is unknown.
+        NoReply, MessageRefused: the message was not accepted.
+        ReplyLost: the outcome is unknown.
     """
     answer = connection.ask("DATA")
     if answer.code != 354:
@@ -245,8 +265,7 @@ def _text(connection: SubmissionConnection, content: bytes) -> ServerReply:
         connection.write(b".\r\n")
         answer = connection.reply()
     except NoReply as error:
-        unknown = f"{error}; it may have taken the message: sent again, that may arrive twice"
-        raise MessageRefused(Exit.TEMPFAIL, unknown, final=True) from None
+        raise ReplyLost(error) from None
     if answer.code >= 300:
         raise MessageRefused(_status(answer, Exit.UNAVAILABLE), str(answer), final=answer.code >= 500)
     connection.socket.settimeout(patience_s)
@@ -281,7 +300,7 @@ def _envelope(
         if reports.returned.lower() in ("full", "hdrs"):
             parameters.append(f"RET={reports.returned.upper()}")
         if reports.envelope_id:
-            parameters.append(f"ENVID={_xtext(reports.envelope_id)}")
+            parameters.append(f"ENVID={xtext(reports.envelope_id)}")
         if reports.notify and re.fullmatch(_NOTIFY, reports.notify):
             notify = f" NOTIFY={reports.notify.upper()}"
     commands = [f"MAIL FROM:<{_safe(mail.sender)}> {' '.join(parameters)}".rstrip()]
@@ -313,7 +332,7 @@ def _safe(address: str) -> str:
     return address
 
 
-def _xtext(text: str) -> str:
+def xtext(text: str) -> str:
     """Encode `text` as xtext (RFC 3461 §4)."""
     return "".join(
         chr(b) if 33 <= b <= 126 and b not in b"+=" else f"+{b:02X}" for b in text.encode("utf-8", "replace")

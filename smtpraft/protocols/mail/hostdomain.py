@@ -1,4 +1,4 @@
-"""Finds the domain that is added to an address without one, such as cron's `root`.
+"""Finds the domain that is added to an address without one, such as cron's `root`, and this machine's other names.
 
 Standard library only: every call of `sendmail` imports it.
 """
@@ -28,18 +28,36 @@ def host_domain(hostname: str = HOSTNAME_DEFAULT, *, dns: bool = True, wait_s: f
     """
     if hostname != HOSTNAME_DEFAULT and _DOMAIN.fullmatch(hostname):
         return hostname
-    try:
-        words = Path(MAILNAME_FILE).read_text("ascii").split()
-    except (OSError, UnicodeDecodeError):
-        words = []
-    if words and _DOMAIN.fullmatch(words[0]):
-        return words[0]
+    if name := _mail_name():
+        return name
     name = socket.gethostname()
     if "." not in name:
         whole = _name_within(name, wait_s) if dns else _name_from_hosts_file(name)
         if "." in whole and not whole.startswith("localhost."):
             name = whole
     return name if _DOMAIN.fullmatch(name) else HOSTNAME_DEFAULT
+
+
+def is_own_name(domain: str, hostname: str) -> bool:
+    """True if `domain` names this machine, as in the `mydestination` of Debian's Postfix. `hostname` is one such name.
+
+    DNS is asked only about a domain that begins with the machine's short name, for at most `RESOLVER_S`.
+    """
+    domain, machine = domain.lower(), socket.gethostname().lower()
+    short = machine.partition(".")[0]
+    whole = _name_within(machine, RESOLVER_S) if domain.startswith(f"{short}.") else _name_from_hosts_file(machine)
+    names = {name.lower() for name in (hostname, _mail_name(), machine, short, whole)}
+    names |= {f"localhost.{name.partition('.')[2]}" for name in names if name.count(".") > 1}
+    return domain in names or domain in ("localhost", "localhost.localdomain", "[127.0.0.1]", "[ipv6:::1]")
+
+
+def _mail_name() -> str:
+    """Return the name in /etc/mailname, or "" if there is none."""
+    try:
+        words = Path(MAILNAME_FILE).read_text("utf-8", "replace").removeprefix("\ufeff").split()
+    except OSError:
+        return ""
+    return words[0] if words and _DOMAIN.fullmatch(words[0]) else ""
 
 
 def _name_within(name: str, wait_s: float | None) -> str:

@@ -14,20 +14,15 @@ A line that begins with white space continues the previous line, and # begins a 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 from smtpraft.admin.client.textfile import check_counts
-from smtpraft.protocols.mail.addresslist import read_list
+from smtpraft.protocols.mail.aliastext import ENTRY, logical_lines, read_addresses
 from smtpraft.protocols.mail.mailbox import canonical_address, complete
 from smtpraft.spool.records import KEPT_RECORDS_MAX
 
-_ENTRY: Final = re.compile(r'(?P<name>"[^"]*"(?:@[^\s:]+)?|[^\s:"]+)(?P<colon>\s*:)?(?P<targets>.*)', re.DOTALL)
-_PART: Final = re.compile(r'(?:[^",]|"(?:[^"\\]|\\.)*"?)+')
-_WORD: Final = re.compile(r'(?:[^"\s]|"(?:[^"\\]|\\.)*"?)+')
 _DOMAIN: Final = re.compile(r"@[^\s@,]+")
 _FILLERS: Final = frozenset({"anything", "domain", "ok", "virtual", "x", "1", "yes", "dummy", "ignored", "-"})
-_KINDS: Final = {"|": "a program", "/": "a file", ":": "a list in a file, or a command"}
 
 
 class AliasFile(NamedTuple):
@@ -43,11 +38,11 @@ def read_aliases(text: str, domain: str) -> AliasFile:
     """Parse the aliases in `text`. Names without a domain get `domain`."""
     found = AliasFile({}, [])
     first_lines: dict[str, int] = {}
-    entries = (_ENTRY.match(line) for _, line in logical_lines(text) if "@" in line)
+    entries = (ENTRY.match(line) for _, line in logical_lines(text) if "@" in line)
     domains = {entry["name"].rpartition("@")[2].lower() for entry in entries if entry and "@" in entry["name"]}
     domains.add(domain.lower())
     for number, line in logical_lines(text):
-        entry = _ENTRY.match(line)
+        entry = ENTRY.match(line)
         check_counts(len(found.aliases), len(found.left_out), KEPT_RECORDS_MAX, "aliases, the most for a cluster")
         if entry is not None and not entry["colon"] and entry["name"].lower() in domains:
             continue
@@ -75,48 +70,11 @@ def read_targets(name: str, text: str, domain: str) -> tuple[list[str], list[str
     """Return the addresses among the targets of the alias `name`, and a message for each other target."""
     if _DOMAIN.fullmatch(text.strip()):
         return [name.rpartition("@")[0] + text.strip()], []
-    targets, problems = [], []
-    for part in _targets(text):
-        if kind := _kind(part):
-            problems.append(f"{part} is {kind}")
-            continue
-        addresses, unreadable = read_list(part.removeprefix("\\"))
-        targets += [complete(address.address, domain) for address in addresses]
-        problems += [f"{piece} is not an address" for piece in unreadable]
-    return targets, problems
+    targets, problems = read_addresses(text)
+    return [complete(target, domain) for target in targets], problems
 
 
 def looks_like_domain(name: str, value: str) -> bool:
     """True for a line such as `example.com anything`, but not for `john.doe john`, which has the same form."""
     name, value = name.lower(), value.strip().lower()
     return "." in name and "@" not in name and (value in _FILLERS or value == name)
-
-
-def _targets(text: str) -> Iterator[str]:
-    """Split an entry's targets at commas and blanks. A command, or an address with a display name, stays whole."""
-    for part in filter(None, map(str.strip, _PART.findall(text))):
-        words = _WORD.findall(part)
-        if "<" in part or "(" in part or any(_kind(word) or word[0] in "#@" or word[-1] == "@" for word in words):
-            yield part
-        else:
-            yield from words
-
-
-def _kind(target: str) -> str:
-    """Describe a target that is a program, a file or an include; return "" for any other."""
-    return _KINDS.get(target.strip('" ')[:1], "")
-
-
-def logical_lines(text: str) -> Iterator[tuple[int, str]]:
-    """Yield (first line number, text) for each entry, with its continuation lines joined."""
-    begin, parts = 0, list[str]()
-    for number, line in enumerate(text.split("\n"), 1):
-        if not line.strip() or line.lstrip().startswith("#"):
-            continue
-        if not line[0].isspace() or not parts:
-            if parts:
-                yield begin, " ".join(parts)
-            begin, parts = number, []
-        parts.append(line.strip())
-    if parts:
-        yield begin, " ".join(parts)

@@ -12,8 +12,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
+from smtpraft.protocols.mail.aliastext import logical_lines
 from smtpraft.runtime.keyfiles.files import UnusableFile, as_utf8, read_file
-from smtpraft.setup.postfix.aliasfile import logical_lines
 from smtpraft.setup.postfix.report import Report
 
 FILE_BYTES_MAX: Final = 16 * 1024 * 1024

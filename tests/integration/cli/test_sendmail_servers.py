@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import socket
 import sys
 
@@ -74,6 +75,26 @@ async def test_after_the_text_nothing_is_sent_twice(reply, status, said):
             await sent(MAIL, first, second)
         assert caught.value.status == status
         assert not second.sessions
+
+
+@pytest.mark.parametrize("has_key", [False, True])
+@pytest.mark.parametrize("honours_keys", [False, True])
+async def test_a_lost_reply_leads_to_the_next_server_only_if_a_repeat_would_be_noticed(has_key, honours_keys):
+    mail = MAIL.keyed("k") if has_key else MAIL
+    extensions = (*EXTENSIONS, "XIDEMPOTENCY")
+    losing = Sink(refusing("dot", DISCONNECT), extensions=extensions if honours_keys else EXTENSIONS)
+    async with losing as first, Sink(extensions=extensions) as second:
+        with contextlib.suppress(CommandError):
+            await sent(mail, first, second)
+        assert [got.content for got in second.received] == [mail.content] * (has_key and honours_keys)
+
+
+async def test_a_message_that_one_server_may_have_is_not_reported_as_refused():
+    losing = Sink(refusing("dot", DISCONNECT), extensions=(*EXTENSIONS, "XIDEMPOTENCY"))
+    async with losing as first, Sink(refusing("rcpt", "550 5.7.1 Not from you")) as second:
+        with pytest.raises(CommandError, match="Not from you") as caught:
+            await sent(MAIL.keyed("k"), first, second)
+        assert caught.value.status == Exit.TEMPFAIL
 
 
 @pytest.mark.parametrize(

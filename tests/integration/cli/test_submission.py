@@ -60,7 +60,7 @@ def test_a_program_sends_mail_as_it_did_with_sendmail(tmp_path: Path) -> None:
         assert smtpraft("sendmail", server, "b@local.example", text=TEXT).returncode == 0
         assert smtpraft("log", "level", "info", admin).returncode == 0
         assert node.log.count('"type":"Reception"') == receptions, "what is not to be logged is not"
-    assert smtpraft("sendmail", server, "b@local.example", text=TEXT).returncode == 75
+    assert smtpraft("sendmail", "--no-keep", server, "b@local.example", text=TEXT).returncode == 75
 
 
 def test_sendmail_without_recipients_is_a_usage_error() -> None:

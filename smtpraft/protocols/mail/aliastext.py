@@ -1,0 +1,60 @@
+"""The syntax of aliases(5) and of Postfix's tables, for `sendmail` and the imports. Standard library only.
+
+A line that begins with white space continues the previous line, and one that begins with # is a comment.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from typing import Final
+
+from smtpraft.protocols.mail.addresslist import read_list
+
+ENTRY: Final = re.compile(r'(?P<name>"[^"]*"(?:@[^\s:]+)?|[^\s:"]+)(?P<colon>\s*:)?(?P<targets>.*)', re.DOTALL)
+_PART: Final = re.compile(r'(?:[^",]|"(?:[^"\\]|\\.)*"?)+')
+_WORD: Final = re.compile(r'(?:[^"\s]|"(?:[^"\\]|\\.)*"?)+')
+_KINDS: Final = {"|": "a program", "/": "a file", ":": "a list in a file, or a command"}
+
+
+def read_addresses(text: str) -> tuple[list[str], list[str]]:
+    """Return the addresses among an entry's targets, which may lack a domain, and a message for each other target."""
+    targets, problems = [], []
+    for part in _targets(text):
+        if kind := _kind(part):
+            problems.append(f"{part} is {kind}")
+            continue
+        addresses, unreadable = read_list(part.removeprefix("\\"))
+        targets += [address.address for address in addresses]
+        problems += [f"{piece} is not an address" for piece in unreadable]
+    return targets, problems
+
+
+def _targets(text: str) -> Iterator[str]:
+    """Split an entry's targets at commas and blanks. A command, or an address with a display name, stays whole."""
+    for part in filter(None, map(str.strip, _PART.findall(text))):
+        words = _WORD.findall(part)
+        if "<" in part or "(" in part or any(_kind(word) or word[0] in "#@" or word[-1] == "@" for word in words):
+            yield part
+        else:
+            yield from words
+
+
+def _kind(target: str) -> str:
+    """Describe a target that is a program, a file or an include; return "" for any other."""
+    return _KINDS.get(target.strip('" ')[:1], "")
+
+
+def logical_lines(text: str) -> Iterator[tuple[int, str]]:
+    """Yield (first line number, text) for each entry, with its continuation lines joined."""
+    begin, parts = 0, list[str]()
+    for number, line in enumerate(text.split("\n"), 1):
+        if not line.strip() or line.lstrip().startswith("#"):
+            continue
+        if not line[0].isspace() or not parts:
+            if parts:
+                yield begin, " ".join(parts)
+            begin, parts = number, []
+        parts.append(line.strip())
+    if parts:
+        yield begin, " ".join(parts)
