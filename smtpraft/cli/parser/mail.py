@@ -217,5 +217,6 @@ def sendmail(commands: Commands) -> None:
         help="SMTP addresses, tried in order (SMTPRAFT_SMTP_SERVERS, /etc/smtpraft/smtp-servers; default: the local "
         "node)",
     )
+    add("--no-keep", action="store_true", help="save nothing if no node takes the message, and exit with 75")
     add("--send-kept", action="store_true", help="send the mail saved in /var/spool/smtpraft, as root")
     add("--help", action="help", help="show this help")
