@@ -587,7 +587,7 @@ cdef class FrontSession(SmtpSession):
         if header.received > self._received_max:
             return False
         completion = None
-        if self._may_complete and not (header.has_date and header.has_message_id):
+        if self._may_complete and not (header.has_date and header.has_message_id and header.has_from):
             completion = front._handler.completion_for(self.session, [text.copy_start(header.size)])
         if completion is not None:
             if completion.offset:
@@ -602,7 +602,7 @@ cdef class FrontSession(SmtpSession):
         trace = message._trace.encode()
         front._trace_bytes = PyBytes_GET_SIZE(trace)
         if completion is not None:
-            added = completion.fields(front._date.decode(), message._trace, front._hostname)
+            added = completion.fields(front._date.decode(), message._trace, front._hostname, self._sender.decode())
         message._message_id = read_message_id(text, header) or (message_id_of([added]) if added else "")
         if front._id_bytes >= 0:
             message_id = message._message_id.encode()

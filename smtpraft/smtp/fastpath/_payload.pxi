@@ -241,8 +241,8 @@ cdef inline Py_ssize_t header_bytes(bytes payload) noexcept:
 
 cdef struct HeaderFacts:
     int received  # the number of `Received:` lines, as `trace.count_received` counts them
-    bint has_date, has_message_id  # in the usual syntax; Python knows the obsolete one too
     bint has_key  # a line begins with "Idempotency-Key"
+    bint has_date, has_message_id, has_from  # in the usual syntax; Python knows the obsolete one too
     Py_ssize_t id_line  # the offset of the first line that begins with "Message-ID"; -1 if there is none
     Py_ssize_t size  # of the header section with its empty line; of the whole content if no such line was found
 
@@ -255,7 +255,7 @@ cdef HeaderFacts scan_header(const uint8_t *content, Py_ssize_t size) noexcept n
     """Scan the first `HEADER_BYTES_SCANNED` bytes of the header section. Every line of `content` ends with CRLF."""
     cdef const uint8_t *at = content
     cdef const uint8_t *end = content + min(size, <Py_ssize_t>HEADER_BYTES_SCANNED)
-    cdef HeaderFacts facts = HeaderFacts(0, False, False, False, -1, size)
+    cdef HeaderFacts facts = HeaderFacts(0, False, False, False, False, -1, size)
     while at < end:
         if at[0] == 13:
             facts.size = at + 2 - content
@@ -263,6 +263,7 @@ cdef HeaderFacts scan_header(const uint8_t *content, Py_ssize_t size) noexcept n
         facts.received += begins(at, end, "received:", 9)
         facts.has_date |= begins(at, end, "date:", 5)
         facts.has_key |= begins(at, end, "idempotency-key", 15)
+        facts.has_from |= begins(at, end, "from:", 5)
         if begins(at, end, "message-id", 10):
             facts.has_message_id |= begins(at, end, "message-id:", 11)
             if facts.id_line < 0:
