@@ -19,6 +19,7 @@ from smtpraft.runtime.addresses import host_of
 
 STATUS_SAMPLE_S: Final = 1.0
 QUORUM_GRACE_S: Final = 3.0  # several election timeouts: clients wait for a failover, but not for a lost majority
+CUT_OFF_S: Final = 5.0  # above the grace period: a greeting turns no client away whose MAIL would be accepted
 
 
 class ClusterView:
@@ -45,6 +46,15 @@ class ClusterView:
         if self._node.has_quorum():
             return True
         return asyncio.get_running_loop().time() - self._quorum_seen_at < QUORUM_GRACE_S
+
+    def is_cut_off(self) -> bool:
+        """True if the node has been stalled or without a majority for `CUT_OFF_S`. A node that only lags is neither.
+
+        A full disk can also cost the quorum, but has its own reply.
+        """
+        if self._node.has_quorum() or self.is_disk_full():
+            return False
+        return asyncio.get_running_loop().time() - self._quorum_seen_at >= CUT_OFF_S
 
     def is_ready_for_balancer(self) -> bool:
         """True if a load balancer may send clients here: like `is_ready`, but not before the first quorum.

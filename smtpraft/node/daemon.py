@@ -427,6 +427,7 @@ class Daemon:
             logs.level_now(),
             self.config.log.format,
             self.node.level,
+            self.mail.view.is_cut_off(),
             *self.mail.accounts.for_workers(),
         )
 

@@ -154,6 +154,7 @@ class MailService(Generic[_Server]):
                 submit=client.submit,
                 ready=view.is_ready,
                 full=view.is_disk_full,
+                cut_off=view.is_cut_off,
                 ready_cache_s=JUDGE_S,
                 level=view.level,
                 nameservers=tuple(config.delivery.nameservers),

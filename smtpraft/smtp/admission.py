@@ -86,15 +86,13 @@ class ConnectionAdmission:
             return self.deny("banned", f"421 4.7.0 {settings.hostname} Error: too many failed logins, come back later")
         return ""
 
-    def admit(self, session: OpenSession, address: IpAddress | None, settings: SmtpSettings, checks_ban: bool) -> str:
+    def admit(self, session: OpenSession, address: IpAddress | None, settings: SmtpSettings) -> str:
         """Register a session and return "", or return the reply that denies its connection."""
         key, hostname = client_key(address), settings.hostname
         if self._counts.total() >= settings.max_connections:
             return self.deny("total", f"421 4.3.2 {hostname} Error: too many connections")
         if self._counts.of(key) >= settings.max_connections_per_client:
             return self.deny("client", f"421 4.7.0 {hostname} Error: too many connections from your address")
-        if checks_ban and (reply := self.ban_reply(address, settings)):
-            return reply
         self.sessions[session] = key
         self._counts.add(key)
         self._statistics.connections += 1

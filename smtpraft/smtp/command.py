@@ -11,7 +11,7 @@ is 255 bytes, the maximum length of a file name.
 Trusted clients may send these faulty paths, for which strangers get 501:
 
 - no domain: `smtp.default_domain` is appended. Anybody may write `<postmaster>`;
-- no angle brackets, spaces inside them, or a display name before them;
+- no angle brackets, spaces inside them, a display name before them, or a whole `Name <address>` inside them;
 - `<try..this.@example.org>`, whose local part is then quoted, and `<a@example.org.>`, whose last dot is removed.
 
 A stranger gets 550 for `%`, `!` or a quoted `@` in a recipient's local part: the next server could treat the address as
@@ -254,6 +254,7 @@ _LITERAL: Final = r"\[[A-Za-z0-9.:]+\]"
 _ROUTE: Final = rf"@{_DOMAIN}(?:,@{_DOMAIN})*:"
 _PATH: Final = re.compile(rf"<(?:(?:{_ROUTE})?({_LOCAL_PART})@({_DOMAIN}|{_LITERAL}))?>")
 _POSTMASTER: Final = re.compile(r"<(postmaster)>", re.IGNORECASE)
+_CLOSINGS: Final = re.compile(r"(?: *+>)++")
 
 
 class AddressError(ValueError):
@@ -309,7 +310,7 @@ def parse_path(text: str) -> tuple[Path, str]:
 
 
 def parse_loose_path(text: str, home_domain: str) -> tuple[Path, str]:
-    """Like `parse_path`, but also accept missing brackets, spaces inside them, and a display name before them.
+    """Like `parse_path`, but also accept missing brackets, spaces inside them, a display name and a comment.
 
     Devices and old programs send these. An address without a domain gets `home_domain`, except for `postmaster`.
 
@@ -317,11 +318,16 @@ def parse_loose_path(text: str, home_domain: str) -> tuple[Path, str]:
         AddressError: `text` does not begin with exactly one address.
     """
     name, bracket, after = text.partition("<")
+    if bracket and not name and "<" in after.partition(">")[0]:  # `<Name <a@example.org>>`
+        name, _, after = after.partition("<")
     if bracket:
         inner, closing, rest = after.partition(">")
-        if not closing or ("@" in name and name[0] not in "\"'"):  # cut short, or two addresses
+        is_second_address = "@" in name and name[0] not in "\"'" and name.strip(" ") != inner
+        if not closing or is_second_address:
             raise AddressError("bad address syntax")
-        rest = rest.lstrip(">")
+        rest = rest[closings.end() :] if (closings := _CLOSINGS.match(rest)) else rest
+        if "@" in inner and inner.endswith(")"):  # `<a@example.org (Name)>`
+            inner = inner.rpartition("(")[0] or inner
         if not inner.strip(" "):
             return NULL_PATH, rest
     else:

@@ -1,6 +1,6 @@
-"""Adds the `Date:` and `Message-ID:` fields that a submitted message lacks (RFC 6409 §8.1, §8.2).
+"""Adds the `Date:`, `Message-ID:` and `From:` fields that a submitted message lacks (RFC 6409 §8, RFC 5322 §3.6).
 
-Large providers refuse mail without them, and many programs and devices write neither. A relay must not add them
+Large providers refuse mail without them, and many programs and devices write none. A relay must not add them
 (RFC 5321 §6.4), so this depends on the client:
 
     logged in               always
@@ -8,7 +8,7 @@ Large providers refuse mail without them, and many programs and devices write ne
                             field, which may cover the absence of `Date:` (RFC 6376 §5.4)
     any other               never
 
-The fields follow our `Received:` line, and are added before signing.
+The fields follow our `Received:` line, and are added before signing. `From:` names the reverse-path, as in Postfix.
 """
 
 from __future__ import annotations
@@ -17,13 +17,14 @@ import re
 from typing import Final, NamedTuple
 
 from smtpraft.protocols.mail.header import COLON, NAME
-from smtpraft.smtp.trace import scanned_header
+from smtpraft.protocols.mail.mailbox import canonical_domain, split
+from smtpraft.smtp.trace import HEADER_BYTES_SCANNED, scanned_header
 
-FIELDS_BYTES_MAX: Final = 512
-"""An upper bound for the result of `Completion.fields`: a host name has at most 255 bytes."""
+FIELDS_BYTES_MAX: Final = 1024
+"""An upper bound for the result of `Completion.fields`: a host name has at most 255 bytes, an address 511."""
 
 _BOM: Final = rb"(?:\xef\xbb\xbf)?"
-_RELEVANT: Final = re.compile(rb"\n%b(date|message-id|received|dkim-signature)%b" % (_BOM, COLON))
+_RELEVANT: Final = re.compile(rb"\n%b(date|message-id|from|received|dkim-signature)%b" % (_BOM, COLON))
 # Delivery repairs mbox `From ` lines and a byte order mark only directly below `Received:`, so they stay there.
 _BEGINNING: Final = re.compile(rb"(?:>?From [^\n]*+\n)*+(?:%b(?=%b%b)|\Z|(?P<text>))" % (_BOM, NAME, COLON))
 
@@ -33,16 +34,18 @@ class Completion(NamedTuple):
 
     lacks_date: bool
     lacks_message_id: bool
+    lacks_from: bool
     lacks_header: bool
     """True if the message begins with its body, which an empty line must separate from the added fields."""
     offset: int
     """The position of the added fields in the content. Nearly always 0."""
 
-    def fields(self, date: str, transaction_id: str, hostname: str) -> bytes:
-        """Return the lines to insert at `offset`."""
+    def fields(self, date: str, transaction_id: str, hostname: str, sender: str) -> bytes:
+        """Return the lines to insert at `offset`. `sender` is the reverse-path."""
         date_field = f"Date: {date}\r\n" if self.lacks_date else ""
         id_field = f"Message-ID: <{transaction_id}@{hostname}>\r\n" if self.lacks_message_id else ""
-        return (date_field + id_field + "\r\n" * self.lacks_header).encode()
+        from_field = _from_field(sender, hostname) if self.lacks_from else ""
+        return (date_field + id_field + from_field + "\r\n" * self.lacks_header).encode()
 
 
 def completion_of(content: list[bytes], has_login: bool) -> Completion | None:
@@ -50,11 +53,23 @@ def completion_of(content: list[bytes], has_login: bool) -> Completion | None:
     header = scanned_header(content)
     names = set(_RELEVANT.findall(b"\n" + header.lower()))
     lacks_date, lacks_message_id = b"date" not in names, b"message-id" not in names
+    lacks_from = b"from" not in names and len(header) < HEADER_BYTES_SCANNED  # providers refuse a second one
     is_relayed = not has_login and (b"received" in names or b"dkim-signature" in names)
-    if is_relayed or not (lacks_date or lacks_message_id):
+    if is_relayed or not (lacks_date or lacks_message_id or lacks_from):
         return None
     offset, has_fields = header_start(header)
-    return Completion(lacks_date, lacks_message_id, not has_fields, offset)
+    return Completion(lacks_date, lacks_message_id, lacks_from, not has_fields, offset)
+
+
+def naming_author(content: list[bytes], has_login: bool, sender: str, hostname: str) -> list[bytes]:
+    """Return the text that names the author of a message: `content`, or the `From:` field that it will get."""
+    completion = completion_of(content, has_login)
+    return [_from_field(sender, hostname).encode()] if completion and completion.lacks_from else content
+
+
+def _from_field(sender: str, hostname: str) -> str:
+    local_part, domain = split(sender or f"MAILER-DAEMON@{hostname}")
+    return f"From: {local_part}@{domain if domain.isascii() else canonical_domain(domain)}\r\n"
 
 
 def header_start(header: bytes) -> tuple[int, bool]:

@@ -228,7 +228,7 @@ class ClientConnection:
             self._start_wait(self._wait_max_s)
 
     def drain(self) -> None:
-        """Send 421 now if the session is idle, or else as soon as the current message is answered."""
+        """Send 421 now if no transaction is open, or else as soon as that transaction ends."""
         if self.session.denial:
             self.abort()  # it may never finish its handshake
         elif self._content is None and not self._is_busy():
@@ -241,6 +241,9 @@ class ClientConnection:
 
     def abandon(self) -> None:
         """Drop the connection and end the session at once, because the server is closing."""
+        if self._host.draining and self._state in (COMMAND, CONTENT, WAITING):  # no message is submitted
+            self._reply(self._host.stopping_reply)  # RFC 5321 §3.8
+            self._flush()
         self.abort()
         if self._state is COMMITTING:
             log.warning("outcome unknown client=%s error='server closed'", self.session.client_host)
@@ -359,11 +362,11 @@ class ClientConnection:
         """Send the buffered replies and wait for more input.
 
         Raises:
-            SessionOver: no more input can come, or the server is draining and no message is being received.
+            SessionOver: no more input can come, or the server is draining and no transaction is open.
         """
         if self._content is None:
             if self._host.draining:
-                raise SessionOver(f"421 4.3.2 {self.hostname} Service shutting down", reason="draining")
+                self._end_between_transactions()
             if self._lost:
                 raise SessionOver(reason="connection lost")
         if self._eof:
@@ -372,6 +375,11 @@ class ClientConnection:
             self._resume_reading()
         if self._replies:
             self._flush()
+
+    def _end_between_transactions(self) -> None:
+        """Raise SessionOver unless a transaction is open: few programs repeat a message that breaks after MAIL."""
+        if self.envelope.mail_from is None:
+            raise SessionOver(self._host.stopping_reply, reason="draining")
 
     def _resume_reading(self) -> None:
         if self._reading_paused and self.transport is not None and not self.transport.is_closing():

@@ -29,7 +29,7 @@ class FastPathLimits:
     size_bytes_max: int
     recipients_max: int
     may_complete: bool
-    """True if a message that lacks `Date:` or `Message-ID:` needs the verdict of `MailHandler.completion_for`."""
+    """True if a message that lacks a field of `Completion` needs the verdict of `MailHandler.completion_for`."""
     covers_routes: bool
     """True if the verdict on a domain also holds for local parts with `%` or `!`, which may name a route."""
     check_domain: Callable[[str], DomainVerdict]

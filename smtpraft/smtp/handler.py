@@ -30,7 +30,7 @@ from smtpraft.smtp.checks.gate import GateCheck
 from smtpraft.smtp.checks.readdress import Readdress, recipient_key
 from smtpraft.smtp.checks.rules import EnvelopeRules, MessageRules, RuleEdits
 from smtpraft.smtp.command import NO_DSN, original_recipient
-from smtpraft.smtp.completion import Completion, completion_of, inserted
+from smtpraft.smtp.completion import Completion, completion_of, inserted, naming_author
 from smtpraft.smtp.fastpath_limits import DomainVerdict, FastPathLimits
 from smtpraft.smtp.gate import SUPERSEDED, GateState, SessionGate
 from smtpraft.smtp.policy import ACCEPTED_ELSEWHERE, STRANGER, AcceptanceLimits, IpAddress, RelayPolicy, Rights
@@ -53,6 +53,7 @@ log = logging.getLogger(__name__)
 ALIAS_RECIPIENTS_MAX: Final = 1000  # allowed beyond `smtp.max_recipients`: the most that one alias expands to
 RULES_NAMED_MAX: Final = 20  # for one message, in the log and the history
 TOO_MANY_RECIPIENTS: Final = "452 4.5.3 Error: too many recipients"  # RFC 5321 §4.5.3.1.10
+NO_MAJORITY: Final = "Error: this node reaches no leader that has a majority, or is stalled; try again later"
 _DISCARDED: Final = "250 2.0.0 Ok"
 
 
@@ -285,7 +286,7 @@ class MailHandler:
         if self._services.full():
             return FULL
         if not self._services.ready():
-            return "451 4.3.0 Error: this node reaches no leader that has a majority, or is stalled; try again later"
+            return f"451 4.3.0 {NO_MAJORITY}"
         return ""
 
     def keeps_details(self) -> bool:
@@ -434,10 +435,15 @@ class MailHandler:
         return completion_of(content, client.user != "") if client.rights.relay else None
 
     def complete(self, client: Client, envelope: Transaction) -> None:
-        """Add the missing `Date:` and `Message-ID:` now instead of at the commit, so that a milter can sign them."""
+        """Add the missing fields now instead of at the commit, so that a milter can sign them."""
         if completion := self.completion_for(client, envelope.content_blocks):
-            fields = completion.fields(self.date_now(), envelope.trace, self._settings.hostname)
+            fields = self._missing_fields(completion, envelope, self.date_now(), envelope.trace)
             envelope.content_blocks = inserted(envelope.content_blocks or [b""], completion.offset, fields)
+
+    def _missing_fields(self, completion: Completion, envelope: Transaction, date: str, transaction_id: str) -> bytes:
+        fields = completion.fields(date, transaction_id, self._settings.hostname, envelope.mail_from or "")
+        envelope.content_ascii &= fields.isascii()
+        return fields
 
     def commit(self, session: HandledSession, client: Client, envelope: Transaction) -> None:
         """Add our `Received:` line to a message that passed its checks, sign it if it qualifies, and submit it.
@@ -465,7 +471,13 @@ class MailHandler:
         return self._signing is not None and rights.relay
 
     def _has_no_key(self, client: Client, content: list[bytes]) -> bool:
-        return self._signing is None or not self._signing.has_key_for(content)
+        """True if the header shows that the message leaves unsigned. Without `From:`, that depends on the sender."""
+        if self._signing is None:
+            return True
+        if self._signing.has_key_for(content):
+            return False
+        completion = self.completion_for(client, content)
+        return completion is None or not completion.lacks_from
 
     def _signer_for(self, client: Client, envelope: Transaction) -> Signing | None:
         """Return the signer if the client's mail may be signed and there is a key for the author's domain."""
@@ -474,7 +486,8 @@ class MailHandler:
             return None
         if client.user:
             return signing if envelope.authors else None
-        return signing if signing.has_key_for(envelope.content_blocks) else None
+        author = naming_author(envelope.content_blocks, False, envelope.mail_from or "", self._settings.hostname)
+        return signing if signing.has_key_for(author) else None
 
     def _signed(
         self, session: HandledSession, client: Client, envelope: Transaction, trace: str, content: Sequence[bytes]
@@ -567,7 +580,7 @@ class MailHandler:
         envelope.content_blocks = []
         envelope.message_id = message_id_of(blocks)
         if completion := self.completion_for(client, blocks):
-            fields = completion.fields(date, transaction_id, self._settings.hostname)
+            fields = self._missing_fields(completion, envelope, date, transaction_id)
             envelope.message_id = envelope.message_id or message_id_of([fields])
             if completion.offset:
                 blocks = inserted(blocks, completion.offset, fields)

@@ -17,9 +17,9 @@ from smtpraft.protocols.tls.server import ServerLayer, TlsServer
 from smtpraft.runtime.turns import LoopBudget
 from smtpraft.smtp.admission import ConnectionAdmission, Counts, OpenSession
 from smtpraft.smtp.gate import GateView, SessionGate
-from smtpraft.smtp.handler import MailHandler
+from smtpraft.smtp.handler import NO_MAJORITY, MailHandler
 from smtpraft.smtp.memory import MemoryBudget
-from smtpraft.smtp.policy import AcceptanceLimits, ClusterDomains, MemberDomains, client_address
+from smtpraft.smtp.policy import AcceptanceLimits, ClusterDomains, IpAddress, MemberDomains, client_address
 from smtpraft.smtp.services import Services
 from smtpraft.smtp.signing import Signing
 from smtpraft.smtp.state import Client
@@ -32,6 +32,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("smtpraft.smtp.server")
 
 BUFFER_BYTES: Final = 64 * 1024
+_TOO_OLD: Final = ("unsupported protocol", "version too low", "no shared cipher")  # the setting also allows old ciphers
 
 
 class SessionHost:
@@ -87,6 +88,7 @@ class SessionHost:
         self._follow_cluster()
         self.activity.set()
         self.greeting = f"220 {settings.hostname} ESMTP smtpraft\r\n".encode()
+        self.stopping_reply = f"421 4.3.2 {settings.hostname} Service shutting down"
         self.helo_reply = f"250 {settings.hostname}\r\n".encode()
 
     def use_member_domains(self, members: MemberDomains) -> None:
@@ -163,21 +165,29 @@ class SessionHost:
         self.statistics.connections_total += 1
         self.activity.set()
         if self.draining:
-            return self.admission.deny("draining", f"421 4.3.2 {self.settings.hostname} Service shutting down")
+            return self.admission.deny("draining", self.stopping_reply)
         address = client_address(peer[0]) if peer else None
         role = self.role_of(session.listener)
         needs_login = role.takes_logins
-        # A banned client can read its reply only after the handshake. Until then it counts towards the limits.
+        # A client can read its denial only after the handshake. Until then it counts towards the limits.
         begins_with_tls = role is ListenerRole.SUBMISSIONS and self.tls is not None
-        if refusal := self.admission.admit(session, address, self.settings, needs_login and not begins_with_tls):
+        if not begins_with_tls and (refusal := self._denial(address, needs_login)):
+            return refusal
+        if refusal := self.admission.admit(session, address, self.settings):
             return refusal
         client = Client(session.loop, address, self.handler.rights_without_login(address, needs_login))
         client.needs_login = needs_login
         client.peer = peer
         client.port = self._ports.get(session.listener, 0)
         if begins_with_tls:
-            client.denial = self.admission.ban_reply(address, self.settings)
+            client.denial = self._denial(address, needs_login)
         return client
+
+    def _denial(self, address: IpAddress | None, needs_login: bool) -> str:
+        """Return the reply that takes the place of the greeting, or "". Many programs change servers only there."""
+        if self.services.cut_off():
+            return self.admission.deny("cut-off", f"421 4.3.0 {self.settings.hostname} {NO_MAJORITY}")
+        return self.admission.ban_reply(address, self.settings) if needs_login else ""
 
     def ehlo_reply(self, is_secure: bool, takes_dsn: bool, honours_keys: bool) -> bytes:
         """Return the reply to EHLO (RFC 5321 §4.1.1.1), without AUTH. `is_secure`: the client already uses TLS."""
@@ -216,7 +226,9 @@ class SessionHost:
                 session.loop.call_soon(layer.close)  # the layer sends the reply when this call returns
         elif layer.has_received or not isinstance(error, ConnectionError):  # otherwise it was only a port check
             self.statistics.tls_failures += 1
-            log.info("no TLS client=%s reason=%r", client.client_host, reason_of(error))
+            reason = reason_of(error)
+            advice = ": if the client knows only an older version of TLS, lower tls.min_version" * (reason in _TOO_OLD)
+            log.info("no TLS client=%s reason=%r%s", client.client_host, reason, advice)
 
     def _use_certificates(self, certificates: Certificates | None) -> None:
         if certificates is None:

@@ -3,7 +3,7 @@
     server = SmtpServer(settings, Services(submit=client.submit, ready=node.has_quorum))
     await server.start()
     ...
-    await server.drain(10.0)   # 421 to new and idle sessions; messages in progress are still answered
+    await server.drain(10.0)   # 421 to new and idle sessions; open transactions may end
     await server.close()
 
 Drain the server before the node stops, because the messages in progress still need their commits.
@@ -165,7 +165,7 @@ class SmtpServer:
         return FrontProtocol(self.host, loop, self.host.front)
 
     async def drain(self, timeout_s: float) -> None:
-        """Stop listening, close idle sessions, and wait up to `timeout_s` for the messages in progress."""
+        """Stop listening, close idle sessions, and wait up to `timeout_s` for the open transactions."""
         admission = self.host.admission
         self._stop_accepting()
         for session in list(admission.sessions):

@@ -80,6 +80,7 @@ RECIPIENTS_REFUSED_MAX: Final = 1000  # Postfix: smtpd_recipient_overshoot_limit
 FAILED_LOGINS_MAX: Final = 5
 AUTH_LINE_BYTES_MAX: Final = 12_288  # RFC 4954 §4
 OVERDUE_COMMIT_S: Final = BEHIND_WAIT_S + 10.0  # a backstop beyond the commit deadline, which the cluster enforces
+UNNAMED: Final = "unknown"  # the name of a trusted client that has given no valid one, as in Postfix
 RESERVE_BYTES: Final = 64 * 1024  # memory is reserved in steps of this size; SIZE is only the client's claim
 
 _HTTP_VERBS: Final = frozenset((b"GET", b"POST", b"PUT", b"HEAD", b"OPTIONS", b"CONNECT", b"HOST:", b"USER-AGENT:"))
@@ -146,7 +147,7 @@ class SmtpSession(ClientConnection):
             if command is None:
                 break
             if self._host.draining:
-                raise SessionOver(f"421 4.3.2 {self.hostname} Service shutting down", reason="draining")
+                self._end_between_transactions()
             count += 1
             if isinstance(command, LineFault):
                 self._refuse_line(command)
@@ -352,7 +353,9 @@ class SmtpSession(ClientConnection):
     def _hello(self, verb: bytes, name: str, is_extended: bool) -> None:
         # RFC 5321 §4.1.4: mail must not be refused because the name does not verify. RFC 6531 §3.7.1: A-labels only.
         if not name or not name.isascii() or not name.isprintable():
-            raise CommandRefused(f"501 5.5.4 Syntax: {verb.decode()} hostname")
+            if not self.session.rights.loose_syntax:
+                raise CommandRefused(f"501 5.5.4 Syntax: {verb.decode()} hostname")
+            name = UNNAMED
         if self._handler.is_gated and self._waits_at_gate(verb, partial(self._hello, verb, name, is_extended)):
             return
         self._count_junk()
@@ -364,6 +367,7 @@ class SmtpSession(ClientConnection):
 
     def _hello_checked(self, name: str, is_extended: bool, refusal: str) -> None:
         if refusal:
+            self.session.needs_hello = True
             self._refuse("command", refusal)  # the session stays as it was (RFC 5321 §4.1.4)
             return
         self._reset_transaction()
@@ -389,11 +393,15 @@ class SmtpSession(ClientConnection):
 
     def smtp_MAIL(self, argument: str) -> None:
         client = self.session
-        if not client.host_name:
-            raise CommandRefused("503 5.5.1 Error: send EHLO or HELO first")
         if self.envelope.mail_from is not None:
             raise CommandRefused("503 5.5.1 Error: nested MAIL command")
         if self._handler.is_gated and self._waits_at_gate(b"MAIL", partial(self.smtp_MAIL, argument)):
+            return
+        if not client.host_name:
+            if client.needs_hello or not client.rights.loose_syntax:
+                raise CommandRefused("503 5.5.1 Error: send EHLO or HELO first")
+            # Filters expect a HELO before MAIL, and no rule on its name may be skipped.
+            self._check(b"MAIL", self._chain.hello, (client, UNNAMED, False), partial(self._unnamed_checked, argument))
             return
         if client.needs_login and (refusal := client.submission_refusal()):
             raise self._invalid("mail", refusal, "login", argument)
@@ -411,6 +419,14 @@ class SmtpSession(ClientConnection):
             self._check(b"MAIL", checks, (client, self.envelope, arguments), partial(self._mail_checked, arguments))
         else:
             self._mail_checked(arguments, PASS)
+
+    def _unnamed_checked(self, mail_argument: str, refusal: str) -> None:
+        if refusal:
+            self._refuse("command", refusal)
+            self._count_junk()
+        else:
+            self.session.host_name = UNNAMED
+            self.smtp_MAIL(mail_argument)
 
     def _mail_checked(self, arguments: MailArguments, refusal: str) -> None:
         if refusal:

@@ -110,6 +110,8 @@ class Client(Session):
     """The address that the client connected to. Set only for the filter process."""
     filtering: Closeable | None = None
     """The session's state in the filter process, from its first MAIL on."""
+    needs_hello = False
+    """True once a check has refused the client's HELO. Even a trusted client then sends no mail without another."""
     refused_by = ""
     """The name of the check that has just refused a command. The session clears it when it sends the refusal."""
 

@@ -27,7 +27,7 @@ class SmtpStatistics:
     connections_total: int = 0
     connections_by_listener: Counter[str] = labelled("smtp_connections", "Connections since the start.", "listener")
     connections_denied: Counter[str] = labelled("smtp_connections_denied", "Connections refused.", "reason")
-    """The reasons are `total`, `client` (too many from one address), `draining` and `banned`."""
+    """The reasons are `total`, `client` (too many from one address), `draining`, `cut-off` and `banned`."""
     messages_received: int = 0
     received_by_listener: Counter[str] = labelled("messages_received", "Messages answered with 250.", "listener")
     messages_in_lane: int = counter("messages_in_lane", "Messages received on the compiled fast path.")

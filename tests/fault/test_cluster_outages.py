@@ -10,6 +10,7 @@ from typing import Final
 import pytest
 
 from smtpraft.tools.demo.nodes import DemoNode
+from tests.rig.cluster.journal import Journal
 from tests.rig.cluster.nodes import Stage
 from tests.rig.smtp_client import RawClient
 from tests.rig.waiting import until
@@ -76,10 +77,10 @@ async def test_a_minority_of_one_refuses_and_never_says_250(
         # "" is a connection closed without a word: whether it is in the log nobody can say.
         replies = [dot.result() for dot in dots]
         assert all(reply == "" or reply.startswith("4") for reply in replies), replies
-        async with RawClient(survivor, journal) as late:
-            reply = await late.say("MAIL FROM:<late@demo.example>")
-            assert reply.startswith("451 4.3.0"), reply
-            assert "reaches no leader that has a majority" in reply
+        await until(lambda: is_turned_away(survivor, journal), "new clients are sent to another node")
+        reply = await idle.say("MAIL FROM:<late@demo.example>")
+        assert reply.startswith("451 4.3.0"), reply
+        assert "reaches no leader that has a majority" in reply
         status = await asyncio.to_thread(survivor.status)
         assert status is not None
         assert not await asyncio.to_thread(survivor.ready)
@@ -94,6 +95,11 @@ async def test_a_minority_of_one_refuses_and_never_says_250(
             client.writer.close()
         await stage.settle(pair)
         stage.check_mail()
+
+
+async def is_turned_away(node: DemoNode, journal: Journal) -> bool:
+    async with RawClient(node, journal) as client:
+        return client.greeting.startswith("421 4.3.0")
 
 
 async def mail_refused(client: RawClient) -> bool:

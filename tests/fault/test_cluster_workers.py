@@ -68,7 +68,7 @@ async def test_workers_refuse_mail_while_there_is_no_majority_and_take_it_again(
         outages = stage.kill(*others)
         code = 0
         async with asyncio.timeout(WAIT_S):
-            while code != 451:
+            while code != 421:
                 code = await asyncio.to_thread(mail_code, first)
         for outage in outages:
             await stage.restart(outage)
@@ -78,7 +78,10 @@ async def test_workers_refuse_mail_while_there_is_no_majority_and_take_it_again(
 
 
 def mail_code(node: DemoNode) -> int:
-    """Return the answer to MAIL."""
-    with smtplib.SMTP("127.0.0.1", node.smtp_port, timeout=20) as client:
-        client.ehlo()
-        return client.mail("a@example.org")[0]
+    """Return the answer to MAIL, or the greeting if that is a refusal."""
+    try:
+        with smtplib.SMTP("127.0.0.1", node.smtp_port, timeout=20) as client:
+            client.ehlo()
+            return client.mail("a@example.org")[0]
+    except smtplib.SMTPConnectError as refused:
+        return refused.smtp_code

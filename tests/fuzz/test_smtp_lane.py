@@ -217,7 +217,7 @@ async def test_a_message_in_chunks_takes_the_lane_with_its_dots(side: Callable[.
     said = say(peer, *WORDS[:-1], *chunks)
     assert said.count(b"chunk taken") == b"".join(chunks).count(b"BDAT") - 1
     [payload] = peer.proposals.take(1.0)
-    assert payload.endswith(b"@mx.test>\r\nSubject: x\r\n\r\n.\r\n.\r\n")
+    assert payload.endswith(b"@mx.test>\r\nFrom: a@b\r\nSubject: x\r\n\r\n.\r\n.\r\n")
     peer.commit(payload)
     assert peer.server.statistics.messages_in_lane == 1
 
@@ -230,7 +230,7 @@ async def test_chunks_that_take_long_fall_back_to_python(side: Callable[..., Sid
     assert peer.session.envelope.chunks is not None
     say(peer, rest)
     [payload] = peer.proposals.take(1.0)
-    assert payload.endswith(b"@mx.test>\r\nSubject: x\r\n\r\n.end\r\n")
+    assert payload.endswith(b"@mx.test>\r\nFrom: a@b\r\nSubject: x\r\n\r\n.end\r\n")
 
 
 @pytest.mark.parametrize("start", [b"NOOP\n", b"NOOP " + b"x" * 20_000], ids=["bare LF", "too long"])

@@ -9,8 +9,11 @@ import asyncio
 import contextlib
 import email
 import shutil
+import smtplib
 import tempfile
+from collections.abc import Callable, Mapping
 from email.utils import parseaddr
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -133,7 +136,9 @@ def test_mail_leaves_as_it_did_or_the_first_part_of_the_report_says_how(name: st
         Path(directory).chmod(0o755)  # Postfix has a user of its own
         migration = Migration(Path(directory), Move(MAIN + recipe.main, MASTER, {"table": f"{recipe.table}\n"}, []))
         try:
-            old, new = asyncio.run(what_leaves(migration, tells_account))
+            old, new = asyncio.run(
+                what_leaves(migration, {kind: partial(submit, *mail) for kind, mail in MAILS.items()}, tells_account)
+            )
         finally:
             print(*(log.read_text() for log in Path(directory).rglob("*.log")))
         first_part = migration.report().partition("\n\n")[0]
@@ -153,17 +158,19 @@ def test_mail_leaves_as_it_did_or_the_first_part_of_the_report_says_how(name: st
         assert [kind for kind, mail in new.items() if mail.sender != ONE] == ["stranger's bounce"]
 
 
-async def what_leaves(migration: Migration, tells_account: bool) -> tuple[dict[str, Left], dict[str, Left]]:
-    """Return what the provider takes from Postfix, and then from the node, for each of `MAILS`."""
+async def what_leaves(
+    migration: Migration, senders: Mapping[Any, Callable[[], None]], tells_account: bool = False
+) -> tuple[dict[Any, Left], dict[Any, Left]]:
+    """Return what the provider takes from Postfix, and then from the node, for each of `senders`."""
     provider = Provider()
     listen = asyncio.get_running_loop().create_server
     relay = await listen(lambda: SMTP(provider, hostname="relay.far.example"), FAR_SERVERS["provider"], 25)
     with contextlib.closing(relay):
         async with dns_server.NameServer().serving():
             with migration.postfix():
-                old = await provider.mail_after_sending()
+                old = await provider.mail_after_sending(senders)
             async with migration.node():
-                return old, await provider.mail_after_sending(tells_account=tells_account)
+                return old, await provider.mail_after_sending(senders, tells_account)
 
 
 class Provider:
@@ -172,11 +179,11 @@ class Provider:
     def __init__(self) -> None:
         self._taken: asyncio.Queue[Left] = asyncio.Queue()
 
-    async def mail_after_sending(self, *, tells_account: bool = False) -> dict[str, Left]:
-        """Send each of `MAILS`, and wait for the message that it makes arrive, and for the account's own bounce."""
+    async def mail_after_sending(self, senders: Mapping[Any, Callable[[], None]], tells_account: bool = False) -> dict[Any, Left]:
+        """Call each of `senders`, and wait for the message that it makes arrive, and the account's own bounce."""
         left = {}
-        for kind, mail in MAILS.items():
-            await asyncio.to_thread(submit, *mail)
+        for kind, send in senders.items():
+            await asyncio.to_thread(send)
             async with asyncio.timeout(LIMIT_S):
                 taken = [await self._taken.get()]
                 if tells_account and kind == "bounce":
@@ -201,3 +208,34 @@ class Provider:
 def submit(client: str, author: str, recipient: str) -> None:
     with connected(client, 25, "") as session:
         session.sendmail(author, recipient, f"From: A Writer <{author}>\nTo: {recipient}\n\nHello.\n")
+
+
+DEVICES: Final = (  # HELO, MAIL and RCPT; none of them writes a `From:`
+    ("HELO pc", "<scan@office.example>", "<friend@far.example>"),
+    ("", "<scan@office.example>", "<friend@far.example>"),
+    ("HELO", "<scan@office.example>", "<friend@far.example>"),
+    ("HELO pc", "<Scan Station <scan@office.example>>", '<"Friend, A" <friend@far.example>>'),
+    ("HELO pc", "<scan@office.example (Scan Station)>", "<<friend@far.example>>"),
+)
+
+
+def test_the_mail_of_careless_devices_leaves_as_it_did() -> None:
+    if reason := postfix.why_not() or ("" if shutil.which("ip") else "needs iproute2"):
+        missing(reason)
+    with tempfile.TemporaryDirectory(prefix="smtpraft-leaving-") as directory, own_network([SERVER, OFFICE, STRANGER]):
+        Path(directory).chmod(0o755)
+        migration = Migration(
+            Path(directory), Move(f"{MAIN}local_header_rewrite_clients = permit_mynetworks\n", MASTER, {}, [])
+        )
+        old, new = asyncio.run(what_leaves(migration, {each: partial(submit_carelessly, *each) for each in DEVICES}))
+    assert (
+        old == new == dict.fromkeys(DEVICES, Left("scan@office.example", "scan@office.example", "friend@far.example"))
+    )
+
+
+def submit_carelessly(hello: str, sender: str, recipient: str) -> None:
+    with smtplib.SMTP(SERVER, 25, "pc", LIMIT_S, (OFFICE, 0)) as session:
+        if hello:
+            session.docmd(hello)
+        assert [session.docmd(line)[0] for line in (f"MAIL FROM:{sender}", f"RCPT TO:{recipient}")] == [250, 250]
+        assert session.data("Subject: a scan\n\nHello.\n")[0] == 250

@@ -104,6 +104,8 @@ class NodeState(msgspec.Struct, array_like=True, frozen=True):
     log_format: str
     level: int = 1
     """The cluster's level."""
+    cut_off: bool = False
+    """True if new connections are greeted with 421."""
     mechanisms: tuple[str, ...] = ()
     """The SASL mechanisms that are available now."""
     asks_recipients: bool = False

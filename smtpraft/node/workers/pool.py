@@ -572,6 +572,7 @@ class SmtpWorkers:
                 self.services,
                 ready=lambda: self._sent_state.ready,
                 full=lambda: self._sent_state.full,
+                cut_off=lambda: self._sent_state.cut_off,
                 level=lambda: self._sent_state.level,
                 ready_cache_s=0.0,
             ),

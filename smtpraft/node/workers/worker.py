@@ -260,6 +260,7 @@ class Worker:
                 record_refusal=link.record_refusal,
                 ready=link.ready,
                 full=link.full,
+                cut_off=lambda: link.state.cut_off,
                 level=lambda: link.state.level,
                 nameservers=begin.nameservers,
                 people=people,

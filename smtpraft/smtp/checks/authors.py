@@ -6,8 +6,9 @@ user could also give in MAIL (`Recipients.may_send_as`). Clients in the relay ne
 Filters and rules may rewrite the field. The signature needs the right to the final one. A user is refused only without
 the right to either.
 
-A `From:` field also fails the check if it is missing, repeated or malformed, or if it exceeds a limit. Display names,
-`Sender:` and `Reply-To:` are not checked, and every user may use the envelope sender `<>`.
+A `From:` field also fails the check if it is repeated or malformed, or if it exceeds a limit. A message without one is
+judged by the field that it will get (`smtp.completion`). Display names, `Sender:` and `Reply-To:` are not checked, and
+every user may use the envelope sender `<>`.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from smtpraft.policy.recipients.result import Recipients
 from smtpraft.protocols.dkim.addresses import UnclearAuthor, authors_of
 from smtpraft.protocols.mail.header import section_of
 from smtpraft.smtp.checks.chain import PASS, SmtpCheck, Verdict, after_lookup
+from smtpraft.smtp.completion import naming_author
 from smtpraft.smtp.fastpath_limits import FastPathLimits
 from smtpraft.smtp.services import Services
 from smtpraft.smtp.signing import Signing
@@ -59,7 +61,8 @@ class AuthorCheck(SmtpCheck):
         return client.user != ""
 
     def message(self, client: Client, envelope: Transaction) -> Verdict:
-        has_key = self.signing is not None and self.signing.has_key_for(envelope.content_blocks)
+        author = naming_author(envelope.content_blocks, True, envelope.mail_from or "", self.settings.hostname)
+        has_key = self.signing is not None and self.signing.has_key_for(author)
         if envelope.is_discarded or not (has_key or self._refuses):
             return PASS
         recipients = self.services.people.recipients
@@ -74,7 +77,7 @@ class AuthorCheck(SmtpCheck):
                 else:
                     done((final, final))
 
-            check(envelope.content_blocks, checked)
+            check(author, checked)
 
         def verdict_of(authorships: tuple[Authorship | None, Authorship | None]) -> str:
             written, final = authorships

@@ -16,7 +16,8 @@ from typing import Final
 
 ID_FIELD: Final = b"X-Demo-Id: "
 _ADDED: Final = re.compile(
-    rb"(?:Received:[^\r\n]*\r\n(?:[ \t][^\r\n]*\r\n)*)*(?:Date: [^\r\n]+\r\n)?(?:Message-ID: <[^\r\n]+>\r\n)?",
+    rb"(?:Received:[^\r\n]*\r\n(?:[ \t][^\r\n]*\r\n)*)*(?:Date: [^\r\n]+\r\n)?(?:Message-ID: <[^\r\n]+>\r\n)?"
+    rb"(?:From: [^\r\n]+\r\n)?",
     re.IGNORECASE,
 )
 """What a node may put before a message: trace lines, and the fields that it lacks (`smtp.completion`)."""

@@ -116,7 +116,7 @@ async def test_a_first_machine_that_loses_its_disk_founds_nothing_and_joins_agai
     shutil.rmtree(data := machines.folder(1) / "data")
     waiting = await machines.serve(1)
     await until(lambda: "smtpraft member invite --replace mx1" in waiting.read_text())
-    assert await machines.reply(1) == 451
+    assert await machines.reply(1) in (451, 421)
     assert read_facts(RealDisk(), str(data)).standing is MemberStatus.FRESH
     assert "stop it" in await machines.join(1, replacing, "--force", status=Exit.TEMPFAIL)
     machines.kill(1)

@@ -116,7 +116,10 @@ class Machines:
                     return code
                 return client.data(b"Subject: hello\r\n\r\n")[0]
 
-        return await asyncio.to_thread(send)
+        try:
+            return await asyncio.to_thread(send)
+        except smtplib.SMTPConnectError as refused:
+            return refused.smtp_code
 
     async def wait_takes_mail(self, number: int) -> None:
         async def takes_mail() -> bool:

@@ -118,6 +118,13 @@ async def test_a_late_check_causes_a_451_and_its_verdict_is_ignored(add_check: A
     await peer.finish()
 
 
+async def test_a_trusted_client_evades_no_check_by_leaving_out_its_hello(add_check: AddCheck) -> None:
+    add_check(hello=refuse_later)
+    peer = SessionClient()
+    assert await send(peer, PACKETS[1:3]) == [220, 550, 503]
+    await peer.finish()
+
+
 async def test_a_server_that_closes_during_a_check_commits_nothing(add_check: AddCheck) -> None:
     add_check(message=pass_later)
     peer = SessionClient()

@@ -1,4 +1,4 @@
-"""`Date:` and `Message-ID:` are added to submitted mail, and to no other (RFC 6409 §8, RFC 5321 §6.4)."""
+"""`Date:`, `Message-ID:` and `From:` are added to submitted mail, and to no other (RFC 6409 §8, RFC 5321 §6.4)."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ pytestmark = pytest.mark.usefixtures("engine")
 ENVELOPE = b"MAIL FROM:<a@b>\r\nRCPT TO:<c@mx.test>\r\nDATA\r\n"
 DATE = b"Date: Thu, 01 Jan 1970 00:00:00 +0000\r\n"
 ID = b"Message-ID: <t-1@mx.test>\r\n"
+FROM = b"From: a@b\r\n"
 BOM = b"\xef\xbb\xbf"
 
 
@@ -31,21 +32,40 @@ async def stored(content: bytes, host: str = "127.0.0.1") -> bytes:
 @pytest.mark.parametrize(
     ("content", "added"),
     [
-        (b"Subject: x\r\n\r\nDate: text\r\nReceived: text\r\n", DATE + ID),
-        (b"X-Date: 1\r\nSubject: a\r\n Message-ID: <folded>\r\n\r\n", DATE + ID),
-        (b"DATE: 1\r\n\r\n", ID),
-        (b"Message-Id : <1@b>\r\n\r\n", DATE),
-        (BOM + b"Date: 1\r\nMessage-ID: <1@b>\r\n\r\n", b""),
+        (b"Subject: x\r\n\r\nDate: text\r\nReceived: text\r\n", DATE + ID + FROM),
+        (b"X-Date: 1\r\nSubject: a\r\n Message-ID: <folded>\r\n\r\n", DATE + ID + FROM),
+        (b"DATE: 1\r\n\r\n", ID + FROM),
+        (b"Message-Id : <1@b>\r\nFROM : x@y\r\n\r\n", DATE),
+        (b"Date: 1\r\nMessage-ID: <1@b>\r\nResent-From: x@y\r\n\r\nFrom: text\r\n", FROM),
+        (BOM + b"From: x@y\r\nDate: 1\r\nMessage-ID: <1@b>\r\n\r\n", b""),
         (b"Received: by an earlier hop\r\nSubject: x\r\n\r\n", b""),
         (b"Subject: x\r\nDKIM-Signature: h=date:from\r\n\r\n", b""),
-        (b"\r\ntext\r\n", DATE + ID),
-        (b"", DATE + ID),
-        (b"text\r\nSubject: text too\r\n", DATE + ID + b"\r\n"),
-        (b" indented text\r\n", DATE + ID + b"\r\n"),
+        (b"\r\ntext\r\n", DATE + ID + FROM),
+        (b"", DATE + ID + FROM),
+        (b"text\r\nSubject: text too\r\n", DATE + ID + FROM + b"\r\n"),
+        (b" indented text\r\n", DATE + ID + FROM + b"\r\n"),
     ],
 )
 async def test_the_first_hop_adds_what_a_program_has_left_out(content: bytes, added: bytes) -> None:
     assert (await stored(content)).partition(b"+0000\r\n")[2] == added + content
+
+
+@pytest.mark.parametrize(
+    ("sender", "author"),
+    [("", "MAILER-DAEMON@mx.test"), ("a@bücher.example", "a@xn--bcher-kva.example"), ("ü@b", "ü@b")],
+)
+async def test_the_added_author_is_the_sender(sender: str, author: str) -> None:
+    peer = SessionClient()
+    await peer.say(b"EHLO c\r\n" + ENVELOPE.replace(b"<a@b>", f"<{sender}> SMTPUTF8".encode()))
+    await peer.say(b"Subject: x\r\n\r\n.\r\n")
+    [(envelope, content)] = peer.accepted
+    assert f"\r\nFrom: {author}\r\n".encode() in content
+    assert envelope.body_8bitmime != author.isascii()
+    await peer.finish()
+
+
+async def test_an_author_at_the_end_of_a_huge_header_stays_the_only_one() -> None:
+    assert FROM not in await stored((b"X: " + b"x" * 900 + b"\r\n") * 150 + b"From: x@y\r\n\r\n")
 
 
 async def test_the_message_of_a_stranger_stays_as_it_is() -> None:
@@ -87,5 +107,7 @@ def test_fields_are_inserted_wherever_the_blocks_are_cut() -> None:
 
 
 def test_the_longest_fields_are_within_their_bound() -> None:
-    fields = Completion(True, True, True, 0).fields(DATE[6:-2].decode(), "f" * 8 + "-" + "f" * 16, "h" * 255)
+    fields = Completion(True, True, True, True, 0).fields(
+        DATE[6:-2].decode(), "f" * 8 + "-" + "f" * 16, "h" * 255, "l" * 255 + "@" + "d" * 255
+    )
     assert len(fields) <= FIELDS_BYTES_MAX

@@ -74,7 +74,7 @@ def plain_reading(data: bytes, size_max_bytes: int, *, loose: bool) -> tuple[lis
         elif line == b"QUIT":
             return [*replies, 221], accepted
         elif line.startswith(b"MAIL FROM:<a@b>"):
-            reply = 503 if not greeted or mail else 552 if b"SIZE" in line else 250
+            reply = 503 if not (greeted or loose) or mail else 552 if b"SIZE" in line else 250
             mail = mail or reply == 250
         elif line.startswith(b"RCPT TO:<"):
             address = line[9:-1].decode()
@@ -119,6 +119,7 @@ def plain_reading(data: bytes, size_max_bytes: int, *, loose: bool) -> tuple[lis
             added = b""
             if loose:  # a client in a relay network
                 added = b"Date: Thu, 01 Jan 1970 00:00:00 +0000\r\nMessage-ID: <t-%x@mx.test>\r\n" % (len(accepted) + 1)
+                added += b"From: a@b\r\n"
                 headless = re.match(rb"[!-9;-~]+[ \t]*:|\r\n|\Z", content) is None
             accepted.append((tuple(recipients), added + b"\r\n" * headless + content))
             errors = 0

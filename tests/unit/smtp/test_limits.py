@@ -382,7 +382,7 @@ async def test_a_large_message_may_take_as_long_as_a_narrow_link_between_the_nod
 
 async def test_draining_ends_idle_sessions_and_finishes_messages() -> None:
     idle = SessionClient()
-    await idle.say(b"EHLO c\r\n" + MAIL)
+    await idle.say(b"EHLO c\r\n")
     await idle.server.drain(0.0)
     await idle.wait_committing()
     assert idle.transport.writes[-1].startswith(b"421 4.3.2 ")
@@ -395,3 +395,34 @@ async def test_draining_ends_idle_sessions_and_finishes_messages() -> None:
     assert codes(await busy.say(b".\r\n" + MAIL)) == [250, 421]
     assert len(busy.accepted) == 1
     await busy.finish()
+
+
+@pytest.mark.parametrize("stop_after", [1, 2, 3])
+@pytest.mark.parametrize(
+    ("rest", "expected", "count"),
+    [
+        ((b"DATA\r\n", b"x: y\r\n\r\n.\r\n"), [354, 250], 1),
+        ((b"BDAT 6\r\nx: y\r\n", b"BDAT 2 LAST\r\n\r\n"), [250, 250], 1),
+        ((b"NOOP\r\n", b"RSET\r\n" + MAIL), [250, 250], 0),
+    ],
+)
+async def test_draining_lets_an_open_transaction_end(
+    stop_after: int, rest: tuple[bytes, ...], expected: list[int], count: int
+) -> None:
+    peer = SessionClient()
+    await peer.say(b"EHLO c\r\n")
+    for number, packet in enumerate((MAIL, RCPT, *rest)):
+        if number == stop_after:
+            await peer.server.drain(0.0)
+        await peer.say(packet)
+    assert (codes(peer.output), len(peer.accepted)) == ([220, 250, 250, 250, *expected, 421], count)
+    await peer.finish()
+
+
+async def test_a_transaction_that_outlasts_the_drain_gets_a_421() -> None:
+    peer = SessionClient()
+    await peer.say(b"EHLO c\r\n" + MAIL + RCPT)
+    await peer.server.drain(0.0)
+    await peer.server.close()
+    assert codes(peer.output) == [220, 250, 250, 250, 421]
+    await peer.finish()

@@ -20,7 +20,7 @@ pytestmark = pytest.mark.usefixtures("engine")
 BOB = "bob@mx.test"
 KEYS = [made("mx.test", "s1", "ed25519")[0]]
 FOREIGN = [f"From: {BOB}", f"From: {ANN}, {BOB}", f"From: {BOB} <{ANN}>", "From: ann@sub.mx.test"]
-UNCLEAR = [f"From: {ANN}\r\nFrom: {BOB}", f"From: <{ANN}> <{BOB}>", "Subject: no author"]
+UNCLEAR = [f"From: {ANN}\r\nFrom: {BOB}", f"From: <{ANN}> <{BOB}>"]
 
 
 @pytest.fixture(params=[False, True], ids=["at once", "later"])
@@ -74,6 +74,15 @@ async def test_only_a_from_that_the_user_may_send_as_is_signed(
     (warning,) = [record.getMessage() for record in caplog.records if record.levelname == "WARNING"]
     assert f"user='{ANN}' from='{BOB}'" in warning
     assert "smtpraft user grant" in warning
+    await peer.finish()
+
+
+@pytest.mark.parametrize(("setting", "without_sender"), [("unsigned", "unsigned"), ("refuse", 550)])
+async def test_a_message_without_an_author_is_judged_by_its_sender(
+    people: People, setting: str, without_sender: str | int
+) -> None:
+    peer = await logged_in(people, foreign_from=setting)
+    assert [await outcome(peer, "Subject: x", sender) for sender in (ANN, "")] == ["signed", without_sender]
     await peer.finish()
 
 

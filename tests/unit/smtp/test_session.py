@@ -52,7 +52,7 @@ ORDER = {
 @pytest.mark.parametrize("command", ORDER)
 @pytest.mark.parametrize("state", STATES)
 async def test_each_command_in_each_state(state: str, command: bytes) -> None:
-    peer = SessionClient()
+    peer = SessionClient(relay_networks=[], local_domains=["d", "f"])
     if STATES[state]:
         await peer.say(STATES[state])
     output = await peer.say(command + b"\r\n")
@@ -63,12 +63,45 @@ async def test_each_command_in_each_state(state: str, command: bytes) -> None:
 async def test_every_reply_but_greeting_and_ehlo_has_an_enhanced_status_code() -> None:
     """RFC 2034 §3."""
     for command in ORDER:
-        peer = SessionClient()
+        peer = SessionClient(relay_networks=[])
         output = await peer.say(command + b"\r\n")
         if not command.upper().startswith((b"EHLO X", b"HELO X")):
             assert output[4:5] == output[:1].replace(b"3", b"2")
             assert output[5:6] == b"."
         await peer.finish()
+
+
+@pytest.mark.parametrize("hello", [b"", b"HELO\r\n", b"EHLO \r\n", "EHLO büro\r\n".encode(), b"HELO a\tb\r\n"])
+async def test_a_trusted_client_needs_no_name(hello: bytes) -> None:
+    peer = SessionClient()
+    assert codes(await peer.say(hello + MAIL + RCPT + b"DATA\r\n")) == [250] * (2 + bool(hello)) + [354]
+    assert codes(await peer.say(b"Subject: x\r\n\r\n.\r\n")) == [250]
+    assert peer.accepted[0][1].startswith(b"Received: from unknown ([127.0.0.1])\r\n")
+    await peer.finish()
+
+
+@pytest.mark.parametrize(
+    ("path", "address"),
+    [
+        ("<Scan Station <a@example.org>>", "a@example.org"),
+        ('<"Doe, J" <a@example.org> >', "a@example.org"),
+        ("<Büro <a@example.org>>", "a@example.org"),
+        ("<a@example.org <a@example.org>>", "a@example.org"),
+        ("<<a@example.org>>", "a@example.org"),
+        ("<a@example.org (Scan Station)>", "a@example.org"),
+        ("<b@example.org, <a@example.org>>", None),
+        ("<Scan Station <a@example.org", None),
+    ],
+)
+async def test_only_a_trusted_client_may_put_a_name_inside_a_path(path: str, address: str | None) -> None:
+    commands = f"EHLO c\r\nMAIL FROM:{path} SIZE=9\r\nRSET\r\nMAIL FROM:<>\r\nRCPT TO:{path}\r\n".encode()
+    trusted, stranger = SessionClient(), SessionClient(relay_networks=[], local_domains=["example.org"])
+    code = 250 if address else 501
+    assert codes(await trusted.say(commands)) == [250, code, 250, 250, code]
+    assert codes(await stranger.say(commands)) == [250, 501, 250, 250, 501]
+    assert trusted.session.envelope.rcpt_tos == ([address] if address else [])
+    await trusted.finish()
+    await stranger.finish()
 
 
 async def test_the_ehlo_reply_is_one_write() -> None:
@@ -174,7 +207,8 @@ async def test_envelope_and_content_are_submitted() -> None:
     assert content == (
         b"Received: from client.example ([127.0.0.1])\r\n\tby mx.test (smtpraft) with ESMTP id t-1;\r\n"
         b"\tThu, 01 Jan 1970 00:00:00 +0000\r\n"
-        b"Date: Thu, 01 Jan 1970 00:00:00 +0000\r\nMessage-ID: <t-1@mx.test>\r\nSubject: x\r\n\r\n.dot\r\n"
+        b"Date: Thu, 01 Jan 1970 00:00:00 +0000\r\nMessage-ID: <t-1@mx.test>\r\nFrom: Ann@Example.org\r\n"
+        b"Subject: x\r\n\r\n.dot\r\n"
     )
     await peer.finish()
 
@@ -222,7 +256,7 @@ async def test_utf8_addresses() -> None:
         250,
     ]
     assert codes(await peer.say(b"DATA\r\n")) == [354]
-    assert codes(await peer.say("Subject: ü\r\n\r\n.\r\n".encode())) == [250]
+    assert codes(await peer.say("Subject: ü\r\nFrom: a@b\r\n\r\n.\r\n".encode())) == [250]
     envelope, content = peer.accepted[0]
     assert envelope.smtputf8
     assert envelope.recipients == ("jürgen@münchen.example",)

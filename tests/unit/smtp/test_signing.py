@@ -61,6 +61,16 @@ async def test_mail_of_our_own_clients_is_signed_behind_its_trace_line() -> None
     await peer.finish()
 
 
+@pytest.mark.parametrize(("sender", "expected"), [(b"joe@example.org", [True]), (b"joe@example.net", [])])
+async def test_the_author_that_a_message_gets_decides_its_signature(sender: bytes, expected: list[bool]) -> None:
+    peer = SessionClient(keys=[KEY], signer_of=signer_of)
+    await peer.say(b"EHLO c\r\n")
+    peer.hear(b"MAIL FROM:<%b>\r\n%bDATA\r\nDate: 1\r\nMessage-ID: <1@b>\r\n\r\nText\r\n.\r\n" % (sender, TO))
+    assert await answered(peer, 6) == [220, 250, 250, 250, 354, 250]
+    assert verdicts(peer.accepted[0][1], ZONE) == expected
+    await peer.finish()
+
+
 async def test_a_stranger_gets_no_signature_of_ours() -> None:
     """He may write to the local domains, as anybody: to sign that would vouch for a forged `From:`."""
     peer = SessionClient(keys=[KEY], signer_of=signer_of, host="192.0.2.1", local_domains=["example.org"])

@@ -106,6 +106,7 @@ class ServerRig:
         self.accepted: list[tuple[Envelope, bytes]] = []
         self.answer: Callable[[], str | BaseException] = lambda: f"ID{len(self.accepted)}"
         self.is_ready = True
+        self.is_cut_off = False
         self.handed_over = 0
         self._commits: set[asyncio.Task[None]] = set()
         self._clients: list[Client] = []
@@ -114,7 +115,13 @@ class ServerRig:
         lookups = services.People(people, people, lambda client: people is not None and client in people.banned)
         self.smtp = SmtpServer(
             self.settings,
-            Services(submit=self.submit, ready=lambda: self.is_ready, people=lookups, nameservers=nameservers),
+            Services(
+                submit=self.submit,
+                ready=lambda: self.is_ready,
+                cut_off=lambda: self.is_cut_off,
+                people=lookups,
+                nameservers=nameservers,
+            ),
             certificates=certificates,
         )
 

@@ -307,21 +307,22 @@ async def test_drain_answers_what_is_under_way_and_takes_nothing_new(start_serve
     address = server.smtp.addresses[0]
 
     draining = asyncio.create_task(server.smtp.drain(HOUR_S))
-    for client in (idle, in_mail):
-        assert (await client.hear_all()).startswith(b"421 4.3.2 ")
-        client.writer.close()
+    assert (await idle.hear_all()).startswith(b"421 4.3.2 ")
+    idle.writer.close()
+    assert await in_mail.ask(b"RCPT TO:<c@d>", b"DATA") == 354
+    await in_mail.say(b"x: y\r\n\r\n.\r\n")
     with pytest.raises(ConnectionRefusedError):
         await asyncio.open_connection(*address)
     assert not draining.done()
     await in_data.say(b"\r\nthe other half\r\n.\r\nNOOP\r\n")
     server.open_gate()
-    for client in (committing, in_data):
+    for client in (committing, in_data, in_mail):
         output = await client.hear_all()
         assert output.startswith(b"250 2.0.0 Ok: queued as ID")
         assert output.split(b"\r\n")[1].startswith(b"421 4.3.2 ")
         client.writer.close()
     await asyncio.wait_for(draining, LIMIT_S)
-    assert len(server.accepted) == 2
+    assert len(server.accepted) == 3
     assert server.smtp.statistics.connections == 0
 
 

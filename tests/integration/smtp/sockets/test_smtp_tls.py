@@ -139,8 +139,8 @@ async def test_commands_sent_before_the_handshake_are_discarded(server: ServerRi
     await client.say(b"STARTTLS\r\nEHLO evil.example\r\nMAIL FROM:<evil@example.org>\r\n")
     assert (await client.hear()).startswith(b"220 ")
     await client.writer.start_tls(shop.client(), server_hostname=NAME)
-    await client.say(b"MAIL FROM:<a@b>\r\n")
-    assert await client.hear() == b"503 5.5.1 Error: send EHLO or HELO first\r\n"
+    await client.say(b"RCPT TO:<c@d>\r\n")
+    assert await client.hear() == b"503 5.5.1 Error: need MAIL command\r\n"
     assert await client.ask(b"EHLO client.example", b"MAIL FROM:<a@b>") == 250
 
 
@@ -172,7 +172,9 @@ async def test_starttls_takes_no_argument_and_needs_a_certificate(
 async def test_large_messages_and_commands_in_one_go(server: ServerRig, shop: CertificateFolder) -> None:
     client = await secured(server, shop)
     await log_in(client)
-    header = b"Date: Thu, 26 Nov 2026 12:00:00 +0000\r\nMessage-ID: <x@y>\r\n\r\n"  # or they would be added
+    header = (
+        b"Date: Thu, 26 Nov 2026 12:00:00 +0000\r\nMessage-ID: <x@y>\r\nFrom: a@b\r\n\r\n"  # or they would be added
+    )
     content = header + (b"x" * 70 + b"\r\n") * 140_000
     for _ in range(2):
         await client.say(FROM + b"\r\nRCPT TO:<c@d.example>\r\nDATA\r\n")
@@ -396,7 +398,7 @@ async def test_mail_over_tls_is_whole_when_every_step_uses_up_the_pass(
     await client.say(b"NOOP\r\nSTARTTLS\r\nEHLO evil.example\r\n")
     assert [(await client.hear())[:3] for _ in range(2)] == [b"250", b"220"]
     await client.writer.start_tls(shop.client(), server_hostname=NAME)
-    assert await client.ask(b"MAIL FROM:<a@b>") == 503
+    assert await client.ask(b"RCPT TO:<c@d>") == 503
     assert await client.ask(b"EHLO client.example") == 250
     content = b"Subject: x\r\n\r\n" + b"".join(b"line %d\r\n" % number for number in range(30_000))
     await send(client, content)
@@ -521,7 +523,10 @@ async def test_new_certificates_are_for_new_sessions(start_server: StartServer, 
 
 
 @pytest.mark.filterwarnings("ignore:ssl.TLSVersion")
-async def test_old_tls_versions_need_the_setting(start_server: StartServer, shop: CertificateFolder) -> None:
+async def test_old_tls_versions_need_the_setting(
+    start_server: StartServer, shop: CertificateFolder, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level("INFO")
     files = shop.files(NAME, kind=trustme.KeyType.RSA)
     old = shop.client()
     old.minimum_version, old.maximum_version = ssl.TLSVersion.TLSv1, ssl.TLSVersion.TLSv1
@@ -529,9 +534,25 @@ async def test_old_tls_versions_need_the_setting(start_server: StartServer, shop
     today = await start_server(certificates=shop.read(files), listen=["submissions=127.0.0.1:0"])
     with pytest.raises((ssl.SSLError, ConnectionError)):
         await today.connect(ssl=old, server_hostname=NAME)
+    await until(lambda: "tls.min_version" in caplog.text, "the log names the setting")
     kind = await start_server(certificates=shop.read(files, min_version="1.0"), listen=["submissions=127.0.0.1:0"])
     await (await kind.connect(ssl=old, server_hostname=NAME)).greet()
     assert kind.smtp.statistics.tls_sessions == {"TLSv1": 1}
+
+
+async def test_a_node_that_is_cut_off_turns_new_clients_away_on_each_listener(
+    server: ServerRig, shop: CertificateFolder
+) -> None:
+    earlier = await server.connect()
+    await earlier.greet()
+    server.is_ready, server.is_cut_off = False, True
+    for client in (await server.connect(), await server.connect(listener=1, ssl=shop.client(), server_hostname=NAME)):
+        assert (await client.hear_all()).startswith(b"421 4.3.0 mx.test Error: this node reaches no leader")
+    assert server.smtp.statistics.connections_denied == {"cut-off": 2}
+    assert await earlier.ask(b"MAIL FROM:<a@b>") == 451
+    server.is_ready, server.is_cut_off = True, False
+    assert await earlier.ask(b"MAIL FROM:<a@b>") == 250
+    await (await server.connect()).greet()
 
 
 async def test_a_banned_client_reads_its_421_inside_tls(
