@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import re
 import signal
 import smtplib
@@ -19,8 +20,10 @@ import pytest
 
 from smtpraft.admin.client.api import ApiClient
 from smtpraft.tools.demo.nodes import DemoCluster, DemoNode
+from tests.rig.cluster.served import metrics_of
 from tests.rig.ports import reserved_port
 from tests.rig.programs import needed, screenshots
+from tests.rig.smtp_client import SmtpClient
 from tests.rig.waiting import until
 
 pytestmark = [pytest.mark.ops, pytest.mark.nodes, pytest.mark.timeout(240)]
@@ -211,5 +214,35 @@ async def test_a_leader_that_dies_costs_no_more_than_the_sessions_it_had(
         assert sum(senders.errors.values()) <= CLIENTS, senders.errors
         assert len(senders.accepted) > killed + 20
         print(f"\naccepted={len(senders.accepted)} errors={senders.errors}")
+    finally:
+        await cluster.stop()
+
+
+@pytest.mark.parametrize("is_frozen", [True, False], ids=["frozen", "stopping"])
+async def test_open_sessions_are_closed_at_a_frozen_node_and_go_on_at_one_that_stops(
+    haproxy: str, tmp_path: Path, ended: list[subprocess.Popen[bytes]], is_frozen: bool
+) -> None:
+    cluster = Balanced(tmp_path)
+    victim = cluster.nodes[0]
+    try:
+        await cluster.start()
+        ended.append(await cluster.balance(haproxy))
+        assert victim.process is not None
+        async with contextlib.AsyncExitStack() as stack:
+            clients: list[SmtpClient] = []
+            while not (await asyncio.to_thread(metrics_of, victim.admin_port))["smtpraft_smtp_connections"]:
+                clients.append(await stack.enter_async_context(SmtpClient("127.0.0.1", cluster.port)))
+            client = clients[-1]
+            for command in ("MAIL FROM:<a@example.org>", "RCPT TO:<b@example.net>"):
+                assert (await client.say(command)).startswith("250")
+            logged = len(cluster.log.read_text())
+            victim.process.send_signal(signal.SIGSTOP if is_frozen else signal.SIGTERM)
+            if is_frozen:
+                stack.callback(victim.kill)
+                assert await client.say("DATA") == ""
+            else:
+                await until(lambda: "nodes/node-1 is" in cluster.log.read_text()[logged:], "HAProxy has seen the 503")
+                assert (await client.say("DATA")).startswith("354")
+                assert (await client.say("Subject: x\r\n\r\n.")).startswith("250")
     finally:
         await cluster.stop()
