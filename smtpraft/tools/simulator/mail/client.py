@@ -183,8 +183,11 @@ class PlainClient(MailClient):
     message: SentMessage
 
     def _session(self) -> Dialogue:
-        yield Send(b"", 1)
+        (greeting,) = yield Send(b"", 1)
         message = self.message
+        if not greeting.startswith("220"):
+            self._checker.answered(message, "refused", greeting)
+            return
         envelope = f"MAIL FROM:<{message.sender}>\r\nRCPT TO:<{message.recipients[0]}>\r\nDATA\r\n"
         yield Send(b"EHLO client.example\r\n", 1)
         replies = yield Send(envelope.encode(), 3)
