@@ -150,6 +150,8 @@ class _Probe(NamedTuple):
             )
         except DestinationFailed as error:
             why = error.answer.text.removeprefix("connect to ").removeprefix(str(server)).lstrip(": ")
+            if error.answer.code == 421:
+                return warning(f"{about}: it is open, but takes no mail now: {why}; see `smtpraft status`")
             if error.answer.command != STARTTLS:
                 return self._closed(about, why)
             why = why.removeprefix("TLS is required, but ")
