@@ -179,7 +179,9 @@ class Provider:
     def __init__(self) -> None:
         self._taken: asyncio.Queue[Left] = asyncio.Queue()
 
-    async def mail_after_sending(self, senders: Mapping[Any, Callable[[], None]], tells_account: bool = False) -> dict[Any, Left]:
+    async def mail_after_sending(
+        self, senders: Mapping[Any, Callable[[], None]], tells_account: bool = False
+    ) -> dict[Any, Left]:
         """Call each of `senders`, and wait for the message that it makes arrive, and the account's own bounce."""
         left = {}
         for kind, send in senders.items():
