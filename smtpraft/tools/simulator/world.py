@@ -88,6 +88,9 @@ class World(Cluster):
                 if host.process is not None:
                     self.compare(host.id, host.process.machine, host.applied)
         if len(core) == len(self.hosts) and self.is_whole() and self.traffic is not None:
+            if self.plan.has("greylist"):  # a node that applied the last entry late lags in time until the next
+                self.workload.write(core[0], 3.0)
+                self.wait(S)
             for exchange in self._exchanges:
                 exchange.drill()
             if self.plan.has("readiness"):
