@@ -16,7 +16,7 @@ from smtpraft.admin.events.feed import Feed
 from smtpraft.cluster.base.status import NodeStatus
 from smtpraft.cluster.replication.driver import SWEEP_S
 from smtpraft.consensus.messages import Role
-from smtpraft.spool.types import Changes, MessageInfo
+from smtpraft.spool.types import Changes, MessageInfo, index_of
 
 BATCH_EVENTS_MAX: Final = 200  # per applied batch, weighted by `_weight`; the rest is only counted
 CLOCK_STEP_S: Final = 1.0  # a smaller change of the wall clock is drift, and must not change a reported time
@@ -63,6 +63,7 @@ class Watch:
         self._feed = feed
         self._status = status
         self._wait_changed = wait_changed
+        self._queue_index = 0  # of the last batch that changed one of this node's messages
         self.leader_since: Moment | None = None
         self.lost_since: dict[str, Moment] = {}
         """The time at which each unreachable peer was lost."""
@@ -73,6 +74,7 @@ class Watch:
         """Publish what the node has reached since it started, then the changes of its status until cancelled."""
         now = self._status()
         before = _at_start(now)
+        self._queue_index = max(self._queue_index, now.applied_index)
         while True:
             self._compare(before, now)
             await self._wait_changed(now)
@@ -141,10 +143,12 @@ class Watch:
 
     def queue_changed(self, changes: Changes) -> None:
         """Publish the changes that an applied batch made to this node's messages."""
+        before, self._queue_index = self._queue_index, changes.applied_index
         if not self._feed.wanted("queue"):
             return
         left = BATCH_EVENTS_MAX
-        more = 0
+        # A message that came and went within one batch is only reported as gone. Its arrival counts as omitted.
+        more = sum(index_of(message) > before for message in (*changes.done, *changes.deleted, *changes.moved_away))
         if changes.resync:
             self._feed.publish("queue", "resync", "too much changed at once to tell one by one")
         for info in changes.accepted:

@@ -12,7 +12,7 @@ import aiohttp
 from smtpraft.admin.events import feed as feeds
 from smtpraft.admin.events.watch import Watch
 from smtpraft.admin.openapi import all_handlers, describe
-from smtpraft.spool.types import Envelope
+from smtpraft.spool.types import Changes, Envelope, id_of_entry
 from tests.rig.cluster.daemon import daemon
 from tests.rig.waiting import LIMIT_S, until
 
@@ -88,6 +88,18 @@ async def test_events_report_queue_changes_and_end_with_the_node(tmp_path: Path)
         for query in ("topics=nonsense", "after=x"):
             async with session.get(f"/v1/events?{query}") as answer:
                 assert answer.status == 400
+
+
+async def test_events_count_the_arrival_of_mail_that_leaves_in_the_same_batch(tmp_path: Path) -> None:
+    async with daemon(tmp_path) as (node, _):
+        feed = feeds.Feed()
+        watch = Watch(feed, node.node.status, node.node.wait_changed)
+        watch.queue_changed(Changes(10))
+        listener = feed.listen(["queue"])
+        earlier, delivered, deleted = map(id_of_entry, (10, 11, 12))
+        watch.queue_changed(Changes(14, done=(earlier, delivered), deleted=(deleted,)))
+        events = [(event.kind, event.facts.get("count")) for event in listener.take()]
+        assert events == [("done", None), ("done", None), ("deleted", None), ("more", 2)]
 
 
 async def test_events_say_who_leads_also_if_the_election_was_over_before_they_began(tmp_path: Path) -> None:
