@@ -144,6 +144,33 @@ def acceptances(block: StoredBlock) -> list[tuple[int, FullAcceptHeader]]:
     return [(each.at_ms, _decode_accept(each.header)) for each in _decode_block(block.data) if each.op == ACCEPT]
 
 
+def records_of(block: StoredBlock) -> list[JournalRecord]:
+    """Return the records of `block`, oldest first."""
+    return _decode_block(block.data)
+
+
+def header_of(acceptance: bytes) -> FullAcceptHeader:
+    """Decode the header of an ACCEPT record, of any version."""
+    return _decode_accept(acceptance)
+
+
+def outcomes_of(record: JournalRecord) -> Iterator[tuple[int, StoryEvent]]:
+    """Yield the results of attempts in `record`, and what it keeps or deletes, each with its message's number."""
+    index = record.number >> ORDINAL_BITS
+    if record.op == OUTCOMES:
+        for outcome, effect in zip(_decode_outcomes(record.header).outcomes, record.effects, strict=True):
+            for event in _outcome_events(record, outcome, 0, 0, count()) if effect else ():
+                yield outcome.number, event
+    elif record.op == commands.DELETE:
+        for number in _decode_operator(record.header).numbers or ():
+            yield number, StoryEvent(index, 0, record.at_ms, record.node, "deleted", _why_changed(record))
+    elif record.op == FATES:
+        for fate in _decode_fates(record.header):
+            if fate.what in ("kept", "deleted"):
+                event = StoryEvent(index, 0, record.at_ms, record.node, fate.what, fate.reason, fate.ordinals)
+                yield fate.number, event
+
+
 def find_accepted(archive: Archive, scan: Scan) -> tuple[list[Position], Position | None]:
     """Return the messages that `scan` asks for; see `scan_blocks`. Some of them may be in another state."""
     wanted, bounds = scan.wanted, scan.bounds("")
@@ -199,7 +226,7 @@ def read_stories(archive: Archive, numbers: Sequence[int], wanted: MailQuery | N
     """
     stories = {number: Story(number) for number in numbers}
     seen: set[int] = set()
-    for block in _blocks_about(archive, numbers):
+    for block in blocks_about(archive, numbers):
         if block.last not in seen:
             seen.add(block.last)
             for record in _decode_block(block.data):
@@ -209,7 +236,7 @@ def read_stories(archive: Archive, numbers: Sequence[int], wanted: MailQuery | N
     return list(stories.values())
 
 
-def _blocks_about(archive: Archive, numbers: Sequence[int]) -> Iterator[StoredBlock]:
+def blocks_about(archive: Archive, numbers: Sequence[int]) -> Iterator[StoredBlock]:
     """Yield the blocks that accept these messages, and then those that refer to them."""
     block = None
     for number in sorted(numbers):
@@ -251,9 +278,14 @@ def _add_record(stories: dict[int, Story], record: JournalRecord, wanted: MailQu
                 event = StoryEvent(index, place, record.at_ms, record.node, fate.what, fate.reason, fate.ordinals)
                 story.add(event, is_brief=wanted is not None and story.acceptance is not None)
     else:
-        why = "its quarantine has expired" if record.effects == EXPIRED else ""
+        why = _why_changed(record)
         for number in stories.keys() & (_decode_operator(record.header).numbers or ()):
             stories[number].add(StoryEvent(index, 0, record.at_ms, record.node, _OPERATIONS[record.op], why))
+
+
+def _why_changed(record: JournalRecord) -> str:
+    """Return the reason for a command on named messages; "" if it is an operator's."""
+    return "its quarantine has expired" if record.effects == EXPIRED else ""
 
 
 def _add_outcome(story: Story, events: Sequence[StoryEvent], *, is_brief: bool) -> None:

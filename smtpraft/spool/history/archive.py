@@ -133,6 +133,7 @@ class Archive:
         self._writing: _File | None = None
         self._is_first_write = True  # it may continue the newest file of the last run
         self._last_name = 0
+        self._expired_below = 0
         self.size_bytes = 0
         """The size of all files. Any thread may read it."""
 
@@ -171,6 +172,17 @@ class Archive:
     def newest(self) -> Span | None:
         """The span that was appended last."""
         return next((file.spans[-1] for file in reversed(self._files) if file.spans), None)
+
+    def expired_below(self, now_ms: int) -> int:
+        """Return a number below which records have left because of the limits in age and bytes, or 0.
+
+        After a restart, this is known only of an archive that is within two files of a limit.
+        """
+        spans, share = self.spans, (FILES - 2) / FILES
+        is_old = spans and now_ms - spans[0].first_ms >= self._keep_ms * share
+        return (
+            spans[0].first if is_old or (spans and self.size_bytes >= self._max_bytes * share) else self._expired_below
+        )
 
     # Writing
 
@@ -261,6 +273,7 @@ class Archive:
     def expire(self, now_ms: int) -> None:
         """Delete the files whose newest record is older than the archive keeps them."""
         while self._files and all(span.last_ms < now_ms - self._keep_ms for span in self._files[0].spans):
+            self._expired_below = max((span.last + 1 for span in self._files[0].spans), default=self._expired_below)
             self.delete_oldest()
 
     def forget_missing(self) -> bool:
@@ -312,6 +325,17 @@ class Archive:
                     if (block := self._block(file, last)) is not None and block.first < below:
                         yield block
                 top = min(top, lasts[-1][0]) - 1
+
+    def blocks_from(self, number: int) -> Iterator[StoredBlock | int]:
+        """Yield, oldest first, the blocks that end at or after `number`; for an unreadable part, its last number."""
+        for file in self._files:
+            while file.spans and number <= file.spans[-1].last:
+                found = self._query(file, "SELECT min(last) FROM blocks WHERE last >= ?", number)
+                if found == [(None,)]:
+                    break
+                last = max(number, found[0][0]) if found else file.spans[-1].last
+                yield (self._block(file, last) if found else None) or last
+                number = last + 1
 
     def _has_all_terms(self, file: _File) -> bool:
         if file.has_all_terms is None:

@@ -28,6 +28,7 @@ from smtpraft.cluster.network.rpc import Declined
 from smtpraft.config import HistorySettings
 from smtpraft.spool.history.accepted import append_journal, find_accepted, is_of_another_log, read_stories
 from smtpraft.spool.history.archive import NUMBER_MAX, Archive, Span
+from smtpraft.spool.history.outcomes import OutcomePart, OutcomeRange, Trails, read_outcomes, read_trails
 from smtpraft.spool.history.refusals import RefusedMail, append_refusals, deleted_until_ms, find_refusals
 from smtpraft.spool.history.scanning import RECORD_BYTES, Position, Scan
 from smtpraft.spool.history.senders import TopSenders, top_senders
@@ -197,6 +198,16 @@ class HistoryKeeper:
         """Count who has sent most in the last `period_ms`."""
         return self._submit(lambda: top_senders(self._accepted, self._now_ms() - min(period_ms, self._keep_ms)))
 
+    def outcomes(self, wanted: OutcomeRange) -> Future[OutcomePart]:
+        """Read the first outcomes of a range that this node has; see `read_outcomes`."""
+        if not self.is_on:
+            return _finished(OutcomePart(wanted.through + 1, wanted.through))
+        return self._submit(lambda: read_outcomes(self._accepted, wanted))
+
+    def trails(self, numbers: Sequence[int], deleted: Sequence[int]) -> Future[Trails]:
+        """Collect what the outcomes of some messages refer to; see `read_trails`."""
+        return self._submit(lambda: self._trails(numbers, deleted)) if self.is_on else _finished(Trails())
+
     def _submit(self, query: Callable[[], _T]) -> Future[_T]:
         future: Future[_T] = Future()
         if len(self._queries) >= QUERIES_MAX or self._is_closing or not self._thread.is_alive():
@@ -354,6 +365,13 @@ class HistoryKeeper:
         stories, spans = read_stories(self._accepted, numbers, wanted), self._accepted.spans
         is_whole = spans and self._is_current and damage_count == self.damage_count
         return NodeStories(stories, spans[-1].first if is_whole else NUMBER_MAX)
+
+    def _trails(self, numbers: Sequence[int], deleted: Sequence[int]) -> Trails:
+        damage_count = self.damage_count
+        trails = read_trails(self._accepted, numbers, deleted)
+        trails.spans = self._accepted.spans[-SPANS_MAX:] if damage_count == self.damage_count else []
+        trails.expired_below = self._accepted.expired_below(self._now_ms())
+        return trails
 
 
 def _joined(batches: Sequence[JournalBatch]) -> list[JournalBatch]:

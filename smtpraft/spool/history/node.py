@@ -1,4 +1,4 @@
-"""Connects the history of mail to a node: its journal and refusals, and the search."""
+"""Connects the history of mail to a node: its journal and refusals, the search and the feed."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from pathlib import Path
 from smtpraft.cluster.node import Node
 from smtpraft.config import Config
 from smtpraft.spool.client import SpoolClient
+from smtpraft.spool.history.feed import OutcomeFeed
 from smtpraft.spool.history.keeper import DiskLimits, HistoryKeeper
 from smtpraft.spool.history.search import MailSearch
 from smtpraft.spool.machine import SpoolMachine
@@ -24,6 +25,7 @@ class NodeHistory:
         self.keeper = keeper = HistoryKeeper(config.history, data_dir / "history", node.id, machine.now_ms, limits)
         keeper.replaced_at_ms = partial(_replaced_at_ms, node, client, data_dir)
         self.search = MailSearch(node, client, keeper)
+        self.feed = OutcomeFeed(node, keeper)
         machine.on_journal = keeper.add_journal if keeper.is_on else None
 
     async def close(self) -> None:

@@ -62,7 +62,7 @@ READ_INDEX_S: Final = 1.0
 SEARCH_S: Final = 3.0  # no further round begins after this time
 
 _T = TypeVar("_T")
-_NO_ANSWER: Final = (Declined, NotReplicated, OutcomeUnknown, TimeoutError, InvalidAnswer)
+NO_ANSWER: Final = (Declined, NotReplicated, OutcomeUnknown, TimeoutError, InvalidAnswer)
 
 
 class SearchNode(Members, Protocol):
@@ -142,7 +142,7 @@ class MailSearch:
         """Return up to `limit` results below a position. Without a majority, they are those that can be found."""
         loop = asyncio.get_running_loop()
         end = loop.time() + SEARCH_S
-        with contextlib.suppress(*_NO_ANSWER):
+        with contextlib.suppress(*NO_ANSWER):
             await self._node.read_index(deadline_s=READ_INDEX_S)
         page = SearchResults(following=below)
         # One result more than asked for shows whether there is another page.
@@ -170,7 +170,7 @@ class MailSearch:
             refused=wanted.state in ("", "refused") and not wanted.number,
         )
         answers = await self._from_each(
-            self._members(), page.unanswered, lambda node: self._node.ask(node, FIND, request)
+            members_of(self._node), page.unanswered, lambda node: self._node.ask(node, FIND, request)
         )
         _discount_older(answers, wanted, page.unanswered, has_refusals=request.refused)
         page.problems |= {node: answer.problems for node, answer in answers.items() if answer.problems}
@@ -240,7 +240,7 @@ class MailSearch:
             own = await self._from_each([self._me], unanswered, lambda node: collect(node, numbers))
             whole_from = own.get(self._me, NUMBER_MAX)
             if others := [number for number in numbers if number < whole_from or not parts[number][0].acceptance]:
-                peers = [node for node in self._members() if node != self._me]
+                peers = [node for node in members_of(self._node) if node != self._me]
                 await self._from_each(peers, unanswered, lambda node: collect(node, others))
         stories = {}
         for number in numbers:
@@ -249,13 +249,6 @@ class MailSearch:
         return stories
 
     # Asking the nodes.
-
-    def _members(self) -> list[NodeId]:
-        """Return the nodes to ask. Raises NotReplicated if they are unknown: an empty result would look complete."""
-        status = self._node.status()
-        if not status.voters:
-            raise NotReplicated("this node does not know the members yet; try again, or ask another node")
-        return sorted({self._me, *status.voters, *(peer.id for peer in status.peers)}, key=node_order)
 
     async def _from_each(
         self, nodes: Sequence[NodeId], unanswered: set[NodeId], ask: Callable[[NodeId], Awaitable[_T]]
@@ -267,7 +260,7 @@ class MailSearch:
             try:
                 async with asyncio.timeout(ASK_S):  # for all requests and pages together
                     answers[node] = await ask(node)
-            except _NO_ANSWER:
+            except NO_ANSWER:
                 unanswered.add(node)
 
         await asyncio.gather(*(one(node) for node in nodes if node not in unanswered))
@@ -281,6 +274,14 @@ class MailSearch:
 
     async def _own_stories(self, request: StoriesRequest) -> NodeStories:
         return await asyncio.wrap_future(self._keeper.stories(request.numbers, request.wanted))
+
+
+def members_of(node: SearchNode) -> list[NodeId]:
+    """Return the nodes to ask. Raises NotReplicated if they are unknown: an empty result would look complete."""
+    status = node.status()
+    if not status.voters:
+        raise NotReplicated("this node does not know the members yet; try again, or ask another node")
+    return sorted({status.node_id, *status.voters, *(peer.id for peer in status.peers)}, key=node_order)
 
 
 def _discount_older(

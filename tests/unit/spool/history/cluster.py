@@ -7,8 +7,10 @@ from types import SimpleNamespace
 from typing import Any
 
 from smtpraft.config import HistorySettings
+from smtpraft.errors import NotReplicated
 from smtpraft.spool import commands
 from smtpraft.spool.client import SpoolClient
+from smtpraft.spool.history.feed import OutcomeFeed
 from smtpraft.spool.history.keeper import DiskLimits, HistoryKeeper
 from smtpraft.spool.history.refusals import RefusedMail, encode_refusal
 from smtpraft.spool.history.scanning import NEWEST
@@ -35,6 +37,8 @@ ROOMY = DiskLimits(0, 0)
 class Member(QueryMember):
     def __init__(self, cluster: Cluster, name: NodeId) -> None:
         self.cluster, self.name = cluster, name
+        self.is_stuck = False
+        """True if it applies nothing, and reaches no majority."""
         self.directory = cluster.directory / f"history-{name}"
         self.machine = SpoolMachine(str(cluster.directory / f"{name}.db"), name, background=False)
         self.machine.open()
@@ -49,6 +53,7 @@ class Member(QueryMember):
         self.machine.on_journal = self.keeper.add_journal if self.keeper.is_on else None
         super().__init__(self.cluster.network, self.name)  # a new process, which serves no query yet
         self.search = MailSearch(self, self.client, self.keeper)
+        self.feed = OutcomeFeed(self, self.keeper)
         self.keeper.start()
 
     def stop(self) -> None:
@@ -97,12 +102,14 @@ class Member(QueryMember):
     # What a search needs of a node.
 
     def status(self) -> Any:
-        return SimpleNamespace(voters=(A, B), peers=())
+        return SimpleNamespace(node_id=self.name, voters=(A, B), peers=(), applied_index=self.machine.digest_now()[1])
 
     def wall_ahead_ms(self) -> int:
         return self.cluster.wall_ahead_ms
 
     async def read_index(self, *, deadline_s: float = 0.0) -> int:
+        if self.is_stuck:
+            raise NotReplicated("no majority confirmed the read in time")
         return len(self.cluster.journal.items)
 
 
@@ -119,7 +126,8 @@ class Cluster:
 
     def apply(self) -> None:
         for member in self.members.values():
-            member.machine.apply(self.journal.items[member.machine.digest_now()[1] :], b"")
+            if not member.is_stuck:
+                member.machine.apply(self.journal.items[member.machine.digest_now()[1] :], b"")
 
     def do(self, command: bytes, node: NodeId = A) -> None:
         self.journal.command(command, node)

@@ -1,0 +1,185 @@
+"""Reads outcomes from one node's archive, in the log's order: results of attempts, and mail that was kept or deleted.
+
+Invariant: all nodes make the same outcomes of a log entry, in the same order. Their places are part of the API, as ids.
+A read returns all outcomes of an entry or none, and never passes over an entry that the archive lacks or cannot read.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Final
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from smtpraft.spool.commands import ACCEPT
+from smtpraft.spool.history.accepted import blocks_about, header_of, outcomes_of, records_of
+from smtpraft.spool.history.archive import Archive, Span, joined
+from smtpraft.spool.history.story import StoryEvent
+from smtpraft.spool.journal import JournalRecord
+from smtpraft.spool.types import ORDINAL_BITS, ORDINAL_MAX
+
+KINDS: Final = ("delivered", "deferred", "failed", "expired", "kept", "deleted")
+OUTCOMES_MAX: Final = 1000
+"""A part ends with the log entry that reaches this limit, or one of the next two."""
+RECIPIENTS_MAX: Final = 20_000
+BLOCKS_MAX: Final = 256  # some tens of milliseconds, if they have no outcomes
+_DELETED_RECIPIENTS: Final = 20  # assumed for a deleted message, whose record names none
+
+
+class OutcomeRange(Struct, frozen=True):
+    """Asks for about `limit` outcomes of the log entries after the index `after`, up to the index `through`."""
+
+    after: int
+    through: int
+    limit: int
+
+
+class OutcomeEnvelope(Struct, array_like=True, frozen=True, gc=False):
+    """What an outcome repeats of its message's acceptance."""
+
+    message_id: str
+    envelope_id: str
+    sender: str
+    user: str
+    recipients: list[str]
+    """Only those that the outcome is about."""
+
+
+class OutcomeEvent(Struct, array_like=True, frozen=True, gc=False):
+    """An outcome for some recipients of the message `number`."""
+
+    number: int
+    place: int
+    """Its position among all outcomes of its log entry."""
+    result: StoryEvent
+    envelope: OutcomeEnvelope | None = None
+
+    @property
+    def is_deletion(self) -> bool:
+        """True if it is about the recipients that still waited, which only the message's earlier outcomes tell."""
+        return self.result.what == "deleted"
+
+    def with_envelope(self, acceptance: bytes, finished: Iterable[int] = ()) -> OutcomeEvent:
+        """Add the envelope in the header of an ACCEPT record. A deletion is not about the ordinals in `finished`."""
+        header, ordinals = header_of(acceptance), self.result.ordinals
+        if self.is_deletion:
+            ordinals = tuple(sorted(set(range(len(header.recipients))).difference(finished)))
+        recipients = [header.recipients[ordinal] for ordinal in ordinals]
+        envelope_id = "" if header.dsn is None else header.dsn.envelope_id
+        envelope = OutcomeEnvelope(header.message_id, envelope_id, header.sender, header.auth, recipients)
+        return replace(self, envelope=envelope)
+
+
+class OutcomePart(Struct):
+    """All outcomes of the log entries from `first` to `last`. If a node has none of a range, `first` is beyond it."""
+
+    first: int
+    last: int
+    events: list[OutcomeEvent] = []
+
+
+class Trails(Struct):
+    """What one or more nodes have of the past of some messages."""
+
+    acceptances: dict[int, bytes] = {}
+    """The header of each message's ACCEPT record, by its number."""
+    turns: dict[int, set[tuple[int, int, int]]] = {}
+    """For deleted messages: (log index, ordinal, 1) for a final result, and -1 where keeping has taken one back."""
+    spans: list[Span] = []
+    expired_below: int = 0
+    """The records below this number are missing because of the history's limits, and not by accident."""
+
+    def add(self, other: Trails) -> None:
+        """Add the records that another node has."""
+        self.acceptances |= other.acceptances
+        for number, turns in other.turns.items():
+            self.turns.setdefault(number, set()).update(turns)
+        self.spans = joined([*self.spans, *other.spans])
+
+    def explains(self, event: OutcomeEvent) -> bool:
+        """True if no other node can add anything to the envelope of `event`."""
+        end = event.result.index << ORDINAL_BITS
+        is_whole = not event.is_deletion or any(span.first <= event.number and end <= span.last for span in self.spans)
+        return is_whole and event.number in self.acceptances
+
+    def completed(self, event: OutcomeEvent) -> OutcomeEvent:
+        """Return `event` with its envelope, if that is known."""
+        if (acceptance := self.acceptances.get(event.number)) is None:
+            return event
+        results: Counter[int] = Counter()
+        for _, ordinal, change in self.turns.get(event.number, ()):
+            results[ordinal] += change
+        return event.with_envelope(acceptance, +results)
+
+
+def read_outcomes(archive: Archive, wanted: OutcomeRange) -> OutcomePart:
+    """Return the outcomes from the first entry of `wanted` that the archive has, up to a limit or the next gap.
+
+    They have their envelopes if the archive does, except for deletions.
+    """
+    first = wanted.after + 1
+    for span in archive.spans:
+        # A file can end inside an entry, and so can a span.
+        first = max(first, (span.first + ORDINAL_MAX) >> ORDINAL_BITS)
+        last = min(wanted.through, ((span.last + 1) >> ORDINAL_BITS) - 1)
+        while first <= last:
+            if isinstance(part := _read_part(archive, first, last, wanted.limit), OutcomePart):
+                _add_envelopes(archive, part.events)
+                return part
+            first = (part >> ORDINAL_BITS) + 1
+    return OutcomePart(wanted.through + 1, wanted.through)
+
+
+def _read_part(archive: Archive, first: int, last: int, limit: int) -> OutcomePart | int:
+    """Read from the entry `first`. If damage may have hit that entry, return the last number of the damage instead."""
+    events: list[OutcomeEvent] = []
+    index, before_entry, recipient_count = first, 0, 0
+    for block_count, block in enumerate(archive.blocks_from(first << ORDINAL_BITS)):
+        if isinstance(block, int):  # the entry `index` may go on in it
+            return OutcomePart(first, index - 1, events[:before_entry]) if index > first else block
+        for record in records_of(block):
+            if (following := record.number >> ORDINAL_BITS) < first:
+                continue
+            if following > index:
+                is_full = len(events) >= limit or recipient_count >= RECIPIENTS_MAX or block_count >= BLOCKS_MAX
+                if is_full or following > last:
+                    return OutcomePart(first, min(last, following - 1), events)
+                index, before_entry = following, len(events)
+            for number, result in outcomes_of(record):
+                events.append(OutcomeEvent(number, len(events) - before_entry, result))
+                recipient_count += len(result.ordinals) or _DELETED_RECIPIENTS
+    return OutcomePart(first, last, events)
+
+
+def _add_envelopes(archive: Archive, events: list[OutcomeEvent]) -> None:
+    places: dict[int, list[int]] = {}
+    for place, event in enumerate(events):
+        if not event.is_deletion:
+            places.setdefault(event.number, []).append(place)
+    for record in _acceptances(archive, places.keys()):
+        for place in places[record.number]:
+            events[place] = events[place].with_envelope(record.header)
+
+
+def _acceptances(archive: Archive, numbers: Iterable[int]) -> Iterator[JournalRecord]:
+    """Yield the ACCEPT records of those of `numbers` that the archive has. Each block is decoded once."""
+    last, records = -1, dict[int, JournalRecord]()
+    for number in sorted(numbers):
+        if number > last and (block := archive.block_with(number)) is not None:
+            last, records = block.last, {each.number: each for each in records_of(block) if each.op == ACCEPT}
+        if number in records:
+            yield records[number]
+
+
+def read_trails(archive: Archive, numbers: Sequence[int], deleted: Sequence[int]) -> Trails:
+    """Return the acceptances of the messages `numbers`, and the final results of those of them that are `deleted`."""
+    trails = Trails({record.number: record.header for record in _acceptances(archive, numbers)})
+    trails.turns = {number: set() for number in deleted}
+    for block in blocks_about(archive, deleted):
+        for number, result in (outcome for record in records_of(block) for outcome in outcomes_of(record)):
+            if number in trails.turns and result.what != "deferred":
+                change = -1 if result.what == "kept" else 1
+                trails.turns[number].update((result.index, ordinal, change) for ordinal in result.ordinals)
+    return trails
