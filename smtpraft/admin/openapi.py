@@ -35,6 +35,7 @@ _ERRORS: Final = {
     404: ("NotFound", "The object does not exist."),
     408: ("RequestTimeout", "The request body did not arrive in time."),
     409: ("Conflict", "The request was declined; the text says why."),
+    410: ("Gone", "The cursor is not of this cluster's log. Begin again without one."),
     413: ("TooLarge", "The request body is larger than the route's limit, usually 1 MiB."),
     415: ("UnsupportedMediaType", "The request body must be application/json."),
     422: ("Refused", "The settings cannot be used, and nothing was changed. Each line of the text is one reason."),

@@ -23,6 +23,7 @@ from smtpraft.admin.routes import Route
 from smtpraft.admin.settings import ReloadView, SettingsHandlers
 from smtpraft.admin.status import ProbeHandlers, StatusHandlers
 from smtpraft.admin.tracing.explain import ExplainHandlers
+from smtpraft.admin.tracing.outcomes import OutcomeHandlers
 from smtpraft.admin.tracing.search import SearchHandlers
 from smtpraft.admin.troubles.repairs import RepairHandlers
 from smtpraft.cluster.node import Node
@@ -96,6 +97,7 @@ def admin_routes(
         *status.routes(),
         *QueueHandlers(client, search, mail.accounts.book.serves, mail.follower.wait_current).routes(),
         *SearchHandlers(search).routes(),
+        *OutcomeHandlers(daemon.history.feed, node.status, client.to_wall_ms, is_draining).routes(),
         *KeyHandlers(daemon.keys).routes(),
         *MemberHandlers(node).routes(),
         *daemon.monitoring.routes,

@@ -33,6 +33,7 @@ _STATUSES: Final = {
     403: Exit.CONFIG,
     408: Exit.TEMPFAIL,
     409: Exit.FAILED,
+    410: Exit.DATA,
     413: Exit.DATA,
     503: Exit.TEMPFAIL,
 }

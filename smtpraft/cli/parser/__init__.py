@@ -49,7 +49,7 @@ _TASKS: Final[Mapping[str, Sequence[Callable[[Commands], None]]]] = {
         secrets.dkim,
         secrets.secret,
     ),
-    "Find and manage mail": (mail.trace, mail.explain, mail.queue, mail.where, mail.sendmail),
+    "Find and manage mail": (mail.trace, mail.outcomes, mail.explain, mail.queue, mail.where, mail.sendmail),
     "Users and addresses": (people.user, people.alias, people.ban, lists.block, lists.allow, lists.list),
     "Monitor": (
         monitoring.status,

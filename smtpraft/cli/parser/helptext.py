@@ -22,7 +22,7 @@ FURTHER: Final = {
         *("member promote", "member rebuild", "member reinstate", "member recompute"),
         *("leader", "recover", "wal", "where"),
     ),
-    "For scripts and packages": ("serve", "health", "events", "kv", "manual", "completion"),
+    "For scripts and packages": ("serve", "health", "events", "outcomes", "kv", "manual", "completion"),
     "For measuring and testing": ("bench", "simulate"),
 }
 """The commands that `--help` leaves to `smtpraft help all`, by their heading there."""

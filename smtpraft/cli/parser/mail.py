@@ -39,6 +39,26 @@ def trace(commands: Commands) -> None:
     _add_filters(parser, (*_QUEUE_STATES, "delivered", "returned", "deleted", "refused"))
 
 
+def outcomes(commands: Commands) -> None:
+    """Declare `outcomes`."""
+    add = commands.add(
+        "outcomes",
+        "cli.outcomes:outcomes",
+        "print the results of deliveries as JSON lines, oldest first",
+        slow_remote(15.0),
+        details="It covers the whole cluster. Without a saved cursor it begins with the oldest event of the history. "
+        'Where events may be missing, it prints {"what": "gap"}.',
+        examples=[
+            "smtpraft outcomes --sender @example.org",
+            "smtpraft outcomes --follow --cursor-file shop.cursor",
+        ],
+    ).add_argument
+    add("--follow", action="store_true", help="wait for new events, and try again if no node answers")
+    add("--cursor-file", metavar="FILE", type=named, help="continue after the cursor in FILE, and save the next there")
+    add("--sender", metavar="ADDR", type=named, help="only mail from this address or @domain")
+    add("--user", metavar="LOGIN", type=named, help="only mail that was sent with this login")
+
+
 def explain(commands: Commands) -> None:
     """Declare `explain`."""
     add = commands.add(
