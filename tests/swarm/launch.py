@@ -37,10 +37,10 @@ def obstacle() -> str:
     return f"this machine allows no namespaces: {tried.stderr.strip()}" if tried.returncode else ""
 
 
-def launch(plan: Plan, directory: Path) -> list[str]:
-    """Run the plan in an empty directory, with progress on stdout, and return the violations."""
+def launch(plan: Plan, directory: Path, module: str = "tests.swarm.run") -> list[str]:
+    """Let `module` run the plan in an empty directory, with progress on stdout, and return the violations."""
     (directory / "plan.json").write_text(json.dumps(dataclasses.asdict(plan)))
-    command = ["setpriv", "--pdeathsig", "KILL", *_UNSHARE, *_INIT, sys.executable, "-m", "tests.swarm.run"]
+    command = ["setpriv", "--pdeathsig", "KILL", *_UNSHARE, *_INIT, sys.executable, "-m", module]
     try:
         status = subprocess.run([*command, str(directory)], cwd=ROOT, env=_ENVIRONMENT, check=False).returncode
     finally:
