@@ -30,11 +30,12 @@ MAIL: Final = {
     "swaks": "swaks",
     "curl": "curl",
     "php": "php-cli",
-    "node": "nodejs",
     "pebble": "pebble",
 }
-LIBRARIES: Final = ("libphp-phpmailer", "libnet-ssleay-perl", "libsasl2-modules", "node-nodemailer")
-"""Packages without a program: for php, swaks, Postfix and node."""
+LIBRARIES: Final = ("libphp-phpmailer", "libnet-ssleay-perl", "libsasl2-modules")
+"""Packages without a program: for php, swaks and Postfix."""
+MAIL_LIBRARIES: Final = ("node-nodemailer", "php-symfony-mailer")
+"""Those of the manual's examples, in the group "ops"."""
 DOMAIN: Final = {
     **{name: name for name in ("pebble", "unbound", "postfix", "opendkim", "opendmarc")},
     "knotd": "knot",
@@ -54,6 +55,7 @@ OPS: Final = {
     **DOMAIN,
     **CONTAINERS,
     **{name: name for name in ("prometheus", "haproxy", "chromium", "openssl", "git", "caddy")},
+    "node": "nodejs",
     "promtool": "prometheus",
     "gpg-agent": "gnupg",
     "apt-ftparchive": "apt-utils",
@@ -83,8 +85,8 @@ def why_not() -> str:
 def _missing(group: str) -> list[str]:
     """Return the group's packages that are not installed. Exim conflicts with Postfix, and is unpacked apart."""
     packages = {package for program, package in GROUPS[group].items() if shutil.which(program) is None}
-    if group == "mail":
-        packages |= {name for name in LIBRARIES if not Path("/usr/share/doc", name).exists()}
+    libraries = {"mail": LIBRARIES, "ops": MAIL_LIBRARIES}.get(group, ())
+    packages |= {name for name in libraries if not Path("/usr/share/doc", name).exists()}
     return sorted(packages)
 
 
