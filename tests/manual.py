@@ -67,6 +67,10 @@ TYPED_BY: Final[dict[str, dict[str | None, str]]] = {
         **dict.fromkeys(("Send through your provider", "Passwords of relays"), _PROVIDER),
         "Root's mail": "ops/test_one_machine.py::test_mail_for_root_reaches_its_alias",
     },
+    "programs.md": {
+        "Addresses and timeouts": "ops/test_programs.py::test_a_program_passes_over_nodes_that_fail",
+        "Outcomes": "ops/test_programs.py::test_the_command_curl_and_the_webhook_report_a_delivery",
+    },
     "files.md": dict.fromkeys(("Begin a cluster", "Add a node", "Replace a node", "Restore a snapshot"), _RUNBOOK),
     "containers.md": {
         "A trial on one machine": "ops/test_docker.py::test_the_trial_relays_what_waited_on_the_volumes_of_a_release",

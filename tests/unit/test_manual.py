@@ -71,7 +71,7 @@ def test_the_only_reason_not_to_type_a_block_is_a_machine_that_tests_lack() -> N
 def test_no_command_stands_in_a_block_of_another_kind() -> None:
     for page in PAGES:
         for block in blocks(page):
-            assert block.language in {"sh", "text", "toml", "python", "{toctree}"}, (page, block)
+            assert block.language in {"sh", "text", "toml", "python", "js", "php", "{toctree}"}, (page, block)
             assert block.language == "sh" or not A_COMMAND.search(block.text), (page, block)
 
 
