@@ -19,9 +19,9 @@ from tests.rig.waiting import until
 
 pytestmark = [pytest.mark.ops, pytest.mark.timeout(240)]
 
-# These would disable the node under test, or never end.
+# These would disable the node under test, or wait for longer than a request may take.
 LEFT_OUT: Final = (
-    *("/v1/members/remove", "/v1/leader/step-down", "/v1/events"),
+    *("/v1/members/remove", "/v1/leader/step-down", "/v1/events", "/v1/outcomes"),
     *("/v1/members/add", "/v1/members/replace", "/v1/members/rebuild", "/v1/members/reinstate"),
 )
 
