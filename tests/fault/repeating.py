@@ -15,7 +15,7 @@ from tests.rig.programs import missing, needed
 from tests.rig.servers.tap import Tap
 from tests.rig.waiting import LIMIT_S
 
-PAGE: Final = "programs-repeats.md"
+PAGE: Final = "programs.md"
 SECTION: Final = "Repeats"
 SENDER, RECIPIENT = "shop@example.org", "ann@example.net"
 _NODEMAILER, _PHPMAILER = "/usr/share/nodejs/nodemailer", "/usr/share/php/libphp-phpmailer/autoload.php"
