@@ -63,8 +63,13 @@ class LinkTest:
         self.blames_leader = False
         """True if this leader's own link has failed, and the others that answer are a majority without it."""
 
-    def step(self, now: float, present: set[NodeId], testable: set[NodeId], waiting: set[NodeId]) -> None:
-        """Begin a test if something is `waiting` for a link or a link has failed before, or go on with the test."""
+    def step(
+        self, now: float, present: set[NodeId], testable: set[NodeId], waiting: set[NodeId], late: set[NodeId]
+    ) -> None:
+        """Begin a test if something is `waiting` for a link or a link has failed before, or go on with the test.
+
+        The heartbeats of `late` take longer than a test. If such a link has passed, that was before it went bad.
+        """
         me = self._core.id
         # A lost large packet can hold up heartbeats, too. A node that has shaken hands again since is not down.
         suspects = waiting | (self.bad & present) | set(filter(self._transport.connected, self.timed_out))
@@ -81,7 +86,7 @@ class LinkTest:
         is_sound = self._is_majority(passed | (present - testable))  # nodes of older releases cannot be tested
         self.bad -= {me, *passed} if is_sound else passed
         self.timed_out -= passed
-        is_crowded_out = is_sound and (failed & present) - self.bad and self._are_slow(passed)
+        is_crowded_out = is_sound and (failed & present) - self.bad and self._are_slow(passed - late)
         if not failed or now - self._began_at >= (CONGESTED_TEST_S if is_crowded_out else self.length_s):
             blamed = blame(me, passed, failed, present - self.links.keys(), suspects, self._is_majority)
             self.bad |= blamed

@@ -230,7 +230,8 @@ class Stalls:
     def _lead(self, now: float) -> None:
         test, present = self._test, self._observe(now)
         testable = {node for node in present if node != self._me and self._reads_frames(node)}
-        test.step(now, set(present), testable, set(filter(self._is_waiting, testable)))
+        late = {node for node, took_s in self._heartbeats.round_trip_s.items() if took_s > test.length_s}
+        test.step(now, set(present), testable, set(filter(self._is_waiting, testable)), late)
         seen = {
             node: present.get(node, Observation())._replace(is_link_bad=node in test.bad, before=self._causes.get(node))
             for node in self._members
