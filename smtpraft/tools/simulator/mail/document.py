@@ -3,7 +3,7 @@
 Each revision adds a domain, and moves one route to a server of its own. A change is *done* when its command returns.
 
 C4  Healed members use one revision, which has every change that was done.
-C5  No node answers 5yz for a domain whose change is done. A healthy node accepts it, also in an older session.
+C5  No member answers 5yz for a domain whose change is done. A healthy node accepts it, also in an older session.
 C6  A message that is sent after a change is done takes no route that the change has withdrawn.
 C7  A node that cannot use the revision stays a voter, is not ready, takes no mail, and gives its own away, but not
     during an attempt (`mail.checker` checks that).
@@ -187,7 +187,7 @@ class DocumentChanges:
         domain = self._domains[-1]
 
         def check(reply: str) -> None:
-            if reply.startswith("5"):
+            if reply.startswith("5") and self._world.is_member(host):
                 raise Violation("C5", f"{host.id} answers {reply!r} for {domain}, which the document has")
 
         return Stranger(self._world, host, f"a@{domain}", answered=check)
