@@ -99,9 +99,9 @@ def test_mail_for_root_goes_to_the_postmaster_unless_the_machine_has_another_ali
     monkeypatch.setattr(local_node, "ETC", DIRECTORY / "mx2")
     monkeypatch.setattr(aliases, "FILE", Path("aliases"))
     Path("aliases").write_text("www-data: root\n")
-    assert aliases.expanded(["root", "www-data"], aliases.machine_aliases()) == ["ann@example.org"]
+    assert aliases.MachineAliases("mx2", pytest.fail).expanded(["root", "www-data"]) == ["ann@example.org"]
     Path("aliases").write_text("root: bob@example.org\n")
-    assert aliases.expanded(["root"], aliases.machine_aliases()) == ["bob@example.org"]
+    assert aliases.MachineAliases("mx2", pytest.fail).expanded(["root"]) == ["bob@example.org"]
 
 
 def test_an_installation_takes_the_aliases_and_a_key_under_both_of_its_paths(monkeypatch: pytest.MonkeyPatch) -> None:

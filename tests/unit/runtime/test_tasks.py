@@ -102,5 +102,6 @@ def test_a_task_that_no_tasks_object_starts_has_a_reader_for_its_result():
         "node/settings/reload.py": 1,
         "smtp/checks/chain.py": 1,
         "spool/client.py": 1,
+        "spool/history/feed.py": 1,
         "spool/uploads.py": 1,
     }
