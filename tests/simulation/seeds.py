@@ -133,5 +133,6 @@ PINNED: Final[tuple[tuple[RunSpec, str], ...]] = (
         "a bug of the simulator: it took the late result of a lost session for the record of a later delivery",
     ),
     (RunSpec(317902950, seconds=5), "a leader that stepped down for its link won again before that link had drained"),
+    (RunSpec(403246, seconds=5), "a replacement waited for another change, which removed its node: KeyError"),
 )
 """Pairs of a run's parameters and the bug that it exposed."""

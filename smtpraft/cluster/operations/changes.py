@@ -140,9 +140,11 @@ class MembershipChanges:
             case "remove":
                 return await self._remove_member(self._node(arguments), force, deadline)
             case "replace":
-                node, address = self._node(arguments), arguments.get("address")
+                address = arguments.get("address")
                 address = address if isinstance(address, str) else ""
-                return await self._changing(lambda: self._replace(node, address, force, paired, deadline))
+                return await self._changing(
+                    lambda: self._replace(self._node(arguments), address, force, paired, deadline)
+                )
         raise Declined(f"{operation!r} is not an operation of this release")
 
     async def seek(self) -> None:
