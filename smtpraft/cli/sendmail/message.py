@@ -49,11 +49,17 @@ class Mail(NamedTuple):
     @property
     def has_key(self) -> bool:
         """True if the header has a key against repeats."""
-        return any(header.name(field) == b"idempotency-key" for field in header.leading_fields(self.content))
+        return self._has(b"idempotency-key")
 
     def keyed(self, key: str) -> Mail:
-        """Return the message with `key` as its key against repeats, unless it has one."""
-        return self if self.has_key else self._replace(content=f"Idempotency-Key: {key}\r\n".encode() + self.content)
+        """Return the message with `key`, unless its author has given it one. That of stored mail has been used."""
+        if self.has_key and not self._has(b"received"):
+            return self
+        return self._replace(content=f"Idempotency-Key: {key}\r\n".encode() + self.content)
+
+    def _has(self, name: bytes) -> bool:
+        fields = header.leading_fields(self.content)
+        return any(header.name(field) == name and field.partition(b":")[2].strip() for field in fields)
 
 
 class Author(NamedTuple):

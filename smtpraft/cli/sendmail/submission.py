@@ -207,8 +207,8 @@ def submit(mail: Mail, servers: Sequence[SubmissionServer], name: str, reports: 
         except ReplyLost as error:
             may_be_taken = True
             is_safe = "XIDEMPOTENCY" in extensions and mail.has_key
-            risk = "" if is_safe else ": sent again, that may arrive twice"
-            failures.append(f"{server}: {error}; it may have taken the message{risk}")
+            risk = "sent again with another key" if is_safe else "sent again"
+            failures.append(f"{server}: {error}; it may have taken the message: {risk}, that may arrive twice")
             if not is_safe:
                 break
         except MessageRefused as refusal:

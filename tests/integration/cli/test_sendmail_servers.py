@@ -89,6 +89,19 @@ async def test_a_lost_reply_leads_to_the_next_server_only_if_a_repeat_would_be_n
         assert [got.content for got in second.received] == [mail.content] * (has_key and honours_keys)
 
 
+@pytest.mark.parametrize(
+    ("fields", "gets_key"),
+    [
+        (b"Idempotency-Key: own\r\n", False),
+        (b"Idempotency-Key: \r\n", True),
+        (b"Received: by mx\r\nIdempotency-Key: old\r\n", True),
+    ],
+)
+def test_an_empty_key_and_that_of_stored_mail_do_not_count(fields, gets_key):
+    mail = MAIL._replace(content=fields + MAIL.content)
+    assert mail.keyed("new").content.startswith(b"Idempotency-Key: new") == gets_key
+
+
 async def test_a_message_that_one_server_may_have_is_not_reported_as_refused():
     losing = Sink(refusing("dot", DISCONNECT), extensions=(*EXTENSIONS, "XIDEMPOTENCY"))
     async with losing as first, Sink(refusing("rcpt", "550 5.7.1 Not from you")) as second:
