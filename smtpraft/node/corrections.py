@@ -110,7 +110,8 @@ class Corrections:
             answer = await self._find(given, info.sender)
             now = {key: address for address in answer.addresses if (key := canonical_address(address)) not in done}
             outdated = [each.address for each in recipients if canonical_address(each.address) not in now]
-            if now and outdated:
+            # A client may have named `given` itself, in ORCPT. If it leads only to itself, it is no alias of ours.
+            if now and outdated and list(now) != [canonical_address(given)]:
                 notify, original = wishes.get(outdated[0], NO_DSN)
                 added |= dict.fromkeys(now.values(), (notify, original or original_recipient(given)))
                 wishes = {address: wishes[address] for address in wishes.keys() - outdated}

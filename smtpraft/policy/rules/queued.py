@@ -28,11 +28,12 @@ class AddressRules:
     def discarding_rule(self, recipient: str) -> str:
         """Return the name of the rule that discards our notifications for `recipient`, or "".
 
-        They have no client, so a rule with any other condition does not apply. Nor does one whose list is missing.
+        They have no client, so a rule with any other condition does not apply. Nor does one whose list is missing, or
+        one that names no recipient: that is meant for the bounces of strangers.
         """
         others = CONDITIONS.keys() - {"sender", "recipient"}
         rules = self._matching("discard", "", recipient, is_sure=True)
-        return next((rule.name for rule in rules if not rule.has(*others)), "")
+        return next((rule.name for rule in rules if rule.has("recipient") and not rule.has(*others)), "")
 
     def may_redirect(self, sender: str, recipient: str) -> bool:
         """True if a rule replaces this recipient, for some client."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import smtplib
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -146,6 +147,22 @@ async def test_a_send_as_address_that_leads_out_is_named_and_its_dropped_bounces
         assert (await site.shown(), len(site.relay.received)) == ({"troubles": ["lost"]}, 2)
         async with site.session.get("/metrics") as answer:
             assert "smtpraft_queue_looped_total 1.0" in await answer.text()
+
+
+async def test_a_release_takes_no_orcpt_of_a_client_for_an_alias_and_a_rule_for_bounces_spares_ours(
+    tmp_path: Path,
+) -> None:
+    async with running(tmp_path, RuleSettings(sender=["<>"], discard=True)) as site:
+
+        def submit() -> None:
+            with smtplib.SMTP(*site.daemon.mail.smtp.addresses[0][:2], source_address=(FRIEND, 0)) as client:
+                client.sendmail("wrong@lan.example", "wrong1@far.example", "\r\n", rcpt_options=[f"ORCPT=rfc822;{ANN}"])
+
+        await asyncio.to_thread(submit)
+        await until(lambda: site.daemon.client.counts()["kept"])
+        await site.post("queue/release", all=True)
+        await site.rest()
+        assert (site.store.received, site.daemon.client.counts()["kept"]) == ([], 1)
 
 
 async def test_released_mail_follows_corrected_aliases_and_reaches_nobody_twice(tmp_path: Path) -> None:
