@@ -166,14 +166,18 @@ groups:
           description: "Processing them fails. smtpraft queue list shows why; smtpraft queue release ID tries again."
 
       - alert: SmtpraftRouteRefuses
-        expr: smtpraft_route_trouble_messages{level="critical"} > 0
+        expr: >-  # release 0.4.0 has only the second metric
+          smtpraft_route_trouble_messages{level="critical"} > 0
+          or on (instance) smtpraft_routes_refusing{level="critical"} > 0
         labels: {severity: critical}
         annotations:
           summary: "Mail of {{ $labels.instance }} does not leave by {{ $labels.route }}"
           description: "`smtpraft status` says what to do. The reply: {{ $labels.reply }}"
 
       - alert: SmtpraftRouteBounces
-        expr: smtpraft_route_trouble_messages{level="warning"} > 0
+        expr: >-  # release 0.4.0 has only the second metric
+          smtpraft_route_trouble_messages{level="warning"} > 0
+          or on (instance) smtpraft_routes_refusing{level="warning"} > 0
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.route }} refuses many recipients of {{ $labels.instance }}, or strangers' mail"

@@ -76,9 +76,8 @@ def route_troubles(routes: Iterable[RefusingRoute]) -> Metric:
     family = GaugeMetricFamily("smtpraft_route_trouble_messages", text, labels=["route", "level", "reply"])
     for route in routes:
         level = "critical" if route.stops_own_mail else "warning"
-        family.add_metric(
-            [route.name, level, " ".join(route.reason.split())[:REPLY_CHARS_MAX]], route.count + route.waiting
-        )
+        reply = " ".join("…" if "@" in word else word for word in route.reason.split())
+        family.add_metric([route.name, level, reply[:REPLY_CHARS_MAX]], route.count + route.waiting)
     return family
 
 

@@ -97,7 +97,7 @@ class WorkSource(Protocol):
         """Hold the job's message as poison. The caller then concludes the job or puts it back."""
 
     async def defer(self, job: Job, answer: Answer) -> None:
-        """Conclude a job without an attempt, with the failure `answer`. The message may expire."""
+        """Conclude a job without an attempt, with the temporary failure `answer`. The message may expire."""
 
     def session_failed(self, queue: DestinationQueue, answer: Answer) -> FailureEffect:
         """Record that no session could be opened. Return what that means for the destination."""

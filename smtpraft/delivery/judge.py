@@ -166,7 +166,8 @@ class _Sender:
     answer: Answer
     since_ms: int
     at_ms: int
-    refused: dict[str, None] = field(default_factory=dict)
+    refused: dict[str, str] = field(default_factory=dict)
+    """A refused recipient of each message."""
     pause_ms: int = 0
     until_ms: int = 0
     probe: str = ""
@@ -196,6 +197,8 @@ class _Route:
     failed: dict[str, _Failed] = field(default_factory=dict)
     deliveries: int = 0
     delivered_ms: int = 0
+    quoted: Answer | None = None
+    """It stays while its reason is the commonest, so that an alert keeps its labels."""
 
     @property
     def refuses_all(self) -> bool:
@@ -270,7 +273,11 @@ class Judge:
         if now_ms >= sender.until_ms:
             sender.pause_ms = min(max(2 * sender.pause_ms, PAUSE_MS_MIN), PAUSE_MS_MAX)
             sender.until_ms, sender.probe = now_ms + sender.pause_ms, info.id
-        return None if sender.probe == info.id else self._deferral(route, sender, info, sender.answer)
+        if sender.probe == info.id or self._is_given_up(route, sender, info, sender.answer):
+            return None
+        code, status = sender.answer.code, sender.answer.status  # the reply itself may name another's recipient
+        text = f"not tried, because the relay has failed other mail with {f'{code} {status}' if code else status}"
+        return self._deferral(sender, info, Answer(Verdict.DEFERRED, 0, status, text))
 
     def concluded(
         self, destination: Destination, info: MessageInfo, answered: Sequence[tuple[Recipient, Answer]], seconds: float
@@ -280,15 +287,18 @@ class Judge:
         self.is_watching, is_relay = True, destination in self._relays
         judged = list(answered)
         if is_relay and (counted := [at for at, (_, answer) in enumerate(judged) if _counts(answer)]):
-            sender = self._refused(route, name, info.id, judged[counted[0]][1], seconds)
+            sender = self._refused(route, name, info.id, *judged[counted[0]], seconds)
             for at in counted if sender.pause_ms else ():
-                judged[at] = judged[at][0], self._deferral(route, sender, info, judged[at][1])
+                if not self._is_given_up(route, sender, info, judged[at][1]):
+                    judged[at] = judged[at][0], self._deferral(sender, info, judged[at][1])
         elif is_relay and name in route.senders and (sender := route.senders[name]).probe == info.id:
             is_refused = words_of(judged[0][1]) not in (Words.ADDRESS, Words.SIZE, Words.LATER)
             sender.probe, sender.until_ms = "", self._now_ms() + sender.pause_ms if is_refused else 0
         if name != _NOTIFICATIONS:
             recipient, answer = next((each for each in judged if each[1].wait_ms), judged[0])
-            self._note(route, destination, info.id, name, recipient.address, answer)
+            if answer.wait_ms and not answer.command and name in route.senders:  # it was held back
+                answer = as_deferral(route.senders[name].answer)
+            self._note(route, destination, info.id, name, recipient, answer)
         return judged
 
     def delivered(self, destination: Destination, info: MessageInfo) -> None:
@@ -326,38 +336,44 @@ class Judge:
             put_bounded(route.senders, name, _Sender(answer, self._now_ms(), self._now_ms()), REMEMBERED_MAX)
         return route.senders[name]
 
-    def _refused(self, route: _Route, name: str, message: str, answer: Answer, seconds: float) -> _Sender:
+    def _refused(
+        self, route: _Route, name: str, message: str, to: Recipient, answer: Answer, seconds: float
+    ) -> _Sender:
         """Count a refusal, and begin or renew its sender's pause if it is to be deferred."""
         defers, sender = route.refuses(name) or answer.concern is Concern.ACCOUNT, self._sender(route, name, answer)
         is_broken = answer.code < 500 and answer.concern is Concern.SESSION
         if name not in _NOBODY and len(sender.refused) < ROW and not is_broken:
             put_bounded(route.row, message, name, ROW)
-        put_bounded(sender.refused, message, None, IDS_MAX)
+        put_bounded(sender.refused, message, to.address, IDS_MAX)
         sender.answer, sender.at_ms = answer, self._now_ms()
         if defers and (sender.probe == message or not sender.pause_ms):
             sender.pause_ms = max(sender.pause_ms, PAUSE_MS_MIN, round(seconds * 1000) if is_broken else self._first_ms)
             sender.probe, sender.until_ms = "", sender.at_ms + sender.pause_ms
         return sender
 
-    def _deferral(self, route: _Route, sender: _Sender, info: MessageInfo, answer: Answer) -> Answer:
-        """Return `answer` as a deferral until the sender's pause ends. Mail that has not been refused is due first."""
-        now_ms, since_ms = self._now_ms(), max(sender.since_ms, info.released_ms or info.accepted_ms)
-        if answer.verdict is Verdict.FAILED and since_ms < route.delivered_ms and now_ms - since_ms >= GIVE_UP_MS:
-            return answer
-        left_ms = sender.until_ms - now_ms
-        if sender.probe:  # its result is near: wait as long again as it has taken so far
-            wait_ms = max(PAUSE_MS_MIN, sender.pause_ms - left_ms)
-        else:
-            wait_ms = max(1, left_ms) + round(sender.pause_ms / 20 * (self._rng.random() + (info.id in sender.refused)))
-        return as_deferral(answer)._replace(wait_ms=wait_ms)
+    def _is_given_up(self, route: _Route, sender: _Sender, info: MessageInfo, answer: Answer) -> bool:
+        """True if an unknown refusal has lasted for a day, during which the route has taken other mail."""
+        since_ms = max(sender.since_ms, info.released_ms or info.accepted_ms)
+        is_old = since_ms < route.delivered_ms and self._now_ms() - since_ms >= GIVE_UP_MS
+        return is_old and answer.verdict is Verdict.FAILED
 
-    def _note(self, route: _Route, to: Destination, message: str, name: str, address: str, answer: Answer) -> None:
-        before, since_ms = route.failed.pop(message, None), self._now_ms()
-        if before is not None and before.deliveries == route.deliveries and answer.verdict is Verdict.DEFERRED:
-            since_ms = before.since_ms
-        if words_of(answer) is not Words.LATER and not is_loop(answer):  # these have troubles of their own
-            is_address = refuses_address(answer, is_relay=to in self._relays)
-            failed = _Failed(to, name, address.lower(), answer, is_address, since_ms, route.deliveries)
+    def _deferral(self, sender: _Sender, info: MessageInfo, answer: Answer) -> Answer:
+        """Return `answer` as a deferral until the sender's pause ends. Mail for other recipients is due first."""
+        left_ms = sender.until_ms - self._now_ms()
+        if sender.probe:  # its result is near: wait as long again as it has taken so far
+            return as_deferral(answer)._replace(wait_ms=max(PAUSE_MS_MIN, sender.pause_ms - left_ms))
+        is_tried = info.id in sender.refused or info.recipients[0].address in sender.refused.values()
+        later_ms = round(sender.pause_ms / 20 * (self._rng.random() + is_tried))
+        return as_deferral(answer)._replace(wait_ms=max(1, left_ms) + later_ms)
+
+    def _note(self, route: _Route, to: Destination, message: str, name: str, whom: Recipient, answer: Answer) -> None:
+        before, waits = route.failed.pop(message, None), answer.verdict is Verdict.DEFERRED
+        is_known = before is not None and before.deliveries == route.deliveries
+        is_address = refuses_address(answer, is_relay=to in self._relays)
+        is_old = is_address and waits and whom.attempts > 0 and not is_known  # other mail has arrived meanwhile
+        if not is_old and words_of(answer) is not Words.LATER and not is_loop(answer):  # other troubles show these
+            since_ms = before.since_ms if before and is_known and waits else self._now_ms()
+            failed = _Failed(to, name, whom.address.lower(), answer, is_address, since_ms, route.deliveries)
             put_bounded(route.failed, message, failed, REMEMBERED_MAX)
 
 
@@ -381,6 +397,11 @@ def is_listed(answer: Answer, entries: Sequence[str]) -> bool:
     return any(starts) or any(each in reply for each in entries if not each[0].isdigit())
 
 
+def _reason(answer: Answer) -> tuple[object, ...]:
+    """Return an answer without its addresses and ids."""
+    return answer.code, answer.status[1:], *filter(str.isalpha, answer.text[:80].split())
+
+
 def _trouble(to: Destination, route: _Route, suspended: Container[str], now_ms: int) -> RouteTrouble | None:
     failed = [each for each in route.failed.values() if each.destination.name not in suspended]
     recent = [each for each in failed if each.deliveries == route.deliveries]
@@ -388,16 +409,15 @@ def _trouble(to: Destination, route: _Route, suspended: Container[str], now_ms: 
     is_late = any(each.waits and (to is NO_ROUTE or now_ms - each.since_ms >= PAUSE_MS_MAX) for each in counted)
     if len(counted) < ROW and not is_late:
         slowed = [each for each in failed if each.waits and each.sender != _STRANGERS and route.refuses(each.sender)]
-        refused = {
-            each.address.rpartition("@")[2] if each.waits else each.address for each in recent if each.is_address
-        }
-        counted = recent if len(refused) >= ADDRESSES_MIN else slowed  # a dead domain counts once
+        counted = recent if len({each.address for each in recent if each.is_address}) >= ADDRESSES_MIN else slowed
     if len({each.destination for each in counted}) < (ROW if to.mx else 1):
         return None
     own = {each.sender for each in counted if not each.is_address} - {_STRANGERS}
     if is_partial := route.deliveries > 0 and not route.refuses_all and bool(own) and all(map(route.refuses, own)):
         counted = [each for each in failed if each.sender in own]
     answers, waiting = [each.answer for each in counted], sum(each.waits for each in counted)
-    reasons = [(it.code, it.status[1:], *filter(str.isalpha, it.text[:80].split())) for it in answers]  # without ids
-    answer = answers[reasons.index(Counter(reasons).most_common(1)[0][0])]
-    return RouteTrouble(to, answer, len(counted) - waiting, waiting, bool(own), sorted(own) if is_partial else [])
+    reasons = [_reason(answer) for answer in answers]
+    commonest = Counter(reasons).most_common(1)[0][0]
+    if route.quoted is None or _reason(route.quoted) != commonest:
+        route.quoted = answers[reasons.index(commonest)]
+    return RouteTrouble(to, route.quoted, len(counted) - waiting, waiting, bool(own), sorted(own) if is_partial else [])

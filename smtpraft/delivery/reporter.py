@@ -221,7 +221,7 @@ class Reporter:
         """Conclude a job without an attempt. This may expire the message, or warn its sender of a delay."""
         content: list[bytes] = []
         info = job.item.info
-        if answer.verdict is Verdict.FAILED or self._concluder.needs_content(info, self._client.now_ms()):
+        if self._concluder.needs_content(info, self._client.now_ms()):
             try:
                 content = await self._source.body(info)
             except MessageNotFound:

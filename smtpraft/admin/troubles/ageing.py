@@ -22,6 +22,7 @@ log = logging.getLogger(__name__)
 
 AGED_S: Final = 3600.0  # greylisting is over by then
 AGED_MIN: Final = 5  # a few mistyped addresses are normal
+MANY: Final = 100  # so many messages count, however few their cases
 EXAMINED_MAX: Final = 1000  # the oldest messages
 PAGE: Final = 50  # decoded in one step of the loop
 RECIPIENTS_MAX: Final = 10
@@ -54,7 +55,7 @@ def aged_mail(old: Iterable[OldMessage]) -> AgedMail:
     domains = Counter(domain for domain in {each.case: each.foreign_domain for each in messages}.values() if domain)
     excused = [domain for domain, _ in domains.most_common(1)]
     counted = [message for message in messages if message.foreign_domain not in excused]
-    if len({message.case for message in counted}) < AGED_MIN:
+    if len({message.case for message in counted}) < AGED_MIN and len(counted) < MANY:
         return AgedMail()
     return AgedMail(len(counted), Counter(message.reply for message in counted).most_common(1)[0][0])
 

@@ -54,6 +54,11 @@ class RefusingRoute(Struct):
     """One of the senders whose mail it refuses, if it takes that of the others."""
 
     @property
+    def refuses_all(self) -> bool:
+        """True if the server refuses the mail of all senders with `5xx`, and some has failed."""
+        return self.count > 0 and not self.cause and not self.only_sender
+
+    @property
     def described(self) -> str:
         """The reason, with the sender if it concerns only some."""
         return f"for {self.only_sender}: {self.reason}" if self.only_sender else self.reason
@@ -105,6 +110,8 @@ class NodeCondition(Struct, kw_only=True, omit_defaults=True):
     database: StateReport | None = None
     """Set if its database is damaged or in dispute, or was rebuilt recently."""
     refusing: list[RefusingRoute] = []
+    """Release 0.4.0 says of each that it refuses nearly all mail. So the other routes are in `hindered`."""
+    hindered: list[RefusingRoute] = []
     login_problem: str = ""
     """Why no Dovecot server checks its logins."""
     stray_domains: list[str] = []
@@ -127,7 +134,7 @@ class NodeCondition(Struct, kw_only=True, omit_defaults=True):
 
 def _shorter(condition: NodeCondition) -> Iterator[NodeCondition]:
     """Yield the condition without the fields that release 0.2.0 ignores, and that the limits do not allow for."""
-    yield replace(condition, refusing=[], login_problem="", stray_domains=[])
+    yield replace(condition, refusing=[], hindered=[], login_problem="", stray_domains=[])
 
 
 CONDITION: Final = Query("condition", NoArguments, NodeCondition, timeout_s=0.7, shorter=_shorter)

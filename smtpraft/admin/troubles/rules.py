@@ -333,7 +333,7 @@ def _outages(facts: ClusterFacts) -> Iterator[TroubleView]:
 def _refusals(facts: ClusterFacts) -> Iterator[TroubleView]:
     routes: dict[tuple[str, str], dict[str, RefusingRoute]] = {}
     for node, condition in facts.conditions.items():
-        for route in condition.refusing:
+        for route in (*condition.refusing, *condition.hindered):
             routes.setdefault((route.kind, route.name), {})[node] = route
     down = {outage.name for condition in facts.conditions.values() for outage in condition.outages}
     for (kind, name), seen in routes.items():

@@ -153,6 +153,7 @@ class OwnCondition:
             for _, entry in configured_filters(config.smtp)
             if entry.use in failed or entry.use in broken
         ]
+        routes = self.refusing_routes()[:OUTAGES_MAX]
         return NodeCondition(
             hostname=config.smtp.hostname,
             outages=sorted(self.observe_outages(), key=lambda outage: -outage.waiting)[:OUTAGES_MAX],
@@ -170,7 +171,8 @@ class OwnCondition:
             ignored_settings=document.ignored,
             stall=self._stall(),
             database=None if (database := self._database()) == StateReport() else database,
-            refusing=self.refusing_routes()[:OUTAGES_MAX],
+            refusing=[route for route in routes if route.refuses_all],
+            hindered=[route for route in routes if not route.refuses_all],
             login_problem=cut(self.login_problem(), REASON_BYTES_MAX),
             stray_domains=[cut(domain, NAME_BYTES_MAX) for domain in self.stray_domains()[-DOMAINS_MAX:]],
             loop_percent=self.load.percent,
@@ -233,6 +235,8 @@ class OwnCondition:
                 down[each.route] = f"{each.answer.code} {each.answer.text}", each.waiting, "account"
         for queue, waiting in self._delivery.busiest(DESTINATIONS_MAX):
             # Without waiting mail a destination is not probed, so its outage may be over.
+            if (known := down.get(queue.destination)) and known[2] == "account":  # the judge's count has a limit
+                down[queue.destination] = known[0], max(known[1], waiting), known[2]
             if queue.outage is not None and waiting:
                 cause = _cause(queue.outage.answer)
                 cause = "token" if cause == "login" and _has_oauth(queue.destination) else cause

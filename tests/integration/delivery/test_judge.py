@@ -91,6 +91,27 @@ async def test_mail_fails_after_a_day_only_if_the_route_takes_other_mail(rig, tm
         assert [office.copies(info, SHOP) for info in office.failed()] == [1] * (8 if has_others else 5)
 
 
+async def test_one_dead_address_holds_its_senders_other_mail_only_until_the_next_probe(rig, tmp_path):
+    async with office_of(rig, tmp_path, "plain") as office:
+        office.refuse = lambda stage, _, to: f"550 5.4.1 <{to}>: Denied" if stage == "rcpt" and "gone" in to else OK
+        for _ in range(30):
+            office.send(SHOP, "gone", "far.example")
+            await asyncio.sleep(120)
+        good = office.send(SHOP, "good")
+        await asyncio.sleep(1)
+        assert "gone" not in rig.queue.infos[good.id].recipients[0].last_reply
+        await asyncio.sleep(16 * 60)
+        assert office.copies(good) == 1
+
+
+@pytest.mark.parametrize(("kind", "reply"), [("store", "450 4.1.1 Unverified"), ("plain", "450 4.1.2 No such domain")])
+async def test_ten_deferred_addresses_are_a_trouble(rig, tmp_path, kind, reply):
+    async with office_of(rig, tmp_path, kind) as office:
+        office.refuse = lambda stage, *_: reply if stage == "rcpt" else OK
+        await send(office, [SHOP] * 10, 120, domain="far.example")
+        assert (await office.status()).level == "warning"
+
+
 async def test_strangers_and_notifications_neither_count_in_a_row_nor_end_it(rig, tmp_path):
     async with office_of(rig, tmp_path, "plain") as office:
         office.refuse = lambda stage, sender, _: (
@@ -161,6 +182,9 @@ async def test_the_commonest_reason_is_quoted(rig, tmp_path):
         office.refuse = lambda stage, *_: next(replies) if stage == "dot" else OK
         await send(office, [SHOP] * 5)
         assert (await office.status()).troubles[0].details[0].endswith("451 4.3.0 Disk 0 is gone")
+        office.refuse = at_dot("451 4.3.0 Disk 9 is gone")
+        await asyncio.sleep(70)
+        assert (await office.status()).troubles[0].details[0].endswith("Disk 0 is gone"), "an alert keeps its labels"
 
 
 @pytest.mark.slow

@@ -231,7 +231,8 @@ def test_a_broken_filter_is_one_trouble_with_its_reason() -> None:
 def test_the_foreign_domain_with_most_old_mail_does_not_count() -> None:
     large = [OldMessage("large.example", "too fast", str(number)) for number in range(500)]
     dead = [OldMessage(f"{number}.example", "timed out", f"{number}.example") for number in range(5)]
-    assert aged_mail(large + dead[:4] * 100) == AgedMail()
+    assert aged_mail(large + dead[:4] * 24) == AgedMail()
+    assert aged_mail(large + dead[:4] * 25) == AgedMail(100, "timed out")
     assert aged_mail(large + dead * 200) == AgedMail(1000, "timed out")
     assert aged_mail(message._replace(foreign_domain="") for message in large) == AgedMail(500, "too fast")
 
