@@ -4,7 +4,9 @@
 # make test TESTS=tests/unit     a part of the tests; ARGS='-m slow -x' goes to pytest
 # SMTPRAFT_REQUIRE_EXTENSIONS=1  a missing compiler is an error, not a fallback to pure Python
 
-PYTHON ?= $(shell command -v python3.11 || command -v python3)
+IS_RECENT := -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null
+PYTHON ?= $(shell for name in python3.11 python3 python3.13 python3.12 python3.14; do \
+	$$name $(IS_RECENT) && command -v $$name && exit; done; echo python3)
 TESTS ?=
 ARGS ?=
 SLICE ?=
@@ -25,6 +27,13 @@ export PIP_ROOT_USER_ACTION := ignore
 # Many containers set this. Each process of a test run would then compile all tests again.
 unexport PYTHONDONTWRITEBYTECODE
 
+DEMO = if test -e .venv/.built; then $(MAKE) --silent --no-print-directory compile || exit; else export SMTPRAFT_PURE=1; \
+	echo "$@: nothing is compiled, so this runs in pure Python. For full speed, first run: make compile"; fi; \
+	exec $(BIN)/python -m smtpraft demo
+# $(DOTS) TEXT COMMAND...: prints TEXT, and a dot for each second that the silent COMMAND takes.
+DOTS = dots() { printf '%s ' "$$1"; shift; (while sleep 1 && kill -0 $$$$ 2>/dev/null; do printf .; done) & \
+	"$$@"; status=$$?; kill $$!; echo; return $$status; }; dots
+
 CHECKS := lint site demo test test-nodes test-faults test-swarm test-slow test-internet test-parity test-ops test-distance \
 	test-scale test-power test-sick test-swarm-long test-soak simulate fuzz wheels deb release
 GROUPS := test interface bench peers lint ops release site
@@ -33,16 +42,17 @@ BY_FILE := --dist loadfile --no-loadscope-reorder -o faulthandler_timeout=400 -o
 # Tests with nodes mostly wait, but their elections are real: more processes than cores are at your own risk.
 NODE_PROCESSES ?= 2
 
-.PHONY: $(CHECKS) compile test-aiosmtpd test-all rota lint-source simulate-again mail-programs ops-programs power-programs docs bench \
+.PHONY: $(CHECKS) play compile test-aiosmtpd test-all rota lint-source simulate-again mail-programs ops-programs power-programs docs bench \
 	bench-peers bench-scale bench-distance bench-sick sign lock clean
 .DELETE_ON_ERROR:
 
-# Compiled if this tree has been compiled before. Otherwise in pure Python, so that mail flows within a minute.
+# `demo` kills leaders under load and checks the result; `play` leaves the cluster to you. Both run compiled if this tree
+# has been compiled before. Otherwise they run in pure Python, so that mail flows within a minute and without a compiler.
 demo: .venv/.dependencies
-	@test ! -e .venv/.built || $(MAKE) --silent --no-print-directory compile
-	@if test -e .venv/.built; then $(BIN)/smtpraft demo; else \
-		echo "demo: nothing is compiled yet, so it runs in pure Python" && SMTPRAFT_PURE=1 $(BIN)/python -m smtpraft demo \
-		&& echo "demo: that was pure Python. The compiled build is faster, and takes some minutes: make compile demo"; fi
+	@$(DEMO)
+
+play: .venv/.dependencies
+	@$(DEMO) --stay
 
 compile: .venv/.run
 
@@ -231,17 +241,17 @@ lint: lint-source .venv/.lint
 
 # pip knows dependency groups (PEP 735) since 25.1; Debian 12 brings 23.0.
 .venv/.made:
-	@echo "venv: $$($(PYTHON) --version) in .venv"
-	@$(PYTHON) -m venv --clear .venv
-	@$(BIN)/python -m pip install -qq --upgrade 'pip>=25.1'
+	$(if $(shell $(PYTHON) $(IS_RECENT) && echo yes),,$(error smtpraft needs Python 3.11 or later: install it, or name it with PYTHON=PATH))
+	$(if $(shell $(PYTHON) -c 'import ensurepip' 2>/dev/null && echo yes),,$(error $(PYTHON) needs its module venv: apt-get install python3-venv))
+	@$(DOTS) "venv: $$($(PYTHON) --version) in .venv" \
+		sh -c "$(PYTHON) -m venv --clear .venv && $(BIN)/python -m pip install -qq --upgrade 'pip>=25.1'"
 	@touch $@
 
 # The package and its dependencies are installed apart, so that `.ci/run` can use the dependencies during the compile.
 .venv/.dependencies: .venv/.made pyproject.toml
-	@echo "venv: what smtpraft needs"
 	@$(BIN)/python -c "import tomllib; print(*tomllib.load(open('pyproject.toml', 'rb'))['project']['dependencies'], sep='\n')" \
 		> .venv/dependencies.txt
-	@$(BIN)/python -m pip install -qq --requirement .venv/dependencies.txt
+	@$(DOTS) "venv: what smtpraft needs" $(BIN)/python -m pip install -qq --requirement .venv/dependencies.txt
 	@touch $@
 
 .venv/.built: .venv/.made
@@ -259,8 +269,7 @@ $(GROUPS:%=.venv/.%): .venv/.%: .venv/.run .venv/.group-%
 	@touch $@
 
 $(GROUPS:%=.venv/.group-%): .venv/.group-%: .venv/.dependencies
-	@echo "venv: what $* needs"
-	@$(BIN)/python -m pip install -qq --group $*
+	@$(DOTS) "venv: what $* needs" $(BIN)/python -m pip install -qq --group $*
 	@touch $@
 
 clean:

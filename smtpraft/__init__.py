@@ -2,6 +2,12 @@
 
 from __future__ import annotations
 
+import sys
+
+# pip runs setup.py, which imports this package, before it looks at `requires-python`.
+if sys.version_info < (3, 11):  # noqa: UP036
+    raise SystemExit(f"smtpraft needs Python 3.11 or later, and this is {sys.version.split()[0]}")
+
 from smtpraft._version import __version__
 from smtpraft.compiled import choose as _choose_half
 

@@ -9,6 +9,8 @@ import smtpraft.tools.demo
 
 def demo(arguments: Namespace) -> int:
     """Run the demo; return 0 if all its checks pass."""
+    if arguments.stay:
+        return smtpraft.tools.demo.stay(nodes=arguments.nodes, keep=arguments.keep, write_out=arguments.write_out)
     return smtpraft.tools.demo.demo(
         nodes=arguments.nodes,
         messages=arguments.messages,

@@ -17,8 +17,9 @@ def demo(commands: Commands) -> None:
         output,
         details="It checks that every acknowledged message arrives. It uses a temporary directory and free ports, and "
         "no mail leaves this machine.",
-        examples=["smtpraft demo", "smtpraft demo --nodes 5 --keep"],
+        examples=["smtpraft demo", "smtpraft demo --stay", "smtpraft demo --nodes 5 --keep"],
     ).add_argument
+    add("--stay", action="store_true", help="run until Ctrl-C, and let you send the mail and kill the nodes")
     add("--nodes", type=int, choices=(1, 3, 5, 7), default=3, help="number of nodes (3)")
     add("--messages", metavar="N", type=positive, default=3000, help="minimum number of messages (3000)")
     add("--seed", metavar="N", type=int, default=1, help="seed for the generated messages (1)")

@@ -2,6 +2,6 @@
 
 from __future__ import annotations
 
-from smtpraft.tools.demo.run import demo
+from smtpraft.tools.demo.run import demo, stay
 
-__all__ = ["demo"]
+__all__ = ["demo", "stay"]

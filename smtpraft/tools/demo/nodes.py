@@ -118,6 +118,11 @@ class DemoCluster:
             node.directory.mkdir()
             (node.directory / "smtpraft.toml").write_text(self._settings(node, secret, sink_port))
 
+    @property
+    def environ(self) -> dict[str, str]:
+        """The environment of the nodes. A change takes effect at a node's next start."""
+        return self._environ
+
     def _settings(self, node: DemoNode, secret: Path, sink_port: int) -> str:
         peers = ", ".join(f'"{peer.id}=127.0.0.1:{peer.cluster_port}"' for peer in self.nodes if peer is not node)
         return f"""\
@@ -183,15 +188,20 @@ listen = "127.0.0.1:{node.admin_port}"
         """
         deadline = time.monotonic() + START_TIMEOUT_S
         while time.monotonic() < deadline:
-            found: list[tuple[int, DemoNode]] = []
-            for node, status in await self.statuses():
-                if status is not None and status.get("role") == "leader":
-                    term = status.get("term")
-                    found.append((term if isinstance(term, int) else 0, node))
-            if found:
-                return max(found, key=lambda pair: pair[0])[1]
+            if leader := self.leader_among(await self.statuses()):
+                return leader
             await asyncio.sleep(0.05)
         raise NodeFailed("no leader\n" + "\n".join(node.log_tail() for node in self.nodes))
+
+    @staticmethod
+    def leader_among(statuses: Sequence[tuple[DemoNode, Json | None]]) -> DemoNode | None:
+        """Return the node that claims to lead in the highest term, if any does."""
+        found: list[tuple[int, DemoNode]] = []
+        for node, status in statuses:
+            if status is not None and status.get("role") == "leader":
+                term = status.get("term")
+                found.append((term if isinstance(term, int) else 0, node))
+        return max(found, key=lambda pair: pair[0])[1] if found else None
 
     async def statuses(self) -> list[tuple[DemoNode, Json | None]]:
         """Return every node with its status."""

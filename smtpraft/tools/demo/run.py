@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import shutil
 import signal
 import sys
 import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeVar
 
 import uvloop
 
@@ -21,6 +22,7 @@ from smtpraft.runtime.ports import free_ports
 from smtpraft.tools.demo.book import AttemptLog, AttemptOutcome, Kill
 from smtpraft.tools.demo.messages import demo_messages
 from smtpraft.tools.demo.nodes import DemoCluster, DemoNode, NodeFailed
+from smtpraft.tools.demo.playground import Playground
 from smtpraft.tools.demo.sender import DemoClient, MessageSource
 from smtpraft.tools.demo.sink import start_sink
 
@@ -35,14 +37,19 @@ QUIET_S: Final = 20.0  # after this long without a delivery, missing messages co
 SENDING_S: Final = 85.0
 SETTLE_S: Final = 10.0
 PROGRESS_S: Final = 0.5
-PROGRESS_LINE_S: Final = 5.0
-_NOTES: Final = {
-    "repeated": "delivered more than once, which SMTP allows after a crash",
-    "refused": "attempts that a node answered with an error; after a 4xx the client sends again",
-    "broken_off": "attempts that a kill ended before the content; the client sends again",
-    "unknown": "attempts that a kill ended before the reply; the mail may have been queued, and the client sends again",
+PROGRESS_LINE_S: Final = 2.0
+_ROWS: Final = {
+    "acknowledged": "acknowledged",
+    "delivered": "delivered",
+    "lost": "lost",
+    "damaged": "damaged",
+    "repeated": "delivered twice (SMTP allows it after a crash)",
+    "kill_to_next_250_ms": "from each kill to the next accepted message (ms)",
+    "messages_per_s": "messages per s",
+    "compiled": "compiled",
 }
-"""Explanations of the rows that may be above 0 in a good run."""
+"""The labels of the facts that the table shows. JSON has all facts."""
+_T = TypeVar("_T")
 
 
 @dataclass
@@ -60,13 +67,33 @@ class DemoResult:
 
     @property
     def good(self) -> bool:
+        return not self.faults()
+
+    def faults(self) -> list[str]:
+        """Return a phrase for each check that has failed."""
         book = self.book
-        bad = (book.lost, book.damaged, book.strange, book.misrouted, book.refused_but_delivered)
-        complete = book.acknowledged == self.taken and all(kill.seconds is not None for kill in book.kills)
-        return not any(bad) and complete and not any(self.exits.values()) and len(set(self.digests.values())) <= 1
+        counts = {
+            "acknowledged messages lost": book.lost,
+            "messages damaged or misrouted": book.damaged + book.strange + book.misrouted,
+            "refused messages delivered": book.refused_but_delivered,
+            "messages never acknowledged": self.taken - book.acknowledged,
+            "kills after which no mail was accepted": sum(kill.seconds is None for kill in book.kills),
+        }
+        found = [f"{what}: {count}" for what, count in counts.items() if count]
+        found += [f"{node} ended with exit status {status}" for node, status in self.exits.items() if status]
+        return found + ["the nodes' states differ"] * (len(set(self.digests.values())) > 1)
+
+    def verdict(self) -> str:
+        """Return the result in one sentence, and on a second line the next step."""
+        if faults := self.faults():
+            return f"Failed: {'; '.join(faults)}.\nNext, keep the nodes' logs and read them: smtpraft demo --keep"
+        return (
+            f"Passed: the leader was killed twice, and all {self.book.acknowledged} acknowledged messages arrived "
+            "unchanged.\nNext, kill a leader yourself: smtpraft demo --stay (in a clone: make play)"
+        )
 
     def facts(self) -> dict[str, object]:
-        """Return the result table as a JSON object."""
+        """Return the result as a JSON object."""
         book = self.book
         waits = [kill.seconds for kill in book.kills if kill.seconds is not None]
         return {
@@ -94,30 +121,49 @@ class DemoResult:
 
 def demo(*, nodes: int, messages: int, seed: int, keep: bool, write_out: str) -> int:
     """Run the demo and print the result; return 0 if all checks pass, otherwise 1."""
-    directory = Path(tempfile.mkdtemp(prefix="smtpraft-demo-"))
+    print(
+        f"This demo starts {nodes} nodes on this machine, sends them at least {messages} messages, and kills the leader"
+        " twice.\nThen it checks that every acknowledged message has arrived. No mail leaves this machine.",
+        file=sys.stderr,
+    )
+    result = _run(lambda directory: _Demo(directory, nodes, messages, seed).run(), keep)
+    _print_result(result, write_out)
+    return Exit.OK if result.good else Exit.FAILED
+
+
+def stay(*, nodes: int, keep: bool, write_out: str) -> int:
+    """Run a cluster for the user to play with. An interrupt is its normal end, and returns 0."""
+    with contextlib.suppress(KeyboardInterrupt):
+        _run(lambda directory: Playground(directory, nodes, write_out).run(), keep)
+    with contextlib.suppress(OSError):  # after SIGHUP the terminal is gone
+        print(f"\nThe cluster is stopped{'' if keep else ', and its files are deleted'}.", file=sys.stderr)
+    return Exit.OK
+
+
+def _run(work: Callable[[Path], Awaitable[_T]], keep: bool) -> _T:
+    """Run `work` in a temporary directory. SIGTERM and SIGHUP cancel it like Ctrl-C, so that it cleans up."""
+
+    async def main() -> _T:
+        task = asyncio.current_task()
+        assert task is not None
+        for signal_number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
+            asyncio.get_running_loop().add_signal_handler(signal_number, task.cancel)
+        directory = Path(tempfile.mkdtemp(prefix="smtpraft-demo-"))
+        try:
+            return await work(directory)
+        finally:  # while the handlers are in place, a second Ctrl-C cannot interrupt this
+            if keep:
+                print(f"kept: {directory}", file=sys.stderr)
+            else:
+                shutil.rmtree(directory, ignore_errors=True)
+
     try:
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-            verdict = runner.run(_interruptible(directory, nodes, messages, seed))
-        _print_verdict(verdict, write_out)
-        return Exit.OK if verdict.good else Exit.FAILED
+            return runner.run(main())
     except NodeFailed as error:
         raise CommandError(Exit.FAILED, *str(error).splitlines()) from None
     except asyncio.CancelledError:
         raise KeyboardInterrupt from None
-    finally:
-        if keep:
-            print(f"kept: {directory}", file=sys.stderr)
-        else:
-            shutil.rmtree(directory, ignore_errors=True)
-
-
-async def _interruptible(directory: Path, nodes: int, messages: int, seed: int) -> DemoResult:
-    """Run the demo. SIGTERM and SIGHUP cancel it like Ctrl-C, so that it cleans up."""
-    task = asyncio.current_task()
-    assert task is not None
-    for signal_number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
-        asyncio.get_running_loop().add_signal_handler(signal_number, task.cancel)
-    return await _Demo(directory, nodes, messages, seed).run()
 
 
 class _Demo:
@@ -127,7 +173,7 @@ class _Demo:
         self.messages = messages
         self.book = AttemptLog()
         self.supply = MessageSource(demo_messages(seed), messages)
-        self.phase = "starting"
+        self.phase = "starting the nodes"
         self.note = ""
         self.sink_port = free_ports(1)[0]
         self.cluster = DemoCluster(directory, nodes, self.sink_port)
@@ -143,7 +189,7 @@ class _Demo:
             await self._send_and_kill()
             self.phase = "delivering"
             await self._wait_delivered()
-            self.phase = "comparing"
+            self.phase = "comparing the nodes"
             digests, compiled = await self._compare()
             self.phase = "stopping"
             exits = await self.cluster.stop()
@@ -235,7 +281,7 @@ class _Demo:
 
     async def _progress(self) -> None:
         started = time.monotonic()
-        next_line = 0.0
+        next_line, phase = 0.0, ""
         while True:
             book = self.book
             now = time.monotonic() - started
@@ -243,11 +289,13 @@ class _Demo:
                 f"{now:5.1f} s  sent {self.supply.taken}, acknowledged {book.acknowledged}, "
                 f"to be delivered {book.undelivered}: {self.phase}"
             )
-            if sys.stderr.isatty():
-                print(f"\r\x1b[K{text}", end="", file=sys.stderr, flush=True)
-            elif now >= next_line:
+            if sys.stderr.isatty():  # the last line of each phase stays
+                begin = "\n" if phase not in ("", self.phase) else "\r\x1b[K"
+                print(begin + text, end="", file=sys.stderr, flush=True)
+            elif now >= next_line or phase != self.phase:
                 next_line = now + PROGRESS_LINE_S
                 print(text, file=sys.stderr, flush=True)
+            phase = self.phase
             await asyncio.sleep(PROGRESS_S)
 
     def _clear_line(self) -> None:
@@ -262,27 +310,20 @@ async def _wait_until(condition: Callable[[], bool]) -> None:
         await asyncio.sleep(0.02)
 
 
-def _print_verdict(verdict: DemoResult, style: str) -> None:
-    facts = verdict.facts()
+def _print_result(result: DemoResult, style: str) -> None:
+    for reply, count in result.book.replies_refusing.most_common(5):
+        print(f"smtpraft: refused {count} times: {reply}", file=sys.stderr)
+    if result.note:
+        print(f"smtpraft: {result.note}", file=sys.stderr)
+    facts = result.facts()
     if style == "json":
         print_json(facts)
-    else:
-        waits = facts["kill_to_next_250_ms"]
-        assert isinstance(waits, list)
-        shown = facts | {"kill_to_next_250_ms": ", ".join(f"{wait}" for wait in waits)}
-        del shown["exit_statuses"], shown["ok"]
-        for name in ("digests_equal", "compiled"):
-            shown[name] = "yes" if shown[name] else "no"
-        rows = [(name.replace("_", " ").replace(" ms", " (ms)"), value) for name, value in shown.items()]
-        print_rows(("RESULT", "VALUE"), rows, "table")
-        for name, note in _NOTES.items():
-            print(f"{name.replace('_', ' ')}: {note}")
-    for reply, count in verdict.book.replies_refusing.most_common(5):
-        print(f"smtpraft: refused {count} times: {reply}", file=sys.stderr)
-    for node, status in verdict.exits.items():
-        if status:
-            print(f"smtpraft: {node} ended with exit status {status}", file=sys.stderr)
-    if verdict.note:
-        print(f"smtpraft: {verdict.note}", file=sys.stderr)
-    if not verdict.good:
-        print("smtpraft: a check failed", file=sys.stderr)
+        print(result.verdict(), file=sys.stderr)
+        return
+    waits = facts["kill_to_next_250_ms"]
+    assert isinstance(waits, list)
+    shown = facts | {"kill_to_next_250_ms": ", ".join(f"{wait}" for wait in waits)}
+    shown["compiled"] = "yes" if result.compiled else "no"
+    print()
+    print_rows(("RESULT", "VALUE"), [(label, shown[name]) for name, label in _ROWS.items()], "table")
+    print(result.verdict())

@@ -10,6 +10,7 @@ import pytest
 
 from smtpraft.tools.demo.book import ID_FIELD, AttemptLog, AttemptOutcome, Kill
 from smtpraft.tools.demo.messages import demo_messages, sample_messages
+from smtpraft.tools.demo.run import DemoResult
 from smtpraft.tools.demo.sink import SinkSession
 
 TRACE = b"Received: from a\r\n\tby b;\r\n Mon\r\nReceived: c\r\n"
@@ -85,6 +86,20 @@ def test_a_failover_is_measured_by_a_message_sent_after_the_kill() -> None:
         book.open(attempt_id, b"", ())
         book.close(attempt_id, AttemptOutcome.ACKNOWLEDGED, sent_at)
         assert (book.kills[0].seconds is None) == (sent_at < 100)
+
+
+@pytest.mark.parametrize("arrives", [True, False])
+@pytest.mark.parametrize("status", [0, 70])
+@pytest.mark.parametrize("digest", ["same", "other"])
+def test_the_verdict_names_each_failed_check_and_the_next_step(arrives: bool, status: int, digest: str) -> None:
+    book = book_with("1", AttemptOutcome.ACKNOWLEDGED)
+    if arrives:
+        book.arrived(["a"], content_of("1"))
+    result = DemoResult(2, 1, book, 1.0, True, {"n1": "same", "n2": digest}, {"n1": status}, "")
+    verdict, step = result.verdict().splitlines()
+    faults = [words in verdict for words in ("lost: 1", "n1 ended with exit status 70", "states differ")]
+    assert faults == [not arrives, status != 0, digest != "same"]
+    assert result.good == verdict.startswith("Passed: ") == ("--stay" in step) == (not any(faults))
 
 
 def converse(*chunks: bytes) -> tuple[bytes, list[tuple[list[str], bytes]]]:
