@@ -2,7 +2,7 @@
 
     SHA256SUMS, SHA256SUMS.asc    the checksums of all files beside them, and their signature
     apt/smtpraft.asc              the public key
-    apt/dists/SUITE/              the signed index of each Debian release, for all architectures that dist/ has
+    apt/dists/SUITE/              the signed index of each Debian release that dist/ has, for all its architectures
     apt/pool/SUITE/               the packages
 
 Needs gpg and apt-ftparchive, and nothing from PyPI, so the key can stay away from the machines that build.
@@ -14,7 +14,9 @@ from __future__ import annotations
 import argparse
 import os
 import shutil
+import sys
 import tempfile
+import time
 from pathlib import Path
 from typing import Final
 
@@ -22,6 +24,11 @@ from release.wheels import DIST, Wrong, digest, run
 
 SUITES: Final = {"12": "bookworm", "13": "trixie"}
 SUMS: Final = "SHA256SUMS"
+_RSA: Final = ("1", "3")  # these ids are those of RFC 9580 §9.1 and §9.5
+_DSA: Final = "17"
+_STRONG_HASHES: Final = ("8", "9", "10", "12", "14")  # SHA-2 and SHA-3, of at least 256 bits
+_BINDINGS: Final = ("10", "11", "12", "13", "18", "1f")  # the types of self-signatures
+_NEW_KEY: Final = "Make another: gpg --quick-generate-key NAME ed25519 sign never"
 
 
 def gpg(key: str, *arguments: str | Path) -> str:
@@ -51,6 +58,50 @@ def usable_key(name: str) -> str:
     return fingerprint
 
 
+def weaknesses(key: str) -> list[tuple[str, str]]:
+    """Return why Debian 13's apt refuses `key`, or will: the first day, and the reason with its remedy.
+
+    The days are those of apt's /usr/share/apt/default-sequoia.config. Only the primary key and the subkey that signs
+    count. The fields of gpg's listing are described in its file DETAILS.
+    """
+    status = gpg(key, "--status-fd", "1", "--detach-sign", os.devnull)
+    signer = status.partition("[GNUPG:] SIG_CREATED ")[2].split()[5]
+    parts: list[tuple[list[str], list[str]]] = []  # each key's record, and the hashes of its self-signatures
+    for record in (line.split(":") for line in run("gpg", "--with-colons", "--list-sigs", key).splitlines()):
+        if record[0] in ("pub", "sub"):
+            parts.append((record, []))
+        elif record[0] == "sig" and key.endswith(record[4]) and record[10][:2] in _BINDINGS:
+            parts[-1][1].append(record[15])
+    found = set()
+    for record, hashes in parts:
+        if record[0] == "sub" and not signer.endswith(record[4]):
+            continue
+        bits, algorithm, curve = int(record[2]), record[3], record[16]
+        if algorithm == _DSA or curve == "secp256k1" or (algorithm in _RSA and bits < 2048):
+            found.add(("2024-02-01", f"DSA, secp256k1 or RSA below 2,048 bits. {_NEW_KEY}"))
+        elif curve.startswith("brainpool"):
+            found.add(("2028-02-01", f"a Brainpool curve. {_NEW_KEY}"))
+        elif algorithm in _RSA and bits < 3072:
+            found.add(("2030-02-01", f"RSA below 3,072 bits. {_NEW_KEY}"))
+        if set(hashes).isdisjoint(_STRONG_HASHES):
+            subkey = f" {signer}" if record[0] == "sub" else ""
+            renew = f"gpg --cert-digest-algo SHA512 --quick-set-expire {key} never{subkey}"
+            found.add(("2026-02-01", f"a self-signature with SHA-1 or another short hash. Renew it: {renew}"))
+    return sorted(found)
+
+
+def check_strength(key: str, *, for_debian_13: bool, today: str = "") -> None:
+    """Warn of each weakness of `key`. `today` is a date such as 2027-01-31.
+
+    Raises:
+        Wrong: the repository is `for_debian_13`, whose apt refuses the key already.
+    """
+    for day, reason in weaknesses(key):
+        if for_debian_13 and day <= (today or time.strftime("%Y-%m-%d")):
+            raise Wrong(f"sign: Debian 13's apt refuses this key, which has {reason}")
+        print(f"sign: warning: from {day}, Debian 13's apt refuses this key, which has {reason}", file=sys.stderr)
+
+
 def add_suite(repository: Path, suite: str, packages: list[Path], key: str) -> None:
     """Copy the packages of one Debian release into the repository, and write their signed index."""
     pool, dists = repository / "pool" / suite, repository / "dists" / suite
@@ -75,14 +126,17 @@ def sign(folder: Path, key: str) -> None:
     """Write the repository and the checksums of `folder` anew. `key` is a fingerprint.
 
     Raises:
-        Wrong: a Debian release has no package. Its machines could no longer update from the repository.
+        Wrong: `folder` has no package, or apt would refuse the key.
     """
-    for release in SUITES:
-        if not any(folder.glob(f"smtpraft_*+deb{release}_*.deb")):
-            raise Wrong(f"sign: {folder} has no package for Debian {release}: run `make release`")
+    suites = {release: suite for release, suite in SUITES.items() if any(folder.glob(f"smtpraft_*+deb{release}_*.deb"))}
+    if not suites:
+        raise Wrong(f"sign: {folder} has no Debian package: run `make deb` or `make release`")
+    check_strength(key, for_debian_13="13" in suites)
+    for release in sorted(SUITES.keys() - suites.keys()):
+        print(f"sign: warning: no package for Debian {release}, which cannot use this repository", file=sys.stderr)
     with tempfile.TemporaryDirectory(dir=folder) as name:
         repository = Path(name, "apt")
-        for release, suite in SUITES.items():
+        for release, suite in suites.items():
             add_suite(repository, suite, sorted(folder.glob(f"*+deb{release}_*.deb")), key)
         (repository / "smtpraft.asc").write_text(gpg(key, "--export-options", "export-minimal", "--export", key))
         shutil.rmtree(folder / "apt", ignore_errors=True)
@@ -97,10 +151,12 @@ def main() -> None:
     """Sign dist/, or only check the key."""
     parser = argparse.ArgumentParser(prog="python -m release.signing")
     parser.add_argument("key", help="a secret key of gpg")
-    parser.add_argument("--check", action="store_true", help="only check that the key can sign")
+    parser.add_argument("--check", action="store_true", help="only check that the key can sign a whole release")
     arguments = parser.parse_args()
     key = usable_key(arguments.key)
-    if not arguments.check:
+    if arguments.check:
+        check_strength(key, for_debian_13=True)
+    else:
         sign(DIST, key)
 
 

@@ -9,7 +9,7 @@ import shutil
 import pytest
 
 from release.deb import check_current, copy_examples
-from release.signing import SUITES, sign, usable_key
+from release.signing import SUITES, check_strength, sign, usable_key
 from release.wheels import Wrong, run
 from smtpraft._version import __version__
 from tests.manual import FROM_APT, to_type
@@ -88,11 +88,60 @@ def test_a_name_must_mean_one_key(key, name, words):
         usable_key(name)
 
 
-def test_a_release_that_lacks_a_package_is_not_signed(key, tmp_path):
-    (tmp_path / "smtpraft_1+deb12_amd64.deb").touch()
-    with pytest.raises(Wrong, match="no package for Debian 13"):
+def empty_package(folder, release):
+    control = folder / "tree/DEBIAN/control"
+    control.parent.mkdir(parents=True)
+    fields = f"Package: smtpraft\nVersion: 1+deb{release}\nArchitecture: amd64\nMaintainer: m\nDescription: d\n"
+    control.write_text(fields)
+    run("dpkg-deb", "--build", folder / "tree", folder)
+    shutil.rmtree(folder / "tree")
+
+
+def generate(algorithm, *options):
+    run("gpg", "--batch", "--passphrase=", *options, "--quick-gen-key", "old@example.net", algorithm, "sign", "never")
+    return usable_key("old@example.net")
+
+
+@pytest.mark.parametrize(("release", "other"), [("12", "13"), ("13", "12")])
+def test_a_repository_has_the_debian_releases_that_have_a_package(key, tmp_path, capsys, release, other):
+    with pytest.raises(Wrong, match="no Debian package"):
         sign(tmp_path, key)
-    assert len(list(tmp_path.iterdir())) == 1
+    assert not list(tmp_path.iterdir())
+    empty_package(tmp_path, release)
+    sign(tmp_path, key)
+    (suite,) = (tmp_path / "apt/dists").iterdir()
+    assert suite.name == SUITES[release]
+    run("gpg", "--verify", suite / "InRelease")
+    (warning,) = capsys.readouterr().err.splitlines()
+    assert f"no package for Debian {other}" in warning
+
+
+@pytest.mark.parametrize(
+    ("algorithm", "day"), [("dsa2048", "2024-02-01"), ("brainpoolP256r1", "2028-02-01"), ("rsa2048", "2030-02-01")]
+)
+def test_a_weak_key_gets_a_warning_until_apt_refuses_it(key, capsys, algorithm, day):
+    weak = generate(algorithm)
+    check_strength(weak, for_debian_13=True, today=day.replace("02-01", "01-31"))
+    check_strength(weak, for_debian_13=False, today=day)
+    assert capsys.readouterr().err.count(f"warning: from {day}") == 2
+    with pytest.raises(Wrong, match="apt refuses this key"):
+        check_strength(weak, for_debian_13=True, today=day)
+
+
+@pytest.mark.parametrize("is_subkey", [False, True])
+def test_a_sha_1_self_signature_is_refused_until_the_advice_is_followed(key, tmp_path, is_subkey):
+    long_ago = ("--faked-system-time", "20200101T000000!")
+    sha_1 = ("--cert-digest-algo", "SHA1", "--allow-weak-key-signatures")
+    old = generate("rsa3072", *long_ago, *(() if is_subkey else sha_1))
+    if is_subkey:
+        later = ("--faked-system-time", "20200102T000000!")
+        run("gpg", "--batch", "--passphrase=", *later, *sha_1, "--quick-add-key", old, "rsa3072", "sign", "never")
+    empty_package(tmp_path, "13")
+    with pytest.raises(Wrong, match="SHA-1") as refusal:
+        sign(tmp_path, old)
+    assert not (tmp_path / "apt").exists()
+    run(*str(refusal.value).partition("Renew it: ")[2].split())
+    sign(tmp_path, old)
 
 
 def test_a_wheel_that_is_older_than_the_source_is_not_packed(tmp_path):
