@@ -62,22 +62,27 @@ def headlines(figures: Figures) -> Table:
 
 
 def speed(figures: Figures) -> Table:
-    """Return the README's short form of the headlines. The model gives only rates."""
+    """Return the README's short form of the headlines. Each comparison names its winner. The model gives only rates."""
     lines = []
     for figure, label in _SPEED.items():
         if medians := _medians(figures, figure):
             ours, theirs, ratio = medians
-            best = "not modelled"
+            best = "no estimate"
             if figure.endswith(".rate"):
-                cells = [f"{ours:,.0f}/s", f"{theirs:,.0f}/s", f"{ratio:.1f}x as fast"]
+                cells = [f"{ours:,.0f}/s", f"{theirs:,.0f}/s", _faster(ratio)]
                 row, counts = figure.removesuffix(".rate"), model.APART[README_CORES].workers
                 if found := {n: median(each) for n in counts if (each := _modelled(figures, row, README_CORES, n))}:
                     workers = max(found, key=lambda n: found[n] / (WORKERS_GAIN if n else 1))
-                    best = f"{found[workers]:.1f}x as fast{', with workers' * bool(workers)}"
+                    best = _faster(found[workers]) + " with workers" * bool(workers)
             else:
-                cells = [f"{ours:.1f} ms", f"{theirs:.1f} ms", f"{ratio:.1f}x as long"]
+                winner = "smtpraft" if ours < theirs else "Postfix"
+                cells = [f"{ours:.1f} ms", f"{theirs:.1f} ms", f"{winner}, by {abs(ours - theirs):.1f} ms"]
             lines.append([label, *cells, best])
-    return ["Messages", "Three nodes", "One Postfix", "On shared cores", f"{README_CORES} cores each (model)"], lines
+    return ["Messages", "Three nodes", "One Postfix", "Faster", f"Estimate with {README_CORES} cores per server"], lines
+
+
+def _faster(ratio: float) -> str:
+    return f"smtpraft, {ratio:.1f}x" if ratio >= 1 else f"Postfix, {1 / ratio:.1f}x"
 
 
 def by_cores(figures: Figures) -> Table:

@@ -69,8 +69,8 @@ def test_real_mail_reaches_all_pages_and_the_readme(page: Path, tmp_path: Path) 
     assert "| 2 | 0 | 610 | 49 | 3,100 |" in re.sub(" +", " ", page.with_name("scaling.md").read_text("utf-8"))
     assert "80 (10 to 90)" in (tmp_path / document.DETAILS).read_text("utf-8")
     speed = re.sub(" +", " ", readme.read_text("utf-8"))
-    assert "| 80/s | 20/s | 3.0x as fast | 1.5x as fast |" in speed
-    assert "| 3.0 ms | 2.0 ms | 1.5x as long | not modelled |" in speed
+    assert "| 80/s | 20/s | smtpraft, 3.0x | smtpraft, 1.5x |" in speed
+    assert "| 3.0 ms | 2.0 ms | Postfix, by 1.0 ms | no estimate |" in speed
 
 
 def test_the_manual_gets_medians_and_the_machine_but_no_date(page: Path) -> None:
