@@ -24,8 +24,9 @@ TASK_PAGES: Final = (
     *("rules.md", "tasks.md", "queue.md", "filters.md", "people.md"),
 )
 """Pages that are typed on one cluster. In this order, no page leaves anything that hinders a later one."""
-TRIAL: Final = ("Install", "A first message", "Start three nodes", "Kill the leader", "Stop")
+TRIAL: Final = ("Install", "A first message")
 """The sections of getting-started.md that are typed one after the other, on a machine without smtpraft."""
+PLAY: Final = "A cluster to play with"
 WITHOUT_THE_PACKAGE: Final = "Without the Debian package"
 FROM_APT: Final = "The apt repository"
 FROM_GIT: Final = "From a git URL"
@@ -37,6 +38,7 @@ RUNBOOKS: Final = (
 CLONE: Final = "git clone URL "
 """The start of the one block of the README that `ops/test_clone.py` types. Its other blocks repeat lines of pages."""
 
+_CLONE: Final = "ops/test_clone.py::test_the_demo_and_the_tests_run_in_a_new_clone"
 _TASK: Final = "ops/test_task_pages.py::test_the_commands_of_a_page_are_answered"
 _NEW_USER: Final = "ops/test_installation.py::test_a_new_user_types_the_first_page"
 _RUNBOOK: Final = "ops/test_runbooks.py::test_a_runbook_does_what_it_says_from_its_first_line"
@@ -48,9 +50,10 @@ _RELAY: Final = "ops/test_one_machine.py::test_a_relay_is_set_up_as_its_page_say
 _PROVIDER: Final = "ops/test_one_machine.py::test_the_route_and_the_password_of_a_provider_reach_the_other_nodes"
 
 TYPED_BY: Final[dict[str, dict[str | None, str]]] = {
-    README: {None: "ops/test_clone.py::test_the_demo_and_the_tests_run_in_a_new_clone"},
+    README: {None: _CLONE},
     **{page: {None: _TASK} for page in TASK_PAGES},
     "getting-started.md": {
+        PLAY: _CLONE,
         **dict.fromkeys((*TRIAL, WITHOUT_THE_PACKAGE), _NEW_USER),
         FROM_APT: "ops/test_repository.py::test_a_machine_installs_from_the_repository_and_takes_a_later_build",
         FROM_GIT: "ops/test_installation.py::test_a_new_user_installs_from_a_git_url",

@@ -15,7 +15,8 @@ from typing import Final
 
 import pytest
 
-from tests.manual import CLONE, README, ROOT, read, to_type
+from tests.manual import CLONE, PLAY, README, ROOT, read, to_type
+from tests.rig.playground import play
 from tests.rig.programs import fetching, needed
 
 pytestmark = [pytest.mark.ops, pytest.mark.nodes, pytest.mark.timeout(900)]
@@ -24,10 +25,14 @@ OF_THIS_RUN: Final = ("MAKE", "MFLAGS", "ARGS", "TESTS", "PYTEST_", "SMTPRAFT_")
 """The starts of the variables that `make test-ops` must not pass on."""
 
 
+def environment(**variables: str) -> dict[str, str]:
+    environ = {name: value for name, value in fetching().items() if not name.startswith(OF_THIS_RUN)}
+    return environ | {"SMTPRAFT_NO_EXTENSIONS": "1", **variables}
+
+
 def shell(script: str, directory: Path, **variables: str) -> str:
     """Run commands until one fails; return what they printed."""
-    environ = {name: value for name, value in fetching().items() if not name.startswith(OF_THIS_RUN)}
-    environ |= {"SMTPRAFT_NO_EXTENSIONS": "1", **variables}
+    environ = environment(**variables)
     command = ["bash", "-euxc", f"exec 2>&1\n{script}"]
     done = subprocess.run(command, cwd=directory, env=environ, stdout=subprocess.PIPE, text=True, check=False)
     assert done.returncode == 0, done.stdout[-4000:]
@@ -43,13 +48,17 @@ def tried(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, str]:
     needed("make", "make")
     directory = tmp_path_factory.mktemp("clone")
     (block,) = (block for block in to_type(README) if block.startswith(CLONE))
-    printed = shell(block.replace("URL", shlex.quote(str(ROOT))), directory, TESTS="tests/unit/test_manual.py")
+    assert block in to_type("getting-started.md", PLAY)
+    play(["bash", "-ec", block.replace("URL", shlex.quote(str(ROOT)))], directory, environment(), start_s=300)
+    printed = shell("make demo\nmake test", directory / "smtpraft", TESTS="tests/unit/test_manual.py")
     return directory / "smtpraft", printed
 
 
 def test_the_demo_and_the_tests_run_in_a_new_clone(tried: tuple[Path, str]) -> None:
     clone, printed = tried
-    assert printed.index("demo: that was pure Python") < printed.index("venv: smtpraft"), "only `make test` builds"
+    assert printed.index("in pure Python") < printed.index("\nPassed: ") < printed.index("venv: smtpraft"), (
+        "only `make test` builds"
+    )
     assert f"rootdir: {clone}\n" in printed
     assert re.search(r"= \d+ passed in ", printed)
 
