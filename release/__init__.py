@@ -1,1 +1,9 @@
 """How a release is made: `make wheels`. Not part of what is installed."""
+
+from __future__ import annotations
+
+import sys
+
+# pip runs setup.py, which imports this package, before it looks at `requires-python`.
+if sys.version_info < (3, 11):  # noqa: UP036
+    raise SystemExit(f"smtpraft needs Python 3.11 or later, and this is {sys.version.split()[0]}")

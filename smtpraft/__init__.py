@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 
-# pip runs setup.py, which imports this package, before it looks at `requires-python`.
+# `requires-python` does not guard `python -m smtpraft` in a clone.
 if sys.version_info < (3, 11):  # noqa: UP036
     raise SystemExit(f"smtpraft needs Python 3.11 or later, and this is {sys.version.split()[0]}")
 

@@ -25,8 +25,9 @@ def test_a_queued_message_survives_the_printed_kill_and_nothing_is_left(tmp_path
     play([sys.executable, "-c", WITH_SHORT_PAUSES], tmp_path, os.environ)
 
 
-def test_an_old_python_gets_one_line() -> None:
-    script = "import sys; sys.version_info = (3, 9, 0); import smtpraft"
+@pytest.mark.parametrize("package", ["smtpraft", "release"])
+def test_an_old_python_gets_one_line(package: str) -> None:
+    script = f"import sys; sys.version_info = (3, 9, 0); import {package}"
     done = subprocess.run([sys.executable, "-c", script], cwd=ROOT, capture_output=True, text=True, check=False)
     (line,) = done.stderr.splitlines()
     assert (done.returncode, "needs Python 3.11 or later" in line) == (1, True)
