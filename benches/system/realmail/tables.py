@@ -75,6 +75,7 @@ def speed(figures: Figures) -> Table:
                     workers = max(found, key=lambda n: found[n] / (WORKERS_GAIN if n else 1))
                     best = _faster(found[workers]) + " with workers" * bool(workers)
             else:
+                ours, theirs = round(ours, 1), round(theirs, 1)  # so that the difference is that of the cells
                 winner = "smtpraft" if ours < theirs else "Postfix"
                 cells = [f"{ours:.1f} ms", f"{theirs:.1f} ms", f"{winner}, by {abs(ours - theirs):.1f} ms"]
             lines.append([label, *cells, best])
