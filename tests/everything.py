@@ -1,20 +1,23 @@
 """`make test-all`: runs all that must pass before a release, one piece at a time, and records the results.
 
-The record, `build/test-all.json`, belongs to one state of the code. A later run leaves out what has passed on that
-code. Documents do not count as code.
+The record, `build/test-all.json`, lists the runs of each piece. A run counts until the piece's definition or a file
+that the piece depends on changes (`depends_on`). No piece depends on documents.
 """
 
 from __future__ import annotations
 
 import hashlib
-import json
 import os
+import re
 import subprocess
 import sys
+import tempfile
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Final
+
+import msgspec
 
 from tests import rota
 
@@ -26,41 +29,94 @@ NARROWING: Final = (
 )
 """Variables that would make a piece test less, or something else. They are ignored."""
 
+_OF_A_SUITE: Final = re.compile(r"tests/(?!rig/|data/)[^/]+/")
+_OF_THE_RUNNERS: Final = (".ci/", ".github/", "tests/everything.py")
 
-def code_digest(root: Path) -> str:
-    """Return a digest of all files that git does not ignore, committed or not, except documents."""
+
+class Run(msgspec.Struct, frozen=True):
+    """One run of a piece. `digest` is of its definition and the files that it depends on."""
+
+    digest: str
+    status: int
+    seconds: int
+
+
+def depends_on(piece: rota.Slice, path: str) -> bool:
+    """True if a change of this file can change the piece's result.
+
+    Nothing imports a test file, and a suite's other files are imported only within that suite (`unit/test_rig.py`).
+    All that lies outside the suites is the product or shared code, except the files that only start the pieces.
+    """
+    own = tuple(re.split(r"\*|::", pattern)[0] for pattern in (*piece.tests, *piece.reads))
+    if path.startswith(own):
+        return True
+    if suite := _OF_A_SUITE.match(path):
+        return not Path(path).match("test_*.py") and any(start.startswith(suite[0]) for start in own)
+    return not path.startswith(_OF_THE_RUNNERS)
+
+
+def read_files(root: Path) -> dict[str, str]:
+    """Return a digest of each file that git does not ignore, committed or not, except documents."""
     command = ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard", *(f":!{d}" for d in DOCUMENTS)]
-    digest = hashlib.sha256()
-    for name in sorted(subprocess.check_output(command, cwd=root).split(b"\0")):
-        if (file := root / os.fsdecode(name)).is_file():
-            digest.update(name + b"\0" + hashlib.sha256(file.read_bytes()).digest())
-    return digest.hexdigest()
+    names = sorted(map(os.fsdecode, subprocess.check_output(command, cwd=root).split(b"\0")))
+    return {name: hashlib.sha256((root / name).read_bytes()).hexdigest() for name in names if (root / name).is_file()}
+
+
+def digest(piece: rota.Slice, files: Mapping[str, str]) -> str:
+    """Return a digest of the piece's definition, and of those of `files` that it depends on."""
+    used = [each for each in files.items() if depends_on(piece, each[0])]
+    return hashlib.sha256(repr((piece, used)).encode()).hexdigest()
 
 
 def run_all(root: Path, pieces: Sequence[rota.Slice], run: Callable[[rota.Slice], int]) -> int:
-    """Run the pieces that have not passed on this code, also after one has failed. Return 0 if all have passed."""
-    file, code = root / RECORD, code_digest(root)
+    """Run the pieces that have no pass on this code, also after one has failed. Return 0 if all have passed."""
+    file, files = root / RECORD, read_files(root)
     file.parent.mkdir(exist_ok=True)
-    results: dict[str, list[int]] = json.loads(file.read_text()).get(code, {}) if file.exists() else {}
-    left = [each for each in pieces if 0 not in results.get(each.name, [])]
+    record = _read_record(file)
+    left = [each for each in pieces if not _passes(record.get(each.name, []), digest(each, files))]
     print(f"test-all: {len(pieces) - len(left)} of {len(pieces)} pieces have passed on this code", flush=True)
     for number, piece in enumerate(left, start=1):
-        began = time.monotonic()
-        status = run(piece)
-        if code_digest(root) != code:
+        before, began = digest(piece, files), time.monotonic()
+        result = Run(before, run(piece), round(time.monotonic() - began))
+        files = read_files(root)
+        if digest(piece, files) != before:
             print(f"test-all: the code changed during `{piece.name}`. See `git status`, then run this again")
             return 1
-        results.setdefault(piece.name, []).append(status)
-        file.with_suffix(".new").write_text(json.dumps({code: results}, indent=1))
+        record.setdefault(piece.name, []).append(result)
+        file.with_suffix(".new").write_bytes(msgspec.json.format(msgspec.json.encode(record)))
         file.with_suffix(".new").replace(file)
-        verdict = f"{'FAILED' if status else 'passed'} after {time.monotonic() - began:.0f} s"
+        verdict = f"{'FAILED' if result.status else 'passed'} after {result.seconds} s"
         print(f"test-all: {number} of {len(left)}: {piece.name} {verdict}", flush=True)
-    for name, statuses in results.items():
-        if any(statuses):
-            print(f"test-all: {name} {'FAILED' if all(statuses) else 'passed only when run again: find the cause'}")
-    passed = sum(0 in results[each.name] for each in pieces)
-    print(f"test-all: {passed} of {len(pieces)} pieces have passed")
-    return int(passed < len(pieces))
+    return _summarise(record, {each.name: digest(each, files) for each in pieces})
+
+
+def _read_record(file: Path) -> dict[str, list[Run]]:
+    try:
+        return msgspec.json.decode(file.read_bytes(), type=dict[str, list[Run]])
+    except (FileNotFoundError, msgspec.DecodeError):
+        return {}
+
+
+def _passes(runs: Sequence[Run], current: str) -> list[Run]:
+    return [each for each in runs if each.digest == current and each.status == 0]
+
+
+def _summarise(record: Mapping[str, Sequence[Run]], digests: Mapping[str, str]) -> int:
+    """Name each piece that has not passed, or has ever failed. Return 0 if all have passed."""
+    passed: list[Run] = []
+    for name, current in digests.items():
+        passes = _passes(record[name], current)
+        passed += passes[-1:]
+        failed = {each.digest for each in record[name] if each.status}
+        if not passes:
+            print(f"test-all: {name} {'FAILED' if current in failed else 'has changed since it ran'}")
+        elif current in failed:
+            print(f"test-all: {name} passed only when run again: find the cause")
+        elif failed:
+            print(f"test-all: {name} failed, and passed after a change")
+    minutes = sum(each.seconds for each in passed) // 60
+    print(f"test-all: {len(passed)} of {len(digests)} pieces have passed, in {minutes} minutes")
+    return int(len(passed) < len(digests))
 
 
 if __name__ == "__main__":
@@ -70,6 +126,8 @@ if __name__ == "__main__":
         os.environ.pop(name, None)
     os.environ[rota.TURN_VARIABLE] = "0"  # else a commit between two runs could swap the halves of the fault tests
     try:
-        sys.exit(run_all(rota.ROOT, rota.read().everything(), rota.run))
+        with tempfile.TemporaryDirectory(prefix="smtpraft-packages-") as packages:
+            os.environ[rota.PACKAGES_VARIABLE] = packages
+            sys.exit(run_all(rota.ROOT, rota.read().everything(), rota.run))
     except KeyboardInterrupt:
         sys.exit("test-all: interrupted. `make test-all` goes on from here")

@@ -21,16 +21,20 @@ import msgspec
 ROOT: Final = Path(__file__).parents[1]
 FILE: Final = ROOT / ".ci" / "rota.toml"
 TURN_VARIABLE: Final = "SMTPRAFT_TURN"
+PACKAGES_VARIABLE: Final = "SMTPRAFT_SHARED_PACKAGES"
+"""A folder in which the pieces of one `make test-all` share the Debian packages, so that only the first builds them."""
 _REQUIRE: Final = "SMTPRAFT_REQUIRE_PROGRAMS"
 
 
 class Slice(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """One turn: targets of `make`, then the tests that match a pattern and are not in the fixed part."""
+    """Targets of `make`, then the tests that match a pattern and are not in the fixed part. See `.ci/rota.toml`."""
 
     name: str
     make: tuple[str, ...] = ()
     tests: tuple[str, ...] = ()
     environment: dict[str, str] = {}
+    reads: tuple[str, ...] = ()
+    covered_by: str = ""
 
     def has(self, test_id: str) -> bool:
         """True if one of the slice's patterns matches the test."""
@@ -41,22 +45,32 @@ class Rota(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The whole file."""
 
     slices: tuple[Slice, ...]
+    """These take turns in CI."""
     before_release: dict[str, str]
     """The pattern of each long form, and that of its short form."""
-    whole_targets: tuple[str, ...] = ()
-    """The targets of `make` that run before a release, beside the slices."""
+    whole_targets: dict[str, tuple[str, ...]] = {}
+    """The targets of `make` that run before a release, each with its `reads`."""
+    long_slices: tuple[Slice, ...] = ()
+    """These are too long for CI, and run before a release."""
+
+    def pieces(self) -> list[Slice]:
+        """Return all pieces that can run alone."""
+        targets = [
+            Slice(f"make {name}", (name,), environment={_REQUIRE: ""}, reads=reads)
+            for name, reads in self.whole_targets.items()
+        ]
+        long_forms = [Slice(long, tests=(long,)) for long in self.before_release]
+        return [*targets, *self.slices, *self.long_slices, *long_forms]
 
     def everything(self) -> list[Slice]:
-        """Return all that must pass before a release, in pieces that can run alone."""
-        targets = [Slice(f"make {name}", (name,), environment={_REQUIRE: ""}) for name in self.whole_targets]
-        other_half = Slice("other-half", ("test-slow",), environment={"ARGS": "-m other_half"})
-        return [*targets, *self.slices, other_half, *(Slice(long, tests=(long,)) for long in self.before_release)]
+        """Return the pieces that must pass before a release: those that no other piece covers."""
+        return [each for each in self.pieces() if not each.covered_by]
 
     def slice(self, name: str | None = None) -> Slice:
-        """Return the named slice; without a name, the one whose turn it is."""
+        """Return the named piece; without a name, the slice whose turn it is."""
         if name is None:
             return self.slices[turn() % len(self.slices)]
-        return {each.name: each for each in self.everything()}[name]
+        return {each.name: each for each in self.pieces()}[name]
 
 
 def read() -> Rota:
@@ -65,13 +79,21 @@ def read() -> Rota:
 
 
 def turn() -> int:
-    """Return the rota's number: the day on which the last commit was written, in days since 1970. 0 without git."""
+    """Return the rota's number: the count of commits, or 0 without git.
+
+    A shallow clone has the same count at every commit, so there the number is the start of the commit's id.
+    """
     if given := os.environ.get(TURN_VARIABLE):
         return int(given)
+    if _git("rev-parse", "--is-shallow-repository") == "true":
+        return int(_git("rev-parse", "HEAD")[:8], 16)
+    return int(_git("rev-list", "--count", "HEAD") or 0)
+
+
+def _git(*words: str) -> str:
     if not shutil.which("git"):
-        return 0
-    written = subprocess.run(["git", "log", "-1", "--format=%at"], cwd=ROOT, capture_output=True, check=False).stdout
-    return int(written.split()[-1]) // 86_400 if written else 0
+        return ""
+    return subprocess.run(["git", *words], cwd=ROOT, capture_output=True, text=True, check=False).stdout.strip()
 
 
 def matches(pattern: str, test_id: str) -> bool:
@@ -98,7 +120,7 @@ def main() -> int:
     """Run the slice that the command line names, or the one whose turn it is."""
     rota = read()
     parser = argparse.ArgumentParser(prog="make rota", usage="make rota [SLICE=NAME]")
-    parser.add_argument("name", metavar="SLICE", nargs="?", choices=[each.name for each in rota.slices])
+    parser.add_argument("name", metavar="SLICE", nargs="?", choices=[each.name for each in rota.pieces()])
     return run(rota.slice(parser.parse_args().name))
 
 

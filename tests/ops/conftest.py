@@ -14,6 +14,7 @@ import pytest
 
 from tests.manual import to_type
 from tests.rig.programs import fetching, needed
+from tests.rota import PACKAGES_VARIABLE
 
 from . import containers
 from .machine import Machine, machine
@@ -27,10 +28,15 @@ def package(tmp_path_factory: pytest.TempPathFactory) -> Path:
     needed("dpkg-deb", "dpkg")
     if given := os.environ.get("SMTPRAFT_DEB"):
         return Path(given)
-    directory = tmp_path_factory.mktemp("package")  # dist/ may hold a release
-    command = [sys.executable, "-m", "release.deb", "--source", f"--out={directory}"]
-    done = subprocess.run(command, cwd=ROOT, env=fetching(), capture_output=True, text=True, check=False, timeout=900)
-    assert done.returncode == 0, done.stdout + done.stderr
+    directory = Path(os.environ.get(PACKAGES_VARIABLE) or tmp_path_factory.mktemp("packages"), "built")
+    if not directory.exists():
+        out = directory.with_name("building")  # dist/ may hold a release
+        command = [sys.executable, "-m", "release.deb", "--source", f"--out={out}"]
+        done = subprocess.run(
+            command, cwd=ROOT, env=fetching(), capture_output=True, text=True, check=False, timeout=900
+        )
+        assert done.returncode == 0, done.stdout + done.stderr
+        out.rename(directory)
     (made,) = directory.glob("smtpraft_*.deb")
     return made
 
