@@ -9,7 +9,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from benches.system import budget, builds, connections, debian, document, exim, peers, tls
+from benches.system import budget, builds, connections, debian, document, peers, tls
 from benches.system.realmail import suite as realmail
 from benches.system.realmail import tables
 from benches.system.realmail.rounds import ROWS
@@ -46,7 +46,6 @@ def main() -> int:
     arguments = _arguments()
     if arguments.install:
         debian.install([package for program, package in realmail.PACKAGES.items() if shutil.which(program) is None])
-        exim.install()
         return 0
     try:
         figures = shown = kept.read(arguments.read) if arguments.read else _measure(arguments)

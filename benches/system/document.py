@@ -23,10 +23,9 @@ DETAILS: Final = Path("benches/README.md")
 _SYSTEMS: Final = {
     "smtpraft": "smtpraft, three nodes",
     "postfix": "Postfix",
-    "exim": "Exim",
     "postfix-discard": "Postfix, to `discard:`",
 }
-_LOGS: Final = {"smtpraft": "smtpraft, three nodes", "etcd": "etcd, three nodes", "pysyncobj": "PySyncObj, three nodes"}
+_LOGS: Final = {"smtpraft": "smtpraft, three nodes", "etcd": "etcd, three nodes"}
 _MAIL_CASES: Final = {
     "4k.1": "4 KB, 1 session",
     "4k.10": "4 KB, 10 sessions",
@@ -37,7 +36,7 @@ _MAIL_CASES: Final = {
 _MACHINE: Final = ("cpus", "memory", "python", "Postfix")
 _SUMMARY: Final = {
     "failover.wait_ms": ("from `kill -9` of the leader to the next `250`", "{:.0f} ms"),
-    "handover.pause_ms": ("pause when the leader hands over", "{:.0f} ms"),
+    "handover.pause_ms": ("pause of a leadership transfer", "{:.0f} ms"),
     "drain.rate": ("delivery of a backlog when its destination is back", "{:,.0f} messages/s"),
     "queue.full.ready_s": ("restart of a node with a million queued messages", "{:.1f} s"),
     "queue.full.resident_after_mb": ("memory of that node after it has taken more mail", "{:.0f} MB"),
@@ -149,10 +148,8 @@ def _cpu_stacks(figures: Figures) -> dict[str, dict[str, float]]:
             part = part if thread == "loop" or "wal" in thread or "apply" in thread else "other threads"
             stack = stacks.setdefault(role.replace("follower", "follower "), {})
             stack[part] = stack.get(part, 0.0) + figures.values[name][-1]
-    if stacks:
-        for name in ("postfix", "exim"):
-            if cost := figures.median(f"{name}.mail.4k.100.cpu_us"):
-                stacks[_SYSTEMS[name]] = {"all processes": cost}
+    if stacks and (cost := figures.median("postfix.mail.4k.100.cpu_us")):
+        stacks[_SYSTEMS["postfix"]] = {"all processes": cost}
     return stacks
 
 
@@ -257,7 +254,9 @@ def _spreads(figures: Figures, prefix: str) -> tuple[str, ...]:
 
 
 def _grids(figures: Figures) -> str:
-    rows = grid_rows(figures)
+    """Return the loads that no comparison has measured: one load has one figure."""
+    compared = {name.replace("smtpraft.", "grid.", 1) for name in figures.values if name.startswith("smtpraft.")}
+    rows = grid_rows(Figures(values={name: found for name, found in figures.values.items() if name not in compared}))
     return _table(("load", "a second", "p50 (ms)", "p99 (ms)", "CPU (µs)"), rows) if rows else ""
 
 

@@ -1,7 +1,6 @@
-"""Runs Debian's Exim for comparison, in its own directory. It only queues the mail (`queue_only`).
+"""Runs Debian's Exim for the tests, in its own directory.
 
-Debian's Exim conflicts with Postfix, so its package is unpacked rather than installed. Each message costs two files and
-three fsyncs. It is the fastest server that we found whose acknowledged mail survives a power cut.
+It conflicts with Postfix, so its package is unpacked rather than installed.
 """
 
 from __future__ import annotations
@@ -13,13 +12,11 @@ import re
 import shutil
 import signal
 import subprocess
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
 from benches.system.smtptools import wait_listening
-from smtpraft.tools.bench.processes import cpu_seconds, process_tree
 
 PLACE: Final = Path("/var/lib/smtpraft-bench/exim")
 BINARY: Final = PLACE / "usr/sbin/exim4"
@@ -32,29 +29,6 @@ spool_directory = {directory}/spool
 log_file_path = {directory}/log/%slog
 pid_file_path = {directory}/pid
 keep_environment =
-"""
-
-_CONFIGURATION: Final = """\
-primary_hostname = exim.bench.example
-local_interfaces = 127.0.0.1
-daemon_smtp_ports = {port}
-smtp_accept_max = 300
-smtp_connect_backlog = 1024
-smtp_accept_queue = 0
-smtp_accept_queue_per_connection = 0
-smtp_accept_reserve = 0
-queue_only
-host_lookup =
-rfc1413_query_timeout = 0s
-log_selector = -all
-acl_smtp_rcpt = accept
-begin acl
-accept:
-  accept
-begin routers
-none:
-  driver = redirect
-  data = :blackhole:
 """
 
 
@@ -87,11 +61,11 @@ def _runs() -> bool:
 
 
 def why_not() -> str:
-    """Return why Exim cannot be measured here, "" if it can."""
+    """Return why Exim cannot run here, "" if it can."""
     if os.geteuid() != 0:
         return "Exim needs root"
     if not BINARY.exists():
-        return "Exim is not unpacked: make bench-peers does it"
+        return "Exim is not unpacked: make mail-programs does it"
     return ""
 
 
@@ -133,46 +107,3 @@ class Instance:
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(self._process.pid, signal.SIGKILL)
             self._process = None
-
-
-class Exim(Instance):
-    """An Exim instance configured for the benchmarks."""
-
-    def __init__(self, directory: Path, port: int) -> None:
-        super().__init__(directory, _CONFIGURATION.format(port=port), ("127.0.0.1", port))
-        self.port = port
-
-    def cpu_s(self) -> Mapping[str, float]:
-        """Return the CPU seconds of the daemon and of its running and finished sessions."""
-        assert self._process is not None
-        return {"exim": sum(cpu_seconds(pid, dead_children=True) for pid in process_tree(self._process.pid))}
-
-
-@dataclass(frozen=True)
-class EximTarget:
-    """An Exim instance as a benchmark target."""
-
-    exim: Exim
-
-    @property
-    def name(self) -> str:
-        return "exim"
-
-    @property
-    def recipient(self) -> str:
-        return "somebody@hold.example"
-
-    def ports(self) -> Sequence[int]:
-        return [self.exim.port]
-
-    def cpu_s(self) -> Mapping[str, float]:
-        return self.exim.cpu_s()
-
-    def wait_delivered(self) -> None:
-        """Return at once: this Exim only queues."""
-
-
-def version() -> str:
-    """Return Exim's version."""
-    text = subprocess.run([str(BINARY), "-C", "/dev/null", "-bV"], check=True, capture_output=True, text=True).stdout
-    return text.split()[2]

@@ -1,4 +1,4 @@
-"""The comparison suites: mail against Postfix and Exim, and log writes against etcd and PySyncObj."""
+"""The comparison suites: mail against Postfix, and log writes against etcd."""
 
 from __future__ import annotations
 
@@ -7,11 +7,9 @@ import time
 from contextlib import ExitStack
 from typing import Final
 
-from benches.system import etcd, exim, postfix, pysyncobj, smtptools
+from benches.system import etcd, postfix, smtptools
 from benches.system.etcd import Etcd
-from benches.system.exim import Exim, EximTarget
 from benches.system.postfix import Postfix, PostfixTarget
-from benches.system.pysyncobj import PySyncObj
 from smtpraft.runtime.ports import free_ports
 from smtpraft.tools.bench import load, logwrites, mail
 from smtpraft.tools.bench.cluster import RELAY_DOMAIN, BenchCluster, NodesTarget
@@ -27,7 +25,7 @@ SOURCE_S: Final = 1.5
 
 def mail_beside_peers(plan: BenchPlan) -> None:
     """Run each mail load against every system in turn, for several rounds."""
-    sink_port, postfix_port, exim_port = free_ports(3)
+    sink_port, postfix_port = free_ports(2)
     with ExitStack() as stack:
         place = stack.enter_context(plan.temp_dir("peers"))
         stack.enter_context(smtptools.sink(sink_port))
@@ -49,14 +47,6 @@ def mail_beside_peers(plan: BenchPlan) -> None:
             likewise.append(PostfixTarget(instance, "discard"))
             relays["postfix"] = PostfixTarget(instance, "relay")
             plan.figures.facts["Postfix"] = postfix.version()
-        if reason := exim.why_not():
-            plan.figures.reasons["exim."] = reason
-        else:
-            other = Exim(place / "exim", exim_port)
-            stack.callback(other.end)
-            other.begin()
-            peers.append(EximTarget(other))
-            plan.figures.facts["Exim"] = exim.version()
         for target in (everywhere, *peers, *likewise):  # warm up processes and caches
             mail.run_case(target, HUNDRED, plan.seconds(1.0))
         for number in range(1, plan.rounds + 1):
@@ -64,8 +54,7 @@ def mail_beside_peers(plan: BenchPlan) -> None:
             for case in (HUNDRED, TEN, ONE, RECONNECTING, LARGE):
                 ours = leader if case is ONE else everywhere
                 for target in (ours, *peers, *(likewise if case in (ONE, TEN, HUNDRED) else ())):
-                    if not (target.name == "exim" and case is RECONNECTING):  # Exim delays its reply to QUIT
-                        mail.record(plan, target.name, case, target, plan.seconds(1.5))
+                    mail.record(plan, target.name, case, target, plan.seconds(1.5))
             for name, target in relays.items():
                 relayed(plan, f"{name}.relay.4k.100", target)
             _beside_smtp_source(plan, leader)
@@ -113,7 +102,7 @@ def log_beside_peers(plan: BenchPlan) -> None:
         ours = LogCluster(place / "ours")
         stack.callback(ours.end)
         ours.begin()
-        theirs = other = None
+        theirs = None
         if reason := etcd.why_not():
             plan.figures.reasons["etcd."] = reason
         else:
@@ -121,12 +110,6 @@ def log_beside_peers(plan: BenchPlan) -> None:
             stack.callback(theirs.end)
             theirs.begin()
             plan.figures.facts["etcd"] = etcd.version()
-        if reason := pysyncobj.why_not():
-            plan.figures.reasons["pysyncobj."] = reason
-        else:
-            other = PySyncObj(place / "pysyncobj")
-            stack.callback(other.end)
-            other.begin()
         load.write_log(ours.client_ports, 100, 256, seconds=plan.seconds(0.8))
         if theirs is not None:
             load.write_etcd(theirs.client_ports, 100, 256, seconds=plan.seconds(0.8))
@@ -140,9 +123,4 @@ def log_beside_peers(plan: BenchPlan) -> None:
                     ports = theirs.client_ports if clients > 1 else [theirs.leader_port()]
                     found = load.write_etcd(ports, clients, 256, seconds=seconds)
                     logwrites.record(plan, "etcd", found, clients, 256, theirs.cpu_s() - before)
-                    os.sync()
-                if other is not None:
-                    before = other.cpu_s()
-                    found = load.write_log([other.leader_port()], clients, 256, seconds=seconds)
-                    logwrites.record(plan, "pysyncobj", found, clients, 256, other.cpu_s() - before)
                     os.sync()

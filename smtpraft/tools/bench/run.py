@@ -215,7 +215,7 @@ def _label(prefix: str) -> str:
 
 def _peer_names() -> list[str]:
     ours = [f"smtpraft.{suite}." for suite in ("real", "mail", "relay", "log")]
-    return [*ours, "postfix.", "postfix-discard.", "exim.", "etcd."]
+    return [*ours, "postfix.", "postfix-discard.", "etcd."]
 
 
 def _ports(target: str | None) -> list[int]:

@@ -46,7 +46,7 @@ def test_the_page_has_a_place_for_everything(page: Path, tmp_path: Path) -> None
     text = details.read_text("utf-8")
     assert "| 4 KB, 1 session" in text
     assert "9.00 (9.00 to 9.00)" in text
-    assert "÷ Exim" not in text, "a row that was not measured is not shown"
+    assert "÷ three etcd nodes" not in text, "a row that was not measured is not shown"
     assert "| leader" in text
     assert {path.name for path in (details.parent / "pictures").iterdir()} == {
         *("cpu.svg", "latency.svg", "queue.svg", "rate.svg"),
@@ -71,6 +71,14 @@ def test_real_mail_reaches_all_pages_and_the_readme(page: Path, tmp_path: Path) 
     speed = re.sub(" +", " ", readme.read_text("utf-8"))
     assert "| 80/s | 20/s | smtpraft, 3.0x | smtpraft, 1.5x |" in speed
     assert "| 3.0 ms | 2.0 ms | Postfix, by 1.0 ms | no estimate |" in speed
+
+
+def test_a_load_that_was_compared_with_others_has_no_second_figure() -> None:
+    found = figures()
+    found.values |= {"grid.mail.4k.1.rate": [1.0], "grid.mail.1k.1.rate": [1.0]}
+    grid = document.parts(found, [])["grids"]
+    assert "mail, 1 KB, 1 session" in grid
+    assert "4 KB" not in grid
 
 
 def test_the_manual_gets_medians_and_the_machine_but_no_date(page: Path) -> None:
