@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from smtpraft.cluster.membership.priority import AGAIN_S
-from smtpraft.cluster.replication.succession import UNFIT_S
+from smtpraft.cluster.replication.succession import GAVE_UP_S
 from smtpraft.tools.simulator import process
 from smtpraft.tools.simulator.sick.kinds import sicken
 from smtpraft.tools.simulator.timeline import S
@@ -23,5 +23,5 @@ def test_a_preferred_node_leads_again_only_a_minute_after_its_database_hung(calm
     world.workload.write(followers[0], 3.0)
     assert world.wait(10 * S, lambda: not leader.process.leads)
     cure()
-    assert not world.wait(int((UNFIT_S - 1) * S), lambda: leader.process.leads)
+    assert not world.wait(int((GAVE_UP_S - 1) * S), lambda: leader.process.leads)
     assert world.wait(int(2 * AGAIN_S * S), lambda: leader.process.leads)

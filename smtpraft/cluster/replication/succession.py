@@ -27,7 +27,7 @@ disk_log = logging.getLogger("smtpraft.cluster.disk_health")
 
 PENALTY_TIMEOUTS: Final = 2  # the delay for each step of the penalty: a node with a lower one has campaigned by then
 PAUSE_TIMEOUTS: Final = 10  # between two rounds, because a leader takes no proposals while it tries to hand over
-UNFIT_S: Final = 60
+GAVE_UP_S: Final = 60
 
 
 class Penalty(IntEnum):
@@ -35,7 +35,7 @@ class Penalty(IntEnum):
 
     NONE = 0
     DOUBTFUL = 1
-    """It gave up leading within the last `UNFIT_S`, or its disk is far slower than the leader's."""
+    """It gave up leading within the last `GAVE_UP_S`, or its disk is far slower than the leader's."""
     FULL = 2
     STALLED = 3
     DEPOSED = 8
@@ -75,7 +75,7 @@ class Succession:
     def check(self, now: float) -> None:
         """Act on the node's state. Call this several times per election timeout, unless `is_quiet`."""
         core, disk = self._core, self._disk
-        self._stalls.gave_up = now - self._gave_up_at < UNFIT_S
+        self._stalls.gave_up = now - self._gave_up_at < GAVE_UP_S
         penalty = _penalty(self._stalls.is_stalled, disk.short_of_room, self._stalls.gave_up)
         delay_s = (Penalty.DEPOSED if core.term == self._deposed_term else penalty) * PENALTY_TIMEOUTS * self._timeout_s
         if core.term == self._deposed_term and self._stalls.causes().get(core.id) == Cause.LINK:
@@ -130,7 +130,7 @@ class Succession:
     def _give_up(self, now: float) -> None:
         if not self._stalls.gave_up:
             cause = self._stalls.causes().get(self._core.id, Cause.DISK.value)
-            stalls_log.warning("giving up leadership cause=%s unfit_s=%d", cause, UNFIT_S)
+            stalls_log.warning("giving up leadership cause=%s unfit_s=%d", cause, GAVE_UP_S)
         self._gave_up_at, self._stalls.gave_up = now, True
 
     def ranked(self, now: float) -> list[NodeId]:

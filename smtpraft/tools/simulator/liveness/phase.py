@@ -27,7 +27,7 @@ from smtpraft.tools.simulator.liveness.weather import begin_weather, end_weather
 from smtpraft.tools.simulator.mail.traffic import MailTraffic
 from smtpraft.tools.simulator.ready import failed_checks
 from smtpraft.tools.simulator.sick.drills import ARRIVE_S
-from smtpraft.tools.simulator.sick.kinds import UNFIT_TO_LEAD, Cure, sicken
+from smtpraft.tools.simulator.sick.kinds import COST_LEADERSHIP, Cure, sicken
 from smtpraft.tools.simulator.timeline import MS, S
 from smtpraft.tools.simulator.violation import Violation
 from smtpraft.tools.simulator.workload import Workload
@@ -38,7 +38,7 @@ ELECTIONS_MAX: Final = 4
 STEP_US: Final = 100 * MS
 PROBE_US: Final = 1 * S
 PLANNED_US: Final = 2 * S
-TROUBLES: Final = (*UNFIT_TO_LEAD, "full", "nearly-full", "dead")
+TROUBLES: Final = (*COST_LEADERSHIP, "full", "nearly-full", "dead")
 LENGTHS_US: Final = (300 * MS, 4 * S, 6 * S)  # a link test takes 2 to 4 s
 RESTS_US: Final = (0, 1 * S, 2 * S)
 
@@ -152,7 +152,7 @@ class Liveness:
 
     def _strike(self, host: Host, kind: str) -> Cure:
         world = self._world
-        if kind in UNFIT_TO_LEAD:
+        if kind in COST_LEADERSHIP:
             return sicken(world, host, kind)
         if kind == "full":
             world.fault(host.id, kind)

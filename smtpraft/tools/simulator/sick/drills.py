@@ -26,7 +26,7 @@ from smtpraft.tools.simulator.host import Host
 from smtpraft.tools.simulator.mail.checker import SentMessage
 from smtpraft.tools.simulator.mail.traffic import MailTraffic
 from smtpraft.tools.simulator.ready import failed_checks, wait_ready
-from smtpraft.tools.simulator.sick.kinds import SICKNESSES, UNFIT_TO_LEAD, sicken
+from smtpraft.tools.simulator.sick.kinds import COST_LEADERSHIP, SICKNESSES, sicken
 from smtpraft.tools.simulator.timeline import MS, S
 from smtpraft.tools.simulator.violation import Violation
 from smtpraft.types import NodeId
@@ -102,7 +102,7 @@ class SickDrills:
         self._check_claims(story, {host.id: probes[host.id] for host in (victim, *sound)})
         if 2 * len(sound) > len(self._hosts):
             self._check_flow(story, begun, [probe for host in sound for probe in probes[host.id]])
-            if kind in UNFIT_TO_LEAD and victim.process is not None and victim.process.leads:
+            if kind in COST_LEADERSHIP and victim.process is not None and victim.process.leads:
                 raise Violation("H7", f"{story}: it leads after {(world.timeline.now - begun) // S} s")
         cure()
         world.note(victim.id, "cured", kind)

@@ -79,7 +79,7 @@ SICKNESSES: Final[dict[str, Callable[[Cluster, Host], Cure]]] = {
     "wrong-digest": partial(_damage, how=database.flip_digest),
 }
 """By the name of the fault."""
-UNFIT_TO_LEAD: Final = ("hung-disk", "hung-database", "small-mtu", "slow-link", "half-link", "starved")
+COST_LEADERSHIP: Final = ("hung-disk", "hung-database", "small-mtu", "slow-link", "half-link", "starved")
 ONLY_IN_DRILLS: Final = ("stale-page", "wrong-digest")
 """Until they are found, the first gives clients wrong answers, and a snapshot may spread the second."""
 
