@@ -309,10 +309,6 @@ class Node:
         else:
             self._loop.call_later(PATIENCE_S, proposals.hurry, driver.want_turn)
 
-    def wait_longer_while_behind(self, limit_s: float) -> None:
-        """Extend `give_up_after_s` up to `limit_s` while this node keeps applying entries. Call it after `start`."""
-        self._driver.proposals.behind_wait_s = limit_s
-
     @property
     def lane(self) -> Lane:
         """The fast path for proposals, through which compiled code proposes without a Python object per command."""
@@ -614,10 +610,6 @@ class Node:
         """The number of local proposals since the start that were not applied, or whose outcome is unknown."""
         return self._driver.proposals.failed_count
 
-    def dialled_peers(self) -> list[Peer]:
-        """Return the nodes that this one dials: the other members, and those that its log does not name yet."""
-        return [link.peer for link in self._driver.transport.links.values()]
-
     def traffic(self) -> dict[NodeId, PeerStats]:
         """Return the transport's counters of each peer."""
         return self._driver.transport.traffic()
@@ -853,3 +845,18 @@ class Node:
         if not payload or payload[0] != envelope.COMMAND:
             raise fastlog.Unavailable(f"no command at index {index}")
         return payload[envelope.COMMAND_HEADER_BYTES :]
+
+
+class ServiceHooks:
+    """What the mail service needs of a started node. It is not exported, so a release does not freeze it."""
+
+    def __init__(self, node: Node) -> None:
+        self._driver = node._driver
+
+    def wait_longer_while_behind(self, limit_s: float) -> None:
+        """Extend `give_up_after_s` up to `limit_s` while the node keeps applying entries."""
+        self._driver.proposals.behind_wait_s = limit_s
+
+    def dialled_peers(self) -> list[Peer]:
+        """Return the nodes that this one dials: the other members, and those that its log does not name yet."""
+        return [link.peer for link in self._driver.transport.links.values()]

@@ -18,7 +18,7 @@ from typing import Final, Generic, TypeVar
 
 from smtpraft.admin.troubles.readiness import Readiness
 from smtpraft.cluster import NodeStatus
-from smtpraft.cluster.node import Node
+from smtpraft.cluster.node import Node, ServiceHooks
 from smtpraft.cluster.replication.driver import JUDGE_S
 from smtpraft.config import Config, configured_filters
 from smtpraft.control.backups import awaits_old_cluster
@@ -277,7 +277,7 @@ class MailService(Generic[_Server]):
 
     async def start(self, parts: contextlib.AsyncExitStack) -> None:
         """Start all parts but the SMTP listeners. Leaving `parts` closes them all, in the reverse order."""
-        self._node.wait_longer_while_behind(BEHIND_WAIT_S)
+        ServiceHooks(self._node).wait_longer_while_behind(BEHIND_WAIT_S)
         self.follower.set_gate()
         if isinstance(self.smtp, SmtpServer):
             self.smtp.use_lane(self._node.lane, self._client)

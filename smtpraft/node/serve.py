@@ -18,6 +18,7 @@ from msgspec import structs
 
 from smtpraft._version import __version__
 from smtpraft.admin.client.exits import CommandError, Exit
+from smtpraft.cluster.node import ServiceHooks
 from smtpraft.config import SETTINGS, Config, ConfigError
 from smtpraft.errors import Stopped
 from smtpraft.node import compiled_parts, confinement, exits, logs, preflight
@@ -143,7 +144,7 @@ async def _run(daemon: Daemon, secret: bytes | None) -> tuple[int, BaseException
         status, failure = Exit.SOFTWARE, error
     if failure is not None:
         try:
-            last_status, peers = daemon.node.status(), daemon.node.dialled_peers()
+            last_status, peers = daemon.node.status(), ServiceHooks(daemon.node).dialled_peers()
         except (AttributeError, Stopped):  # the node was not built, or not started
             last_status, peers = None, []
         await exits.report(failure, daemon.config, secret, last_status, peers)
