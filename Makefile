@@ -36,7 +36,7 @@ DOTS = dots() { printf '%s ' "$$1"; shift; (while sleep 1 && kill -0 $$$$ 2>/dev
 
 CHECKS := lint site demo test test-nodes test-faults test-swarm test-slow test-internet test-parity test-ops test-distance \
 	test-scale test-power test-sick test-swarm-long test-soak simulate fuzz wheels deb release
-GROUPS := test interface bench peers lint ops release site
+GROUPS := test interface bench lint ops release site
 # On uvloop the signal of pytest-timeout ends no test: faulthandler ends its process, and prints where it hung.
 BY_FILE := --dist loadfile --no-loadscope-reorder -o faulthandler_timeout=400 -o faulthandler_exit_on_timeout=true
 # Tests with nodes mostly wait, but their elections are real: more processes than cores are at your own risk.
@@ -222,8 +222,8 @@ bench-sick: .venv/.test
 	@$(BIN)/python -m tests.swarm.table $(or $(strip $(ARGS)),sicknesses strains)
 
 # Everything with peers beside it, as root on Debian: over an hour. ARGS=--quick, '--only real.mx,peers', '--write docs/performance.md'
-bench-peers: .venv/.peers
-	@test "$$(id -u)" = 0 || { echo "make bench-peers installs and starts Postfix, Exim and etcd: run it as root"; exit 1; }
+bench-peers: .venv/.run
+	@test "$$(id -u)" = 0 || { echo "make bench-peers installs and starts Postfix and etcd: run it as root"; exit 1; }
 	@command -v smtp-source etcd >/dev/null && test "$$(command -v smtp-source etcd | wc -l)" = 2 \
 		|| { apt-get update -qq && DEBIAN_FRONTEND=noninteractive apt-get install -qq -y --no-install-recommends postfix etcd-server >/dev/null; }
 	@$(BIN)/python -m benches.system --install
