@@ -96,7 +96,7 @@ async def can_log_in(
 async def is_taken(accounts: Accounts, node: RigNode, address: str) -> str:
     """Return the first digit of what a stranger hears who has mail for `address`."""
     async with SmtpClient("127.0.1.1", node.smtp_port) as line:
-        begun = await line.say("MAIL FROM:<stranger@far.example>")
+        begun = await line.say("MAIL FROM:<stranger@far.example>") if line.greeting[:1] == "2" else line.greeting
         return (await line.say(f"RCPT TO:<{address}>") if begun.startswith("2") else begun)[:1]
 
 
