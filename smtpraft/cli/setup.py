@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import os
 import shlex
-import sys
 from argparse import Namespace
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
@@ -19,7 +18,7 @@ from typing import Final, TypeVar
 
 from smtpraft.admin.client.exits import CommandError, Exit
 from smtpraft.admin.client.local_node import ALIASES_FILE, ETC
-from smtpraft.admin.client.output import print_json, printable
+from smtpraft.admin.client.output import may_ask, print_json, printable
 from smtpraft.config import LETS_ENCRYPT, Config
 from smtpraft.delivery.internet.reserved import is_reserved
 from smtpraft.delivery.routes import parse_destination
@@ -73,7 +72,7 @@ def setup(arguments: Namespace) -> int:
             raise CommandError(Exit.USAGE, "--install is empty: name the folder of this machine's node")
         return _install(Path(arguments.install), arguments.write_out)
     if not any(_is_given(arguments, name) for name in _PLAN_OPTIONS):
-        if arguments.directory is None and _may_ask(arguments) and not _is_in_script():
+        if arguments.directory is None and may_ask(arguments.write_out) and not _is_in_script():
             print(f"Enter a domain to set up a cluster for it, or nothing to make only the secret and token in {ETC}.")
             arguments.domain = _ask("Mail domain", parse_domain, is_optional=True)
         if not arguments.domain:
@@ -156,7 +155,7 @@ def _refuse_overridden(arguments: Namespace, plan: ClusterPlan, settings: Mappin
 
 def _domain_plan(arguments: Namespace, settings: Mapping[str, object], *, is_init: bool) -> ClusterPlan:
     missing = [f"--{name}" for name in ("domain", "node", "mailboxes") if not getattr(arguments, name)]
-    if missing and not _may_ask(arguments):
+    if missing and not may_ask(arguments.write_out):
         command = "init" if is_init else "setup"
         raise CommandError(
             Exit.USAGE, f"{' and '.join(missing)} must be given too; `smtpraft {command} --help` shows how"
@@ -237,10 +236,6 @@ def _ask(question: str, parse: Callable[[str], _Value], *, is_optional: bool = F
                 return [parse(text)] if text else []
         except ValueError as error:
             print(printable(str(error)))
-
-
-def _may_ask(arguments: Namespace) -> bool:
-    return arguments.write_out != "json" and all(stream and stream.isatty() for stream in (sys.stdin, sys.stdout))
 
 
 def _is_in_script() -> bool:

@@ -124,8 +124,7 @@ class Document(Protocol):
         """Make `text` the next revision, and wait until it is in use.
 
         `expected` is the revision from which the text was made. `force` allows dropping a domain that has waiting mail
-        or accounts, requiring a milter that is away, and adding a rule that cannot work. `is_local` is true for a
-        request on the Unix socket.
+        or accounts, and requiring a milter that is away. `is_local` is true for a request on the Unix socket.
 
         Raises:
             NotAdopted, DocumentConflict, DocumentRefused, NeedsSocket: nothing was changed.

@@ -115,3 +115,8 @@ def _escaped(character: str) -> str:
     """Return the ASCII escape sequence for a character, as TOML and Python write it."""
     number = ord(character)
     return f"\\u{number:04x}" if number < 0x10000 else f"\\U{number:08x}"
+
+
+def may_ask(style: str) -> bool:
+    """True if a person can answer a question: input and output are a terminal, and `style` is not JSON."""
+    return style != "json" and all(stream and stream.isatty() for stream in (sys.stdin, sys.stdout))

@@ -214,7 +214,7 @@ def _dry_run(parser: ArgumentParser) -> None:
 
 def _force(parser: ArgumentParser) -> None:
     parser.add_argument(
-        "--force", action="store_true", help="even if a dropped domain is in use, or a new milter or rule fails"
+        "--force", action="store_true", help="even if a dropped domain is in use, or a new milter is away"
     )
 
 

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import difflib
 import os
+import sys
 import time
 from argparse import Namespace
 from collections.abc import Callable, Sequence
@@ -20,7 +21,7 @@ from typing import Final
 from smtpraft.admin.client.api import ApiClient
 from smtpraft.admin.client.exits import CommandError, Exit
 from smtpraft.admin.client.local_node import config_files
-from smtpraft.admin.client.output import print_json, show_rows
+from smtpraft.admin.client.output import may_ask, print_json, show_rows
 from smtpraft.admin.client.toml_file import read_document
 from smtpraft.cli.settings import remote
 from smtpraft.config import SETTINGS
@@ -62,22 +63,27 @@ def remove(client: ApiClient, arguments: Namespace) -> int:
 
 
 def apply(client: ApiClient, arguments: Namespace) -> int:
-    """Make the text of a file the document."""
+    """Make the text of a file the document. If that drops a domain, ask at a terminal, and warn elsewhere."""
     path = "/dev/stdin" if arguments.file == "-" else arguments.file
     text = read_text(path, force=arguments.force)
     document = remote.active_document(client)
     with remote.lines_of(path):
         if arguments.force or not (dropped := _dropped_domains(document["text"], text)):
             return _submit(client, arguments, document, text, "", shows_diff=True)
+        more = f" and {len(dropped) - 1} more" if len(dropped) > 1 else ""
+        warning = f"warning: {path} lacks the domain {dropped[0]}{more}, whose mail is refused under this document"
+        if arguments.dry_run or not may_ask(arguments.write_out):
+            status = _submit(client, arguments, document, text, "", shows_diff=True)
+            remote.note(warning)
+            return status
         remote.change(client, "/v1/config", text=text, dry_run=True)  # a mistake in the file may be the cause
-    if arguments.write_out != "json":
         remote.print_diff(document["text"], text, f"revision {document['revision']}", "new")
-    more = f" and {len(dropped) - 1} more" if len(dropped) > 1 else ""
-    raise CommandError(
-        Exit.CONFIG,
-        f"{path} lacks the domain {dropped[0]}{more}, whose mail would then be refused; nothing was changed",
-        "if the file is outdated, `smtpraft config show --document` prints the present one; --force drops the domain",
-    )
+        remote.note(warning)
+        print("Apply it? [y/N] ", end="", flush=True)
+        if sys.stdin.readline().strip().lower() not in ("y", "yes"):
+            advice = "if the file is outdated, `smtpraft config show --document` prints the present one"
+            raise CommandError(Exit.CONFIG, "nothing was changed", advice)
+        return _submit(client, arguments, document, text, "", shows_diff=False)
 
 
 def history(client: ApiClient, arguments: Namespace) -> int:

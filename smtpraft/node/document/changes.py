@@ -45,7 +45,6 @@ from smtpraft.node.document.verdict import MAKE_EQUAL, judge
 from smtpraft.node.settings.comparison.comparison import Comparison
 from smtpraft.node.settings.loading import in_document, with_document
 from smtpraft.node.settings.reload import compare
-from smtpraft.policy.rules.flaws import new_flaws
 from smtpraft.spool.client import SpoolClient
 from smtpraft.spool.database.revisions import Revision
 from smtpraft.spool.recordclient import Records
@@ -58,7 +57,7 @@ _T = TypeVar("_T")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClusterDocument:
-    """Implements `service.document.Document`, which describes the methods."""
+    """Implements `control.document.Document`, which describes the methods."""
 
     node: Node
     client: SpoolClient
@@ -250,8 +249,6 @@ class ClusterDocument:
         if not is_local and (reasons := await asyncio.to_thread(needs_socket, before, after)):
             raise NeedsSocket(*reasons)
         refusals = [] if force else await dropped_in_use(before, after, self.records, self.client)
-        if not (force or is_undo):
-            refusals += await asyncio.to_thread(new_flaws, before.smtp.rules, after.smtp.rules)
         try:
             self.secrets.check(after.delivery)
         except ConfigError as error:

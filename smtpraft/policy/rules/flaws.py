@@ -1,7 +1,6 @@
 """Finds the valid rules that do not do what they say.
 
-Earlier releases accept such rules, so in a file or a stored document they only cause warnings. A change of the document
-is refused if it brings a new rule that cannot work.
+Such rules only cause warnings: earlier releases accept them, and their other parts may work as meant.
 """
 
 from __future__ import annotations
@@ -10,17 +9,14 @@ import re
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
-from msgspec import msgpack
-
 from smtpraft.config import RuleSettings
 from smtpraft.policy.rules.expressions import Expression, TableRoom
 from smtpraft.policy.rules.patterns import CONDITIONS, RELAY_NETWORKS, STRANGERS, USERS
 from smtpraft.policy.rules.rule import OWN_CLIENT_ACTIONS, PATTERN_KEYS, MailRule, parse_rule, quoted
 
-# A message may have each of these once (RFC 5322 §3.6, RFC 2045 §3). Nearly every message has the usual ones.
-_USUAL_FIELDS: Final = ("subject", "to", "date", "message-id", "mime-version", "content-type")
+# A message may have each of these once (RFC 5322 §3.6, RFC 2045 §3).
 _SINGLE_FIELDS: Final = (
-    *_USUAL_FIELDS,
+    *("subject", "to", "date", "message-id", "mime-version", "content-type"),
     *("reply-to", "sender", "cc", "bcc", "in-reply-to", "references", "content-transfer-encoding"),
 )
 _CLIENT_KINDS: Final = frozenset({STRANGERS, USERS, RELAY_NETWORKS})
@@ -36,8 +32,6 @@ class RuleFlaw(NamedTuple):
 
     number: int
     text: str
-    is_certain: bool
-    """True if the rule cannot work, False if it may be meant."""
 
     def __str__(self) -> str:
         return f"smtp.rules: rule #{self.number}: {self.text}"
@@ -52,22 +46,15 @@ def rule_flaws(table: Sequence[RuleSettings]) -> Iterator[RuleFlaw]:
     removed = {name for name in added if _finds(removals, name)}
     for number, rule in enumerate(rules, 1):
         for text in (*_pattern_flaws(rule), *_condition_flaws(rule), *_action_flaws(rule)):
-            yield RuleFlaw(number, text, True)
+            yield RuleFlaw(number, text)
         for name in _single_fields(rule):
             if name not in removed and not _finds(rule.patterns.get("not_header", ()), name):
                 shown = name.title()
                 text = f"add_header: a message with {shown}: gets a second one, which receivers may refuse"
                 advice = f'add remove_headers = "{shown}" to replace it, or not_header = "{shown}" to keep it'
-                yield RuleFlaw(number, f"{text}; {advice}", name in _USUAL_FIELDS)
+                yield RuleFlaw(number, f"{text}; {advice}")
         if rule.refusal and not rule.has(*CONDITIONS):
-            yield RuleFlaw(number, "it has no condition, so it refuses all mail", False)
-
-
-def new_flaws(before: Sequence[RuleSettings], after: Sequence[RuleSettings]) -> list[str]:
-    """Return the reasons to refuse a change of the table: the certain flaws of the rules that `before` lacks."""
-    known = set(map(msgpack.encode, before))
-    new = {number for number, rule in enumerate(after, 1) if msgpack.encode(rule) not in known}
-    return [str(flaw) for flaw in rule_flaws(after) if flaw.is_certain and flaw.number in new] if new else []
+            yield RuleFlaw(number, "it has no condition, so it refuses all mail")
 
 
 def _single_fields(rule: MailRule) -> list[str]:

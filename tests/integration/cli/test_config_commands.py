@@ -127,7 +127,7 @@ async def change_settings(one: Shell, two: Shell, folder: Path) -> None:
     assert await offer(two.node, "bob@far.example", FRIEND) == "250"
     assert "unchanged" in await two(f"config add relay_networks {FRIEND}/32")
     assert "it has no" in await two("config remove relay_networks 10.0.0.1", 67)
-    assert "gets a second one" in await two("""config add smtp.rules '{add_header="Subject: x"}'""", 78)
+    assert "gets a second one" in await two("""config add smtp.rules '{add_header="Subject: x"}' --dry-run""")
     assert "must be 100 to 3000" in await two("config set smtp.max_recipients=1", 78)
     assert f"add smtp.relay_networks {FRIEND}" in await two("config history")
     assert "-relay_networks = []" in await two("config history 2")
@@ -142,7 +142,7 @@ async def change_settings(one: Shell, two: Shell, folder: Path) -> None:
     file.write_text("[smtp]\nworkers = 2\n")
     assert f"{file}:2: smtp.workers is each node's own" in await one(f"config apply {file}", 78)
     file.write_text(editing.unset(text, "smtp.local_domains"))
-    assert "lacks the domain " in await one(f"config apply {file}", 78)
+    assert "lacks the domain " in await one(f"config apply {file} --dry-run")
     assert "-local_domains" in await one(f"config apply {file} --force --dry-run")
 
 

@@ -16,7 +16,7 @@ from smtpraft.node.settings.advice import advise
 from smtpraft.node.settings.loading import load, with_document
 from smtpraft.node.settings.reload import prepare_service
 from smtpraft.policy.rules import expressions
-from smtpraft.policy.rules.flaws import new_flaws, rule_flaws
+from smtpraft.policy.rules.flaws import rule_flaws
 from smtpraft.policy.rules.rule import RULES_MAX, rule_problems
 from smtpraft.policy.rules.table import table_of
 from smtpraft.setup.provision.text import settings_text
@@ -113,33 +113,30 @@ def test_a_port_without_a_listener_gets_a_warning() -> None:
 
 
 @pytest.mark.parametrize(
-    ("rule", "flaw", "is_certain"),
+    ("rule", "flaw"),
     [
-        ("header = '/^From:(.*)/'\nadd_header = 'X-Was: \\1'", r"\1 stays as it is written", True),
-        ("sender = '/(.+)@/'\nrefuse = '550 not you, $1'", "$1 stays as it is written", True),
-        ('add_header = "Subject: [ext]"', "gets a second one", True),
-        ('add_header = "reply-to: a@b.example"', "gets a second one", False),
-        (r'header = "/\bpills/"' + HOLD, "use single quotes", True),
-        (r"header = '/\bжизнь/'" + HOLD, "only the letters of ASCII", True),
-        (r"header = '/\pL{50}/'" + HOLD, "matches bytes", True),
-        ("header = '/[я-д]/'" + HOLD, "matches bytes", True),
-        ("sender = '/@bücher/'" + HOLD, "Punycode", True),
-        ('sender = "a@"\nnot_sender = "a@, b@"' + HOLD, "matches no mail", True),
-        ('client = "strangers"\nlogin = "a@"' + HOLD, "matches no mail", True),
-        ('client = "users"\nnot_spf = "pass"' + HOLD, "matches no mail", True),
-        ('not_client = "users, relay_networks"\nset_sender = "a@b.example"', "never on strangers", True),
-        ('sender = "a@"\nrefuse = "550 no"\ncopy_to = "a@b.example"', "overrides `copy_to`", True),
-        ('refuse = "550 no"', "refuses all mail", False),
+        ("header = '/^From:(.*)/'\nadd_header = 'X-Was: \\1'", r"\1 stays as it is written"),
+        ("sender = '/(.+)@/'\nrefuse = '550 not you, $1'", "$1 stays as it is written"),
+        ('add_header = "Subject: [ext]"', "gets a second one"),
+        ('add_header = "reply-to: a@b.example"', "gets a second one"),
+        (r'header = "/\bpills/"' + HOLD, "use single quotes"),
+        (r"header = '/\bжизнь/'" + HOLD, "only the letters of ASCII"),
+        (r"header = '/\pL{50}/'" + HOLD, "matches bytes"),
+        ("header = '/[я-д]/'" + HOLD, "matches bytes"),
+        ("sender = '/@bücher/'" + HOLD, "Punycode"),
+        ('sender = "a@"\nnot_sender = "a@, b@"' + HOLD, "matches no mail"),
+        ('client = "strangers"\nlogin = "a@"' + HOLD, "matches no mail"),
+        ('client = "users"\nnot_spf = "pass"' + HOLD, "matches no mail"),
+        ('not_client = "users, relay_networks"\nset_sender = "a@b.example"', "never on strangers"),
+        ('sender = "a@"\nrefuse = "550 no"\ncopy_to = "a@b.example"', "overrides `copy_to`"),
+        ('refuse = "550 no"', "refuses all mail"),
     ],
 )
-def test_a_flawed_rule_loads_with_a_warning_and_is_refused_only_if_new(rule: str, flaw: str, is_certain: bool) -> None:
+def test_a_flawed_rule_loads_with_a_warning(rule: str, flaw: str) -> None:
     config = with_document(Config(), f"[smtp]\nsender_checks = true\n{FIRST}[[rules]]\n{rule}\n")
     [warning] = (each for each in advise(config) if each.startswith("smtp.rules"))
     assert warning.startswith("smtp.rules: rule #2: ")
     assert flaw in warning
-    rules = config.smtp.rules
-    assert new_flaws(rules[:1], rules) == [warning] * is_certain
-    assert new_flaws(rules[1:], rules) == []
 
 
 @pytest.mark.parametrize(
