@@ -19,9 +19,10 @@ from smtpraft.policy.rules.header import decoded_text
 SIZE_MAX: Final = 5000  # RE2's instructions for one expression
 TABLE_SIZE_MAX: Final = 200_000  # for all expressions of a table; about one instruction for each character
 SET_SIZE_MAX: Final = 20_000  # compiling a set holds the interpreter's lock, for some 10 ms at this size
-# RE2 holds the interpreter's lock for some 10 ms to parse a class such as \pL for bytes, and `size` does not show that.
-CLASSES_MAX: Final = 10  # in one expression
-TABLE_CLASSES_MAX: Final = 500
+# RE2 takes up to 1 ms to parse a class such as \pL, and 10 ms in a pattern for the header. `size` does not show that.
+TABLE_CLASSES_MAX: Final = 20_000  # by `class_cost`
+_HEADER_CLASS_COST: Final = 10
+_CLASSES_AT_ONCE: Final = 16
 _MEMORY_BYTES: Final = 512 * 1024  # makes RE2 give up early on an expression far above `SIZE_MAX`
 _SET_MEMORY_BYTES: Final = 16 * 1024 * 1024
 _ACROSS_LINES: Final = re.compile(r"(?:[^\\(]|\\[^AzC]|\((?!\?[a-zU]*+-[a-ln-zU]*+m))*+.", re.DOTALL)
@@ -106,9 +107,13 @@ def is_about_text(source: str) -> bool:
     return _ABOUT_TEXT.match(source) is not None
 
 
-def class_count(source: str) -> int:
-    r"""Return how many classes `\p{…}` and `\P{…}` a pattern has, without compiling it."""
-    return source.replace("\\\\", "").lower().count("\\p")
+def class_cost(source: str, *, is_for_header: bool) -> int:
+    r"""Return the cost of a pattern's classes `\p{…}` and `\P{…}`, without compiling it.
+
+    RE2 holds the interpreter's lock for a whole pattern, so many classes cost more in one pattern than in several.
+    """
+    count = source.replace("\\\\", "").lower().count("\\p")
+    return count * (1 + count // _CLASSES_AT_ONCE) * (_HEADER_CLASS_COST if is_for_header else 1)
 
 
 class ExpressionSet:

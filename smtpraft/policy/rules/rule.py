@@ -19,14 +19,7 @@ from functools import partial
 from typing import Final, TypeVar
 
 from smtpraft.config import RuleSettings, SmtpSettings
-from smtpraft.policy.rules.expressions import (
-    CLASSES_MAX,
-    TABLE_CLASSES_MAX,
-    Expression,
-    TableRoom,
-    TableTooLarge,
-    class_count,
-)
+from smtpraft.policy.rules.expressions import TABLE_CLASSES_MAX, Expression, TableRoom, TableTooLarge, class_cost
 from smtpraft.policy.rules.patterns import (
     AT_DOT,
     CONDITIONS,
@@ -114,25 +107,26 @@ def rule_problems(smtp: SmtpSettings) -> Iterator[str]:
 def cost_problem(before: Sequence[RuleSettings], after: Sequence[RuleSettings]) -> str:
     """Return why a changed table would take too long to compile, or "". Nothing is compiled.
 
-    Earlier releases have no such limits, so they apply only to what a change adds.
+    Earlier releases have no such limit, so a stored table that exceeds it may be changed, but not made more costly.
     """
-    known = [text for _, _, text in _expressions(before)]
-    room, old = max(TABLE_CLASSES_MAX, sum(map(class_count, known))), set(known)
-    for number, key, text in _expressions(after):
-        room -= (count := class_count(text))
-        if room < 0 or (count > CLASSES_MAX and text not in old):
+    room = max(TABLE_CLASSES_MAX, sum(cost for *_, cost in _class_costs(before)))
+    for number, key, text, cost in _class_costs(after):
+        room -= cost
+        if room < 0:
             return (
-                f"smtp.rules: rule #{number}: {key}: {quoted(text)}: at most {CLASSES_MAX} classes such as \\pL in one "
-                f"expression, and {TABLE_CLASSES_MAX} in all; write ranges such as [a-zäöü]"
+                f"smtp.rules: rule #{number}: {key}: {quoted(text)}: the classes such as \\pL up to here take too long "
+                "to compile; write ranges such as [a-zäöü], or repeat one class, as in \\pL{8}"
             )
     return ""
 
 
-def _expressions(rules: Sequence[RuleSettings]) -> Iterator[tuple[int, str, str]]:
-    """Yield (rule number, key, text) for each /regex/."""
+def _class_costs(rules: Sequence[RuleSettings]) -> Iterator[tuple[int, str, str, int]]:
+    """Yield (rule number, key, text, cost) for each /regex/."""
     for number, rule in enumerate(rules, 1):
         for key in PATTERN_KEYS:
-            yield from ((number, key, text) for text in map(str, getattr(rule, key)) if text.startswith("/"))
+            for text in map(str, getattr(rule, key)):
+                if text.startswith("/"):
+                    yield number, key, text, class_cost(text, is_for_header="header" in key)
 
 
 def named_lists(rules: Sequence[RuleSettings]) -> list[str]:

@@ -101,19 +101,17 @@ async def test_settings_that_were_only_tried_are_freed_without_a_collection(tmp_
             gc.enable()
 
 
-async def test_a_flawed_rule_needs_force_only_when_it_is_new(tmp_path: Path) -> None:
+async def test_a_flawed_rule_is_applied_with_a_warning(tmp_path: Path) -> None:
     flawed = TEXT + '[[rules]]\nadd_header = "Subject: x"\n'
     async with daemon(tmp_path) as (node, _):
         document = node.mail.document
         await document.revisions.activate(await document.revisions.add_draft(pack(TEXT)), 0, "", "")
-        with pytest.raises(DocumentRefused, match=r"document:2: smtp\.rules: rule #1: .*gets a second one"):
-            await document.change(flawed, is_local=True)
-        assert "gets a second one" in (await document.change(flawed, is_local=True, force=True)).warnings[0]
+        assert "gets a second one" in (await document.change(flawed, is_local=True)).warnings[0]
         await document.change("smtp.greylist_s = 1\n" + flawed, is_local=True)
         await document.change(TEXT, is_local=True)
         assert (await document.undo(is_local=True)).revision == 5
-        with pytest.raises(DocumentRefused, match="at most 10 classes"):  # a limit is no flaw
-            await document.change(flawed + "header = '/" + r"\pN" * 11 + "/'\n", is_local=True, force=True)
+        with pytest.raises(DocumentRefused, match="take too long to compile"):  # a limit is no flaw
+            await document.change(flawed + "header = '/" + r"\pN" * 200 + "/'\n", is_local=True, force=True)
 
 
 @pytest.mark.nodes

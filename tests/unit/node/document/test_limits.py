@@ -80,20 +80,26 @@ def table(*patterns: str) -> str:
 
 @pytest.mark.parametrize(
     ("patterns", "number"),
-    [([r"\pL"] * 5000, 501), (["a", r"[\pL\PN]{0}" * 6], 2), ([r"\\\p{Any}" * 11], 1)],
+    [([r"\pL"] * 5000, 2001), (["a", r"[\pL\PN]{0}" * 100], 2), ([r"\\\p{Any}" * 200], 1)],
     ids=["many rules", "one expression", "after a backslash"],
 )
 def test_costly_classes_are_counted_before_a_change_is_compiled(
     patterns: list[str], number: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delattr(expressions, "_options")
-    with pytest.raises(ConfigError, match=rf"document:\d+: .*rule #{number}: header: .*at most 10 classes"):
+    with pytest.raises(ConfigError, match=rf"document:\d+: .*rule #{number}: header: .*take too long to compile"):
         with_document(Config(), table(*patterns), replaces=Config())
 
 
-def test_a_stored_table_with_more_classes_loads_and_can_be_changed() -> None:
-    stored = table(*[r"\p{Ogham}" * 11] * 50)
+def test_many_rules_with_a_dozen_classes_each_can_be_added() -> None:
+    senders = ("[[rules]]\nquarantine = true\nsender = '/" + r"\p{Greek}" * 12 + "@/'\n") * 100
+    assert len(with_document(Config(), senders + table(r"\p{Ogham}" * 12), replaces=Config()).smtp.rules) == 101
+
+
+def test_a_stored_table_with_more_classes_loads_and_can_be_changed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("smtpraft.policy.rules.rule.TABLE_CLASSES_MAX", 100)
+    stored = table(*[r"\p{Ogham}" * 11] * 5)
     before = with_document(Config(), stored)
-    assert len(with_document(Config(), stored + table(r"\\p" * 20), replaces=before).smtp.rules) == 51
-    with pytest.raises(ConfigError, match="rule #51"):
+    assert len(with_document(Config(), stored + table(r"\\p" * 20), replaces=before).smtp.rules) == 6
+    with pytest.raises(ConfigError, match="rule #6"):
         with_document(Config(), stored + table(r"\p{Ogham}"), replaces=before)
