@@ -303,6 +303,7 @@ class StatusHandlers(Handlers):
                 if self.room is not None:
                     (await self.room.facts()).require()
                 copy = await stack.enter_async_context(self.node.snapshot(force=query.force == "1"))
+            stop_bytes = 0 if self.room is None else await self.room.stop_bytes()
             log.info("snapshot asked for index=%d bytes=%d", copy.info.index, copy.info.size_bytes)
             header = encode_file_header(copy.info)
             response = web.StreamResponse(headers={"Content-Type": _BINARY})
@@ -312,7 +313,7 @@ class StatusHandlers(Handlers):
                 await response.prepare(request)
                 await response.write(header)
                 while block := await asyncio.to_thread(file.read, SNAPSHOT_BLOCK_BYTES):
-                    if self.room is not None and await self.room.is_short():
+                    if self.room is not None and await self.room.free_bytes() < stop_bytes:
                         log.warning("the download of a snapshot is ended, because the disk is short of room")
                         response.force_close()
                         break

@@ -3,7 +3,7 @@
 The node copies its state to its own disk, and sends that copy. The client may store it on the same disk, through any
 pipe. So the node checks the free space before it makes the copy, and again before each block that it sends.
 
-With default settings, 168 MB must stay free for mail.
+Only `cluster.disk_reserve_bytes` must stay free, for mail. The history may have to give way.
 """
 
 from __future__ import annotations
@@ -31,6 +31,11 @@ class RoomFacts(NamedTuple):
     """A snapshot never leaves less free space."""
     ample_bytes: int
     """With this much free space, no part of the node is short of it."""
+
+    @property
+    def margin_bytes(self) -> int:
+        """What a copy of the snapshot on the node's own disk must leave beyond the floor: see `stop_bytes`."""
+        return min(self.floor_bytes // 4, self.snapshot_bytes)
 
     def require(self) -> None:
         """Raise NoSnapshotRoom unless the node's copy fits."""
@@ -60,6 +65,14 @@ class SnapshotRoom:
         free_bytes, disk_bytes = disk.f_bavail * disk.f_frsize, disk.f_blocks * disk.f_frsize
         return RoomFacts(size_bytes, free_bytes, disk_bytes, self._floor_bytes, self._ample_bytes)
 
-    async def is_short(self) -> bool:
-        """True if the node must delete its copy now."""
-        return (await asyncio.to_thread(look, self._data_dir)).free_bytes < self._floor_bytes
+    async def stop_bytes(self) -> int:
+        """Return the free space at which a download ends. Call it once the node's copy is made.
+
+        It lies above the floor, so that a client that fills this disk is stopped before mail is refused.
+        """
+        spare_bytes = max(0, await self.free_bytes() - self._floor_bytes)
+        return self._floor_bytes + min(self._floor_bytes // 4, spare_bytes // 2)
+
+    async def free_bytes(self) -> int:
+        """Measure the disk."""
+        return (await asyncio.to_thread(look, self._data_dir)).free_bytes

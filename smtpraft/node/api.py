@@ -118,7 +118,7 @@ def admin_routes(
 
 
 def _snapshot_room(daemon: Daemon, data_dir: str) -> SnapshotRoom:
-    """The history is the first part to give way on a full disk. The slack is for mail that arrives meanwhile."""
+    """The slack is for mail that arrives meanwhile."""
     cluster = daemon.config.cluster
     limits, slack = disk_limits(cluster.disk_reserve_bytes, cluster.segment_bytes), cluster.disk_reserve_bytes // 4
-    return SnapshotRoom(data_dir, daemon.client.snapshot_bytes, limits.keep_bytes + slack, limits.write_bytes + slack)
+    return SnapshotRoom(data_dir, daemon.client.snapshot_bytes, cluster.disk_reserve_bytes, limits.write_bytes + slack)

@@ -38,13 +38,13 @@ def make_room(directory: Path, room: RoomFacts, head_bytes: int, *, may_delete: 
         CommandError: there is no room.
     """
     disk = shutil.disk_usage(directory)
-    is_shared = disk.total == room.disk_bytes and abs(disk.free - room.free_bytes) < room.floor_bytes
+    is_shared = disk.total == room.disk_bytes and abs(disk.free - room.free_bytes) < room.ample_bytes // 2
     if may_delete:
         _delete_parts(directory)
         disk = shutil.disk_usage(directory)
     needed_bytes = wanted_bytes = room.snapshot_bytes + head_bytes
     if is_shared:
-        needed_bytes += room.snapshot_bytes + room.floor_bytes
+        needed_bytes += room.snapshot_bytes + room.floor_bytes + room.margin_bytes
         wanted_bytes += room.snapshot_bytes + room.ample_bytes
     else:
         try:
