@@ -9,6 +9,8 @@ Each route declares the role that it requires. A client gets its role from a bea
 (`admin.tls_client_ca_file`), or by connecting to the Unix socket, which only the node's user can open. A wrong token is
 refused on that socket too.
 
+A token that `smtpraft secret new-token` has made counts as a credential, also on a node without `admin.token_file`.
+
 On a loopback address without credentials, every local user may operate. Two rules keep web pages in an operator's
 browser out: the Host header must then be an IP address or `localhost` (against DNS rebinding), and a request that
 changes something must always be JSON (against cross-site forms).
@@ -73,7 +75,7 @@ class Access:
     ) -> None:
         """`stored_hash` returns the SHA-256 of a token that the cluster uses in place of `token`, if there is one.
 
-        While the node `lacks_state`, it cannot know whether the token was replaced. A token may then only read.
+        While the node `lacks_state`, it cannot know whether `token` was replaced, and accepts neither.
         """
         self._lacks_state = lacks_state
         self._stored_hash = stored_hash
@@ -85,7 +87,11 @@ class Access:
     @property
     def open_to_this_machine(self) -> bool:
         """True if the API requires no credentials."""
-        return not (self._token or self._read_token or self._certificates)
+        return not (self._has_tokens or self._certificates)
+
+    @property
+    def _has_tokens(self) -> bool:
+        return bool(self._token or self._read_token or self._stored_hash())
 
     def set_token(self, token: bytes) -> None:
         """Replace the operator token. Ignored if that would turn the token on or off."""
@@ -101,7 +107,7 @@ class Access:
         if need is AccessRole.NOBODY:
             return
         if is_local(request):
-            if (self._token or self._read_token) and "Authorization" in request.headers:
+            if self._has_tokens and "Authorization" in request.headers and not self._lacks_state():
                 # No token is needed here, but a client that sends one should learn whether it is valid.
                 self._check_role(request, AccessRole.READ)
         elif self.open_to_this_machine:
@@ -114,12 +120,11 @@ class Access:
             raise ApiError(415, "send application/json")
 
     def _check_role(self, request: web.Request, need: AccessRole) -> None:
-        role = self._by_certificate(request)
-        if need > max(role, AccessRole.READ) and "Authorization" in request.headers and self._lacks_state():
+        role = max(self._by_certificate(request), self._by_token(request))
+        if role < need and "Authorization" in request.headers and self._lacks_state():
             raise ApiError(
                 503, "this node cannot check a token until it has caught up: use another node, or its socket"
             )
-        role = max(role, self._by_token(request))
         if role is AccessRole.NOBODY:
             where = "admin.token_file, admin.tls_client_ca_file"
             where = "the token that `smtpraft secret new-token` made last" if self._stored_hash() else f"see {where}"
@@ -136,8 +141,8 @@ class Access:
         given = text.strip().encode("utf-8", "surrogateescape")
         if scheme.lower() != "bearer" or not given:
             return AccessRole.NOBODY
-        wanted = self._stored_hash() or hashlib.sha256(self._token).digest()
-        if self._token and hmac.compare_digest(hashlib.sha256(given).digest(), wanted):
+        wanted = self._stored_hash() or (hashlib.sha256(self._token).digest() if self._token else b"")
+        if hmac.compare_digest(hashlib.sha256(given).digest(), wanted) and not self._lacks_state():
             return AccessRole.OPERATE
         if self._read_token and hmac.compare_digest(given, self._read_token):
             return AccessRole.READ

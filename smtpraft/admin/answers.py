@@ -39,13 +39,13 @@ class ApiError(Exception):
         headers: Mapping[str, str] | None = None,
     ) -> None:
         super().__init__(text)
-        self._status = status
+        self.status = status
         self._view = ErrorView(text, code, revision)
         self._headers = headers
 
     def response(self) -> web.Response:
         """Return the error as an HTTP response."""
-        return json_response(self._view, status=self._status, headers=self._headers)
+        return json_response(self._view, status=self.status, headers=self._headers)
 
 
 def to_json(value: object) -> str:

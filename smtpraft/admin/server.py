@@ -19,7 +19,7 @@ from typing import Final
 from aiohttp import web
 from aiohttp.http_exceptions import HttpProcessingError, LineTooLong
 
-from smtpraft.admin.access import Access, server_context
+from smtpraft.admin.access import Access, is_local, server_context
 from smtpraft.admin.answers import ApiError
 from smtpraft.admin.connection_limiter import ConnectionLimiter, Slots
 from smtpraft.admin.routes import ANSWER_S, AccessRole, ChangeObserver, Endpoint, Route, WaitSettings
@@ -60,11 +60,16 @@ class Admin:
         token: bytes = b"",
         token_hash: Callable[[], bytes | None] = lambda: None,
         lacks_state: Callable[[], bool] = lambda: False,
+        catch_up: Callable[[], Awaitable[None]] | None = None,
         data_dir: str = "",
         on_change: ChangeObserver | None = None,
         wait_settings: WaitSettings | None = None,
         wait_applied: Callable[[float], Awaitable[object]] | None = None,
     ) -> None:
+        """`catch_up` tries briefly to end `lacks_state`, and raises SmtpRaftError if it cannot."""
+        self._catch_up = catch_up
+        self._open: dict[int, tuple[web.Request, AccessRole]] = {}
+        """The requests that are being answered, by their `id`, each with the role that it needs."""
         self._wait_applied = wait_applied
         self._wait_settings = wait_settings
         address = parse_address(settings.listen)
@@ -167,6 +172,16 @@ class Admin:
     def set_token(self, token: bytes) -> None:
         """Replace the operator token. Ignored if that would turn the token on or off."""
         self._access.set_token(token)
+        self.end_revoked()
+
+    def end_revoked(self) -> None:
+        """Abort the open requests whose credentials no longer suffice. Call it when a token may have changed."""
+        for request, role in list(self._open.values()):
+            if request.transport is not None and not is_local(request):
+                try:
+                    self._access.check(request, role)
+                except ApiError:
+                    request.transport.abort()
 
     async def stop(self) -> None:
         """Close the listeners and the remaining connections."""
@@ -213,7 +228,8 @@ class Admin:
         else:  # 404 or 405, which only an authenticated client learns
             role, timeout_s = AccessRole.READ if request.method in ("GET", "HEAD") else AccessRole.OPERATE, ANSWER_S
         try:
-            self._access.check(request, role)
+            await self._authorize(request, role)
+            self._open[id(request)] = request, role
             if isinstance(request.transport, ConnectionLimiter) and role is not AccessRole.NOBODY:
                 request.transport.request_authorized()
             async with asyncio.timeout(timeout_s):
@@ -229,6 +245,19 @@ class Admin:
             return ApiError(error.status, error.reason.lower(), headers=allow).response()
         except (SmtpRaftError, TimeoutError) as error:
             return _api_error(request, error).response()
+        finally:
+            self._open.pop(id(request), None)
+
+    async def _authorize(self, request: web.Request, role: AccessRole) -> None:
+        """Raise ApiError unless the request has `role`. A node that cannot tell yet first tries to catch up."""
+        try:
+            self._access.check(request, role)
+        except ApiError as error:
+            if error.status != 503 or self._catch_up is None:
+                raise
+            with contextlib.suppress(SmtpRaftError):
+                await self._catch_up()
+            self._access.check(request, role)
 
 
 def _api_error(request: web.Request, error: SmtpRaftError | TimeoutError) -> ApiError:

@@ -82,6 +82,8 @@ from smtpraft.spool.database.revisions import Revision
 from smtpraft.spool.history.node import NodeHistory
 from smtpraft.spool.keyclient import KeyValues
 from smtpraft.spool.machine import SpoolMachine
+from smtpraft.spool.records import Space
+from smtpraft.storage.identity import LOG_DIRECTORY
 from smtpraft.types import NodeId
 
 log = logging.getLogger("smtpraft.cli.daemon")
@@ -89,6 +91,8 @@ log = logging.getLogger("smtpraft.cli.daemon")
 DRAIN_S: Final = 6.0
 LINGER_S: Final = 1.0  # if all nodes stop at once, the others need this one for a majority while they drain
 NODE_STOP_S: Final = 5.0
+
+_TOKEN_WAIT_S: Final = 1.0  # how long a request with a token waits for an empty node to catch up
 
 
 class Daemon:
@@ -228,6 +232,7 @@ class Daemon:
         except OSError as error:
             reason = "it is not a directory" if isinstance(error, FileExistsError) else error.strerror
             raise CommandError(Exit.CONFIG, f"node.data_dir: cannot use {self._data_dir}: {reason}") from None
+        self._had_log = (self._data_dir / LOG_DIRECTORY).exists()
         node_id = NodeId(config.node.id)
         self.machine = SpoolMachine(str(spool / "queue.db"), node_id)
         try:
@@ -308,18 +313,24 @@ class Daemon:
                 token=self._token,
                 token_hash=partial(admin_token_hash, self.mail.records),
                 lacks_state=self._lacks_state,
+                catch_up=partial(self.mail.records.catch_up, deadline_s=_TOKEN_WAIT_S, with_mail=False),
                 data_dir=str(self._data_dir),
                 on_change=self.monitoring.activity.observe_change,
                 wait_settings=self.mail.follower.wait_current,
                 wait_applied=self.node.wait_applied,
             )
+            self.mail.records.subscribe(lambda space: self.admin.end_revoked() if space is Space.SECRETS else None)
         except ConfigError as error:
             raise CommandError(Exit.CONFIG, *error.problems) from None
 
     def _lacks_state(self) -> bool:
-        """True if this node began empty in an existing cluster, and has yet to catch up. With a secret, it tries to."""
-        joins = not self.config.cluster.found or bool(self.config.cluster.join)
-        return joins and bool(self._secret) and self.machine.was_empty and not self.mail.records.has_caught_up
+        """True if this node began with an empty database, in a cluster that may have a past, and has not caught up."""
+        if not self.machine.was_empty or self.mail.records.has_caught_up:
+            return False
+        if self._had_log or self._options.awaits_admission:
+            return True
+        # It may be founding a cluster, and must show what it waits for. With a secret, it catches up by itself.
+        return bool(self._secret) and self.node.status().last_index > 0
 
     def _member_ids(self) -> list[str]:
         return [str(member["id"]) for member in self.node.members()]
@@ -398,6 +409,7 @@ class Daemon:
         parts.push_async_callback(self.admin.stop)
         parts.push_async_callback(self.monitoring.close)
         parts.callback(self.node.member_facts.close)  # the other members' queries must not reach closed parts
+        await self.mail.records.wait_read()  # they may have the admin token
         with exits.listening("admin.listen", config.admin.listen):
             await self.admin.start()
         log.info(

@@ -81,7 +81,8 @@ def new_token(client: ApiClient, arguments: Namespace) -> int:
     show(arguments.write_out, result, result["token"])
     print(
         "smtpraft: this is the admin token of all nodes now. Keep it: it is not shown again. The token in each node's "
-        "admin.token_file no longer works; replace it where scripts read that file.",
+        "admin.token_file no longer works; replace it where scripts read that file. A node without that file now "
+        "asks for the token too.",
         file=sys.stderr,
     )
     peers = result_of(client.request("GET", "/v1/status"))["peers"]
