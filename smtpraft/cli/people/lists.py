@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import contextlib
+import ipaddress
 import re
 import time
 from argparse import Namespace
+from collections.abc import Sequence
 from typing import Any, Final
 
 from smtpraft.admin.client.api import ApiClient, Json
@@ -28,7 +30,8 @@ _RANGE: Final = re.compile(r"- ?(?:[0-9]++\.[0-9]++\.[0-9]++\.|[0-9a-fA-F]{4}:)"
 _SEVERAL: Final = re.compile(r"[^\s;,]++(?:[;,] ?[^\s;,]++)++[;,]?")
 _ENTRIES: Final = "entries, the most for one list"
 _NOWHERE: Final = ("0.0.0.0", "::")  # noqa: S104
-_LOOPBACK: Final = ("127.0.0.1", "::1")
+_OWN_HOST: Final = "127.0.1.1"  # Debian gives it the machine's own name
+_LOCAL_NAME: Final = re.compile(r"[^.@]*+|localhost\..*|.*\.localdomain|[0-9.]++", re.IGNORECASE)
 
 
 def add(client: ApiClient, arguments: Namespace) -> int:
@@ -102,13 +105,22 @@ def read_entries(text: str, name: str) -> tuple[list[InputRow], list[str], list[
     rows: dict[str, InputRow] = {}
     left_out: list[str] = []
     doubts = []
-    for number, line in enumerate(text.split("\n"), 1):
+    lines = text.split("\n")
+    is_hosts_file = name == BLOCK or _is_hosts_file(lines)
+    for number, line in enumerate(lines, 1):
         check_counts(len(rows), len(left_out), ENTRIES_MAX, _ENTRIES)
         words = re.sub(r"^(\s*+[^\s;]++);", r"\1 ;", line).split()
         if not words or words[0].startswith(("#", ";")):
             continue
         before, _, rest = " ".join(line.split()).partition(" #")
-        if not (entries := _several(before, name)):
+        if is_hosts_file and (names := _host_names(before)) is not None:
+            check_counts(len(set(names)), 0, ENTRIES_MAX, _ENTRIES)
+            try:
+                entries = {canonical_entry(each): each for each in dict.fromkeys(names)}
+            except ValueError as error:
+                left_out.append(f"{number}: {error}")
+                continue
+        elif not (entries := _several(before)):
             entry, rest = words[0].removesuffix(","), " ".join(words[1:])
             try:
                 entries = {canonical_entry(entry): entry}
@@ -124,18 +136,42 @@ def read_entries(text: str, name: str) -> tuple[list[InputRow], list[str], list[
     return list(rows.values()), left_out, doubts
 
 
-def _several(text: str, name: str) -> dict[str, str]:
-    """Return the entries of a line that has several, or is from a hosts file, by their canonical forms. Else none."""
-    first, *others = text.split(" ")
-    is_from_hosts = first in _NOWHERE or (first in _LOOPBACK and name == BLOCK)  # elsewhere, loopback may be meant
-    pieces = others if is_from_hosts else re.findall("[^;, ]+", text) if _SEVERAL.fullmatch(text) else []
+def _is_hosts_file(lines: Sequence[str]) -> bool:
+    """True unless the lines of a hosts file may all be meant as loopback addresses, each once, with a comment."""
+    seen = set()
+    for line in lines:
+        text = " ".join(line.split()).partition(" #")[0]
+        if _host_names(text) is not None:
+            if (address := text.partition(" ")[0]) in _NOWHERE or address in seen:
+                return True
+            seen.add(address)
+    return False
+
+
+def _host_names(text: str) -> list[str] | None:
+    """Return the foreign names of a hosts file's line, whose address no other machine has; None for other lines."""
+    first, *names = text.split(" ")
+    if not names or names[0].startswith(";") or not first.startswith(("0", "::", "127.", "255.", "f", "F")):
+        return None
+    try:
+        address = ipaddress.ip_address(first)
+    except ValueError:
+        return None
+    if address.is_unspecified or (address.is_loopback and first != _OWN_HOST):
+        return [each for each in names if not _LOCAL_NAME.fullmatch(each)]
+    return [] if first == _OWN_HOST or address.is_multicast or address.is_link_local or address.is_reserved else None
+
+
+def _several(text: str) -> dict[str, str]:
+    """Return the entries of a line that has several of one kind, by their canonical forms. Else none."""
+    pieces = re.findall("[^;, ]+", text) if _SEVERAL.fullmatch(text) else []
     check_counts(len(set(pieces)), 0, ENTRIES_MAX, _ENTRIES)
     try:
         entries = {canonical_entry(each): each for each in dict.fromkeys(pieces)}
     except ValueError:
         return {}
     kinds = {"network" if is_network(key) else "domain" if key[0] in "@." else "address" for key in entries}
-    return entries if kinds == {"domain"} or (len(kinds) == 1 and not is_from_hosts) else {}
+    return entries if len(kinds) == 1 else {}
 
 
 def _check_comment(entry: str, comment: str, name: str) -> None:

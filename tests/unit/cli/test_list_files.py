@@ -21,7 +21,9 @@ A, B = "a@x.example", "b@y.example"
         ("192.0.2.1, 2001:db8::/32", ["192.0.2.1", "2001:db8::/32"], ""),
         ("0.0.0.0\tx.example y.example # ads", ["@x.example", "@y.example"], "ads"),
         ("127.0.0.1 x.example", ["@x.example"], ""),
-        ("127.0.0.1 localhost", ["127.0.0.1"], "localhost"),
+        ("127.0.0.1 localhost x.example", ["@x.example"], ""),
+        ("127.0.0.1 # localhost", ["127.0.0.1"], "localhost"),
+        ("fd00::1 spam", ["fd00::1"], "spam"),
         ("192.0.2.0/24 ; SBL123", ["192.0.2.0/24"], "SBL123"),
         (f"{A}; reported by {B}", [A], f"reported by {B}"),
         (f"{A} # {B}", [A], B),
@@ -32,6 +34,18 @@ def test_all_entries_of_a_line_are_taken(line: str, keys: list[str], comment: st
     rows, left_out, doubts = read_entries(line, "block")
     assert [(row.key, *row.values) for row in rows] == [(key, comment) for key in keys]
     assert left_out == doubts == []
+
+
+@pytest.mark.parametrize("name", ["block", "ads"])
+@pytest.mark.parametrize("nowhere", ["0.0.0.0", "127.0.0.1"])  # noqa: S104
+def test_the_own_lines_of_a_hosts_file_are_neither_entries_nor_mistakes(name: str, nowhere: str) -> None:
+    own = (
+        *("127.0.0.1\tlocalhost", "127.0.0.1 localhost.localdomain local", "127.0.1.1 pc.example.org pc"),
+        *("255.255.255.255 broadcasthost", "::1 localhost ip6-loopback", "fe80::1%lo0 localhost"),
+        *("fe00::0 ip6-localnet", "ff02::1 ip6-allnodes", f"{nowhere} {nowhere}"),
+    )
+    rows, left_out, doubts = read_entries("\n".join([*own, f"{nowhere} x.example"]), name)
+    assert ([row.key for row in rows], left_out, doubts) == (["@x.example"], [], [])
 
 
 @pytest.mark.parametrize(
