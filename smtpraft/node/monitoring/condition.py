@@ -6,6 +6,7 @@ import contextlib
 import time
 from collections import Counter, deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import Final, Literal
 
 from smtpraft.admin.domains import DomainView
@@ -34,6 +35,7 @@ from smtpraft.config import Config, configured_filters
 from smtpraft.control.document import DocumentState
 from smtpraft.delivery.attempt import Answer, Concern
 from smtpraft.delivery.delivery import Delivery
+from smtpraft.delivery.destination import DestinationQueue, Outage
 from smtpraft.delivery.judge import RouteTrouble, Words, is_listed, words_of
 from smtpraft.delivery.routes import NO_ROUTE, Destination, RouteKind, Routes
 from smtpraft.delivery.smtp.login import AUTH, REFUSED_STATUS
@@ -43,6 +45,7 @@ from smtpraft.delivery.smtp.session import STARTTLS
 from smtpraft.delivery.smtp.tokens import NO_TOKEN_STATUS
 from smtpraft.node.preflight import source_problems
 from smtpraft.protocols.mail.mailbox import canonical_domain
+from smtpraft.protocols.mail.mailboxstate import MailboxState
 
 DESTINATIONS_MAX: Final = 1000  # the busiest
 LOOKUP_WINDOW_S: Final = 300.0  # how long a failed lookup of a recipient counts, unless a later one succeeds
@@ -122,6 +125,8 @@ class OwnCondition:
         self._delivery = delivery
         self._mailboxes = mailboxes
         self._probed_at = -PROBE_S
+        self._ended: dict[Destination, Outage | None] = {}
+        """The outage of each store that a lookup has shown to be over. Delivery learns that only with due mail."""
         self._history_problem = history_problem
         self._broken_filters = broken_filters
         self._not_ready = not_ready
@@ -139,7 +144,6 @@ class OwnCondition:
 
     async def report(self, _: NoArguments) -> NodeCondition:
         """Answer `CONDITION`."""
-        self._probe_stores()
         config, document = self._config(), self._document()
         host, port = self._admin_address()
         failed, broken = self.filters.recent(time.monotonic()), self._broken_filters()
@@ -178,6 +182,30 @@ class OwnCondition:
             loop_percent=self.load.percent,
             workers=config.smtp.workers,
         )
+
+    def probe_stores(self, now: float) -> None:
+        """Ask the mail stores that are down again, every `PROBE_S`. Call it regularly: `report` measures nothing."""
+        if now - self._probed_at < PROBE_S:
+            return
+        self._probed_at = now
+        stores, failed = self._postmasters(), self._failed_lookups()
+        for store in failed:
+            self._mailboxes.ask(stores[store], lambda _: None)
+            self._delivery.suspect(stores[store])  # other nodes may reach it
+        for queue, waiting in self._delivery.busiest(DESTINATIONS_MAX) if stores else ():
+            if waiting and queue.destination in stores and self._seems_unreachable(queue):
+                self._mailboxes.ask(stores[queue.destination], partial(self._store_asked, queue))
+
+    def _store_asked(self, queue: DestinationQueue, state: MailboxState) -> None:
+        """Let delivery try a store that answers again. Its own pauses grow to half a minute."""
+        if state is not MailboxState.UNKNOWN and self._seems_unreachable(queue):
+            queue.probe_now()
+            self._ended[queue.destination] = queue.outage
+            self._delivery.kick(queue)
+
+    def _seems_unreachable(self, queue: DestinationQueue) -> bool:
+        outage = queue.outage
+        return outage is not None and outage.answer.no_way_out and outage is not self._ended.get(queue.destination)
 
     def refusing_routes(self) -> list[RefusingRoute]:
         """Return the routes on which mail does not leave, the most serious first."""
@@ -237,7 +265,7 @@ class OwnCondition:
             # Without waiting mail a destination is not probed, so its outage may be over.
             if (known := down.get(queue.destination)) and known[2] == "account":  # the judge's count has a limit
                 down[queue.destination] = known[0], max(known[1], waiting), known[2]
-            if queue.outage is not None and waiting:
+            if queue.outage is not None and waiting and queue.outage is not self._ended.get(queue.destination):
                 cause = _cause(queue.outage.answer)
                 cause = "token" if cause == "login" and _has_oauth(queue.destination) else cause
                 down[queue.destination] = queue.outage.answer.text, waiting, cause
@@ -265,14 +293,6 @@ class OwnCondition:
         """Return the stores that could not be asked for a recipient, and why."""
         failed = self._mailboxes.unavailable(LOOKUP_WINDOW_S)
         return {store: reason for store, reason in failed.items() if store in self._postmasters()}
-
-    def _probe_stores(self) -> None:
-        """Ask those stores again, to see them return, and find out whether other nodes reach them."""
-        if time.monotonic() - self._probed_at >= PROBE_S:
-            for store in self._failed_lookups():
-                self._probed_at = time.monotonic()
-                self._mailboxes.ask(self._postmasters()[store], lambda _: None)
-                self._delivery.suspect(self._postmasters()[store])
 
     def _postmasters(self) -> dict[Destination, str]:
         """Return the destinations of the local domains, each with an address that is routed there."""

@@ -225,6 +225,7 @@ class Monitoring:
             self.activity.observe_counts(sample)
             self._condition.filters.observe(self._smtp.statistics.filter_verdicts, time.monotonic())
             self._condition.load.observe(time.monotonic())
+            self._condition.probe_stores(time.monotonic())
 
     async def _keep(self) -> None:
         while True:
