@@ -36,6 +36,7 @@ _SAVE: Final = (
     "machine delivers it: `smtpraft help manual troubleshooting` has the steps."
 )
 _REPLACE: Final = "move its data directory aside, keep that, and run `smtpraft member invite --replace {node}`"
+MOUNT: Final = "If the disk of {node} is not mounted, stop the node, mount the disk, and start the node."
 _HEALS: Final = "Check the disk of {node}, and start it: it fetches what it lacks from the others."
 
 EXITS: Final = {
@@ -109,7 +110,7 @@ REFUSALS: Final = {
     ),
     "DIRECTORY": Explanation(
         "it runs with another data directory than the cluster knows",
-        f"If the disk of {{node}} is not mounted, mount it, and restart the node. If the disk is lost, {_REPLACE}.",
+        f"{MOUNT} If the disk is lost, {_REPLACE}.",
     ),
     "VERSION": Explanation("it runs a release that does not fit", "Upgrade the node that has the older release."),
     "TLS_REQUIRED": Explanation(

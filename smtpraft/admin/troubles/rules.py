@@ -280,6 +280,7 @@ def _majority(facts: ClusterFacts) -> Iterator[TroubleView]:
                 f"lost its disk, run `smtpraft member invite --replace {node}` on a member, and the command that it "
                 "prints here."
             )
+        remedy = f"{absence.MOUNT.format(node=node)} Otherwise, {remedy}"
         yield TroubleView("majority", _CRITICAL, "This node waits for its cluster: no mail is accepted", [], remedy)
     elif _lacks_whole_majority(facts):
         title = "No leader can be elected: too many nodes have lost parts of their logs"

@@ -52,6 +52,7 @@ def first_members(
 def readmission(node: NodeId) -> str:
     """Return the advice for a node that has an empty data directory, and may not found a cluster."""
     return (
+        "if its disk is not mounted, stop this node, mount the disk, and start the node; "
         f"if this node has lost its disk, run smtpraft member invite --replace {node} on a member, and here the "
         "command that it prints; if no member is left, use smtpraft restore"
     )

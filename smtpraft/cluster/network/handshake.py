@@ -582,7 +582,9 @@ class Acceptor:
             (wanted_directory,) = _U64.unpack_from(body, end)
             self._addresses, end = _unpack_addresses(body, end + _U64.size)
             self._moves = _unpack_moves(body, end)
-        if cluster_id != own.cluster_id:
+        # A fresh directory belongs to no cluster. If the dialler knows this node with another one, that is the fault.
+        is_emptied = not own.takes_part and wanted == own.node and wanted_directory not in (0, own.directory)
+        if cluster_id != own.cluster_id and not is_emptied:
             self._foreign = refusal(
                 Reason.CLUSTER,
                 f"{node} belongs to cluster {cluster_id.hex()}, {own.node} to {own.cluster_id.hex()} (cluster.name)",

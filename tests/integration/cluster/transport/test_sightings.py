@@ -68,7 +68,7 @@ def test_only_a_member_of_another_cluster_that_proves_the_secret_is_an_outsider(
 
     async def test() -> None:
         async with cluster_of(ports) as cluster:
-            restored = await cluster.start(ONE, Driver(), with_peers=(), directory=2)
+            restored = await cluster.start(ONE, Driver(), with_peers=(), directory=2, takes_part=True)
             settings = {"cluster_id": OTHER_CLUSTER, "directory": 7, "takes_part": True} | options
             old = await cluster.start(TWO, Driver(), with_peers=(), **settings)
             old.set_peer(replace(cluster.peers[0], id=dialled), 1)

@@ -348,3 +348,12 @@ def test_only_a_dialler_that_has_proven_the_secret_meets_an_objection() -> None:
     assert refused(dial(replace(ONE, secret=b"another secret!!")), objecting()).reason is Reason.SECRET
     refusal = refused(dial(), objecting())
     assert (refusal.reason, refusal.text) == (Reason.ADDRESS, "node-1 is a copy")
+
+
+@pytest.mark.parametrize(("takes_part", "reason"), [(False, Reason.DIRECTORY), (True, Reason.CLUSTER)])
+def test_a_member_with_an_empty_directory_claims_no_cluster(takes_part: bool, reason: Reason) -> None:
+    member = NodeIdentity(ONE.node, CLUSTER, 11, SECRET, directory=1, takes_part=True)
+    other = NodeIdentity(TWO.node, bytes(16), 22, SECRET, directory=3, takes_part=takes_part)
+    with pytest.raises(HandshakeRefused) as refused:
+        shake(Dialler(member, TWO.node, Channel.BULK, wanted=2), accept(other))
+    assert refused.value.reason is reason
