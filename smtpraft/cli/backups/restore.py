@@ -31,6 +31,7 @@ from smtpraft.runtime.files import sync_directory
 from smtpraft.setup.checks.remaining import what_is_left
 from smtpraft.setup.provision.founding import NewCluster
 from smtpraft.setup.provision.machine import NewMachine, answer, progress
+from smtpraft.setup.provision.moving import as_config, is_at_same_place
 from smtpraft.setup.provision.records import print_records
 from smtpraft.spool.machine import SpoolMachine
 from smtpraft.types import NodeId
@@ -106,7 +107,8 @@ def restore(arguments: Namespace) -> int:
         made = f"{printable(info.node_id)} at {facts(name, info)['made_at']}"
         print(f"\nRestored the state of {made}. Messages in the queue: {messages}.\n{_LACKS}")
         machine.print_result(folder)
-        print_records(config, folder.node)
+        if not is_at_same_place(as_config(bundle.settings), folder.node):
+            print_records(config, folder.node)
         print("Mail has only one copy until three nodes run.")
         if document["adopted"]:
             print_invitations(client, 2, installs=machine.installs)

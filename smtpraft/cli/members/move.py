@@ -30,16 +30,16 @@ from smtpraft.cli.secrets.requests import on_socket, result_of
 from smtpraft.cli.settings.files import rewrite, writing
 from smtpraft.cli.settings.remote import read
 from smtpraft.cluster.base.addresses import Peer, parse_peer
-from smtpraft.config import SETTINGS, Config, ConfigError, parse_listener
+from smtpraft.config import SETTINGS, Config, ConfigError
 from smtpraft.control import editing
 from smtpraft.delivery.internet.reserved import ip_address_in, is_reserved
 from smtpraft.delivery.smtp.source import is_local
 from smtpraft.node.settings.loading import load_or_fail, with_document
-from smtpraft.runtime.addresses import format_address, host_of, parse_address
+from smtpraft.runtime.addresses import format_address, host_of, is_loopback, parse_address
 from smtpraft.runtime.manager import has_systemd
 from smtpraft.setup.provision import install
 from smtpraft.setup.provision.machine import NewMachine, NodeFolder, answer, progress
-from smtpraft.setup.provision.moving import as_config, moved, on_loopback
+from smtpraft.setup.provision.moving import as_config, hosts_of, is_at_same_place, moved, on_loopback
 from smtpraft.setup.provision.options import parse_node
 from smtpraft.setup.provision.plan import PlannedNode
 from smtpraft.setup.provision.records import print_records
@@ -97,9 +97,11 @@ def move(client: ApiClient, arguments: Namespace) -> int:
     kept = set(map(host_of, new))
     if folder and before:
         machine.print_result(folder)
-        with contextlib.suppress(ConfigError):  # `status` reports a document that the node cannot use
-            print_records(with_document(folder.config, document) if document else folder.config, folder.node)
-        gone, kept = gone | _hosts(before), kept | _hosts(folder.config)
+        # After an interrupted run, the file has the new addresses already, and only the cluster knows an old one.
+        if _public(gone - kept) or not is_at_same_place(before, folder.node):
+            with contextlib.suppress(ConfigError):  # `status` reports a document that the node cannot use
+                print_records(with_document(folder.config, document) if document else folder.config, folder.node)
+        gone, kept = gone | hosts_of(before), kept | hosts_of(folder.config)
         document = document or folder.text
     print(escape_lines("\n".join(_left_to_do(result["address"], document, gone - kept, kept))))
     return Exit.OK
@@ -137,15 +139,16 @@ def _machine_of(file: Path) -> NewMachine:
 
 def _rewritten(file: Path, before: Config, node: PlannedNode) -> NodeFolder:
     """Write the addresses of `node` into its file, and change nothing else."""
-    node = dataclasses.replace(node, hostname=before.smtp.hostname)
+    node = _completed(dataclasses.replace(node, hostname=before.smtp.hostname), before)
     old: dict[str, Any] = {name: editing.plain(SETTINGS[name].value_in(before)) for name in _ADDRESS_SETTINGS}
-    if all(map(is_reserved, node.public)) and (public := [each for each in _hosts(before) if not is_reserved(each)]):
+    if all(map(is_reserved, node.public)) and (public := [each for each in hosts_of(before) if not is_reserved(each)]):
         advice = f"name that too, or the new one: {node.id}=PUBLIC,PRIVATE"
         raise CommandError(Exit.USAGE, f"{node.id} has the public address {min(public)}: {advice}")
     # A further private address, such as that of a management network, does not move with the cluster's.
     in_cluster = {host_of(text) for text in (before.cluster.listen, before.cluster.advertise) if text}
-    further = _hosts(before) - {*in_cluster, *before.delivery.source_address}
-    new = on_loopback(moved(old, node, [host for host in further if is_reserved(host) and is_local(host)]), node)
+    further = hosts_of(before) - {*in_cluster, *before.delivery.source_address}
+    kept = [host for host in further if (is_reserved(host) or _is_other_family(host, node)) and is_local(host)]
+    new = on_loopback(moved(old, node, kept), node)
     changed = {name: new.get(name) for name in _ADDRESS_SETTINGS if (new.get(name) or None) != (old[name] or None)}
     text = editing.normalized(file.read_text("utf-8"))
     for name, value in changed.items():
@@ -158,6 +161,25 @@ def _rewritten(file: Path, before: Config, node: PlannedNode) -> NodeFolder:
             for name, value in changed.items():
                 progress(f"  {name}: {old[name] or 'unset'} -> {value or 'unset'}")
     return NodeFolder(node, file, text, load_or_fail(str(file), as_unit=True).config, {}, is_kept=True)
+
+
+def _completed(node: PlannedNode, before: Config) -> PlannedNode:
+    """Return `node` with the addresses that the command leaves out, and that the machine still has.
+
+    These are the private address of the cluster's port, and a public address of the other family.
+    """
+    if any(map(is_reserved, node.public)):
+        return node
+    in_cluster = host_of(before.cluster.listen)
+    own = sorted(filter(is_local, hosts_of(before) & {in_cluster, *before.delivery.source_address}))
+    private = [host for host in own if host == in_cluster and is_reserved(host) and not is_loopback(host)]
+    other = [host for host in own if not is_reserved(host) and _is_other_family(host, node)]
+    public = tuple(sorted([*node.public, *other[:1]], key=lambda host: ":" in host))
+    return dataclasses.replace(node, public=public, private=node.private or "".join(private))
+
+
+def _is_other_family(host: str, node: PlannedNode) -> bool:
+    return all((":" in host) != (":" in address) for address in node.public)
 
 
 def _was_read(folder: NodeFolder) -> bool:
@@ -197,13 +219,6 @@ def _as_peer(entry: PlannedNode | Peer, addresses: dict[str, str]) -> str:
     return f"{entry.id}={format_address(entry.private or entry.public[0], parse_address(addresses[entry.id]).port)}"
 
 
-def _hosts(config: Config) -> set[str]:
-    """Return the IP addresses of its machine that a node's settings name."""
-    listeners = (*config.smtp.listen, config.admin.listen, config.cluster.listen, config.cluster.advertise)
-    hosts = {*config.delivery.source_address, *(parse_listener(text).address.host for text in listeners if text)}
-    return {host for host in hosts if (address := ip_address_in(host)) is not None and not address.is_unspecified}
-
-
 def _summary(result: dict[str, Any], old: dict[str, str], named: Collection[str]) -> str:
     lines = [f"{result['node']} is now at {result['address']}."]
     if result["accepted"]:
@@ -222,11 +237,17 @@ def _left_to_do(address: str, settings: str, gone: Collection[str], kept: Collec
     yield "Left to do:"
     yield f"- In the firewalls, open {address} to the other nodes, and let this machine reach mail stores and relays."
     if addresses := ", ".join(sorted(host for host in gone if ip_address_in(host) is not None)):
-        yield f"- Take {addresses} out of DNS (A, SPF, PTR), firewalls, load balancers and Prometheus."
+        yield f"- Take {addresses} out of firewalls, load balancers and Prometheus."
+    if addresses := ", ".join(_public(gone)):
+        yield f"- Take {addresses} out of DNS (A, SPF, PTR)."
     if lines := [line.strip() for line in settings.splitlines() if _names_only(line, gone, kept)]:
         yield "- These settings name an old address. Correct them; for the document, use `smtpraft config edit`:"
         yield from (f"      {line[:200]}" for line in lines[:_LINES_SHOWN])
     yield "- Run `smtpraft check setup`."
+
+
+def _public(hosts: Collection[str]) -> list[str]:
+    return sorted(host for host in hosts if ip_address_in(host) is not None and not is_reserved(host))
 
 
 def _names_only(line: str, gone: Collection[str], kept: Collection[str]) -> bool:

@@ -79,7 +79,8 @@ def member(commands: Commands) -> None:
         slow_remote(75.0),
         details="Run it as root, once the machine has the address. It rewrites the node's file, restarts the node, and "
         "needs no majority. If several nodes move, name them all, and run the same command on each machine. If this "
-        "node is not named, it moves to the address in its configuration.",
+        "node is not named, it moves to the address in its configuration. A private or second public address that you "
+        "leave out stays if the machine still has it.",
         examples=[
             "smtpraft member move mx2=203.0.113.2,10.1.0.2 --old-machine-is-off",
             "smtpraft member move mx1=10.1.0.1 mx2=10.1.0.2 mx3=10.1.0.3 \\\n    --old-machine-is-off",

@@ -9,7 +9,7 @@ from pathlib import Path
 import msgspec
 
 from smtpraft.admin.client.exits import CommandError, Exit
-from smtpraft.config import SETTINGS, Config
+from smtpraft.config import SETTINGS, Config, parse_listener
 from smtpraft.control.bundle import Bundle, map_files
 from smtpraft.delivery.internet.reserved import ip_address_in, is_reserved
 from smtpraft.runtime.addresses import Address, is_loopback, parse_address
@@ -87,6 +87,18 @@ def moved(settings: Mapping[str, object], node: PlannedNode, kept: Collection[st
         if len(node.public) == 1:
             new["delivery.inet"] = "ipv6" if ":" in node.public[0] else "ipv4"
     return {name: value for name, value in new.items() if value != [] or settings.get(name) == []}
+
+
+def hosts_of(config: Config) -> set[str]:
+    """Return the IP addresses of its machine that a node's settings name."""
+    listeners = (*config.smtp.listen, config.admin.listen, config.cluster.listen, config.cluster.advertise)
+    hosts = {*config.delivery.source_address, *(parse_listener(text).address.host for text in listeners if text)}
+    return {host for host in hosts if (address := ip_address_in(host)) is not None and not address.is_unspecified}
+
+
+def is_at_same_place(before: Config, node: PlannedNode) -> bool:
+    """True if the settings `before` have the host name and all public addresses of `node`, so that DNS can stay."""
+    return before.smtp.hostname == node.hostname and hosts_of(before).issuperset(node.public)
 
 
 def on_loopback(settings: Mapping[str, object], node: PlannedNode) -> dict[str, object]:

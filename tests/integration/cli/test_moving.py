@@ -80,7 +80,8 @@ async def test_one_node_and_then_all_move_with_mail_waiting(machines: Machines) 
     machines.subnets[2] = 50
     output = await machines.at(2, f"member move mx2={machines.host(2)} {OFF}")
     assert "It is connected to mx1, mx3." in output
-    assert f"Take {old} out of DNS" in output
+    assert f"Take {old} out of firewalls" in output
+    assert "out of DNS" not in output, "no public address has changed"
     assert f"{old}/32" in output, "the document names it"
     assert f"{old}:" not in (machines.folder(2) / "mx2.toml").read_text()
     await machines.serve(2)

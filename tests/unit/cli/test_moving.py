@@ -7,9 +7,10 @@ from pathlib import Path
 import pytest
 
 from smtpraft.admin.client.exits import CommandError
+from smtpraft.cli.members import move
 from smtpraft.control.bundle import Bundle
 from smtpraft.runtime.keyfiles.secrets import read_shared_secret
-from smtpraft.setup.provision.moving import moved, unpacked
+from smtpraft.setup.provision.moving import as_config, is_at_same_place, moved, unpacked
 from smtpraft.setup.provision.options import parse_node
 
 OLD = {
@@ -35,6 +36,32 @@ def test_a_listener_on_an_address_that_the_machine_keeps_stays() -> None:
     node = parse_node("mx1=203.0.113.1,10.0.1.1", "example.org")
     new = moved(OLD | {"admin.listen": "192.168.5.1:8025"}, node, ["192.168.5.1"])
     assert (new["admin.listen"], new["cluster.listen"]) == ("192.168.5.1:8025", "10.0.1.1:6001")
+
+
+@pytest.mark.parametrize(
+    ("given", "present", "completed"),
+    [
+        ("203.0.113.2", {"10.0.0.1", "203.0.113.1"}, "203.0.113.2,10.0.0.1"),
+        ("203.0.113.2", {"10.0.0.1", "2001:db8::1"}, "203.0.113.2,2001:db8::1,10.0.0.1"),
+        ("203.0.113.2,10.0.0.2", {"10.0.0.1"}, "203.0.113.2,10.0.0.2"),
+        ("203.0.113.2,2001:db8::2", {"2001:db8::1"}, "203.0.113.2,2001:db8::2"),
+        ("203.0.113.2", set(), "203.0.113.2"),
+        ("10.0.0.2", {"10.0.0.1"}, "10.0.0.2"),
+    ],
+)
+def test_a_move_keeps_an_omitted_address_that_the_machine_still_has(
+    given: str, present: set[str], completed: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(move, "is_local", present.__contains__)
+    before = as_config(OLD | {"delivery.source_address": ["203.0.113.1", "2001:db8::1"]})
+    node, expected = (parse_node(f"mx1={each}", "example.org") for each in (given, completed))
+    assert move._completed(node, before) == expected
+
+
+def test_dns_can_stay_only_if_the_name_and_the_public_addresses_do() -> None:
+    before = as_config(OLD | {"smtp.hostname": "mx1.example.org"})
+    nodes = ("mx1=203.0.113.1,10.9.9.9", "mx1=203.0.113.2,10.0.0.1", "mx2=203.0.113.1")
+    assert [is_at_same_place(before, parse_node(each, "example.org")) for each in nodes] == [True, False, False]
 
 
 def test_a_private_listener_does_not_become_public_behind_a_gateway_or_without_one() -> None:
