@@ -278,8 +278,9 @@ class _Checkup:
     async def _delivery(self) -> Findings:
         unit = ServiceUnit.running(self._review.loaded.path)
         passwords = await asyncio.to_thread(passwords_of, self._config, self._api.client)
-        found, no_trust = await asyncio.gather(
+        found, dane, no_trust = await asyncio.gather(
             servers.route_findings(self._config, await self._people(), self._to or "", unit, passwords),
+            servers.dane_findings(self._config),
             asyncio.to_thread(trust_warning, self._config.delivery),
         )
         if self._review.settings.is_adopted:
@@ -287,7 +288,7 @@ class _Checkup:
             domains = [key["domain"] for key in keys if key["state"] == "signing"]
         else:
             domains = [key.domain for key in self._config.dkim.keys]
-        return [*found, *provider_findings(self._config, domains), *([warning(no_trust)] if no_trust else [])]
+        return [*found, *dane, *provider_findings(self._config, domains), *([warning(no_trust)] if no_trust else [])]
 
     async def _people(self) -> KnownAddresses:
         """Return the first users and aliases. A token that may not read them does not spoil the other checks."""

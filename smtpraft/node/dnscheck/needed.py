@@ -28,6 +28,7 @@ from dataclasses import dataclass, field, replace
 from typing import Final, TypeVar
 
 from smtpraft.delivery.internet.reserved import is_reserved
+from smtpraft.node.dnscheck.proposed import ProposedDns
 from smtpraft.node.dnscheck.record import DnsRecord, RecordState
 from smtpraft.node.dnscheck.sources import NodeSources, public_sources, sending_addresses, stray_advice
 from smtpraft.node.dnscheck.spf import (
@@ -108,6 +109,8 @@ class RecordChecker:
     """The reachable IP addresses of each host name; filled in by `check_host`."""
     _senders: dict[str, list[str]] = field(default_factory=dict)
     """The IP addresses that the mail of each host name comes from."""
+    _checked: list[DnsRecord] = field(default_factory=list)
+    """The A, AAAA and MX records so far. SPF is judged as if they were published."""
     _gone: defaultdict[str, set[str]] = field(default_factory=lambda: defaultdict(set))
     """The names and addresses that clients are sent to, and that are no node's: by MX domain, or "" for all domains."""
 
@@ -155,6 +158,7 @@ class RecordChecker:
             records = _unpublished_addresses(host, found, answers)
             if not host.known_as or records[0].state is RecordState.UNKNOWN:
                 return records
+        self._checked += records
         if sends_mail:
             records += await asyncio.gather(*(self._pointer(host, address) for address in self._senders[host.name]))
         return records
@@ -187,6 +191,7 @@ class RecordChecker:
     async def check_domain(self, wanted: MailDomain) -> list[DnsRecord]:
         """Check the MX, SPF, DKIM and DMARC records of a domain. Call `check_host` for all hosts first."""
         exchangers = [await self._mx(wanted)] if wanted.takes_mail else []  # first: SPF depends on its strays
+        self._checked += exchangers
         records = [self._spf_of_all(wanted.name)] if wanted.sends_mail else []
         records += [self._dkim(name, text) for name, text in wanted.keys.items()]
         records += [self._dkim(name, text, is_next=True) for name, text in wanted.next_keys.items()]
@@ -280,8 +285,9 @@ class RecordChecker:
         if len(found) > 1:
             advice = f"there are {len(found)} such records, so receivers ignore them all: merge them into one"
             return DnsRecord(domain, "TXT", tuple(found), RecordState.DIFFERENT, purpose, advice)
+        dns = ProposedDns(self.dns, self._checked)
         try:
-            lacking = await unauthorized(self.dns, domain, found[0], addresses)
+            lacking = await unauthorized(dns, domain, found[0], addresses)
         except SpfTempError as error:
             return DnsRecord(
                 domain,
@@ -297,7 +303,7 @@ class RecordChecker:
             if left_out:
                 advice += f". This one leaves out {_listed(left_out)}: correct and add any that names a sender"
             try:
-                lacking = await unauthorized(self.dns, domain, proposal, addresses)
+                lacking = await unauthorized(dns, domain, proposal, addresses)
             except (SpfTempError, SpfPermError):
                 lacking = list(addresses)
                 advice += ". This one lets the nodes send; check the terms after their addresses for your other senders"

@@ -16,10 +16,16 @@ TIMEOUT_S: Final = 3.0
 _GREETING_BYTES: Final = 512  # RFC 5321 §4.5.3.1.5
 
 
-async def leads_to(config: Config, hosts: Sequence[MailHost], host: MailHost, address: str) -> bool:
-    """True if the machine of `host` has `address`, or a node greets there. Behind a load balancer, any node may."""
-    if host.is_here and is_local(address):
-        return True
+async def leads_to(
+    config: Config, hosts: Sequence[MailHost], host: MailHost, address: str, *, is_named: bool = False
+) -> bool:
+    """True if the machine of `host` has `address`, or a node greets there. Behind a load balancer, any node may.
+
+    With `is_named`, the operator has just named the addresses of this machine. A greeting at another address then
+    proves nothing: the machine that this one replaces has the same name.
+    """
+    if host.is_here and (is_named or is_local(address)):
+        return is_local(address)
     if any(address in other.known_as for other in hosts):
         return False
     ports = {SMTP_PORT, *(parse_listener(text).address.port for text in config.smtp.listen)}

@@ -96,7 +96,7 @@ async def survey(
         private=delivery.private_destinations,
         nameless=nodes.nameless,
         has_all_nodes=nodes.is_complete,
-        leads_to=partial(leads_to, config, nodes.hosts),
+        leads_to=partial(leads_to, config, nodes.hosts, is_named=bool(own_addresses)),
     )
     records, more = await _check_records(config, nodes, wanted, shown, needed)
     signed = {*_by_domain(keys), *(canonical_domain(key.domain) for key in config.dkim.keys)}

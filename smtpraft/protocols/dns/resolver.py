@@ -198,7 +198,7 @@ class Resolver:
         if self._is_validation_unproven:
             self._is_validation_unproven = False
             if not answer.authentic:
-                self._probe = self._tasks.start(self._probe_validation(servers), "dnssec probe")
+                self._probe = self._tasks.start(self._probe_validation(), "dnssec probe")
         kept_s = min(answer.ttl_s, KEPT_S_MAX)
         kind = Kind.NO_NAME if answer.code == message.NO_NAME else Kind.FOUND if records else Kind.NO_DATA
         return Found(kind, records, answer.authentic and not servers.distrust, answer.name), kept_s
@@ -229,15 +229,23 @@ class Resolver:
         self._servers, self._conf_seen = servers, seen
         return servers
 
-    async def _probe_validation(self, servers: NameServers) -> None:
-        """Warn if the trusted servers do not validate. The root zone is signed, so its records must have the AD bit."""
+    async def dane_obstacle(self) -> str:
+        """Return why DANE is off with these name servers, and what to do; or "" if nothing is known against it."""
         try:
+            servers = self._current_servers()
+            if servers.distrust:
+                return servers.distrust if self._dnssec == "off" else f"{servers.distrust}. {_DANE_ADVICE}"
             answer = await self._query(servers, "", "SOA", self._parsing)
         except (OSError, ValueError) as error:
             log.info("cannot find out whether the name servers validate DNSSEC reason=%r", str(error))
-            return
-        if answer.records and not answer.authentic:
-            log.warning("DANE is off: the name servers do not validate DNSSEC. %s", _DANE_ADVICE)
+            return ""
+        # The root zone is signed, so its records must have the AD bit.
+        is_unvalidated = answer.records and not answer.authentic
+        return f"the name servers do not validate DNSSEC. {_DANE_ADVICE}" if is_unvalidated else ""
+
+    async def _probe_validation(self) -> None:
+        if obstacle := await self.dane_obstacle():
+            log.warning("DANE is off: %s", obstacle)
 
 
 def absolute(name: str) -> dns.name.Name | None:

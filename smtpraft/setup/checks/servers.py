@@ -157,6 +157,15 @@ def _maildir(destination: Destination, unit: ServiceUnit | None) -> CheckFinding
     return ok(f"{destination}: this user may write to {directory}")
 
 
+async def dane_findings(config: Config) -> list[CheckFinding]:
+    """Say if mail leaves by `mx:` without DANE. That is no fault: the mail still has TLS where it is offered."""
+    delivery = config.delivery
+    if not Routes(delivery.routes).has_mx:
+        return []
+    obstacle = await Resolver(delivery.nameservers, dnssec=delivery.dnssec).dane_obstacle()
+    return [ok(f"DANE is off: {obstacle}")] if obstacle else []
+
+
 async def outbound_findings(config: Config, domain: str) -> list[CheckFinding]:
     """Check that the mail servers of `domain` would take mail from this node, if its route is `mx:`."""
     delivery, domain = config.delivery, canonical_domain(domain.rpartition("@")[2].removesuffix("."))

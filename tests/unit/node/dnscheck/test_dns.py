@@ -33,6 +33,7 @@ from smtpraft.protocols.dns.resolver import Exchanger, Found, Kind
 from smtpraft.protocols.dns.spfrecord import SpfPermError
 from smtpraft.setup.checks import remaining
 from smtpraft.setup.checks.records import record_findings
+from smtpraft.setup.checks.servers import dane_findings
 
 HOSTS = (MailHost("mx1.example.org", ("a",)), MailHost("mx2.example.org", ("b",)))
 KEY = "v=DKIM1; k=rsa; p=MIIB"
@@ -420,14 +421,15 @@ def test_a_source_address_that_the_name_lacks_is_checked_and_the_setting_is_name
     assert not_right(found) == {
         "A mx1.example.org": ("198.51.100.1", "198.51.100.9"),
         "PTR 9.100.51.198.in-addr.arpa": ("mx1.example.org.",),
-        "TXT example.org": ("v=spf1 ip4:198.51.100.9 mx -all",),
     }
+    by_address = needed({"TXT example.org": ["v=spf1 ip4:198.51.100.0/30 -all"]}, sending_from("198.51.100.9"))
+    assert by_address["TXT example.org"].values == ("v=spf1 ip4:198.51.100.9 ip4:198.51.100.0/30 -all",)
     assert 'put "198.51.100.1" into delivery.source_address of a' in found["A mx1.example.org"].advice
 
 
 def test_ipv6_needs_records_too_or_must_be_turned_off() -> None:
     found = needed({}, sending_from("198.51.100.1", "2001:db8::9"))
-    assert [name.split()[0] for name in not_right(found)] == ["AAAA", "PTR", "TXT"]
+    assert [name.split()[0] for name in not_right(found)] == ["AAAA", "PTR"]
     assert 'set delivery.inet = "ipv4" on a' in found["AAAA mx1.example.org"].advice
     unanswered = needed({"AAAA mx1.example.org": ["?"]}, sending_from("2001:db8::9"))
     assert unanswered["AAAA mx1.example.org"].state is RecordState.UNKNOWN
@@ -660,3 +662,34 @@ async def test_a_server_is_known_by_its_greeting(nobody: str) -> None:
     async with await asyncio.start_server(greet, "127.0.0.1", 0) as server:
         assert await presence._greeted_by(*server.sockets[0].getsockname()) == "mx2.example.org"
     assert await presence._greeted_by("127.0.0.1", int(nobody.rpartition(":")[2])) == ""
+
+
+@pytest.mark.parametrize("spf", ["v=spf1 mx -all", "v=spf1 a:mx1.example.org a:MX2.example.org -all"])
+@pytest.mark.parametrize(
+    "wrong", [{"A mx2.example.org": []}, {"A mx2.example.org": ["10.0.0.2"]}, {"MX example.org": []}]
+)
+def test_spf_is_judged_as_if_the_other_proposals_were_published(spf: str, wrong: dict[str, list[str]]) -> None:
+    hosts = [HOSTS[0], MailHost("mx2.example.org", ("b",), ("198.51.100.2",))]
+    found = needed({"TXT example.org": [spf], **wrong}, hosts)
+    assert [name for name, record in found.items() if record.state is not RecordState.RIGHT] == [*wrong]
+
+
+@pytest.mark.parametrize("is_named", [False, True])
+async def test_a_namesake_at_another_address_is_not_taken_for_a_new_machine(
+    is_named: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def greeted_by(address: str, port: int) -> str:
+        return "mx1.example.org"
+
+    monkeypatch.setattr(presence, "_greeted_by", greeted_by)
+    host = MailHost("mx1.example.org", ("a",), ("198.51.100.1",), is_here=True)
+    assert await presence.leads_to(Config(), [host], host, GONE, is_named=is_named) is not is_named
+
+
+@pytest.mark.parametrize(("to", "count"), [("mx:", 1), ("smtp://relay.example.net", 0)])
+async def test_check_setup_says_that_dane_is_off_and_finds_no_fault(to: str, count: int) -> None:
+    config = Config(delivery=DeliverySettings(routes=[RouteSettings("*", to)], nameservers=["127.0.0.1"], dnssec="off"))
+    found = await dane_findings(config)
+    assert [(each.level, each.text) for each in found] == [
+        (CheckLevel.OK, 'DANE is off: delivery.dnssec is "off"')
+    ] * count
