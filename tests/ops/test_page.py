@@ -146,6 +146,9 @@ def test_a_search_finds_delivered_returned_and_refused_mail_of_other_nodes(page:
 
 
 def test_a_search_reports_bad_input_no_results_and_more_results(page: Page, rig: PageCluster) -> None:
+    page.enter("#search-text", "bert")
+    page.wait_text("#search-notes", "A part of an address finds nothing")
+    page.enter("#search-text", "")
     page.enter("#search [name=recipient]", "bert")
     page.wait_text("#search-status", "recipient must be an address")
     page.enter("#search [name=recipient]", "many@example.org")

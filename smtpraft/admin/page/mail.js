@@ -38,7 +38,9 @@ function drawResults() {
   const { results, answer } = search, { next, since, unanswered = [], problems = [], gaps = [] } = answer;
   const found = results.length ? `${counted(results.length, "result", "results")}${next ? " so far" : ""}${results.length > 1 ? ", newest first" : ""}.` : next ? "Nothing found so far." : "Nothing found.";
   setText($("search-status"), `${found}${since && !next ? ` The history begins ${day(since)}, ${clock(since)}.` : ""}`);
+  const isPart = !results.length && !next && ["q", "user"].some((name) => /^\p{L}[^@:\s]*$/u.test(search.query.get(name)));
   redraw("search-notes", [
+    ...(isPart ? ["A part of an address finds nothing: write all of it, as in ann@example.org, or a domain."] : []),
     ...(unanswered.length ? [`No answer from ${unanswered.join(", ")}: mail that was refused there is missing.`] : []),
     ...problems.map((problem) => `${problem.node}: ${problem.text}${problem.time ? ` (${moment(problem.time)})` : ""}`),
     ...gaps.map((gap) => `There is no history from ${moment(gap.since)} to ${moment(gap.until)}.`),
