@@ -15,7 +15,7 @@ RUN_COUNTS_S: Final = 2 * 86_400  # a timer reports every night; one that is sil
 
 
 class LastRun(NamedTuple):
-    """The last `smtpraft backup` on one member; see `service.backups.BackupRun`."""
+    """The last `smtpraft backup` on one member; see `control.backups.BackupRun`."""
 
     node: str
     time: float

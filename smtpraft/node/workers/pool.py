@@ -88,7 +88,7 @@ class SubmitEncoded(Protocol):
 
 
 class Outgoing(Protocol):
-    """Uses the workers for delivery, over a second link to each: `node.outgoing.network.WorkerNetwork`."""
+    """Uses the workers for delivery, over a second link to each: `outgoing.network.WorkerNetwork`."""
 
     permits_fd: int
 
