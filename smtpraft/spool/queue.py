@@ -133,7 +133,7 @@ class Queue:
         self._node = node
         self._nodes = store.nodes()
         self._fingerprints = Fingerprints(store.cursor(), counters)
-        self._unfit = marked_keys(store.cursor(), Space.UNFIT)  # see `service.handover`
+        self._unfit = marked_keys(store.cursor(), Space.UNFIT)  # see `control.handover`
         self._messages: dict[int, QueuedMessage] = {}
         self._cached_recipients = 0
         # Changes that `write` has yet to store:

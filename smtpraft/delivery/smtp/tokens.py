@@ -39,7 +39,7 @@ WAIT_S: Final = 4 * TIMEOUT_S  # another node may have its turn first
 CLOSE_S: Final = 3.0
 
 Share = Callable[[bytes, Callable[[bytes], Awaitable[bytes]]], Awaitable[bytes]]
-"""`service.tokens.SharedTokens.change`."""
+"""`control.tokens.SharedTokens.change`."""
 
 
 class _Tokens(Struct, frozen=True):
