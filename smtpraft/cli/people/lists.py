@@ -159,7 +159,8 @@ def _host_names(text: str) -> list[str] | None:
         return None
     if address.is_unspecified or (address.is_loopback and first != _OWN_HOST):
         return [each for each in names if not _LOCAL_NAME.fullmatch(each)]
-    return [] if first == _OWN_HOST or address.is_multicast or address.is_link_local or address.is_reserved else None
+    is_unused = address.is_reserved and not first.startswith("::")  # `::ffff:192.0.2.1` is a client
+    return [] if first == _OWN_HOST or address.is_multicast or address.is_link_local or is_unused else None
 
 
 def _several(text: str) -> dict[str, str]:
