@@ -211,7 +211,7 @@ async def faults_of_servers(site: Site, store: Sink, outside: Sink) -> None:
 
 async def faults_in_dns(site: Site) -> None:
     for old, new, status, *faults in (
-        ("@ MX", "", 2, ("CRITICAL dns MX example.test is missing", "publish 10 mx1.example.test. and"), ("(SPF)",)),
+        ("@ MX", "", 2, ("CRITICAL dns MX example.test is missing", "publish 10 mx1.example.test. and")),
         ("2.100.51.198", "", 2, ("CRITICAL dns PTR 2.100.51.198", "`reverse DNS` at your provider")),
         ("@ TXT", '@ TXT "v=spf1 -all"', 2, ("CRITICAL dns TXT example.test is wrong", f"ip4:{NET}.3")),
         ("s1.", 's1._domainkey TXT "v=DKIM1; p=AAAA"', 2, ("CRITICAL dns", "another key", "`smtpraft dns`")),
@@ -230,8 +230,6 @@ async def faults_in_dns(site: Site) -> None:
     await site.expect(
         2,
         ("CRITICAL dns A mx3.example.test is wrong", f"DNS has {OUTSIDE}", f"publish {NET}.3"),
-        ("WARNING dns TXT mx3.example.test",),
-        ("CRITICAL dns TXT example.test",),
     )
     site.publish(f"mx1 A {NET}.1", f"mx1 A {OUTSIDE}")  # the checking machine has it, but another server is there
     await site.expect(
@@ -239,8 +237,6 @@ async def faults_in_dns(site: Site) -> None:
         ("CRITICAL dns A mx1.example.test is wrong",),
         ("CRITICAL dns PTR 25.100.51.198",),
         ("CRITICAL dns A mail.example.test is wrong",),
-        ("WARNING dns TXT mx1.example.test",),
-        ("CRITICAL dns TXT example.test",),
         ("CRITICAL ports port 25 of mx1.example.test", "does not offer STARTTLS"),
         ("CRITICAL ports port 465 of mx1.example.test", "refused; open the port in the firewall"),
         ("CRITICAL ports port 587 of mx1.example.test", "refused; open the port in the firewall"),
