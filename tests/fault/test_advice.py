@@ -100,6 +100,7 @@ async def queue_mail(machines: Machines) -> int:
 async def test_a_mail_store_goes_down_and_comes_back(machines: Machines, recipients: str) -> None:
     await start(machines, recipients=recipients)
     if recipients == "known":
+        await machines.at(1, "config set smtp.relay_networks []")  # the mail of trusted clients would be queued
         assert await machines.reply(3) == 450
     else:
         await queue_mail(machines)
