@@ -41,6 +41,9 @@ REQUEST_BYTES_MAX: Final = 1024 * 1024  # of a body
 LINE_BYTES_MAX: Final = 8190  # of the request line, and of each header field
 HEADERS_MAX: Final = 64
 SOCKET_PATH_BYTES_MAX: Final = 107  # unix(7)
+TOKEN_WAIT_S: Final = 1.0  # how long a request with a token waits for an empty node to catch up
+CHANGE_WAIT_S: Final = 5.0  # the same for a change, which may have to wait for a new cluster's first election
+_RELOAD: Final = "/v1/reload"  # it concerns only this node, and may replace the token that it came with
 APPLY_WAIT_S: Final = 0.25
 """Mail is applied late, so a read first has it applied. After this long it goes on: the disk may stand still."""
 
@@ -60,13 +63,18 @@ class Admin:
         token: bytes = b"",
         token_hash: Callable[[], bytes | None] = lambda: None,
         lacks_state: Callable[[], bool] = lambda: False,
-        catch_up: Callable[[], Awaitable[None]] | None = None,
+        is_empty: Callable[[], bool] = lambda: False,
+        catch_up: Callable[[float], Awaitable[None]] | None = None,
         data_dir: str = "",
         on_change: ChangeObserver | None = None,
         wait_settings: WaitSettings | None = None,
         wait_applied: Callable[[float], Awaitable[object]] | None = None,
     ) -> None:
-        """`catch_up` tries briefly to end `lacks_state`, and raises SmtpRaftError if it cannot."""
+        """`is_empty` is True while a node that began empty has not caught up, also if it may be founding a cluster.
+
+        `catch_up` tries for some seconds to end that and `lacks_state`, and raises SmtpRaftError if it cannot.
+        """
+        self._is_empty = is_empty
         self._catch_up = catch_up
         self._open: dict[int, tuple[web.Request, AccessRole]] = {}
         """The requests that are being answered, by their `id`, each with the role that it needs."""
@@ -177,7 +185,7 @@ class Admin:
     def end_revoked(self) -> None:
         """Abort the open requests whose credentials no longer suffice. Call it when a token may have changed."""
         for request, role in list(self._open.values()):
-            if request.transport is not None and not is_local(request):
+            if request.transport is not None and not is_local(request) and request.path != _RELOAD:
                 try:
                     self._access.check(request, role)
                 except ApiError:
@@ -256,7 +264,11 @@ class Admin:
             if error.status != 503 or self._catch_up is None:
                 raise
             with contextlib.suppress(SmtpRaftError):
-                await self._catch_up()
+                await self._catch_up(TOKEN_WAIT_S)
+            self._access.check(request, role)
+        is_change = request.method not in ("GET", "HEAD") and request.path != _RELOAD and not is_local(request)
+        if is_change and self._is_empty() and self._catch_up is not None:
+            await self._catch_up(CHANGE_WAIT_S)  # or the change could commit under a token that it has yet to learn
             self._access.check(request, role)
 
 

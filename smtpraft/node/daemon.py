@@ -92,8 +92,6 @@ DRAIN_S: Final = 6.0
 LINGER_S: Final = 1.0  # if all nodes stop at once, the others need this one for a majority while they drain
 NODE_STOP_S: Final = 5.0
 
-_TOKEN_WAIT_S: Final = 1.0  # how long a request with a token waits for an empty node to catch up
-
 
 class Daemon:
     """Owns and connects the parts of one node: Raft, the queue, SMTP, delivery and the admin API."""
@@ -313,7 +311,8 @@ class Daemon:
                 token=self._token,
                 token_hash=partial(admin_token_hash, self.mail.records),
                 lacks_state=self._lacks_state,
-                catch_up=partial(self.mail.records.catch_up, deadline_s=_TOKEN_WAIT_S, with_mail=False),
+                is_empty=self._is_empty,
+                catch_up=lambda seconds: self.mail.records.catch_up(deadline_s=seconds, with_mail=False),
                 data_dir=str(self._data_dir),
                 on_change=self.monitoring.activity.observe_change,
                 wait_settings=self.mail.follower.wait_current,
@@ -323,14 +322,17 @@ class Daemon:
         except ConfigError as error:
             raise CommandError(Exit.CONFIG, *error.problems) from None
 
+    def _is_empty(self) -> bool:
+        return self.machine.was_empty and not self.mail.records.has_caught_up
+
     def _lacks_state(self) -> bool:
         """True if this node began with an empty database, in a cluster that may have a past, and has not caught up."""
-        if not self.machine.was_empty or self.mail.records.has_caught_up:
+        # Without a log it may be founding a cluster, and must show what it waits for. With a secret, it catches up.
+        if not self._is_empty():
             return False
-        if self._had_log or self._options.awaits_admission:
-            return True
-        # It may be founding a cluster, and must show what it waits for. With a secret, it catches up by itself.
-        return bool(self._secret) and self.node.status().last_index > 0
+        return self._options.awaits_admission or (
+            (self._had_log or bool(self._secret)) and self.node.status().last_index > 0
+        )
 
     def _member_ids(self) -> list[str]:
         return [str(member["id"]) for member in self.node.members()]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 from pathlib import Path
 
 import aiohttp
@@ -57,3 +58,35 @@ async def test_a_node_that_lost_its_database_takes_the_token_only_once_it_has_ca
             async with aiohttp.ClientSession(connector=aiohttp.UnixConnector(f"{tmp_path}/data/admin.sock")) as local:
                 assert (await ask(local, "http://localhost/v1/status", token=OLD))[0] == 200
         assert (await ask(session, "/v1/operator", token=OLD))[0] == 200
+
+
+@pytest.mark.parametrize("old", ["", OLD], ids=["without a file", "with a file"])
+async def test_a_change_at_an_empty_node_is_checked_again_when_it_has_caught_up(
+    tmp_path: Path, old: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with daemon(tmp_path, token=old.encode()) as (node, session):
+        records, catch_up = node.mail.records, node.mail.records.catch_up
+
+        async def learn_token(**options: object) -> None:
+            monkeypatch.undo()
+            await new_admin_token(records)
+            await catch_up(**options)
+
+        records.has_caught_up = False
+        monkeypatch.setattr(records, "catch_up", learn_token)
+        assert (await ask(session, "/v1/kv/key", {"value": "old"}, token=old))[0] == 401
+
+
+async def test_a_reload_that_replaces_its_own_token_is_answered(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with daemon(tmp_path, token=OLD.encode()) as (node, session):
+
+        async def replace_token(_: bool) -> None:
+            node.admin.set_token(READ.encode())
+
+        (endpoint,) = [each for each in node.admin._endpoints.items() if each[1].path == "/v1/reload"]
+        monkeypatch.setitem(node.admin._endpoints, endpoint[0], replace(endpoint[1], needs_settings=True))
+        monkeypatch.setattr(node.admin, "_wait_settings", replace_token)
+        assert (await ask(session, "/v1/reload", {}, token=OLD))[0] != 401
+        assert (await ask(session, "/v1/status", token=OLD))[0] == 401
