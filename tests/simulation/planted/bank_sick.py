@@ -97,8 +97,8 @@ FORBIDDING: Final = (
     Bug(
         "a leader with a bad link stays if all others have given up before",
         _SUCCESSION,
-        "elif self._stalls.is_blamed:",
-        "elif self._stalls.is_blamed and not all(map(self._stalls.has_given_up, self.ranked(now))):",
+        "if core.role is not Role.LEADER:",
+        "if core.role is not Role.LEADER or all(map(self._stalls.has_given_up, self.ranked(now))):",
     ),
     Bug(
         "nodes that all wait for a snapshot wait for ever",
