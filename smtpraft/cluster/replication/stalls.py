@@ -273,11 +273,13 @@ class Stalls:
     def _send_verdicts(self, now: float) -> None:
         self._is_asked, test = False, self._test
         for node, member in self._members.items():
+            outward, inward = test.links.get(node, (_PASSED, _PASSED))
+            if not (is_up := self._transport.connected(node)):
+                outward.padded_at = inward.padded_at = -inf  # padding is lost with its connection
             if node == self._me or not self._reads_frames(node):
                 continue
-            outward, inward = test.links.get(node, (_PASSED, _PASSED))
-            wants_report, wants_padding = not outward.passed, inward.take_padding(now, test.length_s)
+            wants_report, wants_padding = not outward.passed, is_up and inward.take_padding(now, test.length_s)
             verdict = StallVerdict(self._term, self._causes, member.reported_at > -inf, wants_report, wants_padding)
             self._transport.send_control(node, progress.encode(verdict))
-            if outward.take_padding(now, test.length_s):
+            if is_up and outward.take_padding(now, test.length_s):
                 self._pad(node)
