@@ -61,7 +61,9 @@ class ClusterView:
 
         Without the grace period, every election would take all nodes out of the balancer at once.
         """
-        return self._node.has_quorum() or (self._had_quorum and self.is_ready())
+        if self._node.has_quorum():  # the next sample may come too late for the grace period
+            self._had_quorum, self._quorum_seen_at = True, asyncio.get_running_loop().time()
+        return self._had_quorum and self.is_ready()
 
     def is_disk_full(self) -> bool:
         """True if the disk has too little free space for new mail."""

@@ -134,5 +134,7 @@ PINNED: Final[tuple[tuple[RunSpec, str], ...]] = (
     ),
     (RunSpec(317902950, seconds=5), "a leader that stepped down for its link won again before that link had drained"),
     (RunSpec(403246, seconds=5), "a replacement waited for another change, which removed its node: KeyError"),
+    (RunSpec(404017, seconds=5), "a leader blamed its link, because a test's padding was lost with a connection"),
+    (RunSpec(404120, seconds=5), "a node that had just become ready had no grace period in an election"),
 )
 """Pairs of a run's parameters and the bug that it exposed."""
