@@ -80,6 +80,15 @@ def test_a_node_that_copies_a_large_message_answers_each_client_with_250(cluster
     assert {len(arrivals) for arrivals in world.traffic.checker.arrivals.values()} == {1}
 
 
+def test_a_client_waits_on_while_one_entry_takes_half_a_minute_to_arrive(cluster, monkeypatch):
+    monkeypatch.setattr(client, "REPLY_TIMEOUT_US", 600 * S)
+    world, leader, _, far = cluster
+    world.network.streams.bits_per_s[far.id] = 270_000
+    upload(world, leader, 1)
+    message = world.traffic.send_one(far, Random(1))
+    assert world.poll(60 * S, lambda: message.outcome == "taken")
+
+
 @pytest.mark.parametrize("has_restarted", [False, True])
 def test_a_change_behind_a_large_message_is_awaited_under_the_next_leader_too(cluster, has_restarted):
     world, leader, near, far = cluster

@@ -572,6 +572,10 @@ class Proposals:
                 self._unassigned.append(proposal)
         self._by_seq.clear()
 
+    def note_arrival(self) -> None:
+        """Record that a part of a large entry has arrived. For a late command, that counts as an applied entry."""
+        self._applied_at = self._clock()
+
     def _overdue(self, proposal: Proposal, now: float) -> None:
         if not proposal.handed_out:
             del self._by_seq[proposal.seq]

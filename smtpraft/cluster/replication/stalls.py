@@ -24,6 +24,7 @@ from smtpraft.cluster.network.heartbeats import Heartbeats
 from smtpraft.cluster.network.progress import Cause, ProgressReport, StallVerdict
 from smtpraft.cluster.network.transport import Transport
 from smtpraft.cluster.replication.link_test import Direction, LinkTest
+from smtpraft.cluster.replication.lost_heartbeats import BYTES_MIN
 from smtpraft.cluster.replication.verdicts import Observation, judge
 from smtpraft.cluster.upkeep.vitals import PAUSE_S, Vitals
 from smtpraft.consensus import RawNode, Role
@@ -90,6 +91,7 @@ class Stalls:
         self._stepped_at = self._told_at = -inf  # the second is the time of the leader's last verdict
         self._is_asked = False  # a report has arrived; the answer corrects a follower that has missed a verdict
         self._reported = _WELL
+        self._arrived = (-1, 0)  # at the last step: this log's last index, and the leader's bulk bytes
         self.gave_up = False
         """True if this node gave up leading lately. `succession.py` sets it, and the reports carry it."""
         self.is_stalled = False
@@ -145,6 +147,8 @@ class Stalls:
         if kind == progress.FRAME_REPORT and (member := self._members.get(peer)) is not None:
             self._hear(peer, member, progress.decode(ProgressReport, head), now)
             self._is_asked = True
+        elif kind == progress.FRAME_PADDING:
+            self._arrived = (-1, 0)
         elif kind == progress.FRAME_VERDICT:
             verdict = progress.decode(StallVerdict, head)
             if (peer, verdict.term) == (core.leader_id, core.term):
@@ -169,6 +173,7 @@ class Stalls:
             self._lead(now)
         else:
             self._report(now, is_asked=False)
+            self._note_arrival()
 
     def _follow_term(self) -> None:
         """Forget what belongs to an earlier leader, except for its verdict on this node."""
@@ -205,6 +210,13 @@ class Stalls:
         return who is not None and who.version >= progress.VERSION_MIN
 
     # ---- as a follower ----------------------------------------------------------------------------------------------
+
+    def _note_arrival(self) -> None:
+        """Let this node's clients wait on while one large entry arrives slowly."""
+        (index, size_bytes), leader = self._arrived, self._core.leader_id
+        self._arrived = (self._core.log.last_index, self._transport.bulk_bytes(leader)) if leader else (-1, 0)
+        if self._arrived[0] == index and self._arrived[1] - size_bytes >= BYTES_MIN and not self.blocks_commits:
+            self._proposals.note_arrival()
 
     def _report(self, now: float, *, is_asked: bool) -> None:
         """Send a report, unless all is well and was so in the last report."""
