@@ -108,7 +108,7 @@ class NodeCertificates(Handlers):
         except SmtpRaftError as error:
             raise web.HTTPServiceUnavailable(text=str(error)) from None
 
-    @post("/v1/certificates/renew", errors=(409,), timeout_s=None)
+    @post("/v1/certificates/renew", uses_log=False, errors=(409,), timeout_s=None)
     async def renew_certificate(self) -> RenewalView:
         """Order a new certificate for this node by ACME now, with the same key.
 

@@ -41,7 +41,7 @@ class LogLevel(Handlers):
         """Get this node's log level."""
         return LogLevelView(self.now())
 
-    @post("/v1/log/level")
+    @post("/v1/log/level", uses_log=False)
     async def set_log_level(self, body: LogLevelView) -> LogLevelView:
         """Set this node's log level, until the next reload or restart."""
         before = self.now()

@@ -246,7 +246,7 @@ class MemberHandlers(Handlers):
             log.info("leadership transferred from=%s to=%s", before.leader_id, chosen)
         return TransferView(from_=before.leader_id or None, to=str(chosen))
 
-    @post("/v1/leader/step-down", errors=(409,))
+    @post("/v1/leader/step-down", uses_log=False, errors=(409,))
     async def step_down(self, body: StepDownRequest) -> StepDownView:
         """Make this node give up leadership and not stand for election for a while."""
         node = self._node.status().node_id
@@ -255,7 +255,7 @@ class MemberHandlers(Handlers):
         log.info("stepped down to=%s for_s=%g", to, body.seconds)
         return StepDownView(from_=node, to=to, seconds=body.seconds)
 
-    @post("/v1/leader/forget", errors=(409,))
+    @post("/v1/leader/forget", uses_log=False, errors=(409,))
     async def forget_leader(self) -> ForgottenLeaderView:
         """Make this node forget its leader, so that it may vote for another at once."""
         before = self._node.status()

@@ -83,6 +83,8 @@ class Endpoint:
     """The limit of the request's body, if not that of the server."""
     needs_settings: bool = False
     """True if the answer rests on the service settings that the node runs. The request waits for them, or gets 503."""
+    uses_log: bool = True
+    """False for a POST that proposes nothing, and so works on a node that has not caught up."""
 
     @cached_property
     def types(self) -> dict[str, Any]:
@@ -101,6 +103,7 @@ class EndpointOptions(TypedDict, total=False):
     tag: str
     body_bytes_max: int
     needs_settings: bool
+    uses_log: bool
 
 
 def get(path: str, role: AccessRole, **options: Unpack[EndpointOptions]) -> Callable[[_Method], _Method]:

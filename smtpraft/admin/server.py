@@ -43,7 +43,7 @@ HEADERS_MAX: Final = 64
 SOCKET_PATH_BYTES_MAX: Final = 107  # unix(7)
 TOKEN_WAIT_S: Final = 1.0  # how long a request with a token waits for an empty node to catch up
 CHANGE_WAIT_S: Final = 5.0  # the same for a change, which may have to wait for a new cluster's first election
-_RELOAD: Final = "/v1/reload"  # it concerns only this node, and may replace the token that it came with
+_RELOAD: Final = "/v1/reload"  # it may replace the token that it came with
 APPLY_WAIT_S: Final = 0.25
 """Mail is applied late, so a read first has it applied. After this long it goes on: the disk may stand still."""
 
@@ -236,7 +236,7 @@ class Admin:
         else:  # 404 or 405, which only an authenticated client learns
             role, timeout_s = AccessRole.READ if request.method in ("GET", "HEAD") else AccessRole.OPERATE, ANSWER_S
         try:
-            await self._authorize(request, role)
+            await self._authorize(request, role, endpoint)
             self._open[id(request)] = request, role
             if isinstance(request.transport, ConnectionLimiter) and role is not AccessRole.NOBODY:
                 request.transport.request_authorized()
@@ -256,7 +256,7 @@ class Admin:
         finally:
             self._open.pop(id(request), None)
 
-    async def _authorize(self, request: web.Request, role: AccessRole) -> None:
+    async def _authorize(self, request: web.Request, role: AccessRole, endpoint: Endpoint | None) -> None:
         """Raise ApiError unless the request has `role`. A node that cannot tell yet first tries to catch up."""
         try:
             self._access.check(request, role)
@@ -266,7 +266,7 @@ class Admin:
             with contextlib.suppress(SmtpRaftError):
                 await self._catch_up(TOKEN_WAIT_S)
             self._access.check(request, role)
-        is_change = request.method not in ("GET", "HEAD") and request.path != _RELOAD and not is_local(request)
+        is_change = endpoint is not None and endpoint.method != "GET" and endpoint.uses_log and not is_local(request)
         if is_change and self._is_empty() and self._catch_up is not None:
             await self._catch_up(CHANGE_WAIT_S)  # or the change could commit under a token that it has yet to learn
             self._access.check(request, role)

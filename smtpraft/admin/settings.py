@@ -57,7 +57,7 @@ class SettingsHandlers(Handlers):
         """List the mail settings in which the members differ."""
         return self.comparison()
 
-    @post("/v1/reload", errors=(409,), timeout_s=RELOAD_S)
+    @post("/v1/reload", uses_log=False, errors=(409,), timeout_s=RELOAD_S)
     async def reload_settings(self) -> ReloadView:
         """Reload this node's settings, as SIGHUP does.
 

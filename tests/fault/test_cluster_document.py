@@ -75,7 +75,7 @@ async def first_verdict(node: RigNode, address: str) -> str:
     async def is_final() -> bool:
         try:
             async with SmtpClient(STRANGER, node.smtp_port) as line:
-                reply = await line.say("MAIL FROM:<bob@far.example>")
+                reply = await line.say("MAIL FROM:<bob@far.example>") if line.greeting[0] == "2" else line.greeting
                 replies.append(await line.say(f"RCPT TO:<{address}>") if reply[0] == "2" else reply)
         except ConnectionRefusedError:
             return False

@@ -161,7 +161,7 @@ async def test_without_send_as_mail_is_kept_until_the_route_is_corrected(directo
     async with running(directory / "relay", authority, 3) as relay:
         cluster, provider = relay.cluster, relay.provider
         await relay.apply(re.sub(r"send_as = .*\n", "", EXAMPLE))
-        expected = await send_everyday_mail(relay, 24)
+        expected = await send_everyday_mail(relay, 3)  # after five refusals in a row, mail waits instead
         del expected["stranger"]
 
         async def is_kept() -> bool:
@@ -172,8 +172,7 @@ async def test_without_send_as_mail_is_kept_until_the_route_is_corrected(directo
             return {trouble["kind"]: json.dumps(trouble) for trouble in overview["health"]["troubles"]}
 
         async def is_on_the_page() -> bool:
-            troubles = await troubles_by_kind()
-            return "kept" in troubles and "send_as" in troubles.get("refusals", "")
+            return "send_as" in (await troubles_by_kind()).get("kept", "")
 
         await until(is_kept, provider.refusals.copy)
         await until(is_on_the_page)

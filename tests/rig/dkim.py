@@ -39,7 +39,7 @@ def verdicts(message: bytes, zone: Mapping[bytes, bytes]) -> list[bool]:
         return zone.get(name)
 
     judge = dkim.DKIM(message)
-    count = message.lower().count(b"\ndkim-signature:") + message.lower().startswith(b"dkim-signature:")
+    count = sum(name.lower() == b"dkim-signature" for name, _ in judge.headers)  # a bounce also quotes one
     found = []
     for index in range(count):
         try:

@@ -245,7 +245,8 @@ class Run:
         answer = node.get(f"/v1/search?message_id={urllib.parse.quote(message_id)}")
         if answer is None or answer["unanswered"]:
             return False
-        found = answer["results"][0] if answer["results"] else {}
+        # The newest result may be a refused repeat of a queued message.
+        found = max(answer["results"], key=lambda result: bool(result.get("id")), default={})
         offset_s = self.ledger.wall_offset_s
         gaps_s = tuple((gap["since"] - offset_s, gap["until"] - offset_s) for gap in answer["gaps"])
         since_s = (answer["since"] or 0) - offset_s

@@ -510,7 +510,7 @@ class PeopleHandlers(Handlers):
         names = (self._aliases.names(),)
         return AliasPageView(*await self._page(query, "aliases", names, self._alias_view, self._alias_texts))
 
-    @post("/v1/aliases/domains")
+    @post("/v1/aliases/domains", uses_log=False)
     async def match_local_domains(self, body: DomainList) -> DomainList:
         """Return those of the domains that are local, and so can have aliases. Changes nothing."""
         await self._wait_settings()

@@ -110,7 +110,14 @@ class ExplainHandlers(Handlers):
     explain: Callable[[ExplainRequest, bool], Awaitable[ExplanationView]]
     """The second argument is true for a request on the Unix socket."""
 
-    @post("/v1/explain", errors=(422,), timeout_s=EXPLAIN_S, body_bytes_max=BODY_BYTES_MAX, needs_settings=True)
+    @post(
+        "/v1/explain",
+        uses_log=False,
+        errors=(422,),
+        timeout_s=EXPLAIN_S,
+        body_bytes_max=BODY_BYTES_MAX,
+        needs_settings=True,
+    )
     async def explain_mail(self, body: ExplainRequest, request: web.Request) -> ExplanationView:
         """Say what this node would do with a message. Nothing is sent or changed.
 

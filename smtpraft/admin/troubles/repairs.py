@@ -64,21 +64,21 @@ class RepairHandlers(Handlers):
         self._members = members
         self._member_ids = member_ids
 
-    @post("/v1/members/rebuild", errors=(409,))
+    @post("/v1/members/rebuild", uses_log=False, errors=(409,))
     async def rebuild_member(self, body: RebuildRequest) -> RebuildView:
         """Make a member keep a copy of its database, exit, and rebuild the database at its next start."""
         await self._order(body.node, REBUILD)
         log.info("member rebuild node=%s", body.node)
         return RebuildView(body.node)
 
-    @post("/v1/members/reinstate", errors=(409,))
+    @post("/v1/members/reinstate", uses_log=False, errors=(409,))
     async def reinstate_member(self, body: ReinstateRequest) -> ReinstateView:
         """Make a member that waits for a snapshot carry on with the database that it has set aside."""
         await self._order(body.node, REINSTATE)
         log.info("member reinstate node=%s", body.node)
         return ReinstateView(body.node)
 
-    @post("/v1/members/recompute", timeout_s=ALL_NODES_S)
+    @post("/v1/members/recompute", uses_log=False, timeout_s=ALL_NODES_S)
     async def recompute_totals(self) -> RecomputedView:
         """Make all members whose database has a wrong total accept it as it is."""
         answers = await self._members.ask_all(RECOMPUTE, NO_ARGUMENTS)

@@ -55,19 +55,12 @@ async def test_three_nodes_that_start_one_after_another_get_their_certificates(t
         assert "node-3" in state["problem"]
         assert await cluster.metric(first, "smtpraft_acme_failed") == 1
         assert await cluster.metric(first, "smtpraft_acme_issued") == 0
-        any_certificate = trusting_client()
-        interim = await presented(first.smtp_port, any_certificate)
-        assert interim.issuer == interim.subject
-        assert interim.public_key() == key
-        assert await presented(acme.submission_port(first, implicit=True), any_certificate, implicit=True) == interim
-        offers_auth, *codes = await asyncio.to_thread(in_clear_text, acme.submission_port(first, implicit=False))
-        assert not offers_auth
-        assert set(codes) <= {530, 538}
 
         cluster.launch(last)
         client = await acme.verifying_client()
         for node in cluster.nodes:
             await until(lambda node=node: acme.state(node, "issued"), f"{node.id} has a certificate", 60)
+        await cluster.leader()
         for node in cluster.nodes:
             assert (await presented(node.smtp_port, client)).public_key() == key
             assert await acme.state(node, "problem") == ""
@@ -88,6 +81,25 @@ async def test_three_nodes_that_start_one_after_another_get_their_certificates(t
             if path.is_file() and path.parent.name != "acme":
                 content = path.read_bytes()
                 assert not any(secret in content for secret in secrets), path
+
+
+async def test_a_node_presents_a_certificate_of_its_own_until_one_is_issued(tmp_path: Path) -> None:
+    async with acme_cluster(tmp_path) as acme:
+        cluster = acme.stage.cluster
+        first = cluster.nodes[0]
+        key = load_pem_private_key(acme.key_file.read_bytes(), None).public_key()
+        for node in cluster.nodes:
+            cluster.launch(node, ACME__DIRECTORY=f"{acme.pebble.directory}/missing")
+        await until(lambda: acme.state(first, "failures"), "the first order fails", 60)
+        await cluster.leader()  # a node without a majority turns clients away before STARTTLS
+        any_certificate = trusting_client()
+        interim = await presented(first.smtp_port, any_certificate)
+        assert interim.issuer == interim.subject
+        assert interim.public_key() == key
+        assert await presented(acme.submission_port(first, implicit=True), any_certificate, implicit=True) == interim
+        offers_auth, *codes = await asyncio.to_thread(in_clear_text, acme.submission_port(first, implicit=False))
+        assert not offers_auth
+        assert set(codes) <= {530, 538}
 
 
 async def test_each_failure_of_an_order_has_its_kind_and_remedy(

@@ -156,8 +156,8 @@ SERVICE: Final = (
     Bug(
         "ready for ever after the first majority",
         _VIEW,
-        "(self._had_quorum and self.is_ready())",
-        "self._had_quorum",
+        "return self._had_quorum and self.is_ready()",
+        "return self._had_quorum",
         needs="readiness partition",
     ),
     Bug(
