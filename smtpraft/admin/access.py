@@ -122,9 +122,8 @@ class Access:
     def _check_role(self, request: web.Request, need: AccessRole) -> None:
         role = max(self._by_certificate(request), self._by_token(request))
         if role < need and "Authorization" in request.headers and self._lacks_state():
-            raise ApiError(
-                503, "this node cannot check a token until it has caught up: use another node, or its socket"
-            )
+            text = "this node cannot check a token until it has caught up: use another node, or its socket"
+            raise ApiError(503, text, "not-replicated")
         if role is AccessRole.NOBODY:
             where = "admin.token_file, admin.tls_client_ca_file"
             where = "the token that `smtpraft secret new-token` made last" if self._stored_hash() else f"see {where}"

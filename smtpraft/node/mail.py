@@ -317,12 +317,20 @@ class MailService(Generic[_Server]):
             OSError: an address cannot be used.
             WorkersFailed: a worker did not start.
         """
-        await self.records.wait_read()  # a restart must not let blocked senders in
+        await self._wait_records()
         self.view.begin_grace_period()
         self.follower.start_confirming()  # a worker that listens must not wait for the start of the others
         await self.smtp.start()
         self.gate.start()
         self.follower.start()
+
+    async def _wait_records(self) -> None:
+        """Wait until the records are read, or the node has failed. Else blocked senders and old tokens would get in."""
+        while not await self.records.wait_read():
+            log.warning("still reading accounts and lists from the database")
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._node.wait_failed(), 0.1)
+                return
 
     def allow_delivery(self) -> None:
         """Let delivery begin once the members' routes are known. Call it last: a failed start awaits no delivery."""

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
+import threading
 from dataclasses import replace
 from pathlib import Path
 
@@ -11,6 +13,7 @@ import pytest
 
 from smtpraft.control.admin_token import new_admin_token
 from smtpraft.errors import NotReplicated
+from smtpraft.spool.recordclient import Records
 from tests.rig.cluster.daemon import ask, daemon
 from tests.rig.waiting import LIMIT_S
 
@@ -55,6 +58,7 @@ async def test_a_node_that_lost_its_database_takes_the_token_only_once_it_has_ca
         with monkeypatch.context() as patch:
             patch.setattr(node.node, "read_index", no_majority)
             assert [(await ask(session, "/v1/status", token=each))[0] for each in (OLD, READ)] == [503, 200]
+            assert (await ask(session, "/v1/kv/key", {"value": "old"}, token=OLD))[1]["code"] == "not-replicated"
             async with aiohttp.ClientSession(connector=aiohttp.UnixConnector(f"{tmp_path}/data/admin.sock")) as local:
                 assert (await ask(local, "http://localhost/v1/status", token=OLD))[0] == 200
         assert (await ask(session, "/v1/operator", token=OLD))[0] == 200
@@ -90,3 +94,23 @@ async def test_a_reload_that_replaces_its_own_token_is_answered(
         monkeypatch.setattr(node.admin, "_wait_settings", replace_token)
         assert (await ask(session, "/v1/reload", {}, token=OLD))[0] != 401
         assert (await ask(session, "/v1/status", token=OLD))[0] == 401
+
+
+async def test_a_node_listens_only_once_it_has_read_the_stored_token(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with daemon(tmp_path, token=OLD.encode()) as (node, _):
+        await new_admin_token(node.mail.records)
+    load, wait_read, may_load, waits = Records._load, Records.wait_read, threading.Event(), itertools.count(1)
+
+    async def wait_briefly(records: Records, timeout_s: float = 0.01) -> bool:
+        if next(waits) == 4:
+            may_load.set()
+        return await wait_read(records, timeout_s)
+
+    monkeypatch.setattr(Records, "_load", lambda records: may_load.wait(LIMIT_S) and load(records))
+    monkeypatch.setattr(Records, "wait_read", wait_briefly)
+    async with daemon(tmp_path, token=OLD.encode()) as (_, session):
+        status, _ = await ask(session, "/v1/operator", token=OLD)
+        may_load.set()
+    assert status == 401
