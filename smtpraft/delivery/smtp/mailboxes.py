@@ -163,6 +163,10 @@ class Mailboxes:
         failures = ((destination, server.failure(within_s)) for destination, server in self._servers.items())
         return {destination: reason for destination, reason in failures if reason is not None}
 
+    def refuses_login(self, destination: Destination) -> bool:
+        """True if the last failed lookup at `destination` reached a server, which refused the login."""
+        return self._server_of(destination).pause_s == LOGIN_REFUSED_S
+
     async def close(self) -> None:
         """Close the connections, and answer all pending lookups with `UNKNOWN`."""
         await asyncio.gather(*(server.close() for server in self._servers.values()))
@@ -178,6 +182,8 @@ class _Server:
         self.hostname = hostname
         self.lacks_smtputf8 = False
         """True if the server that greeted last did not offer SMTPUTF8."""
+        self.pause_s = 0.0
+        """How long it was left alone after its last failure."""
         self._rules = _rules(destination.transport)
         self._servers = servers_of(
             destination, SourceAddresses(settings.source_address), self._rules.silence_s, open_session
@@ -300,7 +306,7 @@ class _Server:
     def _mark_unavailable(self, reason: str, pause_s: float) -> None:
         if not self._is_silent:
             log.warning("cannot look up mailboxes server=%s reason=%r", self._destination, reason)
-        self._is_silent = True
+        self._is_silent, self.pause_s = True, pause_s
         self._last_failure = reason, self._loop.time()
         self._silent_until = self._loop.time() + pause_s
         if self._connection is not None:

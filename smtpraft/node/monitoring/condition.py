@@ -191,7 +191,8 @@ class OwnCondition:
         stores, failed = self._postmasters(), self._failed_lookups()
         for store in failed:
             self._mailboxes.ask(stores[store], lambda _: None)
-            self._delivery.suspect(stores[store])  # other nodes may reach it
+            if not self._mailboxes.refuses_login(store):  # more wrong logins could lock the account
+                self._delivery.suspect(stores[store])  # other nodes may reach it
         for queue, waiting in self._delivery.busiest(DESTINATIONS_MAX) if stores else ():
             if waiting and queue.destination in stores and self._seems_unreachable(queue):
                 self._mailboxes.ask(stores[queue.destination], partial(self._store_asked, queue))

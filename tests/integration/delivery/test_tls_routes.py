@@ -208,5 +208,6 @@ async def test_recipient_lookups_do_not_repeat_a_wrong_password(password_file: P
         for _ in range(3):
             assert await known(mailboxes, A) == [UNKNOWN]
             clock.skip(SILENT_S)
+        assert mailboxes.refuses_login(mailboxes.routes.find(A))  # so no other node is asked to try it
         await mailboxes.close()
     assert len(sink.sessions) == 1
