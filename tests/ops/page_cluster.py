@@ -59,7 +59,6 @@ retry_s = [3600]
 nameservers = ["{nameserver}"]
 routes = [
     {{ domain = "example.org", to = "lmtp://127.0.0.1:{store.port}" }},
-    {{ domain = "dead.example", to = "smtp://127.0.0.1:{closed_port}" }},
     {{ domain = "direct.example", to = "mx:" }},
     {{ domain = "*", to = "smtp://127.0.0.1:{relay.port}" }},
 ]

@@ -496,17 +496,18 @@ def test_the_headline_shows_an_ageing_queue_but_not_one_dead_domain(
     page: Page, rig: PageCluster, pictures: Path
 ) -> None:
     first, second, _ = rig.nodes
+    rig.zone.names["direct.example"] = {"*": "SERVFAIL"}
     for _ in range(6):
-        rig.send(second, "emil@dead.example")
+        rig.send(second, "emil@direct.example")
     deferred(rig)
     until_blocking(lambda: rig.ask(first, "/v1/overview")["queue"]["oldest_age_s"] > AGED_S + 1.5)
     page.wait_text("#destination-rows", "down")
     assert page.text("#verdict") == HEALTHY
-    rig.store.rule = replying(dot=BUSY)
-    for _ in range(4):
-        rig.send(second, "bert@example.org")
+    rig.store.rule = replying(dot="452 4.2.2 the mailbox is full")
+    for number in range(4):
+        rig.send(second, f"full{number}@example.org")
     page.wait_text("#verdict.warn", "The queue ages: 5 messages")
-    page.wait_text("#troubles", "the mailbox is locked")
+    page.wait_text("#troubles", "the mailbox is full")
     in_three_looks(page, pictures / "ageing")
 
 

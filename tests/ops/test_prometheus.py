@@ -38,6 +38,7 @@ WITH_CERTIFICATE: Final = {"smtpraft_certificate_expiry_seconds", "smtpraft_acme
 """These nodes have no certificate."""
 WITH_DIFFERENCE: Final = {"smtpraft_settings_differ"}  # and these nodes are equal
 WITH_FILTER: Final = {"smtpraft_filter_verdicts_total"}  # and have no filter; fault/test_cluster_filters.py reads it
+WITH_TROUBLE: Final = {"smtpraft_route_trouble_messages"}  # and their mail leaves; fault/test_refusals.py reads it
 
 
 @contextlib.asynccontextmanager
@@ -167,9 +168,9 @@ async def test_every_query_of_dashboard_and_alerts_finds_something_in_a_live_clu
                 # What the rule compares must be there, or it could never fire.
                 for selector in re.findall(r"(?:smtpraft_\w+|up)(?:\{[^}]*\})?", expression):
                     name = selector.partition("{")[0]
-                    assert name in WITH_CERTIFICATE | WITH_DIFFERENCE | WITH_FILTER or query(address, name), (
-                        f"{rule['alert']}: {name} is nowhere"
-                    )
+                    assert name in WITH_CERTIFICATE | WITH_DIFFERENCE | WITH_FILTER | WITH_TROUBLE or query(
+                        address, name
+                    ), f"{rule['alert']}: {name} is nowhere"
             assert query(address, 'ALERTS{alertstate="firing"}') == [], "a healthy cluster sets off no alarm"
 
             victim = await stage.cluster.leader()
