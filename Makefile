@@ -42,8 +42,8 @@ BY_FILE := --dist loadfile --no-loadscope-reorder -o faulthandler_timeout=400 -o
 # Tests with nodes mostly wait, but their elections are real: more processes than cores are at your own risk.
 NODE_PROCESSES ?= 2
 
-.PHONY: $(CHECKS) play compile test-aiosmtpd test-all rota lint-source simulate-again mail-programs ops-programs power-programs docs bench \
-	bench-peers bench-scale bench-distance bench-sick sign lock clean
+.PHONY: $(CHECKS) play compile test-aiosmtpd test-all rota lint-source simulate-again mail-programs ops-programs other-debian \
+	power-programs docs bench bench-peers bench-scale bench-distance bench-sick sign lock clean
 .DELETE_ON_ERROR:
 
 # `demo` kills leaders under load and checks the result; `play` leaves the cluster to you. Both run compiled if this tree
@@ -112,12 +112,15 @@ test-soak: .venv/.test
 
 # Beside real nodes: Prometheus, Chromium, HAProxy, the releases before, checkers of others. As root on Debian it installs
 # what is missing; elsewhere a test whose program is missing is left out, and says so. Screenshots: .screenshots
-test-ops: ops-programs
+test-ops: other-debian
 	@test "$$(id -u)" != 0 || export SMTPRAFT_REQUIRE_PROGRAMS=1; PATH="$(CURDIR)/$(BIN):$$PATH" SMTPRAFT_SCREENSHOTS="$${SMTPRAFT_SCREENSHOTS:-$(CURDIR)/.screenshots}" \
 		$(BIN)/python -m pytest -m ops tests/ops tests/integration/policy/test_dovecot_logins.py $(ARGS)
 
 ops-programs: .venv/.ops mail-programs
 	@test "$$(id -u)" != 0 || $(BIN)/python -m tests.rig.packages ops
+
+# The release of Debian that this machine does not run, as a root directory for mail stores: minutes, the first time.
+other-debian: ops-programs
 	@test "$$(id -u)" != 0 || $(BIN)/python -m tests.rig.debian_releases
 
 # Name servers and mail servers of others, as root on Debian. None of them is started.
