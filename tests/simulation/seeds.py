@@ -136,5 +136,9 @@ PINNED: Final[tuple[tuple[RunSpec, str], ...]] = (
     (RunSpec(403246, seconds=5), "a replacement waited for another change, which removed its node: KeyError"),
     (RunSpec(404017, seconds=5), "a leader blamed its link, because a test's padding was lost with a connection"),
     (RunSpec(404120, seconds=5), "a node that had just become ready had no grace period in an election"),
+    (
+        RunSpec(697177499, seconds=20),
+        "a bug of the simulator: its short timeout for snapshots let no chunk through a narrow link",
+    ),
 )
 """Pairs of a run's parameters and the bug that it exposed."""

@@ -6,12 +6,15 @@ from dataclasses import replace
 from random import Random
 from typing import Final
 
+from smtpraft.cluster.snapshot import sender as snapshot_sender
 from smtpraft.tools.simulator.cluster import Cluster
 from smtpraft.tools.simulator.timeline import MS
 
 SYNCS_US: Final = (20 * MS, 80 * MS, 150 * MS, 200 * MS, 300 * MS)
 BITS_PER_S: Final = (2_000_000, 10_000_000)
 DISTANCES_US: Final = (10 * MS, 25 * MS)  # one way; a longer distance needs longer timeouts
+_STALL_S: Final = snapshot_sender.STALL_S
+"""The product's value. `run.py` shortens it to less than one chunk of a snapshot takes on a narrow link."""
 
 
 def begin_weather(world: Cluster, random: Random) -> None:
@@ -21,6 +24,7 @@ def begin_weather(world: Cluster, random: Random) -> None:
     """
     plan = replace(world.plan, tick_us=25 * MS, election_ticks=6, heartbeat_ticks=2)
     world.plan = replace(plan, append_bytes=4_000, inflight_messages=256)
+    snapshot_sender.STALL_S = _STALL_S  # type: ignore[misc]
     for host in world.hosts.values():
         if host.process is not None:
             host.crash("restart", power=False, back_us=random.randrange(100 * MS))
