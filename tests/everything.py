@@ -29,6 +29,9 @@ NARROWING: Final = (
 )
 """Variables that would make a piece test less, or something else. They are ignored."""
 
+SIMULATOR: Final = "smtpraft/tools/simulator/"
+SIMULATOR_USERS: Final = ("tests/simulation/", "tests/unit/", "tests/fault/test_cluster_keys.py")
+
 _OF_A_SUITE: Final = re.compile(r"tests/(?!rig/|data/)[^/]+/")
 _OF_THE_RUNNERS: Final = (".ci/", ".github/", "tests/everything.py")
 
@@ -46,7 +49,10 @@ def depends_on(piece: rota.Slice, path: str) -> bool:
 
     Nothing imports a test file, and a suite's other files are imported only within that suite (`unit/test_rig.py`).
     All that lies outside the suites is the product or shared code, except the files that only start the pieces.
+    No node imports the simulator, so it counts as a part of the tests that use it.
     """
+    if path.startswith(SIMULATOR):
+        return any(depends_on(piece, user) for user in SIMULATOR_USERS)
     own = tuple(re.split(r"\*|::", pattern)[0] for pattern in (*piece.tests, *piece.reads))
     if path.startswith(own):
         return True

@@ -9,7 +9,7 @@ from collections.abc import Mapping
 import pytest
 
 from tests import rota
-from tests.everything import RECORD, run_all
+from tests.everything import RECORD, SIMULATOR, SIMULATOR_USERS, run_all
 from tests.rig.programs import needed
 from tests.rota import ROOT, Rota, Slice, matches, workers_in_turn
 from tests.suites import COLLECTED, LONGEST_FIRST, suite_of, takes_turns
@@ -125,6 +125,7 @@ def test_all_checks_go_on_after_an_interruption_until_the_code_changes(clone, ca
     ("changed", "again"),
     [
         ("smtpraft/a.py", "abcde"),
+        ("smtpraft/tools/simulator/a.py", "cd"),
         ("Makefile", "abcde"),
         ("benches/a.py", "abcde"),
         ("tests/conftest.py", "abcde"),
@@ -155,6 +156,14 @@ def test_a_result_stays_until_the_product_the_shared_code_or_the_pieces_own_file
     ran = []
     assert run_all(clone, pieces, lambda piece: ran.append(piece.name) or 0) == 0
     assert "".join(ran) == again
+
+
+def test_nothing_else_imports_the_simulator() -> None:
+    files = [file for top in ("smtpraft", "tests", "benches", "release") for file in (ROOT / top).rglob("*.py")]
+    imports = re.compile(r"^ *(from|import) smtpraft\.tools(\.| import .*)simulator", re.MULTILINE)
+    users = {str(file.relative_to(ROOT)) for file in files if imports.search(file.read_text())}
+    others = {user for user in users if not user.startswith((SIMULATOR, *SIMULATOR_USERS))}
+    assert others == {"smtpraft/cli/simulate.py", "tests/fault/keyload.py"}  # the load of test_cluster_keys.py
 
 
 def test_a_piece_runs_again_if_its_definition_changes_and_the_summary_names_a_mended_one(clone, capsys) -> None:
