@@ -404,7 +404,7 @@ class Host:
         self.world.fault(self.id, fault + ("+power" if power else ""))
         self.spool.crash(power, random)
         if power:
-            self.world.clocks.rebooted.add(self.id)
+            self.world.clocks.rebooted(self.id, self.world.founders)
             outcomes = [PowerLoss.NOTHING, PowerLoss.ALL, PowerLoss.SECTORS, PowerLoss.SECTORS]
             if plan.has("torn"):
                 outcomes += [PowerLoss.TORN, PowerLoss.TORN]

@@ -306,7 +306,8 @@ class Process(Driver):
         self._check_ticks()
         if self.leads:
             self.world.leases.leads(self)
-        session = self.proposals.session
+        if session := self.proposals.session:
+            self.world.clocks.joined.add(self.id)
         if session in self.world.clocks.ended_sessions:
             self.world.clocks.works(self.id, session, self.contact.lease_expires_in_s(self.leads))
         if self.log_writer.in_flight is not None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Final
 
 from smtpraft.tools.simulator.plan import Plan
@@ -17,8 +18,9 @@ class Clocks:
 
     def __init__(self, plan: Plan) -> None:
         self._plan = plan
-        self.rebooted: set[NodeId] = set()
-        """The nodes that have lost their power, and with it their count of the time."""
+        self.joined: set[NodeId] = set()
+        """The nodes that have had a session. Only they count the time."""
+        self._without_time: set[NodeId] = set()
         self._first_stamp_ms = self._first_index = 0
         self.ended_sessions: set[int] = set()
 
@@ -26,6 +28,10 @@ class Clocks:
         """Record a leader that starts cluster time. Each may that has applied no stamp yet; the latest start counts."""
         if not self._first_index or applied_index < self._first_index:
             self._first_stamp_ms = max(self._first_stamp_ms, wall_ms)
+
+    def rebooted(self, node: NodeId, founders: Iterable[NodeId]) -> None:
+        """Record that `node` has lost its count of the time. A founder that has not joined yet cannot stand in."""
+        self._without_time |= {node, *(each for each in founders if each not in self.joined)}
 
     def stamped(self, index: int, stamp_ms: int, now_us: int) -> None:
         """Check T1: cluster time begins at a wall clock, and then advances no faster than simulated time."""
@@ -35,8 +41,8 @@ class Clocks:
             raise Violation("T1", f"entry {index} is stamped {stamp_ms}, which comes from no wall clock")
         self._first_index = self._first_index or index
         ahead_ms = stamp_ms - self._first_stamp_ms - now_us * 21 // 20_000
-        # Once a majority has lost power, even one by one, a leader may have had only wall clocks to go by.
-        may_jump = self._plan.has("wall-jump") and len(self.rebooted) > self._plan.nodes // 2
+        # Once a majority has been without the time, even one by one, a leader may have had only wall clocks to go by.
+        may_jump = self._plan.has("wall-jump") and len(self._without_time) > self._plan.nodes // 2
         if ahead_ms > 1000 and not may_jump:
             raise Violation("T1", f"entry {index} is stamped {ahead_ms} ms ahead of its time")
 
