@@ -231,11 +231,10 @@ def held_up(ledger: Ledger) -> Iterator[str]:
 def false_health(ledger: Ledger) -> Iterator[str]:
     """No node says "Healthy" or "ready" for long while that is false, and the sound nodes name the sick one."""
     for sickness in _evident(ledger):
-        limit_s = recovery.naming_s_max(ledger, sickness)
         for node in ledger.nodes:
-            if (lasted_s := recovery.unnamed_s(sickness, node)) > limit_s:
+            if (lasted_s := recovery.unnamed_s(sickness, node)) > ledger.patience_s:
                 yield f"{_describe(sickness)}, the status of {node} hid it for {lasted_s:.1f} s"
-            if (lasted_s := recovery.falsely_ready_s(ledger, sickness, node)) > limit_s:
+            if (lasted_s := recovery.falsely_ready_s(ledger, sickness, node)) > ledger.patience_s:
                 yield f"{_describe(sickness)}, {node} was ready and accepted no mail for {lasted_s:.1f} s"
 
 

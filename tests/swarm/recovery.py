@@ -57,15 +57,6 @@ def arrival_s(ledger: Ledger, sickness: Sickness) -> float:
     return max(0.0, max(waits_s, default=0.0))
 
 
-def naming_s_max(ledger: Ledger, sickness: Sickness) -> float:
-    """Return how long the sickness may stay hidden.
-
-    A starved node is blamed only once most nodes have been on time for 10 s. No run can promise them that just after a
-    freeze, or on two cores with everything on. So only a trial judges those seconds.
-    """
-    return ledger.arrival_s_max if sickness.kind == "starved" and not ledger.is_trial else ledger.patience_s
-
-
 def unnamed_s(sickness: Sickness, node: str) -> float:
     """Return the longest time for which the node's `status` hid the sickness.
 

@@ -171,7 +171,7 @@ class Sicknesses:
         time.sleep(max(0.0, began_s + _LENGTH_S_MIN - time.monotonic()))
         while (waited_s := time.monotonic() - sickness.judged_until_s) < ledger.arrival_s_max:
             has_arrived = recovery.arrival_s(ledger, sickness) < math.inf
-            if has_arrived and (waited_s > recovery.naming_s_max(ledger, sickness) or self._all_cope(sickness)):
+            if has_arrived and (waited_s > ledger.patience_s or self._all_cope(sickness)):
                 return
             time.sleep(0.5 if ledger.is_trial else 3.0)  # each pass reads the whole ledger
 

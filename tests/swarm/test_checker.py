@@ -134,19 +134,6 @@ def sick(counts_from_s: float = 200) -> Doctoring:
     return change
 
 
-def starved(*, is_trial: bool) -> Doctoring:
-    """The same, with too little processor time."""
-
-    def change(ledger: Ledger) -> None:
-        title = "mx3 is stalled: it gets too little processor time"
-        sick()(ledger)
-        ledger.is_trial, ledger.sicknesses[0].kind = is_trial, "starved"
-        for node in NODES:
-            says(node, 200, 400, headline=title, titles=(title,))(ledger)
-
-    return change
-
-
 def says(node: str, began_s: float, ended_s: float, **changes: Any) -> Doctoring:
     def change(ledger: Ledger) -> None:
         looks = ledger.sicknesses[0].looks
@@ -212,8 +199,6 @@ CASES: Final[dict[str, list[list[Doctoring]]]] = {
         [sick(), defers("mx3", 200, 400), says("mx3", 212, 400, is_ready=False)],
         [sick(), arrives("<mx3 204>", 324)],
         [sick(), says_healthy("mx1", 200, 208), says_healthy("mx1", 216, 220)],
-        [starved(is_trial=False), says_healthy("mx1", 200, 216)],
-        [starved(is_trial=True), says_healthy("mx1", 200, 208)],
         [sick(), says("mx3", 200, 400, headline="No majority", titles=("No majority",))],
         [sick(counts_from_s=240), says_healthy("mx1", 200, 248), arrives("<mx3 204>", 355)],
         [sick(counts_from_s=math.inf), says_healthy("mx1", 200, 400)],
@@ -240,8 +225,6 @@ CASES: Final[dict[str, list[list[Doctoring]]]] = {
     ],
     "false_health": [
         [sick(), says_healthy("mx1", 200, 212)],
-        [starved(is_trial=True), says_healthy("mx1", 200, 212)],
-        [starved(is_trial=False), says_healthy("mx1", 200, 324)],
         [sick(), says_healthy("mx2", 300, 308)],
         [sick(), says_healthy("mx3", 200, 212)],
         [sick(), says("mx1", 200, 400, headline="mx2 is missing", titles=("mx2 is missing",))],

@@ -175,7 +175,8 @@ class Cluster:
         self.invariants.applying(process, entries)
         for entry in entries:
             if entry.at > new:
-                self.clocks.stamped(entry.at, entry.stamp, self.timeline.now)
+                walls_s = (host.wall_s() for host in self.hosts.values())
+                self.clocks.stamped(entry.at, entry.stamp, self.timeline.now, walls_s)
             if entry.at > new and entry.kind == ENTRY_NORMAL and entry.payload:
                 match entry.payload[0]:
                     case envelope.DOWN:

@@ -20,6 +20,7 @@ class Clocks:
         self._plan = plan
         self.joined: set[NodeId] = set()
         """The nodes that have had a session. Only they count the time."""
+        self._rebooted: set[NodeId] = set()
         self._without_time: set[NodeId] = set()
         self._first_stamp_ms = self._first_index = 0
         self.ended_sessions: set[int] = set()
@@ -31,9 +32,10 @@ class Clocks:
 
     def rebooted(self, node: NodeId, founders: Iterable[NodeId]) -> None:
         """Record that `node` has lost its count of the time. A founder that has not joined yet cannot stand in."""
+        self._rebooted.add(node)
         self._without_time |= {node, *(each for each in founders if each not in self.joined)}
 
-    def stamped(self, index: int, stamp_ms: int, now_us: int) -> None:
+    def stamped(self, index: int, stamp_ms: int, now_us: int, walls_s: Iterable[float]) -> None:
         """Check T1: cluster time begins at a wall clock, and then advances no faster than simulated time."""
         if not stamp_ms:  # from a leader that has not read its wall clock yet
             return
@@ -41,8 +43,14 @@ class Clocks:
             raise Violation("T1", f"entry {index} is stamped {stamp_ms}, which comes from no wall clock")
         self._first_index = self._first_index or index
         ahead_ms = stamp_ms - self._first_stamp_ms - now_us * 21 // 20_000
-        # Once a majority has been without the time, even one by one, a leader may have had only wall clocks to go by.
-        may_jump = self._plan.has("wall-jump") and len(self._without_time) > self._plan.nodes // 2
+        minority = self._plan.nodes // 2
+        # If a majority has no count of the time, it may start again from a time that a majority of wall clocks show.
+        is_unknown = ahead_ms > 1000 and len(self._without_time) > minority
+        if is_unknown and sum(wall_s * 1000 + 1000 >= stamp_ms for wall_s in walls_s) > minority:
+            self._first_stamp_ms += ahead_ms
+            return
+        # Once a majority has lost power, even one by one, a leader may have had only wall clocks to go by.
+        may_jump = self._plan.has("wall-jump") and len(self._rebooted) > minority
         if ahead_ms > 1000 and not may_jump:
             raise Violation("T1", f"entry {index} is stamped {ahead_ms} ms ahead of its time")
 
