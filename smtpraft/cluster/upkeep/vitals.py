@@ -31,7 +31,9 @@ STARVED_S: Final = 4  # such a node accepts more mail than it can deliver, even 
 # well again still takes mail within 10 s.
 REMEMBERED_S: Final = 7.0
 SLOW_REMEMBERED_S: Final = 10.0  # nodes that share a cause pause at different moments
-LATE_REMEMBERED_S: Final = 60.0  # after starvation; otherwise equal machines would be stalled in turn
+# For each late window, up to `SLOW_REMEMBERED_S`. Any busy node has a few, which must not hide a starved node.
+LATE_REMEMBERED_S: Final = 3.0
+STARVED_REMEMBERED_S: Final = 60.0  # as late; otherwise equal machines would be stalled in turn
 
 
 class Vitals:
@@ -47,7 +49,7 @@ class Vitals:
         self._applied = (0, 0.0)  # the applied index, and the apply thread's processor time
         self._window = (now, runtime.cpu_s(), runtime.children_cpu_s(), 0.0)  # at its start; the last is `late_s`
         self._spell_s = 0.0  # for how long it has been starved without a break
-        self._slow_at = self._late_at = self._starved_at = -inf
+        self._slow_at = self._late_until = self._starved_at = -inf
         self.stuck: Cause | None = None
         self.stuck_s = 0.0
         """For how long the log or the state machine has made no progress."""
@@ -75,7 +77,7 @@ class Vitals:
         if now - self._window[0] >= WINDOW_S:
             self._end_window(now, late_s)
         self.is_slow = now - self._slow_at < SLOW_REMEMBERED_S
-        self.is_late = now - self._late_at < SLOW_REMEMBERED_S or now - self._starved_at < LATE_REMEMBERED_S
+        self.is_late = now < self._late_until or now - self._starved_at < STARVED_REMEMBERED_S
         if now - self._starved_at >= REMEMBERED_S:
             self.starved_s = 0
 
@@ -91,7 +93,8 @@ class Vitals:
         before, self._window = self._window, (now, self._runtime.cpu_s(), self._runtime.children_cpu_s(), late_s)
         length_s, own_s, children_s, delay_s = (end - start for start, end in zip(before, self._window, strict=True))
         if delay_s > LATE_SHARE * length_s and own_s < CORE_SHARE * length_s:
-            self._late_at = now  # long before any node is starved, in case the cause is common to all
+            # Long before any node is starved, in case the cause is common to all.
+            self._late_until = min(max(self._late_until, now) + LATE_REMEMBERED_S, now + SLOW_REMEMBERED_S)
             if children_s < 0:
                 return  # a child has ended, so the children's time in this window is unknown
         starved = delay_s > STARVED_SHARE * length_s and own_s + children_s < CORE_SHARE * length_s

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from smtpraft.cluster.network.progress import Cause
-from smtpraft.cluster.upkeep.vitals import REMEMBERED_S, Vitals
+from smtpraft.cluster.upkeep.vitals import REMEMBERED_S, STARVED_S, Vitals
 
 
 class Machine:
@@ -86,6 +86,23 @@ def test_a_node_that_was_late_is_no_measure_for_others_for_a_while(late_s: float
     machine = Machine()
     machine.run(4.5, late_s=late_s, cpu_s=0.05)
     assert [machine.run(each).is_late for each in (8, 4, 44, 8)] == [at < remembered_s for at in (8, 12, 56, 64)]
+
+
+@pytest.mark.parametrize(("length_s", "late_s"), [(1, 0.3), (3, 1.0), (60, 1.0)])
+def test_one_late_second_or_pause_is_forgotten_before_another_node_could_be_found_starved(
+    length_s: float, late_s: float
+) -> None:
+    machine = Machine()
+    assert machine.run(length_s, step_s=length_s, late_s=late_s, cpu_s=0.05).is_late
+    assert not machine.run(STARVED_S).is_late
+
+
+@pytest.mark.parametrize(("length_s", "between_s"), [(1, 0), (1, 1), (1, 2), (5, 0)])
+def test_a_node_that_is_late_again_and_again_is_never_a_measure_for_others(length_s: int, between_s: int) -> None:
+    machine = Machine()
+    for _ in range(20):
+        assert machine.run(length_s, step_s=length_s, late_s=0.3, cpu_s=0.05).is_late
+        assert all(machine.run(0.25, step_s=0.25).is_late for _ in range(4 * between_s))
 
 
 def test_a_spell_has_its_true_length_also_if_sweeps_are_rare() -> None:
