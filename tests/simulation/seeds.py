@@ -141,5 +141,6 @@ PINNED: Final[tuple[tuple[RunSpec, str], ...]] = (
         "a bug of the simulator: its short timeout for snapshots let no chunk through a narrow link",
     ),
     (RunSpec(377892294, seconds=20), "a bug of the simulator: it expected nodes that had not joined to know the time"),
+    (RunSpec(765893458, seconds=20), "a bug of the simulator: it expected a node that was just starved to stay leader"),
 )
 """Pairs of a run's parameters and the bug that it exposed."""

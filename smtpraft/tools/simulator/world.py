@@ -203,9 +203,8 @@ class World(Cluster):
     def _hand_over(self, core: list[Host]) -> None:
         """Check L2: after a leadership transfer with no writes in progress, a read is still answered."""
         leaders = [host for host in core if host.process is not None and host.process.core.role is Role.LEADER]
-        to = self.random.choice(
-            [host for host in core if host.id in self.members().voters and not host.has_new_directory]
-        )
+        voters = [host for host in core if host.id in self.members().voters and not host.has_new_directory]
+        to = self.random.choice([host for host in voters if not _was_just_starved(host)] or voters)
         if leaders and leaders[0].process is not None:
             self.hand_overs += to is not leaders[0]
             leaders[0].run(leaders[0].process, leaders[0].process.transfer, to.id)
@@ -256,3 +255,11 @@ class World(Cluster):
     def led(self, node: NodeId) -> None:
         super().led(node)
         self.faults.led(self.hosts[node])
+
+
+def _was_just_starved(host: Host) -> bool:
+    """True if the node may count as starved for some more seconds. As the leader, it would rightly hand over."""
+    if host.process is None:
+        return False
+    vitals = host.process.stalls._vitals
+    return bool(vitals.starved_s or vitals._spell_s)
