@@ -10,9 +10,11 @@ import pytest
 from smtpraft.cluster.network.progress import Cause
 from smtpraft.cluster.network.wire import FRAME_APP
 from smtpraft.cluster.replication import succession
+from smtpraft.consensus import Role
 from smtpraft.tools.simulator.liveness.operator import give_order
 from smtpraft.tools.simulator.sick.kinds import sicken
 from smtpraft.tools.simulator.timeline import MS, S
+from smtpraft.types import NO_NODE
 
 REASONS = ("step-down", "restart", "full", "hung-disk", "hung-database", "starved", "small-mtu")
 BARRED = ("stands aside", "abstains")
@@ -180,6 +182,26 @@ def test_the_appends_that_still_drain_from_a_deposed_leader_put_off_no_election(
             world.network._deliver((leader.id, recipient), frame)
         world.wait(100 * MS)
     assert any(host.process.leads for host in followers)
+
+
+def test_a_deposed_leader_that_alone_can_win_waits_for_the_others_only_once(calm):
+    world, leader, (other, lost) = calm()
+    world.network.streams.bits_per_s[leader.id] = 100_000
+    for _ in range(1000):
+        world.workload.write(leader, 3.0)
+        if world.wait(5 * MS, lambda: not leader.process.leads):
+            break
+    lost.stays_down = True
+    lost.crash("down", power=False)
+    world.network.streams.bits_per_s.clear()
+    world.network.separate([leader.id], [other.id], both_ways=True)
+    assert world.wait(20 * S, lambda: leader.process.core.role is Role.PRE_CANDIDATE)
+    raft = leader.process.core.raft
+    raft.become_follower(raft.term, NO_NODE)  # as when it learns of a committed change of members
+    world.wait(100 * MS)
+    assert leader.process.log.last_index > other.process.log.last_index
+    world.network.heal_node(leader.id)
+    assert world.wait(3 * S, lambda: leader.process.leads)
 
 
 def test_a_node_that_cannot_store_its_vote_spoils_no_election(calm):

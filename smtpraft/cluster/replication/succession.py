@@ -39,7 +39,7 @@ class Penalty(IntEnum):
     FULL = 2
     STALLED = 3
     DEPOSED = 8
-    """It has stepped down in this term. Even a stalled node comes first, because its verdict may be out of date."""
+    """It has just stepped down. Even a stalled node comes first, because its verdict may be out of date."""
 
 
 class Succession:
@@ -65,6 +65,7 @@ class Succession:
         self._untried: list[NodeId] = []
         self._round_at = self._gave_up_at = -inf
         self._deposed_term = self._round_index = -1  # the second is the commit index at the last round
+        self._deposed_s = 0.0  # the delay of the first campaign in `_deposed_term`
         self.stand_aside_until = 0.0
         """Until this time the node does not campaign, because it was asked to step down."""
         self.successor = NO_NODE
@@ -77,9 +78,10 @@ class Succession:
         core, disk = self._core, self._disk
         self._stalls.gave_up = now - self._gave_up_at < GAVE_UP_S
         penalty = _penalty(self._stalls.is_stalled, disk.short_of_room, self._stalls.gave_up)
-        delay_s = (Penalty.DEPOSED if core.term == self._deposed_term else penalty) * PENALTY_TIMEOUTS * self._timeout_s
-        if core.term == self._deposed_term and self._stalls.causes().get(core.id) == Cause.LINK:
-            delay_s += CONGESTED_TEST_S  # the others hear its heartbeats until its link has drained
+        delay_s = penalty * PENALTY_TIMEOUTS * self._timeout_s
+        # Only once: if no other node has won by then, this one may be the only one that can.
+        if core.term == self._deposed_term and now - self._gave_up_at < self._deposed_s + self._timeout_s:
+            delay_s = self._deposed_s
         if disk.state is DiskState.SLOW:  # a timeout that is shorter than the vote would only spoil the election
             delay_s += min(disk.far_slower_s, self._pause_s)
         core.raft.delay_ticks = round(delay_s * 1000 / self._options.tick_ms)
@@ -124,7 +126,9 @@ class Succession:
     def _step_down(self, now: float) -> None:
         if self._options.election == ELECTION_RAFT:
             self._give_up(now)
-            self._deposed_term = self._core.term
+            self._deposed_term, self._deposed_s = self._core.term, Penalty.DEPOSED * PENALTY_TIMEOUTS * self._timeout_s
+            if self._stalls.causes().get(self._core.id) == Cause.LINK:
+                self._deposed_s += CONGESTED_TEST_S  # the others hear its heartbeats until its link has drained
             self._core.step_down()
 
     def _give_up(self, now: float) -> None:
