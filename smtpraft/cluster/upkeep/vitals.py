@@ -31,9 +31,9 @@ STARVED_S: Final = 4  # such a node accepts more mail than it can deliver, even 
 # well again still takes mail within 10 s.
 REMEMBERED_S: Final = 7.0
 SLOW_REMEMBERED_S: Final = 10.0  # nodes that share a cause pause at different moments
-# For each late window, up to `SLOW_REMEMBERED_S`. Any busy node has a few, which must not hide a starved node.
+# For each late second, up to `SLOW_REMEMBERED_S`. Any busy node has a few, which must not hide a starved node.
 LATE_REMEMBERED_S: Final = 3.0
-STARVED_REMEMBERED_S: Final = 60.0  # as late; otherwise equal machines would be stalled in turn
+STARVED_REMEMBERED_S: Final = 60.0  # a starved node counts as late for this long, or equal machines would stall in turn
 
 
 class Vitals:
@@ -92,14 +92,15 @@ class Vitals:
     def _end_window(self, now: float, late_s: float) -> None:
         before, self._window = self._window, (now, self._runtime.cpu_s(), self._runtime.children_cpu_s(), late_s)
         length_s, own_s, children_s, delay_s = (end - start for start, end in zip(before, self._window, strict=True))
+        # A late loop ends its windows late. Beyond `PAUSE_S`, the process was paused.
+        counted_s = min(length_s, WINDOW_S + PAUSE_S)
         if delay_s > LATE_SHARE * length_s and own_s < CORE_SHARE * length_s:
             # Long before any node is starved, in case the cause is common to all.
-            self._late_until = min(max(self._late_until, now) + LATE_REMEMBERED_S, now + SLOW_REMEMBERED_S)
+            self._late_until = min(max(self._late_until, now) + counted_s * LATE_REMEMBERED_S, now + SLOW_REMEMBERED_S)
             if children_s < 0:
                 return  # a child has ended, so the children's time in this window is unknown
         starved = delay_s > STARVED_SHARE * length_s and own_s + children_s < CORE_SHARE * length_s
-        # A late loop ends its windows late. Beyond `PAUSE_S`, the process was paused.
-        self._spell_s = self._spell_s + min(length_s, WINDOW_S + PAUSE_S) if starved else 0.0
+        self._spell_s = self._spell_s + counted_s if starved else 0.0
         if self._spell_s >= STARVED_S:
             self._starved_at = now
             self.starved_s = max(self.starved_s, int(self._spell_s))

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from smtpraft.cluster.network.progress import Cause
-from smtpraft.cluster.upkeep.vitals import REMEMBERED_S, STARVED_S, Vitals
+from smtpraft.cluster.upkeep.vitals import REMEMBERED_S, Vitals
 
 
 class Machine:
@@ -88,13 +88,22 @@ def test_a_node_that_was_late_is_no_measure_for_others_for_a_while(late_s: float
     assert [machine.run(each).is_late for each in (8, 4, 44, 8)] == [at < remembered_s for at in (8, 12, 56, 64)]
 
 
-@pytest.mark.parametrize(("length_s", "late_s"), [(1, 0.3), (3, 1.0), (60, 1.0)])
-def test_one_late_second_or_pause_is_forgotten_before_another_node_could_be_found_starved(
-    length_s: float, late_s: float
+@pytest.mark.parametrize(("length_s", "late_s", "remembered_s"), [(1, 0.3, 3), (3, 1.0, 6), (60, 1.0, 6)])
+def test_one_late_second_or_one_pause_hides_a_starved_node_only_briefly(
+    length_s: float, late_s: float, remembered_s: int
 ) -> None:
     machine = Machine()
-    assert machine.run(length_s, step_s=length_s, late_s=late_s, cpu_s=0.05).is_late
-    assert not machine.run(STARVED_S).is_late
+    machine.run(length_s, step_s=length_s, late_s=late_s, cpu_s=0.05)
+    assert [machine.run(each).is_late for each in (remembered_s - 0.5, 1)] == [True, False]
+
+
+def test_nodes_that_were_paused_and_late_together_are_late_for_as_long_as_one_of_them_counts_as_starved() -> None:
+    starved, other = Machine(), Machine()
+    for machine, late_s in ((starved, 0.9), (other, 0.3)):
+        machine.run(5, step_s=5, late_s=1.0)
+        machine.run(2, step_s=1, late_s=late_s, cpu_s=0.05)
+    assert starved.vitals.starved_s
+    assert all(other.run(0.5).is_late or not starved.vitals.starved_s for _ in range(20) if starved.run(0.5))
 
 
 @pytest.mark.parametrize(("length_s", "between_s"), [(1, 0), (1, 1), (1, 2), (5, 0)])
