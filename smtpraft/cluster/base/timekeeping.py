@@ -2,9 +2,9 @@
 
 `clock.json` in the data directory records cluster time at one moment, with the host's uptime and wall clock. After a
 process restart, the uptime gives the exact elapsed time. After a reboot only the wall clock is left, and it may be
-wrong, so a leader in that position asks the members. A member that stayed up knows the time. If no such member answers,
-the leader uses the latest time that the wall clocks of a majority have reached. The file is optional: without it a node
-continues from the newest entry in its log.
+wrong, so a leader in that position asks the members. A member that has joined and stayed up knows the time. If none
+answers, the leader uses the latest time that the wall clocks of a majority have reached. The file is optional: without
+it a node continues from the newest entry in its log.
 """
 
 from __future__ import annotations

@@ -175,7 +175,7 @@ class Cluster:
         self.invariants.applying(process, entries)
         for entry in entries:
             if entry.at > new:
-                walls_s = (host.wall_s() for host in self.hosts.values())
+                walls_s = (self.hosts[node].wall_s() for node in self.founders)
                 self.clocks.stamped(entry.at, entry.stamp, self.timeline.now, walls_s)
             if entry.at > new and entry.kind == ENTRY_NORMAL and entry.payload:
                 match entry.payload[0]:

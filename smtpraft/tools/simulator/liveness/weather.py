@@ -14,7 +14,7 @@ SYNCS_US: Final = (20 * MS, 80 * MS, 150 * MS, 200 * MS, 300 * MS)
 BITS_PER_S: Final = (2_000_000, 10_000_000)
 DISTANCES_US: Final = (10 * MS, 25 * MS)  # one way; a longer distance needs longer timeouts
 _STALL_S: Final = snapshot_sender.STALL_S
-"""The product's value. `run.py` shortens it to less than one chunk of a snapshot takes on a narrow link."""
+"""The product's value. `run.py` shortens it to less than the time that one chunk needs on a narrow link."""
 
 
 def begin_weather(world: Cluster, random: Random) -> None:
