@@ -16,7 +16,6 @@ signed mail goes to a server without SMTPUTF8, a non-ASCII local part in `From:`
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final, NamedTuple
 
@@ -24,6 +23,7 @@ from smtpraft.delivery.content import header, mime
 from smtpraft.protocols.mail import mending
 from smtpraft.protocols.mail.body import survey
 from smtpraft.runtime.sandbox import InProcess, Sandbox
+from smtpraft.runtime.threads import in_parser_thread
 
 EXAMINED_ON_LOOP_BYTES_MAX: Final = 2 * 1024 * 1024  # takes 2 ms
 
@@ -170,7 +170,7 @@ async def examined(
 
     if is_quick_to_examine(content):
         return MailText(content, smtputf8, sandbox, sign_again)
-    return await asyncio.to_thread(examine)
+    return await in_parser_thread(examine)
 
 
 def is_quick_to_examine(content: Sequence[bytes]) -> bool:

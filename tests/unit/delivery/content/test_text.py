@@ -5,6 +5,7 @@ Results are read back with the standard library, which must find in them what it
 
 from __future__ import annotations
 
+import asyncio
 import email
 import email.policy
 import importlib.util
@@ -485,3 +486,12 @@ async def test_only_a_long_header_or_a_large_message_is_examined_in_a_thread(con
     monkeypatch.setattr(mending, "mended", lambda blocks: threads.append(threading.current_thread()) or blocks)
     assert (await examined(content)).unconverted.eight_bit
     assert (threads != [threading.current_thread()]) == in_thread
+
+
+async def test_long_headers_are_examined_one_at_a_time(monkeypatch) -> None:
+    """Several threads that hold the GIL in turn would keep the event loop from its heartbeats."""
+    threads, mended = set(), mending.mended
+    monkeypatch.setattr(mending, "mended", lambda content: threads.add(threading.get_ident()) or mended(content))
+    content = [(b"a" * 100 + b":\r\n") * 5000 + b"\r\nhello\r\n"]
+    await asyncio.gather(*(examined(content) for _ in range(12)))
+    assert len(threads) == 1
