@@ -79,7 +79,7 @@ class Succession:
         self._stalls.gave_up = now - self._gave_up_at < GAVE_UP_S
         penalty = _penalty(self._stalls.is_stalled, disk.short_of_room, self._stalls.gave_up)
         delay_s = penalty * PENALTY_TIMEOUTS * self._timeout_s
-        # Only once: if no other node has won by then, this one may be the only one that can.
+        # A deposed leader delays only its first campaign. If no other node has won by then, perhaps none can.
         if core.term == self._deposed_term and now - self._gave_up_at < self._deposed_s + self._timeout_s:
             delay_s = self._deposed_s
         if disk.state is DiskState.SLOW:  # a timeout that is shorter than the vote would only spoil the election

@@ -31,8 +31,9 @@ STARVED_S: Final = 4  # such a node accepts more mail than it can deliver, even 
 # well again still takes mail within 10 s.
 REMEMBERED_S: Final = 7.0
 SLOW_REMEMBERED_S: Final = 10.0  # nodes that share a cause pause at different moments
-# For each late second, up to `SLOW_REMEMBERED_S`. Any busy node has a few, which must not hide a starved node.
-LATE_REMEMBERED_S: Final = 3.0
+# Lateness is remembered for this many times its length, up to `SLOW_REMEMBERED_S`. Any busy node is late for a second
+# now and then, and that must not hide a starved node for long.
+LATE_MEMORY_FACTOR: Final = 3.0
 STARVED_REMEMBERED_S: Final = 60.0  # a starved node counts as late for this long, or equal machines would stall in turn
 
 
@@ -96,7 +97,7 @@ class Vitals:
         counted_s = min(length_s, WINDOW_S + PAUSE_S)
         if delay_s > LATE_SHARE * length_s and own_s < CORE_SHARE * length_s:
             # Long before any node is starved, in case the cause is common to all.
-            self._late_until = min(max(self._late_until, now) + counted_s * LATE_REMEMBERED_S, now + SLOW_REMEMBERED_S)
+            self._late_until = min(max(self._late_until, now) + counted_s * LATE_MEMORY_FACTOR, now + SLOW_REMEMBERED_S)
             if children_s < 0:
                 return  # a child has ended, so the children's time in this window is unknown
         starved = delay_s > STARVED_SHARE * length_s and own_s + children_s < CORE_SHARE * length_s
