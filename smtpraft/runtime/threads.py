@@ -1,4 +1,4 @@
-"""Thread pools: those that start all their threads up front, and the one thread that parses large messages.
+"""Thread pools that start all their threads up front.
 
 The standard library's pool starts a thread when work is submitted. If the system has run out of threads by then,
 `submit` raises, which would stop the node.
@@ -6,14 +6,8 @@ The standard library's pool starts a thread when work is submitted. If the syste
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from functools import cache
 from threading import Barrier
-from typing import TypeVar
-
-_T = TypeVar("_T")
 
 
 def started_pool(count: int, name: str) -> ThreadPoolExecutor:
@@ -33,17 +27,3 @@ def started_pool(count: int, name: str) -> ThreadPoolExecutor:
         raise
     met.wait()
     return pool
-
-
-async def in_parser_thread(parse: Callable[[], _T]) -> _T:
-    """Run work on a message that takes too long for the event loop, one message at a time.
-
-    A search in a long header holds the GIL for milliseconds. After each system call, the loop may wait for one search
-    of every such thread. A few of them would delay a leader's heartbeats by an election timeout.
-    """
-    return await asyncio.get_running_loop().run_in_executor(_parser_thread(), parse)
-
-
-@cache
-def _parser_thread() -> ThreadPoolExecutor:
-    return ThreadPoolExecutor(1, "smtpraft-parser")

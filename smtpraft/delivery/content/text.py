@@ -16,6 +16,8 @@ signed mail goes to a server without SMTPUTF8, a non-ASCII local part in `From:`
 
 from __future__ import annotations
 
+import asyncio
+import threading
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final, NamedTuple
 
@@ -23,12 +25,14 @@ from smtpraft.delivery.content import header, mime
 from smtpraft.protocols.mail import mending
 from smtpraft.protocols.mail.body import survey
 from smtpraft.runtime.sandbox import InProcess, Sandbox
-from smtpraft.runtime.threads import in_parser_thread
 
 EXAMINED_ON_LOOP_BYTES_MAX: Final = 2 * 1024 * 1024  # takes 2 ms
 
 _NONE: Final = mime.ContentLimits()
 _IN_PROCESS: Final = InProcess()
+# A search in a long header holds the GIL for milliseconds. After each system call, the event loop may wait for one
+# search of every such thread. A few of them would delay a leader's heartbeats by an election timeout.
+_ONE_AT_A_TIME: Final = threading.Lock()
 
 SignAgain = Callable[[Sequence[bytes], Sequence[bytes]], Awaitable[Sequence[bytes]]]
 """Takes a message and its converted form, and returns that form with our signatures renewed."""
@@ -164,13 +168,14 @@ async def examined(
     """Return a `MailText`. A large message, or one with a long header, is examined in a thread: that takes a while."""
 
     def examine() -> MailText:
-        text = MailText(content, smtputf8, sandbox, sign_again)
-        _ = text.unconverted
+        with _ONE_AT_A_TIME:
+            text = MailText(content, smtputf8, sandbox, sign_again)
+            _ = text.unconverted
         return text
 
     if is_quick_to_examine(content):
         return MailText(content, smtputf8, sandbox, sign_again)
-    return await in_parser_thread(examine)
+    return await asyncio.to_thread(examine)
 
 
 def is_quick_to_examine(content: Sequence[bytes]) -> bool:

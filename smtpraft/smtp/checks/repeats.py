@@ -14,6 +14,7 @@ Nodes of different releases must agree on a fingerprint, or a repeat during an u
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 import re
 import struct
@@ -24,7 +25,6 @@ import msgspec
 
 from smtpraft.features import Feature
 from smtpraft.protocols.mail.header import COLON, NAME, VALUE
-from smtpraft.runtime.threads import in_parser_thread
 from smtpraft.smtp.checks.chain import PASS, SmtpCheck, Verdict
 from smtpraft.smtp.fastpath_limits import FastPathLimits
 from smtpraft.smtp.state import Client, Transaction
@@ -71,7 +71,7 @@ class RepeatKey(SmtpCheck):
         is_small = envelope.size_bytes <= ON_LOOP_BYTES_MAX
         if is_small and sum(block.count(b":") + block.count(b"\n--") for block in blocks) <= ON_LOOP_STEPS_MAX:
             return note()
-        return in_parser_thread(note)
+        return asyncio.to_thread(note)
 
 
 def _given_envelope(client: Client, envelope: Transaction) -> bytes:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
+import threading
 from collections.abc import Iterator
 from typing import Any
 
@@ -13,6 +15,7 @@ from hypothesis import strategies as st
 from smtpraft.config import RuleSettings
 from smtpraft.features import Feature
 from smtpraft.policy.recipients.result import RecipientAnswer
+from smtpraft.smtp.checks import repeats
 from smtpraft.smtp.checks.repeats import BOUNDARIES_MAX, fingerprint_of
 from tests.rig.parts.people import ANN, People
 from tests.rig.parts.session import SessionClient, codes
@@ -235,3 +238,23 @@ async def test_a_long_message_counts_to_its_last_byte() -> None:
         for text, end in ((MESSAGE, b"1\r\n"), (render("-2")[0], b"1\r\n"), (MESSAGE, b"2\r\n"))
     ]
     assert found[0] == found[1] != found[2]
+
+
+async def test_a_slow_fingerprint_delays_no_other_client(monkeypatch) -> None:
+    text, began, may_end = MESSAGE + b"a line\r\n" * 20_000, threading.Event(), threading.Event()
+
+    def slow_once(*given) -> bytes:
+        if not began.is_set():
+            began.set()
+            may_end.wait(60)
+        return fingerprint_of(*given)
+
+    monkeypatch.setattr(repeats, "fingerprint_of", slow_once)
+    slow = asyncio.create_task(submitted(await greeted(), text=text))
+    try:
+        await until(began.is_set)
+        other = await submitted(await greeted(), text=text)
+        assert not slow.done()
+    finally:
+        may_end.set()
+    assert await slow == other

@@ -36,7 +36,6 @@ from smtpraft.protocols.dns import spf
 from smtpraft.protocols.dns.resolver import Kind, Resolver
 from smtpraft.protocols.mail.hostdomain import HOSTNAME_DEFAULT
 from smtpraft.protocols.mail.mailbox import dns_name
-from smtpraft.runtime.threads import in_parser_thread
 
 WAIT_S: Final = 10.0  # for DNS after the final dot; with a greylist, also for SPF at MAIL
 ALIGNMENT_SHARE: Final = 0.25
@@ -127,7 +126,7 @@ class _Session(FilterSession):
 async def _reading(read: Callable[[bytes, str], _T], content: bytes, authserv_id: str) -> _T:
     if len(content) <= ON_LOOP_BYTES_MAX:
         return read(content, authserv_id)
-    return await in_parser_thread(lambda: read(content, authserv_id))
+    return await asyncio.to_thread(read, content, authserv_id)
 
 
 def _read(content: bytes, authserv_id: str) -> tuple[list[DkimResult | PendingSignature], AuthorDomains, bytes]:

@@ -11,6 +11,7 @@ import email.policy
 import importlib.util
 import itertools
 import threading
+import time
 from email.header import decode_header
 from email.message import Message
 from pathlib import Path
@@ -490,8 +491,16 @@ async def test_only_a_long_header_or_a_large_message_is_examined_in_a_thread(con
 
 async def test_long_headers_are_examined_one_at_a_time(monkeypatch) -> None:
     """Several threads that hold the GIL in turn would keep the event loop from its heartbeats."""
-    threads, mended = set(), mending.mended
-    monkeypatch.setattr(mending, "mended", lambda content: threads.add(threading.get_ident()) or mended(content))
+    inside, counts, mended = set(), [], mending.mended
+
+    def counted(content):
+        inside.add(threading.get_ident())
+        time.sleep(0.005)  # lets the other threads run
+        counts.append(len(inside))
+        inside.remove(threading.get_ident())
+        return mended(content)
+
+    monkeypatch.setattr(mending, "mended", counted)
     content = [(b"a" * 100 + b":\r\n") * 5000 + b"\r\nhello\r\n"]
     await asyncio.gather(*(examined(content) for _ in range(12)))
-    assert len(threads) == 1
+    assert counts == [1] * 12
