@@ -183,6 +183,8 @@ HAS_SOURCE = {
     "waits waits silent": False,
     "waits waits down": False,
     "waits waits waits": False,
+    "waits silent silent sound sound": True,
+    "waits waits waits silent silent": False,
 }
 """By the state of each node: True if a snapshot can come. A silent node promises one, and sends nothing."""
 
@@ -202,7 +204,7 @@ QUICK = {
     [pytest.param(*case, marks=() if case in QUICK else pytest.mark.slow) for case in product(WAY_BACK, HAS_SOURCE)],
 )
 def test_every_wait_for_a_snapshot_has_a_way_out(scene, why, states):
-    scene = scene()
+    scene = scene(nodes=len(states.split()))
     state_of = dict(zip(scene.hosts, states.split(), strict=True))
     for host in (host for host, state in state_of.items() if state == "behind"):
         scene.leave_behind(host)

@@ -303,8 +303,10 @@ class Rebuild:
         )
         offers: dict[NodeId, SnapshotOffer] = {}
         problems: list[str] = []
+        # All silent members pause together. If they took turns, one would always promise, and the wait would never end.
+        paused_until = max(self._silent_at.values(), default=-inf) + SILENT_S
         for peer in peers:
-            if host.now() - self._silent_at.get(peer, -inf) < SILENT_S:
+            if peer in self._silent_at and host.now() < paused_until:
                 offers[peer] = SnapshotOffer("the one that it promised has not arrived")
             elif is_older(host, peer):
                 offers[peer] = SnapshotOffer("its release is too old: upgrade it")
