@@ -225,6 +225,7 @@ def _on_the_loop(message: bytes) -> None:
     author_domain(message)
     suits_all([message])
     lines.any_long(mending.mended([message]))
+    mending.delivered_end(message)  # unlike `mended` it has no quick path, so their patterns run at both sizes
     authors_of(message)
 
 
