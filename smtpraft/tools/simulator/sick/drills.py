@@ -21,6 +21,7 @@ from smtpraft.cluster.base.machine import StateDamaged
 from smtpraft.cluster.base.queries import NO_ARGUMENTS
 from smtpraft.cluster.base.repairs import REBUILD
 from smtpraft.cluster.replication.link_test import TEST_S
+from smtpraft.cluster.upkeep.vitals import STARVED_REMEMBERED_S
 from smtpraft.tools.simulator.cluster import Cluster
 from smtpraft.tools.simulator.host import Host
 from smtpraft.tools.simulator.mail.checker import SentMessage
@@ -83,6 +84,8 @@ class SickDrills:
     def _sicken_one(self, kind: str) -> None:
         world = self._world
         self._wait_well()
+        if kind == "starved":  # a node is blamed only if most others have not been starved for this long
+            world.poll(round(STARVED_REMEMBERED_S * S), lambda: not any(map(_counts_as_late, self._hosts)))
         down = self._take_down(self._random.sample(self._hosts, self._random.choice((0, 0, 0, 1))))
         self._probe(2)
         up = [host for host in self._hosts if host not in down]
@@ -242,6 +245,10 @@ class SickDrills:
     def _wait_well(self) -> None:
         self._world.wait(2 * S)  # until a node has learnt that its session has ended
         wait_ready(self._world, self._hosts)
+
+
+def _counts_as_late(host: Host) -> bool:
+    return host.process is not None and host.process.stalls._vitals.is_late
 
 
 def _says_healthy(host: Host) -> bool:
