@@ -44,9 +44,13 @@ class Damage:
 
     def is_there(self) -> bool:
         """True unless the node has since written the page again, or replaced its database."""
+        return not self._is_in_wal() and self.is_in_file()  # in this order, because a checkpoint may come between
+
+    def is_in_file(self) -> bool:
+        """True if the database file has the damage. A frame in SQLite's own log may hide it, for good or for now."""
         with contextlib.suppress(FileNotFoundError), self.database.open("rb") as file:
             file.seek((self.number - 1) * len(self.content))
-            return file.read(len(self.content)) == self.content and not self._is_in_wal()
+            return file.read(len(self.content)) == self.content
         return False
 
     def _is_in_wal(self) -> bool:

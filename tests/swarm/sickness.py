@@ -155,9 +155,9 @@ class Sicknesses:
             return min(accepted_s(), default=sickness.began_s)
         if self._damage is None:
             return sickness.began_s
-        while (is_there := self._damage.is_there()) and time.monotonic() < self._scrub_s:
+        while self._damage.is_in_file() and time.monotonic() < self._scrub_s:
             time.sleep(0.2)
-        if not is_there:  # a node that catches up by a snapshot replaces its database too, and never sees the damage
+        if not self._damage.is_there():  # a node that catches up by a snapshot never sees the damage
             is_found = b"damage" in node.log.read_bytes()[self._logged_bytes :]
             return time.monotonic() if is_found else math.inf
         return max(self._scrub_s, sickness.began_s)
