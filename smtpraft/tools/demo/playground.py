@@ -150,7 +150,7 @@ Type these in another terminal:
      {commands["send"]}
   2. Kill the leader. It comes back after {DOWN_S:.0f} s.
      {commands["kill"]}
-  3. See where the message went, or search for its address on the status page.
+  3. After a few seconds, see where the message went, or search for its address on the status page.
      {commands["trace"]}
 
 Ctrl-C stops the cluster."""
