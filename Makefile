@@ -70,8 +70,8 @@ rota: .venv/.test
 	@$(BIN)/python -m tests.rota $(SLICE)
 
 # Every check that has not yet passed on this code, one after the other. As root on Debian; it takes hours.
-test-all: .venv/.test
-	@$(BIN)/python -m tests.everything
+test-all: .venv/.test ops-programs
+	@$(BIN)/python -m tests.everything $(ARGS)
 
 # The long forms, and the fault tests whose turn it is not, with or without workers.
 test-slow: .venv/.test

@@ -1,7 +1,8 @@
 """`make test-all`: runs all that must pass before a release, one piece at a time, and records the results.
 
-The record, `build/test-all.json`, lists the runs of each piece. A run counts until the piece's definition or a file
-that the piece depends on changes (`depends_on`). No piece depends on documents.
+The record, `.ci/test-all.json`, lists the runs of each piece. A run counts until the piece's definition or a file
+that the piece depends on changes (`depends_on`). No piece depends on documents. The record is in git, so that another
+machine can go on, and a release carries its results. `ARGS='NAME …'` runs only these pieces, in that order.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ import msgspec
 
 from tests import rota
 
-RECORD: Final = Path("build", "test-all.json")
+RECORD: Final = Path(".ci", "test-all.json")
 DOCUMENTS: Final = ("*.md", "docs/*.png", "*.svg", "benches/figures.json")
 NARROWING: Final = (
     *("ARGS", "TESTS", "MAKEFLAGS", "PYTEST_ADDOPTS"),
@@ -62,8 +63,9 @@ def depends_on(piece: rota.Slice, path: str) -> bool:
 
 
 def read_files(root: Path) -> dict[str, str]:
-    """Return a digest of each file that git does not ignore, committed or not, except documents."""
-    command = ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard", *(f":!{d}" for d in DOCUMENTS)]
+    """Return a digest of each file that git does not ignore, committed or not, except documents and the record."""
+    left_out = (f":!{pattern}" for pattern in (*DOCUMENTS, RECORD))
+    command = ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard", *left_out]
     names = sorted(map(os.fsdecode, subprocess.check_output(command, cwd=root).split(b"\0")))
     return {name: hashlib.sha256((root / name).read_bytes()).hexdigest() for name in names if (root / name).is_file()}
 
@@ -89,7 +91,7 @@ def run_all(root: Path, pieces: Sequence[rota.Slice], run: Callable[[rota.Slice]
             print(f"test-all: the code changed during `{piece.name}`. See `git status`, then run this again")
             return 1
         record.setdefault(piece.name, []).append(result)
-        file.with_suffix(".new").write_bytes(msgspec.json.format(msgspec.json.encode(record)))
+        file.with_suffix(".new").write_bytes(msgspec.json.format(msgspec.json.encode(record)) + b"\n")
         file.with_suffix(".new").replace(file)
         verdict = f"{'FAILED' if result.status else 'passed'} after {result.seconds} s"
         print(f"test-all: {number} of {len(left)}: {piece.name} {verdict}", flush=True)
@@ -128,12 +130,15 @@ def _summarise(record: Mapping[str, Sequence[Run]], digests: Mapping[str, str]) 
 if __name__ == "__main__":
     if os.geteuid() != 0 or not (rota.ROOT / ".git").exists():
         sys.exit("make test-all installs programs and builds earlier releases: run it as root, in a git clone")
+    known = {each.name: each for each in rota.read().everything()}
+    if unknown := [name for name in sys.argv[1:] if name not in known]:
+        sys.exit(f"test-all has no piece {unknown[0]!r}. Choose from: {', '.join(known)}")
     for name in NARROWING:
         os.environ.pop(name, None)
     os.environ[rota.TURN_VARIABLE] = "0"  # else a commit between two runs could swap the halves of the fault tests
     try:
         with tempfile.TemporaryDirectory(prefix="smtpraft-packages-") as packages:
             os.environ[rota.PACKAGES_VARIABLE] = packages
-            sys.exit(run_all(rota.ROOT, rota.read().everything(), rota.run))
+            sys.exit(run_all(rota.ROOT, [known[name] for name in sys.argv[1:] or known], rota.run))
     except KeyboardInterrupt:
         sys.exit("test-all: interrupted. `make test-all` goes on from here")

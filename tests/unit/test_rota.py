@@ -15,6 +15,7 @@ from tests.rota import ROOT, Rota, Slice, matches, workers_in_turn
 from tests.suites import COLLECTED, LONGEST_FIRST, suite_of, takes_turns
 
 Tests = Mapping[str, frozenset[str]]
+COMMIT = ("git", "-c", "user.name=a", "-c", "user.email=a@example.org", "commit", "--no-gpg-sign", "-qmx")
 
 pytestmark = pytest.mark.skipif(not rota.FILE.exists(), reason="not in a tree of the source")
 
@@ -74,7 +75,6 @@ def test_a_forgotten_test_a_stale_pattern_an_overlap_and_a_missing_short_form_ar
 def clone(tmp_path):
     needed("git", "git")
     subprocess.run(["git", "init", "-q", tmp_path], check=True)
-    (tmp_path / ".gitignore").write_text("/build/\n")
     return tmp_path
 
 
@@ -82,12 +82,11 @@ def test_each_commit_gives_the_next_slice_its_turn_and_a_shallow_clone_goes_by_t
     clone, tmp_path_factory, monkeypatch
 ) -> None:
     monkeypatch.delenv(rota.TURN_VARIABLE, raising=False)
-    commit = ["git", "-c", "user.name=a", "-c", "user.email=a@example.org", "commit", "--no-gpg-sign", "--allow-empty"]
     plan = Rota(tuple(map(Slice, "abc")), {}, long_slices=(Slice("long"),))
     for name in "abca":
         monkeypatch.setattr(rota, "ROOT", clone)
         assert plan.slice().name == name
-        subprocess.run([*commit, "-qmx"], cwd=clone, check=True)
+        subprocess.run([*COMMIT, "--allow-empty"], cwd=clone, check=True)
         shallow = tmp_path_factory.mktemp("shallow")
         subprocess.run(["git", "clone", "-q", "--depth=1", clone.as_uri(), shallow], check=True)
         monkeypatch.setattr(rota, "ROOT", shallow)
@@ -187,8 +186,18 @@ def test_a_test_that_is_edited_during_another_piece_ends_only_its_own_result(clo
     assert capsys.readouterr().out.splitlines()[-1].startswith("test-all: 2 of 3 pieces have passed")
 
 
+def test_another_clone_goes_on_with_the_committed_record(clone, tmp_path_factory) -> None:
+    (clone / ".gitignore").write_text("/build/\n")
+    pieces, other, ran = [Slice("a", reads=(".ci/",)), Slice("b")], tmp_path_factory.mktemp("other"), []
+    assert run_all(clone, pieces[:1], lambda _: 0) == 0
+    for command in (["git", "add", "."], COMMIT, ["git", "clone", "-q", ".", other]):
+        subprocess.run(command, cwd=clone, check=True)
+    assert run_all(other, pieces, lambda piece: ran.append(piece.name) or 0) == 0
+    assert ran == ["b"]
+
+
 def test_a_record_of_another_form_counts_as_empty(clone) -> None:
-    (clone / "build").mkdir()
+    (clone / RECORD).parent.mkdir()
     (clone / RECORD).write_text('{"digest": {"a": [0]}}')
     assert run_all(clone, [Slice("a")], lambda _: 1) == 1
 
