@@ -377,7 +377,7 @@ def run_tests(binaries: Path, here: Path, *chosen: str) -> str:
     for name in ("tests", "benches", "docs", "deploy"):
         shutil.copytree(ROOT / name, here / name, ignore=shutil.ignore_patterns("__pycache__"))
     shutil.copyfile(ROOT / "pyproject.toml", here / "pyproject.toml")
-    command = ("-m", "pytest", "-q", "-p", "no:cacheprovider", *chosen)
+    command = ("-m", "pytest", "-q", "-p", "no:cacheprovider", "--numprocesses=2", "--dist=loadfile", *chosen)
     return run(binaries / "python", *command, cwd=here).strip().splitlines()[-1]
 
 
