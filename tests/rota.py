@@ -12,9 +12,10 @@ import shutil
 import subprocess
 import sys
 import tomllib
+from collections.abc import Sequence
 from functools import cache
 from pathlib import Path
-from typing import Final
+from typing import Final, Literal
 
 import msgspec
 
@@ -24,6 +25,11 @@ TURN_VARIABLE: Final = "SMTPRAFT_TURN"
 PACKAGES_VARIABLE: Final = "SMTPRAFT_SHARED_PACKAGES"
 """A folder in which the pieces of one `make test-all` share the Debian packages, so that only the first builds them."""
 _REQUIRE: Final = "SMTPRAFT_REQUIRE_PROGRAMS"
+_PARALLEL: Final = {
+    "": (),
+    "files": ("--numprocesses=2", "--dist=loadfile"),
+    "tests": ("--numprocesses=2", "--dist=worksteal"),
+}
 
 
 class Slice(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -35,6 +41,8 @@ class Slice(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     environment: dict[str, str] = {}
     reads: tuple[str, ...] = ()
     covered_by: str = ""
+    merges: tuple[str, ...] = ()
+    parallel: Literal["", "files", "tests"] = ""
 
     def has(self, test_id: str) -> bool:
         """True if one of the slice's patterns matches the test."""
@@ -60,17 +68,30 @@ class Rota(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             for name, reads in self.whole_targets.items()
         ]
         long_forms = [Slice(long, tests=(long,)) for long in self.before_release]
-        return [*targets, *self.slices, *self.long_slices, *long_forms]
+        named = {each.name: each for each in (*self.slices, *self.long_slices, *long_forms)}
+        long_slices = [_merged(each, [named[name] for name in each.merges]) for each in self.long_slices]
+        return [*targets, *self.slices, *long_slices, *long_forms]
 
     def everything(self) -> list[Slice]:
-        """Return the pieces that must pass before a release: those that no other piece covers."""
-        return [each for each in self.pieces() if not each.covered_by]
+        """Return the pieces that must pass before a release: those that no other piece covers or merges."""
+        merged = {name for each in self.long_slices for name in each.merges}
+        return [each for each in self.pieces() if not each.covered_by and each.name not in merged]
 
     def slice(self, name: str | None = None) -> Slice:
         """Return the named piece; without a name, the slice whose turn it is."""
         if name is None:
             return self.slices[turn() % len(self.slices)]
         return {each.name: each for each in self.pieces()}[name]
+
+
+def _merged(whole: Slice, parts: Sequence[Slice]) -> Slice:
+    """Return `whole` with the targets, tests and reads of `parts` added."""
+    assert all(each.environment == whole.environment for each in parts), f"{whole.name} merges other environments"
+    joined = {
+        field: tuple(dict.fromkeys(value for each in (whole, *parts) for value in getattr(each, field)))
+        for field in ("make", "tests", "reads")
+    }
+    return msgspec.structs.replace(whole, **joined)
 
 
 def read() -> Rota:
@@ -110,9 +131,10 @@ def commands(chosen: Slice) -> list[list[str]]:
     """Return the commands that run a slice."""
     found = [["make", "--no-print-directory", target] for target in chosen.make]
     if chosen.tests:
-        files = dict.fromkeys(pattern.partition("::")[0] for pattern in chosen.tests)
+        files = sorted({pattern.partition("::")[0] for pattern in chosen.tests})
         paths = [os.path.dirname(file) if "*" in file else file for file in files]
-        found.append([sys.executable, "-m", "pytest", "-m", "", "--slice", chosen.name, "--durations=5", *paths])
+        options = ("-m", "", "--slice", chosen.name, "--durations=5", *_PARALLEL[chosen.parallel])
+        found.append([sys.executable, "-m", "pytest", *options, *paths])
     return found
 
 

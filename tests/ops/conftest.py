@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import fcntl
 import os
 import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
@@ -29,16 +31,25 @@ def package(tmp_path_factory: pytest.TempPathFactory) -> Path:
     if given := os.environ.get("SMTPRAFT_DEB"):
         return Path(given)
     directory = Path(os.environ.get(PACKAGES_VARIABLE) or tmp_path_factory.mktemp("packages"), "built")
-    if not directory.exists():
-        out = directory.with_name("building")  # dist/ may hold a release
-        command = [sys.executable, "-m", "release.deb", "--source", f"--out={out}"]
-        done = subprocess.run(
-            command, cwd=ROOT, env=fetching(), capture_output=True, text=True, check=False, timeout=900
-        )
-        assert done.returncode == 0, done.stdout + done.stderr
-        out.rename(directory)
+    with _only_builder():
+        if not directory.exists():
+            out = directory.with_name("building")  # dist/ may hold a release
+            command = [sys.executable, "-m", "release.deb", "--source", f"--out={out}"]
+            done = subprocess.run(
+                command, cwd=ROOT, env=fetching(), capture_output=True, text=True, check=False, timeout=900
+            )
+            assert done.returncode == 0, done.stdout + done.stderr
+            out.rename(directory)
     (made,) = directory.glob("smtpraft_*.deb")
     return made
+
+
+@contextmanager
+def _only_builder() -> Iterator[None]:
+    """Wait until no other process of pytest builds this tree: they would share `build/`."""
+    with (ROOT / "setup.py").open() as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        yield
 
 
 def plain_package(variable: str, source: Path, directory: Path, *options: str) -> Path:
@@ -62,7 +73,8 @@ def plain_package(variable: str, source: Path, directory: Path, *options: str) -
 def package_13(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The package for Debian 13: SMTPRAFT_DEB_13 in the environment, else made of this tree, in pure Python."""
     directory = tmp_path_factory.mktemp("debian-13")
-    return plain_package("SMTPRAFT_DEB_13", ROOT, directory, "--debian=13", f"--out={directory}")
+    with _only_builder():
+        return plain_package("SMTPRAFT_DEB_13", ROOT, directory, "--debian=13", f"--out={directory}")
 
 
 @pytest.fixture(scope="module")

@@ -221,6 +221,14 @@ def test_a_slice_that_test_all_leaves_out_is_covered_by_one_that_it_runs() -> No
     assert {each.covered_by for each in plan.pieces()} <= {"", *(each.name for each in plan.everything())}
 
 
+def test_a_merged_piece_takes_the_place_of_its_parts_with_all_their_tests() -> None:
+    parts = (Slice("a", ("programs",), ("a.py",), reads=("x/",)), Slice("b", ("programs",), ("b.py",)), Slice("c"))
+    plan = Rota(parts, {}, long_slices=(Slice("both", merges=("a", "b")),))
+    both = Slice("both", ("programs",), ("a.py", "b.py"), reads=("x/",), merges=("a", "b"))
+    assert plan.everything() == [parts[2], both]
+    assert plan.slice("a") == parts[0]
+
+
 def test_what_a_piece_reads_exists() -> None:
     assert [path for each in rota.read().pieces() for path in each.reads if not (ROOT / path).exists()] == []
 
