@@ -101,8 +101,10 @@ def run_all(root: Path, pieces: Sequence[rota.Slice], run: Callable[[rota.Slice]
 def _read_record(file: Path) -> dict[str, list[Run]]:
     try:
         return msgspec.json.decode(file.read_bytes(), type=dict[str, list[Run]])
-    except (FileNotFoundError, msgspec.DecodeError):
+    except FileNotFoundError:
         return {}
+    except msgspec.DecodeError as error:
+        sys.exit(f"test-all: cannot read {RECORD}: {error}. Mend it, or delete it to run all pieces again")
 
 
 def _passes(runs: Sequence[Run], current: str) -> list[Run]:
@@ -130,6 +132,8 @@ def _summarise(record: Mapping[str, Sequence[Run]], digests: Mapping[str, str]) 
 if __name__ == "__main__":
     if os.geteuid() != 0 or not (rota.ROOT / ".git").exists():
         sys.exit("make test-all installs programs and builds earlier releases: run it as root, in a git clone")
+    if subprocess.call(["unshare", "--net", "--pid", "--fork", "--mount-proc", "--cgroup", "true"]):
+        sys.exit("make test-all needs namespaces, or it would record skipped tests as passed: use a virtual machine")
     known = {each.name: each for each in rota.read().everything()}
     if unknown := [name for name in sys.argv[1:] if name not in known]:
         sys.exit(f"test-all has no piece {unknown[0]!r}. Choose from: {', '.join(known)}")

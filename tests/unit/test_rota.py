@@ -196,10 +196,12 @@ def test_another_clone_goes_on_with_the_committed_record(clone, tmp_path_factory
     assert ran == ["b"]
 
 
-def test_a_record_of_another_form_counts_as_empty(clone) -> None:
+def test_a_record_with_a_merge_conflict_is_not_overwritten(clone) -> None:
     (clone / RECORD).parent.mkdir()
-    (clone / RECORD).write_text('{"digest": {"a": [0]}}')
-    assert run_all(clone, [Slice("a")], lambda _: 1) == 1
+    (clone / RECORD).write_text("<<<<<<< HEAD")
+    with pytest.raises(SystemExit, match="cannot read"):
+        run_all(clone, [Slice("a")], lambda _: 0)
+    assert (clone / RECORD).read_text() == "<<<<<<< HEAD"
 
 
 def test_a_check_during_which_the_code_changed_is_not_recorded(clone) -> None:
