@@ -17,8 +17,8 @@ signed mail goes to a server without SMTPUTF8, a non-ASCII local part in `From:`
 from __future__ import annotations
 
 import asyncio
-import threading
 from collections.abc import Awaitable, Callable, Sequence
+from functools import lru_cache
 from typing import Final, NamedTuple
 
 from smtpraft.delivery.content import header, mime
@@ -30,9 +30,6 @@ EXAMINED_ON_LOOP_BYTES_MAX: Final = 2 * 1024 * 1024  # takes 2 ms
 
 _NONE: Final = mime.ContentLimits()
 _IN_PROCESS: Final = InProcess()
-# A search in a long header holds the GIL for milliseconds. After each system call, the event loop may wait for one
-# search of every such thread. A few of them would delay a leader's heartbeats by an election timeout.
-_ONE_AT_A_TIME: Final = threading.Lock()
 
 SignAgain = Callable[[Sequence[bytes], Sequence[bytes]], Awaitable[Sequence[bytes]]]
 """Takes a message and its converted form, and returns that form with our signatures renewed."""
@@ -168,14 +165,24 @@ async def examined(
     """Return a `MailText`. A large message, or one with a long header, is examined in a thread: that takes a while."""
 
     def examine() -> MailText:
-        with _ONE_AT_A_TIME:
-            text = MailText(content, smtputf8, sandbox, sign_again)
-            _ = text.unconverted
+        text = MailText(content, smtputf8, sandbox, sign_again)
+        _ = text.unconverted
         return text
 
     if is_quick_to_examine(content):
         return MailText(content, smtputf8, sandbox, sign_again)
-    return await asyncio.to_thread(examine)
+    async with _examining(asyncio.get_running_loop()):
+        return await asyncio.to_thread(examine)
+
+
+@lru_cache(maxsize=1)
+def _examining(loop: asyncio.AbstractEventLoop) -> asyncio.Lock:
+    """Return the lock that allows at most one examination in each pass of `loop`.
+
+    A search in a long header holds the GIL for milliseconds, and the loop may wait for one after each system call.
+    Examinations that followed each other at once would stretch a pass beyond an election timeout.
+    """
+    return asyncio.Lock()
 
 
 def is_quick_to_examine(content: Sequence[bytes]) -> bool:

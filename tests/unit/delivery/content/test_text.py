@@ -489,18 +489,14 @@ async def test_only_a_long_header_or_a_large_message_is_examined_in_a_thread(con
     assert (threads != [threading.current_thread()]) == in_thread
 
 
-async def test_long_headers_are_examined_one_at_a_time(monkeypatch) -> None:
-    """Several threads that hold the GIL in turn would keep the event loop from its heartbeats."""
-    inside, counts, mended = set(), [], mending.mended
-
-    def counted(content):
-        inside.add(threading.get_ident())
-        time.sleep(0.005)  # lets the other threads run
-        counts.append(len(inside))
-        inside.remove(threading.get_ident())
-        return mended(content)
-
-    monkeypatch.setattr(mending, "mended", counted)
-    content = [(b"a" * 100 + b":\r\n") * 5000 + b"\r\nhello\r\n"]
-    await asyncio.gather(*(examined(content) for _ in range(12)))
-    assert counts == [1] * 12
+async def test_at_most_one_long_header_is_examined_in_each_pass_of_the_loop(monkeypatch) -> None:
+    """Threads that hold the GIL in turn would keep the event loop from its heartbeats."""
+    passes, begun_in, mended = 0, [], mending.mended
+    monkeypatch.setattr(mending, "mended", lambda content: begun_in.append(passes) or mended(content))
+    content = [(b"a" * 100 + b":\r\n") * 200 + b"\r\nhello\r\n"]
+    work = asyncio.gather(*(examined(content) for _ in range(12)))
+    while not work.done():
+        time.sleep(0.005)  # noqa: ASYNC251 - a long pass
+        await asyncio.sleep(0)
+        passes += 1
+    assert len(await work) == len(set(begun_in)) == 12
