@@ -8,12 +8,17 @@ import secrets
 import sys
 import time
 from collections.abc import Sequence
+from concurrent.futures import Executor, ProcessPoolExecutor
+from functools import partial
 from random import Random
+from typing import Final
 
-from tests.rig.growth import TEXT, Parser, search, shapes
+from tests.rig.growth import TEXT, Parser, Result, search, shapes
 
 from .parsers import PARSERS
 from .subjects import SUBJECTS, run
+
+PROCESSES: Final = 2
 
 
 def main() -> None:
@@ -28,30 +33,38 @@ def main() -> None:
     seed = secrets.randbits(32) if arguments.seed is None else arguments.seed
     only = arguments.only or [*SUBJECTS, "slow"]
     print(f"fuzz: seed {seed}", flush=True)
-    if subjects := [name for name in SUBJECTS if name in only]:
-        _compare(subjects, seed, arguments.inputs)
-    if parsers := [name for name in PARSERS if name in only or "slow" in only]:
-        _search(parsers, seed, arguments.shapes)
+    with ProcessPoolExecutor(PROCESSES) as pool:
+        if subjects := [name for name in SUBJECTS if name in only]:
+            _compare(pool, subjects, seed, arguments.inputs)
+        if parsers := [name for name in PARSERS if name in only or "slow" in only]:
+            _search(pool, parsers, seed, arguments.shapes)
 
 
-def _compare(subjects: Sequence[str], seed: int, total: int) -> None:
-    for place, subject in enumerate(subjects):
-        inputs = total * (place + 1) // len(subjects) - total * place // len(subjects)
-        began = time.monotonic()
-        for _ in run(subject, seed, inputs):
-            pass
-        print(f"fuzz: {subject}: {inputs} inputs, no difference, {time.monotonic() - began:.0f} s", flush=True)
+def _compare(pool: Executor, subjects: Sequence[str], seed: int, total: int) -> None:
+    counts = [(total + place) // len(subjects) for place in range(len(subjects))]
+    for line in pool.map(partial(_compare_one, seed), subjects, counts):
+        print(line, flush=True)
     print(f"fuzz: {total} inputs, no difference")
 
 
-def _search(names: Sequence[str], seed: int, mixed: int) -> None:
+def _compare_one(seed: int, subject: str, inputs: int) -> str:
+    began = time.monotonic()
+    for _ in run(subject, seed, inputs):
+        pass
+    return f"fuzz: {subject}: {inputs} inputs, no difference, {time.monotonic() - began:.0f} s"
+
+
+def _search_one(seed: int, mixed: int, name: str) -> Result:
+    return search(PARSERS[name], shapes(PARSERS[name], Random(f"{name}/{seed}"), mixed))
+
+
+def _search(pool: Executor, names: Sequence[str], seed: int, mixed: int) -> None:
     planted = Parser(re.compile(rb" +;").search, 5000, (TEXT,), (b"a", b" "))  # starts anew at each blank
     if not search(planted, shapes(planted, Random(seed), 0)).findings:
         sys.exit("fuzz: the search misses a planted quadratic parser: this machine's clock is too coarse for it")
     findings = 0
-    for name in names:
+    for name, result in zip(names, pool.map(partial(_search_one, seed, mixed), names), strict=True):
         parser = PARSERS[name]
-        result = search(parser, shapes(parser, Random(f"{name}/{seed}"), mixed))
         (seconds, slowest), (memory_bytes, largest) = result.slowest, result.largest
         print(f"fuzz: {name}: {result.shapes} shapes of {parser.size_bytes} bytes, {len(result.findings)} findings")
         print(f"    slowest: {seconds * 1000:.2f} ms, {slowest}")
