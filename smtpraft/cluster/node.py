@@ -300,6 +300,7 @@ class Node:
         if len(command) > bytes_max:
             raise ValueError(f"a command of {len(command)} bytes; at most {bytes_max} fit an entry")
         driver, proposals = self._driver, self._driver.proposals
+        driver.beat_if_overdue()
         is_usual = committed is None and give_up_after_s == GIVE_UP_AFTER_S
         if foreseen is not None and is_usual and proposals.propose_in_lane(command, done, deadline_s, foreseen):
             return

@@ -57,6 +57,9 @@ cdef class Driver:
     cdef public unsigned long long _retain_index
     cdef public Idle idle
     cdef public double _tick_s
+    cdef public double _beat_s
+    cdef public double _beat_at
+    cdef public double _overdue_at
     cdef public double _swept_at
     cdef public bytes _rest_term
     cdef public object _rest_disk
@@ -83,6 +86,7 @@ cdef class Driver:
     cpdef apply(self, Message message)
     cpdef step(self, Message message)
     cpdef send(self, Message message)
+    cpdef beat_if_overdue(self)
     cdef bint _wake(self) except -1
     cdef _tick_core(self, long count)
     cdef _schedule_tick(self)

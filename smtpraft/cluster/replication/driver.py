@@ -161,6 +161,8 @@ class Driver:
         self._rest_term, self._rest_disk = b"", 0  # fields of heartbeat responses; a change ends the rest
         self._swept_at = 0.0
         self._tick_s = options.tick_ms / 1000
+        self._beat_s = options.heartbeat_ticks * self._tick_s
+        self._beat_at = self._overdue_at = inf  # when the core last sent heartbeats, and when the next are overdue
         self.on_early_expiry: Callable[[], None] = lambda: None
         """Called when the lease or the contact may have ended before its deadline."""
 
@@ -231,7 +233,7 @@ class Driver:
         self.succession = Succession(options, core, beats, self.transport, self.disk, self.stalls)
         self._storing_majority = StoringMajority(core, beats, self.stalls.causes, self._connected)
         self._lost_heartbeats = LostHeartbeats(options, core, beats, self.transport.bulk_bytes)
-        self.idle = Idle(core, beats, options.heartbeat_ticks * self._tick_s, self.now())
+        self.idle = Idle(core, beats, self._beat_s, self.now())
         self.transport.is_idle = lambda: self.idle.is_steady(self.now())
         self.acknowledging = Acknowledging(self.transport, self.writer, self.waits_for_disk, self.fail)
         self.membership = OwnMembership(
@@ -513,6 +515,7 @@ class Driver:
     def flush(self) -> None:
         """Process the core's output now, to save latency. New proposals still wait for the next turn, to be batched."""
         if self._turn_wanted or self._turning or not self.core.has_ready() or not self.running:
+            self.beat_if_overdue()
             return
         if self._proposing.has_gathered():
             self.want_turn()  # the next append carries the new commit index too
@@ -526,6 +529,7 @@ class Driver:
             self._turning = False
 
     def want_turn(self) -> None:
+        self.beat_if_overdue()
         self._end_rest()
         if not self._turn_wanted and not self._turning and self._running:
             self._turn_wanted = True
@@ -585,6 +589,7 @@ class Driver:
     def _role_changed(self) -> None:
         """Handle a change of this node's role, its leader or its term."""
         self.leadership.update(self.now())
+        self._overdue_at = inf
         self.bodies.follow(self.core.leader_id, self.core.term)
         self._changed()
         self.on_early_expiry()
@@ -691,7 +696,8 @@ class Driver:
         """Send one of the core's messages to its peer."""
         kind = message.type
         if kind is HEARTBEAT:
-            now = self.now()
+            self._beat_at = now = self.now()
+            self._overdue_at = now + self._beat_s + self._tick_s
             frame = self.heartbeats.encode(message, now, self._retain_index, self.contact.up_to_date)
             self.heartbeats.unsent += not self.transport.send_control(message.to, frame)
         elif kind is HEARTBEAT_RESP:
@@ -704,6 +710,21 @@ class Driver:
             if kind is READ_INDEX_RESP:
                 message.context = self.reads.answer_context(message.context, message.index)
             self.outbound.send(message)
+
+    def beat_if_overdue(self) -> None:
+        """As leader, send heartbeats now if the core's are a tick late: they wait for a timer, and then for a turn.
+
+        These carry no commit index and grant no lease, so they end one election timeout after the core's last: a leader
+        that is busy for longer should be replaced. The core is left unchanged, so any callback may call this.
+        """
+        if not self._running or self.core.raft.role is not LEADER or (now := self.now()) < self._overdue_at:
+            return
+        if now - self._beat_at < self.options.election_timeout_ms / 1000 and self.running:
+            self._overdue_at = now + self._beat_s
+            for peer in self.core.raft.tracker.peers:
+                bare = Message(HEARTBEAT, peer.id, self.id, self.core.term)
+                frame = self.heartbeats.encode(bare, now, self._retain_index, False)
+                self.heartbeats.unsent += not self.transport.send_control(peer.id, frame)
 
     def _connected(self, peer: NodeId) -> bool:
         return self.transport.connected(peer)

@@ -26,7 +26,7 @@ from smtpraft.cluster.membership.leader_duties import LeaderDuties
 from smtpraft.cluster.state.applier import ApplyResult, Batch
 from smtpraft.consensus.messages import EntryRange, Message, MessageType
 from smtpraft.errors import OutcomeUnknown
-from smtpraft.fastlog import Log
+from smtpraft.fastlog import FRAME_HEADER_BYTES, Log, decode_heartbeat
 from smtpraft.storage.errors import WalCorrupt
 from smtpraft.types import NodeId
 from tests.integration.cluster.nodes import EXAMPLE, Cluster, SteadyCluster
@@ -80,6 +80,32 @@ async def test_concurrent_commands_share_syncs(cluster: Cluster) -> None:
     await asyncio.gather(*(node.replicate(b"k%d=v%d" % (number, number)) for number in range(500)))
     assert node.writer_stats.syncs - before < 100
     assert cluster.machines[node.id].get("k499") == "v499"  # type: ignore[attr-defined]
+
+
+@pytest.mark.parametrize("event", ["proposal", "frames", "turn"])
+async def test_the_leader_sends_overdue_heartbeats_within_a_long_pass(cluster: Cluster, monkeypatch, event: str):
+    leader, sent, counts = await cluster.leader(), [], []
+    driver, peers = leader._driver, cluster.nodes.keys() - {leader.id}
+    await until(lambda: all(map(driver.heartbeats.contact_at, peers)))
+    happen = {
+        "proposal": lambda: leader.propose(b"k=v", lambda *_: None, foreseen=lambda _: "v"),
+        "frames": lambda: driver.frames_received(leader.id, []),
+        "turn": driver.want_turn,
+    }[event]
+    await leader.replicate(b"k=v")
+    driver.want_turn()
+    began, interval_ms = driver.now(), driver.options.heartbeat_interval_ms
+    with monkeypatch.context() as patch:
+        patch.setattr(driver.transport, "send_control", lambda *given: sent.append(given))
+        for passed_ms in (2 * interval_ms, 2.5 * interval_ms, 4 * interval_ms, driver.options.election_timeout_ms + 1):
+            patch.setattr(driver, "now", lambda now=began + passed_ms / 1000: now)
+            happen()
+            counts.append(len(sent))
+    assert counts == [rounds * len(peers) for rounds in (1, 1, 2, 2)]
+    assert {peer for peer, _ in sent} == peers
+    for _, frame in sent:
+        term, commit, read_context, _, lease_nonce, *_ = decode_heartbeat(frame[FRAME_HEADER_BYTES:])
+        assert (term, commit, read_context, lease_nonce) == (leader.status().term, 0, 0, 0)
 
 
 async def test_everything_is_there_after_a_restart(cluster: Cluster) -> None:
