@@ -957,7 +957,7 @@ def _how_to_reach(facts: ClusterFacts, missing: Sequence[str]) -> str:
         whom = ", ".join(silent) if explained else "it" if len(silent) == 1 else "them"
         remedies.append(
             f"Start {whom} ({commands}). If a node runs, open its port to the other nodes and give it the same "
-            "secret: its log says which. A node whose link is very slow also seems missing."
+            "secret: its log says which. A node with a very slow link, or far too little CPU, also seems missing."
         )
     return " ".join(remedies)
 

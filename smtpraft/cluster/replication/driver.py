@@ -714,8 +714,8 @@ class Driver:
     def beat_if_overdue(self) -> None:
         """As leader, send heartbeats now if the core's are a tick late: they wait for a timer, and then for a turn.
 
-        These carry no commit index and grant no lease, so they end one election timeout after the core's last: a leader
-        that is busy for longer should be replaced. The core is left unchanged, so any callback may call this.
+        These carry no commit index and grant followers no lease, so they end one election timeout after the core's
+        last: a leader that is busy for longer should be replaced. The core is unchanged, so any callback may call this.
         """
         if not self._running or self.core.raft.role is not LEADER or (now := self.now()) < self._overdue_at:
             return
