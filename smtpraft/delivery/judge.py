@@ -32,6 +32,8 @@ FORGET_MS: Final = 3_600_000
 GIVE_UP_MS: Final = 24 * 3_600_000
 IDS_MAX: Final = 100  # for each sender, or destination
 REMEMBERED_MAX: Final = 2000  # senders, and failed messages, for each route
+REVIEW_STEP: Final = 2000  # senders and failed messages; a route counts as `ROW` of them
+TROUBLES_MAX: Final = 100
 LOGIN_NEEDED: Final = 530  # RFC 4954 §6
 
 _NOTIFICATIONS, _STRANGERS = _NOBODY = ("", "<strangers>")  # in the place of a sender
@@ -199,6 +201,8 @@ class _Route:
     delivered_ms: int = 0
     quoted: Answer | None = None
     """It stays while its reason is the commonest, so that an alert keeps its labels."""
+    trouble: RouteTrouble | None = None
+    """The result of its last review."""
 
     @property
     def refuses_all(self) -> bool:
@@ -229,6 +233,9 @@ class Judge:
         """`is_own` returns True for mail of a user or a trusted client. Call `configure` next."""
         self._now_ms, self._is_own, self._rng = now_ms, is_own, rng
         self._routes: dict[Destination, _Route] = {}
+        self._unreviewed: list[Destination] = []
+        self._gone: set[str] = set()
+        """The messages that no longer wait here. They are collected, because forgetting them visits every route."""
         self.is_watching = False
 
     def configure(self, routes: Routes, first_retry_s: float) -> None:
@@ -241,13 +248,19 @@ class Judge:
 
     def follow(self, changes: Changes) -> None:
         """Forget the mail that no longer waits here. If an operator retries mail, end the pauses."""
-        for route in self._routes.values():
-            gone = (*changes.done, *changes.held, *changes.deleted, *changes.moved_away)
-            for message in list(route.failed) if changes.resync else gone:
-                if message in route.failed and route.failed[message].waits:
-                    del route.failed[message]
-            for sender in route.senders.values() if changes.flushed or changes.released else ():
+        self._gone.update(changes.done, changes.held, changes.deleted, changes.moved_away)
+        if changes.resync or len(self._gone) > REMEMBERED_MAX:
+            self._forget_gone(is_all=changes.resync)
+        for route in self._routes.values() if changes.flushed or changes.released else ():
+            for sender in route.senders.values():
                 sender.pause_ms, sender.until_ms = min(sender.pause_ms, PAUSE_MS_MIN), 0
+
+    def _forget_gone(self, *, is_all: bool = False) -> None:
+        for route in self._routes.values() if is_all or self._gone else ():
+            for message in list(route.failed) if is_all else route.failed.keys() & self._gone:
+                if route.failed[message].waits:
+                    del route.failed[message]
+        self._gone.clear()
 
     def heard(self, destination: Destination, answer: Answer) -> Answer:
         """Return a server's refusal as a deferral if it concerns our account or login, or the route lists it."""
@@ -316,16 +329,28 @@ class Judge:
             del self._routes[to]
             self.is_watching = bool(self._routes)
 
-    def troubles(self, suspended: Container[str] = ()) -> list[RouteTrouble]:
-        """Return the routes that an operator must know of. Call it now and then: it also forgets old failures."""
-        now_ms = self._now_ms()
-        for route in self._routes.values():
+    def review(self, suspended: Container[str] = ()) -> None:
+        """Forget old failures, and judge the routes anew: all, or the next ones up to `REVIEW_STEP`. Call it often."""
+        self._forget_gone()
+        now_ms, work = self._now_ms(), 0
+        self._unreviewed = self._unreviewed or list(self._routes)
+        while self._unreviewed and work < REVIEW_STEP:
+            if (route := self._routes.get(to := self._unreviewed.pop())) is None:
+                continue
+            work += ROW + len(route.senders) + len(route.failed)
             route.senders = {name: each for name, each in route.senders.items() if now_ms - each.at_ms < FORGET_MS}
             route.row = {message: name for message, name in route.row.items() if name in route.senders}
             route.failed = {key: it for key, it in route.failed.items() if it.waits or now_ms - it.since_ms < FORGET_MS}
-        self._routes = {to: route for to, route in self._routes.items() if route.senders or route.failed}
+            route.trouble = _trouble(to, route, suspended, now_ms)
+            if not route.senders and not route.failed:
+                del self._routes[to]
         self.is_watching = bool(self._routes)
-        return list(filter(None, (_trouble(to, route, suspended, now_ms) for to, route in self._routes.items())))
+
+    def troubles(self, suspended: Container[str] = ()) -> list[RouteTrouble]:
+        """Review, and return up to `TROUBLES_MAX` routes that an operator must know of, the most serious first."""
+        self.review(suspended)
+        found = [route.trouble for route in self._routes.values() if route.trouble is not None]
+        return sorted(found, key=lambda trouble: not trouble.stops_own_mail)[:TROUBLES_MAX]
 
     def _name(self, info: MessageInfo) -> str:
         """Return the sender that a message counts for. A tag often differs for each message."""
@@ -367,6 +392,8 @@ class Judge:
         return as_deferral(answer)._replace(wait_ms=max(1, left_ms) + later_ms)
 
     def _note(self, route: _Route, to: Destination, message: str, name: str, whom: Recipient, answer: Answer) -> None:
+        if message in self._gone:  # it is back
+            self._forget_gone()
         before, waits = route.failed.pop(message, None), answer.verdict is Verdict.DEFERRED
         is_known = before is not None and before.deliveries == route.deliveries
         is_address = refuses_address(answer, is_relay=to in self._relays)

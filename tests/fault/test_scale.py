@@ -1,7 +1,6 @@
 """Thousands of destinations, half of them dead; a long queue that is looked at and changed: `make test-scale`.
 
-Each takes minutes, and the three nodes need two cores of their own: an election is a failure here. On cores of 2 GHz,
-the test of thousands of destinations can fail: `Judge.troubles` visits all their failures in one pass of the loop.
+Each takes minutes, and the three nodes need two cores of their own: an election is a failure here.
 SMTPRAFT_SCALE=0.1 makes all numbers smaller. Only `make bench-scale` judges times.
 """
 

@@ -210,7 +210,7 @@ class OwnCondition:
 
     def refusing_routes(self) -> list[RefusingRoute]:
         """Return the routes on which mail does not leave, the most serious first."""
-        found = [
+        return [
             RefusingRoute(
                 "mx" if each.route.mx else self._kind(each.route) or "relay",
                 cut(str(each.route), NAME_BYTES_MAX),
@@ -225,7 +225,6 @@ class OwnCondition:
             for each in self._delivery.judge.troubles(self._delivery.suspended)
             if not self._delivery.moves.is_own_fault(each.route)
         ]
-        return sorted(found, key=lambda route: not route.stops_own_mail)
 
     def stray_domains(self) -> list[str]:
         """Return the foreign domains whose mail has gone into the default Maildirs, the latest last."""
@@ -259,7 +258,7 @@ class OwnCondition:
     def _outages(self) -> Iterator[ServerOutage]:
         # A mail store that cannot confirm recipients may get no mail queued, so delivery alone would miss it.
         down = {store: (reason, 0, "") for store, reason in self._failed_lookups().items()}
-        for each in self._delivery.judge.troubles():
+        for each in self._delivery.judge.troubles(self._delivery.suspended):
             if each.waiting and not each.only_senders and _trouble_cause(each) == "account":
                 down[each.route] = f"{each.answer.code} {each.answer.text}", each.waiting, "account"
         for queue, waiting in self._delivery.busiest(DESTINATIONS_MAX):

@@ -226,6 +226,7 @@ class Monitoring:
             self._condition.filters.observe(self._smtp.statistics.filter_verdicts, time.monotonic())
             self._condition.load.observe(time.monotonic())
             self._condition.probe_stores(time.monotonic())
+            self._delivery.judge.review(self._delivery.suspended)
 
     async def _keep(self) -> None:
         while True:

@@ -11,8 +11,9 @@ from msgspec.structs import replace
 
 from smtpraft.config import RouteSettings
 from smtpraft.delivery.attempt import END_OF_DATA, MAIL, RCPT, Reply, answer_of
-from smtpraft.delivery.judge import Words, words_of
+from smtpraft.delivery.judge import REVIEW_STEP, ROW, TROUBLES_MAX, Judge, Words, words_of
 from smtpraft.delivery.routes import Routes
+from smtpraft.spool.types import Changes
 from tests.integration.delivery.office import STRANGER, office_of
 from tests.rig.servers.smtp_server import DISCONNECT, OK
 
@@ -185,6 +186,55 @@ async def test_the_commonest_reason_is_quoted(rig, tmp_path):
         office.refuse = at_dot("451 4.3.0 Disk 9 is gone")
         await asyncio.sleep(70)
         assert (await office.status()).troubles[0].details[0].endswith("Disk 0 is gone"), "an alert keeps its labels"
+
+
+class Visits:
+    """No destination is suspended. A review asks that once for each failure."""
+
+    count = 0
+
+    def __contains__(self, name):
+        self.count += 1
+        return False
+
+
+def judge_of(rig, count):
+    """Return a judge of `count` routes, a function that defers a message on one of them, and a row of messages."""
+    routes = Routes([RouteSettings(f"d{number}.example", f"smtp://h{number}.example") for number in range(count)])
+    judge, answer = Judge(rig.queue.now_ms, lambda _: True, random.Random(1)), answer_of(Reply(451, "No"), END_OF_DATA)
+    judge.configure(routes, 60)
+
+    def defer(info, number):
+        judge.concluded(routes.destinations[number], info, [(info.recipients[0], answer)], 0)
+
+    return judge, defer, [rig.queue.accept(["u@d0.example"], b"x", sender=SHOP, silent=True) for _ in range(ROW)]
+
+
+async def test_thousands_of_failing_routes_are_reviewed_in_steps_and_none_is_left_out(rig):
+    judge, defer, infos = judge_of(rig, 3000)
+    for number, info in itertools.product(range(3000), infos):
+        defer(replace(info, id=f"{info.id}.{number}"), number)
+    steps = 3000 * 2 * ROW // REVIEW_STEP
+    for _ in range(steps):
+        troubles = judge.troubles(visits := Visits())
+        assert 0 < visits.count <= REVIEW_STEP
+    assert [each.route.host for each in troubles] == [f"h{number}.example" for number in range(TROUBLES_MAX)]
+    judge.follow(Changes(0, deleted=tuple(f"{info.id}.{number}" for number in range(3000 - 1) for info in infos)))
+    for _ in range(steps):
+        troubles = judge.troubles()
+    assert [(each.route.host, each.waiting) for each in troubles] == [("h2999.example", ROW)]
+
+
+@pytest.mark.parametrize("end", ["done", "held", "deleted", "moved_away"])
+async def test_mail_that_has_left_counts_only_where_it_has_failed_since(rig, end):
+    judge, defer, infos = judge_of(rig, 2)
+    for number in range(2):
+        judge.follow(Changes(0, **{end: tuple(info.id for info in infos)}))
+        for info in infos:
+            defer(info, number)
+    assert [(each.route.host, each.waiting) for each in judge.troubles()] == [("h1.example", ROW)]
+    judge.follow(Changes(0, resync=True))
+    assert judge.troubles() == []
 
 
 @pytest.mark.slow
