@@ -33,7 +33,6 @@ GIVE_UP_MS: Final = 24 * 3_600_000
 IDS_MAX: Final = 100  # for each sender, or destination
 REMEMBERED_MAX: Final = 2000  # senders, and failed messages, for each route
 REVIEW_STEP: Final = 2000  # senders and failed messages; a route counts as `ROW` of them
-TROUBLES_MAX: Final = 100
 LOGIN_NEEDED: Final = 530  # RFC 4954 §6
 
 _NOTIFICATIONS, _STRANGERS = _NOBODY = ("", "<strangers>")  # in the place of a sender
@@ -347,10 +346,9 @@ class Judge:
         self.is_watching = bool(self._routes)
 
     def troubles(self, suspended: Container[str] = ()) -> list[RouteTrouble]:
-        """Review, and return up to `TROUBLES_MAX` routes that an operator must know of, the most serious first."""
+        """Review, and return the routes that an operator must know of."""
         self.review(suspended)
-        found = [route.trouble for route in self._routes.values() if route.trouble is not None]
-        return sorted(found, key=lambda trouble: not trouble.stops_own_mail)[:TROUBLES_MAX]
+        return [route.trouble for route in self._routes.values() if route.trouble is not None]
 
     def _name(self, info: MessageInfo) -> str:
         """Return the sender that a message counts for. A tag often differs for each message."""
@@ -414,6 +412,8 @@ def _counts(answer: Answer) -> bool:
 
 def is_listed(answer: Answer, entries: Sequence[str]) -> bool:
     """True if the reply begins with an entry such as `550 5.4.6` or `5.4.6`, or has one such as `limit` anywhere."""
+    if not entries:
+        return False
     reply = " ".join(f"{answer.code} {answer.text}".lower().split())
     starts = (
         each

@@ -48,6 +48,7 @@ from smtpraft.protocols.mail.mailbox import canonical_domain
 from smtpraft.protocols.mail.mailboxstate import MailboxState
 
 DESTINATIONS_MAX: Final = 1000  # the busiest
+ROUTES_MAX: Final = 100  # failing ones, for each cause and level
 LOOKUP_WINDOW_S: Final = 300.0  # how long a failed lookup of a recipient counts, unless a later one succeeds
 PROBE_S: Final = 5.0
 
@@ -210,6 +211,13 @@ class OwnCondition:
 
     def refusing_routes(self) -> list[RefusingRoute]:
         """Return the routes on which mail does not leave, the most serious first."""
+        listed: list[RouteTrouble] = []
+        counts: Counter[tuple[str, bool]] = Counter()
+        for each in self._delivery.judge.troubles(self._delivery.suspended):
+            kind = _trouble_cause(each), each.stops_own_mail
+            if counts[kind] < ROUTES_MAX and not self._delivery.moves.is_own_fault(each.route):
+                counts[kind] += 1
+                listed.append(each)
         return [
             RefusingRoute(
                 "mx" if each.route.mx else self._kind(each.route) or "relay",
@@ -222,8 +230,7 @@ class OwnCondition:
                 _trouble_cause(each),
                 cut("".join(each.only_senders[:1]), NAME_BYTES_MAX),
             )
-            for each in self._delivery.judge.troubles(self._delivery.suspended)
-            if not self._delivery.moves.is_own_fault(each.route)
+            for each in sorted(listed, key=lambda each: not each.stops_own_mail)
         ]
 
     def stray_domains(self) -> list[str]:

@@ -11,10 +11,11 @@ from msgspec.structs import replace
 
 from smtpraft.config import RouteSettings
 from smtpraft.delivery.attempt import END_OF_DATA, MAIL, RCPT, Reply, answer_of
-from smtpraft.delivery.judge import REVIEW_STEP, ROW, TROUBLES_MAX, Judge, Words, words_of
-from smtpraft.delivery.routes import Routes
+from smtpraft.delivery.judge import REVIEW_STEP, ROW, Judge, Words, words_of
+from smtpraft.delivery.routes import Routes, parse_destination
+from smtpraft.node.monitoring.condition import ROUTES_MAX
 from smtpraft.spool.types import Changes
-from tests.integration.delivery.office import STRANGER, office_of
+from tests.integration.delivery.office import STRANGER, TRUSTED, office_of
 from tests.rig.servers.smtp_server import DISCONNECT, OK
 
 pytestmark = pytest.mark.virtual_time
@@ -218,11 +219,23 @@ async def test_thousands_of_failing_routes_are_reviewed_in_steps_and_none_is_lef
     for _ in range(steps):
         troubles = judge.troubles(visits := Visits())
         assert 0 < visits.count <= REVIEW_STEP
-    assert [each.route.host for each in troubles] == [f"h{number}.example" for number in range(TROUBLES_MAX)]
+    assert [each.route.host for each in troubles] == [f"h{number}.example" for number in range(3000)]
     judge.follow(Changes(0, deleted=tuple(f"{info.id}.{number}" for number in range(3000 - 1) for info in infos)))
     for _ in range(steps):
         troubles = judge.troubles()
     assert [(each.route.host, each.waiting) for each in troubles] == [("h2999.example", ROW)]
+
+
+async def test_many_routes_that_defer_do_not_hide_one_that_refuses(rig, tmp_path):
+    async with office_of(rig, tmp_path, "plain") as office:
+        infos = [rig.queue.put(SHOP, ["u@d0.example"], b"x", client_host=TRUSTED, held=True) for _ in range(ROW)]
+        for number, code in enumerate([451] * 2 * ROUTES_MAX + [554]):
+            route, answer = parse_destination(f"smtp://h{number}.example"), answer_of(Reply(code, "No"), END_OF_DATA)
+            for info in infos:
+                office.delivery.judge.concluded(route, info, [(info.recipients[0], answer)], 0)
+        office.delivery.judge.review()
+        listed = [(each.cause, each.stops_own_mail) for each in office.own.refusing_routes()]
+        assert listed == [("other", True)] * ROUTES_MAX + [("", True)]
 
 
 @pytest.mark.parametrize("end", ["done", "held", "deleted", "moved_away"])
