@@ -248,7 +248,7 @@ class Judge:
     def follow(self, changes: Changes) -> None:
         """Forget the mail that no longer waits here. If an operator retries mail, end the pauses."""
         self._gone.update(changes.done, changes.held, changes.deleted, changes.moved_away)
-        if changes.resync or len(self._gone) > REMEMBERED_MAX:
+        if changes.resync or len(self._gone) > REVIEW_STEP:
             self._forget_gone(is_all=changes.resync)
         for route in self._routes.values() if changes.flushed or changes.released else ():
             for sender in route.senders.values():
@@ -334,7 +334,8 @@ class Judge:
         now_ms, work = self._now_ms(), 0
         self._unreviewed = self._unreviewed or list(self._routes)
         while self._unreviewed and work < REVIEW_STEP:
-            if (route := self._routes.get(to := self._unreviewed.pop())) is None:
+            to = self._unreviewed.pop()
+            if (route := self._routes.get(to)) is None:
                 continue
             work += ROW + len(route.senders) + len(route.failed)
             route.senders = {name: each for name, each in route.senders.items() if now_ms - each.at_ms < FORGET_MS}

@@ -7,7 +7,7 @@ import time
 from collections import Counter, deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import Final, Literal
+from typing import Final, Literal, NamedTuple
 
 from smtpraft.admin.domains import DomainView
 from smtpraft.admin.troubles.ageing import OldMessage
@@ -51,6 +51,15 @@ DESTINATIONS_MAX: Final = 1000  # the busiest
 ROUTES_MAX: Final = 100  # failing ones, for each cause and level
 LOOKUP_WINDOW_S: Final = 300.0  # how long a failed lookup of a recipient counts, unless a later one succeeds
 PROBE_S: Final = 5.0
+
+
+class FailingRoutes(NamedTuple):
+    """The routes on which mail does not leave."""
+
+    listed: list[RefusingRoute]
+    """Up to `ROUTES_MAX` for each cause and level, the most serious first."""
+    counts: Counter[tuple[str, bool]]
+    """Of all, also those that are not listed, by `cause` and `stops_own_mail`."""
 
 
 class FilterFailures:
@@ -158,7 +167,7 @@ class OwnCondition:
             for _, entry in configured_filters(config.smtp)
             if entry.use in failed or entry.use in broken
         ]
-        routes = self.refusing_routes()[:OUTAGES_MAX]
+        routes = self.failing_routes().listed[:OUTAGES_MAX]
         return NodeCondition(
             hostname=config.smtp.hostname,
             outages=sorted(self.observe_outages(), key=lambda outage: -outage.waiting)[:OUTAGES_MAX],
@@ -209,16 +218,17 @@ class OwnCondition:
         outage = queue.outage
         return outage is not None and outage.answer.no_way_out and outage is not self._ended.get(queue.destination)
 
-    def refusing_routes(self) -> list[RefusingRoute]:
-        """Return the routes on which mail does not leave, the most serious first."""
-        listed: list[RouteTrouble] = []
+    def failing_routes(self) -> FailingRoutes:
+        """Return the routes on which mail does not leave, except those that other nodes reach."""
+        chosen: list[RouteTrouble] = []
         counts: Counter[tuple[str, bool]] = Counter()
         for each in self._delivery.judge.troubles(self._delivery.suspended):
-            kind = _trouble_cause(each), each.stops_own_mail
-            if counts[kind] < ROUTES_MAX and not self._delivery.moves.is_own_fault(each.route):
+            if not self._delivery.moves.is_own_fault(each.route):
+                kind = _trouble_cause(each), each.stops_own_mail
                 counts[kind] += 1
-                listed.append(each)
-        return [
+                if counts[kind] <= ROUTES_MAX:
+                    chosen.append(each)
+        listed = [
             RefusingRoute(
                 "mx" if each.route.mx else self._kind(each.route) or "relay",
                 cut(str(each.route), NAME_BYTES_MAX),
@@ -230,8 +240,9 @@ class OwnCondition:
                 _trouble_cause(each),
                 cut("".join(each.only_senders[:1]), NAME_BYTES_MAX),
             )
-            for each in sorted(listed, key=lambda each: not each.stops_own_mail)
+            for each in sorted(chosen, key=lambda each: not each.stops_own_mail)
         ]
+        return FailingRoutes(listed, counts)
 
     def stray_domains(self) -> list[str]:
         """Return the foreign domains whose mail has gone into the default Maildirs, the latest last."""

@@ -189,14 +189,13 @@ class Monitoring:
         """Yield the metrics of the event streams, and those of the troubles that are about outcomes."""
         yield from self._site.metrics()
         own, losses = self._condition, self._losses()
-        routes = own.refusing_routes()
-        yield route_troubles(routes)
-        stops = [route.stops_own_mail for route in routes if not route.cause]
+        routes = own.failing_routes()
+        yield route_troubles(routes.listed)
         yield labelled(
             "routes_refusing",
             "Routes that refuse nearly all mail; `critical` if that stops mail of users or trusted clients.",
             "level",
-            {"critical": stops.count(True), "warning": stops.count(False)},
+            {"critical": routes.counts["", True], "warning": routes.counts["", False]},
         )
         deferring = sum(outage.cause == "account" for outage in own.observe_outages())
         yield gauge("routes_deferring", "Relays that defer all mail because of our quota or account.", deferring)
@@ -273,7 +272,7 @@ class Monitoring:
 
     def _destinations(self) -> list[Destination]:
         found, stranded = [], {each.destination for each in self._delivery.moves.stranded}
-        refusing = {route.name: route.described for route in self._condition.refusing_routes()}
+        refusing = {route.name: route.described for route in self._condition.failing_routes().listed}
         for queue, waiting in self._delivery.busiest(overview.DESTINATIONS_MAX):
             outage = queue.outage
             down = refusing.get(str(queue.destination), "") if outage is None else outage.answer.text or "no connection"

@@ -226,16 +226,19 @@ async def test_thousands_of_failing_routes_are_reviewed_in_steps_and_none_is_lef
     assert [(each.route.host, each.waiting) for each in troubles] == [("h2999.example", ROW)]
 
 
-async def test_many_routes_that_defer_do_not_hide_one_that_refuses(rig, tmp_path):
+@pytest.mark.parametrize("refusing", [1, ROUTES_MAX + 1])
+async def test_all_failing_routes_are_counted_and_those_that_defer_hide_none_that_refuses(rig, tmp_path, refusing):
     async with office_of(rig, tmp_path, "plain") as office:
         infos = [rig.queue.put(SHOP, ["u@d0.example"], b"x", client_host=TRUSTED, held=True) for _ in range(ROW)]
-        for number, code in enumerate([451] * 2 * ROUTES_MAX + [554]):
+        for number, code in enumerate([451] * 2 * ROUTES_MAX + [554] * refusing):
             route, answer = parse_destination(f"smtp://h{number}.example"), answer_of(Reply(code, "No"), END_OF_DATA)
             for info in infos:
                 office.delivery.judge.concluded(route, info, [(info.recipients[0], answer)], 0)
         office.delivery.judge.review()
-        listed = [(each.cause, each.stops_own_mail) for each in office.own.refusing_routes()]
-        assert listed == [("other", True)] * ROUTES_MAX + [("", True)]
+        routes = office.own.failing_routes()
+        listed = [(each.cause, each.stops_own_mail) for each in routes.listed]
+        assert listed == [("other", True)] * ROUTES_MAX + [("", True)] * min(refusing, ROUTES_MAX)
+        assert routes.counts == {("other", True): 2 * ROUTES_MAX, ("", True): refusing}
 
 
 @pytest.mark.parametrize("end", ["done", "held", "deleted", "moved_away"])
