@@ -481,8 +481,7 @@ class Driver:
         log.info("lost peer=%s reset=%s", peer, reset)
         self.membership.lost(peer)
         self.bodies.lost(peer)
-        if not reset:
-            self.stalls.timed_out(peer)
+        self.stalls.peer_lost(peer, reset)
         if self._rests and self._running:
             self.guard(self._call_watchers)  # they date the last contact, which may end now
         self._changed()

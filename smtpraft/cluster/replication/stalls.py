@@ -34,7 +34,7 @@ log = logging.getLogger(__name__)
 
 STEP_S: Final = 0.15  # between two reports or verdicts: every other sweep
 OVERDUE_S: Final = 0.5  # an entry or proposal that waits this long starts a test of the links
-FRESH_S: Final = 1.5  # an older report or heartbeat response is ignored
+FRESH_S: Final = 1.5  # an older report or heartbeat response is ignored, except a report of starvation
 SILENT_S: Final = 10.0  # a node that is silent for this long is down, not stalled; several reconnects fit in
 
 _WELL: Final = ProgressReport()
@@ -62,6 +62,10 @@ class _Member:
     def __init__(self) -> None:
         self.report, self.reported_at = _WELL, -inf
         self.storing, self.applying = _Lag(), _Lag()
+
+    def is_starved(self, now: float) -> bool:
+        """True if its last report says so. That report lasts longer, because one pass of its loop can take seconds."""
+        return self.report.starved_s > 0 and now - self.reported_at < SILENT_S
 
 
 class Stalls:
@@ -131,9 +135,12 @@ class Stalls:
             causes[self._me] = self._vitals.stuck.value
         return causes
 
-    def timed_out(self, peer: NodeId) -> None:
-        """Test the link to `peer` when it is back: a lost large packet ends a connection, even an idle cluster's."""
-        if self._core.role is Role.LEADER:
+    def peer_lost(self, peer: NodeId, reset: bool) -> None:
+        """Handle the end of a connection. After a `reset` the process may be dead, and a new one is not starved."""
+        if reset and (member := self._members.get(peer)) is not None:
+            member.report = replace(member.report, starved_s=0)
+        elif not reset and self._core.role is Role.LEADER:
+            # Test the link when it is back: a lost large packet ends a connection, even an idle cluster's.
             self._test.timed_out.add(peer)
 
     def receive(self, peer: NodeId, kind: int, head: bytes, now: float) -> None:
@@ -244,10 +251,16 @@ class Stalls:
         testable = {node for node in present if node != self._me and self._reads_frames(node)}
         late = {node for node, took_s in self._heartbeats.round_trip_s.items() if took_s > test.length_s}
         test.step(now, set(present), testable, set(filter(self._is_waiting, testable)), late)
+        starved = {
+            node: Observation(member.report, self._heartbeats.applied.get(node, 0))
+            for node, member in self._members.items()
+            if member.is_starved(now)
+        }
+        known = starved | present
         seen = {
-            node: present.get(node, Observation())._replace(is_link_bad=node in test.bad, before=self._causes.get(node))
+            node: known.get(node, Observation())._replace(is_link_bad=node in test.bad, before=self._causes.get(node))
             for node in self._members
-            if node in present or node in test.bad
+            if node in known or node in test.bad
         }
         causes = judge(seen)
         if causes or self._causes or test.links or self._is_asked:
@@ -268,7 +281,7 @@ class Stalls:
                     self._test.bad.discard(node)
                 member.storing = _Lag()
                 continue
-            elif now - member.reported_at > FRESH_S:
+            elif now - member.reported_at > FRESH_S and not member.is_starved(now):
                 member.report = _WELL
             applied_index = core.applied_index if node == self._me else beats.applied.get(node, 0)
             member.storing.observe(now, row.match_index, core.log.last_index)
