@@ -23,6 +23,8 @@ class Faults:
         """Held by whoever ends or freezes a node."""
         self.links = threading.Lock()
         """Held by whoever cuts links, or needs all of them."""
+        self.leadership = threading.Lock()
+        """Held by whoever orders a change of leader."""
         self._services = threading.Lock()
         self._children = threading.Lock()
         self._cluster = cluster
@@ -49,7 +51,7 @@ class Faults:
     @contextlib.contextmanager
     def alone(self) -> Iterator[None]:
         """Wait until all faults are healed, and hold up the next ones."""
-        with self.processes, self.links, self._services, self._children:
+        with self.processes, self.links, self._services, self._children, self.leadership:
             yield
 
     def _ordered(self, step: Step) -> list[Node]:

@@ -36,7 +36,7 @@ class Operator:
             self._add_alias(name, targets)
 
     def perform(self, step: Step) -> str:
-        """Return what the procedure was applied to."""
+        """Return what the procedure was applied to, or "" if it was left out."""
         node = self._cluster.beginning_at(step.pick)[0]
         if step.action == "replace" and self._cluster.has_document:
             return self._replace_by_invitation(node, step)
@@ -90,7 +90,11 @@ class Operator:
         return file.name
 
     def _hand_over(self, node: Node) -> str:
-        self._type("leader", "transfer")
+        """Not during a sickness: a new leader judges the nodes anew, and the checker allows the time for one."""
+        if self._faults.leadership.locked():
+            return ""  # waiting would hold up the operator's other commands
+        with self._faults.leadership:
+            self._type("leader", "transfer")
         return "the best follower"
 
     def _rolling_restart(self, node: Node) -> str:

@@ -121,7 +121,7 @@ class Run:
         end_s = time.monotonic() + self._plan.seconds
         jobs = {lane: partial(self._follow, lane) for lane in self._plan.lanes}
         for node in self._cluster.nodes if self.ledger.first_settings else ():
-            jobs[f"watcher at {node.name}"] = partial(self._mail.watch, node.machine, self._over.is_set)
+            jobs[f"watcher at {node.name}"] = partial(self._mail.watch, node.machine, self._is_over)
         if count := self._plan.change_count:
             self._load("mail", _CHANGES_CLIENT_COUNT, lambda: len(self.ledger.changes) >= count, jobs)
         else:
@@ -152,9 +152,7 @@ class Run:
         self._over.clear()
         jobs = dict(lanes)
         for client in (f"{name} client {number}" for number in range(clients)):
-            jobs[client] = partial(
-                self._mail.run_client, random.Random(f"{self._plan.seed} {client}"), self._over.is_set
-            )
+            jobs[client] = partial(self._mail.run_client, random.Random(f"{self._plan.seed} {client}"), self._is_over)
         threads = [threading.Thread(target=self._noting(x)(job), name=x, daemon=True) for x, job in jobs.items()]
         for thread in threads:
             thread.start()
@@ -170,6 +168,11 @@ class Run:
         for thread in threads:
             thread.join()
 
+    def _is_over(self) -> bool:
+        """Wait while the load is paused, then return True if it is to end."""
+        self._sicknesses.allows_load.wait()
+        return self._over.is_set()
+
     def _follow(self, lane: str) -> None:
         act: Callable[[Step], str] = self._operator.perform
         if lane in CHANGING_LANES:
@@ -181,7 +184,7 @@ class Run:
         elif lane not in ("operator", "maintenance"):
             act = self._faults.inflict
         for step in self._plan.steps(lane):
-            if self._over.wait(step.pause_s):
+            if self._over.wait(step.pause_s) or self._is_over():
                 return
             began_s = time.monotonic()
             if self._plan.source == "adopt" and (lane in CHANGING_LANES or step.action == "replace"):

@@ -10,12 +10,14 @@ import contextlib
 import itertools
 import math
 import signal
+import threading
 import time
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 from typing import Final
 
+from smtpraft.cluster.upkeep.vitals import SLOW_REMEMBERED_S
 from smtpraft.spool.database.scrub import FIRST_AFTER_S
 from tests.rig.starving import group_of, starved
 from tests.rig.strace import attached, injecting
@@ -45,13 +47,16 @@ class Sicknesses:
         self._damage: pages.Damage | None = None
         """Of the present sickness, if only the scrub at `_scrub_s` can find it."""
         self._scrub_s, self._logged_bytes = math.inf, 0
+        self.allows_load = threading.Event()
+        """Clear while the clients and the operator must pause."""
+        self.allows_load.set()
 
     def inflict(self, step: Step) -> str:
         """Return the victim. It is the leader at every second step."""
         return self.make_sick(step, is_leader=(next(self._steps) + self._cluster.seed) % 2 == 0)
 
     def make_sick(self, step: Step, *, is_leader: bool) -> str:
-        with self._faults.alone():
+        with self._faults.alone(), self._pausing_load(step):
             self._cluster.wait_ready()
             leader = self._cluster.wait_leader()
             node = leader if is_leader else next(x for x in self._cluster.beginning_at(step.pick) if x is not leader)
@@ -67,11 +72,28 @@ class Sicknesses:
                     if self._ledger.is_trial:  # stands in for the minute until the first retry
                         self._flush(next(each for each in self._cluster.nodes if each is not node))
                     self._wait_coped(node, sickness)
+                    if not self.allows_load.is_set():  # the verdict must also hold under the full load
+                        self.allows_load.set()
+                        time.sleep(_LENGTH_S_MIN)
                 finally:
                     sickness.ended_s = time.monotonic()
             self._cluster.wait_ready()  # a node that rebuilds keeps its old file until the snapshot is installed
             assert not (self._damage and self._damage.is_there()), f"{node.name} keeps its {step.action}"
         return f"{node.name}, {'the leader' if is_leader else 'a follower'}"
+
+    @contextlib.contextmanager
+    def _pausing_load(self, step: Step) -> Iterator[None]:
+        """Pause the load before a node is starved, so that it alone is short of CPU.
+
+        All nodes share this machine's cores. The full load can make most of them late, and then the leader blames none.
+        """
+        if step.action == "starved" and not self._ledger.is_trial:
+            self.allows_load.clear()
+            time.sleep(SLOW_REMEMBERED_S)
+        try:
+            yield
+        finally:
+            self.allows_load.set()
 
     def _leave_deferred_mail(self, node: Node) -> None:
         """Give the node mail that it can later send only from its database."""
