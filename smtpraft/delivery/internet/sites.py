@@ -5,7 +5,9 @@ at 5, grows by one with each successful session up to 20, and halves when a sess
 cluster-wide, so each node gets a share.
 
 Domains with different MX names may still share a server. A server has no limit until it refuses a session while it
-serves another of ours. Then it is full and not down, and its limit is the number of connections that it has.
+serves another of ours. Then it is full and not down, and its limit is the number of connections that it has. That
+limit grows slowly. A server that shuts down seems full at first, so once it is found down, its limit grows by one with
+each session, until it is found full again.
 
 A destination that finds its site or its server full waits, and is called back in turn. If a whole site stays
 silent, those that wait share that failure, rather than each waiting for the same timeouts in turn.
@@ -198,6 +200,7 @@ class ServerLoad(Site):
     def __init__(self) -> None:
         super().__init__(lambda: 1)
         self._limit = math.inf
+        self._sessions_per_raise = 1
         self.opening: dict[asyncio.Future[None], None] = {}
         """One future for each session that is being opened, the oldest first. It is done when that has ended."""
 
@@ -213,12 +216,17 @@ class ServerLoad(Site):
 
     def succeeded(self, took_s: float = 0.0) -> None:
         """Record a successful session."""
-        self._limit += 1 / SESSIONS_PER_RAISE
+        self._limit += 1 / self._sessions_per_raise
         self._count_session(took_s)
 
     def refused(self) -> None:
         """Record that the server is full."""
         self._limit = min(self._limit, max(1, self.connections))
+        self._sessions_per_raise = SESSIONS_PER_RAISE
+
+    def found_down(self) -> None:
+        """Record that the server refused a session although it served no other of ours."""
+        self._sessions_per_raise = 1
 
 
 class _Refusal(NamedTuple):
@@ -310,6 +318,7 @@ class SiteSlots:
                 refusal.server.refused()
                 log.info("server is full address=%s connections=%d", refusal.address, refusal.server.limit)
                 raise SiteFull(refusal.server, self._who)
+            refusal.server.found_down()
 
     def leave(self) -> None:
         """Free all slots."""

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from functools import partial
+from itertools import product
 
 import pytest
 
+from smtpraft.delivery.attempt import DestinationFailed, deferred, unreached
 from smtpraft.delivery.internet import sites
-from smtpraft.delivery.internet.sites import CONNECTIONS_INITIAL, CONNECTIONS_MAX, Site, SiteFull, Sites
+from smtpraft.delivery.internet.sites import CONNECTIONS_INITIAL, CONNECTIONS_MAX, Site, SiteFull, Sites, SiteSlots
 from tests.rig.waiting import until
 
 
@@ -26,6 +28,44 @@ async def test_a_site_gets_more_with_each_success_and_half_when_it_refuses() -> 
     assert site.limit == CONNECTIONS_MAX
     site.refused()
     assert site.limit == CONNECTIONS_MAX // 2
+
+
+@pytest.mark.parametrize("answer", [unreached("4.4.1", "refused", "connect"), deferred("4.3.2", "closing", "EHLO")])
+@pytest.mark.parametrize("states", list(product(("full", "down"), repeat=3)), ids="-".join)
+async def test_a_servers_limit_grows_slowly_only_if_it_was_last_found_full(states, answer) -> None:
+    known, address = Sites(one_node), "192.0.2.1"
+
+    async def accept() -> None:
+        pass
+
+    async def refuse() -> None:
+        raise DestinationFailed(answer)
+
+    async def connect(open_session) -> SiteSlots:
+        slots = SiteSlots(known, frozenset({"mx.example"}), "domain")
+        try:
+            await slots.open(address, open_session)
+        except DestinationFailed:
+            slots.leave()
+            await slots.refused()
+        else:
+            slots.keep(address)
+        return slots
+
+    for state in ("full", *states):
+        if state == "full":
+            served = await connect(accept)
+            with pytest.raises(SiteFull):
+                await connect(refuse)
+            served.leave()
+            expected = 1
+        else:
+            await connect(refuse)
+        assert known.at(address).limit == expected, "the waiting domains must not all connect at once"
+        for _ in range(sites.SESSIONS_PER_RAISE):
+            (await connect(accept)).leave()
+        expected += 1 if state == "full" else sites.SESSIONS_PER_RAISE
+        assert known.at(address).limit == expected
 
 
 async def test_the_cluster_shares_a_limit() -> None:
