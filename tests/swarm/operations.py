@@ -90,7 +90,7 @@ class Operator:
         return file.name
 
     def _hand_over(self, node: Node) -> str:
-        """Not during a sickness: a new leader judges the nodes anew, and the checker allows the time for one."""
+        """Move leadership, unless a node is sick: a new leader would start over in finding the sick node."""
         if self._faults.leadership.locked():
             return ""  # waiting would hold up the operator's other commands
         with self._faults.leadership:

@@ -64,7 +64,7 @@ class _Member:
         self.storing, self.applying = _Lag(), _Lag()
 
     def is_starved(self, now: float) -> bool:
-        """True if its last report says so. That report lasts longer, because one pass of its loop can take seconds."""
+        """True if the member last reported too little CPU. Its next report may be seconds late, so allow `SILENT_S`."""
         return self.report.starved_s > 0 and now - self.reported_at < SILENT_S
 
 

@@ -59,7 +59,7 @@ class FailingRoutes(NamedTuple):
     listed: list[RefusingRoute]
     """Up to `ROUTES_MAX` for each cause and level, the most serious first."""
     counts: Counter[tuple[str, bool]]
-    """Of all, also those that are not listed, by `cause` and `stops_own_mail`."""
+    """The number of failing routes, listed or not, for each `cause` and `stops_own_mail`."""
 
 
 class FilterFailures:
