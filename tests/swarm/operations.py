@@ -91,10 +91,12 @@ class Operator:
 
     def _hand_over(self, node: Node) -> str:
         """Move leadership, unless a node is sick: a new leader would start over in finding the sick node."""
-        if self._faults.leadership.locked():
+        if not self._faults.leadership.acquire(blocking=False):
             return ""  # waiting would hold up the operator's other commands
-        with self._faults.leadership:
+        try:
             self._type("leader", "transfer")
+        finally:
+            self._faults.leadership.release()
         return "the best follower"
 
     def _rolling_restart(self, node: Node) -> str:
