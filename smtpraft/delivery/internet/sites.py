@@ -6,8 +6,8 @@ cluster-wide, so each node gets a share.
 
 Domains with different MX names may still share a server. A server has no limit until it refuses a session while it
 serves another of ours. Then it is full and not down, and its limit is the number of connections that it has. That
-limit grows slowly. A server that shuts down seems full at first, so once it is found down, its limit grows by one with
-each session, until it is found full again.
+limit grows slowly. A server that shuts down seems full at first. So once it refuses a session while it serves none of
+ours, its limit grows by one with each successful session, until it is full again.
 
 A destination that finds its site or its server full waits, and is called back in turn. If a whole site stays
 silent, those that wait share that failure, rather than each waiting for the same timeouts in turn.
@@ -225,7 +225,7 @@ class ServerLoad(Site):
         self._sessions_per_raise = SESSIONS_PER_RAISE
 
     def found_down(self) -> None:
-        """Record that the server refused a session although it served no other of ours."""
+        """Let the limit grow quickly: the server refused a session although it served no other of ours."""
         self._sessions_per_raise = 1
 
 

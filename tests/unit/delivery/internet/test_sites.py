@@ -61,7 +61,7 @@ async def test_a_servers_limit_grows_slowly_only_if_it_was_last_found_full(state
             expected = 1
         else:
             await connect(refuse)
-        assert known.at(address).limit == expected, "the waiting domains must not all connect at once"
+        assert known.at(address).limit == expected, "a refusal never raises the limit"
         for _ in range(sites.SESSIONS_PER_RAISE):
             (await connect(accept)).leave()
         expected += 1 if state == "full" else sites.SESSIONS_PER_RAISE
