@@ -51,6 +51,12 @@ FLAGS = [
     "-g0",  # debugging symbols are most of the file, and hold the path of the build
     # Cython gives this attribute to the code that runs once, at the import. Optimising it is a quarter of gcc's work.
     '-DCYTHON_SMALL_CODE=__attribute__((cold, optimize("O0")))',
+    # gcc 14 makes these errors by default. With them, a build by an older gcc fails wherever gcc 14 would.
+    "-Werror=implicit-function-declaration",
+    "-Werror=implicit-int",
+    "-Werror=incompatible-pointer-types",
+    "-Werror=int-conversion",
+    "-Werror=return-type",
 ]
 
 

@@ -25,8 +25,11 @@ cdef extern from "<time.h>" nogil:
     tm *gmtime_r(const time_t *, tm *)
 
 cdef extern from "Python.h":
+    """
+    #define ascii_of(text) ((const char *)PyUnicode_1BYTE_DATA(text))
+    """
     bint PyUnicode_IS_ASCII(object)
-    const char *ascii_of "(const char *)PyUnicode_1BYTE_DATA"(object)
+    const char *ascii_of(object)
     Py_ssize_t PyUnicode_GET_LENGTH(object)
 
 cdef enum:
