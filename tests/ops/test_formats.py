@@ -39,6 +39,7 @@ WRITERS = {
     "69cfb317": "level 3, commands 4; the first history, charts, member settings and ACME files",
     "6f1245e8": "level 4, commands 5; the first backup file",
     "2ee4c895": "level 5, commands 6, queue 4",
+    "730a73f6": "level 6, commands 7, queue 5",
 }
 """Among them are all that the table in docs/reliability.md names."""
 ALIAS = {"name": "sales@example.org", "targets": ["ann@y.example"]}

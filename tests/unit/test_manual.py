@@ -185,7 +185,7 @@ def test_only_the_upgrade_steps_and_the_table_of_formats_name_older_releases() -
         text = read(page)
         if page in exempt:
             text = re.sub(rf"(?ms)^## {exempt[page]}\n.*?(?=^## |\Z)", "", text)
-        assert not re.findall("69cfb317|6f1245e8|2ee4c895", text), (
+        assert not re.findall("69cfb317|6f1245e8|2ee4c895|730a73f6", text), (
             page
         )  # these commits have eight digits, like other ids
         assert set(re.findall(r"(?<![\w.])0\.\d+\.0(?!\.?\d)", text)) <= {__version__}, page

@@ -26,7 +26,7 @@ from typing import Final, NamedTuple
 
 from smtpraft.errors import NewerFormat
 
-LEVEL: Final = 6
+LEVEL: Final = 7
 """The level of this release: one above the previous release's, if it adds anything that needs a level.
 
  1   the first release, commit 4d336be
@@ -34,7 +34,8 @@ LEVEL: Final = 6
  3   0.2.0, commit 69cfb317: no frames in clear text from a node that requires TLS (`network/tls.py`)
  4   0.3.0, commit 6f1245e8: answers in pages (`network/pages.py`), and appends without bodies (`network/bodies.py`)
  5   0.4.0, commit 2ee4c895: the frames that find stalled nodes (`network/progress.py`)
- 6   0.5.0: the answer to a read names the last binding command (`replication/reads.py`)
+ 6   0.5.0, commit 730a73f6: the answer to a read names the last binding command (`replication/reads.py`)
+ 7   0.6.0: only features of the mail service
 
 `features.py` has what each level adds to the mail service. Nothing may be added to a level that was released, because
 its nodes would not know the addition.

@@ -19,10 +19,10 @@ from tests.rig.waiting import until
 
 ROOT: Final = Path(__file__).resolve().parents[3]
 
-RELEASES: Final = {"4d336be": 1, "d13857e": 2, "69cfb317": 3, "6f1245e8": 4, "2ee4c895": 5}
+RELEASES: Final = {"4d336be": 1, "d13857e": 2, "69cfb317": 3, "6f1245e8": 4, "2ee4c895": 5, "730a73f6": 6}
 """Their commits, oldest first, each with the level that it supports."""
 FIRST: Final = "4d336be"
-IN_EVERY_RUN: Final = tuple(release for release in RELEASES if release != "d13857e")
+IN_EVERY_RUN: Final = tuple(release for release in RELEASES if release not in ("d13857e", "6f1245e8"))
 """The short forms of these are in `make test-nodes`. Those of the others take turns."""
 
 

@@ -17,6 +17,7 @@ POINTED_TO: Final = {
     "69cfb317": "certificates configuration containers filters from-postfix monitoring people tasks",
     "6f1245e8": "commands design index operations relay reliability rules troubleshooting",
     "2ee4c895": "files settings",
+    "730a73f6": "scaling",
 }
 """The pages that each release names in its messages, its help, its API description and its files in deploy/."""
 
