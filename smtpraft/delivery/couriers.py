@@ -24,6 +24,7 @@ from smtpraft.delivery.discard import DISCARDED
 from smtpraft.delivery.judge import Judge
 from smtpraft.delivery.maildir import Deposit, MaildirWriter, mailbox_path
 from smtpraft.delivery.outcomes import DeliveryMetrics
+from smtpraft.delivery.smtp.ownroutes import LoopingRoutes
 from smtpraft.delivery.smtp.sendas import SenderRewriter
 from smtpraft.delivery.tls.client import TlsClient
 from smtpraft.runtime.sandbox import Sandbox, StepFailed
@@ -53,6 +54,7 @@ class WorkSource(Protocol):
     sandbox: Sandbox
     sign_again: SignAgain | None
     rewriter: SenderRewriter
+    looping_routes: LoopingRoutes
     draining: bool
     """True once no new attempt may begin."""
     taken_ahead: int

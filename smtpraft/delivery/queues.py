@@ -23,6 +23,7 @@ from smtpraft.delivery.routes import DISCARD, NO_ROUTE, Destination, RouteKind, 
 from smtpraft.delivery.schedule import Schedule
 from smtpraft.delivery.smtp.client import SmtpConnection
 from smtpraft.delivery.smtp.network import Network
+from smtpraft.delivery.smtp.ownroutes import marking
 from smtpraft.delivery.smtp.servers import OpenSession, ServerSet, servers_of
 from smtpraft.delivery.smtp.source import SourceAddresses
 from smtpraft.delivery.smtp.tokens import AccessTokens
@@ -67,6 +68,7 @@ class DestinationQueues:
         down_count: Callable[[], int],
         network: Network | None = None,
         tokens: AccessTokens | None = None,
+        cluster_id: bytes = b"",
     ) -> None:
         """`down_count` returns how many destinations wait for a probe. See `Delivery` for the other arguments."""
         self.routes = routes
@@ -74,6 +76,7 @@ class DestinationQueues:
         self.budget = ByteBudget(ALL_BYTES_MAX)
         self._settings = settings
         self._rng = rng
+        self._cluster_id = cluster_id
         self._down_count = down_count
         self._open_session: OpenSession = SmtpConnection.open if network is None else network.open_session
         if tokens is not None:
@@ -173,7 +176,8 @@ class DestinationQueues:
         if destination.mx:
             assert self._domains is not None
             return self._domains.servers(destination)
-        return servers_of(destination, SourceAddresses(self._settings.source_address), open_session=self._open_session)
+        open_session = marking(self._open_session, self._cluster_id, destination)
+        return servers_of(destination, SourceAddresses(self._settings.source_address), open_session=open_session)
 
     def _pace(self, destination: Destination) -> Pace | None:
         if destination.mx:

@@ -17,6 +17,7 @@ from smtpraft.control.tokens import SharedTokens
 from smtpraft.delivery.loops import alias_warnings
 from smtpraft.delivery.routes import Routes
 from smtpraft.delivery.smtp.mailboxes import Mailboxes
+from smtpraft.delivery.smtp.ownroutes import OwnRoutes
 from smtpraft.delivery.smtp.tokens import AccessTokens
 from smtpraft.errors import SmtpRaftError
 from smtpraft.policy.limits.interface import Limits
@@ -48,6 +49,8 @@ class Accounts:
         client_facing_name: Callable[[str], str],
         is_known_elsewhere: Callable[[str], bool],
         members: Members,
+        cluster_id: bytes,
+        routes: Callable[[], Routes],
         wait_settings: Callable[[], Awaitable[None]],
     ) -> None:
         """`client_facing_name` returns the server name for mail clients, given this node's hostname.
@@ -68,12 +71,18 @@ class Accounts:
             hostname=config.smtp.hostname,
             local_domains=[*config.smtp.local_domains, config.smtp.hostname],
             tokens=self.tokens,
+            cluster_id=cluster_id,
         )
         self.book = AddressBook(config, records=records, store=self.mailboxes, now_ms=client.now_ms)
         self._recipients = ConfirmedBook(self.book, records, is_known_elsewhere=is_known_elsewhere)
         # The book reports every change of the records, and so also those of passwords.
         self.people = People(
-            self.logins.logins, self._recipients, self.logins.bans.holds, limits=limits, subscribe=self.book.subscribe
+            self.logins.logins,
+            self._recipients,
+            self.logins.bans.holds,
+            limits=limits,
+            subscribe=self.book.subscribe,
+            routes=OwnRoutes(cluster_id, routes),
         )
         self._banned: frozenset[str] = frozenset()
         self._banned_until = 0.0

@@ -144,6 +144,8 @@ class MailService(Generic[_Server]):
             self.limits,
             self.lists,
             members=node,
+            cluster_id=node.options.cluster_id,
+            routes=lambda: self.delivery.routes,
             wait_settings=lambda: self.follower.wait_current(),
             client_facing_name=around.client_facing_name,
             is_known_elsewhere=lambda address: self.delivery.routes.is_known_elsewhere(address),
@@ -199,6 +201,7 @@ class MailService(Generic[_Server]):
             delimiters=config.smtp.recipient_delimiter,
             lease_s=node.options.lease_ms / 1000,
             peers=node,
+            cluster_id=node.options.cluster_id,
         )
         self.delivery.origins.use(config.smtp.relay_networks)
         self.own_routes = self.delivery.routes

@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from typing import Protocol
 
 from smtpraft.cluster.base.clock import passed_s
 from smtpraft.policy.limits.interface import Limits
@@ -18,9 +19,19 @@ SubmitMail = Callable[[Submission], None]
 """Hands a message to the cluster: `SpoolClient.submit`."""
 
 
+class RouteMarks(Protocol):
+    """Looks up the node's fixed SMTP routes (`protocols.mail.routemark`). `found` gets None if the node is gone."""
+
+    def has_mark(self, mark: str, found: Callable[[bool | None], None]) -> None:
+        """Report whether one of the routes has this mark."""
+
+    def marks_of(self, paths: list[tuple[str, str]], found: Callable[[list[str] | None], None]) -> None:
+        """Report the marks of the routes that mail would take. Each of `paths` is a sender and a recipient."""
+
+
 @dataclass(frozen=True, slots=True)
 class People:
-    """The node's lookups for logins, local addresses and limits."""
+    """The node's lookups for logins, local addresses, limits and routes."""
 
     logins: Logins | None = None
     """Checks passwords. If None, AUTH is not offered."""
@@ -33,6 +44,8 @@ class People:
     subscribe: Callable[[Callable[[], None]], None] | None = None
     """Registers a function to call whenever `is_valid`, `is_plain_mailbox` or `is_own_address` may have turned false.
     If None, workers cache none of these verdicts."""
+    routes: RouteMarks | None = None
+    """If None, XLOOP is not offered."""
 
 
 @dataclass(frozen=True, slots=True)

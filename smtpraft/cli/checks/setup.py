@@ -278,8 +278,9 @@ class _Checkup:
     async def _delivery(self) -> Findings:
         unit = ServiceUnit.running(self._review.loaded.path)
         passwords = await asyncio.to_thread(passwords_of, self._config, self._api.client)
+        cluster_id = bytes.fromhex((await self._ask("/v1/overview")).get("cluster", {}).get("id", ""))
         found, dane, no_trust = await asyncio.gather(
-            servers.route_findings(self._config, await self._people(), self._to or "", unit, passwords),
+            servers.route_findings(self._config, await self._people(), self._to or "", unit, passwords, cluster_id),
             servers.dane_findings(self._config),
             asyncio.to_thread(trust_warning, self._config.delivery),
         )

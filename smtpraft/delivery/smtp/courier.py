@@ -31,6 +31,7 @@ from smtpraft.delivery.judge import LOGIN_NEEDED
 from smtpraft.delivery.smtp import sendas
 from smtpraft.delivery.smtp.client import RECIPIENTS_PER_TRANSACTION, SmtpConnection, Stage
 from smtpraft.delivery.smtp.course import Course
+from smtpraft.delivery.smtp.ownroutes import LOOPED
 from smtpraft.delivery.smtp.pipeline import Attempt, Pipeline, is_simple, must_give_way
 from smtpraft.delivery.smtp.session import Server, Timeouts
 from smtpraft.runtime.sandbox import StepFailed
@@ -321,6 +322,8 @@ class SmtpCourier:
                 answers = await connection.send(transaction)
             else:
                 answers, begun = await connection.send(transaction, begun.stage, begun.unsent), None
+            answers = [self._source.looping_routes.heard(self._queue.destination, each) for each in answers]
+            has_looped = LOOPED in answers
             answers = [
                 self._source.judge.heard(self._queue.destination, each)._replace(peer=self._peer) for each in answers
             ]
@@ -328,6 +331,8 @@ class SmtpCourier:
                 server, answers, is_reused=is_reused, is_usable=connection.usable, preferred=connection.preferred
             ):
                 self._leave()
+            if has_looped:
+                connection.is_spent = True  # steady mail would keep it open after the route's name is corrected
             if self._has_hung_up:
                 raise Abandoned  # the server is not to blame for the missing replies
         return server
@@ -401,6 +406,7 @@ class SmtpCourier:
         if (connection := self._reusable_connection()) is not None:
             return connection
         self._leave()
+        self._source.looping_routes.connecting(self._queue.destination, self._loop.time())
         try:
             connection = await self._queue.servers.connect(
                 hostname=self._source.hostname, timeouts=self._timeouts, tls=self._source.tls, avoided=asked

@@ -21,6 +21,7 @@ from smtpraft.delivery.attempt import RCPT, Answer, Concern, DestinationFailed, 
 from smtpraft.delivery.routes import Destination, RouteKind, Routes
 from smtpraft.delivery.smtp.client import RECIPIENTS_PER_TRANSACTION, SmtpConnection
 from smtpraft.delivery.smtp.login import AUTH
+from smtpraft.delivery.smtp.ownroutes import marking
 from smtpraft.delivery.smtp.servers import RETURN_S, OpenSession, servers_of
 from smtpraft.delivery.smtp.session import Server, Timeouts
 from smtpraft.delivery.smtp.source import SourceAddresses
@@ -77,9 +78,11 @@ class Mailboxes:
         hostname: str,
         local_domains: Iterable[str] = (),
         tokens: AccessTokens | None = None,
+        cluster_id: bytes = b"",
     ) -> None:
         """Raises ConfigError if a route is invalid."""
         self._open_session: OpenSession = SmtpConnection.open if tokens is None else tokens.around(SmtpConnection.open)
+        self._cluster_id = cluster_id
         self._settings = settings
         self._hostname = canonical_domain(hostname)
         self.routes = Routes(
@@ -154,7 +157,7 @@ class Mailboxes:
         server = self._servers.get(destination)
         if server is None:
             server = self._servers[destination] = _Server(
-                destination, self._hostname, self._settings, self._open_session
+                destination, self._hostname, self._settings, marking(self._open_session, self._cluster_id, destination)
             )
         return server
 

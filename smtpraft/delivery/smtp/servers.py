@@ -53,6 +53,7 @@ class OpenSession(Protocol):
         demand: TlsDemand,
         login: Login | None = None,
         source: SourceAddresses,
+        route_mark: str = "",
     ) -> Coroutine[None, None, SmtpConnection]: ...
 
 

@@ -1,7 +1,7 @@
 """An SMTP or LMTP client session: connecting, greeting, EHLO, TLS and login, then sending commands and reading replies.
 
-    smtp://    connect  220  EHLO  STARTTLS  220  handshake  EHLO  [AUTH]      (RFC 3207)
-    smtps://   connect  handshake  220  EHLO  [AUTH]                           (RFC 8314)
+    smtp://    connect  220  EHLO  STARTTLS  220  handshake  EHLO  [XLOOP]  [AUTH]      (RFC 3207)
+    smtps://   connect  handshake  220  EHLO  [XLOOP]  [AUTH]                           (RFC 8314)
 
 The TLS requirements are met before any login or mail is sent. If opportunistic TLS fails, we reconnect to the same
 server at once without it. The next session tries TLS again, unless the failure was a lasting one (`TlsClient`).
@@ -41,6 +41,7 @@ from smtpraft.delivery.smtp.source import ANY_SOURCE, SourceAddresses
 from smtpraft.delivery.tls.client import SUCCESS, TlsClient
 from smtpraft.delivery.tls.demand import PLAIN, PLAIN_TEXT, PROOFS, TlsDemand, Use
 from smtpraft.delivery.tls.failure import NOT_OFFERED, GroupFailed, ResumptionFailed, TlsFailed
+from smtpraft.protocols.mail.routemark import LEADS_BACK, OWN_ROUTE, XLOOP
 
 log = logging.getLogger(__name__)
 
@@ -66,6 +67,8 @@ class OutgoingSession(ServerChannel, asyncio.Protocol):
         """Set if this session has no extensions because EHLO failed temporarily."""
         self.greeted_by = ""
         """The name in the server's greeting."""
+        self.is_own_cluster = False
+        """True if the server has recognised the mark of the route. A session in a worker does not report it."""
         self.host = ""
         """The MX host name, if there is one. Set by the caller."""
         self.preferred: Collection[Server] = ()
@@ -90,8 +93,11 @@ class OutgoingSession(ServerChannel, asyncio.Protocol):
         demand: TlsDemand = PLAIN,
         login: Login | None = None,
         source: SourceAddresses = ANY_SOURCE,
+        route_mark: str = "",
     ) -> Self:
         """Connect, send EHLO as `hostname`, set up TLS as `demand` says, and log in. A `login` needs required TLS.
+
+        A server that offers XLOOP is given `route_mark`, if there is one.
 
         Raises:
             DestinationFailed: the connection, the greeting, EHLO, required TLS or the login failed.
@@ -103,6 +109,9 @@ class OutgoingSession(ServerChannel, asyncio.Protocol):
         session = await cls._connected(server, lmtp=lmtp, timeouts=timeouts, source=source)
         try:
             await session._begin(hostname.encode("ascii"), tls, demand)
+            if route_mark and session.extensions.xloop:
+                reply = await session._hello(XLOOP, f"{XLOOP} {route_mark}\r\n".encode())
+                session.is_own_cluster = reply.text == OWN_ROUTE
             if login is not None:
                 if session._ehlo_deferral is not None:
                     raise session._refused(session._ehlo_deferral, "EHLO")
@@ -113,7 +122,9 @@ class OutgoingSession(ServerChannel, asyncio.Protocol):
             if demand.use is Use.REQUIRED:
                 text = f"{server}: TLS is required{_by(demand)}, but {failure.text}"[:TEXT_CHARS_MAX]
                 raise DestinationFailed(deferred(failure.status, text, STARTTLS)) from None
-            session = await cls.open(server, lmtp=lmtp, hostname=hostname, timeouts=timeouts, tls=tls, source=source)
+            session = await cls.open(
+                server, lmtp=lmtp, hostname=hostname, timeouts=timeouts, tls=tls, source=source, route_mark=route_mark
+            )
             session._failed_tls = tls
             if failure.is_lasting:
                 tls.failed(session.peer)
@@ -133,9 +144,12 @@ class OutgoingSession(ServerChannel, asyncio.Protocol):
                 demand=demand,
                 login=login,
                 source=source,
+                route_mark=route_mark,
             )
-        except DestinationFailed:
+        except DestinationFailed as error:
             session.quit()  # RFC 5321 §4.1.1.10: also after a refusal
+            if session.is_own_cluster:  # the login was probably meant for another server
+                raise DestinationFailed(error.answer._replace(text=f"{LEADS_BACK}: {error.answer.text}")) from None
             raise
         except BaseException:
             session.abort()
@@ -370,6 +384,7 @@ class Extensions:
     auth: tuple[str, ...] = ()
     """The offered SASL mechanisms (RFC 4954)."""
     dsn: bool = False
+    xloop: bool = False
 
     @classmethod
     def parse(cls, reply: Reply) -> Extensions:
@@ -390,4 +405,5 @@ class Extensions:
             starttls="STARTTLS" in offered,
             auth=tuple((offered.get("AUTH") or offered.get("AUTH=", "")).upper().split()),
             dsn="DSN" in offered,
+            xloop=XLOOP in offered,
         )

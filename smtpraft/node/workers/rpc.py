@@ -1,4 +1,4 @@
-"""Lookups that a worker makes in its node: logins, recipients and limits.
+"""Lookups that a worker makes in its node: logins, recipients, limits and routes.
 
 `NodePeople` is the client, which a worker's sessions call. `Responder` is the server, in the node. A new lookup
 is a subclass of `NodeCall`, and a method of `NodePeople` that asks it.
@@ -204,6 +204,30 @@ class GiveBack(NodeCall[None], frozen=True):
         node.limits.give_back(self.is_login, self.name, self.period, self.count, self.is_daily)
 
 
+class HasMark(NodeCall[bool | None], frozen=True):
+    """A call of `RouteMarks.has_mark`."""
+
+    mark: str
+
+    def run(self, node: Responder, done: Callable[[bool | None], None]) -> None:
+        if node.people.routes is None:
+            done(False)
+        else:
+            node.people.routes.has_mark(self.mark, done)
+
+
+class MarksOf(NodeCall[list[str] | None], frozen=True):
+    """A call of `RouteMarks.marks_of`."""
+
+    paths: list[tuple[str, str]]
+
+    def run(self, node: Responder, done: Callable[[list[str] | None], None]) -> None:
+        if node.people.routes is None:
+            done([])
+        else:
+            node.people.routes.marks_of(self.paths, done)
+
+
 _RESPONSE: Final = struct.Struct(">Q?")
 
 _CALLS: Final[list[Any]] = NodeCall.__subclasses__()
@@ -286,7 +310,7 @@ class _RemoteConversation:
 
 
 class NodePeople:
-    """Implements `Logins`, `Recipients` and `Limits` in a worker, from cached verdicts or by requests to the node."""
+    """Implements the lookups of `People` in a worker, from cached verdicts or by requests to the node."""
 
     def __init__(self, link: Sender, state: Callable[[], NodeState], verdicts: VerdictCache) -> None:
         """`state` returns the latest state that the node has sent."""
@@ -365,6 +389,14 @@ class NodePeople:
     def give_back(self, is_login: bool, name: str, period: int, count: int, is_daily: bool = False) -> None:
         """Call `Limits.give_back` in the node."""
         self.tell(GiveBack(is_login, name, period, count, is_daily))
+
+    def has_mark(self, mark: str, found: Callable[[bool | None], None]) -> None:
+        """Call `RouteMarks.has_mark` in the node."""
+        self.ask(HasMark(mark), found)
+
+    def marks_of(self, paths: list[tuple[str, str]], found: Callable[[list[str] | None], None]) -> None:
+        """Call `RouteMarks.marks_of` in the node."""
+        self.ask(MarksOf(paths), found)
 
     def ask(self, call: NodeCall[_Result], done: Callable[[_Result], None]) -> None:
         """Send a request. Calls `done` with the result, or with the call's `on_loss` if the link is lost."""

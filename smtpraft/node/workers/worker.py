@@ -252,7 +252,7 @@ class Worker:
         )
         link.awaits_lists = begin.has_lists
         listeners = [(name, socket.socket(fileno=fd)) for name, fd in begin.listeners]
-        people = People(link.people, link.people, link.people.is_banned, limits=link.people)
+        people = People(link.people, link.people, link.people.is_banned, limits=link.people, routes=link.people)
         self._server = server = SmtpServer(
             share(begin.configuration.settings, begin.workers),
             Services(

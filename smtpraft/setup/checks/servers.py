@@ -12,6 +12,7 @@ import socket
 import tempfile
 import time
 from collections.abc import Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -23,6 +24,7 @@ from smtpraft.delivery.internet.reserved import is_reserved
 from smtpraft.delivery.routes import SMTP_PORT, Destination, RouteKind, Routes
 from smtpraft.delivery.smtp.client import SmtpConnection
 from smtpraft.delivery.smtp.login import AUTH
+from smtpraft.delivery.smtp.ownroutes import mark_of
 from smtpraft.delivery.smtp.servers import Servers
 from smtpraft.delivery.smtp.session import STARTTLS, Server
 from smtpraft.delivery.smtp.source import BIND, SourceAddresses
@@ -31,12 +33,15 @@ from smtpraft.delivery.tls.client import TlsClient
 from smtpraft.delivery.tls.demand import TlsDemand, Use
 from smtpraft.protocols.dns.resolver import Kind, Resolver
 from smtpraft.protocols.mail.mailbox import canonical_domain
+from smtpraft.protocols.mail.routemark import LEADS_BACK
 from smtpraft.setup.checks.envelopes import KnownAddresses, TrialEnvelope, envelopes, judged, own_sender
 from smtpraft.setup.checks.ports import TIMEOUTS
 from smtpraft.setup.checks.unit import ServiceUnit
 
 HOSTS_TRIED_MAX: Final = 3  # of another domain, with one address of each family
 SMTPS_PORT: Final = 465
+
+_MEND_LOOP: Final = "correct delivery.routes, or the DNS record or proxy that leads here"
 
 
 async def route_findings(
@@ -45,15 +50,17 @@ async def route_findings(
     to: str = "",
     unit: ServiceUnit | None = None,
     passwords: Mapping[str, bytes] | None = None,
+    cluster_id: bytes = b"",
 ) -> list[CheckFinding]:
     """Check each server and each Maildir that a route names. `to` is a domain or an address that must get mail.
 
-    `passwords` are the cluster's secrets, by name.
+    `passwords` are the cluster's secrets, by name. Without `cluster_id`, a route that leads back goes unnoticed.
     """
     tls, people = TlsClient(offered=config.delivery.tls != "off"), people or KnownAddresses()
 
     async def check(destination: Destination, tried: Sequence[TrialEnvelope]) -> list[CheckFinding]:
-        trials = (_try_server(config, tls, server, tried, people) for server in destination.servers)
+        mark = mark_of(cluster_id, destination)
+        trials = (_try_server(config, tls, server, tried, people, mark) for server in destination.servers)
         return of_alternatives(await asyncio.gather(*trials))
 
     found = await asyncio.gather(*(check(*each) for each in envelopes(config, people, to, passwords).items()))
@@ -72,10 +79,17 @@ def of_alternatives(by_server: Sequence[Sequence[CheckFinding]]) -> list[CheckFi
 
 
 async def _try_server(
-    config: Config, tls: TlsClient, server: Destination, tried: Sequence[TrialEnvelope], people: KnownAddresses
+    config: Config,
+    tls: TlsClient,
+    server: Destination,
+    tried: Sequence[TrialEnvelope],
+    people: KnownAddresses,
+    mark: str,
 ) -> list[CheckFinding]:
     open_session = AccessTokens(lambda: time.time_ns() // 1_000_000).around(SmtpConnection.open)
-    servers = Servers(server, SourceAddresses(config.delivery.source_address), open_session=open_session)
+    servers = Servers(
+        server, SourceAddresses(config.delivery.source_address), open_session=partial(open_session, route_mark=mark)
+    )
     about = f"{'the mail store' if server.transport is RouteKind.LMTP else 'the relay'} {server}"
     if server.login is not None and server.login.oauth is not None and server.login.oauth.has_refresh_token:
         return [unknown(f"{about} was not tried: only a node may use its refresh token; send a message to try it")]
@@ -95,7 +109,16 @@ async def _try_server(
                 break
     finally:
         session.quit()
+    if session.is_own_cluster and any(LEADS_BACK in answer.text for answer in answers.values()):
+        return [critical(f"{about} is this cluster itself, so its mail would loop, and waits; {_MEND_LOOP}")]
     found = judged(config, server, answers, people)
+    if session.is_own_cluster:
+        found.append(
+            warning(
+                f"{about} is this cluster itself: mail that would take this route again waits; unless you hand mail "
+                f"back on purpose, {_MEND_LOOP}"
+            )
+        )
     if has_failed_tls:
         found.append(warning(f"{about} offers TLS, but that fails and mail goes in clear text; its log says why"))
     return found
@@ -104,6 +127,8 @@ async def _try_server(
 def _remedy(server: Destination, answer: Answer) -> str:
     """Return what to do if no session with `server` can be opened."""
     command, text = answer.command, answer.text
+    if text.startswith(LEADS_BACK):
+        return f"{_MEND_LOOP}; if you hand mail back on purpose, correct the login"
     if command == AUTH and server.login is not None:
         if server.login.oauth is not None:
             return "correct the route's user, its oauth_ settings or the client's secret, or the client's permissions"

@@ -7,7 +7,7 @@ from functools import partial
 from typing import Final
 
 from smtpraft.smtp.checks.authors import WrittenHeader
-from smtpraft.smtp.checks.chain import PASS, SmtpCheck, Verdict, after_lookup, is_true_at_once
+from smtpraft.smtp.checks.chain import INTERNAL_ERROR, PASS, SmtpCheck, Verdict, after_lookup, is_true_at_once
 from smtpraft.smtp.checks.limits import Greylist, RecipientLimit, RuleLimit
 from smtpraft.smtp.checks.repeats import RepeatKey
 from smtpraft.smtp.command import MailArguments
@@ -15,16 +15,30 @@ from smtpraft.smtp.fastpath_limits import FastPathLimits
 from smtpraft.smtp.state import Client, Transaction
 from smtpraft.smtp.trace import count_received
 
+TOO_MANY_HOPS: Final = "554 5.4.6 Error: too many hops"
 FULL: Final = "452 4.3.1 Error: insufficient system storage, try again later"  # RFC 5321 §4.2.3
 
 
 class HopLimit(SmtpCheck):
-    """Refuses a message with too many `Received:` lines, the sign of a mail loop (RFC 5321 §6.3)."""
+    """Refuses a message with too many `Received:` lines, the sign of a mail loop (RFC 5321 §6.3).
+
+    A trusted client also hears which route the message would take. If that client is our own delivery, behind a proxy
+    that hides XLOOP, it keeps the message.
+    """
 
     def message(self, client: Client, envelope: Transaction) -> Verdict:
-        if count_received(envelope.content_blocks) > self.settings.max_received_headers:
-            return "554 5.4.6 Error: too many hops"
-        return PASS
+        if count_received(envelope.content_blocks) <= self.settings.max_received_headers:
+            return PASS
+        routes = self.services.people.routes
+        if routes is None or not client.rights.relay:
+            return TOO_MANY_HOPS
+        paths = [(envelope.mail_from or "", each) for each in envelope.rcpt_tos]
+        return after_lookup(partial(routes.marks_of, paths), self._verdict)
+
+    def _verdict(self, marks: list[str] | None) -> str:
+        if marks is None:
+            return INTERNAL_ERROR
+        return f"{TOO_MANY_HOPS} (route {marks[0]})" if marks else TOO_MANY_HOPS
 
     def allows_fast_path(self, limits: FastPathLimits) -> bool:
         limits.received_max = min(limits.received_max, self.settings.max_received_headers)

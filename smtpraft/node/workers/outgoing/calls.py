@@ -52,6 +52,7 @@ class Open(_Frame, frozen=True):
     demand: TlsDemand
     login: Login | None
     hostname: str
+    route_mark: str
 
 
 class Transact(_Frame, frozen=True):

@@ -123,13 +123,14 @@ class WorkerNetwork:
         demand: TlsDemand,
         login: Login | None = None,
         source: SourceAddresses,
+        route_mark: str = "",
     ) -> SmtpConnection:
         """As `SmtpConnection.open`. The worker has its timeouts and source addresses from `Setup`."""
 
         async def open_in(link: OutgoingLink) -> SmtpConnection:
             connection = RemoteConnection(link, self._permits, server, lmtp=lmtp, timeouts=timeouts)
             try:
-                link.tell(calls.Open(connection.number, server, lmtp, demand, login, hostname))
+                link.tell(calls.Open(connection.number, server, lmtp, demand, login, hostname, route_mark))
                 opened = _decode_opened(await link.wait_result(connection.number))
                 for result, count in opened.tls_results.items():
                     tls.results[result] += count

@@ -155,6 +155,7 @@ class OutgoingService(Link):
                 demand=call.demand,
                 login=call.login,
                 source=self._source,
+                route_mark=call.route_mark,
             )
         except DestinationFailed as error:
             return calls.Opened(None, error.answer, self._new_tls_results())
