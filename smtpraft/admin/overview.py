@@ -22,6 +22,7 @@ from msgspec.structs import replace
 
 from smtpraft._version import __version__
 from smtpraft.admin.certificates import member_certificates
+from smtpraft.admin.events.charts import ChartQuery, Charts, ChartView
 from smtpraft.admin.events.rates import SLOT_S, SLOTS, ClusterHistory, History, PackedSlot, Slot, quantile_ms
 from smtpraft.admin.events.watch import Moment, Watch, epoch_of
 from smtpraft.admin.routes import AccessRole, Handlers, get
@@ -30,6 +31,7 @@ from smtpraft.admin.troubles.condition import CONDITION, abridged
 from smtpraft.admin.troubles.losses import Losses
 from smtpraft.admin.troubles.rules import ClusterFacts, TroublesView, judge
 from smtpraft.admin.troubles.service import ServiceFacts
+from smtpraft.admin.troubles.summary import MailSummaryView
 from smtpraft.admin.views import QUEUE_STATES, DifferenceView, DiskStateName, Time, doc
 from smtpraft.cluster.base.queries import NO_ARGUMENTS, Members, NoArguments, Query
 from smtpraft.cluster.base.status import NodeStatus
@@ -240,6 +242,7 @@ class Overview(Handlers):
         node: OverviewNode,
         watch: Watch,
         history: History,
+        charts: Charts,
         *,
         counts: Callable[[], dict[str, int]],
         losses: Callable[[], Losses],
@@ -260,6 +263,7 @@ class Overview(Handlers):
         self._node = node
         self._watch = watch
         self._history = history
+        self._charts = charts
         self._counts = counts
         self._losses = losses
         self._oldest_age_s = oldest_age_s
@@ -371,10 +375,11 @@ class Overview(Handlers):
 
     async def _make(self) -> tuple[OverviewView, OverviewView]:
         """Return the overview for the role `read`, and that for an operator."""
-        answers, told, seen, certificates, (age_s, aged) = await asyncio.gather(
+        answers, told, seen, hour, certificates, (age_s, aged) = await asyncio.gather(
             self._node.ask_all(FACTS, NO_ARGUMENTS),
             self._node.ask_all(CONDITION, NO_ARGUMENTS),
             self._node.ask_all(SIGHTINGS, NO_ARGUMENTS),
+            self._charts.get_charts(ChartQuery("hour")),
             member_certificates(self._node, ASK_S),
             self._ages(),
         )
@@ -395,6 +400,7 @@ class Overview(Handlers):
             addresses={peer.id: peer.address for peer in status.peers},
             clocks={each.id: each.clock for each in facts.values() if each.clock is not UNSET},
             missing=[node for node in members if node not in facts],
+            connected=[status.node_id, *(peer.id for peer in status.peers if peer.reachable)],
             abstaining=[each.id for each in facts.values() if each.abstains],
             stalled={
                 **{node: each.stall for node, each in conditions.items() if each.stall},
@@ -410,6 +416,7 @@ class Overview(Handlers):
             certificates=msgspec.to_builtins(certificates.nodes),
             differences=self._differences(),
             suspended=self._suspended(),
+            mail=_mail_summary(hour, counts, age_s),
             poison=counts.get("poison", 0),
             losses=self._losses(),
             aged=aged,
@@ -530,6 +537,20 @@ class Overview(Handlers):
                 ack_p99_ms=quantile_ms(recent.acks, self._ack_bounds, 0.99),
             ),
         )
+
+
+def _mail_summary(hour: ChartView, counts: Mapping[str, int], oldest_age_s: float | None) -> MailSummaryView:
+    waiting = counts.get("queued", 0) + counts.get("deferred", 0)
+    told_to_retry = sum(hour.refused_for_now)
+    return MailSummaryView(
+        delivered=sum(hour.delivered),
+        returned=sum(hour.returned),
+        refused=max(0, sum(hour.refused) - told_to_retry),
+        told_to_retry=told_to_retry,
+        waiting=waiting,
+        oldest_age_s=oldest_age_s if waiting else None,
+        held=counts.get("held", 0),
+    )
 
 
 def _shortened(text: str) -> str:

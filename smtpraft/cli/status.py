@@ -35,10 +35,8 @@ def status(client: ApiClient, arguments: Namespace) -> int:
             else:
                 found.append((endpoint, outcome))
     if arguments.write_out == "json":
-        print_json(
-            [{"endpoint": endpoint, "status": facts} for endpoint, facts in found]
-            + [{"endpoint": None, "status": facts} for facts in (_unseen(found) if arguments.cluster else ())]
-        )
+        unseen = _unseen(found) if arguments.cluster else ()
+        print_json(_with_health(client, found) + [{"endpoint": None, "status": facts} for facts in unseen])
     elif found:
         judged = _overviews(client, found)
         print_rows(*_table(found, judged[0][1]), arguments.write_out)
@@ -48,6 +46,16 @@ def status(client: ApiClient, arguments: Namespace) -> int:
     for failure in failures:
         print(f"smtpraft: {printable(str(failure))}", file=sys.stderr)
     return max((failure.status for failure in failures), default=Exit.OK)
+
+
+def _with_health(client: ApiClient, found: list[tuple[str, Json]]) -> list[Json]:
+    """Return each endpoint's status, and its verdict on the cluster: None if it gives none."""
+    with ThreadPoolExecutor(max_workers=8) as pool:
+        overviews = pool.map(lambda pair: _overview_of(client, pair[0]), found)
+    return [
+        {"endpoint": endpoint, "status": facts, "health": overview.get("health")}
+        for (endpoint, facts), overview in zip(found, overviews, strict=True)
+    ]
 
 
 def _table(found: list[tuple[str, Json]], overview: Mapping[str, Any]) -> tuple[list[str], list[list[object]]]:
@@ -95,7 +103,11 @@ def _overviews(client: ApiClient, found: list[tuple[str, Json]]) -> list[tuple[J
 
 
 def _trouble_lines(found: list[tuple[str, Json]], judged: list[tuple[Json, dict[str, Any]]]) -> Iterator[str]:
-    """Yield the troubles of the cluster as the first node judges them, and why any other node has no majority."""
+    """Yield the troubles of the cluster as the first node judges them, and why any other node has no majority.
+
+    Scripts take the first line for the verdict, and each `smtpraft:` for a trouble. So the figures follow the troubles.
+    """
+    summary = judged[0][1].get("health", {}).get("summary")  # releases up to 0.5.0 have none
     for place, (facts, overview) in enumerate(judged):
         view = overview.get("health", {})
         kinds: Sequence[str] | None = ("majority",) if place else None
@@ -106,10 +118,13 @@ def _trouble_lines(found: list[tuple[str, Json]], judged: list[tuple[Json, dict[
             kinds = () if place else older_nodes.MAIL_TROUBLES
         elif len(judged) == 1 and not view["troubles"]:  # otherwise the first title is the headline
             yield f"smtpraft: {view['headline']}"
+            summary = None  # the headline has it
         for trouble in (*view.get("troubles", ()), *view.get("notices", ())):
             if kinds is None or trouble["kind"] in kinds:
                 yield f"smtpraft: {trouble['title']}"
                 yield from (f"  {line}" for line in (*trouble["details"], trouble["remedy"]))
+    if summary:
+        yield f"Mail: {summary}"
 
 
 def _overview_of(client: ApiClient, endpoint: str) -> dict[str, Any]:

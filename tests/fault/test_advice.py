@@ -76,7 +76,7 @@ def troubles_in(said: str) -> list[str]:
 
 
 def advises_nothing(said: str) -> bool:
-    return troubles_in(said) == [HEALTHY]
+    return [each.partition(":")[0] for each in troubles_in(said)] == [HEALTHY]
 
 
 async def wait_healthy(machines: Machines) -> None:

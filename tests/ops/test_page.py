@@ -26,7 +26,7 @@ from .page_cluster import AGED_S, OPERATOR_TOKEN, POISON, READ_TOKEN, PageCluste
 
 pytestmark = [pytest.mark.ops, pytest.mark.nodes, pytest.mark.timeout(240)]
 
-HEALTHY: Final = "Healthy: mail is accepted, and no delivery problem is known"
+HEALTHY: Final = "Healthy"
 BUSY: Final = "451 4.2.1 the mailbox is locked"
 MARKUP: Final = "<img src=x onerror=window.hacked=1>"
 DESKTOP: Final = (1360, 900)
@@ -444,6 +444,7 @@ def test_the_headline_shows_a_dead_mail_store(
     page.wait_text("#destination-rows", "…; next try")
     assert not re.search(r"\d\s[AP]M", page.text("body"))
     assert rig.ask(rig.nodes[2], "/v1/troubles")["headline"] == page.text("#verdict")
+    page.wait_text("#figures", "in the last hour; 1 message waits")
     token = ["--token-file", str(rig.cluster.directory / "read")]
     assert main(["status", "--endpoints", f"127.0.0.1:{rig.nodes[2].admin_port}", *token]) == 0
     assert reason in capsys.readouterr().err

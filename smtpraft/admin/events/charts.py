@@ -1,4 +1,4 @@
-"""Counts of mail over the last hour, day and week, for the charts of the status page.
+"""Counts of mail over the last hour, day and week, for the headline and the charts of the status page.
 
 Each node counts its own mail in slots that are numbered by the wall clock, and keeps a copy of the other members'
 slots, so that the charts keep the share of a member that is down. All of it is saved to `charts.json` in the data
@@ -12,7 +12,7 @@ A bar covers one minute for `hour`, 30 minutes for `day`, and three hours for `w
 - refused: senders, recipients and messages that got a 5xx reply. In the API, `refused` also counts 4xx replies
 - told to retry: 4xx replies, such as those of the greylist
 
-The nodes copy each other's counts every 20 s, and save them every minute. If a node is killed, up to a minute of its
+The nodes copy each other's counts and save them every 20 s, and save at a stop. If a node is killed, up to 20 s of its
 counts may be missing. A message that is delivered twice counts twice.
 """
 
@@ -39,7 +39,6 @@ from smtpraft.runtime.files import replace_file
 log = logging.getLogger("smtpraft.admin.server")
 
 FILE_NAME: Final = "charts.json"
-SAVE_EVERY: Final = 3
 SERIES: Final = ("accepted", "delivered", "deferred", "returned", "refused", "refused_for_now")  # stored: append only
 
 
@@ -122,7 +121,6 @@ class Charts(Handlers):
         self._ack_bounds = ack_bounds
         self._clock = clock
         self._slots: dict[str, dict[str, dict[int, ChartSlot]]] = {period: {} for period in PERIODS}
-        self._calls = 0
         self._is_saved = True
         self._saving: asyncio.Future[None] | None = None
 
@@ -138,11 +136,9 @@ class Charts(Handlers):
             self._is_saved = False
 
     async def keep(self) -> None:
-        """Copy the other members' slots, and save at every `SAVE_EVERY`th call."""
+        """Copy the other members' slots, and save all."""
         await asyncio.gather(*map(self._collect, PERIODS))
-        self._calls += 1
-        if self._calls % SAVE_EVERY == 0:
-            await self.save()
+        await self.save()
 
     async def own(self, query: ChartQuery) -> ChartSlots:
         """Answer `CHARTS` with this node's slots of one period."""

@@ -11,13 +11,15 @@ let lastEvent = 0;
 let receivedAt = 0;
 let running = false;
 
-function drawHeadline(tone, text) {
+// The figures stand outside the heading, or a screen reader would announce them every second.
+function drawHeadline(tone, text, figures = "") {
   $("verdict").className = tone;
   setText($("verdict"), text);
+  setText($("figures"), figures);
   document.title = tone === "good" ? "smtpraft" : `⚠ ${$("verdict").textContent} · smtpraft`;
 }
 function drawHealth({ health, cluster, nodes, time, last_backup: lastBackup }) {
-  drawHeadline(TONES[health.level], health.headline);
+  drawHeadline(TONES[health.level], health.level === "ok" ? "Healthy" : health.headline, health.summary);
   const answering = nodes.length === 1 ? "One node, alone" : cluster.up === nodes.length ? `All ${nodes.length} nodes answer` : `${cluster.up} of ${nodes.length} nodes answer`;
   const leader = cluster.leader_id ? [el("b", {}, cluster.leader_id), cluster.leader_since ? ` has led for ${span(time - cluster.leader_since).replaceAll(" ", "\u00a0")}` : " leads"] : ["there is no leader"];
   const backup = lastBackup ? [` The last backup is ${span(time - lastBackup).replaceAll(" ", "\u00a0")} old.`] : [];

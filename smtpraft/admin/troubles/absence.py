@@ -143,9 +143,13 @@ _MISPLACED: Final = Explanation(
     "If {node} has moved, and no other copy of it runs, run `smtpraft member move --old-machine-is-off` on its "
     "machine. Otherwise correct its `cluster.listen` or `cluster.advertise`.",
 )
+_LATE: Final = Explanation(
+    "it is connected, but did not answer in time",
+    "{node} may only have been busy: ask again. If this stays, check its load and the network to it.",
+)
 
 
-def explain(node: str, seen: Seen) -> Explanation | None:
+def explain(node: str, seen: Seen, connected: Sequence[str] = ()) -> Explanation | None:
     """Return why the member `node` is missing, as a sentence and a remedy; None if no member knows."""
     by_kind = {
         each.kind: each
@@ -159,7 +163,9 @@ def explain(node: str, seen: Seen) -> Explanation | None:
         return _about(node, known, f"{node} cannot be connected: {known.cause} ({refusal.text}).")
     if MISPLACED in by_kind:
         return misplaced(seen)[node]
-    return explain_exit(node, by_kind[EXITED].cause) if EXITED in by_kind else None
+    if EXITED in by_kind:
+        return explain_exit(node, by_kind[EXITED].cause)
+    return _about(node, _LATE, f"{node} is connected, but did not answer in time.") if node in connected else None
 
 
 def explain_exit(node: str, cause: str) -> Explanation:

@@ -12,7 +12,7 @@ from typing import Annotated, Any, Final
 
 from msgspec import Struct
 
-from smtpraft.admin.troubles import absence
+from smtpraft.admin.troubles import absence, unreached
 from smtpraft.admin.troubles.ageing import AgedMail
 from smtpraft.admin.troubles.backups import backup_troubles
 from smtpraft.admin.troubles.certificates import ExpiryLimits, certificate_faults
@@ -21,6 +21,7 @@ from smtpraft.admin.troubles.findings import CheckLevel, worst_level
 from smtpraft.admin.troubles.losses import FailedMail, Losses
 from smtpraft.admin.troubles.readiness import CHECKS
 from smtpraft.admin.troubles.service import ServiceFacts
+from smtpraft.admin.troubles.summary import MailSummaryView, span, summarize
 from smtpraft.admin.views import DifferenceView, choices, doc
 from smtpraft.cluster.base.repairs import REQUESTED
 from smtpraft.cluster.network.progress import Cause, is_stall
@@ -34,7 +35,7 @@ KINDS: Final = (
     *("backup", "load"),
 )
 """In the order in which troubles of one level are listed."""
-HEALTHY: Final = "Healthy: mail is accepted, and no delivery problem is known"
+HEALTHY: Final = "Healthy"
 FILTER_WINDOW_S: Final = 300
 LOAD_WINDOW_S: Final = 180
 FULL_PERCENT: Final = 65  # a full loop may show only 70: its waits for the interpreter's lock are not counted
@@ -51,7 +52,6 @@ _NOTICE: Final = "notice"
 _WARNING: Final = "warning"
 _CRITICAL: Final = "critical"
 _OUTAGES: Final = {
-    "": ("is down", "Start or repair the {}."),
     "login": ("refuses our login", "Correct the route's `user`, or the password in its `password_file`."),
     "token": (
         "needs a valid OAuth token",
@@ -74,7 +74,7 @@ _OUTAGES: Final = {
         "Its reply says why. Let the {} accept the nodes' addresses.",
     ),
 }
-"""The state and the remedy, by `ServerOutage.cause`."""
+"""The state and the remedy, by `ServerOutage.cause`. Without a known cause, see `unreached`."""
 _REFUSALS: Final = {
     "store": (
         "The mail store refuses",
@@ -142,12 +142,14 @@ class TroublesView(Struct):
     """The troubles of the whole cluster, the most serious first."""
 
     level: Annotated[str, choices("ok", _WARNING, _CRITICAL)]
-    headline: Annotated[str, doc("The title of the first trouble, or a line that says that there is none.")]
+    headline: Annotated[str, doc("The title of the first trouble. Without one: `Healthy: `, then `summary`.")]
     troubles: list[TroubleView]
     node_id: Annotated[str, doc("The node that judged them.")]
     notices: Annotated[
         list[TroubleView], doc("Advice, and steps that are left of a task. They do not change `level`.")
     ] = []
+    summary: Annotated[str, doc("The figures of `mail`, as a line for people.")] = ""
+    mail: MailSummaryView = MailSummaryView()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -165,6 +167,8 @@ class ClusterFacts:
     """Each member's clock when it answered, shortly before `now`."""
     missing: Sequence[str] = ()
     """The members that did not answer."""
+    connected: Sequence[str] = ()
+    """The members to which the judging node has a connection, whether they answered or not."""
     abstaining: Sequence[str] = ()
     stalled: Mapping[str, str] = field(default_factory=dict)
     """The cause for each member that does not do its work, as in `NodeStatus.stalled`. It need not have answered."""
@@ -182,6 +186,7 @@ class ClusterFacts:
     differences: Sequence[DifferenceView] = ()
     suspended: Mapping[str, str] = field(default_factory=dict)
     """The reason, by destination."""
+    mail: MailSummaryView = field(default_factory=MailSummaryView)
     poison: int = 0
     losses: Losses = field(default_factory=Losses)
     aged: AgedMail = field(default_factory=AgedMail)
@@ -196,9 +201,10 @@ def judge(facts: ClusterFacts) -> TroublesView:
     found.sort(key=lambda trouble: (trouble.level != _CRITICAL, KINDS.index(trouble.kind)))
     troubles = [each for each in found if each.level != _NOTICE]
     notices = [each for each in found if each.level == _NOTICE]
+    summary = summarize(facts.mail)
     if not troubles:
-        return TroublesView("ok", HEALTHY, [], facts.node_id, notices)
-    return TroublesView(troubles[0].level, troubles[0].title, troubles, facts.node_id, notices)
+        return TroublesView("ok", f"{HEALTHY}: {summary}", [], facts.node_id, notices, summary, facts.mail)
+    return TroublesView(troubles[0].level, troubles[0].title, troubles, facts.node_id, notices, summary, facts.mail)
 
 
 def _stalls(facts: ClusterFacts) -> Iterator[TroubleView]:
@@ -317,7 +323,7 @@ def _outages(facts: ClusterFacts) -> Iterator[TroubleView]:
             servers.setdefault((outage.kind, outage.name, outage.cause), {})[node] = outage
     for (kind, name, cause), seen in servers.items():
         what = "mail store" if kind == "store" else "relay"
-        state, remedy = _OUTAGES.get(cause, _OUTAGES[""])
+        state, remedy = _OUTAGES.get(cause) or unreached.advice([outage.reason for outage in seen.values()])
         if cause == "login" and facts.service.revision:
             remedy = _LOGIN_WITH_DOCUMENT
         waiting = sum(outage.waiting for outage in seen.values())
@@ -741,7 +747,7 @@ def _keys(facts: ClusterFacts) -> Iterator[TroubleView]:
             "dkim",
             _NOTICE,
             f"{_count(len(seen), 'new DKIM key is', 'new DKIM keys are')} published",
-            [f"{name} begins to sign in about {_span(max(60, round(left_s)))}." for name, left_s in seen[:KEYS_MAX]],
+            [f"{name} begins to sign in about {span(max(60, round(left_s)))}." for name, left_s in seen[:KEYS_MAX]],
             "Nothing is to be done. Keep the old record for now.",
         )
     if old := [key for key in service.retired_keys if 0 <= now - key.needed_until < OLD_RECORD_S]:
@@ -910,7 +916,7 @@ def _tasks(facts: ClusterFacts) -> Iterator[TroubleView]:
 def _load(facts: ClusterFacts) -> Iterator[TroubleView]:
     if full := {node: each for node, each in facts.conditions.items() if each.loop_percent >= FULL_PERCENT}:
         details = [
-            f"The event loop of {node} was busy for {each.loop_percent} % of the last {_span(LOAD_WINDOW_S)}."
+            f"The event loop of {node} was busy for {each.loop_percent} % of the last {span(LOAD_WINDOW_S)}."
             for node, each in full.items()
         ]
         remedy = "More cores or workers gain little. If clients prefer one node, spread them. Otherwise add a cluster."
@@ -937,7 +943,7 @@ def _reload(node: str) -> ActionView:
 
 def _explained(facts: ClusterFacts) -> dict[str, absence.Explanation]:
     """Return the missing members for which some member knows the cause."""
-    return {node: found for node in facts.missing if (found := absence.explain(node, facts.seen))}
+    return {node: found for node in facts.missing if (found := absence.explain(node, facts.seen, facts.connected))}
 
 
 def _unanswered(facts: ClusterFacts) -> list[str]:
@@ -972,14 +978,7 @@ def _reasons(name: str, by_node: Mapping[str, str]) -> list[str]:
 
 def _distance(ahead_s: int) -> str:
     """Return words such as "2 hours behind"."""
-    return f"{_span(abs(ahead_s))} {'ahead of' if ahead_s > 0 else 'behind'}"
-
-
-def _span(seconds: int) -> str:
-    if seconds < 120:
-        return f"{seconds} s"
-    minutes = round(seconds / 60)
-    return f"{minutes} minutes" if minutes < 100 else f"{round(minutes / 60)} hours"
+    return f"{span(abs(ahead_s))} {'ahead of' if ahead_s > 0 else 'behind'}"
 
 
 def _count(number: int, one: str, several: str) -> str:

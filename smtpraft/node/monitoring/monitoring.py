@@ -124,6 +124,7 @@ class Monitoring:
             node,
             self._watch,
             self._history,
+            self._charts,
             counts=client.counts,
             losses=self._losses,
             oldest_age_s=client.oldest_age_s,

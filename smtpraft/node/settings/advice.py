@@ -15,7 +15,7 @@ from typing import Final
 from smtpraft.admin.client.local_node import dialled
 from smtpraft.cluster.base.addresses import parse_advertise, parse_listen, parse_peers
 from smtpraft.config import Config, configured_filters, parse_listener
-from smtpraft.delivery.routes import Destination, RouteKind, Routes
+from smtpraft.delivery.routes import SMTPS_PORT, Destination, RouteKind, Routes
 from smtpraft.policy.rules.flaws import rule_flaws
 from smtpraft.protocols.mail.mailbox import canonical_domain
 from smtpraft.runtime.addresses import Address, is_loopback, parse_address
@@ -177,6 +177,11 @@ def _routes(config: Config) -> Iterator[str]:
             )
         elif back := _leads_back(config, destination):
             yield f"delivery.routes: {destination} is {back}: mail would loop"
+        if destination.transport is RouteKind.SMTP and destination.port == SMTPS_PORT and not destination.smtps:
+            yield (
+                f"delivery.routes: {destination} begins in clear text, but port {SMTPS_PORT} usually begins with TLS, "
+                "so its sessions would hang; write smtps://, or use port 587"
+            )
         if destination.login is not None and destination.login.password_file:
             yield from _password(destination.login.password_file, destination)
         if destination.login is not None and (oauth := destination.login.oauth) is not None and oauth.refresh_file:

@@ -68,6 +68,13 @@ def test_a_changed_address_takes_the_place_of_the_advice_to_start(judge_id: str,
     assert manager().start.format(node="c") not in trouble.remedy
 
 
+@pytest.mark.parametrize("has_quorum", [True, False])
+def test_nobody_is_told_to_start_a_member_that_is_connected(has_quorum: bool) -> None:
+    (trouble,) = judged(missing=["b", "c"], connected=["b", "c"], has_quorum=has_quorum).troubles
+    assert "c may only have been busy" in trouble.remedy
+    assert "Start" not in trouble.remedy
+
+
 def test_a_handshake_that_timed_out_explains_nothing() -> None:
     (trouble,) = judged(Sighting("c", "refused", Reason.UNSPECIFIED.name)).troubles
     assert trouble.remedy.startswith("Start it")

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from smtpraft.admin.answers import ApiError
-from smtpraft.admin.events.charts import CHARTS, FILE_NAME, PERIODS, SAVE_EVERY, ChartQuery, Charts, ChartView
+from smtpraft.admin.events.charts import CHARTS, FILE_NAME, PERIODS, ChartQuery, Charts, ChartView
 from smtpraft.admin.events.rates import Sample
 from smtpraft.smtp.statistics import ACK_SECONDS_BOUNDS
 from tests.rig.parts.queries import QueryMember, QueryNetwork
@@ -57,8 +57,7 @@ async def test_the_share_of_a_member_that_is_down_stays_and_outlives_a_restart(t
     first, second = await members.start("a"), await members.start("b")
     first.add(sample(2))
     second.add(sample(5))
-    for _ in range(SAVE_EVERY):
-        await first.keep()
+    await first.keep()
     members.network.down.add("b")
     first = await members.start("a")
     first.add(sample(1))
@@ -72,8 +71,7 @@ async def test_the_share_of_a_member_that_is_down_stays_and_outlives_a_restart(t
 async def test_an_idle_node_writes_nothing(tmp_path: Path) -> None:
     charts = await Members(tmp_path).start("a")
     charts.add(sample(0))
-    for _ in range(SAVE_EVERY):
-        await charts.keep()
+    await charts.keep()
     assert list((tmp_path / "a").iterdir()) == []
 
 

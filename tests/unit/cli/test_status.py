@@ -30,3 +30,9 @@ def test_the_other_members_follow_the_endpoint_and_the_revision_comes_last() -> 
 def test_an_older_member_and_a_missing_overview_leave_gaps() -> None:
     assert lines(OTHER)[::2] == [RELEASED, "- a 0.3.0 leader a 2 - - - - - - -"]
     assert lines()[2] == "- a - reachable - - - - - - - - -"
+
+
+def test_a_node_without_figures_keeps_its_own_headline() -> None:
+    health = {"node_id": "b", "headline": "Healthy: mail is accepted", "troubles": []}
+    said = status._trouble_lines([("here:1", ASKED)], [(ASKED, {"health": health})])
+    assert list(said) == ["smtpraft: Healthy: mail is accepted"]

@@ -167,6 +167,7 @@ PEERS = 'peers = ["b=127.0.0.1:5002", "c=127.0.0.1:5003"]\n'
         (f"[cluster]\n{PEERS}", "scatters every mailbox"),
         (f'[cluster]\n{PEERS}[delivery]\nroutes = "*=maildir:///var/mail/{{domain}}"\n', "scatters every mailbox"),
         ('[delivery]\nroutes = "*=smtp://localhost:2525"\n', "is this node itself"),
+        ('[delivery]\nroutes = "*=smtp://relay.example.net:465"\n', "write smtps://"),
         (
             '[smtp]\nlisten = "0.0.0.0:25"\nhostname = "mx.example.org"\n[delivery]\nroutes = "*=smtp://mx.example.org"\n',
             "is this node itself",
