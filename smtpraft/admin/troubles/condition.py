@@ -34,7 +34,8 @@ class ServerOutage(Struct):
     waiting: int
     cause: str = ""
     """If the server itself answers: `login`, `tls` or `refusal`. `token`: XOAUTH2 fails. `endpoint`: its token
-    endpoint is away or busy. `account`: the relay defers mail for our quota or account."""
+    endpoint is away or busy. `account`: the relay defers mail for our quota or account. `loop`: the route leads back
+    to this cluster."""
 
 
 class RefusingRoute(Struct):

@@ -68,6 +68,10 @@ _OUTAGES: Final = {
         "defers all mail, because of our quota or account",
         "Its reply says why. Wait until the quota is renewed, or have the provider raise it or unblock the account.",
     ),
+    "loop": (
+        "is this cluster itself",
+        "Correct `delivery.routes`, or the DNS record or proxy that leads the {}'s name here.",
+    ),
     "tls": ("fails at TLS", "Repair the {}'s TLS or its certificate, or correct the route's `tls` setting."),
     "refusal": (
         "refuses our connections",

@@ -287,6 +287,8 @@ class OwnCondition:
                 cause = _cause(queue.outage.answer)
                 cause = "token" if cause == "login" and _has_oauth(queue.destination) else cause
                 down[queue.destination] = queue.outage.answer.text, waiting, cause
+        for destination, reason, waiting in self._delivery.looping():
+            down[destination] = reason, waiting, "loop"
         for destination, (reason, waiting, cause) in down.items():
             if self._delivery.moves.is_own_fault(destination):
                 continue
