@@ -75,3 +75,6 @@ class Feature:
     """An outcome may carry a second notification, and may record a delay for which none is sent."""
     LOSS_KINDS: Final = 6
     """The queue counts routine losses apart, and mail that is dropped as a loop: see `spool/kept.py`."""
+
+    PROVENANCE: Final = 7
+    """ACCEPT may say which recipients come from our aliases, and which are hidden copies: see `Provenance`."""

@@ -27,6 +27,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime
 from functools import cache
+from itertools import islice
 from typing import Final, TextIO
 from urllib.parse import urlencode
 
@@ -39,6 +40,7 @@ _HEADER: Final = "-Queue ID-    --Size-- ----Arrival Time---- -Sender/Recipient-
 _OPEN: Final = ("queued", "deferred")
 _NOTIFYING: Final = "failed; stays until its notification is delivered"
 IDS_PER_REQUEST: Final = 1000
+_IDS_PER_URL: Final = 100
 _DONE: Final = {
     "delete": "Deleted",
     "hold": "Placed on hold",
@@ -340,12 +342,37 @@ def _dry_run(client: ApiClient, arguments: Namespace, filters: dict[str, str], i
     skipped: Counter[str] = Counter()
     if arguments.action == "release" and filters:
         messages = _releasable(messages, filters, skipped)
+    if arguments.action == "release":
+        messages = _as_released(client, iter(messages))
     count = _print_messages(messages, arguments, is_filtered=bool(filters or ids))
     text = f"Dry run: {arguments.action} would apply to {count} message{'' if count == 1 else 's'}"
     file = sys.stderr if arguments.write_out == "json" else sys.stdout
     print(text, file=file)
     _report_skipped(skipped, file)
     return _report_unknown(unknown)
+
+
+def _as_released(client: ApiClient, messages: Iterator[Json]) -> Iterator[Json]:
+    """Yield the messages with the recipients that a release would give them: kept mail follows corrected aliases."""
+    is_unsure = False
+    while page := list(islice(messages, _IDS_PER_URL)):
+        corrected: JsonValue = {}
+        if kept := [str(message["id"]) for message in page if message.get("held_as") == "kept"]:
+            answer, _ = client.read("/v1/corrections", {"ids": ",".join(kept)})
+            if answer.status == 404:
+                is_unsure = True
+            else:
+                corrected = answer.result()["recipients"]
+        assert isinstance(corrected, dict)
+        for message in page:
+            if addresses := _list(corrected, str(message["id"])):
+                known = {each["address"]: each for each in _list(message, "recipients") if isinstance(each, dict)}
+                added: Json = {"state": "queued", "last_reply": "an alias now leads here"}
+                message["recipients"] = [known.get(each, added | {"address": each}) for each in addresses]
+                message["recipient_count"] = len(addresses)
+            yield message
+    if is_unsure:
+        print("smtpraft: this node is too old to show where changed aliases would send kept mail", file=sys.stderr)
 
 
 def _releasable(messages: Iterable[Json], filters: dict[str, str], skipped: Counter[str]) -> Iterator[Json]:

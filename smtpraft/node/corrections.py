@@ -1,31 +1,46 @@
 """Lets kept mail follow a corrected address when an operator releases it.
 
-Each failed recipient is looked up again, by the local address that the client wrote. If that now leads elsewhere, the
-message is queued anew, under another id, and the kept one is deleted. A queued envelope never changes: the history and
-the delivery results name recipients by their places in it. A crash between the two steps leaves both messages.
+Each failed recipient is looked up again: by the alias that we expanded for it, or else by its own address. If that now
+leads elsewhere, the message is queued anew, under another id, and the kept one is deleted. A queued envelope never
+changes: the history and the delivery results name recipients by their places in it. A crash between the two steps
+leaves both messages; a fingerprint keeps the next release from queueing a third.
 
-A recipient stays as it is if its address is refused, cannot be looked up, or is one that a rule redirects.
+- A catch-all is followed only if the recipient came from a catch-all.
+- An address that has its final result, under this id or an earlier one, is never added.
+- A recipient stays as it is if its address is refused, cannot be looked up, or is one that a rule redirects.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
+import hashlib
 import logging
 from collections.abc import Callable, Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
+from smtpraft.features import Feature
 from smtpraft.policy.recipients.result import RecipientAnswer, Recipients, forwarded
 from smtpraft.policy.rules.queued import AddressRules
 from smtpraft.protocols.mail.mailbox import canonical_address, split
 from smtpraft.runtime.tasks import Tasks
-from smtpraft.smtp.command import NO_DSN, original_recipient
+from smtpraft.smtp.command import original_recipient
+from smtpraft.smtp.state import ENVELOPE_BYTES_MAX
 from smtpraft.smtp.trace import message_id_of
 from smtpraft.spool.bulk import DEADLINE_S
 from smtpraft.spool.client import SpoolClient
-from smtpraft.spool.types import DsnRequest, Envelope, MessageInfo, MessageNotFound, Recipient
+from smtpraft.spool.commands import FINGERPRINT_BYTES, envelope_bytes
+from smtpraft.spool.types import (
+    DsnRequest,
+    Envelope,
+    Expansion,
+    MessageId,
+    MessageInfo,
+    MessageNotFound,
+    Provenance,
+    number_of,
+)
 
 log = logging.getLogger(__name__)
 
@@ -34,17 +49,31 @@ AT_ONCE: Final = 32
 AT_ONCE_BYTES_MAX: Final = 1024 * 1024  # larger messages are read one at a time
 
 
+class _Source(NamedTuple):
+    """An address to look up, and the recipients that it stands for."""
+
+    address: str
+    targets: tuple[str, ...]
+    is_catch_all: bool = False
+
+
 class Corrections:
-    """Its method `apply` is `BulkChanges.before_release`."""
+    """Implements `bulk.Corrector`."""
 
     def __init__(
-        self, client: SpoolClient, recipients: Recipients, serves: Callable[[str], bool], rules: AddressRules
+        self,
+        client: SpoolClient,
+        recipients: Recipients,
+        serves: Callable[[str], bool],
+        rules: AddressRules,
+        level: Callable[[], int],
     ) -> None:
         """`serves` is True for a local domain."""
         self._client = client
         self._recipients = recipients
         self._serves = serves
         self._rules = rules
+        self._level = level
         self._tasks = Tasks(log, vital=False)
         self._one_release = asyncio.Lock()
         self._large = asyncio.Semaphore(1)
@@ -63,23 +92,35 @@ class Corrections:
                 raise result
         return results.count(True)
 
+    async def preview(self, numbers: Sequence[int]) -> dict[MessageId, tuple[str, ...]]:
+        """Return the messages that `apply` would queue anew, each with its recipients."""
+        return {info.id: envelope.recipients for info, envelope in await self._plan(numbers)}
+
     async def close(self) -> None:
         """Stop. What is not queued anew stays kept."""
         await self._tasks.close()
 
     async def _apply(self, numbers: Sequence[int]) -> Sequence[bool | BaseException]:
         async with self._one_release:
-            kept = [info for info in await self._client.numbered(numbers) if info.is_kept]
-            deadline = asyncio.get_running_loop().time() + LOOKUPS_S
-            return await asyncio.gather(*(self._queue_anew(info, deadline) for info in kept), return_exceptions=True)
+            plan = await self._plan(numbers)
+            return await asyncio.gather(*(self._queue_anew(*each) for each in plan), return_exceptions=True)
 
-    async def _queue_anew(self, info: MessageInfo, lookup_deadline: float) -> bool:
-        envelope = None
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout_at(lookup_deadline):
-                envelope = await self._corrected(info)
-        if envelope is None:
-            return False
+    async def _plan(self, numbers: Sequence[int]) -> list[tuple[MessageInfo, Envelope]]:
+        """Return the kept messages whose recipients change, each with its new envelope."""
+        kept = [info for info in await self._client.numbered(numbers) if info.is_kept]
+        deadline = asyncio.get_running_loop().time() + LOOKUPS_S
+
+        async def in_time(info: MessageInfo) -> Envelope | None:
+            try:
+                async with asyncio.timeout_at(deadline):
+                    return await self._corrected(info)
+            except TimeoutError:
+                return None
+
+        envelopes = await asyncio.gather(*map(in_time, kept))
+        return [(info, envelope) for info, envelope in zip(kept, envelopes, strict=True) if envelope is not None]
+
+    async def _queue_anew(self, info: MessageInfo, envelope: Envelope) -> bool:
         async with self._small if info.size_bytes <= AT_ONCE_BYTES_MAX else self._large:
             current = await self._client.get(info.id)  # another node may have released it
             if current is None or not current.is_kept:
@@ -97,49 +138,102 @@ class Corrections:
     async def _corrected(self, info: MessageInfo) -> Envelope | None:
         """Return the envelope for the open recipients as they resolve now, or None if that changes nothing."""
         dsn = info.dsn or DsnRequest()
-        aliases = {ordinal: alias for alias, ordinals in dsn.given_addresses().items() for ordinal in ordinals}
-        by_given: dict[str, list[Recipient]] = {}
-        for each in info.open_recipients:
-            alias = aliases.get(each.ordinal, "")
-            by_given.setdefault(alias if self._is_local(alias) else each.address, []).append(each)
-        done = {canonical_address(each.address) for each in info.recipients if each.state.final}
+        settled = _settled(info)
         outside = info.forwarded.sender if info.forwarded else ""
         wishes = {each.address: (dsn.notify(each.ordinal), dsn.original(each.ordinal)) for each in info.open_recipients}
-        added: dict[str, tuple[str, str]] = {}
-        for given, recipients in by_given.items():
-            answer = await self._find(given, info.sender)
-            now = {key: address for address in answer.addresses if (key := canonical_address(address)) not in done}
-            outdated = [each.address for each in recipients if canonical_address(each.address) not in now]
-            # A client may have named `given` itself, in ORCPT. If it leads only to itself, it is no alias of ours.
-            if now and outdated and list(now) != [canonical_address(given)]:
-                notify, original = wishes.get(outdated[0], NO_DSN)
-                added |= dict.fromkeys(now.values(), (notify, original or original_recipient(given)))
-                wishes = {address: wishes[address] for address in wishes.keys() - outdated}
-                if all(map(self._is_local, outdated)):  # otherwise it had the sender that the operator wants
-                    outside = outside or answer.sender
-        if not added:
+        spellings = {canonical_address(address): address for address in wishes}
+        before = self._sources(info)
+        after = []
+        for source in before:
+            answer = await self._find(source, info.sender)
+            now = {key: address for address in answer.addresses if (key := canonical_address(address)) not in settled}
+            outdated = [address for address in source.targets if canonical_address(address) not in now]
+            # An address that leads only to itself is no alias.
+            if not now or not outdated or list(now) == [canonical_address(source.address)]:
+                after.append(source)
+                continue
+            targets = tuple(spellings.setdefault(key, address) for key, address in now.items())
+            after.append(_Source(source.address, targets, answer.is_catch_all))
+            notify, original = wishes[outdated[0]]
+            for address in targets:
+                wishes.setdefault(address, (notify, original or original_recipient(source.address)))
+            if all(map(self._is_local, outdated)):  # otherwise it had the sender that the operator wants
+                outside = outside or answer.sender
+        if after == before:
             return None
-        wishes = dict(sorted((added | wishes).items()))
+        envelope = self._envelope(info, after, wishes, outside)
+        return envelope if envelope_bytes(envelope) <= ENVELOPE_BYTES_MAX else None
+
+    def _sources(self, info: MessageInfo) -> list[_Source]:
+        """Return the addresses by which the open recipients were reached. A recipient may have several."""
+        waiting = {each.ordinal: each.address for each in info.open_recipients}
+        unexpanded = dict(waiting)
+        # Older mail follows one address: where it has a client's ORCPT and our alias, the alias comes last.
+        candidates = unexpanded if info.provenance is None else waiting
+        sources = []
+        for expansion in reversed(info.expansions()):
+            targets = tuple(candidates[ordinal] for ordinal in expansion.ordinals if ordinal in candidates)
+            if targets and self._is_local(expansion.address):
+                sources.append(_Source(expansion.address, targets, expansion.is_catch_all))
+            else:
+                sources += [_Source(address, (address,)) for address in targets]
+            for ordinal in expansion.ordinals:
+                unexpanded.pop(ordinal, None)
+        return sources + [_Source(address, (address,)) for address in unexpanded.values()]
+
+    def _envelope(
+        self, info: MessageInfo, sources: Sequence[_Source], wishes: dict[str, tuple[str, str]], outside: str
+    ) -> Envelope:
+        """Return the envelope for the targets of `sources`. `wishes` has their NOTIFY and ORCPT."""
+        recipients = tuple(sorted({address for source in sources for address in source.targets}))
+        parameters = [wishes[address] for address in recipients]
+        settled = tuple(sorted(_settled(info)))
+        provenance = None
+        if self._level() >= Feature.PROVENANCE:
+            provenance = Provenance(_expansions(sources, recipients), replaces=number_of(info.id), settled=settled)
+        elif settled:  # nothing can record them, so a further release must not find the alias
+            parameters = [(notify, "") for notify, _ in parameters]
+        fingerprint = hashlib.sha256(repr((info.id, info.accepted_ms, recipients)).encode()).digest()
         return Envelope(
             info.sender,
-            tuple(wishes),
-            info.smtputf8 or not all(map(str.isascii, wishes)),
+            recipients,
+            info.smtputf8 or not all(map(str.isascii, recipients)),
             info.body_8bitmime,
             info.client_host,
             info.helo,
             info.auth,
-            replace(dsn, recipients=tuple(wishes.values())),
-            forwarded(outside, tuple(wishes), self._serves),
+            replace(info.dsn or DsnRequest(), recipients=tuple(parameters)),
+            forwarded(outside, recipients, self._serves),
+            fingerprint=fingerprint[:FINGERPRINT_BYTES] if self._level() >= Feature.REPEATS else b"",
+            provenance=provenance,
         )
 
     def _is_local(self, address: str) -> bool:
         return self._serves(split(address)[1])
 
-    async def _find(self, address: str, sender: str) -> RecipientAnswer:
-        """Return what `address` leads to; no address if its recipients are to stay."""
+    async def _find(self, source: _Source, sender: str) -> RecipientAnswer:
+        """Return what `source` leads to now; no address if its recipients are to stay."""
+        address = source.address
         if not self._is_local(address) or self._rules.may_redirect(sender, address):
             return RecipientAnswer()
         found: asyncio.Future[RecipientAnswer] = asyncio.get_running_loop().create_future()
         self._recipients.find(address, sender, found.set_result)
         answer = await asyncio.shield(found)
-        return RecipientAnswer() if answer.refusal else answer
+        return RecipientAnswer() if answer.refusal or (answer.is_catch_all and not source.is_catch_all) else answer
+
+
+def _settled(info: MessageInfo) -> set[str]:
+    """Return the canonical addresses that have their final result, also under the message's earlier ids."""
+    earlier = () if info.provenance is None else info.provenance.settled
+    return {*earlier, *(canonical_address(each.address) for each in info.recipients if each.state.final)}
+
+
+def _expansions(sources: Sequence[_Source], recipients: Sequence[str]) -> tuple[Expansion, ...]:
+    """Return `Provenance.expansions` for an envelope with these recipients."""
+    ordinals = {address: ordinal for ordinal, address in enumerate(recipients)}
+    expanded = {address for source in sources if source.targets != (source.address,) for address in source.targets}
+    return tuple(
+        Expansion(source.address, tuple(ordinals[address] for address in source.targets), source.is_catch_all)
+        for source in sources
+        if expanded.issuperset(source.targets)
+    )

@@ -178,8 +178,8 @@ class MailService(Generic[_Server]):
         recipients = self.accounts.people.recipients
         assert recipients is not None
         self._rules = AddressRules(config.smtp, self.lists.index, self.accounts.book.main_addresses)
-        self._corrections = Corrections(client, recipients, self.accounts.book.serves, self._rules)
-        client.before_release(self._corrections.apply)
+        self._corrections = Corrections(client, recipients, self.accounts.book.serves, self._rules, view.level)
+        client.use_corrector(self._corrections)
         self.delivery: Delivery = around.delivery(
             config.delivery,
             client=client,

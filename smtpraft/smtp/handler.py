@@ -17,6 +17,8 @@ from time import monotonic
 from typing import TYPE_CHECKING, Final, Protocol
 from weakref import proxy
 
+from msgspec.structs import replace
+
 from smtpraft.config import SmtpSettings, configured_filters
 from smtpraft.errors import NotReplicated, OutcomeUnknown, Stopped
 from smtpraft.features import Feature
@@ -42,7 +44,7 @@ from smtpraft.smtp.trace import DateLine, message_id_of, protocol_of, received_l
 from smtpraft.spool.client import Submission
 from smtpraft.spool.history.refusals import RECIPIENTS_MAX, RefusedMail, encode_refusal
 from smtpraft.spool.messagelog import RECEPTION, USER_RECEPTION, MessageEvent, log_event, with_verdicts
-from smtpraft.spool.types import DsnRequest, Envelope, MessageId
+from smtpraft.spool.types import DsnRequest, Envelope, Expansion, MessageId, Provenance
 
 if TYPE_CHECKING:
     from smtpraft.smtp.external.process import FilterProcess
@@ -381,7 +383,7 @@ class MailHandler:
             elif len(envelope.rcpt_tos) + len(answer.addresses) > self._settings.max_recipients + ALIAS_RECIPIENTS_MAX:
                 done(RecipientAnswer(TOO_MANY_RECIPIENTS))
             else:
-                done(RecipientAnswer(addresses=answer.addresses, sender=answer.sender) if answer.refusal else answer)
+                done(replace(answer, refusal="", is_unconfirmed=False) if answer.refusal else answer)
 
         assert self._recipients is not None
         self._recipients.find(address, envelope.mail_from or "", found)
@@ -397,6 +399,8 @@ class MailHandler:
     def add_recipient(self, envelope: Transaction, address: str, found: RecipientAnswer | None) -> None:
         """Add an accepted recipient to the envelope. `found` is the result of its lookup, if it needed one."""
         if found is not None:
+            if found.addresses != (address,):
+                envelope.expanded[address] = found
             present = set(envelope.rcpt_tos)
             if present:
                 note_overlap(envelope, address, found.addresses, present)
@@ -507,6 +511,8 @@ class MailHandler:
         has_verdicts = (envelope.sender_results or envelope.rules) and self._services.level() >= Feature.VERDICTS
         if envelope.sender_outside and self._has_chosen_sender(client, envelope):
             envelope.sender_outside = ""
+        dsn = self._dsn_request(envelope)
+        has_provenance = dsn is not None and self._services.level() >= Feature.PROVENANCE
         mail = Envelope(
             sender=envelope.mail_from or "",
             recipients=tuple(envelope.rcpt_tos),
@@ -515,7 +521,7 @@ class MailHandler:
             client_host=client.client_host,
             helo=client.host_name or "",
             auth=client.user,
-            dsn=self._dsn_request(envelope),
+            dsn=dsn,
             forwarded=forwarded(envelope.sender_outside, envelope.rcpt_tos, self.policy.is_local),
             held=envelope.held,
             trace=trace if has_details else "",
@@ -524,6 +530,7 @@ class MailHandler:
             sender_results=envelope.sender_results if has_verdicts else "",
             rules=envelope.rules[:RULES_NAMED_MAX] if has_verdicts else (),
             fingerprint=envelope.fingerprint,
+            provenance=_provenance(envelope) if has_provenance else None,
         )
         deadline_s = self._settings.commit_timeout_s + envelope.size_bytes // COMMIT_BYTES_PER_S
         reception = Reception(self, session, envelope, trace, mail, content, deadline_s)
@@ -608,6 +615,20 @@ class MailHandler:
                 reported.add(given)
             recipients.append((notify, original))
         return DsnRequest(envelope.returned, envelope.envelope_id, (*recipients, *further_aliases(envelope)))
+
+
+def _provenance(envelope: Transaction) -> Provenance:
+    """Return which recipients come from our aliases and rules."""
+    ordinals = {address: ordinal for ordinal, address in enumerate(envelope.rcpt_tos)}
+    expansions = [
+        Expansion(address, tuple([ordinals[each] for each in found.addresses]), found.is_catch_all)
+        for address, found in envelope.expanded.items()
+    ]
+    if named := envelope.recipients_seen.difference(map(recipient_key, envelope.expanded)):
+        targets = dict.fromkeys(each for found in envelope.expanded.values() for each in found.addresses)
+        expansions += [Expansion(each, (ordinals[each],)) for each in targets if recipient_key(each) in named]
+    count = len(envelope.rcpt_tos)
+    return Provenance(tuple(expansions), tuple(range(count - envelope.copy_count, count)))
 
 
 def _sole_recipient(envelope: Transaction) -> str:

@@ -215,6 +215,8 @@ class Transaction(Envelope):
     """The names of the rules that set these two."""
     copies: Sequence[str] = ()
     """The recipients of hidden copies."""
+    copy_count = 0
+    """The number of hidden copies, which are at the end of `rcpt_tos`."""
     redirects: Mapping[str, str] = MappingProxyType({})
     """Maps a recipient, as written, to the address that takes its place."""
     is_readdressed = False
@@ -231,6 +233,8 @@ class Transaction(Envelope):
         """Maps the target of an alias to the address that the client gave in RCPT."""
         self.overlapping: dict[str, Sequence[str]] = {}
         """The targets of the aliases that lead to a recipient that was there before."""
+        self.expanded: dict[str, RecipientAnswer] = {}
+        """The result of the lookup, for each address that leads to any other."""
         self.sender_outside = ""
         """The reverse-path for recipients outside the local domains; if empty, `mail_from` is used."""
         self.recipients_seen: set[tuple[str, str]] = set()
@@ -282,7 +286,8 @@ def stored_bytes(address: str, dsn: tuple[str, str], found: RecipientAnswer | No
     if found is None or found.addresses == (address,):
         return len((address + notify + original).encode()) + _RECIPIENT_OVERHEAD_BYTES
     each_bytes = len(notify) + len((original or original_recipient(address)).encode()) + _RECIPIENT_OVERHEAD_BYTES
-    return len("".join(found.addresses).encode()) + len(found.addresses) * each_bytes
+    expansion_bytes = len(address.encode()) + _RECIPIENT_OVERHEAD_BYTES
+    return expansion_bytes + len("".join(found.addresses).encode()) + len(found.addresses) * each_bytes
 
 
 def note_overlap(envelope: Transaction, address: str, targets: Sequence[str], present: set[str]) -> None:

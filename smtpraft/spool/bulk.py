@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, Protocol
 
 from smtpraft.errors import NotReplicated, OutcomeUnknown
 from smtpraft.spool import commands
@@ -35,6 +35,16 @@ class BulkProgress(NamedTuple):
     """The last id to include. Later messages arrived after the command began."""
 
 
+class Corrector(Protocol):
+    """Releases the kept messages whose addresses an operator has corrected."""
+
+    async def apply(self, numbers: Sequence[int]) -> int:
+        """Release those of the messages whose recipients change, and return their count."""
+
+    async def preview(self, numbers: Sequence[int]) -> dict[MessageId, tuple[str, ...]]:
+        """Return the messages that `apply` would release, each with all the addresses that it would go to."""
+
+
 class BulkChanges:
     """Holds, releases, deletes and flushes messages in bulk. `read` runs a query on the reader's thread."""
 
@@ -42,8 +52,7 @@ class BulkChanges:
         self._replicate = replicate
         self._reader = reader
         self._read = read
-        self.before_release: Callable[[Sequence[int]], Awaitable[int]] | None = None
-        """Called with the numbers to release. It may release some in its own way, and returns how many."""
+        self.corrector: Corrector | None = None
 
     async def these(self, op: int, ids: Iterable[MessageId]) -> int:
         """Propose `op` for the messages `ids`; return how many changed."""
@@ -83,7 +92,7 @@ class BulkChanges:
         return BulkProgress(changed, None, id_of_number(through))
 
     async def _propose(self, op: int, numbers: Sequence[int], command: bytes) -> int:
-        count = await self.before_release(numbers) if op == commands.RELEASE and self.before_release else 0
+        count = await self.corrector.apply(numbers) if op == commands.RELEASE and self.corrector else 0
         answer = await self._replicate(command)
         assert isinstance(answer, tuple), f"an operator's command was refused: {answer!r}"
         changed: int = answer[0]

@@ -13,7 +13,8 @@ an offset into the command, and applying a command does not parse it.
                     `Received:` line, TLS, and its Message-ID; in
                     version 5 also the results of the sender
                     checks, and the names of the rules that acted;
-                    in version 7 also its fingerprint
+                    in version 7 also its fingerprint; in version 8
+                    also its `Provenance`
     CHUNK           upload id, number from 0                       a part of a message
     FORGET_UPLOAD   upload id                                      -
     OUTCOMES        outcomes; each with its bounce's length        the bounces, one after the other
@@ -45,7 +46,7 @@ KEY_PUT and KEY_DELETE have version 2, RECORD has 3, HOLD_POISON has 4, those af
 EXPIRE_KEPT have 6, and all others 1.
 ACCEPT also exists in version 3, for a message whose sender asked for notifications or that an alias forwards. ACCEPT
 and OUTCOMES also exist in version 4, which a cluster uses from level 3 on. Version 5 of ACCEPT is only for mail that
-has one of its fields, and so is version 7.
+has one of its fields, and so are versions 7 and 8.
 A new command gets the version of the next release, and is proposed only once the cluster has reached that release's
 level (`cluster/base/level.py`): version 3 from level 2, version 4 from level 3, version 5 from level 4, and so on.
 
@@ -69,6 +70,7 @@ from smtpraft.spool.types import (
     Envelope,
     Forwarded,
     Outcome,
+    Provenance,
     RecipientState,
     number_of,
 )
@@ -184,9 +186,13 @@ class JudgedAcceptHeader(FullAcceptHeader, array_like=True, frozen=True, gc=Fals
 
 
 class KeyedAcceptHeader(JudgedAcceptHeader, array_like=True, frozen=True, gc=False):
-    """Invariant: no node predicts the result of this command. It is the id of an earlier message if it repeats that."""
+    """Invariant: with a fingerprint, no node predicts the result. A repeat gets the id of its first copy."""
 
     fingerprint: Annotated[bytes, msgspec.Meta(max_length=FINGERPRINT_BYTES)] = b""
+
+
+class MarkedAcceptHeader(KeyedAcceptHeader, array_like=True, frozen=True, gc=False):
+    provenance: Provenance | None = None
 
 
 class ChunkHeader(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -356,18 +362,21 @@ _COPIED_VERSION: Final = 7
 _FULL_VERSION: Final = 4
 _JUDGED_VERSION: Final = 5
 _KEYED_VERSION: Final = 7
+_MARKED_VERSION: Final = 8
 _ACCEPT_VERSIONS: Final = {
     AcceptHeader: 1,
     AcceptMoreHeader: _MORE_VERSION,
     FullAcceptHeader: _FULL_VERSION,
     JudgedAcceptHeader: _JUDGED_VERSION,
     KeyedAcceptHeader: _KEYED_VERSION,
+    MarkedAcceptHeader: _MARKED_VERSION,
 }
 _later_decoders: Final[dict[tuple[int, int], msgspec.msgpack.Decoder[Header]]] = {
     (ACCEPT, _MORE_VERSION): msgspec.msgpack.Decoder(AcceptMoreHeader),
     (ACCEPT, _FULL_VERSION): msgspec.msgpack.Decoder(FullAcceptHeader),
     (ACCEPT, _JUDGED_VERSION): msgspec.msgpack.Decoder(JudgedAcceptHeader),
     (ACCEPT, _KEYED_VERSION): msgspec.msgpack.Decoder(KeyedAcceptHeader),
+    (ACCEPT, _MARKED_VERSION): msgspec.msgpack.Decoder(MarkedAcceptHeader),
     (OUTCOMES, _FULL_VERSION): msgspec.msgpack.Decoder(FullOutcomesHeader),
     (OUTCOMES, _COPIED_VERSION): msgspec.msgpack.Decoder(CopiedOutcomesHeader),
 }
@@ -422,9 +431,12 @@ def accept_header(envelope: Envelope, *, upload: int = 0, chunk_count: int = 0, 
         chunk_count,
         chunk_bytes,
     )
-    if envelope.held or envelope.trace or envelope.fingerprint:
+    if envelope.held or envelope.trace or envelope.fingerprint or envelope.provenance is not None:
         reason = envelope.held and _utf8(envelope.held[:REASON_CHARS_MAX])
         more = (envelope.dsn, envelope.forwarded, reason, envelope.trace, envelope.tls, envelope.message_id)
+        if envelope.provenance is not None:
+            verdicts = (envelope.sender_results, envelope.rules)
+            return MarkedAcceptHeader(*fields, *more, *verdicts, envelope.fingerprint, envelope.provenance)
         if envelope.fingerprint:
             return KeyedAcceptHeader(*fields, *more, envelope.sender_results, envelope.rules, envelope.fingerprint)
         if envelope.sender_results or envelope.rules:
@@ -466,6 +478,8 @@ def envelope_bytes(envelope: Envelope) -> int:
         size_bytes += sum(len(notify) + len(original) for notify, original in envelope.dsn.recipients)
     if envelope.forwarded is not None:
         size_bytes += len(envelope.forwarded.sender) + 3 * len(envelope.forwarded.recipients)
+    if envelope.provenance is not None:
+        size_bytes += len(_encode_header(envelope.provenance))
     return size_bytes
 
 

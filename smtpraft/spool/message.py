@@ -22,6 +22,7 @@ from smtpraft.spool.commands import (
     AcceptHeader,
     AcceptMoreHeader,
     FullAcceptHeader,
+    MarkedAcceptHeader,
     OutcomeHeader,
     message_flags,
 )
@@ -35,6 +36,7 @@ from smtpraft.spool.types import (
     Forwarded,
     Loss,
     MessageInfo,
+    Provenance,
     Recipient,
     RecipientState,
     id_of_number,
@@ -45,6 +47,8 @@ HELD_AS_POISON: Final = 2
 HELD_AS_NOTIFYING: Final = 3
 HELD_AS_KEPT: Final = 4
 
+_GIVEN_UP: Final = (RecipientState.FAILED, RecipientState.EXPIRED)
+
 
 class Extras(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """The fields that only few messages have, as table `extras` stores them."""
@@ -52,6 +56,7 @@ class Extras(msgspec.Struct, frozen=True, gc=False, array_like=True):
     dsn: DsnRequest | None
     forwarded: Forwarded | None
     custody: Custody | None = None
+    provenance: Provenance | None = None
 
 
 class QueuedMessage(msgspec.Struct, gc=False):
@@ -88,6 +93,8 @@ class QueuedMessage(msgspec.Struct, gc=False):
     forwarded: Forwarded | None = None
     custody: Custody | None = None
     """Stored with those two; see `change_custody`."""
+    provenance: Provenance | None = None
+    """Immutable, and stored with them too."""
 
     def as_fast(self) -> FastMessage | None:
         """See `Announced`. Only for a result of `accepted` without chunks."""
@@ -125,6 +132,7 @@ class QueuedMessage(msgspec.Struct, gc=False):
             self.held == HELD_AS_KEPT,
             flags & FLAG_OWN != 0,
             0 if self.custody is None else self.custody.released_ms,
+            self.provenance,
         )
 
     @classmethod
@@ -161,6 +169,9 @@ class QueuedMessage(msgspec.Struct, gc=False):
             message.forwarded = header.forwarded
             is_full = isinstance(header, FullAcceptHeader)
             if not is_full or header.dsn is not None or header.forwarded is not None:
+                message.flags |= FLAG_EXTRAS
+            if isinstance(header, MarkedAcceptHeader):
+                message.provenance = header.provenance
                 message.flags |= FLAG_EXTRAS
             if isinstance(header, FullAcceptHeader) and header.reason:
                 message.held = 1
@@ -208,6 +219,17 @@ class QueuedMessage(msgspec.Struct, gc=False):
     def is_quarantined(self) -> bool:
         """True if the message is held because a filter said so at its acceptance."""
         return self.held != 0 and self.recipients[0].has_quarantine_mark
+
+    @property
+    def copies(self) -> frozenset[int]:
+        """The ordinals of the recipients that are known to be hidden copies."""
+        return frozenset(() if self.provenance is None else self.provenance.copies)
+
+    @property
+    def has_failed_for_all(self) -> bool:
+        """True if every recipient has failed or expired, apart from hidden copies: the sender knows of none."""
+        copies = self.copies
+        return all(each.state in _GIVEN_UP or each.ordinal in copies for each in self.recipients)
 
     def counts_for(self, outcome: OutcomeHeader) -> bool:
         """True if `outcome` has results, and each is the next attempt for a different recipient that is still open."""
@@ -281,8 +303,7 @@ class QueuedMessage(msgspec.Struct, gc=False):
         return tuple(
             each.ordinal
             for each in changed
-            if each.state in (RecipientState.FAILED, RecipientState.EXPIRED)
-            and (self.dsn is None or self.dsn.wants(each.ordinal, "FAILURE"))
+            if each.state in _GIVEN_UP and (self.dsn is None or self.dsn.wants(each.ordinal, "FAILURE"))
         )
 
     def change_custody(self, **fields: object) -> None:

@@ -347,6 +347,8 @@ class Queue:
                 case RecipientState.EXPIRED:
                     counters.expired += 1
                     gave_up = True
+        if gave_up and message.has_failed_for_all:
+            self._allow_again(message)
         effect = EFFECT_RECORDED
         is_own, failures = False, _NO_ORDINALS
         if item.level >= Feature.KEPT and not message.flags & FLAG_BOUNCE:
@@ -381,8 +383,6 @@ class Queue:
             if message.owner == self._node:
                 self._changes.deferred[number] = None
         else:
-            if gave_up and not any(each.state is RecipientState.DELIVERED for each in message.recipients):
-                self._allow_again(message)
             if message.owner == self._node:
                 self._changes.done[number] = None
             if self._finish(item, message, changed):

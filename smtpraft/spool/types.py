@@ -159,6 +159,27 @@ class Forwarded(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """The ordinals of those recipients."""
 
 
+class Expansion(msgspec.Struct, frozen=True, gc=False, array_like=True):
+    """An address, and the recipients that an alias or a rule of ours has put in its place."""
+
+    address: str
+    ordinals: tuple[int, ...]
+    is_catch_all: bool = False
+
+
+class Provenance(msgspec.Struct, frozen=True, gc=False, array_like=True):
+    """How a message got its recipients. ORCPT and NOTIFY cannot show that, because a client may write them too."""
+
+    expansions: tuple[Expansion, ...] = ()
+    """A target that the client has also named itself has a further entry, with its own address."""
+    copies: tuple[int, ...] = ()
+    """The ordinals of the hidden copies that rules and filters have added."""
+    replaces: int = 0
+    """The number of the kept message that a release has queued anew as this one; see `node/corrections.py`."""
+    settled: tuple[str, ...] = ()
+    """The canonical addresses that had their final result under the message's earlier ids."""
+
+
 class Envelope(msgspec.Struct, frozen=True, gc=False):
     """A message's sender and recipients, and the client that sent it. `sender` is "" for the null reverse-path `<>`."""
 
@@ -192,6 +213,8 @@ class Envelope(msgspec.Struct, frozen=True, gc=False):
     """The names of the rules that acted on the message."""
     fingerprint: bytes = b""
     """Unless empty, a later message with this fingerprint is a repeat. May be set only from `Feature.REPEATS` on."""
+    provenance: Provenance | None = None
+    """Set whenever `dsn` is, from `Feature.PROVENANCE` on."""
 
 
 class RecipientState(enum.StrEnum):
@@ -278,6 +301,14 @@ class MessageInfo(msgspec.Struct, frozen=True, gc=False):
     """True for a notification about mail of a user or of a trusted client. Set from level `Feature.KEPT` on."""
     released_ms: int = 0
     """The cluster time at which it was last released as kept mail; its lifetime begins anew then. 0 = never."""
+    provenance: Provenance | None = None
+
+    def expansions(self) -> tuple[Expansion, ...]:
+        """Return the addresses that we have replaced. Mail from a lower level has only ORCPT, maybe a client's."""
+        if self.provenance is not None:
+            return self.provenance.expansions
+        given = {} if self.dsn is None else self.dsn.given_addresses()
+        return tuple(Expansion(address, tuple(ordinals)) for address, ordinals in given.items())
 
     def sender_for(self, recipient: Recipient) -> str:
         """Return the reverse-path to use when delivering to `recipient`."""

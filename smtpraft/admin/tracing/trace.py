@@ -3,8 +3,10 @@
     where   which members have the message: in the log, synced, applied, in the queue. Each member reports for itself.
     trace   the same, and the message's story: accepted, taken over, attempted, finished.
 
-Both take a queue id, or the id in the message's `Received:` line. The story comes from the history; without that, from
-the queue, which has only the last attempt for each recipient.
+`corrections` shows where a release would send kept messages.
+
+The first two take a queue id, or the id in the message's `Received:` line. The story comes from the history;
+without that, from the queue, which has only the last attempt for each recipient.
 """
 
 from __future__ import annotations
@@ -20,6 +22,7 @@ from msgspec import UNSET, Struct, UnsetType
 from msgspec.structs import asdict
 
 from smtpraft.admin.answers import ApiError, stream, to_json
+from smtpraft.admin.requests import ReadQuery
 from smtpraft.admin.routes import ALL_NODES_S, JSON, AccessRole, Handlers, get
 from smtpraft.admin.tracing.steps import TraceStepView, ended_steps, in_wall_time, story_steps
 from smtpraft.admin.views import MessageView, doc
@@ -108,6 +111,18 @@ class TraceView(WhereView):
     message: Annotated[MessageView | None, doc("null if the message has left the queue.")]
 
 
+class CorrectionsQuery(ReadQuery, kw_only=True):
+    """The messages whose release is to be shown."""
+
+    ids: Annotated[str, doc("Queue ids, separated by commas.")] = ""
+
+
+class CorrectionsView(Struct):
+    """The kept messages that a release would send to other addresses than those that failed."""
+
+    recipients: Annotated[dict[str, list[str]], doc("All addresses that each would go to, by queue id.")]
+
+
 class Tracing(Handlers):
     """Traces messages, and reports this node's copy of a message to other members."""
 
@@ -147,6 +162,18 @@ class Tracing(Handlers):
             return _encode_trace(where, shown, in_wall_time(steps, self._client.to_wall_ms))
 
         return await stream(request, [await asyncio.to_thread(encode)], JSON)  # there may be thousands of recipients
+
+    @get("/v1/corrections", AccessRole.READ, timeout_s=ALL_NODES_S)
+    async def get_corrections(self, query: CorrectionsQuery) -> CorrectionsView:
+        """Show where a release would send kept messages whose aliases have changed."""
+        try:
+            numbers = {number_of(parse_message_id(text)) for text in query.ids.split(",") if text}
+        except ValueError as error:
+            raise ApiError(400, f"ids: {error}") from None
+        if query.is_linearizable:
+            await self._client.catch_up()
+        corrected = await self._client.corrected_recipients(sorted(numbers))
+        return CorrectionsView({message: list(addresses) for message, addresses in corrected.items()})
 
     async def _resolve(self, text: str) -> MessageId:
         """Return the queue id for `text`, which is a queue id or the id in a `Received:` line.

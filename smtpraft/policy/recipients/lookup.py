@@ -49,6 +49,8 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Final
 
+from msgspec.structs import replace
+
 from smtpraft.config import Config
 from smtpraft.policy.recipients import srs
 from smtpraft.policy.recipients.aliases import Aliases
@@ -355,7 +357,9 @@ class AddressBook:
             # There is no mailbox, and mail for one would only wait.
             limited = limited or bool(self._postmaster or self._store.route_kind(self._postmaster_domain()))
         if self._has_catch_all(domain):
-            self._to_alias(f"@{domain}", sender, found, is_role=is_postmaster)
+            self._to_alias(
+                f"@{domain}", sender, lambda answer: found(replace(answer, is_catch_all=True)), is_role=is_postmaster
+            )
         elif not limited and not is_postmaster and self._has_no_route(domain):
             found(RecipientAnswer(NO_ROUTE, (address,)))
         elif not limited:

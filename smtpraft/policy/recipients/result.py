@@ -26,6 +26,8 @@ class RecipientAnswer(msgspec.Struct, array_like=True, frozen=True):
     """The rewritten reverse-path for remote recipients; empty to keep the sender of MAIL."""
     is_unconfirmed: bool = False
     """True if the mail store could not be asked about `addresses`."""
+    is_catch_all: bool = False
+    """True if `addresses` are those of the domain's catch-all."""
 
 
 def forwarded(sender: str, recipients: Sequence[str], serves: Callable[[str], bool]) -> Forwarded | None:

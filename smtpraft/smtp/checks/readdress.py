@@ -20,6 +20,8 @@ import logging
 from collections.abc import Callable
 from typing import Final, Protocol
 
+from msgspec.structs import replace
+
 from smtpraft.config import SmtpSettings
 from smtpraft.features import Feature
 from smtpraft.policy.recipients.result import RecipientAnswer, routed_via
@@ -87,6 +89,7 @@ class Readdress(SmtpCheck):
         asked = {recipient_key(envelope.originals.get(each, each)): dsn for each, dsn in envelope.dsn.items()}
         earlier, envelope.dsn = envelope.dsn, {}
         envelope.rcpt_tos, envelope.originals, envelope.overlapping = [], {}, {}
+        envelope.expanded = {}
         envelope.sender_outside, envelope.recipients_bytes = "", 0
         for count, (address, own_dsn) in enumerate(recipients, 1):
             key = recipient_key(address)
@@ -138,6 +141,7 @@ class Readdress(SmtpCheck):
     def _add_copy(
         self, envelope: Transaction, address: str, found: RecipientAnswer, present: set[tuple[str, str]]
     ) -> None:
+        known = len(envelope.rcpt_tos)
         for each in found.addresses:
             if (key := recipient_key(each)) not in present:
                 present.add(key)
@@ -146,6 +150,10 @@ class Readdress(SmtpCheck):
                     envelope.originals[each] = address
                 if self.services.level() >= Feature.NOTICES:
                     envelope.dsn[each] = NO_NOTICES
+        added = tuple(envelope.rcpt_tos[known:])
+        envelope.copy_count += len(added)
+        if added and added != (address,):
+            envelope.expanded.setdefault(address, replace(found, addresses=added))
 
     async def _find(self, client: Client, envelope: Transaction, address: str, via: str = "") -> RecipientAnswer | None:
         """Look up an address if it needs that. Mail for an outside one is forwarded by the local domain `via`."""

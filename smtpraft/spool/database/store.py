@@ -345,7 +345,9 @@ class Store:
         if messages:
             self._cursor.execute(EXTRAS_TABLE)
         for message in messages:
-            extras = (message.dsn, message.forwarded, *filter(None, [message.custody]))  # older releases read two
+            extras = [message.dsn, message.forwarded, message.custody, message.provenance]
+            while len(extras) > 2 and extras[-1] is None:  # older releases must write the same bytes
+                extras.pop()
             columns = (message.number, msgspec.msgpack.encode(extras))
             self._cursor.execute("INSERT OR REPLACE INTO extras VALUES (?, ?, ?)", (*columns, row_sum(columns)))
 
@@ -638,6 +640,7 @@ def _read_extras(cursor: apsw.Cursor, messages: dict[int, QueuedMessage]) -> Non
             raise CorruptRow(f"the extras of message {number:x} are not what was written")
         message, extras = messages[number], msgspec.msgpack.decode(content, type=Extras)
         message.dsn, message.forwarded, message.custody = extras.dsn, extras.forwarded, extras.custody
+        message.provenance = extras.provenance
         wanted.discard(number)
     if wanted:
         raise CorruptRow(f"the extras of message {min(wanted):x} are missing")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import json
 import smtplib
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass
@@ -25,6 +26,8 @@ from smtpraft.config import (
     RuleSettings,
     SmtpSettings,
 )
+from smtpraft.errors import Stopped
+from smtpraft.features import Feature
 from smtpraft.node.daemon import Daemon
 from smtpraft.spool import client as spool_client
 from tests.rig.cluster.commands import typed
@@ -55,6 +58,30 @@ class Site:
         await asyncio.to_thread(send, port, sender, to, f"{fields}Subject: hello\r\n\r\ntext\r\n", source=source)
         await until(lambda: counts()["accepted"] > accepted, counts)
         await self.rest()
+
+    async def send_with(self, option: str, to: str) -> None:
+        """Send a message with this parameter of RCPT, from a sender that cannot be notified."""
+
+        def submit() -> None:
+            with smtplib.SMTP(*self.daemon.mail.smtp.addresses[0][:2], source_address=(FRIEND, 0)) as client:
+                client.sendmail("wrong@lan.example", to, "\r\n", rcpt_options=[option])
+
+        await asyncio.to_thread(submit)
+        await self.daemon.client.catch_up()
+        await self.rest()
+
+    async def release(self, capsys: pytest.CaptureFixture[str]) -> list[str]:
+        """Release all mail, and return the addresses that the dry run has named. Only those may get mail."""
+        words = ("queue", "release", "ALL", "--dry-run", "-w", "json", "--endpoints", endpoint(self.daemon))
+        lines = (await typed(capsys, *words))[1].splitlines()
+        named = sorted(each["address"] for line in lines for each in json.loads(line)["recipients"])
+        self.relay.received.clear()
+        self.store.received.clear()
+        await self.post("queue/release", all=True)
+        await self.rest()
+        reached = sorted(each for mail in (*self.relay.received, *self.store.received) for each in mail.recipients)
+        assert reached == [each for each in named if not each.startswith("wrong")]
+        return named
 
     async def rest(self) -> None:
         counts = self.daemon.client.counts
@@ -153,13 +180,7 @@ async def test_a_release_takes_no_orcpt_of_a_client_for_an_alias_and_a_rule_for_
     tmp_path: Path,
 ) -> None:
     async with running(tmp_path, RuleSettings(sender=["<>"], discard=True)) as site:
-
-        def submit() -> None:
-            with smtplib.SMTP(*site.daemon.mail.smtp.addresses[0][:2], source_address=(FRIEND, 0)) as client:
-                client.sendmail("wrong@lan.example", "wrong1@far.example", "\r\n", rcpt_options=[f"ORCPT=rfc822;{ANN}"])
-
-        await asyncio.to_thread(submit)
-        await until(lambda: site.daemon.client.counts()["kept"])
+        await site.send_with(f"ORCPT=rfc822;{ANN}", "wrong1@far.example")
         await site.post("queue/release", all=True)
         await site.rest()
         assert (site.store.received, site.daemon.client.counts()["kept"]) == ([], 1)
@@ -187,3 +208,71 @@ async def test_released_mail_follows_corrected_aliases_and_reaches_nobody_twice(
         assert (forwarded.recipients, forwarded.sender[:5]) == (["dan@far.example"], "SRS0=")
         assert [(mail.sender, mail.recipients) for mail in site.store.received] == [("wrong@lan.example", [ANN])] * 2
         assert [each["id"] for each in (await ask(site.session, "/v1/queue"))[1]["messages"]] == kept[2:]
+
+
+@pytest.mark.parametrize("is_older", [False, True])
+async def test_a_release_follows_only_our_own_expansions_and_goes_where_its_dry_run_says(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, is_older: bool
+) -> None:
+    monkeypatch.setattr(Feature, "PROVENANCE", LEVEL + is_older)
+    async with running(tmp_path) as site:
+        await site.post("aliases/put", name="@example.org", targets=["wrong1@far.example"])
+        await site.post("aliases/put", name="gone@example.org", targets=["wrong2@far.example"])
+        await site.post("aliases/put", name=INFO, targets=["ben@far.example"])
+        await site.send("wrong@lan.example", ["anybody@example.org", "gone@example.org"])
+        await site.send_with("ORCPT=rfc822;wages@example.org", "wrong3@far.example")
+        await site.send_with(f"ORCPT=rfc822;{INFO}", "wrong4@far.example")
+
+        await site.post("aliases/put", name="@example.org", targets=[ANN])
+        await site.post("aliases/delete", name="gone@example.org")
+        names = [each.partition("@")[0] for each in await site.release(capsys)]
+        assert names == (["ben", "wrong1", "wrong2", "wrong3"] if is_older else ["ann", "wrong2", "wrong3", "wrong4"])
+
+
+@pytest.mark.parametrize("is_older", [False, True])
+async def test_further_corrections_reach_nobody_twice(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, is_older: bool
+) -> None:
+    monkeypatch.setattr(Feature, "PROVENANCE", LEVEL + is_older)
+    async with running(tmp_path) as site:
+        await site.post("aliases/put", name=INFO, targets=[ANN, "wrong1@far.example"])
+        await site.send("wrong@lan.example", INFO)
+        for target in ("wrong2@far.example", "wrong3@far.example", "ben@far.example"):
+            await site.post("aliases/put", name=INFO, targets=[ANN, target])
+            assert await site.release(capsys) == ["wrong2@far.example" if is_older else target]
+
+
+@pytest.mark.parametrize("other", ["wrong1@far.example", "team@example.org"])
+async def test_a_correction_spares_a_recipient_that_was_also_reached_in_another_way(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], other: str
+) -> None:
+    async with running(tmp_path) as site:
+        for name in (INFO, "team@example.org"):
+            await site.post("aliases/put", name=name, targets=["wrong1@far.example"])
+        await site.send("wrong@lan.example", [other, INFO])
+        await site.post("aliases/put", name=INFO, targets=[ANN])
+        assert await site.release(capsys) == [ANN, "wrong1@far.example"]
+
+
+async def test_a_release_that_broke_off_can_be_repeated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def stopped(ids: object) -> int:
+        raise Stopped
+
+    async with running(tmp_path) as site:
+        await site.post("aliases/put", name=INFO, targets=["wrong1@far.example"])
+        await site.send("wrong@lan.example", INFO)
+        await site.post("aliases/put", name=INFO, targets=[ANN])
+        monkeypatch.setattr(site.daemon.client, "delete", stopped)
+        with pytest.raises(Stopped):
+            await site.daemon.client.release(None)
+        monkeypatch.undo()
+        assert await site.daemon.client.release(None) == 1
+        await site.rest()
+        assert (len(site.store.received), site.daemon.client.counts()["kept"]) == (1, 0)
+
+
+async def test_an_archives_copy_does_not_make_a_repeat_of_mail_that_failed(tmp_path: Path) -> None:
+    async with running(tmp_path, RuleSettings(sender=[ANN], copy_to=["archive@far.example"])) as site:
+        for _ in range(2):
+            await site.send(ANN, "wrong@far.example", "Idempotency-Key: 1\r\n")
+        assert (len(site.relay.received), site.daemon.client.counts()["repeats"]) == (2, 0)

@@ -21,6 +21,7 @@ from smtpraft.spool.types import (
     Envelope,
     MessageId,
     Outcome,
+    Provenance,
     RecipientState,
     Result,
     delivered,
@@ -267,3 +268,17 @@ def test_failed_bounces_to_forged_senders_are_counted_and_nothing_is_kept(bench:
     assert held_as(bench) == {own: "kept"}
     assert [bench.machine.counts()[name] for name in ("lost", "kept_dropped")] == [total, 0]
     assert bench.machine.losses()["lost"].recipient == ENVELOPE.sender
+
+
+@pytest.mark.parametrize("is_delivered", [False, True])
+@pytest.mark.parametrize("copies", [(), (1,)])
+def test_only_a_hidden_copy_does_not_keep_the_key(
+    bench: AppliedSpool, copies: tuple[int, ...], is_delivered: bool
+) -> None:
+    dsn = DsnRequest(recipients=(("", ""), ("NEVER", "")))
+    envelope = replace(TWO, dsn=dsn, fingerprint=b"key", provenance=Provenance(copies=copies))
+    first = bench.accept(envelope)
+    if is_delivered:
+        deliver(bench, first, 1)
+    fail(bench, first)
+    assert (bench.accept(envelope) != first) == bool(copies)
