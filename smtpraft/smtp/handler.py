@@ -30,6 +30,7 @@ from smtpraft.smtp.checks.builtin import CHECKS, FULL, LateSenderCheck
 from smtpraft.smtp.checks.chain import INTERNAL_ERROR, CheckChain, SmtpCheck
 from smtpraft.smtp.checks.gate import GateCheck
 from smtpraft.smtp.checks.readdress import Readdress, recipient_key
+from smtpraft.smtp.checks.routeloop import RouteLoop
 from smtpraft.smtp.checks.rules import EnvelopeRules, MessageRules, RuleEdits
 from smtpraft.smtp.command import NO_DSN, original_recipient
 from smtpraft.smtp.completion import Completion, completion_of, inserted, naming_author
@@ -195,6 +196,7 @@ class MailHandler:
         yield AuthorCheck(settings, services, self._signing)
         if settings.rules or filters is not None:
             yield Readdress(settings, services, self._weak)
+        yield RouteLoop(settings, services, self.policy)
 
     # The gate.
 

@@ -112,6 +112,8 @@ class Client(Session):
     """The session's state in the filter process, from its first MAIL on."""
     needs_hello = False
     """True once a check has refused the client's HELO. Even a trusted client then sends no mail without another."""
+    route_mark = ""
+    """If the client is our own delivery, the mark of the route by which it has come."""
     refused_by = ""
     """The name of the check that has just refused a command. The session clears it when it sends the refusal."""
 
