@@ -27,13 +27,13 @@ function takeLiveChart(history) {
   };
 }
 
-function drawTiles({ queue, health: { mail } }) {
+function drawTiles({ queue }) {
   const tile = (name, value, note) => el("div", { class: "tile" }, el("p", {}, name), el("strong", {}, value), el("p", {}, note));
-  const accepted = charts.hour ? whole(sum(charts.hour.accepted)) : "–";
+  const total = (name) => (charts.hour ? whole(sum(charts.hour[name])) : "–");
   const waiting = queue.queued + queue.deferred;
   redraw("tiles", [
-    tile("Accepted, last hour", accepted, `messages; ${whole(mail.refused)} refused`),
-    tile("Delivered, last hour", whole(mail.delivered), `recipients; ${whole(mail.returned)} returned`),
+    tile("Accepted, last hour", total("accepted"), `messages; ${total("refused")} refused`),
+    tile("Delivered, last hour", total("delivered"), `recipients; ${total("returned")} returned`),
     tile("Waiting", whole(waiting), `${queue.held ? `and ${whole(queue.held)} held; ` : ""}${bytes(queue.bytes)} in the queue`),
     tile("Longest wait", waiting ? span(queue.oldest_age_s) : "–", waiting ? `${whole(queue.deferred)} deferred` : "nothing waits"),
   ]);
