@@ -11,6 +11,7 @@ from weakref import WeakSet
 
 from smtpraft.config import ListenerRole, SmtpSettings, configured_filters, parse_listener
 from smtpraft.protocols.dkim.keys import DkimKey
+from smtpraft.protocols.mail.routemark import XLOOP
 from smtpraft.protocols.tls.certificates import Certificates
 from smtpraft.protocols.tls.layer import reason_of
 from smtpraft.protocols.tls.server import ServerLayer, TlsServer
@@ -205,6 +206,8 @@ class SessionHost:
                 lines.append("DSN")
             if honours_keys:
                 lines.append("XIDEMPOTENCY")
+            if self.services.people.routes is not None:
+                lines.append(XLOOP)
             reply = "".join(f"250-{line}\r\n" for line in lines).encode() + b"250 HELP\r\n"
             self._ehlo_replies[is_secure, takes_dsn, honours_keys] = reply
         if self.handler.is_gated and not self.gate.is_open:

@@ -26,6 +26,7 @@ from smtpraft.policy.logins.conversation import Conversation, LoginResult, Step
 from smtpraft.policy.recipients.result import RecipientAnswer
 from smtpraft.protocols.mail.benchdomain import BENCH_ADDRESS
 from smtpraft.protocols.mail.mailbox import canonical_domain
+from smtpraft.protocols.mail.routemark import OWN_ROUTE, leads_back_reply
 from smtpraft.smtp.checks.builtin import FULL
 from smtpraft.smtp.checks.chain import (
     EXTERNAL_MESSAGE_S,
@@ -36,6 +37,7 @@ from smtpraft.smtp.checks.chain import (
     StageMethod,
     run_checks,
 )
+from smtpraft.smtp.checks.routeloop import RouteLoop, may_readdress
 from smtpraft.smtp.chunks import Chunks
 from smtpraft.smtp.command import (
     COMMAND_BYTES_MAX,
@@ -404,7 +406,7 @@ class SmtpSession(ClientConnection):
             self._check(b"MAIL", self._chain.hello, (client, UNNAMED, False), partial(self._unnamed_checked, argument))
             return
         if client.needs_login and (refusal := client.submission_refusal()):
-            raise self._invalid("mail", refusal, "login", argument)
+            raise self._invalid("mail", self._unless_own_route(refusal), "login", argument)
         try:
             arguments = parse_mail(argument, client.rights, self._takes_dsn)
         except CommandRefused as refused:
@@ -476,11 +478,23 @@ class SmtpSession(ClientConnection):
         elif len(envelope.recipients_seen) + len(envelope.discarded) >= self._settings.max_recipients:
             self._refuse_recipient(TOO_MANY_RECIPIENTS, address)
         elif refusal := handler.relay_refusal(client, address):
-            self._refuse_recipient(refusal, address, "relay")
-        elif client.candidates and (lookup := handler.rules.mains_lookup(client, key)):
-            self._ask(lookup, partial(self._rcpt_permitted, (address, key, dsn)), b"RCPT")
+            self._refuse_recipient(self._unless_own_route(refusal), address, "relay")
+        elif client.route_mark and not may_readdress(self._settings, handler.rules.table, client):
+            # Before the recipient's lookup, which may take the same route.
+            check = RouteLoop(self._settings, self._host.services, handler.policy).check_paths
+            paths = [(envelope.mail_from, address)]
+            self._check(b"RCPT", (check,), (client, paths), partial(self._rcpt_routed, (address, key, dsn)))
         else:
-            self._rcpt_permitted((address, key, dsn), ())
+            self._rcpt_routed((address, key, dsn), PASS)
+
+    def _rcpt_routed(self, recipient: _Recipient, refusal: str) -> None:
+        address, key, _ = recipient
+        if refusal:
+            self._refuse_recipient(refusal, address)
+        elif self.session.candidates and (lookup := self._handler.rules.mains_lookup(self.session, key)):
+            self._ask(lookup, partial(self._rcpt_permitted, recipient), b"RCPT")
+        else:
+            self._rcpt_permitted(recipient, ())
 
     def _rcpt_permitted(self, recipient: _Recipient, mains: tuple[str, ...] | None) -> None:
         """Apply the rules to a recipient, and look it up. `mains` is the result of `Recipients.main_addresses`."""
@@ -837,6 +851,35 @@ class SmtpSession(ClientConnection):
         self._reply("221 2.0.0 Bye")
         raise SessionOver(reason="quit")
 
+    # XLOOP (`protocols.mail.routemark`).
+
+    def smtp_XLOOP(self, argument: str) -> None:
+        routes = self._host.services.people.routes
+        if routes is None:
+            raise CommandRefused("502 5.5.1 Error: XLOOP not available")
+        if not argument:
+            raise CommandRefused("501 5.5.4 Syntax: XLOOP mark")
+        if self.envelope.mail_from is not None:
+            raise CommandRefused("503 5.5.1 Error: no XLOOP within a message")
+        self._count_junk()
+        self._ask(partial(routes.has_mark, argument), partial(self._mark_looked_up, argument), b"XLOOP")
+
+    def _mark_looked_up(self, mark: str, is_ours: bool | None) -> None:
+        if is_ours is None:
+            raise SessionOver(self._host.stopping_reply)
+        self._use_route_mark(mark if is_ours else "")
+        self._reply(f"250 {OWN_ROUTE}" if is_ours else "250 2.0.0 Ok")
+
+    def _use_route_mark(self, mark: str) -> None:
+        if mark != self.session.route_mark:
+            self.session.route_mark = mark
+            self._chain = self._handler.chain_for(self.session)
+
+    def _unless_own_route(self, refusal: str) -> str:
+        """Return a refusal for lack of rights. Our own delivery gets a deferral: its route is wrong, not its mail."""
+        mark = self.session.route_mark
+        return leads_back_reply(mark) if mark else refusal
+
     # STARTTLS (RFC 3207).
 
     def smtp_STARTTLS(self, argument: str) -> None:
@@ -855,6 +898,7 @@ class SmtpSession(ClientConnection):
         self._reset_transaction()
         self.session.host_name = None
         self.session.extended_smtp = False
+        self._use_route_mark("")
         self._lines.take_rest()
         self._unread = b""
         self._reply("220 2.0.0 Ready to start TLS")
