@@ -1,11 +1,14 @@
 """Finds the recipients whose mail must not leave, because its answer would come back and leave again. No I/O.
 
-- A route with `send_as` takes the null sender away, and with it what stops a bounce of a bounce (RFC 5321 §6.1). So
-  mail from <> to that address does not leave by it, nor to the targets of an alias of that name. Our notifications
-  to our own people and to the postmaster do leave: what answers them is such mail.
-- Mail with `Auto-Submitted:` is not forwarded to its own sender. If it has come for the `send_as` address, it goes to
-  no other target of that alias either: the reply of each would reach the others. What a program of ours writes, such
-  as cron, is forwarded unless it is a reply.
+Only a route with `send_as` makes such a loop: all answers to its mail come to that one address. So only mail for that
+address is stopped, in two cases.
+
+- The route takes the null sender away, and with it what stops a bounce of a bounce (RFC 5321 §6.1). So mail from <>
+  does not leave by it, neither for the address nor for the targets of an alias of that name. Our notifications to our
+  own people and to the postmaster do leave: what answers them is such mail.
+- The address's mail is passed on to *readers* behind the route: by an alias, a rule or a mail store. If a reader sends
+  it mail with `Auto-Submitted:`, no reader gets that: the reply of each would reach the others. What a program of ours
+  writes, such as cron, is passed on unless it is a reply.
 
 These recipients fail with 5.4.6. A notification could restart the loop, so own mail is kept, and other mail counted.
 """
@@ -19,32 +22,58 @@ from smtpraft.delivery.attempt import Answer, failed
 from smtpraft.delivery.content.marks import HeaderMarks
 from smtpraft.delivery.routes import Routes
 from smtpraft.protocols.mail.mailbox import is_same_mailbox
-from smtpraft.spool.types import LOOP_STATUS, DsnRequest, MessageInfo
+from smtpraft.spool.types import LOOP_STATUS, DsnRequest, MessageInfo, Recipient
 
 STEP: Final = "loop check"
 
 
-def looping(info: MessageInfo, content: Sequence[bytes], send_as: str, *, is_own: bool) -> dict[int, Answer]:
-    """Return the failure of each recipient that must not leave by a route with this `send_as`, or "", by ordinal."""
+def looping(
+    info: MessageInfo, content: Sequence[bytes], send_as: str, routes: Routes, *, is_own: bool
+) -> dict[int, Answer]:
+    """Return the failure of each recipient that must not leave by a route with this `send_as`, by ordinal."""
     if info.is_bounce and (is_own or info.is_double_bounce):
         return {}
-    addresses = [each.address for each in info.recipients]
-    returning = returned_mail(info.sender, addresses, info.dsn, send_as) if send_as else {}
+    returning = returned_mail(info.sender, [each.address for each in info.recipients], info.dsn, send_as)
     marks = HeaderMarks(content)
     if not marks.is_auto_submitted or (is_own and not (marks.is_automatic_reply or marks.is_passed_on)):
         return returning
-    forwarded = set(info.forwarded.recipients if info.forwarded else ())
-    answered: set[int] = set()  # they get the replies to what leaves by this route
-    if send_as and is_own and marks.is_passed_on:
-        forwarded = set(range(len(addresses)))
-        answered = set(forwarded) if marks.is_to(send_as) else set()
-    for alias, ordinals in info.dsn.given_addresses().items() if send_as and info.dsn else ():
-        targets = [ordinal for ordinal in ordinals if not is_same_mailbox(alias, addresses[ordinal])]
-        forwarded.update(targets)
-        answered.update(targets if is_same_mailbox(send_as, alias) else ())
-    senders = {ordinal for ordinal in forwarded if _is_sender(addresses[ordinal], info.sender, marks)}
+    is_redirected_by_store = is_own and marks.is_passed_on and marks.is_to(send_as)
+    readers = info.recipients if is_redirected_by_store else _readers(info, send_as)
+    senders = (each for each in readers if _is_sender(each.address, info.sender, marks))
+    routes_of_senders = (routes.find(each.address, info.sender_for(each)) for each in senders)
+    if not any(route is not None and route.send_as == send_as for route in routes_of_senders):
+        return returning
     answer = failed(LOOP_STATUS, "mail with Auto-Submitted: is not forwarded to its own sender", STEP)
-    return dict.fromkeys(senders | answered if senders & answered else senders, answer) | returning
+    return {each.ordinal: answer for each in readers} | returning
+
+
+def _readers(info: MessageInfo, send_as: str) -> list[Recipient]:
+    """Return the recipients to which we pass on a message for `send_as`: its alias's targets, and hidden copies."""
+    named = _ordinals_for(send_as, [each.address for each in info.recipients], info.dsn)
+    if not named:
+        return []
+    return [
+        each
+        for each in info.recipients
+        if (each.ordinal in named or _is_copy(info, each)) and not is_same_mailbox(send_as, each.address)
+    ]
+
+
+def _is_copy(info: MessageInfo, recipient: Recipient) -> bool:
+    """True for a hidden copy. In mail from a lower level, only NOTIFY=NEVER hints at one."""
+    if info.provenance is not None:
+        return recipient.ordinal in info.provenance.copies
+    return info.dsn is not None and info.dsn.notify(recipient.ordinal) == "NEVER"
+
+
+def _ordinals_for(send_as: str, recipients: Iterable[str], dsn: DsnRequest | None) -> set[int]:
+    """Return the recipients that are `send_as` or stand for it. A client's ORCPT counts: its alias can loop too."""
+    ordinals = {ordinal for ordinal, each in enumerate(recipients) if is_same_mailbox(send_as, each)}
+    if dsn is not None:
+        for given, targets in dsn.given_addresses().items():
+            if is_same_mailbox(send_as, given):
+                ordinals.update(targets)
+    return ordinals
 
 
 def _is_sender(address: str, sender: str, marks: HeaderMarks) -> bool:
@@ -55,11 +84,8 @@ def returned_mail(sender: str, recipients: Iterable[str], dsn: DsnRequest | None
     """Return the part of `looping` that the envelope decides: mail from <> for the address `send_as`."""
     if sender:
         return {}
-    ordinals = [ordinal for ordinal, each in enumerate(recipients) if is_same_mailbox(send_as, each)]
-    for given, targets in (dsn.given_addresses() if dsn is not None else {}).items():
-        ordinals += targets if is_same_mailbox(send_as, given) else ()
     text = f"mail from <> to {send_as} could loop, because that is the route's send_as address"
-    return dict.fromkeys(ordinals, failed(LOOP_STATUS, text, STEP))
+    return dict.fromkeys(_ordinals_for(send_as, recipients, dsn), failed(LOOP_STATUS, text, STEP))
 
 
 def is_loop(answer: Answer) -> bool:

@@ -85,6 +85,12 @@ def _parsed(value: str) -> tuple[str, list[str]]:
     return name, _usable([token["angle"] or token[0] for token in found])
 
 
+def written_addresses(value: bytes) -> list[str]:
+    """Return the addresses in the first `FIELD_BYTES_MAX` of a field's value, without those in names and comments."""
+    text = _CONTROL.sub(" ", value[:FIELD_BYTES_MAX].decode("utf-8", "surrogateescape"))
+    return [(token["angle"] or token[0]).strip() for token in _TOKEN.finditer(text) if _is_address(token)]
+
+
 def _is_address(token: re.Match[str]) -> bool:
     """True for angle brackets, and for a word with an `@` that is no part of a name, as in `ann@lan <ann@lan>`."""
     if token.lastgroup != "word":

@@ -6,6 +6,7 @@ import re
 from collections.abc import Sequence
 from typing import Final
 
+from smtpraft.delivery.content.author import written_addresses
 from smtpraft.protocols.mail.header import COLON, VALUE, section_of
 
 SEARCHED_BYTES_MAX: Final = 64 * 1024
@@ -19,12 +20,14 @@ class HeaderMarks:
 
     def __init__(self, content: Sequence[bytes]) -> None:
         self._section = section_of(content, SEARCHED_BYTES_MAX)
-        self._authors: set[bytes] | None = None
+        self._authors: set[str] | None = None
+
+    def _value(self, name: bytes) -> bytes:
+        """Return the values of all fields with this name, joined by commas, in lower case."""
+        return b",".join(re.findall(rb"^%b%b(%b)" % (name, COLON, VALUE), self._section, _FLAGS)).lower()
 
     def _words(self, name: bytes) -> list[bytes]:
-        """Return the words of all fields whose names the expression `name` matches, in lower case."""
-        values = re.findall(rb"^(?:%b)%b(%b)" % (name, COLON, VALUE), self._section, _FLAGS)
-        return _WORD.findall(b" ".join(values).lower())
+        return _WORD.findall(self._value(name))
 
     @property
     def is_auto_submitted(self) -> bool:
@@ -48,11 +51,11 @@ class HeaderMarks:
         return self.is_sieve_redirect or bool(self._words(b"delivered-to"))
 
     def is_from(self, address: str) -> bool:
-        """True if `From:` has this address."""
+        """True if `From:` has this address. A display name or a comment does not count."""
         if self._authors is None:  # it is asked for each of a thousand recipients
-            self._authors = set(self._words(b"from"))
-        return address.lower().encode() in self._authors
+            self._authors = set(written_addresses(self._value(b"from")))
+        return address.lower() in self._authors
 
     def is_to(self, address: str) -> bool:
         """True if `To:` or `Delivered-To:` has this address."""
-        return address.lower().encode() in self._words(b"to|delivered-to")
+        return any(address.lower() in written_addresses(self._value(name)) for name in (b"to", b"delivered-to"))

@@ -247,13 +247,12 @@ class SmtpCourier:
     ) -> None:
         """Move recipients from `pending` to `answered`, at as many servers as `Course` allows."""
         queue = self._queue
-        if queue.rewrites or info.forwarded is not None:
-            _settle(self._source.rewriter.loops(info, content, queue.destination.send_as), pending, answered)
+        if queue.rewrites:
+            rewriter, address = self._source.rewriter, queue.destination.send_as
+            _settle(rewriter.loops(info, content, address), pending, answered)
             if not pending:
                 await asyncio.sleep(0)  # thousands of such messages may be due
                 return
-        if queue.rewrites:
-            rewriter, address = self._source.rewriter, queue.destination.send_as
             rewritten = await rewriter.content(info, content, address)
             if rewritten is None:
                 answered += [(recipient, sendas.HEADER_TOO_LONG) for recipient in pending]

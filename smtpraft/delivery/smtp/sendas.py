@@ -28,6 +28,7 @@ from smtpraft.delivery.content.author import UNSIGNED, with_author
 from smtpraft.delivery.content.marks import HeaderMarks
 from smtpraft.delivery.interfaces import QueueSigner
 from smtpraft.delivery.loops import looping, returned_mail
+from smtpraft.delivery.routes import Routes
 from smtpraft.protocols.mail.header import block_count
 from smtpraft.protocols.mail.mailbox import is_same_mailbox, split
 from smtpraft.runtime.sandbox import Sandbox
@@ -49,17 +50,19 @@ class SenderRewriter:
         signer: QueueSigner | None,
         *,
         is_own: Callable[[MessageInfo], bool],
+        routes: Callable[[], Routes],
         wall_ms: Callable[[], int],
     ) -> None:
         """`is_own` is `Origins.is_own`. `wall_ms` returns the time for signatures."""
         self._sandbox = sandbox
         self._signer = signer
         self._is_own = is_own
+        self._routes = routes
         self._wall_ms = wall_ms
 
     def loops(self, info: MessageInfo, content: Sequence[bytes], address: str) -> dict[int, Answer]:
-        """Return the result of `looping`. `address` is "" for a route without `send_as`."""
-        return looping(info, content, address, is_own=self._is_own(info))
+        """Return the result of `looping`."""
+        return looping(info, content, address, self._routes(), is_own=self._is_own(info))
 
     def envelope(self, info: MessageInfo, content: Sequence[bytes], address: str) -> MessageInfo:
         """Return `info` with the sender and the DSN parameters that the server gets."""

@@ -241,15 +241,20 @@ OTHER = "other@far.example"
         (ACCOUNT, ACCOUNT, STRANGER, "", "", []),
         (ACCOUNT, ACCOUNT, FRIEND, OWNER, REPLY, []),
         (ACCOUNT, "", FRIEND, OWNER, f"{REPLY}Delivered-To: {ACCOUNT}\r\n", []),
-        (ACCOUNT, "sales@example.org", STRANGER, OWNER, REPLY, [OTHER]),
-        ("", "sales@example.org", STRANGER, OWNER, REPLY, [OTHER]),
+        (ACCOUNT, "sales@example.org", STRANGER, OWNER, REPLY, [OWNER, OTHER]),
+        ("", "sales@example.org", STRANGER, OWNER, REPLY, [OWNER, OTHER]),
+        ("", "sales@example.org", STRANGER, OWNER, GENERATED, [OWNER, OTHER]),
+        (ACCOUNT, "", FRIEND, OWNER, f"{REPLY}Delivered-To: sales@example.org\r\n", [OWNER, OTHER]),
+        (ACCOUNT, "", FRIEND, OWNER, f'{REPLY}Delivered-To: a@b\r\nTo: "{ACCOUNT}" <a@b>\r\n', [OWNER, OTHER]),
+        (ACCOUNT, ACCOUNT, STRANGER, "a@b", f'{GENERATED}From: "{OWNER} via Desk" <a@b>\r\n', [OWNER, OTHER]),
+        (ACCOUNT, ACCOUNT, STRANGER, "a@b", f"{GENERATED}From: {OWNER} <a@b> ({OTHER})\r\n", [OWNER, OTHER]),
         (ACCOUNT, ACCOUNT, FRIEND, OWNER, GENERATED, [OWNER, OTHER]),
         (ACCOUNT, ACCOUNT, STRANGER, OWNER, "Auto-Submitted: no\r\n", [OWNER, OTHER]),
         (ACCOUNT, ACCOUNT, STRANGER, "customer@else.example", REPLY, [OWNER, OTHER]),
         (ACCOUNT, "", FRIEND, OWNER, REPLY, [OWNER, OTHER]),
     ],
 )
-async def test_an_automatic_message_is_not_forwarded_to_its_sender_and_nobody_is_notified(
+async def test_an_automatic_message_is_stopped_only_if_it_can_circle_and_nobody_is_notified(
     tmp_path: Path, send_as: str, alias: str, client: str, sender: str, fields: str, reached: list[str]
 ) -> None:
     dsn = DsnRequest(recipients=(("", f"rfc822;{alias}"),) * 2) if alias else None
