@@ -6,7 +6,7 @@
 67  a recipient is refused, and the message is not sent to any
 69  the message is refused
 75  no node accepts mail now, and the message is not kept
-78  a configuration file cannot be read
+78  `mailq` or -q cannot read the configuration. No fault of a configuration file stops a message
 
 Programs start sendmail once for each message, so what an ordinary message does not need is imported where it is used.
 """
@@ -160,8 +160,9 @@ def _author(request: Request, hostname: str) -> Author:
     if name is None:
         name = os.environ.get("NAME") or ("" if request.sender else whole)
     domain = host_domain(hostname, dns=False)
-    aliases = None if request.as_named else MachineAliases(domain, partial(_warn, request))
-    find_domain = cache(lambda: default_domain(os.environ) or host_domain(hostname, wait_s=RESOLVER_S))
+    warn = partial(_warn, request)
+    aliases = None if request.as_named else MachineAliases(domain, warn)
+    find_domain = cache(lambda: default_domain(os.environ, warn) or host_domain(hostname, wait_s=RESOLVER_S))
     return Author(user, domain, request.sender, _decoded(name), aliases, find_domain)
 
 

@@ -1,27 +1,31 @@
 """Finds the SMTP servers for sendmail, whose callers (cron, PHP) pass no options or environment. In order:
 
---servers, SMTPRAFT_SMTP_SERVERS   a comma-separated list of HOST:PORT
+--servers, SMTPRAFT_SMTP_SERVERS   HOST or HOST:PORT, separated by commas or blanks; the default port is 25
 /etc/smtpraft/smtp-servers         the same, or one per line: for a machine without a node, or to add other machines
 SMTPRAFT_CONFIG, /etc/smtpraft/*.toml, SMTPRAFT_SMTP__LISTEN      smtp.listen of this machine's own nodes
 none of these                      127.0.0.1:2525
 
 Listeners that need a login are skipped. Those for a load balancer are tried last, with a PROXY header.
+A fault in a file or a variable is skipped with a warning, because cron does not send a message again.
 """
 
 from __future__ import annotations
 
 import ipaddress
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from pathlib import Path
 from typing import Final, NamedTuple
 
 from smtpraft.admin.client import local_node
 from smtpraft.admin.client.exits import CommandError, Exit
 from smtpraft.cli.sendmail.machinefile import read_machine_file
+from smtpraft.protocols.mail.mailbox import dns_name
 
 SERVERS_FILE: Final = "smtp-servers"
 SERVERS_VARIABLE: Final = "SMTPRAFT_SMTP_SERVERS"
 SOCKET_UNITS: Final = "/etc/systemd/system/sockets.target.wants/smtpraft@{}.socket"
+PORT_DEFAULT: Final = 25
 PORT_OF_SOCKET_UNIT: Final = 25
 SUBMISSION_PORTS: Final = ("465", "587")
 _LOOPBACK: Final = ipaddress.IPv4Address("127.0.0.1")
@@ -43,37 +47,70 @@ def find_servers(
 ) -> tuple[list[SubmissionServer], str]:
     """Return the servers to try, in order, and the local node's `smtp.hostname` (`localhost` without a node).
 
-    `given` is the value of `--servers`. `warn` is called if the file of servers cannot be read.
+    `given` is the value of `--servers`. `warn` is called for all that is not used.
 
     Raises:
-        CommandError: USAGE or CONFIG; a server or a configuration file is invalid.
+        CommandError: USAGE; `given` is invalid.
     """
-    named = given or environ.get(SERVERS_VARIABLE, "")
-    servers = [_server(text) for text in _items(named)] if named else _in_file(warn)
-    nodes = local_node.local_nodes(None, environ)
+    try:
+        servers = [_server(word) for word in given.replace(",", " ").split()]
+    except ValueError as error:
+        raise CommandError(Exit.USAGE, str(error)) from None
+    servers = servers or list(_in_line(environ.get(SERVERS_VARIABLE, ""), SERVERS_VARIABLE, warn))
+    servers = servers or list(_in_file(warn))
+    nodes = _local_nodes(environ, warn)
     hostname = next((name for node in nodes if (name := node.setting("smtp.hostname")) != "localhost"), "localhost")
     if servers:
         return servers, hostname
-    found: list[SubmissionServer] = []
     for node in nodes:
-        has_certificate = node.has_certificate
-        entries = node.items("smtp.listen")
-        own = [
-            _for_node(node, _server(local_node.dialled(_address(text))), [text])
-            for text in entries
-            if not _wants_login(text.rpartition("=")[0].strip(), _address(text), has_certificate)
-        ]
-        found += sorted(own, key=lambda server: server.proxied)  # the balancer's listeners last
-        if node.path is not None and os.path.exists(SOCKET_UNITS.format(node.path.stem)):
-            same_port = [text for text in entries if text.endswith(f":{PORT_OF_SOCKET_UNIT}")]
-            found.insert(0, _for_node(node, SubmissionServer("127.0.0.1", PORT_OF_SOCKET_UNIT), same_port))
-    return found, hostname
+        try:
+            servers += _listeners(node, warn)
+        except TypeError:
+            warn(f"{node.path}: not used: smtp.listen, smtp.proxy_protocol and smtp.proxy_listeners must be lists")
+    return servers, hostname
 
 
-def default_domain(environ: Mapping[str, str]) -> str:
+def default_domain(environ: Mapping[str, str], warn: Callable[[str], None]) -> str:
     """Return the local node's `smtp.default_domain`, or ""."""
-    domains = (node.setting("smtp.default_domain") for node in local_node.local_nodes(None, environ))
-    return next(filter(None, domains), "")
+    for node in _local_nodes(environ, lambda _: None):  # `find_servers` has warned of the files
+        domain = node.setting("smtp.default_domain")
+        if dns_name(domain):
+            return domain.removesuffix(".")
+        if domain:
+            warn(f"smtp.default_domain: not used: {domain!r} is not a domain")
+    return ""
+
+
+def _local_nodes(environ: Mapping[str, str], warn: Callable[[str], None]) -> list[local_node.LocalNode]:
+    """Return the nodes with valid files. If there is none, use the valid lines of the others: their nodes may run."""
+    valid, faulty = [], []
+    for file in local_node.config_files(None, environ):
+        from smtpraft.admin.client.toml_file import read_document  # `tomllib` is a tenth of `sendmail`'s time
+
+        _, document, problems = read_document(file)
+        node = local_node.LocalNode(Path(file), document, environ)
+        if not problems:
+            valid.append(node)
+        elif environ.get("SMTPRAFT_CONFIG") or os.access(file, os.R_OK):  # a node's file may be closed to users
+            warn(f"not used: {problems[0]}")
+            faulty.append(node)
+    return valid or faulty or [local_node.LocalNode(None, {}, environ)]
+
+
+def _listeners(node: local_node.LocalNode, warn: Callable[[str], None]) -> list[SubmissionServer]:
+    """Return a node's listeners that need no login. Raises TypeError if a setting is no list."""
+    entries = node.items("smtp.listen")
+    found = [
+        _for_node(node, server, [text])
+        for text in entries
+        if not _wants_login(text.rpartition("=")[0].strip(), _address(text), node.has_certificate)
+        for server in _in_line(local_node.dialled(_address(text)), "smtp.listen", warn)
+    ]
+    found.sort(key=lambda server: server.proxied)  # the balancer's listeners last
+    if node.path is not None and os.path.exists(SOCKET_UNITS.format(node.path.stem)):
+        same_port = [text for text in entries if text.endswith(f":{PORT_OF_SOCKET_UNIT}")]
+        found.insert(0, _for_node(node, SubmissionServer("127.0.0.1", PORT_OF_SOCKET_UNIT), same_port))
+    return found
 
 
 def _address(entry: str) -> str:
@@ -99,21 +136,41 @@ def _wants_login(role: str, address: str, has_certificate: bool) -> bool:
     )
 
 
-def _in_file(warn: Callable[[str], None]) -> list[SubmissionServer]:
+def _in_file(warn: Callable[[str], None]) -> Iterator[SubmissionServer]:
     path = local_node.ETC / SERVERS_FILE
-    lines = enumerate(read_machine_file(path, warn).split("\n"), start=1)
-    return [_server(text, f"{path}:{number}: ") for number, line in lines for text in _items(line.partition("#")[0])]
+    for number, line in enumerate(read_machine_file(path, warn).split("\n"), start=1):
+        yield from _in_line(line.partition("#")[0], f"{path}:{number}", warn)
 
 
-def _items(text: str) -> list[str]:
-    return [item.strip() for item in text.split(",") if item.strip()]
+def _in_line(line: str, place: str, warn: Callable[[str], None]) -> Iterator[SubmissionServer]:
+    """Yield the servers in `line`. A bad word spoils all between two commas: `mx1 587` does not mean port 25."""
+    for part in line.split(","):
+        try:
+            servers = [_server(word) for word in part.split()]
+        except ValueError as error:
+            warn(f"{place}: not used: {error}")
+        else:
+            yield from servers
 
 
-def _server(text: str, place: str = "") -> SubmissionServer:
-    host, _, port = text.rpartition(":")
-    if not host or not port.isascii() or not port.isdigit() or not 0 < int(port[:6]) < 65536:
-        raise CommandError(Exit.USAGE, f"{place}{text!r} is not a valid server: write host:port")
-    return SubmissionServer(host.strip("[]"), int(port))
+def _server(word: str) -> SubmissionServer:
+    """Parse HOST:PORT, or else HOST. Raises ValueError."""
+    host, _, port = word.rpartition(":")
+    if _is_host(host) and port.isascii() and port.isdigit() and len(port) <= 6 and 0 < int(port) < 65536:
+        return SubmissionServer(host.strip("[]"), int(port))
+    if _is_host(word) and not word.isdigit():
+        return SubmissionServer(word.strip("[]"), PORT_DEFAULT)
+    raise ValueError(f"{word!r:.300} is not a valid server: write host or host:port")
+
+
+def _is_host(text: str) -> bool:
+    """True if `text` is a name or an IP address, with or without brackets."""
+    host = text.strip("[]")
+    try:
+        ipaddress.ip_address(host)
+    except ValueError:
+        return bool(dns_name(host))
+    return True
 
 
 def _has_source(network: str, host: str) -> bool:

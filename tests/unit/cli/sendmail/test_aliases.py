@@ -152,8 +152,29 @@ def test_the_file_of_servers_is_read_as_editors_save_it(etc, encoding):
     assert list(map(str, find_servers("", {}, pytest.fail)[0])) == ["a.example:25", "b.example:25"]
 
 
-def test_a_fault_in_the_file_of_servers_is_reported_with_its_place(etc):
-    path = etc / "smtpraft" / "smtp-servers"
-    path.write_text("a.example:25\nb.example\n")
-    with pytest.raises(CommandError, match=f"{path}:2: 'b.example' is not"):
-        find_servers("", {})
+@pytest.mark.parametrize(
+    ("text", "servers"),
+    [
+        ("a.example", "a.example:25"),
+        ("10.0.0.1 b:26\tc,d ,\u00a0e.", "10.0.0.1:25 b:26 c:25 d:25 e.:25"),
+        ("[a.example] [a.example]:587", "a.example:25 a.example:587"),
+        ("::1 [::1] [::1]:26 ::1:26 2001:db8::26", "[::1]:25 [::1]:25 [::1]:26 [::1]:26 [2001:db8::26]:25"),
+    ],
+)
+def test_port_25_is_the_default_and_blanks_separate_servers(etc, text, servers):
+    found = [find_servers(text, {}, pytest.fail), find_servers("", {"SMTPRAFT_SMTP_SERVERS": text}, pytest.fail)]
+    (etc / "smtpraft" / "smtp-servers").write_text(text, "utf-8")
+    found.append(find_servers("", {}, pytest.fail))
+    assert [" ".join(map(str, each)) for each, _ in found] == [servers] * 3
+
+
+@pytest.mark.parametrize(
+    "bad", ["b:smtp", "b:", ":25", "b:0", "b:65536", "b 587", "relayhost = b", "smtp://b:25", "b\0:25", "\udcfc:25"]
+)
+def test_a_bad_server_is_skipped_in_the_file_and_refused_on_the_command_line(etc, bad):
+    path, warnings = etc / "smtpraft" / "smtp-servers", []
+    path.write_text(f"a\n{bad}\n{bad}, c\n", "utf-8", "surrogateescape")
+    assert list(map(str, find_servers("", {}, warnings.append)[0])) == ["a:25", "c:25"]
+    assert [line.partition(": not used: ")[0] for line in warnings] == [f"{path}:2", f"{path}:3"]
+    with pytest.raises(CommandError, match="is not a valid server"):
+        find_servers(bad, {})
