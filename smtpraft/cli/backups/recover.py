@@ -5,16 +5,17 @@ from __future__ import annotations
 import argparse
 import itertools
 import os
+import shlex
 import sys
 import tempfile
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final
 
 from smtpraft.admin.client.exits import CommandError, Exit
 from smtpraft.admin.client.output import print_json, print_rows, printable
 from smtpraft.cli.backups.snapshot import facts, options_of, restore_into
-from smtpraft.cluster.snapshot.recover import CannotRecover, Salvage
+from smtpraft.cluster.snapshot.recover import CannotRecover, Salvage, SeveralHistories
 from smtpraft.errors import SmtpRaftError
 from smtpraft.node.exits import CONFLICT_FILE
 from smtpraft.spool.commands import ACCEPT, NewerCommand, Refusal, decode
@@ -40,6 +41,8 @@ def recover(arguments: argparse.Namespace) -> int:
         workspace = tempfile.mkdtemp(prefix=".smtpraft-recover-", dir=target.parent)
         barred = [each for each in arguments.directories if Path(each, CONFLICT_FILE).exists()]
         salvage = Salvage(arguments.directories, workspace, _machine, barred=barred)
+    except SeveralHistories as error:
+        raise CommandError(Exit.FAILED, str(error), *_how_to_save(error, target)) from None
     except CannotRecover as error:
         raise CommandError(Exit.FAILED, str(error)) from None
     except OSError as error:
@@ -79,6 +82,20 @@ def recover(arguments: argparse.Namespace) -> int:
             )
             print(f"Or, to run from files, on each new node: smtpraft snapshot restore {target} --config NEW.toml")
     return Exit.OK
+
+
+def _how_to_save(histories: SeveralHistories, target: Path) -> Iterator[str]:
+    """Yield lines that name each history, and the command that saves it."""
+    for number, group in enumerate(histories.groups, start=1):
+        nodes = ", ".join(each.node_id for each in group)
+        directories = [each.directory for each in group]
+        file = target.parent / f"{target.stem}-{number}{target.suffix}"
+        yield f"history {number}, of {nodes}, is committed up to index {group[0].commit_index}. To save it:"
+        yield "  " + shlex.join(["smtpraft", "recover", *directories, "--save", str(file), "--accept-data-loss"])
+    yield (
+        "nothing was changed. Begin the new cluster from one file. Restore each other file on a spare machine, to "
+        'deliver its mail: see "Save the mail of a stopped node" in the manual'
+    )
 
 
 def _machine(directory: str, node: NodeId, read_entry: Callable[[int], bytes]) -> SpoolMachine:
@@ -130,6 +147,7 @@ def _report(salvage: Salvage) -> dict[str, object]:
         "unconfirmed": list(itertools.islice(unconfirmed, IDS_MAX)),
         "unconfirmed_from": message_id(salvage.unconfirmed_index) if salvage.unconfirmed_index else None,
         "dropped": list(itertools.islice(dropped, IDS_MAX)),
+        "uncompared": [each.directory for each in salvage.uncompared()],
         "unknown_from": message_id(max(last_index, committed) + 1),
     }
 
@@ -171,6 +189,10 @@ def _show(report: dict[str, object], style: str) -> None:
     lines += _listed("kept, though perhaps never acknowledged (a client may send them again)", report["unconfirmed"])
     lines += _listed(
         "not kept: another leader replaced them, so most likely no client received a 250", report["dropped"]
+    )
+    lines += _listed(
+        "not used, and not comparable. If such a node ran apart from the others, also recover it alone",
+        report["uncompared"],
     )
     print("\n".join(lines))
 

@@ -9,6 +9,8 @@ The data directories are only read; all work is done on copies in a workspace. E
    gives what comes before that log, and so on. Unconfirmed entries are kept and listed, because delivering an
    unacknowledged message is better than losing an acknowledged one. What no log gives is a *gap*, and is named.
 
+All this presumes one history. Directories that contradict each other are refused (`histories.py`).
+
 A state that its node has set aside counts too. Of a state that is damaged, or that needs entries which are gone, the
 machine saves what is intact in any survivor, and names the rest.
 
@@ -36,6 +38,7 @@ from smtpraft.cluster.base import envelope
 from smtpraft.cluster.base.machine import Skipped, StateDamaged, StateUnproven, VerifiedMachine
 from smtpraft.cluster.snapshot.files import MarkDamaged, SnapshotFiles
 from smtpraft.cluster.snapshot.format import ID_BYTES, SnapshotInfo, encode_file_header
+from smtpraft.cluster.snapshot.histories import History, are_seen_to_agree, grouped
 from smtpraft.cluster.snapshot.snapshots import begin_at, restart_log
 from smtpraft.cluster.state.applier import Applier, Batch
 from smtpraft.cluster.state.sessions import Sessions
@@ -80,6 +83,17 @@ MakeMachine = Callable[[str, NodeId, Callable[[int], bytes]], Salvageable]
 
 class CannotRecover(SmtpRaftError):
     """Recovery is not possible or not needed. The message says why, and what to do instead."""
+
+
+class SeveralHistories(CannotRecover):
+    """The survivors have committed different entries. `groups` has those of each history, the longest history first."""
+
+    def __init__(self, groups: Sequence[Sequence[Survivor]]) -> None:
+        super().__init__(
+            f"these directories have {len(groups)} different histories, and each may have acknowledged mail of its "
+            "own. A machine has probably gone back to an old image of its disk"
+        )
+        self.groups = groups
 
 
 @dataclass(slots=True)
@@ -131,6 +145,10 @@ class _Copy:
     def log_end(self) -> tuple[int, int]:
         return self.entries.term(self.usable_index), self.usable_index
 
+    @property
+    def history(self) -> History:
+        return History(self.entries, self.read, self.confirmed_index, self.found.applied_index, self.state_stamp)
+
     def read(self, first: int, last: int) -> bytes:
         assert self.wal is not None, "a log with entries is open"
         return self.wal.read(first, last, None)
@@ -148,6 +166,7 @@ class Salvage:
 
         Raises:
             CannotRecover: a directory is in use, or they belong to different clusters.
+            SeveralHistories: no snapshot can hold the mail of all.
             OSError: a directory cannot be copied.
         """
         self._workspace = workspace
@@ -166,6 +185,9 @@ class Salvage:
             clusters = {survivor.cluster_id for survivor in self.survivors if survivor.cluster_id}
             if len(clusters) > 1:
                 raise CannotRecover(f"these are directories of {len(clusters)} clusters: {', '.join(sorted(clusters))}")
+            self._histories = {copy: copy.history for copy in self._copies}  # before one log learns from another
+            if len(groups := grouped(self._histories)) > 1:
+                raise SeveralHistories([[copy.found for copy in group] for group in groups])
             self._match_logs()
             for copy in self._copies:  # only now, because a state may need the logs of all
                 if not copy.found.problem:
@@ -232,6 +254,15 @@ class Salvage:
                 term = other.entries.term(index)
                 if not any(index in piece and log.entries.term(index) == term for log, piece in pieces):
                     yield other.found.directory, index, command
+
+    def uncompared(self) -> list[Survivor]:
+        """Return the unused survivors that could have another history unnoticed. Raises as `base`."""
+        used = {self._saved, *(log for log, _ in self._used())}
+        return [
+            copy.found
+            for copy, history in self._histories.items()
+            if copy not in used and not any(are_seen_to_agree(history, self._histories[each]) for each in used)
+        ]
 
     def _used(self) -> list[tuple[_Copy, range]]:
         assert self._saved is not None  # which fills `_pieces`

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 import re
+import shlex
 import shutil
 from collections.abc import Callable
 from contextlib import closing
@@ -12,10 +13,11 @@ from pathlib import Path
 import apsw
 import pytest
 
+from smtpraft.cli import main
 from smtpraft.cli.backups.recover import _report
 from smtpraft.cluster.base import envelope
 from smtpraft.cluster.snapshot.backup import check_file
-from smtpraft.cluster.snapshot.recover import CannotRecover, Salvage
+from smtpraft.cluster.snapshot.recover import CannotRecover, Salvage, SeveralHistories
 from smtpraft.cluster.state.applier import Applier, Batch
 from smtpraft.cluster.state.members import Member, encode_found
 from smtpraft.fastlog import ENTRY_NORMAL, Log
@@ -332,6 +334,61 @@ def test_a_loss_counts_by_its_rows_although_one_line_names_them(tmp_path: Path) 
         spoil(directory, name * 9)
     with closing(salvaged(tmp_path, directory)) as salvage:
         assert list(salvage.state().gone.values()) == [3]
+
+
+# Two histories
+
+
+def apart(term: int, last: int) -> list[tuple[int, bytes]]:
+    """Return the log of a node that went back to the fourth entry of `LIFE`, and went on by itself."""
+    return [*LIFE[:4], *((term, accept(index, b"apart")) for index in range(5, last + 1))]
+
+
+@pytest.mark.parametrize("term", [1, 2])
+@pytest.mark.parametrize("last", [5, 7, 9])
+def test_two_histories_are_refused_with_commands_that_save_each(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], term: int, last: int
+) -> None:
+    """The third node stopped before the two parted."""
+    (folder := tmp_path / "old disks").mkdir()
+    logs = {"n3": LIFE[:4], "n1": LIFE, "n2": apart(term, last)}
+    directories = [node_directory(folder, node, log, len(log)) for node, log in logs.items()]
+    assert main(["recover", *directories, "--save", str(tmp_path / "all.snap"), "--accept-data-loss"]) == 1
+    assert list(tmp_path.iterdir()) == [folder]
+    advised = re.findall(r"smtpraft (recover .*)", capsys.readouterr().err)
+    assert [main(shlex.split(command)) for command in advised] == [0, 0]
+    saved = [saved_in(file)[0] for file in tmp_path.glob("*.snap")]
+    assert BODIES in saved
+    assert {4: BODIES[4]} | dict.fromkeys(range(5, last + 1), b"apart") in saved
+
+
+@pytest.mark.parametrize(
+    ("term", "commit", "compacted", "lost"),
+    [
+        pytest.param(1, 4, 0, (), id="a commit index lags"),
+        pytest.param(2, 6, 6, ("n*/spool/*",), id="a log begins where the other ends"),
+        pytest.param(2, 6, 7, ("n*/spool/*",), id="a log begins later"),
+        pytest.param(2, 6, 0, ("n1/wal",), id="the longer log is lost"),
+        pytest.param(2, 6, 0, ("n2/wal",), id="the shorter log is lost"),
+        pytest.param(2, 6, 3, ("n*/wal",), id="both logs are lost"),
+    ],
+)
+def test_two_histories_are_noticed_without_a_shared_committed_entry(
+    tmp_path: Path, term: int, commit: int, compacted: int, lost: tuple[str, ...]
+) -> None:
+    one = node_directory(tmp_path, "n1", LIFE, 7, applied=7, compacted=compacted)
+    other = node_directory(tmp_path, "n2", apart(term, 6), commit, applied=commit)
+    delete(str(tmp_path), *lost)
+    with pytest.raises(SeveralHistories):
+        salvaged(tmp_path, one, other)
+
+
+@pytest.mark.parametrize("compacted", [4, 6])
+def test_a_directory_that_cannot_be_compared_is_named(tmp_path: Path, compacted: int) -> None:
+    ahead = node_directory(tmp_path, "n1", LIFE, 7, applied=7, compacted=compacted)
+    behind = node_directory(tmp_path, "n2", LIFE[:5], 5, applied=5)
+    with closing(salvaged(tmp_path, ahead, behind)) as salvage:
+        assert _report(salvage)["uncompared"] == ([behind] if compacted > 5 else [])
 
 
 # Any history, and any losses
