@@ -16,7 +16,7 @@ _Key = TypeVar("_Key")
 
 
 @dataclass(frozen=True, slots=True)
-class History:
+class KnownHistory:
     """What one directory knows by itself. Its log, its state, or both may be empty."""
 
     entries: fastlog.Log
@@ -40,7 +40,7 @@ class History:
         return self.state_stamp if index == self.applied_index else 0
 
 
-def grouped(histories: Mapping[_Key, History]) -> list[list[_Key]]:
+def grouped(histories: Mapping[_Key, KnownHistory]) -> list[list[_Key]]:
     """Divide the keys into groups without a contradiction, the furthest first. A common past joins the first group."""
     groups: list[list[_Key]] = []
     for key in sorted(histories, key=lambda each: -histories[each].commit_index):
@@ -53,18 +53,18 @@ def grouped(histories: Mapping[_Key, History]) -> list[list[_Key]]:
     return groups
 
 
-def are_seen_to_agree(one: History, other: History) -> bool:
+def are_seen_to_agree(one: KnownHistory, other: KnownHistory) -> bool:
     """True if the last entry that both have committed is seen to be the same, or there is none."""
     index = min(one.commit_index, other.commit_index)
     return not index or one.stamp_at(index) == other.stamp_at(index) != 0
 
 
-def _contradict(one: History, other: History) -> bool:
+def _contradict(one: KnownHistory, other: KnownHistory) -> bool:
     orders = ((one, other), (other, one))
     return _entries_differ(one, other) or any(_term_falls(*pair) or _stamp_falls(*pair) for pair in orders)
 
 
-def _entries_differ(one: History, other: History) -> bool:
+def _entries_differ(one: KnownHistory, other: KnownHistory) -> bool:
     """True if the logs differ in the last entry that must be equal: committed in both, or of one term (§5.3)."""
     committed = min(one.confirmed_index, other.confirmed_index)
     first = max(one.entries.prev_index, other.entries.prev_index) + 1
@@ -75,12 +75,12 @@ def _entries_differ(one: History, other: History) -> bool:
     return False
 
 
-def _term_falls(early: History, late: History) -> bool:
+def _term_falls(early: KnownHistory, late: KnownHistory) -> bool:
     """True if `early` has committed a higher term within the part that `late` has compacted."""
     index = min(early.confirmed_index, late.entries.prev_index)
     return index >= early.entries.prev_index and early.entries.term(index) > late.entries.term(late.entries.prev_index)
 
 
-def _stamp_falls(early: History, late: History) -> bool:
+def _stamp_falls(early: KnownHistory, late: KnownHistory) -> bool:
     """True if `early` has committed a later stamp within the part that the state of `late` has applied."""
     return 0 < late.state_stamp < early.stamp_at(min(early.commit_index, late.applied_index))

@@ -38,7 +38,7 @@ from smtpraft.cluster.base import envelope
 from smtpraft.cluster.base.machine import Skipped, StateDamaged, StateUnproven, VerifiedMachine
 from smtpraft.cluster.snapshot.files import MarkDamaged, SnapshotFiles
 from smtpraft.cluster.snapshot.format import ID_BYTES, SnapshotInfo, encode_file_header
-from smtpraft.cluster.snapshot.histories import History, are_seen_to_agree, grouped
+from smtpraft.cluster.snapshot.histories import KnownHistory, are_seen_to_agree, grouped
 from smtpraft.cluster.snapshot.snapshots import begin_at, restart_log
 from smtpraft.cluster.state.applier import Applier, Batch
 from smtpraft.cluster.state.sessions import Sessions
@@ -146,8 +146,8 @@ class _Copy:
         return self.entries.term(self.usable_index), self.usable_index
 
     @property
-    def history(self) -> History:
-        return History(self.entries, self.read, self.confirmed_index, self.found.applied_index, self.state_stamp)
+    def history(self) -> KnownHistory:
+        return KnownHistory(self.entries, self.read, self.confirmed_index, self.found.applied_index, self.state_stamp)
 
     def read(self, first: int, last: int) -> bytes:
         assert self.wal is not None, "a log with entries is open"
