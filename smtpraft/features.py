@@ -78,3 +78,6 @@ class Feature:
 
     PROVENANCE: Final = 7
     """ACCEPT may say which recipients come from our aliases, and which are hidden copies: see `Provenance`."""
+    ENDS: Final = 7
+    """The history says why a failure was not reported (`spool/ends.py`). Own mail that could loop is always kept, and
+    routine mail pushes out no other kept mail."""

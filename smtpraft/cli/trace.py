@@ -118,8 +118,12 @@ def _heading(result: dict[str, Any]) -> list[str]:
     ]
 
 
+def _step_facts(step: dict[str, Any]) -> str:
+    return f"{step['text']} [end: {step['end']}]" if "end" in step else str(step["text"])
+
+
 def _print_steps(steps: list[dict[str, Any]], style: str) -> None:
-    rows = [(_time(step["time"]), step["what"], step["node"] or "-", step["text"]) for step in steps]
+    rows = [(_time(step["time"]), step["what"], step["node"] or "-", _step_facts(step)) for step in steps]
     print_rows(("TIME", "WHAT", "NODE", "FACTS"), rows, style)
 
 

@@ -13,9 +13,10 @@ from smtpraft.delivery.attempt import Answer, Verdict
 from smtpraft.delivery.outcomes import Concluder, DeliveryMetrics, Outbox
 from smtpraft.delivery.routes import DISCARD, Routes
 from smtpraft.delivery.schedule import Schedule
+from smtpraft.spool.ends import DISCARD_REPLY
 from smtpraft.spool.types import MessageInfo
 
-DISCARDED: Final = Answer(Verdict.DELIVERED, 0, "2.0.0", "discarded", "discard")
+DISCARDED: Final = Answer(Verdict.DELIVERED, 0, "2.0.0", DISCARD_REPLY, "discard")
 
 
 class Discarder:

@@ -283,6 +283,10 @@ class Concluder:
             outcome = replace(
                 outcome, is_loop=has_loop, is_routine=not has_loop and self._is_forwarded(info, lost, content)
             )
+        if has_loop and self._level() >= Feature.ENDS and self.origins.is_own(info):
+            # A loop is only our guess, so neither NOTIFY nor the header may end the mail. What a stranger may have
+            # caused is routine, and so pushes out no other kept mail.
+            outcome = replace(outcome, is_own=True, is_routine=not self._is_own(info, content))
         return outcome, notice
 
     def _is_own(self, info: MessageInfo, content: Sequence[bytes]) -> bool:

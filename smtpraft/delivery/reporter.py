@@ -298,7 +298,7 @@ class Reporter:
     async def _write_and_report(self, job: Job, outcome: Outcome, letters: Sequence[Letter]) -> None:
         """Report `outcome` together with its notifications. Without any, the message is not kept for want of one."""
         if not letters:
-            self._report(job, replace(outcome, is_own=False))
+            self._report(job, replace(outcome, is_own=False, is_silenced=True))
             return
         try:
             written = [await self._written(job, outcome, letter) for letter in letters]

@@ -313,7 +313,7 @@ class MailHandler:
         self._record(client, envelope, stage, reply, rule, sender, recipients)
 
     def record_discarded(self, client: Client, envelope: Transaction) -> None:
-        """Log the recipients that rules have dropped from a message that got its 250, and add them to the history."""
+        """Log and record the recipients that rules or filters have dropped from a message that got its 250."""
         by_rule: dict[str, list[str]] = {}
         for key, name in envelope.discarded.items():
             by_rule.setdefault(name, []).append("@".join(filter(None, key)))
@@ -321,7 +321,9 @@ class MailHandler:
         for name, recipients in by_rule.items():
             count = len(recipients)
             log.info("discarded rule=%r trace=%s client=%s sender=%r recipients=%d", name, trace, host, sender, count)
-            self._record(client, envelope, "data", _DISCARDED, f"rule {name}", sender, recipients)
+            self._record(
+                client, envelope, "data", _DISCARDED, f"rule {name}" if name else "filters", sender, recipients
+            )
 
     def _record(
         self, client: Client, envelope: Transaction, stage: str, reply: str, rule: str, sender: str, to: list[str]

@@ -197,7 +197,10 @@ class Transaction(Envelope):
     decision: RuleDecision | None = None
     """None while no rule has matched."""
     discarded: Mapping[tuple[str, str], str] = MappingProxyType({})
-    """The rule that discards each such recipient, by a key as in `recipients_seen`, which lacks those of RCPT."""
+    """The rule that discards each such recipient, by a key as in `recipients_seen`, which lacks those of RCPT.
+
+    The name is "" for a recipient that a filter has removed.
+    """
     rewritten_sender = ""
     """The reverse-path that the rules make of the written one, as far as it is known. It may be empty if they agree."""
     is_sender_open = False

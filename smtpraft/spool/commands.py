@@ -117,6 +117,7 @@ FLAG_ROUTINE: Final = 512  # `Outcome.is_routine`; also of its notification, and
 FLAG_NO_REPLY: Final = 1024  # `Outcome.is_no_reply`; also of its notification
 FLAG_LOOP: Final = 2048  # `Outcome.is_loop`
 FLAG_KEYED: Final = 4096  # of a message: it got a row in table `fingerprints`
+FLAG_SILENCED: Final = 8192  # `Outcome.is_silenced`; older releases ignore it
 FLAGS_FROM_CLIENT: Final = FLAG_SMTPUTF8 | FLAG_8BITMIME
 
 STATES: Final = tuple(RecipientState)
@@ -537,6 +538,8 @@ def outcome_header(outcome: Outcome, *, names_servers: bool = False) -> OutcomeH
         flags |= FLAG_WARNED
     if outcome.is_own:
         flags |= FLAG_OWN
+    if outcome.is_silenced:
+        flags |= FLAG_SILENCED
     flags |= FLAG_ROUTINE * outcome.is_routine | FLAG_NO_REPLY * outcome.is_no_reply | FLAG_LOOP * outcome.is_loop
     fields = (number_of(outcome.message), outcome.epoch, results, len(outcome.notifications), flags)
     if (copy := outcome.copy) is not None:
@@ -554,7 +557,7 @@ def outcome_headers(outcomes: Sequence[Outcome], *, names_servers: bool = False)
     shared = None
     for outcome in outcomes:
         is_plain = not (outcome.bounce or outcome.bounce_smtputf8 or outcome.warns or outcome.is_own or outcome.is_loop)
-        if is_plain and outcome.results is shared:
+        if is_plain and outcome.results is shared and not outcome.is_silenced:
             headers.append(kind(number_of(outcome.message), outcome.epoch, headers[-1].results, 0, 0))
         else:
             headers.append(outcome_header(outcome, names_servers=names_servers))

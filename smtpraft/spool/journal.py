@@ -13,20 +13,26 @@ import msgspec
 EXPIRED: Final = b"x"
 """The `effects` of a DELETE that stands for EXPIRE_QUARANTINE."""
 REPEATED: Final = "repeated"
-"""The only event that can follow the end of a message. It says nothing about its delivery."""
+UNREPORTED: Final = "unreported"
+"""Recipients have failed, their sender is not told, and they are not kept."""
+REQUEUED: Final = "requeued"
+"""A release has queued the message anew. Its deletion follows."""
+REMARKS: Final = (REPEATED, UNREPORTED, REQUEUED)
+"""The events that do not change the state of a message. Only they can follow its end."""
 FATES: Final = 255
 """The `op` of the record that follows all others of a command that has decided a `Fate`."""
 
 
 class Fate(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """What became of an own message that had failed (see `kept`), or that a client has sent a message again."""
+    """What became of a message that had failed (see `kept` and `ends`), or that a client has sent a message again."""
 
     number: int
     what: str
-    """`kept`, `done`, `deleted` or `REPEATED`."""
+    """`kept`, `done`, `deleted` or one of `REMARKS`."""
     reason: str = ""
+    """For `deleted` and `UNREPORTED`: the text of an `End`."""
     ordinals: tuple[int, ...] = ()
-    """For `kept`: the recipients that are open again."""
+    """For `kept`: the recipients that are open again. For `UNREPORTED`: those that have failed."""
 
 
 class JournalRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):

@@ -9,7 +9,7 @@
 
 The owner marks an outcome as one of own mail (`Origins`); all else is decided when the log is applied. Keeping opens
 the recipients again whose failure was not reported. So a kept message is an ordinary held one, and a release sends it
-to just those. A recipient whose NOTIFY asks for no report of a failure is not kept: the sender wished that.
+to just those. A recipient whose NOTIFY asks for no report of a failure is kept only if we failed it as a loop.
 
 A message is held only when none of its recipients waits any more, and all its notifications have ended. An earlier
 hold would stop mail that can still be delivered. A report to the postmaster does not count: the sender is not told.
@@ -18,6 +18,7 @@ With `send_as`, a failure has a second notification, for that mailbox. The messa
 
 A loss is *routine* if nothing is there to mend: we only forwarded the message, or an address was refused and the sender
 is a local address without a mailbox, such as `noreply@`. Such mail is kept and counted like any other, and also apart.
+At the bound it is dropped first, because strangers can cause it.
 
 Invariant: only a message that is held as `HELD_AS_NOTIFYING` has no open recipient.
 
@@ -43,7 +44,7 @@ NO_MAILBOX_STATUSES: Final = ("5.0.0", "5.1.0", "5.1.1", "5.1.10", "5.2.1", "5.4
 
 
 class Custody(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """What links an own message that has failed with its notifications. It is stored in table `extras`."""
+    """What links a message that has failed with its notifications. It is stored in table `extras`."""
 
     original: int = 0
     """Of a notification: the number of the message that it is about."""

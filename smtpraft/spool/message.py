@@ -2,19 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Final
 
 import msgspec
 
+from smtpraft.protocols.mail.benchdomain import is_bench_address
 from smtpraft.spool.commands import (
     FLAG_8BITMIME,
     FLAG_BOUNCE,
     FLAG_DOUBLE_BOUNCE,
     FLAG_EXTRAS,
+    FLAG_LOOP,
     FLAG_NO_REPLY,
     FLAG_OWN,
     FLAG_ROUTINE,
+    FLAG_SILENCED,
     FLAG_SMTPUTF8,
     FLAG_WARNED,
     REPLY_CHARS_MAX,
@@ -26,8 +29,10 @@ from smtpraft.spool.commands import (
     OutcomeHeader,
     message_flags,
 )
+from smtpraft.spool.ends import End
 from smtpraft.spool.kept import NO_MAILBOX_STATUSES, Custody
 from smtpraft.spool.types import (
+    LOOP_STATUS,
     ORDINAL_BITS,
     QUARANTINE_STATUS,
     BodyPart,
@@ -305,6 +310,29 @@ class QueuedMessage(msgspec.Struct, gc=False):
             for each in changed
             if each.state in _GIVEN_UP and (self.dsn is None or self.dsn.wants(each.ordinal, "FAILURE"))
         )
+
+    def unreported_ends(
+        self, changed: Sequence[Recipient], covered: Collection[int], outcome_flags: int
+    ) -> dict[End, list[int]]:
+        """Return the ordinals of the failures in `changed` by their end, but not those that are reported or kept."""
+        ends: dict[End, list[int]] = {}
+        copies = self.copies
+        for each in changed:
+            if each.state in _GIVEN_UP and each.ordinal not in covered:
+                end = End.HIDDEN_COPY if each.ordinal in copies else self._end_of(each, outcome_flags)
+                ends.setdefault(end, []).append(each.ordinal)
+        return ends
+
+    def _end_of(self, failed: Recipient, outcome_flags: int) -> End:
+        if self.flags & FLAG_BOUNCE:
+            return End.DOUBLE_BOUNCE
+        if is_bench_address(failed.address):
+            return End.BENCH
+        if outcome_flags & FLAG_LOOP and failed.last_status == LOOP_STATUS:
+            return End.LOOP
+        if self.dsn is not None and not self.dsn.wants(failed.ordinal, "FAILURE"):
+            return End.NOT_REQUESTED
+        return End.NOTIFICATION_DISCARDED if outcome_flags & FLAG_SILENCED else End.NO_SENDER
 
     def change_custody(self, **fields: object) -> None:
         """Set some fields of `custody`, which the message gets if it has none."""

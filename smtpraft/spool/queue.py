@@ -74,13 +74,15 @@ from smtpraft.spool.counters import Counters
 from smtpraft.spool.database.fingerprints import Fingerprints
 from smtpraft.spool.database.revisions import change_revisions
 from smtpraft.spool.database.store import HISTORY_MESSAGES, HistoryRow, Store, recipient_row
-from smtpraft.spool.journal import EXPIRED, FATES, REPEATED, Fate, JournalRecord
+from smtpraft.spool.ends import DISCARD_REPLY, End
+from smtpraft.spool.journal import EXPIRED, FATES, REPEATED, REQUEUED, UNREPORTED, Fate, JournalRecord
 from smtpraft.spool.kept import KEPT_BYTES_MAX, KEPT_MESSAGES_MAX
 from smtpraft.spool.keyvalues import ABSENT, KEYS_MAX, MAP_BYTES_MAX, VALUE_BYTES_MAX, KeyResult, key_problem
 from smtpraft.spool.message import HELD_AS_KEPT, HELD_AS_NOTIFYING, HELD_AS_POISON, QueuedMessage
 from smtpraft.spool.records import Space, change_record, change_records, disabled_logins, marked_keys
 from smtpraft.spool.types import (
     LOOP_STATUS,
+    NUMBER_END,
     ORDINAL_BITS,
     ORDINAL_MAX,
     Changes,
@@ -136,6 +138,7 @@ class Queue:
         self._unfit = marked_keys(store.cursor(), Space.UNFIT)  # see `control.handover`
         self._messages: dict[int, QueuedMessage] = {}
         self._cached_recipients = 0
+        self._routine_from = 0  # no routine kept message has a lower number; only shortens a query
         # Changes that `write` has yet to store:
         self._dirty: dict[int, QueuedMessage] = {}
         self._recipients: dict[tuple[int, int], Recipient] = {}  # changed recipients of stored messages
@@ -223,6 +226,9 @@ class Queue:
         if is_keyed and not message.held:  # held mail may never leave, so it must not stand for a later try
             message.flags |= FLAG_KEYED
             self._fingerprints.remember(fingerprint, message.number, self.now_ms)
+        if message.provenance is not None and message.provenance.replaces:
+            why = f"released to corrected addresses as {id_of_number(message.number)}"
+            self._note_fate(item, Fate(message.provenance.replaces, REQUEUED, why))
         self.counters.accepted += 1
         self._note(ACCEPT, item, item.data[PREFIX_BYTES:body_offset], message.size_bytes)
         return id_of_number(message.number), _APPLIED
@@ -233,7 +239,7 @@ class Queue:
             self._store.forget_uploads("node = ? AND upload = ?", (item.node, header.upload))
         self.counters.repeats += 1
         named = f" as {header.message_id}" if header.message_id else ""
-        self._note_fate(item, Fate(first, REPEATED, f"{header.client_host} sent it again{named}; not queued twice"))
+        self._note_fate(item, Fate(first, REPEATED, f"{header.client_host} sent it again{named}; {End.REPEAT.text}"))
         return id_of_number(first), _REPEAT_EFFECT.pack(2, first)
 
     def _allow_again(self, message: QueuedMessage) -> None:
@@ -252,6 +258,10 @@ class Queue:
     def _note_fate(self, item: Command, fate: Fate) -> None:
         if self.journal is not None:
             self._fates.setdefault((item.index, self.now_ms, item.node), []).append(fate)
+
+    def _note_end(self, item: Command, number: int, ordinals: Iterable[int], end: End) -> None:
+        if item.level >= Feature.ENDS:  # an older release would misread the history
+            self._note_fate(item, Fate(number, UNREPORTED, end.text, tuple(sorted(ordinals))))
 
     def complete_journal(self) -> None:
         """Add the batch's fates to the journal. Each follows the record of its command, which the ledger may write."""
@@ -370,13 +380,21 @@ class Queue:
             effect |= EFFECT_BOUNCED
             for bounce in self._bounces(item, message, outcome, flags, ordinal, offset):
                 bounce.flags |= (FLAG_OWN if is_own else 0) | (FLAG_FAILURE if failures else 0)
-                if is_own and failures:
+                if failures and (is_own or item.level >= Feature.ENDS):
                     bounce.change_custody(original=number, reported=failures)
+                if failures and is_own:
                     message.await_notifications(1)
         elif is_own and failures:
             message.note_unreported(failures, "its sender cannot be notified", is_routine=flags & FLAG_ROUTINE != 0)
         elif item.level >= Feature.COPIED_NOTICES:
             message.flags |= flags & FLAG_WARNED
+        if gave_up and item.level >= Feature.ENDS:
+            covered = failures if is_own or effect & EFFECT_BOUNCED else ()
+            for end, ordinals in message.unreported_ends(changed, set(covered), flags).items():
+                if end is End.LOOP and is_own:
+                    message.note_unreported(ordinals, "it might loop", is_routine=flags & FLAG_ROUTINE != 0)
+                else:
+                    self._note_end(item, number, ordinals, end)
         if message.open_count:
             self._change(message, changed)
             self.counters.add(message)
@@ -448,6 +466,8 @@ class Queue:
         self._change(message, changed)
         if not custody.awaited_count:
             self.counters.note_loss("kept", message.loss(self.now_ms), is_routine=message.is_routine)
+            if message.is_routine:
+                self._routine_from = min(self._routine_from, message.number)
             self._change(message, message.keep(item.index, self.now_ms))
             self._note_fate(item, Fate(message.number, "kept", custody.reason, tuple(sorted(custody.unreported))))
         self.counters.add(message)
@@ -457,16 +477,25 @@ class Queue:
     def _settle(self, item: Command, notification: QueuedMessage, how: str) -> None:
         """Decide about the message whose failure `notification` reports. The notification has just left the queue."""
         counters, link = self.counters, notification.custody
-        is_heard = any(each.state is RecipientState.DELIVERED for each in notification.recipients)
-        if link is not None:
-            self._fetch((link.original,))
-        if link is None or (original := self._messages.get(link.original)) is None:
-            if how == DONE and not is_heard and link is None:
+        replies = {each.last_reply for each in notification.recipients if each.state is RecipientState.DELIVERED}
+        is_heard = bool(replies)
+        if link is not None and replies == {DISCARD_REPLY}:
+            self._note_end(item, link.original, link.reported, End.NOTIFICATION_DISCARDED)
+        if link is None or not notification.flags & FLAG_OWN:
+            if link is not None and not is_heard:
+                self._note_end(item, link.original, link.reported, End.DOUBLE_BOUNCE)
+            if how == DONE and not is_heard:
                 counters.lost += 1
                 counters.lost_routine += notification.is_routine
                 counters.note_loss("lost", notification.loss(self.now_ms), is_routine=notification.is_routine)
-            elif how == DONE and not is_heard and link is not None and link.original <= counters.notifying_cut:
-                self._count_dropped(notification)  # a later message is gone only if an operator has deleted it
+            return
+        self._fetch((link.original,))
+        if (original := self._messages.get(link.original)) is None:
+            # A later message is gone only if an operator has deleted it.
+            if not is_heard and link.original <= counters.notifying_cut:
+                self._note_end(item, link.original, link.reported, End.NOTIFYING_LIMIT)
+                if how == DONE:
+                    self._count_dropped(notification)
             return
         original.await_notifications(-1)
         if not is_heard:
@@ -483,12 +512,14 @@ class Queue:
         """Remove the oldest kept and notifying messages, until each kind is within the bounds."""
         counters = self.counters
         while counters.kept > KEPT_MESSAGES_MAX or counters.kept_bytes > KEPT_BYTES_MAX:
-            self._drop(item, self._oldest(HELD_AS_KEPT), "too much mail was kept")
+            routine = self._oldest_routine() if item.level >= Feature.ENDS else None
+            self._drop(item, routine or self._oldest(HELD_AS_KEPT), End.KEPT_LIMIT)
         while counters.notifying > KEPT_MESSAGES_MAX or counters.notifying_bytes > KEPT_BYTES_MAX:
             message = self._oldest(HELD_AS_NOTIFYING)
             assert message.custody is not None
             if message.custody.unreported:
                 self._count_dropped(message)
+                self._note_end(item, message.number, message.custody.unreported, End.NOTIFYING_LIMIT)
             else:
                 counters.notifying_cut = max(counters.notifying_cut, message.number)
             counters.add(message, -1)
@@ -502,11 +533,20 @@ class Queue:
         self._fetch((number,))
         return self._messages[number]
 
-    def _drop(self, item: Command, message: QueuedMessage, reason: str) -> None:
+    def _oldest_routine(self) -> QueuedMessage | None:
+        self.write()
+        number = self._store.oldest_routine_kept(self._routine_from)
+        self._routine_from = number or NUMBER_END
+        if number is None:
+            return None
+        self._fetch((number,))
+        return self._messages[number]
+
+    def _drop(self, item: Command, message: QueuedMessage, end: End) -> None:
         self._count_dropped(message)
         self.counters.add(message, -1)
         self._end(item, message, DROPPED)
-        self._note_fate(item, Fate(message.number, DELETED, reason))
+        self._note_fate(item, Fate(message.number, DELETED, end.text))
 
     def _count_dropped(self, message: QueuedMessage) -> None:
         self.counters.kept_dropped += 1
@@ -544,7 +584,7 @@ class Queue:
         if op == EXPIRE_KEPT:  # an operator may have released the message since it was selected
             if message.held != HELD_AS_KEPT:
                 return False
-            self._drop(item, message, "it was kept for a week, and nobody released it")
+            self._drop(item, message, End.KEPT_EXPIRED)
             return True
         if op == DELETE:
             self.counters.add(message, -1)

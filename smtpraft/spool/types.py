@@ -427,7 +427,8 @@ class Outcome(msgspec.Struct, frozen=True, gc=False):
     `is_own` says that the message is from a user or a trusted client, so that it is kept if its sender does not hear of
     a failure (see `kept`). It may be set only from level `Feature.KEPT` on.
 
-    `copy` needs a `bounce`, and level `Feature.COPIED_NOTICES`. The last three fields need `Feature.LOSS_KINDS`.
+    `copy` needs a `bounce`, and level `Feature.COPIED_NOTICES`. `is_routine`, `is_no_reply` and `is_loop` need
+    `Feature.LOSS_KINDS`.
     """
 
     message: MessageId
@@ -445,6 +446,8 @@ class Outcome(msgspec.Struct, frozen=True, gc=False):
     """True if that is routine provided that the notification's recipient has no mailbox."""
     is_loop: bool = False
     """True if a recipient has failed because its mail could loop."""
+    is_silenced: bool = False
+    """True if a notification was due, and the settings suppress it. Only the history reads this."""
 
     @property
     def notifications(self) -> bytes:

@@ -8,12 +8,14 @@ from typing import Annotated, Final
 from msgspec import UNSET, Struct, UnsetType
 
 from smtpraft.admin.views import Time, doc
+from smtpraft.protocols.mail.benchdomain import is_bench_address
+from smtpraft.spool.ends import DISCARD_REPLY, End
 from smtpraft.spool.history.accepted import original_recipients
 from smtpraft.spool.history.refusals import RefusedMail
 from smtpraft.spool.history.scanning import Position
 from smtpraft.spool.history.search import FoundMessage
 from smtpraft.spool.history.story import EVENTS_FIRST, EVENTS_MAX, NAMED_MAX, Acceptance, Story, StoryEvent
-from smtpraft.spool.journal import REPEATED
+from smtpraft.spool.journal import REPEATED, REQUEUED, UNREPORTED
 from smtpraft.spool.types import (
     ORDINAL_BITS,
     EndedMessage,
@@ -27,7 +29,7 @@ _OPERATOR_TEXTS: Final = {
     "held": "held by an operator",
     "released": "released by an operator",
     "flushed": "retried early, after a flush or a change of its route",
-    "deleted": "deleted by an operator",
+    "deleted": End.DELETED.text,
     "done": "left the queue",
     "dropped": "dropped: it was kept for a week, or too much mail was kept",
 }
@@ -48,6 +50,7 @@ class TraceStepView(Struct):
     tls: Annotated[str, doc("The TLS version, and how the server was verified.")] | UnsetType = UNSET
     status: Annotated[str, doc("The enhanced status code (RFC 3463).")] | UnsetType = UNSET
     reply: str | UnsetType = UNSET
+    end: Annotated[End, doc("Why mail ends here without a delivery, a notification or a copy.")] | UnsetType = UNSET
 
 
 def story_steps(story: Story, info: MessageInfo | None) -> list[TraceStepView]:
@@ -65,14 +68,18 @@ def story_steps(story: Story, info: MessageInfo | None) -> list[TraceStepView]:
         steps.append(_step(info.accepted_ms, "accepted", info.accepted_by, text))
         addresses, owner = [recipient.address for recipient in info.recipients], info.accepted_by
     omitted_count = story.omitted_count
-    for event in _own_events(story):
+    is_requeued = any(event.what == REQUEUED for event in story.events)
+    for event in sorted(_own_events(story), key=lambda event: (event.index, event.what == "done")):
         if omitted_count and event.index >= story.omitted_index:
             steps += _omitted_steps(omitted_count)
             omitted_count = 0
         if event.epoch > epoch:
             steps += _taken_over_steps(owner, event.node, event.epoch)
             owner, epoch = event.node, event.epoch
-        steps.append(_event_step(event, addresses))
+        step = _event_step(event, addresses)
+        if is_requeued and step.end is End.DELETED:
+            step.text, step.end = _OPERATOR_TEXTS["done"], UNSET
+        steps.append(step)
     if queued is not None:
         steps += _taken_over_steps(owner, queued.owner, queued.epoch)
         steps += _queued_steps(story, queued)
@@ -99,8 +106,11 @@ def refusal_step(position: Position, refusal: RefusedMail) -> TraceStepView:
     client = _client_text(refusal.client_host, refusal.helo, refusal.tls, refusal.user)
     text = f"by {refusal.rule} at {_STAGES.get(refusal.stage, refusal.stage)}: {refusal.reply} (client {client})"
     text += _verdicts_text(refusal.sender_results, refusal.rules)
-    what = "discarded" if refusal.reply.startswith("2") else "refused"
-    return TraceStepView(position.at_ms / 1000, what, position.node, text, reply=refusal.reply)
+    step = TraceStepView(position.at_ms / 1000, "refused", position.node, text, reply=refusal.reply)
+    if refusal.reply.startswith("2"):
+        step.what = "discarded"
+        step.end = End.RULE if refusal.rule.startswith("rule ") else End.FILTER
+    return step
 
 
 def _accepted_steps(accepted: Acceptance) -> list[TraceStepView]:
@@ -148,6 +158,9 @@ def _event_step(event: StoryEvent, addresses: Sequence[str]) -> TraceStepView:
     elif event.what == "kept":
         step.recipients = recipients
         step.text = f"on hold for <{'>, <'.join(recipients)}>{more}, because {event.reply}"
+    elif event.what == UNREPORTED:
+        step.recipients = recipients
+        step.text = f"<{'>, <'.join(recipients)}>{more}: {event.reply}"
     else:
         step.recipients = recipients
         step.attempts, step.status = event.attempt, event.status
@@ -156,7 +169,18 @@ def _event_step(event: StoryEvent, addresses: Sequence[str]) -> TraceStepView:
         server = f" (at {', '.join(filter(None, (event.server, event.tls)))})" if event.server else ""
         reply = _with_status(event.status, step.reply if server else event.reply)
         step.text = f"<{'>, <'.join(step.recipients)}>{more}: {reply}{server}"
+    step.end = _end_of(event, recipients) or UNSET
     return step
+
+
+def _end_of(event: StoryEvent, recipients: Sequence[str]) -> End | None:
+    if event.what == REPEATED:
+        return End.REPEAT
+    if event.what in ("deleted", UNREPORTED):
+        return End.with_text(event.reply) if event.reply else End.DELETED
+    if event.what == "delivered" and event.reply == DISCARD_REPLY:
+        return End.BENCH if all(map(is_bench_address, recipients)) else End.DISCARD_ROUTE
+    return None
 
 
 def _queued_steps(story: Story, info: MessageInfo) -> list[TraceStepView]:

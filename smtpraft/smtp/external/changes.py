@@ -6,7 +6,7 @@ import contextlib
 from collections.abc import Sequence
 
 from smtpraft.policy.filters.frames import MailChange
-from smtpraft.smtp.checks.readdress import log_lost_copy
+from smtpraft.smtp.checks.readdress import log_lost_copy, recipient_key
 from smtpraft.smtp.command import NO_DSN, AddressError, CommandRefused, parse_path, parse_rcpt
 from smtpraft.smtp.state import Transaction
 
@@ -47,6 +47,9 @@ def change_envelope(
             (each, NO_DSN) if each in known else (_recipient(each, domain), added[each] if takes_dsn else NO_DSN)
             for each in recipients
         ]
+    if len(recipients) < len(given):  # otherwise the filters have replaced what is missing
+        removed = map(recipient_key, sorted(known.difference(recipients)))
+        envelope.discarded = {**envelope.discarded, **dict.fromkeys(removed, "")}
     if change.sender != envelope.mail_from:
         envelope.mail_from = change.sender and _address(change.sender, domain)
     envelope.copies = copies = list(envelope.copies)

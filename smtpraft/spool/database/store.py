@@ -22,13 +22,13 @@ import apsw
 import msgspec
 
 from smtpraft.runtime.files import sync_directory
-from smtpraft.spool.commands import FLAG_EXTRAS, STATE_NUMBERS, STATES
+from smtpraft.spool.commands import FLAG_EXTRAS, FLAG_ROUTINE, STATE_NUMBERS, STATES
 from smtpraft.spool.database.checkpointer import move_pages
 from smtpraft.spool.database.files import noted_damage
 from smtpraft.spool.database.sums import body_sum, chunk_sum, message_sum, owner_sum, row_sum
 from smtpraft.spool.database.total import FORMAT_WITH_FINGERPRINTS, FORMAT_WITH_TOTAL, format_of, keep_total
 from smtpraft.spool.errors import SpoolDamaged, SpoolNewer, SpoolUnusable
-from smtpraft.spool.message import HELD_AS_NOTIFYING, Extras, QueuedMessage
+from smtpraft.spool.message import HELD_AS_KEPT, HELD_AS_NOTIFYING, Extras, QueuedMessage
 from smtpraft.spool.types import ORDINAL_BITS, BodyPart, Recipient
 from smtpraft.storage.disk_space import look
 from smtpraft.types import NodeId
@@ -375,6 +375,14 @@ class Store:
 
     def numbers_between(self, after: int, to: int, limit: int) -> list[int]:
         return self._column("SELECT id FROM messages WHERE id > ? AND id <= ? ORDER BY id LIMIT ?", (after, to, limit))
+
+    def oldest_routine_kept(self, first: int) -> int | None:
+        """Return the lowest number, from `first` on, of a kept message whose loss is routine."""
+        numbers = self._column(
+            f"SELECT id FROM messages WHERE {IS_IN_CUSTODY} AND held = ? AND id >= ? AND flags & ? ORDER BY id LIMIT 1",
+            (HELD_AS_KEPT, first, FLAG_ROUTINE),
+        )
+        return numbers[0] if numbers else None
 
     def oldest_held(self, held: int) -> int:
         """Return the number of the oldest message that is held as notifying, or as kept. The counters show one."""

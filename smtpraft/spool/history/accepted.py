@@ -15,6 +15,7 @@ import msgspec
 
 from smtpraft.spool import commands
 from smtpraft.spool.commands import ACCEPT, HOLD_POISON, MOVE, OUTCOMES, STATE_NUMBERS, STATES, FullAcceptHeader
+from smtpraft.spool.ends import End
 from smtpraft.spool.history.archive import Archive, IndexQuery, NewBlock, Span, StoredBlock
 from smtpraft.spool.history.scanning import (
     Position,
@@ -285,7 +286,7 @@ def _add_record(stories: dict[int, Story], record: JournalRecord, wanted: MailQu
 
 def _why_changed(record: JournalRecord) -> str:
     """Return the reason for a command on named messages; "" if it is an operator's."""
-    return "its quarantine has expired" if record.effects == EXPIRED else ""
+    return End.QUARANTINE_EXPIRED.text if record.effects == EXPIRED else ""
 
 
 def _add_outcome(story: Story, events: Sequence[StoryEvent], *, is_brief: bool) -> None:

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from smtpraft.spool.commands import JudgedAcceptHeader
 from smtpraft.spool.history.scanning import Asked
-from smtpraft.spool.journal import REPEATED
+from smtpraft.spool.journal import REMARKS
 from smtpraft.spool.types import RecipientState
 
 EVENTS_MAX: Final = 200  # of one story; those in the middle are left out
@@ -133,7 +133,7 @@ class Story(msgspec.Struct, array_like=True):
     @property
     def end(self) -> str:
         """`delivered`, `returned`, `deleted` or `unknown`; "" if the story has no end."""
-        last = next((event.what for event in reversed(self.events) if event.what != REPEATED), "")
+        last = next((event.what for event in reversed(self.events) if event.what not in REMARKS), "")
         if last == "done" or self.is_settled:
             return "returned" if self.is_returned else "unknown" if self._lacks_results else "delivered"
         return last if last == "deleted" else ""

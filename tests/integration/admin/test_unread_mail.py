@@ -21,6 +21,7 @@ from smtpraft.config import (
     ClusterSettings,
     Config,
     DeliverySettings,
+    FilterSettings,
     NodeSettings,
     RouteSettings,
     RuleSettings,
@@ -30,6 +31,8 @@ from smtpraft.errors import Stopped
 from smtpraft.features import Feature
 from smtpraft.node.daemon import Daemon
 from smtpraft.spool import client as spool_client
+from smtpraft.spool import queue
+from smtpraft.spool.ends import End
 from tests.rig.cluster.commands import typed
 from tests.rig.cluster.daemon import ask, endpoint, started
 from tests.rig.servers.smtp_server import OK, Sink
@@ -59,12 +62,12 @@ class Site:
         await until(lambda: counts()["accepted"] > accepted, counts)
         await self.rest()
 
-    async def send_with(self, option: str, to: str) -> None:
-        """Send a message with this parameter of RCPT, from a sender that cannot be notified."""
+    async def send_with(self, option: str, to: str, sender: str = "wrong@lan.example") -> None:
+        """Send a message with this parameter of RCPT. The default sender cannot be notified."""
 
         def submit() -> None:
             with smtplib.SMTP(*self.daemon.mail.smtp.addresses[0][:2], source_address=(FRIEND, 0)) as client:
-                client.sendmail("wrong@lan.example", to, "\r\n", rcpt_options=[option])
+                client.sendmail(sender, to, "\r\n", rcpt_options=[option])
 
         await asyncio.to_thread(submit)
         await self.daemon.client.catch_up()
@@ -92,6 +95,13 @@ class Site:
         assert status == 200, answer
         return answer
 
+    async def ends(self, recipient: str) -> list[str]:
+        """Return the ends that `trace` shows for the mail to `recipient`."""
+        found = (await ask(self.session, f"/v1/search?recipient={recipient}"))[1]["results"]
+        assert found
+        assert "unknown" not in [each["state"] for each in found]
+        return [step["end"] for each in found for step in each["steps"] if "end" in step]
+
     async def shown(self) -> dict[str, list[str]]:
         """Return the kinds of the troubles and of the notices that are about kept or lost mail."""
         view = (await ask(self.session, "/v1/troubles"))[1]
@@ -103,16 +113,21 @@ class Site:
 
 
 @contextlib.asynccontextmanager
-async def running(directory: Path, *rules: RuleSettings, send_as: str = "") -> AsyncIterator[Site]:
+async def running(directory: Path, *rules: RuleSettings, send_as: str = "", **smtp: Any) -> AsyncIterator[Site]:
     store = Sink(lambda stage, said: "550 5.1.1 unknown" if stage == "rcpt" and said != ANN else OK, lmtp=True)
     relay = Sink(lambda stage, said: "550 5.1.1 unknown" if stage == "rcpt" and said.startswith("wrong") else OK)
     async with store, relay:
         routes = [RouteSettings("example.org", store.url), RouteSettings("*", relay.url, send_as=send_as)]
+        routes.insert(0, RouteSettings("void.example", "discard:"))
         config = Config(
             node=NodeSettings(data_dir=str(directory / "data")),
             cluster=ClusterSettings(segment_bytes=1024 * 1024),
             smtp=SmtpSettings(
-                listen=["127.0.0.1:0"], local_domains=["example.org"], relay_networks=[FRIEND], rules=list(rules)
+                listen=["127.0.0.1:0"],
+                local_domains=["example.org"],
+                relay_networks=[FRIEND],
+                rules=list(rules),
+                **smtp,
             ),
             delivery=DeliverySettings(routes=routes),
             admin=AdminSettings(listen="127.0.0.1:0"),
@@ -276,3 +291,89 @@ async def test_an_archives_copy_does_not_make_a_repeat_of_mail_that_failed(tmp_p
         for _ in range(2):
             await site.send(ANN, "wrong@far.example", "Idempotency-Key: 1\r\n")
         assert (len(site.relay.received), site.daemon.client.counts()["repeats"]) == (2, 0)
+
+
+async def test_trace_names_each_end(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    rules = (
+        RuleSettings(recipient=["silent@example.org"], discard=True),
+        RuleSettings(recipient=["copied@far.example"], copy_to=["wrong-copy@far.example"]),
+        RuleSettings(recipient=["held@far.example"], quarantine=True),
+    )
+    async with running(tmp_path, *rules) as site:
+        client, port = site.daemon.client, site.daemon.mail.smtp.addresses[0][1]
+        for name in ("null", "forged", "moved"):
+            await site.post("aliases/put", name=f"{name}@example.org", targets=[f"wrong-{name}@far.example"])
+        await site.send(ANN, ["silent@example.org", "copied@far.example", "x@void.example", "wrong-told@far.example"])
+        await site.send(ANN, "x@bench.invalid")
+        for _ in range(2):
+            await asyncio.to_thread(send, port, ANN, "twice@far.example", "Idempotency-Key: 1\r\n\r\n")
+        await site.send_with("NOTIFY=NEVER", "wrong-never@far.example")
+        await site.send("silent@example.org", "wrong-silent@far.example")
+        await site.send("y@void.example", "wrong-void@far.example")
+        await site.send("", "null@example.org", source=STRANGER)
+        await site.send("wrong@else.example", "forged@example.org", source=STRANGER)
+
+        await site.send("", "moved@example.org")
+        await site.post("aliases/put", name="moved@example.org", targets=[ANN])
+        await site.release(capsys)
+        await site.send("", "wrong-deleted@far.example")
+        await client.delete(None)
+        await site.send("", "wrong-old@far.example")
+        monkeypatch.setattr(spool_client, "KEPT_MS", -1000)
+        await client.expire_kept()
+        monkeypatch.setattr(queue, "KEPT_MESSAGES_MAX", 0)
+        await site.send("", "wrong-many@far.example")
+        await site.send("wrong@lan.example", "wrong-cut@far.example")
+        await asyncio.to_thread(send, port, ANN, "held@far.example", "\r\n")
+        await client.catch_up()
+        await client.expire_quarantined(-1000)
+
+        expected = {
+            "copied@far.example": [],
+            "wrong-told@far.example": [],
+            "moved@example.org": [],
+            "silent@example.org": [End.RULE],
+            "twice@far.example": [End.REPEAT],
+            "x@void.example": [End.DISCARD_ROUTE],
+            "x@bench.invalid": [End.BENCH],
+            "wrong-never@far.example": [End.NOT_REQUESTED],
+            "wrong-copy@far.example": [End.HIDDEN_COPY],
+            "wrong-silent@far.example": [End.NOTIFICATION_DISCARDED],
+            "wrong-void@far.example": [End.NOTIFICATION_DISCARDED],
+            "null@example.org": [End.NO_SENDER],
+            "forged@example.org": [End.DOUBLE_BOUNCE],
+            "wrong-deleted@far.example": [End.DELETED],
+            "wrong-old@far.example": [End.KEPT_EXPIRED],
+            "wrong-many@far.example": [End.KEPT_LIMIT],
+            "wrong-cut@far.example": [End.NOTIFYING_LIMIT],
+            "held@far.example": [End.QUARANTINE_EXPIRED],
+        }
+        assert {address: await site.ends(address) for address in expected} == expected
+        assert set(End).difference(*expected.values()) == {End.FILTER, End.LOOP}, "these have their own tests"
+        printed = (await typed(capsys, "trace", "null@example.org", "--endpoints", endpoint(site.daemon)))[1]
+        assert "<wrong-null@far.example>: there is no sender to notify [end: no-sender]" in printed
+
+
+async def test_trace_names_a_recipient_that_a_filter_has_removed(tmp_path: Path) -> None:
+    (handler := tmp_path / "first.py").write_text(
+        "class Handler:\n"
+        "    async def handle_DATA(self, server, session, envelope):\n"
+        "        del envelope.rcpt_tos[0]\n"
+        "        return '250 OK'\n"
+    )
+    async with running(tmp_path, handlers=[FilterSettings(f"{handler}:Handler")]) as site:
+        await asyncio.to_thread(send, site.daemon.mail.smtp.addresses[0][1], ANN, "alone@far.example", "\r\n")
+        await site.send(ANN, ["ben@far.example", "cay@far.example"])
+        ends = [await site.ends(f"{name}@far.example") for name in ("alone", "ben", "cay")]
+        assert ends == [[End.FILTER], [End.FILTER], []]
+
+
+async def test_only_a_strangers_mail_ends_because_it_could_loop(tmp_path: Path) -> None:
+    async with running(tmp_path, send_as=INFO) as site:
+        await site.post("aliases/put", name=INFO, targets=["ben@far.example"])
+        await site.send_with("NOTIFY=NEVER", INFO, sender="")
+        await site.send("", INFO, "Auto-Submitted: auto-replied\r\n")
+        await site.send("", INFO, source=STRANGER)
+        assert (site.daemon.client.counts()["kept"], await site.ends(INFO)) == (2, [End.LOOP])

@@ -14,9 +14,11 @@ from smtpraft.spool.commands import AcceptHeader, NewerCommand, OperatorHeader, 
 from smtpraft.spool.types import (
     DsnRequest,
     Envelope,
+    Expansion,
     Forwarded,
     NoticeCopy,
     Outcome,
+    Provenance,
     Recipient,
     RecipientState,
     Result,
@@ -26,7 +28,7 @@ from smtpraft.spool.types import (
 )
 from tests.rig.parts.spool import AppliedSpool, outcomes_command
 
-GOLDEN = [Path(__file__).parents[2] / "data" / f"spool_commands_v{version}.txt" for version in (1, 2, 3, 4, 7)]
+GOLDEN = [Path(__file__).parents[2] / "data" / f"spool_commands_v{version}.txt" for version in (1, 2, 3, 4, 7, 8)]
 
 
 def golden_commands() -> dict[str, bytes]:
@@ -35,6 +37,7 @@ def golden_commands() -> dict[str, bytes]:
         "alice@example.org", ("bøb@example.net", "carol@example.net"), True, True, "192.0.2.1", "h", "u"
     )
     dsn = DsnRequest("FULL", "QQ314159", (("SUCCESS,DELAY", "rfc822;bob+2B1@example.net"), ("NEVER", "")))
+    provenance = Provenance((Expansion("info@example.org", (0,), True),), (1,), 77 << 12, ("dan@example.net",))
     outcome = Outcome(
         message_id(77),
         77,
@@ -56,6 +59,7 @@ def golden_commands() -> dict[str, bytes]:
         "accept-keyed": commands.encode_accept(
             msgspec.structs.replace(envelope, trace="5be2-1", fingerprint=bytes(range(16))), [b"\r\nbody\r\n"]
         ),
+        "accept-marked": commands.encode_accept(msgspec.structs.replace(envelope, provenance=provenance), [b"\r\n"]),
         "outcomes-full": outcomes_command(
             Outcome(message_id(78), 9, (Result(0, 1, RecipientState.DELIVERED, 0, "2.0.0", "250", "mx", "plain"),)),
             names_servers=True,

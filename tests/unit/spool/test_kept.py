@@ -282,3 +282,18 @@ def test_only_a_hidden_copy_does_not_keep_the_key(
         deliver(bench, first, 1)
     fail(bench, first)
     assert (bench.accept(envelope) != first) == bool(copies)
+
+
+@pytest.mark.parametrize("level", [Feature.ENDS - 1, Feature.ENDS])
+def test_routine_mail_pushes_out_no_other_kept_mail(
+    bench: AppliedSpool, monkeypatch: pytest.MonkeyPatch, level: int
+) -> None:
+    monkeypatch.setattr(queue, "KEPT_MESSAGES_MAX", 2)
+    bench.journal.level = level
+    messages = []
+    for is_routine in (False, False, False, True, True):
+        info = bench.there(bench.accept(NULL_SENDER))
+        results = (failed(info.recipients[0], "550 no"),)
+        bench.report(Outcome(info.id, info.epoch, results, is_own=True, is_routine=is_routine))
+        messages.append(info.id)
+    assert list(held_as(bench)) == (messages[1:3] if level >= Feature.ENDS else messages[3:])
