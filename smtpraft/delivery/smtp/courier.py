@@ -54,6 +54,9 @@ class SmtpCourier:
         self._connection: SmtpConnection | None = None
         self._peer = NO_HOST
         self._has_hung_up = False
+        self._is_retired = False
+        self._connecting: asyncio.Timeout | None = None
+        """Set while a session is being opened, so that `retire` can interrupt that."""
 
     def hang_up(self) -> None:
         """Stop waiting for the server. Of the running attempt, only the deliveries are reported."""
@@ -65,6 +68,13 @@ class SmtpCourier:
         """Call `abort_if_silent` on the connection, if it is one of `queue`."""
         if queue is self._queue and self._connection is not None:
             self._connection.abort_if_silent(silent_s)
+
+    def retire(self, silent_s: float) -> None:
+        """Open no more sessions, give up one that is being opened, and `cut` the open one."""
+        if self._connecting is not None and not self._is_retired:
+            self._connecting.reschedule(self._loop.time())
+        self._is_retired = True
+        self.cut(self._queue, silent_s)
 
     async def run(self) -> None:
         """Work until there is nothing to do."""
@@ -104,7 +114,7 @@ class SmtpCourier:
         return bool(queue.ready) and not queue.suspended and queue.slots_allowed(self._loop.time()) > 0
 
     def _may_connect(self) -> bool:
-        return self._queue.slots <= self._queue.slots_allowed(self._loop.time())
+        return not self._is_retired and self._queue.slots <= self._queue.slots_allowed(self._loop.time())
 
     async def _idle(self, connection: SmtpConnection) -> bool:
         """Wait for work with the connection open; return whether to go on."""
@@ -406,13 +416,22 @@ class SmtpCourier:
             return connection
         self._leave()
         self._source.looping_routes.connecting(self._queue.destination, self._loop.time())
+        if self._is_retired:
+            raise Abandoned
         try:
-            connection = await self._queue.servers.connect(
-                hostname=self._source.hostname, timeouts=self._timeouts, tls=self._source.tls, avoided=asked
-            )
+            async with asyncio.timeout(None) as self._connecting:
+                connection = await self._queue.servers.connect(
+                    hostname=self._source.hostname, timeouts=self._timeouts, tls=self._source.tls, avoided=asked
+                )
         except DestinationFailed:
             self._source.metrics.connections_failed += 1
             raise
+        except TimeoutError:
+            if self._is_retired:
+                raise Abandoned from None
+            raise
+        finally:
+            self._connecting = None
         self._connection = connection
         self._peer = RemoteHost(connection.peer, connection.security, connection.host)
         self._source.metrics.connections_opened += 1
