@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
@@ -34,6 +34,7 @@ COURIERS_MAX: Final = 4000
 RESERVED_SHARE: Final = 4  # 1/4 of the couriers is reserved for destinations that have an open session
 BEGUN_AT_ONCE: Final = 8  # couriers started per `BEGIN_PAUSE_S`
 BEGIN_PAUSE_S: Final = 0.01
+HUNG_S: Final = 5.0  # how long a silent server may keep mail from its new route
 
 
 class Dispatcher:
@@ -54,7 +55,7 @@ class Dispatcher:
         self._paced: dict[DestinationQueue, asyncio.TimerHandle] = {}
         self._lease_timer: asyncio.TimerHandle | None = None
         self._growth = ConnectionGrowth(self.kick)
-        self._sessions: dict[SmtpCourier, None] = {}
+        self._sessions: dict[SmtpCourier, DestinationQueue] = {}
         self.couriers: set[asyncio.Task[None]] = set()
         self.turns = Turns(self._begin)
         self.gate: Callable[[], bool] | None = None
@@ -82,6 +83,19 @@ class Dispatcher:
         """Drop a destination's connections that have been silent for `silent_s`, and have sent no final dot."""
         for session in list(self._sessions):
             session.cut(queue, silent_s)
+
+    async def end_hung_sessions(self, outdated: Callable[[], Collection[DestinationQueue]]) -> None:
+        """After a change of routes, retire the present couriers of the destinations that stay in `outdated`.
+
+        A session that has sent a final dot still waits for the reply: the server may have the message.
+        """
+        sessions = list(self._sessions)
+        while sessions:
+            await asyncio.sleep(HUNG_S)
+            queues = outdated()
+            sessions = [session for session in sessions if self._sessions.get(session) in queues]
+            for session in sessions:
+                session.retire(HUNG_S)
 
     async def wait_couriers(self, timeout_s: float) -> None:
         """Wait up to `timeout_s` until the couriers have ended."""
@@ -180,7 +194,7 @@ class Dispatcher:
                 settings = self._source.settings
                 timeouts = Timeouts(settings.connect_timeout_s, settings.command_timeout_s)
                 session = self._smtp_courier(self._source, queue, timeouts)
-                self._sessions[session] = None
+                self._sessions[session] = queue
                 try:
                     await session.run()
                 finally:

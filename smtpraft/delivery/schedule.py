@@ -425,6 +425,15 @@ class Schedule:
                 self._arrange(item, now_ms)
         return bool(self._to_regroup)
 
+    def outdated_queues(self) -> set[DestinationQueue]:
+        """Return the destinations at which a running attempt keeps a message from following the current routes."""
+        queues = set()
+        for item in self._items.values():
+            for queue, job in item.jobs.items():
+                if job.state is _BUSY and not self._fits_routes(item):
+                    queues.add(queue)
+        return queues
+
     def _fits_routes(self, item: Item) -> bool:
         """True if each open recipient is in the job of its current destination."""
         if item.routing != self._routing:

@@ -16,7 +16,7 @@ from smtpraft.delivery.routes import routes_of
 from smtpraft.spool.types import RecipientState
 from tests.rig.certificates import Authority, context
 from tests.rig.parts.delivery import A, DeliveryRig, report_of, tried
-from tests.rig.servers.smtp_server import OK, Sink
+from tests.rig.servers.smtp_server import HANG, OK, Sink
 
 from .mx_routes import TwoHosts
 
@@ -85,6 +85,40 @@ async def test_connections_get_new_limits_and_an_attempt_under_way_is_not_repeat
         change(delivery, connections_per_route=1, messages_per_connection=3, idle_timeout_s=1)
         await send(rig, 9)
         assert [session.commands.count("DATA") for session in sink.sessions] == [1, 3, 3, 3]
+
+
+@pytest.mark.parametrize("stage", ["connect", "hello", "mail", "rcpt", "data"])
+@pytest.mark.parametrize("keeps_old", [False, True], ids=["the server is dropped", "it serves other domains"])
+async def test_a_hung_session_ends_when_its_mail_gets_another_route(
+    rig: DeliveryRig, stage: str, keeps_old: bool
+) -> None:
+    old = Sink(lambda at, _: HANG if at == stage else OK)
+    async with old, Sink() as new, rig.deliver(("*", old.url), command_timeout_s=3600, retry_s=[1]) as delivery:
+        rig.queue.accept([A])
+        await asyncio.sleep(1)
+        others = [RouteSettings("other.test", old.url)] if keeps_old else []
+        change(delivery, routes=[*others, RouteSettings("*", new.url)])
+        await asyncio.sleep(20)
+        assert (len(old.sessions), len(old.received), len(new.received)) == (1, 0, 1)
+
+
+async def test_a_session_waits_for_the_reply_to_its_final_dot_whatever_the_routes(rig: DeliveryRig) -> None:
+    old = Sink(delay_s={"dot": 30})
+    async with old, Sink() as new, rig.deliver(("*", old.url), command_timeout_s=3600, retry_s=[1]) as delivery:
+        rig.queue.accept([A])
+        await asyncio.sleep(1)
+        change(delivery, routes=[RouteSettings("*", new.url)])
+        await asyncio.sleep(60)
+        assert (len(old.received), len(new.received), delivery.is_delivering()) == (1, 0, False)
+
+
+async def test_a_slow_session_survives_the_change_of_another_route(rig: DeliveryRig) -> None:
+    async with Sink(delay_s={"mail": 30}) as slow, rig.deliver(("*", slow.url), command_timeout_s=3600) as delivery:
+        rig.queue.accept([A])
+        await asyncio.sleep(1)
+        change(delivery, routes=[RouteSettings("other.test", "discard:"), RouteSettings("*", slow.url)])
+        await asyncio.sleep(60)
+        assert (len(slow.sessions), len(slow.received)) == (1, 1)
 
 
 async def test_a_new_timeout_applies_to_the_next_attempt(rig: DeliveryRig) -> None:
