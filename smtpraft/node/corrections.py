@@ -143,6 +143,7 @@ class Corrections:
         wishes = {each.address: (dsn.notify(each.ordinal), dsn.original(each.ordinal)) for each in info.open_recipients}
         spellings = {canonical_address(address): address for address in wishes}
         before = self._sources(info)
+        own_orcpts = {original_recipient(source.address) for source in before}
         after = []
         for source in before:
             answer = await self._find(source, info.sender)
@@ -155,6 +156,8 @@ class Corrections:
             targets = tuple(spellings.setdefault(key, address) for key, address in now.items())
             after.append(_Source(source.address, targets, answer.is_catch_all))
             notify, original = wishes[outdated[0]]
+            if original in own_orcpts:
+                original = ""  # it may name another alias of the outdated target
             for address in targets:
                 wishes.setdefault(address, (notify, original or original_recipient(source.address)))
             if all(map(self._is_local, outdated)):  # otherwise it had the sender that the operator wants

@@ -414,6 +414,8 @@ class MailHandler:
                     if each != address:
                         envelope.originals[each] = address
             envelope.sender_outside = envelope.sender_outside or found.sender
+        elif address in envelope.originals:
+            pass  # an alias of an earlier RCPT leads to it
         elif "@" in address:
             envelope.rcpt_tos.append(address)
         elif self.policy.postmaster not in envelope.rcpt_tos:

@@ -26,7 +26,7 @@ KEYS: Final = (
     _bug(
         "the id of a repeat is predicted",
         "spool/client.py",
-        "None if type(self._header) is KeyedAcceptHeader else self.committed",
+        "None if isinstance(header, KeyedAcceptHeader) and header.fingerprint else self.committed",
         "self.committed",
     ),
 )
