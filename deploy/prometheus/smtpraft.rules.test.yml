@@ -250,7 +250,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, instance: a, level: warning, route: "smtp://relay:25", reply: 554 No}
             exp_annotations:
-              summary: "smtp://relay:25 refuses many recipients of a, or strangers' mail"
+              summary: "smtp://relay:25 refuses or defers much of the mail of a"
               description: "`smtpraft status` says what to do. The reply: 554 No"
       - eval_time: 1m
         alertname: SmtpraftStrangersMailLost
@@ -270,7 +270,7 @@ tests:
       - eval_time: 0s
         alertname: SmtpraftRelayDefers
         exp_alerts:
-          - exp_labels: {severity: critical, instance: a}
+          - exp_labels: {severity: warning, instance: a}
             exp_annotations:
               summary: "A relay defers all mail of a, because of our quota or account"
               description: "The mail waits. Wait until the quota is renewed, or have the provider raise it or unblock the account."

@@ -180,12 +180,12 @@ groups:
           or on (instance) smtpraft_routes_refusing{level="warning"} > 0
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.route }} refuses many recipients of {{ $labels.instance }}, or strangers' mail"
+          summary: "{{ $labels.route }} refuses or defers much of the mail of {{ $labels.instance }}"
           description: "`smtpraft status` says what to do. The reply: {{ $labels.reply }}"
 
       - alert: SmtpraftRelayDefers
         expr: smtpraft_routes_deferring > 0
-        labels: {severity: critical}
+        labels: {severity: warning}
         annotations:
           summary: "A relay defers all mail of {{ $labels.instance }}, because of our quota or account"
           description: "The mail waits. Wait until the quota is renewed, or have the provider raise it or unblock the account."

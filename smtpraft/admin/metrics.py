@@ -77,7 +77,7 @@ def route_troubles(routes: Iterable[RefusingRoute]) -> Metric:
     for route in routes:
         level = "critical" if route.stops_own_mail else "warning"
         reply = " ".join("…" if "@" in word else word for word in route.reason.split())
-        family.add_metric([route.name, level, reply[:REPLY_CHARS_MAX]], route.count + route.waiting)
+        family.add_metric([route.name, level, reply[:REPLY_CHARS_MAX]], route.affected)
     return family
 
 

@@ -26,7 +26,6 @@ from smtpraft.admin.events.charts import ChartQuery, Charts, ChartView
 from smtpraft.admin.events.rates import SLOT_S, SLOTS, ClusterHistory, History, PackedSlot, Slot, quantile_ms
 from smtpraft.admin.events.watch import Moment, Watch, epoch_of
 from smtpraft.admin.routes import AccessRole, Handlers, get
-from smtpraft.admin.troubles.ageing import AgedMail
 from smtpraft.admin.troubles.condition import CONDITION, abridged
 from smtpraft.admin.troubles.losses import Losses
 from smtpraft.admin.troubles.rules import ClusterFacts, TroublesView, judge
@@ -247,7 +246,6 @@ class Overview(Handlers):
         counts: Callable[[], dict[str, int]],
         losses: Callable[[], Losses],
         oldest_age_s: Callable[[], Awaitable[float]],
-        aged: Callable[[float | None, float], Awaitable[AgedMail]],
         destinations: Callable[[], Sequence[Destination]],
         next_tries: Callable[[], Mapping[str, float]] = dict,
         suspended: Callable[[], Mapping[str, str]] = dict,
@@ -267,7 +265,6 @@ class Overview(Handlers):
         self._counts = counts
         self._losses = losses
         self._oldest_age_s = oldest_age_s
-        self._aged = aged
         self._destinations = destinations
         self._next_tries = next_tries
         self._suspended = suspended
@@ -375,13 +372,13 @@ class Overview(Handlers):
 
     async def _make(self) -> tuple[OverviewView, OverviewView]:
         """Return the overview for the role `read`, and that for an operator."""
-        answers, told, seen, hour, certificates, (age_s, aged) = await asyncio.gather(
+        answers, told, seen, hour, certificates, age_s = await asyncio.gather(
             self._node.ask_all(FACTS, NO_ARGUMENTS),
             self._node.ask_all(CONDITION, NO_ARGUMENTS),
             self._node.ask_all(SIGHTINGS, NO_ARGUMENTS),
             self._charts.get_charts(ChartQuery("hour")),
             member_certificates(self._node, ASK_S),
-            self._ages(),
+            self._age_s(),
         )
         status = self._node.status()
         now = time.time()
@@ -419,7 +416,6 @@ class Overview(Handlers):
             mail=_mail_summary(hour, counts, age_s),
             poison=counts.get("poison", 0),
             losses=self._losses(),
-            aged=aged,
             service=self._service(),
         )
         view = OverviewView(
@@ -484,14 +480,14 @@ class Overview(Handlers):
             stalled=cause if cause and is_stall(cause) else UNSET,
         )
 
-    async def _ages(self) -> tuple[float | None, AgedMail]:
-        """Return the age of the oldest message that is not held, and the mail that has waited too long."""
+    async def _age_s(self) -> float | None:
+        """Return the age of the oldest message that is not held."""
         try:
             async with asyncio.timeout(ASK_S):
                 age_s = await self._oldest_age_s()
         except TimeoutError:
-            return None, await self._aged(None, 0)  # if the disk hangs, still report the rest
-        return round(age_s, 1), await self._aged(age_s, ASK_S)
+            return None  # if the disk hangs, still report the rest
+        return round(age_s, 1)
 
     def _merge(self, reports: Mapping[NodeId, NodeReport]) -> list[DestinationView]:
         """Add the members' slots to the cluster's history, and return the sum of their destinations."""

@@ -18,7 +18,7 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from smtpraft.delivery.bounce import Action
-from smtpraft.delivery.judge import refuses_address
+from smtpraft.delivery.judge.replies import refuses_address
 from smtpraft.delivery.outcomes import Notice
 from smtpraft.delivery.routes import Destination, Routes
 from smtpraft.features import Feature

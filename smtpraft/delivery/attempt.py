@@ -59,7 +59,7 @@ class Verdict(enum.Enum):
 
 
 class Concern(enum.Enum):
-    """The scope of a failure. One reply suggests a scope (`concern_of`); `judge` compares several."""
+    """The scope of a failure. One reply suggests a scope (`concern_of`); `judge.blame` compares several."""
 
     SESSION = "session"
     """Only this connection failed. A new one, to any server, may take the message at once."""
@@ -104,8 +104,6 @@ class Answer(NamedTuple):
     """The server that gave the answer, as an attempt may talk to several. None means the attempt's last server."""
     no_way_out: bool = False
     """True if no server has replied at all, so that the fault may be this machine's: see `wayout`."""
-    wait_ms: int = 0
-    """If set, the delay until the next attempt, in place of the retry schedule's."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -155,7 +153,7 @@ def answer_of(reply: Reply, command: str) -> Answer:
     text = text[:TEXT_CHARS_MAX]
     if code < 300:
         status = success_status(code, text)
-        return _new_tuple(Answer, (_DELIVERED, code, status, text, command, _MESSAGE, False, None, False, 0))
+        return _new_tuple(Answer, (_DELIVERED, code, status, text, command, _MESSAGE, False, None, False))
     concern = concern_of(reply.code, reply.enhanced, command)
     if reply.code >= 500:
         return Answer(Verdict.FAILED, reply.code, reply.enhanced or "5.0.0", text, command, concern)

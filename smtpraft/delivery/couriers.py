@@ -21,7 +21,8 @@ from smtpraft.delivery.attempt import NO_HOST, Answer, OutgoingMail, RemoteHost,
 from smtpraft.delivery.content.text import SignAgain, examined
 from smtpraft.delivery.destination import DestinationQueue, FailureEffect, Job
 from smtpraft.delivery.discard import DISCARDED
-from smtpraft.delivery.judge import Judge
+from smtpraft.delivery.judge.deferrals import Deferrals
+from smtpraft.delivery.judge.records import RouteRecords
 from smtpraft.delivery.maildir import Deposit, MaildirWriter, mailbox_path
 from smtpraft.delivery.outcomes import DeliveryMetrics
 from smtpraft.delivery.smtp.ownroutes import LoopingRoutes
@@ -49,7 +50,8 @@ class WorkSource(Protocol):
     settings: DeliverySettings
     hostname: str
     metrics: DeliveryMetrics
-    judge: Judge
+    route_records: RouteRecords
+    deferrals: Deferrals
     tls: TlsClient
     sandbox: Sandbox
     sign_again: SignAgain | None

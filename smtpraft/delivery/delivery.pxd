@@ -11,7 +11,7 @@ from smtpraft.delivery.schedule cimport Schedule
 cdef class Delivery:
     cdef dict __dict__
     cdef object __weakref__
-    cdef public object settings, judge, body_in_memory, body_view, conclude, conclude_fast
+    cdef public object settings, deferrals, body_in_memory, body_view, conclude, conclude_fast
     cdef public bint draining
     cdef public Py_ssize_t taken_ahead
     cdef readonly object _client, _node, _guard, _discarder, _timer

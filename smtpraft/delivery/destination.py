@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from smtpraft.delivery.attempt import Answer, Concern
-from smtpraft.delivery.judge import Evidence
+from smtpraft.delivery.judge.blame import Evidence
 from smtpraft.delivery.pace import Pace
 from smtpraft.delivery.routes import Destination
 from smtpraft.delivery.smtp.login import AUTH

@@ -248,8 +248,6 @@ class Concluder:
             else:
                 retry = self._domains_retry if destination.mx else self._retry
                 wait_ms = self._wait_ms(retry, delays, info, recipient.attempts + 1, now_ms)
-                if wait_ms is not None and answer.wait_ms:
-                    wait_ms = min(answer.wait_ms, retry.expires_at_ms(self._counts_from_ms(info)) - now_ms)
                 if wait_ms is None and awaits_peer and answer.no_way_out:
                     wait_ms = min(retry.delay_ms(1), REPRIEVE_MS)
                 if wait_ms is None:

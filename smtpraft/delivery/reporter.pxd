@@ -10,7 +10,7 @@ from smtpraft.delivery.schedule cimport Schedule
 @cython.final
 cdef class Reporter:
     cdef dict __dict__
-    cdef object _metrics, _concluder, _judge
+    cdef object _metrics, _concluder, _records
     cdef Schedule _schedule
     cdef readonly Outbox outbox
     cdef readonly Py_ssize_t notices_weight

@@ -99,7 +99,7 @@ class Reporter:
         self._find_recipients = find_recipients
         self._addressing = addressing
         self._signer = signer
-        self._judge = source.judge
+        self._records = source.route_records
         self.maildir_domains: dict[str, None] = {}
         """Without routes: the last `DOMAINS_MAX` domains whose mail has gone into the default Maildirs."""
         self._slow_weight = 0
@@ -128,6 +128,7 @@ class Reporter:
         info = job.item.info
         done = [x for x in answered if x[1].verdict is Verdict.DELIVERED and not asks_for_notice(info, *x)]
         if done:
+            self._note_deliveries(job, done, 0.0)
             destination, now_ms = job.queue.destination, self._client.now_ms()
             outcome, _ = self._concluder.outcome(
                 info, job.epoch, done, destination=destination, peer=peer, content=(), now_ms=now_ms
@@ -144,9 +145,9 @@ class Reporter:
         self._metrics.observe(job.queue.transport_name, seconds)
         try:
             delivered = self._concluder.all_delivered(job, answered, peer)
-            if delivered is None or self._judge.is_watching or not self._source.settings.routes:
-                answered = self._judged(job, answered, seconds)
+            self._note_deliveries(job, answered, seconds)
             if delivered is None:
+                answered = self._judged(job, answered, seconds)
                 unreached = [recipient for recipient, answer in answered if answer.no_way_out]
                 outcome, notice = self._concluder.outcome(
                     job.item.info,
@@ -178,8 +179,7 @@ class Reporter:
     def conclude_fast(self, job: Job, replies: list[Reply], peer: RemoteHost, seconds: float) -> None:
         """Like `conclude`, for a fast job with positive replies: one for all recipients, or one for each."""
         self._metrics.observe(job.queue.transport_name, seconds)
-        if self._judge.is_watching:
-            self._judge.delivered(job.queue.destination, job.origin.info() if job.is_fast else job.item.info)
+        self._records.delivered(job.queue.destination, job.sender, job.addresses, seconds, job.origin.info)
         try:
             outcome = fast_delivery(job, replies, peer, self._metrics)
         except Exception:
@@ -187,17 +187,23 @@ class Reporter:
             return
         self._report(job, outcome)
 
-    def _judged(self, job: Job, answered: Answered, seconds: float) -> Answered:
-        """Tell the judge of an attempt, and return its answers as they are to be recorded."""
+    def _note_deliveries(self, job: Job, answered: Answered, seconds: float) -> None:
         destination, info = job.queue.destination, job.item.info
         taken = [recipient.address for recipient, answer in answered if answer.verdict is Verdict.DELIVERED]
-        if not taken and not job.reported:
-            return self._judge.concluded(destination, info, answered, seconds)
-        self._judge.delivered(destination, info)
+        if taken:
+            self._records.delivered(destination, info.sender, taken, seconds, lambda: info)
         if not self._source.settings.routes and destination.transport is RouteKind.MAILDIR:
             for address in taken:
                 put_bounded(self.maildir_domains, canonical_domain(split(address)[1]), None, DOMAINS_MAX)
-        return answered
+
+    def _judged(self, job: Job, answered: Answered, seconds: float) -> Answered:
+        """Record the failures of an attempt, and return its answers as they are to be reported."""
+        info = job.item.info
+        began_ms = self._client.now_ms() - int(seconds * 1000)
+        if job.queue.outage is not None:
+            # Its mail is deferred late. Counted now, a newsletter's dead domains would stand without its deliveries.
+            began_ms = info.accepted_ms
+        return self._source.deferrals.concluded(job.queue.destination, info, answered, began_ms)
 
     def _hold_unrecorded(self, job: Job) -> None:
         """Hold the job's message as poison, because of the exception that is being handled."""

@@ -46,6 +46,7 @@ cdef class Schedule:
     @cython.locals(job=Job)
     cdef _place_each(self, Item item, list jobs, object now_ms)
     cdef DestinationQueue _queue_of(self, object info, object recipient)
+    cpdef destination_of(self, object info, object recipient)
     cpdef DestinationQueue queue_at(self, object destination)
     cdef _place(self, Job job, object due_ms, object now_ms)
     cdef _make_ready(self, Job job)

@@ -253,12 +253,14 @@ class Schedule:
             self._drop(item)
 
     def _queue_of(self, info: MessageInfo, recipient: Recipient) -> DestinationQueue:
+        return self.queue_at(self.destination_of(info, recipient))
+
+    def destination_of(self, info: MessageInfo, recipient: Recipient) -> Destination:
+        """Return where a recipient's mail goes by the current routes."""
         routes = self._routes
         if routes.has_gaps and routes.must_wait(recipient.address, is_taken_over=info.accepted_by != self._node):
-            destination = NO_ROUTE
-        else:
-            destination = routes.find(recipient.address, info.sender_for(recipient)) or NO_ROUTE
-        return self.queue_at(destination)
+            return NO_ROUTE
+        return routes.find(recipient.address, info.sender_for(recipient)) or NO_ROUTE
 
     def queue_at(self, destination: Destination) -> DestinationQueue:
         """Return the queue of a destination, which is made if there is none."""

@@ -33,8 +33,8 @@ POISON: Final = poisoned.MARK + b"\r\n" + b"a line that is too long " * 50 + b"\
 # In these nodes, mail is old after `AGED_S`, and the conversion of `POISON` fails.
 _LAUNCHER: Final = f"""
 import runpy
-from smtpraft.admin.troubles import ageing
-ageing.AGED_S, ageing.FRESH_S = {AGED_S}, 0.5
+from smtpraft.delivery.judge import waiting
+waiting.AGED_MS = {AGED_S * 1000}
 runpy.run_path({poisoned.__file__!r}, run_name="__main__")
 """
 _SETTINGS: Final = """

@@ -36,6 +36,8 @@ class ServerOutage(Struct):
     """If the server itself answers: `login`, `tls` or `refusal`. `token`: XOAUTH2 fails. `endpoint`: its token
     endpoint is away or busy. `account`: the relay defers mail for our quota or account. `loop`: the route leads back
     to this cluster."""
+    is_critical: bool = True
+    """False for the cause `account`, until mail has been stuck for long."""
 
 
 class RefusingRoute(Struct):
@@ -47,17 +49,30 @@ class RefusingRoute(Struct):
     count: int
     is_about_sender: bool = False
     stops_own_mail: bool = False
-    """True if it refuses mail of users or trusted clients, and not just for wrong addresses."""
+    """True if the trouble is critical."""
     waiting: int = 0
     cause: str = ""
-    """Empty if the server refuses with `5xx`. Otherwise `account` as in `ServerOutage`, `no-route`, or `other`."""
+    """Empty if the server refuses with `5xx`. Otherwise `account`, `no-route`, `silent` or `other`."""
     only_sender: str = ""
     """One of the senders whose mail it refuses, if it takes that of the others."""
+    failed_recipients: int = 0
+    delivered_recipients: int = 0
+    """Both count the recent recipients, if a third of them have failed. Otherwise they are 0."""
+
+    @property
+    def affected(self) -> int:
+        """About how many messages have failed or wait. It is at least 1, because alerts test for that."""
+        return max(1, self.count + self.waiting, self.failed_recipients)
+
+    @property
+    def is_partial(self) -> bool:
+        """True if more than a tenth of the recent recipients have got their mail."""
+        return 9 * self.delivered_recipients > self.failed_recipients
 
     @property
     def refuses_all(self) -> bool:
         """True if the server refuses the mail of all senders with `5xx`, and some has failed."""
-        return self.count > 0 and not self.cause and not self.only_sender
+        return self.count > 0 and not self.cause and not self.only_sender and not self.is_partial
 
     @property
     def described(self) -> str:
@@ -113,6 +128,9 @@ class NodeCondition(Struct, kw_only=True, omit_defaults=True):
     refusing: list[RefusingRoute] = []
     """Release 0.4.0 says of each that it refuses nearly all mail. So the other routes are in `hindered`."""
     hindered: list[RefusingRoute] = []
+    aged_messages: int = 0
+    """Its messages that count for the trouble `ageing`, with their commonest reply. Release 0.5.0 does not say."""
+    aged_reply: str = ""
     login_problem: str = ""
     """Why no Dovecot server checks its logins."""
     stray_domains: list[str] = []
@@ -135,7 +153,9 @@ class NodeCondition(Struct, kw_only=True, omit_defaults=True):
 
 def _shorter(condition: NodeCondition) -> Iterator[NodeCondition]:
     """Yield the condition without the fields that release 0.2.0 ignores, and that the limits do not allow for."""
-    yield replace(condition, refusing=[], hindered=[], login_problem="", stray_domains=[])
+    yield replace(
+        condition, refusing=[], hindered=[], aged_messages=0, aged_reply="", login_problem="", stray_domains=[]
+    )
 
 
 CONDITION: Final = Query("condition", NoArguments, NodeCondition, timeout_s=0.7, shorter=_shorter)

@@ -13,7 +13,6 @@ from typing import Annotated, Any, Final
 from msgspec import Struct
 
 from smtpraft.admin.troubles import absence, unreached
-from smtpraft.admin.troubles.ageing import AgedMail
 from smtpraft.admin.troubles.backups import backup_troubles
 from smtpraft.admin.troubles.certificates import ExpiryLimits, certificate_faults
 from smtpraft.admin.troubles.condition import FilterFailure, NodeCondition, RefusingRoute, ServerOutage
@@ -40,6 +39,7 @@ FILTER_WINDOW_S: Final = 300
 LOAD_WINDOW_S: Final = 180
 FULL_PERCENT: Final = 65  # a full loop may show only 70: its waits for the interpreter's lock are not counted
 WORKERS: Final = 2  # docs/scaling.md has the reason
+AGED_MIN: Final = 5  # messages, on all nodes together
 SUSPENSIONS_MAX: Final = 5
 KEYS_MAX: Final = 5
 KEY_PATIENCE_S: Final = 86_400  # publishing a record is a step of each rotation, and no fault at first
@@ -88,7 +88,7 @@ _REFUSALS: Final = {
     "relay": (
         "The relay refuses",
         "leave by the relay",
-        "Its reply says why. Let it relay for the nodes, or correct the route.",
+        "Its reply says why. Unless the addresses are wrong, let it relay for the nodes, or correct the route.",
     ),
     "mx": (
         "Other domains refuse",
@@ -193,7 +193,6 @@ class ClusterFacts:
     mail: MailSummaryView = field(default_factory=MailSummaryView)
     poison: int = 0
     losses: Losses = field(default_factory=Losses)
-    aged: AgedMail = field(default_factory=AgedMail)
     service: ServiceFacts = field(default_factory=ServiceFacts)
     is_for_operator: bool = False
     """True if the troubles may quote the document, which the role `read` must not see."""
@@ -333,7 +332,7 @@ def _outages(facts: ClusterFacts) -> Iterator[TroubleView]:
         waiting = sum(outage.waiting for outage in seen.values())
         yield TroubleView(
             kind,
-            _CRITICAL,
+            _CRITICAL if any(outage.is_critical for outage in seen.values()) else _WARNING,
             f"The {what} {state}" + (f": {_count(waiting, 'message waits', 'messages wait')}" if waiting else ""),
             _reasons(name, {node: outage.reason for node, outage in seen.items()}),
             f"{remedy.format(what)} No mail is lost meanwhile; `smtpraft queue flush` then sends what waits.",
@@ -350,34 +349,62 @@ def _refusals(facts: ClusterFacts) -> Iterator[TroubleView]:
     for (kind, name), seen in routes.items():
         if name in down:
             continue  # `_outages` says why
-        (who, verb, remedy), causes = _REFUSALS[kind], {route.cause for route in seen.values()}
-        senders = [route.only_sender for route in seen.values() if route.only_sender]
-        title = f"Mail {f'of {senders[0]} ' if senders else ''}does not {verb}"
-        if "" in causes:
-            title = f"{who} {f'the mail of {senders[0]}' if senders else 'nearly all mail'}"
-        if "no-route" in causes:
-            title, remedy = "Mail has no route", "Add a route for its domain, or for `*`, to `delivery.routes`."
-        elif "account" in causes:
-            remedy = _OUTAGES["account"][1]
-        elif kind == "relay" and any(route.is_about_sender for route in seen.values()):
-            remedy = f"It refuses the sender: {_SEND_AS}."
-        failed, waiting = sum(each.count for each in seen.values()), sum(each.waiting for each in seen.values())
-        counts = [_count(failed, "message has failed", "messages have failed")] if failed else []
-        if waiting:
-            counts.append(
-                _count(waiting, "waits", "wait") if failed else _count(waiting, "message waits", "messages wait")
-            )
+        found = list(seen.values())
+        is_waiting = any(route.waiting for route in found)
+        remedy = _route_remedy(kind, found)
+        if is_waiting:
             remedy += " The mail that waits is retried by itself, or at once after `smtpraft queue flush`."
         if facts.losses.kept.messages:
             remedy += f" Then {_RELEASE} sends the mail that was kept."
         yield TroubleView(
             "refusals",
-            _CRITICAL if any(route.stops_own_mail for route in seen.values()) else _WARNING,
-            f"{title}: {', '.join(counts)}",
+            _CRITICAL if any(route.stops_own_mail for route in found) else _WARNING,
+            ": ".join(filter(None, (_route_title(kind, found), _route_counts(found)))),
             _reasons(name, {node: route.reason for node, route in seen.items()}),
-            f"{remedy} This ends when the route is changed or takes such mail again; failures count for an hour.",
-            [_RETRY] if waiting else [],
+            f"{remedy} This ends when the route is changed or takes most mail again; failures count for up to a day.",
+            [_RETRY] if is_waiting else [],
         )
+
+
+def _route_title(kind: str, found: Sequence[RefusingRoute]) -> str:
+    """Say what is wrong with one route. `found` has the report of each node that sees a trouble there."""
+    who, verb, _ = _REFUSALS[kind]
+    causes = {route.cause for route in found}
+    if "no-route" in causes:
+        return "Mail has no route"
+    if sender := next((route.only_sender for route in found if route.only_sender), ""):
+        return f"{who} the mail of {sender}" if "" in causes else f"Mail of {sender} does not {verb}"
+    if all(route.is_partial for route in found):
+        return f"{who} much of the mail" if "" in causes else f"Much of the mail does not {verb}"
+    return f"{who} nearly all mail" if "" in causes else f"Mail does not {verb}"
+
+
+def _route_counts(found: Sequence[RefusingRoute]) -> str:
+    failed = sum(route.failed_recipients for route in found)
+    delivered = sum(route.delivered_recipients for route in found)
+    returned = sum(route.count for route in found)
+    waiting = sum(route.waiting for route in found)
+    counts = []
+    if failed and (delivered or not returned + waiting):
+        counts.append(f"{failed} of the last {failed + delivered} recipients were not accepted")
+    elif returned:
+        counts.append(_count(returned, "message has failed", "messages have failed"))
+    if waiting:
+        counts.append(_count(waiting, "message waits", "messages wait"))
+    return ", ".join(counts)
+
+
+def _route_remedy(kind: str, found: Sequence[RefusingRoute]) -> str:
+    causes = {route.cause for route in found}
+    if "no-route" in causes:
+        return "Add a route for its domain, or for `*`, to `delivery.routes`."
+    if "account" in causes:
+        return _OUTAGES["account"][1]
+    if causes == {"silent"}:
+        return "Check the server's load and its log, the route's port and scheme, and the firewall."
+    if kind == "relay" and any(route.is_about_sender for route in found):
+        return f"It refuses the sender: {_SEND_AS}."
+    return _REFUSALS[kind][2]
 
 
 def _losses(facts: ClusterFacts) -> Iterator[TroubleView]:
@@ -586,12 +613,14 @@ def _clocks_apart(facts: ClusterFacts) -> Iterator[TroubleView]:
 
 
 def _queue(facts: ClusterFacts) -> Iterator[TroubleView]:
-    if facts.aged.messages:
+    aged = sum(each.aged_messages for each in facts.conditions.values())
+    if aged >= AGED_MIN:
+        reply = max(facts.conditions.values(), key=lambda each: each.aged_messages).aged_reply
         yield TroubleView(
             "ageing",
             _WARNING,
-            f"The queue ages: {facts.aged.messages} messages have waited for over an hour",
-            [f"The most frequent reply: {facts.aged.reply}"] if facts.aged.reply else [],
+            f"The queue ages: {aged} messages have waited for over an hour",
+            [f"The most frequent reply: {reply}"],
             "See why with `smtpraft queue list`. Once that is repaired, run `smtpraft queue flush`.",
             [_RETRY],
         )

@@ -27,7 +27,7 @@ from smtpraft.delivery.content.text import MailText, examined
 from smtpraft.delivery.couriers import INTERNAL_ERROR, Answered, WorkSource
 from smtpraft.delivery.destination import DestinationQueue, FailureEffect, Job
 from smtpraft.delivery.internet.sites import SiteFull
-from smtpraft.delivery.judge import LOGIN_NEEDED
+from smtpraft.delivery.judge.replies import LOGIN_NEEDED
 from smtpraft.delivery.smtp import sendas
 from smtpraft.delivery.smtp.client import RECIPIENTS_PER_TRANSACTION, SmtpConnection, Stage
 from smtpraft.delivery.smtp.course import Course
@@ -334,7 +334,8 @@ class SmtpCourier:
             answers = [self._source.looping_routes.heard(self._queue.destination, each) for each in answers]
             has_looped = LOOPED in answers
             answers = [
-                self._source.judge.heard(self._queue.destination, each)._replace(peer=self._peer) for each in answers
+                self._source.deferrals.heard(self._queue.destination, each)._replace(peer=self._peer)
+                for each in answers
             ]
             if course.record(
                 server, answers, is_reused=is_reused, is_usable=connection.usable, preferred=connection.preferred
@@ -387,11 +388,16 @@ class SmtpCourier:
         return server
 
     def _act(self, job: Job, info: MessageInfo, course: Course) -> None:
-        """Do what the judge says of a finished attempt's servers. `info` is the message as it was sent."""
+        """Do what `Evidence` says of a finished attempt's servers. `info` is the message as it was sent."""
         queue, first = self._queue, course.first
-        slows = first is not None and self._source.judge.slows(queue.destination, job.item.info)
+        records, accepted = self._source.route_records, job.item.info
+        is_own_at_relay = accepted.sender != "" and records.is_relay(queue.destination) and records.is_own(accepted)
         concern, is_tried_last = queue.evidence.ended(
-            job.item.info if slows else info, course, self._loop.time(), is_down=queue.outage is not None, slows=slows
+            accepted if is_own_at_relay else info,
+            course,
+            self._loop.time(),
+            is_down=queue.outage is not None,
+            is_own_at_relay=is_own_at_relay,
         )
         if concern is None:
             self._source.session_worked(queue)

@@ -47,6 +47,7 @@ _UNKNOWN_USER: Final = ("5.1.1", "5.4.1")  # Microsoft 365 refuses an address th
 _ABOUT_SENDER: Final = ("1.7", "1.8")  # RFC 3463 §3.2; many servers refuse a sender only at RCPT
 
 Answered = Callable[[MailboxState], None]
+OnDeferred = Callable[[str, Answer], None]
 
 
 class _Rules(NamedTuple):
@@ -89,6 +90,8 @@ class Mailboxes:
             settings.routes, default=Destination(RouteKind.MAILDIR, path="/"), local_domains=local_domains
         )
         self._servers: dict[Destination, _Server] = {}
+        self.on_deferred: OnDeferred = lambda address, answer: None
+        """Called for each address whose lookup the servers have deferred. Set it before the first lookup."""
 
     def configure(self, routes: Routes, *, hostname: str) -> None:
         """Apply a reload. Pending lookups are answered by the servers that they were put to."""
@@ -157,7 +160,11 @@ class Mailboxes:
         server = self._servers.get(destination)
         if server is None:
             server = self._servers[destination] = _Server(
-                destination, self._hostname, self._settings, marking(self._open_session, self._cluster_id, destination)
+                destination,
+                self._hostname,
+                self._settings,
+                marking(self._open_session, self._cluster_id, destination),
+                self.on_deferred,
             )
         return server
 
@@ -179,8 +186,14 @@ class _Server:
     """One destination and its pending lookups."""
 
     def __init__(
-        self, destination: Destination, hostname: str, settings: DeliverySettings, open_session: OpenSession
+        self,
+        destination: Destination,
+        hostname: str,
+        settings: DeliverySettings,
+        open_session: OpenSession,
+        on_deferred: OnDeferred,
     ) -> None:
+        self._on_deferred = on_deferred
         self._destination = destination
         self.hostname = hostname
         self.lacks_smtputf8 = False
@@ -244,6 +257,7 @@ class _Server:
     async def _look_up(self, addresses: Sequence[str]) -> None:
         """Answer the lookups of `addresses`. Those that one server cannot answer are put to the next."""
         asked: set[Server] = set()
+        undecided: dict[str, Answer] = {}
         has_replied, pause_s = False, SILENT_S
         while True:
             try:
@@ -257,7 +271,8 @@ class _Server:
                     pause_s = LOGIN_REFUSED_S
             else:
                 problem, has_replied, self._is_silent = "", True, False
-                addresses = self._answer_definite(addresses, answers)
+                undecided = self._answer_definite(addresses, answers)
+                addresses = list(undecided)
                 if not addresses:
                     break
             connection = self._connection
@@ -275,18 +290,20 @@ class _Server:
         if not has_replied:
             self._mark_unavailable(problem, pause_s)
             return
+        for address, answer in undecided.items():
+            self._on_deferred(address, answer)
         self._answer(addresses, MailboxState.UNKNOWN)
         if asked:
             self._leave()  # the next lookup begins at the preferred server again
 
-    def _answer_definite(self, addresses: Sequence[str], answers: Sequence[Answer]) -> list[str]:
-        """Pass on the answers that say something about the mailbox. Return the addresses whose answers do not."""
-        undecided = []
+    def _answer_definite(self, addresses: Sequence[str], answers: Sequence[Answer]) -> dict[str, Answer]:
+        """Pass on the answers that say something about the mailbox. Return the others, by address."""
+        undecided = {}
         for address, answer in zip(addresses, answers, strict=True):
             if answer.verdict is Verdict.NOT_NOW:
                 continue  # it is asked in the next batch
             if (state := meaning(answer)) is MailboxState.UNKNOWN:
-                undecided.append(address)
+                undecided[address] = answer
             else:
                 self._answer([address], state)
         return undecided

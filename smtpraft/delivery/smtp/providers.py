@@ -24,6 +24,10 @@ ACCOUNT: Final = re.compile(  # 5.4.5 is Gmail's, the others Microsoft's. "Quota
     r"|\b(?:daily (?:message|smtp relay)|sending) (?:limit|quota)\b"
 )
 ADDRESS_STATUSES: Final = ("5.1.1", "5.1.2", "5.1.3", "5.1.10", "5.2.1", "5.2.2", "4.1.1", "4.1.2")  # RFC 3463
+FULL_STATUS: Final = "4.2.2"
+SIZE_STATUS: Final = "5.3.4"
+FINAL_STATUSES: Final = ("5.1.1", "5.1.3", "5.1.10", "5.2.1", "5.2.2", SIZE_STATUS)
+"""These are never retried: mail for dead addresses harms a sender's reputation."""
 VAGUE_ADDRESS: Final = (
     "5.0.0",
     "5.1.0",
@@ -38,11 +42,14 @@ ADDRESS: Final = re.compile(
 SIZE: Final = re.compile(
     r"(?i)^5\.3\.4\b|message (?:is |file )?too (?:big|large|long)|(?:size|length) (?:limit )?exceed"
 )
-LATER: Final = re.compile(r"(?i)^4\.2\.2\b|^4\.7\.1 (?:please )?try again later|gr[ae]y.?list|mailbox (?:is )?full")
+LATER: Final = re.compile(r"(?i)^4\.7\.1 (?:please )?try again later|gr[ae]y.?list|mailbox (?:is )?full")
 SENDER: Final = re.compile(  # RFC 3463 §3.2, and two statuses of Microsoft
     r"(?i)^[45]\.(?:1\.[78]|2\.252|7\.60)\b|sender(?![\w.+-]{0,64}@)|send ?as\b|not owned|not verified"
 )
 RELAYING: Final = re.compile(r"(?i)\brelay(ing)?\b(?![.-]\w|@)|rcpthosts")
+RELAYING_DENIED: Final = re.compile(  # some servers say this with the status of a wrong address
+    r"(?i)\brelay(?:ing)? (?:access |is )?(?:denied|not allowed|not permitted)|\b(?:unable|not permitted) to relay\b"
+)
 
 
 def provider_of(host: str) -> str:

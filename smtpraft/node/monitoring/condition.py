@@ -10,7 +10,6 @@ from functools import partial
 from typing import Final, Literal, NamedTuple
 
 from smtpraft.admin.domains import DomainView
-from smtpraft.admin.troubles.ageing import OldMessage
 from smtpraft.admin.troubles.condition import (
     DOMAINS_MAX,
     FILTERS_MAX,
@@ -28,7 +27,6 @@ from smtpraft.admin.troubles.condition import (
     cut,
 )
 from smtpraft.admin.troubles.rules import FILTER_WINDOW_S, LOAD_WINDOW_S
-from smtpraft.admin.views import MessageView
 from smtpraft.cluster.base.queries import NoArguments
 from smtpraft.cluster.base.repairs import StateReport
 from smtpraft.config import Config, configured_filters
@@ -36,11 +34,11 @@ from smtpraft.control.document import DocumentState
 from smtpraft.delivery.attempt import Answer, Concern
 from smtpraft.delivery.delivery import Delivery
 from smtpraft.delivery.destination import DestinationQueue, Outage
-from smtpraft.delivery.judge import RouteTrouble, Words, is_listed, words_of
+from smtpraft.delivery.judge.replies import Words, is_listed, is_untried, words_of
+from smtpraft.delivery.judge.troubles import NO_REPLY, RouteTrouble
 from smtpraft.delivery.routes import NO_ROUTE, Destination, RouteKind, Routes
 from smtpraft.delivery.smtp.login import AUTH, REFUSED_STATUS
 from smtpraft.delivery.smtp.mailboxes import Mailboxes
-from smtpraft.delivery.smtp.providers import LATER
 from smtpraft.delivery.smtp.session import STARTTLS
 from smtpraft.delivery.smtp.tokens import NO_TOKEN_STATUS
 from smtpraft.node.preflight import source_problems
@@ -168,6 +166,7 @@ class OwnCondition:
             if entry.use in failed or entry.use in broken
         ]
         routes = self.failing_routes().listed[:OUTAGES_MAX]
+        aged_messages, aged_answer = self._delivery.troubles.aged()
         return NodeCondition(
             hostname=config.smtp.hostname,
             outages=sorted(self.observe_outages(), key=lambda outage: -outage.waiting)[:OUTAGES_MAX],
@@ -187,6 +186,8 @@ class OwnCondition:
             database=None if (database := self._database()) == StateReport() else database,
             refusing=[route for route in routes if route.refuses_all],
             hindered=[route for route in routes if not route.refuses_all],
+            aged_messages=aged_messages,
+            aged_reply=cut(_quoted(aged_answer), REASON_BYTES_MAX) if aged_messages else "",
             login_problem=cut(self.login_problem(), REASON_BYTES_MAX),
             stray_domains=[cut(domain, NAME_BYTES_MAX) for domain in self.stray_domains()[-DOMAINS_MAX:]],
             loop_percent=self.load.percent,
@@ -222,9 +223,9 @@ class OwnCondition:
         """Return the routes on which mail does not leave, except those that other nodes reach."""
         chosen: list[RouteTrouble] = []
         counts: Counter[tuple[str, bool]] = Counter()
-        for each in self._delivery.judge.troubles(self._delivery.suspended):
+        for each in self._delivery.troubles.review(self._delivery.suspended):
             if not self._delivery.moves.is_own_fault(each.route):
-                kind = _trouble_cause(each), each.stops_own_mail
+                kind = _trouble_cause(each), each.is_critical
                 counts[kind] += 1
                 if counts[kind] <= ROUTES_MAX:
                     chosen.append(each)
@@ -232,15 +233,17 @@ class OwnCondition:
             RefusingRoute(
                 "mx" if each.route.mx else self._kind(each.route) or "relay",
                 cut(str(each.route), NAME_BYTES_MAX),
-                cut(f"{each.answer.code or ''} {each.answer.text}".lstrip(), REASON_BYTES_MAX),
-                each.failed,
+                cut(_quoted(each.answer), REASON_BYTES_MAX),
+                each.returned,
                 words_of(each.answer) is Words.SENDER,
-                each.stops_own_mail,
+                each.is_critical,
                 each.waiting,
                 _trouble_cause(each),
-                cut("".join(each.only_senders[:1]), NAME_BYTES_MAX),
+                cut(each.only_sender, NAME_BYTES_MAX),
+                each.share.failed,
+                each.share.delivered,
             )
-            for each in sorted(chosen, key=lambda each: not each.stops_own_mail)
+            for each in sorted(chosen, key=lambda each: not each.is_critical)
         ]
         return FailingRoutes(listed, counts)
 
@@ -263,26 +266,17 @@ class OwnCondition:
         for domain in self._config().smtp.local_domains:
             yield DomainView(domain, str(self._delivery.routes.find(f"postmaster@{domain}") or NO_ROUTE))
 
-    def as_old(self, message: MessageView, address: str) -> OldMessage | None:
-        """Return what `ageing` needs of a message that waits for `address`, or None if it does not count."""
-        destination = self._delivery.routes.find(address, message.sender) or NO_ROUTE
-        if not message.sender or str(destination) in self._delivery.suspended:
-            return None
-        reply, domain = message.last_reply or "", address.rpartition("@")[2].lower()
-        is_dead = reply[4:].startswith("4.1.2") or (destination.mx and reply != "" and not reply[:3].isdigit())
-        case = domain if is_dead else address.lower() if LATER.search(reply[4:]) else message.id
-        return OldMessage(domain if destination.mx else "", reply, case)
-
     def _outages(self) -> Iterator[ServerOutage]:
         # A mail store that cannot confirm recipients may get no mail queued, so delivery alone would miss it.
         down = {store: (reason, 0, "") for store, reason in self._failed_lookups().items()}
-        for each in self._delivery.judge.troubles(self._delivery.suspended):
-            if each.waiting and not each.only_senders and _trouble_cause(each) == "account":
-                down[each.route] = f"{each.answer.code} {each.answer.text}", each.waiting, "account"
+        warnings: set[Destination] = set()
+        for each in self._delivery.troubles.review(self._delivery.suspended):
+            if each.waiting and not each.only_sender and _trouble_cause(each) == "account":
+                down[each.route] = _quoted(each.answer), each.waiting, "account"
+                if not each.is_critical:
+                    warnings.add(each.route)
         for queue, waiting in self._delivery.busiest(DESTINATIONS_MAX):
             # Without waiting mail a destination is not probed, so its outage may be over.
-            if (known := down.get(queue.destination)) and known[2] == "account":  # the judge's count has a limit
-                down[queue.destination] = known[0], max(known[1], waiting), known[2]
             if queue.outage is not None and waiting and queue.outage is not self._ended.get(queue.destination):
                 cause = _cause(queue.outage.answer)
                 cause = "token" if cause == "login" and _has_oauth(queue.destination) else cause
@@ -294,7 +288,8 @@ class OwnCondition:
                 continue
             if (kind := self._kind(destination)) and (name := str(destination)) not in self._delivery.suspended:
                 reason = cut(reason or "no connection", REASON_BYTES_MAX)
-                yield ServerOutage(kind, cut(name, NAME_BYTES_MAX), reason, waiting, cause)
+                is_critical = cause != "account" or destination not in warnings
+                yield ServerOutage(kind, cut(name, NAME_BYTES_MAX), reason, waiting, cause, is_critical)
 
     def _no_way_out(self) -> list[NoWayOut]:
         """Return the first destinations that only other nodes reach, the operator's own before other domains."""
@@ -334,9 +329,15 @@ def _trouble_cause(trouble: RouteTrouble) -> str:
     answer = trouble.answer
     if trouble.route is NO_ROUTE:
         return "no-route"
-    if answer.concern is Concern.ACCOUNT or is_listed(answer, trouble.route.defer_replies):
+    if answer is NO_REPLY:
+        return "silent"
+    if answer.concern is Concern.ACCOUNT or is_untried(answer) or is_listed(answer, trouble.route.defer_replies):
         return "account"
-    return "" if answer.code >= 500 or trouble.failed > trouble.waiting else "other"
+    return "" if answer.code >= 500 or trouble.returned > trouble.waiting else "other"
+
+
+def _quoted(answer: Answer) -> str:
+    return f"{answer.code or ''} {answer.text}".lstrip()
 
 
 def _has_oauth(destination: Destination) -> bool:

@@ -32,7 +32,6 @@ from smtpraft.admin.site import StatusPages
 from smtpraft.admin.tracing import trace
 from smtpraft.admin.tracing.senders import SenderHandlers
 from smtpraft.admin.troubles import condition
-from smtpraft.admin.troubles.ageing import QueueAgeing
 from smtpraft.admin.troubles.losses import Losses, current_losses
 from smtpraft.admin.troubles.service import ServiceFacts
 from smtpraft.admin.views import DifferenceView
@@ -46,6 +45,7 @@ from smtpraft.errors import SmtpRaftError, Stopped
 from smtpraft.node import compiled_parts
 from smtpraft.node.monitoring.condition import OwnCondition
 from smtpraft.node.monitoring.dnscheck import DnsCheckRequest, check_dns, failed_check
+from smtpraft.node.monitoring.last_deliveries import LastDeliveries
 from smtpraft.node.workers.pool import SmtpWorkers
 from smtpraft.runtime.tasks import Tasks
 from smtpraft.smtp import SmtpServer
@@ -57,7 +57,8 @@ from smtpraft.storage.stats import SYNC_BUCKETS_S
 log = logging.getLogger("smtpraft.cli.observing")
 
 KEEP_S: Final = 20.0
-SAVE_S: Final = 1.0  # how long a node that stops waits for its disk to take the charts
+SCAN_PAUSE_S: Final = 2.0
+SAVE_S: Final = 1.0  # how long a node that stops waits for its disk to take its files
 
 _MAIL_STAGES: Final = ("mail", "rcpt", "data")
 
@@ -118,7 +119,8 @@ class Monitoring:
             login_problem=login_problem,
             on_outages=self.activity.observe_outages,
         )
-        self._ageing = QueueAgeing(client, self._condition.as_old)
+        self._last_deliveries = LastDeliveries(Path(data_dir), delivery.route_records.last_deliveries)
+        mailboxes.on_deferred = delivery.route_records.lookup_deferred
         self._domains = DomainHandlers(self._condition.domains, self.check_dns)
         self._overview = Overview(
             node,
@@ -128,7 +130,6 @@ class Monitoring:
             counts=client.counts,
             losses=self._losses,
             oldest_age_s=client.oldest_age_s,
-            aged=self._ageing.current,
             destinations=self._destinations,
             next_tries=self._next_tries,
             suspended=lambda: {name: why.decode("utf-8", "replace") for name, why in delivery.suspended.items()},
@@ -168,18 +169,18 @@ class Monitoring:
         self._tasks.start(self._watch.run(), "observing-watch")
         self._tasks.start(self._record_history(), "observing-history")
         self._tasks.start(self._keep(), "observing-overview")
+        self._tasks.start(self._scan_queue(), "observing-queue")
 
     async def close(self) -> None:
-        """End the event streams, stop the tasks and save the charts."""
+        """End the event streams, stop the tasks and save the charts and the times of the last deliveries."""
         self.feed.close()
         await self._tasks.close()
         await self._domains.close()
-        await self._ageing.close()
         if self._has_charts:
             self._charts.add(self._sample())
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(SAVE_S):
-                    await self._charts.save()
+                    await asyncio.gather(self._charts.save(), self._last_deliveries.save())
 
     def draining(self) -> None:
         """Report in the overview and as an event that the node is stopping."""
@@ -194,7 +195,7 @@ class Monitoring:
         yield route_troubles(routes.listed)
         yield labelled(
             "routes_refusing",
-            "Routes that refuse nearly all mail; `critical` if that stops mail of users or trusted clients.",
+            "Routes that refuse a large share of the mail; `critical` if mail has been stuck for 15 minutes.",
             "level",
             {"critical": routes.counts["", True], "warning": routes.counts["", False]},
         )
@@ -226,14 +227,21 @@ class Monitoring:
             self._condition.filters.observe(self._smtp.statistics.filter_verdicts, time.monotonic())
             self._condition.load.observe(time.monotonic())
             self._condition.probe_stores(time.monotonic())
-            self._delivery.judge.review(self._delivery.suspended)
+            self._delivery.troubles.review(self._delivery.suspended)
+
+    async def _scan_queue(self) -> None:
+        await self._last_deliveries.load()
+        while True:
+            await asyncio.sleep(SCAN_PAUSE_S)
+            with contextlib.suppress(SmtpRaftError):  # the node is stopping, or its queue is being replaced
+                await self._delivery.waiting.scan()
 
     async def _keep(self) -> None:
         while True:
             await asyncio.sleep(KEEP_S)
             self._condition.observe_outages()
             with contextlib.suppress(Stopped):
-                await asyncio.gather(self._overview.keep(), self._charts.keep())
+                await asyncio.gather(self._overview.keep(), self._charts.keep(), self._last_deliveries.save())
 
     async def check_dns(self, only: str | None = None) -> DnsCheckView:
         """Check the records of the nodes, and those of one domain or of all."""

@@ -24,7 +24,7 @@ from typing import Final, NamedTuple
 from smtpraft.admin.troubles.findings import CheckFinding, critical, ok, unknown, warning
 from smtpraft.config import Config, RouteSettings
 from smtpraft.delivery.attempt import MAIL, Answer, Verdict
-from smtpraft.delivery.judge import Words, words_of
+from smtpraft.delivery.judge.replies import Words, words_of
 from smtpraft.delivery.routes import Destination, RouteKind, Routes, parse_destination
 from smtpraft.delivery.smtp.mailboxes import SMTP_PROBES_MAX, meaning
 from smtpraft.delivery.smtp.providers import RELAYING, provider_of

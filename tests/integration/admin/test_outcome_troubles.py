@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import smtplib
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -94,18 +95,21 @@ async def watched(
 async def test_a_relay_that_refuses_the_sender_is_named_with_the_option_and_the_release(tmp_path: Path) -> None:
     relay = Sink(lambda stage, _: "554 5.2.252 SendAsDenied" if stage == "dot" else OK)
     async with relay, watched(tmp_path, RouteSettings("*", relay.url)) as node:
-        await node.send(["bob@example.net"] * 5)
-        await node.wait_count("kept", 5)
+        for count in range(1, 5):
+            await node.send([f"bob{count}@example.net"])
+            await node.wait_count("kept", count)
+        await node.send(["bob5@example.net"])
+        await node.wait_count("deferred", 1)
         troubles = await node.troubles()
         assert [(kind, each["level"]) for kind, each in troubles.items()] == [
-            ("refusals", "critical"),
+            ("refusals", "warning"),
             ("kept", "warning"),
         ]
         for trouble in troubles.values():
             assert "SendAsDenied" in trouble["details"][0]
             assert "`send_as`" in trouble["remedy"]
             assert "`smtpraft queue release --state kept`" in trouble["remedy"]
-        alarming = {'smtpraft_routes_refusing{level="critical"} 1.0', "smtpraft_queue_kept_messages 5.0"}
+        alarming = {'smtpraft_routes_refusing{level="warning"} 1.0', "smtpraft_queue_kept_messages 4.0"}
         assert alarming <= set(await node.metrics())
 
         relay.rule = lambda stage, _: OK
@@ -126,7 +130,6 @@ async def test_a_few_wrong_addresses_are_no_trouble(tmp_path: Path) -> None:
         await node.send(["right@example.net"] * 10)
         await node.wait_count("messages", 0)
         assert await node.troubles() == {}
-        assert not node.daemon.mail.delivery.judge.is_watching
 
 
 async def test_failed_bounces_to_forged_senders_are_counted_and_not_critical(tmp_path: Path) -> None:
@@ -147,8 +150,9 @@ async def test_failed_bounces_to_forged_senders_are_counted_and_not_critical(tmp
 async def test_a_relay_whose_quota_is_used_up_is_not_called_down(tmp_path: Path) -> None:
     relay = Sink(lambda stage, _: "550 5.4.6 Too much mail today" if stage == "dot" else OK)
     async with relay, watched(tmp_path, RouteSettings("*", relay.url, defer_replies=["5.4.6"])) as node:
-        await node.send(["bob@example.net"] * 5)
+        await node.send([f"bob{number}@example.net" for number in range(5)])
         trouble = await node.wait_trouble("relay")
+        assert trouble["level"] == "warning"
         assert trouble["title"].startswith("The relay defers all mail, because of our quota or account")
         assert "smtpraft_routes_deferring 1.0" in await node.metrics()
         await node.wait_count("deferred", 5)
@@ -156,6 +160,30 @@ async def test_a_relay_whose_quota_is_used_up_is_not_called_down(tmp_path: Path)
         await ask(node.session, "/v1/queue/flush", {"all": True})
         await node.wait_count("messages", 0)
         assert await node.troubles() == {}
+
+
+async def test_a_mail_store_that_defers_all_lookups_is_a_trouble_although_no_mail_waits(tmp_path: Path) -> None:
+    store = Sink(lambda stage, _: "451 4.3.0 No user database" if stage == "rcpt" else OK, lmtp=True)
+    async with (
+        store,
+        watched(tmp_path, RouteSettings("example.org", store.url), relay_networks=[], recipients="known") as node,
+    ):
+        for number in range(5):
+            with pytest.raises(smtplib.SMTPRecipientsRefused):
+                await node.send([f"user{number}@example.org"], "ann@example.net")
+        trouble = await node.wait_trouble("refusals")
+        assert trouble["title"] == "Mail does not reach the mail store: 5 of the last 5 recipients were not accepted"
+        assert "No user database" in trouble["details"][0]
+
+
+async def test_the_time_of_the_last_delivery_outlasts_a_restart(tmp_path: Path) -> None:
+    async with Sink() as relay:
+        async with watched(tmp_path, RouteSettings("*", relay.url)) as node:
+            await node.send(["bob@example.net"])
+            await node.wait_count("delivered", 1)
+            saved = {relay.url: node.daemon.mail.delivery.route_records.last_deliveries[relay.url]}
+        async with watched(tmp_path, RouteSettings("*", relay.url)) as node:
+            await until(lambda: node.daemon.mail.delivery.route_records.last_deliveries == saved)
 
 
 async def test_foreign_mail_in_the_default_maildirs_is_a_trouble_until_there_is_a_route(tmp_path: Path) -> None:

@@ -17,8 +17,6 @@ import pytest
 from smtpraft.admin import queue as routes
 from smtpraft.admin.client.api import ApiClient, HttpResponse
 from smtpraft.admin.client.exits import CommandError, Exit
-from smtpraft.admin.troubles import ageing
-from smtpraft.admin.troubles.ageing import AGED_MIN, OldMessage, QueueAgeing
 from smtpraft.cli import queue
 from smtpraft.cli.parser import build_parser
 from smtpraft.spool import SpoolClient, commands
@@ -27,7 +25,6 @@ from smtpraft.spool.records import Space
 from smtpraft.spool.types import DsnRequest, Envelope, MessageId, deferred, delivered, message_id, number_of
 from tests.integration.admin import fake_admin
 from tests.rig.parts.spool import AppliedSpool, Single
-from tests.rig.waiting import LIMIT_S
 
 HOUR_MS = 3_600_000
 MAIL = Envelope("shop@example.com", ("ann@example.org",))
@@ -210,23 +207,17 @@ async def test_an_age_counts_from_the_clock_of_the_node(operator: Operator, monk
 async def test_held_mail_neither_raises_nor_hides_an_alarm_about_age(
     operator: Operator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(ageing, "EXAMINED_MAX", AGED_MIN)
-    monkeypatch.setattr(ageing, "PAGE", 2)
     monkeypatch.setattr(reader, "LOOK_MESSAGES", 2)
     spool, client = operator.spool, operator.client
     operator.next_entry_at(-9 * HOUR_MS)
-    viruses = [spool.accept(VIRUS) for _ in range(AGED_MIN)]
+    viruses = [spool.accept(VIRUS) for _ in range(5)]
     assert await client.oldest_age_s() == 0
     operator.next_entry_at(-2 * HOUR_MS - 60_000)
-    for _ in range(AGED_MIN):
+    for _ in range(5):
         spool.accept(MAIL)
     operator.next_entry_at(0)
     spool.accept(MAIL)
     assert await client.oldest_age_s() // 3600 == 2
-    aged = await QueueAgeing(client, lambda message, _: OldMessage("", "", message.id)).current(
-        await client.oldest_age_s(), LIMIT_S
-    )
-    assert aged.messages == AGED_MIN
     await client.release(viruses[:1])
     assert await client.oldest_age_s() // 3600 == 9
 

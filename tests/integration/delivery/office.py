@@ -11,16 +11,16 @@ from types import SimpleNamespace
 from msgspec.structs import replace
 
 from smtpraft.admin.troubles import rules
-from smtpraft.admin.troubles.ageing import AGED_S, aged_mail
 from smtpraft.cluster.base.queries import NoArguments
 from smtpraft.config import Config, DeliverySettings, RouteSettings, SmtpSettings
 from smtpraft.control.document import DocumentState
 from smtpraft.delivery.routes import Routes, parse_destination
 from smtpraft.delivery.smtp.servers import Servers
 from smtpraft.node.monitoring.condition import OwnCondition
+from smtpraft.node.monitoring.last_deliveries import LastDeliveries
 from smtpraft.spool.types import RecipientState
 from tests.rig.certificates import Authority, context
-from tests.rig.parts.fake_queue import ME, FakeQueue
+from tests.rig.parts.fake_queue import FakeQueue
 from tests.rig.servers.smtp_server import OK, Sink
 
 KINDS = ("plain", "login", "send_as", "store", "mx")
@@ -62,6 +62,8 @@ class Office:
     kind: str
     refuse: object = lambda *_: OK
     delivery: object = None
+    restart: object = None
+    """A coroutine function. Only the queue and the data directory outlast it."""
     sink: Sink = None
     refusals: list = field(default_factory=list)
     """The time, sender and recipient of each."""
@@ -99,17 +101,21 @@ class Office:
         ]
 
     async def status(self):
-        queue = self.rig.queue
-        waiting = [x for x in queue.infos.values() if not x.held and queue.now_ms() - x.accepted_ms > AGED_S * 1000]
-        views = [(SimpleNamespace(id=x.id, sender=x.sender, last_reply=x.recipients[0].last_reply), x) for x in waiting]
-        aged = aged_mail(filter(None, (self.own.as_old(view, info.recipients[0].address) for view, info in views)))
-        conditions = {ME: await self.own.report(NoArguments())}
-        return rules.judge(rules.ClusterFacts(now=0, voters=[ME], has_quorum=True, conditions=conditions, aged=aged))
+        return await status_of([self])
+
+
+async def status_of(offices):
+    """Return the troubles of a cluster in which each office is a node."""
+    conditions = {}
+    for number, office in enumerate(offices, start=1):
+        await office.delivery.waiting.scan()
+        conditions[f"node-{number}"] = await office.own.report(NoArguments())
+    return rules.judge(rules.ClusterFacts(now=0, voters=list(conditions), has_quorum=True, conditions=conditions))
 
 
 @contextlib.asynccontextmanager
 async def office_of(rig, folder, kind, *, host="127.0.0.1", has_tls=False, domain="*", defer_replies=(), **settings):
-    """The retry schedule is the default one."""
+    """The retry schedule is the default one. With `mx`, `host` may have `{domain}`."""
     rig.queue = NotifyingQueue()
     office = Office(rig, kind)
     tls = context(Authority().issue("relay.example")) if has_tls or kind == "login" else None
@@ -124,24 +130,42 @@ async def office_of(rig, folder, kind, *, host="127.0.0.1", has_tls=False, domai
             "store": [replace(route, domain=STORE_DOMAIN), RouteSettings("*", "discard:")],
             "mx": [RouteSettings("*", "mx:")],
         }[kind]
-        async with rig.deliver(*routes, **{"retry_s": DeliverySettings().retry_s, **settings}) as delivery:
-            local = [STORE_DOMAIN] if kind == "store" else []
-            delivery.configure(delivery.settings, Routes(routes, local_domains=local), is_first=True)
-            delivery.origins.use([TRUSTED])
-            if kind == "mx":
-                delivery._queues._domains.servers = lambda _: Servers(parse_destination(url))
-            config = Config(smtp=SmtpSettings(local_domains=local), delivery=delivery.settings)
-            office.delivery = delivery
-            office.own = OwnCondition(
-                lambda: config,
-                delivery,
-                SimpleNamespace(unavailable=lambda _: {}),
-                **dict.fromkeys(("history_problem", "stall", "login_problem"), str),
-                broken_filters=dict,
-                not_ready=list,
-                wall_ahead_ms=int,
-                admin_address=lambda: ("", 0),
-                document=DocumentState,
-                on_outages=lambda _: None,
-            )
+        async with contextlib.AsyncExitStack() as running:
+
+            async def restart():
+                await running.aclose()
+                rig.queue._callbacks.clear()
+                await running.enter_async_context(_node(office, folder, url, routes, settings))
+
+            office.restart = restart
+            await restart()
             yield office
+
+
+@contextlib.asynccontextmanager
+async def _node(office, folder, url, routes, settings):
+    async with office.rig.deliver(*routes, **{"retry_s": DeliverySettings().retry_s, **settings}) as delivery:
+        local = [STORE_DOMAIN] if office.kind == "store" else []
+        delivery.configure(delivery.settings, Routes(routes, local_domains=local), is_first=True)
+        delivery.origins.use([TRUSTED])
+        if office.kind == "mx":
+            delivery._queues._domains.servers = lambda to: Servers(parse_destination(url.format(domain=to.host)))
+        config = Config(smtp=SmtpSettings(local_domains=local), delivery=delivery.settings)
+        office.delivery = delivery
+        office.own = OwnCondition(
+            lambda: config,
+            delivery,
+            SimpleNamespace(unavailable=lambda _: {}),
+            **dict.fromkeys(("history_problem", "stall", "login_problem"), str),
+            broken_filters=dict,
+            not_ready=list,
+            wall_ahead_ms=int,
+            admin_address=lambda: ("", 0),
+            document=DocumentState,
+            on_outages=lambda _: None,
+        )
+        saved = LastDeliveries(folder, delivery.route_records.last_deliveries)
+        await saved.load()
+        yield
+        await delivery.drain(1)
+        await saved.save()

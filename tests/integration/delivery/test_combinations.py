@@ -1,6 +1,7 @@
 """A server fails at each step, in each way, for each part of the mail, on each kind of route. Then it recovers.
 
-Three rules hold: nothing vanishes; a relay fails no mail in bulk, and one sender stops no other; "Healthy" is earned.
+Nothing vanishes. Other mail is tried when it is due. A relay that refuses all returns at most ten messages. "Healthy"
+is earned. docs/failures.md has the rules behind that.
 """
 
 from __future__ import annotations
@@ -59,7 +60,7 @@ def concerns(scope, recipient):
     ("kind", "step", "way", "scope"),
     [pytest.param(*case, marks=pytest.mark.slow if at % QUICK_EVERY else ()) for at, case in enumerate(CASES)],
 )
-async def test_the_three_rules_hold(rig, tmp_path, monkeypatch, kind, step, way, scope):
+async def test_the_rules_hold(rig, tmp_path, monkeypatch, kind, step, way, scope):
     reply, is_failing = unknown_reply(way, random.Random(f"{kind} {step} {way} {scope}")), True
 
     def refuse(stage, sender, recipient):
@@ -85,31 +86,38 @@ async def test_the_three_rules_hold(rig, tmp_path, monkeypatch, kind, step, way,
                 )
                 await asyncio.sleep(10)
                 if kind in RELAYS and way != "silence" and not concerns(scope, name):
-                    assert office.copies(info) == 1, "rule 2: other mail leaves within 10 s"
+                    assert office.copies(info) == 1, "other mail leaves within 10 s"
             await asyncio.sleep(1200 if way == "silence" else 0)
             status = await office.status()
             if scope == "all":
-                assert status.level == "critical", "rule 3: nothing has arrived"
-                assert way[1:] != "xx" or reply[-23:] in str(status.troubles[0].details), "rule 3: the reply is quoted"
+                assert status.level != "ok", "nothing has arrived"
+                assert way[1:] != "xx" or reply[-23:] in str(status.troubles[0].details), "the reply is quoted"
             elif scope == "message" and way != "silence":
-                assert status.level == "ok", "rule 3: one message is no trouble"
+                assert status.level == "ok", "one message is no trouble"
             await asyncio.sleep(1200)
+            if scope == "all" and len(office.failed()) < MESSAGES:
+                assert (await office.status()).level == "critical", "mail has been stuck for 15 minutes"
             if kind in RELAYS and scope != "all":
                 late = office.send("late@lan.example", "late.0")
                 await asyncio.sleep(10)
-                assert office.copies(late) == 1, "rule 2: a new sender's mail leaves within 10 s"
+                assert office.copies(late) == 1, "a new sender's mail leaves within 10 s"
 
             is_failing = False
             office.send("last@lan.example", "last.0")
             await rig.queue.wait_empty(6 * 3600)
             failed = office.failed()
             assert all(way == "5xx" and concerns(scope, info.recipients[0].address) for info in failed)
-            if kind in RELAYS and scope != "recipient":
-                assert len(failed) <= 5, "rule 2: no mail fails in bulk"
+            if kind in RELAYS and scope == "all":
+                assert len(failed) <= 10, "no mail fails in bulk"
             assert [office.copies(info) for info in office.sent] == [info not in failed for info in office.sent]
             for info in failed:
                 is_told = kind == "store" or office.copies(info, ACCOUNT if kind == "send_as" else info.sender)
                 was_refused = any(sender in ("", ACCOUNT) for _, sender, _ in office.refusals) and scope == "all"
                 is_kept = was_refused and any(each.is_own for each in rig.queue.outcomes if each.message == info.id)
-                assert is_told or is_kept, "rule 1: nothing vanishes"
-            assert (await office.status()).level == "ok", "rule 3: it is over"
+                assert is_told or is_kept, "nothing vanishes"
+            if len(failed) >= 5:  # they count until newer mail fills the window
+                await asyncio.sleep(360)
+                for number in range(30):
+                    office.send("last@lan.example", f"last.{number}")
+                await rig.queue.wait_empty()
+            assert (await office.status()).level == "ok", "it is over"

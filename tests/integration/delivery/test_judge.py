@@ -1,27 +1,27 @@
-"""What a relay's refusals do to other mail, and when they are a trouble. test_combinations.py has the general rules."""
+"""The four rules of docs/failures.md, sentence by sentence. test_days.py and test_combinations.py combine them."""
 
 from __future__ import annotations
 
 import asyncio
-import itertools
-import random
 
 import pytest
 from msgspec.structs import replace
 
-from smtpraft.config import RouteSettings
+from smtpraft.config import LimitSettings, RouteSettings
 from smtpraft.delivery.attempt import END_OF_DATA, MAIL, RCPT, Reply, answer_of
-from smtpraft.delivery.judge import REVIEW_STEP, ROW, Judge, Words, words_of
-from smtpraft.delivery.routes import Routes, parse_destination
+from smtpraft.delivery.judge.replies import Words, words_of
+from smtpraft.delivery.judge.troubles import REVIEW_ROUTES
+from smtpraft.delivery.routes import Routes
 from smtpraft.node.monitoring.condition import ROUTES_MAX
-from smtpraft.spool.types import Changes
+from smtpraft.node.monitoring.last_deliveries import FILE_NAME, LastDeliveries
 from tests.integration.delivery.office import STRANGER, TRUSTED, office_of
-from tests.rig.servers.smtp_server import DISCONNECT, OK
+from tests.rig.servers.smtp_server import HANG, OK
 
 pytestmark = pytest.mark.virtual_time
 
 SHOP, ANN = "shop@lan.example", "ann@lan.example"
 ODD = "554 5.7.44 Something new"
+QUOTA = "550 5.4.5 Daily sending limit exceeded"
 HOUR_S = 3600
 
 
@@ -38,105 +38,205 @@ async def send(office, senders, pause_s=0.1, **fields):
 @pytest.mark.parametrize(
     ("reply", "failed"),
     [
-        (ODD, 5),
+        (ODD, 4),
+        ("550 5.1.1 Relaying denied", 4),
+        ("550 5.1.2 No such domain", 10),
+        ("552 5.3.4 Too much", 12),
+        ("550 5.1.1 User unknown in relay recipient table", 12),
         ("550 5.2.251 Sender throttled due to continuous errors", 0),
         ("554 Message rejected: Sending paused for this account.", 0),
         ("550 5.7.1 Daily SMTP relay limit exceeded for customer.", 0),
         ("554 5.2.2 mailbox full; STOREDRV.Submission.Exception:QuotaExceededException", 0),
         ("550 5.4.6 Unusual sending activity detected", 0),
         ("550 5.1.10 Recipient not found", 12),
-        ("550 No such user here", 12),
-        ("552 Message too large", 12),
+        ("550 No such user here", 10),
+        ("552 Message too large", 10),
     ],
 )
-async def test_known_words_decide_at_the_first_reply(rig, tmp_path, reply, failed):
+async def test_the_words_decide_how_many_of_twelve_messages_a_relay_returns(rig, tmp_path, reply, failed):
     async with office_of(rig, tmp_path, "plain") as office:
         office.refuse = at_dot(reply, SHOP)
         await send(office, [SHOP] * 12)
         assert len(office.failed()) == failed
 
 
-async def test_a_refused_sender_is_tried_ever_more_rarely_and_with_new_mail_first(rig, tmp_path):
+async def level(office):
+    return (await office.status()).level
+
+
+def for_dead(reply):
+    return lambda stage, _, to: reply if stage == "rcpt" and to.startswith("to") else OK
+
+
+def route_to(office, routes):
+    office.delivery.configure(replace(office.delivery.settings, routes=routes), Routes(routes))
+
+
+@pytest.mark.parametrize("reply", [ODD, "550 5.4.1 Access denied", "550 5.1.1 Who?", "451 4.3.0 Not now"])
+async def test_good_mail_is_tried_at_once_behind_its_senders_refused_mail(rig, tmp_path, reply):
     async with office_of(rig, tmp_path, "plain") as office:
-        office.refuse = at_dot(ODD, SHOP)
-        await send(office, [SHOP] * 20)
-        await asyncio.sleep(HOUR_S)
-        times, _, recipients = zip(*office.refusals[5:], strict=True)
-        gaps = [later - earlier for earlier, later in itertools.pairwise(times)]
-        assert all(1 <= gap / pause <= 1.11 for gap, pause in zip(gaps, (60, 120, 240, 480, 900, 900), strict=False))
-        assert len(set(recipients)) == len(recipients) >= 7
-        office.refuse = at_dot(OK)
-        rig.queue.flush()
-        await rig.queue.wait_empty(5)
-
-
-async def test_a_burst_from_many_senders_costs_the_relay_few_refusals(rig, tmp_path):
-    async with office_of(rig, tmp_path, "plain") as office:
-        office.refuse = at_dot(ODD)
-        await send(office, [f"app{number % 20}@lan.example" for number in range(340)], 0)
-        await asyncio.sleep(120)
-        assert len(office.failed()) == 5
-        assert len(office.refusals) <= 66
-        office.refuse = at_dot(OK)
-        await rig.queue.wait_empty(300)
-
-
-@pytest.mark.parametrize("has_others", [True, False])
-async def test_mail_fails_after_a_day_only_if_the_route_takes_other_mail(rig, tmp_path, has_others):
-    async with office_of(rig, tmp_path, "plain", delay_notice_s=0) as office:
-        office.refuse = at_dot(ODD, SHOP)
-        await send(office, [SHOP] * 8 + [ANN] * has_others)
-        await asyncio.sleep(23.9 * HOUR_S)
-        title = "The relay refuses " + (f"the mail of {SHOP}" if has_others else "nearly all mail")
-        assert (len(office.failed()), (await office.status()).headline) == (5, f"{title}: 3 messages wait")
-        await asyncio.sleep(HOUR_S / 2)
-        assert [office.copies(info, SHOP) for info in office.failed()] == [1] * (8 if has_others else 5)
-
-
-async def test_one_dead_address_holds_its_senders_other_mail_only_until_the_next_probe(rig, tmp_path):
-    async with office_of(rig, tmp_path, "plain") as office:
-        office.refuse = lambda stage, _, to: f"550 5.4.1 <{to}>: Denied" if stage == "rcpt" and "gone" in to else OK
-        for _ in range(30):
-            office.send(SHOP, "gone", "far.example")
-            await asyncio.sleep(120)
+        office.refuse = for_dead(reply)
+        await send(office, [SHOP] * 40)
         good = office.send(SHOP, "good")
-        await asyncio.sleep(1)
-        assert "gone" not in rig.queue.infos[good.id].recipients[0].last_reply
-        await asyncio.sleep(16 * 60)
-        assert office.copies(good) == 1
+        await asyncio.sleep(0.1)
+        assert (len(office.refusals), office.copies(good)) == (40, 1)
 
 
-@pytest.mark.parametrize(("kind", "reply"), [("store", "450 4.1.1 Unverified"), ("plain", "450 4.1.2 No such domain")])
-async def test_ten_deferred_addresses_are_a_trouble(rig, tmp_path, kind, reply):
-    async with office_of(rig, tmp_path, kind) as office:
-        office.refuse = lambda stage, *_: reply if stage == "rcpt" else OK
-        await send(office, [SHOP] * 10, 120, domain="far.example")
-        assert (await office.status()).level == "warning"
-
-
-async def test_strangers_and_notifications_neither_count_in_a_row_nor_end_it(rig, tmp_path):
-    async with office_of(rig, tmp_path, "plain") as office:
-        office.refuse = lambda stage, sender, _: (
-            ODD if stage == "dot" and sender not in ("", "nice@else.example") else OK
-        )
-        await send(office, [f"spam{number}@else.example" for number in range(7)], client=STRANGER)
-        assert (len(office.failed()), (await office.status()).level) == (7, "warning")
-        for number in range(8):
-            await send(office, [f"app{number}@lan.example"])
-            await send(office, ["nice@else.example"], client=STRANGER)
-        assert len(office.failed()) == 7 + 5
-
-
-async def test_a_tag_makes_no_new_sender_and_a_new_route_ends_the_pause(rig, tmp_path):
-    async with office_of(rig, tmp_path, "plain") as office:
-        office.refuse = lambda stage, sender, _: ODD if stage == "dot" and sender.startswith("shop") else OK
-        await send(office, [sender for number in range(9) for sender in (f"shop+{number}@lan.example", ANN)])
-        assert len(office.failed()) == 5
-        route = RouteSettings("*", office.sink.url, send_as="relay@lan.example")
-        office.delivery.configure(replace(office.delivery.settings, routes=[route]), Routes([route]))
-        assert (await office.status()).level == "ok"
+@pytest.mark.parametrize("end", ["minute", "flush", "route"])
+async def test_words_for_the_account_pause_that_sender_with_all_its_tags(rig, tmp_path, end):
+    async with office_of(rig, tmp_path, "plain", retry_s=[1800]) as office:
+        office.refuse = lambda stage, sender, _: QUOTA if stage == "dot" and sender.startswith("shop") else OK
+        await send(office, [sender for number in range(3) for sender in (f"shop+{number}@lan.example", ANN)])
+        assert (len(office.refusals), len(office.sink.received), office.failed()) == (1, 3, [])
+        (trouble,) = (await office.status()).troubles
+        assert (trouble.level, trouble.details[0].endswith(QUOTA)) == ("warning", True)
+        assert trouble.title == f"Mail of {SHOP} does not leave by the relay: 3 messages wait"
+        office.refuse = at_dot(OK)
+        if end == "minute":
+            await asyncio.sleep(60)
+        elif end == "flush":
+            rig.queue.flush()
+        else:
+            route_to(office, [RouteSettings("*", office.sink.url, send_as="relay@lan.example")])
         await send(office, [SHOP], 1)
-        assert office.copies(office.sent[-1]) == 1
+        assert (office.copies(office.sent[-1]), await level(office)) == (1, "ok")
+
+
+async def test_each_delivery_allows_ten_more_returns(rig, tmp_path):
+    async with office_of(rig, tmp_path, "plain") as office:
+        office.refuse = for_dead("550 No such user")
+        await send(office, [SHOP] * 25)
+        for returned in (10, 20, 25):
+            await asyncio.sleep(2 * HOUR_S)
+            assert len(office.failed()) == returned
+            office.send(ANN, "good")
+
+
+@pytest.mark.parametrize(("reply", "failed"), [("550 5.1.1 Who?", 4), ("552 5.3.4 Too much", 12)])
+async def test_in_reply_to_mail_only_the_size_is_a_final_status(rig, tmp_path, reply, failed):
+    async with office_of(rig, tmp_path, "plain") as office:
+        office.refuse = lambda stage, sender, _: reply if stage == "mail" and sender else OK
+        await send(office, [SHOP] * 12)
+        assert len(office.failed()) == failed
+
+
+@pytest.mark.parametrize("kind", ["store", "mx"])
+async def test_only_a_relays_refusals_defer(rig, tmp_path, kind):
+    async with office_of(rig, tmp_path, kind) as office:
+        office.refuse = for_dead(ODD)
+        await send(office, [SHOP] * 12)
+        assert (len(office.failed()), await level(office)) == (12, "warning")
+
+
+async def test_strangers_neither_use_up_the_ten_returns_nor_renew_them(rig, tmp_path):
+    async with office_of(rig, tmp_path, "plain") as office:
+        office.refuse = for_dead(ODD)
+        await send(office, [f"spam{number}@else.example" for number in range(15)], client=STRANGER)
+        assert (len(office.failed()), await level(office)) == (15, "warning")
+        for _ in range(12):
+            for _ in range(3):
+                office.send("nice@else.example", "good", client=STRANGER)
+            await send(office, [SHOP])
+        await send(office, ["spam@else.example"], client=STRANGER)
+        assert len(office.failed()) == 15 + 10, "their mail waits while own mail does"
+
+
+@pytest.mark.parametrize(("dead", "good", "expected"), [(4, 0, "ok"), (5, 10, "warning"), (5, 11, "ok")])
+async def test_five_addresses_and_a_third_are_a_trouble_also_within_one_message(rig, tmp_path, dead, good, expected):
+    async with office_of(rig, tmp_path, "mx") as office:
+        office.refuse = for_dead("550 Your address is on a block list")
+        names = [f"to{number}" for number in range(dead)] + [f"good{number}" for number in range(good)]
+        rig.queue.put(SHOP, [f"{name}@far.example" for name in names], b"\r\nx\r\n", client_host=TRUSTED)
+        await rig.queue.wait_empty()
+        assert await level(office) == expected
+
+
+async def test_one_address_counts_once_and_fast_jobs_count_as_deliveries(rig, tmp_path):
+    async with office_of(rig, tmp_path, "plain") as office:
+        office.refuse = for_dead("451 4.3.0 Not now")
+        for number in range(20):
+            office.send(SHOP, f"to{number % 5}", "far.example")
+        for count, expected in ((10, "warning"), (1, "ok")):
+            rig.queue.commit([["good@far.example"]] * count)
+            await asyncio.sleep(1)
+            assert await level(office) == expected
+
+
+@pytest.mark.parametrize("end", ["delivered", "deleted", "held", "reassigned"])
+async def test_deferred_addresses_count_only_while_their_mail_waits_here(rig, tmp_path, end):
+    async with office_of(rig, tmp_path, "plain") as office:
+        office.refuse = at_dot("451 4.3.0 Not now")
+        await send(office, [SHOP] * 5, 2)
+        assert await level(office) == "warning"
+        office.refuse = at_dot(OK)
+        {
+            "delivered": lambda _: rig.queue.flush(),
+            "deleted": rig.queue.delete,
+            "held": rig.queue.operator_holds,
+            "reassigned": lambda info: rig.queue.move(info, "node-2"),
+        }[end](office.sent[0])
+        await asyncio.sleep(5)
+        assert await level(office) == "ok"
+
+
+@pytest.mark.parametrize(
+    ("kind", "client", "last"),
+    [("plain", TRUSTED, "critical"), ("plain", STRANGER, "warning"), ("store", STRANGER, "critical")],
+)
+async def test_five_stuck_messages_are_a_warning_and_then_critical_across_restarts(rig, tmp_path, kind, client, last):
+    async with office_of(rig, tmp_path, kind) as office:
+        office.refuse = at_dot("451 4.3.0 Not now")
+        await send(office, [SHOP] * 5, client=client)
+        for wait_s, expected in ((28, "ok"), (3, "warning"), (860, "warning"), (10, last)):
+            await office.restart()
+            await asyncio.sleep(wait_s)
+            assert await level(office) == expected
+        assert (await office.status()).troubles[0].details[0].endswith("451 4.3.0 Not now")
+        assert office.delivery.troubles.review(suspended={office.sink.url}) == []
+
+
+async def test_mail_from_before_the_last_delivery_is_not_stuck_after_a_restart_but_ages(rig, tmp_path):
+    async with office_of(rig, tmp_path, "plain") as office:
+        office.refuse = for_dead("451 4.3.0 Not now")
+        await send(office, [SHOP] * 5)
+        office.send(SHOP, "good")
+        await asyncio.sleep(HOUR_S - 60)
+        await office.restart()
+        assert await level(office) == "ok"
+        await asyncio.sleep(60)
+        assert [each.kind for each in (await office.status()).troubles] == ["ageing"]
+
+
+@pytest.mark.parametrize("content", [b"", b"\0" * 9, b'{"mx:": "x"}', b'{"\xff": 1}'])
+async def test_a_damaged_file_of_last_deliveries_is_replaced(tmp_path, content):
+    (tmp_path / FILE_NAME).write_bytes(content)
+    for times_ms in ({"mx:": 7}, {}):
+        file = LastDeliveries(tmp_path, times_ms)
+        await file.load()
+        await file.save()
+        assert times_ms == {"mx:": 7}
+
+
+async def test_one_routes_backlog_does_not_hide_a_silent_relay(rig, tmp_path):
+    async with office_of(rig, tmp_path, "plain", domain="near.example") as office:
+        office.refuse = lambda *_: HANG
+        for domain, count in (("far.example", 1100), ("near.example", 5), ("far.example", 100)):
+            await send(office, [SHOP] * count, 0, domain=domain)
+        await asyncio.sleep(31)
+        unrouted, silent = (await office.status()).troubles
+        assert unrouted.title == "Mail has no route: 1200 messages wait"
+        assert silent.title == "Mail does not leave by the relay: 5 messages wait"
+        assert "no reply yet" in silent.details[0]
+
+
+@pytest.mark.parametrize("has_lease", [True, False])
+async def test_mail_that_waits_for_a_rate_limit_or_a_lease_is_not_stuck(rig, tmp_path, has_lease):
+    async with office_of(rig, tmp_path, "plain", limits=[LimitSettings("*", messages_per_minute=1)]) as office:
+        rig.node.lease = has_lease
+        await send(office, [SHOP] * 10)
+        for _ in range(10):
+            await asyncio.sleep(11)
+            assert await level(office) == "ok"
 
 
 @pytest.mark.parametrize("end", ["delete", "operator_holds"])
@@ -144,29 +244,29 @@ async def test_one_message_is_a_trouble_after_fifteen_minutes_while_it_waits(rig
     async with office_of(rig, tmp_path, "plain") as office:
         office.refuse = at_dot("451 4.3.0 Not now")
         await send(office, [SHOP], 14 * 60)
-        assert (await office.status()).level == "ok"
+        assert await level(office) == "ok"
         await asyncio.sleep(61)
-        assert (await office.status()).headline == "Mail does not leave by the relay: 1 message waits"
+        assert (await office.status()).troubles[0].title == "Mail does not leave by the relay: 1 message waits"
         getattr(rig.queue, end)(office.sent[0])
-        assert (await office.status()).level == "ok"
+        assert await level(office) == "ok"
 
 
-async def test_refused_addresses_count_from_ten_and_are_forgotten_after_an_hour(rig, tmp_path):
+async def test_refused_addresses_count_from_ten_and_are_forgotten_after_a_day(rig, tmp_path):
     async with office_of(rig, tmp_path, "plain") as office:
         office.refuse = at_dot("550 5.1.1 Who?", SHOP)
         await send(office, [SHOP] * 9)
-        assert (await office.status()).level == "ok"
+        assert await level(office) == "ok"
         await send(office, [SHOP])
-        assert (await office.status()).level == "warning"
-        await asyncio.sleep(HOUR_S)
-        assert ((await office.status()).level, office.delivery.judge.is_watching) == ("ok", False)
+        assert await level(office) == "warning"
+        await asyncio.sleep(24 * HOUR_S)
+        assert await level(office) == "ok"
 
 
 async def test_greylisting_is_a_trouble_only_after_an_hour(rig, tmp_path):
     async with office_of(rig, tmp_path, "plain") as office:
         office.refuse = at_dot("450 4.2.0 Greylisted")
         await send(office, [SHOP] * 5, 600)
-        assert (await office.status()).level == "ok"
+        assert await level(office) == "ok"
         await asyncio.sleep(HOUR_S)
         assert (await office.status()).headline.startswith("The queue ages")
 
@@ -183,110 +283,26 @@ async def test_the_commonest_reason_is_quoted(rig, tmp_path):
     async with office_of(rig, tmp_path, "plain") as office:
         office.refuse = lambda stage, *_: next(replies) if stage == "dot" else OK
         await send(office, [SHOP] * 5)
-        assert (await office.status()).troubles[0].details[0].endswith("451 4.3.0 Disk 0 is gone")
+        assert (await office.status()).troubles[0].details[0].endswith("451 4.3.0 Disk 2 is gone")
         office.refuse = at_dot("451 4.3.0 Disk 9 is gone")
         await asyncio.sleep(70)
-        assert (await office.status()).troubles[0].details[0].endswith("Disk 0 is gone"), "an alert keeps its labels"
-
-
-class Visits:
-    """No destination is suspended. A review asks that once for each failure."""
-
-    count = 0
-
-    def __contains__(self, name):
-        self.count += 1
-        return False
-
-
-def judge_of(rig, count):
-    """Return a judge of `count` routes, a function that defers a message on one of them, and a row of messages."""
-    routes = Routes([RouteSettings(f"d{number}.example", f"smtp://h{number}.example") for number in range(count)])
-    judge, answer = Judge(rig.queue.now_ms, lambda _: True, random.Random(1)), answer_of(Reply(451, "No"), END_OF_DATA)
-    judge.configure(routes, 60)
-
-    def defer(info, number):
-        judge.concluded(routes.destinations[number], info, [(info.recipients[0], answer)], 0)
-
-    return judge, defer, [rig.queue.accept(["u@d0.example"], b"x", sender=SHOP, silent=True) for _ in range(ROW)]
-
-
-async def test_thousands_of_failing_routes_are_reviewed_in_steps_and_none_is_left_out(rig):
-    judge, defer, infos = judge_of(rig, 3000)
-    for number, info in itertools.product(range(3000), infos):
-        defer(replace(info, id=f"{info.id}.{number}"), number)
-    steps = 3000 * 2 * ROW // REVIEW_STEP
-    for _ in range(steps):
-        troubles = judge.troubles(visits := Visits())
-        assert 0 < visits.count <= REVIEW_STEP
-    assert [each.route.host for each in troubles] == [f"h{number}.example" for number in range(3000)]
-    judge.follow(Changes(0, deleted=tuple(f"{info.id}.{number}" for number in range(3000 - 1) for info in infos)))
-    for _ in range(steps):
-        troubles = judge.troubles()
-    assert [(each.route.host, each.waiting) for each in troubles] == [("h2999.example", ROW)]
+        assert (await office.status()).troubles[0].details[0].endswith("Disk 2 is gone"), "an alert keeps its labels"
 
 
 @pytest.mark.parametrize("refusing", [1, ROUTES_MAX + 1])
-async def test_all_failing_routes_are_counted_and_those_that_defer_hide_none_that_refuses(rig, tmp_path, refusing):
+async def test_many_failing_routes_are_reviewed_in_steps_and_all_are_counted(rig, tmp_path, refusing):
     async with office_of(rig, tmp_path, "plain") as office:
-        infos = [rig.queue.put(SHOP, ["u@d0.example"], b"x", client_host=TRUSTED, held=True) for _ in range(ROW)]
-        for number, code in enumerate([451] * 2 * ROUTES_MAX + [554] * refusing):
-            route, answer = parse_destination(f"smtp://h{number}.example"), answer_of(Reply(code, "No"), END_OF_DATA)
-            for info in infos:
-                office.delivery.judge.concluded(route, info, [(info.recipients[0], answer)], 0)
-        office.delivery.judge.review()
+        codes = [451] * 2 * ROUTES_MAX + [554] * refusing
+        route_to(office, [RouteSettings(f"d{at}.example", f"smtp://h{at}.example") for at in range(len(codes))])
+        info = rig.queue.put(SHOP, [f"u{at}@d0.example" for at in range(5)], b"x", client_host=TRUSTED, held=True)
+        for route, code in zip(office.delivery.routes.destinations, codes, strict=True):
+            answered = [(each, answer_of(Reply(code, "No"), END_OF_DATA)) for each in info.recipients]
+            office.delivery.deferrals.concluded(route, info, answered, rig.queue.now_ms())
+        for reviewed in range(REVIEW_ROUTES, len(codes), REVIEW_ROUTES):
+            assert len(office.delivery.troubles.review()) == reviewed
         routes = office.own.failing_routes()
-        listed = [(each.cause, each.stops_own_mail) for each in routes.listed]
-        assert listed == [("other", True)] * ROUTES_MAX + [("", True)] * min(refusing, ROUTES_MAX)
-        assert routes.counts == {("other", True): 2 * ROUTES_MAX, ("", True): refusing}
-
-
-@pytest.mark.parametrize("end", ["done", "held", "deleted", "moved_away"])
-async def test_mail_that_has_left_counts_only_where_it_has_failed_since(rig, end):
-    judge, defer, infos = judge_of(rig, 2)
-    for number in range(2):
-        judge.follow(Changes(0, **{end: tuple(info.id for info in infos)}))
-        for info in infos:
-            defer(info, number)
-    assert [(each.route.host, each.waiting) for each in judge.troubles()] == [("h1.example", ROW)]
-    judge.follow(Changes(0, resync=True))
-    assert judge.troubles() == []
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("kind", ["plain", "mx"])
-async def test_an_ordinary_day_is_healthy_throughout(rig, tmp_path, kind):
-    rng, seen = random.Random(74), set()
-
-    def refuse(stage, sender, recipient):
-        name, _, domain = (recipient or "").partition("@")
-        is_new = (sender, recipient) not in seen
-        if stage != "rcpt":
-            return "550 5.7.1 This looks like spam" if stage == "dot" and name == "forwarded" else OK
-        seen.add((sender, recipient))
-        if domain.startswith("dead"):
-            return DISCONNECT if kind == "mx" else "450 4.1.2 Domain not found"
-        if name.startswith(("typo", "forged", "noreply")):
-            return "550 5.1.1 No such address"
-        return "452 4.2.2 Over quota" if name == "full" else "451 4.7.1 Greylisted" if is_new and "grey" in name else OK
-
-    async with office_of(rig, tmp_path, kind) as office:
-        office.refuse = refuse
-        for minute in range(0, 24 * 60, 4):
-            number, chance = len(office.sent), rng.random()
-            if minute % 600 == 200:
-                for more in range(6):
-                    office.send("noreply@lan.example", f"typo{number + more}")
-            elif chance < 0.1:
-                office.send(f"forged{number}@dead{number}.example", "forwarded", "large.example", STRANGER)
-            elif chance < 0.25:
-                office.send(
-                    SHOP, *rng.choice([("full", "large.example"), (number, "dead1.example"), (number, "dead2.example")])
-                )
-            else:
-                office.send(rng.choice((ANN, "noreply@lan.example")), f"{'grey' if chance < 0.45 else 'to'}{number}")
-            await asyncio.sleep(240)
-            assert (await office.status()).troubles == [], minute
+        assert [each.cause for each in routes.listed] == ["other"] * ROUTES_MAX + [""] * min(refusing, ROUTES_MAX)
+        assert routes.counts == {("other", False): 2 * ROUTES_MAX, ("", False): refusing}
 
 
 @pytest.mark.parametrize(

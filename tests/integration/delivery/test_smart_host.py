@@ -218,7 +218,8 @@ async def test_a_used_up_quota_slows_the_mail_until_it_is_renewed(signing: Deliv
     async with smart_host(rule) as sink, rig.deliver(with_login(sink, tmp_path), retry_s=[60]) as delivery:
         rig.queue.commit([[FAR]] * 100)
         await rig.queue.wait(lambda: len(rig.queue.outcomes) >= 100, 3600)
-        (trouble,) = delivery.judge.troubles()
+        await delivery.waiting.scan()
+        (trouble,) = delivery.troubles.review()
         assert (trouble.answer.concern, trouble.waiting) == (Concern.ACCOUNT, 80)
         assert len(refused) < 20, "most of the mail is deferred without being sent"
         quota = 100

@@ -8,7 +8,6 @@ from typing import Final
 
 import pytest
 
-from smtpraft.admin.troubles.ageing import AgedMail
 from smtpraft.admin.troubles.backups import BackupFacts, LastRun
 from smtpraft.admin.troubles.condition import FilterFailure, NodeCondition, NoWayOut, RefusingRoute, ServerOutage
 from smtpraft.admin.troubles.losses import FailedMail, Losses
@@ -45,9 +44,11 @@ EVERYTHING_WRONG: Final = ClusterFacts(
             refusing=[
                 *(RefusingRoute(kind, "route", "why", 5) for kind in ("store", "relay", "mx")),
                 *(RefusingRoute(kind, "slow", "why", 0, waiting=5, cause="other") for kind in ("store", "relay", "mx")),
+                RefusingRoute("mx", "half", "why", 1, failed_recipients=5, delivered_recipients=5),
                 RefusingRoute("relay", "one", "why", 5, only_sender="shop@example.org"),
                 RefusingRoute("relay", "no route", "why", 0, waiting=1, cause="no-route"),
             ],
+            aged_messages=5,
             login_problem="why",
             stray_domains=["example.net"],
             loop_percent=99,
@@ -69,7 +70,6 @@ EVERYTHING_WRONG: Final = ClusterFacts(
     suspended={"example.net": "why"},
     poison=1,
     losses=Losses(*[FailedMail(1)] * len(Losses._fields)),
-    aged=AgedMail(5),
     service=ServiceFacts(
         grows_by_invitation=True,
         awaits_old_cluster=True,

@@ -8,7 +8,6 @@ import msgspec
 import pytest
 
 from smtpraft.admin.troubles import condition
-from smtpraft.admin.troubles.ageing import AgedMail, OldMessage, aged_mail
 from smtpraft.admin.troubles.condition import FilterFailure, NodeCondition, NoWayOut, ServerOutage, cut
 from smtpraft.admin.troubles.losses import LOSS_S, current_losses
 from smtpraft.admin.troubles.readiness import CHECKS
@@ -228,13 +227,11 @@ def test_a_broken_filter_is_one_trouble_with_its_reason() -> None:
     assert trouble.details == ["f, from a: cannot connect"]
 
 
-def test_the_foreign_domain_with_most_old_mail_does_not_count() -> None:
-    large = [OldMessage("large.example", "too fast", str(number)) for number in range(500)]
-    dead = [OldMessage(f"{number}.example", "timed out", f"{number}.example") for number in range(5)]
-    assert aged_mail(large + dead[:4] * 24) == AgedMail()
-    assert aged_mail(large + dead[:4] * 25) == AgedMail(100, "timed out")
-    assert aged_mail(large + dead * 200) == AgedMail(1000, "timed out")
-    assert aged_mail(message._replace(foreign_domain="") for message in large) == AgedMail(500, "too fast")
+@pytest.mark.parametrize(("count", "details"), [(1, []), (2, [["The most frequent reply: 451 busy"]])])
+def test_the_aged_mail_of_all_nodes_adds_up(count: int, details: list[list[str]]) -> None:
+    conditions = {"a": NodeCondition(aged_messages=count), "b": NodeCondition(aged_messages=3, aged_reply="451 busy")}
+    found = judge(ClusterFacts(now=0, voters=["a", "b"], has_quorum=True, conditions=conditions))
+    assert [each.details for each in found.troubles] == details
 
 
 def test_a_filter_has_failed_until_a_window_passes_without_a_failure() -> None:

@@ -1,0 +1,112 @@
+"""Decides whose fault a broken session is: an address's, a sender's, a server's or the destination's. No I/O.
+
+One failure affects only its own message. Three in a row are a pattern: docs/failures.md, "Broken sessions".
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Final, NamedTuple
+
+from smtpraft.delivery.attempt import MAIL, RCPT, Answer, Concern
+from smtpraft.delivery.smtp.course import Course
+from smtpraft.delivery.smtp.session import Server
+from smtpraft.runtime.cache import put_bounded
+from smtpraft.spool.types import MessageInfo
+
+BROKEN_IN_A_ROW: Final = 3
+IDS_MAX: Final = 100  # for each destination
+
+
+class Failure(NamedTuple):
+    """The failure of one message at one server."""
+
+    message_id: str
+    sender: str
+    recipient: str
+    answer: Answer
+    server: Server
+
+
+def concern_of_all(failures: Sequence[Failure]) -> Concern:
+    """Return the narrowest scope that explains all `failures`, which are of different messages and came in a row."""
+    if len(failures) < BROKEN_IN_A_ROW:
+        return Concern.MESSAGE
+    at_mail = [(each.sender, each.answer) for each in failures if each.answer.command == MAIL]
+    # RFC 3463 §3.4: X.3.Z is about the mail system.
+    if any(not it.code or (it.status[1:4] == ".3." and not (who and who in it.text)) for who, it in at_mail):
+        return Concern.SERVER
+    if len(at_mail) == len(failures):
+        return Concern.SENDER if len({failure.sender for failure in failures}) == 1 else Concern.SERVER
+    if len({failure.recipient for failure in failures}) == 1:
+        return Concern.RECIPIENT
+    if all(failure.answer.command == RCPT and not failure.answer.code for failure in failures):
+        return Concern.SERVER
+    # By domain, because a mailing list has another sender address for each recipient.
+    domains = {failure.sender.rpartition("@")[2].lower() for failure in failures}
+    return Concern.SENDER if len(domains) == 1 else Concern.SERVER
+
+
+class Evidence:
+    """The failures of one destination's servers since a transaction ended normally. The caller passes the time."""
+
+    def __init__(self, pause_s: Callable[[], float]) -> None:
+        """`pause_s` returns the time between probes for a refused sender, or for other servers that were all down."""
+        self._pause_s = pause_s
+        self.unanswered: dict[str, Failure] = {}
+        """The messages whose retry got no reply to its final dot. Their next attempt begins at another server."""
+        self.detours_paused_until = 0.0
+        self.clear()
+
+    def clear(self) -> None:
+        """Record that a transaction ended normally."""
+        self._broken: list[Failure] = []
+        self._passed_on: list[Failure] = []
+        self._sender_paused_until, self.has_failures = 0.0, False
+
+    def end_pauses(self) -> None:
+        """Allow all probes at once."""
+        self._sender_paused_until = self.detours_paused_until = 0.0
+
+    def found_no_other(self, now: float) -> None:
+        """Record that a detour reached no server."""
+        self.detours_paused_until = now + self._pause_s()
+
+    def refusal_of(self, sender: str, now: float) -> Answer | None:
+        """Return the answer to defer the mail of `sender` with, if it should not be offered now."""
+        return (
+            self._broken[-1].answer if now < self._sender_paused_until and self._broken[-1].sender == sender else None
+        )
+
+    def ended(
+        self, info: MessageInfo, course: Course, now: float, *, is_down: bool, is_own_at_relay: bool
+    ) -> tuple[Concern | None, bool]:
+        """Return the scope of an attempt's failure, or None if it ended normally; and whether to try its server last.
+
+        `is_own_at_relay`: a user or a trusted client sends by a relay. One such sender never marks the relay as down.
+        """
+        if course.first is None:
+            return None, False
+        server, recipient, answer = course.first
+        failure = Failure(info.id, info.sender_for(recipient), recipient.address, answer, server)
+        is_silent = course.unanswered is not None and not course.asked
+        if is_silent and recipient.attempts:
+            put_bounded(self.unanswered, info.id, failure._replace(answer=course.unanswered or answer), IDS_MAX)
+        if course.taken_at and server not in course.taken_at and not is_down:
+            same_server = [each for each in self._passed_on if each.server == server]
+            self.clear()
+            self._passed_on = self._with(same_server, failure)
+            return Concern.MESSAGE, concern_of_all(self._passed_on) is Concern.SERVER
+        if course.served:
+            return None, False
+        self._broken = broken = self._with(self._broken, failure)
+        concern = concern_of_all(broken)
+        is_alone = is_own_at_relay and len({each.sender for each in broken}) == 1
+        is_paused = concern is Concern.SENDER and all(each.answer.command == MAIL for each in broken)
+        self._sender_paused_until = now + self._pause_s() if is_paused else 0.0
+        is_broken = concern is Concern.SERVER
+        return Concern.SITE if is_broken and not is_alone else concern, is_broken and is_silent
+
+    def _with(self, failures: list[Failure], failure: Failure) -> list[Failure]:
+        self.has_failures = True
+        return [*(each for each in failures if each.message_id != failure.message_id), failure][-BROKEN_IN_A_ROW:]

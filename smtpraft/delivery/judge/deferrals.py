@@ -1,0 +1,93 @@
+"""Decides which mail is deferred although no server has asked for that. No I/O.
+
+Rule 1: all mail is tried when it is due. Only known words for the account pause a sender, for at most a minute.
+
+Rule 2: a relay may return ten messages between two deliveries. Further `5xx` replies defer. While rule 3 holds, so does
+every `5xx` without recipient words. A final status always returns the message.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from smtpraft.delivery.attempt import Answer, Concern, Verdict, as_deferral, deferred
+from smtpraft.delivery.judge.records import Answers, RouteRecords
+from smtpraft.delivery.judge.replies import LOGIN_NEEDED, NOT_TRIED, has_account_words, has_recipient_words, is_listed
+from smtpraft.delivery.routes import Destination
+from smtpraft.spool.types import MessageInfo, Recipient
+
+PAUSE_S_MAX: Final = 60
+RETURNS_MAX: Final = 10
+
+
+class Deferrals:
+    """Applies rules 1 and 2 to a node's attempts."""
+
+    def __init__(self, records: RouteRecords, first_retry_s: float) -> None:
+        self._records = records
+        self.first_retry_s = first_retry_s
+        self._flushed_ms = 0
+        self._paused_until_ms = 0  # the end of the last pause
+        self.has_pauses = False
+        """False if `paused` would return None for every message."""
+
+    def heard(self, destination: Destination, answer: Answer) -> Answer:
+        """Return a server's refusal as a deferral if it concerns our account or login, or the route lists it."""
+        if answer.code < 400:
+            return answer
+        is_final = answer.verdict is Verdict.FAILED
+        is_account = has_account_words(answer, destination, is_relay=self._records.is_relay(destination))
+        if is_account and (is_final or answer.concern is not Concern.SESSION):
+            return as_deferral(answer)._replace(concern=Concern.ACCOUNT)
+        needs_login = destination.login is not None and answer.code == LOGIN_NEEDED
+        if is_final and (needs_login or is_listed(answer, destination.defer_replies)):
+            return as_deferral(answer)
+        return answer
+
+    def concluded(
+        self, destination: Destination, info: MessageInfo, answered: Answers, began_ms: int
+    ) -> list[tuple[Recipient, Answer]]:
+        """Record the failures of an attempt, after its deliveries. Return its answers as they are to be reported."""
+        self._records.failed(destination, info, answered, began_ms)
+        judged = [
+            (recipient, as_deferral(answer) if self._defers(destination, answer) else answer)
+            for recipient, answer in answered
+        ]
+        self._records.returned(destination, info, judged)
+        if any(answer.concern is Concern.ACCOUNT for _, answer in answered):
+            self.has_pauses = True
+            self._paused_until_ms = self._records.now_ms() + self._pause_ms
+        return judged
+
+    # --- Rule 1
+
+    def paused(self, destination: Destination, info: MessageInfo) -> Answer | None:
+        """Return the answer to defer a due message with, or None if it is to be tried."""
+        now_ms = self._records.now_ms()
+        self.has_pauses = now_ms < self._paused_until_ms
+        refusal = self._records.of(destination).refused_senders.get(self._records.sender_of(info))
+        if refusal is None or refusal.at_ms <= self._flushed_ms or now_ms >= refusal.at_ms + self._pause_ms:
+            return None
+        answer = refusal.answer  # its text is left out, because it may name another message's recipient
+        return deferred(answer.status, f"{NOT_TRIED} with {answer.code}, for our quota or account")
+
+    def end_pauses(self) -> None:
+        """Let all due mail be tried, because an operator has asked for a retry."""
+        self._flushed_ms = self._records.now_ms()
+
+    @property
+    def _pause_ms(self) -> int:
+        return round(1000 * min(self.first_retry_s, PAUSE_S_MAX))
+
+    # --- Rule 2
+
+    def _defers(self, destination: Destination, answer: Answer) -> bool:
+        """True if a refusal is to wait. Only own mail decides that, so strangers cannot make a relay's queue grow."""
+        if not self._records.is_in_doubt(destination, answer):
+            return False
+        record = self._records.of(destination)
+        if len(record.returned_in_doubt) >= RETURNS_MAX:
+            return True
+        if has_recipient_words(answer, is_relay=True):
+            return False
+        return record.share.window(self._records.now_ms()).is_failing_own_mail

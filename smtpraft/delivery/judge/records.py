@@ -1,0 +1,158 @@
+"""Records what this node's attempts have shown of each route. The rules read these facts. No I/O.
+
+Notifications never count: a relay may take them and nothing else, and those to forged senders always fail.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
+
+from smtpraft.delivery.attempt import Answer, Concern, Verdict
+from smtpraft.delivery.judge.replies import has_final_status, has_recipient_words, is_untried
+from smtpraft.delivery.judge.share import FailedAddress, Share
+from smtpraft.delivery.loops import is_loop
+from smtpraft.delivery.routes import MX, NO_ROUTE, Destination, Routes
+from smtpraft.protocols.mail.mailbox import TAG_DELIMITER, without_tag
+from smtpraft.runtime.cache import put_bounded
+from smtpraft.spool.types import MessageId, MessageInfo, Recipient
+
+REMEMBERED_MAX: Final = 2000  # returned messages, and refused senders, for each route
+STRANGERS: Final = "<strangers>"  # all of them are one sender
+
+Answers = Sequence[tuple[Recipient, Answer]]
+
+
+class DatedAnswer(NamedTuple):
+    """A server's answer, and when it came."""
+
+    answer: Answer
+    at_ms: int
+
+
+@dataclass(slots=True)
+class RouteRecord:
+    """The facts of one route. Its dictionaries have their newest entries last."""
+
+    key: str
+    """Its key in `RouteRecords.last_deliveries`."""
+    share: Share = field(default_factory=Share)
+    returned: dict[MessageId, DatedAnswer] = field(default_factory=dict)
+    """The messages that were returned since the last delivery."""
+    returned_in_doubt: dict[MessageId, DatedAnswer] = field(default_factory=dict)
+    """Rule 2's ten: own messages that a relay has returned without a final status, since it last took own mail."""
+    refused_senders: dict[str, DatedAnswer] = field(default_factory=dict)
+    """The last words for the account that each sender has got since its last delivery."""
+    takes_other_senders: bool = False
+    """True if the route has delivered mail since `refused_senders` last got a new sender."""
+
+
+class RouteRecords:
+    """The records of a node's routes."""
+
+    def __init__(self, routes: Routes, now_ms: Callable[[], int], is_own: Callable[[MessageInfo], bool]) -> None:
+        """`is_own` returns True for mail of a user or a trusted client."""
+        self.now_ms = now_ms
+        self.is_own = is_own
+        self.by_route: dict[Destination, RouteRecord] = {}
+        self.last_deliveries: dict[str, int] = {}
+        """The cluster time of each route's last delivery. The node saves only this across a restart."""
+        self.configure(routes)
+
+    def configure(self, routes: Routes) -> None:
+        """Forget the routes that have changed."""
+        self._routes = routes
+        self._known = {*map(route_of, routes.destinations), NO_ROUTE}
+        self.by_route = {route: record for route, record in self.by_route.items() if route in self._known}
+
+    def of(self, destination: Destination) -> RouteRecord:
+        """Return the record of a destination's route."""
+        route = route_of(destination)
+        record = self.by_route.get(route)
+        if record is None:
+            record = RouteRecord(f"{route} {route.send_as}".rstrip())
+            if route in self._known:  # an attempt may outlast its route
+                self.by_route[route] = record
+        return record
+
+    def is_relay(self, destination: Destination) -> bool:
+        """True for a server that passes mail on: neither a mail store nor `mx:`."""
+        return destination in self._routes.relays
+
+    def delivered_ms(self, destination: Destination) -> int:
+        """Return the time of the route's last delivery, or 0 if none is known."""
+        return self.last_deliveries.get(self.of(destination).key, 0)
+
+    def sender_of(self, info: MessageInfo) -> str:
+        """Return the sender that a message counts for, "" for a notification. A tag often differs for each message."""
+        if not info.sender:
+            return ""
+        return without_tag(info.sender.lower(), TAG_DELIMITER) if self.is_own(info) else STRANGERS
+
+    def delivered(
+        self,
+        destination: Destination,
+        sender: str,
+        addresses: Sequence[str],
+        seconds: float,
+        message: Callable[[], MessageInfo],
+    ) -> None:
+        """Record the deliveries of an attempt of `seconds`. `message` is dear for a fast job, and rarely called."""
+        if not sender:
+            return
+        record = self.of(destination)
+        now_ms = self.last_deliveries[record.key] = self.now_ms()
+        record.share.delivered(addresses, now_ms - int(seconds * 1000))
+        record.returned.clear()
+        if record.returned_in_doubt and self.is_own(message()):
+            record.returned_in_doubt.clear()
+        if record.refused_senders:
+            record.refused_senders.pop(self.sender_of(message()), None)
+            record.takes_other_senders = True
+
+    def failed(self, destination: Destination, info: MessageInfo, answered: Answers, began_ms: int) -> None:
+        """Record the refusals and deferrals of an attempt, as the server gave them."""
+        if not info.sender or destination is NO_ROUTE:
+            return
+        record, now_ms = self.of(destination), self.now_ms()
+        for recipient, answer in answered:
+            if answer.verdict is Verdict.DELIVERED or is_untried(answer) or is_loop(answer):
+                continue
+            if not recipient.attempts and not has_recipient_words(answer, is_relay=self.is_relay(destination)):
+                record.share.failed(recipient.address, FailedAddress(answer, began_ms, self.is_own(info), now_ms))
+            if answer.concern is Concern.ACCOUNT:
+                sender = self.sender_of(info)
+                if sender not in record.refused_senders:
+                    record.takes_other_senders = False
+                put_bounded(record.refused_senders, sender, DatedAnswer(answer, now_ms), REMEMBERED_MAX)
+
+    def returned(self, destination: Destination, info: MessageInfo, answered: Answers) -> None:
+        """Record the refusals of an attempt that rule 2 has left final."""
+        if not info.sender:
+            return
+        record, now_ms = self.of(destination), self.now_ms()
+        for recipient, answer in answered:
+            if answer.verdict is not Verdict.FAILED or is_loop(answer):
+                continue
+            record.share.note_waiting(recipient.address, None)
+            put_bounded(record.returned, info.id, DatedAnswer(answer, now_ms), REMEMBERED_MAX)
+            if self.is_in_doubt(destination, answer) and self.is_own(info):
+                record.returned_in_doubt[info.id] = DatedAnswer(answer, now_ms)
+
+    def is_in_doubt(self, destination: Destination, answer: Answer) -> bool:
+        """True for a relay's `5xx` without a final status: the relay may be refusing all mail with it."""
+        is_refusal = answer.verdict is Verdict.FAILED and answer.code >= 500
+        return is_refusal and self.is_relay(destination) and not has_final_status(answer)
+
+    def lookup_deferred(self, address: str, answer: Answer) -> None:
+        """Record that a mail store could not say whether it has a mailbox. That mail waits at its sender."""
+        store = self._routes.find(address)
+        if store is not None and not has_recipient_words(answer, is_relay=self.is_relay(store)):
+            failure = FailedAddress(answer, self.now_ms(), is_own=False, seen_waiting_ms=None)
+            self.of(store).share.failed(address, failure)
+
+
+def route_of(destination: Destination) -> Destination:
+    """Return the route that a destination counts for."""
+    return MX if destination.mx else destination

@@ -1,0 +1,87 @@
+"""Says what a reply is about. Its digits alone do not tell, and no list of words is complete. No state."""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Sequence
+from typing import Final
+
+from smtpraft.delivery.attempt import DATA, END_OF_DATA, MAIL, Answer, Concern
+from smtpraft.delivery.routes import Destination
+from smtpraft.delivery.smtp import providers
+
+LOGIN_NEEDED: Final = 530  # RFC 4954 §6
+NOT_TRIED: Final = "not tried, because the relay has refused this sender's other mail"
+
+
+class Words(enum.Enum):
+    """What a reply is known to be about."""
+
+    ACCOUNT = enum.auto()
+    ADDRESS = enum.auto()
+    SIZE = enum.auto()
+    LATER = enum.auto()
+    """Greylisting, or a mailbox that is full for now."""
+    SENDER = enum.auto()
+    UNKNOWN = enum.auto()
+
+
+def words_of(answer: Answer) -> Words:
+    """Return what a failure is about, by its status and words alone."""
+    text = answer.text
+    may_be_address = answer.command != MAIL and not providers.RELAYING_DENIED.search(text)
+    if answer.concern is Concern.ACCOUNT:
+        return Words.ACCOUNT
+    if may_be_address and answer.status in providers.ADDRESS_STATUSES:
+        return Words.ADDRESS
+    if answer.code < 500 and (answer.status == providers.FULL_STATUS or providers.LATER.search(text)):
+        return Words.LATER
+    if answer.status == providers.SIZE_STATUS or providers.SIZE.search(text):
+        return Words.SIZE
+    if providers.SENDER.search(text):
+        return Words.SENDER
+    return Words.ADDRESS if may_be_address and providers.ADDRESS.search(text) else Words.UNKNOWN
+
+
+def has_recipient_words(answer: Answer, *, is_relay: bool) -> bool:
+    """True if a failure is known to be about a wrong address, a size, a full mailbox or greylisting."""
+    if words_of(answer) in (Words.ADDRESS, Words.SIZE, Words.LATER):
+        return True
+    # Relays use the vague statuses for all mail that they do not take. So do block lists with a bare 550 (5.0.0).
+    return not is_relay and answer.status != "5.0.0" and refuses_address(answer)
+
+
+def has_account_words(answer: Answer, destination: Destination, *, is_relay: bool) -> bool:
+    """True if a reply is known to be about our account or its quota."""
+    return (is_relay or destination.login is not None) and providers.ACCOUNT.search(answer.text) is not None
+
+
+def has_final_status(answer: Answer) -> bool:
+    """True if a refusal leaves no doubt that a retry would fail too."""
+    return answer.status in providers.FINAL_STATUSES and words_of(answer) in (Words.ADDRESS, Words.SIZE)
+
+
+def refuses_address(answer: Answer) -> bool:
+    """True if a failure says that the recipient's address takes no mail, if only by a vague status."""
+    if (words := words_of(answer)) is not Words.UNKNOWN or providers.RELAYING.search(answer.text):
+        return words is Words.ADDRESS
+    return answer.status in providers.VAGUE_ADDRESS and answer.command not in (MAIL, DATA, END_OF_DATA)
+
+
+def is_untried(answer: Answer) -> bool:
+    """True if the mail was deferred without an attempt, because its sender is paused."""
+    return not answer.code and answer.text.startswith(NOT_TRIED)
+
+
+def is_listed(answer: Answer, entries: Sequence[str]) -> bool:
+    """True if the reply begins with an entry such as `550 5.4.6` or `5.4.6`, or has one such as `limit` anywhere."""
+    if not entries:
+        return False
+    reply = " ".join(f"{answer.code} {answer.text}".lower().split())
+    starts = (
+        each
+        for text in (reply, reply[4:])
+        for each in entries
+        if text.startswith(each) and not text[len(each) :][:1].isdigit()
+    )
+    return any(starts) or any(each in reply for each in entries if not each[0].isdigit())

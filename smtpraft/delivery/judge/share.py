@@ -1,0 +1,125 @@
+"""Rule 3: a route has a trouble if five addresses have failed, and they are a third of failures plus deliveries.
+
+Both are counted by the minute. The *window* is the newest minutes, until they cover five minutes and 30 recipients, but
+at most 24 hours. So a busy route is judged quickly, and a quiet one by enough mail. No I/O; the caller passes the time.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from smtpraft.delivery.attempt import Answer
+from smtpraft.runtime.cache import put_bounded
+
+MINUTE_MS: Final = 60_000
+FAILED_MIN: Final = 5
+WINDOW_MS_MIN: Final = 5 * MINUTE_MS
+WINDOW_MS_MAX: Final = 24 * 60 * MINUTE_MS
+WINDOW_RECIPIENTS_MIN: Final = 30
+ADDRESSES_MAX: Final = 2000
+
+
+@dataclass(slots=True)
+class Counts:
+    """The recipients of one minute, or of the window."""
+
+    delivered: int = 0
+    failed: int = 0
+    failed_own: int = 0
+    """The part of `failed` that users and trusted clients have sent."""
+
+    @property
+    def is_failing(self) -> bool:
+        """True if rule 3 holds."""
+        return self._is_a_third(self.failed)
+
+    @property
+    def is_failing_own_mail(self) -> bool:
+        """True if rule 3 holds without the failures of strangers' mail."""
+        return self._is_a_third(self.failed_own)
+
+    def _is_a_third(self, failed: int) -> bool:
+        return failed >= FAILED_MIN and 3 * failed >= failed + self.delivered
+
+
+@dataclass(slots=True)
+class FailedAddress:
+    """The newest failure of one address."""
+
+    answer: Answer
+    began_ms: int
+    is_own: bool
+    seen_waiting_ms: int | None
+    """When mail was last known to wait for the address. None if it was returned, or only a lookup has failed."""
+
+
+class Share:
+    """The recent deliveries and failures of one route."""
+
+    def __init__(self) -> None:
+        self._minutes: dict[int, Counts] = {}
+        self.failures: dict[str, FailedAddress] = {}
+        """By address in lower case, the newest last. Invariant: each is counted in one of `_minutes`."""
+
+    def delivered(self, addresses: Sequence[str], began_ms: int) -> None:
+        """Count deliveries. Each erases the failure of its address."""
+        self._minute(began_ms).delivered += len(addresses)
+        if self.failures:
+            for address in addresses:
+                self._erase(address.lower())
+
+    def failed(self, address: str, failure: FailedAddress) -> None:
+        """Count a failure, in the place of an earlier one of this address."""
+        self._erase(address.lower())
+        minute = self._minute(failure.began_ms)
+        minute.failed += 1
+        minute.failed_own += failure.is_own
+        put_bounded(self.failures, address.lower(), failure, ADDRESSES_MAX)
+
+    def note_waiting(self, address: str, at_ms: int | None) -> None:
+        """Record that mail still waits for a deferred address; with None, that the mail was returned."""
+        failure = self.failures.get(address.lower())
+        if failure is not None and failure.seen_waiting_ms is not None:
+            failure.seen_waiting_ms = at_ms
+
+    def erase_unseen(self, since_ms: int) -> None:
+        """Erase the deferred addresses for which no mail has waited since then: it was held, deleted or reassigned."""
+        for address, failure in list(self.failures.items()):
+            if failure.seen_waiting_ms is not None and failure.seen_waiting_ms < since_ms:
+                self._erase(address)
+
+    def window(self, now_ms: int) -> Counts:
+        """Return the sum of the window's minutes, and forget the older ones."""
+        total = Counts()
+        for number in sorted(self._minutes, reverse=True):
+            age_ms = now_ms - (number + 1) * MINUTE_MS
+            is_covered = age_ms >= WINDOW_MS_MIN and total.delivered + total.failed >= WINDOW_RECIPIENTS_MIN
+            if is_covered or age_ms >= WINDOW_MS_MAX:
+                self._forget_through(number)
+                break
+            minute = self._minutes[number]
+            total.delivered += minute.delivered
+            total.failed += minute.failed
+            total.failed_own += minute.failed_own
+        return total
+
+    def _minute(self, at_ms: int) -> Counts:
+        minute = self._minutes.get(at_ms // MINUTE_MS)
+        if minute is None:
+            minute = self._minutes[at_ms // MINUTE_MS] = Counts()
+        return minute
+
+    def _erase(self, address: str) -> None:
+        if (failure := self.failures.pop(address, None)) is None:
+            return
+        minute = self._minute(failure.began_ms)
+        minute.failed -= 1
+        minute.failed_own -= failure.is_own
+        if not minute.failed and not minute.delivered:
+            del self._minutes[failure.began_ms // MINUTE_MS]
+
+    def _forget_through(self, last: int) -> None:
+        self._minutes = {number: minute for number, minute in self._minutes.items() if number > last}
+        self.failures = {address: each for address, each in self.failures.items() if each.began_ms // MINUTE_MS > last}

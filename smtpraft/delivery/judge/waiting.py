@@ -1,0 +1,172 @@
+"""Rule 4: waiting mail is *stuck* if it was accepted after its route's last delivery, or has no result yet.
+
+Its age counts from the later of its acceptance and that delivery. The facts come from the stored queue, so a restart
+hides nothing. A *scan* reads all mail of this node, so one route's backlog can delay the news of another, but not hide
+it. Notifications, held mail, suspended destinations and mail that we hold back ourselves do not count.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import bisect
+from collections.abc import AsyncIterator, Mapping
+from dataclasses import dataclass, field
+from typing import Final, Protocol
+
+from smtpraft.delivery.attempt import RCPT, Answer, Concern, Reply, answer_of, deferred
+from smtpraft.delivery.interfaces import MailQueue
+from smtpraft.delivery.judge.records import RouteRecords, route_of
+from smtpraft.delivery.judge.replies import has_account_words, has_recipient_words, is_untried
+from smtpraft.delivery.routes import Destination
+from smtpraft.spool.types import MessageId, MessageInfo, Recipient
+from smtpraft.types import NodeId
+
+SEVERAL: Final = 5  # messages; a few mistyped addresses are normal
+AGED_MS: Final = 3_600_000  # greylisting is over by then
+REPLIES_MAX: Final = 20  # the commonest reply is chosen from so many
+RECIPIENTS_PER_S: Final = 2000
+STEP: Final = 50  # messages in one read, and recipients or routes between two pauses
+APPLIED_MS: Final = 2000  # a message may be tried before the database has it
+
+
+class Router(Protocol):
+    """The part of `Delivery` that a scan needs."""
+
+    @property
+    def suspended(self) -> Mapping[str, bytes]: ...
+    def destination_of(self, info: MessageInfo, recipient: Recipient) -> Destination: ...
+    def holds_back(self, destination: Destination) -> bool: ...
+
+
+@dataclass(slots=True)
+class Group:
+    """Some of the messages that wait on a route."""
+
+    count: int = 0
+    oldest_ms: list[int] = field(default_factory=list)
+    """Since when the `SEVERAL` oldest have waited, in order."""
+    replies: list[Answer] = field(default_factory=list)
+    _last: MessageId | None = None
+
+    def add(self, message: MessageId, since_ms: int, reply: Answer | None) -> None:
+        """Count a message, unless one of its other recipients has just been counted."""
+        if message == self._last:
+            return
+        self._last = message
+        self.count += 1
+        bisect.insort(self.oldest_ms, since_ms)
+        del self.oldest_ms[SEVERAL:]
+        if reply is not None and len(self.replies) < (1 if is_untried(reply) else REPLIES_MAX):
+            self.replies.append(reply)
+
+    def has(self, count: int, *, since_ms: int) -> bool:
+        """True if `count` messages, at most `SEVERAL`, have waited since then or longer."""
+        return self.count >= count and self.oldest_ms[count - 1] <= since_ms
+
+
+@dataclass(slots=True)
+class Waiting:
+    """What a scan has found on one route. Only `aged_stuck` has mail whose last reply is a 4xx with recipient words."""
+
+    delivered_ms: int
+    """The route's last delivery at that time."""
+    messages: Group = field(default_factory=Group)
+    stuck: Group = field(default_factory=Group)
+    stuck_own: Group = field(default_factory=Group)
+    aged_stuck: Group = field(default_factory=Group)
+    """The mail that has been stuck for an hour."""
+    aged_own: Group = field(default_factory=Group)
+    """Own mail that has waited for an hour at a relay or a mail store, without recipient words."""
+
+
+class WaitingMail:
+    """The mail that waits on this node, by route. Call `scan` again and again."""
+
+    def __init__(self, queue: MailQueue, node: NodeId, router: Router, records: RouteRecords) -> None:
+        self._queue = queue
+        self._node = node
+        self._router = router
+        self._records = records
+        self._finished: dict[Destination, Waiting] = {}
+        self._running: dict[Destination, Waiting] = {}
+
+    def on(self, route: Destination) -> Waiting:
+        """Return what the last scan has found, or the running one if it has found more."""
+        delivered_ms = self._records.delivered_ms(route)
+        results = [scan[route] for scan in (self._finished, self._running) if route in scan]
+        if not results:
+            return Waiting(delivered_ms)
+        found = max(results, key=lambda each: each.messages.count)
+        if found.delivered_ms != delivered_ms:  # that mail is no longer stuck, or its age begins anew
+            return Waiting(delivered_ms, found.messages, aged_own=found.aged_own)
+        return found
+
+    async def scan(self) -> None:
+        """Read this node's mail, at `RECIPIENTS_PER_S`. Raises SmtpRaftError if the queue cannot be read."""
+        began_ms = self._queue.now_ms()
+        self._running = {}
+        work = 0
+        async for info in self._messages(began_ms):
+            for recipient in info.recipients:
+                if info.sender and not recipient.state.final:
+                    self._count(info, recipient)
+                work += 1
+                if work % STEP == 0:
+                    await asyncio.sleep(STEP / RECIPIENTS_PER_S)
+        self._finished, self._running = self._running, {}
+        for place, record in enumerate(list(self._records.by_route.values()), start=1):
+            record.share.erase_unseen(began_ms - APPLIED_MS)
+            if place % STEP == 0:
+                await asyncio.sleep(0)
+
+    async def _messages(self, accepted_by_ms: int) -> AsyncIterator[MessageInfo]:
+        after = None
+        while True:
+            page = await self._queue.owned(self._node, after, STEP)
+            for info in page:
+                yield info
+            if len(page) < STEP or page[-1].accepted_ms > accepted_by_ms:
+                return
+            after = page[-1].id
+
+    def _count(self, info: MessageInfo, recipient: Recipient) -> None:
+        destination, now_ms = self._router.destination_of(info, recipient), self._queue.now_ms()
+        if destination.name in self._router.suspended:
+            return
+        self._records.of(destination).share.note_waiting(recipient.address, now_ms)
+        if not recipient.attempts and self._router.holds_back(destination):
+            return
+        route = route_of(destination)
+        found = self._running.get(route)
+        if found is None:
+            found = self._running[route] = Waiting(self._records.delivered_ms(route))
+
+        is_relay, is_own = self._records.is_relay(route), self._records.is_own(info)
+        reply = _last_answer(recipient, route, is_relay=is_relay)
+        is_about_recipient = reply is not None and has_recipient_words(reply, is_relay=is_relay)
+        accepted_ms = info.released_ms or info.accepted_ms
+        is_stuck = accepted_ms > found.delivered_ms or reply is None
+        stuck_since_ms = max(accepted_ms, found.delivered_ms)
+
+        if is_stuck and now_ms - stuck_since_ms >= AGED_MS:
+            found.aged_stuck.add(info.id, stuck_since_ms, reply)
+        if is_own and not route.mx and not is_about_recipient and now_ms - accepted_ms >= AGED_MS:
+            found.aged_own.add(info.id, accepted_ms, reply)
+        if reply is not None and reply.code < 500 and is_about_recipient:
+            return
+        found.messages.add(info.id, accepted_ms, reply)
+        if is_stuck:
+            found.stuck.add(info.id, stuck_since_ms, reply)
+        if is_stuck and is_own:
+            found.stuck_own.add(info.id, stuck_since_ms, reply)
+
+
+def _last_answer(recipient: Recipient, route: Destination, *, is_relay: bool) -> Answer | None:
+    """Return a recipient's stored reply as the server gave it, or None if it has no result yet."""
+    if not recipient.attempts:
+        return None
+    code, _, text = recipient.last_reply.partition(" ")
+    if len(code) != 3 or not code.isdecimal():
+        return deferred(recipient.last_status, recipient.last_reply)
+    answer = answer_of(Reply(int(code), text), RCPT)
+    return answer._replace(concern=Concern.ACCOUNT) if has_account_words(answer, route, is_relay=is_relay) else answer
