@@ -295,6 +295,16 @@ def stored_bytes(address: str, dsn: tuple[str, str], found: RecipientAnswer | No
     return expansion_bytes + len("".join(found.addresses).encode()) + len(found.addresses) * each_bytes
 
 
+def merge_notify(envelope: Transaction, targets: Sequence[str], notify: str) -> None:
+    """Let a RCPT with this NOTIFY hear of failures, also of the `targets` that an earlier RCPT has reached."""
+    if notify and "FAILURE" not in notify:
+        return
+    for address in targets:
+        earlier, original = envelope.dsn.get(address, ("", ""))
+        if earlier and "FAILURE" not in earlier:
+            envelope.dsn[address] = ("FAILURE" if earlier == "NEVER" else f"{earlier},FAILURE", original)
+
+
 def note_overlap(envelope: Transaction, address: str, targets: Sequence[str], present: set[str]) -> None:
     """Remember the alias `address` if it leads to one of the recipients that are `present` already."""
     if len(envelope.overlapping) < OVERLAPPING_MAX and any(each != address and each in present for each in targets):
