@@ -66,6 +66,7 @@ from smtpraft.smtp.state import (
     SUBMITTING,
     SessionOver,
     Transaction,
+    merge_notify,
     stored_bytes,
 )
 from smtpraft.smtp.trace import message_id_of
@@ -538,6 +539,8 @@ class SmtpSession(ClientConnection):
             self._refuse_recipient(_ENVELOPE_FULL, address)
             return
         envelope.recipients_bytes = size_bytes
+        if envelope.dsn:
+            merge_notify(envelope, (address,) if found is None else found.addresses, dsn[0])
         count = len(envelope.rcpt_tos)
         self._handler.add_recipient(envelope, address, found)
         envelope.recipients_seen.add(key)

@@ -377,3 +377,23 @@ async def test_only_a_strangers_mail_ends_because_it_could_loop(tmp_path: Path) 
         await site.send("", INFO, "Auto-Submitted: auto-replied\r\n")
         await site.send("", INFO, source=STRANGER)
         assert (site.daemon.client.counts()["kept"], await site.ends(INFO)) == (2, [End.LOOP])
+
+
+@pytest.mark.parametrize(("options", "count"), [([], 1), (["NOTIFY=NEVER"], 0)])
+async def test_a_failure_is_reported_if_any_rcpt_that_reaches_the_address_wants_that(
+    tmp_path: Path, options: list[str], count: int
+) -> None:
+    def submit() -> None:
+        with smtplib.SMTP(*site.daemon.mail.smtp.addresses[0][:2], source_address=(FRIEND, 0)) as client:
+            client.ehlo()
+            client.mail(ANN)
+            client.rcpt(INFO, ["NOTIFY=NEVER"])
+            client.rcpt("wrong@far.example", options)
+            client.data("\r\n")
+
+    async with running(tmp_path) as site:
+        await site.post("aliases/put", name=INFO, targets=["wrong@far.example"])
+        await asyncio.to_thread(submit)
+        await site.daemon.client.catch_up()
+        await site.rest()
+        assert len(site.store.received) == count
