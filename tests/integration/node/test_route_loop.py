@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from smtpraft.protocols.mail.routemark import LEADS_BACK
+from tests.rig.certificates import CertificateFolder
 from tests.rig.cluster.commands import run, smtpraft
 from tests.rig.cluster.nodes import PATIENT, RigNode, Stage
 from tests.rig.cluster.settings import config_of, route_table
@@ -126,11 +127,22 @@ async def test_status_and_check_setup_name_a_relay_and_a_store_that_are_another_
     async with Stage(tmp_path, count=2, settings=PATIENT, start=False) as stage:
         node, other = stage.cluster.nodes
         relay, store = f"smtp://127.0.0.1:{other.smtp_port}", f"smtp://localhost:{other.smtp_port}"
+        files, password = CertificateFolder(tmp_path).files(HOSTNAME), tmp_path / "password"
+        password.touch(0o600)
+        password.write_text("for the old server")
+        login = {
+            "domain": "login.example",
+            "to": relay,
+            "user": "me",
+            "password_file": str(password),
+            "tls": "unchecked",
+        }
         for each in (node, other):
             each.configure(
+                tls={"cert_file": files.cert_file, "key_file": files.key_file},
                 smtp={"local_domains": ["example.org"]},
                 delivery={
-                    "routes": route_table({"example.org": store, "*": relay}),
+                    "routes": [login, *route_table({"example.org": store, "*": relay})],
                     "retry_s": [3600],
                     "nameservers": [f"127.0.0.1:{stage.cluster.spare_ports[0]}"],
                 },
@@ -141,6 +153,7 @@ async def test_status_and_check_setup_name_a_relay_and_a_store_that_are_another_
         await wait_deferred(stage, 2)
 
         check = await smtpraft("check", "setup", "--config", config_of(node))
+        assert f"takes no mail: {LEADS_BACK}: " in " ".join(check.stdout.split()), check
         for url in (relay, store):
             assert f"{url} is this cluster itself, so its mail would loop" in " ".join(check.stdout.split()), check
 
