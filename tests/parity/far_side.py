@@ -93,7 +93,7 @@ class Site:
         try:
             for name, address in servers:
                 if situation.stage is Stage.CONNECT and name in self._faulty:
-                    self._unreachable[name, address] = _unreachable(address, silently=situation.is_silent)
+                    self._unreachable[name, address] = unreachable(address, silently=situation.is_silent)
                 else:
                     await self._listen(name, address)
             yield
@@ -137,7 +137,7 @@ def _bound(address: str) -> socket.socket:
     return listener
 
 
-def _unreachable(address: str, *, silently: bool) -> contextlib.ExitStack:
+def unreachable(address: str, *, silently: bool) -> contextlib.ExitStack:
     """Make connections to `address` fail until the result is closed. With a full backlog the kernel ignores them."""
     sockets = contextlib.ExitStack()
     if silently:

@@ -77,6 +77,14 @@ class Sender(abc.ABC):
         """Return the result of the next attempt for `recipient`, and its log line."""
         return await self._results[recipient].get()
 
+    @classmethod
+    def first_results(cls, log: str) -> dict[str, State]:
+        """Return the first result that the text of a log has for each recipient."""
+        results: dict[str, State] = {}
+        for found in cls._RESULT.finditer(log):
+            results.setdefault(found["recipient"], cls._STATES[found["state"]])
+        return results
+
     async def follow_log(self) -> None:
         """Read results from the log until cancelled."""
         rest = ""
