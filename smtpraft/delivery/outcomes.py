@@ -46,6 +46,7 @@ from smtpraft.delivery.destination import Job
 from smtpraft.delivery.loops import is_loop
 from smtpraft.delivery.retry import RetrySchedule
 from smtpraft.delivery.routes import Destination, RouteKind
+from smtpraft.delivery.smtp.providers import TOO_MANY_HOPS
 from smtpraft.delivery.tls.demand import PLAIN_TEXT, PROOFS
 from smtpraft.errors import Stopped
 from smtpraft.features import Feature
@@ -268,7 +269,7 @@ class Concluder:
             late += _late_elsewhere(info, {*reported, *(recipient.ordinal for recipient, _ in answered)})
             recipients = [one for one in late if _wants(info, one, "DELAY")]
         recipients = [one for one in recipients if not is_bench_address(one.address)]
-        is_own = bool(recipients) and self._is_own(info, content)
+        is_own = bool(recipients) and (self._is_own(info, content) or self._has_circled(info, destination, lost))
         has_loop = not info.is_bounce and any(is_loop(one.answer) for one in lost)
         is_only_loop = has_loop and all(is_loop(one.answer) for one in recipients)
         notice = None
@@ -297,6 +298,17 @@ class Concluder:
             return False
         marks = HeaderMarks(content)
         return not (marks.is_sieve_redirect and not info.auth) and (info.sender != "" or not marks.is_automatic_reply)
+
+    def _has_circled(
+        self, info: MessageInfo, destination: Destination, lost: Sequence[bounce.ReportedRecipient]
+    ) -> bool:
+        """True if a trusted client's mail has hit the hop limit of a fixed route's server.
+
+        If that server hands our mail back, our notifications circle too. Such a bounce is the last copy of its message.
+        """
+        if destination.mx or info.is_bounce or self._level() < Feature.KEPT or not self.origins.is_own(info):
+            return False
+        return any(TOO_MANY_HOPS.search(one.answer.text) for one in lost)
 
     def _is_forwarded(
         self, info: MessageInfo, lost: Sequence[bounce.ReportedRecipient], content: Sequence[bytes]

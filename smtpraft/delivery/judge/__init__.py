@@ -8,5 +8,5 @@
     waiting     rule 4: the mail that is stuck
     troubles    what the operator is told
 
-docs/failures.md states the rules. `waiting` and `troubles` decide nothing about a message.
+docs/failures.md states the rules. Rules 3 and 4 change no delivery, except that rule 2 asks whether rule 3 holds.
 """

@@ -101,11 +101,13 @@ class Evidence:
             return None, False
         self._broken = broken = self._with(self._broken, failure)
         concern = concern_of_all(broken)
-        is_alone = is_own_at_relay and len({each.sender for each in broken}) == 1
+        is_tried_last = concern is Concern.SERVER and is_silent
+        if concern is Concern.SERVER:
+            is_alone = is_own_at_relay and len({each.sender for each in broken}) == 1
+            concern = Concern.SENDER if is_alone else Concern.SITE
         is_paused = concern is Concern.SENDER and all(each.answer.command == MAIL for each in broken)
         self._sender_paused_until = now + self._pause_s() if is_paused else 0.0
-        is_broken = concern is Concern.SERVER
-        return Concern.SITE if is_broken and not is_alone else concern, is_broken and is_silent
+        return concern, is_tried_last
 
     def _with(self, failures: list[Failure], failure: Failure) -> list[Failure]:
         self.has_failures = True

@@ -11,8 +11,15 @@ from __future__ import annotations
 from typing import Final
 
 from smtpraft.delivery.attempt import Answer, Concern, Verdict, as_deferral, deferred
-from smtpraft.delivery.judge.records import Answers, RouteRecords
-from smtpraft.delivery.judge.replies import LOGIN_NEEDED, NOT_TRIED, has_account_words, has_recipient_words, is_listed
+from smtpraft.delivery.judge.records import Answers, DatedAnswer, RouteRecords
+from smtpraft.delivery.judge.replies import (
+    LOGIN_NEEDED,
+    NOT_TRIED,
+    has_account_words,
+    has_final_status,
+    has_recipient_words,
+    is_listed,
+)
 from smtpraft.delivery.routes import Destination
 from smtpraft.spool.types import MessageInfo, Recipient
 
@@ -49,10 +56,7 @@ class Deferrals:
     ) -> list[tuple[Recipient, Answer]]:
         """Record the failures of an attempt, after its deliveries. Return its answers as they are to be reported."""
         self._records.failed(destination, info, answered, began_ms)
-        judged = [
-            (recipient, as_deferral(answer) if self._defers(destination, answer) else answer)
-            for recipient, answer in answered
-        ]
+        judged = [(recipient, self._judged(destination, info, answer)) for recipient, answer in answered]
         self._records.returned(destination, info, judged)
         if any(answer.concern is Concern.ACCOUNT for _, answer in answered):
             self.has_pauses = True
@@ -81,13 +85,17 @@ class Deferrals:
 
     # --- Rule 2
 
-    def _defers(self, destination: Destination, answer: Answer) -> bool:
-        """True if a refusal is to wait. Only own mail decides that, so strangers cannot make a relay's queue grow."""
-        if not self._records.is_in_doubt(destination, answer):
-            return False
-        record = self._records.of(destination)
-        if len(record.returned_in_doubt) >= RETURNS_MAX:
-            return True
-        if has_recipient_words(answer, is_relay=True):
-            return False
-        return record.share.window(self._records.now_ms()).is_failing_own_mail
+    def _judged(self, destination: Destination, info: MessageInfo, answer: Answer) -> Answer:
+        """Return a `5xx` as it is, or as a deferral. These are the manual's rows in order, after those of `heard`."""
+        if answer.verdict is not Verdict.FAILED or answer.code < 500:
+            return answer
+        if not self._records.is_relay(destination) or has_final_status(answer):
+            return answer
+        record, now_ms = self._records.of(destination), self._records.now_ms()
+        if len(record.spent_returns) >= RETURNS_MAX and info.id not in record.spent_returns:
+            return as_deferral(answer)
+        if not has_recipient_words(answer, is_relay=True) and record.share.window(now_ms).is_failing_own_mail:
+            return as_deferral(answer)
+        if info.sender and self._records.is_own(info):
+            record.spent_returns[info.id] = DatedAnswer(answer, now_ms)
+        return answer

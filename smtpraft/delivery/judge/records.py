@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from smtpraft.delivery.attempt import Answer, Concern, Verdict
-from smtpraft.delivery.judge.replies import has_final_status, has_recipient_words, is_untried
+from smtpraft.delivery.judge.replies import has_recipient_words, is_untried
 from smtpraft.delivery.judge.share import FailedAddress, Share
 from smtpraft.delivery.loops import is_loop
 from smtpraft.delivery.routes import MX, NO_ROUTE, Destination, Routes
@@ -40,8 +40,8 @@ class RouteRecord:
     share: Share = field(default_factory=Share)
     returned: dict[MessageId, DatedAnswer] = field(default_factory=dict)
     """The messages that were returned since the last delivery."""
-    returned_in_doubt: dict[MessageId, DatedAnswer] = field(default_factory=dict)
-    """Rule 2's ten: own messages that a relay has returned without a final status, since it last took own mail."""
+    spent_returns: dict[MessageId, DatedAnswer] = field(default_factory=dict)
+    """The part of rule 2's ten that is used up. `Deferrals` adds to it, and a delivery of own mail empties it."""
     refused_senders: dict[str, DatedAnswer] = field(default_factory=dict)
     """The last words for the account that each sender has got since its last delivery."""
     takes_other_senders: bool = False
@@ -105,8 +105,8 @@ class RouteRecords:
         now_ms = self.last_deliveries[record.key] = self.now_ms()
         record.share.delivered(addresses, now_ms - int(seconds * 1000))
         record.returned.clear()
-        if record.returned_in_doubt and self.is_own(message()):
-            record.returned_in_doubt.clear()
+        if record.spent_returns and self.is_own(message()):
+            record.spent_returns.clear()
         if record.refused_senders:
             record.refused_senders.pop(self.sender_of(message()), None)
             record.takes_other_senders = True
@@ -137,13 +137,6 @@ class RouteRecords:
                 continue
             record.share.note_waiting(recipient.address, None)
             put_bounded(record.returned, info.id, DatedAnswer(answer, now_ms), REMEMBERED_MAX)
-            if self.is_in_doubt(destination, answer) and self.is_own(info):
-                record.returned_in_doubt[info.id] = DatedAnswer(answer, now_ms)
-
-    def is_in_doubt(self, destination: Destination, answer: Answer) -> bool:
-        """True for a relay's `5xx` without a final status: the relay may be refusing all mail with it."""
-        is_refusal = answer.verdict is Verdict.FAILED and answer.code >= 500
-        return is_refusal and self.is_relay(destination) and not has_final_status(answer)
 
     def lookup_deferred(self, address: str, answer: Answer) -> None:
         """Record that a mail store could not say whether it has a mailbox. That mail waits at its sender."""

@@ -82,7 +82,7 @@ class RouteTroubles:
     def _trouble(self, route: Destination, record: RouteRecord, waiting: Waiting) -> RouteTrouble | None:
         now_ms = self._records.now_ms()
         share = record.share.window(now_ms)
-        returned = max(record.returned, record.returned_in_doubt, key=len)
+        returned = max(record.returned, record.spent_returns, key=len)
         # Dead domains are normal, so at `mx:` stuck mail counts only while rule 3 holds.
         stuck = waiting.stuck if share.is_failing or not route.mx else Group()
         urgent = waiting.stuck_own if self._records.is_relay(route) else stuck

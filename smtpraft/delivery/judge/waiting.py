@@ -3,6 +3,8 @@
 Its age counts from the later of its acceptance and that delivery. The facts come from the stored queue, so a restart
 hides nothing. A *scan* reads all mail of this node, so one route's backlog can delay the news of another, but not hide
 it. Notifications, held mail, suspended destinations and mail that we hold back ourselves do not count.
+
+A scan also tells rule 3 for which of its failed addresses mail still waits.
 """
 
 from __future__ import annotations
@@ -131,10 +133,10 @@ class WaitingMail:
 
     def _count(self, info: MessageInfo, recipient: Recipient) -> None:
         destination, now_ms = self._router.destination_of(info, recipient), self._queue.now_ms()
-        if destination.name in self._router.suspended:
-            return
-        self._records.of(destination).share.note_waiting(recipient.address, now_ms)
-        if not recipient.attempts and self._router.holds_back(destination):
+        is_suspended = destination.name in self._router.suspended
+        if not (is_suspended and destination.mx):  # a relay's failures stay, for rule 2 after it is resumed
+            self._records.of(destination).share.note_waiting(recipient.address, now_ms)
+        if is_suspended or (not recipient.attempts and self._router.holds_back(destination)):
             return
         route = route_of(destination)
         found = self._running.get(route)

@@ -271,7 +271,8 @@ class SmtpCourier:
                 return
             info, content = rewriter.envelope(info, content, address), rewritten
         if queue.evidence.has_failures and begun is None and info.forwarded is None:
-            refusal = queue.evidence.refusal_of(info.sender, self._loop.time())
+            sender = job.item.info.sender if self._is_own_at_relay(job) else info.sender
+            refusal = queue.evidence.refusal_of(sender, self._loop.time())
             if refusal is not None:
                 answered += [(recipient, refusal) for recipient in pending]
                 pending.clear()
@@ -390,10 +391,9 @@ class SmtpCourier:
     def _act(self, job: Job, info: MessageInfo, course: Course) -> None:
         """Do what `Evidence` says of a finished attempt's servers. `info` is the message as it was sent."""
         queue, first = self._queue, course.first
-        records, accepted = self._source.route_records, job.item.info
-        is_own_at_relay = accepted.sender != "" and records.is_relay(queue.destination) and records.is_own(accepted)
+        is_own_at_relay = self._is_own_at_relay(job)
         concern, is_tried_last = queue.evidence.ended(
-            accepted if is_own_at_relay else info,
+            job.item.info if is_own_at_relay else info,
             course,
             self._loop.time(),
             is_down=queue.outage is not None,
@@ -407,6 +407,11 @@ class SmtpCourier:
             self._source.session_broke(queue, first.answer._replace(concern=concern))
         if first is not None and first.answer.code == LOGIN_NEEDED:
             self._leave()  # a new login may help
+
+    def _is_own_at_relay(self, job: Job) -> bool:
+        """True for own mail at a relay. `Evidence` knows it by its original sender, whatever `send_as` makes of it."""
+        records, info = self._source.route_records, job.item.info
+        return info.sender != "" and records.is_relay(self._queue.destination) and records.is_own(info)
 
     def _reusable_connection(self) -> SmtpConnection | None:
         """Return the open connection, if it can take another message."""

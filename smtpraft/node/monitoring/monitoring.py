@@ -57,7 +57,9 @@ from smtpraft.storage.stats import SYNC_BUCKETS_S
 log = logging.getLogger("smtpraft.cli.observing")
 
 KEEP_S: Final = 20.0
-SCAN_PAUSE_S: Final = 2.0
+SCAN_PAUSE_S_MIN: Final = 2.0
+SCAN_PAUSE_S_MAX: Final = 20.0  # less than the 30 s after which stuck mail is a trouble
+SCAN_PAUSE_FACTOR: Final = 10  # between those, the pause is so many times as long as the last scan
 SAVE_S: Final = 1.0  # how long a node that stops waits for its disk to take its files
 
 _MAIL_STAGES: Final = ("mail", "rcpt", "data")
@@ -231,10 +233,13 @@ class Monitoring:
 
     async def _scan_queue(self) -> None:
         await self._last_deliveries.load()
+        took_s = 0.0
         while True:
-            await asyncio.sleep(SCAN_PAUSE_S)
+            await asyncio.sleep(min(max(SCAN_PAUSE_FACTOR * took_s, SCAN_PAUSE_S_MIN), SCAN_PAUSE_S_MAX))
+            began = time.monotonic()
             with contextlib.suppress(SmtpRaftError):  # the node is stopping, or its queue is being replaced
                 await self._delivery.waiting.scan()
+            took_s = time.monotonic() - began
 
     async def _keep(self) -> None:
         while True:

@@ -14,8 +14,8 @@ from smtpraft.delivery.judge.troubles import REVIEW_ROUTES
 from smtpraft.delivery.routes import Routes
 from smtpraft.node.monitoring.condition import ROUTES_MAX
 from smtpraft.node.monitoring.last_deliveries import FILE_NAME, LastDeliveries
-from tests.integration.delivery.office import STRANGER, TRUSTED, office_of
-from tests.rig.servers.smtp_server import HANG, OK
+from tests.integration.delivery.office import ACCOUNT, STRANGER, TRUSTED, office_of
+from tests.rig.servers.smtp_server import DISCONNECT, HANG, OK
 
 pytestmark = pytest.mark.virtual_time
 
@@ -100,6 +100,35 @@ async def test_words_for_the_account_pause_that_sender_with_all_its_tags(rig, tm
             route_to(office, [RouteSettings("*", office.sink.url, send_as="relay@lan.example")])
         await send(office, [SHOP], 1)
         assert (office.copies(office.sent[-1]), await level(office)) == (1, "ok")
+
+
+@pytest.mark.parametrize("reply", ["421 4.7.0 Go away", "421 4.3.2 Closing", DISCONNECT])
+@pytest.mark.parametrize(("kind", "sender"), [("plain", SHOP), ("send_as", SHOP), ("send_as", ACCOUNT)])
+async def test_a_sender_whose_sessions_break_at_mail_is_paused_alone(rig, tmp_path, kind, sender, reply):
+    async with office_of(rig, tmp_path, kind) as office:
+        office.refuse = lambda stage, *_: reply if stage == "mail" else OK
+        await send(office, [sender] * 20, 0.02)
+        office.refuse = at_dot(OK)
+        await send(office, [ANN])
+        tries = 3 if reply == DISCONNECT else 5  # a failure on a reused connection is tried again on a new one
+        assert (len(office.refusals), office.copies(office.sent[-1])) == (tries, 1)
+
+
+@pytest.mark.parametrize(
+    ("kind", "client", "reply", "is_kept"),
+    [
+        ("plain", TRUSTED, "554 5.4.0 Error: too many hops", True),
+        ("plain", TRUSTED, ODD, False),
+        ("plain", STRANGER, "554 5.4.0 Error: too many hops", False),
+        ("mx", TRUSTED, "554 5.4.0 Error: too many hops", False),
+    ],
+)
+async def test_a_bounce_that_has_circled_through_the_relay_is_kept(rig, tmp_path, kind, client, reply, is_kept):
+    async with office_of(rig, tmp_path, kind) as office:
+        office.refuse = at_dot(reply)
+        rig.queue.put("", [SHOP], b"Auto-Submitted: auto-replied\r\n\r\nx\r\n", client_host=client)
+        await rig.queue.wait_empty()
+        assert [each.is_own for each in rig.queue.outcomes] == [is_kept]
 
 
 async def test_each_delivery_allows_ten_more_returns(rig, tmp_path):
