@@ -131,4 +131,4 @@ async def test_a_new_sender_and_a_hidden_copy_leave_the_recipients_as_they_are()
     assert (mail.sender, mail.forwarded) == ("new@shop.example", None)
     assert mail.recipients == ("x@Far.example", ANN, "bert@mx.test", "vault@far.example")
     assert mail.dsn is not None
-    assert list(map(mail.dsn.notify, range(4))) == ["", "DELAY", "DELAY", "NEVER"]
+    assert list(map(mail.dsn.notify, range(4))) == ["", "DELAY,FAILURE", "DELAY", "NEVER"], "two RCPTs reach Ann"

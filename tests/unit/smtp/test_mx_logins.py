@@ -56,4 +56,4 @@ async def test_only_a_trusted_clients_addresses_get_the_default_domain() -> None
     assert (envelope.sender, *envelope.recipients) == ("backup@example.org", "root@example.org")
     stranger = SessionClient(host="192.0.2.1", default_domain="example.org")
     assert codes(await stranger.say(b"EHLO a\r\nMAIL FROM:<backup>\r\n")) == [250, 501]
-    assert default_domain({"SMTPRAFT_SMTP__DEFAULT_DOMAIN": "example.org"}) == "example.org"
+    assert default_domain({"SMTPRAFT_SMTP__DEFAULT_DOMAIN": "example.org"}, pytest.fail) == "example.org"

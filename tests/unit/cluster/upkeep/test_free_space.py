@@ -39,10 +39,13 @@ class Outage:
         for _ in range(count):
             self.bench.outcome(self.waiting.pop(), delivered(Recipient(0, "")))
 
+    def wait_checkpoint(self) -> None:
+        """A checkpoint in the background would keep the WAL from being cut, and the files from shrinking."""
+        until_blocking(lambda: not self.bench.machine._checkpointer._running, "the checkpoint has ended")
+
     def units_later(self) -> int:
         """Let some time pass, and return the size of the database and its WAL."""
-        # A checkpoint in the background would put the shrinking off until the next call.
-        until_blocking(lambda: not self.bench.machine._checkpointer._running, "the checkpoint has ended")
+        self.wait_checkpoint()
         self._now += RELEASE_EVERY_S
         self._reclaimer.sweep()
         self._applier.work()
@@ -93,6 +96,7 @@ def test_damage_that_shrinking_meets_is_reported_and_does_not_end_the_apply_thre
     outage.deliver(95)
     machine, found = outage.bench.machine, []
     page = machine._store.cursor().execute("SELECT rootpage FROM sqlite_schema WHERE name = 'history'").get
+    outage.wait_checkpoint()
     machine._store.cut_log()
     machine._store.cursor().connection.release_memory()
     with outage.path.open("r+b") as file:
