@@ -161,7 +161,7 @@ async def test_without_send_as_mail_is_kept_until_the_route_is_corrected(directo
     async with running(directory / "relay", authority, 3) as relay:
         cluster, provider = relay.cluster, relay.provider
         await relay.apply(re.sub(r"send_as = .*\n", "", EXAMPLE))
-        expected = await send_everyday_mail(relay, 3)  # after five refusals in a row, mail waits instead
+        expected = await send_everyday_mail(relay, 3)  # with many more refusals, mail would wait instead
         del expected["stranger"]
 
         async def is_kept() -> bool:

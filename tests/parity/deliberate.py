@@ -66,6 +66,13 @@ DELIBERATE: Final = (
         lambda it: it.behaviour.name in ("no_auth", "cram_md5_only"),
     ),
     Deliberate(
+        "relay.rcpt.550_5.4.1.always.alone.dozen",
+        {Difference.KEPT},
+        lambda it: (
+            it.route is Route.RELAY and it.load is Load.DOZEN and not it.behaviour.name.endswith(("5.1.1", "5.3.4"))
+        ),
+    ),
+    Deliberate(
         "mx.rcpt.code_650.always.alone.one",
         {Difference.KEPT},
         lambda it: it.behaviour.name in ("code_299", "code_399", "code_650") or it.name == "dns.host_with_odd_byte",

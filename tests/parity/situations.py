@@ -87,6 +87,8 @@ class Load(StrEnum):
     """The second of three messages, so that the fault comes on a reused connection."""
     RUN = auto()
     """The first three of four messages: enough to make a sender give up on a server."""
+    DOZEN = auto()
+    """The first twelve of thirteen messages: more than a relay may return in a row."""
     RECIPIENT = auto()
     """The second of one message's three recipients."""
     ALL = auto()
@@ -97,6 +99,7 @@ CONCERNED: Final = {
     Load.ONE: ((True,),),
     Load.MIDDLE: ((False,), (True,), (False,)),
     Load.RUN: ((True,), (True,), (True,), (False,)),
+    Load.DOZEN: (*[(True,)] * 12, (False,)),
     Load.RECIPIENT: ((False, True, False),),
     Load.ALL: ((True,), (True,), (True,)),
 }
@@ -198,6 +201,7 @@ _OPENING: Final = (Stage.GREETING, Stage.EHLO, Stage.STARTTLS, Stage.EHLO_IN_TLS
 _SESSION: Final = (*_OPENING, *TRANSACTION)
 _PROMPT: Final = tuple(behaviour for behaviour in COMMON if behaviour is not SILENCE)
 _LOGIN: Final = (*COMMON, _refusal("535 5.7.8"), _refusal("454 4.7.0"), _refusal("534 5.7.9"))
+_IN_A_ROW: Final = tuple(map(_refusal, ("451 4.3.0", "550", "550 5.1.1", "550 5.4.1", "554 5.3.4", "554 5.7.1")))
 _ONCE: Final = (True,)
 _ALWAYS: Final = (False,)
 _BOTH: Final = (True, False)
@@ -240,6 +244,9 @@ TABLE: Final = (
     Block(Route.RELAY, [Stage.STARTTLS, Stage.MAIL], _PROMPT, _ALWAYS, [Second.NONE, Second.HEALTHY]),
     Block(Route.LMTP, [Stage.GREETING, Stage.EHLO, *TRANSACTION], _PROMPT, _ALWAYS, [Second.NONE]),
     Block(Route.LMTP, [Stage.RCPT, Stage.DOT], _PROMPT, _ALWAYS, [Second.NONE], [Load.RECIPIENT]),
+    Block(Route.RELAY, [Stage.RCPT, Stage.DOT], _IN_A_ROW, _ALWAYS, [Second.NONE], [Load.RUN, Load.DOZEN]),
+    Block(Route.MX, [Stage.RCPT], _IN_A_ROW, _ALWAYS, [Second.NONE], [Load.DOZEN]),
+    Block(Route.LMTP, [Stage.RCPT], _IN_A_ROW, _ALWAYS, [Second.NONE], [Load.DOZEN]),
 )
 
 
