@@ -1,4 +1,3 @@
-# cython: auto_pickle=True
 # `Node.writer_stats` hands these counters to programs, which may copy them.
 """Counters and times of the write-ahead log. One thread writes them; any may read, but not as a consistent set."""
 
