@@ -27,6 +27,7 @@ class Ledger:
     now_ms: int
     ended: int
     journal: list[JournalRecord] | None
+    remember_if_first: Callable[[bytes, int, int, str], bool]
     @property
     def digest(self) -> bytes: ...
     @property

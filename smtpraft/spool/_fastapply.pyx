@@ -4,8 +4,8 @@
 
 `queue.py` is the specification, and handles every other case. Within one transaction, a fast-path message is a C struct
 that points into its log entry, not a Python object. If it is delivered in the same transaction, it leaves only a
-history row and its part of the digest. If it outlives the transaction, or another command refers to it, it is converted
-to a `QueuedMessage` and handed over to `Queue`.
+history row, its part of the digest, and its fingerprint if it has one. If it outlives the transaction, or another
+command refers to it, it is converted to a `QueuedMessage` and handed over to `Queue`.
 
     log      ACCEPT 1   ACCEPT 2   OUTCOMES 1   HOLD 2             end of the transaction
     ledger   row 1      row 2      history      row 2 ─▶ queue     remaining rows ─▶ queue
@@ -30,7 +30,7 @@ import msgspec
 from smtpraft.cluster.base.machine import Command
 from smtpraft.spool.journal import JournalRecord
 from smtpraft.spool.message import QueuedMessage
-from smtpraft.spool.types import Recipient, RecipientState
+from smtpraft.spool.types import DsnRequest, Provenance, Recipient, RecipientState
 
 __all__ = ["Ledger", "Run"]
 
@@ -60,6 +60,9 @@ cdef enum:
     RECIPIENTS_MAX = fmt.HISTORY_RECIPIENTS  # so the history keeps all, and each has a bit in a uint32_t
     NIL = 0xC0  # MessagePack
     EMPTY_TEXT = 0xA0
+    BOOL_FALSE = 0xC2
+    BOOL_TRUE = 0xC3
+    SHORT_BINARY = 0xC4
     SESSIONS_MAX = 16
     YIELD_INTERVAL = 16            # commands between two readings of the clock
     HELD_NS_MAX = 250000     # the longest that the event loop, and so a heartbeat, waits for the GIL
@@ -68,6 +71,10 @@ cdef enum State:
     LIVE = 0
     ENDED = 1    # delivered here; `Queue` never saw it
     HANDED = 2   # handed over to `Queue`
+
+cdef struct Span:    # a part of a header; empty if the message has no such field
+    const uint8_t *at
+    Py_ssize_t size
 
 cdef struct Row:     # a message that was accepted in this transaction
     uint64_t index
@@ -84,6 +91,9 @@ cdef struct Row:     # a message that was accepted in this transaction
     Text client
     Text helo
     Text auth
+    Span fingerprint
+    Span dsn         # this and the next are MessagePack
+    Span provenance
 
 cdef struct Result:
     uint64_t ordinal
@@ -113,9 +123,9 @@ cdef inline uint64_t seq_of(const uint8_t *record) noexcept:
 cdef inline bint read_accept_header(
     Row *row, Target *targets, const uint8_t *at, const uint8_t *end, int version
 ) noexcept:
-    """Decode a `commands.AcceptHeader`, `FullAcceptHeader` or `JudgedAcceptHeader` into `row` and `targets`.
+    """Decode a `commands.AcceptHeader`, a `FullAcceptHeader` or a later version into `row` and `targets`.
 
-    Return False if the message has too many recipients, chunks or DSN parameters, or is forwarded or held.
+    Return False if the message has too many recipients or has chunks, or is forwarded, held or queued anew.
     """
     cdef uint64_t flags = 0, count = 0, place
     cdef Text detail
@@ -125,6 +135,10 @@ cdef inline bint read_accept_header(
         at = fields_at(at, end, fmt.FULL_ACCEPT_FIELDS)
     elif version == fmt.JUDGED_VERSION:
         at = fields_at(at, end, fmt.JUDGED_ACCEPT_FIELDS)
+    elif version == fmt.KEYED_VERSION:
+        at = fields_at(at, end, fmt.KEYED_ACCEPT_FIELDS)
+    elif version == fmt.MARKED_VERSION:
+        at = fields_at(at, end, fmt.MARKED_ACCEPT_FIELDS)
     else:
         return False
     at = array_at(text_at(at, end, &row.sender), end, &count)
@@ -141,15 +155,78 @@ cdef inline bint read_accept_header(
     if end - at < 3 or at[0] or at[1] or at[2]:  # upload, chunk_count and chunk_bytes
         return False
     at += 3
-    if version != fmt.ACCEPT_VERSION:
-        if end - at < 3 or at[0] != NIL or at[1] != NIL or at[2] != EMPTY_TEXT:  # dsn, forwarded and reason
+    row.fingerprint.size = row.dsn.size = row.provenance.size = 0
+    if version >= fmt.FULL_VERSION:
+        at = dsn_at(at, end, &row.dsn)
+        if at == NULL or end - at < 2 or at[0] != NIL or at[1] != EMPTY_TEXT:  # forwarded and reason
             return False
-        at = text_at(text_at(text_at(at + 3, end, &detail), end, &detail), end, &detail)
-    if version == fmt.JUDGED_VERSION:
+        at = text_at(text_at(text_at(at + 2, end, &detail), end, &detail), end, &detail)
+    if version >= fmt.JUDGED_VERSION:
         at = array_at(text_at(at, end, &detail), end, &count)  # sender_results and rules
         for place in range(count):
             at = text_at(at, end, &detail)
+    if version >= fmt.KEYED_VERSION:
+        at = fingerprint_at(at, end, &row.fingerprint)
+    if version >= fmt.MARKED_VERSION:
+        at = provenance_at(at, end, &row.provenance)
+    if row.dsn.size or row.provenance.size:
+        row.flags |= fmt.FLAG_EXTRAS
     return at == end
+
+
+# These readers work like those of `_fastapply.h`.
+
+cdef inline const uint8_t *dsn_at(const uint8_t *start, const uint8_t *end, Span *span) noexcept:
+    """Read a `DsnRequest`, or nil."""
+    cdef uint64_t count = 0, _
+    cdef Text detail
+    if start != NULL and start < end and start[0] == NIL:
+        return start + 1
+    cdef const uint8_t *at = fields_at(start, end, fmt.DSN_FIELDS)
+    at = array_at(text_at(text_at(at, end, &detail), end, &detail), end, &count)
+    for _ in range(count):
+        at = text_at(text_at(fields_at(at, end, 2), end, &detail), end, &detail)  # NOTIFY and ORCPT
+    return note_span(start, at, span)
+
+
+cdef const uint8_t *fingerprint_at(const uint8_t *at, const uint8_t *end, Span *span) noexcept:
+    """Read a fingerprint, which may be empty."""
+    if at == NULL or end - at < 2 or at[0] != SHORT_BINARY or at[1] > fmt.FINGERPRINT_BYTES or at[1] > end - at - 2:
+        return NULL
+    return note_span(at + 2, at + 2 + at[1], span)
+
+
+cdef const uint8_t *provenance_at(const uint8_t *start, const uint8_t *end, Span *span) noexcept:
+    """Read the `Provenance` of a message that replaces no other."""
+    cdef uint64_t count = 0, replaces = 0, _
+    cdef Text address
+    cdef const uint8_t *at = array_at(fields_at(start, end, fmt.PROVENANCE_FIELDS), end, &count)
+    for _ in range(count):
+        at = ordinals_at(text_at(fields_at(at, end, fmt.EXPANSION_FIELDS), end, &address), end)
+        if at == NULL or at == end or at[0] not in (BOOL_FALSE, BOOL_TRUE):
+            return NULL
+        at += 1
+    at = fields_at(number_at(ordinals_at(at, end), end, &replaces), end, 0)  # copies, replaces and settled
+    return NULL if replaces else note_span(start, at, span)
+
+
+cdef const uint8_t *ordinals_at(const uint8_t *at, const uint8_t *end) noexcept:
+    cdef uint64_t count = 0, ordinal, _
+    at = array_at(at, end, &count)
+    for _ in range(count):
+        at = number_at(at, end, &ordinal)
+    return at
+
+
+cdef inline const uint8_t *note_span(const uint8_t *start, const uint8_t *stop, Span *span) noexcept:
+    if stop != NULL:
+        span.at = start
+        span.size = stop - start
+    return stop
+
+
+cdef inline bytes bytes_of(const Span *span):
+    return PyBytes_FromStringAndSize(<const char *>span.at, span.size)
 
 
 cdef inline const uint8_t *read_result(Result *result, const uint8_t *at, const uint8_t *end, bint is_full) noexcept:
@@ -267,6 +344,7 @@ cdef class Ledger:
     cdef dict deferred
     cdef list history
     cdef public list journal              # `Queue.journal`
+    cdef public object remember_if_first  # `Queue.remember_if_first`
     cdef readonly bytes digest
     cdef readonly list points
     cdef public uint64_t now_ms
@@ -506,6 +584,11 @@ cdef class Ledger:
         row = &self.rows[self.row_count]
         if not read_accept_header(row, targets, head + fmt.PREFIX_BYTES, body, head[fmt.PREFIX_VERSION_AT]):
             return None
+        if row.fingerprint.size:
+            fingerprint = bytes_of(&row.fingerprint)
+            if not self.remember_if_first(fingerprint, index << fmt.ORDINAL_BITS, self.now_ms, string(&row.auth)):
+                return None
+            row.flags |= fmt.FLAG_KEYED
         self.extend(index, load_u64(p + fmt.ENTRY_TERM_AT), load_u32(p), fmt.KIND_COMMAND, &applied, 1)
         row.index = index
         row.accepted_ms = self.now_ms
@@ -668,13 +751,20 @@ cdef class Ledger:
         """Convert a row, like `QueuedMessage.accepted`."""
         row.state = HANDED
         node = self.nodes[row.owner]
-        return QueuedMessage(
+        message = QueuedMessage(
             row.index << fmt.ORDINAL_BITS, node, row.index, 0, 0, row.flags, row.accepted_ms, row.size, row.offset,
             row.size, node, string(&row.sender), string(&row.client), string(&row.helo), string(&row.auth),
             self.recipients(row), (<object>row.waiting).bit_count(),
         )
+        if row.dsn.size:
+            message.dsn = decode_dsn(bytes_of(&row.dsn))
+        if row.provenance.size:
+            message.provenance = decode_provenance(bytes_of(&row.provenance))
+        return message
 
 
 sha256 = hashlib.sha256
+decode_dsn = msgspec.msgpack.Decoder(DsnRequest).decode
+decode_provenance = msgspec.msgpack.Decoder(Provenance).decode
 encode_json = msgspec.json.Encoder().encode
 DELIVERED_STATE = RecipientState.DELIVERED

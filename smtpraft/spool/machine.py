@@ -308,6 +308,7 @@ class SpoolMachine:
         first, last = self._applied_index + 1, items[-1].index if items else self._applied_index
         ledger.begin(self._digest.current[0], self._clock[0], first, last, counters.ended, *queue.for_ledger())
         ledger.journal = queue.journal
+        ledger.remember_if_first = queue.remember_if_first
         queue.from_ledger = ledger.hand_over
         results: list[object] = []
 

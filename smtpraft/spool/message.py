@@ -103,7 +103,7 @@ class QueuedMessage(msgspec.Struct, gc=False):
 
     def as_fast(self) -> FastMessage | None:
         """See `Announced`. Only for a result of `accepted` without chunks."""
-        if self.flags & FLAG_EXTRAS:
+        if self.forwarded is not None or not (self.dsn is None or self.dsn.is_quiet):
             return None
         addresses, client = [recipient.address for recipient in self.recipients], self.auth or self.client_host
         return id_of_number(self.number), self.epoch, self.sender, addresses, client, self.body_offset, self.body_bytes

@@ -826,6 +826,15 @@ class Queue:
         for message in messages:
             self._add(message)
 
+    def remember_if_first(self, fingerprint: bytes, number: int, now_ms: int, login: str) -> bool:
+        """Add the fingerprint of a message of the ledger. If False, nothing has changed, and `_accept` decides."""
+        if not self._store.has_fingerprints or login in self.disabled_logins:
+            return False
+        if self._fingerprints.first_copy(fingerprint, now_ms):
+            return False
+        self._fingerprints.remember(fingerprint, number, now_ms)
+        return True
+
     def for_ledger(self) -> tuple[list[HistoryRow], dict[int, None], dict[int, None]]:
         """Return the collections in which the ledger records deliveries; see `Ledger.begin`."""
         return self._history, self._changes.done, self._changes.deferred

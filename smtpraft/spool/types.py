@@ -128,6 +128,11 @@ class DsnRequest(msgspec.Struct, frozen=True, gc=False, array_like=True):
         """Return NOTIFY of a recipient; "" = not given."""
         return self.recipients[ordinal][0] if ordinal < len(self.recipients) else ""
 
+    @property
+    def is_quiet(self) -> bool:
+        """True if a delivery causes no notification."""
+        return not any("SUCCESS" in notify for notify, _ in self.recipients)
+
     def wants(self, ordinal: int, what: str) -> bool:
         """True if a recipient's NOTIFY includes `what`, or is absent (RFC 3461 §4.1)."""
         notify = self.notify(ordinal)
@@ -359,7 +364,7 @@ class Announced(Protocol):
         """Return the message's metadata for delivery."""
 
     def as_fast(self) -> FastMessage | None:
-        """Return what the first attempt needs. None if the message has DSN parameters, or is forwarded."""
+        """Return what the first attempt needs. None if the message is forwarded, or has NOTIFY=SUCCESS."""
 
 
 class Result(msgspec.Struct, frozen=True, gc=False):

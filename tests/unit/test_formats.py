@@ -18,7 +18,8 @@ PACKAGE: Final = Path(__file__).parents[2] / "smtpraft"
 SAME_NAME: Final = {
     _logformat: "ENTRY_HEADER_BYTES ENTRY_NORMAL COMMAND_TAG COMMAND_HEADER_BYTES COMMANDS_MAX FRAME_HEADER_BYTES "
     "FRAME_VERSION FRAME_HEARTBEAT FRAME_HEARTBEAT_RESPONSE",
-    commands: "PREFIX_BYTES ACCEPT OUTCOMES OUTCOMES_MAX FLAG_8BITMIME FLAGS_FROM_CLIENT",
+    commands: "PREFIX_BYTES ACCEPT OUTCOMES OUTCOMES_MAX FLAG_8BITMIME FLAGS_FROM_CLIENT FLAG_EXTRAS FLAG_KEYED "
+    "FINGERPRINT_BYTES",
     types: "MESSAGE_ID_CHARS ORDINAL_BITS",
     digest: "POINT_INTERVAL KIND_COMMAND",
     queue: "EFFECT_RECORDED EFFECT_DONE HISTORY_RECIPIENTS",
@@ -60,6 +61,13 @@ def test_every_compiled_constant_equals_its_python_definition() -> None:
         "FULL_RESULT_FIELDS": len(commands.FullResultHeader.__struct_fields__),
         "JUDGED_VERSION": commands._JUDGED_VERSION,
         "JUDGED_ACCEPT_FIELDS": len(commands.JudgedAcceptHeader.__struct_fields__),
+        "KEYED_VERSION": commands._KEYED_VERSION,
+        "KEYED_ACCEPT_FIELDS": len(commands.KeyedAcceptHeader.__struct_fields__),
+        "MARKED_VERSION": commands._MARKED_VERSION,
+        "MARKED_ACCEPT_FIELDS": len(commands.MarkedAcceptHeader.__struct_fields__),
+        "DSN_FIELDS": len(types.DsnRequest.__struct_fields__),
+        "PROVENANCE_FIELDS": len(types.Provenance.__struct_fields__),
+        "EXPANSION_FIELDS": len(types.Expansion.__struct_fields__),
         "FIELD_ID_BYTES_MAX": messageid.ID_BYTES_MAX,
         "STATE_DELIVERED": commands.STATE_NUMBERS[types.RecipientState.DELIVERED],
     }

@@ -25,6 +25,7 @@ from smtpraft.cluster.state.applier import LAZY_S, Applier, ApplyResult, Batch
 from smtpraft.cluster.state.members import Member, encode_found
 from smtpraft.spool import commands, queue
 from smtpraft.spool import machine as spool_machine
+from smtpraft.spool.database import fingerprints
 from smtpraft.spool.journal import JournalBatch
 from smtpraft.spool.machine import SpoolMachine
 from smtpraft.spool.records import Space
@@ -32,9 +33,11 @@ from smtpraft.spool.types import (
     Changes,
     DsnRequest,
     Envelope,
+    Expansion,
     Forwarded,
     MessageId,
     Outcome,
+    Provenance,
     RecipientState,
     id_of_entry,
     number_of,
@@ -62,12 +65,23 @@ UNUSUAL: Final = (
     replace(FULL, message_id="<zoë@example.org>"),
     replace(FULL, held="quarantined"),
     replace(FULL, fingerprint=bytes(16)),
-    replace(FULL, dsn=DsnRequest("HDRS", "id", (("SUCCESS", ""),))),
+    replace(FULL, dsn=DsnRequest("", "", (("", "utf-8;zoë@example.net"),))),
+    replace(FULL, provenance=Provenance(replaces=1 << 12)),
+    replace(FULL, provenance=Provenance(settled=("carol@example.net",))),
     replace(FULL, forwarded=Forwarded("SRS0=x@example.com", (0,))),
 )
 LOGGED_IN: Final = replace(FULL, auth="alice")
 JUDGED: Final = replace(FULL, recipients=ADDRESSES[:3], sender_results="spf=pass", rules=("one", "two"))
-USUAL: Final = (PLAIN, FULL, LOGGED_IN, JUDGED, replace(LOGGED_IN, recipients=ADDRESSES[:20]))
+DSN: Final = DsnRequest("HDRS", "id", (("SUCCESS", ""), ("", "rfc822;all@example.org"), ("NEVER", "")))
+EXPANDED: Final = Provenance((Expansion("all@example.org", (0, 1)), Expansion("x@example.org", (1,), True)), (2,))
+WITH_EXTRAS: Final = (
+    replace(FULL, dsn=DsnRequest(recipients=(("", "rfc822;bob@example.net"),))),
+    replace(LOGGED_IN, dsn=DsnRequest(envelope_id="id"), provenance=Provenance()),
+    replace(JUDGED, dsn=DSN),
+    replace(JUDGED, dsn=DSN, provenance=EXPANDED),
+    replace(JUDGED, provenance=EXPANDED),
+)
+USUAL: Final = (PLAIN, FULL, LOGGED_IN, JUDGED, replace(LOGGED_IN, recipients=ADDRESSES[:20]), *WITH_EXTRAS)
 REPLIES: Final = (
     *("250 2.0.0 Ok: queued as 4F", "250 ok", "", '250 "done" \\o/'),
     *("250 first\n250 second", "250 Grüße", "x" * 700),
@@ -85,6 +99,8 @@ class Writer:
         self.seqs: dict[NodeId, int] = defaultdict(int)
         self.under_way: list[MessageId] = []
         self.stamp = START_MS
+        self.key_count = 0
+        """Unless 0, most mail has one of so many keys."""
         self.put(encode_found([Member(node, 7 + place, "10.0.0.1", 5000 + place) for place, node in enumerate(NODES)]))
         for node in NODES:
             self.open(node)
@@ -109,6 +125,8 @@ class Writer:
 
     def accept(self, node: NodeId, mail: Envelope | None = None) -> None:
         mail = mail or self.random.choice(USUAL)
+        if self.key_count and self.random.random() < 0.7:
+            mail = replace(mail, fingerprint=self.random.randrange(self.key_count).to_bytes(16))
         body = self.random.randbytes(self.random.choice((0, 1, 300)))
         self.under_way.append(id_of_entry(self.say(node, commands.encode_accept(mail, [body]))))
 
@@ -262,6 +280,23 @@ def test_both_implementations_keep_mail_alike(tmp_path: Path, seed: int, monkeyp
     compare_implementations(tmp_path, writer, seed)
 
 
+@long_forms.seeds(range(8), short=2)
+def test_both_implementations_treat_keys_alike(tmp_path: Path, seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keys repeat, expire, and are pushed out and forgotten. The first come before the level that has their table."""
+    monkeypatch.setattr(fingerprints, "FINGERPRINTS_MAX", 8)
+    monkeypatch.setattr(fingerprints, "REMOVED_AT_ONCE", 2)
+    writer = Writer(str(tmp_path / "alone.db"), seed)
+    writer.key_count = 20
+    writer.write(3)
+    writer.put(bytes((envelope.RAISE,)))
+    for disabled in (b"", b"\x01") * 3:
+        writer.say(A, commands.encode_record(Space.DISABLED, LOGGED_IN.auth, disabled))
+        writer.write(10)
+        writer.stamp += fingerprints.REMEMBERED_S * 1000 - 2000
+    assert writer.member.machine.counts()["repeats"] > 0
+    compare_implementations(tmp_path, writer, seed)
+
+
 def compare_implementations(tmp_path: Path, writer: Writer, seed: int) -> None:
     for name in (A, B):
         chance = random.Random(seed)
@@ -308,6 +343,8 @@ def test_mail_that_is_delivered_at_once_is_never_stored_in_the_queue(
 ) -> None:
     """That is what the ledger is for: if it declined too early, all would be right, and slow."""
     writer = Writer(str(tmp_path / "alone.db"), 0)
+    writer.put(bytes((envelope.RAISE,)))
+    writer.key_count = 1 << 64
     for _ in range(50):
         writer.accept(A)
         writer.accept(B)
@@ -443,13 +480,17 @@ def test_under_load_mail_waits_longer_for_its_transaction_but_within_bounds(tmp_
 def test_both_implementations_treat_damaged_headers_alike(tmp_path: Path, seed: int) -> None:
     """No release writes them; a node that made something else of one would be found out, and stop."""
     chance = random.Random(seed)
-    payloads = [envelope.encode_open(bytes(16), A)]
+    payloads = [
+        encode_found([Member(A, 7, "10.0.0.1", 5000)]),
+        envelope.encode_open(mark(Level(LEVEL, LEVEL)).ljust(envelope.NONCE_BYTES), A),
+        bytes((envelope.RAISE,)),
+    ]
     for number in range(1, 1500):
         index = len(payloads) + 1
         if chance.random() < 0.5:
-            command = bytearray(
-                commands.encode_accept(chance.choice((PLAIN, FULL, FULL, JUDGED, *UNUSUAL[:3])), [b"body"])
-            )
+            mail = chance.choice((PLAIN, FULL, FULL, JUDGED, *UNUSUAL[:3], *WITH_EXTRAS))
+            fingerprint = chance.randbytes(chance.choice((0, 0, 0, 0, 1, 16, 16, 17)))
+            command = bytearray(commands.encode_accept(replace(mail, fingerprint=fingerprint), [b"body"]))
         else:
             reported = [
                 Outcome(id_of_entry(at), at, (Attempt(0, 1, DELIVERED, 0, "2.0.0", chance.choice(REPLIES[:6])),))
@@ -459,7 +500,7 @@ def test_both_implementations_treat_damaged_headers_alike(tmp_path: Path, seed: 
         for _ in range(chance.choice((0, 0, 1, 1, 2))):
             at = chance.randrange(2, len(command))  # not the version: there a newer release would be seen
             command[at] = chance.choice((command[at] ^ 1 << chance.randrange(8), 0, 0x91, 0xC0, 0xCB, 0xDC, 0xFF))
-        payloads.append(envelope.encode_command(1, number, 0, bytes(command)))
+        payloads.append(envelope.encode_command(2, number, 0, bytes(command)))
     blocks = [
         fastlog.encode_entries(1, index, START_MS, fastlog.ENTRY_NORMAL, [payload])
         for index, payload in enumerate(payloads, 1)
@@ -472,3 +513,4 @@ def test_both_implementations_treat_damaged_headers_alike(tmp_path: Path, seed: 
         assert facts(compiled.results[-1]) == facts(plain.results[-1])
         assert compiled.machine.digest_now() == plain.machine.digest_now()
     assert tables(compiled.path) == tables(plain.path)
+    assert plain.machine.counts()["fingerprints"] > 0
