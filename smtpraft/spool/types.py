@@ -360,6 +360,10 @@ FastMessage = tuple[MessageId, int, str, list[str], str, int, int]
 class Announced(Protocol):
     """A message of this node that is committed, and not applied yet."""
 
+    @property
+    def dsn(self) -> DsnRequest | None:
+        """The sender's DSN parameters."""
+
     def info(self) -> MessageInfo:
         """Return the message's metadata for delivery."""
 
