@@ -146,7 +146,7 @@ def parse_rcpt(
     if path is NULL_PATH:
         raise CommandRefused("501 5.1.3 Error: the null address receives no mail")
     _check_utf8(path, smtputf8, "553")
-    return path, _dsn_of(options, takes_dsn) if options else NO_DSN
+    return path, parse_dsn(options, takes_dsn) if options else NO_DSN
 
 
 def without_own_literal(path: Path, local: object) -> Path:
@@ -191,8 +191,8 @@ def parse_bdat(argument: str) -> tuple[int, bool]:
     return int(length), last == "LAST"
 
 
-def _dsn_of(options: Sequence[str], takes_dsn: Callable[[], bool]) -> tuple[str, str]:
-    """Return NOTIFY and ORCPT (RFC 3461 §4.1, §4.2)."""
+def parse_dsn(options: Sequence[str], takes_dsn: Callable[[], bool]) -> tuple[str, str]:
+    """Return NOTIFY and ORCPT from the parameters of RCPT (RFC 3461 §4.1, §4.2). Raises CommandRefused."""
     given: dict[str, str] = {}
     for option in options:
         keyword, _, value = option.partition("=")

@@ -297,6 +297,10 @@ class MailHandler:
         """True if a message's log entry may have its Message-ID, TLS and transaction id. The fast path asks too."""
         return self._services.level() >= Feature.DETAILS
 
+    def keeps_provenance(self) -> bool:
+        """True if the log entry of a message with DSN parameters has a `Provenance`. The fast path asks too."""
+        return self._services.level() >= Feature.PROVENANCE
+
     def record_refusal(
         self, client: Client, envelope: Transaction, stage: str, reply: str, rule: str, address: str = ""
     ) -> None:
@@ -469,6 +473,8 @@ class MailHandler:
             session.answer_message(envelope, _DISCARDED)
             return
         signing = self._signing and self._signer_for(client, envelope)
+        if signing is not None or envelope.rules:
+            envelope.in_lane = False
         trace = envelope.trace or self.next_trace()
         content = self._with_trace(client, envelope, trace)
         if signing is None:
@@ -518,7 +524,7 @@ class MailHandler:
         if envelope.sender_outside and self._has_chosen_sender(client, envelope):
             envelope.sender_outside = ""
         dsn = self._dsn_request(envelope)
-        has_provenance = dsn is not None and self._services.level() >= Feature.PROVENANCE
+        has_provenance = dsn is not None and self.keeps_provenance()
         mail = Envelope(
             sender=envelope.mail_from or "",
             recipients=tuple(envelope.rcpt_tos),

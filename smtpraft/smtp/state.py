@@ -252,7 +252,7 @@ class Transaction(Envelope):
         """The content received by BDAT so far."""
         self.content_ascii = True
         self.in_lane = False
-        """True if the fast path read the whole message, and Python only signs it or forwards it to the node."""
+        """True if the fast path read the whole message, and Python submits it with no signature and no rule."""
         self.handed_over = False
         """True once the message may be committed. From then on only the cluster's result may be reported."""
         self.size_bytes = 0

@@ -69,6 +69,28 @@ _RCPT: Final = (
     b"RCPT TO:<" + b"m" * 200 + b"@d>",
     b"RCPT TO:<c@d> X=Y",
 )
+DSN: Final = (
+    b" ORCPT=rfc822;c@d",
+    b" ORCPT=rfc822;c+2Btag@d NOTIFY=FAILURE,DELAY",
+    b" notify=never",
+    b" orcpt=x;" + b"o" * 300,
+)
+"""Parameters of RCPT that the front takes."""
+UNUSUAL_DSN: Final = (
+    b" NOTIFY=success,DELAY",
+    b" NOTIFY=NEVER,DELAY",
+    b" NOTIFY=NEVER NOTIFY=NEVER",
+    b" ORCPT=rfc822;c+tag@d",
+    b" ORCPT=x;" + b"o" * 499,
+    " ORCPT=utf-8;zoë@d".encode(),
+    b" ORCPT=x;a\0b",
+    b" ORCPT=x;a\rb",
+    b" ORCPT=",
+    b"xNOTIFY=NEVER",
+    b"  NOTIFY=NEVER",
+    b" NOTIFY=NEVER ",
+    b" ",
+)
 _BETWEEN: Final = (
     b"NOOP",
     b"RSET",
@@ -125,7 +147,10 @@ def words(random: Random) -> bytes:
         for _ in range(random.choice((1, 1, 1, 1, 2, 3))):
             if random.random() < 0.02:
                 said += random.choice(_FAULTS)
-            said += random.choice(_RCPT if random.random() < 0.1 else _RCPT[:6]) + b"\r\n"
+            said += random.choice(_RCPT if random.random() < 0.1 else _RCPT[:6])
+            if random.random() < 0.2:
+                said += random.choice(DSN if random.random() < 0.8 else UNUSUAL_DSN)
+            said += b"\r\n"
         if random.random() < 0.15:
             said += random.choice(_BETWEEN) + b"\r\n"
         text = b"".join(random.choice(_CONTENT) + random.choice(_ENDS) for _ in range(random.randint(0, 6)))
@@ -277,7 +302,7 @@ class Side:
         submission=False,
         ready=lambda: True,
         ready_cache_s=0.0,
-        has_details=True,
+        level=Feature.PROVENANCE,
         **settings,
     ) -> None:
         self.proposals = proposals = Proposals(ME, max_pending_bytes=1 << 24)
@@ -298,7 +323,7 @@ class Side:
                 Services(
                     submit=client.submit,
                     ready=ready,
-                    level=lambda: Feature.DETAILS if has_details else 1,
+                    level=lambda: level,
                     record_refusal=self.refusals.append,
                     ready_cache_s=ready_cache_s,
                     clock=lambda: 0.0,

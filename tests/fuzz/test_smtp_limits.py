@@ -6,10 +6,11 @@ import pytest
 
 from smtpraft.cluster.commands import lane
 from smtpraft.config import RuleSettings
+from smtpraft.spool.types import DsnRequest, Provenance
 from tests.rig.parts.people import ANN
 from tests.rig.parts.session import codes
 
-from .sessions import CHANGES, KEY, LOGIN, Directory, Side, compare, say
+from .sessions import CHANGES, DSN, KEY, LOGIN, UNUSUAL_DSN, Directory, Side, compare, say
 
 pytestmark = pytest.mark.skipif(not lane.COMPILED, reason="the lane is not built, or not asked for")
 
@@ -36,12 +37,13 @@ async def test_only_mail_that_needs_signing_leaves_the_lane(submission: bool, au
     assert len(side.proposals.lane) == (not is_signed)
     await side._settle()
     assert (b"DKIM-Signature:" in side.payloads[0]) == is_signed
+    assert side.server.statistics.messages_in_lane == (not is_signed)
 
 
 @pytest.mark.parametrize("hides", [False, True])
 async def test_the_front_and_the_session_agree_on_the_mail_of_a_user(hides: bool) -> None:
     said = [LOGIN, *message(), *message(author=b"a@b"), *message(author=b"other@b")]
-    assert await compare(said, said, HOST, "nothing", keys=[KEY], hide_client_address=hides, **USER) == 3
+    assert await compare(said, said, HOST, "nothing", keys=[KEY], hide_client_address=hides, **USER) == 2
 
 
 @pytest.mark.parametrize(
@@ -98,7 +100,35 @@ async def test_only_mail_on_which_a_rule_acts_leaves_the_lane(rule: RuleSettings
         say(side, *packets)
         assert len(side.proposals.lane) == count
     said = [b"EHLO c\r\n", *message(), *message(b"e@d", b"a@b"), b"RSET\r\n", *message()]
-    await compare(said, said, HOST, "nothing", rules=[rule])
+    assert await compare(said, said, HOST, "nothing", rules=[rule]) <= 2
+
+
+def with_parameters(parameters: bytes) -> list[bytes]:
+    """Return a transaction in which only the second recipient has `parameters`."""
+    packets = message()
+    packets.insert(2, b"RCPT TO:<g@d>%b\r\n" % parameters)
+    return packets
+
+
+@pytest.mark.parametrize("level", [1, 2, 3, 6, 7])
+@pytest.mark.parametrize("host", [HOST, "192.0.2.1"], ids=["trusted", "stranger"])
+async def test_the_front_takes_dsn_parameters_where_the_session_does(host: str, level: int) -> None:
+    for parameters in (*DSN, *UNUSUAL_DSN):
+        given_back = with_parameters(parameters)
+        given_back.insert(3, b"NOOP\r\n")
+        said = [b"EHLO c\r\n", *with_parameters(parameters), *message(), *given_back]
+        is_taken = parameters in DSN and host == HOST and level > 1
+        assert await compare(said, said, host, level=level, local_domains=["d"]) == 1 + is_taken, parameters
+
+
+async def test_delivery_learns_the_dsn_parameters_at_the_commit() -> None:
+    side = await greeted(**USER)
+    announced = side.server._queue.announced = [None]
+    for packet in with_parameters(b" NOTIFY=never ORCPT=rfc822;g@d"):
+        await side.hear(packet)
+    info = announced[1].info()
+    assert announced[1].dsn == info.dsn == DsnRequest(recipients=(("", ""), ("NEVER", "rfc822;g@d")))
+    assert info.provenance == Provenance()
 
 
 async def test_no_mail_is_taken_before_the_login() -> None:

@@ -14,7 +14,7 @@ it. At the final dot that buffer becomes the payload of the log entry (`spool.co
 
 `ProposedMessage` carries it through the lane (`commands.lane`), and writes the 250 at the commit. A message that must
 be signed, has a key against repeats, was received by a worker, or is declined by the lane is checked and submitted by
-the Python session.
+the Python session. Python's functions also parse NOTIFY and ORCPT, and encode an envelope that has them.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from time import monotonic
 import msgspec
 
 from smtpraft.protocols.mail.mailbox import canonical_domain
-from smtpraft.smtp.command import parse_mail
+from smtpraft.smtp.command import NO_DSN, CommandRefused, parse_dsn, parse_mail
 from smtpraft.smtp.completion import FIELDS_BYTES_MAX
 from smtpraft.smtp.handler import Reception
 from smtpraft.smtp.session import OVERDUE_COMMIT_S, RESERVE_BYTES, command_methods
@@ -35,7 +35,7 @@ from smtpraft.smtp.state import SessionState
 from smtpraft.smtp.trace import message_id_of, protocol_of, received_line
 from smtpraft.spool import commands
 from smtpraft.spool.messagelog import RECEPTION, USER_RECEPTION, MessageEvent, event_writer
-from smtpraft.spool.types import BodyPart, Envelope, MessageInfo, Recipient
+from smtpraft.spool.types import BodyPart, DsnRequest, Envelope, MessageInfo, Provenance, Recipient
 
 cimport cython
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
@@ -177,6 +177,8 @@ cdef class FrontSession(SmtpSession):
     # The current transaction.
     cdef bytes _mail_argument, _sender
     cdef list _recipients
+    cdef dict _dsn  # (NOTIFY, ORCPT) by address; None if no recipient has any
+    cdef Py_ssize_t _dsn_bytes  # their size in the commands, which is about that in the payload
     cdef int _flags
     cdef Py_ssize_t _declared_bytes
     cdef Content _text
@@ -304,6 +306,8 @@ cdef class FrontSession(SmtpSession):
             envelope.rcpt_tos.append(address)
             envelope.recipients_seen.add((local_part, canonical_domain(domain)))
             envelope.has_rcpt = True
+            if self._dsn is not None and each in self._dsn:
+                envelope.dsn[address] = self._dsn[each]
         self._stage = IDLE
 
     cdef object _give_chunks(self, Py_ssize_t length, bint is_last):
@@ -413,6 +417,8 @@ cdef class FrontSession(SmtpSession):
         self._sender = line[11 : 10 + path - 1]
         self._mail_argument = line[5:size]
         self._recipients = []
+        self._dsn = None
+        self._dsn_bytes = 0
         self._stage = MAIL
         return True
 
@@ -453,7 +459,10 @@ cdef class FrontSession(SmtpSession):
         if size < 12 or strncasecmp(line, "RCPT TO:<", 9) != 0:
             return False
         path = <Py_ssize_t>plain_path_bytes(<const uint8_t *>line + 8, size - 8, &at_sign)
-        if path == 0 or path != size - 8:
+        if path == 0:
+            return False
+        dsn = None
+        if path < size - 8 and (dsn := self._read_dsn(line[8 + path : size])) is None:
             return False
         address = line + 9
         if not self._covers_routes and (memchr(address, c"%", at_sign - 1) or memchr(address, c"!", at_sign - 1)):
@@ -473,8 +482,23 @@ cdef class FrontSession(SmtpSession):
         if self._recipient_checks and not self._passes(self._recipient_checks, other.decode("ascii")):
             return False
         self._recipients.append(other)
+        if dsn is not None:
+            if self._dsn is None:
+                self._dsn = {}
+            self._dsn[other] = dsn
+            self._dsn_bytes += size - 8 - path
         self._stage = RCPT
         return True
+
+    cdef object _read_dsn(self, bytes rest):
+        """Return (NOTIFY, ORCPT) from what follows the path of RCPT, or None to leave the command to Python."""
+        if not rest.startswith(b" "):
+            return None
+        try:
+            dsn = parse_dsn(rest[1:].decode("ascii").split(" "), self._takes_dsn)
+        except (CommandRefused, UnicodeDecodeError):
+            return None
+        return None if "SUCCESS" in dsn[0] else dsn  # a fast job writes no notification
 
     cdef bint _expect_content(self, Stage stage) except -1:
         """Prepare to receive content. Return False if no memory is available."""
@@ -546,7 +570,9 @@ cdef class FrontSession(SmtpSession):
     cdef Py_ssize_t _head_bytes(self) except -1:
         """Return the size of the payload before the content, if the ids are as long as those of the last message."""
         cdef Front front = self._front
-        return self._origin.head_bytes(self._sender, self._recipients, front._trace_bytes, front._date, front._id_bytes)
+        return self._dsn_bytes + self._origin.head_bytes(
+            self._sender, self._recipients, front._trace_bytes, front._date, front._id_bytes
+        )
 
     # The message.
 
@@ -580,7 +606,6 @@ cdef class FrontSession(SmtpSession):
         cdef uint8_t *content = text.at(text.start)
         cdef Py_ssize_t added_bytes_max = 0
         cdef bytes trace, added = b"", message_id = None
-        cdef uint8_t *head_end
         cdef ProposedMessage message
         if size and (content[0] == 32 or content[0] == 9):
             return False  # the first line would continue our `Received:` line
@@ -607,13 +632,7 @@ cdef class FrontSession(SmtpSession):
         if front._id_bytes >= 0:
             message_id = message._message_id.encode()
             front._id_bytes = PyBytes_GET_SIZE(message_id)
-        # This moves the content if there are added fields, or if an id has another length than the last one.
-        message.payload = text.with_head(self._head_bytes() + PyBytes_GET_SIZE(added))
         message._flags = self._flags | (fmt.FLAG_8BITMIME if text.high else 0)
-        head_end = self._origin.put_head(
-            text.at(0), self._sender, self._recipients, message._flags, trace, front._date, message_id
-        )
-        put(head_end, added)
         message.deadline_s = front._deadline_s
         message._session = self
         message._origin = self._origin
@@ -621,6 +640,10 @@ cdef class FrontSession(SmtpSession):
         message._sender = self._sender
         message._recipients = self._recipients
         message._size_bytes = size
+        if self._dsn is not None:
+            message.dsn = DsnRequest("", "", tuple([self._dsn.get(each, NO_DSN) for each in self._recipients]))
+            message._provenance = Provenance() if front._handler.keeps_provenance() else None
+        self._make_payload(message, trace, message_id, added)
         message._body_offset = fmt.PREFIX_BYTES + header_bytes(message.payload)
         self._state = COMMITTING  # through SUBMITTING, without the cost of `_enter`
         if not front._lane.propose(message):
@@ -630,6 +653,24 @@ cdef class FrontSession(SmtpSession):
         self._dot_at = monotonic()
         self._start_wait(front._deadline_s + OVERDUE_COMMIT)
         return True
+
+    cdef int _make_payload(self, ProposedMessage message, bytes trace, bytes message_id, bytes added) except -1:
+        """Write all that precedes the content. The content moves if `_head_bytes` has left it more or less room."""
+        cdef Content text = self._text
+        cdef Origin origin = self._origin
+        cdef bytes envelope, date = self._front._date
+        cdef Py_ssize_t fields_bytes
+        cdef uint8_t *to
+        if message.dsn is None:
+            message.payload = text.with_head(self._head_bytes() + len(added))
+            to = origin.put_envelope(text.at(0), self._sender, self._recipients, message._flags, trace, message_id)
+        else:
+            envelope = commands.encode_accept(message.envelope(), ())
+            fields_bytes = origin.received_bytes(self._recipients, len(trace), date) + len(added)
+            message.payload = text.with_head(fmt.COMMAND_HEADER_BYTES + len(envelope) + fields_bytes)
+            to = put(text.at(fmt.COMMAND_HEADER_BYTES), envelope)
+        put(origin.put_received(to, self._recipients, trace, date), added)
+        return 0
 
     cdef int answer_committed(self, ProposedMessage message, const char *reply, double waited_s) except -1:
         """Send the 250 for a message that the lane has committed. The counterpart of `answer_message`."""
@@ -672,14 +713,7 @@ cdef class FrontSession(SmtpSession):
         envelope = self.envelope
         envelope.size_bytes, envelope.message_id = message._size_bytes, message._message_id
         envelope.handed_over = True
-        mail = Envelope(
-            sender=envelope.mail_from,
-            recipients=tuple(envelope.rcpt_tos),
-            body_8bitmime=message._flags & fmt.FLAG_8BITMIME != 0,
-            client_host=message._origin.client_host,
-            helo=message._origin.helo,
-            auth=message._origin.user,
-        )
+        mail = message.envelope()
         reception = Reception(front._handler, self, envelope, message._trace, mail, (), message.deadline_s)
         reception.began = monotonic() - (front._lane.now() - message.began)
         reception.take_encoded(message._queue, message.command)

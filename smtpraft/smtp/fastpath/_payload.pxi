@@ -86,19 +86,25 @@ cdef class Origin:
         size += 1 if count < 16 else 3
         for each in recipients:
             size += text_bytes(PyBytes_GET_SIZE(each))
-        size += 1 + PyBytes_GET_SIZE(self.envelope_end) + trace_bytes + PyBytes_GET_SIZE(date)
+        size += 1 + PyBytes_GET_SIZE(self.envelope_end)
         if id_bytes >= 0:
             size += 3 + text_bytes(trace_bytes) + PyBytes_GET_SIZE(self.tls) + text_bytes(id_bytes)
+        return size + self.received_bytes(recipients, trace_bytes, date)
+
+    cdef Py_ssize_t received_bytes(self, list recipients, Py_ssize_t trace_bytes, bytes date) except -1:
+        """Return the size of the `Received:` line."""
+        cdef Py_ssize_t size = trace_bytes + PyBytes_GET_SIZE(date), count = len(recipients)
+        cdef bytes each
         if count == 1:
             size += PyBytes_GET_SIZE(<bytes>recipients[0])
         for each in self.with_recipient if count == 1 else self.without:
             size += PyBytes_GET_SIZE(each)
         return size
 
-    cdef uint8_t *put_head(
-        self, uint8_t *start, bytes sender, list recipients, int flags, bytes trace, bytes date, bytes message_id
+    cdef uint8_t *put_envelope(
+        self, uint8_t *start, bytes sender, list recipients, int flags, bytes trace, bytes message_id
     ) except NULL:
-        """Write the part of the payload that precedes the content, and return its end.
+        """Write the prefix and the envelope, without DSN parameters, into the payload at `start`. Return their end.
 
         If `message_id` is None, the header is a `commands.AcceptHeader`, and else a `commands.FullAcceptHeader`.
         """
@@ -106,7 +112,6 @@ cdef class Origin:
         cdef uint8_t *header = start + fmt.COMMAND_HEADER_BYTES + fmt.PREFIX_BYTES
         cdef uint8_t *to = header
         cdef bytes each
-        cdef list line = self.with_recipient if count == 1 else self.without
         to[0] = 0x90 | (fmt.ACCEPT_FIELDS if message_id is None else fmt.FULL_ACCEPT_FIELDS)  # an array
         to = put_text(to + 1, sender)
         if count < 16:
@@ -128,6 +133,12 @@ cdef class Origin:
         start[0] = fmt.ACCEPT
         start[fmt.PREFIX_VERSION_AT] = fmt.ACCEPT_VERSION if message_id is None else fmt.FULL_VERSION
         store_u32(start + fmt.PREFIX_HEADER_SIZE_AT, <uint32_t>(to - header))
+        return to
+
+    cdef uint8_t *put_received(self, uint8_t *to, list recipients, bytes trace, bytes date) except NULL:
+        """Write the `Received:` line, and return its end."""
+        cdef Py_ssize_t count = len(recipients)
+        cdef list line = self.with_recipient if count == 1 else self.without
         to = put(put(put(to, <bytes>line[0]), trace), <bytes>line[1])
         if count == 1:
             to = put(put(to, <bytes>recipients[0]), <bytes>line[2])
@@ -146,6 +157,25 @@ cdef class ProposedMessage(LaneProposal):
     cdef Py_ssize_t _size_bytes, _body_offset, _body_bytes
     cdef uint64_t _index
     cdef str _trace, _message_id
+    cdef readonly object dsn
+    cdef object _provenance
+
+    cdef object envelope(self):
+        """Return the `Envelope` that `MailHandler` would make of this message."""
+        cdef bint has_details = self._session._front._id_bytes >= 0
+        return Envelope(
+            sender=self._sender.decode("ascii"),
+            recipients=tuple([(<bytes>address).decode("ascii") for address in self._recipients]),
+            body_8bitmime=self._flags & fmt.FLAG_8BITMIME != 0,
+            client_host=self._origin.client_host,
+            helo=self._origin.helo,
+            auth=self._origin.user,
+            dsn=self.dsn,
+            trace=self._trace if has_details else "",
+            tls=self._session.session.tls if has_details else "",
+            message_id=self._message_id if has_details else "",
+            provenance=self._provenance,
+        )
 
     cdef object commit(self, uint64_t index):
         """Reply to the client, then announce the message to delivery and log it. Return its queue id."""
@@ -226,6 +256,8 @@ cdef class ProposedMessage(LaneProposal):
             origin.helo,
             origin.user,
             (BodyPart(self._index << fmt.ORDINAL_BITS, self._body_offset, self._body_bytes),),
+            self.dsn,
+            provenance=self._provenance,
         )
 
     def waiter(self):

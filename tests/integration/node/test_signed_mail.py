@@ -78,7 +78,7 @@ async def test_mail_of_a_domain_with_a_key_arrives_signed(tmp_path: Path, engine
 
 @pytest.mark.skipif(not lane.COMPILED, reason="the lane is not built, or switched off")
 @pytest.mark.parametrize(("is_signed", "workers"), [(True, 0), (False, 1), (True, 1)])
-def test_signed_mail_and_that_of_workers_takes_the_lane(tmp_path: Path, is_signed: bool, workers: int) -> None:
+def test_only_unsigned_mail_counts_as_fast(tmp_path: Path, is_signed: bool, workers: int) -> None:
     """The long message does not: it travels in several entries."""
     key_file = tmp_path / "dkim.pem"
     key_file.touch(0o600)
@@ -88,4 +88,4 @@ def test_signed_mail_and_that_of_workers_takes_the_lane(tmp_path: Path, is_signe
         port, admin_port = node.serving()
         send(port, MAIL, MAIL, LONG)
         until_blocking(lambda: metrics_of(admin_port)["smtpraft_recipients_received_total"] == 3)
-        assert metrics_of(admin_port)["smtpraft_messages_in_lane_total"] == 2
+        assert metrics_of(admin_port)["smtpraft_messages_in_lane_total"] == (0 if is_signed else 2)
