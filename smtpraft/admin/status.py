@@ -211,7 +211,13 @@ class StatusView(Struct):
     elections_started: int
     leader_changes: int
     draining: Annotated[bool, doc("True if the node is stopping.")]
-    lane: Annotated[dict[str, int], doc("The messages `received`, and those of them on the fast path (`in_lane`).")]
+    lane: Annotated[
+        dict[str, int],
+        doc(
+            "The messages `received`, and those of them on the fast path (`in_lane`). Likewise the recipients "
+            "`sent` by SMTP or LMTP, and `sent_in_lane`."
+        ),
+    ]
     smtp_workers: Annotated[list[SmtpWorkerView], doc("Empty if the node's own process serves SMTP.")]
     settings_differences: Annotated[list[DifferenceView], doc("The mail settings in which the members differ.")]
 

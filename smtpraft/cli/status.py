@@ -196,10 +196,13 @@ def _encrypted(peers: object) -> str:
 
 
 def _lane(facts: object) -> str:
-    """Return the percentage of messages that took the fast path."""
+    """Return the percentage of mail that took the fast path: in reception or in delivery, whichever is lower."""
     if not isinstance(facts, dict) or not facts.get("received"):
         return "-"
-    return f"{100 * facts.get('in_lane', 0) // facts['received']}%"
+    percentage = 100 * facts.get("in_lane", 0) // facts["received"]
+    if facts.get("sent"):
+        percentage = min(percentage, 100 * facts.get("sent_in_lane", 0) // facts["sent"])
+    return f"{percentage}%"
 
 
 def _workers(rows: object) -> str:

@@ -81,7 +81,7 @@ class DestinationQueue:
         self.destination = destination
         self.transport_name: str = destination.transport.value
         self.rewrites = destination.send_as != ""
-        """True if the route changes every message, so that none takes the fast path."""
+        """True if the route changes the sender and the author of every message."""
         self.servers: ServerSet = servers or servers_of(destination)
         """The servers to connect to, for SMTP and LMTP."""
         self.memory = MessageMemory(budget or ByteBudget(ALL_BYTES_MAX))

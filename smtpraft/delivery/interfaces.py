@@ -75,6 +75,9 @@ class QueueSigner(Protocol):
     async def signed(self, notification: bytes, time_s: float) -> bytes:
         """Return a notification with the signatures of its author's domain, if that has keys."""
 
+    def has_key(self, domain: str) -> bool:
+        """True if `signed_for` signs for `domain`."""
+
     async def signed_for(self, domain: str, message: Sequence[bytes], time_s: float) -> Sequence[bytes]:
         """Return a message whose header is mended, with the signatures of `domain`, if that has keys."""
 

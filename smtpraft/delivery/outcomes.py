@@ -726,6 +726,9 @@ class DeliveryMetrics:
         "delivery_duration_seconds", "Time of a delivery attempt.", "transport"
     )
     """From taking the message to the last answer."""
+    outside_lane: int = counter(
+        "deliveries_outside_lane", "Recipients delivered by SMTP or LMTP without the fast path."
+    )
     bounces: int = counter("delivery_bounces", "Bounces sent to senders.")
     dead_letters: int = counter("delivery_dead_letters", "Failed messages without a sender to notify.")
     abandoned: int = counter("delivery_abandoned", "Attempts given up: no contact with a majority.")

@@ -83,7 +83,7 @@ def admin_routes(
         compiled=compiled_parts.complete(compiled_parts.parts()),
         compiled_parts=compiled_parts.parts(),
         workers=mail.smtp.view if isinstance(mail.smtp, SmtpWorkers) else list,
-        lane=lambda: lane_view(mail.smtp.statistics),
+        lane=lambda: lane_view(mail.smtp.statistics, mail.delivery.metrics),
         metrics=[metrics],
         data_dir=data_dir,
         differences=lambda: mail.comparison.differences,

@@ -112,9 +112,15 @@ def node_metrics(node: Node) -> Iterable[Metric]:
     yield gauge("loop_lag_seconds", "How late the last tick of the event loop was.", node.loop_lag_s)
 
 
-def lane_view(statistics: SmtpStatistics) -> dict[str, int]:
-    """Return how many messages were received, and how many of them on the fast path, for `/v1/status`."""
-    return {"received": statistics.messages_received, "in_lane": statistics.messages_in_lane}
+def lane_view(statistics: SmtpStatistics, delivery: DeliveryMetrics) -> dict[str, int]:
+    """Return how much mail was received and sent, and how much of each on the fast path, for `/v1/status`."""
+    sent = sum(delivery.security.values())
+    return {
+        "received": statistics.messages_received,
+        "in_lane": statistics.messages_in_lane,
+        "sent": sent,
+        "sent_in_lane": max(0, sent - delivery.outside_lane),  # `sent` lags until an attempt has ended
+    }
 
 
 def declared_metrics(counts: SmtpStatistics | DeliveryMetrics | LimitCounts) -> Iterable[Metric]:

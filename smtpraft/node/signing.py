@@ -83,6 +83,10 @@ class DeliverySigner:
             return b"".join([*await self._completed(signer, found), leaving])
         return notification
 
+    def has_key(self, domain: str) -> bool:
+        """True if `signed_for` signs for `domain`."""
+        return bool(self._signer.keys_for(domain))
+
     async def signed_for(self, domain: str, message: Sequence[bytes], time_s: float) -> Sequence[bytes]:
         """Return a message whose header is mended, with the signatures of `domain`, if that has keys."""
         signer = self._signer

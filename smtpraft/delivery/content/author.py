@@ -41,7 +41,7 @@ _ENCODED_WORD: Final = re.compile(r"=\?[\w*-]++\?[bBqQ]\?[\w!*+/=.-]*+\?=", re.A
 
 
 def with_author(request: tuple[str, str], blocks: Sequence[bytes]) -> Sequence[bytes]:
-    """The sandbox step that rewrites the blocks with a message's header, for (the route's address, envelope sender).
+    """Rewrite the blocks with a message's header, for (the route's address, envelope sender).
 
     The result begins with `SIGNED` if a DKIM signature is left, otherwise with `UNSIGNED`. It is empty if the header
     is too long to be parsed.

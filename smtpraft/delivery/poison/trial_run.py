@@ -13,18 +13,24 @@ from typing import Final
 
 from smtpraft.delivery import addresses, maildir
 from smtpraft.delivery.attempt import OutgoingMail
+from smtpraft.delivery.content.marks import HeaderMarks
 from smtpraft.delivery.content.text import MailText
+from smtpraft.delivery.routes import Routes
 from smtpraft.delivery.smtp.client import DotStuffer, EnvelopePlan, wire_pieces
 from smtpraft.delivery.smtp.pipeline import plain_envelope
+from smtpraft.delivery.smtp.sendas import SenderRewriter, with_author_if_quick
 from smtpraft.delivery.smtp.session import Extensions
+from smtpraft.runtime.sandbox import InProcess
 from smtpraft.spool.types import MessageInfo
 
 _SERVERS: Final = (Extensions(), Extensions(pipelining=True, eight_bit=True, smtputf8=True, size=True, dsn=True))
 _HOST: Final = "trial-run.invalid"
+_SEND_AS: Final = f"relay@{_HOST}"
+_REWRITER: Final = SenderRewriter(InProcess(), None, is_own=lambda _: False, routes=lambda: Routes(()), wall_ms=int)
 
 
 def rehearsal(info: MessageInfo, content: Sequence[bytes]) -> Sequence[bytes]:  # log messages have this name
-    """Prepare the message for a Maildir, and for servers with all and with no extensions. The result is empty."""
+    """Prepare the message for a Maildir, for `send_as`, and for servers with all and no extensions. Return nothing."""
     text = MailText(content, smtputf8=info.smtputf8)
     form = text.unconverted
     deque(wire_pieces(DotStuffer(), form.blocks), maxlen=0)
@@ -38,4 +44,14 @@ def rehearsal(info: MessageInfo, content: Sequence[bytes]) -> Sequence[bytes]:  
     for address in recipients:
         with contextlib.suppress(addresses.BadAddress):
             addresses.mailbox_pieces(address, _HOST)
+    _rehearse_send_as(info, content)
     return ()
+
+
+def _rehearse_send_as(info: MessageInfo, content: Sequence[bytes]) -> None:
+    """It runs for every route: a message has one trial run, and its routes may change afterwards."""
+    _REWRITER.loops(info, content, _SEND_AS)
+    _REWRITER.envelope(info, content, _SEND_AS)
+    with_author_if_quick(_SEND_AS, info.sender, content)
+    marks = HeaderMarks(content)  # which of these are read depends on the client and the real address
+    _ = marks.is_automatic_reply, marks.is_passed_on, marks.is_from(_SEND_AS), marks.is_to(_SEND_AS)

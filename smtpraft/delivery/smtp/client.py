@@ -20,7 +20,7 @@ import asyncio
 import enum
 import logging
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import Final
 
@@ -502,6 +502,14 @@ class EnvelopePlan:
                 for place, answer in enumerate(answers)
             ]
         return answers
+
+
+def dsn_for(dsn: DsnRequest | None, ordinals: Iterable[int]) -> DsnRequest | None:
+    """Return the DSN parameters of a transaction that has only these recipients of the message."""
+    if dsn is None:
+        return None
+    wishes = [(dsn.notify(ordinal), dsn.original(ordinal)) for ordinal in ordinals]
+    return DsnRequest(dsn.returned, dsn.envelope_id, tuple(wishes))
 
 
 def _rcpt_parameters(dsn: DsnRequest, place: int, extensions: Extensions) -> bytes:

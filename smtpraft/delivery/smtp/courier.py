@@ -29,13 +29,13 @@ from smtpraft.delivery.destination import DestinationQueue, FailureEffect, Job
 from smtpraft.delivery.internet.sites import SiteFull
 from smtpraft.delivery.judge.replies import LOGIN_NEEDED
 from smtpraft.delivery.smtp import sendas
-from smtpraft.delivery.smtp.client import RECIPIENTS_PER_TRANSACTION, SmtpConnection, Stage
+from smtpraft.delivery.smtp.client import RECIPIENTS_PER_TRANSACTION, SmtpConnection, Stage, dsn_for
 from smtpraft.delivery.smtp.course import Course
 from smtpraft.delivery.smtp.ownroutes import LOOPED
 from smtpraft.delivery.smtp.pipeline import Attempt, Pipeline, is_simple, must_give_way
 from smtpraft.delivery.smtp.session import Server, Timeouts
 from smtpraft.runtime.sandbox import StepFailed
-from smtpraft.spool.types import DsnRequest, MessageInfo, MessageNotFound, Recipient
+from smtpraft.spool.types import MessageInfo, MessageNotFound, Recipient
 
 log = logging.getLogger("smtpraft.delivery.smtp.worker")
 
@@ -257,7 +257,9 @@ class SmtpCourier:
     ) -> None:
         """Move recipients from `pending` to `answered`, at as many servers as `Course` allows."""
         queue = self._queue
-        if queue.rewrites:
+        if begun is not None and begun.rewritten is not None:
+            info, content = begun.rewritten
+        elif queue.rewrites:
             rewriter, address = self._source.rewriter, queue.destination.send_as
             _settle(rewriter.loops(info, content, address), pending, answered)
             if not pending:
@@ -322,16 +324,13 @@ class SmtpCourier:
                     break
             batch = _first_batch(info, course.pending)
             addresses = [recipient.address for recipient in batch]
-            dsn = info.dsn and DsnRequest(
-                info.dsn.returned,
-                info.dsn.envelope_id,
-                tuple([(info.dsn.notify(r.ordinal), info.dsn.original(r.ordinal)) for r in batch]),
-            )
+            dsn = dsn_for(info.dsn, (recipient.ordinal for recipient in batch))
             transaction = OutgoingMail(info.id, info.sender_for(batch[0]), addresses, text, may_send, in_contact, dsn)
             if begun is None:
                 answers = await connection.send(transaction)
             else:
                 answers, begun = await connection.send(transaction, begun.stage, begun.unsent), None
+            self._source.metrics.outside_lane += sum(each.verdict is Verdict.DELIVERED for each in answers)
             answers = [self._source.looping_routes.heard(self._queue.destination, each) for each in answers]
             has_looped = LOOPED in answers
             answers = [

@@ -9,7 +9,8 @@ first message: its replies show whether the server sends stray lines (`ServerCha
 
 The fast path handles messages of up to 256 KiB that are in memory and need no conversion, and positive replies.
 Anything else continues in the coroutines of `courier` and `client`, from the stage that it has reached and with its
-replies still unread.
+replies still unread. DSN parameters qualify unless they ask for `SUCCESS`, and so does a route with `send_as` if
+`SenderRewriter.at_once` can rewrite the message.
 
 As in `client`, the lease is checked right before the write that holds the final dot; inside TLS that write is one
 record. The text before it may wait in the transport's buffer. The dot is written only when that buffer is empty.
@@ -35,11 +36,13 @@ from smtpraft.delivery.smtp.client import (
     EnvelopePlan,
     SmtpConnection,
     Stage,
+    dsn_for,
 )
+from smtpraft.delivery.smtp.sendas import Rewritten, SenderRewriter
 from smtpraft.delivery.smtp.session import Extensions
 from smtpraft.protocols.mail.body import is_wire_ready
 from smtpraft.protocols.tls.layer import RECORD_BYTES_MAX
-from smtpraft.spool.types import MessageInfo
+from smtpraft.spool.types import DsnRequest, MessageInfo
 
 PATIENCE_S: Final = 5.0
 """How long a message whose envelope was sent waits for the previous one, before it moves to another connection."""
@@ -48,11 +51,7 @@ ENVELOPE_BYTES_MAX: Final = 2048  # about 50 recipients
 SEALED_TEXT_BYTES_MAX: Final = RECORD_BYTES_MAX - ENVELOPE_BYTES_MAX
 """The end of a text, with its dot, that fits into one TLS record together with the next envelope."""
 
-# In compiled code these are C variables; a look-up in the enum is slow.
-_NEW: Final = Stage.NEW
-_ENVELOPE: Final = Stage.ENVELOPE
-_TEXT: Final = Stage.TEXT
-_DOT: Final = Stage.DOT
+_NO_TEXT: Final = texts.MailText(())
 
 
 class PipelineSource(Protocol):
@@ -64,10 +63,10 @@ class PipelineSource(Protocol):
     body_in_memory: Callable[[MessageInfo], list[bytes] | None]
     body_view: Callable[[int, int, int], memoryview | None]
 
+    @property
+    def rewriter(self) -> SenderRewriter: ...
     def take(self, queue: DestinationQueue) -> Job | None: ...
-    def may_send(self, job: Job) -> Callable[[], bool]: ...
     def may_complete(self, job: Job) -> bool: ...
-    def in_contact(self) -> bool: ...
     def put_back(self, job: Job, *, first: bool = False) -> None: ...
     def conclude(
         self, job: Job, answered: Answered, content: Sequence[bytes], peer: RemoteHost, seconds: float
@@ -79,15 +78,13 @@ class PipelineSource(Protocol):
 
 def is_simple(job: Job) -> bool:
     """True if the job's size and envelope qualify for the fast path. Its text and the connection may still not."""
-    if job.queue.rewrites:
-        return False
     if job.is_fast:
         return job.size_bytes <= SMALL_BYTES
     info = job.item.info
     return (
         info.size_bytes <= SMALL_BYTES  # a larger one must wait for its share of memory
         and len(job.recipients) <= RECIPIENTS_PER_TRANSACTION
-        and info.dsn is None
+        and (info.dsn is None or not any("SUCCESS" in info.dsn.notify(each.ordinal) for each in job.recipients))
         and info.forwarded is None
     )
 
@@ -113,20 +110,43 @@ def plain_envelope(sender: str, recipients: list[str], size_bytes: int, extensio
     return f"MAIL FROM:<{sender}>{size}\r\nRCPT TO:<{paths}>\r\nDATA\r\n".encode()
 
 
+def planned_envelope(
+    sender: str, recipients: list[str], dsn: DsnRequest | None, form: texts.Form, extensions: Extensions
+) -> bytes:
+    """Return the commands of `EnvelopePlan`, and DATA. Return b"" if a recipient fails before anything is sent."""
+    mail = OutgoingMail("", sender, recipients, _NO_TEXT, bool, bool, dsn)
+    commands = EnvelopePlan(mail, form, extensions, "").commands
+    return b"".join(commands) + b"DATA\r\n" if len(commands) == 1 + len(recipients) else b""
+
+
 class Attempt:
     """One message in the pipeline. If `envelope` is empty, it needs the slow path and nothing of it has been sent."""
 
-    __slots__ = ("blocks", "content", "envelope", "is_first", "job", "stage", "started", "text", "unsent", "view")
+    __slots__ = (
+        "blocks",
+        "content",
+        "envelope",
+        "is_first",
+        "job",
+        "rewritten",
+        "stage",
+        "started",
+        "text",
+        "unsent",
+        "view",
+    )
 
     def __init__(self, job: Job, started: float) -> None:
         self.job = job
         self.started = started
-        self.stage = _NEW
+        self.stage = Stage.NEW
         self.is_first = False
         """True if the connection was opened for this message."""
         self.content: Sequence[bytes] | None = None
         self.view: memoryview | None = None
         """For a fast job, in place of `content`: its text, which can be sent as it is."""
+        self.rewritten: Rewritten | None = None
+        """What `send_as` has made of the message. The slow path goes on with it, even if routes or keys change."""
         self.envelope = b""
         self.blocks: Sequence[bytes] = ()
         """The content as it is sent, before dot-stuffing."""
@@ -213,7 +233,7 @@ class Pipeline:
             return False
         self._next = None
         self._source.taken_ahead -= 1
-        if behind.stage is _ENVELOPE:
+        if behind.stage is Stage.ENVELOPE:
             connection.is_spent = True  # the server has its envelope, but no text will follow
             connection.next_has_begun = False
         self._source.put_back(behind.job, first=True)
@@ -229,14 +249,14 @@ class Pipeline:
             return False
         if attempt is None:
             return False
-        if attempt.stage is _TEXT:
+        if attempt.stage is Stage.TEXT:
             if replies:  # the server has not waited for the end of the text
                 self._leave()
             else:
                 self._send_text(attempt)
             return False
         recipient_count = attempt.job.recipient_count()
-        if attempt.stage is _DOT:
+        if attempt.stage is Stage.DOT:
             count = self._connection.result_count(recipient_count)
             if len(replies) < count:
                 if replies and replies[-1].code >= 300:
@@ -280,7 +300,7 @@ class Pipeline:
             self._connection.expect(self._command_s)
 
     def _has_begun(self, attempt: Attempt) -> None:
-        attempt.stage = _ENVELOPE
+        attempt.stage = Stage.ENVELOPE
         self._connection.messages += 1
         self._connection.in_transaction = True
 
@@ -303,7 +323,7 @@ class Pipeline:
             self._leave()
             return
         replies.clear()
-        attempt.stage, attempt.text = _TEXT, text
+        attempt.stage, attempt.text = Stage.TEXT, text
         self._send_text(attempt)
 
     def _send_text(self, attempt: Attempt) -> None:
@@ -352,7 +372,7 @@ class Pipeline:
             attempt.unsent = data[sent:last]
             self._leave()
             return
-        attempt.stage = _DOT
+        attempt.stage = Stage.DOT
         connection.unseal()
         if sent < len(data):
             connection.write(data[sent:])
@@ -368,7 +388,7 @@ class Pipeline:
         self._current, self._next = behind, None
         self._source.taken_ahead -= behind is not None
         connection.next_has_begun = connection.awaits_results = False
-        connection.in_transaction = behind is not None and behind.stage is _ENVELOPE
+        connection.in_transaction = behind is not None and behind.stage is Stage.ENVELOPE
         seconds = self._loop.time() - attempt.started
         if attempt.job.is_fast:
             replies = [connection.replies.popleft() for _ in range(reply_count)]
@@ -384,7 +404,7 @@ class Pipeline:
             self._leave()
         elif behind is None:
             self._begin()
-        elif behind.stage is _NEW:
+        elif behind.stage is Stage.NEW:
             self._leave()
         else:
             connection.expect(self._command_s)
@@ -413,28 +433,30 @@ class Pipeline:
             return
         if self._current is None and (not connection.usable or connection.in_transaction):
             return
-        if job.is_fast and self._prepare_fast(attempt):
+        if job.is_fast and not job.queue.rewrites and self._prepare_view(attempt):
             return
-        info = job.item.info
-        content = source.body_in_memory(info)
+        info = job.origin.info() if job.is_fast else job.item.info
+        content = attempt.content = source.body_in_memory(info)
         if content is None:
             return
-        addresses = [recipient.address for recipient in job.recipients]
-        attempt.content = attempt.blocks = content
-        envelope = b""
-        if texts.suits_all(content):
-            envelope = plain_envelope(info.sender, addresses, len(content[0]), self._extensions)
-        envelope = envelope or self._planned_envelope(attempt, addresses)
-        if len(envelope) <= ENVELOPE_BYTES_MAX:
-            attempt.envelope = envelope
+        if not job.queue.rewrites:
+            self._prepare_blocks(attempt, info, content)
+        elif rewritten := source.rewriter.at_once(info, content, job.queue.destination.send_as):
+            attempt.rewritten = rewritten
+            self._prepare_blocks(attempt, rewritten.info, rewritten.content)
 
-    def _prepare_fast(self, attempt: Attempt) -> bool:
-        """Prepare a fast job without expanding it. Return False if its text or envelope needs a closer look."""
+    def _prepare_view(self, attempt: Attempt) -> bool:
+        """Prepare a fast job without copying its text. Return False if its text or envelope needs a closer look."""
         job = attempt.job
         view = self._source.body_view(job.epoch, job.offset, job.size_bytes)
         if view is None or not is_wire_ready(view) or not texts.has_sound_header(view):
             return False
-        envelope = plain_envelope(job.sender, job.addresses, job.size_bytes, self._extensions)
+        if job.origin.dsn is None:
+            envelope = plain_envelope(job.sender, job.addresses, job.size_bytes, self._extensions)
+        else:
+            dsn = dsn_for(job.origin.dsn, job.ordinals)
+            form = texts.Form((), job.size_bytes, eight_bit=False, utf8_header=False)
+            envelope = planned_envelope(job.sender, job.addresses, dsn, form, self._extensions)
         if not 0 < len(envelope) <= ENVELOPE_BYTES_MAX:
             return False
         if memoryview(view.obj).nbytes > SMALL_BYTES:  # a silent server would keep that whole block in memory
@@ -442,19 +464,22 @@ class Pipeline:
         attempt.view, attempt.envelope = view, envelope
         return True
 
-    def _planned_envelope(self, attempt: Attempt, addresses: list[str]) -> bytes:
-        """Examine a message that is not plain, and set its blocks. Return its envelope, or b"" for the slow path."""
-        info, extensions, source = attempt.job.item.info, self._extensions, self._source
-        if not texts.is_quick_to_examine(attempt.blocks):
-            return b""
-        text = texts.MailText(attempt.blocks, info.smtputf8)
-        form = text.form(extensions.eight_bit, extensions.smtputf8)
-        if form is None:
-            return b""
-        attempt.blocks = form.blocks
-        mail = OutgoingMail(info.id, info.sender, addresses, text, source.may_send(attempt.job), source.in_contact)
-        commands = EnvelopePlan(mail, form, extensions, self._connection.peer).commands
-        return b"".join(commands) + b"DATA\r\n" if len(commands) == 1 + len(addresses) else b""
+    def _prepare_blocks(self, attempt: Attempt, info: MessageInfo, content: Sequence[bytes]) -> None:
+        """Examine the message as it leaves. Set the attempt's blocks and envelope, unless it needs the slow path."""
+        job, extensions = attempt.job, self._extensions
+        addresses = job.addresses if job.is_fast else [recipient.address for recipient in job.recipients]
+        envelope = b""
+        if info.dsn is None and texts.suits_all(content):
+            envelope = plain_envelope(info.sender, addresses, len(content[0]), extensions)
+        if not envelope and texts.is_quick_to_examine(content):
+            form = texts.MailText(content, info.smtputf8).form(extensions.eight_bit, extensions.smtputf8)
+            if form is None:
+                return
+            ordinals = job.ordinals if job.is_fast else [recipient.ordinal for recipient in job.recipients]
+            envelope = planned_envelope(info.sender, addresses, dsn_for(info.dsn, ordinals), form, extensions)
+            content = form.blocks
+        if len(envelope) <= ENVELOPE_BYTES_MAX:
+            attempt.blocks, attempt.envelope = content, envelope
 
     # --- Idling
 

@@ -8,7 +8,8 @@
     our notification to own people    the address, and NOTIFY=NEVER  yes
     our notification to a stranger    <>                             yes
 
-`From:` has the address in all of them (`content.author`).
+`From:` has the address in all of them (`content.author`). A short, well-formed header is rewritten on the event loop,
+and any other in the sandbox.
 
 The null sender is what stops a bounce of a bounce (RFC 5321 §6.1), and a server may ignore NOTIFY=NEVER. So mail from
 <> to the address does not leave (`delivery.loops`), and two more rules end the loops. A copy of such mail keeps <>, be
@@ -18,18 +19,20 @@ server which sends as one address too.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
 from smtpraft.delivery.attempt import Answer, failed
 from smtpraft.delivery.content.author import UNSIGNED, with_author
 from smtpraft.delivery.content.marks import HeaderMarks
+from smtpraft.delivery.content.text import has_sound_header
 from smtpraft.delivery.interfaces import QueueSigner
 from smtpraft.delivery.loops import looping, returned_mail
 from smtpraft.delivery.routes import Routes
-from smtpraft.protocols.mail.header import block_count
+from smtpraft.protocols.mail.header import COLON, VALUE, block_count
 from smtpraft.protocols.mail.mailbox import is_same_mailbox, split
 from smtpraft.runtime.sandbox import Sandbox
 from smtpraft.spool.types import DsnRequest, MessageInfo
@@ -37,8 +40,19 @@ from smtpraft.spool.types import DsnRequest, MessageInfo
 STEP: Final = "send_as"
 HEADER_TOO_LONG: Final = failed("5.6.0", "the header is too long to put the route's send_as address into it", STEP)
 
+ON_LOOP_HEADER_BYTES_MAX: Final = 4096
+ON_LOOP_AUTHOR_BYTES_MAX: Final = 256  # each address in `From:` takes as long as dozens of other fields
+
+_AUTHOR: Final = re.compile(rb"\nfrom%b(%b)" % (COLON, VALUE), re.IGNORECASE)
 _NEVER: Final = "NEVER"
 _REPORT: Final = b"\ncontent-type: multipart/report"  # RFC 6522
+
+
+class Rewritten(NamedTuple):
+    """A message as it leaves by a route with `send_as`."""
+
+    info: MessageInfo
+    content: Sequence[bytes]
 
 
 class SenderRewriter:
@@ -81,20 +95,56 @@ class SenderRewriter:
 
     async def content(self, info: MessageInfo, content: Sequence[bytes], address: str) -> Sequence[bytes] | None:
         """Return the message with `address` in `From:`; None if its header is too long. Raises StepFailed."""
-        count = block_count(content)
-        reply = b"".join(await self._sandbox.run(with_author, (address, info.sender), content[:count]))
-        if not reply:
-            return None
-        rewritten = [reply[1:], *content[count:]]
-        if self._signer is None or reply[:1] != UNSIGNED or not self._may_sign(info, content):
+        try:
+            found = with_author_if_quick(address, info.sender, content)
+        except Exception:
+            found = None  # it fails in the sandbox too, which holds the message
+        if found is None:
+            count = block_count(content)
+            reply = b"".join(await self._sandbox.run(with_author, (address, info.sender), content[:count]))
+            if not reply:
+                return None
+            found = reply[:1], [reply[1:], *content[count:]]
+        mark, rewritten = found
+        if mark != UNSIGNED or not self._signs(info, content, address):
             return rewritten
+        assert self._signer is not None
         return await self._signer.signed_for(split(address)[1], rewritten, self._wall_ms() / 1000)
 
-    def _may_sign(self, info: MessageInfo, content: Sequence[bytes]) -> bool:
-        """A mail store is a trusted client, also for what it redirects. Its fields are above the author's."""
+    def at_once(self, info: MessageInfo, content: Sequence[bytes], address: str) -> Rewritten | None:
+        """Return the results of `envelope` and `content`. None if they need the sandbox, or if a recipient `loops`."""
+        found = with_author_if_quick(address, info.sender, content)
+        if found is None:
+            return None
+        mark, rewritten = found
+        if (mark == UNSIGNED and self._signs(info, content, address)) or self.loops(info, content, address):
+            return None
+        return Rewritten(self.envelope(info, content, address), rewritten)
+
+    def _signs(self, info: MessageInfo, content: Sequence[bytes], address: str) -> bool:
+        """True if the message is entitled to a signature for `address`, and there is a key.
+
+        A mail store is a trusted client, also for what it redirects. Its fields are above the author's.
+        """
+        if self._signer is None or not self._signer.has_key(split(address)[1]):
+            return False
         if info.is_bounce:
             return True
         return self._is_own(info) and not HeaderMarks(content).is_passed_on
+
+
+def with_author_if_quick(address: str, sender: str, content: Sequence[bytes]) -> tuple[bytes, list[bytes]] | None:
+    """Return the mark of `with_author` and the whole rewritten message; None if that is no work for the event loop."""
+    first = content[0] if content else b""
+    head, empty_line, _ = first[:ON_LOOP_HEADER_BYTES_MAX].partition(b"\r\n\r\n")
+    head += empty_line
+    if not empty_line or not has_sound_header(head):
+        return None
+    author = _AUTHOR.search(head)
+    if author is not None and len(author[1]) > ON_LOOP_AUTHOR_BYTES_MAX:
+        return None
+    mark, *fields = with_author((address, sender), [head])
+    return mark, [b"".join([*fields, memoryview(first)[len(head) :]]), *content[1:]]
 
 
 def _was_sent_to(address: str, info: MessageInfo, content: Sequence[bytes]) -> bool:

@@ -177,11 +177,15 @@ async def test_status_says_how_much_of_the_mail_took_the_lane(
         await asyncio.to_thread(send_four, node.mail.smtp.addresses[0][1])
         status, output, errors = await typed(capsys, "status", *at, "-w", "json")
         assert status == 0, errors
-        assert json.loads(output)[0]["status"]["lane"] == {"received": 4, "in_lane": 3 if lane.COMPILED else 0}
+        counts = {"received": 4, "in_lane": 3 if lane.COMPILED else 0, "sent": 0, "sent_in_lane": 0}
+        assert json.loads(output)[0]["status"]["lane"] == counts
         status, output, errors = await typed(capsys, "status", *at, "-w", "table")
         assert status == 0, errors
         assert "LANE" in output
         assert ("75%" if lane.COMPILED else " 0%") in output
+        node.mail.delivery.metrics.security["plain"] = 4
+        node.mail.delivery.metrics.outside_lane = 3
+        assert ("25%" if lane.COMPILED else " 0%") in (await typed(capsys, "status", *at, "-w", "table"))[1]
 
 
 async def test_a_transfer_to_the_leader_succeeds_and_changes_nothing(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Callable, Sequence
+from typing import Any
 
 import msgspec
 
@@ -67,12 +68,15 @@ class Committed:
 
     def __init__(self, info: MessageInfo) -> None:
         self._info = info
+        self.dsn = info.dsn
 
     def info(self) -> MessageInfo:
         return self._info
 
     def as_fast(self) -> FastMessage | None:
         info = self._info
+        if info.dsn is not None and any("SUCCESS" in notify for notify, _ in info.dsn.recipients):
+            return None
         addresses = [recipient.address for recipient in info.recipients]
         return info.id, info.epoch, info.sender, addresses, info.client_host, 0, info.size_bytes
 
@@ -267,9 +271,11 @@ class FakeQueue:
             self.tell(accepted=(info,))
         return info
 
-    def commit(self, recipients: Sequence[Sequence[str]], content: bytes = CONTENT) -> list[MessageInfo]:
+    def commit(
+        self, recipients: Sequence[Sequence[str]], content: bytes = CONTENT, **envelope: Any
+    ) -> list[MessageInfo]:
         """Queue messages whose commands are committed, and not applied yet as far as `Changes` tell."""
-        infos = [self.accept(each, content, silent=True) for each in recipients]
+        infos = [self.accept(each, content, silent=True, **envelope) for each in recipients]
         others = infos[self._take_fast([Committed(info) for info in infos], self.now_ms()) :]
         for callback in self._committed_callbacks if others else ():
             callback(others)

@@ -190,8 +190,8 @@ LANE: Final = (
     Bug(
         "the pipeline stuffs no dots",
         _PIPELINE,
-        "attempt.text = _TEXT, text\n",
-        'attempt.text = _TEXT, bytes(text).replace(b"\\r\\n..", b"\\r\\n.")\n',
+        "attempt.text = Stage.TEXT, text\n",
+        'attempt.text = Stage.TEXT, bytes(text).replace(b"\\r\\n..", b"\\r\\n.")\n',
         quick=True,
         needs="mail",
     ),

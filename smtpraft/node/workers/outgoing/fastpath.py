@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
-from functools import partial
 
 from smtpraft.config import DeliverySettings
 from smtpraft.delivery.attempt import NO_HOST, RemoteHost, Reply
@@ -13,6 +12,7 @@ from smtpraft.delivery.destination import DestinationQueue, Item, Job
 from smtpraft.delivery.routes import NO_ROUTE
 from smtpraft.delivery.smtp.client import SmtpConnection
 from smtpraft.delivery.smtp.pipeline import PATIENCE_S, Pipeline
+from smtpraft.delivery.smtp.sendas import SenderRewriter
 from smtpraft.node.workers.outgoing import calls
 from smtpraft.node.workers.outgoing.permits import PermitReader
 from smtpraft.spool.types import MessageInfo
@@ -52,7 +52,6 @@ class OfferedJobs:
         self.taken_ahead = 0
         self.body_in_memory: Callable[[MessageInfo], list[bytes] | None] = lambda info: contents.get(info.id)
         self.body_view: Callable[[int, int, int], memoryview | None] = lambda index, offset, size_bytes: None
-        self.in_contact = permits.in_contact
 
     def add(self, offer: calls.Offer, content: list[bytes]) -> bool:
         """Add a job for `run`. Return False if the node has taken it back, because the fast path has stopped."""
@@ -92,14 +91,15 @@ class OfferedJobs:
 
     # --- PipelineSource
 
+    @property
+    def rewriter(self) -> SenderRewriter:
+        raise AssertionError("the node rewrites a message before it offers it")
+
     def take(self, queue: DestinationQueue) -> Job | None:
         job = next(iter(self._waiting), None)
         if job is not None:
             self._waiting.pop(job).cancel()
         return job
-
-    def may_send(self, job: Job) -> Callable[[], bool]:
-        return partial(self._permits.may_send, self._tickets[job])
 
     def may_complete(self, job: Job) -> bool:
         return self._permits.may_send(self._tickets[job]) and self._permits.in_contact()

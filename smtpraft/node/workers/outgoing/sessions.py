@@ -18,7 +18,7 @@ from smtpraft.delivery.attempt import Answer, OutgoingMail, RemoteHost
 from smtpraft.delivery.content.text import MailText
 from smtpraft.delivery.couriers import Answered, WorkSource
 from smtpraft.delivery.destination import DestinationQueue, Job
-from smtpraft.delivery.smtp.client import SmtpConnection, Stage
+from smtpraft.delivery.smtp.client import SmtpConnection, Stage, dsn_for
 from smtpraft.delivery.smtp.courier import SmtpCourier
 from smtpraft.delivery.smtp.pipeline import Attempt, is_simple
 from smtpraft.delivery.smtp.session import Server, Timeouts
@@ -228,10 +228,8 @@ class RemotePipeline:
         source, queue, offered = self._source, self._queue, self._offered
         while job is not None:
             attempt = Attempt(job, self._loop.time())
-            if is_simple(job) and not job.item.workers_lost:
-                attempt.content = source.body_in_memory(job.item.info)
-            if attempt.content is not None:
-                self._offer(attempt, attempt.content)
+            if leaving := self._prepare(attempt):
+                self._offer(attempt, *leaving)
                 job = self._next_job()
                 continue
             if offered:
@@ -244,9 +242,26 @@ class RemotePipeline:
         if not offered:
             self.end()
 
-    def _offer(self, attempt: Attempt, content: Sequence[bytes]) -> None:
+    def _prepare(self, attempt: Attempt) -> tuple[MessageInfo, Sequence[bytes]] | None:
+        """Set the attempt's content. Return the message as it leaves, or None if it needs the slow path."""
+        job = attempt.job
+        if not is_simple(job) or job.item.workers_lost:
+            return None
+        content = attempt.content = self._source.body_in_memory(job.item.info)
+        if content is None:
+            return None
+        if not job.queue.rewrites:
+            return job.item.info, content
+        with contextlib.suppress(Exception):  # the slow path hits the same error, and reports it
+            attempt.rewritten = self._source.rewriter.at_once(job.item.info, content, job.queue.destination.send_as)
+        return attempt.rewritten
+
+    def _offer(self, attempt: Attempt, info: MessageInfo, content: Sequence[bytes]) -> None:
+        """Offer the job as a message that has no other recipients."""
         connection, job = self._connection, attempt.job
-        info = msgspec.structs.replace(job.item.info, recipients=job.recipients)
+        recipients = tuple([Recipient(place, each.address) for place, each in enumerate(job.recipients)])
+        dsn = dsn_for(info.dsn, (each.ordinal for each in job.recipients))
+        info = msgspec.structs.replace(info, recipients=recipients, dsn=dsn, provenance=None)
         ticket = connection.permits.issue(info.id, valid=job.current)
         self._source.taken_ahead += bool(self._offered)
         self._offered[ticket] = attempt
