@@ -91,17 +91,17 @@ def put(text: str, name: str, part: str) -> str:
 def parts(figures: Figures, verdicts: Sequence[TargetResult]) -> dict[str, str]:
     """Return the Markdown for each marker name; "" where nothing was measured."""
     return {
-        "speed": _real_mail(tables.speed(figures)),
+        "speed": markdown(tables.speed(figures)),
         "machine": _machine(figures),
         "summary": _summary(figures),
         "conditions": _conditions(figures),
         "targets": _targets(verdicts),
-        "headlines": _real_mail(tables.headlines(figures)),
-        "cores": _real_mail(tables.by_cores(figures)),
-        "capacity": _real_mail(tables.capacity(figures)),
-        "model": _real_mail(tables.modelled(figures)),
-        "model-check": _real_mail(tables.model_check(figures)),
-        "real": _real_mail(tables.beside_postfix(figures)),
+        "headlines": markdown(tables.headlines(figures)),
+        "cores": markdown(tables.by_cores(figures)),
+        "capacity": markdown(tables.capacity(figures)),
+        "model": markdown(tables.modelled(figures)),
+        "model-check": markdown(tables.model_check(figures)),
+        "real": markdown(tables.beside_postfix(figures)),
         "peers": _peers(figures),
         "tls": _tls(figures),
         "logs": _logs(figures),
@@ -191,7 +191,8 @@ def _targets(verdicts: Sequence[TargetResult]) -> str:
     return _table(("what", "measured", "target", "stretch", "reached"), rows) if rows else ""
 
 
-def _real_mail(table: tables.Table) -> str:
+def markdown(table: tables.Table) -> str:
+    """Return a table as Markdown; "" if it has no rows."""
     columns, rows = table
     return _table(columns, rows) if rows else ""
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import resource
 import subprocess
+from collections.abc import Mapping
 from dataclasses import dataclass
 from ipaddress import IPv4Address
 from pathlib import Path
@@ -48,6 +49,7 @@ _UNBOUND: Final = f"""\
 server:
     interface: {LOCALHOST}
     do-ip6: no
+    so-rcvbuf: 4m
     chroot: ""
     username: ""
     pidfile: ""
@@ -77,8 +79,10 @@ def node_host(cluster: int, node: int) -> str:
     return f"127.2.{cluster}.{node + 1}"
 
 
-def set_up(directory: Path) -> Keys:
+def set_up(directory: Path, exchangers: Mapping[str, str] = EXCHANGERS) -> Keys:
     """Bring up the loopback interface and the name server, and create the keys. All of it ends with this process.
+
+    `exchangers` has the address of each domain's mail server.
 
     Raises:
         BenchFailed: this is not the first process of new namespaces, or a program failed.
@@ -95,8 +99,8 @@ def set_up(directory: Path) -> Keys:
     call("openssl", "genrsa", "-out", keys.dkim, "2048")
     (directory / "resolv.conf").write_text(f"nameserver {LOCALHOST}\n")
     call("mount", "--bind", directory / "resolv.conf", "/etc/resolv.conf")
-    records = [f"{domain}. 3600 MX 10 mail.{domain}." for domain in EXCHANGERS]
-    records += [f"mail.{domain}. 3600 A {address}" for domain, address in EXCHANGERS.items()]
+    records = [f"{domain}. 3600 MX 10 mail.{domain}." for domain in exchangers]
+    records += [f"mail.{domain}. 3600 A {address}" for domain, address in exchangers.items()]
     key = record_of(load(keys.dkim.read_bytes()))
     records += [
         f"mail.{SENDER_DOMAIN}. 3600 A {OUTSIDER}",

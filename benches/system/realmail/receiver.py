@@ -13,7 +13,7 @@ import re
 import ssl
 import time
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from multiprocessing.connection import Connection
 from pathlib import Path
@@ -48,12 +48,18 @@ class Arrival(NamedTuple):
     """True if its header says that it passed SPF, DKIM and DMARC."""
 
 
+Listen = Callable[[list[Arrival], ssl.SSLContext], Awaitable[None]]
+"""Starts servers that append to the list, and may offer TLS with the context."""
+
+
 class Receiver:
     """The process of the receiving servers."""
 
-    def __init__(self, certificate: Path) -> None:
+    def __init__(self, certificate: Path, listen: Listen | None = None) -> None:
+        """With `listen`, the process runs other servers in place of those of `network`."""
         self._pipe, theirs = multiprocessing.Pipe()
-        multiprocessing.get_context("fork").Process(target=_run, args=(theirs, certificate), daemon=True).start()
+        forking = multiprocessing.get_context("fork")
+        forking.Process(target=lambda: uvloop.run(_serve(theirs, certificate, listen)), daemon=True).start()
         theirs.close()
         self._ask("arrived")
 
@@ -146,11 +152,7 @@ class ReceivingSession(SinkSession):
         return is_complete
 
 
-def _run(pipe: Connection, certificate: Path) -> None:
-    uvloop.run(_serve(pipe, certificate))
-
-
-async def _serve(pipe: Connection, certificate: Path) -> None:
+async def _serve(pipe: Connection, certificate: Path, listen: Listen | None) -> None:
     loop = asyncio.get_running_loop()
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(certificate)
@@ -175,11 +177,14 @@ async def _serve(pipe: Connection, certificate: Path) -> None:
                 pipe.send(arrivals)
                 arrivals.clear()
 
-    for address in ((network.MAIL_STORE, network.LMTP_PORT), (network.SMART_HOST, network.SMTP_PORT)):
-        await loop.create_server(partial(ReceivingSession, arrivals), *address, backlog=BACKLOG)
-    for domain, host in network.EXCHANGERS.items():
-        tls = context if domain in network.TLS_DOMAINS else None
-        await loop.create_server(partial(Exchanger, arrivals, tls), host, network.SMTP_PORT, backlog=BACKLOG)
+    if listen is not None:
+        await listen(arrivals, context)
+    else:
+        for address in ((network.MAIL_STORE, network.LMTP_PORT), (network.SMART_HOST, network.SMTP_PORT)):
+            await loop.create_server(partial(ReceivingSession, arrivals), *address, backlog=BACKLOG)
+        for domain, host in network.EXCHANGERS.items():
+            tls = context if domain in network.TLS_DOMAINS else None
+            await loop.create_server(partial(Exchanger, arrivals, tls), host, network.SMTP_PORT, backlog=BACKLOG)
     loop.add_reader(pipe.fileno(), answer)
     os.set_blocking(pipe.fileno(), True)  # uvloop has turned this off, and a long answer would be cut short
     await loop.create_future()

@@ -123,9 +123,7 @@ class Rounds:
         sent = letters(workload, self._next_numbers(count))
         if verified := workload.filters is Filters.SENDER_CHECKS:
             sent = [signed(letter, self._signer) for letter in sent]
-        # The leader first, so that its share of the clients does not depend on the election.
-        first = system.nodes.index(system.find_leader()) if isinstance(system, Nodes) else 0
-        clients = Clients(workload, [*system.hosts[first:], *system.hosts[:first]])
+        clients = Clients(workload, system.hosts_from_leader())
         self._run(clients.connect())
         gc.collect()  # between the runs only: see `set_up`
         with system.costs(self._plan.figures.warnings) as spent:

@@ -33,11 +33,14 @@ _PACE: Final = struct.Struct("qqd")
 _RELEASE_TRIES: Final = 100
 
 
-def own_group() -> Path | None:
-    """Return this process's group in the CPU controller of version 1, or None if it cannot make groups there."""
-    found = re.search(r"^\d+:((?:\w+,)*cpu(?:,\w+)*):/(.*)$", Path("/proc/self/cgroup").read_text(), re.MULTILINE)
+def own_group(setting: str = "cpu.cfs_quota_us") -> Path | None:
+    """Return this process's group in the version 1 controller of `setting`, or None if it cannot make groups there."""
+    controller = setting.partition(".")[0]
+    found = re.search(
+        rf"^\d+:((?:\w+,)*{controller}(?:,\w+)*):/(.*)$", Path("/proc/self/cgroup").read_text(), re.MULTILINE
+    )
     group = Path("/sys/fs/cgroup", *found.groups()) if found else None
-    return group if group and os.access(group / "cpu.cfs_quota_us", os.W_OK) else None
+    return group if group and os.access(group / setting, os.W_OK) else None
 
 
 class SlowClock:
@@ -86,7 +89,7 @@ def slow_machines(machines: Sequence[Sequence[int]], cores: int, factor: int) ->
                     _move(thread, machine if name in POOLED else _group(machine / thread, 1, factor))
         yield
     finally:
-        _release(root, home)
+        release(root, home)
 
 
 def _group(path: Path, cores: int, factor: int) -> Path:
@@ -107,7 +110,7 @@ def _move(thread: str, group: Path) -> None:
         (group / "tasks").write_text(thread)
 
 
-def _release(root: Path, home: Path) -> None:
+def release(root: Path, home: Path) -> None:
     """Move all threads back, and remove the groups. A thread that starts or ends meanwhile keeps its group busy."""
     for _ in range(_RELEASE_TRIES):
         for group, _, _ in os.walk(root, topdown=False):

@@ -55,7 +55,7 @@ def measure(plan: BenchPlan, rows: Sequence[str] = rounds.ROWS, against: Path | 
     if reason := why_not():
         plan.figures.reasons["smtpraft.real."] = reason
         return
-    found = _run(plan, rounds, *rows, *[f"--against={against}"] * bool(against))
+    found = run_isolated(plan, rounds, *rows, *[f"--against={against}"] * bool(against))
     plan.figures.values |= found.values
     plan.figures.warnings += dict.fromkeys(found.warnings)
     plan.figures.facts |= found.facts
@@ -72,7 +72,7 @@ def measure_rules(plan: BenchPlan) -> None:
         plan.figures.reasons["rules."] = reason
         return
     rows = ("mx-clear", "relay")
-    found = _run(plan, rounds, *rows, "--with-rules", "--without-postfix")
+    found = run_isolated(plan, rounds, *rows, "--with-rules", "--without-postfix")
     plan.figures.warnings += dict.fromkeys(found.warnings)
     for row in rows:
         for system, side in ((WITH_RULES, "with"), ("smtpraft", "without")):
@@ -88,7 +88,7 @@ def measure_model(plan: BenchPlan, *options: str) -> None:
     if reason := why_not() or ("" if slowdown.own_group() else _NO_GROUPS):
         plan.progress(f"left out: {reason}")
         return
-    found = _run(plan, model, *options)
+    found = run_isolated(plan, model, *options)
     plan.figures.values |= found.values
     plan.figures.warnings += dict.fromkeys(found.warnings)
     if not options:  # its rates stand apart from the other figures, which may be of another machine
@@ -103,10 +103,15 @@ def compare(plan: BenchPlan, rows: Sequence[str], first: Path, second: Path) -> 
     """
     if reason := why_not():
         raise BenchFailed(reason)
-    return _run(plan, rounds, *rows, f"--program={first}", f"--against={second}", "--without-postfix")
+    return run_isolated(plan, rounds, *rows, f"--program={first}", f"--against={second}", "--without-postfix")
 
 
-def _run(plan: BenchPlan, module: ModuleType, *arguments: str) -> kept.Figures:
+def run_isolated(plan: BenchPlan, module: ModuleType, *arguments: str) -> kept.Figures:
+    """Run `module` as the first process of new namespaces, and return the figures that `rounds.run_inside` saved.
+
+    Raises:
+        BenchFailed: it failed.
+    """
     with plan.temp_dir("real") as place:
         command = [*_UNSHARE, sys.executable, "-m", module.__name__, f"--directory={place}", f"--rounds={plan.rounds}"]
         command += [*["--quick"] * plan.quick, *arguments]

@@ -167,6 +167,8 @@ class MailSystem(Protocol):
     hosts: Sequence[str]
     sendmail: Sequence[str]
     """The command line of its `sendmail`, without the options for one message."""
+    users: Sequence[str]
+    """The logins that `begin` creates."""
 
     def begin(self) -> None:
         """Start it, and wait until it accepts mail."""
@@ -188,9 +190,15 @@ class MailSystem(Protocol):
         """Return the pids that it has started, by the machine that they would run on."""
         ...
 
+    def hosts_from_leader(self) -> Sequence[str]:
+        """Return `hosts` with the leader first, so that its share of the clients does not depend on the election."""
+        ...
+
 
 class Nodes(Build):
     """A build's three nodes, set up for real mail."""
+
+    users: Sequence[str] = (USER,)
 
     def __init__(
         self,
@@ -232,12 +240,15 @@ class Nodes(Build):
         return _NODE.format(node=node, peers=peers, secret=secret, host=host, keys=self._keys)
 
     def begin(self) -> None:
-        """Start the nodes and add the user. They share one rspamd, as they share one machine."""
+        """Start the nodes and add the users. They share one rspamd, as they share one machine."""
         if self._rspamd_directory is not None:
             self._helpers.append(_start_rspamd(self._rspamd_directory, self.hosts[0]))
         super().begin()
         endpoint = f"{LOCALHOST}:{self.nodes[0].admin_port}"
-        network.call(self._program, "user", "add", USER, "--password-file", "-", "--endpoints", endpoint, text=PASSWORD)
+        for user in self.users:
+            network.call(
+                self._program, "user", "add", user, "--password-file=-", "--endpoints", endpoint, text=PASSWORD
+            )
         if self.name == WITH_RULES:
             self._load_rules(endpoint)
 
@@ -257,6 +268,10 @@ class Nodes(Build):
     def machines(self) -> list[list[int]]:
         return [[node.process.pid] for node in self.nodes if node.process]
 
+    def hosts_from_leader(self) -> Sequence[str]:
+        first = self.nodes.index(self.find_leader())
+        return [*self.hosts[first:], *self.hosts[:first]]
+
     def shared_cpu_s(self) -> float:
         return _cpu_s(self._helpers)
 
@@ -271,6 +286,7 @@ class PostfixWithHelpers(postfix.Instance):
 
     name = "postfix"
     hosts: Sequence[str] = (LOCALHOST,)
+    users: Sequence[str] = (USER,)
 
     def __init__(self, directory: Path, keys: Keys, filters: Filters, more: str = "") -> None:
         """`more` has further lines for main.cf."""
@@ -299,7 +315,7 @@ class PostfixWithHelpers(postfix.Instance):
         directory = self.directory
         network.call("postmap", "-c", directory / "etc", directory / "mailboxes", directory / "transports")
         hashed = network.call("doveadm", "-c", directory / "dovecot.conf", "pw", "-p", PASSWORD)  # bcrypt, its default
-        (directory / "users").write_text(f"{USER}:{hashed}")
+        (directory / "users").write_text("".join(f"{user}:{hashed}" for user in self.users))
         self._start_helper("opendkim.socket", "opendkim", "-f", "-x", directory / "opendkim.conf")
         self._start_helper("dovecot/postfix", "dovecot", "-F", "-c", directory / "dovecot.conf")
         if self._filters is Filters.SENDER_CHECKS:
@@ -315,6 +331,9 @@ class PostfixWithHelpers(postfix.Instance):
 
     def machines(self) -> list[list[int]]:
         return [[process.pid for process in (self._process, *self._helpers) if process]]
+
+    def hosts_from_leader(self) -> Sequence[str]:
+        return self.hosts
 
     @contextmanager
     def costs(self, warnings: list[str]) -> Iterator[Measured]:

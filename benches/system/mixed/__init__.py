@@ -1,0 +1,13 @@
+"""The mixed-mail suite: how long other mail waits while one login sends bulk mail, beside Postfix.
+
+__main__    the command: gives each run namespaces of its own, and collects the figures
+run         one load on one newly started system
+loads       the bulk loads, and their messages
+internet    the servers of their domains: fast, slow, dead or silent
+traffic     sends the load and the other mail
+tally       compares what arrived with what was sent
+machines    limits and watches the memory, and restarts killed nodes
+tables      the figures as tables
+
+The systems, the name server and the servers of the other mail are those of `realmail`.
+"""

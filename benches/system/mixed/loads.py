@@ -1,0 +1,92 @@
+"""The bulk loads. Every system gets the same messages in the same order."""
+
+from __future__ import annotations
+
+import base64
+import math
+import random
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from functools import cache
+from typing import Final
+
+from benches.system.mixed.internet import Behaviour, Domain
+from benches.system.realmail.network import LOCAL_DOMAIN
+from benches.system.realmail.workloads import Letter, header
+
+BULK_USER: Final = f"news@{LOCAL_DOMAIN}"
+BATCH_RECIPIENTS: Final = 1000  # the default limit of both systems
+NEWSLETTER_DOMAINS: Final = 3000
+LIST_PROVIDERS: Final = 20
+
+
+@dataclass(frozen=True)
+class Load:
+    """One text for many recipients."""
+
+    label: str
+    size_bytes: int
+    recipients: int
+    spread: Callable[[int], list[Domain]]
+    """Returns the domain of each of so many recipients."""
+    memory_mb: int = 0
+    """The memory of each node of this build; 0 for no limit."""
+
+    def domains(self, scale: float = 1.0) -> list[Domain]:
+        """Return the domain of each recipient. `scale` multiplies the number of recipients."""
+        return self.spread(math.ceil(self.recipients * scale))
+
+
+def batches(domains: Sequence[Domain], size_bytes: int) -> list[Letter]:
+    """Return the messages, numbered from 0, for one recipient at each of `domains`."""
+    recipients = tuple(f"reader{place}@{domain.name}" for place, domain in enumerate(domains))
+    found = []
+    for number, first in enumerate(range(0, len(recipients), BATCH_RECIPIENTS)):
+        batch = recipients[first : first + BATCH_RECIPIENTS]
+        found.append(Letter(number, BULK_USER, batch, header(number, BULK_USER, (BULK_USER,)), body(size_bytes)))
+    return found
+
+
+@cache
+def body(size_bytes: int) -> bytes:
+    """Return about `size_bytes` of base64."""
+    return base64.encodebytes(random.Random(5).randbytes(size_bytes * 57 // 78)).replace(b"\n", b"\r\n")
+
+
+def _newsletter(count: int) -> list[Domain]:
+    """Each domain has one reader, and the other readers follow Zipf's law. The list is not sorted."""
+    rng = random.Random(13)
+    behaviours = dict.fromkeys(range(9, 100, 10), Behaviour.LATE)
+    behaviours |= {48: Behaviour.DEAD, 73: Behaviour.SILENT, 98: Behaviour.DEAD}
+    ranks = range(min(count, NEWSLETTER_DOMAINS))
+    domains = [Domain(rank, behaviours.get(rank % 100, Behaviour.SLOW)) for rank in ranks]
+    domains += rng.choices(domains, [1 / (rank + 1) for rank in ranks], k=count - len(domains))
+    rng.shuffle(domains)
+    return domains
+
+
+def _circular(count: int) -> list[Domain]:
+    return [Domain(number, Behaviour.LATE if number % 10 == 9 else Behaviour.SLOW) for number in range(count)]
+
+
+def _dead(count: int) -> list[Domain]:
+    """The last recipient can be reached, so that the load has a duration."""
+    return [*(Domain(number, Behaviour.DEAD) for number in range(1, count)), Domain(0, Behaviour.SLOW)]
+
+
+def _list(count: int) -> list[Domain]:
+    domains = [Domain(place % LIST_PROVIDERS, Behaviour.FAST) for place in range(count)]
+    for batch, place in enumerate(range(1, count, BATCH_RECIPIENTS)):
+        domains[place] = Domain(LIST_PROVIDERS + batch, Behaviour.SILENT)
+    return domains
+
+
+_NEWSLETTER: Final = Load("200 KB for 20,000 recipients at 3,000 domains", 200_000, 20_000, _newsletter, memory_mb=512)
+
+LOADS: Final = {
+    "newsletter": _NEWSLETTER,
+    "circular": Load("5 MB for 100 domains", 5_000_000, 100, _circular),
+    "dead": Load("18 MB for four dead domains and a sound one", 18_000_000, 5, _dead),
+    "list": Load("10 KB for 25,000 recipients, with a silent server in each batch", 10_000, 25_000, _list),
+    "newsletter-x10": replace(_NEWSLETTER, label="200 KB for 200,000 recipients at 3,000 domains", recipients=200_000),
+}

@@ -1,0 +1,97 @@
+"""Stands in for each server's machine: limits and watches its memory, and restarts a node that has ended.
+
+A limit needs control groups of version 1. The groups are made below this process's own. A megabyte is 2**20 bytes.
+"""
+
+from __future__ import annotations
+
+import re
+import tempfile
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from benches.system.builds import Measured
+from benches.system.realmail.slowdown import own_group, release
+from benches.system.realmail.systems import MailSystem, Nodes
+from smtpraft.tools.bench.processes import process_tree
+
+
+@contextmanager
+def memory_group() -> Iterator[Path | None]:
+    """Yield a new control group for `Machines.limit`, or None if there can be none. It is removed afterwards."""
+    if (home := own_group("memory.limit_in_bytes")) is None:
+        yield None
+        return
+    group = Path(tempfile.mkdtemp(prefix="smtpraft-mixed-", dir=home))
+    try:
+        yield group
+    finally:
+        release(group, home)
+
+
+class Machines:
+    """The machines of one system."""
+
+    def __init__(self, system: MailSystem, progress: Callable[[str], None]) -> None:
+        self.main_mb = 0.0
+        """The peak resident memory of a node's main process, or of Postfix's `master`."""
+        self.machine_mb = 0.0
+        """The highest sample of the anonymous memory of one machine's processes."""
+        self._system = system
+        self._progress = progress
+        self._groups: list[Path] = []
+        self._limit_mb = 0
+        self._restarts = 0
+
+    def limit(self, parent: Path, memory_mb: int) -> None:
+        """Give each node, with its children and its page cache, `memory_mb` and no swap. Call it before they start."""
+        assert isinstance(self._system, Nodes)
+        self._limit_mb = memory_mb
+        for node in self._system.nodes:
+            group = parent / node.id
+            group.mkdir()
+            (group / "memory.limit_in_bytes").write_text(str(memory_mb << 20))
+            (group / "memory.swappiness").write_text("0")
+            node.launcher = ("sh", "-c", 'echo $$ > "$0" && exec "$@"', str(group / "cgroup.procs"))
+            self._groups.append(group)
+
+    def sample(self) -> None:
+        """Update the peaks."""
+        for roots in self._system.machines():
+            self.main_mb = max(self.main_mb, _status_mb(roots[0], "VmHWM"))
+            anonymous_mb = sum(_status_mb(pid, "RssAnon") for root in roots for pid in process_tree(root))
+            self.machine_mb = max(self.machine_mb, anonymous_mb)
+
+    def restart_ended(self) -> None:
+        """Start each node again that has ended, as a service manager would."""
+        if not isinstance(self._system, Nodes):
+            return
+        for node in self._system.nodes:
+            if node.process and not node.running:
+                self._progress(f"  {node.id} ended with status {node.process.returncode}\n{node.log_tail(3)}")
+                self._restarts += 1
+                node.start(self._system.environ)
+
+    def figures(self) -> Measured:
+        """Return the peaks. `kills` counts the processes that the kernel killed for lack of memory."""
+        found = {"machine_mb": self.machine_mb}
+        if isinstance(self._system, Nodes):
+            found |= {"main_mb": self.main_mb, "restarts": self._restarts}
+        if self._groups:
+            found["limit_mb"] = self._limit_mb
+            found["kills"] = sum(_field(group / "memory.oom_control", "oom_kill") for group in self._groups)
+        return found
+
+
+def _status_mb(pid: int, name: str) -> float:
+    try:
+        return _field(Path(f"/proc/{pid}/status"), f"{name}:") / 1024
+    except (FileNotFoundError, ProcessLookupError):
+        return 0.0
+
+
+def _field(file: Path, name: str) -> int:
+    """Return the number that follows `name`; 0 if there is none, as in the status of a zombie."""
+    found = re.search(rf"^{name}\s+(\d+)", file.read_text(), re.MULTILINE)
+    return int(found[1]) if found else 0

@@ -1,0 +1,103 @@
+"""The figures of mixed mail, `SYSTEM.mixed.LOAD.QUANTITY`, as tables.
+
+Times are medians of the rounds. Memory and counts are those of the worst round.
+"""
+
+from __future__ import annotations
+
+import math
+from statistics import median
+from typing import Final
+
+from benches.system.mixed.loads import LOADS
+from benches.system.mixed.tally import OtherMail
+from benches.system.realmail.tables import Table
+from smtpraft.tools.bench.figures import Figures
+
+WORKERS: Final = 2
+SYSTEMS: Final = {
+    "smtpraft": "smtpraft",
+    "workers": f"smtpraft, {WORKERS} workers",
+    "before": "the other build",
+    "postfix": "Postfix",
+}
+_COSTS: Final = {
+    "limit_mb": "limit (MB)",
+    "main_mb": "main process (MB)",
+    "machine_mb": "machine (MB)",
+    "kills": "kills",
+    "restarts": "restarts",
+    "duplicates": "duplicates",
+    "poison": "held as poison",
+}
+
+_Rounds = dict[str, list[float]]
+
+
+def headlines(figures: Figures) -> Table:
+    """Return a line for each load that both this build and Postfix have run."""
+    runs = _runs(figures)
+    lines = []
+    for name, load in LOADS.items():
+        pair = [runs[name, system] for system in ("smtpraft", "postfix") if (name, system) in runs]
+        if len(pair) == 2:
+            lines.append([f"`{name}`: {load.label}", *(_wait(run, "p99_s") for run in pair), *map(_duration, pair)])
+    return ["load", "other mail, p99 (s): smtpraft", "Postfix", "the load: smtpraft", "Postfix"], lines
+
+
+def waits(figures: Figures) -> Table:
+    """Return the other mail's times to arrival."""
+    quantities = ["p50_s", "p99_s", "max_s", *(f"{kind}_p99_s" for kind in OtherMail)]
+    lines = []
+    for (load, system), run in _runs(figures).items():
+        missing = f"{sum(run['other_missing']):.0f} of {sum(run['other_sent']):.0f}"
+        lines.append([load, SYSTEMS[system], *(_wait(run, quantity) for quantity in quantities), missing])
+    return ["other mail (s)", "", "p50", "p99", "max", *(f"{kind}, p99" for kind in OtherMail), "not arrived"], lines
+
+
+def costs(figures: Figures) -> Table:
+    """Return each load's duration, the peak memory, and the harm done."""
+    lines = []
+    for (load, system), run in _runs(figures).items():
+        cells = [f"{max(run[quantity]):.0f}" if quantity in run else "" for quantity in _COSTS]
+        lines.append([load, SYSTEMS[system], _duration(run), *cells])
+    return ["load", "", "duration", *_COSTS.values()], lines
+
+
+def ratios(figures: Figures) -> Table:
+    """Return each load's duration ÷ the other build's, and the growth of memory with ten times the recipients."""
+    runs = _runs(figures)
+    lines = []
+    for (load, system), run in runs.items():
+        if system == "smtpraft" and (before := runs.get((load, "before"))):
+            ratio = f"{median(run['load_s']) / median(before['load_s']):.2f}"
+            bounds = {(True, True): ratio, (True, False): f"< {ratio}", (False, True): f"> {ratio}"}
+            cell = bounds.get((_is_finished(run), _is_finished(before)), "neither finished")
+            lines.append([load, SYSTEMS[system], "duration ÷ the other build's", cell])
+        if load == "newsletter-x10" and "main_mb" in run and (plain := runs.get(("newsletter", system))):
+            cell = f"{max(run['main_mb']) / max(plain['main_mb']):.2f}"
+            lines.append([load, SYSTEMS[system], "main process ÷ that of newsletter", cell])
+    return ["load", "", "", "ratio"], lines
+
+
+def _runs(figures: Figures) -> dict[tuple[str, str], _Rounds]:
+    """Return the values of each quantity, by load and system, in the order of the tables."""
+    found: dict[tuple[str, str], _Rounds] = {(load, system): {} for load in LOADS for system in SYSTEMS}
+    for name, values in figures.values.items():
+        system, _, load, quantity = name.split(".")
+        found[load, system][quantity] = values
+    return {key: run for key, run in found.items() if run}
+
+
+def _wait(run: _Rounds, quantity: str) -> str:
+    return f"{'≥ ' * any(run['other_missing'])}{median(run[quantity]):.2f}"
+
+
+def _is_finished(run: _Rounds) -> bool:
+    return min(run["arrived_percent"]) == 100
+
+
+def _duration(run: _Rounds) -> str:
+    if _is_finished(run):
+        return f"{median(run['load_s']):.1f} s"
+    return f"not finished within {max(run['load_s']):.0f} s, {math.floor(min(run['arrived_percent']))} % arrived"

@@ -1,0 +1,91 @@
+"""The clients of mixed mail. Each message has a session of its own, and goes to the next host if that fails."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import time
+from collections.abc import Callable, Sequence
+from contextlib import closing
+from typing import Final
+
+from benches.system.mixed.loads import BULK_USER, body
+from benches.system.mixed.tally import OtherMail, Tally
+from benches.system.realmail import network
+from benches.system.realmail.workloads import Letter, header
+from benches.system.tlsload import trusting_all
+from smtpraft.tools.bench.session import SessionFailed, SmtpServerAccess, UnexpectedReply, open_session
+
+USERS: Final = (network.USER, BULK_USER)
+OTHER_PER_S: Final = 12
+RETRY_S: Final = 0.5
+SMALL_BYTES: Final = 2000
+LARGE_BYTES: Final = 400_000
+_FAILURES_SHOWN: Final = 5
+_DOMAINS: Final = tuple(network.EXCHANGERS)
+
+
+class Traffic:
+    """Sends mail to `hosts`, and notes it in `tally`."""
+
+    def __init__(self, hosts: Sequence[str], tally: Tally, progress: Callable[[str], None]) -> None:
+        self._hosts = hosts
+        self._tally = tally
+        self._progress = progress
+        self._tls = trusting_all()
+
+    async def send_load(self, letters: Sequence[Letter]) -> None:
+        """Send one message after the other to the first host."""
+        for letter in letters:
+            await self._send(letter, 0)
+
+    async def send_other(self, first_number: int, goes_on: Callable[[int], bool]) -> None:
+        """Send other mail at a fixed rate, however slow the replies are.
+
+        In each turn, one host gets a message of each kind. `goes_on` is asked before each turn, with its number.
+        """
+        numbers = itertools.count(first_number)
+        due_at = time.monotonic()
+        async with asyncio.TaskGroup() as tasks:
+            for turn in itertools.takewhile(goes_on, itertools.count()):
+                for kind in OtherMail:
+                    letter = _other_letter(kind, next(numbers))
+                    self._tally.expect(letter, kind, due_at)
+                    tasks.create_task(self._send(letter, turn), name="other-message")
+                    due_at += 1 / OTHER_PER_S
+                    await asyncio.sleep(due_at - time.monotonic())
+
+    async def _send(self, letter: Letter, first_host: int) -> None:
+        for place in itertools.count(first_host):
+            server = self._access(letter.sender, self._hosts[place % len(self._hosts)])
+            session = None
+            try:
+                with closing(await open_session(server)) as session:
+                    await session.send(letter.sender, letter.recipients, letter.header + letter.body)
+                    await session.quit()
+                    return
+            except SessionFailed as error:
+                if session is not None and not isinstance(error, UnexpectedReply):
+                    self._tally.resent[letter.number] += 1
+                self._tally.failed_tries += 1
+                if self._tally.failed_tries <= _FAILURES_SHOWN:
+                    self._progress(f"  {server} did not take a message of {letter.sender}: {error}")
+            await asyncio.sleep(RETRY_S)
+
+    def _access(self, sender: str, host: str) -> SmtpServerAccess:
+        if sender not in USERS:
+            return SmtpServerAccess(host, network.SMTP_PORT, source=network.STRANGER)
+        return SmtpServerAccess(
+            host, network.SUBMISSION_PORT, self._tls, user=sender, password=network.PASSWORD, source=network.STRANGER
+        )
+
+
+def _other_letter(kind: OtherMail, number: int) -> Letter:
+    if kind is OtherMail.OUTBOUND:
+        sender = network.USER
+        recipients = (f"customer@{_DOMAINS[number % len(_DOMAINS)]}",)  # so it needs lookups and a new connection
+    else:
+        sender = f"sender{number % 100}@{network.SENDER_DOMAIN}"
+        recipients = (network.MAILBOXES[number % len(network.MAILBOXES)],)
+    size_bytes = LARGE_BYTES if kind is OtherMail.LARGE else SMALL_BYTES
+    return Letter(number, sender, recipients, header(number, sender, recipients), body(size_bytes))
