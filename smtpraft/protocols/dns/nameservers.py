@@ -12,6 +12,7 @@ forged TLSA record would override the domain's MTA-STS policy.
 from __future__ import annotations
 
 import asyncio
+import codecs
 import os
 import secrets
 import socket
@@ -19,8 +20,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
+import dns.inet
 import dns.rcode
-import dns.resolver
 
 from smtpraft.protocols.dns import message
 from smtpraft.runtime.addresses import is_loopback
@@ -89,10 +90,21 @@ def configuration_stamp() -> tuple[int, int] | None:
 
 
 def _of_system() -> tuple[tuple[str, int], ...]:
+    """Read resolv.conf(5). A line that has no valid address is skipped, as the C library skips it."""
     try:
-        return tuple((str(host), DNS_PORT) for host in dns.resolver.Resolver(RESOLV_CONF).nameservers)
-    except (dns.resolver.NoResolverConfiguration, ValueError):
-        raise OSError(f"{RESOLV_CONF} has no usable name server; add one, or set delivery.nameservers") from None
+        with open(RESOLV_CONF, "rb") as file:
+            data = file.read()
+    except OSError:
+        data = b""
+    is_utf16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+    hosts = []
+    for line in data.decode("utf-16" if is_utf16 else "utf-8-sig", "replace").splitlines():
+        match line.partition("#")[0].partition(";")[0].split():
+            case ["nameserver", host, *_] if dns.inet.is_address(host):
+                hosts.append(host)
+    if not hosts:
+        raise OSError(f"{RESOLV_CONF} has no usable name server; add one, or set delivery.nameservers")
+    return tuple((host, DNS_PORT) for host in hosts)
 
 
 def _distrust(hosts: Sequence[str], dnssec: str) -> str:

@@ -16,6 +16,7 @@ import asyncio
 import enum
 import ipaddress
 import logging
+import resource
 import sys
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from dataclasses import dataclass
@@ -29,6 +30,7 @@ from smtpraft.protocols.dns import message
 from smtpraft.protocols.dns.message import Tlsa
 from smtpraft.protocols.dns.nameservers import NameServers, configuration_stamp
 from smtpraft.runtime.cache import ByteCache
+from smtpraft.runtime.concurrency import ConcurrencyLimit
 from smtpraft.runtime.tasks import Tasks
 
 log = logging.getLogger("smtpraft.delivery.internet.resolver")
@@ -37,7 +39,9 @@ KEPT_S_MAX: Final = 3600.0
 FAILURE_KEPT_S: Final = 30.0
 CACHE_BYTES_MAX: Final = 16 * 1024 * 1024  # about 20,000 typical answers
 CACHED_ANSWER_BYTES_MAX: Final = 16 * 1024  # larger answers are not cached: a few would evict all others
-QUESTIONS_MAX: Final = 200  # concurrent queries
+QUESTIONS_MAX: Final = 200  # concurrent queries: a larger burst would overflow the name server's socket
+SLOW_S: Final = 0.2  # a query that takes longer no longer counts, so domains with silent name servers delay no other
+SOCKETS_MAX: Final = 4096  # concurrent queries, with the slow ones
 LOOK_EVERY_S: Final = 60.0  # how often /etc/resolv.conf is checked for changes
 _ENTRY_BYTES: Final = 500  # the overhead of a cache entry, without its names and records
 
@@ -123,7 +127,7 @@ class Resolver:
         self._probe: asyncio.Task[None] | None = None
         self._cache: ByteCache[tuple[str, str], tuple[float, Found[Any]]] = ByteCache(CACHE_BYTES_MAX)
         self._asking: dict[tuple[str, str], asyncio.Task[Found[Any]]] = {}
-        self._room = asyncio.Semaphore(QUESTIONS_MAX)
+        self._room = ConcurrencyLimit(quick_max=QUESTIONS_MAX, total_max=_sockets_max(), slow_s=SLOW_S)
         self._parsing = asyncio.Lock()
         if for_dane:
             try:
@@ -172,7 +176,7 @@ class Resolver:
         self, key: tuple[str, str], question: Coroutine[None, None, tuple[Found[Record], float]]
     ) -> Found[Record]:
         try:
-            async with self._room:
+            async with self._room.place():
                 found, kept_s = await question
         finally:
             question.close()
@@ -254,6 +258,12 @@ def absolute(name: str) -> dns.name.Name | None:
         return dns.name.Name([*name.removesuffix(".").encode("ascii").split(b"."), b""])
     except (dns.exception.DNSException, UnicodeError):
         return None
+
+
+def _sockets_max() -> int:
+    """Return how many queries one resolver may have open. Connections need most of the process's descriptors."""
+    soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    return SOCKETS_MAX if soft == resource.RLIM_INFINITY else max(QUESTIONS_MAX, min(SOCKETS_MAX, soft // 16))
 
 
 def _size_bytes(name: str, found: Found[Any]) -> int:

@@ -6,6 +6,7 @@ import asyncio
 import struct
 from pathlib import Path
 
+import dns.resolver
 import pytest
 
 from smtpraft.protocols.dns import message, nameservers, resolver
@@ -276,3 +277,51 @@ async def test_lookups_beyond_the_limit_fail_at_once_and_are_not_cached() -> Non
         found = await asyncio.gather(*(dns.exchangers(f"{name}.example") for name in "abca"))
         assert [each.kind for each in found] == [Kind.FOUND, Kind.FOUND, Kind.FAILED, Kind.FOUND]
         assert (await dns.exchangers("c.example")).kind is Kind.FOUND
+
+
+@pytest.mark.parametrize(
+    ("encoding", "newline", "first_line"),
+    [
+        ("utf-8", "\n", ""),
+        ("utf-8", "\r", ""),
+        ("utf-8-sig", "\r\n", ""),
+        ("utf-16", "\r\n", ""),
+        ("latin-1", "\n", "# Büro\n"),
+        ("utf-8", "\n", "nameserver dns.example.org\nsearch a..b\n"),
+    ],
+)
+def test_resolv_conf_gives_the_servers_that_dnspython_finds_in_a_clean_file(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, encoding: str, newline: str, first_line: str
+) -> None:
+    text = (
+        "nameserver 192.0.2.1 # office\n#nameserver 192.0.2.8\n; nameserver 192.0.2.9\n\nsearch .\nnameserver\n"
+        "  nameserver\tfe80::1%eth0  \noptions rotate\nnameserver ::ffff:192.0.2.2 192.0.2.7\nnameserver 2001:DB8:0::1"
+    )
+    conf = tmp_path / "resolv.conf"
+    monkeypatch.setattr(nameservers, "RESOLV_CONF", str(conf))
+    conf.write_text(text)
+    expected = dns.resolver.Resolver(str(conf)).nameservers
+    conf.write_text(first_line + text, encoding=encoding, newline=newline)
+    assert [host for host, _ in NameServers.of((), "auto").addresses] == expected
+    assert len(expected) == 4
+
+
+@pytest.mark.parametrize(("open_files", "asked_count"), [(65_536, 1001), (1024, resolver.QUESTIONS_MAX)])
+async def test_a_lookup_passes_silent_ones_while_descriptors_last(
+    monkeypatch: pytest.MonkeyPatch, open_files: int, asked_count: int
+) -> None:
+    monkeypatch.setattr(resolver.resource, "getrlimit", lambda _: (open_files, open_files))
+    asked: list[str] = []
+
+    async def query(servers: NameServers, name: str, type: str, turn: asyncio.Lock) -> message.DnsAnswer:
+        asked.append(name)
+        await asyncio.sleep(nameservers.LIFETIME_S)
+        raise OSError("does not answer")
+
+    shared = Resolver(["127.0.0.1"], query=query, logs_failures=False)
+    lookups = asyncio.gather(*(shared.exchangers(f"{number}.example") for number in range(1001)))
+    await asyncio.sleep(resolver.SLOW_S / 2)
+    assert len(asked) == resolver.QUESTIONS_MAX
+    await asyncio.sleep(5 * resolver.SLOW_S)
+    assert len(asked) == asked_count
+    await lookups
