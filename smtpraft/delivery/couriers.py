@@ -40,6 +40,7 @@ DISCARD_MESSAGES_MAX: Final = 100
 COMPLAIN_EVERY_S: Final = 60.0
 
 INTERNAL_ERROR: Final = deferred("4.3.0", "internal error of the delivering node", "delivery")
+KILLED: Final = deferred("4.3.0", "a process of the delivering node was killed; it may be out of memory", "delivery")
 
 Answered = list[tuple[Recipient, Answer]]
 
@@ -98,7 +99,7 @@ class WorkSource(Protocol):
         """Report the deliveries of an attempt that goes on, and remove them from `answered`."""
 
     async def hold(self, job: Job, error: StepFailed) -> None:
-        """Hold the job's message as poison. The caller then concludes the job or puts it back."""
+        """Hold the job's message as poison, except for `StepKilled`. The caller concludes the job or puts it back."""
 
     async def defer(self, job: Job, answer: Answer) -> None:
         """Conclude a job without an attempt, with the temporary failure `answer`. The message may expire."""

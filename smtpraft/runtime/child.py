@@ -114,6 +114,7 @@ class Child:
         self.pid = self._process.pid
         _running.add(self.pid)
         self._own_group = own_group
+        self._was_killed_here = False
         self._link: Link | None = None
 
     async def __aenter__(self) -> Self:
@@ -154,9 +155,15 @@ class Child:
         except ChildProcessError:  # SIGCHLD is ignored, so the kernel has reaped it
             return True
 
+    @property
+    def was_killed_from_outside(self) -> bool:
+        """True if the process has been reaped, and was ended by a SIGKILL that this process did not send."""
+        return self._process.returncode == -signal.SIGKILL and not self._was_killed_here
+
     def kill(self) -> None:
         """Kill the process, unless it has been reaped."""
         if self._process.returncode is None:
+            self._was_killed_here |= not self.has_exited()
             with contextlib.suppress(ProcessLookupError, PermissionError):
                 os.kill(-self.pid if self._own_group else self.pid, signal.SIGKILL)
 

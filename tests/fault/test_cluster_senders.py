@@ -151,17 +151,31 @@ async def test_a_stopping_node_gives_its_messages_away_only_after_its_frozen_wor
         assert not stage.witness.dots[node.id]
 
 
+async def end_workers_that_send(stage: Stage, node: DemoNode, number: signal.Signals) -> None:
+    witness = stage.witness
+    worker = 0
+    for count in range(1, WORKERS_LOST_MAX + 1):
+        await until(lambda: witness.waiting(DATA), "the message is being sent")
+        worker = await worker_of(node, other_than=worker)
+        os.kill(worker, number)
+        await until(lambda count=count: len(witness.unfinished) == count, "the session ends")
+
+
 @pytest.mark.slow  # the pauses between the starts of the workers grow
-async def test_a_message_that_crashes_every_worker_is_held_and_mail_flows_again(directory: Path) -> None:
-    async with lone_node(directory, KILLED, "poison message, held") as (stage, node):
-        witness = stage.witness
+async def test_a_message_is_not_held_for_workers_that_are_killed(directory: Path) -> None:
+    async with lone_node(directory, KILLED) as (stage, node):
         attempt = await send(stage, node, held_at=DATA)
-        worker = 0
-        for count in range(1, WORKERS_LOST_MAX + 1):
-            await until(lambda: witness.waiting(DATA), "the message is being sent")
-            worker = await worker_of(node, other_than=worker)
-            os.kill(worker, signal.SIGKILL)
-            await until(lambda count=count: len(witness.unfinished) == count, "the session ends")
+        await end_workers_that_send(stage, node, signal.SIGKILL)
+        stage.witness.holds = lambda sender, point: False
+        await until(lambda: stage.journal.copies[attempt], "the message arrives")
+
+
+@pytest.mark.slow  # the same
+async def test_a_message_that_crashes_every_worker_is_held_and_mail_flows_again(directory: Path) -> None:
+    crash = signal.SIGPROF  # it leaves no core file
+    async with lone_node(directory, f"ended status='signal {crash}'", "poison message, held") as (stage, node):
+        attempt = await send(stage, node, held_at=DATA)
+        await end_workers_that_send(stage, node, crash)
         await until(lambda: is_held_as_poison(stage, node), "the message is held")
         await send(stage, node)
         await until(lambda: has_queued(stage, node, 1), "only the held message is queued")

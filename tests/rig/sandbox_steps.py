@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import re
+import resource
 import signal
 import time
 
@@ -37,11 +38,18 @@ def is_killed(_, __):
     os.kill(os.getpid(), signal.SIGKILL)
 
 
-def is_killed_once(mark, _):
-    if not mark.exists():
-        mark.touch()
+def is_killed_at_first(mark_and_count, _):
+    mark, count = mark_and_count
+    with mark.open("a") as file:
+        file.write(".")
+    if mark.stat().st_size <= count:
         is_killed(None, ())
     return [b"done"]
+
+
+def crashes(_, __):
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+    os.abort()
 
 
 def stops_once(mark, _):

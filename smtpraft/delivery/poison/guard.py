@@ -14,6 +14,9 @@ passes costs no entry in the log.
 
 A message is also suspect after a worker process has ended while sending it. If it keeps passing the trial run and
 ending workers, it is held after `WORKERS_LOST_MAX` in a row: those processes also receive the node's mail.
+
+A kill from outside, of a sandbox process or a worker, holds nothing: the kernel chooses those processes first when the
+machine is out of memory. The message is deferred instead, so it follows the retry schedule.
 """
 
 from __future__ import annotations
@@ -23,14 +26,15 @@ import logging
 from collections.abc import Callable, Coroutine
 from typing import Final
 
-from smtpraft.delivery.couriers import WorkSource
+from smtpraft.delivery.couriers import KILLED, WorkSource
 from smtpraft.delivery.destination import Item, Job
 from smtpraft.delivery.interfaces import MailQueue
 from smtpraft.delivery.poison.trial_run import rehearsal
 from smtpraft.delivery.routes import RouteKind
+from smtpraft.delivery.smtp.network import Network
 from smtpraft.errors import NotReplicated, OutcomeUnknown, Stopped
 from smtpraft.features import Feature
-from smtpraft.runtime.sandbox import Sandbox, StepFailed
+from smtpraft.runtime.sandbox import Sandbox, StepFailed, StepKilled
 from smtpraft.spool.types import INDEX_MAX, MessageId, MessageNotFound, index_of
 
 log = logging.getLogger(__name__)
@@ -54,6 +58,7 @@ class PoisonGuard:
         resume: Callable[[Job], None],
         start_task: Callable[[Coroutine[None, None, None], str], object],
         level: Callable[[], int],
+        network: Network | None,
     ) -> None:
         """`resume` returns a job that has passed to the front of its queue.
 
@@ -65,6 +70,7 @@ class PoisonGuard:
         self._resume = resume
         self._start_task = start_task
         self._level = level
+        self._network = network
         self._first_own_index = INDEX_MAX
         self._waiting: dict[Item, list[Job]] = {}
         self._places = asyncio.Semaphore(TRIAL_RUNS_MAX)
@@ -100,6 +106,9 @@ class PoisonGuard:
             item.passed_trial = True
         except MessageNotFound:
             give_back = self._source.doubt
+        except StepKilled as error:
+            _log_kill(job, error)
+            give_back = self._defer
         except StepFailed as error:
             await self.hold(job, error)
             give_back = self._source.put_back
@@ -111,9 +120,14 @@ class PoisonGuard:
                 while queue.idle:
                     queue.idle.pop()()
 
+    def _defer(self, job: Job) -> None:
+        self._start_task(self._source.defer(job, KILLED), "delivery-defer")
+
     async def _run_trial(self, job: Job) -> None:
         if job.item.workers_lost >= WORKERS_LOST_MAX:
             job.item.workers_lost = 0
+            if self._network is not None and self._network.was_worker_killed:
+                raise StepKilled("worker processes were killed while sending it")
             raise StepFailed(f"{WORKERS_LOST_MAX} worker processes ended while sending it")
         info, memory = job.item.info, job.queue.memory
         await memory.acquire(info.size_bytes)
@@ -125,7 +139,13 @@ class PoisonGuard:
             memory.release(info.size_bytes)
 
     async def hold(self, job: Job, error: StepFailed) -> None:
-        """Hold the message of a running job. Return when that is applied, or the message is no longer ours."""
+        """Hold the message of a running job. Return when that is applied, or the message is no longer ours.
+
+        A `StepKilled` is only logged.
+        """
+        if isinstance(error, StepKilled):
+            _log_kill(job, error)
+            return
         message = job.item.info.id
         log.error(
             "poison message, held id=%s reason=%r: `smtpraft queue release %s` tries it again; please report it%s",
@@ -146,3 +166,7 @@ class PoisonGuard:
                 return
             else:
                 return
+
+
+def _log_kill(job: Job, error: StepKilled) -> None:
+    log.warning("a message waits, the machine may be out of memory id=%s reason=%r", job.item.info.id, str(error))

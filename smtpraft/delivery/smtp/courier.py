@@ -24,7 +24,7 @@ from smtpraft.delivery.attempt import (
     Verdict,
 )
 from smtpraft.delivery.content.text import MailText, examined
-from smtpraft.delivery.couriers import INTERNAL_ERROR, Answered, WorkSource
+from smtpraft.delivery.couriers import INTERNAL_ERROR, KILLED, Answered, WorkSource
 from smtpraft.delivery.destination import DestinationQueue, FailureEffect, Job
 from smtpraft.delivery.internet.sites import SiteFull
 from smtpraft.delivery.judge.replies import LOGIN_NEEDED
@@ -34,7 +34,7 @@ from smtpraft.delivery.smtp.course import Course
 from smtpraft.delivery.smtp.ownroutes import LOOPED
 from smtpraft.delivery.smtp.pipeline import Attempt, Pipeline, is_simple, must_give_way
 from smtpraft.delivery.smtp.session import Server, Timeouts
-from smtpraft.runtime.sandbox import StepFailed
+from smtpraft.runtime.sandbox import StepFailed, StepKilled
 from smtpraft.spool.types import MessageInfo, MessageNotFound, Recipient
 
 log = logging.getLogger("smtpraft.delivery.smtp.worker")
@@ -223,6 +223,8 @@ class SmtpCourier:
             case Undeliverable(answer=answer):
                 answered += [(recipient, answer) for recipient in pending]
                 self._source.session_worked(self._queue)
+            case StepKilled():
+                answered += [(recipient, KILLED) for recipient in pending]
             case StepFailed():
                 await self._source.hold(job, error)
             case _:

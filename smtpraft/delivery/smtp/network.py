@@ -27,6 +27,9 @@ if TYPE_CHECKING:  # loaded only for `mx:` routes
 class Network(Protocol):
     """Runs SMTP and LMTP sessions, DNS queries and MTA-STS requests in other processes."""
 
+    was_worker_killed: bool
+    """True if the process that ended last was killed from outside: it neither crashed nor froze."""
+
     @property
     def open_session(self) -> OpenSession:
         """Opens a session in another process."""

@@ -91,6 +91,8 @@ class Outgoing(Protocol):
     """Uses the workers for delivery, over a second link to each: `outgoing.network.WorkerNetwork`."""
 
     permits_fd: int
+    was_worker_killed: bool
+    """Set at the end of each worker: True if the kernel or an operator killed it."""
 
     async def attach(self, channel: socket.socket, on_lost: Callable[[], object]) -> None:
         """Start using the worker at the other end of `channel`. `on_lost` is called if the link breaks."""
@@ -517,6 +519,8 @@ class SmtpWorkers:
                 await link.gone
                 code = await link.process.end(END_S)
                 status = f"signal {-code}" if code < 0 else f"exit {code}"
+                if self.parts.outgoing is not None:
+                    self.parts.outgoing.was_worker_killed = link.process.was_killed_from_outside
                 if link.report is not None:
                     slot.ended.add(link.report, ended=True)
                 slot.link, slot.listens = None, False

@@ -2,6 +2,6 @@
 
 from __future__ import annotations
 
-from smtpraft.runtime.sandbox.pool import ForkServer, InProcess, ProcessSandbox, Sandbox, StepFailed
+from smtpraft.runtime.sandbox.pool import ForkServer, InProcess, ProcessSandbox, Sandbox, StepFailed, StepKilled
 
-__all__ = ["ForkServer", "InProcess", "ProcessSandbox", "Sandbox", "StepFailed"]
+__all__ = ["ForkServer", "InProcess", "ProcessSandbox", "Sandbox", "StepFailed", "StepKilled"]

@@ -1,10 +1,12 @@
 """The node's side of the sandbox: runs a step in a child process, and says if the step failed.
 
 A step is a module-level function `step(argument, blocks) -> blocks`. It has failed if it raised an exception, exceeded
-its limits (see `child`) or ended its process, twice in a row. One failure proves nothing: an operator or the kernel may
-have killed the child. If no child can be started the caller waits, for that says nothing about the step. Nor does a
-process that stands still, such as a stopped one: no limit of its own can end it, so this side replaces it. Nor does a
-failure after the package on disk was replaced: the child may have imported a module of the other release.
+its limits (see `child`) or ended its process, in two children. These events say nothing about the step:
+
+- SIGKILL. No limit of a child sends it, but the kernel does when the machine is out of memory. The step runs again.
+- No child can be started. The caller waits.
+- A process stands still, such as a stopped one. No limit of its own can end it, so this side replaces it.
+- A failure after the package on disk was replaced. The child may have imported a module of the other release.
 """
 
 from __future__ import annotations
@@ -23,6 +25,7 @@ from typing import Final, Protocol, TypeVar
 
 from smtpraft.errors import SmtpRaftError
 from smtpraft.runtime.child import Child, command_of, is_package_replaced
+from smtpraft.runtime.concurrency import ConcurrencyLimit
 from smtpraft.runtime.sandbox.child import BLOCK_BYTES_MAX, CPU_S_PER_MIB, LENGTH, MIB, STALL_S, serve_forks
 
 log = logging.getLogger("smtpraft.sandbox.pool")
@@ -32,6 +35,8 @@ QUICK_CHILDREN: Final = 2
 SLOW_S: Final = 0.05
 """`QUICK_CHILDREN` steps run at a time. One that takes longer than this no longer counts, so it delays no other."""
 START_AGAIN_S: Final = 1.0
+KILL_PAUSES_S: Final = (0.0, 1.0, 2.0, 4.0)
+"""The pause after each kill of a step's child. After one more kill, the caller gets `StepKilled`."""
 FORK_S: Final = 3.0
 """How long the fork server has for a child or an exit status."""
 SPAWN_S: Final = 15.0  # in addition, if it must be started first: normally under a second
@@ -54,6 +59,10 @@ class StepFailed(SmtpRaftError):
         self.details = details
 
 
+class StepKilled(StepFailed):
+    """The step's processes were killed from outside, as for lack of memory. The input may be sound: try it later."""
+
+
 class Sandbox(Protocol):
     """Runs steps."""
 
@@ -66,6 +75,7 @@ class Sandbox(Protocol):
 
         Raises:
             StepFailed: the step raised an exception, crashed or exceeded its limits.
+            StepKilled: its processes were killed, for several seconds.
         """
 
 
@@ -183,8 +193,7 @@ class ProcessSandbox:
     def __init__(self, server: ForkServer) -> None:
         self._server = server
         self._idle: list[_Child] = []
-        self._quick = asyncio.Semaphore(QUICK_CHILDREN)
-        self._all = asyncio.Semaphore(CHILDREN_MAX)
+        self._limit = ConcurrencyLimit(quick_max=QUICK_CHILDREN, total_max=CHILDREN_MAX, slow_s=SLOW_S)
         self._fork_s = FORK_S
         self._spawned_until = 0.0
         self._replacements = 0
@@ -194,23 +203,32 @@ class ProcessSandbox:
         request = [pickle.dumps((step, argument)), *blocks]
         while True:
             try:
-                return await self._try_twice(request)
+                return await self._try_repeatedly(request)
             except StepFailed as error:
                 if not is_package_replaced():
-                    raise StepFailed(f"{step.__name__} {error}", error.details) from None
+                    raise type(error)(f"{step.__name__} {error}", error.details) from None
             log.error("the package on the disk was replaced, so some mail waits: restart the node")
             while is_package_replaced():  # noqa: ASYNC110
                 await asyncio.sleep(START_AGAIN_S)
 
-    async def _try_twice(self, request: list[bytes]) -> list[bytes]:
-        await self._quick.acquire()
-        with contextlib.ExitStack() as quick_place:
-            quick_place.callback(self._quick.release)
-            async with self._all:
-                quick_place.callback(asyncio.get_running_loop().call_later(SLOW_S, quick_place.close).cancel)
-                with contextlib.suppress(StepFailed):
-                    return await self._run_in(self._idle.pop() if self._idle else await self._new_child(), request)
-                return await self._run_in(await self._new_child(), request)
+    async def _try_repeatedly(self, request: list[bytes]) -> list[bytes]:
+        """Run a step until it succeeds, has failed twice, or was killed too often. Each repeat gets a new child."""
+        has_failed = False
+        kill_count = 0
+        while True:
+            try:
+                async with self._limit.place():
+                    reuses = self._idle and not has_failed and not kill_count
+                    return await self._run_in(self._idle.pop() if reuses else await self._new_child(), request)
+            except StepKilled:
+                if kill_count == len(KILL_PAUSES_S):
+                    raise
+                await asyncio.sleep(KILL_PAUSES_S[kill_count])
+                kill_count += 1
+            except StepFailed:
+                if has_failed:
+                    raise
+                has_failed = True
 
     async def _run_in(self, child: _Child, request: list[bytes]) -> list[bytes]:
         limit_s = CALL_S + 2 * CPU_S_PER_MIB * sum(map(len, request)) / MIB
@@ -298,19 +316,21 @@ class _Child:
                 await writer.drain()
             failure, *result = await self._read_frame()
         except (OSError, EOFError):
-            raise StepFailed(await self._wait_ending()) from None
+            raise await self._wait_ending() from None
         if failure:
             details = failure.decode(errors="replace")
             raise StepFailed("ran out of memory" if details.endswith("MemoryError\n") else "raised an error", details)
         return result
 
-    async def _wait_ending(self) -> str:
+    async def _wait_ending(self) -> StepFailed:
         """Describe how the child has ended, from the exit status that the fork server reports."""
         status = b""
         with contextlib.suppress(TimeoutError):
             async with _timeout(FORK_S):
                 status = await asyncio.get_running_loop().sock_recv(self._status, 16)
-        return _ending(int(status)) if status else "ended its process"
+        if not status or int(status) == -signal.SIGKILL:  # without a status, the fork server is dead or stalled too
+            return StepKilled("was killed")
+        return StepFailed(_ending(int(status)))
 
     async def _read_frame(self) -> list[bytes]:
         return [await self._reader.readexactly(await self._read_length()) for _ in range(await self._read_length())]

@@ -18,6 +18,7 @@ class Scripted:
 
     def __init__(self, failing: str = "rehearsal") -> None:
         self.failing = failing
+        self.error = StepFailed
         self.steps: Counter[str] = Counter()
         self.go = asyncio.Event()
         self.go.set()
@@ -28,5 +29,5 @@ class Scripted:
         text = b"".join(argument.returned.content if step.__name__ == "notification" else blocks)
         if step.__name__ == self.failing and b"poison" in text:
             await self.go.wait()
-            raise StepFailed(f"{step.__name__} broke")
+            raise self.error(f"{step.__name__} broke")
         return list(step(argument, blocks))

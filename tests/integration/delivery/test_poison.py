@@ -11,7 +11,7 @@ from smtpraft.delivery.destination import AWAITING_TRIAL_MAX
 from smtpraft.delivery.outcomes import UNREPORTED_MAX, Concluder
 from smtpraft.errors import NotReplicated
 from smtpraft.features import Feature
-from smtpraft.runtime.sandbox import ForkServer, ProcessSandbox
+from smtpraft.runtime.sandbox import ForkServer, ProcessSandbox, StepKilled
 from smtpraft.spool.types import DsnRequest, MessageInfo, RecipientState
 from tests.integration.delivery.failing_sandbox import EIGHT_BIT, Scripted
 from tests.rig.parts.delivery import DeliveryRig, report_of
@@ -86,6 +86,19 @@ async def test_other_mail_is_delivered_while_poison_gets_a_trial_run(rig: Delive
     assert rig.queue.poison == {poison.id: "held as poison: rehearsal broke"}
     assert len(sink.received) == 2 * AWAITING_TRIAL_MAX
     assert f"`smtpraft queue release {poison.id}`" in caplog.text
+
+
+@pytest.mark.parametrize("step", ["rehearsal", "conversion", "notification"])
+async def test_a_message_whose_step_is_killed_is_tried_again_and_not_held(rig: DeliveryRig, step: str) -> None:
+    rig.sandbox.failing, rig.sandbox.error = step, StepKilled
+    async with Sink(refuses_b, extensions=()) as sink, rig.deliver(("*", sink.url)):
+        taken_over(rig, EIGHT_BIT + b"poison\r\n", to=(A, B))
+        await until(lambda: rig.sandbox.steps[step] > 1 or rig.queue.poison)
+        assert not rig.queue.poison
+        rig.sandbox.failing = ""
+        await rig.queue.wait_empty()
+    assert [each.recipients[0] for each in sink.received].count(A) == 1
+    assert step == "notification" or "may be out of memory" in str(rig.queue.outcomes[0])
 
 
 async def test_released_poison_gets_a_trial_run_again(rig: DeliveryRig) -> None:

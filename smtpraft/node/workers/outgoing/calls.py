@@ -146,6 +146,7 @@ class CallError(enum.Enum):
     STEP_FAILED = enum.auto()
     LOOKUP_FAILED = enum.auto()
     BUG = enum.auto()
+    STEP_KILLED = enum.auto()
 
 
 class CallResult(_Frame, frozen=True):

@@ -13,7 +13,7 @@ from smtpraft.node.workers.frames import NUMBER, FrameKind
 from smtpraft.node.workers.outgoing import calls
 from smtpraft.runtime.frames import HEAD, FrameError
 from smtpraft.runtime.link import Link
-from smtpraft.runtime.sandbox import StepFailed
+from smtpraft.runtime.sandbox import StepFailed, StepKilled
 
 CONTENT_BYTES_MAX: Final = 1024 * 1024  # per frame, as in a log entry
 
@@ -76,6 +76,8 @@ class OutgoingLink(Link):
                 raise Abandoned
             case calls.CallError.STEP_FAILED:
                 raise StepFailed(result.text, result.details)
+            case calls.CallError.STEP_KILLED:
+                raise StepKilled(result.text)
             case calls.CallError.LOOKUP_FAILED:
                 raise LookupFailed(result.text)
             case calls.CallError.BUG:

@@ -60,6 +60,7 @@ class WorkerNetwork:
         self._has_links = asyncio.Event()
         self._alone = asyncio.Lock()
         self._is_closed = False
+        self.was_worker_killed = False
         self.permits_fd = permits.fd
         self.revoke = permits.revoke
         self.limit_contact = permits.limit_contact

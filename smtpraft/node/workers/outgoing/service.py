@@ -27,7 +27,7 @@ from smtpraft.node.workers.outgoing.links import LookupFailed
 from smtpraft.node.workers.outgoing.permits import PermitReader
 from smtpraft.runtime.frames import FrameError
 from smtpraft.runtime.link import Link
-from smtpraft.runtime.sandbox import Sandbox, StepFailed
+from smtpraft.runtime.sandbox import Sandbox, StepFailed, StepKilled
 from smtpraft.runtime.tasks import Tasks
 
 if TYPE_CHECKING:  # loaded only for `mx:` routes
@@ -134,6 +134,8 @@ class OutgoingService(Link):
             result = calls.CallResult(number, encode(await work()))
         except Abandoned:
             result = calls.CallResult(number, b"", calls.CallError.ABANDONED)
+        except StepKilled as error:
+            result = calls.CallResult(number, b"", calls.CallError.STEP_KILLED, str(error))
         except StepFailed as error:
             result = calls.CallResult(number, b"", calls.CallError.STEP_FAILED, str(error), error.details)
         except LookupFailed as error:

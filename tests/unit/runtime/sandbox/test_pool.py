@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from smtpraft.runtime.sandbox import ForkServer, InProcess, ProcessSandbox, StepFailed, child, pool
+from smtpraft.runtime.sandbox import ForkServer, InProcess, ProcessSandbox, StepFailed, StepKilled, child, pool
 from smtpraft.runtime.sandbox.pool import CHILDREN_MAX
 from tests.rig import sandbox_steps as steps
 from tests.rig.waiting import until, until_blocking
@@ -62,7 +62,7 @@ async def test_bytes_come_back_whole_in_bounded_blocks(sandbox, sizes) -> None:
     ("step", "reason"),
     [
         (steps.exits, "exits ended its process with status 7"),
-        (steps.is_killed, "is_killed ended its process with signal 9"),
+        (steps.crashes, "crashes ended its process with signal 6"),
         (steps.raises, "raises raised an error"),
         (steps.allocates, "allocates ran out of memory"),
         (steps.spins, "spins exceeded its time limit"),
@@ -73,6 +73,7 @@ async def test_a_step_that_fails_is_reported_and_the_next_one_runs(sandbox, step
     with pytest.raises(StepFailed) as failed:
         await sandbox.run(step, None, [b"x" * child.MIB])
     assert str(failed.value) == reason
+    assert failed.type is StepFailed
     assert await sandbox.run(steps.upper, b"", [b"a"]) == [b"A"]
 
 
@@ -92,8 +93,11 @@ async def test_a_step_that_makes_progress_is_not_taken_for_stalled(sandbox) -> N
     assert await sandbox.run(steps.works_through_stall_checks, None, ()) == [b"done"]
 
 
-async def test_a_child_that_is_killed_once_fails_no_step(sandbox, tmp_path) -> None:
-    assert await sandbox.run(steps.is_killed_once, tmp_path / "killed", ()) == [b"done"]
+async def test_a_step_is_not_blamed_for_children_that_are_killed(sandbox, tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr(pool, "KILL_PAUSES_S", (0.0, 0.0, 0.0))
+    assert await sandbox.run(steps.is_killed_at_first, (tmp_path / "killed", 3), ()) == [b"done"]
+    with pytest.raises(StepKilled, match="is_killed was killed"):
+        await sandbox.run(steps.is_killed, None, ())
 
 
 @pytest.mark.parametrize("count", [1, 2], ids=["child", "child and fork server"])
