@@ -394,7 +394,7 @@ class MailHandler:
                 done(replace(answer, refusal="", is_unconfirmed=False) if answer.refusal else answer)
 
         assert self._recipients is not None
-        self._recipients.find(address, envelope.mail_from or "", found)
+        self._recipients.find(address, envelope.mail_from or "", found, client.login_or_network)
 
     def find_target(self, client: Client, envelope: Transaction, done: Callable[[RecipientAnswer], None]) -> None:
         """Like `find_recipient`, for the address to which a rule redirects the current RCPT. It may be remote."""

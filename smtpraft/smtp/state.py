@@ -10,6 +10,7 @@ from typing import Final, Protocol
 
 from aiosmtpd.smtp import Envelope, Session
 
+from smtpraft.policy.logins.bans import network_of
 from smtpraft.policy.recipients.lookup import ROLE_ADDRESSES
 from smtpraft.policy.recipients.result import RecipientAnswer
 from smtpraft.policy.rules.decision import RuleDecision
@@ -138,6 +139,11 @@ class Client(Session):
     def bare_host(self) -> str:
         """`client_host` without `IPv6:`."""
         return self.client_host.removeprefix("IPv6:")
+
+    @property
+    def login_or_network(self) -> str:
+        """The name under which limits count this client: its login, its IPv4 address or its IPv6 /64."""
+        return self.user or (network_of(self.bare_host) if ":" in self.client_host else self.client_host)
 
     def submission_refusal(self) -> str:
         """Return the reply that refuses MAIL on a submission port; "" for a user, or a trusted network inside TLS."""

@@ -270,7 +270,7 @@ class Directory(people.People):
     def is_plain_mailbox(self, address: str) -> bool:
         return address in ("c@d", "g@d") and self._look_up(address) == (address,)
 
-    def find(self, address: str, sender: str, found: Callable[[RecipientAnswer], None]) -> None:
+    def find(self, address: str, sender: str, found: Callable[[RecipientAnswer], None], client: str = "") -> None:
         reached = self._look_up(address)
         found(RecipientAnswer(addresses=reached) if reached else RecipientAnswer("550 5.1.1 No"))
 

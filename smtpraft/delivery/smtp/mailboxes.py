@@ -1,6 +1,9 @@
 """Verifies recipients by asking the LMTP or SMTP server of their route, with an envelope but no message.
 
-    MAIL FROM:<>  RCPT TO:<…>…  RSET     on one connection per destination
+    MAIL FROM:<>  RCPT TO:<…>…  RSET
+
+A destination has one connection, and gets more only while lookups wait: Exchange delays each refusal by five seconds.
+`lookup_queue` decides whose turn it is.
 
 If a server is down, silent or answers 4yz, the route's next server is asked. Only an explicit refusal means "missing".
 """
@@ -9,25 +12,27 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import sys
 from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import partial
-from itertools import islice
 from typing import Final, NamedTuple
 
 from smtpraft.config import DeliverySettings
 from smtpraft.delivery.addresses import canonical_domain, downgraded
 from smtpraft.delivery.attempt import RCPT, Answer, Concern, DestinationFailed, Verdict
+from smtpraft.delivery.pace import Limits
 from smtpraft.delivery.routes import Destination, RouteKind, Routes
 from smtpraft.delivery.smtp.client import RECIPIENTS_PER_TRANSACTION, SmtpConnection
 from smtpraft.delivery.smtp.login import AUTH
+from smtpraft.delivery.smtp.lookup_queue import Answered, LookupBatch, LookupQueue
 from smtpraft.delivery.smtp.ownroutes import marking
 from smtpraft.delivery.smtp.servers import RETURN_S, OpenSession, servers_of
 from smtpraft.delivery.smtp.session import Server, Timeouts
 from smtpraft.delivery.smtp.source import SourceAddresses
 from smtpraft.delivery.smtp.tokens import AccessTokens
 from smtpraft.delivery.tls.client import TlsClient
-from smtpraft.protocols.mail.mailboxstate import MailboxState
+from smtpraft.protocols.mail.mailboxstate import THIS_NODE, MailboxState, Requester
 from smtpraft.runtime.tasks import Tasks
 
 log = logging.getLogger(__name__)
@@ -35,10 +40,13 @@ log = logging.getLogger(__name__)
 ANSWER_S: Final = 5.0  # kept short, because a client waits for the reply to its RCPT
 SILENT_S: Final = 2.0  # how long a server that did not answer is not asked again
 LOGIN_REFUSED_S: Final = 60.0  # the same after a refused login: providers lock an account after a few wrong passwords
-WAITING_MAX: Final = 10_000
+WAITING_MAX: Final = 15_000
+CONNECTIONS_MAX: Final = 12  # with the 8 of delivery, the 20 that Exchange allows one client
+GROW_S: Final = 0.1  # while lookups wait, another connection is opened this often
+CROWDED_S: Final = 60.0  # how long a server that has refused a further connection is not asked for one
 LMTP_SILENCE_S: Final = 1.0  # a mail store that has not greeted by then is not waited for, if there is another
 SMTP_ANSWER_S: Final = 30.0  # a mail server may delay its greeting, and its refusals, by several seconds
-SMTP_WAITING_MAX: Final = 200  # they are asked one at a time
+SMTP_WAITING_MAX: Final = 300  # they are asked one at a time
 SMTP_PROBES_MAX: Final = 8  # per connection: Postfix slows down a session after 10 refusals, and ends it after 20
 _NO_SUCH_USER: Final = (550, 551, 553)
 _REFUSED_MAILBOXES: Final = {"5.2.1": MailboxState.DISABLED, "5.2.2": MailboxState.FULL}  # RFC 3463 §3.3
@@ -46,7 +54,6 @@ _REFUSED_MAILBOXES: Final = {"5.2.1": MailboxState.DISABLED, "5.2.2": MailboxSta
 _UNKNOWN_USER: Final = ("5.1.1", "5.4.1")  # Microsoft 365 refuses an address that is not in its directory with 5.4.1
 _ABOUT_SENDER: Final = ("1.7", "1.8")  # RFC 3463 §3.2; many servers refuse a sender only at RCPT
 
-Answered = Callable[[MailboxState], None]
 OnDeferred = Callable[[str, Answer], None]
 
 
@@ -103,8 +110,9 @@ class Mailboxes:
     def use_settings(self, settings: DeliverySettings) -> None:
         """Use new timeouts and TLS for new connections."""
         self._settings = settings
-        for server in self._servers.values():
+        for destination, server in self._servers.items():
             server.use_settings(settings)
+            server.connections_max = self._connections_max(destination)
 
     def route_kind(self, domain: str) -> str:
         """Return the kind of a domain's route: `lmtp`, `maildir`, `smtp`, `mx`, `discard`, or "" if it has no route.
@@ -120,7 +128,7 @@ class Mailboxes:
             return "relay"
         return destination.transport.value
 
-    def ask(self, address: str, answered: Answered) -> None:
+    def ask(self, address: str, answered: Answered, requester: Requester = THIS_NODE) -> None:
         """Ask whether `address` has a mailbox. The result is `UNKNOWN` unless its route is `lmtp`, `smtp` or `relay`.
 
         `answered` is called once with the result, on the loop, possibly before this returns.
@@ -129,13 +137,16 @@ class Mailboxes:
         if destination is None or destination.mx or destination.transport not in (RouteKind.LMTP, RouteKind.SMTP):
             answered(MailboxState.UNKNOWN)  # the route has changed during the lookup
             return
-        self._server_of(destination).ask(address, answered)
+        self._server_of(destination).ask(address, answered, requester)
 
-    def ask_lacks_smtputf8(self, sender: str, addresses: Sequence[str], answered: Callable[[bool], None]) -> None:
-        """Ask whether mail from `sender` needs SMTPUTF8 for all `addresses`, and their LMTP servers do not offer it.
+    def ask_lacks_smtputf8(
+        self, requester: Requester, addresses: Sequence[str], answered: Callable[[bool], None]
+    ) -> None:
+        """Ask whether mail of `requester` needs SMTPUTF8 for all `addresses`, and their LMTP servers do not offer it.
 
         A server that cannot be asked counts as it was last seen. `answered` is called as by `ask`.
         """
+        sender = requester.sender
         is_sender_utf8 = downgraded(sender) is None
         pending: dict[_Server, str] = {}
         for address in addresses:
@@ -154,7 +165,7 @@ class Mailboxes:
         if not servers:
             answered(False)
         for server in servers:
-            server.ask(pending[server], partial(on_answer, server))
+            server.ask(pending[server], partial(on_answer, server), requester)
 
     def _server_of(self, destination: Destination) -> _Server:
         server = self._servers.get(destination)
@@ -166,7 +177,17 @@ class Mailboxes:
                 marking(self._open_session, self._cluster_id, destination),
                 self.on_deferred,
             )
+            server.connections_max = self._connections_max(destination)
         return server
+
+    def _connections_max(self, destination: Destination) -> int:
+        """Return how many connections lookups may add to those of delivery: one, if the operator has limited those."""
+        if self._settings.connections_per_route != DeliverySettings().connections_per_route:
+            return 1
+        limits = Limits([each for each in self._settings.limits if each.connections], lambda: 1)
+        by_name_only = destination not in self.routes.smart_hosts
+        paces = (limits.pace(canonical_domain(each.host), by_name_only=by_name_only) for each in destination.servers)
+        return 1 if destination.transport is RouteKind.SMTP and any(paces) else CONNECTIONS_MAX
 
     def unavailable(self, within_s: float) -> dict[Destination, str]:
         """Return the destinations whose last lookup failed, at most `within_s` ago, each with the reason."""
@@ -180,6 +201,23 @@ class Mailboxes:
     async def close(self) -> None:
         """Close the connections, and answer all pending lookups with `UNKNOWN`."""
         await asyncio.gather(*(server.close() for server in self._servers.values()))
+
+
+class _Session:
+    """One of a destination's connections, which is replaced when it is broken or used up."""
+
+    def __init__(self) -> None:
+        self.connection: SmtpConnection | None = None
+        self.idle_timer: asyncio.TimerHandle | None = None
+        """None while the session has a batch."""
+
+    def leave(self, *, politely: bool = True) -> None:
+        if (connection := self.connection) is not None:
+            self.connection = None
+            if politely:
+                connection.quit()
+            else:
+                connection.abort()
 
 
 class _Server:
@@ -196,6 +234,7 @@ class _Server:
         self._on_deferred = on_deferred
         self._destination = destination
         self.hostname = hostname
+        self.connections_max = 1
         self.lacks_smtputf8 = False
         """True if the server that greeted last did not offer SMTPUTF8."""
         self.pause_s = 0.0
@@ -205,10 +244,14 @@ class _Server:
             destination, SourceAddresses(settings.source_address), self._rules.silence_s, open_session
         )
         self._tls = TlsClient(group=settings.tls_group)
-        self._waiting: dict[str, list[Answered]] = {}
+        self._queue = LookupQueue(self._rules.waiting_max)
         self._tasks = Tasks(log, vital=False)
-        self._task: asyncio.Task[None] | None = None
-        self._connection: SmtpConnection | None = None
+        self._sessions: list[_Session] = []  # the oldest first
+        self._dispatching: asyncio.Handle | None = None
+        self._growing: asyncio.TimerHandle | None = None
+        self._allowed_count = 0
+        """Until `_crowded_until`: how many connections the server has allowed."""
+        self._crowded_until = 0.0
         self._is_silent = False
         self._last_failure = ("", 0.0)  # its reason and time
         self._silent_until = self._no_other_until = 0.0
@@ -220,41 +263,89 @@ class _Server:
         self._timeouts = Timeouts(min(settings.connect_timeout_s, ANSWER_S), settings.command_timeout_s)
         self._tls.offered = settings.tls != "off"
 
-    def ask(self, address: str, answered: Answered) -> None:
-        others = self._waiting.get(address)
-        if others is not None:
-            others.append(answered)
-        elif self._loop.time() < self._silent_until or len(self._waiting) >= self._rules.waiting_max:
+    def ask(self, address: str, answered: Answered, requester: Requester) -> None:
+        if self._loop.time() < self._silent_until or not self._queue.add(address, requester, answered):
             answered(MailboxState.UNKNOWN)
         else:
-            self._waiting[address] = [answered]
-            if self._task is None:
-                self._task = self._tasks.start(self._run(), f"mailboxes {self._destination}")
+            self._dispatch_soon()
 
     def failure(self, within_s: float) -> str | None:
         reason, at = self._last_failure
         return reason if self._is_silent and self._loop.time() - at < within_s else None
 
     async def close(self) -> None:
+        self._silent_until = math.inf
+        self._answer(self._queue.pending, MailboxState.UNKNOWN)
         await self._tasks.close()
-        self._answer(list(self._waiting), MailboxState.UNKNOWN)
-        self._leave()
+        for session in list(self._sessions):
+            self._end(session)
 
-    async def _run(self) -> None:
-        """Verify the pending addresses in batches until none are left."""
+    def _dispatch_soon(self) -> None:
+        """Dispatch in the loop's next pass, so that the targets of an alias form one batch."""
+        if self._dispatching is None:
+            self._dispatching = self._loop.call_soon(self._dispatch)
+
+    def _dispatch(self) -> None:
+        """Give a batch to each idle session. If lookups are left, prepare to open another."""
+        self._dispatching = None
+        if not self._sessions:
+            self._start_batch(_Session())
+        for session in self._sessions:
+            if session.idle_timer is not None and not self._start_batch(session):
+                break
+        if self._queue.has_waiting:
+            self._growing = self._growing or self._loop.call_later(GROW_S, self._grow)
+        elif self._growing is not None:
+            self._growing.cancel()
+            self._growing = None
+
+    def _grow(self) -> None:
+        self._growing = None
+        # Logins are tried one at a time, because each wrong password counts against the account.
+        has_login = any(each.login is not None for each in self._destination.servers)
+        is_logging_in = has_login and any(each.connection is None for each in self._sessions)
+        if not is_logging_in and all(each.idle_timer is None for each in self._sessions):
+            self._start_batch(_Session())
+        self._dispatch_soon()
+
+    def _start_batch(self, session: _Session) -> bool:
+        """Give the next batch to an idle or new session. Return False if no batch may start."""
+        limit = self.connections_max
+        if self._loop.time() < self._crowded_until:
+            limit = min(limit, self._allowed_count)
+        batch = self._queue.take(self._rules.batch_max, limit)
+        if batch is None:
+            return False
+        if session.idle_timer is None:
+            self._sessions.append(session)
+        else:
+            session.idle_timer.cancel()
+            session.idle_timer = None
+        self._tasks.start(self._run(session, batch), f"mailboxes {self._destination}")
+        return True
+
+    async def _run(self, session: _Session, batch: LookupBatch) -> None:
         try:
-            while self._waiting:
-                try:
-                    await self._look_up(list(islice(self._waiting, self._rules.batch_max)))
-                except Exception:
-                    log.exception("mailboxes not asked server=%s", self._destination)
-                    self._mark_unavailable("internal error", SILENT_S)
-        finally:
-            self._task = None
-        if self._connection is not None:
-            self._loop.call_later(self._idle_s, self._leave_if_idle, self._connection, self._connection.messages)
+            await self._look_up(session, batch.addresses)
+        except Exception:
+            log.exception("mailboxes not asked server=%s", self._destination)
+            session.leave(politely=False)
+            self._mark_unavailable("internal error", SILENT_S)
+            self._answer(batch.addresses, MailboxState.UNKNOWN)
+        self._queue.release(batch)
+        self._dispatch_soon()
+        if session.connection is None:
+            self._end(session)
+        else:
+            session.idle_timer = self._loop.call_later(self._idle_s, self._end, session)
 
-    async def _look_up(self, addresses: Sequence[str]) -> None:
+    def _end(self, session: _Session) -> None:
+        if session.idle_timer is not None:
+            session.idle_timer.cancel()
+        session.leave()
+        self._sessions.remove(session)
+
+    async def _look_up(self, session: _Session, addresses: Sequence[str]) -> None:
         """Answer the lookups of `addresses`. Those that one server cannot answer are put to the next."""
         asked: set[Server] = set()
         undecided: dict[str, Answer] = {}
@@ -262,7 +353,7 @@ class _Server:
         while True:
             try:
                 async with asyncio.timeout(self._rules.answer_s):
-                    answers = await self._verified(addresses, asked)
+                    answers = await self._verified(session, addresses, asked)
             except TimeoutError:
                 problem = "timed out"
             except DestinationFailed as error:
@@ -275,7 +366,7 @@ class _Server:
                 addresses = list(undecided)
                 if not addresses:
                     break
-            connection = self._connection
+            connection = session.connection
             if connection is None or connection.server in asked:
                 self._no_other_until = self._loop.time() + RETURN_S
                 break
@@ -286,36 +377,52 @@ class _Server:
             if not self._servers.has_other({*asked, connection.server}):
                 break
             asked.add(connection.server)
-            self._leave()
+            session.leave()
         if not has_replied:
-            self._mark_unavailable(problem, pause_s)
+            self._on_no_reply(session, addresses, problem, pause_s)
             return
         for address, answer in undecided.items():
             self._on_deferred(address, answer)
         self._answer(addresses, MailboxState.UNKNOWN)
         if asked:
-            self._leave()  # the next lookup begins at the preferred server again
+            session.leave()  # the next lookup begins at the preferred server again
+
+    def _on_no_reply(self, session: _Session, addresses: Sequence[str], problem: str, pause_s: float) -> None:
+        """Handle a batch that no server has answered. The other lookups fail too only if the destination is down."""
+        was_greeted = session.connection is not None
+        session.leave(politely=False)
+        is_additional = session is not self._sessions[0] or any(each.connection for each in self._sessions)
+        if is_additional and not (was_greeted or self._is_silent or pause_s == LOGIN_REFUSED_S):
+            self._allowed_count = len(self._sessions) - 1
+            self._crowded_until = self._loop.time() + CROWDED_S
+            for address in addresses:
+                self._queue.put_back(address)
+            return
+        # A store that delays each refusal runs out of time for a long batch, and still answers other clients.
+        if not was_greeted or len(addresses) == 1:
+            self._mark_unavailable(problem, pause_s)
+        self._answer(addresses, MailboxState.UNKNOWN)
 
     def _answer_definite(self, addresses: Sequence[str], answers: Sequence[Answer]) -> dict[str, Answer]:
         """Pass on the answers that say something about the mailbox. Return the others, by address."""
         undecided = {}
         for address, answer in zip(addresses, answers, strict=True):
             if answer.verdict is Verdict.NOT_NOW:
-                continue  # it is asked in the next batch
-            if (state := meaning(answer)) is MailboxState.UNKNOWN:
+                self._queue.put_back(address)
+            elif (state := meaning(answer)) is MailboxState.UNKNOWN:
                 undecided[address] = answer
             else:
                 self._answer([address], state)
         return undecided
 
-    async def _verified(self, addresses: Sequence[str], avoided: Collection[Server]) -> list[Answer]:
+    async def _verified(self, session: _Session, addresses: Sequence[str], avoided: Collection[Server]) -> list[Answer]:
         """Return a server's answers for `addresses`. Reconnect if the cached connection is broken."""
         while True:
-            connection = self._connection
+            connection = session.connection
             was_used = connection is not None and connection.usable and connection.messages < self._rules.batches_max
             if connection is None or not was_used:
-                self._leave()
-                connection = self._connection = await self._servers.connect(
+                session.leave()
+                connection = session.connection = await self._servers.connect(
                     hostname=self.hostname, timeouts=self._timeouts, tls=self._tls, avoided=avoided
                 )
                 self.lacks_smtputf8 = not connection.extensions.smtputf8
@@ -328,28 +435,17 @@ class _Server:
             log.warning("cannot look up mailboxes server=%s reason=%r", self._destination, reason)
         self._is_silent, self.pause_s = True, pause_s
         self._last_failure = reason, self._loop.time()
-        self._silent_until = self._loop.time() + pause_s
-        if self._connection is not None:
-            self._connection.abort()
-            self._connection = None
-        self._answer(list(self._waiting), MailboxState.UNKNOWN)
+        self._silent_until = max(self._silent_until, self._loop.time() + pause_s)
+        self._crowded_until = 0.0
+        self._answer(self._queue.waiting, MailboxState.UNKNOWN)
 
     def _answer(self, addresses: Sequence[str], state: MailboxState) -> None:
         for address in addresses:
-            for answered in self._waiting.pop(address, ()):
+            for answered in self._queue.pop(address):
                 try:
                     answered(state)
                 except Exception:
                     log.exception("error after a mailbox lookup address=%r", address)
-
-    def _leave_if_idle(self, connection: SmtpConnection, messages: int) -> None:
-        if self._task is None and self._connection is connection and connection.messages == messages:
-            self._leave()
-
-    def _leave(self) -> None:
-        if self._connection is not None:
-            self._connection.quit()
-            self._connection = None
 
 
 def meaning(answer: Answer) -> MailboxState:

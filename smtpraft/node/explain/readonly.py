@@ -8,7 +8,8 @@ from types import MappingProxyType
 
 from smtpraft.cluster.base.level import LEVEL
 from smtpraft.config import Config
-from smtpraft.delivery.smtp.mailboxes import Answered, Mailboxes
+from smtpraft.delivery.smtp.lookup_queue import Answered
+from smtpraft.delivery.smtp.mailboxes import Mailboxes
 from smtpraft.policy.limits.interface import OVER_LIMIT
 from smtpraft.policy.limits.node import NodeLimits
 from smtpraft.policy.logins.conversation import LoginResult, Step
@@ -16,7 +17,7 @@ from smtpraft.policy.logins.disabled import DisabledLogins
 from smtpraft.policy.logins.node import CLUSTER
 from smtpraft.policy.logins.sasl import with_domain
 from smtpraft.protocols.mail.mailbox import canonical_address
-from smtpraft.protocols.mail.mailboxstate import MailboxState
+from smtpraft.protocols.mail.mailboxstate import THIS_NODE, MailboxState, Requester
 from smtpraft.spool.recordclient import Records
 from smtpraft.spool.records import Space
 
@@ -51,11 +52,11 @@ class DryMailboxes(Mailboxes):
 
     is_remembered: Callable[[str], bool]
 
-    def ask(self, address: str, answered: Answered) -> None:
+    def ask(self, address: str, answered: Answered, requester: Requester = THIS_NODE) -> None:
         if self.is_remembered(address):
             answered(MailboxState.EXISTS)
         else:
-            super().ask(address, answered)
+            super().ask(address, answered, requester)
 
 
 class DryLimits:

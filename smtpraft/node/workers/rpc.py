@@ -100,13 +100,14 @@ class Find(NodeCall[RecipientAnswer], frozen=True):
 
     address: str
     sender: str
+    client: str = ""
     on_loss: ClassVar[object] = GONE_FOUND
 
     def run(self, node: Responder, done: Callable[[RecipientAnswer], None]) -> None:
         if node.people.recipients is None:
             done(_unchanged(self.address))
         else:
-            node.people.recipients.find(self.address, self.sender, done)
+            node.people.recipients.find(self.address, self.sender, done, self.client)
 
     def may_cache(self, recipients: Recipients, result: RecipientAnswer) -> bool:
         return result == _unchanged(self.address) and recipients.is_plain_mailbox(self.address)
@@ -353,12 +354,12 @@ class NodePeople:
         """True if the node has said so in its response to a `may_send_as`, and that still holds."""
         return MaySendAs(user, address) in self._verdicts
 
-    def find(self, address: str, sender: str, found: Callable[[RecipientAnswer], None]) -> None:
+    def find(self, address: str, sender: str, found: Callable[[RecipientAnswer], None], client: str = "") -> None:
         """Call `Recipients.find` in the node."""
         if self.is_plain_mailbox(address) and sender.isascii() and address.isascii():
             found(_unchanged(address))
         else:
-            self.ask(Find(address, sender), found)
+            self.ask(Find(address, sender, client), found)
 
     def may_send_as(self, user: str, address: str, found: Callable[[bool | None], None]) -> None:
         """Call `Recipients.may_send_as` in the node."""

@@ -69,12 +69,12 @@ class ConfirmedBook:
         """True if the node has caught up and its records alone let `user` send as `address`."""
         return self._records.has_caught_up and self._book.is_own_address(user, address)
 
-    def find(self, address: str, sender: str, found: Callable[[RecipientAnswer], None]) -> None:
+    def find(self, address: str, sender: str, found: Callable[[RecipientAnswer], None], client: str = "") -> None:
         """Look up a recipient, and confirm a permanent refusal before reporting it; see `result.Recipients`."""
 
         def confirmed(is_current: bool) -> None:
             if is_current and self._is_served(address):
-                self._book.find(address, sender, looked_up_again)
+                self._book.find(address, sender, looked_up_again, client)
             else:
                 found(UNCERTAIN)
 
@@ -91,7 +91,7 @@ class ConfirmedBook:
         if not self._is_served(address):
             found(UNCERTAIN)
         elif self._records.has_caught_up:
-            self._book.find(address, sender, looked_up)
+            self._book.find(address, sender, looked_up, client)
         else:
             self._confirm(confirmed)
 

@@ -60,7 +60,7 @@ from smtpraft.policy.recipients.mailstore import Answered, KnownMailboxes, MailS
 from smtpraft.policy.recipients.result import RecipientAnswer
 from smtpraft.policy.recipients.secret import NO_KEY, ClusterKey
 from smtpraft.protocols.mail.mailbox import TAG_DELIMITER, canonical_address, canonical_domain, split, without_tag
-from smtpraft.protocols.mail.mailboxstate import MailboxState
+from smtpraft.protocols.mail.mailboxstate import MailboxState, Requester
 from smtpraft.spool.recordclient import Records
 from smtpraft.spool.records import Space
 
@@ -185,27 +185,28 @@ class AddressBook:
             return self._mailbox(address, name) == address
         return bool(self._store.route_kind(domain)) and not (self._has_catch_all(domain) or self._is_limited(domain))
 
-    def find(self, address: str, sender: str, found: Callable[[RecipientAnswer], None]) -> None:
+    def find(self, address: str, sender: str, found: Callable[[RecipientAnswer], None], client: str = "") -> None:
         """Look up a recipient as `result.Recipients.find` does. A bare `postmaster` is valid too."""
+        requester = Requester(client, sender)
 
         def on_found(answer: RecipientAnswer) -> None:
             if not answer.addresses or (sender.isascii() and all(map(str.isascii, answer.addresses))):
                 found(answer)
             else:
                 self._store.ask_lacks_smtputf8(
-                    sender, answer.addresses, lambda lacks: found(NEEDS_SMTPUTF8 if lacks else answer)
+                    requester, answer.addresses, lambda lacks: found(NEEDS_SMTPUTF8 if lacks else answer)
                 )
 
         if address.startswith("@") and ":" in address:
             domain, _, target = address[1:].partition(":")
             self._forward((target,), True, domain, sender, found)
         else:
-            self._find(address, sender, on_found)
+            self._find(address, requester, on_found)
 
-    def _find(self, address: str, sender: str, found: Callable[[RecipientAnswer], None]) -> None:
+    def _find(self, address: str, requester: Requester, found: Callable[[RecipientAnswer], None]) -> None:
         local_part, domain = split(address)
         if not domain:
-            self._to_postmaster("postmaster", sender, found)
+            self._to_postmaster("postmaster", requester, found)
             return
         key = canonical_address(address)
         domain = key.rpartition("@")[2]
@@ -214,25 +215,31 @@ class AddressBook:
                 found(returned)
             else:
                 self._forward(
-                    returned.addresses, not self.serves(split(returned.addresses[0])[1]), domain, sender, found
+                    returned.addresses,
+                    not self.serves(split(returned.addresses[0])[1]),
+                    domain,
+                    requester.sender,
+                    found,
                 )
             return
         name = self._named(key)
         if name is not None and name in self.aliases:
-            self._to_alias(name, sender, found, is_role=_is_role_address(name), tagged=address if name != key else "")
+            self._to_alias(
+                name, requester, found, is_role=_is_role_address(name), tagged=address if name != key else ""
+            )
         elif name is None and self._is_alias_domain(domain):
             if (target := self._target_address(address)) is None:
                 found(BAD_ALIAS)
             else:
-                self._find(target, sender, found)
+                self._find(target, requester, found)
         elif self._is_verified_by_server(domain):
-            self._ask_store(key, address, sender, found, is_user=name is not None)
+            self._ask_store(key, address, requester, found, is_user=name is not None)
         elif self._is_relayed_hostname(domain):
-            self._find_others(key, address, sender, found, limited=True)
+            self._find_others(key, address, requester, found, limited=True)
         elif name is not None:
             found(RecipientAnswer(addresses=(self._mailbox(address, name),)))
         else:
-            self._find_others(key, address, sender, found, limited=self._is_limited(domain))
+            self._find_others(key, address, requester, found, limited=self._is_limited(domain))
 
     def is_main_domain(self, domain: str) -> bool:
         """True if `domain` is no alias domain."""
@@ -321,14 +328,14 @@ class AddressBook:
         return name if self._store.route_kind(split(address)[1]) == "maildir" else address
 
     def _ask_store(
-        self, key: str, address: str, sender: str, found: Callable[[RecipientAnswer], None], *, is_user: bool
+        self, key: str, address: str, requester: Requester, found: Callable[[RecipientAnswer], None], *, is_user: bool
     ) -> None:
         """Ask the mail store whether the mailbox exists: first as given, then without its `+tag`."""
         name = without_tag(key, self._delimiters)
 
         def on_answer(state: MailboxState) -> None:
             if state is MailboxState.MISSING and name != key and address[0] != '"':
-                self._mailboxes.ask(name, name, on_untagged_answer)
+                self._mailboxes.ask(name, name, on_untagged_answer, requester)
             else:
                 finish(state, address)
 
@@ -337,7 +344,7 @@ class AddressBook:
 
         def finish(state: MailboxState, there: str) -> None:
             if state is MailboxState.MISSING:
-                self._find_others(key, address, sender, found, limited=True)
+                self._find_others(key, address, requester, found, limited=True)
             elif state is MailboxState.UNKNOWN and not (is_user or _is_role_address(key)):
                 found(RecipientAnswer(UNSURE, (address,), is_unconfirmed=True))
             elif state is MailboxState.UNKNOWN:
@@ -345,10 +352,10 @@ class AddressBook:
             else:
                 found(RecipientAnswer(STORE_REFUSALS.get(state, ""), (there,)))
 
-        self._mailboxes.ask(key, address, on_answer)
+        self._mailboxes.ask(key, address, on_answer, requester)
 
     def _find_others(
-        self, key: str, address: str, sender: str, found: Callable[[RecipientAnswer], None], *, limited: bool
+        self, key: str, address: str, requester: Requester, found: Callable[[RecipientAnswer], None], *, limited: bool
     ) -> None:
         """Resolve an address that has no known mailbox. `limited` is True if all mailboxes of the domain are known."""
         domain = key.rpartition("@")[2]
@@ -358,20 +365,20 @@ class AddressBook:
             limited = limited or bool(self._postmaster or self._store.route_kind(self._postmaster_domain()))
         if self._has_catch_all(domain):
             self._to_alias(
-                f"@{domain}", sender, lambda answer: found(replace(answer, is_catch_all=True)), is_role=is_postmaster
+                f"@{domain}", requester, lambda answer: found(replace(answer, is_catch_all=True)), is_role=is_postmaster
             )
         elif not limited and not is_postmaster and self._has_no_route(domain):
             found(RecipientAnswer(NO_ROUTE, (address,)))
         elif not limited:
             found(RecipientAnswer(addresses=(address,)))
         elif is_postmaster:
-            self._to_postmaster(address, sender, found)
+            self._to_postmaster(address, requester, found)
         elif self._is_relayed_hostname(domain):
             found(RecipientAnswer(UNKNOWN.refusal, (address,)))  # the relay may know where our own mail for root goes
         else:
             found(UNKNOWN)
 
-    def _to_postmaster(self, address: str, sender: str, found: Callable[[RecipientAnswer], None]) -> None:
+    def _to_postmaster(self, address: str, requester: Requester, found: Callable[[RecipientAnswer], None]) -> None:
         """Resolve `postmaster` or `abuse` in a domain where it has no mailbox; these addresses must always exist."""
         domain = canonical_domain(split(address)[1] or self._home)
         given = self._postmaster or f"postmaster@{self._postmaster_domain()}"
@@ -386,11 +393,11 @@ class AddressBook:
                     self._log_once("postmaster", "nobody reads mail for %s: make it an alias", postmaster)
                     found(RecipientAnswer(NO_POSTMASTER, (address,)))
                 else:
-                    self._find(postmaster, sender, found)
+                    self._find(postmaster, requester, found)
                 return
         name = self._named(canonical_address(postmaster)) if self.serves(split(postmaster)[1]) else None
         if name is not None and name in self.aliases:
-            self._to_alias(name, sender, found, is_role=True)
+            self._to_alias(name, requester, found, is_role=True)
             return
 
         def on_checked(refusal: str) -> None:
@@ -398,9 +405,9 @@ class AddressBook:
                 self._log_once("postmaster", "nobody reads mail for %s: make it an alias", postmaster)
                 found(RecipientAnswer(NO_POSTMASTER, (postmaster,)))
             else:
-                self._forward((postmaster,), not self.serves(split(postmaster)[1]), domain, sender, found)
+                self._forward((postmaster,), not self.serves(split(postmaster)[1]), domain, requester.sender, found)
 
-        self._check_targets((postmaster,), on_checked)
+        self._check_targets((postmaster,), requester, on_checked)
 
     def _postmaster_domain(self) -> str:
         """Return the domain whose postmaster serves all others: the hostname, else the first local one with a route."""
@@ -409,7 +416,13 @@ class AddressBook:
         return next(filter(self._store.route_kind, real), self._home)
 
     def _to_alias(
-        self, name: str, sender: str, found: Callable[[RecipientAnswer], None], *, is_role: bool, tagged: str = ""
+        self,
+        name: str,
+        requester: Requester,
+        found: Callable[[RecipientAnswer], None],
+        *,
+        is_role: bool,
+        tagged: str = "",
     ) -> None:
         """Resolve the alias `name`.
 
@@ -423,14 +436,14 @@ class AddressBook:
         targets, leaves = reached
         # Resolving a role address comes here with `is_role`, so it does not recurse.
         if is_role or len(targets) > TARGETS_ASKED_MAX or not any(map(self._is_implicit_role, targets)):
-            self._to_targets(name, targets, leaves, sender, found, is_role=is_role, tagged=tagged)
+            self._to_targets(name, targets, leaves, requester, found, is_role=is_role, tagged=tagged)
             return
 
         def on_resolved(addresses: tuple[str, ...]) -> None:
             is_remote = not all(self.serves(split(address)[1]) for address in addresses)
-            self._to_targets(name, addresses, is_remote, sender, found, is_role=False, tagged=tagged)
+            self._to_targets(name, addresses, is_remote, requester, found, is_role=False, tagged=tagged)
 
-        self._resolve_roles(targets, on_resolved)
+        self._resolve_roles(targets, requester, on_resolved)
 
     def _is_implicit_role(self, address: str) -> bool:
         """True for `postmaster` or `abuse` of a local domain whose mail store may have no such mailbox."""
@@ -439,7 +452,9 @@ class AddressBook:
         is_local_role = _is_role_address(key) and domain in self._domains and self._named(key) is None
         return is_local_role and self._is_verified_by_server(domain)
 
-    def _resolve_roles(self, targets: tuple[str, ...], done: Callable[[tuple[str, ...]], None]) -> None:
+    def _resolve_roles(
+        self, targets: tuple[str, ...], requester: Requester, done: Callable[[tuple[str, ...]], None]
+    ) -> None:
         """Call `done` with `targets`, replacing `postmaster` and `abuse` by the addresses that get their mail."""
         roles = set(filter(self._is_implicit_role, targets))
         resolved: dict[str, tuple[str, ...]] = {}
@@ -450,14 +465,14 @@ class AddressBook:
                 done(tuple(dict.fromkeys(each for target in targets for each in resolved.get(target) or (target,))))
 
         for role in roles:
-            self._find(role, "", partial(on_answer, role))
+            self._find(role, Requester(requester.client, ""), partial(on_answer, role))
 
     def _to_targets(
         self,
         name: str,
         targets: tuple[str, ...],
         leaves: bool,
-        sender: str,
+        requester: Requester,
         found: Callable[[RecipientAnswer], None],
         *,
         is_role: bool,
@@ -466,23 +481,23 @@ class AddressBook:
         """Answer with the final recipients of the alias `name`, unless the mail store refuses them all."""
 
         def accept(addresses: tuple[str, ...]) -> None:
-            self._forward(addresses, leaves, name.rpartition("@")[2], sender, found)
+            self._forward(addresses, leaves, name.rpartition("@")[2], requester.sender, found)
 
         def on_checked(refusal: str) -> None:
             if refusal:
                 self._log_once(f"alias {name}", "the mail store refuses every target of an alias name=%r", name)
                 found(RecipientAnswer(NO_POSTMASTER if is_role else refusal, targets))
             elif tagged:
-                self._pass_tag(tagged, targets, accept)
+                self._pass_tag(tagged, targets, requester, accept)
             else:
                 accept(targets)
 
         if len(targets) > TARGETS_ASKED_MAX:
             accept(targets)
         else:
-            self._check_targets(targets, on_checked)
+            self._check_targets(targets, requester, on_checked)
 
-    def _check_targets(self, targets: tuple[str, ...], done: Callable[[str], None]) -> None:
+    def _check_targets(self, targets: tuple[str, ...], requester: Requester, done: Callable[[str], None]) -> None:
         """Call `done` with a refusal if the mail store refuses all `targets`, else with ""."""
         for key in map(canonical_address, targets):
             domain = key.rpartition("@")[2]
@@ -491,7 +506,7 @@ class AddressBook:
                 return
 
         def ask(target: str, answered: Answered) -> None:
-            self._mailboxes.ask(canonical_address(target), target, answered)
+            self._mailboxes.ask(canonical_address(target), target, answered, requester)
 
         def on_answers(states: dict[str, MailboxState]) -> None:
             refusals = [STORE_REFUSALS.get(states[target], "") for target in targets]
@@ -499,7 +514,9 @@ class AddressBook:
 
         ask_all(ask, targets, on_answers)
 
-    def _pass_tag(self, given: str, targets: tuple[str, ...], done: Callable[[tuple[str, ...]], None]) -> None:
+    def _pass_tag(
+        self, given: str, targets: tuple[str, ...], requester: Requester, done: Callable[[tuple[str, ...]], None]
+    ) -> None:
         """Call `done` with `targets`, adding the `+tag` of `given` wherever that cannot make the mail bounce.
 
         These are the mailboxes that an LMTP server accepts with the tag, and the alias's own mailbox behind an SMTP
@@ -526,7 +543,7 @@ class AddressBook:
             done(tuple(dict.fromkeys(accepted.get(target, target) for target in targets)))
 
         # Not cached: senders choose the tags, and could push the real mailboxes out of the cache.
-        ask_all(self._store.ask, to_ask, on_answers)
+        ask_all(partial(self._store.ask, requester=requester), to_ask, on_answers)
 
     def _reached_by(self, name: str) -> tuple[tuple[str, ...], bool] | None:
         """Return an alias's final recipients and whether any is remote; None if the alias cannot be expanded.
@@ -675,6 +692,7 @@ class AddressBook:
                 key,
                 address,
                 lambda state: found(None if state is MailboxState.UNKNOWN else state is MailboxState.MISSING),
+                Requester(user, address),
             )
         else:
             found(True)

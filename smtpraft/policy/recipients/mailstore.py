@@ -2,7 +2,7 @@
 
 A mailbox counts as missing if the server reports an unknown address with `550`, `551` or `553`, or gives the status
 `5.1.1` or `5.4.1`. The node also refuses strangers' mail if the mailbox is full (`5.2.2`) or disabled (`5.2.1`). A
-failed delivery refreshes the cached answer. Lookups ignore `delivery.limits`.
+failed delivery refreshes the cached answer.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Final, Protocol
 
-from smtpraft.protocols.mail.mailboxstate import MailboxState
+from smtpraft.protocols.mail.mailboxstate import THIS_NODE, MailboxState, Requester
 
 YES_S: Final = 7 * 86_400.0
 YES_FRESH_S: Final = 3600.0  # an older answer is refreshed in the background
@@ -34,14 +34,16 @@ class MailStore(Protocol):
         An SMTP route for `*` is a `relay`.
         """
 
-    def ask(self, address: str, answered: Answered) -> None:
+    def ask(self, address: str, answered: Answered, requester: Requester = THIS_NODE) -> None:
         """Ask the LMTP or SMTP server of its route whether `address` has a mailbox.
 
         `answered` is called once, on the loop, possibly before this returns.
         """
 
-    def ask_lacks_smtputf8(self, sender: str, addresses: Sequence[str], answered: Callable[[bool], None]) -> None:
-        """Ask whether mail from `sender` needs SMTPUTF8 for all `addresses`, and their LMTP servers do not offer it."""
+    def ask_lacks_smtputf8(
+        self, requester: Requester, addresses: Sequence[str], answered: Callable[[bool], None]
+    ) -> None:
+        """Ask whether mail of `requester` needs SMTPUTF8 for all `addresses`, and their LMTP servers lack it."""
 
 
 class KnownMailboxes:
@@ -74,7 +76,7 @@ class KnownMailboxes:
         """True if `ask` would answer from the cache that this mailbox exists."""
         return self._existing(key, self._clock() - YES_S) is not None
 
-    def ask(self, key: str, address: str, answered: Answered) -> None:
+    def ask(self, key: str, address: str, answered: Answered, requester: Requester = THIS_NODE) -> None:
         """Like `MailStore.ask`, but cached. `key` is the canonical form of `address`.
 
         A refusal is cached for this spelling only, because a store may be case-sensitive.
@@ -91,7 +93,7 @@ class KnownMailboxes:
             self._remember(key, address, state)
             answered(state)
 
-        self._store.ask(address, on_answer)
+        self._store.ask(address, on_answer, requester)
 
     def recheck(self, key: str, address: str) -> None:
         """Ask the store again in the background, if the mailbox is cached as existing."""

@@ -74,10 +74,11 @@ class Recipients(Protocol):
     def is_own_address(self, user: str, address: str) -> bool:
         """True if `may_send_as` would answer True at once, without the mail store. False also if in doubt."""
 
-    def find(self, address: str, sender: str, found: Callable[[RecipientAnswer], None]) -> None:
+    def find(self, address: str, sender: str, found: Callable[[RecipientAnswer], None], client: str = "") -> None:
         """Look up an address in a local domain, for mail from `sender` ("" for the null reverse-path).
 
         `address` may also come from `routed_via`. `found` is called once, on the loop, possibly before this returns.
+        `client` is as in `Requester`, and does not change the answer.
         """
 
     def may_send_as(self, user: str, address: str, found: Callable[[bool | None], None]) -> None:

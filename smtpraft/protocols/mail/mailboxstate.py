@@ -1,8 +1,9 @@
-"""The result of asking a mail store about an address. Delivery produces it, and the recipient lookup uses it."""
+"""Who asks a mail store about an address, and the result. The recipient lookup asks, and delivery answers."""
 
 from __future__ import annotations
 
 from enum import Enum, auto
+from typing import Final, NamedTuple
 
 
 class MailboxState(Enum):
@@ -16,3 +17,15 @@ class MailboxState(Enum):
     DISABLED = auto()
     UNKNOWN = auto()
     """The store is down or slow, or reports a temporary error."""
+
+
+class Requester(NamedTuple):
+    """For whom an address is looked up. Requesters share the mail store fairly."""
+
+    client: str
+    """A login, an IPv4 address or an IPv6 /64; "" for the node itself."""
+    sender: str
+    """The reverse-path."""
+
+
+THIS_NODE: Final = Requester("", "")

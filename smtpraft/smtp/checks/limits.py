@@ -118,7 +118,7 @@ class _CountedRecipients:
         """`accepted` is the transaction's `recipients_seen`."""
         self._limits = limits
         self._client = client
-        self._name = client.user or (network_of(client.bare_host) if client.address else client.bare_host)
+        self._name = client.login_or_network
         self._is_trusted = client.rights.relay  # relay networks are counted with the logins, out of strangers' reach
         self._accepted = accepted
         self._latest = ("", "")

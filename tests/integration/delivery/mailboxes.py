@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 
 from smtpraft.config import DeliverySettings, RouteSettings
 from smtpraft.delivery.smtp.mailboxes import Mailboxes
-from smtpraft.protocols.mail.mailboxstate import MailboxState
+from smtpraft.protocols.mail.mailboxstate import THIS_NODE, MailboxState, Requester
 from tests.rig.servers.smtp_server import OK
 
 ANNA, NOBODY = "anna@example.org", "nobody@example.org"
@@ -34,9 +34,9 @@ async def asking(url: str | list[str], **settings: object) -> AsyncIterator[Mail
         await found.close()
 
 
-async def known(found: Mailboxes, *addresses: str) -> list[MailboxState]:
+async def known(found: Mailboxes, *addresses: str, requester: Requester = THIS_NODE) -> list[MailboxState]:
     """Ask for all at once."""
     futures = [asyncio.get_running_loop().create_future() for _ in addresses]
     for address, future in zip(addresses, futures, strict=True):
-        found.ask(address, future.set_result)
+        found.ask(address, future.set_result, requester)
     return [await future for future in futures]

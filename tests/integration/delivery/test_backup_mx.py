@@ -80,7 +80,10 @@ async def test_an_mx_route_is_never_asked(records: Records) -> None:
 
 async def test_a_slow_primary_is_asked_one_address_at_a_time_and_a_few_per_session() -> None:
     unknown = [f"{number}@example.org" for number in range(2 * SMTP_PROBES_MAX)]
-    async with Sink(knows_anna, delay_s={"connect": 6, "rcpt": 1}) as primary, asking(primary.url) as found:
+    async with (
+        Sink(knows_anna, delay_s={"connect": 6, "rcpt": 1}) as primary,
+        asking(primary.url, connections_per_route=1) as found,
+    ):
         assert await known(found, *unknown, ANNA) == [MISSING] * len(unknown) + [EXISTS]
     assert len(primary.sessions) == 3
     verbs = [command[:4] for command in primary.sessions[0].commands]

@@ -200,7 +200,8 @@ async def test_lookups_go_to_the_second_server_while_the_first_fails(lmtp: bool,
         for _ in range(3):
             assert await known(found, ANNA, NOBODY) == [EXISTS, MISSING]
             await asyncio.sleep(1)
-        assert len(first.sessions) == 1
+        # By SMTP, the second address does not wait behind the first.
+        assert len(first.sessions) == (2 if reply == HANG and not lmtp else 1)
         first.rule, second.rule = knows_anna, at("rcpt", "451 4.3.0 not here")
         await asyncio.sleep(AVOIDED_S)
         sessions = len(second.sessions)

@@ -9,7 +9,7 @@ import pytest
 from smtpraft.config import DeliverySettings, RouteSettings
 from smtpraft.delivery.smtp import mailboxes
 from smtpraft.delivery.smtp.mailboxes import Mailboxes
-from smtpraft.protocols.mail.mailboxstate import MailboxState
+from smtpraft.protocols.mail.mailboxstate import MailboxState, Requester
 from tests.integration.delivery.mailboxes import ANNA, EXISTS, MISSING, NOBODY, UNKNOWN, asking, known, knows_anna
 from tests.rig.ports import reserved_port
 from tests.rig.servers.smtp_server import DISCONNECT, HANG, OK, Sink
@@ -33,14 +33,14 @@ async def test_a_store_is_found_to_lack_smtputf8_only_if_no_recipient_could_get_
 ) -> None:
     async with Sink(lmtp=True, extensions=offered) as sink, asking(sink.url) as found:
         answer = asyncio.get_running_loop().create_future()
-        found.ask_lacks_smtputf8(sender, addresses, answer.set_result)
+        found.ask_lacks_smtputf8(Requester("", sender), addresses, answer.set_result)
         assert await answer is lacks
 
 
 async def test_a_store_that_never_answered_is_not_known_to_lack_smtputf8() -> None:
     async with Sink(lambda stage, said: DISCONNECT, lmtp=True, extensions=()) as sink, asking(sink.url) as found:
         answer = asyncio.get_running_loop().create_future()
-        found.ask_lacks_smtputf8("jörg@example.net", [ANNA], answer.set_result)
+        found.ask_lacks_smtputf8(Requester("", "jörg@example.net"), [ANNA], answer.set_result)
         assert await answer is False
 
 

@@ -86,7 +86,7 @@ class People:
     def is_own_address(self, user: str, address: str) -> bool:
         return address == user
 
-    def find(self, address: str, sender: str, found: Callable[[RecipientAnswer], None]) -> None:
+    def find(self, address: str, sender: str, found: Callable[[RecipientAnswer], None], client: str = "") -> None:
         self.asked.append((address, sender))
         known = (
             RecipientAnswer(addresses=(address,))

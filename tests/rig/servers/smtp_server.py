@@ -284,6 +284,8 @@ class _Conversation:
         if delay_s := self._sink.delay_s.get(stage, 0.0):
             await asyncio.sleep(delay_s)
         told = self._sink.rule(stage, said)
+        if told.startswith("5") and (delay_s := self._sink.delay_s.get("refusal", 0.0)):
+            await asyncio.sleep(delay_s)
         if told == DISCONNECT:
             raise _Over
         if told == HANG:

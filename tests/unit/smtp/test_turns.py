@@ -36,7 +36,7 @@ class SlowBook(People):
             self.found.append(address)
         return self.is_plain
 
-    def find(self, address: str, sender: str, found: Callable[[RecipientAnswer], None]) -> None:
+    def find(self, address: str, sender: str, found: Callable[[RecipientAnswer], None], client: str = "") -> None:
         self.found.append(address)
         self.answer(found, RecipientAnswer(addresses=(address,)))
 

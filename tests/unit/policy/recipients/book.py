@@ -26,13 +26,13 @@ class Store:
         self.refused: dict[str, MailboxState] = {}
         self.asked: list[str] = []
 
-    def ask_lacks_smtputf8(self, sender: str, addresses: object, answered: Callable[[bool], None]) -> None:
+    def ask_lacks_smtputf8(self, requester: object, addresses: object, answered: Callable[[bool], None]) -> None:
         answered(False)
 
     def route_kind(self, domain: str) -> str:
         return self.kept
 
-    def ask(self, address: str, answered: Callable[[MailboxState], None]) -> None:
+    def ask(self, address: str, answered: Callable[[MailboxState], None], requester: object = None) -> None:
         self.asked.append(address)
         if self.known is None:
             answered(MailboxState.UNKNOWN)

@@ -17,7 +17,7 @@ class FullStore:
     def route_kind(self, domain: str) -> str:
         return "lmtp"
 
-    def ask(self, address: str, answered: Answered) -> None:
+    def ask(self, address: str, answered: Answered, requester: object = None) -> None:
         self.asked.append(address)
         answered(MailboxState.EXISTS)
 
