@@ -378,6 +378,20 @@ class Node:
         except LookupError:
             return None
 
+    def commands_in_memory(self, first: int, last: int) -> list[tuple[int, memoryview]]:
+        """Return (index, command) for the commands among these entries, including those that the machine will skip.
+
+        Raises:
+            LookupError: an entry is not in memory.
+        """
+        found = []
+        for index in range(first, last + 1):
+            [entry] = self._driver.entries.spans(index, index)
+            payload = entry[fastlog.ENTRY_HEADER_BYTES :]
+            if payload and payload[0] == envelope.COMMAND:
+                found.append((index, payload[envelope.COMMAND_HEADER_BYTES :]))
+        return found
+
     def read_entry_blocking(self, index: int) -> bytes:
         """Like `read_entry`, but blocking. For threads other than the event loop's."""
         return self._command_of(index, fastlog.decode_entries(self._driver.read_entries_blocking(index, index))[0][4])

@@ -187,7 +187,7 @@ class JudgedAcceptHeader(FullAcceptHeader, array_like=True, frozen=True, gc=Fals
 
 
 class KeyedAcceptHeader(JudgedAcceptHeader, array_like=True, frozen=True, gc=False):
-    """Invariant: with a fingerprint, no node predicts the result. A repeat gets the id of its first copy."""
+    """A repeat gets the id of its first copy, so the result is predicted only if `first_copies` rules a repeat out."""
 
     fingerprint: Annotated[bytes, msgspec.Meta(max_length=FINGERPRINT_BYTES)] = b""
 
@@ -383,7 +383,7 @@ _later_decoders: Final[dict[tuple[int, int], msgspec.msgpack.Decoder[Header]]] =
 }
 
 
-def decode(data: bytes) -> tuple[int, Header, int] | Refusal:
+def decode(data: bytes | memoryview) -> tuple[int, Header, int] | Refusal:
     """Return (op, header, offset of the body) for a command, or a `Refusal` if it is malformed.
 
     Raises:
@@ -451,6 +451,19 @@ def accept_header(envelope: Envelope, *, upload: int = 0, chunk_count: int = 0, 
 def is_held(header: AcceptHeader) -> bool:
     """True if the message is held from its commit on."""
     return isinstance(header, FullAcceptHeader) and header.reason != ""
+
+
+def fingerprint_of_header(header: Header) -> bytes:
+    """Return the fingerprint of a message with a key, or b""."""
+    return header.fingerprint if isinstance(header, KeyedAcceptHeader) else b""
+
+
+def fingerprint_in(command: memoryview) -> bytes:
+    """Return the fingerprint that the queue will find in a command, or b"". Raises NewerCommand like `decode`."""
+    if len(command) < PREFIX_BYTES or command[0] != ACCEPT or command[1] < _KEYED_VERSION:
+        return b""
+    decoded = decode(command)
+    return b"" if isinstance(decoded, Refusal) else fingerprint_of_header(decoded[1])
 
 
 def encode_header(header: Header) -> bytes:

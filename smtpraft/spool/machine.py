@@ -27,6 +27,7 @@ from smtpraft.spool.counters import decode_counters
 from smtpraft.spool.database.aside import STAND_IN_SUFFIX, only_put_aside, remove_stand_in
 from smtpraft.spool.database.checkpointer import Checkpointer
 from smtpraft.spool.database.files import remove_mark
+from smtpraft.spool.database.fingerprints import KnownFingerprints
 from smtpraft.spool.database.reader import Reader
 from smtpraft.spool.database.salvage import salvage, take_back
 from smtpraft.spool.database.snapshot import group_parts, peak_bytes, put_bodies, replace_database, write_copy
@@ -100,6 +101,11 @@ class SpoolMachine:
         """True if `open` has found a database with nothing applied."""
         self.release_generation = 0
         """Changes after a held message may have become a waiting one. Any thread may read it."""
+        self.applied_fingerprints: tuple[int, KnownFingerprints]
+        """An applied index, and the fingerprints as of that index or a later one. Any thread may read it.
+
+        It is one value, so that a reader never pairs a snapshot's index with the fingerprints of the state before.
+        """
         self._path = path
         self._monotonic = monotonic
         self._store = Store(path)
@@ -107,6 +113,7 @@ class SpoolMachine:
         self._background = background
         self._checkpointer = Checkpointer(path, background=background)
         self._queue: Queue
+        self._known: KnownFingerprints
         self._digest = RollingDigest(0, bytes(32), 0, bytes(32))
         self._applied_index = 0
         self._synced_index = 0
@@ -135,6 +142,7 @@ class SpoolMachine:
                 self._verifier.resume()
                 self._verifier.verify_start(checks_total=not self.accepts_wrong_total)
                 needed = self._store.needed_from(meta.copied_index)
+                self._known = KnownFingerprints(self._store)
                 self._restore()
                 self.reader.open(self._store.path)
                 self._checkpointer.open()
@@ -208,14 +216,15 @@ class SpoolMachine:
             self.on_damage(error)
 
     def _restore(self) -> None:
-        """Reload all in-memory state from the database, at start and after a rollback."""
+        """Reload all in-memory state but `_known` from the database, at start and after a rollback."""
         meta = self._store.meta()
         self._counters_json = meta.counters.encode()
         self._applied_index = meta.applied_index
         self._clock = (meta.stamp_ms, self._monotonic())
         self._digest = RollingDigest(meta.applied_index, meta.digest, meta.point_index, meta.point)
         counters = decode_counters(self._counters_json)
-        self._queue = Queue(self._store, self.node_id, counters, meta.copied_index)
+        self._queue = Queue(self._store, self.node_id, counters, meta.copied_index, self._known)
+        self.applied_fingerprints = (meta.applied_index, self._known)
         self.release_generation += 1
 
     def apply(self, items: Sequence[Item | Run], notes: bytes) -> Sequence[object]:
@@ -271,6 +280,7 @@ class SpoolMachine:
             self._undo()
             raise
         self._applied_index = applied_index
+        self.applied_fingerprints = (applied_index, self._known)
         self._digest.advance(applied_index, digest, points)
         self._counters_json = counters_json
         self._clock = (stamp_ms, self._monotonic())

@@ -71,7 +71,7 @@ from smtpraft.spool.commands import (
     ResultHeader,
 )
 from smtpraft.spool.counters import Counters
-from smtpraft.spool.database.fingerprints import Fingerprints
+from smtpraft.spool.database.fingerprints import Fingerprints, KnownFingerprints
 from smtpraft.spool.database.revisions import change_revisions
 from smtpraft.spool.database.store import HISTORY_MESSAGES, HistoryRow, Store, recipient_row
 from smtpraft.spool.ends import DISCARD_REPLY, End
@@ -122,7 +122,9 @@ class Queue:
     Discard this object after a rollback: its cache is then ahead of the database.
     """
 
-    def __init__(self, store: Store, node: NodeId, counters: Counters, copied_index: int) -> None:
+    def __init__(
+        self, store: Store, node: NodeId, counters: Counters, copied_index: int, known: KnownFingerprints
+    ) -> None:
         self.counters = counters
         self.copied_index = copied_index
         self.now_ms = 0
@@ -134,7 +136,7 @@ class Queue:
         self._store = store
         self._node = node
         self._nodes = store.nodes()
-        self._fingerprints = Fingerprints(store.cursor(), counters)
+        self._fingerprints = Fingerprints(store, counters, known)
         self._unfit = marked_keys(store.cursor(), Space.UNFIT)  # see `control.handover`
         self._messages: dict[int, QueuedMessage] = {}
         self._cached_recipients = 0
@@ -203,7 +205,7 @@ class Queue:
         if not header.recipients:
             return _refused(Refusal.NO_RECIPIENTS)
         node = item.node
-        fingerprint = header.fingerprint if isinstance(header, KeyedAcceptHeader) else b""
+        fingerprint = commands.fingerprint_of_header(header)
         is_keyed = fingerprint != b"" and self._store.has_fingerprints
         if is_keyed and (first := self._fingerprints.first_copy(fingerprint, self.now_ms)):
             assert isinstance(header, KeyedAcceptHeader)
@@ -845,6 +847,7 @@ class Queue:
     def write(self) -> None:
         """Write all pending changes to the database."""
         store = self._store
+        self._fingerprints.write()
         if self._dirty:
             messages = list(self._dirty.values())
             rows = [
@@ -884,10 +887,11 @@ class Queue:
             self._history.clear()
 
     def take_changes(self, applied_index: int) -> Changes | None:
-        """Return the batch's changes that concern this node's delivery, or None if there are none. Ends the batch."""
+        """Return the batch's changes that concern this node's delivery, or None. Ends the committed batch."""
         change_set, self._changes = self._changes, ChangeSet()
         changes = change_set.build(applied_index, self._node, self._messages)
         self._evict()
+        self._fingerprints.committed()
         return changes
 
     def _evict(self) -> None:

@@ -7,12 +7,18 @@ Methods are called one at a time on a single worker thread, never on the event l
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Protocol, runtime_checkable
+from typing import Final, Protocol, runtime_checkable
 
 import msgspec
 
 from smtpraft.errors import Fatal, SmtpRaftError
 from smtpraft.types import NodeId
+
+UNFORESEEN: Final = object()
+"""What a proposer's `foreseen` returns if it cannot tell the result after all. The caller then gets the machine's.
+
+`foreseen` may then be called once more, with the same index.
+"""
 
 
 class NoRoom(SmtpRaftError):

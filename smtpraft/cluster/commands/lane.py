@@ -2,7 +2,7 @@
 
 Each `Proposals` owns one `Lane`. The lane only queues commands and replies to them at commit. `Proposals` assigns
 sequence numbers, computes `done_below`, and takes over the pending commands after a leader change, at the end of the
-session, or when a commit is late.
+session, when a commit is late, or when a result is `UNFORESEEN`.
 
 `Node.propose` and the simulator use this module compiled or not. The SMTP fast path subclasses `LaneProposal` in C, so
 it needs the compiled module.
@@ -18,6 +18,7 @@ from typing import Final, Protocol
 from smtpraft import compiled
 from smtpraft.cluster.base.clock import passed_s
 from smtpraft.cluster.base.envelope import COMMAND_HEADER_BYTES, OF_SESSIONS
+from smtpraft.cluster.base.machine import UNFORESEEN
 from smtpraft.fastlog import ENTRY_NORMAL, fill_command_header, proposed
 from smtpraft.runtime.histogram import Histogram
 
@@ -64,7 +65,8 @@ class LaneProposal:
     def commit(self, index: int) -> object:
         """Reply to the caller and return the predicted result: the command is committed at `index` and will apply.
 
-        This runs inside a driver turn, so it must be quick, must not raise, and must not propose anything.
+        This runs inside a driver turn, so it must be quick, must not raise, and must not propose anything. It may
+        return `UNFORESEEN` without a reply.
         """
         raise NotImplementedError
 
@@ -84,7 +86,8 @@ class _Submitted(LaneProposal):
 
     def commit(self, index: int) -> object:
         result = self._predicted(index)
-        self._done(result, None)
+        if result is not UNFORESEEN:
+            self._done(result, None)
         return result
 
     def waiter(self) -> tuple[_Done, _Predicted]:
@@ -177,7 +180,8 @@ class Lane:
     def committed(self, span: bytes | memoryview, session: int) -> Sequence[tuple[int, int, bytes | None]]:
         """Reply to the fast-path commands in `span`, and return the other entries as `fastlog.proposed` does.
 
-        Commands that follow an OPEN, CANCEL or DOWN entry are returned too, for `CommitReplies` to decide.
+        Commands that follow an OPEN, CANCEL or DOWN entry are returned too, for `CommitReplies` to decide. So are a
+        command whose result is `UNFORESEEN`, and those after it, which may include a copy of it.
         """
         entries = proposed(span, session)
         if not self._open:
@@ -189,10 +193,15 @@ class Lane:
             index, number, payload = entry
             proposal = self._open.pop(number, None) if certain and payload is None else None
             if proposal is not None:
-                self.pending_bytes -= len(proposal.payload)
-                self._predicted[number] = index, proposal.commit(index)
-                observe(self._proposals.commit_times, now - proposal.began)
-                continue
+                size_bytes = len(proposal.payload)
+                result = proposal.commit(index)
+                if result is not UNFORESEEN:
+                    self.pending_bytes -= size_bytes
+                    self._predicted[number] = index, result
+                    observe(self._proposals.commit_times, now - proposal.began)
+                    continue
+                self._open = dict(sorted([*self._open.items(), (number, proposal)]))
+                certain = False
             others.append(entry)
             if payload and number == ENTRY_NORMAL and payload[0] in OF_SESSIONS:
                 certain = False

@@ -31,6 +31,7 @@ from typing import Final
 from smtpraft.cluster.base import envelope
 from smtpraft.cluster.base.clock import passed_s
 from smtpraft.cluster.base.durations import COMMIT_BUCKETS_S, Durations
+from smtpraft.cluster.base.machine import UNFORESEEN
 from smtpraft.cluster.commands.lane import Lane
 from smtpraft.errors import Fatal, NotReplicated, OutcomeUnknown, Stopped
 from smtpraft.types import NodeId
@@ -402,9 +403,8 @@ class Proposals:
         proposal = self._of_number(seq)
         if proposal is None:
             return
-        if not proposal.eager:
-            self.commit_times.add(self._clock() - proposal.began)
         if (committed := proposal.committed) is not None:
+            self.commit_times.add(self._clock() - proposal.began)
             del self._by_seq[seq]
             self._certain[seq] = index, proposal
             self._pending_bytes -= len(proposal.command)
@@ -413,8 +413,12 @@ class Proposals:
             return
         if proposal.predicted is None:
             return
-        del self._by_seq[seq]
         answer = proposal.predicted(index)
+        if answer is UNFORESEEN:
+            self.withdrawn(seq)
+            return
+        del self._by_seq[seq]
+        self.commit_times.add(self._clock() - proposal.began)
         self._predicted[seq] = index, answer
         self._finish(proposal, answer)
 

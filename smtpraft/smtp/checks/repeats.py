@@ -15,7 +15,9 @@ Nodes of different releases must agree on a fingerprint, or a repeat during an u
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import hashlib
+import math
 import re
 import struct
 from collections.abc import Iterator, Sequence
@@ -33,7 +35,7 @@ from smtpraft.spool.commands import FINGERPRINT_BYTES
 
 BOUNDARIES_MAX: Final = 16
 ON_LOOP_BYTES_MAX: Final = 64 * 1024
-ON_LOOP_STEPS_MAX: Final = 500  # possible fields and delimiters, each of which takes about two microseconds
+ON_LOOP_STEPS_MAX: Final = 500  # fields and possible delimiters, each of which takes about two microseconds
 
 _KEY: Final = b"idempotency-key"
 _RENEWED: Final = frozenset({b"date", b"message-id", b"received", b"dkim-signature"})
@@ -64,13 +66,13 @@ class RepeatKey(SmtpCheck):
             return PASS
         given = _given_envelope(client, envelope)
 
-        def note() -> str:
-            envelope.fingerprint = fingerprint_of(given, blocks)
+        def note(steps_max: float = math.inf) -> str:
+            envelope.fingerprint = fingerprint_of(given, blocks, steps_max)
             return PASS
 
-        is_small = envelope.size_bytes <= ON_LOOP_BYTES_MAX
-        if is_small and sum(block.count(b":") + block.count(b"\n--") for block in blocks) <= ON_LOOP_STEPS_MAX:
-            return note()
+        if envelope.size_bytes <= ON_LOOP_BYTES_MAX:
+            with contextlib.suppress(_TooManySteps):
+                return note(ON_LOOP_STEPS_MAX)
         return asyncio.to_thread(note)
 
 
@@ -83,28 +85,34 @@ def _given_envelope(client: Client, envelope: Transaction) -> bytes:
     )
 
 
-def fingerprint_of(envelope: bytes, blocks: Sequence[bytes]) -> bytes:
+def fingerprint_of(envelope: bytes, blocks: Sequence[bytes], steps_max: float = math.inf) -> bytes:
     """Return the fingerprint of a message whose lines end with CRLF, or b"" if its header has no key."""
-    text = _Text(b"".join(blocks), envelope)
+    text = _Text(b"".join(blocks), envelope, steps_max)
     if not any(field[1].lower() == _KEY and field[2].strip() for field in text.fields(0, text.size_bytes)):
         return b""
     text.read_entity(0, text.size_bytes, _RENEWED)
     return text.finish()
 
 
+class _TooManySteps(Exception):
+    """The message has more fields and possible delimiters than `steps_max`."""
+
+
 class _Text:
     """Hashes a message from its start to its end. Each byte is searched once for each multipart that it is in."""
 
-    def __init__(self, text: bytes, envelope: bytes) -> None:
+    def __init__(self, text: bytes, envelope: bytes, steps_max: float) -> None:
         self.size_bytes = len(text)
         self._text = text
         self._hash = hashlib.sha256(_PIECE.pack(len(envelope), 0) + envelope)
         self._hashed_to = 0
         self._boundary_count = 0
+        self._steps_left = steps_max
 
     def fields(self, start: int, end: int) -> Iterator[re.Match[bytes]]:
         """Yield the fields from `start` on, each with its name and its value as groups."""
         while field := _FIELD.match(self._text, start, end):
+            self._step()
             yield field
             start = field.end()
 
@@ -129,6 +137,7 @@ class _Text:
         text, delimiter = self._text, b"\n--" + boundary
         at, part_start = start, 0
         while (line := text.find(delimiter, at, end)) >= 0:
+            self._step()
             at = line + len(delimiter)
             if rest := _DELIMITER_END.match(text, at, end):
                 if part_start:
@@ -139,6 +148,11 @@ class _Text:
                 part_start = rest.end()
         if part_start:
             self.read_entity(part_start, end)
+
+    def _step(self) -> None:
+        self._steps_left -= 1
+        if self._steps_left < 0:
+            raise _TooManySteps
 
     def _leave_out(self, start: int, end: int, what: int) -> None:
         assert self._hashed_to <= start <= end

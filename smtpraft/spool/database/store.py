@@ -88,6 +88,8 @@ HistoryRow = tuple[int, int, int, str, str, int, int, str, int, int, str]
 _UPSERT_MESSAGES: Final = _upserts("messages", 16)
 _UPSERT_RECIPIENTS: Final = _upserts("recipients", 10)
 _UPSERT_HISTORY: Final = _upserts("history", 11)
+_UPSERT_EXTRAS: Final = _upserts("extras", 3)
+_UPSERT_FINGERPRINTS: Final = _upserts("fingerprints", 4)
 _SET_META: Final = (
     "UPDATE meta SET applied_index=?, stamp_ms=?, digest=?, point_index=?, point=?, counters=?, notes=?, sum=?"
 )
@@ -329,11 +331,14 @@ class Store:
     def upsert_history(self, rows: Sequence[HistoryRow]) -> None:
         self._upsert(_UPSERT_HISTORY, rows)
 
-    def _upsert(self, statements: dict[int, str], rows: Sequence[tuple[int | str, ...]]) -> None:
+    def upsert_fingerprints(self, rows: Sequence[tuple[int, bytes, int]]) -> None:
+        self._upsert(_UPSERT_FINGERPRINTS, [(*row, row_sum(row)) for row in rows])
+
+    def _upsert(self, statements: dict[int, str], rows: Sequence[tuple[int | str | bytes, ...]]) -> None:
         at, left = 0, len(rows)
         for count in _ROWS:
             while left >= count:
-                values: list[int | str] = []
+                values: list[int | str | bytes] = []
                 for row in rows[at : at + count]:
                     values += row
                 self._cursor.execute(statements[count], values)
@@ -344,12 +349,17 @@ class Store:
         """Store the rarely used fields of `messages`; see `Extras`."""
         if messages:
             self._cursor.execute(EXTRAS_TABLE)
+        rows = []
         for message in messages:
             extras = [message.dsn, message.forwarded, message.custody, message.provenance]
             while len(extras) > 2 and extras[-1] is None:  # older releases must write the same bytes
                 extras.pop()
             columns = (message.number, msgspec.msgpack.encode(extras))
-            self._cursor.execute("INSERT OR REPLACE INTO extras VALUES (?, ?, ?)", (*columns, row_sum(columns)))
+            rows.append((*columns, row_sum(columns)))
+        self._upsert(_UPSERT_EXTRAS, rows)
+
+    def delete_fingerprints(self, numbers: Sequence[int]) -> None:
+        self._each("DELETE FROM fingerprints WHERE message", numbers)
 
     def delete_extras(self, numbers: Sequence[int]) -> None:
         self._each("DELETE FROM extras WHERE message", numbers)

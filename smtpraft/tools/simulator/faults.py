@@ -20,7 +20,9 @@ from smtpraft.types import NodeId
 AIMED: Final = frozenset({"crash-persist", "crash-send", "crash-apply", "crash-recovery", "crash-cut", "crash-install"})
 STANDING: Final = frozenset(
     {"delay", "loss", "repeat", "reorder", "slow", "drift", "snapshot", "crawl", "late-mail", "again", "mail"}
-) | {"drills", "exile", "slow-copy", "poison", "half-replaced", "lost-commit", "document", "bodies", "keys", *WITH_MAIL}
+    | {"drills", "exile", "slow-copy", "poison", "half-replaced", "lost-commit", "document", "bodies"}
+    | {"keys", "forget-keys", *WITH_MAIL}
+)
 """Faults that are conditions of a whole run rather than events."""
 
 COST_A_VOTER: Final = ("membership", "wipe", "damage", "rot")

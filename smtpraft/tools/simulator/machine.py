@@ -15,6 +15,7 @@ import apsw
 from smtpraft.cluster.snapshot.files import READY, SnapshotFiles
 from smtpraft.cluster.snapshot.format import SnapshotInfo
 from smtpraft.cluster.state.applier import APPLY_BATCH_BYTES, BUSY_PERIODS, LAZY_BYTES_MAX, Applier, Batch
+from smtpraft.spool.errors import SpoolFull
 from smtpraft.spool.machine import SpoolMachine
 from smtpraft.storage import HardState, Wal, WalFull, WalWriter
 from smtpraft.storage.disk import Buffer
@@ -248,10 +249,26 @@ class ObservedMachine(SpoolMachine):
     host: Host
 
     def apply(self, items: Sequence[Any], notes: bytes) -> Sequence[object]:
+        if self.host.world.plan.has("keys") and self.host.disk.capacity_bytes is not None:
+            self._roll_back(items, notes)
         results = super().apply(items, notes)
         if self._ledger is not None:
             self.host.world.lane_used["ledger"] += self._ledger.accepted + self._ledger.delivered
         return results
+
+    def _roll_back(self, items: Sequence[Any], notes: bytes) -> None:
+        """Let a transaction find no room at its commit. The next try succeeds, because the applier would block."""
+
+        def no_room() -> None:
+            raise apsw.FullError("the simulated disk is full")
+
+        self._store.commit = no_room  # type: ignore[method-assign]
+        try:
+            super().apply(items, notes)
+        except SpoolFull:
+            self.host.world.fault(self.host.id, "rollback")
+        finally:
+            del self._store.commit
 
     def checkpoint(self) -> int:
         self.host.maybe_crash("crash-apply")

@@ -73,6 +73,7 @@ LATE: Final = (
     "document",
     "bodies",
     "keys",
+    "forget-keys",
 )
 """Kinds drawn from a separate random stream, so that they do not affect the runs that lack them."""
 
@@ -301,8 +302,21 @@ WITH_KEYS: Final = (
     "keys power crash crash-apply crash-all",
     "keys snapshot outrun partition",
     "keys late-mail usurp transfer",
+    "keys forget-keys full stall",
+    "keys forget-keys snapshot outrun full crash",
 )
-"""The faults of the runs in which programs send their mail again, with a key against repeats."""
+"""The faults of the runs in which programs send their mail again, with a key against repeats.
+
+With `forget-keys`, keys expire and are pushed out between the tries. With `full`, transactions are rolled back.
+"""
+_MANY_KEYS: Final[Choices] = {
+    **_LITTLE_MAIL,
+    "rounds": (1,),
+    "mail_every_us": (100_000,),
+    "cache_bytes": (20_000, 1_000_000),
+    "append_bytes": (4_000,),
+    "inflight_messages": (16,),
+}
 
 WITH_SICKNESS: Final = (
     "hung-disk crash",
@@ -423,6 +437,9 @@ class Plan:
         elif only is None and seed % 20 == 18:
             drawn = frozenset(WITH_SICKNESS[seed // 20 % len(WITH_SICKNESS)].split()) | {"sick-drills"}
         faults = drawn if only is None else only
+        if "forget-keys" in faults:
+            faults |= {"keys"}
+            targeted = _MANY_KEYS
         if not faults.isdisjoint((*SICK, *SICK_DRILLS)):
             targeted = _SICK
         if not faults.isdisjoint((*WITH_MAIL, "document", "keys", *SICK, *SICK_DRILLS)):

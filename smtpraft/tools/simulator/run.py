@@ -19,7 +19,7 @@ from smtpraft.cluster.snapshot import sender as snapshot_sender
 from smtpraft.cluster.snapshot import snapshots
 from smtpraft.cluster.upkeep import retention
 from smtpraft.spool import commands, uploads
-from smtpraft.spool.database import scrub
+from smtpraft.spool.database import fingerprints, scrub
 from smtpraft.tools.simulator.mail.errors import CaughtErrors
 from smtpraft.tools.simulator.plan import Plan
 from smtpraft.tools.simulator.timeline import S
@@ -56,6 +56,9 @@ _BODIES: Final = (
     (distance, "NEAR_PING_S", 0.011),
 )
 """Limits with which the simulator's small commands go through the cache of bodies, and sometimes overflow it."""
+
+_FEW_KEYS: Final = ((fingerprints, "FINGERPRINTS_MAX", 3), (fingerprints, "REMEMBERED_S", 2))
+"""Limits with which a key is often forgotten at about the time of its next try."""
 
 _MEMORY: Final = Path("/dev/shm")  # noqa: S108 -- a run's files need no real disk, which would be slow
 
@@ -108,6 +111,7 @@ def run_one(plan: Plan, directory: str | None = None) -> RunResult:
     apsw.set_default_vfs(VFS)
     changed = [*(_SOONER if plan.has("snapshot") else ()), *(_SMALLER if plan.has("mail") else ())]
     changed += _BODIES if plan.has("bodies") else ()
+    changed += _FEW_KEYS if plan.has("forget-keys") else ()
     changed += _SCRUBS if plan.is_sick else ()
     saved = [(module, name, getattr(module, name)) for module, name, _ in changed]
     for module, name, value in changed:

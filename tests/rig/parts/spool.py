@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Sequence
 import apsw
 
 from smtpraft.cluster.base.level import LEVEL
-from smtpraft.cluster.base.machine import Command, Item, NodeDown, NodeUp, Raised, Skipped
+from smtpraft.cluster.base.machine import UNFORESEEN, Command, Item, NodeDown, NodeUp, Raised, Skipped
 from smtpraft.errors import NotReplicated
 from smtpraft.fastlog import Compacted
 from smtpraft.spool import commands
@@ -207,7 +207,7 @@ class Single:
         if committed is not None:
             committed()
         if foreseen is not None:
-            assert foreseen(len(self.bench.journal.items)) == answer
+            assert foreseen(len(self.bench.journal.items)) in (answer, UNFORESEEN)
         return answer
 
     def propose(
@@ -224,7 +224,7 @@ class Single:
             return
         answer = self.bench.do(command, self.node)
         if foreseen is not None:
-            assert foreseen(len(self.bench.journal.items)) == answer
+            assert foreseen(len(self.bench.journal.items)) in (answer, UNFORESEEN)
         done(answer, None)
 
     async def read_index(self, *, deadline_s: float | None = None, only_urgent: bool = False) -> int:
@@ -232,6 +232,12 @@ class Single:
 
     async def wait_applied(self, timeout_s: float) -> bool:
         return True
+
+    def commands_in_memory(self, first: int, last: int) -> list[tuple[int, memoryview]]:
+        items = self.bench.journal.items[first - 1 : last]
+        if items and first < self.first_index:
+            raise Compacted(first)
+        return [(item.index, memoryview(item.data)) for item in items if isinstance(item, Command)]
 
     def view_in_memory(self, index: int, start: int, stop: int) -> memoryview | None:
         piece = self.entry_in_memory(index, start, stop)

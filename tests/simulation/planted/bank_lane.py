@@ -101,8 +101,8 @@ LANE: Final = (
     Bug(
         "the lane answers behind the end of its session",
         _LANE,
-        "                certain = False\n",
-        "                pass\n",
+        "in OF_SESSIONS:\n                certain = False\n",
+        "in OF_SESSIONS:\n                pass\n",
         needs="mute",
     ),
     Bug(

@@ -240,6 +240,23 @@ async def test_a_long_message_counts_to_its_last_byte() -> None:
     assert found[0] == found[1] != found[2]
 
 
+@pytest.mark.parametrize(
+    ("before", "line", "is_on_loop"),
+    [(b"--quoted", b"color: grey\r\n", True), (b"X-Date", b"A: b\r\n", False), (b"--quoted", b"--inner-1x\r\n", False)],
+    ids=["colons", "fields", "possible delimiters"],
+)
+async def test_only_a_message_that_takes_many_steps_needs_a_thread(monkeypatch, before, line, is_on_loop) -> None:
+    threads = []
+
+    def noting_the_thread(*given) -> bytes:
+        threads.append(threading.get_ident())
+        return fingerprint_of(*given)
+
+    monkeypatch.setattr(repeats, "fingerprint_of", noting_the_thread)
+    assert await submitted(await greeted(), text=MESSAGE.replace(before, line * repeats.ON_LOOP_STEPS_MAX + before))
+    assert (threads[-1] == threading.get_ident()) == is_on_loop
+
+
 async def test_a_slow_fingerprint_delays_no_other_client(monkeypatch) -> None:
     text, began, may_end = MESSAGE + b"a line\r\n" * 20_000, threading.Event(), threading.Event()
 

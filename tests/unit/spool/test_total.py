@@ -84,7 +84,7 @@ def answers(machine: SpoolMachine) -> list[object]:
         [reader.key(f"k{number}") for number in range(40)],
         [reader.packed_text(each.draft) for each in revisions],
         [store.uploaded(A, upload) for upload in range(2 * ROUNDS)],
-        [Fingerprints(store.cursor(), Counters()).first_copy(row.fingerprint, 0) for row in fingerprints],
+        [Fingerprints(store, Counters(), {row.fingerprint}).first_copy(row.fingerprint, 0) for row in fingerprints],
         fingerprints,
         store.cursor().execute("SELECT key, value FROM records WHERE space = ?", (Space.ALIASES,)).fetchall(),
     ]

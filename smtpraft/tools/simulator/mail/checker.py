@@ -6,8 +6,8 @@ M4  It arrives twice only if the sending node died, lost its session, or got no 
 M5  A message answered with 4yz or 5yz, or never finished, is not delivered.
 M6  A message arrives with its sender, recipients and content unchanged, except for one added `Received:` field.
 M8  The id in a 250 names a committed entry, and that entry holds this message.
-M12 A message with a key is queued once, however often it is sent, unless its destination has refused it. M1 and M8
-    find a message that is wrongly taken for a repeat.
+M12 A message with a key is queued once, however often it is sent, unless its destination has refused it, or the run
+    forgets keys. M1 and M8 find a message that is wrongly taken for a repeat. A wrong early reply stops its node.
 W1  A worker sends a final dot only while its node lives and has a lease. A message arrives twice as M4 allows, or if
     the worker that sent it died.
 
@@ -104,6 +104,8 @@ class MailChecker:
         self._notifications: dict[str, list[Arrival]] = {}
         self.misled: set[str] = set()
         """The nodes whose database has had a stale page. Until it is found, they may repeat a delivery."""
+        self.forgets_keys = False
+        """True if keys expire or are pushed out within the run."""
 
     # Reports from clients.
 
@@ -137,8 +139,8 @@ class MailChecker:
             self._owed.update(dict.fromkeys(each for each in message.recipients if each not in settled))
 
     def _may_be_queued_again(self, message: SentMessage) -> bool:
-        """True if a message with a key may have failed, so that its next try is a new message."""
-        return message.is_keyed and message.recipients[0] in self._refused
+        """True if a message with a key may have failed or been forgotten, so that its next try is a new message."""
+        return message.is_keyed and (self.forgets_keys or message.recipients[0] in self._refused)
 
     @property
     def settled(self) -> bool:
@@ -296,6 +298,8 @@ class MailChecker:
     def _check_duplicate(self, recipient: str, before: Arrival, again: Arrival, recorded_at: int) -> None:
         one, rule = before.speaker, "M4" if again.speaker.worker is None else "W1"
         if again.speaker.node in self.misled:
+            return
+        if self.forgets_keys and recipient in self.arrivals and self.message_of(recipient).is_keyed:
             return
         if one.worker is not None and self._died.get(one.worker, NEVER) <= again.at:
             return

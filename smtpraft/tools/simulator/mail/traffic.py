@@ -32,6 +32,7 @@ class MailTraffic:
         self._world = world
         self._random = Random(f"mail {world.plan.seed}")
         self.checker = checker
+        checker.forgets_keys = world.plan.has("forget-keys")
         self._clients: dict[MailClient, None] = {}
         self._going = False
         self._exiles_us = itertools.cycle((2800 * MS, 5 * S))  # at the `354`, the node has a new lease, or none

@@ -8,6 +8,7 @@ import pytest
 
 from smtpraft import fastlog
 from smtpraft.cluster.base import envelope
+from smtpraft.cluster.base.machine import UNFORESEEN
 from smtpraft.cluster.commands.commit_replies import CommitReplies
 from smtpraft.cluster.commands.proposals import Proposals
 from smtpraft.cluster.state.members import Member, encode_found
@@ -68,6 +69,32 @@ async def test_a_command_without_a_predicted_result_waits_until_it_is_applied(de
     assert not future.done()
     desk.proposals.resolved(SESSION, 1, "by the machine")
     assert future.result() == "by the machine"
+
+
+@pytest.mark.parametrize("is_in_lane", [False, True])
+async def test_a_result_that_is_unforeseen_comes_from_the_machine(desk: Desk, is_in_lane: bool) -> None:
+    """A second copy of the command is skipped by the machine, so its index must not give the result."""
+    proposals, answers = desk.proposals, []
+    proposals.lane.want_turn = lambda: None
+
+    def done(result: object, error: Exception | None) -> None:
+        answers.append(error or result)
+
+    def predicted(index: int) -> object:
+        return UNFORESEEN if index == 11 else index
+
+    for _ in range(3):
+        if is_in_lane:
+            assert proposals.propose_in_lane(b"command", done, 10.0, predicted)
+        else:
+            proposals.propose(b"command", done, 1e9, 5.0, predicted)
+    before, unforeseen, after = proposals.take(1.0)
+    desk.commit(before, unforeseen, unforeseen, after)
+    assert (answers, proposals.waiting, proposals.done_below()) == ([10, 13], True, 2)
+    proposals.resolved(SESSION, 2, "by the machine")
+    assert answers[2:] == ["by the machine"]
+    assert (len(proposals), proposals.pending_bytes, proposals.waiting) == (0, 0, False)
+    assert sum(proposals.commit_times.counts) == 3
 
 
 async def test_a_result_that_differs_from_the_prediction_stops_the_node(desk: Desk) -> None:
