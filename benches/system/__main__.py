@@ -36,7 +36,7 @@ ALL: Final = {
     **SUITES,
 }
 _REAL_MAIL: Final = (
-    *(tables.beside_postfix, tables.headlines, tables.modelled, tables.by_cores, tables.model_check),
+    *(tables.beside_postfix, tables.headlines, tables.keyed, tables.modelled, tables.by_cores, tables.model_check),
     *(tables.against_before, tables.cpu_against_before),
 )
 

@@ -97,6 +97,7 @@ def parts(figures: Figures, verdicts: Sequence[TargetResult]) -> dict[str, str]:
         "conditions": _conditions(figures),
         "targets": _targets(verdicts),
         "headlines": markdown(tables.headlines(figures)),
+        "keyed": markdown(tables.keyed(figures)),
         "cores": markdown(tables.by_cores(figures)),
         "capacity": markdown(tables.capacity(figures)),
         "model": markdown(tables.modelled(figures)),

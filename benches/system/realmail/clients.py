@@ -25,6 +25,8 @@ class Timings:
     """The times of one run, by `time.monotonic()`."""
 
     began_at: float = 0.0
+    mail_at: dict[int, float] = field(default_factory=dict)
+    """When each message's MAIL command was written, by its number."""
     written_at: dict[int, float] = field(default_factory=dict)
     """When each message's content and final dot were written, by its number."""
     waits_s: list[float] = field(default_factory=list)
@@ -70,7 +72,9 @@ class Clients:
         rng, sessions, pause_s = random.Random(3), itertools.cycle(kept), self._workload.pause_s
         for letter in letters:
             session = next(sessions) if kept else await open_session(self._servers[letter.number % len(self._servers)])
-            written_at = await session.send(letter.sender, letter.recipients, letter.header + letter.body)
+            content = letter.header + letter.body
+            timings.mail_at[letter.number] = time.monotonic()
+            written_at = await session.send(letter.sender, letter.recipients, content, orcpt=self._workload.orcpt)
             timings.waits_s.append(time.monotonic() - written_at)
             timings.written_at[letter.number] = written_at
             if not kept:

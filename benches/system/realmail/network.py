@@ -28,11 +28,15 @@ OUTSIDER: Final = "198.51.100.1"
 """The stranger whose mail is filtered. Filters skip checks for a loopback address."""
 MAIL_STORE: Final = "127.0.2.1"
 SMART_HOST: Final = "127.0.2.2"
+PROVIDER: Final = "127.0.2.3"
+"""A smart host with TLS that takes mail only from `PROVIDER_ACCOUNT`."""
 LMTP_PORT, SMTP_PORT, SUBMISSION_PORT = 24, 25, 587
 
 LOCAL_DOMAIN: Final = "example.org"
 SENDER_DOMAIN: Final = "example.net"  # the resolver in opendkim asks nobody about names in `test`
 RELAYED_DOMAIN: Final = "relayed.test"
+PROVIDER_DOMAIN: Final = "behind-provider.test"
+PROVIDER_ACCOUNT: Final = "me@provider.test"  # no system has a DKIM key for it
 USER: Final = f"ann@{LOCAL_DOMAIN}"
 PASSWORD: Final = "only for the benchmark"
 SELECTOR: Final = "bench"

@@ -1,4 +1,4 @@
-"""The servers that real mail is delivered to: the mail store, the smart host and every domain's mail server.
+"""The servers that real mail is delivered to: the mail store, the smart hosts and every domain's mail server.
 
 They run in one process of their own, store nothing, and note each recipient's arrival. `account` compares these notes
 with what was sent.
@@ -152,6 +152,28 @@ class ReceivingSession(SinkSession):
         return is_complete
 
 
+class SmartHostSession(ReceivingSession):
+    """Also offers DSN, and accepts any login. With `only_sender`, it refuses all other senders."""
+
+    def __init__(self, arrivals: list[Arrival], tls: ssl.SSLContext | None = None, only_sender: str = "") -> None:
+        super().__init__(arrivals, tls)
+        self._mail = f"MAIL FROM:<{only_sender}".encode()
+
+    def _take_command(self, replies: list[bytes]) -> bool:
+        command = self._buffer
+        if not super()._take_command(replies):
+            return False
+        match command[:4]:
+            case b"EHLO":
+                replies[-1] = replies[-1].replace(b"\r\n", b"\r\n250-DSN\r\n250-AUTH PLAIN\r\n", 1)
+            case b"AUTH":
+                replies[-1] = b"235 2.7.0 Ok\r\n"
+            case b"MAIL" if not command.startswith(self._mail):
+                replies.pop()
+                return self._end(replies, b"550 5.7.1 Not your address\r\n")
+        return True
+
+
 async def _serve(pipe: Connection, certificate: Path, listen: Listen | None) -> None:
     loop = asyncio.get_running_loop()
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -180,8 +202,15 @@ async def _serve(pipe: Connection, certificate: Path, listen: Listen | None) -> 
     if listen is not None:
         await listen(arrivals, context)
     else:
-        for address in ((network.MAIL_STORE, network.LMTP_PORT), (network.SMART_HOST, network.SMTP_PORT)):
-            await loop.create_server(partial(ReceivingSession, arrivals), *address, backlog=BACKLOG)
+        sessions = {
+            (network.MAIL_STORE, network.LMTP_PORT): partial(ReceivingSession, arrivals),
+            (network.SMART_HOST, network.SMTP_PORT): partial(SmartHostSession, arrivals),
+            (network.PROVIDER, network.SMTP_PORT): partial(
+                SmartHostSession, arrivals, context, network.PROVIDER_ACCOUNT
+            ),
+        }
+        for address, session in sessions.items():
+            await loop.create_server(session, *address, backlog=BACKLOG)
         for domain, host in network.EXCHANGERS.items():
             tls = context if domain in network.TLS_DOMAINS else None
             await loop.create_server(partial(Exchanger, arrivals, tls), host, network.SMTP_PORT, backlog=BACKLOG)

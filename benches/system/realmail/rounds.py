@@ -26,8 +26,25 @@ from benches.system.builds import THIS_BUILD, Measured, give_turn, record
 from benches.system.realmail import network
 from benches.system.realmail.clients import Clients, name_all_mailboxes
 from benches.system.realmail.receiver import Receiver, account
-from benches.system.realmail.systems import WITH_RULES, MailSystem, Nodes, PostfixWithHelpers, has_tls_group
-from benches.system.realmail.workloads import WORKLOADS, Filters, Letter, MailPath, Workload, header, letters, signed
+from benches.system.realmail.systems import (
+    WITH_RULES,
+    MailSystem,
+    Nodes,
+    PostfixWithHelpers,
+    has_tls_group,
+    with_provider,
+)
+from benches.system.realmail.workloads import (
+    KEYED,
+    WORKLOADS,
+    Filters,
+    Letter,
+    MailPath,
+    Workload,
+    header,
+    letters,
+    signed,
+)
 from benches.system.tlsload import tls_group
 from smtpraft.protocols.dkim.keys import DkimKey
 from smtpraft.protocols.dkim.signer import Signer
@@ -44,7 +61,7 @@ WITH_WORKERS: Final = {
     "workers": ("mx-clear", 1),
 }
 """The rows whose nodes have SMTP workers, each with its workload and the number of workers on a node."""
-ROWS: Final = ("idle", "sendmail", *WORKLOADS, *WITH_WORKERS)
+ROWS: Final = ("idle", "sendmail", *WORKLOADS, "keyed", *WITH_WORKERS)
 """In the order in which they run."""
 IDLE_S: Final = 10.0
 SETTLE_S: Final = 6.0  # a node is idle only some seconds after its last entry or pause
@@ -71,26 +88,29 @@ class Rounds:
                 self._run(name_all_mailboxes(host))
 
     def measure(self, row: str, systems: Sequence[MailSystem]) -> None:
-        """Warm up, and run all rounds of one row. The order of the systems is reversed after each round.
+        """Warm up, and run all rounds of one row. The order of the runs is reversed after each round.
 
         Raises:
             BenchFailed: mail was refused, lost, repeated or changed.
         """
         plan = self._plan
-        run: Callable[[MailSystem], Measured]
+        runs: dict[str, Callable[[MailSystem], Measured]] = {}
         if row == "idle":
-            run, systems = self._idle, [system for system in systems if isinstance(system, Nodes)]
+            runs[row] = self._idle
+            systems = [system for system in systems if isinstance(system, Nodes)]
         elif row == "sendmail":
-            run = self._sendmail
+            runs[row] = self._sendmail
         else:
-            workload = WORKLOADS[WITH_WORKERS[row][0] if row in WITH_WORKERS else row]
-            count = plan.count(workload.messages, QUICK_MESSAGES)
-            run = partial(self.mail, workload, count)
-            for system in () if plan.quick else systems:
-                self._alone(row, system, systems, partial(self.warm_up, workload, round(count * WARM_UP_SHARE)))
+            for name, workload in _workloads_of(row).items():
+                count = plan.count(workload.messages, QUICK_MESSAGES)
+                runs[name] = partial(self.mail, workload, count)
+                for system in () if plan.quick else systems:
+                    self._alone(name, system, systems, partial(self.warm_up, workload, round(count * WARM_UP_SHARE)))
+        turns = list(itertools.product(systems, runs))
         for number in range(1, plan.rounds + 1):
-            for system in systems if number % 2 else reversed(systems):
-                record(plan, f"{system.name}.real.{row}", self._alone(row, system, systems, run), number)
+            for system, name in turns:
+                record(plan, f"{system.name}.real.{name}", self._alone(name, system, systems, runs[name]), number)
+            turns.reverse()
 
     def _alone(
         self, row: str, system: MailSystem, systems: Sequence[MailSystem], run: Callable[[MailSystem], Measured]
@@ -141,11 +161,13 @@ class Rounds:
         took_s = max(arrival.at for arrival in arrivals) - timings.began_at
         waits_s = sorted(timings.waits_s)
         transits_s = sorted(arrival.at - timings.written_at[arrival.number] for arrival in arrivals)
+        from_mail_s = sorted(arrival.at - timings.mail_at[arrival.number] for arrival in arrivals)
         return {
             **({} if workload.pause_s else {"rate": count / took_s}),
             "p50_ms": percentile(waits_s, 50) * 1e3,
             "p99_ms": percentile(waits_s, 99) * 1e3,
             "arrival_p50_ms": percentile(transits_s, 50) * 1e3,
+            "from_mail_p50_ms": percentile(from_mail_s, 50) * 1e3,
             "clients_cpu_us": clients_s * 1e6 / count,
             **{name: cost / count for name, cost in spent.items()},
         }
@@ -207,8 +229,9 @@ def measure(plan: BenchPlan, rows: Sequence[str], programs: dict[str, Path], *, 
             place.mkdir()
             builds = programs if filters is Filters.NONE else {"smtpraft": programs["smtpraft"]}
             nodes = partial(Nodes, workers=workers, filters=filters, tls_group=preferred, pauses=len(builds) > 1)
+            more = with_provider(place) if "keyed" in chosen else {}
             clusters = [
-                nodes(name, program, place / name, keys, number)
+                nodes(name, program, place / name, keys, number, more=more)
                 for number, (name, program) in enumerate(builds.items())
             ]
             has_peer = with_postfix and not set(chosen) <= {"idle", "workers"}
@@ -221,6 +244,13 @@ def measure(plan: BenchPlan, rows: Sequence[str], programs: dict[str, Path], *, 
                 rounds.measure(row, systems)
             for system in systems:
                 system.end()
+
+
+def _workloads_of(row: str) -> dict[str, Workload]:
+    """Return the workloads of a row, by the name that their figures get."""
+    if row == "keyed":
+        return KEYED
+    return {row: WORKLOADS[WITH_WORKERS[row][0] if row in WITH_WORKERS else row]}
 
 
 def _setup_of(row: str) -> tuple[int, Filters]:

@@ -1,4 +1,4 @@
-"""The systems that real mail runs through. Each has a certificate, a DKIM key, a user and the same three routes."""
+"""The systems that real mail runs through. Each has a certificate, a DKIM key, a user and the same routes."""
 
 from __future__ import annotations
 
@@ -21,8 +21,12 @@ from benches.system.realmail.network import (
     LOCALHOST,
     MAIL_STORE,
     PASSWORD,
+    PROVIDER,
+    PROVIDER_ACCOUNT,
+    PROVIDER_DOMAIN,
     RELAYED_DOMAIN,
     SELECTOR,
+    SENDER_DOMAIN,
     SMART_HOST,
     SMTP_PORT,
     SUBMISSION_PORT,
@@ -75,10 +79,12 @@ private_destinations = true
 [admin]
 listen = "{LOCALHOST}:{{node.admin_port}}"
 """
-_ROUTES: Final = (
-    f"{LOCAL_DOMAIN}=lmtp://{MAIL_STORE}:{LMTP_PORT},{RELAYED_DOMAIN}=smtp://{SMART_HOST},"
-    f"{DISCARD_DOMAIN}=discard:,*=mx:"
-)
+_ROUTES: Final = {
+    LOCAL_DOMAIN: f"lmtp://{MAIL_STORE}:{LMTP_PORT}",
+    RELAYED_DOMAIN: f"smtp://{SMART_HOST}",
+    DISCARD_DOMAIN: "discard:",
+    "*": "mx:",
+}
 
 _POSTFIX_MAIN: Final = f"""\
 myhostname = postfix.{LOCAL_DOMAIN}
@@ -109,6 +115,8 @@ _POSTFIX_MASTER: Final = f"""\
   -o smtpd_sasl_auth_enable=yes
   -o smtpd_milters=unix:{{directory}}/opendkim.socket
 lmtp unix - - n - - lmtp
+provider unix - - n - - smtp
+  -o smtp_generic_maps=hash:{{directory}}/senders
 """
 _OPENDKIM: Final = f"""\
 Mode s
@@ -223,7 +231,8 @@ class Nodes(Build):
         self.sendmail: Sequence[str] = [*sendmail, "--servers", f"{self.hosts[0]}:{SMTP_PORT}"]
         self._program = program
         self._keys = keys
-        environ = {"SMTPRAFT_DELIVERY__ROUTES": _ROUTES, "SMTPRAFT_SMTP__WORKERS": str(workers), **(more or {})}
+        routes = ",".join(f"{domain}={to}" for domain, to in _ROUTES.items())
+        environ = {"SMTPRAFT_DELIVERY__ROUTES": routes, "SMTPRAFT_SMTP__WORKERS": str(workers), **(more or {})}
         if tls_group:
             environ[_TLS_GROUP] = tls_group
         self._rspamd_directory = directory / "rspamd" if filters is Filters.RSPAMD else None
@@ -300,7 +309,10 @@ class PostfixWithHelpers(postfix.Instance):
         self.sendmail: Sequence[str] = ["/usr/sbin/sendmail", "-C", str(directory / "etc")]
         self._helpers: list[subprocess.Popen[bytes]] = []
         (directory / "mailboxes").write_text("".join(f"{mailbox} OK\n" for mailbox in network.MAILBOXES))
-        (directory / "transports").write_text(f"{RELAYED_DOMAIN} smtp:[{SMART_HOST}]\n")
+        (directory / "transports").write_text(
+            f"{RELAYED_DOMAIN} smtp:[{SMART_HOST}]\n{PROVIDER_DOMAIN} provider:[{PROVIDER}]\n"
+        )
+        (directory / "senders").write_text(f"@{SENDER_DOMAIN} {PROVIDER_ACCOUNT}\n")
         opendkim = _OPENDKIM_VERIFYING if filters is Filters.SENDER_CHECKS else _OPENDKIM
         (directory / "opendkim.conf").write_text(opendkim.format(directory=directory, keys=keys))
         (directory / "opendmarc.conf").write_text(_OPENDMARC.format(directory=directory))
@@ -313,7 +325,8 @@ class PostfixWithHelpers(postfix.Instance):
             BenchFailed: one of them did not start.
         """
         directory = self.directory
-        network.call("postmap", "-c", directory / "etc", directory / "mailboxes", directory / "transports")
+        maps = [directory / name for name in ("mailboxes", "transports", "senders")]
+        network.call("postmap", "-c", directory / "etc", *maps)
         hashed = network.call("doveadm", "-c", directory / "dovecot.conf", "pw", "-p", PASSWORD)  # bcrypt, its default
         (directory / "users").write_text("".join(f"{user}:{hashed}" for user in self.users))
         self._start_helper("opendkim.socket", "opendkim", "-f", "-x", directory / "opendkim.conf")
@@ -351,6 +364,19 @@ class PostfixWithHelpers(postfix.Instance):
             if helper.poll() is not None or time.monotonic() > deadline:
                 raise BenchFailed(f"{program} did not start: {log.read_text().strip()}")
             time.sleep(0.05)
+
+
+def with_provider(directory: Path) -> dict[str, str]:
+    """Return the environment of nodes that also have a route with `send_as`. `directory` gets its password."""
+    password = directory / "provider-password"
+    password.touch(mode=0o600)
+    password.write_text(PASSWORD)
+    provider = (
+        f'{{ domain = "{PROVIDER_DOMAIN}", to = "smtp://{PROVIDER}", tls = "unchecked", '
+        f'user = "{PROVIDER_ACCOUNT}", password_file = "{password}", send_as = "{PROVIDER_ACCOUNT}" }}'
+    )
+    others = [f'{{ domain = "{domain}", to = "{to}" }}' for domain, to in _ROUTES.items()]
+    return {"SMTPRAFT_DELIVERY__ROUTES": f"[{', '.join([provider, *others])}]"}
 
 
 def has_tls_group(program: Path) -> bool:

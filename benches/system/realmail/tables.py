@@ -26,14 +26,22 @@ _HEADLINES: Final = {
     "signed.rate": "`signed`: the same, to servers without TLS (messages/s)",
     "app.rate": "`app`: as `submission`, but with one login per message (messages/s)",
     "relay.rate": "`relay`: from a relay network to one server (messages/s)",
-    "single.arrival_p50_ms": "`single`: a lone message until it is delivered (ms)",
+    "single.from_mail_p50_ms": "`single`: a lone message, from `MAIL` until it is delivered (ms)",
+    "single.arrival_p50_ms": "`single`: a lone message, from its final dot until it is delivered (ms)",
     "sendmail.p50_ms": "`sendmail`: one call (ms)",
 }
 _SPEED: Final = {
     "mx.rate": "receive from other servers, with TLS",
     "submission.rate": "sign and send for users",
     "relay.rate": "relay for programs",
-    "single.arrival_p50_ms": "deliver a lone message",
+    "single.from_mail_p50_ms": "deliver a lone message, from `MAIL`",
+    "single.arrival_p50_ms": "deliver a lone message, from its dot",
+}
+_KEYED: Final = {
+    "no-key": "`no-key`: as `relay`",
+    "key": "`key`: with a key",
+    "key-orcpt": "`key-orcpt`: with a key and ORCPT, as from a Postfix",
+    "key-send-as": "`key-send-as`: with a key, to a provider with TLS and `send_as`",
 }
 _CAPACITY: Final = {
     "mx": "from other servers, with TLS, 80 KB",
@@ -45,6 +53,7 @@ _QUANTITIES: Final = {
     "p50_ms": ("p50 (ms)", 2),
     "p99_ms": ("p99 (ms)", 1),
     "arrival_p50_ms": ("arrival, p50 (ms)", 1),
+    "from_mail_p50_ms": ("the same from MAIL", 1),
     "cpu_us": ("CPU (µs)", 0),
     "leader_loop_us": ("of it the leader's loop (µs)", 0),
 }
@@ -59,6 +68,17 @@ def headlines(figures: Figures) -> Table:
             digits = 0 if figure.endswith(".rate") else 1
             lines.append([label, f"{ours:.{digits}f}", f"{theirs:.{digits}f}", f"{ratio:.2f}"])
     return ["", _SYSTEMS["smtpraft"], "Postfix", "ratio"], lines
+
+
+def keyed(figures: Figures) -> Table:
+    """Return the rates of keyed mail beside Postfix's, and our CPU time ÷ that without a key in the same round."""
+    lines = []
+    for row, label in _KEYED.items():
+        if medians := _medians(figures, f"{row}.rate"):
+            ours, theirs, ratio = medians
+            costs = _ratios(*(figures.values[f"smtpraft.real.{each}.cpu_us"] for each in (row, "no-key")))
+            lines.append([label, f"{ours:.0f}", f"{theirs:.0f}", f"{ratio:.2f}", f"{median(costs):.2f}"])
+    return ["messages/s", _SYSTEMS["smtpraft"], "Postfix", "ratio", "smtpraft's CPU ÷ `no-key`"], lines
 
 
 def speed(figures: Figures) -> Table:

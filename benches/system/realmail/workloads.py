@@ -6,13 +6,22 @@ import base64
 import math
 import random
 import time
+import uuid
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 from functools import cache
 from statistics import NormalDist
 from typing import Final, NamedTuple
 
-from benches.system.realmail.network import CLEAR_DOMAINS, MAILBOXES, RELAYED_DOMAIN, SENDER_DOMAIN, TLS_DOMAINS, USER
+from benches.system.realmail.network import (
+    CLEAR_DOMAINS,
+    MAILBOXES,
+    PROVIDER_DOMAIN,
+    RELAYED_DOMAIN,
+    SENDER_DOMAIN,
+    TLS_DOMAINS,
+    USER,
+)
 from smtpraft.protocols.dkim.signer import Signer
 
 MEDIAN_BYTES: Final = 20_000
@@ -59,10 +68,18 @@ class Workload:
     pause_s: float = 0.0
     """The mean pause after each message."""
     filters: Filters = Filters.NONE
+    keyed: bool = False
+    """True if each message has an `Idempotency-Key` field."""
+    orcpt: bool = False
+    """True if each RCPT repeats its address as ORCPT, as Postfix does."""
+    relayed_domain: str = RELAYED_DOMAIN
+    """Selects the route of relayed mail."""
 
 
 _MX: Final = Workload(MailPath.INBOUND, messages=600, clients=20, sigma=1.7, reconnects=True)
 _SUBMISSION: Final = Workload(MailPath.OUTBOUND, messages=800, clients=20, sigma=1.0, tls_out=True)
+_RELAY: Final = Workload(MailPath.RELAYED, messages=2000, clients=20, sigma=1.0, tls_in=False)
+_KEY: Final = replace(_RELAY, messages=1000, keyed=True)
 
 WORKLOADS: Final = {
     "mx": _MX,
@@ -70,11 +87,18 @@ WORKLOADS: Final = {
     "submission": _SUBMISSION,
     "signed": replace(_SUBMISSION, messages=1200, tls_out=False),
     "app": replace(_SUBMISSION, messages=200, clients=10, reconnects=True),
-    "relay": Workload(MailPath.RELAYED, messages=2000, clients=20, sigma=1.0, tls_in=False),
+    "relay": _RELAY,
     "single": Workload(MailPath.INBOUND, messages=120, clients=1, sigma=0.0, pause_s=0.05),
     "rspamd": replace(_MX, tls_in=False, filters=Filters.RSPAMD),
     "sender-checks": replace(_MX, tls_in=False, filters=Filters.SENDER_CHECKS),
 }
+KEYED: Final = {
+    "no-key": replace(_KEY, keyed=False),
+    "key": _KEY,
+    "key-orcpt": replace(_KEY, orcpt=True),
+    "key-send-as": replace(_KEY, relayed_domain=PROVIDER_DOMAIN, tls_out=True),
+}
+"""The workloads of the row `keyed`. They are compared with the first, so each round runs them all."""
 
 
 class Letter(NamedTuple):
@@ -88,7 +112,7 @@ class Letter(NamedTuple):
 
 
 def letters(workload: Workload, numbers: range) -> list[Letter]:
-    """Return a message for each of `numbers`. Only their ids depend on the numbers themselves."""
+    """Return a message for each of `numbers`. Only their ids and keys depend on the numbers themselves."""
     rng = random.Random(7)
     bodies = _bodies(workload.sigma)
     domains = TLS_DOMAINS if workload.tls_out else CLEAR_DOMAINS
@@ -100,13 +124,14 @@ def letters(workload: Workload, numbers: range) -> list[Letter]:
             case MailPath.INBOUND:
                 recipients: tuple[str, ...] = (rng.choice(MAILBOXES),)
             case MailPath.RELAYED:
-                recipients = (f"person{place}@{RELAYED_DOMAIN}",)
+                recipients = (f"person{place}@{workload.relayed_domain}",)
             case MailPath.OUTBOUND:
                 chosen = rng.choices(domains, zipf, k=RECIPIENT_COUNTS[place % len(RECIPIENT_COUNTS)])
                 recipients = tuple(f"person{place}.{each}@{domain}" for each, domain in enumerate(chosen))
-        found.append(
-            Letter(number, sender, recipients, header(number, sender, recipients), bodies[place % len(bodies)])
-        )
+        fields = header(number, sender, recipients)
+        if workload.keyed:
+            fields = f"Idempotency-Key: {uuid.uuid5(uuid.NAMESPACE_OID, str(number))}\r\n".encode() + fields
+        found.append(Letter(number, sender, recipients, fields, bodies[place % len(bodies)]))
     return found
 
 

@@ -78,16 +78,18 @@ class BenchSession(asyncio.Protocol):
         self._waiter: asyncio.Future[None] | None = None
         self._closed_reason = "the server closed the connection"
 
-    async def send(self, sender: str, recipients: Sequence[str], content: bytes) -> float:
+    async def send(self, sender: str, recipients: Sequence[str], content: bytes, *, orcpt: bool = False) -> float:
         """Send a message and wait for its 250; return the `time.monotonic()` at which its content was written.
 
-        `content` ends with CRLF, and none of its lines begins with a dot.
+        `content` ends with CRLF, and none of its lines begins with a dot. With `orcpt`, each RCPT repeats its address
+        as ORCPT (RFC 3461 §4.2); the addresses must then need no encoding.
 
         Raises:
             UnexpectedReply: the message was refused. The session is ready for the next one unless `is_closed`.
             SessionFailed: the session broke.
         """
-        envelope = "".join(f"RCPT TO:<{recipient}>\r\n" for recipient in recipients)
+        line = "RCPT TO:<{0}> ORCPT=rfc822;{0}\r\n" if orcpt else "RCPT TO:<{0}>\r\n"
+        envelope = "".join(map(line.format, recipients))
         envelope = f"MAIL FROM:<{sender}> SIZE={len(content)}\r\n{envelope}DATA\r\n"
         replies = await self.exchange(envelope.encode(), len(recipients) + 2)
         try:

@@ -63,6 +63,9 @@ def test_real_mail_reaches_all_pages_and_the_readme(page: Path, tmp_path: Path) 
         found.values |= {f"workers0.model.mx.{cores}.rate": [612.0], f"postfix.model.mx.{cores}.rate": [rate]}
     found.values |= {"workers0.model.submission.2.rate": [49.4], "workers0.model.relay.2.rate": [3080.0]}
     found.values |= {"smtpraft.real.single.arrival_p50_ms": [3.0], "postfix.real.single.arrival_p50_ms": [2.0]}
+    found.values |= {"smtpraft.real.single.from_mail_p50_ms": [3.5], "postfix.real.single.from_mail_p50_ms": [4.0]}
+    found.values |= {f"{system}.real.no-key.rate": [777.0] for system in ("smtpraft", "postfix")}
+    found.values["smtpraft.real.no-key.cpu_us"] = [1.0]
     document.write(page, found, [check_target(row, found) for row in rows()])
     assert re.search(r"^\| `mx`: .*\| 80 +\| 20 +\| 3\.00 +\|$", page.read_text("utf-8"), re.MULTILINE)
     assert "| `mx` | 3.1 | 1.5 | 0.8 |" in re.sub(" +", " ", page.read_text("utf-8"))
@@ -71,6 +74,8 @@ def test_real_mail_reaches_all_pages_and_the_readme(page: Path, tmp_path: Path) 
     speed = re.sub(" +", " ", readme.read_text("utf-8"))
     assert "| 80/s | 20/s | smtpraft, 3.0x | smtpraft, 1.5x |" in speed
     assert "| 3.0 ms | 2.0 ms | Postfix, by 1.0 ms | no estimate |" in speed
+    assert "from `MAIL` | 3.5 ms | 4.0 ms | smtpraft, by 0.5 ms |" in speed
+    assert "| 777 | 777 | 1.00 | 1.00 |" in re.sub(" +", " ", page.read_text("utf-8"))
 
 
 def test_a_load_that_was_compared_with_others_has_no_second_figure() -> None:

@@ -15,10 +15,10 @@ import pytest
 from benches.system.builds import THIS_BUILD
 from benches.system.launcher import sendmail_of
 from benches.system.realmail import network, tables
-from benches.system.realmail.receiver import Arrival, ReceivingSession, account
+from benches.system.realmail.receiver import Arrival, ReceivingSession, SmartHostSession, account
 from benches.system.realmail.rounds import ROWS, WITH_WORKERS
 from benches.system.realmail.slowdown import SlowClock, own_group, slow_machines
-from benches.system.realmail.workloads import SIZES_COUNT, WORKLOADS, letters
+from benches.system.realmail.workloads import KEYED, SIZES_COUNT, WORKLOADS, letters
 from smtpraft.tools.bench.figures import Figures
 from smtpraft.tools.bench.suite import BenchFailed
 from smtpraft.tools.bench.targets import rows
@@ -33,6 +33,9 @@ class Wire:
 
     def write(self, data: bytes) -> None:
         self.written += data
+
+    def close(self) -> None:
+        pass
 
     def get_extra_info(self, name: str) -> None:
         return None
@@ -92,7 +95,32 @@ def test_a_run_is_invalid_unless_every_recipient_got_its_message_once() -> None:
 
 def test_every_row_has_a_target() -> None:
     """The rows with workers only compare builds."""
-    assert {row.figure.split(".")[2] for row in rows() if ".real." in row.figure} == set(ROWS) - set(WITH_WORKERS)
+    named = {name.split(".")[2] for row in rows() for name in (row.figure, *row.over) if "smtpraft.real." in name}
+    assert named == {*ROWS, *KEYED} - {"keyed", *WITH_WORKERS}
+
+
+def test_keyed_mail_differs_from_its_baseline_by_a_key_that_never_recurs() -> None:
+    plain = letters(KEYED["no-key"], range(50))
+    keyed, later = (letters(KEYED["key"], range(start, start + 50)) for start in (0, 50))
+    assert [each._replace(header=each.header.partition(b"\r\n")[2]) for each in keyed] == plain
+    keys = {each.header.partition(b"\r\n")[0] for each in keyed + later}
+    assert len(keys) == 100
+    assert all(key.startswith(b"Idempotency-Key: ") for key in keys)
+
+
+@pytest.mark.parametrize(("sender", "code"), [(network.PROVIDER_ACCOUNT, b"250"), (network.USER, b"550")])
+def test_the_provider_refuses_a_sender_that_was_not_rewritten(sender: str, code: bytes) -> None:
+    wire, session = Wire(), SmartHostSession([], only_sender=network.PROVIDER_ACCOUNT)
+    session.connection_made(cast(asyncio.Transport, wire))
+    session.data_received(f"EHLO client\r\nAUTH PLAIN AGEAYg==\r\nMAIL FROM:<{sender}>\r\n".encode())
+    assert b"250-DSN" in wire.written.splitlines()
+    assert [line[:3] for line in wire.written.splitlines()[-2:]] == [b"235", code]
+
+
+def test_keyed_mail_is_compared_with_plain_mail_within_each_round() -> None:
+    values = {"smtpraft.real.no-key.cpu_us": [100.0, 200.0, 400.0], "smtpraft.real.key.cpu_us": [150.0, 900.0, 400.0]}
+    values |= {"smtpraft.real.key.rate": [900.0], "postfix.real.key.rate": [300.0]}
+    assert tables.keyed(Figures(values=values))[1] == [["`key`: with a key", "900", "300", "3.00", "1.50"]]
 
 
 def test_postfix_is_compared_with_the_busiest_node() -> None:

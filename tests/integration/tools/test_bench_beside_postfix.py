@@ -1,0 +1,38 @@
+"""Short trials of the benchmarks of mixed and keyed mail, with real nodes and Postfix in namespaces of their own."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from benches.system.realmail.suite import why_not
+from benches.system.realmail.workloads import KEYED
+from tests.rig.programs import missing
+
+pytestmark = [pytest.mark.nodes, pytest.mark.slow, pytest.mark.timeout(400)]
+
+
+def trial(module: str, *options: str) -> str:
+    if reason := why_not():
+        missing(reason)
+    command = [sys.executable, "-m", module, "--quick", "--rounds=1", *options]
+    done = subprocess.run(command, cwd=Path(__file__).parents[3], capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+    return done.stdout
+
+
+def test_a_small_newsletter_and_the_other_mail_arrive_through_both_systems() -> None:
+    """Its 80 domains have a dead and a silent server, which the run does not wait for."""
+    options = ["--loads=newsletter", "--scale=0.004", "--systems=workers,postfix", "--tls", "--limit-s=120"]
+    tables = trial("benches.system.mixed", *options)
+    assert len(re.findall(r" 0 of \d+$", tables, re.MULTILINE)) == 2
+    assert "not finished" not in tables
+
+
+def test_all_keyed_mail_arrives_through_both_systems() -> None:
+    tables = trial("benches.system", "--only=real.keyed")
+    assert all(f"`{row}`: " in tables for row in KEYED)
