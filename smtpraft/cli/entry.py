@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import gc
 import os
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from importlib import import_module
 from typing import TYPE_CHECKING, Final
 
 from smtpraft.admin.client.exits import CommandError, Exit
@@ -15,14 +17,16 @@ from smtpraft.admin.client.output import printable, set_output_fallback
 if TYPE_CHECKING:
     from argparse import Namespace
 
+    from smtpraft.cli.endpoints import Command
     from smtpraft.cli.reference.grammar import DeclaredParser
 
 __all__ = ["build_parser", "main"]
 
 _LINKS: Final = {"sendmail": ("sendmail",), "mailq": ("sendmail", "-bp"), "newaliases": ("sendmail", "-bi")}
 """The commands implied when the program is started through a link with one of these traditional names."""
+_SERVE: Final = "node.serve:serve"
 _RUN_NODES: Final = (
-    *("node.serve:serve", "cli.demo:demo", "tools.bench.run:bench"),
+    *(_SERVE, "cli.demo:demo", "tools.bench.run:bench"),
     *("cli.init:init", "cli.members.join:join", "cli.backups.restore:restore"),
 )
 
@@ -30,18 +34,26 @@ _RUN_NODES: Final = (
 def main(argv: Sequence[str] | None = None) -> int:
     """Run one command and return its exit status. Without `argv`, `sendmail` may end the process instead."""
     words = list(sys.argv[1:] if argv is None else argv)
-    if argv is None:
+    owns_process = argv is None
+    if owns_process:
         words = [*_LINKS.get(os.path.basename(sys.argv[0]), ()), *words]
     set_output_fallback()
     try:
         first = words[0] if words else ""
         if first == "sendmail":
-            status = _sendmail(words[1:], owns_process=argv is None)
+            with _collector_paused(owns_process):
+                from smtpraft.cli.sendmail.program import sendmail
+            status = sendmail(words[1:])
         else:
-            status = run(build_parser(first).parse_args(words))
+            with _collector_paused(owns_process):
+                arguments = build_parser(first).parse_args(words)
+                if owns_process and arguments.command == _SERVE:
+                    _import_aiohttp()
+                command = _command_of(arguments)
+            status = int(command(arguments))
         if sys.stdout is not None:  # None if stdout is closed: `>&-`
             sys.stdout.flush()
-        if first == "sendmail" and argv is None:
+        if first == "sendmail" and owns_process:
             os._exit(status)  # all is written, and the interpreter would take milliseconds to free its modules
         return status
     except CommandError as error:
@@ -68,27 +80,43 @@ def build_parser(first_word: str = "") -> DeclaredParser:
     return parser.build_parser(first_word)
 
 
-def run(arguments: Namespace) -> int:
-    """Import and call the function that the parsed command names; return its exit status."""
-    from pkgutil import resolve_name
-
+def _command_of(arguments: Namespace) -> Command:
+    """Import and return the function that the parsed command names."""
     from smtpraft.cli.endpoints import with_client
 
     if arguments.command in _RUN_NODES and not sys.platform.startswith("linux"):
         raise CommandError(Exit.CONFIG, "a node runs only on Linux: use a container or a virtual machine")
-    function = resolve_name(f"smtpraft.{arguments.command}")
-    if "endpoints" in arguments and "makes_own_client" not in arguments:
-        function = with_client(function)
-    return int(function(arguments))
+    module, _, name = arguments.command.partition(":")
+    function = getattr(import_module(f"smtpraft.{module}"), name)
+    needs_client = "endpoints" in arguments and "makes_own_client" not in arguments
+    return with_client(function) if needs_client else function
 
 
-def _sendmail(words: Sequence[str], *, owns_process: bool) -> int:
-    # Keep the garbage collector off the modules: to search them again and again takes up to a tenth of a call.
-    if owns_process:
-        gc.disable()
-    from smtpraft.cli.sendmail.program import sendmail
-
-    if owns_process:
+@contextlib.contextmanager
+def _collector_paused(owns_process: bool) -> Iterator[None]:
+    """Keep the garbage collector off the modules that the block imports: searching them takes a tenth of a start."""
+    if not owns_process:
+        yield
+        return
+    gc.disable()
+    try:
+        yield
+    finally:
         gc.freeze()
         gc.enable()
-    return sendmail(words)
+
+
+def _import_aiohttp() -> None:
+    """Import aiohttp with an empty file of authorities. It would parse the system's twice, for its default contexts.
+
+    Each HTTPS request of a node passes a context of its own. One that did not would trust fewer authorities, not more.
+    """
+    configured = os.environ.get("SSL_CERT_FILE")
+    os.environ["SSL_CERT_FILE"] = os.devnull
+    try:
+        import_module("aiohttp")
+    finally:
+        if configured is None:
+            del os.environ["SSL_CERT_FILE"]
+        else:
+            os.environ["SSL_CERT_FILE"] = configured

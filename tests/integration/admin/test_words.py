@@ -149,7 +149,7 @@ async def test_no_route_and_no_command_accepts_unknown_arguments(
         assert await state(session) == before
 
     monkeypatch.setattr(entry, "build_parser", lambda _: PARSER)
-    monkeypatch.setattr(entry, "run", lambda arguments: pytest.fail(f"the command ran: {arguments}"))
+    monkeypatch.setattr(entry, "_command_of", lambda arguments: pytest.fail(f"the command ran: {arguments}"))
     for line, words in wrong_lines():
         with pytest.raises(SystemExit) as ended:
             entry.main(line)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import inspect
 import json
+import os
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -239,3 +240,28 @@ def test_elsewhere_than_on_linux_a_node_is_refused_in_one_line(
 def test_only_the_screen_of_top_needs_curses() -> None:
     program = "import sys; sys.modules['curses'] = None; from smtpraft.cli import top, trace"
     assert subprocess.run([sys.executable, "-c", program], check=False).returncode == 0
+
+
+@pytest.mark.parametrize("configured", [None, "/etc/ssl/certs/ca-certificates.crt"])
+def test_serve_keeps_the_trusted_authorities_and_the_garbage_collector(configured: str | None) -> None:
+    script = """
+import gc, os, ssl, sys, types
+from smtpraft.cli import main
+
+def trust():
+    return os.environ.get("SSL_CERT_FILE"), ssl.create_default_context().cert_store_stats()
+
+def serve(arguments):
+    from aiohttp.connector import _SSL_CONTEXT_VERIFIED as default
+    assert default.verify_mode == ssl.CERT_REQUIRED and not default.get_ca_certs()
+    assert trust() == before
+    assert gc.isenabled() and gc.get_freeze_count()
+    return 42
+
+before = trust()
+sys.modules["smtpraft.node.serve"] = types.SimpleNamespace(serve=serve)
+sys.exit(main())
+"""
+    environ = {name: value for name, value in (os.environ | {"SSL_CERT_FILE": configured}).items() if value is not None}
+    done = subprocess.run([sys.executable, "-c", script, "serve"], env=environ, timeout=60, check=False)
+    assert done.returncode == 42
