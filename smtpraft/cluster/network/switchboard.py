@@ -1,7 +1,6 @@
 """The transport's work for each frame: choosing the connection of an outgoing one, and passing incoming ones on.
 
-This is the base class of `Transport`, which creates and closes the connections. It is a module of its own so that it
-can be compiled.
+This is the base class of `Transport`, which creates and closes the connections.
 """
 
 from __future__ import annotations

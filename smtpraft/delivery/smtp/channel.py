@@ -1,6 +1,6 @@
 """The connection to an SMTP or LMTP server: writes bytes, parses replies, and watches their timeouts.
 
-Every message passes through here, so this module is compiled. The coroutines that wait on it are in `session`.
+The coroutines that wait on it are in `session`.
 """
 
 from __future__ import annotations
