@@ -242,6 +242,7 @@ def test_only_the_screen_of_top_needs_curses() -> None:
     assert subprocess.run([sys.executable, "-c", program], check=False).returncode == 0
 
 
+@pytest.mark.nodes
 @pytest.mark.parametrize("configured", [None, "/etc/ssl/certs/ca-certificates.crt"])
 def test_serve_keeps_the_trusted_authorities_and_the_garbage_collector(configured: str | None) -> None:
     script = """

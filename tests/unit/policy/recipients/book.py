@@ -25,6 +25,7 @@ class Store:
         self.known = known
         self.refused: dict[str, MailboxState] = {}
         self.asked: list[str] = []
+        self.requesters: set[object] = set()
 
     def ask_lacks_smtputf8(self, requester: object, addresses: object, answered: Callable[[bool], None]) -> None:
         answered(False)
@@ -34,6 +35,7 @@ class Store:
 
     def ask(self, address: str, answered: Callable[[MailboxState], None], requester: object = None) -> None:
         self.asked.append(address)
+        self.requesters.add(requester)
         if self.known is None:
             answered(MailboxState.UNKNOWN)
         else:

@@ -94,6 +94,13 @@ async def test_a_mailbox_is_asked_for_once_and_until_it_becomes_an_alias(pair: P
     assert [pair.find(ANNA), pair.find(ANNA)] == [((BERT,), "node")] * 2
 
 
+async def test_the_store_learns_the_client_and_sender_of_each_lookup(pair: Pair) -> None:
+    await pair.rig.alias(SALES, BERT)
+    for address in ("anna+tag@example.org", "sales+tag@example.org", "postmaster@example.org"):
+        pair.ask(lambda *arguments: pair.worker.find(*arguments, "192.0.2.1"), address, STRANGER)
+    assert pair.store.requesters == {("192.0.2.1", STRANGER)}
+
+
 async def test_a_refusal_is_never_cached(pair: Pair) -> None:
     assert [pair.find(SALES), pair.find(SALES)] == [("550", "node")] * 2
     assert [pair.may_send_as(SALES), pair.may_send_as(SALES)] == [(False, "node")] * 2
