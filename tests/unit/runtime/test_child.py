@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
+import signal
 import sys
 
 import pytest
@@ -68,3 +70,14 @@ async def test_a_childs_processor_time_counts_for_its_node_while_it_runs() -> No
         used_s = float(await child.call(b"work"))
         assert round((REAL.children_cpu_s() - before_s) / used_s) == 1
     assert round((REAL.children_cpu_s() - before_s) / used_s) == 0
+
+
+@pytest.mark.parametrize("from_outside", [True, False])
+async def test_a_kill_from_outside_is_told_from_the_parents_own(from_outside: bool) -> None:
+    child = Child(["sleep", "60"])
+    if from_outside:
+        os.kill(child.pid, signal.SIGKILL)
+    else:
+        child.kill()
+    assert await child.end(60) == -signal.SIGKILL
+    assert child.was_killed_from_outside is from_outside
