@@ -70,7 +70,10 @@ sender, "", they are those of the postmaster, and empty if a double bounce canno
 
 
 class QueueSigner(Protocol):
-    """Makes DKIM signatures for delivery. If signing fails, each method returns the message as it was."""
+    """Makes DKIM signatures for delivery. If signing fails, each method returns the message as it was.
+
+    Only `StepKilled` is raised.
+    """
 
     async def signed(self, notification: bytes, time_s: float) -> bytes:
         """Return a notification with the signatures of its author's domain, if that has keys."""

@@ -23,7 +23,7 @@ from smtpraft.protocols.dkim.signer import Draft, KeyName, Signer, claimed, draf
 from smtpraft.protocols.mail.header import block_count
 from smtpraft.protocols.mail.mailbox import canonical_domain
 from smtpraft.protocols.mail.mending import mended, with_fields_only
-from smtpraft.runtime.sandbox import Sandbox
+from smtpraft.runtime.sandbox import Sandbox, StepKilled
 from smtpraft.runtime.threads import started_pool
 
 log = logging.getLogger(__name__)
@@ -137,14 +137,18 @@ class DeliverySigner:
 
 @dataclass(frozen=True, slots=True)
 class _LoggedFailure(AbstractContextManager[object]):
-    """Logs any error in its block, and suppresses it: mail that cannot be signed is sent as it is."""
+    """Logs any error in its block, and suppresses it: mail that cannot be signed is sent as it is.
+
+    `StepKilled` passes: the machine lacks memory, and a later attempt can sign.
+    """
 
     consequence: str
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> bool:
-        if isinstance(error, Exception):
-            log.error(self.consequence, exc_info=error)
-        return isinstance(error, Exception)
+        if not isinstance(error, Exception) or isinstance(error, StepKilled):
+            return False
+        log.error(self.consequence, exc_info=error)
+        return True
 
 
 def notification_drafts(request: tuple[list[KeyName], int], blocks: Sequence[bytes]) -> Sequence[bytes]:

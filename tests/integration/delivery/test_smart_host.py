@@ -14,7 +14,7 @@ from smtpraft.config import RouteSettings
 from smtpraft.delivery.attempt import Concern
 from smtpraft.delivery.smtp.providers import provider_of
 from smtpraft.node.signing import DeliverySigner, signer_of
-from smtpraft.runtime.sandbox import InProcess
+from smtpraft.runtime.sandbox import InProcess, StepKilled
 from smtpraft.spool.types import DsnRequest, Forwarded, MessageInfo, RecipientState
 from tests.rig.certificates import Authority, context
 from tests.rig.dkim import made, verdicts
@@ -73,6 +73,23 @@ async def test_own_mail_is_signed_anew_and_a_strangers_is_not(signing: DeliveryR
     for mail in sink.received:
         fields = email.message_from_bytes(mail.content)
         assert (mail.sender, fields["From"], fields["Reply-To"]) == (OURS, f"Ann <{OURS}>", f"Ann <{ANN}>")
+
+
+async def test_mail_on_an_open_connection_is_signed_also_if_the_sandbox_was_killed(
+    signing: DeliveryRig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run = InProcess.run
+
+    async def killed_once(*_: object) -> None:
+        monkeypatch.setattr(InProcess, "run", run)
+        raise StepKilled("signal 9")
+
+    async with Sink() as sink, signing.deliver(as_us(sink), connections_per_route=1):
+        for _ in range(2):
+            queued(signing, [FAR], auth=ANN)
+            await signing.queue.wait_empty()
+            monkeypatch.setattr(InProcess, "run", killed_once)
+    assert [verdicts(mail.content, ZONE) for mail in sink.received] == [[True], [True]]
 
 
 @pytest.mark.parametrize("field", [b"X-Sieve-Redirected-From", b"Delivered-To"])
