@@ -40,8 +40,10 @@ from smtpraft.spool.types import DsnRequest, MessageInfo
 STEP: Final = "send_as"
 HEADER_TOO_LONG: Final = failed("5.6.0", "the header is too long to put the route's send_as address into it", STEP)
 
+# Within these limits, the dearest header takes about half a millisecond.
 ON_LOOP_HEADER_BYTES_MAX: Final = 4096
-ON_LOOP_AUTHOR_BYTES_MAX: Final = 256  # each address in `From:` takes as long as dozens of other fields
+ON_LOOP_HEADER_LINES_MAX: Final = 100
+ON_LOOP_AUTHOR_BYTES_MAX: Final = 256
 
 _AUTHOR: Final = re.compile(rb"\nfrom%b(%b)" % (COLON, VALUE), re.IGNORECASE)
 _NEVER: Final = "NEVER"
@@ -138,7 +140,7 @@ def with_author_if_quick(address: str, sender: str, content: Sequence[bytes]) ->
     first = content[0] if content else b""
     head, empty_line, _ = first[:ON_LOOP_HEADER_BYTES_MAX].partition(b"\r\n\r\n")
     head += empty_line
-    if not empty_line or not has_sound_header(head):
+    if not empty_line or head.count(b"\n") > ON_LOOP_HEADER_LINES_MAX or not has_sound_header(head):
         return None
     author = _AUTHOR.search(head)
     if author is not None and len(author[1]) > ON_LOOP_AUTHOR_BYTES_MAX:

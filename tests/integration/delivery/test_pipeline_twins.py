@@ -154,7 +154,9 @@ async def test_a_header_that_breaks_the_rewriting_is_held(
 
 
 @pytest.mark.parametrize(
-    "fields", ["X: y\r\n" * 700, "FROM : " + "a@b,\r\n " * 40 + "c@d\r\n", "\ufeffFrom: a@b\r\n"], ids=len
+    "fields",
+    ["X: y\r\n" * 100, f"X: {'y' * 900}\r\n" * 5, "FROM : " + "a@b,\r\n " * 40 + "c@d\r\n", "\ufeffFrom: a@b\r\n"],
+    ids=len,
 )
 def test_a_long_or_malformed_header_is_not_rewritten_on_the_loop(fields: str) -> None:
     assert sendas.with_author_if_quick(OURS, "", [mail(fields)]) is None

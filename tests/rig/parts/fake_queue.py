@@ -75,7 +75,7 @@ class Committed:
 
     def as_fast(self) -> FastMessage | None:
         info = self._info
-        if info.dsn is not None and any("SUCCESS" in notify for notify, _ in info.dsn.recipients):
+        if info.dsn is not None and not info.dsn.is_quiet:
             return None
         addresses = [recipient.address for recipient in info.recipients]
         return info.id, info.epoch, info.sender, addresses, info.client_host, 0, info.size_bytes
