@@ -76,6 +76,8 @@ def ratios(figures: Figures) -> Table:
             lines.append([load, SYSTEMS[system], "duration ÷ the other build's", cell])
         if load == "newsletter-x10" and "main_mb" in run and (plain := runs.get(("newsletter", system))):
             cell = f"{max(run['main_mb']) / max(plain['main_mb']):.2f}"
+            if not (_is_finished(run) and _is_finished(plain)):
+                cell += " until the time limit"
             lines.append([load, SYSTEMS[system], "main process ÷ that of newsletter", cell])
     return ["load", "", "", "ratio"], lines
 

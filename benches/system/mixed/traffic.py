@@ -38,6 +38,7 @@ class Traffic:
         """Send one message after the other to the first host."""
         for letter in letters:
             await self._send(letter, 0)
+        self._progress("  the whole load is accepted")
 
     async def send_other(self, first_number: int, goes_on: Callable[[int], bool]) -> None:
         """Send other mail at a fixed rate, however slow the replies are.

@@ -202,7 +202,7 @@ async def _serve(pipe: Connection, certificate: Path, listen: Listen | None) -> 
     if listen is not None:
         await listen(arrivals, context)
     else:
-        sessions = {
+        sessions: dict[tuple[str, int], Callable[[], ReceivingSession]] = {
             (network.MAIL_STORE, network.LMTP_PORT): partial(ReceivingSession, arrivals),
             (network.SMART_HOST, network.SMTP_PORT): partial(SmartHostSession, arrivals),
             (network.PROVIDER, network.SMTP_PORT): partial(

@@ -118,7 +118,7 @@ def test_the_tables_show_an_unfinished_run_as_a_bound(
         "postfix.mixed.newsletter": unfinished,
     }
     figures = Figures(values={f"{row}.{name}": [value] for row, run in runs.items() for name, value in run.items()})
-    assert [line[-1] for line in tables.ratios(figures)[1]] == ["< 0.10", "1.25"]
+    assert [line[-1] for line in tables.ratios(figures)[1]] == ["< 0.10", "1.25 until the time limit"]
 
     manual, details = tmp_path / "docs/performance.md", tmp_path / "benches/README.md"
     for page in (manual, details):
