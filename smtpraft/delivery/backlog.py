@@ -2,23 +2,32 @@
 
 Invariant: each owned message that is neither held nor in memory is in one of three sets:
 
-    noted      due now; each of its destinations lists its number (8 bytes)     read by number
+    noted      due now; its destinations list its number (8 bytes), by sender   read by number
     horizon    due later than the horizon                                       read by time
     unseen     not scanned since the start or a takeover; above a given id      read by id
 
-So a destination gets its next messages without a scan, however many others are waiting.
+So a destination gets each sender's next messages without a scan, however many others are waiting.
 """
 
 from __future__ import annotations
 
 from array import array
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from smtpraft.delivery.destination import DestinationQueue
+from smtpraft.delivery.fairness import sender_of
+from smtpraft.spool.types import MessageInfo, number_of
 
 NOTED_MAX: Final = 1_000_000
 """The limit on noted numbers. Further messages count as unseen, and are scanned when there is room."""
+
+LINES_MAX: Final = 32
+"""The senders that have a line of their own at one destination. Further ones share the line `OTHERS`."""
+OTHERS: Final = "<others>"
+
+Line = tuple[DestinationQueue, str]
+"""The noted messages of one sender at one destination."""
 
 Key = tuple[int, int]
 """(due time, message number): the order of waiting messages."""
@@ -27,11 +36,11 @@ Key = tuple[int, int]
 class ByNumber(NamedTuple):
     """A request to read the given noted messages, for destinations that have few messages in memory."""
 
-    asked: dict[DestinationQueue, list[int]]
+    asked: dict[Line, list[int]]
 
     @property
     def numbers(self) -> list[int]:
-        return [number for numbers in self.asked.values() for number in numbers]
+        return list({number: None for numbers in self.asked.values() for number in numbers})
 
 
 class ByTime(NamedTuple):
@@ -56,11 +65,13 @@ Search = ByNumber | ByTime | ById
 class Numbers:
     """A queue of message numbers that takes eight bytes for each."""
 
-    __slots__ = ("_first", "_items")
+    __slots__ = ("_first", "_items", "weight")
 
     def __init__(self) -> None:
         self._items = array("q")
         self._first = 0
+        self.weight = 1
+        """The weight of the heaviest message that it has had; see `Item.weight`."""
 
     def __len__(self) -> int:
         return len(self._items) - self._first
@@ -95,12 +106,13 @@ class Backlog:
         self.horizon: Key | None = None
         """Every waiting message that is not in memory comes after this key. None if there are none."""
         self.noted = 0
-        self._noted: dict[DestinationQueue, Numbers] = {}
+        self.line_count = 0
+        self._noted: dict[DestinationQueue, dict[str, Numbers]] = {}
 
     def forget(self, now_ms: int) -> None:
         """Reset the backlog so that the whole queue is read again."""
         self._noted.clear()
-        self.noted = 0
+        self.noted = self.line_count = 0
         self.unseen, self.unseen_due_ms = 0, now_ms
         self.horizon = (now_ms, 0)
 
@@ -119,43 +131,52 @@ class Backlog:
         self.unseen = number if self.unseen is None else min(self.unseen, number)
         self.unseen_due_ms = max(self.unseen_due_ms, due_by_ms)
 
-    @property
-    def destinations(self) -> int:
-        """The number of destinations that have noted messages."""
-        return len(self._noted)
+    def lines(self, queue: DestinationQueue) -> Mapping[str, Numbers]:
+        """Return the noted messages of a destination, by sender. No line is empty."""
+        return self._noted.get(queue) or {}
 
     def count(self, queue: DestinationQueue) -> int:
         """Return how many messages are noted for a destination."""
-        numbers = self._noted.get(queue)
-        return len(numbers) if numbers is not None else 0
+        return sum(map(len, self.lines(queue).values()))
 
-    def note(self, number: int, due_ms: int, queues: Iterable[DestinationQueue], now_ms: int) -> None:
+    def note(self, info: MessageInfo, weight: int, queues: Iterable[DestinationQueue], now_ms: int) -> None:
         """Record that a message is due at `queues` but is not in memory."""
-        if self.unseen is not None and number > self.unseen and due_ms <= self.unseen_due_ms:
+        number = number_of(info.id)
+        if self.unseen is not None and number > self.unseen and info.next_attempt_ms <= self.unseen_due_ms:
             return  # the scan of unseen messages will find it
         if self.noted >= NOTED_MAX:
             self.mark_unseen(number - 1, now_ms)
             return
         for queue in queues:
-            numbers = self._noted.get(queue)
-            if numbers is None:
-                numbers = self._noted[queue] = Numbers()
-            numbers.append(number)
+            self._numbers((queue, sender_of(info)), weight).append(number)
             self.noted += 1
 
-    def note_first(self, queue: DestinationQueue, numbers: Sequence[int]) -> None:
-        """Note messages that were evicted from memory, ahead of those already noted for `queue`."""
-        if numbers:
-            self._noted.setdefault(queue, Numbers()).put_first(numbers)
-            self.noted += len(numbers)
+    def note_first(self, line: Line, numbers: Sequence[int], weight: int = 1) -> None:
+        """Note messages that were evicted from memory, ahead of those already in `line`."""
+        self._numbers(line, weight).put_first(numbers)
+        self.noted += len(numbers)
 
-    def take(self, queue: DestinationQueue, count: int) -> list[int]:
-        """Remove and return up to `count` of the numbers noted for `queue`."""
-        numbers = self._noted.get(queue)
-        if numbers is None:
-            return []
-        taken = numbers.take(count)
-        if not numbers:
-            del self._noted[queue]
+    def take(self, line: Line, count: int) -> list[int]:
+        """Remove and return up to `count` of the numbers in `line`."""
+        queue, sender = line
+        lines = self._noted[queue]
+        taken = lines[sender].take(count)
         self.noted -= len(taken)
+        if not lines[sender]:
+            del lines[sender]
+            self.line_count -= 1
+        if not lines:
+            del self._noted[queue]
         return taken
+
+    def _numbers(self, line: Line, weight: int) -> Numbers:
+        queue, sender = line
+        lines = self._noted.setdefault(queue, {})
+        if sender not in lines and len(lines) >= LINES_MAX:
+            sender = OTHERS
+        if sender not in lines:
+            lines[sender] = Numbers()
+            self.line_count += 1
+        numbers = lines[sender]
+        numbers.weight = max(numbers.weight, weight)
+        return numbers

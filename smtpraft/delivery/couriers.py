@@ -24,6 +24,7 @@ from smtpraft.delivery.discard import DISCARDED
 from smtpraft.delivery.judge.deferrals import Deferrals
 from smtpraft.delivery.judge.records import RouteRecords
 from smtpraft.delivery.maildir import Deposit, MaildirWriter, mailbox_path
+from smtpraft.delivery.memory import TextMemory
 from smtpraft.delivery.outcomes import DeliveryMetrics
 from smtpraft.delivery.smtp.ownroutes import LoopingRoutes
 from smtpraft.delivery.smtp.sendas import SenderRewriter
@@ -58,6 +59,7 @@ class WorkSource(Protocol):
     sign_again: SignAgain | None
     rewriter: SenderRewriter
     looping_routes: LoopingRoutes
+    texts: TextMemory
     draining: bool
     """True once no new attempt may begin."""
     taken_ahead: int
@@ -104,6 +106,9 @@ class WorkSource(Protocol):
     async def defer(self, job: Job, answer: Answer) -> None:
         """Conclude a job without an attempt, with the temporary failure `answer`. The message may expire."""
 
+    def needs_content(self, info: MessageInfo) -> bool:
+        """True if `conclude` needs the content even for an attempt that was only deferred."""
+
     def session_failed(self, queue: DestinationQueue, answer: Answer) -> FailureEffect:
         """Record that no session could be opened. Return what that means for the destination."""
 
@@ -128,7 +133,6 @@ class MaildirCourier:
         self._queue = queue
         self._writer = writer
         self._threads = threads
-        self._memory = queue.memory
         self._loop = asyncio.get_running_loop()
 
     async def run(self) -> None:
@@ -154,10 +158,7 @@ class MaildirCourier:
         return jobs
 
     async def _work(self, jobs: list[Job]) -> None:
-        # Reserve the whole batch at once: couriers that each hold a part and wait for more would deadlock.
-        size_bytes = sum(job.item.info.size_bytes for job in jobs)
-        await self._memory.acquire(size_bytes)
-        try:
+        async with self._source.texts.room_for(jobs):
             contents: list[tuple[Job, list[bytes]]] = []
             for job in jobs:
                 try:
@@ -165,8 +166,6 @@ class MaildirCourier:
                 except MessageNotFound:
                     self._source.doubt(job)
             await self._deposit(contents)
-        finally:
-            self._memory.release(size_bytes)
 
     async def _deposit(self, contents: list[tuple[Job, list[bytes]]]) -> None:
         started = self._loop.time()

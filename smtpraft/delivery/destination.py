@@ -1,20 +1,21 @@
 """The state of one destination: its due jobs, their order, and whether it is up. No I/O.
 
 A message in memory is an `Item`. Its recipients at one destination are a `Job` in that destination's
-`DestinationQueue`. `MessageMemory` limits the bytes of large messages in flight.
+`DestinationQueue`.
 """
 
 from __future__ import annotations
 
-import asyncio
 import enum
 import heapq
+import itertools
 from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from smtpraft.delivery.attempt import Answer, Concern
+from smtpraft.delivery.fairness import NOTIFICATIONS, Shares, sender_of
 from smtpraft.delivery.judge.blame import Evidence
 from smtpraft.delivery.pace import Pace
 from smtpraft.delivery.routes import Destination
@@ -30,7 +31,7 @@ LIMIT_RESTORE_S: Final = 60.0  # how long we keep to the number of connections t
 BOUNCE_EVERY: Final = 10  # while other mail waits, one job in this many is a bounce
 AWAITING_TRIAL_MAX: Final = 32  # jobs per destination
 SMALL_BYTES: Final = 256 * 1024
-ALL_BYTES_MAX: Final = 64 * 1024 * 1024  # large messages in flight, for all destinations together
+SENDERS_NAMED: Final = 4  # a destination waits for its turn as each of this many senders
 
 
 class FailureEffect(enum.Enum):
@@ -72,11 +73,11 @@ class DestinationQueue:
         jitter: Callable[[], float],
         probe_s_min: Callable[[], float] = lambda: PROBE_S_MIN,
         servers: ServerSet | None = None,
-        budget: ByteBudget | None = None,
+        couriers: Shares | None = None,
     ) -> None:
         """The back-off between probes doubles from `probe_s_min()` up to `probe_s` seconds.
 
-        `servers` defaults to those that the route names. `budget` is shared with other destinations.
+        `servers` defaults to those that the route names. `couriers` counts those of all destinations.
         """
         self.destination = destination
         self.transport_name: str = destination.transport.value
@@ -84,8 +85,9 @@ class DestinationQueue:
         """True if the route changes the sender and the author of every message."""
         self.servers: ServerSet = servers or servers_of(destination)
         """The servers to connect to, for SMTP and LMTP."""
-        self.memory = MessageMemory(budget or ByteBudget(ALL_BYTES_MAX))
-        """The memory budget for this destination's messages."""
+        self.route = "route mx:" if destination.mx else f"route {destination}"
+        """Its route's name in a `Flow`. All domains are one route."""
+        self.all_couriers = couriers or Shares(1)
         self.ready = Ready()
         self.loaded = 0
         """The number of jobs in memory."""
@@ -106,8 +108,12 @@ class DestinationQueue:
         self.outage: Outage | None = None
         self.suspended = False
         """True if an operator has suspended the destination, so that no attempt begins."""
-        self.blocked = False
-        """True while the destination waits for a free connection at its `Site`."""
+        self.blocked: Callable[[], None] | None = None
+        """Set while the destination waits for a free connection at its `Site`. Call it when new senders have come."""
+        self.has_reserved_slot = False
+        """True if its site keeps a connection free for it. It then goes before its senders' other destinations."""
+        self.closes_idle = False
+        """True if its idle connections are to close, because other destinations need their couriers."""
         self.messages_per_connection = 0
         """Overrides `delivery.messages_per_connection`, unless it is 0."""
         self.pace: Pace | None = None
@@ -164,6 +170,11 @@ class DestinationQueue:
         self._turn_at = None
         if self.pace is not None and self.pace.next_at <= now:
             self.pace.began(now)
+
+    def wake_idle(self) -> None:
+        """Wake all idle couriers, so that each decides anew whether to keep its connection."""
+        while self.idle:
+            self.idle.pop()()
 
     def connected(self) -> None:
         """Count a session that was opened."""
@@ -230,8 +241,8 @@ class Ready:
         shop     2 ──▶ 3 ──▶ 6 … 40,000        taken: 1 2 4 3 5 6 …
         bounces  7                             last, except for one job in ten
 
-    So a newsletter does not delay a password reset. The sender is the authenticated user, or else the client's address.
-    Each sender's messages keep their order. Adding and taking a job cost the same for any number of senders.
+    So a newsletter does not delay a password reset. Each sender's messages keep their order.
+    Adding and taking a job cost the same for any number of senders.
 
     The queue may hold stale jobs, which `Schedule.take` skips.
     """
@@ -251,22 +262,26 @@ class Ready:
     def __len__(self) -> int:
         return self._count
 
-    def has(self, info: MessageInfo) -> bool:
-        """True if a message from the same sender is due here."""
-        return (info.auth or info.client_host) in self._senders
+    def count(self, sender: str) -> int:
+        """Return how many jobs of `sender` are due here."""
+        return len(self._bounces if sender == NOTIFICATIONS else self._senders.get(sender, ()))
+
+    def senders(self) -> list[str]:
+        """Return some senders that have jobs due here: those that have come last. One at least, unless it is empty."""
+        senders = list(itertools.islice(reversed(self._senders), SENDERS_NAMED))
+        if self._bounces:
+            senders.append(NOTIFICATIONS)
+        if self._resumed:
+            senders.append(sender_of(self._resumed[-1].item.info))
+        return senders
 
     def append(self, job: Job) -> None:
         """Put a job behind those of its sender."""
         self._count += 1
-        if job.is_fast:
-            sender = job.client
-        else:
-            info = job.item.info
-            if info.is_bounce:
-                self._bounces.append(job)
-                return
-            sender = info.auth or info.client_host
-        if (jobs := self._senders.get(sender)) is None:
+        sender = job.client if job.is_fast else sender_of(job.item.info)
+        if sender == NOTIFICATIONS:
+            self._bounces.append(job)
+        elif (jobs := self._senders.get(sender)) is None:
             self._senders[sender] = deque((job,))
         else:
             jobs.append(job)
@@ -279,11 +294,10 @@ class Ready:
     def appendleft(self, job: Job) -> None:
         """Put a job before all others."""
         self._count += 1
-        info = job.item.info
-        if info.is_bounce:
+        sender = sender_of(job.item.info)
+        if sender == NOTIFICATIONS:
             self._bounces.appendleft(job)
             return
-        sender = info.auth or info.client_host
         jobs = self._senders.pop(sender, None)
         if jobs is None:
             jobs = deque()
@@ -360,17 +374,20 @@ class JobState(enum.Enum):
     GONE = enum.auto()
 
 
-_IDLE: Final = JobState.IDLE  # in compiled code a C variable; a look-up in the enum is slow
+_IDLE: Final = JobState.IDLE  # a look-up in the enum is slow
 
 
 class Item:
     """A message in memory."""
 
-    __slots__ = ("gone", "info", "jobs", "passed_trial", "routing", "unsure", "workers_lost")
+    __slots__ = ("flow", "gone", "info", "jobs", "passed_trial", "routing", "unsure", "weight", "workers_lost")
 
     def __init__(self, info: MessageInfo, routing: int = 0) -> None:
         self.info = info
         self.jobs: dict[DestinationQueue, Job] = {}
+        self.flow: tuple[str, ...] = ()
+        self.weight = 0
+        """What it adds to `Schedule.loaded`, in the share of `flow`."""
         self.routing = routing
         """The number of the routing table by which the recipients are grouped into `jobs`."""
         self.gone = False
@@ -491,74 +508,3 @@ class Job:
             return None if recipient.state.final else recipient.next_attempt_ms
         times_ms = [recipients[o].next_attempt_ms for o in self.ordinals if not recipients[o].state.final]
         return min(times_ms, default=None)
-
-
-class ByteBudget:
-    """A FIFO semaphore for `limit` bytes. A larger request is granted when nothing else is held."""
-
-    def __init__(self, limit: int) -> None:
-        self._limit = limit
-        self._waiters: deque[tuple[int, asyncio.Future[None]]] = deque()
-        self.used = 0
-
-    async def acquire(self, size_bytes: int) -> None:
-        """Wait until `size_bytes` are free and reserve them. Free them with `release`."""
-        if not self._waiters and self._fits(size_bytes):
-            self.used += size_bytes
-            return
-        granted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        entry = (size_bytes, granted)
-        self._waiters.append(entry)
-        try:
-            await granted
-        except asyncio.CancelledError:
-            if entry in self._waiters:
-                self._waiters.remove(entry)
-                self._grant()
-            else:
-                self.release(size_bytes)
-            raise
-
-    def release(self, size_bytes: int) -> None:
-        """Free bytes that `acquire` reserved."""
-        self.used -= size_bytes
-        self._grant()
-
-    def _grant(self) -> None:
-        while self._waiters and self._fits(self._waiters[0][0]):
-            size_bytes, granted = self._waiters.popleft()
-            if not granted.cancelled():
-                self.used += size_bytes
-                granted.set_result(None)
-
-    def _fits(self, size_bytes: int) -> bool:
-        return self.used == 0 or self.used + size_bytes <= self._limit
-
-
-class MessageMemory:
-    """One destination's share of the memory for messages in flight.
-
-    Small messages never wait: the number of couriers bounds them. Large ones share a budget, of which one destination
-    gets at most half, so that a destination that hangs during large messages cannot block the others.
-    """
-
-    def __init__(self, shared: ByteBudget) -> None:
-        self._shared = shared
-        self._own = ByteBudget(ALL_BYTES_MAX // 2)
-
-    async def acquire(self, size_bytes: int) -> None:
-        """Wait until `size_bytes` of messages may be read into memory. Free them with `release`."""
-        if size_bytes <= SMALL_BYTES:
-            return
-        await self._own.acquire(size_bytes)
-        try:
-            await self._shared.acquire(size_bytes)
-        except BaseException:
-            self._own.release(size_bytes)
-            raise
-
-    def release(self, size_bytes: int) -> None:
-        """Free bytes that `acquire` reserved."""
-        if size_bytes > SMALL_BYTES:
-            self._shared.release(size_bytes)
-            self._own.release(size_bytes)

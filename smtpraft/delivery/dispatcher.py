@@ -2,18 +2,24 @@
 
 No attempt begins without the node lease, contact with a majority, and room for one more uncommitted result; nor
 while a result is overdue (`Outbox`).
+
+A thousand destinations may become due at once. Each connection takes up to a millisecond of the event loop, so starts
+are spread out to leave time for heartbeats and SMTP sessions. Starts and couriers are shared by the rule of `fairness`.
 """
 
 from __future__ import annotations
 
 import asyncio
+import itertools
 import logging
 from collections.abc import Callable, Collection
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from typing import Final
 
 from smtpraft.delivery.couriers import MAILDIR_THREADS, DiscardCourier, MaildirCourier, UnroutedCourier, WorkSource
 from smtpraft.delivery.destination import AWAITING_TRIAL_MAX, DestinationQueue
+from smtpraft.delivery.fairness import Flow, Turns
 from smtpraft.delivery.interfaces import LeaseHolder
 from smtpraft.delivery.maildir import MaildirWriter
 from smtpraft.delivery.outcomes import UNREPORTED_MAX
@@ -31,7 +37,8 @@ LEASE_MARGIN_S: Final = 0.1  # no attempt begins this close to the end of the le
 LEASE_POLL_S: Final = 0.05
 COURIERS_MAX: Final = 4000
 """Concurrent couriers for all destinations. An unresponsive destination ties one up, with a connection, for minutes."""
-RESERVED_SHARE: Final = 4  # 1/4 of the couriers is reserved for destinations that have an open session
+CLOSED_AT_ONCE: Final = 80
+CLOSE_IDLE_S: Final = 0.1  # while destinations lack couriers, idle connections to domains are closed this often
 BEGUN_AT_ONCE: Final = 8  # couriers started per `BEGIN_PAUSE_S`
 BEGIN_PAUSE_S: Final = 0.01
 HUNG_S: Final = 5.0  # how long a silent server may keep mail from its new route
@@ -51,13 +58,19 @@ class Dispatcher:
         self._tasks = tasks
         self._maildir = MaildirWriter(node.node_id)
         self._threads: ThreadPoolExecutor | None = None
-        self._crowded_out: dict[DestinationQueue, None] = {}
+        self._waiting: Turns[DestinationQueue] = Turns()
+        self._crowded_out: Turns[DestinationQueue] = Turns()
+        """Those that have had their turn, and found their share of the couriers used up."""
+        self._has_freed = False  # a courier has ended since `_crowded_out` was last looked at
+        self._starts_left = BEGUN_AT_ONCE
+        self._starts_until = 0.0
+        self._start_timer: asyncio.TimerHandle | None = None
+        self._idle_timer: asyncio.TimerHandle | None = None
         self._paced: dict[DestinationQueue, asyncio.TimerHandle] = {}
         self._lease_timer: asyncio.TimerHandle | None = None
         self._growth = ConnectionGrowth(self.kick)
         self._sessions: dict[SmtpCourier, DestinationQueue] = {}
         self.couriers: set[asyncio.Task[None]] = set()
-        self.turns = Turns(self._begin)
         self.gate: Callable[[], bool] | None = None
         """See `Delivery.use_gate`."""
 
@@ -68,11 +81,12 @@ class Dispatcher:
 
     def stop(self) -> None:
         """Cancel the timers that would start couriers."""
-        for timer in (self._lease_timer, *self._paced.values()):
+        for timer in (self._lease_timer, self._start_timer, self._idle_timer, *self._paced.values()):
             if timer is not None:
                 timer.cancel()
         self._growth.close()
-        self.turns.close()
+        self._waiting.clear()
+        self._crowded_out.clear()
 
     def hang_up(self) -> None:
         """Drop all connections to servers; see `SmtpCourier.hang_up`."""
@@ -110,10 +124,33 @@ class Dispatcher:
     def kick(self, queue: DestinationQueue) -> None:
         """Start or wake couriers for `queue` when its turn comes, if it has jobs due."""
         if queue.ready and not self._source.draining and not queue.suspended:
-            self.turns.ask(queue)
+            self.ask(queue)
+
+    def ask(self, queue: DestinationQueue) -> None:
+        """Let `queue` wait for its turn, which may be now."""
+        for sender in queue.ready.senders():
+            self._waiting.add((sender, queue.route), queue, first=queue.has_reserved_slot)
+        self.go_on()
+
+    def go_on(self) -> None:
+        """Give the waiting destinations their turns. Call it whenever attempts may have become possible again."""
+        while self._start_timer is None and (self._waiting or self._has_freed) and self.may_begin_any():
+            now = self._loop.time()
+            if now >= self._starts_until:
+                self._starts_left, self._starts_until = BEGUN_AT_ONCE, now + BEGIN_PAUSE_S
+            if self._starts_left <= 0:
+                self._start_timer = self._loop.call_at(self._starts_until, self._on_start_timer)
+                return
+            if self._has_freed:
+                turn = self._crowded_out.pop(lambda flow, queue: queue.all_couriers.room(flow))
+                self._has_freed = turn is not None
+                if turn is not None:
+                    self._begin(turn[1], turn[0], now)
+            if (turn := self._waiting.pop()) is not None:
+                self._begin(turn[1], turn[0], now)
 
     def may_begin_any(self) -> bool:
-        """True if an attempt may begin now. If not, the destinations in `turns` are woken when that changes."""
+        """True if an attempt may begin now. If not, `go_on` is called when that changes."""
         if self.room_for_results() <= 0 or (self.gate is not None and not self.gate()):
             return False
         if not (self._node.lease_valid(LEASE_MARGIN_S) and self._node.in_contact()) or self._outbox.is_overdue():
@@ -142,43 +179,55 @@ class Dispatcher:
             timer.cancel()
             self.kick(queue)
 
-    def _begin(self, queue: DestinationQueue) -> int | None:
-        """Start or wake the couriers that `queue` needs. Return how many started, or None if no attempt may begin."""
-        now = self._loop.time()
+    def _begin(self, queue: DestinationQueue, flow: Flow, now: float) -> None:
+        """Start or wake the couriers that `queue` needs. It is the turn of `flow`."""
         due = len(queue.ready)
-        if (
-            self._source.draining
-            or queue.suspended
-            or not due
-            or (queue.outage is not None and now < queue.outage.retry_at)
-        ):
-            return 0
-        if not self.may_begin_any():
-            return None
+        if self._source.draining or queue.suspended or not due or queue.is_down(now):
+            return
         if queue.awaiting_trial >= AWAITING_TRIAL_MAX or self.is_too_early(queue, now):
-            return 0
+            return
+        queue.closes_idle = False
         while due and queue.idle:
             queue.idle.pop()()  # wake the most recently used one, so that the others can time out
             due -= 1
+        if due and queue.blocked is not None:
+            queue.blocked()
         if due:
             due = self._growth.couriers_wanted(queue, due)
-        begun = 0
         while due and queue.slots < queue.slots_allowed(now):
-            if not self._has_courier(queue):
-                self._crowded_out[queue] = None
-                break
-            queue.slots += 1
+            flows = [flow, *[(sender, queue.route) for sender in queue.ready.senders()]]
+            payer = next(filter(queue.all_couriers.room, flows), None)
+            if payer is None:
+                self._crowd_out(queue, flows)
+                return
+            self._start_courier(queue, payer)
             due -= 1
-            begun += 1
-            task = self._tasks.start(self._run_courier(queue), f"delivery {queue.destination}")
-            self.couriers.add(task)
-            task.add_done_callback(self._on_courier_done)
-        return begun
 
-    def _has_courier(self, queue: DestinationQueue) -> bool:
-        """True if `queue` may start another courier. Without an open session it cannot use the reserved share."""
-        limit = COURIERS_MAX if queue.connections else COURIERS_MAX - COURIERS_MAX // RESERVED_SHARE
-        return len(self.couriers) < limit
+    def _start_courier(self, queue: DestinationQueue, flow: Flow) -> None:
+        """The courier counts in the share of `flow` until it ends, whoever's mail it then carries."""
+        queue.slots += 1
+        queue.has_reserved_slot = False
+        queue.all_couriers.add(flow, 1)
+        self._starts_left -= 1
+        task = self._tasks.start(self._run_courier(queue), f"delivery {queue.destination}")
+        self.couriers.add(task)
+        task.add_done_callback(partial(self._on_courier_done, queue, flow))
+
+    def _crowd_out(self, queue: DestinationQueue, flows: list[Flow]) -> None:
+        for flow in flows:
+            self._crowded_out.add(flow, queue, first=queue.has_reserved_slot)
+        if self._idle_timer is None:
+            self._idle_timer = self._loop.call_later(CLOSE_IDLE_S, self._close_idle)
+
+    def _close_idle(self) -> None:
+        self._idle_timer = None
+        if not self._crowded_out:
+            return
+        self._idle_timer = self._loop.call_later(CLOSE_IDLE_S, self._close_idle)
+        idle = (queue for queue in self._sessions.values() if queue.idle and queue.destination.mx and not queue.ready)
+        for queue in itertools.islice(idle, min(len(self._crowded_out), CLOSED_AT_ONCE)):
+            queue.closes_idle = True
+            queue.idle.pop()()
 
     async def _run_courier(self, queue: DestinationQueue) -> None:
         transport = queue.destination.transport
@@ -203,12 +252,12 @@ class Dispatcher:
             queue.slots -= 1
         self.kick(queue)  # a job may have become due while this courier was exiting
 
-    def _on_courier_done(self, task: asyncio.Task[None]) -> None:
+    def _on_courier_done(self, queue: DestinationQueue, flow: Flow, task: asyncio.Task[None]) -> None:
         self.couriers.discard(task)
+        queue.all_couriers.add(flow, -1)
         if self._crowded_out:
-            queue = next(iter(self._crowded_out))
-            del self._crowded_out[queue]
-            self.kick(queue)
+            self._has_freed = True
+            self.go_on()
 
     def _on_paced(self, queue: DestinationQueue) -> None:
         del self._paced[queue]
@@ -216,58 +265,8 @@ class Dispatcher:
 
     def _on_lease_timer(self) -> None:
         self._lease_timer = None
-        self.turns.go_on()
-
-
-class Turns:
-    """Lets destinations start their couriers in FIFO order, a few at a time.
-
-    A thousand destinations may become due at once, after a pause or because they failed together. Each connection takes
-    up to a millisecond of the event loop, so starts are spread out to leave time for heartbeats and SMTP sessions.
-    """
-
-    def __init__(self, begin: Callable[[DestinationQueue], int | None]) -> None:
-        """`begin` starts a destination's couriers and returns their number, or None if no attempt may begin now."""
-        self._begin = begin
-        self._waiting: dict[DestinationQueue, None] = {}
-        self._timer: asyncio.TimerHandle | None = None
-        self._left = BEGUN_AT_ONCE
-        self._left_until = 0.0
-
-    def __len__(self) -> int:
-        return len(self._waiting)
-
-    def ask(self, queue: DestinationQueue) -> None:
-        """Add `queue` to the waiting destinations, and start it at once if possible."""
-        if queue not in self._waiting:
-            self._waiting[queue] = None
         self.go_on()
 
-    def go_on(self) -> None:
-        """Start waiting destinations. Call it whenever attempts may have become possible again."""
-        if self._timer is not None or not self._waiting:
-            return
-        loop = asyncio.get_running_loop()
-        now = loop.time()
-        if now >= self._left_until:
-            self._left, self._left_until = BEGUN_AT_ONCE, now + BEGIN_PAUSE_S
-        while self._waiting:
-            if self._left <= 0:
-                self._timer = loop.call_at(self._left_until, self._on_timer)
-                return
-            queue = next(iter(self._waiting))
-            begun = self._begin(queue)
-            if begun is None:
-                return
-            del self._waiting[queue]
-            self._left -= begun
-
-    def close(self) -> None:
-        """Cancel the timer and drop all waiting destinations."""
-        if self._timer is not None:
-            self._timer.cancel()
-        self._waiting.clear()
-
-    def _on_timer(self) -> None:
-        self._timer = None
+    def _on_start_timer(self) -> None:
+        self._start_timer = None
         self.go_on()

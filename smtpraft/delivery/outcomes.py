@@ -690,7 +690,7 @@ class Outbox:
 
 
 class _Progress:
-    """Counts down the uncommitted results of one report. A closure in a compiled coroutine would be a cycle."""
+    """Counts down the uncommitted results of one report."""
 
     def __init__(self, overdue_at: float, on_commit: Callable[[_Progress, int], None]) -> None:
         self.overdue_at = overdue_at

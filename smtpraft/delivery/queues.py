@@ -15,7 +15,9 @@ from typing import Final
 from smtpraft.config import DeliverySettings
 from smtpraft.delivery.addresses import canonical_domain
 from smtpraft.delivery.couriers import MAILDIR_THREADS
-from smtpraft.delivery.destination import ALL_BYTES_MAX, PROBE_S_MIN, ByteBudget, DestinationQueue
+from smtpraft.delivery.destination import PROBE_S_MIN, DestinationQueue
+from smtpraft.delivery.dispatcher import COURIERS_MAX
+from smtpraft.delivery.fairness import Shares
 from smtpraft.delivery.interfaces import RecordStore
 from smtpraft.delivery.internet.sites import CONNECTIONS_INITIAL, CONNECTIONS_MAX, Sites
 from smtpraft.delivery.pace import Limits, Pace
@@ -73,7 +75,7 @@ class DestinationQueues:
         """`down_count` returns how many destinations wait for a probe. See `Delivery` for the other arguments."""
         self.routes = routes
         self.records = records
-        self.budget = ByteBudget(ALL_BYTES_MAX)
+        self._couriers = Shares(COURIERS_MAX)
         self._settings = settings
         self._rng = rng
         self._cluster_id = cluster_id
@@ -163,7 +165,7 @@ class DestinationQueues:
             jitter=lambda: 1 + 0.2 * self._rng.uniform(-1, 1),
             probe_s_min=lambda: max(PROBE_S if destination.mx else PROBE_S_MIN, self._down_count() / PROBES_PER_S),
             servers=self.servers(destination),
-            budget=self.budget,
+            couriers=self._couriers,
         )
         if destination.mx:
             queue.messages_per_connection = messages_per_connection(self._settings)

@@ -14,6 +14,10 @@ jobs of one message are expanded together.
 
 Invariant: no attempt begins for a message in `leaving`.
 
+Beyond `loaded_max` recipients, messages are evicted. But one that has a running attempt must stay, and a mailing may
+fill the memory with those. So `loaded_max` is one flow's third of the real limit, and other flows still get their
+shares (`fairness`).
+
 Only `_level_out`, which runs once in hundreds of messages, takes longer with more destinations.
 """
 
@@ -27,8 +31,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from smtpraft.delivery.backlog import NOTED_MAX, Backlog, ById, ByNumber, ByTime, Search
-from smtpraft.delivery.destination import DestinationQueue, Item, Job, JobState
+from smtpraft.delivery.backlog import NOTED_MAX, OTHERS, Backlog, ById, ByNumber, ByTime, Line, Search
+from smtpraft.delivery.destination import SENDERS_NAMED, DestinationQueue, Item, Job, JobState
+from smtpraft.delivery.fairness import Flow, Shares, Turns, sender_of
 from smtpraft.delivery.routes import NO_ROUTE, Destination, RouteKind, Routes
 from smtpraft.spool.types import (
     TIME_MAX_MS,
@@ -40,6 +45,7 @@ from smtpraft.spool.types import (
     Outcome,
     Recipient,
     Reportable,
+    id_of_number,
     number_of,
 )
 from smtpraft.types import NodeId
@@ -47,6 +53,8 @@ from smtpraft.types import NodeId
 NOT_FOUND_RETRY_MS: Final = 10_000
 ATTEMPT_RECIPIENTS_MAX: Final = 500  # per attempt: its results and its notification must fit into one log entry
 FAST_RECIPIENTS: Final = 20  # a message with more gets ordinary jobs
+FINAL_PER_OPEN: Final = 8  # this many finished recipients weigh as much as an open one, which may have a job
+NOTED_AT_MAX: Final = 8  # destinations that note one message; the first that wants it loads it for all
 WAITING_STALE_MAX: Final = 1000
 KEPT_SHARE: Final = 8  # an eviction keeps at least the earliest 1/8 of the waiting jobs
 LEVEL_SHARE: Final = 64  # levelling frees 1/64 of the capacity at once, which takes some milliseconds
@@ -63,7 +71,7 @@ DUE_AHEAD_MS: Final = 15_000
 IN_PROGRESS: Final = (JobState.BUSY, JobState.REPORTED, JobState.COUNTED, JobState.VOID)
 AWAITING_APPLY: Final = (JobState.REPORTED, JobState.COUNTED)
 
-# In compiled code these are C variables; a look-up in the enum is slow.
+# A look-up in the enum is slow.
 _IDLE: Final = JobState.IDLE
 _WAITING: Final = JobState.WAITING
 _READY: Final = JobState.READY
@@ -108,15 +116,15 @@ class Schedule:
         self._order = itertools.count()
         self._touched: set[MessageId] | None = None
         self._growth = 0  # of `loaded`, by the current search
+        self._has_cut = False  # since the current refill began
         self._overtaken = False
-        self._needs_refill: dict[DestinationQueue, None] = {}
+        self._needs_refill: Turns[Line] = Turns()
+        self._shares = Shares(3 * loaded_max)
         self._level_ms = self._refill_ms = self._time_ms = self._look_ms = 0  # the earliest time for each step
         self._time_is_next = False
         self.backlog = Backlog()
         """The owned messages that are not in memory."""
         self.queues: dict[Destination, DestinationQueue] = {}
-        self.loaded = 0
-        """The number of recipients in memory."""
         self.ended: dict[MessageId, int] = {}  # epochs of messages discarded at commit, until the report is answered
         self.deferring: set[DestinationQueue] = set()  # destinations whose jobs are being deferred; set by the caller
         self.leaving: set[MessageId] = set()  # messages whose move may commit: see `end_leaving`; set by the caller
@@ -124,6 +132,11 @@ class Schedule:
 
     def __len__(self) -> int:
         return len(self._items) + len(self._fast)
+
+    @property
+    def loaded(self) -> int:
+        """The number of recipients in memory. Finished ones count less: see `FINAL_PER_OPEN`."""
+        return self._shares.used
 
     # --- Changes of the replicated queue
 
@@ -173,6 +186,8 @@ class Schedule:
         if _is_older(info, before):
             return
         item.info = info
+        if len(info.recipients) > 1:
+            self._weigh(item, _weight(info, info.open_recipients))
         if info.epoch != before.epoch:
             self._revoke(info.id)
         if info.released_ms != before.released_ms:
@@ -191,32 +206,52 @@ class Schedule:
         if not recipients:
             return
         due_ms = recipients[0].next_attempt_ms if len(recipients) == 1 else info.next_attempt_ms
+        weight = _weight(info, recipients)
         if due_ms > now_ms:
-            if self._waits_elsewhere(info, due_ms):
+            if self._waits_elsewhere(info, weight, due_ms):
                 return
-        elif (self.loaded + len(info.recipients)) * 2 > self._loaded_max and self._overflows(info, now_ms, noted):
+        elif (self.loaded + weight) * 2 > self._loaded_max and self._overflows(info, weight, now_ms, noted):
             return
         item = self._items[info.id] = Item(info, self._routing)
-        self.loaded += len(info.recipients)
+        queue = self._queue_of(info, recipients[0])
+        item.flow = (sender_of(info), queue.route)
+        self._weigh(item, weight)
         if len(recipients) > 1:
             self._arrange(item, now_ms)
             return
-        queue = self._queue_of(info, recipients[0])  # nearly all messages
-        job = item.jobs[queue] = Job(item, queue, (recipients[0].ordinal,))
+        job = item.jobs[queue] = Job(item, queue, (recipients[0].ordinal,))  # nearly all messages
         queue.loaded += 1
         self._place(job, due_ms, now_ms)
 
-    def _overflows(self, info: MessageInfo, now_ms: int, noted: bool) -> bool:
+    def _weigh(self, item: Item, weight: int) -> None:
+        self._shares.add(item.flow, weight - item.weight)
+        item.weight = weight
+
+    def _overflows(self, info: MessageInfo, weight: int, now_ms: int, noted: bool) -> bool:
         """Note a due message in the backlog, and return True, if it must wait there. Memory is half full."""
-        queues = {self._queue_of(info, recipient): None for recipient in info.open_recipients}
+        sender, queues = sender_of(info), self._first_queues(info, now_ms)
         # Keep it behind its sender's older messages, which may be in the backlog.
-        behind = not noted and all(queue.ready.has(info) and self.backlog.count(queue) for queue in queues)
-        if not behind and not self._is_crowded(info, queues, now_ms):
+        behind = not noted and all(
+            queue.ready.count(sender) and sender in self.backlog.lines(queue) for queue in queues
+        )
+        if not behind and not self._is_crowded(sender, weight, queues, now_ms):
             return False
-        self.backlog.note(number_of(info.id), info.next_attempt_ms, queues, now_ms)
+        self._note(info, weight, queues, now_ms)
+        return True
+
+    def _first_queues(self, info: MessageInfo, now_ms: int) -> list[DestinationQueue]:
+        """Return up to `NOTED_AT_MAX` destinations of a message, those of due recipients first."""
+        queues: dict[DestinationQueue, None] = {}
+        for recipient in sorted(info.open_recipients, key=lambda each: each.next_attempt_ms > now_ms):
+            queues[self._queue_of(info, recipient)] = None
+            if len(queues) == NOTED_AT_MAX:
+                break
+        return list(queues)
+
+    def _note(self, info: MessageInfo, weight: int, queues: Sequence[DestinationQueue], now_ms: int) -> None:
+        self.backlog.note(info, weight, queues, now_ms)
         for queue in queues:
             self._request_refill(queue)
-        return True
 
     def _arrange(self, item: Item, now_ms: int) -> None:
         """Update the item's jobs to match its info, except those that are running or being reported."""
@@ -347,7 +382,7 @@ class Schedule:
             jobs.append(job)
             queue.loaded += 1
             self._make_ready(job)
-        self.loaded += len(addresses)
+        self._shares.add((client, jobs[0].queue.route), len(addresses))
         if self._touched is not None:
             self._touched.add(message)
 
@@ -372,13 +407,14 @@ class Schedule:
             if other.state is not _GONE:
                 return
             recipient_count += len(other.ordinals)
-        del self._fast[job.id]
-        self.loaded -= recipient_count
+        first = self._fast.pop(job.id)[0]
+        self._shares.add((first.client, first.queue.route), -recipient_count)
 
     def _expand(self, message: MessageId) -> None:
         """Turn the fast jobs of a message into the ordinary ones that they would be by now."""
         jobs = self._fast.pop(message)
         item = self._items[message] = self._item_for(jobs[0])
+        item.flow, item.weight = (jobs[0].client, jobs[0].queue.route), len(item.info.recipients)
         for job in jobs:
             job.item = item
             if job.state is _GONE:
@@ -704,7 +740,7 @@ class Schedule:
             self._drop_job(job)
         if self._items.get(item.info.id) is item:
             del self._items[item.info.id]
-            self.loaded -= len(item.info.recipients)
+            self._weigh(item, 0)
 
     def _drop_job(self, job: Job) -> None:
         job.state = _GONE
@@ -779,18 +815,37 @@ class Schedule:
         if not self._needs_refill or now_ms < self._refill_ms:
             return None
         self._refill_ms = now_ms + SEARCH_PAUSE_MS  # `end_search` lifts the pause if the search loads something
-        if not self._has_room(max(1, self._loaded_max // 32), now_ms, kept=self._share):
-            return None
-        left = min(SEARCH_MESSAGES, self._loaded_max - self.loaded)
-        asked: dict[DestinationQueue, list[int]] = {}
-        while self._needs_refill and left > 0:
-            queue = next(iter(self._needs_refill))
-            del self._needs_refill[queue]
-            numbers = self.backlog.take(queue, min(self._refill_count(queue), left))
-            if numbers:
-                asked[queue] = numbers
-                left -= len(numbers)
+        self._has_cut = False
+        least = max(1, self._loaded_max // 32)
+        self._has_room(max(least, self._weight_in(next(iter(self._needs_refill)))), now_ms, kept=self._share)
+        asked: dict[Line, list[int]] = {}
+        left, asked_weight = SEARCH_MESSAGES, 0
+
+        def room(flow: Flow) -> int:
+            return max(self._loaded_max - self.loaded, self._shares.room(flow))
+
+        def fits(flow: Flow, line: Line) -> bool:
+            return room(flow) >= max(least, asked_weight + self._weight_in(line))
+
+        while left > 0 and (turn := self._needs_refill.pop(fits)) is not None:
+            flow, line = turn
+            weight = self._weight_in(line)
+            numbers = self.backlog.take(
+                line, min(self._refill_count(line), left, (room(flow) - asked_weight) // weight)
+            )
+            left -= max(1, len(numbers))
+            # Another of its destinations may have loaded a message.
+            if numbers := [number for number in numbers if id_of_number(number) not in self._items]:
+                asked.setdefault(line, []).extend(numbers)
+                asked_weight += weight * len(numbers)
+            elif line not in asked:
+                self._request_line(line)
         return ByNumber(asked) if asked else None
+
+    def _weight_in(self, line: Line) -> int:
+        """Return the room that a refill needs for one message of `line`. Loading a larger one evicts more."""
+        queue, sender = line
+        return min(self.backlog.lines(queue)[sender].weight, EVICT_AT_ONCE, max(1, self._loaded_max // 4))
 
     def _searches(self, now_ms: int) -> list[ByTime | ById]:
         backlog = self.backlog
@@ -836,9 +891,9 @@ class Schedule:
             self._look_ms = now_ms + LOOK_SHARE * max(1, took_ms)
         if not isinstance(search, ByNumber):
             return
-        if self._growth > 0 or not infos:
+        if (self._growth > 0 and not self._has_cut) or not infos:  # or two lists would push each other out for ever
             self._refill_ms = now_ms
-        for queue in search.asked:
+        for queue, _ in search.asked:
             self._request_refill(queue)
 
     def give_up_search(self, search: Search) -> None:
@@ -847,37 +902,45 @@ class Schedule:
         if self._overtaken:
             return
         if isinstance(search, ByNumber):
-            for queue, numbers in search.asked.items():
-                self.backlog.note_first(queue, numbers)
-                self._request_refill(queue)
+            for line, numbers in search.asked.items():
+                self.backlog.note_first(line, numbers)
+                self._request_refill(line[0])
         elif isinstance(search, ByTime):
             self.backlog.lower_horizon(search.after[0], search.after[1] + 1)
         else:
             self.backlog.mark_unseen(search.after, search.due_by_ms)
 
     def _request_refill(self, queue: DestinationQueue) -> None:
-        """Schedule a refill for `queue` if it has noted messages and few in memory."""
-        if queue not in self._needs_refill and self.backlog.count(queue) and self._refill_count(queue):
-            self._needs_refill[queue] = None
+        """Schedule a refill for each sender that has noted messages at `queue`, and few in memory."""
+        for sender in self.backlog.lines(queue):
+            self._request_line((queue, sender))
+
+    def _request_line(self, line: Line) -> None:
+        queue, sender = line
+        if self._refill_count(line) and sender in self.backlog.lines(queue):
+            self._needs_refill.add((sender, queue.route), line)
 
     @property
     def _share(self) -> int:
-        """The quota of a destination that has a backlog. It keeps unresponsive ones from filling memory for minutes."""
-        return max(1, min(REFILL_MESSAGES, self._loaded_max // (2 * self.backlog.destinations + 1)))
+        """The quota of a line of the backlog. It keeps unresponsive destinations from filling memory for minutes."""
+        return max(1, min(REFILL_MESSAGES, self._loaded_max // (2 * self.backlog.line_count + 1)))
 
-    def _refill_count(self, queue: DestinationQueue) -> int:
-        """Return how many messages to load for `queue` now."""
-        if queue.connections or queue in self.deferring:
-            return self._share if 2 * len(queue.ready) < self._share else 0
-        return 0 if queue.ready else min(self._share, UNCONNECTED_READY_MAX)
+    def _refill_count(self, line: Line) -> int:
+        """Return how many messages of `line` to load now."""
+        queue, sender = line
+        ready, share = queue.ready, self._share
+        if not queue.connections and queue not in self.deferring:
+            return 0 if ready else min(share, UNCONNECTED_READY_MAX)
+        due = len(ready) - sum(map(ready.count, self.backlog.lines(queue))) if sender == OTHERS else ready.count(sender)
+        return share if 2 * due < share else 0
 
     # --- Eviction
 
-    def _is_crowded(self, info: MessageInfo, queues: Iterable[DestinationQueue], now_ms: int) -> bool:
+    def _is_crowded(self, sender: str, weight: int, queues: Sequence[DestinationQueue], now_ms: int) -> bool:
         """True if there is no room for a message that is due at `queues`. Called when memory is half full."""
-        if all(not queue.connections and len(queue.ready) >= UNCONNECTED_READY_MAX for queue in queues):
+        if all(_has_enough_to_connect(queue, sender) for queue in queues):
             return True
-        return not self._has_room(len(info.recipients), now_ms)
+        return not self._has_room(weight, now_ms) and self._shares.room((sender, queues[0].route)) < weight
 
     def _has_room(self, needed: int, now_ms: int, kept: int = 0) -> bool:
         """True if `needed` recipients fit, after evictions.
@@ -900,9 +963,9 @@ class Schedule:
             return not len(self)
         return True
 
-    def _waits_elsewhere(self, info: MessageInfo, due_ms: int) -> bool:
+    def _waits_elsewhere(self, info: MessageInfo, weight: int, due_ms: int) -> bool:
         """True if a message that is due later is left to a search by time. A quarter of memory is kept for due ones."""
-        roomy = (self.loaded + len(info.recipients)) * 4 <= self._loaded_max * 3
+        roomy = (self.loaded + weight) * 4 <= self._loaded_max * 3
         if roomy and self.backlog.horizon is None:
             return False
         number = number_of(info.id)
@@ -924,7 +987,7 @@ class Schedule:
                 if due_ms > now_ms:
                     self.backlog.lower_horizon(due_ms, number)
                 else:  # delayed only in memory (`NOT_FOUND_RETRY_MS`), so a search by time would miss it
-                    self.backlog.note(number, due_ms, job.item.jobs, now_ms)
+                    self._note(info, job.item.weight, self._first_queues(info, now_ms), now_ms)
                 self._drop(job.item)
         self._waiting = [entry for entry in entries if _waits(entry)]  # a sorted list is a heap
 
@@ -936,7 +999,8 @@ class Schedule:
         giving = (q for q in self.queues.values() if not (kept and (q.connections or q in self.deferring)))
         queues = sorted(giving, key=lambda queue: len(queue.ready), reverse=True)
         to_free = max(needed, self._loaded_max // LEVEL_SHARE)
-        level, above = kept, 0
+        level = kept = max(1, kept)  # a destination's only job may be all the mail of its sender
+        above = 0
         for place, queue in enumerate(queues, start=1):
             above += len(queue.ready)
             following = len(queues[place].ready) if place < len(queues) else 0
@@ -950,7 +1014,8 @@ class Schedule:
             self._cut(queue, level, now_ms)
 
     def _cut(self, queue: DestinationQueue, level: int, now_ms: int) -> None:
-        numbers: list[int] = []
+        evicted: dict[str, list[int]] = {}
+        weight = 1
         kept: list[Job] = []
         for job in queue.ready.newest(len(queue.ready) - level):
             if job.state is not _READY:
@@ -959,12 +1024,27 @@ class Schedule:
             if any(other.state in IN_PROGRESS for other in item.jobs.values()):
                 kept.append(job)
                 continue
-            numbers.append(number := number_of(item.info.id))
-            others = [other for other in item.jobs if other is not queue]
-            self.backlog.note(number, item.info.next_attempt_ms, others, now_ms)
+            evicted.setdefault(sender_of(item.info), []).append(number_of(item.info.id))
+            weight = max(weight, item.weight)
+            if len(item.jobs) > 1:
+                others = [other for other in self._first_queues(item.info, now_ms) if other is not queue]
+                self.backlog.note(item.info, item.weight, others, now_ms)  # where it is due, `take` asks for it
             self._drop(item)
+            self._has_cut = True
         queue.ready.extend(reversed(kept))
-        self.backlog.note_first(queue, sorted(numbers))
+        for sender, numbers in evicted.items():
+            self.backlog.note_first((queue, sender), sorted(numbers), weight)
+
+
+def _weight(info: MessageInfo, open_recipients: Sequence[Recipient]) -> int:
+    return len(open_recipients) + (len(info.recipients) - len(open_recipients)) // FINAL_PER_OPEN
+
+
+def _has_enough_to_connect(queue: DestinationQueue, sender: str) -> bool:
+    """True if a destination without a session needs no more due jobs. It may be waiting for the turn of its senders."""
+    if queue.connections or len(queue.ready) < UNCONNECTED_READY_MAX:
+        return False
+    return queue.ready.count(sender) > 0 or len(queue.ready.senders()) >= SENDERS_NAMED
 
 
 def _is_as_committed(info: MessageInfo, job: Job) -> bool:

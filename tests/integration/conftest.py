@@ -43,6 +43,7 @@ class _AwaitedThreads(HandshakeThreads):
 _ALSO_WITH_A_WORKER = {
     "test_blame",
     "test_failover",
+    "test_fairness",
     "test_forwarded",
     "test_outages",
     "test_ownership",

@@ -8,7 +8,7 @@ A mail store gets long lines and UTF-8 headers unchanged unless it refuses them 
 without saying so, and the sender's signature then stays valid. Mailman refuses long lines.
 
 Nearly all mail needs no change, which a few searches show (`suits_all`). Delivery converts other mail in the
-sandbox, once for all transactions of an attempt. A conversion breaks DKIM signatures, so ours are then made again.
+sandbox, once for all attempts that are running. A conversion breaks DKIM signatures, so ours are then made again.
 
 A converted message is signed again only if the original had a valid signature from one of the node's current keys. When
 signed mail goes to a server without SMTPUTF8, a non-ASCII local part in `From:` is MIME-encoded, and the domain stays.
@@ -17,6 +17,7 @@ signed mail goes to a server without SMTPUTF8, a non-ASCII local part in `From:`
 from __future__ import annotations
 
 import asyncio
+import copy
 from collections.abc import Awaitable, Callable, Sequence
 from functools import lru_cache
 from typing import Final, NamedTuple
@@ -24,7 +25,7 @@ from typing import Final, NamedTuple
 from smtpraft.delivery.content import header, mime
 from smtpraft.protocols.mail import mending
 from smtpraft.protocols.mail.body import survey
-from smtpraft.runtime.sandbox import InProcess, Sandbox
+from smtpraft.runtime.sandbox import InProcess, Sandbox, StepFailed, StepKilled
 
 EXAMINED_ON_LOOP_BYTES_MAX: Final = 2 * 1024 * 1024  # takes 2 ms
 
@@ -67,6 +68,8 @@ class MailText:
     """One outgoing message and its converted forms. `blocks` is the message without `Bcc:` and similar fields."""
 
     __slots__ = (
+        "_converting",
+        "_failures",
         "_forms",
         "_sandbox",
         "_sign_again",
@@ -94,8 +97,14 @@ class MailText:
         self.blocks = content if self._suits_all else mending.mended(content)
         self._unconverted = Form(content, len(content[0]), False, False) if self._suits_all else None
         self._forms: dict[mime.ContentLimits, Form] = {}
+        self._failures: dict[mime.ContentLimits, tuple[str, str]] = {}
+        self._converting = asyncio.Lock()
         self.taken_unchanged: bool | None = None
         """Whether a mail store has taken or refused the form that `offers_unchanged` is about; None until it has."""
+
+    def shared(self) -> MailText:
+        """Return a `MailText` for another attempt. The two have all in common but `taken_unchanged`."""
+        return copy.copy(self)
 
     def offers_unchanged(self, eight_bit: bool, smtputf8: bool) -> bool:
         """True if a mail store should get the unconverted form, although an SMTP server with its extensions may not."""
@@ -120,6 +129,17 @@ class MailText:
         limits = self._limits(eight_bit, smtputf8)
         if limits is None:
             return self.unconverted
+        async with self._converting:
+            if limits in self._failures:
+                raise StepFailed(*self._failures[limits])
+            try:
+                return self._forms.get(limits) or await self._convert(limits)
+            except StepFailed as error:
+                if not isinstance(error, StepKilled):
+                    self._failures[limits] = str(error), error.details
+                raise
+
+    async def _convert(self, limits: mime.ContentLimits) -> Form:
         blocks: Sequence[bytes] = await self._sandbox.run(conversion, limits, self.blocks)
         if self._sign_again is not None:
             blocks = await self._sign_again(self.blocks, blocks)

@@ -9,8 +9,8 @@ serves another of ours. Then it is full and not down, and its limit is the numbe
 limit grows slowly. A server that shuts down seems full at first. So once it refuses a session while it serves none of
 ours, its limit grows by one with each successful session, until it is full again.
 
-A destination that finds its site or its server full waits, and is called back in turn. If a whole site stays
-silent, those that wait share that failure, rather than each waiting for the same timeouts in turn.
+A destination that finds its site or its server full waits, and is called back when one of its senders has the turn.
+If a whole site stays silent, those that wait share that failure, rather than each waiting for the same timeouts.
 """
 
 from __future__ import annotations
@@ -20,10 +20,11 @@ import hashlib
 import itertools
 import logging
 import math
-from collections.abc import Awaitable, Callable, Hashable
+from collections.abc import Awaitable, Callable, Hashable, Sequence
 from typing import Final, NamedTuple, TypeVar
 
 from smtpraft.delivery.attempt import Answer, DestinationFailed
+from smtpraft.delivery.fairness import Turns
 from smtpraft.errors import SmtpRaftError
 from smtpraft.runtime.cache import put_bounded
 
@@ -34,6 +35,7 @@ T = TypeVar("T")
 CONNECTIONS_INITIAL: Final = 5
 CONNECTIONS_MAX: Final = 20
 RESERVED_S: Final = 5.0  # how long a slot is reserved for a destination that was called back
+TURN_S: Final = 0.5  # how long busy or reserved connections may keep all slots from another sender
 LATE_MAX: Final = 100  # destinations of a site that have missed a reserved slot, and keep their place once
 SESSIONS_PER_RAISE: Final = 10  # a full server is offered one more connection after this many sessions
 OPENING_WAIT_S: Final = 5.0  # how long a refused destination waits to see whether a server accepts older connections
@@ -46,19 +48,19 @@ class SiteFull(SmtpRaftError):
 
     def __init__(self, site: Site, who: Hashable) -> None:
         super().__init__("the site has as many connections as it may have")
-        self._site = site
-        self._who = who
+        self.site = site
+        self.who = who
         self.reached = site.next_session()
         """The site's `next_session`. Do not cancel it: it is shared."""
 
     @property
     def is_doubtful(self) -> bool:
         """True if the site may only seem full, as it does when this node has lost its way there."""
-        return self._site.is_doubtful
+        return self.site.is_doubtful
 
     def wait(self, call: Callable[[], bool]) -> None:
         """Register a callback for when the full site has a free connection again; see `Site.wait`."""
-        self._site.wait(self._who, call)
+        self.site.wait(self.who, call)
 
 
 class Site:
@@ -70,12 +72,17 @@ class Site:
         self._limit = float(first)
         self._most = most
         self._waiting: dict[Hashable, Callable[[], bool]] = {}
+        self._turns: Turns[Hashable] = Turns()
+        self._turn_ends_at = 0.0
+        self._last_sender = ""
         self._reserved: dict[Hashable, float] = {}
         self._late: dict[Hashable, None] = {}  # those that have missed their slot once
         self._silence: tuple[float, Answer] | None = None  # the failure, and until when it is shared
         self._next_session: asyncio.Future[float] | None = None
         self.is_doubtful = False
         """True if a connection got no SMTP reply at all, and none has succeeded since."""
+        self.on_wanted: dict[SiteSlots, Callable[[], None]] = {}
+        """For each open connection, what wakes it if it is idle. It then finds that `is_wanted`."""
         self.connections = 0
         self.opened = 0
         """The number of sessions that were opened so far."""
@@ -114,16 +121,30 @@ class Site:
         self._late.pop(who, None)
         self.connections += 1
 
-    def wait(self, who: Hashable, call: Callable[[], bool]) -> None:
-        """Call `call` when a slot is free for `who`. It returns True if `who` still wants the slot.
+    def is_turn_over(self, is_served: Callable[[str], object]) -> bool:
+        """True if a busy connection should close for a sender that waits, and whom it does not serve."""
+        if not self._waiting or asyncio.get_running_loop().time() < self._turn_ends_at:
+            return False
+        return not all(is_served(sender) for sender in self._turns.senders if sender)
+
+    def wait(self, who: Hashable, call: Callable[[], bool], senders: Sequence[str] = ()) -> None:
+        """Call `call` when a slot is free for `who`, which has mail of `senders`. It returns True to take the slot.
 
         The slot is then reserved until `enter`, or for `RESERVED_S`. A destination that comes later than that, because
-        delivery was paused or its message is large, is the next in line, but not twice in a row.
+        delivery was paused, is its senders' next, but not twice in a row.
         """
-        if who in self._late:
-            self._waiting = {who: call, **self._waiting}
+        if not self._waiting:
+            self._turn_ends_at = asyncio.get_running_loop().time() + TURN_S
+            asyncio.get_running_loop().call_later(TURN_S, self._wake_idle)
+        for sender in senders or ("",):
+            self._turns.add((sender,), who, first=who in self._late)
         self._waiting.setdefault(who, call)
         self._reserve_slots()
+
+    def _wake_idle(self) -> None:
+        if self._waiting:
+            for wake in self.on_wanted.values():
+                wake()
 
     def next_session(self) -> asyncio.Future[float]:
         """Return a future that is done when the next session has been opened, with the seconds that took."""
@@ -134,6 +155,7 @@ class Site:
     def fail_waiting(self, answer: Answer) -> None:
         """Call back all that wait, and give them `answer` in the place of a slot."""
         waiting, self._waiting = self._waiting, {}
+        self._turns.clear()
         if waiting:
             self._silence = asyncio.get_running_loop().time() + RESERVED_S, answer
         for call in waiting.values():
@@ -144,6 +166,7 @@ class Site:
         if not self.is_doubtful:
             self.is_doubtful = True
             waiting, self._waiting = self._waiting, {}
+            self._turns.clear()
             for call in waiting.values():
                 call()
 
@@ -171,15 +194,25 @@ class Site:
             self._limit = max(1.0, self._limit / 2)
 
     def _reserve_slots(self) -> None:
-        while self._waiting and self.connections + len(self._reserved) < self.limit:
-            who = next(iter(self._waiting))
+        while self.connections + len(self._reserved) < self.limit and (turn := self._turns.pop()) is not None:
+            (sender,), who = turn
             call = self._waiting.pop(who)
             loop = asyncio.get_running_loop()
             self._reserved[who] = until = loop.time() + RESERVED_S
+            if sender != self._last_sender:
+                self._last_sender, self._turn_ends_at = sender, loop.time() + TURN_S
             if call():
                 loop.call_later(RESERVED_S, self._expire, who, until)
+                loop.call_later(TURN_S, self._expire_if_wanted, who, until, sender)
             else:
                 self._reserved.pop(who, None)
+
+    def _expire_if_wanted(self, who: Hashable, until: float, sender: str) -> None:
+        """End a reservation early for another sender. Its own may have no courier left."""
+        if any(other not in (sender, "") for other in self._turns.senders):
+            self._expire(who, until)
+        elif self._reserved.get(who) == until:
+            asyncio.get_running_loop().call_later(TURN_S, self._expire_if_wanted, who, until, sender)
 
     def _expire(self, who: Hashable, until: float) -> None:
         if self._reserved.get(who) == until:  # not by the clock: a timer may fire a moment early
@@ -264,6 +297,14 @@ class SiteSlots:
         """True if destinations wait for one of the slots, so that the connection should be closed when it is idle."""
         return self.site.is_wanted or self._servers[0].is_wanted
 
+    def is_turn_over(self, is_served: Callable[[str], object]) -> bool:
+        """As `Site.is_turn_over`, for either slot."""
+        return self.site.is_turn_over(is_served) or self._servers[0].is_turn_over(is_served)
+
+    def when_wanted(self, wake: Callable[[], None]) -> None:
+        """Have `wake` called when a destination has waited a while for one of the slots."""
+        self.site.on_wanted[self] = self._servers[0].on_wanted[self] = wake
+
     async def open(self, address: str, open_session: Callable[[], Awaitable[T]]) -> T:
         """Take a slot at the server `address`, and return the result of `open_session`.
 
@@ -322,6 +363,8 @@ class SiteSlots:
 
     def leave(self) -> None:
         """Free all slots."""
+        for site in (self.site, *self._servers):
+            site.on_wanted.pop(self, None)
         self._leave_servers()
         self.site.leave()
 

@@ -117,8 +117,7 @@ class PoisonGuard:
             give_back(waiting)
             self._source.kick(queue := waiting.queue)
             if queue.destination.mx and not queue.awaiting_trial:  # idle connections ask `must_give_way` again
-                while queue.idle:
-                    queue.idle.pop()()
+                queue.wake_idle()
 
     def _defer(self, job: Job) -> None:
         self._start_task(self._source.defer(job, KILLED), "delivery-defer")
@@ -129,14 +128,10 @@ class PoisonGuard:
             if self._network is not None and self._network.was_worker_killed:
                 raise StepKilled("worker processes were killed while sending it")
             raise StepFailed(f"{WORKERS_LOST_MAX} worker processes ended while sending it")
-        info, memory = job.item.info, job.queue.memory
-        await memory.acquire(info.size_bytes)
-        try:
-            async with self._places:
-                content = self._source.body_in_memory(info) or await self._source.body(info)
-                await self._sandbox.run(rehearsal, info, content)
-        finally:
-            memory.release(info.size_bytes)
+        info = job.item.info
+        async with self._source.texts.room_for([job]), self._places:
+            content = self._source.body_in_memory(info) or await self._source.body(info)
+            await self._sandbox.run(rehearsal, info, content)
 
     async def hold(self, job: Job, error: StepFailed) -> None:
         """Hold the message of a running job. Return when that is applied, or the message is no longer ours.

@@ -387,16 +387,12 @@ def _check(transaction: OutgoingMail) -> None:
         raise Abandoned
 
 
-def wire_pieces(stuffer: DotStuffer, blocks: Sequence[bytes]) -> Iterator[bytes | memoryview]:
-    """Yield the dot-stuffed text in non-empty pieces of at most `PIECE_BYTES`."""
+def wire_pieces(stuffer: DotStuffer, blocks: Sequence[bytes]) -> Iterator[bytes]:
+    """Yield the dot-stuffed text in non-empty pieces of about `PIECE_BYTES`. No connection has a copy of more."""
     for block in blocks:
-        data = stuffer.block(block)
-        if len(data) > PIECE_BYTES:
-            view = memoryview(data)
-            for start in range(0, len(view), PIECE_BYTES):
-                yield view[start : start + PIECE_BYTES]
-        elif data:
-            yield data
+        for start in range(0, len(block), PIECE_BYTES):
+            if data := stuffer.block(block[start : start + PIECE_BYTES]):
+                yield data
     if end := stuffer.end():
         yield end
 

@@ -26,13 +26,15 @@ from smtpraft.delivery.attempt import (
 from smtpraft.delivery.content.text import MailText, examined
 from smtpraft.delivery.couriers import INTERNAL_ERROR, KILLED, Answered, WorkSource
 from smtpraft.delivery.destination import DestinationQueue, FailureEffect, Job
+from smtpraft.delivery.fairness import sender_of
 from smtpraft.delivery.internet.sites import SiteFull
 from smtpraft.delivery.judge.replies import LOGIN_NEEDED
-from smtpraft.delivery.smtp import sendas
+from smtpraft.delivery.memory import GaveWay
+from smtpraft.delivery.smtp.attempt_text import AttemptText
 from smtpraft.delivery.smtp.client import RECIPIENTS_PER_TRANSACTION, SmtpConnection, Stage, dsn_for
 from smtpraft.delivery.smtp.course import Course
 from smtpraft.delivery.smtp.ownroutes import LOOPED
-from smtpraft.delivery.smtp.pipeline import Attempt, Pipeline, is_simple, must_give_way
+from smtpraft.delivery.smtp.pipeline import Attempt, Pipeline, is_simple, is_turn_over, must_give_way
 from smtpraft.delivery.smtp.session import Server, Timeouts
 from smtpraft.runtime.sandbox import StepFailed, StepKilled
 from smtpraft.spool.types import MessageInfo, MessageNotFound, Recipient
@@ -49,7 +51,6 @@ class SmtpCourier:
         self._source = source
         self._queue = queue
         self._timeouts = timeouts
-        self._memory = queue.memory
         self._loop = asyncio.get_running_loop()
         self._connection: SmtpConnection | None = None
         self._peer = NO_HOST
@@ -88,6 +89,8 @@ class SmtpCourier:
                     for attempt in left:
                         await self._go_on(attempt, connection)
                     continue
+                if connection is not None and is_turn_over(connection, self._queue):
+                    break
                 job = self._source.take(self._queue)
                 if job is not None:
                     await self._work(job)
@@ -109,7 +112,7 @@ class SmtpCourier:
     def _unblock(self) -> bool:
         """Let the destination connect again. Return True if it is going to."""
         queue = self._queue
-        queue.blocked = False
+        queue.blocked, queue.has_reserved_slot = None, True
         self._source.kick(queue)
         return bool(queue.ready) and not queue.suspended and queue.slots_allowed(self._loop.time()) > 0
 
@@ -139,33 +142,17 @@ class SmtpCourier:
         if attempt.stage is Stage.NEW or self._connection is not connection:
             await self._work(attempt.job)
         else:
-            assert attempt.content is not None
-            await self._attempt(attempt.job, attempt.job.item.info, attempt.content, attempt)
+            await self._attempt(attempt.job, attempt.started, attempt)
 
     async def _work(self, job: Job) -> None:
-        if (content := self._content_if_first(job)) is not None:
-            await self._attempt_first(job, content)
-            return
-        info = job.item.info
-        await self._memory.acquire(info.size_bytes)
-        try:
-            content = await self._source.body(info)
-            await self._attempt(job, info, content)
-        except MessageNotFound:
-            self._source.doubt(job)
-        finally:
-            self._memory.release(info.size_bytes)
+        # After a failure, the slow path decides whether to connect at all.
+        may_connect = not self._has_hung_up and not self._queue.evidence.has_failures
+        if job.is_fast and is_simple(job) and may_connect and self._reusable_connection() is None:
+            await self._attempt_first(job)
+        else:
+            await self._attempt(job, self._loop.time())
 
-    def _content_if_first(self, job: Job) -> list[bytes] | None:
-        """Return the content of a fast job that needs a new connection and may take the fast path, otherwise None."""
-        if not job.is_fast or not is_simple(job) or self._reusable_connection() is not None:
-            return None
-        if self._has_hung_up or self._queue.evidence.has_failures:
-            return None  # the slow path decides whether to connect at all
-        view = self._source.body_view(job.epoch, job.offset, job.size_bytes)
-        return None if view is None else [bytes(view)]  # a view would hold the log's block while a dead host is tried
-
-    async def _attempt_first(self, job: Job, content: Sequence[bytes]) -> None:
+    async def _attempt_first(self, job: Job) -> None:
         """Like `_attempt`, on a new connection and by the fast path as far as it goes."""
         attempt = Attempt(job, self._loop.time())
         try:
@@ -173,34 +160,51 @@ class SmtpCourier:
         except Exception as error:
             answered: Answered = []
             crowded = await self._handle_error(job, error, job.recipients, answered)
-            self._end_attempt(job, answered, content, attempt.started, crowded=crowded)
+            await self._end_attempt(job, answered, self._text_of(job), attempt.started, crowded=crowded)
             return
         attempt.is_first = True
         pipeline = Pipeline(self._source, self._queue, connection, self._peer)
         if not connection.allows_fast_path or await pipeline.run(attempt):
-            await self._attempt(job, job.item.info, content, attempt)
+            await self._attempt(job, attempt.started, attempt)
         elif not connection.usable:
             self._leave()
 
-    async def _attempt(
-        self, job: Job, info: MessageInfo, content: Sequence[bytes], begun: Attempt | None = None
-    ) -> None:
+    async def _attempt(self, job: Job, started: float, begun: Attempt | None = None) -> None:
         """Try to deliver a job, and report the result. `begun` is its first transaction, if that is under way."""
-        started = self._loop.time() if begun is None else begun.started
         pending = list(job.recipients)
-        if info.forwarded is not None:
-            pending.sort(key=info.sender_for)  # a transaction has one sender
+        if job.item.info.forwarded is not None:
+            pending.sort(key=job.item.info.sender_for)  # a transaction has one sender
         answered: Answered = []
+        text = self._text_of(job, begun)
         crowded = False
         try:
-            await self._transactions(job, info, content, pending, answered, begun)
+            await self._transactions(job, text, pending, answered, begun)
         except asyncio.CancelledError:
             if delivered := _deliveries(answered):
-                self._source.conclude(job, delivered, content, self._peer, self._loop.time() - started)
+                self._source.conclude(job, delivered, text.content, self._peer, self._loop.time() - started)
+            text.release()
             raise
+        except (GaveWay, MessageNotFound):
+            pass
         except Exception as error:
+            if error is text.read_error:
+                raise
             crowded = await self._handle_error(job, error, pending, answered)
-        self._end_attempt(job, answered, content, started, crowded=crowded)
+        await self._end_attempt(job, answered, text, started, crowded=crowded)
+
+    def _text_of(self, job: Job, begun: Attempt | None = None) -> AttemptText:
+        return AttemptText(self._source, job, self._examined, partial(self._gives_way, job), begun)
+
+    def _gives_way(self, job: Job) -> bool:
+        """True if a job that waits for memory should give up its attempt, mostly for another sender's mail."""
+        if self._source.draining or not job.current:
+            return True
+        connection, ready, sender = self._connection, self._queue.ready, sender_of(job.item.info)
+        if connection is None:
+            return False
+        return len(ready) > ready.count(sender) or (
+            connection.site is not None and connection.site.is_turn_over(lambda other: other == sender)
+        )
 
     async def _handle_error(self, job: Job, error: Exception, pending: Sequence[Recipient], answered: Answered) -> bool:
         """Add what `error` means for `pending` to `answered`. Return True if the job only lacks a free connection."""
@@ -216,8 +220,9 @@ class SmtpCourier:
                 if crowded and answer.no_way_out and pending:  # the open sessions may be dead too
                     self._source.suspect(pending[0].address, job.item.info.sender_for(pending[0]))
             case SiteFull():
-                self._queue.blocked = crowded = True
-                error.wait(self._unblock)
+                crowded, queue, wait = True, self._queue, partial(error.site.wait, error.who, self._unblock)
+                queue.blocked = lambda: wait(queue.ready.senders())
+                wait([sender_of(job.item.info), *queue.ready.senders()])
                 if error.is_doubtful and pending:  # dead sessions may hold the slots
                     self._source.suspect(pending[0].address, job.item.info.sender_for(pending[0]))
             case Undeliverable(answer=answer):
@@ -235,45 +240,45 @@ class SmtpCourier:
                 self._leave(politely=False)
         return crowded
 
-    def _end_attempt(
-        self, job: Job, answered: Answered, content: Sequence[bytes], started: float, *, crowded: bool
+    async def _end_attempt(
+        self, job: Job, answered: Answered, text: AttemptText, started: float, *, crowded: bool
     ) -> None:
-        """Report the answers, or give the job back if there are none."""
+        """Report the answers, or give the job back if there are none. Release `text`."""
         if self._has_hung_up:
             answered = _deliveries(answered)
+        if answered and not text.content and self._may_notify(job, answered):
+            try:
+                await text.read()
+            except (GaveWay, MessageNotFound):
+                answered = []  # only failures: an attempt keeps its text while it has unreported deliveries
         if answered:
-            self._source.conclude(job, answered, content, self._peer, self._loop.time() - started)
+            self._source.conclude(job, answered, text.content, self._peer, self._loop.time() - started)
+        elif isinstance(text.read_error, MessageNotFound) and not job.reported:
+            self._source.doubt(job)
         else:
             self._source.put_back(job, first=crowded)
+        text.release()
         if self._connection is not None and not self._connection.usable:
             self._leave()
 
+    def _may_notify(self, job: Job, answered: Answered) -> bool:
+        has_failed = any(answer.verdict is Verdict.FAILED for _, answer in answered)
+        return has_failed or self._source.needs_content(job.item.info)
+
     async def _transactions(
-        self,
-        job: Job,
-        info: MessageInfo,
-        content: Sequence[bytes],
-        pending: list[Recipient],
-        answered: Answered,
-        begun: Attempt | None,
+        self, job: Job, text: AttemptText, pending: list[Recipient], answered: Answered, begun: Attempt | None
     ) -> None:
         """Move recipients from `pending` to `answered`, at as many servers as `Course` allows."""
-        queue = self._queue
+        queue, info = self._queue, job.item.info
         if begun is not None and begun.rewritten is not None:
-            info, content = begun.rewritten
+            info = begun.rewritten.info
         elif queue.rewrites:
             rewriter, address = self._source.rewriter, queue.destination.send_as
-            _settle(rewriter.loops(info, content, address), pending, answered)
+            _settle(rewriter.loops(info, await text.read(), address), pending, answered)
             if not pending:
                 await asyncio.sleep(0)  # thousands of such messages may be due
                 return
-            rewritten = await rewriter.content(info, content, address)
-            if rewritten is None:
-                answered += [(recipient, sendas.HEADER_TOO_LONG) for recipient in pending]
-                pending.clear()
-                await asyncio.sleep(0)  # thousands of such messages may be due
-                return
-            info, content = rewriter.envelope(info, content, address), rewritten
+            info = rewriter.envelope(info, text.content, address)
         if queue.evidence.has_failures and begun is None and info.forwarded is None:
             sender = job.item.info.sender if self._is_own_at_relay(job) else info.sender
             refusal = queue.evidence.refusal_of(sender, self._loop.time())
@@ -282,7 +287,6 @@ class SmtpCourier:
                 pending.clear()
                 await asyncio.sleep(0)  # thousands of this sender's messages may be due
                 return
-        text = await self._examined(info, content)
         course = Course(pending, answered)
         try:
             silent = queue.evidence.unanswered.pop(info.id, None) if begun is None else None
@@ -301,10 +305,9 @@ class SmtpCourier:
             self._source.session_failed(queue, course.first.answer)
 
     async def _offer(
-        self, job: Job, info: MessageInfo, text: MailText, course: Course, begun: Attempt | None = None
+        self, job: Job, info: MessageInfo, text: AttemptText, course: Course, begun: Attempt | None = None
     ) -> Server | None:
         """Offer the pending recipients, a hundred at a time. Return the server, or None if it had been asked before."""
-        may_send, in_contact = self._source.may_send(job), self._source.in_contact
         server = None
         while course.pending:
             if course.answered:
@@ -315,8 +318,15 @@ class SmtpCourier:
             elif self._has_hung_up:
                 raise Abandoned
             else:
+                if self._reusable_connection() is None and not _deliveries(course.answered):
+                    text.release()  # connecting may take minutes
                 connection = await self._ready_connection(course.asked)
                 is_reused = connection.messages > 0
+            if begun is None or begun.stage is Stage.NEW:
+                was_usable = connection.usable
+                await text.prepared()
+                if was_usable and not connection.usable:  # the server has not waited for that
+                    connection, is_reused = await self._ready_connection(course.asked), False
             server = connection.server
             if course.asked:
                 course.arrive(server)
@@ -324,14 +334,7 @@ class SmtpCourier:
                     return None
                 if not course.pending:
                     break
-            batch = _first_batch(info, course.pending)
-            addresses = [recipient.address for recipient in batch]
-            dsn = dsn_for(info.dsn, (recipient.ordinal for recipient in batch))
-            transaction = OutgoingMail(info.id, info.sender_for(batch[0]), addresses, text, may_send, in_contact, dsn)
-            if begun is None:
-                answers = await connection.send(transaction)
-            else:
-                answers, begun = await connection.send(transaction, begun.stage, begun.unsent), None
+            answers, begun = await self._send(connection, job, info, text, course.pending, begun), None
             self._source.metrics.outside_lane += sum(each.verdict is Verdict.DELIVERED for each in answers)
             answers = [self._source.looping_routes.heard(self._queue.destination, each) for each in answers]
             has_looped = LOOPED in answers
@@ -349,6 +352,30 @@ class SmtpCourier:
                 raise Abandoned  # the server is not to blame for the missing replies
         return server
 
+    async def _send(
+        self,
+        connection: SmtpConnection,
+        job: Job,
+        info: MessageInfo,
+        text: AttemptText,
+        pending: Sequence[Recipient],
+        begun: Attempt | None,
+    ) -> list[Answer]:
+        """Run one transaction, for the first of `pending`."""
+        batch = _first_batch(info, pending)
+        transaction = OutgoingMail(
+            info.id,
+            info.sender_for(batch[0]),
+            [recipient.address for recipient in batch],
+            await text.prepared(),
+            self._source.may_send(job),
+            self._source.in_contact,
+            dsn_for(info.dsn, (recipient.ordinal for recipient in batch)),
+        )
+        if begun is None:
+            return await connection.send(transaction)
+        return await connection.send(transaction, begun.stage, begun.unsent)
+
     def _has_other_than(self, server: Server) -> bool:
         return (
             self._queue.servers.has_other({server}) and self._loop.time() >= self._queue.evidence.detours_paused_until
@@ -361,7 +388,9 @@ class SmtpCourier:
             and (course.has_broken or self._loop.time() >= self._queue.evidence.detours_paused_until)
         )
 
-    async def _detour(self, job: Job, info: MessageInfo, text: MailText, course: Course, last: Server) -> Server | None:
+    async def _detour(
+        self, job: Job, info: MessageInfo, text: AttemptText, course: Course, last: Server
+    ) -> Server | None:
         """Offer what `last` has postponed to another server. Return that server, or None if there is none.
 
         The connection is closed afterwards, so that other mail begins at the preferred server again. If no other server
@@ -449,6 +478,8 @@ class SmtpCourier:
         self._source.metrics.connections_opened += 1
         self._source.metrics.connections += 1
         self._queue.connected()
+        if connection.site is not None:
+            connection.site.when_wanted(self._queue.wake_idle)
         self._source.kick(self._queue)  # the server is up, so more couriers may start
         return connection
 

@@ -47,6 +47,9 @@ from smtpraft.spool.types import DsnRequest, MessageInfo
 PATIENCE_S: Final = 5.0
 """How long a message whose envelope was sent waits for the previous one, before it moves to another connection."""
 
+COPIES_BYTES_MAX: Final = 16 * 1024 * 1024
+"""Each connection has its own copy of a text here. To a domain, that may take its courier's part of this many bytes."""
+
 ENVELOPE_BYTES_MAX: Final = 2048  # about 50 recipients
 SEALED_TEXT_BYTES_MAX: Final = RECORD_BYTES_MAX - ENVELOPE_BYTES_MAX
 """The end of a text, with its dot, that fits into one TLS record together with the next envelope."""
@@ -79,22 +82,35 @@ class PipelineSource(Protocol):
 def is_simple(job: Job) -> bool:
     """True if the job's size and envelope qualify for the fast path. Its text and the connection may still not."""
     if job.is_fast:
-        return job.size_bytes <= SMALL_BYTES
+        return _is_small(job.size_bytes, job.queue)
     info = job.item.info
     return (
-        info.size_bytes <= SMALL_BYTES  # a larger one must wait for its share of memory
+        _is_small(info.size_bytes, job.queue)
         and len(job.recipients) <= RECIPIENTS_PER_TRANSACTION
         and (info.dsn is None or not any("SUCCESS" in info.dsn.notify(each.ordinal) for each in job.recipients))
         and info.forwarded is None
     )
 
 
+def _is_small(size_bytes: int, queue: DestinationQueue) -> bool:
+    """True if a text may be held outside `TextMemory`."""
+    return size_bytes <= SMALL_BYTES and (
+        not queue.destination.mx or size_bytes * queue.all_couriers.used <= COPIES_BYTES_MAX
+    )
+
+
+def is_turn_over(connection: SmtpConnection, queue: DestinationQueue) -> bool:
+    """True if a connection should take no more jobs, because another sender has waited for its slot."""
+    return connection.site is not None and bool(queue.ready) and connection.site.is_turn_over(queue.ready.count)
+
+
 def must_give_way(connection: SmtpConnection, queue: DestinationQueue) -> bool:
-    """True if a connection without work should close, because other destinations wait for its slot.
+    """True if a connection without work should close, because other destinations wait for its slot or courier.
 
     It stays while the next message has its trial run. That takes milliseconds, and the next turn may take a minute.
     """
-    return connection.site is not None and connection.site.is_wanted and not queue.awaiting_trial
+    is_wanted = queue.closes_idle or (connection.site is not None and connection.site.is_wanted)
+    return is_wanted and not queue.awaiting_trial
 
 
 def plain_envelope(sender: str, recipients: list[str], size_bytes: int, extensions: Extensions) -> bytes:
@@ -413,7 +429,7 @@ class Pipeline:
 
     def _taken(self) -> Attempt | None:
         """Take the next due job, prepared for the fast path if possible. Return None if there is none."""
-        job = self._source.take(self._queue)
+        job = None if is_turn_over(self._connection, self._queue) else self._source.take(self._queue)
         if job is None:
             return None
         attempt = Attempt(job, self._loop.time())

@@ -7,6 +7,7 @@ import email
 import os
 import random
 import socket
+import traceback
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from email.message import Message
@@ -82,7 +83,7 @@ class DeliveryRig:
                 await self._service.wait_ended()
                 os.close(network.permits_fd)
                 assert not self._permits._by_message, "every ticket is released"
-            assert not self.failures
+            assert not self.failures, "".join(traceback.format_exception(self.failures[0]))
 
     async def replace_worker(self) -> None:
         """End the worker's sessions and its link as its death would, and start another worker."""

@@ -7,23 +7,22 @@ from collections.abc import Callable
 
 from smtpraft.config import RouteSettings
 from smtpraft.delivery.backlog import ByNumber
+from smtpraft.delivery.destination import DestinationQueue
 from smtpraft.delivery.routes import Routes
+from smtpraft.delivery.schedule import Schedule
 from smtpraft.spool.types import Changes, number_of
 from tests.rig import long_forms
-from tests.rig.parts.halves import plain_modules
 
 from .schedules import ME, answer, message, outcome
 
 
 def cost(destinations: int, messages: int, loaded_max: int) -> float:
     """Return the lines of Python run for one message's way through memory, after all destinations are known."""
-    plain = plain_modules("smtpraft.delivery", ("destination", "schedule"))  # compiled code has no lines to count
-    queue_of = plain["destination"].DestinationQueue
-    plan = plain["schedule"].Schedule(
+    plan = Schedule(
         ME,
         Routes([RouteSettings(domain=f"d{n}.example", to=f"smtp://h{n}:25") for n in range(destinations)]),
         loaded_max=loaded_max,
-        make_queue=lambda to: queue_of(to, connections_max=8, probe_s=60, jitter=lambda: 1.0),
+        make_queue=lambda to: DestinationQueue(to, connections_max=8, probe_s=60, jitter=lambda: 1.0),
     )
     infos = [message(n + 1, f"a@d{n % destinations}.example") for n in range(messages + destinations)]
     numbered = {number_of(info.id): info for info in infos}

@@ -205,8 +205,14 @@ def test_waiting_mail_gives_way_to_mail_that_is_due() -> None:
     assert search.after < (1000, number_of(message_id(1)))
 
 
+def of_one_route(loaded_max: int) -> Schedule:
+    plan = schedule(loaded_max)
+    plan.reroute(Routes([RouteSettings(domain="*", to="mx:")]), 0)
+    return plan
+
+
 def test_one_eviction_takes_only_the_thousand_recipients_that_are_due_last() -> None:
-    plan = schedule(loaded_max=4000)
+    plan = of_one_route(loaded_max=4000)
     for i in range(1, 3001):
         plan.load(message(i, "a@one.example", due_ms=i, attempts=1), 0)
     plan.load(message(3001, *[f"u{n}@example.org" for n in range(1000)]), 0)
@@ -219,7 +225,7 @@ def test_one_eviction_takes_only_the_thousand_recipients_that_are_due_last() -> 
 
 
 def test_a_refill_makes_room_for_a_message_that_needs_more_than_one_eviction() -> None:
-    plan = schedule(loaded_max=6000)
+    plan = of_one_route(loaded_max=6000)
     for i in range(1, 46):
         plan.load(message(i, *["a@one.example"] * 100, due_ms=1000 + i, attempts=1), 0)
     for i, count in ((46, 1500), (47, 1000)):
@@ -315,7 +321,7 @@ def test_silent_destinations_that_fill_memory_leave_room_for_those_that_serve() 
 
 
 def test_a_message_for_many_destinations_that_finds_no_room_is_noted_with_each() -> None:
-    plan = schedule(loaded_max=4)
+    plan = of_one_route(loaded_max=4)
     plan.load(message(1, *["a@example.org"] * 4), 0)
     assert take(plan) is not None
     both = message(2, "a@one.example", "b@example.org")

@@ -9,13 +9,14 @@ from __future__ import annotations
 import asyncio
 import logging
 import traceback
+import weakref
 from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine
 from functools import cached_property, partial
 from typing import TYPE_CHECKING
 
 from smtpraft.delivery.attempt import MAIL, Abandoned, DestinationFailed, OutgoingMail, gone
-from smtpraft.delivery.content.text import SignAgain, examined
+from smtpraft.delivery.content.text import MailText, SignAgain, examined
 from smtpraft.delivery.smtp.client import SmtpConnection, Stage
 from smtpraft.delivery.smtp.session import Timeouts
 from smtpraft.delivery.smtp.source import SourceAddresses
@@ -45,6 +46,15 @@ class _Session:
         self.offered: OfferedJobs | None = None
 
 
+class _SharedText:
+    """A message for all sessions that send it now."""
+
+    def __init__(self, content: list[bytes]) -> None:
+        self.content = content
+        self.lock = asyncio.Lock()
+        self.examined: MailText | None = None
+
+
 class OutgoingService(Link):
     """Serves the calls of one node."""
 
@@ -63,6 +73,7 @@ class OutgoingService(Link):
         self._sign_again = sign_again
         self._sessions: dict[int, _Session] = {}
         self._contents: dict[int, list[bytes]] = {}
+        self._texts: weakref.WeakValueDictionary[str, _SharedText] = weakref.WeakValueDictionary()
         self._tasks = Tasks(log, vital=True, on_failure=lambda *_: self.abort())  # the node replaces the worker
         self._tls_reported: Counter[str] = Counter()
         self._parsing = asyncio.Lock()
@@ -84,9 +95,9 @@ class OutgoingService(Link):
             case calls.Offer():
                 self._offer(call, self._contents.pop(call.ticket, []))
             case calls.Transact():
-                content = self._contents.pop(call.ticket, [])
+                shared = self._shared(call.id, self._contents.pop(call.ticket, []))
                 if (session := self._sessions.get(call.session)) is not None:  # `Close` may pass a large message
-                    session.task = self._start(self._answer(call.number, partial(self._send, session, call, content)))
+                    session.task = self._start(self._answer(call.number, partial(self._send, session, call, shared)))
             case calls.Open():
                 session = self._sessions[call.number] = _Session()
                 session.task = self._start(self._answer(call.number, partial(self._open, session, call)))
@@ -171,12 +182,19 @@ class OutgoingService(Link):
         before, self._tls_reported = self._tls_reported, Counter(self._tls.results)
         return dict(self._tls_reported - before)
 
-    async def _send(self, session: _Session, call: calls.Transact, content: list[bytes]) -> calls.Sent:
+    def _shared(self, message: str, content: list[bytes]) -> _SharedText:
+        """Return the one copy of a text. The node counts it once, however many domains get it."""
+        shared = self._texts.get(message)
+        if shared is None or shared.content != content:  # `send_as` changes it for one route
+            shared = self._texts[message] = _SharedText(content)
+        return shared
+
+    async def _send(self, session: _Session, call: calls.Transact, shared: _SharedText) -> calls.Sent:
         connection = session.connection
         assert connection is not None
         connection.lost = None
         try:
-            return await self._transact(connection, call, content)
+            return await self._transact(connection, call, shared)
         except StepFailed:  # the session stays open, and no `Sent` reports its state
             if not connection.usable:
                 self._tell(calls.Broken(call.session))
@@ -184,8 +202,11 @@ class OutgoingService(Link):
         finally:
             self._watch(call.session, connection)
 
-    async def _transact(self, connection: SmtpConnection, call: calls.Transact, content: list[bytes]) -> calls.Sent:
-        text = await examined(content, call.smtputf8, self._sandbox, self._sign_again)
+    async def _transact(self, connection: SmtpConnection, call: calls.Transact, shared: _SharedText) -> calls.Sent:
+        async with shared.lock:
+            if shared.examined is None:
+                shared.examined = await examined(shared.content, call.smtputf8, self._sandbox, self._sign_again)
+        text = shared.examined.shared()
         text.taken_unchanged = call.taken_unchanged
         if call.stage is Stage.NEW and not connection.usable:
             # The call has crossed `Broken`. A reply that nobody asked for must not pass for the reply to MAIL.

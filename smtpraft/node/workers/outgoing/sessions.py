@@ -18,9 +18,10 @@ from smtpraft.delivery.attempt import Answer, OutgoingMail, RemoteHost
 from smtpraft.delivery.content.text import MailText
 from smtpraft.delivery.couriers import Answered, WorkSource
 from smtpraft.delivery.destination import DestinationQueue, Job
+from smtpraft.delivery.smtp.attempt_text import AttemptText
 from smtpraft.delivery.smtp.client import SmtpConnection, Stage, dsn_for
 from smtpraft.delivery.smtp.courier import SmtpCourier
-from smtpraft.delivery.smtp.pipeline import Attempt, is_simple
+from smtpraft.delivery.smtp.pipeline import Attempt, is_simple, is_turn_over
 from smtpraft.delivery.smtp.session import Server, Timeouts
 from smtpraft.node.workers.outgoing import calls
 from smtpraft.node.workers.outgoing.links import Event, OutgoingLink, WorkerLost
@@ -219,6 +220,7 @@ class RemotePipeline:
         if (
             not self._connection.usable
             or count >= self._offered_max
+            or is_turn_over(self._connection, queue)
             or (count and len(queue.ready) < queue.connections)
         ):
             return None
@@ -285,6 +287,8 @@ class RemoteSmtpCourier(SmtpCourier):
     async def _run_pipeline(self, connection: SmtpConnection) -> list[Attempt]:
         assert isinstance(connection, RemoteConnection)
         while connection.usable and connection.allows_fast_path and not self._source.draining:
+            if is_turn_over(connection, self._queue):
+                break
             job = self._source.take(self._queue)
             if job is None:
                 if not await self._idle(connection):
@@ -305,15 +309,14 @@ class RemoteSmtpCourier(SmtpCourier):
     async def _transactions(
         self,
         job: Job,
-        info: MessageInfo,
-        content: Sequence[bytes],
+        text: AttemptText,
         pending: list[Recipient],
         answered: Answered,
         begun: Attempt | None,
     ) -> None:
         try:
             async with _turn(self._alone) if job.item.workers_lost >= ALONE_FROM else contextlib.nullcontext():
-                await super()._transactions(job, info, content, pending, answered, begun)
+                await super()._transactions(job, text, pending, answered, begun)
         except WorkerLost:
             note_lost(job)
             raise

@@ -1,0 +1,183 @@
+"""No sender and no route uses up a limit of delivery: under drawn mailings, other mail arrives as if it were alone.
+
+The limits are scaled down, so that a few hundred recipients would fill each of them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import random
+from collections import Counter
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+
+from smtpraft.delivery import dispatcher, memory, queues
+from smtpraft.delivery.internet.sites import Sites
+from smtpraft.delivery.smtp import pipeline
+from smtpraft.protocols.dns.resolver import Exchanger, Found, Kind
+from tests.integration.delivery.failing_sandbox import Scripted
+from tests.integration.delivery.mx_routes import TwoHosts, lead_by_dns
+from tests.integration.delivery.office import NotifyingQueue
+from tests.rig.servers.smtp_server import HANG, OK, Sink
+
+pytestmark = pytest.mark.virtual_time
+
+COURIERS, LOADED, TEXTS_BYTES = 90, 200, 48_000
+SMALL, MEDIUM, LARGE = 1000, 4000, 9000
+PATIENCE_S = 2.0
+SERVERS = {
+    "quick": {},
+    "provider": {"delay_s": {"dot": 0.3}},
+    "slow": {"delay_s": {"connect": 6.0, "dot": 2.0}},
+    "mute": {"rule": lambda stage, said: HANG},
+    "stuck": {"rule": lambda stage, said: HANG if stage == "data" else OK},
+}
+KINDS = (*SERVERS, "dead", "unknown")
+
+
+class Zone(TwoHosts):
+    """`3.slow.net` has a mail server of its own, of that kind. The provider's domains share one."""
+
+    async def exchangers(self, domain):
+        kind = domain.split(".")[1]
+        if kind == "unknown":
+            return Found(Kind.NO_NAME, secure=True)
+        return Found(Kind.FOUND, (Exchanger(10, "mx.provider.net" if kind == "provider" else domain),))
+
+    async def addresses(self, host, *, ipv6):
+        address = f"127.0.0.{2 + KINDS.index(host.split('.')[1])}"
+        return Found(Kind.NO_DATA) if ipv6 else Found(Kind.FOUND, (address,), name=host)
+
+
+def text_of(size_bytes):
+    return b"Received: by us\r\n\r\n" + (b"x" * 48 + b"\r\n") * (size_bytes // 50 - 1)
+
+
+@pytest.fixture
+async def site(rig, monkeypatch):
+    monkeypatch.setattr(queues, "COURIERS_MAX", COURIERS)
+    monkeypatch.setattr(dispatcher, "BEGIN_PAUSE_S", 0.2)
+    monkeypatch.setattr(memory, "TEXTS_BYTES_MAX", TEXTS_BYTES)
+    monkeypatch.setattr(memory, "SMALL_BYTES", SMALL)
+    monkeypatch.setattr(memory, "MEDIUM_BYTES", MEDIUM)
+    monkeypatch.setattr(pipeline, "SMALL_BYTES", SMALL)
+    monkeypatch.setattr(pipeline, "COPIES_BYTES_MAX", 10 * SMALL)
+    rig.queue = NotifyingQueue()
+    async with contextlib.AsyncExitStack() as stack:
+        store = await stack.enter_async_context(Sink(lmtp=True, delay_s={"dot": 0.2}))
+        sinks = {"store": store}
+        for place, (kind, manner) in enumerate(SERVERS.items()):
+            sinks[kind] = await stack.enter_async_context(Sink(host=f"127.0.0.{2 + place}", port=store.port, **manner))
+        routes = (".store.net", store.url), ("bounces.net", "discard:"), ("*", "mx:")
+        delivery = await stack.enter_async_context(
+            rig.deliver(*routes, loaded_max=LOADED, retry_s=[60.0], idle_timeout_s=5.0, command_timeout_s=30.0)
+        )
+        internet = lead_by_dns(delivery, store, Zone())
+        delivery._queues._domains._internet = replace(internet, sites=Sites(lambda: 3))
+        sent = Counter()
+
+        def send(login, domains, size_bytes=SMALL, end=b""):
+            addresses = [f"u{len(sent) + place}@{domain}.net" for place, domain in enumerate(domains)]
+            sent.update(addresses)
+            return rig.queue.put("sender@bounces.net", addresses, text_of(size_bytes) + end, auth=login)
+
+        def arrived():
+            return Counter(to for sink in sinks.values() for mail in sink.received for to in mail.recipients)
+
+        yield SimpleNamespace(delivery=delivery, sinks=sinks, send=send, sent=sent, arrived=arrived, queue=rig.queue)
+
+
+async def assert_others_do_not_wait(site, rng, *, uses_store):
+    """Send other people's mail in each size and to each kind of sound server, and watch the limits."""
+    cases = [("anna", kind) for kind in ("store", "quick", "provider")] + [("shop", "store")] * (not uses_store)
+    cases = [(login, kind, size) for login, kind in cases for size in (SMALL, MEDIUM, LARGE)]
+    for login, kind, size_bytes in rng.sample(cases, len(cases)):
+        await asyncio.sleep(rng.random() / 2)
+        domain = f"{rng.choice((0, 10_000 + len(site.sent)))}.{kind}"
+        infos = [site.send(login, [domain], size_bytes) for _ in range(2 if size_bytes == SMALL else 1)]
+        with contextlib.suppress(TimeoutError):
+            await site.queue.wait(lambda infos=infos: all(info.id in site.queue.ended for info in infos), PATIENCE_S)
+        assert {info.recipients[0].address for info in infos} <= site.arrived().keys(), (login, domain, size_bytes)
+        assert len(site.delivery._dispatcher.couriers) <= COURIERS
+        assert site.delivery.loaded <= 2 * LOADED
+        assert site.delivery.message_bytes <= TEXTS_BYTES
+
+
+async def assert_all_arrives_once(site):
+    for sink in site.sinks.values():
+        sink.rule, sink.delay_s = lambda stage, said: OK, {}
+    async with Sink(host=f"127.0.0.{2 + KINDS.index('dead')}", port=site.sinks["store"].port) as site.sinks["dead"]:
+        await site.queue.wait(lambda: not site.queue.infos, 900)
+        await asyncio.sleep(10)
+    assert site.arrived() == {address: 1 for address in site.sent if "unknown" not in address}
+    assert (site.delivery.loaded, site.delivery.message_bytes, site.delivery._queues._couriers.used) == (0, 0, 0)
+
+
+@pytest.mark.parametrize("seed", [*range(3), *[pytest.param(seed, marks=pytest.mark.slow) for seed in range(3, 60)]])
+async def test_other_mail_does_not_wait_for_a_drawn_mailing(site, seed):
+    rng = random.Random(seed)
+    kinds = rng.sample((*KINDS, "store"), rng.randint(1, 4))
+    domain_count, sizes = rng.choice((1, 10, 300)), rng.sample((100, SMALL, MEDIUM, LARGE), rng.randint(1, 2))
+    batch = rng.choice((1, 5, 40))
+    for _ in range(2 * LOADED // batch):
+        domains = [f"{rng.randrange(domain_count)}.{rng.choice(kinds)}" for _ in range(batch)]
+        site.send("shop", domains, rng.choice(sizes))
+    await assert_others_do_not_wait(site, rng, uses_store="store" in kinds)
+    await assert_all_arrives_once(site)
+
+
+@pytest.mark.parametrize(
+    ("kind", "domain_count", "batch", "size_bytes"),
+    [
+        pytest.param("mute", 400, 40, SMALL, id="couriers-and-recipients"),
+        pytest.param("stuck", 400, 1, MEDIUM, id="bytes"),
+        pytest.param("provider", 400, 40, 100, id="turns-at-a-site"),
+        pytest.param("provider", 1, 1, 100, id="one-busy-domain"),
+        pytest.param("store", 1, 1, 100, id="backlog-on-disk"),
+    ],
+)
+async def test_other_mail_does_not_wait_for_a_mailing_that_fills_one_limit(site, kind, domain_count, batch, size_bytes):
+    for first in range(0, 2 * LOADED, batch):
+        site.send("shop", [f"{(first + place) % domain_count}.{kind}" for place in range(batch)], size_bytes)
+    await assert_others_do_not_wait(site, random.Random(1), uses_store=kind == "store")
+
+
+async def test_a_silent_server_in_each_batch_does_not_stop_a_list(site):
+    for batch in range(15):
+        site.send("shop", [f"{batch}.mute", *["0.quick"] * 39])
+    await asyncio.sleep(5)
+    assert len(site.arrived()) == 15 * 39
+
+
+async def test_idle_connections_give_their_couriers_to_domains_that_wait(site):
+    site.send("shop", [f"{number}.quick" for number in range(COURIERS)])
+    await asyncio.sleep(4)
+    assert len(site.arrived()) == COURIERS
+
+
+async def test_a_text_is_not_in_memory_without_a_session_and_only_once_with_many(site):
+    site.send("shop", [f"{number}.mute" for number in range(10)], LARGE)
+    await asyncio.sleep(2)
+    assert (site.sinks["mute"].open_sessions, site.delivery.message_bytes) == (10, 0)
+    info = site.send("shop", [f"{number}.stuck" for number in range(10)], LARGE)
+    await asyncio.sleep(2)
+    assert ["DATA" in session.commands for session in site.sinks["stuck"].sessions] == [True] * 10
+    assert site.delivery.message_bytes == info.size_bytes
+
+
+async def test_a_text_is_converted_once_for_all_domains(site, rig):
+    sandbox = site.delivery.sandbox = Scripted()
+    if rig.has_worker:
+        rig._service._sandbox = sandbox
+    site.send("shop", [f"{number}.slow" for number in range(10)], end=b"y" * 2000 + b"\r\n")
+    await site.sinks["slow"].wait_received(10, 60)
+    assert sandbox.steps == {"conversion": 1}
+
+
+async def test_mail_that_fails_without_a_session_is_returned_with_its_text(site):
+    site.send("shop", ["0.unknown"], LARGE)
+    await site.queue.wait(lambda: site.queue.bounces)
+    assert b"Received: by us" in site.queue.bounces[0][1]
