@@ -631,6 +631,8 @@ class MailHandler:
 
 def _provenance(envelope: Transaction) -> Provenance:
     """Return which recipients come from our aliases and rules."""
+    if not (envelope.expanded or envelope.copy_count):
+        return Provenance()
     ordinals = {address: ordinal for ordinal, address in enumerate(envelope.rcpt_tos)}
     expansions = [
         Expansion(address, tuple([ordinals[each] for each in found.addresses]), found.is_catch_all)

@@ -14,8 +14,9 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
+from functools import lru_cache
 from itertools import groupby
-from typing import Final
+from typing import Final, NamedTuple
 
 from smtpraft.delivery import addresses
 from smtpraft.delivery.content.header import folded
@@ -51,27 +52,42 @@ def with_author(request: tuple[str, str], blocks: Sequence[bytes]) -> Sequence[b
     if text and not body_start:
         return ()
     fields = header.fields(text[:section_end].removesuffix(b"\r\n") + b"\r\n") if section_end else []
-    fields = _rewritten(fields, *request)
-    return [SIGNED if b"dkim-signature" in map(header.name, fields) else UNSIGNED, *fields, text[section_end:]]
+    return [*_rewritten(fields, *request), text[section_end:]]
 
 
 def _rewritten(fields: list[bytes], address: str, sender: str) -> list[bytes]:
+    """Return `SIGNED` or `UNSIGNED`, and the new fields."""
     names = list(map(header.name, fields))
     place = names.index(b"from") if b"from" in names else len(fields)
     value = header.value(fields[place]) if b"from" in names else b""
-    name, authors = _parsed(value.decode("utf-8", "surrogateescape") if len(value) <= FIELD_BYTES_MAX else "")
-    is_ours = list(map(canonical_address, authors)) == [canonical_address(address)] and value.count(b"@") == 1
-    if is_ours and names.count(b"from") == 1 and b"sender" not in names:
-        return fields
-    written = [_field("From", name, [address])]
+    author = _author(value if len(value) <= FIELD_BYTES_MAX else b"", address, sender)
+    if author.is_ours and names.count(b"from") == 1 and b"sender" not in names:
+        return [SIGNED if b"dkim-signature" in names else UNSIGNED, *fields]
+    written = [author.from_field]
     dropped: Sequence[bytes] = _DROPPED
     if not any(header.value(field) for field, each in zip(fields, names, strict=True) if each == b"reply-to"):
         dropped = (*dropped, b"reply-to")
-        authors = authors or _usable([sender])
-        if any(canonical_address(author) != canonical_address(address) for author in authors):
-            written.append(_field("Reply-To", name, authors))
+        written.append(author.reply_field)
     kept = [b"" if each in dropped else field for field, each in zip(fields, names, strict=True)]
-    return [*kept[:place], *written, *kept[place:]]
+    return [UNSIGNED, *kept[:place], *written, *kept[place:]]
+
+
+class _Author(NamedTuple):
+    is_ours: bool
+    """True if `From:` has the route's address and no other."""
+    from_field: bytes
+    reply_field: bytes
+    """Empty if replies would go to the route's address anyway."""
+
+
+@lru_cache(maxsize=128)  # a site's mail has few authors
+def _author(value: bytes, address: str, sender: str) -> _Author:
+    """Return what becomes of a `From:` field with this value."""
+    name, authors = _parsed(value.decode("utf-8", "surrogateescape"))
+    is_ours = list(map(canonical_address, authors)) == [canonical_address(address)] and value.count(b"@") == 1
+    authors = authors or _usable([sender])
+    has_other = any(canonical_address(author) != canonical_address(address) for author in authors)
+    return _Author(is_ours, _field("From", name, [address]), _field("Reply-To", name, authors) if has_other else b"")
 
 
 def _parsed(value: str) -> tuple[str, list[str]]:

@@ -12,19 +12,20 @@ from smtpraft.protocols.mail.header import COLON, VALUE, section_of
 SEARCHED_BYTES_MAX: Final = 64 * 1024
 
 _WORD: Final = re.compile(rb'[^\s<>(),;:"]++')
-_FLAGS: Final = re.IGNORECASE | re.MULTILINE
 
 
 class HeaderMarks:
     """The fields in the first `SEARCHED_BYTES_MAX` of a header. Whoever sends a message can forge them."""
 
     def __init__(self, content: Sequence[bytes]) -> None:
-        self._section = section_of(content, SEARCHED_BYTES_MAX)
+        self._section = section_of(content, SEARCHED_BYTES_MAX).lower()
         self._authors: set[str] | None = None
 
     def _value(self, name: bytes) -> bytes:
         """Return the values of all fields with this name, joined by commas, in lower case."""
-        return b",".join(re.findall(rb"^%b%b(%b)" % (name, COLON, VALUE), self._section, _FLAGS)).lower()
+        if name not in self._section:
+            return b""
+        return b",".join(re.findall(rb"^%b%b(%b)" % (name, COLON, VALUE), self._section, re.MULTILINE))
 
     def _words(self, name: bytes) -> list[bytes]:
         return _WORD.findall(self._value(name))
