@@ -387,4 +387,8 @@ class QueuedMessage(msgspec.Struct, gc=False):
 
     def reschedule(self) -> None:
         """Recompute `due_ms` from the recipients."""
-        self.due_ms = min((r.next_attempt_ms for r in self.recipients if not r.state.final), default=0)
+        # A list has a result for each domain. Its last recipients are mostly still due, which ends the search.
+        if any(not r.next_attempt_ms and not r.state.final for r in reversed(self.recipients)):
+            self.due_ms = 0
+        else:
+            self.due_ms = min((r.next_attempt_ms for r in self.recipients if not r.state.final), default=0)
