@@ -41,6 +41,11 @@ CLOSED_AT_ONCE: Final = 80
 CLOSE_IDLE_S: Final = 0.1  # while destinations lack couriers, idle connections to domains are closed this often
 BEGUN_AT_ONCE: Final = 8  # couriers started per `BEGIN_PAUSE_S`
 BEGIN_PAUSE_S: Final = 0.01
+LATE_S: Final = 0.015
+BEGUN_WHEN_LATE: Final = 2
+"""In place of `BEGUN_AT_ONCE`, if the pause has ended `LATE_S` late. More sessions would then only lengthen each pass
+of the loop, and a delivery takes dozens of passes.
+"""
 HUNG_S: Final = 5.0  # how long a silent server may keep mail from its new route
 
 
@@ -269,4 +274,7 @@ class Dispatcher:
 
     def _on_start_timer(self) -> None:
         self._start_timer = None
+        now = self._loop.time()
+        if now >= self._starts_until + LATE_S:
+            self._starts_left, self._starts_until = BEGUN_WHEN_LATE, now + BEGIN_PAUSE_S
         self.go_on()
