@@ -75,8 +75,10 @@ async def site(rig, monkeypatch):
         delivery = await stack.enter_async_context(
             rig.deliver(*routes, loaded_max=LOADED, retry_s=[60.0], idle_timeout_s=5.0, command_timeout_s=30.0)
         )
+        domains = delivery._queues._domains
+        open_session = domains._internet.open_session  # a worker's, if there is one
         internet = lead_by_dns(delivery, store, Zone())
-        delivery._queues._domains._internet = replace(internet, sites=Sites(lambda: 3))
+        domains._internet = replace(internet, sites=Sites(lambda: 3), open_session=open_session)
         sent = Counter()
 
         def send(login, domains, size_bytes=SMALL, end=b""):
