@@ -86,6 +86,9 @@ class WorkSource(Protocol):
     def put_back(self, job: Job, *, first: bool = False) -> None:
         """Return a job to the schedule without a further result; with `first`, to the front of its queue."""
 
+    def wait_for_room(self, job: Job) -> None:
+        """Give back a job whose text does not fit into memory. It is due again when it does."""
+
     def doubt(self, job: Job) -> None:
         """Give back a job whose message was not found, and have the message read again."""
 

@@ -46,6 +46,8 @@ BEGUN_WHEN_LATE: Final = 2
 """In place of `BEGUN_AT_ONCE`, if the pause has ended `LATE_S` late. More sessions would then only lengthen each pass
 of the loop, and a delivery takes dozens of passes.
 """
+WORKING: Final = "working destinations"
+"""Counts as another route for a destination's first courier, so that its sender's silent domains do not stop it."""
 HUNG_S: Final = 5.0  # how long a silent server may keep mail from its new route
 
 
@@ -201,6 +203,8 @@ class Dispatcher:
             due = self._growth.couriers_wanted(queue, due)
         while due and queue.slots < queue.slots_allowed(now):
             flows = [flow, *[(sender, queue.route) for sender in queue.ready.senders()]]
+            if queue.transactions and queue.outage is None and not queue.slots:
+                flows.append((flow[0], WORKING))
             payer = next(filter(queue.all_couriers.room, flows), None)
             if payer is None:
                 self._crowd_out(queue, flows)

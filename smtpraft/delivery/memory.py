@@ -2,7 +2,7 @@
 
 Small, medium and large texts have a limit each, shared by the rule of `fairness`. So attachments do not delay even
 their own sender's notes, and no text is large enough to take what the rule leaves for others. Except for small texts,
-a sender's mail for one destination has a third name, so that a server that hangs does not take the whole share.
+the destination counts as a third name, so that a server that hangs does not take the whole share.
 """
 
 from __future__ import annotations
@@ -13,19 +13,22 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Sequen
 from typing import Final
 
 from smtpraft.delivery.content.text import MailText
-from smtpraft.delivery.destination import SMALL_BYTES, Job
+from smtpraft.delivery.destination import SMALL_BYTES, Job, JobState
 from smtpraft.delivery.fairness import Flow, Shares, Turns, sender_of
 from smtpraft.errors import SmtpRaftError
 from smtpraft.spool.types import MessageInfo
 
+TINY_BYTES: Final = 32 * 1024  # such a text never waits: the number of couriers bounds them
 MEDIUM_BYTES: Final = 10 * 1024 * 1024
 TEXTS_BYTES_MAX: Final = 128 * 1024 * 1024  # for the small texts, and again for the medium ones
-LARGE_TEXTS_MAX: Final = 6
+LARGE_TEXTS_MAX: Final = 8
 GIVE_WAY_S: Final = 0.5
+PATIENCE_S: Final = 5.0  # how long an attempt waits for room while no other sender needs its connection
+KEPT_S: Final = 30.0  # how long room is kept for a job that has waited, while it gets a connection again
 
 
 class GaveWay(SmtpRaftError):
-    """An attempt has stopped waiting for memory, because its connection is needed for other mail."""
+    """An attempt has stopped waiting for memory, to free its courier. Its job goes to `TextMemory.wait_for_room`."""
 
 
 class HeldText:
@@ -35,7 +38,7 @@ class HeldText:
         self.key = key
         self.size_bytes = size_bytes
         self.pool = pool
-        self.amount = size_bytes if size_bytes <= MEDIUM_BYTES else 1
+        self.amount = 1 if size_bytes > MEDIUM_BYTES else size_bytes * (size_bytes > TINY_BYTES)
         self.users = 0
         self.flow: Flow | None = None
         """Whose share it counts in; None until there is room."""
@@ -63,18 +66,26 @@ class TextMemory:
         self._small = _Pool(TEXTS_BYTES_MAX)
         self._medium = _Pool(TEXTS_BYTES_MAX)
         self._large = _Pool(LARGE_TEXTS_MAX)
+        self._awaited: dict[Job, asyncio.Event] = {}
         self.used_bytes = 0
 
-    async def read(self, job: Job, gives_way: Callable[[], bool] = lambda: False) -> HeldText:
+    async def read(self, job: Job, gives_way: Callable[[], bool]) -> HeldText:
         """Return the job's text, for the caller to `release`.
 
         Raises:
-            GaveWay: `gives_way` returned True. It is asked now and then while there is no room.
+            GaveWay: there is no room, and `PATIENCE_S` has passed or `gives_way` has returned True.
             MessageNotFound, SpoolDamaged: as `body`.
         """
         info = job.item.info
-        text = await self._acquire(job, info.id, info.size_bytes, gives_way)
+        text = self._ask(job, info.id, info.size_bytes)
+        if job in self._awaited:
+            self._awaited[job].set()
         try:
+            waited_s = 0.0
+            while not await _is_set_within(text.has_room, GIVE_WAY_S):
+                waited_s += GIVE_WAY_S
+                if waited_s >= PATIENCE_S or gives_way():
+                    raise GaveWay
             async with text.lock:
                 text.content = text.content or await self._body(info)
         except BaseException:
@@ -82,12 +93,29 @@ class TextMemory:
             raise
         return text
 
+    async def wait_for_room(self, job: Job, resume: Callable[[Job], None]) -> None:
+        """Wait for room for a job that has no courier, then `resume` it, and keep the room until it is read."""
+        queue, info = job.queue, job.item.info
+        text, is_read = self._ask(job, info.id, info.size_bytes), asyncio.Event()
+        try:
+            await text.has_room.wait()
+            self._awaited[job] = is_read
+            resume(job)
+            for _ in range(round(KEPT_S / GIVE_WAY_S)):
+                is_coming = job.state in (JobState.READY, JobState.BUSY) and not (queue.suspended or queue.outage)
+                if not is_coming or await _is_set_within(is_read, GIVE_WAY_S):
+                    break
+        finally:
+            self._awaited.pop(job, None)
+            self.release(text)
+
     @contextlib.asynccontextmanager
     async def room_for(self, jobs: Sequence[Job]) -> AsyncIterator[None]:
         """Hold room for texts that the caller reads. Callers that took it text by text would deadlock."""
         largest = max(jobs, key=lambda job: job.item.info.size_bytes)
-        text = await self._acquire(largest, object(), sum(job.item.info.size_bytes for job in jobs), lambda: False)
+        text = self._ask(largest, object(), sum(job.item.info.size_bytes for job in jobs))
         try:
+            await text.has_room.wait()
             yield
         finally:
             self.release(text)
@@ -107,28 +135,20 @@ class TextMemory:
         while (turn := pool.waiting.pop(lambda flow, _: pool.shares.room(flow))) is not None:
             self._admit(*turn)
 
-    async def _acquire(self, job: Job, key: Hashable, size_bytes: int, gives_way: Callable[[], bool]) -> HeldText:
+    def _ask(self, job: Job, key: Hashable, size_bytes: int) -> HeldText:
+        """Begin a use of a text. It gets room now, or waits for its turn."""
         text = self._texts.get(key)
         if text is None:
             text = self._texts[key] = HeldText(key, size_bytes, self._pool_for(size_bytes))
         text.users += 1
         flow: Flow = (sender_of(job.item.info), job.queue.route)
         if size_bytes > SMALL_BYTES:
-            flow += (f"{flow[0]} to {job.queue.destination}",)
-        if text.flow is None and text.pool.shares.room(flow):  # then nobody waits in this flow
+            flow += (f"destination {job.queue.destination}",)
+        if text.flow is None and (not text.amount or text.pool.shares.room(flow)):  # then nobody waits in this flow
             text.pool.waiting.discard(text)
             self._admit(flow, text)
-        try:
-            while text.flow is None:
-                text.pool.waiting.add(flow, text)
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(GIVE_WAY_S):
-                        await text.has_room.wait()
-                if not text.has_room.is_set() and gives_way():
-                    raise GaveWay
-        except BaseException:
-            self.release(text)
-            raise
+        elif text.flow is None:
+            text.pool.waiting.add(flow, text)
         return text
 
     def _pool_for(self, size_bytes: int) -> _Pool:
@@ -141,3 +161,11 @@ class TextMemory:
         text.pool.shares.add(flow, text.amount)
         self.used_bytes += text.size_bytes
         text.has_room.set()
+
+
+async def _is_set_within(event: asyncio.Event, timeout_s: float) -> bool:
+    if not event.is_set():
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                await event.wait()
+    return event.is_set()

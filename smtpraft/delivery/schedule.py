@@ -54,7 +54,7 @@ NOT_FOUND_RETRY_MS: Final = 10_000
 ATTEMPT_RECIPIENTS_MAX: Final = 500  # per attempt: its results and its notification must fit into one log entry
 FAST_RECIPIENTS: Final = 20  # a message with more gets ordinary jobs
 FINAL_PER_OPEN: Final = 8  # this many finished recipients weigh as much as an open one, which may have a job
-NOTED_AT_MAX: Final = 8  # destinations that note one message; the first that wants it loads it for all
+NOTED_AT: Final = 8  # destinations that note one message; the first that wants it loads it for all
 WAITING_STALE_MAX: Final = 1000
 KEPT_SHARE: Final = 8  # an eviction keeps at least the earliest 1/8 of the waiting jobs
 LEVEL_SHARE: Final = 64  # levelling frees 1/64 of the capacity at once, which takes some milliseconds
@@ -229,7 +229,7 @@ class Schedule:
 
     def _overflows(self, info: MessageInfo, weight: int, now_ms: int, noted: bool) -> bool:
         """Note a due message in the backlog, and return True, if it must wait there. Memory is half full."""
-        sender, queues = sender_of(info), self._first_queues(info, now_ms)
+        sender, queues = sender_of(info), self._noting_queues(info, now_ms)
         # Keep it behind its sender's older messages, which may be in the backlog.
         behind = not noted and all(
             queue.ready.count(sender) and sender in self.backlog.lines(queue) for queue in queues
@@ -239,14 +239,17 @@ class Schedule:
         self._note(info, weight, queues, now_ms)
         return True
 
-    def _first_queues(self, info: MessageInfo, now_ms: int) -> list[DestinationQueue]:
-        """Return up to `NOTED_AT_MAX` destinations of a message, those of due recipients first."""
-        queues: dict[DestinationQueue, None] = {}
-        for recipient in sorted(info.open_recipients, key=lambda each: each.next_attempt_ms > now_ms):
-            queues[self._queue_of(info, recipient)] = None
-            if len(queues) == NOTED_AT_MAX:
-                break
-        return list(queues)
+    def _noting_queues(self, info: MessageInfo, now_ms: int) -> list[DestinationQueue]:
+        """Return `NOTED_AT` destinations that could soon take a message. Failing that, return all that it has."""
+        soon: dict[DestinationQueue, None] = {}
+        others: dict[DestinationQueue, None] = {}
+        for recipient in info.open_recipients:
+            queue = self._queue_of(info, recipient)
+            is_soon = recipient.next_attempt_ms <= now_ms and _is_short(queue, UNCONNECTED_READY_MAX - 1)
+            (soon if is_soon else others)[queue] = None
+            if len(soon) == NOTED_AT:
+                return list(soon)
+        return list(soon | others)
 
     def _note(self, info: MessageInfo, weight: int, queues: Sequence[DestinationQueue], now_ms: int) -> None:
         self.backlog.note(info, weight, queues, now_ms)
@@ -981,15 +984,19 @@ class Schedule:
         for _, _, job in reversed(entries[len(entries) // KEPT_SHARE :]):
             if self.loaded <= enough:
                 break
-            if all(other.state is _WAITING for other in job.item.jobs.values()):
+            if job.state is _WAITING and all(other.state is _WAITING for other in job.item.jobs.values()):
                 info = job.item.info
                 number, due_ms = number_of(info.id), info.next_attempt_ms
                 if due_ms > now_ms:
                     self.backlog.lower_horizon(due_ms, number)
                 else:  # delayed only in memory (`NOT_FOUND_RETRY_MS`), so a search by time would miss it
-                    self._note(info, job.item.weight, self._first_queues(info, now_ms), now_ms)
-                self._drop(job.item)
+                    self._note(info, job.item.weight, self._noting_queues(info, now_ms), now_ms)
+                self._evict(job.item)
         self._waiting = [entry for entry in entries if _waits(entry)]  # a sorted list is a heap
+
+    def _evict(self, item: Item) -> None:
+        self._drop(item)
+        item.info = replace(item.info, recipients=())  # its stale jobs may stay in a silent server's queue for minutes
 
     def _level_out(self, needed: int, now_ms: int, kept: int) -> None:
         """Evict the newest messages of the longest queues, and note them in the backlog.
@@ -1021,15 +1028,15 @@ class Schedule:
             if job.state is not _READY:
                 continue
             item = job.item
-            if any(other.state in IN_PROGRESS for other in item.jobs.values()):
+            if any(_is_under_way(other, level) for other in item.jobs.values() if other is not job):
                 kept.append(job)
                 continue
             evicted.setdefault(sender_of(item.info), []).append(number_of(item.info.id))
             weight = max(weight, item.weight)
             if len(item.jobs) > 1:
-                others = [other for other in self._first_queues(item.info, now_ms) if other is not queue]
+                others = [other for other in self._noting_queues(item.info, now_ms) if other is not queue]
                 self.backlog.note(item.info, item.weight, others, now_ms)  # where it is due, `take` asks for it
-            self._drop(item)
+            self._evict(item)
             self._has_cut = True
         queue.ready.extend(reversed(kept))
         for sender, numbers in evicted.items():
@@ -1038,6 +1045,15 @@ class Schedule:
 
 def _weight(info: MessageInfo, open_recipients: Sequence[Recipient]) -> int:
     return len(open_recipients) + (len(info.recipients) - len(open_recipients)) // FINAL_PER_OPEN
+
+
+def _is_short(queue: DestinationQueue, length_max: int) -> bool:
+    return len(queue.ready) <= length_max and not queue.suspended and queue.outage is None
+
+
+def _is_under_way(job: Job, level: int) -> bool:
+    """True if a job keeps its message in memory: it is in progress, or due in a queue that is not being cut."""
+    return job.state in IN_PROGRESS or (job.state is _READY and _is_short(job.queue, level))
 
 
 def _has_enough_to_connect(queue: DestinationQueue, sender: str) -> bool:

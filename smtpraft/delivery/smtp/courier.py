@@ -200,11 +200,8 @@ class SmtpCourier:
         if self._source.draining or not job.current:
             return True
         connection, ready, sender = self._connection, self._queue.ready, sender_of(job.item.info)
-        if connection is None:
-            return False
-        return len(ready) > ready.count(sender) or (
-            connection.site is not None and connection.site.is_turn_over(lambda other: other == sender)
-        )
+        site = connection and connection.site
+        return len(ready) > ready.count(sender) or bool(site and site.is_turn_over(lambda other: other == sender))
 
     async def _handle_error(self, job: Job, error: Exception, pending: Sequence[Recipient], answered: Answered) -> bool:
         """Add what `error` means for `pending` to `answered`. Return True if the job only lacks a free connection."""
@@ -255,6 +252,8 @@ class SmtpCourier:
             self._source.conclude(job, answered, text.content, self._peer, self._loop.time() - started)
         elif isinstance(text.read_error, MessageNotFound) and not job.reported:
             self._source.doubt(job)
+        elif isinstance(text.read_error, GaveWay) and not job.reported and job.current:
+            self._source.wait_for_room(job)
         else:
             self._source.put_back(job, first=crowded)
         text.release()

@@ -182,7 +182,7 @@ class Mailboxes:
 
     def _connections_max(self, destination: Destination) -> int:
         """Return how many connections lookups may add to those of delivery: one, if the operator has limited those."""
-        if self._settings.connections_per_route != DeliverySettings().connections_per_route:
+        if self._settings.connections_per_route < DeliverySettings().connections_per_route:
             return 1
         limits = Limits([each for each in self._settings.limits if each.connections], lambda: 1)
         by_name_only = destination not in self.routes.smart_hosts

@@ -61,6 +61,7 @@ async def site(rig, monkeypatch):
     monkeypatch.setattr(queues, "COURIERS_MAX", COURIERS)
     monkeypatch.setattr(dispatcher, "BEGIN_PAUSE_S", 0.2)
     monkeypatch.setattr(memory, "TEXTS_BYTES_MAX", TEXTS_BYTES)
+    monkeypatch.setattr(memory, "TINY_BYTES", 100)
     monkeypatch.setattr(memory, "SMALL_BYTES", SMALL)
     monkeypatch.setattr(memory, "MEDIUM_BYTES", MEDIUM)
     monkeypatch.setattr(pipeline, "SMALL_BYTES", SMALL)
@@ -105,7 +106,7 @@ async def assert_others_do_not_wait(site, rng, *, uses_store):
         assert {info.recipients[0].address for info in infos} <= site.arrived().keys(), (login, domain, size_bytes)
         assert len(site.delivery._dispatcher.couriers) <= COURIERS
         assert site.delivery.loaded <= 2 * LOADED
-        assert site.delivery.message_bytes <= TEXTS_BYTES
+        assert site.delivery.message_bytes <= (2 * TEXTS_BYTES + memory.LARGE_TEXTS_MAX * LARGE) / 2
 
 
 async def assert_all_arrives_once(site):
@@ -152,6 +153,40 @@ async def test_a_silent_server_in_each_batch_does_not_stop_a_list(site):
         site.send("shop", [f"{batch}.mute", *["0.quick"] * 39])
     await asyncio.sleep(5)
     assert len(site.arrived()) == 15 * 39
+
+
+@pytest.mark.parametrize("logins", ["aaaaa", "abcde"])
+async def test_a_domain_that_hangs_leaves_memory_for_large_mail_to_others(site, logins):
+    for login in logins:
+        site.send(login, ["0.stuck"], LARGE)
+    await asyncio.sleep(3)
+    site.send("a", ["0.quick"], LARGE)
+    await site.sinks["quick"].wait_received(1, PATIENCE_S)
+
+
+async def test_mail_that_waits_for_memory_gives_up_its_connections_and_does_not_call_again(site):
+    for number in range(3):
+        site.send("shop", [f"{number}.stuck"], LARGE)
+    await asyncio.sleep(1)
+    site.send("shop", [f"{number}.provider" for number in range(10)], LARGE)
+    await asyncio.sleep(25)
+    provider = site.sinks["provider"]
+    assert (len(provider.sessions), provider.open_sessions, provider.received) == (10, 0, [])
+    await assert_all_arrives_once(site)
+
+
+async def test_silent_domains_do_not_stop_their_senders_mail_to_a_working_one(site):
+    site.send("shop", ["0.quick"])
+    site.send("shop", [f"{number}.mute" for number in range(COURIERS)])
+    await asyncio.sleep(10)
+    site.send("shop", ["0.quick"])
+    await site.sinks["quick"].wait_received(2, PATIENCE_S)
+
+
+async def test_a_list_is_loaded_although_its_first_domains_are_silent(site):
+    for _ in range(15):
+        site.send("shop", [*[f"{number}.mute" for number in range(9)], "0.quick"])
+    await site.sinks["quick"].wait_received(15, PATIENCE_S)
 
 
 async def test_idle_connections_give_their_couriers_to_domains_that_wait(site):

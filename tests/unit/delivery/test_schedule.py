@@ -259,6 +259,16 @@ def test_deferred_mail_beyond_memory_is_loaded_when_due() -> None:
     assert served == [info.id for info in waiting]
 
 
+def test_the_stale_job_of_an_evicted_list_does_not_keep_its_recipients_in_memory() -> None:
+    plan = of_one_route(loaded_max=100)
+    for i in range(1, 41):
+        plan.load(message(i, *["a@one.example", "b@example.org"] * 10), 1000 * i)
+    jobs = [queue.ready.popleft() for queue in plan.queues.values() for _ in range(len(queue.ready))]
+    items = {job.item for job in jobs}
+    assert len(items) > len(plan)
+    assert sum(len(item.info.recipients) for item in items) == plan.loaded
+
+
 def test_the_longest_queue_gives_way_to_others() -> None:
     plan = schedule(loaded_max=16)
     for i in range(1, 41):
