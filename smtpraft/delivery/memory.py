@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Sequence
 from typing import Final
 
@@ -55,6 +56,8 @@ class _Pool:
     def __init__(self, limit: int) -> None:
         self.shares = Shares(limit)
         self.waiting: Turns[HeldText] = Turns()
+        self.set_aside: Counter[Flow] = Counter()
+        """The jobs in `TextMemory.wait_for_room`, by sender and route."""
 
 
 class TextMemory:
@@ -84,7 +87,7 @@ class TextMemory:
             waited_s = 0.0
             while not await _is_set_within(text.has_room, GIVE_WAY_S):
                 waited_s += GIVE_WAY_S
-                if waited_s >= PATIENCE_S or gives_way():
+                if waited_s >= PATIENCE_S or self.has_queue_for(job) or gives_way():
                     raise GaveWay
             async with text.lock:
                 text.content = text.content or await self._body(info)
@@ -93,10 +96,21 @@ class TextMemory:
             raise
         return text
 
+    def has_queue_for(self, job: Job) -> bool:
+        """True if the job has no room, and others like it are in `wait_for_room`. They will need the connections."""
+        size_bytes = job.size_bytes if job.is_fast else job.item.info.size_bytes
+        pool = self._pool_for(size_bytes)
+        if not pool.set_aside or size_bytes <= TINY_BYTES:
+            return False
+        flow, text = _flow_of(job, size_bytes), self._texts.get(job.item.info.id)
+        return flow[:2] in pool.set_aside and not (text and text.flow) and not pool.shares.room(flow)
+
     async def wait_for_room(self, job: Job, resume: Callable[[Job], None]) -> None:
         """Wait for room for a job that has no courier, then `resume` it, and keep the room until it is read."""
         queue, info = job.queue, job.item.info
         text, is_read = self._ask(job, info.id, info.size_bytes), asyncio.Event()
+        set_aside, names = text.pool.set_aside, _flow_of(job, info.size_bytes)[:2]
+        set_aside[names] += 1
         try:
             await text.has_room.wait()
             self._awaited[job] = is_read
@@ -106,6 +120,9 @@ class TextMemory:
                 if not is_coming or await _is_set_within(is_read, GIVE_WAY_S):
                     break
         finally:
+            set_aside[names] -= 1
+            if not set_aside[names]:
+                del set_aside[names]
             self._awaited.pop(job, None)
             self.release(text)
 
@@ -141,9 +158,7 @@ class TextMemory:
         if text is None:
             text = self._texts[key] = HeldText(key, size_bytes, self._pool_for(size_bytes))
         text.users += 1
-        flow: Flow = (sender_of(job.item.info), job.queue.route)
-        if size_bytes > SMALL_BYTES:
-            flow += (f"destination {job.queue.destination}",)
+        flow = _flow_of(job, size_bytes)
         if text.flow is None and (not text.amount or text.pool.shares.room(flow)):  # then nobody waits in this flow
             text.pool.waiting.discard(text)
             self._admit(flow, text)
@@ -161,6 +176,13 @@ class TextMemory:
         text.pool.shares.add(flow, text.amount)
         self.used_bytes += text.size_bytes
         text.has_room.set()
+
+
+def _flow_of(job: Job, size_bytes: int) -> Flow:
+    flow = (sender_of(job.item.info), job.queue.route)
+    if size_bytes <= SMALL_BYTES or len(job.item.jobs) > 1:  # the first destination may not be the one that keeps it
+        return flow
+    return (*flow, f"destination {job.queue.destination}")
 
 
 async def _is_set_within(event: asyncio.Event, timeout_s: float) -> bool:

@@ -171,8 +171,15 @@ async def test_mail_that_waits_for_memory_gives_up_its_connections_and_does_not_
     site.send("shop", [f"{number}.provider" for number in range(10)], LARGE)
     await asyncio.sleep(25)
     provider = site.sinks["provider"]
-    assert (len(provider.sessions), provider.open_sessions, provider.received) == (10, 0, [])
+    assert (provider.open_sessions, provider.received) == (0, [])
+    assert len(provider.sessions) <= 10
     await assert_all_arrives_once(site)
+
+
+async def test_mail_that_has_waited_for_memory_goes_on_at_full_speed(site):
+    for login in ["shop"] * 60 + ["anna"] * 10:
+        site.send(login, ["0.store"], LARGE)
+    await site.sinks["store"].wait_received(70, 70 * 0.2 / 2 + PATIENCE_S)  # two at a time
 
 
 async def test_silent_domains_do_not_stop_their_senders_mail_to_a_working_one(site):
