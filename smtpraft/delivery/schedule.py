@@ -46,6 +46,7 @@ from smtpraft.spool.types import (
     Recipient,
     Reportable,
     id_of_number,
+    is_full_page,
     number_of,
 )
 from smtpraft.types import NodeId
@@ -66,6 +67,7 @@ TIME_PAUSE_MS: Final = 250
 SEARCH_MESSAGES: Final = 256
 LOOK_SHARE: Final = 10  # a scan of unseen messages that loaded nothing is followed by a pause 10 times as long
 REFILL_MESSAGES: Final = 64  # the most messages loaded at once from one destination's backlog
+REFILL_WEIGHT: Final = 2 * EVICT_AT_ONCE  # about the most that one refill reads
 UNCONNECTED_READY_MAX: Final = 8  # due jobs of a destination without a session, once memory is half full
 DUE_AHEAD_MS: Final = 15_000
 IN_PROGRESS: Final = (JobState.BUSY, JobState.REPORTED, JobState.COUNTED, JobState.VOID)
@@ -830,11 +832,11 @@ class Schedule:
         def fits(flow: Flow, line: Line) -> bool:
             return room(flow) >= max(least, asked_weight + self._weight_in(line))
 
-        while left > 0 and (turn := self._needs_refill.pop(fits)) is not None:
+        while left > 0 and asked_weight < REFILL_WEIGHT and (turn := self._needs_refill.pop(fits)) is not None:
             flow, line = turn
             weight = self._weight_in(line)
             numbers = self.backlog.take(
-                line, min(self._refill_count(line), left, (room(flow) - asked_weight) // weight)
+                line, min(self._refill_count(line), left, min(room(flow) - asked_weight, REFILL_WEIGHT) // weight)
             )
             left -= max(1, len(numbers))
             # Another of its destinations may have loaded a message.
@@ -878,7 +880,7 @@ class Schedule:
         self.end_reading()
         if self._overtaken:
             return  # a resync happened meanwhile, and reads everything again
-        whole = isinstance(search, ByNumber) or len(infos) < search.limit
+        whole = isinstance(search, ByNumber) or not is_full_page(infos, search.limit)
         if isinstance(search, ByTime):
             self._time_is_next = False
             if not whole:

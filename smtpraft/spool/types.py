@@ -8,6 +8,7 @@ higher ordinals are the bounces in an OUTCOMES entry. Ids are unique within a cl
 from __future__ import annotations
 
 import enum
+from collections.abc import Sequence
 from typing import Final, NamedTuple, NewType, Protocol
 
 import msgspec
@@ -351,6 +352,14 @@ class MessageInfo(msgspec.Struct, frozen=True, gc=False):
         """True if the filter `state` matches; see `selection.STATES_IN_QUEUE`."""
         holds = {"quarantined": self.is_quarantined, "poison": self.is_poison, "kept": self.is_kept}
         return not self.held if state == "waiting" else holds.get(state, state == self.state)
+
+
+PAGE_RECIPIENTS: Final = 5000  # a few hundred messages of a mailing list would take 100 MB
+
+
+def is_full_page(messages: Sequence[MessageInfo], limit: int) -> bool:
+    """True if a read of up to `limit` messages ends with these, although more may follow."""
+    return len(messages) >= limit or sum(len(each.recipients) for each in messages) >= PAGE_RECIPIENTS
 
 
 FastMessage = tuple[MessageId, int, str, list[str], str, int, int]

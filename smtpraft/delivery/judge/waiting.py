@@ -20,7 +20,7 @@ from smtpraft.delivery.interfaces import MailQueue
 from smtpraft.delivery.judge.records import RouteRecords, route_of
 from smtpraft.delivery.judge.replies import has_account_words, has_recipient_words, is_untried
 from smtpraft.delivery.routes import Destination
-from smtpraft.spool.types import MessageId, MessageInfo, Recipient
+from smtpraft.spool.types import MessageId, MessageInfo, Recipient, is_full_page
 from smtpraft.types import NodeId
 
 SEVERAL: Final = 5  # messages; a few mistyped addresses are normal
@@ -127,7 +127,7 @@ class WaitingMail:
             page = await self._queue.owned(self._node, after, STEP)
             for info in page:
                 yield info
-            if len(page) < STEP or page[-1].accepted_ms > accepted_by_ms:
+            if not is_full_page(page, STEP) or page[-1].accepted_ms > accepted_by_ms:
                 return
             after = page[-1].id
 

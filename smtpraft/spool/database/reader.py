@@ -22,7 +22,7 @@ from smtpraft.spool.database.listing import read_listing
 from smtpraft.spool.database.revisions import Revision, read_next_text, read_revisions
 from smtpraft.spool.database.scrub import Place, check_piece
 from smtpraft.spool.database.snapshot import copy_bytes
-from smtpraft.spool.database.store import DAMAGE, CorruptRow, read_bodies, read_messages
+from smtpraft.spool.database.store import DAMAGE, CorruptRow, read_bodies, read_messages, read_page
 from smtpraft.spool.database.sums import row_sum
 from smtpraft.spool.errors import SpoolDamaged
 from smtpraft.spool.keyvalues import KeyInfo, KeyValue
@@ -37,6 +37,7 @@ from smtpraft.spool.types import (
     Recipient,
     Record,
     id_of_number,
+    is_full_page,
 )
 from smtpraft.types import NodeId
 
@@ -243,13 +244,14 @@ class Reader:
             ).fetchall()[0][0]
             if last is None:
                 return [], None
-            messages = read_messages(
+            messages = read_page(
                 self._connection.cursor(),
-                "id > ? AND id <= ? AND owner = ? AND held = 0 AND due_ms <= ? ORDER BY id LIMIT ?",
-                (after, cast(int, last), node, due_by_ms, size),
+                "id > ? AND id <= ? AND owner = ? AND held = 0 AND due_ms <= ? ORDER BY id",
+                (after, cast(int, last), node, due_by_ms),
+                size,
             )
-        more = messages[-1].number if len(messages) == size else cast(int, last)
-        return [message.info() for message in messages], more
+        infos = [message.info() for message in messages]
+        return infos, messages[-1].number if is_full_page(infos, size) else cast(int, last)
 
     @_verified
     def numbered(self, numbers: Sequence[int]) -> list[MessageInfo]:
@@ -263,18 +265,22 @@ class Reader:
 
         `after` is the (due time, number) after which the result starts.
         """
+        assert self._connection is not None, "the reader is open"
         found: list[MessageInfo] = []
-        while len(found) < limit:
+        while not is_full_page(found, limit):
             size = min(limit - len(found), PAGE_MESSAGES)
-            page, last = self._read(
-                "owner = ? AND due_ms > 0 AND due_ms <= ? AND (due_ms, id) > (?, ?) AND held = 0"
-                " ORDER BY due_ms, id LIMIT ?",
-                (node, until_ms, *after, size),
-            )
-            found += page
+            with self._connection:
+                page = read_page(
+                    self._connection.cursor(),
+                    "owner = ? AND due_ms > 0 AND due_ms <= ? AND (due_ms, id) > (?, ?) AND held = 0"
+                    " ORDER BY due_ms, id",
+                    (node, until_ms, *after),
+                    size,
+                )
+            found += [message.info() for message in page]
             if len(page) < size:
                 break
-            after = page[-1].next_attempt_ms, last
+            after = found[-1].next_attempt_ms, page[-1].number
         return found
 
     @_verified

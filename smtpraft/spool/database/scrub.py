@@ -20,7 +20,7 @@ from smtpraft.errors import Stopped
 from smtpraft.spool.counters import decode_counters
 from smtpraft.spool.database.fingerprints import read_fingerprints
 from smtpraft.spool.database.revisions import read_next_text, read_revisions
-from smtpraft.spool.database.store import CorruptRow, each_body, read_messages, read_meta, read_nodes
+from smtpraft.spool.database.store import CorruptRow, each_body, read_meta, read_nodes, read_page
 from smtpraft.spool.database.sums import chunk_sum, row_sum
 from smtpraft.spool.database.total import has_total, tables_in_total
 from smtpraft.spool.errors import SpoolDamaged
@@ -56,7 +56,7 @@ def check_piece(cursor: apsw.Cursor, place: Place) -> tuple[Place | None, int]:
     table, after = place
     match table:
         case "messages":
-            messages = read_messages(cursor, "id > ? ORDER BY id LIMIT ?", (after, PIECE_ROWS))
+            messages = read_page(cursor, "id > ? ORDER BY id", (after,), PIECE_ROWS)
             if any(message.open_count == 0 and message.held != HELD_AS_NOTIFYING for message in messages):
                 raise CorruptRow("a message without open recipients is in the queue")
             _check_copies(cursor, messages)

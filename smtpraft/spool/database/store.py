@@ -14,6 +14,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import importlib.resources
+import itertools
 import os
 from collections.abc import Iterator, Sequence
 from typing import Final, cast
@@ -29,7 +30,7 @@ from smtpraft.spool.database.sums import body_sum, chunk_sum, message_sum, owner
 from smtpraft.spool.database.total import FORMAT_WITH_FINGERPRINTS, FORMAT_WITH_TOTAL, format_of, keep_total
 from smtpraft.spool.errors import SpoolDamaged, SpoolNewer, SpoolUnusable
 from smtpraft.spool.message import HELD_AS_KEPT, HELD_AS_NOTIFYING, Extras, QueuedMessage
-from smtpraft.spool.types import ORDINAL_BITS, BodyPart, Recipient
+from smtpraft.spool.types import ORDINAL_BITS, PAGE_RECIPIENTS, BodyPart, Recipient
 from smtpraft.storage.disk_space import look
 from smtpraft.types import NodeId
 
@@ -600,6 +601,17 @@ def read_nodes(cursor: apsw.Cursor) -> dict[NodeId, tuple[int, bool]]:
             raise CorruptRow(f"node {node!r} is not what was written")
         nodes[cast(NodeId, node)] = cast(int, incarnation), bool(up)
     return nodes
+
+
+def read_page(cursor: apsw.Cursor, condition: str, values: tuple[int | str, ...], limit: int) -> list[QueuedMessage]:
+    """Like `read_messages` with LIMIT, but end with the message that brings the recipients to `PAGE_RECIPIENTS`."""
+    last_ordinal = "SELECT coalesce(max(ordinal), 0) FROM recipients WHERE message = id"
+    query = (
+        f"SELECT json_group_array(n + 1) FROM (SELECT ({last_ordinal}) AS n FROM messages WHERE {condition} LIMIT ?)"
+    )
+    counts = msgspec.json.decode(cast(str, cursor.execute(query, (*values, limit)).fetchall()[0][0]))
+    fitting = sum(total < PAGE_RECIPIENTS for total in itertools.accumulate(counts))
+    return read_messages(cursor, f"{condition} LIMIT ?", (*values, min(limit, fitting + 1)))
 
 
 def read_messages(cursor: apsw.Cursor, condition: str, values: tuple[int | str, ...]) -> list[QueuedMessage]:

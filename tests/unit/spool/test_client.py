@@ -29,6 +29,7 @@ from smtpraft.spool.types import (
     deferred,
     delivered,
     failed,
+    is_full_page,
     message_id,
     number_of,
 )
@@ -443,6 +444,15 @@ async def test_listing_goes_in_pages(client: SpoolClient) -> None:
     assert [json.loads(text)["id"] for text in page.messages + rest.messages] == messages
     assert [info.id for info in await client.owned(A, messages[4], 10)] == messages[5:]
     assert await client.owned(B, None, 10) == []
+
+
+async def test_delivery_reads_lists_in_pages_of_few_messages(client: SpoolClient) -> None:
+    many = Envelope("news@example.org", tuple(f"u{number}@example.net" for number in range(1000)))
+    messages = [await client.accept(many, [b"x"], deadline_s=5) for _ in range(7)]
+    first = await client.owned(A, None, 100)
+    rest = await client.owned(A, first[-1].id, 100)
+    assert [info.id for info in first + rest] == messages
+    assert (len(first), is_full_page(first, 100), is_full_page(rest, 100)) == (5, True, False)
 
 
 async def test_a_page_ends_early_when_it_is_long(client: SpoolClient, monkeypatch: pytest.MonkeyPatch) -> None:
