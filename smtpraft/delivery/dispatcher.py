@@ -135,6 +135,10 @@ class Dispatcher:
 
     def ask(self, queue: DestinationQueue) -> None:
         """Let `queue` wait for its turn, which may be now."""
+        now = self._loop.time()
+        if not self._waiting and not self._has_freed and self._has_starts(now) and self.may_begin_any():
+            self._begin(queue, now)  # nearly always
+            return
         for sender in queue.ready.senders():
             self._waiting.add((sender, queue.route), queue, first=queue.has_reserved_slot)
         self.go_on()
@@ -143,18 +147,22 @@ class Dispatcher:
         """Give the waiting destinations their turns. Call it whenever attempts may have become possible again."""
         while self._start_timer is None and (self._waiting or self._has_freed) and self.may_begin_any():
             now = self._loop.time()
-            if now >= self._starts_until:
-                self._starts_left, self._starts_until = BEGUN_AT_ONCE, now + BEGIN_PAUSE_S
-            if self._starts_left <= 0:
+            if not self._has_starts(now):
                 self._start_timer = self._loop.call_at(self._starts_until, self._on_start_timer)
                 return
             if self._has_freed:
                 turn = self._crowded_out.pop(lambda flow, queue: queue.all_couriers.room(flow))
                 self._has_freed = turn is not None
                 if turn is not None:
-                    self._begin(turn[1], turn[0], now)
+                    self._begin(turn[1], now, turn[0])
             if (turn := self._waiting.pop()) is not None:
-                self._begin(turn[1], turn[0], now)
+                self._begin(turn[1], now, turn[0])
+
+    def _has_starts(self, now: float) -> bool:
+        """True if a courier may start before the next pause."""
+        if now >= self._starts_until:
+            self._starts_left, self._starts_until = BEGUN_AT_ONCE, now + BEGIN_PAUSE_S
+        return self._starts_left > 0
 
     def may_begin_any(self) -> bool:
         """True if an attempt may begin now. If not, `go_on` is called when that changes."""
@@ -186,8 +194,8 @@ class Dispatcher:
             timer.cancel()
             self.kick(queue)
 
-    def _begin(self, queue: DestinationQueue, flow: Flow, now: float) -> None:
-        """Start or wake the couriers that `queue` needs. It is the turn of `flow`."""
+    def _begin(self, queue: DestinationQueue, now: float, flow: Flow | None = None) -> None:
+        """Start or wake the couriers that `queue` needs. If it has waited, it is the turn of `flow`."""
         due = len(queue.ready)
         if self._source.draining or queue.suspended or not due or queue.is_down(now):
             return
@@ -202,9 +210,10 @@ class Dispatcher:
         if due:
             due = self._growth.couriers_wanted(queue, due)
         while due and queue.slots < queue.slots_allowed(now):
-            flows = [flow, *[(sender, queue.route) for sender in queue.ready.senders()]]
+            flows: list[Flow] = [flow] if flow else []
+            flows += [(sender, queue.route) for sender in queue.ready.senders()]
             if queue.transactions and queue.outage is None and not queue.slots:
-                flows.append((flow[0], WORKING))
+                flows.append((flows[0][0], WORKING))
             payer = next(filter(queue.all_couriers.room, flows), None)
             if payer is None:
                 self._crowd_out(queue, flows)

@@ -345,7 +345,7 @@ class Schedule:
             if len(addresses) > FAST_RECIPIENTS or message in self._items or message in self._fast:
                 self.load_committed((origin.info(),), now_ms)
                 continue
-            if (self.loaded + len(addresses)) * 2 > self._loaded_max:
+            if (self._shares.used + len(addresses)) * 2 > self._loaded_max:
                 return count
             if goes_by_sender:
                 by_domain.clear()
@@ -855,6 +855,8 @@ class Schedule:
     def _searches(self, now_ms: int) -> list[ByTime | ById]:
         backlog = self.backlog
         found: list[ByTime | ById] = []
+        if backlog.unseen is None and backlog.horizon is None:
+            return found
         roomy = self.loaded * 4 <= self._loaded_max
         if backlog.unseen is not None and backlog.noted * 2 <= NOTED_MAX and now_ms >= self._look_ms:
             found.append(ById(backlog.unseen, backlog.unseen_due_ms, SEARCH_MESSAGES))
