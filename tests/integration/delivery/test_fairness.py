@@ -202,7 +202,7 @@ async def test_idle_connections_give_their_couriers_to_domains_that_wait(site):
     assert len(site.arrived()) == COURIERS
 
 
-async def test_a_text_is_not_in_memory_without_a_session_and_only_once_with_many(site):
+async def test_a_text_is_not_in_memory_without_a_session_and_only_once_with_many(site, rig):
     site.send("shop", [f"{number}.mute" for number in range(10)], LARGE)
     await asyncio.sleep(2)
     assert (site.sinks["mute"].open_sessions, site.delivery.message_bytes) == (10, 0)
@@ -210,6 +210,10 @@ async def test_a_text_is_not_in_memory_without_a_session_and_only_once_with_many
     await asyncio.sleep(2)
     assert ["DATA" in session.commands for session in site.sinks["stuck"].sessions] == [True] * 10
     assert site.delivery.message_bytes == info.size_bytes
+    if rig.has_worker:
+        assert len(rig._service._texts) == 1
+        await assert_all_arrives_once(site)
+        assert not rig._service._texts
 
 
 async def test_a_text_is_converted_once_for_all_domains(site, rig):

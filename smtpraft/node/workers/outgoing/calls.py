@@ -11,7 +11,7 @@
     `Fetch`     an MTA-STS policy                         `CallResult` with a `Policy`
 
 Each is a CALL frame (`smtp.workers.frames`) in MessagePack. A message's content precedes its `Transact` or `Offer` in
-CONTENT frames, `ticket u64 | block`, and is not encoded.
+CONTENT frames, `ticket u64 | block`, and is not encoded. That of a `Transact` serves later ones too, until `Forget`.
 """
 
 from __future__ import annotations
@@ -69,6 +69,14 @@ class Transact(_Frame, frozen=True):
     taken_unchanged: bool | None
     stage: Stage
     unsent: bytes
+    text: int = 0
+    """The ticket with which the content was sent."""
+
+
+class Forget(_Frame, frozen=True):
+    """No further `Transact` will name this text."""
+
+    text: int
 
 
 class Offer(_Frame, frozen=True):
@@ -191,7 +199,7 @@ class Broken(_Frame, frozen=True):
     session: int
 
 
-ToWorker = Setup | Open | Transact | Offer | Cut | Close | Ask | Fetch
+ToWorker = Setup | Open | Transact | Forget | Offer | Cut | Close | Ask | Fetch
 ToNode = CallResult | Delivered | Returned | PipelineLeft | Broken
 
 decode_in_worker: Final = msgspec.msgpack.Decoder(ToWorker).decode

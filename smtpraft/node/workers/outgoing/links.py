@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
 from typing import Final, Protocol
 
+from msgspec.structs import replace
+
 from smtpraft.delivery.attempt import Abandoned
-from smtpraft.delivery.destination import SMALL_BYTES
+from smtpraft.delivery.fairness import Turns
+from smtpraft.delivery.memory import TINY_BYTES
 from smtpraft.errors import SmtpRaftError
 from smtpraft.node.workers.frames import NUMBER, FrameKind
 from smtpraft.node.workers.outgoing import calls
@@ -35,6 +39,15 @@ class Session(Protocol):
     def worker_lost(self) -> None: ...
 
 
+@dataclass(slots=True)
+class _SentText:
+    """A text that the worker has, or is getting."""
+
+    ticket: int
+    sender: str
+    users: int = 0
+
+
 class OutgoingLink(Link):
     """The link to one worker. `on_lost` is called once, when it has ended."""
 
@@ -43,20 +56,54 @@ class OutgoingLink(Link):
         self._on_lost = on_lost
         self.sessions: dict[int, Session] = {}
         """The sessions that are open or being opened, by number."""
+        self._texts: dict[int, _SentText] = {}  # by the `id` of the content, which its users keep alive
+        self._turns: Turns[Iterator[bytes]] = Turns()
 
     def tell(self, call: calls.ToWorker) -> None:
         """Send a call without waiting for its result."""
         self.send(calls.call_frame(call))
 
-    def tell_with(self, call: calls.Transact | calls.Offer, content: Sequence[bytes]) -> None:
-        """Send a call and its message. A large one is sent as the worker reads it, and other calls may pass it."""
-        last = calls.call_frame(call)
-        if sum(map(len, content)) > SMALL_BYTES:
-            self.send_long(_frames(call.ticket, content, last))
-            return
+    def offer(self, call: calls.Offer, content: Sequence[bytes]) -> None:
+        """Send an offer and its message."""
         for block in content:
             self.send(_content_head(call.ticket, len(block)), block)
-        self.send(last)
+        self.tell(call)
+
+    async def transact(self, call: calls.Transact, content: Sequence[bytes]) -> bytes:
+        """Send a transaction, with its message unless the worker has that for another. Return as `wait_result`.
+
+        Messages that are not tiny are sent as the worker reads them. Their senders take turns, and other calls pass.
+        """
+        text = self._texts.setdefault(id(content), _SentText(call.ticket, call.sender))
+
+        def send(blocks: Sequence[bytes], last: calls.ToWorker) -> None:
+            frames = _frames(text.ticket, blocks, calls.call_frame(last))
+            if sum(map(len, content)) <= TINY_BYTES:
+                self.send(*frames)
+            elif not self.lost:
+                self._turns.add((text.sender,), frames)
+                self.send()
+
+        send(() if text.users else content, replace(call, text=text.ticket))
+        text.users += 1
+        try:
+            return await self.wait_result(call.number)
+        finally:
+            text.users -= 1
+            if not text.users:
+                del self._texts[id(content)]
+                send((), calls.Forget(text.ticket))
+
+    def more_to_send(self) -> bytes:
+        found: list[bytes] = []
+        size_bytes = 0
+        while size_bytes < CONTENT_BYTES_MAX and (turn := self._turns.pop()) is not None:
+            flow, frames = turn
+            if frame := next(frames, b""):
+                self._turns.add(flow, frames, first=True)
+                found.append(frame)
+                size_bytes += len(frame)
+        return b"".join(found)
 
     async def wait_result(self, number: int) -> bytes:
         """Return the encoded value of the call `number`, which was sent in this pass of the loop.
@@ -85,7 +132,7 @@ class OutgoingLink(Link):
 
     def end(self) -> None:
         """Close the link, and treat it as lost at once: a frozen worker would never take the last frames."""
-        self._long.clear()
+        self._turns.clear()
         self.flush()
         self.abort()
         self.connection_lost(None)
@@ -100,6 +147,7 @@ class OutgoingLink(Link):
             session.take_event(event)
 
     def link_lost(self) -> None:
+        self._turns.clear()
         self._on_lost(self)
         for session in list(self.sessions.values()):
             session.worker_lost()

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import traceback
-import weakref
 from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine
 from functools import cached_property, partial
@@ -73,7 +72,7 @@ class OutgoingService(Link):
         self._sign_again = sign_again
         self._sessions: dict[int, _Session] = {}
         self._contents: dict[int, list[bytes]] = {}
-        self._texts: weakref.WeakValueDictionary[str, _SharedText] = weakref.WeakValueDictionary()
+        self._texts: dict[int, _SharedText] = {}
         self._tasks = Tasks(log, vital=True, on_failure=lambda *_: self.abort())  # the node replaces the worker
         self._tls_reported: Counter[str] = Counter()
         self._parsing = asyncio.Lock()
@@ -95,9 +94,13 @@ class OutgoingService(Link):
             case calls.Offer():
                 self._offer(call, self._contents.pop(call.ticket, []))
             case calls.Transact():
-                shared = self._shared(call.id, self._contents.pop(call.ticket, []))
+                if call.text not in self._texts:
+                    self._texts[call.text] = _SharedText(self._contents.pop(call.text, []))
+                shared = self._texts[call.text]
                 if (session := self._sessions.get(call.session)) is not None:  # `Close` may pass a large message
                     session.task = self._start(self._answer(call.number, partial(self._send, session, call, shared)))
+            case calls.Forget():
+                del self._texts[call.text]
             case calls.Open():
                 session = self._sessions[call.number] = _Session()
                 session.task = self._start(self._answer(call.number, partial(self._open, session, call)))
@@ -132,6 +135,7 @@ class OutgoingService(Link):
             self._close(number, politely=False)
         self._tasks.cancel()
         self._contents.clear()
+        self._texts.clear()
         self._ended.set()
 
     def _tell(self, event: calls.ToNode) -> None:
@@ -181,13 +185,6 @@ class OutgoingService(Link):
     def _new_tls_results(self) -> dict[str, int]:
         before, self._tls_reported = self._tls_reported, Counter(self._tls.results)
         return dict(self._tls_reported - before)
-
-    def _shared(self, message: str, content: list[bytes]) -> _SharedText:
-        """Return the one copy of a text. The node counts it once, however many domains get it."""
-        shared = self._texts.get(message)
-        if shared is None or shared.content != content:  # `send_as` changes it for one route
-            shared = self._texts[message] = _SharedText(content)
-        return shared
 
     async def _send(self, session: _Session, call: calls.Transact, shared: _SharedText) -> calls.Sent:
         connection = session.connection

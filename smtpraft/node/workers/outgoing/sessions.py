@@ -96,8 +96,7 @@ class RemoteConnection(SmtpConnection):
                 stage,
                 unsent,
             )
-            link.tell_with(call, text.blocks)
-            sent = _decode_sent(await link.wait_result(call.number))
+            sent = _decode_sent(await link.transact(call, text.blocks))
         except StepFailed:
             raise  # nothing of the message was sent
         except BaseException:
@@ -268,7 +267,7 @@ class RemotePipeline:
         self._source.taken_ahead += bool(self._offered)
         self._offered[ticket] = attempt
         offer = calls.Offer(connection.number, connection.stops, ticket, info, self._queue.messages_per_connection)
-        connection.link.tell_with(offer, content)
+        connection.link.offer(offer, content)
 
     def _withdraw(self, ticket: int) -> Attempt:
         attempt = self._offered.pop(ticket)
