@@ -187,9 +187,10 @@ class Schedule:
         before = item.info
         if _is_older(info, before):
             return
-        item.info = info
         if len(info.recipients) > 1:
+            info = _sharing_recipients(info, before)
             self._weigh(item, _weight(info, info.open_recipients))
+        item.info = info
         if info.epoch != before.epoch:
             self._revoke(info.id)
         if info.released_ms != before.released_ms:
@@ -276,7 +277,7 @@ class Schedule:
         if item.routing != self._routing:
             self._arrange(item, now_ms)
             return
-        changed = [new for new, old in zip(item.info.recipients, before, strict=True) if new is not old and new != old]
+        changed = [new for new, old in zip(item.info.recipients, before, strict=True) if new is not old]
         queues = {self._queue_of(item.info, recipient): None for recipient in changed}
         self._place_each(item, [item.jobs[queue] for queue in queues if queue in item.jobs], now_ms)
 
@@ -1049,6 +1050,15 @@ class Schedule:
 
 def _weight(info: MessageInfo, open_recipients: Sequence[Recipient]) -> int:
     return len(open_recipients) + (len(info.recipients) - len(open_recipients)) // FINAL_PER_OPEN
+
+
+def _sharing_recipients(info: MessageInfo, before: MessageInfo) -> MessageInfo:
+    """Return `info` with the objects of `before` for its unchanged recipients.
+
+    Each running attempt keeps the state with which it began, so a list would otherwise be in memory many times.
+    """
+    pairs = zip(info.recipients, before.recipients, strict=True)
+    return replace(info, recipients=tuple([old if old is new or old == new else new for new, old in pairs]))
 
 
 def _is_short(queue: DestinationQueue, length_max: int) -> bool:

@@ -269,6 +269,13 @@ def test_the_stale_job_of_an_evicted_list_does_not_keep_its_recipients_in_memory
     assert sum(len(item.info.recipients) for item in items) == plan.loaded
 
 
+def test_the_states_of_a_list_share_its_unchanged_recipients() -> None:
+    plan = schedule()
+    plan.load(first := message(1, "a@one.example", "b@example.org"), 0)
+    plan.load(message(1, "a@one.example", "b@example.org"), 0)
+    assert take(plan).item.info.recipients[1] is first.recipients[1]
+
+
 def test_the_longest_queue_gives_way_to_others() -> None:
     plan = schedule(loaded_max=16)
     for i in range(1, 41):
