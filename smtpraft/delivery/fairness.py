@@ -14,12 +14,12 @@ this way, by the name of dynamic thresholds.
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Callable, Collection, Hashable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from typing import Final, Generic, TypeVar
 
 from smtpraft.spool.types import MessageInfo
 
-T = TypeVar("T", bound=Hashable)
+T = TypeVar("T")
 
 Flow = tuple[str, ...]
 """Whose mail it is: the name of its sender, and then that of its route. A limit may add more names."""
