@@ -214,15 +214,15 @@ class Dispatcher:
             flows += [(sender, queue.route) for sender in queue.ready.senders()]
             if queue.transactions and queue.outage is None and not queue.slots:
                 flows.append((flows[0][0], WORKING))
-            payer = next(filter(queue.all_couriers.room, flows), None)
-            if payer is None:
+            flow_with_room = next(filter(queue.all_couriers.room, flows), None)
+            if flow_with_room is None:
                 self._crowd_out(queue, flows)
                 return
-            self._start_courier(queue, payer)
+            self._start_courier(queue, flow_with_room)
             due -= 1
 
     def _start_courier(self, queue: DestinationQueue, flow: Flow) -> None:
-        """The courier counts in the share of `flow` until it ends, whoever's mail it then carries."""
+        """Start a courier. It counts in the share of `flow` until it ends, also while it sends other senders' mail."""
         queue.slots += 1
         queue.has_reserved_slot = False
         queue.all_couriers.add(flow, 1)

@@ -87,7 +87,7 @@ class TextMemory:
             waited_s = 0.0
             while not await _is_set_within(text.has_room, GIVE_WAY_S):
                 waited_s += GIVE_WAY_S
-                if waited_s >= PATIENCE_S or self.has_queue_for(job) or gives_way():
+                if waited_s >= PATIENCE_S or self.is_behind_others(job) or gives_way():
                     raise GaveWay
             async with text.lock:
                 text.content = text.content or await self._body(info)
@@ -96,8 +96,11 @@ class TextMemory:
             raise
         return text
 
-    def has_queue_for(self, job: Job) -> bool:
-        """True if the job has no room, and others like it are in `wait_for_room`. They will need the connections."""
+    def is_behind_others(self, job: Job) -> bool:
+        """True if the job has no room, and jobs of its sender and route already wait for room without a courier.
+
+        The job should then wait like them, because they need its connection once they have room.
+        """
         size_bytes = job.size_bytes if job.is_fast else job.item.info.size_bytes
         pool = self._pool_for(size_bytes)
         if not pool.set_aside or size_bytes <= TINY_BYTES:

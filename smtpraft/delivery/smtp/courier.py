@@ -149,7 +149,7 @@ class SmtpCourier:
         may_connect = not self._has_hung_up and not self._queue.evidence.has_failures
         if job.is_fast and is_simple(job) and may_connect and self._reusable_connection() is None:
             await self._attempt_first(job)
-        elif self._source.texts.has_queue_for(job):
+        elif self._source.texts.is_behind_others(job):
             self._source.wait_for_room(job)
             await asyncio.sleep(0)  # thousands of such messages may be due
         else:
