@@ -19,7 +19,7 @@ import pytest
 from pytest_benchmark.fixture import BenchmarkFixture
 
 from smtpraft import fastlog
-from smtpraft.cluster.base import envelope
+from smtpraft.cluster.base import entry_format
 from smtpraft.cluster.base.machine import Command, Item, NodeDown
 from smtpraft.cluster.state.applier import Applier, Batch
 from smtpraft.spool import commands
@@ -170,13 +170,13 @@ def bench_applying_from_the_log(
         numbers = range(index + 1, index + 1001)
         headers = [commands.outcome_header(Outcome(message_id(number), number, DELIVERED)) for number in numbers]
         datas = [*[ACCEPT] * 1000, commands.encode_outcomes(headers, [])]
-        return (batch([envelope.encode_command(1, index + n, index, data) for n, data in enumerate(datas)]),), {}
+        return (batch([entry_format.encode_command(1, index + n, index, data) for n, data in enumerate(datas)]),), {}
 
     def apply(lives: Batch) -> None:
         applier.submit(lives)
         assert applier.work()
 
-    apply(batch([envelope.encode_open(bytes(envelope.NONCE_BYTES), A)]))
+    apply(batch([entry_format.encode_open(bytes(entry_format.NONCE_BYTES), A)]))
     measure(benchmark, "applying 1000 lives from the log", setup, apply, 1000, 20)
     counts = machine.counts()
     assert counts["delivered"] == counts["accepted"] > 0

@@ -31,7 +31,7 @@ import uvloop
 from benches.system.realmail import suite
 from smtpraft import fastlog
 from smtpraft.admin.client.api import ApiClient
-from smtpraft.cluster.base import envelope
+from smtpraft.cluster.base import entry_format
 from smtpraft.cluster.state.applier import Applier, Batch
 from smtpraft.config import HistorySettings
 from smtpraft.spool import commands
@@ -60,7 +60,7 @@ def mail_of(number: int) -> tuple[str, str, str]:
 
 def _batches(count: int) -> Iterator[Batch]:
     """Yield the log of `count` messages that are accepted and delivered."""
-    index, payloads = 1, [envelope.encode_open(bytes(envelope.NONCE_BYTES), NODE)]
+    index, payloads = 1, [entry_format.encode_open(bytes(entry_format.NONCE_BYTES), NODE)]
     outcomes: list[Outcome] = []
     for number in range(1, count + 1):
         sender, recipient, message_id = mail_of(number)
@@ -73,13 +73,13 @@ def _batches(count: int) -> Iterator[Batch]:
             message_id=message_id,
         )
         at = index + len(payloads)
-        payloads.append(envelope.encode_command(1, at, at, commands.encode_accept(mail, [b"text"])))
+        payloads.append(entry_format.encode_command(1, at, at, commands.encode_accept(mail, [b"text"])))
         reply, server = f"250 2.0.0 Ok: queued as {number:X}", "mx.example.net[192.0.2.25]"
         result = Result(0, 1, RecipientState.DELIVERED, 0, "2.0.0", reply, server, "TLSv1.3 verified")
         outcomes.append(Outcome(id_of_entry(at), at, (result,)))
         if len(outcomes) == REPORT_MESSAGES:
             command = commands.encode_outcomes(commands.outcome_headers(outcomes, names_servers=True), [])
-            payloads.append(envelope.encode_command(1, at + 1, at + 1, command))
+            payloads.append(entry_format.encode_command(1, at + 1, at + 1, command))
             outcomes = []
         if number % BATCH_MESSAGES == 0:
             block = fastlog.encode_entries(1, index, 1_700_000_000_000 + number, fastlog.ENTRY_NORMAL, payloads)

@@ -57,7 +57,7 @@ MINIMUMS_TESTS: Final = (
     "tests/integration/admin/test_http.py",
     "tests/integration/admin/test_metrics_reference.py",
     "tests/integration/delivery/test_tls.py",
-    "tests/integration/delivery/test_policy_fetch.py",
+    "tests/integration/delivery/test_mtasts_fetch.py",
 )
 """Run with the oldest dependencies, in addition to a round trip through a node."""
 SOURCE_TESTS: Final = ("tests/unit/test_formats.py", "tests/unit/test_log_areas.py", "tests/unit/test_map.py")

@@ -14,7 +14,7 @@ cdef enum:
     ENTRY_HEADER_BYTES = 36
     ENTRY_NORMAL = 0
 
-    # The envelope of a command, at the start of an entry's payload: `cluster/base/envelope.py`.
+    # The envelope of a command, at the start of an entry's payload: `cluster/base/entry_format.py`.
     COMMAND_TAG = 1
     COMMAND_SESSION_AT = 1
     COMMAND_SEQ_AT = 9

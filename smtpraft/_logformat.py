@@ -11,7 +11,7 @@ Frame, big endian, 12 bytes before the head:
 `length` is head and tail together; `crc` is CRC-32C over the first 8 bytes and the head. The tail consists of entries,
 which have their own checksums.
 
-A *command*, as `cluster.base.envelope` writes it, is the payload of a normal entry:
+A *command*, as `cluster.base.entry_format` writes it, is the payload of a normal entry:
     tag u8 = 1 | session u64 | seq u64 | done_below u64 | data
 
 Heartbeat: a frame of type 1 whose head is 9 u64; its response: a frame of type 2 whose head is 8 u64; no tail.

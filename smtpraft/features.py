@@ -70,7 +70,7 @@ class Feature:
     """The cluster may store the admin token's hash. An older node would go on accepting the token of its file."""
 
     REPEATS: Final = 6
-    """ACCEPT may carry a fingerprint, and the queue's database has their table: see `smtp/checks/repeats.py`."""
+    """ACCEPT may carry a fingerprint, and the queue's database has their table: see `smtp/checks/idempotency.py`."""
     COPIED_NOTICES: Final = 6
     """An outcome may carry a second notification, and may record a delay for which none is sent."""
     LOSS_KINDS: Final = 6

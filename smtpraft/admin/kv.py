@@ -19,8 +19,8 @@ from smtpraft.admin.answers import ApiError
 from smtpraft.admin.requests import FieldRule, PageQuery, ReadQuery, empty_as_absent, needs_one_of
 from smtpraft.admin.routes import AccessRole, Handlers, get, post
 from smtpraft.admin.views import Cursor, doc
-from smtpraft.spool.keyclient import KeyValues
 from smtpraft.spool.keyvalues import ABSENT, KeyConflict, MapFull, check_key
+from smtpraft.spool.kv_client import KeyValues
 
 log = logging.getLogger("smtpraft.admin.keys")
 

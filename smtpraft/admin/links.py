@@ -1,4 +1,4 @@
-"""Has each member probe its links to the others (`cluster/operations/probe.py`)."""
+"""Has each member probe its links to the others (`cluster/operations/mtu_probe.py`)."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from msgspec import Struct
 from smtpraft.admin.routes import AccessRole, Handlers, get
 from smtpraft.admin.views import choices, doc
 from smtpraft.cluster.base.queries import NO_ARGUMENTS, Members
-from smtpraft.cluster.operations.probe import FULL_BYTES, PROBE
+from smtpraft.cluster.operations.mtu_probe import FULL_BYTES, PROBE
 
 LINKS_S: Final = PROBE.timeout_s + 3  # a read first waits for the node to catch up
 

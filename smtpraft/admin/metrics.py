@@ -15,7 +15,7 @@ from smtpraft._version import __version__
 from smtpraft.admin.troubles.condition import RefusingRoute
 from smtpraft.admin.troubles.readiness import CHECKS
 from smtpraft.cluster.base.status import NodeStatus
-from smtpraft.cluster.network.progress import Cause
+from smtpraft.cluster.network.stall_frames import Cause
 from smtpraft.spool.history.keeper import HistoryKeeper
 
 CONTENT_TYPE = CONTENT_TYPE_PLAIN_0_0_4

@@ -34,8 +34,8 @@ from smtpraft.admin.troubles.summary import MailSummaryView
 from smtpraft.admin.views import QUEUE_STATES, DifferenceView, DiskStateName, Time, doc
 from smtpraft.cluster.base.queries import NO_ARGUMENTS, Members, NoArguments, Query
 from smtpraft.cluster.base.status import NodeStatus
-from smtpraft.cluster.network.progress import is_stall
-from smtpraft.cluster.network.sightings import SIGHTINGS
+from smtpraft.cluster.network.handshake_results import SIGHTINGS
+from smtpraft.cluster.network.stall_frames import is_stall
 from smtpraft.types import NodeId
 
 ASK_S: Final = 0.7

@@ -31,7 +31,7 @@ from smtpraft.node.signing import public_records
 from smtpraft.protocols.dkim.keys import DkimKey
 from smtpraft.protocols.mail.mailbox import canonical_domain
 from smtpraft.runtime.addresses import is_loopback
-from smtpraft.runtime.manager import manager
+from smtpraft.runtime.service_manager import manager
 from smtpraft.setup.provision.domain import add_acme, plan_domain
 from smtpraft.setup.provision.folders import planned_config, write_folders
 from smtpraft.setup.provision.install import install

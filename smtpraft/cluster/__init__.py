@@ -17,7 +17,7 @@ from smtpraft.cluster.base.machine import (
 )
 from smtpraft.cluster.base.settings import NodeOptions, derive_cluster_id
 from smtpraft.cluster.base.status import NodeStatus, PeerStatus
-from smtpraft.cluster.memory import MemoryMachine
+from smtpraft.cluster.memory_machine import MemoryMachine
 from smtpraft.cluster.network.rpc import Declined
 from smtpraft.cluster.node import Node
 from smtpraft.errors import CommandFailed, NewerFormat, NotReplicated, OutcomeUnknown, SmtpRaftError, Stopped

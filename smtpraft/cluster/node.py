@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from smtpraft import fastlog
-from smtpraft.cluster.base import envelope, timekeeping
+from smtpraft.cluster.base import entry_format, timekeeping
 from smtpraft.cluster.base.addresses import Peer
 from smtpraft.cluster.base.clock import passed_s
 from smtpraft.cluster.base.durations import COMMIT_BUCKETS_S, Durations
@@ -28,21 +28,21 @@ from smtpraft.cluster.base.settings import NodeOptions
 from smtpraft.cluster.base.status import NodeStatus, PeerStatus
 from smtpraft.cluster.commands.lane import Lane
 from smtpraft.cluster.commands.proposals import GIVE_UP_AFTER_S, PATIENCE_S, Committed, Done, settle
-from smtpraft.cluster.memory import MemoryMachine
-from smtpraft.cluster.network.bodies import Bodies
+from smtpraft.cluster.memory_machine import MemoryMachine
 from smtpraft.cluster.network.distance import median_s
 from smtpraft.cluster.network.guests import GuestHandler
+from smtpraft.cluster.network.handshake_results import SIGHTINGS
 from smtpraft.cluster.network.heartbeats import Heartbeats
 from smtpraft.cluster.network.link import PeerStats
 from smtpraft.cluster.network.member_queries import MemberQueries
+from smtpraft.cluster.network.payload_cache import Bodies
 from smtpraft.cluster.network.rpc import Arguments, Requests
-from smtpraft.cluster.network.sightings import SIGHTINGS
 from smtpraft.cluster.operations.changes import MembershipChanges, role_of
 from smtpraft.cluster.operations.discovery import with_cluster
-from smtpraft.cluster.operations.handover import hand_over, hand_over_on_request
 from smtpraft.cluster.operations.identify import encode_answer
+from smtpraft.cluster.operations.leader_transfer import hand_over, hand_over_on_request
 from smtpraft.cluster.operations.moves import MemberMoves, MoveResult
-from smtpraft.cluster.operations.probe import PROBE, Prober
+from smtpraft.cluster.operations.mtu_probe import PROBE, Prober
 from smtpraft.cluster.replication.driver import Driver
 from smtpraft.cluster.snapshot import snapshots
 from smtpraft.cluster.snapshot.files import SnapshotFiles
@@ -388,8 +388,8 @@ class Node:
         for index in range(first, last + 1):
             [entry] = self._driver.entries.spans(index, index)
             payload = entry[fastlog.ENTRY_HEADER_BYTES :]
-            if payload and payload[0] == envelope.COMMAND:
-                found.append((index, payload[envelope.COMMAND_HEADER_BYTES :]))
+            if payload and payload[0] == entry_format.COMMAND:
+                found.append((index, payload[entry_format.COMMAND_HEADER_BYTES :]))
         return found
 
     def read_entry_blocking(self, index: int) -> bytes:
@@ -836,7 +836,7 @@ class Node:
                 for node in self._driver.heartbeats.sessions
                 if node != self.id and self._driver.transport.connected(node)
             ]
-            self._driver.proposals.propose_down(session, envelope.encode_down(session, others))
+            self._driver.proposals.propose_down(session, entry_format.encode_down(session, others))
             self._driver.want_turn()
             await self._driver.wait_until(lambda: self._driver.proposals.session != session, LEAVE_S)
         if self._driver.core.role is Role.LEADER:
@@ -857,9 +857,9 @@ class Node:
 
     @staticmethod
     def _command_of(index: int, payload: _Bytes) -> _Bytes:
-        if not payload or payload[0] != envelope.COMMAND:
+        if not payload or payload[0] != entry_format.COMMAND:
             raise fastlog.Unavailable(f"no command at index {index}")
-        return payload[envelope.COMMAND_HEADER_BYTES :]
+        return payload[entry_format.COMMAND_HEADER_BYTES :]
 
 
 class ServiceHooks:

@@ -11,7 +11,7 @@ from msgspec import Struct
 
 from smtpraft.config import Config
 from smtpraft.errors import SmtpRaftError
-from smtpraft.runtime.manager import manager
+from smtpraft.runtime.service_manager import manager
 from smtpraft.spool.database.revisions import Revision
 from smtpraft.types import NodeId
 

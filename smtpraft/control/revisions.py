@@ -16,7 +16,7 @@ from smtpraft.features import Feature
 from smtpraft.spool.commands import Refusal, encode_abandon, encode_activate, encode_draft
 from smtpraft.spool.database.reader import Reader
 from smtpraft.spool.database.revisions import NEWEST, Revision, decode_revision
-from smtpraft.spool.keyclient import KeyReplicator
+from smtpraft.spool.kv_client import KeyReplicator
 from smtpraft.spool.recordclient import DEADLINE_S, Records
 from smtpraft.spool.records import Space
 

@@ -24,7 +24,7 @@ from msgspec import Struct, msgpack, structs
 from smtpraft.config import ConfigError
 from smtpraft.errors import SmtpRaftError
 from smtpraft.features import Feature
-from smtpraft.runtime.manager import manager
+from smtpraft.runtime.service_manager import manager
 from smtpraft.spool.keyvalues import KeyConflict
 from smtpraft.spool.recordclient import Records
 from smtpraft.spool.records import Space

@@ -48,7 +48,7 @@ class Reply(NamedTuple):
         return _enhanced(self.code, self.text)
 
 
-class Verdict(enum.Enum):
+class DeliveryStatus(enum.Enum):
     """The result of an attempt for one recipient."""
 
     DELIVERED = "delivered"
@@ -58,8 +58,8 @@ class Verdict(enum.Enum):
     """Too many recipients (RFC 5321 §4.5.3.1.10): send to this one in another transaction, right away."""
 
 
-class Concern(enum.Enum):
-    """The scope of a failure. One reply suggests a scope (`concern_of`); `judge.blame` compares several."""
+class FailureScope(enum.Enum):
+    """The scope of a failure. One reply suggests a scope (`scope_of`); `judge.blame` compares several."""
 
     SESSION = "session"
     """Only this connection failed. A new one, to any server, may take the message at once."""
@@ -87,23 +87,23 @@ class RemoteHost(NamedTuple):
 NO_HOST: Final = RemoteHost()
 
 
-class Answer(NamedTuple):
+class RecipientResult(NamedTuple):
     """The result of an attempt for one recipient, with its reason. `code` is 0 if the text is ours, not a server's."""
 
-    verdict: Verdict
+    verdict: DeliveryStatus
     code: int
     status: str
     """Enhanced status code, RFC 3463."""
     text: str
     command: str = ""
     """The command that was answered, such as `RCPT TO`, or the step that we took."""
-    concern: Concern = Concern.MESSAGE
+    scope: FailureScope = FailureScope.MESSAGE
     reports: bool = False
     """True if the next server will notify the sender of the delivery."""
     peer: RemoteHost | None = None
     """The server that gave the answer, as an attempt may talk to several. None means the attempt's last server."""
     no_way_out: bool = False
-    """True if no server has replied at all, so that the fault may be this machine's: see `wayout`."""
+    """True if no server has replied at all, so that the fault may be this machine's: see `reachability`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,7 +130,7 @@ class Abandoned(SmtpRaftError):
 class DestinationFailed(SmtpRaftError):
     """No session could be opened. The failure concerns the destination, not any message."""
 
-    def __init__(self, answer: Answer) -> None:
+    def __init__(self, answer: RecipientResult) -> None:
         super().__init__(answer.text)
         self.answer = answer
 
@@ -138,28 +138,30 @@ class DestinationFailed(SmtpRaftError):
 class Undeliverable(SmtpRaftError):
     """The destination accepts no mail. `answer` applies to all of its recipients in this attempt."""
 
-    def __init__(self, answer: Answer) -> None:
+    def __init__(self, answer: RecipientResult) -> None:
         super().__init__(answer.text)
         self.answer = answer
 
 
-_DELIVERED: Final = Verdict.DELIVERED
-_MESSAGE: Final = Concern.MESSAGE
+_DELIVERED: Final = DeliveryStatus.DELIVERED
+_MESSAGE: Final = FailureScope.MESSAGE
 
 
-def answer_of(reply: Reply, command: str) -> Answer:
+def answer_of(reply: Reply, command: str) -> RecipientResult:
     """Classify `reply` to a `command` whose success reply is 2yz. A 3yz means that the session is out of step."""
     code, text = reply.code, reply.text
     text = text[:TEXT_CHARS_MAX]
     if code < 300:
         status = success_status(code, text)
-        return _new_tuple(Answer, (_DELIVERED, code, status, text, command, _MESSAGE, False, None, False))
-    concern = concern_of(reply.code, reply.enhanced, command)
+        return _new_tuple(RecipientResult, (_DELIVERED, code, status, text, command, _MESSAGE, False, None, False))
+    scope = scope_of(reply.code, reply.enhanced, command)
     if reply.code >= 500:
-        return Answer(Verdict.FAILED, reply.code, reply.enhanced or "5.0.0", text, command, concern)
+        return RecipientResult(DeliveryStatus.FAILED, reply.code, reply.enhanced or "5.0.0", text, command, scope)
     if reply.code >= 400:
-        return Answer(Verdict.DEFERRED, reply.code, reply.enhanced or "4.0.0", text, command, concern)
-    return Answer(Verdict.DEFERRED, reply.code, "4.5.0", f"unexpected reply: {text}", command, Concern.SESSION)
+        return RecipientResult(DeliveryStatus.DEFERRED, reply.code, reply.enhanced or "4.0.0", text, command, scope)
+    return RecipientResult(
+        DeliveryStatus.DEFERRED, reply.code, "4.5.0", f"unexpected reply: {text}", command, FailureScope.SESSION
+    )
 
 
 def success_status(code: int, text: str) -> str:
@@ -183,7 +185,7 @@ def _enhanced(code: int, text: str) -> str:
     return text[:at] if at == len(text) or text[at] in " \n" else ""
 
 
-def concern_of(code: int, status: str, command: str) -> Concern:
+def scope_of(code: int, status: str, command: str) -> FailureScope:
     """Return the narrowest scope that explains a failure reply. `status` is its enhanced status code, or "".
 
     421                             the session, which the server closes (RFC 5321 §3.8)
@@ -197,35 +199,35 @@ def concern_of(code: int, status: str, command: str) -> Concern:
     """
     is_about_address = status[1:4] == ".1."
     if code == 421 or (not is_about_address and (code in (500, 502, 503) or (code < 500 and command == MAIL))):
-        return Concern.SESSION
+        return FailureScope.SESSION
     if command == MAIL:
-        return Concern.SENDER
-    return Concern.RECIPIENT if command == RCPT else Concern.MESSAGE
+        return FailureScope.SENDER
+    return FailureScope.RECIPIENT if command == RCPT else FailureScope.MESSAGE
 
 
-def as_deferral(answer: Answer) -> Answer:
+def as_deferral(answer: RecipientResult) -> RecipientResult:
     """Return a permanent failure as a temporary one, with the same reason."""
-    return answer._replace(verdict=Verdict.DEFERRED, status="4" + answer.status[1:])
+    return answer._replace(verdict=DeliveryStatus.DEFERRED, status="4" + answer.status[1:])
 
 
-def gone(text: str, command: str) -> Answer:
+def gone(text: str, command: str) -> RecipientResult:
     """Return the answer for a connection that was lost or timed out before the server had the whole message."""
-    return Answer(Verdict.DEFERRED, 0, GONE_STATUS, text, command, Concern.SESSION)
+    return RecipientResult(DeliveryStatus.DEFERRED, 0, GONE_STATUS, text, command, FailureScope.SESSION)
 
 
-def deferred(status: str, text: str, command: str = "") -> Answer:
+def deferred(status: str, text: str, command: str = "") -> RecipientResult:
     """Return a temporary failure that is not a server's reply."""
-    return Answer(Verdict.DEFERRED, 0, status, text, command)
+    return RecipientResult(DeliveryStatus.DEFERRED, 0, status, text, command)
 
 
-def unreached(status: str, text: str, command: str) -> Answer:
+def unreached(status: str, text: str, command: str) -> RecipientResult:
     """Return the temporary failure for a missing source address, a failed lookup or a failed connection."""
-    return Answer(Verdict.DEFERRED, 0, status, text, command, no_way_out=True)
+    return RecipientResult(DeliveryStatus.DEFERRED, 0, status, text, command, no_way_out=True)
 
 
-def failed(status: str, text: str, command: str = "") -> Answer:
+def failed(status: str, text: str, command: str = "") -> RecipientResult:
     """Return a permanent failure that is not a server's reply."""
-    return Answer(Verdict.FAILED, 0, status, text, command)
+    return RecipientResult(DeliveryStatus.FAILED, 0, status, text, command)
 
 
 def clipped(text: str, bytes_max: int) -> str:

@@ -29,7 +29,7 @@ from email.utils import format_datetime
 from typing import Final
 
 from smtpraft.delivery import addresses
-from smtpraft.delivery.attempt import Answer, clipped
+from smtpraft.delivery.attempt import RecipientResult, clipped
 from smtpraft.delivery.content.asciiheader import in_ascii
 from smtpraft.delivery.content.encoding import seven_bit
 from smtpraft.delivery.content.header import folded
@@ -63,7 +63,7 @@ class ReportedRecipient:
     """One recipient in a notification. Unless `action` says otherwise, its delivery has failed."""
 
     address: str
-    answer: Answer
+    answer: RecipientResult
     """The answer to the last attempt."""
     status: str
     expired: bool
@@ -289,7 +289,7 @@ def _original(content: Sequence[bytes], utf8: bool, *, only_header: bool) -> tup
     return "text/rfc822-headers", b"".join(folded(in_ascii(field, force_ascii=True)) for field in fields(section))
 
 
-def _said(answer: Answer, limit: int) -> str:
+def _said(answer: RecipientResult, limit: int) -> str:
     code = f"{answer.code} " if answer.code else ""
     text = _one_line(answer.text)
     beginning = clipped(text, limit)

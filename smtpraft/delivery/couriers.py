@@ -17,7 +17,16 @@ from typing import Final, Protocol
 
 from smtpraft.config import DeliverySettings
 from smtpraft.delivery.addresses import BadAddress, split
-from smtpraft.delivery.attempt import NO_HOST, Answer, OutgoingMail, RemoteHost, Reply, Verdict, deferred, failed
+from smtpraft.delivery.attempt import (
+    NO_HOST,
+    DeliveryStatus,
+    OutgoingMail,
+    RecipientResult,
+    RemoteHost,
+    Reply,
+    deferred,
+    failed,
+)
 from smtpraft.delivery.content.text import SignAgain, examined
 from smtpraft.delivery.destination import DestinationQueue, FailureEffect, Job
 from smtpraft.delivery.discard import DISCARDED
@@ -43,7 +52,7 @@ COMPLAIN_EVERY_S: Final = 60.0
 INTERNAL_ERROR: Final = deferred("4.3.0", "internal error of the delivering node", "delivery")
 KILLED: Final = deferred("4.3.0", "a process of the delivering node was killed; it may be out of memory", "delivery")
 
-Answered = list[tuple[Recipient, Answer]]
+Answered = list[tuple[Recipient, RecipientResult]]
 
 
 class WorkSource(Protocol):
@@ -106,19 +115,19 @@ class WorkSource(Protocol):
     async def hold(self, job: Job, error: StepFailed) -> None:
         """Hold the job's message as poison, except for `StepKilled`. The caller concludes the job or puts it back."""
 
-    async def defer(self, job: Job, answer: Answer) -> None:
+    async def defer(self, job: Job, answer: RecipientResult) -> None:
         """Conclude a job without an attempt, with the temporary failure `answer`. The message may expire."""
 
     def needs_content(self, info: MessageInfo) -> bool:
         """True if `conclude` needs the content even for an attempt that was only deferred."""
 
-    def session_failed(self, queue: DestinationQueue, answer: Answer) -> FailureEffect:
+    def session_failed(self, queue: DestinationQueue, answer: RecipientResult) -> FailureEffect:
         """Record that no session could be opened. Return what that means for the destination."""
 
     def suspect(self, recipient: str, sender: str = "") -> None:
         """Find out whether only other nodes reach the destination of such mail, although no attempt has failed."""
 
-    def session_broke(self, queue: DestinationQueue, answer: Answer) -> None:
+    def session_broke(self, queue: DestinationQueue, answer: RecipientResult) -> None:
         """Record that a session broke during a transaction."""
 
     def session_worked(self, queue: DestinationQueue) -> None:
@@ -173,12 +182,14 @@ class MaildirCourier:
     async def _deposit(self, contents: list[tuple[Job, list[bytes]]]) -> None:
         started = self._loop.time()
         deposits: list[Deposit] = []
-        places: list[list[int | Answer]] = []  # per job and recipient: an index into `deposits`, or an early failure
+        places: list[
+            list[int | RecipientResult]
+        ] = []  # per job and recipient: an index into `deposits`, or an early failure
         for job, content in contents:
             info = job.item.info
             may_send, in_contact = self._source.may_send(job), self._source.in_contact
             text = await examined(content)
-            row: list[int | Answer] = []
+            row: list[int | RecipientResult] = []
             for recipient in job.recipients:
                 try:
                     path = mailbox_path(self._queue.destination, recipient.address, self._source.hostname)
@@ -199,7 +210,7 @@ class MaildirCourier:
         for (job, content), row in zip(contents, places, strict=True):
             answered: Answered = []
             for recipient, place in zip(job.recipients, row, strict=True):
-                answer = place if isinstance(place, Answer) else answers[place]
+                answer = place if isinstance(place, RecipientResult) else answers[place]
                 if answer is not None:
                     answered.append((recipient, answer))
             if answered:
@@ -207,7 +218,7 @@ class MaildirCourier:
             else:
                 self._source.metrics.abandoned += 1
                 self._source.put_back(job)
-        troubles = [answer for answer in answers if answer is not None and answer.verdict is Verdict.DEFERRED]
+        troubles = [answer for answer in answers if answer is not None and answer.verdict is DeliveryStatus.DEFERRED]
         if len(troubles) == len(answers) > 0:
             self._source.session_broke(self._queue, troubles[-1])
         else:

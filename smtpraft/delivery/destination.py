@@ -14,10 +14,10 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-from smtpraft.delivery.attempt import Answer, Concern
+from smtpraft.delivery.attempt import FailureScope, RecipientResult
 from smtpraft.delivery.fairness import NOTIFICATIONS, Shares, sender_of
 from smtpraft.delivery.judge.blame import Evidence
-from smtpraft.delivery.pace import Pace
+from smtpraft.delivery.rate_limits import Pace
 from smtpraft.delivery.routes import Destination
 from smtpraft.delivery.smtp.login import AUTH
 from smtpraft.delivery.smtp.servers import ServerSet, servers_of
@@ -48,7 +48,7 @@ class Outage:
     """A destination's downtime: its start, the last answer, and the time of the next probe. In monotonic seconds."""
 
     since: float
-    answer: Answer
+    answer: RecipientResult
     probes: int
     retry_at: float
 
@@ -97,7 +97,7 @@ class DestinationQueue:
         """The number of running couriers."""
         self.connections = 0
         """The number of open sessions that got past EHLO."""
-        self.detours = 0
+        self.fallbacks = 0
         """The number of couriers that have left a working server, to offer one message to another."""
         self.overdue_mark = 0
         """Until `ready.popped` reaches this, the jobs in `ready` have waited long enough to get new connections."""
@@ -141,17 +141,17 @@ class DestinationQueue:
         """Return how many couriers may run now.
 
         Until a session is open only one courier runs, so that a dead host costs one connection attempt. Couriers on a
-        detour do not count, because the other server may be dead and must not hold up the rest of the mail.
+        fallback do not count, because the other server may be dead and must not hold up the rest of the mail.
         """
         if self.blocked:
             return 0
         if self.outage is not None:
             return 1 if now >= self.outage.retry_at else 0
-        if not self.connections and not self.detours:
+        if not self.connections and not self.fallbacks:
             return 1
         limit = self._crowded_at if now < self._crowded_until else self._connections_max
         if not self.connections:
-            limit = min(limit, 1 + self.detours)
+            limit = min(limit, 1 + self.fallbacks)
         return limit if self.pace is None else min(limit, self.pace.connections)
 
     def use_pace(self, pace: Pace | None) -> None:
@@ -184,7 +184,7 @@ class DestinationQueue:
         """Count a session that was closed."""
         self.connections -= 1
 
-    def session_failed(self, answer: Answer, now: float) -> FailureEffect:
+    def session_failed(self, answer: RecipientResult, now: float) -> FailureEffect:
         """Record that no session could be opened. The destination goes down unless it has other sessions open."""
         if self.connections > 0:
             self._crowded_at = self.connections
@@ -193,10 +193,10 @@ class DestinationQueue:
         self._go_down(answer, now)
         return FailureEffect.DOWN
 
-    def session_broke(self, answer: Answer, now: float) -> FailureEffect:
+    def session_broke(self, answer: RecipientResult, now: float) -> FailureEffect:
         """Record a broken session. Three in a row are an outage, and so is one that concerns the site."""
         self.strikes += 1
-        if self.strikes < STRIKES_MAX and answer.concern is not Concern.SITE:
+        if self.strikes < STRIKES_MAX and answer.scope is not FailureScope.SITE:
             return FailureEffect.STILL_UP
         self._go_down(answer, now)
         return FailureEffect.DOWN
@@ -217,7 +217,7 @@ class DestinationQueue:
         if self.outage is not None:
             self.outage = Outage(self.outage.since, self.outage.answer, 0, 0.0)
 
-    def pause(self, answer: Answer, now: float, pause_s: float) -> None:
+    def pause(self, answer: RecipientResult, now: float, pause_s: float) -> None:
         """Count as down, and allow no attempt for `pause_s`. The caller probes the destination meanwhile."""
         self.outage = Outage(now if self.outage is None else self.outage.since, answer, 1, now + pause_s)
 
@@ -225,10 +225,10 @@ class DestinationQueue:
         """True if the destination has been down so long that its mail should be deferred."""
         return self.outage is not None and now - self.outage.since >= KEEP_WAITING_S
 
-    def _go_down(self, answer: Answer, now: float) -> None:
+    def _go_down(self, answer: RecipientResult, now: float) -> None:
         since, probes = (self.outage.since, self.outage.probes) if self.outage is not None else (now, 0)
         pause = min(self._probe_s, self._probe_s_min() * 2.0 ** min(probes, 10))
-        if answer.command == AUTH and answer.concern is Concern.SITE:
+        if answer.command == AUTH and answer.scope is FailureScope.SITE:
             pause = self._probe_s  # providers lock an account after a few wrong passwords
         self.outage = Outage(since, answer, probes + 1, now + pause * self._jitter())
         self.strikes = STRIKES_MAX - 1  # the next failure counts at once

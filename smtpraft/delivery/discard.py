@@ -9,14 +9,14 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from smtpraft.delivery.attempt import Answer, Verdict
-from smtpraft.delivery.outcomes import Concluder, DeliveryMetrics, Outbox
+from smtpraft.delivery.attempt import DeliveryStatus, RecipientResult
+from smtpraft.delivery.outcomes import DeliveryMetrics, Outbox, OutcomeBuilder
 from smtpraft.delivery.routes import DISCARD, Routes
 from smtpraft.delivery.schedule import Schedule
 from smtpraft.spool.ends import DISCARD_REPLY
 from smtpraft.spool.types import MessageInfo
 
-DISCARDED: Final = Answer(Verdict.DELIVERED, 0, "2.0.0", DISCARD_REPLY, "discard")
+DISCARDED: Final = RecipientResult(DeliveryStatus.DELIVERED, 0, "2.0.0", DISCARD_REPLY, "discard")
 
 
 class Discarder:
@@ -26,13 +26,13 @@ class Discarder:
         self,
         routes: Routes,
         schedule: Schedule,
-        concluder: Concluder,
+        outcome_builder: OutcomeBuilder,
         outbox: Outbox,
         metrics: DeliveryMetrics,
     ) -> None:
         self._routes = routes
         self._schedule = schedule
-        self._concluder = concluder
+        self._outcome_builder = outcome_builder
         self._outbox = outbox
         self._metrics = metrics
 
@@ -58,6 +58,6 @@ class Discarder:
                 others.append(info)
         if ended:
             self._schedule.ended.update([(info.id, info.epoch) for info in ended])
-            self._outbox.put_all(self._concluder.delivered_batch(ended, DISCARDED, DISCARD))
+            self._outbox.put_all(self._outcome_builder.delivered_batch(ended, DISCARDED, DISCARD))
             self._metrics.observe(DISCARD.transport.value, 0.0, len(ended))
         return others

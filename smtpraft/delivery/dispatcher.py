@@ -25,8 +25,8 @@ from smtpraft.delivery.maildir import MaildirWriter
 from smtpraft.delivery.outcomes import UNREPORTED_MAX
 from smtpraft.delivery.reporter import Reporter
 from smtpraft.delivery.routes import RouteKind
+from smtpraft.delivery.smtp.concurrency import ConnectionGrowth
 from smtpraft.delivery.smtp.courier import SmtpCourier
-from smtpraft.delivery.smtp.growth import ConnectionGrowth
 from smtpraft.delivery.smtp.network import Network
 from smtpraft.delivery.smtp.session import Timeouts
 from smtpraft.runtime.tasks import Tasks

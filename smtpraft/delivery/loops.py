@@ -18,7 +18,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final
 
-from smtpraft.delivery.attempt import Answer, failed
+from smtpraft.delivery.attempt import RecipientResult, failed
 from smtpraft.delivery.content.marks import HeaderMarks
 from smtpraft.delivery.routes import Routes
 from smtpraft.protocols.mail.mailbox import is_same_mailbox
@@ -29,7 +29,7 @@ STEP: Final = "loop check"
 
 def looping(
     info: MessageInfo, content: Sequence[bytes], send_as: str, routes: Routes, *, is_own: bool
-) -> dict[int, Answer]:
+) -> dict[int, RecipientResult]:
     """Return the failure of each recipient that must not leave by a route with this `send_as`, by ordinal."""
     if info.is_bounce and (is_own or info.is_double_bounce):
         return {}
@@ -80,7 +80,9 @@ def _is_sender(address: str, sender: str, marks: HeaderMarks) -> bool:
     return is_same_mailbox(address, sender) or is_same_mailbox(sender, address) or marks.is_from(address)
 
 
-def returned_mail(sender: str, recipients: Iterable[str], dsn: DsnRequest | None, send_as: str) -> dict[int, Answer]:
+def returned_mail(
+    sender: str, recipients: Iterable[str], dsn: DsnRequest | None, send_as: str
+) -> dict[int, RecipientResult]:
     """Return the part of `looping` that the envelope decides: mail from <> for the address `send_as`."""
     if sender:
         return {}
@@ -88,7 +90,7 @@ def returned_mail(sender: str, recipients: Iterable[str], dsn: DsnRequest | None
     return dict.fromkeys(_ordinals_for(send_as, recipients, dsn), failed(LOOP_STATUS, text, STEP))
 
 
-def is_loop(answer: Answer) -> bool:
+def is_loop(answer: RecipientResult) -> bool:
     """True for a failure that `looping` has returned."""
     return answer.command == STEP
 

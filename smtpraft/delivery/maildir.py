@@ -23,7 +23,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from smtpraft.delivery import addresses, laststep
-from smtpraft.delivery.attempt import Answer, OutgoingMail, Verdict, deferred, failed
+from smtpraft.delivery.attempt import DeliveryStatus, OutgoingMail, RecipientResult, deferred, failed
 from smtpraft.delivery.routes import Destination
 from smtpraft.protocols.mail.mailbox import original_address
 
@@ -64,19 +64,19 @@ class MaildirWriter:
         self._token = os.urandom(4).hex()
         self._count = itertools.count()
 
-    def deliver(self, deposits: Sequence[Deposit]) -> list[Answer | None]:
+    def deliver(self, deposits: Sequence[Deposit]) -> list[RecipientResult | None]:
         """Deliver `deposits` and return their answers, in order. Each directory is synced once.
 
         An answer is None if the message was not delivered because `may_send` or `in_contact` returned False.
         """
         # All are written first: a message that is visible must not wait for a slow mailbox to be recorded.
         written = [self._written(deposit) for deposit in deposits]
-        answers: list[Answer | None] = []
+        answers: list[RecipientResult | None] = []
         placed: dict[str, list[int]] = {}
         for i, (deposit, name) in enumerate(zip(deposits, written, strict=True)):
             answer = _published(deposit, name) if isinstance(name, str) else name
             answers.append(answer)
-            if answer is not None and answer.verdict is Verdict.DELIVERED:
+            if answer is not None and answer.verdict is DeliveryStatus.DELIVERED:
                 placed.setdefault(deposit.maildir, []).append(i)
         for maildir, indexes in placed.items():
             try:
@@ -86,7 +86,7 @@ class MaildirWriter:
                     answers[i] = _deferral(error)
         return answers
 
-    def _written(self, deposit: Deposit) -> str | Answer:
+    def _written(self, deposit: Deposit) -> str | RecipientResult:
         """Write and sync the file in tmp/. Return its name, or the failure."""
         try:
             trace = _trace(deposit)
@@ -140,12 +140,12 @@ def _make_directory(path: str) -> None:
     _sync_directory(parent)
 
 
-def _published(deposit: Deposit, name: str) -> Answer | None:
+def _published(deposit: Deposit, name: str) -> RecipientResult | None:
     """Move a file from tmp/ into new/, or else delete it. Return None if this node may not deliver it now."""
     tmp, answer = os.path.join(deposit.maildir, "tmp", name), None
     try:
         if _place(tmp, deposit, name):
-            return Answer(Verdict.DELIVERED, 0, "2.0.0", "delivered to Maildir", COMMAND)
+            return RecipientResult(DeliveryStatus.DELIVERED, 0, "2.0.0", "delivered to Maildir", COMMAND)
     except OSError as error:
         answer = _deferral(error)
     with contextlib.suppress(OSError):
@@ -190,7 +190,7 @@ def _sync_directory(path: str) -> None:
         os.close(descriptor)
 
 
-def _deferral(error: OSError) -> Answer:
+def _deferral(error: OSError) -> RecipientResult:
     """Log a file system error and return a temporary failure: such an error is never the sender's fault."""
     log.error("maildir path=%r error=%s", error.filename or "", error.strerror or error)
     return deferred(_STATUS.get(error.errno or 0, "4.3.0"), f"mailbox: {error.strerror or error}", COMMAND)

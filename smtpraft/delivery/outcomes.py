@@ -1,6 +1,6 @@
 """Turns the answers of an attempt into an outcome, logs and counts it, and reports it to the cluster.
 
-    answers ──Concluder──▶ outcome: next attempt, expiry, notification ──Outbox──▶ one report at a time
+    answers ──OutcomeBuilder──▶ outcome: next attempt, expiry, notification ──Outbox──▶ one report at a time
 
 The delivery log has one line per attempt and recipient:
 
@@ -32,10 +32,10 @@ from smtpraft.delivery.attempt import (
     END_OF_DATA,
     LOOKUP_STATUS,
     TEXT_CHARS_MAX,
-    Answer,
+    DeliveryStatus,
+    RecipientResult,
     RemoteHost,
     Reply,
-    Verdict,
     clipped,
     deferred,
     success_status,
@@ -47,7 +47,7 @@ from smtpraft.delivery.loops import is_loop
 from smtpraft.delivery.retry import RetrySchedule
 from smtpraft.delivery.routes import Destination, RouteKind
 from smtpraft.delivery.smtp.providers import TOO_MANY_HOPS
-from smtpraft.delivery.tls.demand import PLAIN_TEXT, PROOFS
+from smtpraft.delivery.tls.requirements import PLAIN_TEXT, PROOFS
 from smtpraft.errors import Stopped
 from smtpraft.features import Feature
 from smtpraft.protocols.mail.benchdomain import is_bench_address
@@ -104,7 +104,7 @@ Answered = Callable[["Job | None", Reportable, bool], None]
 RESULTS: Final = ("delivered", "deferred", "bounced", "expired")
 DURATION_BUCKETS_S: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 300, 600)
 
-_IS_DELIVERED: Final = Verdict.DELIVERED
+_IS_DELIVERED: Final = DeliveryStatus.DELIVERED
 _DELIVERED: Final = RecipientState.DELIVERED
 _DELIVERED_NUMBER: Final = STATE_NUMBERS[_DELIVERED]
 _encode: Final = msgpack.Encoder().encode
@@ -138,7 +138,7 @@ def notification(notice: Notice, _: Sequence[bytes]) -> Sequence[bytes]:
     return () if made is None else (bytes([made.smtputf8]), made.content)
 
 
-class Concluder:
+class OutcomeBuilder:
     """Turns the answers of attempts into outcomes. One per node."""
 
     def __init__(
@@ -198,7 +198,9 @@ class Concluder:
         since_ms = info.released_ms or info.accepted_ms
         return since_ms + self._jumped_since(since_ms)
 
-    def all_delivered(self, job: Job, answered: Sequence[tuple[Recipient, Answer]], peer: RemoteHost) -> Outcome | None:
+    def all_delivered(
+        self, job: Job, answered: Sequence[tuple[Recipient, RecipientResult]], peer: RemoteHost
+    ) -> Outcome | None:
         """Like `outcome`, for nearly all mail: all recipients have it, and no notice can be due. Otherwise None."""
         info, destination = job.item.info, job.queue.destination
         for _, answer in answered:
@@ -211,7 +213,7 @@ class Concluder:
         self,
         info: MessageInfo,
         epoch: int,
-        answered: Sequence[tuple[Recipient, Answer]],
+        answered: Sequence[tuple[Recipient, RecipientResult]],
         *,
         destination: Destination,
         peer: RemoteHost,
@@ -235,7 +237,7 @@ class Concluder:
         for recipient, answer in answered:
             server = answer.peer or peer
             site = server.host or destination.site
-            if answer.verdict is Verdict.DELIVERED:
+            if answer.verdict is DeliveryStatus.DELIVERED:
                 results.append(self._delivered(info, recipient, answer, destination, server))
                 if asks_for_notice(info, recipient, answer):
                     action = Action.RELAYED if destination.transport is RouteKind.SMTP else Action.DELIVERED
@@ -243,7 +245,7 @@ class Concluder:
                 continue
             reply = _reply_text(answer)
             delay_ms = 0
-            if answer.verdict is Verdict.FAILED:
+            if answer.verdict is DeliveryStatus.FAILED:
                 result = spool.failed(recipient, reply, answer.status)
                 lost.append(_report_entry(info, recipient, answer, answer.status, site))
             else:
@@ -351,7 +353,9 @@ class Concluder:
             recipients=delivered
         ) if delivered else None
 
-    def delivered_batch(self, infos: Sequence[MessageInfo], answer: Answer, destination: Destination) -> list[Outcome]:
+    def delivered_batch(
+        self, infos: Sequence[MessageInfo], answer: RecipientResult, destination: Destination
+    ) -> list[Outcome]:
         """Like `outcome`, for new single-recipient messages that were all delivered locally with `answer`."""
         self._metrics.recipients["delivered"] += len(infos)
         if (told := event_writer(log)) is not None:
@@ -365,7 +369,12 @@ class Concluder:
         return [Outcome(info.id, info.epoch, results) for info in infos]
 
     def _delivered(
-        self, info: MessageInfo, recipient: Recipient, answer: Answer, destination: Destination, peer: RemoteHost
+        self,
+        info: MessageInfo,
+        recipient: Recipient,
+        answer: RecipientResult,
+        destination: Destination,
+        peer: RemoteHost,
     ) -> Result:
         """Log and count a successful delivery, and return its result."""
         reply = _with_security(_reply_text(answer), peer.security)
@@ -466,7 +475,7 @@ def _server_name(destination: Destination, peer: RemoteHost) -> str:
     return f"{name}[{peer.address}]" if peer.address and peer.address != name else name
 
 
-def _reply_text(answer: Answer) -> str:
+def _reply_text(answer: RecipientResult) -> str:
     """Return the text of an answer as it is stored in the log entry."""
     return clipped(f"{answer.code} {answer.text}" if answer.code else answer.text, REPLY_BYTES_MAX)
 
@@ -474,7 +483,7 @@ def _reply_text(answer: Answer) -> str:
 def _report_entry(
     info: MessageInfo,
     recipient: Recipient,
-    answer: Answer,
+    answer: RecipientResult,
     status: str,
     remote: str,
     action: Action = Action.FAILED,
@@ -493,7 +502,7 @@ def _wants(info: MessageInfo, told: bounce.ReportedRecipient, what: str) -> bool
     return info.dsn is None or info.dsn.wants(told.ordinal, what)
 
 
-def asks_for_notice(info: MessageInfo, recipient: Recipient, answer: Answer) -> bool:
+def asks_for_notice(info: MessageInfo, recipient: Recipient, answer: RecipientResult) -> bool:
     """True if the sender wants this delivery reported, and the next server will not do that (RFC 3461 §5.2)."""
     return info.dsn is not None and not answer.reports and "SUCCESS" in info.dsn.notify(recipient.ordinal)
 
@@ -511,7 +520,7 @@ def log_result(
     recipient: Recipient,
     destination: Destination,
     state: RecipientState,
-    answer: Answer,
+    answer: RecipientResult,
     peer: RemoteHost,
     delay_ms: int,
 ) -> None:

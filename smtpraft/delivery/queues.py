@@ -20,7 +20,7 @@ from smtpraft.delivery.dispatcher import COURIERS_MAX
 from smtpraft.delivery.fairness import Shares
 from smtpraft.delivery.interfaces import RecordStore
 from smtpraft.delivery.internet.sites import CONNECTIONS_INITIAL, CONNECTIONS_MAX, Sites
-from smtpraft.delivery.pace import Limits, Pace
+from smtpraft.delivery.rate_limits import Limits, Pace
 from smtpraft.delivery.routes import DISCARD, NO_ROUTE, Destination, RouteKind, Routes
 from smtpraft.delivery.schedule import Schedule
 from smtpraft.delivery.smtp.client import SmtpConnection

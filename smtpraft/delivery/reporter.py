@@ -19,16 +19,16 @@ from typing import Final
 from msgspec.structs import replace
 
 from smtpraft.delivery.addresses import canonical_domain, split
-from smtpraft.delivery.addressing import Addressing, Letter
-from smtpraft.delivery.attempt import NO_HOST, Answer, RemoteHost, Reply, Verdict
+from smtpraft.delivery.attempt import NO_HOST, DeliveryStatus, RecipientResult, RemoteHost, Reply
+from smtpraft.delivery.bounce_recipients import Addressing, Letter
 from smtpraft.delivery.couriers import Answered, WorkSource
 from smtpraft.delivery.destination import Job
 from smtpraft.delivery.interfaces import FindRecipients, MailQueue, QueueSigner
 from smtpraft.delivery.outcomes import (
     UNREPORTED_MAX,
-    Concluder,
     Notice,
     Outbox,
+    OutcomeBuilder,
     asks_for_notice,
     fast_delivery,
     notification,
@@ -70,7 +70,7 @@ class Reporter:
         source: WorkSource,
         client: MailQueue,
         schedule: Schedule,
-        concluder: Concluder,
+        outcome_builder: OutcomeBuilder,
         *,
         lease_s: float,
         start_task: Callable[[Coroutine[None, None, None], str], asyncio.Task[None]],
@@ -84,13 +84,13 @@ class Reporter:
     ) -> None:
         """`reread` is called for a message whose result did not count, `on_room` when more attempts may begin.
 
-        `on_no_way_out` is `Moves.note`.
+        `on_no_way_out` is `Reassigner.note`.
         """
         self._source = source
         self._metrics = source.metrics
         self._client = client
         self._schedule = schedule
-        self._concluder = concluder
+        self._outcome_builder = outcome_builder
         self._start_task = start_task
         self._reread = reread
         self._on_room = on_room
@@ -126,11 +126,11 @@ class Reporter:
     def report_deliveries(self, job: Job, answered: Answered, peer: RemoteHost) -> None:
         """Report the deliveries of an attempt that goes on, and remove them from `answered`."""
         info = job.item.info
-        done = [x for x in answered if x[1].verdict is Verdict.DELIVERED and not asks_for_notice(info, *x)]
+        done = [x for x in answered if x[1].verdict is DeliveryStatus.DELIVERED and not asks_for_notice(info, *x)]
         if done:
             self._note_deliveries(job, done, 0.0)
             destination, now_ms = job.queue.destination, self._client.now_ms()
-            outcome, _ = self._concluder.outcome(
+            outcome, _ = self._outcome_builder.outcome(
                 info, job.epoch, done, destination=destination, peer=peer, content=(), now_ms=now_ms
             )
             self._report_part(job, outcome.results)
@@ -144,12 +144,12 @@ class Reporter:
         """End an attempt: turn its answers into an outcome, and report that to the cluster."""
         self._metrics.observe(job.queue.transport_name, seconds)
         try:
-            delivered = self._concluder.all_delivered(job, answered, peer)
+            delivered = self._outcome_builder.all_delivered(job, answered, peer)
             self._note_deliveries(job, answered, seconds)
             if delivered is None:
                 answered = self._judged(job, answered, seconds)
                 unreached = [recipient for recipient, answer in answered if answer.no_way_out]
-                outcome, notice = self._concluder.outcome(
+                outcome, notice = self._outcome_builder.outcome(
                     job.item.info,
                     job.epoch,
                     answered,
@@ -169,7 +169,7 @@ class Reporter:
             return
         if job.queue.destination.transport in (RouteKind.LMTP, RouteKind.SMTP) and not job.queue.destination.mx:
             for recipient, answer in answered:
-                if answer.verdict is Verdict.FAILED:
+                if answer.verdict is DeliveryStatus.FAILED:
                     self._on_store_refusal(recipient.address)
         if notice is None:
             self._report(job, outcome)
@@ -189,7 +189,7 @@ class Reporter:
 
     def _note_deliveries(self, job: Job, answered: Answered, seconds: float) -> None:
         destination, info = job.queue.destination, job.item.info
-        taken = [recipient.address for recipient, answer in answered if answer.verdict is Verdict.DELIVERED]
+        taken = [recipient.address for recipient, answer in answered if answer.verdict is DeliveryStatus.DELIVERED]
         if taken:
             self._records.delivered(destination, info.sender, taken, seconds, lambda: info)
         if not self._source.settings.routes and destination.transport is RouteKind.MAILDIR:
@@ -223,11 +223,11 @@ class Reporter:
         self._notices[task] = (job, outcome)
         task.add_done_callback(self._notices.pop)
 
-    async def defer(self, job: Job, answer: Answer) -> None:
+    async def defer(self, job: Job, answer: RecipientResult) -> None:
         """Conclude a job without an attempt. This may expire the message, or warn its sender of a delay."""
         content: list[bytes] = []
         info = job.item.info
-        if self._concluder.needs_content(info, self._client.now_ms()):
+        if self._outcome_builder.needs_content(info, self._client.now_ms()):
             try:
                 content = await self._source.body(info)
             except MessageNotFound:
@@ -263,7 +263,7 @@ class Reporter:
         due: Notice | None = notice
         recipients = await self._recipients_for(info.sender, weight)
         if recipients is None:
-            outcome, due = self._concluder.postponed(info, outcome, notice)
+            outcome, due = self._outcome_builder.postponed(info, outcome, notice)
             last_resort = "it is notified as it is" if info.sender else "it is not notified"
             log.warning(
                 "the %s's address cannot be looked up, %s id=%s sender=%r",
@@ -275,7 +275,7 @@ class Reporter:
         if due is None:
             self._report(job, outcome)
         elif not info.sender and not recipients:
-            self._report(job, self._concluder.with_notification(info, outcome, due, b""))
+            self._report(job, self._outcome_builder.with_notification(info, outcome, due, b""))
         else:
             find = partial(self._recipients_for, weight=weight)
             letters = await self._addressing.letters(outcome, due, recipients or (), job.queue.destination, find)
@@ -327,7 +327,7 @@ class Reporter:
         """Return `outcome` with one notification, which is written in the sandbox and signed. Raises StepFailed."""
         notice = letter.notice
         written = b"".join(await self._source.sandbox.run(notification, notice, ()))
-        outcome = self._concluder.with_notification(job.item.info, outcome, notice, written)
+        outcome = self._outcome_builder.with_notification(job.item.info, outcome, notice, written)
         if not outcome.bounce:
             return outcome
         if self._signer is not None:

@@ -39,7 +39,7 @@ from smtpraft.config import ROUTE_SECRETS, ConfigError, DeliverySettings, RouteS
 from smtpraft.delivery.addresses import canonical_domain, split
 from smtpraft.delivery.smtp.login import Login, OAuthClient
 from smtpraft.delivery.tls import fingerprints
-from smtpraft.delivery.tls.demand import PLAIN, Check, TlsDemand, Use
+from smtpraft.delivery.tls.requirements import PLAIN, Check, TlsRequirements, Use
 from smtpraft.protocols.mail.benchdomain import BENCH_DOMAIN
 from smtpraft.protocols.mail.mailbox import TAG_DELIMITER, canonical_address, dns_name, without_tag
 from smtpraft.runtime.addresses import is_loopback
@@ -136,15 +136,15 @@ class Destination:
         return (replace(self, fallbacks=()), *self.fallbacks) if self.fallbacks else (self,)
 
     @property
-    def demand(self) -> TlsDemand:
+    def requirements(self) -> TlsRequirements:
         """The TLS requirements for `host`. `smtps` and a login need a valid certificate, unless `tls_check` is set."""
         names = (self.host.removesuffix("."),)
         check = self.tls_check or (Check.NAMES if self.smtps or self.login is not None else None)
         if check is not None:
-            return TlsDemand(
+            return TlsRequirements(
                 Use.REQUIRED, check, names, implicit=self.smtps, source="route", fingerprints=self.fingerprints
             )
-        return TlsDemand(names=names) if self.transport is RouteKind.SMTP else PLAIN
+        return TlsRequirements(names=names) if self.transport is RouteKind.SMTP else PLAIN
 
 
 NO_ROUTE: Final = Destination(RouteKind.NONE)

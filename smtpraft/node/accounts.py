@@ -16,9 +16,9 @@ from smtpraft.config import Config
 from smtpraft.control.tokens import SharedTokens
 from smtpraft.delivery.loops import alias_warnings
 from smtpraft.delivery.routes import Routes
-from smtpraft.delivery.smtp.mailboxes import Mailboxes
 from smtpraft.delivery.smtp.ownroutes import OwnRoutes
 from smtpraft.delivery.smtp.tokens import AccessTokens
+from smtpraft.delivery.smtp.verify import Mailboxes
 from smtpraft.errors import SmtpRaftError
 from smtpraft.policy.limits.interface import Limits
 from smtpraft.policy.logins.node import NodeLogins

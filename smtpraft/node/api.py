@@ -40,7 +40,7 @@ from smtpraft.node.monitoring.monitoring import Monitoring
 from smtpraft.node.workers.pool import SmtpWorkers
 from smtpraft.spool.client import SpoolClient
 from smtpraft.spool.history.node import NodeHistory, disk_limits
-from smtpraft.spool.keyclient import KeyValues
+from smtpraft.spool.kv_client import KeyValues
 from smtpraft.spool.machine import SpoolMachine
 
 

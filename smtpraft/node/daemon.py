@@ -41,7 +41,7 @@ from smtpraft.control.admin_token import admin_token_hash
 from smtpraft.control.bundle import Bundle, read_bundle
 from smtpraft.control.document import DocumentRefused, NotAdopted
 from smtpraft.control.invitations import Invitations
-from smtpraft.control.reception import JoinResponder
+from smtpraft.control.join_protocol import JoinResponder
 from smtpraft.delivery.delivery import Delivery
 from smtpraft.delivery.smtp.source import internet_sources
 from smtpraft.errors import Removed, SmtpRaftError, Stopped
@@ -50,7 +50,7 @@ from smtpraft.node.api import admin_routes
 from smtpraft.node.certificates import ServerCertificates
 from smtpraft.node.document.files import remember_adopted, with_placeholders
 from smtpraft.node.document.host import DocumentHost
-from smtpraft.node.mail import MailService, Surroundings
+from smtpraft.node.mail import MailEnvironment, MailService
 from smtpraft.node.metrics import (
     certificate_metrics,
     declared_metrics,
@@ -80,7 +80,7 @@ from smtpraft.smtp import Services, SmtpServer
 from smtpraft.spool.client import SpoolClient
 from smtpraft.spool.database.revisions import Revision
 from smtpraft.spool.history.node import NodeHistory
-from smtpraft.spool.keyclient import KeyValues
+from smtpraft.spool.kv_client import KeyValues
 from smtpraft.spool.machine import SpoolMachine
 from smtpraft.spool.records import Space
 from smtpraft.storage.identity import LOG_DIRECTORY
@@ -254,7 +254,7 @@ class Daemon:
             if config.smtp.workers:
                 permits = Permits(self.node.lease_expires_in_s, self.node.contact_expires_in_s)
                 self._network = WorkerNetwork(config.delivery, permits, self._serve_outgoing)
-            around = Surroundings(
+            around = MailEnvironment(
                 data_dir=self._data_dir,
                 random=random.Random(secrets.randbits(64)),
                 clock=passed_s,

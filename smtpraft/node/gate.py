@@ -3,7 +3,7 @@
     OPEN  ── close ──▶  PAUSED  ── after PAUSE_S ──▶  CLOSED
 
 An ordinary change closes the gate for a moment, so a closing begins as a pause: clients wait, and the node stays ready.
-No delivery begins in either state. `smtp.gate` has the effect on sessions, and `control.handover` gives mail away.
+No delivery begins in either state. `smtp.gate` has the effect on sessions, and `control.reassignment` gives mail away.
 """
 
 from __future__ import annotations

@@ -22,8 +22,8 @@ from smtpraft.cluster.node import Node, ServiceHooks
 from smtpraft.cluster.replication.driver import JUDGE_S
 from smtpraft.config import Config, configured_filters
 from smtpraft.control.backups import awaits_old_cluster
-from smtpraft.control.handover import Handover
 from smtpraft.control.keys import DkimKeys
+from smtpraft.control.reassignment import Handover
 from smtpraft.control.revisions import Revisions
 from smtpraft.control.rotation import NewResolver, Rotation, new_resolver
 from smtpraft.control.secrets import Secrets
@@ -68,7 +68,7 @@ _Server = TypeVar("_Server", bound=SmtpServer | SmtpWorkers)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Surroundings(Generic[_Server]):
+class MailEnvironment(Generic[_Server]):
     """What the mail service needs from the process that runs it."""
 
     data_dir: Path
@@ -117,7 +117,7 @@ class MailService(Generic[_Server]):
     """The parts of one node that receive and deliver mail. Create it before the node starts."""
 
     def __init__(
-        self, config: Config, node: Node, machine: SpoolMachine, client: SpoolClient, around: Surroundings[_Server]
+        self, config: Config, node: Node, machine: SpoolMachine, client: SpoolClient, around: MailEnvironment[_Server]
     ) -> None:
         """Raises ConfigError if the users or a route are invalid."""
         self._config = config

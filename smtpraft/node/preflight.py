@@ -18,7 +18,7 @@ from smtpraft.config import ConfigError, DeliverySettings
 from smtpraft.delivery.routes import Routes
 from smtpraft.delivery.smtp.source import is_local
 from smtpraft.delivery.tls.client import has_trusted_roots
-from smtpraft.delivery.tls.demand import Check
+from smtpraft.delivery.tls.requirements import Check
 
 CLOCK_MIN: Final = dt.datetime(2026, 1, 1, tzinfo=dt.UTC).timestamp()
 """A clock that is earlier than this is certainly wrong: no release is that old."""
@@ -72,7 +72,7 @@ def trust_warning(settings: DeliverySettings) -> str | None:
     effects = []
     if any(destination.mx for destination in destinations):
         effects.append("no MTA-STS policy can be fetched, and mail to domains with a known one waits")
-    if any(destination.demand.check is Check.NAMES for destination in destinations):
+    if any(destination.requirements.check is Check.NAMES for destination in destinations):
         effects.append('mail for routes that need a valid certificate (smtps://, a login, tls = "required") waits')
     if not effects or has_trusted_roots():
         return None

@@ -24,7 +24,7 @@ from smtpraft.errors import Stopped
 from smtpraft.node import compiled_parts, confinement, exits, logs, preflight
 from smtpraft.node.daemon import Daemon
 from smtpraft.node.document.files import was_adopted
-from smtpraft.node.loops import loop_factory
+from smtpraft.node.event_loop import loop_factory
 from smtpraft.node.settings.loading import JOIN_VARIABLE, Loaded, load, load_or_fail, read_secrets
 from smtpraft.node.systemd import ServiceManager, inherited_sockets
 from smtpraft.protocols.dkim.keys import read_keys

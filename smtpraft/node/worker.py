@@ -21,7 +21,7 @@ from typing import Final
 
 from smtpraft.admin.client.exits import Exit
 from smtpraft.node import logs
-from smtpraft.node.loops import loop_factory
+from smtpraft.node.event_loop import loop_factory
 from smtpraft.node.signing import DeliverySigner, signer_of
 from smtpraft.node.workers.frames import RELEASE, Configuration, NodeState, decode_begin
 from smtpraft.node.workers.outgoing.service import OutgoingService

@@ -4,7 +4,7 @@ The fast path has no policy of its own. It answers a client only within its `Fas
 outside them to the Python session, which alone refuses.
 
 Only verdicts that follow from the settings are stored. For those that follow from accounts, aliases or mailboxes, the
-limits hold a function, which the fast path calls each time. In a worker it answers from `workers.verdicts`.
+limits hold a function, which the fast path calls each time. In a worker it answers from `workers.lookup_cache`.
 """
 
 from __future__ import annotations

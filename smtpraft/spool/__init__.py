@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from smtpraft.spool.client import Replicator, SpoolClient
 from smtpraft.spool.errors import SpoolFull, SpoolNewer, SpoolUnusable
-from smtpraft.spool.keyclient import KeyValues
 from smtpraft.spool.keyvalues import ABSENT, KeyConflict, KeyInfo, KeyValue, MapFull
+from smtpraft.spool.kv_client import KeyValues
 from smtpraft.spool.machine import SpoolMachine
 from smtpraft.spool.types import (
     Changes,

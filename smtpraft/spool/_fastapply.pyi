@@ -4,7 +4,7 @@ from typing import final
 from smtpraft.cluster.base.machine import Command, Item
 from smtpraft.cluster.state.sessions import Sessions
 from smtpraft.spool.database.store import HistoryRow
-from smtpraft.spool.journal import JournalRecord
+from smtpraft.spool.history_journal import JournalRecord
 from smtpraft.spool.message import QueuedMessage
 from smtpraft.types import NodeId
 

@@ -28,7 +28,7 @@ import hashlib
 import msgspec
 
 from smtpraft.cluster.base.machine import Command
-from smtpraft.spool.journal import JournalRecord
+from smtpraft.spool.history_journal import JournalRecord
 from smtpraft.spool.message import QueuedMessage
 from smtpraft.spool.types import DsnRequest, Provenance, Recipient, RecipientState
 

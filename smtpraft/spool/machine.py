@@ -21,7 +21,6 @@ import apsw
 from smtpraft import compiled
 from smtpraft.cluster.base.level import LEVEL
 from smtpraft.cluster.base.machine import Applied, Command, Item, NodeDown, NodeUp, Raised, Skipped
-from smtpraft.spool.binding import is_binding
 from smtpraft.spool.commands import OF_NAMED_MESSAGES, NewerCommand
 from smtpraft.spool.counters import decode_counters
 from smtpraft.spool.database.aside import STAND_IN_SUFFIX, only_put_aside, remove_stand_in
@@ -38,8 +37,9 @@ from smtpraft.spool.database.vacuum import shrink
 from smtpraft.spool.database.verify import Verifier
 from smtpraft.spool.digest import KIND_COMMAND, KIND_NODE_DOWN, KIND_NODE_UP, KIND_RAISED, KIND_SKIPPED, RollingDigest
 from smtpraft.spool.errors import SpoolDamaged, SpoolFull, SpoolNewer, forget_damaged
-from smtpraft.spool.journal import JournalBatch, JournalRecord
+from smtpraft.spool.history_journal import JournalBatch, JournalRecord
 from smtpraft.spool.queue import Queue
+from smtpraft.spool.read_barrier import is_binding
 from smtpraft.spool.types import ORDINAL_BITS, Changes, Loss
 from smtpraft.types import NodeId
 

@@ -75,7 +75,7 @@ from smtpraft.spool.database.fingerprints import Fingerprints, KnownFingerprints
 from smtpraft.spool.database.revisions import change_revisions
 from smtpraft.spool.database.store import HISTORY_MESSAGES, HistoryRow, Store, recipient_row
 from smtpraft.spool.ends import DISCARD_REPLY, End
-from smtpraft.spool.journal import EXPIRED, FATES, REPEATED, REQUEUED, UNREPORTED, Fate, JournalRecord
+from smtpraft.spool.history_journal import EXPIRED, FATES, REPEATED, REQUEUED, UNREPORTED, Fate, JournalRecord
 from smtpraft.spool.kept import KEPT_BYTES_MAX, KEPT_MESSAGES_MAX
 from smtpraft.spool.keyvalues import ABSENT, KEYS_MAX, MAP_BYTES_MAX, VALUE_BYTES_MAX, KeyResult, key_problem
 from smtpraft.spool.message import HELD_AS_KEPT, HELD_AS_NOTIFYING, HELD_AS_POISON, QueuedMessage
@@ -137,7 +137,7 @@ class Queue:
         self._node = node
         self._nodes = store.nodes()
         self._fingerprints = Fingerprints(store, counters, known)
-        self._unfit = marked_keys(store.cursor(), Space.UNFIT)  # see `control.handover`
+        self._unfit = marked_keys(store.cursor(), Space.UNFIT)  # see `control.reassignment`
         self._messages: dict[int, QueuedMessage] = {}
         self._cached_recipients = 0
         self._routine_from = 0  # no routine kept message has a lower number; only shortens a query

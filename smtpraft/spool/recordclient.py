@@ -21,8 +21,8 @@ from smtpraft.features import Feature
 from smtpraft.runtime.tasks import Tasks
 from smtpraft.spool.client import SpoolClient
 from smtpraft.spool.commands import Refusal, encode_record, encode_record_batch
-from smtpraft.spool.keyclient import KeyReplicator
 from smtpraft.spool.keyvalues import ABSENT, KeyConflict, KeyResult, check_revision
+from smtpraft.spool.kv_client import KeyReplicator
 from smtpraft.spool.machine import SpoolMachine
 from smtpraft.spool.records import Space, SpaceFull, check_record
 from smtpraft.spool.types import Changes, Record
@@ -119,7 +119,8 @@ class Records:
     async def catch_up(self, *, deadline_s: float = DEADLINE_S, with_mail: bool = True) -> None:
         """Wait until `of` reflects every write that had completed, on any node, before this call.
 
-        So does the queue. Without `with_mail`, wait only for the commands of `binding.py`, however far the node lags.
+        So does the queue. Without `with_mail`, wait only for binding commands (`read_barrier.py`), however far the
+        node lags.
 
         Raises:
             NotReplicated: no majority confirmed the read in time; the records may be stale.

@@ -15,7 +15,7 @@ import pytest
 
 from smtpraft.admin.client.exits import Exit
 from smtpraft.cluster import Node, NodeId
-from smtpraft.cluster.base import envelope
+from smtpraft.cluster.base import entry_format
 from smtpraft.fastlog import crc32c
 from smtpraft.node.settings.loading import load, node_options, read_secrets
 from smtpraft.spool.database.store import FORMAT, meta_sum
@@ -110,13 +110,13 @@ async def test_an_entry_of_a_newer_release_stops_a_node_permanently(directory: P
         newer = Node(node_options(config, read_secrets(config)[0]), machine)
         await newer.start()
         assert await newer.wait_quorum(10)
-        newer._driver.core.propose([bytes((envelope.KINDS,)) + b"what only that release knows"])
+        newer._driver.core.propose([bytes((entry_format.KINDS,)) + b"what only that release knows"])
         newer._driver.want_turn()
         assert "upgrade this node" in str(await newer.wait_failed())
         await newer.stop()
         code, log = await stage.cluster.fails_to_start(node)
         assert code == Exit.CONFIG
-        assert f"is of kind {envelope.KINDS}, which this release does not know: upgrade this node" in log
+        assert f"is of kind {entry_format.KINDS}, which this release does not know: upgrade this node" in log
 
 
 async def test_files_of_a_newer_release_are_refused_and_left_unchanged(directory: Path) -> None:

@@ -17,7 +17,7 @@ from msgspec.json import encode
 
 from smtpraft.admin.client.exits import Exit
 from smtpraft.cluster.base.level import LEVEL
-from smtpraft.cluster.healing.verdicts import DIFFERS
+from smtpraft.cluster.healing.reinstatement import DIFFERS
 from smtpraft.cluster.snapshot.backup import check_file
 from smtpraft.spool.database.store import Store
 from smtpraft.spool.database.sums import row_sum

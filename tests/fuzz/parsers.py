@@ -30,7 +30,7 @@ from smtpraft.delivery.attempt import Reply, answer_of
 from smtpraft.delivery.content import asciiheader, author, header, lines
 from smtpraft.delivery.content.mime import ContentLimits, fitted
 from smtpraft.delivery.content.text import suits_all
-from smtpraft.delivery.internet.policy import BadPolicy, parse_policy, policy_id
+from smtpraft.delivery.internet.mtasts_policy import BadPolicy, parse_policy, policy_id
 from smtpraft.delivery.smtp.channel import MalformedReply, ReplyParser
 from smtpraft.delivery.smtp.session import Extensions
 from smtpraft.delivery.tls import dane
@@ -61,7 +61,7 @@ from smtpraft.protocols.dns.resolver import Found, Kind
 from smtpraft.protocols.mail import lineends, mailbox, mending
 from smtpraft.protocols.tls.certificate import public_key
 from smtpraft.smtp import command, scan, trace
-from smtpraft.smtp.checks.repeats import fingerprint_of
+from smtpraft.smtp.checks.idempotency import fingerprint_of
 from smtpraft.smtp.chunks import Chunks
 from smtpraft.smtp.completion import completion_of
 from smtpraft.smtp.policy import STRANGER, Rights

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Callable
 import pytest
 
 from smtpraft import fastlog
-from smtpraft.cluster.base import envelope
+from smtpraft.cluster.base import entry_format
 from smtpraft.cluster.commands import lane
 from smtpraft.errors import Fatal
 from smtpraft.types import NodeId
@@ -38,8 +38,8 @@ async def side() -> AsyncIterator[Callable[..., Side]]:
 
 
 def done_below(payload: bytes) -> int:
-    kind, session, _, below = envelope.unpack_command(payload)
-    assert (kind, session) == (envelope.COMMAND, SESSION)
+    kind, session, _, below = entry_format.unpack_command(payload)
+    assert (kind, session) == (entry_format.COMMAND, SESSION)
     return int(below)
 
 
@@ -91,7 +91,7 @@ async def test_a_late_message_is_queried_and_not_resent(side: Callable[..., Side
     [mail] = peer.proposals.take(now)
     peer.proposals.sweep(now + 2.0)
     [mark] = peer.proposals.take(now + 2.0)
-    assert mark[0] == envelope.CANCEL
+    assert mark[0] == entry_format.CANCEL
     peer.commit(mail)
     assert peer.transport.said.count(QUEUED) == 1
 
@@ -103,7 +103,7 @@ async def test_a_message_past_its_deadline_is_withdrawn_and_refused(side: Callab
     peer.proposals.take(now)
     peer.proposals.sweep(now + 4.0)
     payloads = peer.proposals.take(now + 4.0)
-    session, seq = envelope.decode_cancel(payloads[0])
+    session, seq = entry_format.decode_cancel(payloads[0])
     peer.proposals.cancelled(session, seq)
     assert peer.transport.said.endswith(b"451 4.3.0 Error: the message could not be replicated, try again later\r\n")
     assert say(peer, *WORDS[1:]).count(b"250 ") == 2, "the session goes on"
@@ -114,11 +114,11 @@ async def test_a_message_in_a_session_that_has_ended_goes_on_in_the_next(side: C
     peer = side()
     say(peer, *WORDS, CONTENT)
     [mail] = peer.proposals.take(1.0)
-    peer.commit(envelope.encode_down(SESSION, [ME]), mail)
+    peer.commit(entry_format.encode_down(SESSION, [ME]), mail)
     assert QUEUED not in peer.transport.said
     peer.proposals.sessions_changed({NodeId("n2"): 9})
     peer.proposals.session_opened(12, peer.proposals.nonce)
-    [again] = [payload for payload in peer.proposals.take(2.0) if payload[0] == envelope.COMMAND]
+    [again] = [payload for payload in peer.proposals.take(2.0) if payload[0] == entry_format.COMMAND]
     assert again[1:9] == (12).to_bytes(8)
     assert again[25:] == mail[25:]
     peer.commit(again)
@@ -129,7 +129,7 @@ async def test_what_was_committed_before_the_end_of_the_session_is_answered(side
     peer = side()
     say(peer, *WORDS, CONTENT)
     [mail] = peer.proposals.take(1.0)
-    peer.commit(mail, envelope.encode_down(SESSION, [ME]))
+    peer.commit(mail, entry_format.encode_down(SESSION, [ME]))
     assert QUEUED in peer.transport.said
 
 
@@ -308,7 +308,7 @@ async def test_a_client_that_has_left_is_counted(side: Callable[..., Side]) -> N
 
 def test_the_plain_lane_takes_nothing_and_reads_what_is_committed() -> None:
     """Where nothing is compiled."""
-    block = fastlog.encode_entries(1, 5, 0, fastlog.ENTRY_NORMAL, [envelope.encode_command(7, 3, 1, b"x"), b"\x05"])
+    block = fastlog.encode_entries(1, 5, 0, fastlog.ENTRY_NORMAL, [entry_format.encode_command(7, 3, 1, b"x"), b"\x05"])
     assert list(lane.Lane(None, {}).committed(block, 7)) == [(5, 3, None), (6, 0, b"\x05")]
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from smtpraft.cluster.network.progress import FRAME_PADDING
+from smtpraft.cluster.network.stall_frames import FRAME_PADDING
 from smtpraft.tools.simulator.timeline import MS
 
 PACKET_BYTES = 1448

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from smtpraft.cluster.health.succession import GAVE_UP_S
 from smtpraft.cluster.membership.priority import AGAIN_S
-from smtpraft.cluster.replication.succession import GAVE_UP_S
 from smtpraft.tools.simulator import process
 from smtpraft.tools.simulator.sick.kinds import sicken
 from smtpraft.tools.simulator.timeline import S

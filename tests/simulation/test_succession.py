@@ -7,9 +7,9 @@ from dataclasses import replace
 
 import pytest
 
-from smtpraft.cluster.network.progress import Cause
+from smtpraft.cluster.health import succession
+from smtpraft.cluster.network.stall_frames import Cause
 from smtpraft.cluster.network.wire import FRAME_APP
-from smtpraft.cluster.replication import succession
 from smtpraft.consensus import Role
 from smtpraft.tools.simulator.liveness.operator import give_order
 from smtpraft.tools.simulator.sick.kinds import sicken

@@ -17,7 +17,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from smtpraft.cluster.upkeep.vitals import SLOW_REMEMBERED_S
+from smtpraft.cluster.health.vitals import SLOW_REMEMBERED_S
 from smtpraft.spool.database.scrub import FIRST_AFTER_S
 from tests.rig.starving import group_of, starved
 from tests.rig.strace import attached, injecting

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import fields
 
 from smtpraft.cluster import NodeOptions
-from smtpraft.cluster.base.envelope import COMMAND_HEADER_BYTES
+from smtpraft.cluster.base.entry_format import COMMAND_HEADER_BYTES
 from smtpraft.cluster.base.settings import ENTRY_PAYLOAD_BYTES_MAX
 from smtpraft.cluster.network.transport import FRAME_BYTES_MAX
 from smtpraft.config import SETTINGS, Config

@@ -9,7 +9,7 @@ from typing import Final
 
 import pytest
 
-from smtpraft.cluster.base import envelope
+from smtpraft.cluster.base import entry_format
 from smtpraft.types import NodeId
 
 DATA: Final = Path(__file__).parents[1] / "data"
@@ -131,9 +131,9 @@ def test_a_block_holds_entries_one_after_the_other(half: ModuleType) -> None:
 
 
 def test_commands_come_out_of_their_envelopes_and_all_else_as_it_is(half: ModuleType) -> None:
-    command = envelope.encode_command(7, 41, 40, b"do it")
-    opening = envelope.encode_open(bytes(16), NodeId("node-1"))
-    nobody = envelope.encode_command(0, 1, 1, b"\0" * 30)  # of no session: never to be taken for what lies in it
+    command = entry_format.encode_command(7, 41, 40, b"do it")
+    opening = entry_format.encode_open(bytes(16), NodeId("node-1"))
+    nobody = entry_format.encode_command(0, 1, 1, b"\0" * 30)  # of no session: never to be taken for what lies in it
     block = half.encode_entries(3, 10, 99, half.ENTRY_NORMAL, [command, b"", opening, command[:24], nobody])
     block += half.encode_entries(4, 15, 99, half.ENTRY_CONF_CHANGE, [command])
     found, end = half.commands(memoryview(block))
@@ -151,8 +151,8 @@ def test_commands_come_out_of_their_envelopes_and_all_else_as_it_is(half: Module
 
 
 def test_a_sessions_commands_and_the_entries_that_may_end_it_come_in_log_order(half: ModuleType) -> None:
-    opening = envelope.encode_open(bytes(16), NodeId("node-1"))
-    payloads = [envelope.encode_command(session, seq, 1, b"x" * 50) for session, seq in ((7, 1), (8, 1), (7, 2))]
+    opening = entry_format.encode_open(bytes(16), NodeId("node-1"))
+    payloads = [entry_format.encode_command(session, seq, 1, b"x" * 50) for session, seq in ((7, 1), (8, 1), (7, 2))]
     payloads[2:2] = [opening]
     block = half.encode_entries(3, 10, 99, half.ENTRY_NORMAL, payloads)
     assert half.proposed(block, 7) == [(10, 1, None), (12, half.ENTRY_NORMAL, opening), (13, 2, None)]
@@ -164,7 +164,7 @@ def test_a_sessions_commands_and_the_entries_that_may_end_it_come_in_log_order(h
 def test_many_commands_are_read_in_pieces(half: ModuleType) -> None:
     """A thread that reads a whole log must not keep the others from the interpreter all the while."""
     block = half.encode_entries(
-        3, 10, 99, half.ENTRY_NORMAL, [envelope.encode_command(7, n, 1, b"x") for n in range(300)]
+        3, 10, 99, half.ENTRY_NORMAL, [entry_format.encode_command(7, n, 1, b"x") for n in range(300)]
     )
     at, pieces = 0, []
     while at < len(block):
@@ -176,7 +176,7 @@ def test_many_commands_are_read_in_pieces(half: ModuleType) -> None:
 
 @pytest.mark.parametrize("cut", [1, 35, 36, 60])
 def test_a_truncated_entry_is_refused(half: ModuleType, cut: int) -> None:
-    block = half.encode_entries(3, 10, 99, half.ENTRY_NORMAL, [envelope.encode_command(7, 1, 1, b"x")])
+    block = half.encode_entries(3, 10, 99, half.ENTRY_NORMAL, [entry_format.encode_command(7, 1, 1, b"x")])
     for read in (half.commands, lambda data: half.proposed(data, 7)):
         with pytest.raises(half.CorruptEntry):
             read(block[:cut])

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from smtpraft import _logformat, _purecodec
-from smtpraft.cluster.base import envelope
+from smtpraft.cluster.base import entry_format
 from smtpraft.cluster.network import wire
 from smtpraft.protocols.mail import messageid
 from smtpraft.spool import commands, digest, queue, types
@@ -43,7 +43,7 @@ def offsets(layout: struct.Struct, prefix: str, fields: str) -> dict[str, int]:
 def test_every_compiled_constant_equals_its_python_definition() -> None:
     expected = {name: getattr(module, name) for module, names in SAME_NAME.items() for name in names.split()}
     expected |= offsets(_purecodec.ENTRY_HEADER, "ENTRY", "SIZE TERM INDEX STAMP KIND RESERVED")
-    expected |= offsets(envelope._COMMAND, "COMMAND", "SESSION SEQ DONE_BELOW")
+    expected |= offsets(entry_format._COMMAND, "COMMAND", "SESSION SEQ DONE_BELOW")
     expected |= offsets(commands._PREFIX, "PREFIX", "VERSION HEADER_SIZE")
     expected |= {
         "HEARTBEAT_FIELDS": _purecodec._HEARTBEAT.size // 8,
@@ -81,5 +81,5 @@ def test_the_c_header_has_the_same_entry_layout() -> None:
 
 
 def test_the_log_and_the_cluster_agree_on_the_command_header() -> None:
-    filled = _purecodec.fill_command_header(bytes(envelope.COMMAND_HEADER_BYTES) + b"data", 1, 2, 3)
-    assert filled == envelope.encode_command(1, 2, 3, b"data")
+    filled = _purecodec.fill_command_header(bytes(entry_format.COMMAND_HEADER_BYTES) + b"data", 1, 2, 3)
+    assert filled == entry_format.encode_command(1, 2, 3, b"data")

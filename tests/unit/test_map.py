@@ -67,6 +67,7 @@ CLUSTER_LAYERS: Final = (
     "snapshot",
     "upkeep",
     "healing",
+    "health",
     "replication",
     "operations",
 )

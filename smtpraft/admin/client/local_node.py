@@ -127,7 +127,7 @@ def unit_variables(path: str | None) -> dict[str, str]:
     """Return the environment variables that `smtpraft@.service` adds to the configuration file at `path`.
 
     The result is empty unless the file is in `etc/smtpraft` and the unit is installed or has run on that system. The
-    system may be another machine's disk that is mounted here. A container has no unit (`runtime/manager.py`).
+    system may be another machine's disk that is mounted here. A container has no unit (`runtime/service_manager.py`).
     """
     root = system_root(path)
     if path is None or root is None or os.environ.get("SMTPRAFT_MANAGER", "systemd") != "systemd":

@@ -21,7 +21,7 @@ from smtpraft.control.document import Document
 from smtpraft.control.keys import ClusterClock, DkimKeys, KeyState, StoredKey
 from smtpraft.protocols.dkim.keys import DkimKey, UnusableKey, check_key
 from smtpraft.protocols.mail.mailbox import DOMAIN_CHARS_MAX
-from smtpraft.runtime.manager import manager
+from smtpraft.runtime.service_manager import manager
 from smtpraft.spool.recordclient import Records
 
 log = logging.getLogger("smtpraft.admin.service.dkim")

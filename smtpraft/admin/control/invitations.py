@@ -13,7 +13,7 @@ from smtpraft.admin.routes import ALL_NODES_S, AccessRole, Handlers, get, post
 from smtpraft.admin.views import doc
 from smtpraft.control.document import Document
 from smtpraft.control.invitations import LIFETIME_S, Invitation, Invitations
-from smtpraft.control.reception import NOT_ADOPTED
+from smtpraft.control.join_protocol import NOT_ADOPTED
 
 
 class InviteRequest(Struct):

@@ -15,7 +15,7 @@ from smtpraft.spool.history.refusals import RefusedMail
 from smtpraft.spool.history.scanning import Position
 from smtpraft.spool.history.search import FoundMessage
 from smtpraft.spool.history.story import EVENTS_FIRST, EVENTS_MAX, NAMED_MAX, Acceptance, Story, StoryEvent
-from smtpraft.spool.journal import REPEATED, REQUEUED, UNREPORTED
+from smtpraft.spool.history_journal import REPEATED, REQUEUED, UNREPORTED
 from smtpraft.spool.types import (
     ORDINAL_BITS,
     EndedMessage,

@@ -1,4 +1,4 @@
-"""Why a member is missing, and what to do: the words for `cluster/network/sightings.py`. No I/O.
+"""Why a member is missing, and what to do: the words for `cluster/network/handshake_results.py`. No I/O.
 
 Every error that stops a node has an entry in `EXITS` and a row in docs/troubleshooting.md. No remedy erases a data
 directory: it may hold the only copy of some mail.
@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from smtpraft.cluster.network.sightings import EXITED, MISPLACED, OUTSIDER, REFUSED, RETURNED, TWINS, Sighting
-from smtpraft.runtime.manager import manager
+from smtpraft.cluster.network.handshake_results import EXITED, MISPLACED, OUTSIDER, REFUSED, RETURNED, TWINS, Sighting
+from smtpraft.runtime.service_manager import manager
 
 Seen = Mapping[str, Sequence[Sighting]]
 """The sightings of the members that answered, by member."""

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from smtpraft.runtime.manager import manager
+from smtpraft.runtime.service_manager import manager
 
 RUN_COUNTS_S: Final = 2 * 86_400  # a timer reports every night; one that is silent for longer was turned off
 

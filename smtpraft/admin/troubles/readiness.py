@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple, Protocol
 
 from smtpraft.cluster.base.status import NodeStatus
-from smtpraft.cluster.network.progress import is_stall
+from smtpraft.cluster.network.stall_frames import is_stall
 from smtpraft.features import Feature
 
 log = logging.getLogger(__name__)

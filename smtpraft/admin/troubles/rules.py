@@ -23,8 +23,8 @@ from smtpraft.admin.troubles.service import ServiceFacts
 from smtpraft.admin.troubles.summary import MailSummaryView, span, summarize
 from smtpraft.admin.views import DifferenceView, choices, doc
 from smtpraft.cluster.base.repairs import REQUESTED
-from smtpraft.cluster.network.progress import Cause, is_stall
-from smtpraft.runtime.manager import manager
+from smtpraft.cluster.network.stall_frames import Cause, is_stall
+from smtpraft.runtime.service_manager import manager
 
 KINDS: Final = (
     *("database", "stalled"),

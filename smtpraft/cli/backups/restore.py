@@ -28,7 +28,7 @@ from smtpraft.control.backups import restored_command
 from smtpraft.control.bundle import Bundle, read_bundle
 from smtpraft.node.settings.loading import load_or_fail, read_secrets, with_document
 from smtpraft.runtime.files import sync_directory
-from smtpraft.setup.checks.remaining import what_is_left
+from smtpraft.setup.checks.next_steps import what_is_left
 from smtpraft.setup.provision.founding import NewCluster
 from smtpraft.setup.provision.machine import NewMachine, answer, progress
 from smtpraft.setup.provision.moving import as_config, is_at_same_place

@@ -31,7 +31,7 @@ from smtpraft.node.dnscheck.certified import certificates_in
 from smtpraft.node.dnscheck.survey import DnsSurvey, survey
 from smtpraft.node.preflight import clock_problem, trust_warning
 from smtpraft.protocols.mail.mailbox import canonical_address
-from smtpraft.runtime.manager import BY_HAND, manager
+from smtpraft.runtime.service_manager import BY_HAND, manager
 from smtpraft.setup.checks import ports, servers
 from smtpraft.setup.checks.envelopes import KnownAddresses, provider_findings
 from smtpraft.setup.checks.filters import filter_findings

@@ -10,7 +10,7 @@ from typing import Any
 from smtpraft.admin.client.api import ApiClient, HttpResponse
 from smtpraft.admin.client.exits import Exit
 from smtpraft.admin.client.output import print_json, show, show_rows
-from smtpraft.runtime.manager import manager
+from smtpraft.runtime.service_manager import manager
 
 
 def invite(client: ApiClient, arguments: Namespace) -> int:

@@ -28,11 +28,11 @@ from smtpraft.cluster.operations.changes import NO_PARTNER
 from smtpraft.cluster.operations.identify import NoAnswer, visit
 from smtpraft.config import Config, ConfigError
 from smtpraft.control.invitation_text import TEXT_MAX, InvitationText
-from smtpraft.control.reception import MACHINE_KEY_BYTES, Admitted, JoinRequest, Refused, Welcome, guest_of
+from smtpraft.control.join_protocol import MACHINE_KEY_BYTES, Admitted, JoinRequest, Refused, Welcome, guest_of
 from smtpraft.errors import SmtpRaftError
 from smtpraft.node.settings.advice import advise
 from smtpraft.node.settings.loading import load_or_fail, with_document
-from smtpraft.setup.checks.remaining import what_is_left
+from smtpraft.setup.checks.next_steps import what_is_left
 from smtpraft.setup.provision.founding import MARK_FILE
 from smtpraft.setup.provision.machine import NewMachine, NodeFolder, progress
 from smtpraft.setup.provision.records import print_records

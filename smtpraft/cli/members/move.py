@@ -36,7 +36,7 @@ from smtpraft.delivery.internet.reserved import ip_address_in, is_reserved
 from smtpraft.delivery.smtp.source import is_local
 from smtpraft.node.settings.loading import load_or_fail, with_document
 from smtpraft.runtime.addresses import format_address, host_of, is_loopback, parse_address
-from smtpraft.runtime.manager import has_systemd
+from smtpraft.runtime.service_manager import has_systemd
 from smtpraft.setup.provision import install
 from smtpraft.setup.provision.machine import NewMachine, NodeFolder, answer, progress
 from smtpraft.setup.provision.moving import as_config, hosts_of, is_at_same_place, moved, on_loopback

@@ -8,7 +8,7 @@ from typing import Final
 
 from smtpraft.cli.parser.postfix import equivalents
 from smtpraft.cli.reference.grammar import Subcommand, walk
-from smtpraft.runtime.manager import manager
+from smtpraft.runtime.service_manager import manager
 
 _SUGGESTIONS_MAX: Final = 3
 _SYNONYMS: Final = {

@@ -11,7 +11,7 @@ from smtpraft.admin.client.exits import CommandError, Exit
 from smtpraft.admin.client.output import printable, show, show_rows
 from smtpraft.cli.people.passwords import given_password
 from smtpraft.cli.secrets.requests import on_socket, result_of
-from smtpraft.runtime.manager import manager
+from smtpraft.runtime.service_manager import manager
 
 
 def set_secret(client: ApiClient, arguments: Namespace) -> int:

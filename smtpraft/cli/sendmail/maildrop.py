@@ -120,10 +120,10 @@ def _refusal(
 
 def _notice(mail: Mail, reports: SubmissionReports, reason: str, domain: str, kept_ms: int) -> Mail | None:
     """Return the bounce for a refused `mail`, or None if it has no usable sender."""
-    from smtpraft.delivery.attempt import Answer, Verdict
+    from smtpraft.delivery.attempt import DeliveryStatus, RecipientResult
     from smtpraft.delivery.bounce import OriginalMessage, ReportedRecipient, notification
 
-    answer = Answer(Verdict.FAILED, 0, "5.0.0", reason)
+    answer = RecipientResult(DeliveryStatus.FAILED, 0, "5.0.0", reason)
     lost = [ReportedRecipient(recipient, answer, answer.status, False, "") for recipient in mail.recipients]
     envelope_id, only_header = xtext(reports.envelope_id), reports.returned.lower() == "hdrs"
     returned = OriginalMessage("kept", mail.sender, kept_ms, [mail.content], envelope_id, only_header)

@@ -27,7 +27,7 @@ from smtpraft.config import ROUTE_SECRETS, SETTINGS, DkimKeySettings
 from smtpraft.control import editing
 from smtpraft.node.settings.loading import ENVIRONMENT_PREFIX, Loaded, load_or_fail
 from smtpraft.runtime.files import sync_directory
-from smtpraft.runtime.manager import manager
+from smtpraft.runtime.service_manager import manager
 from smtpraft.setup.provision.keys import share_with_unit
 from smtpraft.setup.provision.plan import KEYS
 

@@ -17,7 +17,7 @@ from typing import Any, Final
 from smtpraft.admin.client.api import ApiClient, HttpResponse, warn_stale
 from smtpraft.admin.client.exits import CommandError, Exit
 from smtpraft.admin.client.output import printable, show
-from smtpraft.runtime.manager import manager
+from smtpraft.runtime.service_manager import manager
 
 Answer = dict[str, Any]
 

@@ -32,8 +32,9 @@ LEVEL: Final = 7
  1   the first release, commit 4d336be
  2   the second release, commit d13857e: the SYNCED frame (`network/wire.py`)
  3   0.2.0, commit 69cfb317: no frames in clear text from a node that requires TLS (`network/tls.py`)
- 4   0.3.0, commit 6f1245e8: answers in pages (`network/pages.py`), and appends without bodies (`network/bodies.py`)
- 5   0.4.0, commit 2ee4c895: the frames that find stalled nodes (`network/progress.py`)
+ 4   0.3.0, commit 6f1245e8: answers in pages (`network/pages.py`), and appends without bodies
+     (`network/payload_cache.py`)
+ 5   0.4.0, commit 2ee4c895: the frames that find stalled nodes (`network/stall_frames.py`)
  6   0.5.0, commit 730a73f6: the answer to a read names the last binding command (`replication/reads.py`)
  7   0.6.0: only features of the mail service
 

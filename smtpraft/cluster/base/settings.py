@@ -10,7 +10,7 @@ from typing import Final
 
 from smtpraft import fastlog
 from smtpraft.cluster.base.addresses import Peer
-from smtpraft.cluster.base.envelope import COMMAND_HEADER_BYTES
+from smtpraft.cluster.base.entry_format import COMMAND_HEADER_BYTES
 from smtpraft.config import SETTINGS, ClusterSettings
 from smtpraft.consensus import Config
 from smtpraft.types import NodeId, node_order, parse_node_id

@@ -21,7 +21,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from smtpraft import fastlog
-from smtpraft.cluster.base import envelope
+from smtpraft.cluster.base import entry_format
 from smtpraft.cluster.commands.proposals import Proposals
 from smtpraft.types import NodeId
 
@@ -79,7 +79,7 @@ class CommitReplies:
                         proposals.withdrawn(number)
                     continue
                 more = True
-                if number == fastlog.ENTRY_NORMAL and payload and payload[0] in envelope.OF_SESSIONS:
+                if number == fastlog.ENTRY_NORMAL and payload and payload[0] in entry_format.OF_SESSIONS:
                     self._session_entry(payload[0], index, payload)
                     counts = self._counts(session)
         return more
@@ -111,14 +111,14 @@ class CommitReplies:
 
     def _session_entry(self, what: int, index: int, payload: bytes) -> None:
         try:
-            if what == envelope.DOWN:
-                self._ended[envelope.decode_down(payload)[0]] = index
-            elif what == envelope.CANCEL:
-                session, seq = envelope.decode_cancel(payload)
+            if what == entry_format.DOWN:
+                self._ended[entry_format.decode_down(payload)[0]] = index
+            elif what == entry_format.CANCEL:
+                session, seq = entry_format.decode_cancel(payload)
                 if session == self._proposals.session:
                     self._proposals.withdrawn(seq)
             else:
-                nonce, node = envelope.decode_open(payload)
+                nonce, node = entry_format.decode_open(payload)
                 if node == self._node and nonce != self._proposals.nonce:
                     self._reopened_at = index
         except ValueError:

@@ -9,7 +9,7 @@ from smtpraft.consensus.messages cimport Message, new_message
 from smtpraft.consensus.rawnode cimport RawNode
 
 
-cdef class Proposing:
+cdef class ProposalBatcher:
     cdef public RawNode _core
     cdef public Proposals _proposals
     cdef public Heartbeats _heartbeats

@@ -36,7 +36,7 @@ GATHER_BYTES_MAX: Final = 1024 * 1024  # this many forwarded bytes are proposed 
 HELD_BYTES_MAX: Final = 16 * 1024 * 1024  # limit on the forwarded bytes held; further proposals are dropped
 
 
-class Proposing:
+class ProposalBatcher:
     """Passes proposals to the local core if this node leads, and otherwise forwards them to the leader.
 
     A leader holds back its own proposals if its last contact with a majority is older than `contact_window_s`. `clock`

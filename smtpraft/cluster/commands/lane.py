@@ -17,7 +17,7 @@ from typing import Final, Protocol
 
 from smtpraft import compiled
 from smtpraft.cluster.base.clock import passed_s
-from smtpraft.cluster.base.envelope import COMMAND_HEADER_BYTES, OF_SESSIONS
+from smtpraft.cluster.base.entry_format import COMMAND_HEADER_BYTES, OF_SESSIONS
 from smtpraft.cluster.base.machine import UNFORESEEN
 from smtpraft.fastlog import ENTRY_NORMAL, fill_command_header, proposed
 from smtpraft.runtime.histogram import Histogram

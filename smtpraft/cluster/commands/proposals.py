@@ -28,7 +28,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
-from smtpraft.cluster.base import envelope
+from smtpraft.cluster.base import entry_format
 from smtpraft.cluster.base.clock import passed_s
 from smtpraft.cluster.base.durations import COMMIT_BUCKETS_S, Durations
 from smtpraft.cluster.base.machine import UNFORESEEN
@@ -275,7 +275,7 @@ class Proposals:
         self.has_more = False
         if self._wants_session() and now >= self._open_at:
             self._open_at = now + OPEN_RETRY_S
-            payloads.append(envelope.encode_open(self._nonce, self._node))
+            payloads.append(entry_format.encode_open(self._nonce, self._node))
         for down in self._down.values():
             # A leader that was paused decides on stale information, and may learn of its successor before it proposes.
             # It must not forward that DOWN: the successor may have granted the node a new lease.
@@ -294,9 +294,9 @@ class Proposals:
             if proposal.seq not in self._by_seq:
                 continue
             if proposal.cancelling:
-                payload = envelope.encode_cancel(self.session, proposal.seq)
+                payload = entry_format.encode_cancel(self.session, proposal.seq)
             else:
-                payload = envelope.encode_command(self.session, proposal.seq, done_below, proposal.command)
+                payload = entry_format.encode_command(self.session, proposal.seq, done_below, proposal.command)
             proposal.handed_out = True
             proposal.sent_at = now
             payloads.append(payload)
@@ -315,7 +315,7 @@ class Proposals:
         self._marked_at = now
         seq = self._next_number()
         self._marks[seq] = now
-        return envelope.encode_cancel(self.session, seq)
+        return entry_format.encode_cancel(self.session, seq)
 
     @property
     def has_some(self) -> bool:
@@ -556,7 +556,7 @@ class Proposals:
         self._by_seq = dict(sorted(self._by_seq.items()))  # `done_below` relies on this order
 
     def _new_nonce(self) -> bytes:
-        return (self._known + self._random_bytes(envelope.NONCE_BYTES))[: envelope.NONCE_BYTES]
+        return (self._known + self._random_bytes(entry_format.NONCE_BYTES))[: entry_format.NONCE_BYTES]
 
     def _session_closed(self) -> None:
         """Requeue the pending commands for a new session. Copies sent in the old one can no longer be applied."""

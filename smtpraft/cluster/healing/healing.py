@@ -31,7 +31,7 @@ from smtpraft.cluster.healing.addresses import read_addresses, store_addresses
 from smtpraft.cluster.healing.digests import DIGESTS, Difference, DigestComparison, Digests
 from smtpraft.cluster.healing.host import Host
 from smtpraft.cluster.healing.rebuild import SNAPSHOT, Rebuild, SnapshotOffer, SnapshotRequest
-from smtpraft.cluster.healing.verdicts import DIFFERS, UNPROVEN, UNVERIFIED, WayBack
+from smtpraft.cluster.healing.reinstatement import DIFFERS, UNPROVEN, UNVERIFIED, WayBack
 from smtpraft.cluster.network.member_queries import MemberQueries
 from smtpraft.cluster.network.rpc import Declined
 from smtpraft.cluster.snapshot.files import SnapshotFiles

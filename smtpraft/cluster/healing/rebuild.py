@@ -9,7 +9,7 @@ applies nothing, has no session, and does not campaign, because only the state n
 the snapshot: without this node's log, there may be no leader. The damaged state stays in place until the snapshot has
 arrived. The log must hold the snapshot's last entry, and keeps the entries after it (Raft §7).
 
-If no snapshot comes, the node may take its own state back: `verdicts.py` says when.
+If no snapshot comes, the node may take its own state back: `reinstatement.py` says when.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from smtpraft.cluster.base.machine import StateDamaged, StateMachine, StateUnpro
 from smtpraft.cluster.base.queries import Members, Query
 from smtpraft.cluster.healing.addresses import read_addresses
 from smtpraft.cluster.healing.host import Host, is_older
-from smtpraft.cluster.healing.verdicts import DIFFERS, WayBack, is_stuck, way_back
+from smtpraft.cluster.healing.reinstatement import DIFFERS, WayBack, is_stuck, way_back
 from smtpraft.cluster.snapshot.files import SnapshotFiles
 from smtpraft.cluster.snapshot.format import FOR_REBUILD, SnapshotInfo
 from smtpraft.cluster.state.applier import Applier

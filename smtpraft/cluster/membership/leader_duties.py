@@ -11,7 +11,7 @@ from typing import Final
 from smtpraft import fastlog
 from smtpraft.cluster.base.addresses import split_address
 from smtpraft.cluster.base.clock import passed_s
-from smtpraft.cluster.base.envelope import RAISE
+from smtpraft.cluster.base.entry_format import RAISE
 from smtpraft.cluster.membership.admission import Admission
 from smtpraft.cluster.membership.roster import Roster
 from smtpraft.cluster.network.heartbeats import Heartbeats

@@ -3,7 +3,7 @@
 from smtpraft.cluster.network.connection cimport Connection
 
 
-cdef class Acknowledging:
+cdef class WriterAcks:
     cdef public object _in_a_hurry
     cdef public object _transport
     cdef readonly object _writer

@@ -45,7 +45,7 @@ class ChannelOpener(Protocol):
     async def open_channel(self, peer: NodeId, channel: Channel) -> Connection | None: ...
 
 
-class Acknowledging:
+class WriterAcks:
     """Manages the acknowledgement connection, if the node's WAL writer can use one. Event loop thread only."""
 
     def __init__(

@@ -1,6 +1,6 @@
-"""The frames of `bodies.py`, from version 4 of the protocol on. Big endian.
+"""The frames of `payload_cache.py`, from version 4 of the protocol on. Big endian.
 
-A *body* is a large command. Its *name* is the session and the seq in its header (`base/envelope.py`), 16 bytes.
+A *body* is a large command. Its *name* is the session and the seq in its header (`base/entry_format.py`), 16 bytes.
 
     type            head                                                                tail
     16 BODIES       size u32 of each payload                                            the payloads
@@ -18,7 +18,7 @@ import struct
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from smtpraft.cluster.base.envelope import COMMAND, COMMAND_HEADER_BYTES
+from smtpraft.cluster.base.entry_format import COMMAND, COMMAND_HEADER_BYTES
 from smtpraft.cluster.network.wire import APP_HEAD_BYTES, PROP_HEAD_BYTES
 from smtpraft.fastlog import ENTRY_HEADER_BYTES, ENTRY_NORMAL, CorruptFrame
 from smtpraft.types import NodeId

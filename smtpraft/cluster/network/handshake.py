@@ -23,7 +23,7 @@ Channel 253 is for a node that stops because of an error, from version 5 on. Its
 the node ids, and a cluster id of zeros if it could not read its own.
 
 A member of another cluster is refused only after its proof, so that the acceptor learns whether it has the secret
-(`sightings.py`). Its CHALLENGE names the node and the directory that it asked for, or it would hang up before.
+(`handshake_results.py`). Its CHALLENGE names the node and the directory that it asked for, or it would hang up before.
 
 - The secret is never sent. Each proof covers both nonces and all earlier messages, so it cannot be replayed, and no
   version, channel or id can be altered in transit. The labels differ by direction, so a node's proof cannot be
@@ -115,7 +115,7 @@ class Channel(enum.IntEnum):
     ACKNOWLEDGEMENT = 3
     """A follower's acknowledgements to its leader; from version 2 on. See `acknowledging.py`."""
     PROBE = 4
-    """Large pings, from version 5 on. See `operations/probe.py`."""
+    """Large pings, from version 5 on. See `operations/mtu_probe.py`."""
 
 
 KEPT_CHANNELS: Final = (Channel.CONTROL, Channel.BULK)

@@ -65,7 +65,7 @@ class Heartbeats:
         self.disk_lag_ms: dict[NodeId, int] = {}
         self.short_of_room: set[NodeId] = set()
         self.stalled: frozenset[NodeId] = frozenset()
-        """The nodes that get no lease; see `replication/stalls.py`."""
+        """The nodes that get no lease; see `health/stalls.py`."""
         self.applied: dict[NodeId, int] = {}
         self.round_trip_s: dict[NodeId, float] = {}
         self._sent_us: dict[NodeId, int] = {}

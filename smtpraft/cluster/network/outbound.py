@@ -16,8 +16,8 @@ from typing import Final
 
 from smtpraft import fastlog
 from smtpraft.cluster.network import wire
-from smtpraft.cluster.network.bodies import Bodies
 from smtpraft.cluster.network.link import Sender
+from smtpraft.cluster.network.payload_cache import Bodies
 from smtpraft.consensus.messages import Message, MessageType
 from smtpraft.errors import Stopped
 from smtpraft.runtime.tasks import Tasks

@@ -43,10 +43,10 @@ from smtpraft.cluster.network.handshake import (
     Reason,
     too_old,
 )
+from smtpraft.cluster.network.handshake_results import Sightings
 from smtpraft.cluster.network.link import PeerLink, PeerStats, Quiet, Receiver, bulk_bytes_of
-from smtpraft.cluster.network.sightings import Sightings
 from smtpraft.cluster.network.switchboard import Switchboard
-from smtpraft.cluster.network.unproven import Unproven
+from smtpraft.cluster.network.unauthenticated import Unproven
 from smtpraft.config import ConfigError
 from smtpraft.fastlog import encode_frame
 from smtpraft.runtime.addresses import format_address

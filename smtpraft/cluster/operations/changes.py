@@ -24,8 +24,8 @@ from smtpraft.cluster.membership import priority
 from smtpraft.cluster.membership.leader_duties import LAG_ENTRIES_MAX
 from smtpraft.cluster.network.handshake import NodeIdentity, Reason
 from smtpraft.cluster.network.rpc import Arguments, Declined
-from smtpraft.cluster.operations.handover import MAY_STILL, hand_over, hand_over_on_request
 from smtpraft.cluster.operations.identify import NoAnswer, NodeAnswer, ask
+from smtpraft.cluster.operations.leader_transfer import MAY_STILL, hand_over, hand_over_on_request
 from smtpraft.cluster.state.members import PAIRED_LEVEL_MIN, Member, encode_context
 from smtpraft.config import ConfigError
 from smtpraft.consensus import ChangeSingle, ChangeType, ConfChangeV2, ProposalDropped, Role

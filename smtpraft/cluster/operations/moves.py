@@ -65,8 +65,8 @@ from msgspec import structs
 from smtpraft.cluster.base.addresses import Peer, is_explicit, parse_peer, split_address
 from smtpraft.cluster.base.queries import NoArguments
 from smtpraft.cluster.network.handshake import ADDRESS_BYTES_MAX, MOVES_MAX, Channel, Dialler, Established, Reason
+from smtpraft.cluster.network.handshake_results import MISPLACED, Sighting
 from smtpraft.cluster.network.rpc import Declined
-from smtpraft.cluster.network.sightings import MISPLACED, Sighting
 from smtpraft.cluster.network.transport import RETRY_LAST_S, SILENCE_LIMIT_S
 from smtpraft.cluster.operations.identify import NoAnswer, NodeAnswer, ask, conversation, describe
 from smtpraft.config import ConfigError

@@ -20,7 +20,7 @@ from libc.stdint cimport uint8_t, uint64_t
 cimport smtpraft._formats as fmt
 from smtpraft.cluster.replication.appends cimport Appends
 from smtpraft.cluster.replication.driver cimport Driver
-from smtpraft.cluster.network.acknowledging cimport Acknowledging
+from smtpraft.cluster.network.acknowledging cimport WriterAcks
 from smtpraft.cluster.network.connection cimport Connection
 from smtpraft.cluster.replication.reads cimport Reads
 from smtpraft.consensus.follower cimport commit_synced
@@ -88,7 +88,7 @@ cdef class FastReady:
     cdef Driver driver
     cdef Reads reads
     cdef Appends appends
-    cdef Acknowledging acknowledging
+    cdef WriterAcks writer_acks
     cdef object watch, log, writer, submit
     cdef dict links, waiting, commit_said, held, awaited, holders
     cdef bint direct
@@ -112,7 +112,7 @@ cdef class FastReady:
         self.reads = driver.reads
         self.appends = driver.appends
         self.writer = writer
-        self.acknowledging = driver.acknowledging
+        self.writer_acks = driver.writer_acks
         self.direct = writer is not None
         if self.direct:
             self.submit = writer.pump.submit
@@ -244,7 +244,7 @@ cdef class FastReady:
         write.answers = answers
         if answers:
             answer = answers[0]
-            if answer.to != self.core.id and answer.to == self.acknowledging.leader and answer.index == entries.last:
+            if answer.to != self.core.id and answer.to == self.writer_acks.leader and answer.index == entries.last:
                 ack = PyBytes_FromStringAndSize(NULL, fmt.APP_RESP_HEAD_BYTES)
                 p = <uint8_t *>PyBytes_AS_STRING(ack)
                 store_u64(p, answer.term)
@@ -253,7 +253,7 @@ cdef class FastReady:
                 store_u64(p + 24, 0)
                 store_u64(p + 32, 0)
                 p[40] = 0
-                ack = self.acknowledging.prepare(encode_frame(FRAME_APP_RESP, ack))
+                ack = self.writer_acks.prepare(encode_frame(FRAME_APP_RESP, ack))
                 write.acknowledges = PyBytes_GET_SIZE(ack) != 0
         self.appends.begin(entries.last)
         state = new_tuple(HardState, (self.raft.term, self.raft.vote, self.raftlog.commit_index))

@@ -7,13 +7,13 @@ from smtpraft.cluster.state.applier cimport Applier, Batch
 from smtpraft.cluster.base.clock cimport StampClock
 from smtpraft.cluster.commands.commit_replies cimport CommitReplies
 from smtpraft.cluster.commands.proposals cimport Proposals
-from smtpraft.cluster.commands.forwarding cimport Proposing
+from smtpraft.cluster.commands.forwarding cimport ProposalBatcher
 from smtpraft.cluster.replication.quorum_contact cimport Contact
 from smtpraft.cluster.network.heartbeats cimport Heartbeats
 from smtpraft.cluster.replication.leadership cimport Leadership
 from smtpraft.cluster.replication.idle cimport Idle
 from smtpraft.cluster.replication.ticker cimport Ticker
-from smtpraft.cluster.network.acknowledging cimport Acknowledging
+from smtpraft.cluster.network.acknowledging cimport WriterAcks
 from smtpraft.cluster.network.outbound cimport Outbound
 from smtpraft.cluster.replication.reads cimport Reads
 from smtpraft.consensus.messages cimport Message, Output
@@ -43,10 +43,10 @@ cdef class Driver:
     cdef public Leadership leadership
     cdef public Ticker ticker
     cdef public Appends appends
-    cdef public Acknowledging acknowledging
+    cdef public WriterAcks writer_acks
     cdef public CommitReplies _commit_replies
     cdef public Outbound outbound
-    cdef public Proposing _proposing
+    cdef public ProposalBatcher _batcher
     cdef public dict _awaiting_bodies
     cdef public object _loop
     cdef public object fast_path

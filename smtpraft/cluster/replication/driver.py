@@ -34,19 +34,24 @@ from smtpraft.cluster.base.machine import StateDamaged, StateMachine
 from smtpraft.cluster.base.settings import NodeOptions
 from smtpraft.cluster.base.timekeeping import Timekeeper
 from smtpraft.cluster.commands.commit_replies import CommitReplies
-from smtpraft.cluster.commands.forwarding import Proposing
+from smtpraft.cluster.commands.forwarding import ProposalBatcher
 from smtpraft.cluster.commands.proposals import Proposals
 from smtpraft.cluster.healing.healing import Healing
 from smtpraft.cluster.healing.rebuild import Rebuild
+from smtpraft.cluster.health.lost_heartbeats import LostHeartbeats
+from smtpraft.cluster.health.stalls import Stalls
+from smtpraft.cluster.health.succession import Succession
+from smtpraft.cluster.health.vitals import Vitals
+from smtpraft.cluster.health.write_quorum import StoringMajority
 from smtpraft.cluster.membership.admission import first_members
 from smtpraft.cluster.membership.membership import OwnMembership
-from smtpraft.cluster.network.acknowledging import Acknowledging
-from smtpraft.cluster.network.bodies import Bodies
+from smtpraft.cluster.network.acknowledging import WriterAcks
 from smtpraft.cluster.network.body_frames import BODY_FRAMES
 from smtpraft.cluster.network.heartbeats import Heartbeats
 from smtpraft.cluster.network.outbound import Outbound
-from smtpraft.cluster.network.progress import PROGRESS_FRAMES
+from smtpraft.cluster.network.payload_cache import Bodies
 from smtpraft.cluster.network.rpc import Handler
+from smtpraft.cluster.network.stall_frames import PROGRESS_FRAMES
 from smtpraft.cluster.network.transport import Transport
 from smtpraft.cluster.network.wire import (
     FRAME_APP,
@@ -56,15 +61,11 @@ from smtpraft.cluster.network.wire import (
     decode_message,
 )
 from smtpraft.cluster.replication.appends import Appends
-from smtpraft.cluster.replication.binding import BindingEntries
 from smtpraft.cluster.replication.idle import REST_S, Idle
 from smtpraft.cluster.replication.leadership import Leadership
-from smtpraft.cluster.replication.lost_heartbeats import LostHeartbeats
 from smtpraft.cluster.replication.quorum_contact import Contact
+from smtpraft.cluster.replication.read_barrier import BindingEntries
 from smtpraft.cluster.replication.reads import Reads
-from smtpraft.cluster.replication.stalls import Stalls
-from smtpraft.cluster.replication.storing import StoringMajority
-from smtpraft.cluster.replication.succession import Succession
 from smtpraft.cluster.replication.ticker import Ticker
 from smtpraft.cluster.snapshot.files import SnapshotFiles
 from smtpraft.cluster.snapshot.format import SNAPSHOT_FRAMES
@@ -74,7 +75,6 @@ from smtpraft.cluster.state.log_loss import note_loss
 from smtpraft.cluster.state.runtime import REAL, Runtime
 from smtpraft.cluster.upkeep.disk_health import DiskHealth
 from smtpraft.cluster.upkeep.housekeeping import Housekeeping
-from smtpraft.cluster.upkeep.vitals import Vitals
 from smtpraft.consensus import InvalidMessage, LocalMessage, MessageType, PeerNotFound, ProposalDropped, Role
 from smtpraft.consensus.messages import APPEND_THREAD, APPLY_THREAD, ConfState, Message
 from smtpraft.consensus.rawnode import RawNode
@@ -235,7 +235,7 @@ class Driver:
         self._lost_heartbeats = LostHeartbeats(options, core, beats, self.transport.bulk_bytes)
         self.idle = Idle(core, beats, self._beat_s, self.now())
         self.transport.is_idle = lambda: self.idle.is_steady(self.now())
-        self.acknowledging = Acknowledging(self.transport, self.writer, self.waits_for_disk, self.fail)
+        self.writer_acks = WriterAcks(self.transport, self.writer, self.waits_for_disk, self.fail)
         self.membership = OwnMembership(
             options,
             identity,
@@ -272,7 +272,7 @@ class Driver:
             unreachable=self.report_unreachable,
             on_failure=self.fail,
         )
-        self._proposing = Proposing(
+        self._batcher = ProposalBatcher(
             core, self.proposals, beats, self.outbound, self._connected, options.contact_window_s, clock=self.now
         )
         self.leadership = Leadership(
@@ -283,7 +283,7 @@ class Driver:
             proposals=self.proposals,
             reads=self.reads,
             snapshots=self.snapshots,
-            acknowledging=self.acknowledging,
+            writer_acks=self.writer_acks,
         )
 
     async def start(self) -> None:
@@ -306,7 +306,7 @@ class Driver:
         self.clock.follow()
         self.outbound.close()
         self._awaiting_bodies.clear()
-        self.acknowledging.close()
+        self.writer_acks.close()
         self.healing.close()
         await self.snapshots.close()
         self.membership.close()
@@ -400,7 +400,7 @@ class Driver:
             self.writer.be_quiet(False)
         if self.appends.in_flight and (self.entries.last_index == last_index or self.waits_for_disk()):
             self.writer.catch_up()  # otherwise the new entries go first, and the next tick collects finished writes
-        if self._proposing.has_forwarded and not self._proposing.gathers():
+        if self._batcher.has_forwarded and not self._batcher.gathers():
             self.want_turn()
         else:
             self.flush()
@@ -459,7 +459,7 @@ class Driver:
         else:
             message = decode_message(kind, head, tail, sender=peer, to=core.id)
             if message.type is PROP:
-                self._proposing.forwarded(peer, message.payloads)
+                self._batcher.forwarded(peer, message.payloads)
                 return
             if message.type is READ_INDEX:
                 self.outbound.hurry(peer, max(core.commit_index, core.synced_index))
@@ -516,7 +516,7 @@ class Driver:
         if self._turn_wanted or self._turning or not self.core.has_ready() or not self.running:
             self.beat_if_overdue()
             return
-        if self._proposing.has_gathered():
+        if self._batcher.has_gathered():
             self.want_turn()  # the next append carries the new commit index too
             return
         self._turning = True
@@ -542,7 +542,7 @@ class Driver:
         self._turning = True
         try:
             self.core.stamp = self.clock.now_ms()
-            self._proposing.turn(self.leadership.since)
+            self._batcher.turn(self.leadership.since)
             if self.reads.has_some:
                 self.reads.ask_core(self.core, self.now())
             self._do_ready()
@@ -551,7 +551,7 @@ class Driver:
         finally:
             self._turning = False
             self._wake_turn_waiters()
-            if self._proposing.has_more:
+            if self._batcher.has_more:
                 self.want_turn()
             if slept:
                 self._schedule_tick()
@@ -564,7 +564,7 @@ class Driver:
             output = self.core.ready()
             if output.soft_state is not None or self.core.term != self.leadership.term:
                 self._role_changed()
-                self._proposing.turn(self.leadership.since)
+                self._batcher.turn(self.leadership.since)
             for state in output.read_states:
                 self.reads.confirmed(state, self.applier.applied_index)
             if self.reads.waiting:
@@ -610,12 +610,12 @@ class Driver:
         if write is None:
             self._stored(message)
         else:
-            ack = self.acknowledging.frame(message.responses, write.last_index)
+            ack = self.writer_acks.frame(message.responses, write.last_index)
             self.appends.submit(write, self.writer.submit, lambda: self._write_done(message, bool(ack)), ack)
 
     def _write_done(self, message: Message, acked_by_writer: bool) -> None:
         self.appends.written()
-        if acked_by_writer and self.acknowledging.done:
+        if acked_by_writer and self.writer_acks.done:
             message.responses = message.responses[1:]  # the writer thread already sent the first response
         if self._running and not self.failed.done():
             self._run_guarded(lambda: self._stored(message))
@@ -787,7 +787,7 @@ class Driver:
         """True if this node has no work that a tick retries or watches."""
         if self.appends.in_flight or self._turn_wanted or self._turned is not None:
             return False
-        if self._proposing.has_some or self.reads.has_some or not self.membership.admission.taking_part:
+        if self._batcher.has_some or self.reads.has_some or not self.membership.admission.taking_part:
             return False
         return not self._watches_disk()
 
@@ -811,7 +811,7 @@ class Driver:
         if sweeps:
             self.ticker.swept(now)
             self._run_guarded(lambda: self._sweep(now))
-        if self._turned is not None or self.reads.has_work(now) or self._proposing.has_some:
+        if self._turned is not None or self.reads.has_work(now) or self._batcher.has_some:
             self.want_turn()
         elif sweeps and self._may_rest(now):
             self._begin_rest(now)

@@ -6,7 +6,7 @@ import logging
 
 from smtpraft.cluster.base.timekeeping import Timekeeper
 from smtpraft.cluster.commands.proposals import Proposals
-from smtpraft.cluster.network.acknowledging import Acknowledging
+from smtpraft.cluster.network.acknowledging import WriterAcks
 from smtpraft.cluster.network.heartbeats import Heartbeats
 from smtpraft.cluster.replication.quorum_contact import Contact
 from smtpraft.cluster.replication.reads import Reads
@@ -30,7 +30,7 @@ class Leadership:
         proposals: Proposals,
         reads: Reads,
         snapshots: Snapshots,
-        acknowledging: Acknowledging,
+        writer_acks: WriterAcks,
     ) -> None:
         self._core = core
         self._clock = clock
@@ -39,7 +39,7 @@ class Leadership:
         self._proposals = proposals
         self._reads = reads
         self._snapshots = snapshots
-        self._acknowledging = acknowledging
+        self._writer_acks = writer_acks
         self.role = Role.FOLLOWER
         self.leader = NO_NODE
         self.term = 0
@@ -84,7 +84,7 @@ class Leadership:
             self._contact.lost(self.leader, self.term, now)
         self.leader, self.term = core.leader_id, core.term
         self._clock.leader_changed()
-        self._acknowledging.follow(self.leader if self.leader != core.id else NO_NODE)
+        self._writer_acks.follow(self.leader if self.leader != core.id else NO_NODE)
         if self.leader != NO_NODE:
             self.leader_changes += 1
             log.info("leader=%s term=%d", self.leader, core.term)

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from math import inf
 from typing import Final
 
-from smtpraft.cluster.base import envelope
+from smtpraft.cluster.base import entry_format
 from smtpraft.cluster.base.clock import passed_s
 from smtpraft.cluster.base.settings import NodeOptions
 from smtpraft.cluster.commands.proposals import Proposals
@@ -139,5 +139,5 @@ class Contact:
             live = [
                 each for each in beats.granter.live(beats.sessions, self._core.id, now) if each not in beats.stalled
             ]
-            if self._proposals.propose_down(session, envelope.encode_down(session, live), self._core.term):
+            if self._proposals.propose_down(session, entry_format.encode_down(session, live), self._core.term):
                 log.info("lease expired node=%s session=%d: the other nodes take over its work", node, session)

@@ -4,7 +4,7 @@ Reads that arrive together begin a round, identified by a context. When the core
 readers wait until this node has applied that index. So do the readers of all earlier rounds, which began before it. A
 round without an answer is followed by another, and its answer still counts if it is merely late.
 
-A reader may instead wait only for the last binding command (`binding.py`). From level 6 on, the leader names that
+A reader may instead wait only for the last binding command (`read_barrier.py`). From level 6 on, the leader names that
 command in the context of its answer. An older leader returns the context unchanged. Big endian:
 
     request   process 8 bytes | round u64 | "?"
@@ -19,7 +19,7 @@ import asyncio
 import contextlib
 from typing import Final
 
-from smtpraft.cluster.replication.binding import BindingEntries
+from smtpraft.cluster.replication.read_barrier import BindingEntries
 from smtpraft.consensus import ProposalDropped, RawNode
 from smtpraft.consensus.messages import ReadState
 

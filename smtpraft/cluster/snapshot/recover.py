@@ -34,7 +34,7 @@ from pathlib import Path
 from typing import Final, Protocol, Self
 
 from smtpraft import fastlog
-from smtpraft.cluster.base import envelope
+from smtpraft.cluster.base import entry_format
 from smtpraft.cluster.base.machine import Skipped, StateDamaged, StateUnproven, VerifiedMachine
 from smtpraft.cluster.snapshot.files import MarkDamaged, SnapshotFiles
 from smtpraft.cluster.snapshot.format import ID_BYTES, SnapshotInfo, encode_file_header
@@ -338,9 +338,9 @@ class Salvage:
         state.found.gone.update(machine.salvage([], gap[-1] - 1))
         sessions = Sessions.decode(machine.open().notes)
         payloads = (each for log, piece in self._pieces if piece[0] > gap[-1] for each in _payloads(log, piece))
-        for session in sorted({envelope.unpack_command(payload)[1] for _, payload in payloads}):
+        for session in sorted({entry_format.unpack_command(payload)[1] for _, payload in payloads}):
             if session <= gap[-1] and sessions.of_id(session) is None:
-                opening = envelope.encode_open(bytes(envelope.NONCE_BYTES), NodeId(f"lost-{session}"))
+                opening = entry_format.encode_open(bytes(entry_format.NONCE_BYTES), NodeId(f"lost-{session}"))
                 sessions.admit(session, 0, 0, 0, opening)
         machine.apply([Skipped(gap[-1], log.entries.term(gap[-1]), 0, 0)], sessions.encode())
         _reopen(state, _applier_of(state))
@@ -585,7 +585,7 @@ def _replay(applier: Applier, log: _Copy, piece: range) -> None:
 
 def _commands(log: _Copy, first: int, last: int) -> Iterator[tuple[int, bytes]]:
     payloads = _payloads(log, range(first, last + 1))
-    return ((index, payload[envelope.COMMAND_HEADER_BYTES :]) for index, payload in payloads)
+    return ((index, payload[entry_format.COMMAND_HEADER_BYTES :]) for index, payload in payloads)
 
 
 def _payloads(log: _Copy, indexes: range) -> Iterator[tuple[int, bytes]]:
@@ -593,7 +593,7 @@ def _payloads(log: _Copy, indexes: range) -> Iterator[tuple[int, bytes]]:
     for start in indexes[::REPLAY_ENTRIES]:
         block = log.read(start, min(start + REPLAY_ENTRIES - 1, indexes[-1]))
         for index, _, _, kind, payload in fastlog.decode_entries(block):
-            if kind == fastlog.ENTRY_NORMAL and payload and payload[0] == envelope.COMMAND:
+            if kind == fastlog.ENTRY_NORMAL and payload and payload[0] == entry_format.COMMAND:
                 yield index, payload
 
 

@@ -17,7 +17,7 @@ from math import inf
 from typing import Any, Final, TypeVar, cast
 
 from smtpraft import fastlog
-from smtpraft.cluster.base import envelope
+from smtpraft.cluster.base import entry_format
 from smtpraft.cluster.base.level import known_with
 from smtpraft.cluster.base.machine import Command, Item, NodeDown, NodeUp, NoRoom, Run, Skipped, StateMachine
 from smtpraft.cluster.state.members import Changed, KnownMembers, Members
@@ -499,6 +499,10 @@ class Applier:
         if isinstance(item, NodeUp | NodeDown):
             result.nodes_changed = True
         if isinstance(item, NodeUp) and item.node == self._node:
-            result.opened = (item.index, envelope.decode_open(payload)[0])
-        elif isinstance(item, Skipped) and len(payload) == envelope.CANCEL_BYTES and payload[0] == envelope.CANCEL:
-            result.cancelled.append(envelope.decode_cancel(payload))
+            result.opened = (item.index, entry_format.decode_open(payload)[0])
+        elif (
+            isinstance(item, Skipped)
+            and len(payload) == entry_format.CANCEL_BYTES
+            and payload[0] == entry_format.CANCEL
+        ):
+            result.cancelled.append(entry_format.decode_cancel(payload))

@@ -21,7 +21,7 @@ from typing import Final, Literal
 
 import msgspec
 
-from smtpraft.cluster.base import envelope
+from smtpraft.cluster.base import entry_format
 from smtpraft.cluster.base.addresses import Peer
 from smtpraft.cluster.base.level import FIRST, UPGRADE, Level
 from smtpraft.consensus import (
@@ -248,7 +248,7 @@ class Members:
 def encode_found(members: Iterable[Member]) -> bytes:
     """Return the payload of a FOUND entry."""
     rows = rows_of(sorted(members, key=lambda member: node_order(member.id)))
-    return bytes((envelope.FOUND,)) + msgspec.msgpack.encode(rows)
+    return bytes((entry_format.FOUND,)) + msgspec.msgpack.encode(rows)
 
 
 def encode_context(members: Iterable[Member]) -> bytes:

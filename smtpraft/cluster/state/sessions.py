@@ -18,7 +18,7 @@ from typing import Final
 
 import msgspec
 
-from smtpraft.cluster.base import envelope
+from smtpraft.cluster.base import entry_format
 from smtpraft.cluster.base.level import FIRST, LEVEL, UPGRADE, Level, announced_by, check, common
 from smtpraft.cluster.base.machine import Command, Item, NodeDown, NodeUp, Raised, Skipped
 from smtpraft.cluster.state.members import Changed, KnownMembers, Members
@@ -98,22 +98,22 @@ class Sessions:
         if not payload:
             return Skipped(index, term, stamp, crc)
         kind = payload[0]
-        if kind == envelope.COMMAND and len(payload) >= envelope.COMMAND_HEADER_BYTES:
-            _, session, seq, done_below = envelope.unpack_command(payload)
-            data = payload[envelope.COMMAND_HEADER_BYTES :]
+        if kind == entry_format.COMMAND and len(payload) >= entry_format.COMMAND_HEADER_BYTES:
+            _, session, seq, done_below = entry_format.unpack_command(payload)
+            data = payload[entry_format.COMMAND_HEADER_BYTES :]
             return self.admit_command(index, term, stamp, crc, session, seq, done_below, data)
         try:
-            if kind == envelope.OPEN:
+            if kind == entry_format.OPEN:
                 return self._open(index, term, stamp, crc, payload)
-            if kind == envelope.DOWN:
+            if kind == entry_format.DOWN:
                 return self._down(index, term, stamp, crc, payload)
-            if kind == envelope.CANCEL:
+            if kind == entry_format.CANCEL:
                 self._cancel(payload)
-            elif kind == envelope.FOUND:
+            elif kind == entry_format.FOUND:
                 self._changed(self.members.found(index, payload))
-            elif kind == envelope.RAISE:
+            elif kind == entry_format.RAISE:
                 return self._raise(index, term, stamp, crc)
-            elif kind >= envelope.KINDS:
+            elif kind >= entry_format.KINDS:
                 raise NewerFormat(f"entry {index} is of kind {kind}, which this release does not know: {UPGRADE}")
         except ValueError:
             log.warning("skipped index=%d reason='an entry that no release of this format writes'", index)
@@ -182,13 +182,13 @@ class Sessions:
         return sessions
 
     def _cancel(self, payload: bytes) -> None:
-        session_id, seq = envelope.decode_cancel(payload)
+        session_id, seq = entry_format.decode_cancel(payload)
         session = self._by_id.get(session_id)
         if session is not None and seq >= session.done_below:
             session.done.add(seq)
 
     def _open(self, index: int, term: int, stamp: int, crc: int, payload: bytes) -> Item:
-        nonce, node = envelope.decode_open(payload)
+        nonce, node = entry_format.decode_open(payload)
         old = self._by_node.get(node)
         if old is not None:
             if old.nonce == nonce:
@@ -201,7 +201,7 @@ class Sessions:
         return NodeUp(index, term, stamp, crc, node, self._level.machine)
 
     def _down(self, index: int, term: int, stamp: int, crc: int, payload: bytes) -> Item:
-        session_id, live = envelope.decode_down(payload)
+        session_id, live = entry_format.decode_down(payload)
         session = self._by_id.pop(session_id, None)
         if session is None:
             # The node opened a new session before this entry, and that session must not be affected.

@@ -1,4 +1,4 @@
-"""Measures whether this node's disk has enough space, and how fast it is. `replication/succession.py` acts on it.
+"""Measures whether this node's disk has enough space, and how fast it is. `health/succession.py` acts on it.
 
 nearly full mail is accepted, and the node frees the space that it can do without (`relief`, `compaction`)
 full        too little space is left: no new mail; votes, reads and deliveries continue while they can

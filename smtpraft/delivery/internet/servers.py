@@ -2,13 +2,13 @@
 
 An attempt tries 5 addresses, and offers a message to at most 2 servers. A host's IPv6 and IPv4 addresses alternate, so
 that a broken family costs one timeout. Each family gets 2 tries even if the other has used up the 5. These failures add
-to those of `exchangers`:
+to those of `mx.py`:
 
     no host has an address                  failed 5.4.4
     the same, but we are a backup MX        deferred 4.4.4: a backup keeps mail until the others are back
     one of the lookups failed               deferred 4.4.3
     all addresses are reserved              deferred 4.4.4: see `reserved`
-    an address or the greeting is ours      as if an MX record had named this cluster: see `exchangers`
+    an address or the greeting is ours      as if an MX record had named this cluster: see `mx.py`
 """
 
 from __future__ import annotations
@@ -26,12 +26,12 @@ from typing import Final
 from smtpraft.config import DeliverySettings
 from smtpraft.delivery.attempt import LOOKUP_STATUS, DestinationFailed, Undeliverable, deferred, failed, unreached
 from smtpraft.delivery.interfaces import RecordStore
-from smtpraft.delivery.internet.exchangers import COMMAND, HostOrder, mail_loop, plan
-from smtpraft.delivery.internet.policies import Policies
-from smtpraft.delivery.internet.policy_fetch import PolicyFetcher
+from smtpraft.delivery.internet.mtasts_cache import Policies
+from smtpraft.delivery.internet.mtasts_fetch import PolicyFetcher
+from smtpraft.delivery.internet.mx import COMMAND, HostOrder, mail_loop, plan
 from smtpraft.delivery.internet.reserved import ip_address_in, is_reserved
 from smtpraft.delivery.internet.sites import Sites, SiteSlots
-from smtpraft.delivery.internet.tls_policy import StrictPolicy, demand_of, tightened
+from smtpraft.delivery.internet.tls_policy import StrictPolicy, requirements_of, tightened
 from smtpraft.delivery.smtp.client import SmtpConnection
 from smtpraft.delivery.smtp.first_server import SILENCE_S, Candidate, Failures, first_session
 from smtpraft.delivery.smtp.network import Network
@@ -39,7 +39,7 @@ from smtpraft.delivery.smtp.servers import OpenSession
 from smtpraft.delivery.smtp.session import Server, Timeouts
 from smtpraft.delivery.smtp.source import ANY_SOURCE, BIND, SourceAddresses
 from smtpraft.delivery.tls.client import TlsClient
-from smtpraft.delivery.tls.demand import IF_OFFERED, Check, TlsDemand
+from smtpraft.delivery.tls.requirements import IF_OFFERED, Check, TlsRequirements
 from smtpraft.protocols.dns.resolver import Dns, Found, Kind, Resolver
 
 log = logging.getLogger(__name__)
@@ -172,11 +172,17 @@ class DomainServers:
         internet = self._internet
 
         def open_one(candidate: Candidate) -> Coroutine[None, None, SmtpConnection]:
-            server, demand, source = candidate.server, candidate.demand, internet.source
+            server, requirements, source = candidate.server, candidate.requirements, internet.source
             return slots.open(
                 server.host,
                 lambda: internet.open_session(
-                    server, lmtp=False, hostname=hostname, timeouts=timeouts, tls=tls, demand=demand, source=source
+                    server,
+                    lmtp=False,
+                    hostname=hostname,
+                    timeouts=timeouts,
+                    tls=tls,
+                    requirements=requirements,
+                    source=source,
                 ),
             )
 
@@ -244,7 +250,7 @@ class DomainServers:
                     continue
                 if not any(tries.is_left(ipv6=":" in address) for address in open_to_us):
                     continue
-                demand = IF_OFFERED if found.is_literal else await self._demand(found, host.host, answers)
+                requirements = IF_OFFERED if found.is_literal else await self._requirements(found, host.host, answers)
             except DestinationFailed as error:
                 log.info("mail server skipped domain=%s reason=%r", self._domain, error.answer.text)
                 refusals.append(error)
@@ -253,7 +259,9 @@ class DomainServers:
                 family = socket.AF_INET6 if ":" in address else socket.AF_INET
                 server = Server(family, address, self._internet.port)
                 preferences.setdefault(server, host.preference)
-                candidate = Candidate(server, tightened(demand, self._tls_check, host.host, self._domain), host.host)
+                candidate = Candidate(
+                    server, tightened(requirements, self._tls_check, host.host, self._domain), host.host
+                )
                 if server in avoided:
                     again.append(candidate)
                     while late:
@@ -269,8 +277,8 @@ class DomainServers:
         if not tries.count:
             raise self._no_server_error(refusals, reserved, is_backup=is_backup)
 
-    async def _demand(self, found: HostOrder, host: str, addresses: Sequence[Found[str]]) -> TlsDemand:
-        return await demand_of(
+    async def _requirements(self, found: HostOrder, host: str, addresses: Sequence[Found[str]]) -> TlsRequirements:
+        return await requirements_of(
             self._internet.dns,
             host,
             self._internet.port,

@@ -23,7 +23,7 @@ import math
 from collections.abc import Awaitable, Callable, Hashable, Sequence
 from typing import Final, NamedTuple, TypeVar
 
-from smtpraft.delivery.attempt import Answer, DestinationFailed
+from smtpraft.delivery.attempt import DestinationFailed, RecipientResult
 from smtpraft.delivery.fairness import Turns
 from smtpraft.errors import SmtpRaftError
 from smtpraft.runtime.cache import put_bounded
@@ -77,7 +77,7 @@ class Site:
         self._last_sender = ""
         self._reserved: dict[Hashable, float] = {}
         self._late: dict[Hashable, None] = {}  # those that have missed their slot once
-        self._silence: tuple[float, Answer] | None = None  # the failure, and until when it is shared
+        self._silence: tuple[float, RecipientResult] | None = None  # the failure, and until when it is shared
         self._next_session: asyncio.Future[float] | None = None
         self.is_doubtful = False
         """True if a connection got no SMTP reply at all, and none has succeeded since."""
@@ -152,7 +152,7 @@ class Site:
             self._next_session = asyncio.get_running_loop().create_future()
         return self._next_session
 
-    def fail_waiting(self, answer: Answer) -> None:
+    def fail_waiting(self, answer: RecipientResult) -> None:
         """Call back all that wait, and give them `answer` in the place of a slot."""
         waiting, self._waiting = self._waiting, {}
         self._turns.clear()

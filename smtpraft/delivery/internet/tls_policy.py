@@ -24,8 +24,8 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Final, Protocol
 
 from smtpraft.delivery.attempt import LOOKUP_STATUS, DestinationFailed, deferred, unreached
-from smtpraft.delivery.internet.exchangers import COMMAND, HostOrder
-from smtpraft.delivery.tls.demand import MTA_STS, Check, TlsDemand, Use, records_to_check
+from smtpraft.delivery.internet.mx import COMMAND, HostOrder
+from smtpraft.delivery.tls.requirements import MTA_STS, Check, TlsRequirements, Use, records_to_check
 from smtpraft.protocols.dns.message import Tlsa
 from smtpraft.protocols.dns.resolver import Dns, Found, Kind
 
@@ -41,7 +41,7 @@ class StrictPolicy(Protocol):
         """True if mail for the domain may go to `host`."""
 
 
-async def demand_of(
+async def requirements_of(
     dns: Dns,
     host: str,
     port: int,
@@ -50,7 +50,7 @@ async def demand_of(
     order: HostOrder,
     addresses: Sequence[Found[str]],
     policy_of: Callable[[str], Awaitable[StrictPolicy | None]],
-) -> TlsDemand:
+) -> TlsRequirements:
     """Return the TLS requirements for sending mail for `domain` to `port` of `host`.
 
     `order` is the list that `host` comes from, and `addresses` are the DNS answers with its addresses. `policy_of`
@@ -62,24 +62,24 @@ async def demand_of(
     base, published = await _tlsa_records(dns, host, port, addresses) if order.secure else ("", ())
     if records := records_to_check(published):
         names = (base, domain, order.expanded_domain or domain)  # RFC 7672 §3.2.2; the first is for SNI, §8.1
-        return TlsDemand(Use.REQUIRED, Check.DANE, tuple(dict.fromkeys(names)), records, source="dane")
+        return TlsRequirements(Use.REQUIRED, Check.DANE, tuple(dict.fromkeys(names)), records, source="dane")
     policy = await policy_of(domain)
     if policy is not None:
         if not policy.allows(host):
             text = f"the MTA-STS policy of {domain} excludes {host}"
             raise DestinationFailed(deferred(POLICY_STATUS, text, COMMAND))
-        return TlsDemand(Use.REQUIRED, Check.NAMES, (host,), source=MTA_STS)
+        return TlsRequirements(Use.REQUIRED, Check.NAMES, (host,), source=MTA_STS)
     if published:
         log.info("no TLSA record is usable: TLS is required, with any certificate domain=%s host=%r", domain, base)
-        return TlsDemand(Use.REQUIRED, names=(base,), source="dane")
-    return TlsDemand(names=(host,))
+        return TlsRequirements(Use.REQUIRED, names=(base,), source="dane")
+    return TlsRequirements(names=(host,))
 
 
-def tightened(demand: TlsDemand, route: Check | None, host: str, domain: str) -> TlsDemand:
-    """Return `demand` with the `tls` of an `mx:` route. A check that DANE or MTA-STS asks for stays as it is."""
-    if route is None or demand.check is not Check.NOTHING:
-        return demand
-    return TlsDemand(Use.REQUIRED, route, tuple(dict.fromkeys((host, domain))), source="route")
+def tightened(requirements: TlsRequirements, route: Check | None, host: str, domain: str) -> TlsRequirements:
+    """Return `requirements` with the `tls` of an `mx:` route. A check that DANE or MTA-STS asks for stays as it is."""
+    if route is None or requirements.check is not Check.NOTHING:
+        return requirements
+    return TlsRequirements(Use.REQUIRED, route, tuple(dict.fromkeys((host, domain))), source="route")
 
 
 async def _tlsa_records(

@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
-from smtpraft.delivery.attempt import MAIL, RCPT, Answer, Concern
-from smtpraft.delivery.smtp.course import Course
+from smtpraft.delivery.attempt import MAIL, RCPT, FailureScope, RecipientResult
+from smtpraft.delivery.smtp.fallback import ServerFallback
 from smtpraft.delivery.smtp.session import Server
 from smtpraft.runtime.cache import put_bounded
 from smtpraft.spool.types import MessageInfo
@@ -24,27 +24,27 @@ class Failure(NamedTuple):
     message_id: str
     sender: str
     recipient: str
-    answer: Answer
+    answer: RecipientResult
     server: Server
 
 
-def concern_of_all(failures: Sequence[Failure]) -> Concern:
+def scope_of_all(failures: Sequence[Failure]) -> FailureScope:
     """Return the narrowest scope that explains all `failures`, which are of different messages and came in a row."""
     if len(failures) < BROKEN_IN_A_ROW:
-        return Concern.MESSAGE
+        return FailureScope.MESSAGE
     at_mail = [(each.sender, each.answer) for each in failures if each.answer.command == MAIL]
     # RFC 3463 §3.4: X.3.Z is about the mail system.
     if any(not it.code or (it.status[1:4] == ".3." and not (who and who in it.text)) for who, it in at_mail):
-        return Concern.SERVER
+        return FailureScope.SERVER
     if len(at_mail) == len(failures):
-        return Concern.SENDER if len({failure.sender for failure in failures}) == 1 else Concern.SERVER
+        return FailureScope.SENDER if len({failure.sender for failure in failures}) == 1 else FailureScope.SERVER
     if len({failure.recipient for failure in failures}) == 1:
-        return Concern.RECIPIENT
+        return FailureScope.RECIPIENT
     if all(failure.answer.command == RCPT and not failure.answer.code for failure in failures):
-        return Concern.SERVER
+        return FailureScope.SERVER
     # By domain, because a mailing list has another sender address for each recipient.
     domains = {failure.sender.rpartition("@")[2].lower() for failure in failures}
-    return Concern.SENDER if len(domains) == 1 else Concern.SERVER
+    return FailureScope.SENDER if len(domains) == 1 else FailureScope.SERVER
 
 
 class Evidence:
@@ -55,7 +55,7 @@ class Evidence:
         self._pause_s = pause_s
         self.unanswered: dict[str, Failure] = {}
         """The messages whose retry got no reply to its final dot. Their next attempt begins at another server."""
-        self.detours_paused_until = 0.0
+        self.fallbacks_paused_until = 0.0
         self.clear()
 
     def clear(self) -> None:
@@ -66,48 +66,48 @@ class Evidence:
 
     def end_pauses(self) -> None:
         """Allow all probes at once."""
-        self._sender_paused_until = self.detours_paused_until = 0.0
+        self._sender_paused_until = self.fallbacks_paused_until = 0.0
 
     def found_no_other(self, now: float) -> None:
-        """Record that a detour reached no server."""
-        self.detours_paused_until = now + self._pause_s()
+        """Record that a fallback reached no server."""
+        self.fallbacks_paused_until = now + self._pause_s()
 
-    def refusal_of(self, sender: str, now: float) -> Answer | None:
+    def refusal_of(self, sender: str, now: float) -> RecipientResult | None:
         """Return the answer to defer the mail of `sender` with, if it should not be offered now."""
         return (
             self._broken[-1].answer if now < self._sender_paused_until and self._broken[-1].sender == sender else None
         )
 
     def ended(
-        self, info: MessageInfo, course: Course, now: float, *, is_down: bool, is_own_at_relay: bool
-    ) -> tuple[Concern | None, bool]:
+        self, info: MessageInfo, fallback: ServerFallback, now: float, *, is_down: bool, is_own_at_relay: bool
+    ) -> tuple[FailureScope | None, bool]:
         """Return the scope of an attempt's failure, or None if it ended normally; and whether to try its server last.
 
         `is_own_at_relay`: a user or a trusted client sends by a relay. One such sender never marks the relay as down.
         """
-        if course.first is None:
+        if fallback.first is None:
             return None, False
-        server, recipient, answer = course.first
+        server, recipient, answer = fallback.first
         failure = Failure(info.id, info.sender_for(recipient), recipient.address, answer, server)
-        is_silent = course.unanswered is not None and not course.asked
+        is_silent = fallback.unanswered is not None and not fallback.asked
         if is_silent and recipient.attempts:
-            put_bounded(self.unanswered, info.id, failure._replace(answer=course.unanswered or answer), IDS_MAX)
-        if course.taken_at and server not in course.taken_at and not is_down:
+            put_bounded(self.unanswered, info.id, failure._replace(answer=fallback.unanswered or answer), IDS_MAX)
+        if fallback.taken_at and server not in fallback.taken_at and not is_down:
             same_server = [each for each in self._passed_on if each.server == server]
             self.clear()
             self._passed_on = self._with(same_server, failure)
-            return Concern.MESSAGE, concern_of_all(self._passed_on) is Concern.SERVER
-        if course.served:
+            return FailureScope.MESSAGE, scope_of_all(self._passed_on) is FailureScope.SERVER
+        if fallback.served:
             return None, False
         self._broken = broken = self._with(self._broken, failure)
-        concern = concern_of_all(broken)
-        is_tried_last = concern is Concern.SERVER and is_silent
-        if concern is Concern.SERVER:
+        scope = scope_of_all(broken)
+        is_tried_last = scope is FailureScope.SERVER and is_silent
+        if scope is FailureScope.SERVER:
             is_alone = is_own_at_relay and len({each.sender for each in broken}) == 1
-            concern = Concern.SENDER if is_alone else Concern.SITE
-        is_paused = concern is Concern.SENDER and all(each.answer.command == MAIL for each in broken)
+            scope = FailureScope.SENDER if is_alone else FailureScope.SITE
+        is_paused = scope is FailureScope.SENDER and all(each.answer.command == MAIL for each in broken)
         self._sender_paused_until = now + self._pause_s() if is_paused else 0.0
-        return concern, is_tried_last
+        return scope, is_tried_last
 
     def _with(self, failures: list[Failure], failure: Failure) -> list[Failure]:
         self.has_failures = True

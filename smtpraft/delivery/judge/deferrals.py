@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from smtpraft.delivery.attempt import Answer, Concern, Verdict, as_deferral, deferred
+from smtpraft.delivery.attempt import DeliveryStatus, FailureScope, RecipientResult, as_deferral, deferred
 from smtpraft.delivery.judge.records import Answers, DatedAnswer, RouteRecords
 from smtpraft.delivery.judge.replies import (
     LOGIN_NEEDED,
@@ -38,14 +38,14 @@ class Deferrals:
         self.has_pauses = False
         """False if `paused` would return None for every message."""
 
-    def heard(self, destination: Destination, answer: Answer) -> Answer:
+    def heard(self, destination: Destination, answer: RecipientResult) -> RecipientResult:
         """Return a server's refusal as a deferral if it concerns our account or login, or the route lists it."""
         if answer.code < 400:
             return answer
-        is_final = answer.verdict is Verdict.FAILED
+        is_final = answer.verdict is DeliveryStatus.FAILED
         is_account = has_account_words(answer, destination, is_relay=self._records.is_relay(destination))
-        if is_account and (is_final or answer.concern is not Concern.SESSION):
-            return as_deferral(answer)._replace(concern=Concern.ACCOUNT)
+        if is_account and (is_final or answer.scope is not FailureScope.SESSION):
+            return as_deferral(answer)._replace(scope=FailureScope.ACCOUNT)
         needs_login = destination.login is not None and answer.code == LOGIN_NEEDED
         if is_final and (needs_login or is_listed(answer, destination.defer_replies)):
             return as_deferral(answer)
@@ -53,19 +53,19 @@ class Deferrals:
 
     def concluded(
         self, destination: Destination, info: MessageInfo, answered: Answers, began_ms: int
-    ) -> list[tuple[Recipient, Answer]]:
+    ) -> list[tuple[Recipient, RecipientResult]]:
         """Record the failures of an attempt, after its deliveries. Return its answers as they are to be reported."""
         self._records.failed(destination, info, answered, began_ms)
         judged = [(recipient, self._judged(destination, info, answer)) for recipient, answer in answered]
         self._records.returned(destination, info, judged)
-        if any(answer.concern is Concern.ACCOUNT for _, answer in answered):
+        if any(answer.scope is FailureScope.ACCOUNT for _, answer in answered):
             self.has_pauses = True
             self._paused_until_ms = self._records.now_ms() + self._pause_ms
         return judged
 
     # --- Rule 1
 
-    def paused(self, destination: Destination, info: MessageInfo) -> Answer | None:
+    def paused(self, destination: Destination, info: MessageInfo) -> RecipientResult | None:
         """Return the answer to defer a due message with, or None if it is to be tried."""
         now_ms = self._records.now_ms()
         self.has_pauses = now_ms < self._paused_until_ms
@@ -85,9 +85,9 @@ class Deferrals:
 
     # --- Rule 2
 
-    def _judged(self, destination: Destination, info: MessageInfo, answer: Answer) -> Answer:
+    def _judged(self, destination: Destination, info: MessageInfo, answer: RecipientResult) -> RecipientResult:
         """Return a `5xx` as it is, or as a deferral. These are the manual's rows in order, after those of `heard`."""
-        if answer.verdict is not Verdict.FAILED or answer.code < 500:
+        if answer.verdict is not DeliveryStatus.FAILED or answer.code < 500:
             return answer
         if not self._records.is_relay(destination) or has_final_status(answer):
             return answer

@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from smtpraft.delivery.attempt import Answer, Concern, Verdict
+from smtpraft.delivery.attempt import DeliveryStatus, FailureScope, RecipientResult
 from smtpraft.delivery.judge.replies import has_recipient_words, is_untried
 from smtpraft.delivery.judge.share import FailedAddress, Share
 from smtpraft.delivery.loops import is_loop
@@ -21,13 +21,13 @@ from smtpraft.spool.types import MessageId, MessageInfo, Recipient
 REMEMBERED_MAX: Final = 2000  # returned messages, and refused senders, for each route
 STRANGERS: Final = "<strangers>"  # all of them are one sender
 
-Answers = Sequence[tuple[Recipient, Answer]]
+Answers = Sequence[tuple[Recipient, RecipientResult]]
 
 
 class DatedAnswer(NamedTuple):
     """A server's answer, and when it came."""
 
-    answer: Answer
+    answer: RecipientResult
     at_ms: int
 
 
@@ -117,11 +117,11 @@ class RouteRecords:
             return
         record, now_ms = self.of(destination), self.now_ms()
         for recipient, answer in answered:
-            if answer.verdict is Verdict.DELIVERED or is_untried(answer) or is_loop(answer):
+            if answer.verdict is DeliveryStatus.DELIVERED or is_untried(answer) or is_loop(answer):
                 continue
             if not recipient.attempts and not has_recipient_words(answer, is_relay=self.is_relay(destination)):
                 record.share.failed(recipient.address, FailedAddress(answer, began_ms, self.is_own(info), now_ms))
-            if answer.concern is Concern.ACCOUNT:
+            if answer.scope is FailureScope.ACCOUNT:
                 sender = self.sender_of(info)
                 if sender not in record.refused_senders:
                     record.takes_other_senders = False
@@ -133,12 +133,12 @@ class RouteRecords:
             return
         record, now_ms = self.of(destination), self.now_ms()
         for recipient, answer in answered:
-            if answer.verdict is not Verdict.FAILED or is_loop(answer):
+            if answer.verdict is not DeliveryStatus.FAILED or is_loop(answer):
                 continue
             record.share.note_waiting(recipient.address, None)
             put_bounded(record.returned, info.id, DatedAnswer(answer, now_ms), REMEMBERED_MAX)
 
-    def lookup_deferred(self, address: str, answer: Answer) -> None:
+    def lookup_deferred(self, address: str, answer: RecipientResult) -> None:
         """Record that a mail store could not say whether it has a mailbox. That mail waits at its sender."""
         store = self._routes.find(address)
         if store is not None and not has_recipient_words(answer, is_relay=self.is_relay(store)):

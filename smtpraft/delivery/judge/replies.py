@@ -6,7 +6,7 @@ import enum
 from collections.abc import Sequence
 from typing import Final
 
-from smtpraft.delivery.attempt import DATA, END_OF_DATA, MAIL, Answer, Concern
+from smtpraft.delivery.attempt import DATA, END_OF_DATA, MAIL, FailureScope, RecipientResult
 from smtpraft.delivery.routes import Destination
 from smtpraft.delivery.smtp import providers
 
@@ -26,11 +26,11 @@ class Words(enum.Enum):
     UNKNOWN = enum.auto()
 
 
-def words_of(answer: Answer) -> Words:
+def words_of(answer: RecipientResult) -> Words:
     """Return what a failure is about, by its status and words alone."""
     text = answer.text
     may_be_address = answer.command != MAIL and not providers.RELAYING_DENIED.search(text)
-    if answer.concern is Concern.ACCOUNT:
+    if answer.scope is FailureScope.ACCOUNT:
         return Words.ACCOUNT
     if may_be_address and answer.status in providers.ADDRESS_STATUSES:
         return Words.ADDRESS
@@ -43,7 +43,7 @@ def words_of(answer: Answer) -> Words:
     return Words.ADDRESS if may_be_address and providers.ADDRESS.search(text) else Words.UNKNOWN
 
 
-def has_recipient_words(answer: Answer, *, is_relay: bool) -> bool:
+def has_recipient_words(answer: RecipientResult, *, is_relay: bool) -> bool:
     """True if a failure is known to be about a wrong address, a size, a full mailbox or greylisting."""
     if words_of(answer) in (Words.ADDRESS, Words.SIZE, Words.LATER):
         return True
@@ -51,29 +51,29 @@ def has_recipient_words(answer: Answer, *, is_relay: bool) -> bool:
     return not is_relay and answer.status != "5.0.0" and refuses_address(answer)
 
 
-def has_account_words(answer: Answer, destination: Destination, *, is_relay: bool) -> bool:
+def has_account_words(answer: RecipientResult, destination: Destination, *, is_relay: bool) -> bool:
     """True if a reply is known to be about our account or its quota."""
     return (is_relay or destination.login is not None) and providers.ACCOUNT.search(answer.text) is not None
 
 
-def has_final_status(answer: Answer) -> bool:
+def has_final_status(answer: RecipientResult) -> bool:
     """True if a refusal leaves no doubt that a retry would fail too."""
     return answer.status in providers.FINAL_STATUSES and words_of(answer) in (Words.ADDRESS, Words.SIZE)
 
 
-def refuses_address(answer: Answer) -> bool:
+def refuses_address(answer: RecipientResult) -> bool:
     """True if a failure says that the recipient's address takes no mail, if only by a vague status."""
     if (words := words_of(answer)) is not Words.UNKNOWN or providers.RELAYING.search(answer.text):
         return words is Words.ADDRESS
     return answer.status in providers.VAGUE_ADDRESS and answer.command not in (MAIL, DATA, END_OF_DATA)
 
 
-def is_untried(answer: Answer) -> bool:
+def is_untried(answer: RecipientResult) -> bool:
     """True if the mail was deferred without an attempt, because its sender is paused."""
     return not answer.code and answer.text.startswith(NOT_TRIED)
 
 
-def is_listed(answer: Answer, entries: Sequence[str]) -> bool:
+def is_listed(answer: RecipientResult, entries: Sequence[str]) -> bool:
     """True if the reply begins with an entry such as `550 5.4.6` or `5.4.6`, or has one such as `limit` anywhere."""
     if not entries:
         return False

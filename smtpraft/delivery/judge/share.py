@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from smtpraft.delivery.attempt import Answer
+from smtpraft.delivery.attempt import RecipientResult
 from smtpraft.runtime.cache import put_bounded
 
 MINUTE_MS: Final = 60_000
@@ -48,7 +48,7 @@ class Counts:
 class FailedAddress:
     """The newest failure of one address."""
 
-    answer: Answer
+    answer: RecipientResult
     began_ms: int
     is_own: bool
     seen_waiting_ms: int | None

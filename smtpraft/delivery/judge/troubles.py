@@ -10,7 +10,7 @@ from collections.abc import Container, Reversible, Sequence
 from itertools import islice
 from typing import Final, NamedTuple
 
-from smtpraft.delivery.attempt import GONE_STATUS, Answer, deferred
+from smtpraft.delivery.attempt import GONE_STATUS, RecipientResult, deferred
 from smtpraft.delivery.judge.deferrals import RETURNS_MAX
 from smtpraft.delivery.judge.records import STRANGERS, DatedAnswer, RouteRecord, RouteRecords
 from smtpraft.delivery.judge.replies import is_untried
@@ -30,7 +30,7 @@ class RouteTrouble(NamedTuple):
     """A route on which mail does not leave."""
 
     route: Destination
-    answer: Answer
+    answer: RecipientResult
     """The commonest reason."""
     is_critical: bool
     returned: int
@@ -74,7 +74,7 @@ class RouteTroubles:
                 self._aged.pop(route, None)
         return list(self._troubles.values())
 
-    def aged(self) -> tuple[int, Answer]:
+    def aged(self) -> tuple[int, RecipientResult]:
         """Return how many messages count for the trouble `ageing`, and the commonest reply of the route with most."""
         most = max(self._aged.values(), key=lambda group: group.count, default=Group())
         return sum(group.count for group in self._aged.values()), _commonest(most.replies)
@@ -88,7 +88,7 @@ class RouteTroubles:
         urgent = waiting.stuck_own if self._records.is_relay(route) else stuck
         short_ago_ms, long_ago_ms = now_ms - STUCK_SHORT_MS, now_ms - STUCK_LONG_MS
 
-        signs: list[Sequence[Answer]] = []  # each with its replies
+        signs: list[Sequence[RecipientResult]] = []  # each with its replies
         if is_account := _has_any(record.refused_senders.values(), since_ms=now_ms - ACCOUNT_MS):
             signs.append(_newest(record.refused_senders.values()))
         if share.is_failing:
@@ -111,7 +111,7 @@ class RouteTroubles:
             only_sender="strangers" if sender == STRANGERS else sender,
         )
 
-    def _quoted(self, route: Destination, answers: Sequence[Answer]) -> Answer:
+    def _quoted(self, route: Destination, answers: Sequence[RecipientResult]) -> RecipientResult:
         """Return the commonest answer. The last one stays if it is alike, so that an alert keeps its labels."""
         answer, before = _commonest(answers), self._troubles.get(route)
         return before.answer if before is not None and _reason(before.answer) == _reason(answer) else answer
@@ -135,16 +135,16 @@ def _has_any(refusals: Reversible[DatedAnswer], *, since_ms: int) -> bool:
     return newest is not None and newest.at_ms > since_ms
 
 
-def _newest(failures: Reversible[DatedAnswer | FailedAddress]) -> list[Answer]:
+def _newest(failures: Reversible[DatedAnswer | FailedAddress]) -> list[RecipientResult]:
     return [each.answer for each in islice(reversed(failures), REPLIES_MAX)]
 
 
-def _commonest(answers: Sequence[Answer]) -> Answer:
+def _commonest(answers: Sequence[RecipientResult]) -> RecipientResult:
     answers = [each for each in answers if not is_untried(each)] or answers or [NO_REPLY]
     reasons = [_reason(answer) for answer in answers]
     return answers[reasons.index(Counter(reasons).most_common(1)[0][0])]
 
 
-def _reason(answer: Answer) -> tuple[object, ...]:
+def _reason(answer: RecipientResult) -> tuple[object, ...]:
     """Return an answer without its addresses and ids."""
     return answer.code, answer.status[1:], *filter(str.isalpha, answer.text[:80].split())

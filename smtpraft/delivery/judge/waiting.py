@@ -15,7 +15,7 @@ from collections.abc import AsyncIterator, Mapping
 from dataclasses import dataclass, field
 from typing import Final, Protocol
 
-from smtpraft.delivery.attempt import RCPT, Answer, Concern, Reply, answer_of, deferred
+from smtpraft.delivery.attempt import RCPT, FailureScope, RecipientResult, Reply, answer_of, deferred
 from smtpraft.delivery.interfaces import MailQueue
 from smtpraft.delivery.judge.records import RouteRecords, route_of
 from smtpraft.delivery.judge.replies import has_account_words, has_recipient_words, is_untried
@@ -47,10 +47,10 @@ class Group:
     count: int = 0
     oldest_ms: list[int] = field(default_factory=list)
     """Since when the `SEVERAL` oldest have waited, in order."""
-    replies: list[Answer] = field(default_factory=list)
+    replies: list[RecipientResult] = field(default_factory=list)
     _last: MessageId | None = None
 
-    def add(self, message: MessageId, since_ms: int, reply: Answer | None) -> None:
+    def add(self, message: MessageId, since_ms: int, reply: RecipientResult | None) -> None:
         """Count a message, unless one of its other recipients has just been counted."""
         if message == self._last:
             return
@@ -163,7 +163,7 @@ class WaitingMail:
             found.stuck_own.add(info.id, stuck_since_ms, reply)
 
 
-def _last_answer(recipient: Recipient, route: Destination, *, is_relay: bool) -> Answer | None:
+def _last_answer(recipient: Recipient, route: Destination, *, is_relay: bool) -> RecipientResult | None:
     """Return a recipient's stored reply as the server gave it, or None if it has no result yet."""
     if not recipient.attempts:
         return None
@@ -171,4 +171,6 @@ def _last_answer(recipient: Recipient, route: Destination, *, is_relay: bool) ->
     if len(code) != 3 or not code.isdecimal():
         return deferred(recipient.last_status, recipient.last_reply)
     answer = answer_of(Reply(int(code), text), RCPT)
-    return answer._replace(concern=Concern.ACCOUNT) if has_account_words(answer, route, is_relay=is_relay) else answer
+    return (
+        answer._replace(scope=FailureScope.ACCOUNT) if has_account_words(answer, route, is_relay=is_relay) else answer
+    )

@@ -5,7 +5,7 @@ True, in one system call with at most the last piece of the text. If the kernel 
 is flushed first and `may_send` is checked again. A process that was paused before the system call checks again when it
 resumes (`laststep`). Addresses are validated before they are written, and a bare CR, LF or NUL is never sent.
 
-`servers` chooses the server, and `tls.demand` decides what TLS must prove.
+`servers` chooses the server, and `tls.requirements` decides what TLS must prove.
 
     [RSET] MAIL RCPT... DATA  ──▶          one write if the server offers PIPELINING (RFC 2920), else one by one
                               ◀── replies
@@ -32,11 +32,11 @@ from smtpraft.delivery.attempt import (
     MAIL,
     RCPT,
     Abandoned,
-    Answer,
-    Concern,
+    DeliveryStatus,
+    FailureScope,
     OutgoingMail,
+    RecipientResult,
     Reply,
-    Verdict,
     answer_of,
     as_deferral,
     deferred,
@@ -94,7 +94,9 @@ class SmtpConnection(OutgoingSession):
 
     # --- One transaction
 
-    async def send(self, transaction: OutgoingMail, stage: Stage = Stage.NEW, unsent: bytes = b"") -> list[Answer]:
+    async def send(
+        self, transaction: OutgoingMail, stage: Stage = Stage.NEW, unsent: bytes = b""
+    ) -> list[RecipientResult]:
         """Run one transaction of up to 100 recipients, and return one answer for each, in order.
 
         `stage` is how far the fast path (`pipeline`) got with it. At `Stage.TEXT`, `unsent` is the rest of the text,
@@ -120,7 +122,7 @@ class SmtpConnection(OutgoingSession):
             form = text.unconverted  # converted text is longer: better 8 bits than a bounce
         return await self._send_form(transaction, form, stage, unsent)
 
-    async def _send_unchanged(self, transaction: OutgoingMail) -> list[Answer]:
+    async def _send_unchanged(self, transaction: OutgoingMail) -> list[RecipientResult]:
         """Offer a mail store a message with long lines or a UTF-8 header as it is. If it refuses, ask for a new try.
 
         One recipient goes first, because some stores refuse such a message with a single reply for all recipients.
@@ -129,22 +131,22 @@ class SmtpConnection(OutgoingSession):
         if text.taken_unchanged:
             return await self._send_form(transaction, text.unconverted)
         [answer] = await self._send_form(replace(transaction, recipients=transaction.recipients[:1]), text.unconverted)
-        again = Answer(Verdict.NOT_NOW, 0, "4.6.3", "the message is sent in another transaction")
+        again = RecipientResult(DeliveryStatus.NOT_NOW, 0, "4.6.3", "the message is sent in another transaction")
         others = len(transaction.recipients) - 1
         is_refused = answer.code >= 500 if answer.code else not self.transmitted  # else the store may have it
         is_about_text = answer.command in (DATA, END_OF_DATA) and answer.status[1:4] not in (".1.", ".2.")
-        if answer.verdict is Verdict.DELIVERED:
+        if answer.verdict is DeliveryStatus.DELIVERED:
             text.taken_unchanged = True
         elif is_refused and is_about_text:
             text.taken_unchanged = False
             answer = again
-        elif answer.command == MAIL or answer.concern is Concern.SESSION:
+        elif answer.command == MAIL or answer.scope is FailureScope.SESSION:
             return [answer] * (1 + others)
         return [answer, *[again] * others]
 
     async def _send_form(
         self, transaction: OutgoingMail, form: Form, stage: Stage = Stage.NEW, unsent: bytes = b""
-    ) -> list[Answer]:
+    ) -> list[RecipientResult]:
         plan = EnvelopePlan(transaction, form, self.extensions, self.peer)
         if plan.commands:
             try:
@@ -163,7 +165,7 @@ class SmtpConnection(OutgoingSession):
             answers = [as_deferral(answer) if _wants_extension(answer) else answer for answer in answers]
         return answers if self._failed_tls is None else [self._unless_for_tls(answer) for answer in answers]
 
-    async def verify(self, recipients: Sequence[str], sender: str = "") -> list[Answer]:
+    async def verify(self, recipients: Sequence[str], sender: str = "") -> list[RecipientResult]:
         """Probe up to 100 recipients with MAIL and RCPT, without sending a message."""
         self.messages += 1
         transaction = OutgoingMail("", sender, recipients, MailText(()), lambda: True, lambda: True)
@@ -184,23 +186,28 @@ class SmtpConnection(OutgoingSession):
                     replies.append(reply)
             self.in_transaction = len(replies) < len(commands)
             plan.read(replies[first : first + len(plan.commands)], self._why)
-            plan.settle(Answer(Verdict.DELIVERED, 250, "2.1.5", "", RCPT))
+            plan.settle(RecipientResult(DeliveryStatus.DELIVERED, 250, "2.1.5", "", RCPT))
         return plan.answers()
 
-    def _unless_for_tls(self, answer: Answer) -> Answer:
+    def _unless_for_tls(self, answer: RecipientResult) -> RecipientResult:
         """Handle a refusal in a session that is in plain text because TLS failed.
 
         Unless it is about an address or a mailbox, the next session tries TLS again. If it asks for TLS, it is made
         temporary: servers do so with 530, but also with 451, 550 or 554.
         """
         is_about_address = answer.code != TLS_FIRST and answer.status[1:4] in (".1.", ".2.")
-        if self._failed_tls is None or answer.code < 400 or answer.verdict is Verdict.NOT_NOW or is_about_address:
+        if (
+            self._failed_tls is None
+            or answer.code < 400
+            or answer.verdict is DeliveryStatus.NOT_NOW
+            or is_about_address
+        ):
             return answer
         self._failed_tls.forget_failure(self.peer)
         if answer.code != TLS_FIRST and not _ASKS_FOR_TLS.search(answer.text):
             return answer
         self.quit()
-        return answer._replace(verdict=Verdict.DEFERRED, status=UNSUPPORTED_STATUS, concern=Concern.SESSION)
+        return answer._replace(verdict=DeliveryStatus.DEFERRED, status=UNSUPPORTED_STATUS, scope=FailureScope.SESSION)
 
     async def _transact(
         self, plan: EnvelopePlan, transaction: OutgoingMail, blocks: Sequence[bytes], *, has_begun: bool
@@ -215,7 +222,7 @@ class SmtpConnection(OutgoingSession):
             plan.settle(gone(f"{self.peer}: {self._why} while waiting for the answer to DATA", DATA))
         elif not data.is_intermediate:
             answer = answer_of(data, DATA)
-            if answer.verdict is Verdict.DELIVERED:
+            if answer.verdict is DeliveryStatus.DELIVERED:
                 self.abort()  # the replies may be out of step, and the server would take further commands for text
                 answer = deferred("4.5.0", f"unexpected reply to DATA: {data.code} {answer.text}", DATA)
             plan.settle(answer)
@@ -366,7 +373,7 @@ class SmtpConnection(OutgoingSession):
         """True if the server has replied or disconnected before the end of the message."""
         return bool(self._broken or self.replies)
 
-    def _interrupted(self) -> Answer:
+    def _interrupted(self) -> RecipientResult:
         """Abort after an early reply or disconnect, and return the answer. The server cannot have the message."""
         answer = gone(f"{self.peer}: {self._why} while sending the message", DATA)
         if self.replies and self.replies[0].code >= 400:
@@ -375,9 +382,9 @@ class SmtpConnection(OutgoingSession):
         return answer
 
 
-def _wants_extension(answer: Answer) -> bool:
+def _wants_extension(answer: RecipientResult) -> bool:
     """True if `answer` is a permanent failure that SMTPUTF8, STARTTLS or AUTH might have avoided."""
-    return answer.verdict is Verdict.FAILED and (
+    return answer.verdict is DeliveryStatus.FAILED and (
         answer.status == NEEDS_UTF8_STATUS or answer.code == TLS_FIRST or bool(_ASKS_FOR_TLS.search(answer.text))
     )
 
@@ -407,7 +414,7 @@ class EnvelopePlan:
     __slots__ = ("_answers", "_asked", "_passed_dsn", "all_refused", "commands")
 
     def __init__(self, transaction: OutgoingMail, form: Form, extensions: Extensions, peer: str) -> None:
-        self._answers: list[Answer | None] = [None] * len(transaction.recipients)
+        self._answers: list[RecipientResult | None] = [None] * len(transaction.recipients)
         self._asked: list[int] = []
         self._passed_dsn = transaction.dsn if extensions.dsn else None
         self.commands: list[bytes] = []
@@ -418,7 +425,7 @@ class EnvelopePlan:
             self._answers = [answer or refusal for answer in self._answers]
             self.commands = []
 
-    def _plan(self, transaction: OutgoingMail, form: Form, extensions: Extensions, peer: str) -> Answer | None:
+    def _plan(self, transaction: OutgoingMail, form: Form, extensions: Extensions, peer: str) -> RecipientResult | None:
         """Fill in the commands, or return why the message as a whole cannot be offered to this server."""
         size_bytes = form.size_bytes
         if 0 < extensions.size_bytes_max < size_bytes:
@@ -426,12 +433,12 @@ class EnvelopePlan:
             return failed("5.3.4", text, MAIL)
         utf8 = form.utf8_header and extensions.smtputf8
         sender = _path(transaction.sender, extensions, MAIL, peer) if transaction.sender else b""
-        if isinstance(sender, Answer):
+        if isinstance(sender, RecipientResult):
             return sender
         self.commands.append(b"")
         for i, recipient in enumerate(transaction.recipients):
             path = _path(recipient, extensions, RCPT, peer)
-            if isinstance(path, Answer):
+            if isinstance(path, RecipientResult):
                 self._answers[i] = path
                 continue
             utf8 = utf8 or not path.isascii()
@@ -463,13 +470,13 @@ class EnvelopePlan:
             return
         self.all_refused = len(replies) == len(self.commands) and all(reply.code >= 400 for reply in replies[1:])
         mail = answer_of(replies[0], MAIL)
-        if mail.verdict is not Verdict.DELIVERED:
+        if mail.verdict is not DeliveryStatus.DELIVERED:
             self.settle(mail)
             return
         answers = [answer_of(reply, RCPT) for reply in replies[1 : len(self.commands)]]
-        some = any(answer.verdict is Verdict.DELIVERED for answer in answers)
+        some = any(answer.verdict is DeliveryStatus.DELIVERED for answer in answers)
         for i, answer in zip(self._asked, answers, strict=False):
-            if answer.verdict is not Verdict.DELIVERED:
+            if answer.verdict is not DeliveryStatus.DELIVERED:
                 self._answers[i] = _not_now(answer) if some else answer
         if len(answers) < len(self._asked):
             self.settle(gone(f"{why} while waiting for the answer to {RCPT}", RCPT))
@@ -479,22 +486,22 @@ class EnvelopePlan:
         """The number of accepted recipients that wait for the reply to the final dot."""
         return self._answers.count(None)
 
-    def settle(self, answer: Answer) -> None:
+    def settle(self, answer: RecipientResult) -> None:
         """Record `answer` for every recipient that has none yet."""
         self._answers = [a or answer for a in self._answers]
 
-    def settle_each(self, answers: Sequence[Answer]) -> None:
+    def settle_each(self, answers: Sequence[RecipientResult]) -> None:
         """Record one of `answers` for each recipient that has none yet, in order (LMTP)."""
         each = iter(answers)
         self._answers = [a or next(each) for a in self._answers]
 
-    def answers(self) -> list[Answer]:
+    def answers(self) -> list[RecipientResult]:
         """Return all answers, in the order of the transaction's recipients."""
         answers = [answer for answer in self._answers if answer is not None]
         assert len(answers) == len(self._answers), "a recipient was accepted and never settled"
         if (dsn := self._passed_dsn) is not None:
             return [
-                answer._replace(reports=answer.verdict is Verdict.DELIVERED and "SUCCESS" in dsn.notify(place))
+                answer._replace(reports=answer.verdict is DeliveryStatus.DELIVERED and "SUCCESS" in dsn.notify(place))
                 for place, answer in enumerate(answers)
             ]
         return answers
@@ -516,12 +523,14 @@ def _rcpt_parameters(dsn: DsnRequest, place: int, extensions: Extensions) -> byt
     return (f" NOTIFY={notify}" if notify else "").encode() + (f" ORCPT={original}" if original else "").encode()
 
 
-def _not_now(answer: Answer) -> Answer:
+def _not_now(answer: RecipientResult) -> RecipientResult:
     """RFC 5321 §4.5.3.1.10: 452 (552 from older servers) after accepted recipients asks for another transaction."""
-    return answer._replace(verdict=Verdict.NOT_NOW) if answer.status in _TOO_MANY.get(answer.code, ()) else answer
+    return (
+        answer._replace(verdict=DeliveryStatus.NOT_NOW) if answer.status in _TOO_MANY.get(answer.code, ()) else answer
+    )
 
 
-def _path(address: str, extensions: Extensions, command: str, peer: str) -> bytes | Answer:
+def _path(address: str, extensions: Extensions, command: str, peer: str) -> bytes | RecipientResult:
     """Return `address` as bytes that may stand between angle brackets, or why it may not."""
     if PLAIN_ADDRESS.fullmatch(address):
         return address.encode("ascii")

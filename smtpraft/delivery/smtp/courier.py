@@ -15,13 +15,13 @@ from typing import Final
 from smtpraft.delivery.attempt import (
     NO_HOST,
     Abandoned,
-    Answer,
-    Concern,
+    DeliveryStatus,
     DestinationFailed,
+    FailureScope,
     OutgoingMail,
+    RecipientResult,
     RemoteHost,
     Undeliverable,
-    Verdict,
 )
 from smtpraft.delivery.content.text import MailText, examined
 from smtpraft.delivery.couriers import INTERNAL_ERROR, KILLED, Answered, WorkSource
@@ -32,7 +32,7 @@ from smtpraft.delivery.judge.replies import LOGIN_NEEDED
 from smtpraft.delivery.memory import GaveWay
 from smtpraft.delivery.smtp.attempt_text import AttemptText
 from smtpraft.delivery.smtp.client import RECIPIENTS_PER_TRANSACTION, SmtpConnection, Stage, dsn_for
-from smtpraft.delivery.smtp.course import Course
+from smtpraft.delivery.smtp.fallback import ServerFallback
 from smtpraft.delivery.smtp.ownroutes import LOOPED
 from smtpraft.delivery.smtp.pipeline import Attempt, Pipeline, is_simple, is_turn_over, must_give_way
 from smtpraft.delivery.smtp.session import Server, Timeouts
@@ -264,13 +264,13 @@ class SmtpCourier:
             self._leave()
 
     def _may_notify(self, job: Job, answered: Answered) -> bool:
-        has_failed = any(answer.verdict is Verdict.FAILED for _, answer in answered)
+        has_failed = any(answer.verdict is DeliveryStatus.FAILED for _, answer in answered)
         return has_failed or self._source.needs_content(job.item.info)
 
     async def _transactions(
         self, job: Job, text: AttemptText, pending: list[Recipient], answered: Answered, begun: Attempt | None
     ) -> None:
-        """Move recipients from `pending` to `answered`, at as many servers as `Course` allows."""
+        """Move recipients from `pending` to `answered`, at as many servers as `ServerFallback` allows."""
         queue, info = self._queue, job.item.info
         if begun is not None and begun.rewritten is not None:
             info = begun.rewritten.info
@@ -289,62 +289,62 @@ class SmtpCourier:
                 pending.clear()
                 await asyncio.sleep(0)  # thousands of this sender's messages may be due
                 return
-        course = Course(pending, answered)
+        fallback = ServerFallback(pending, answered)
         try:
             silent = queue.evidence.unanswered.pop(info.id, None) if begun is None else None
             if silent is not None and self._has_other_than(silent.server):
-                course.skip(silent.server, silent.answer)
+                fallback.skip(silent.server, silent.answer)
                 server: Server | None = silent.server
             else:
-                server = await self._offer(job, info, text, course, begun)
-            while server is not None and self._may_detour(course, server):
-                server = await self._detour(job, info, text, course, server)
+                server = await self._offer(job, info, text, fallback, begun)
+            while server is not None and self._may_fall_back(fallback, server):
+                server = await self._fall_back(job, info, text, fallback, server)
         finally:
-            course.end()
-        self._act(job, info, course)
-        if course.first is not None and course.first.answer.code == TOO_MANY_SESSIONS and queue.connections > 1:
+            fallback.end()
+        self._act(job, info, fallback)
+        if fallback.first is not None and fallback.first.answer.code == TOO_MANY_SESSIONS and queue.connections > 1:
             self._leave()
-            self._source.session_failed(queue, course.first.answer)
+            self._source.session_failed(queue, fallback.first.answer)
 
     async def _offer(
-        self, job: Job, info: MessageInfo, text: AttemptText, course: Course, begun: Attempt | None = None
+        self, job: Job, info: MessageInfo, text: AttemptText, fallback: ServerFallback, begun: Attempt | None = None
     ) -> Server | None:
         """Offer the pending recipients, a hundred at a time. Return the server, or None if it had been asked before."""
         server = None
-        while course.pending:
-            if course.answered:
-                self._source.report_deliveries(job, course.answered, self._peer)
+        while fallback.pending:
+            if fallback.answered:
+                self._source.report_deliveries(job, fallback.answered, self._peer)
             if begun is not None:
                 assert self._connection is not None
                 connection, is_reused = self._connection, not begun.is_first
             elif self._has_hung_up:
                 raise Abandoned
             else:
-                if self._reusable_connection() is None and not _deliveries(course.answered):
+                if self._reusable_connection() is None and not _deliveries(fallback.answered):
                     text.release()  # connecting may take minutes
-                connection = await self._ready_connection(course.asked)
+                connection = await self._ready_connection(fallback.asked)
                 is_reused = connection.messages > 0
             if begun is None or begun.stage is Stage.NEW:
                 was_usable = connection.usable
                 await text.prepared()
                 if was_usable and not connection.usable:  # the server has not waited for that
-                    connection, is_reused = await self._ready_connection(course.asked), False
+                    connection, is_reused = await self._ready_connection(fallback.asked), False
             server = connection.server
-            if course.asked:
-                course.arrive(server)
-                if server in course.asked:
+            if fallback.asked:
+                fallback.arrive(server)
+                if server in fallback.asked:
                     return None
-                if not course.pending:
+                if not fallback.pending:
                     break
-            answers, begun = await self._send(connection, job, info, text, course.pending, begun), None
-            self._source.metrics.outside_lane += sum(each.verdict is Verdict.DELIVERED for each in answers)
+            answers, begun = await self._send(connection, job, info, text, fallback.pending, begun), None
+            self._source.metrics.outside_lane += sum(each.verdict is DeliveryStatus.DELIVERED for each in answers)
             answers = [self._source.looping_routes.heard(self._queue.destination, each) for each in answers]
             has_looped = LOOPED in answers
             answers = [
                 self._source.deferrals.heard(self._queue.destination, each)._replace(peer=self._peer)
                 for each in answers
             ]
-            if course.record(
+            if fallback.record(
                 server, answers, is_reused=is_reused, is_usable=connection.usable, preferred=connection.preferred
             ):
                 self._leave()
@@ -362,7 +362,7 @@ class SmtpCourier:
         text: AttemptText,
         pending: Sequence[Recipient],
         begun: Attempt | None,
-    ) -> list[Answer]:
+    ) -> list[RecipientResult]:
         """Run one transaction, for the first of `pending`."""
         batch = _first_batch(info, pending)
         transaction = OutgoingMail(
@@ -380,18 +380,18 @@ class SmtpCourier:
 
     def _has_other_than(self, server: Server) -> bool:
         return (
-            self._queue.servers.has_other({server}) and self._loop.time() >= self._queue.evidence.detours_paused_until
+            self._queue.servers.has_other({server}) and self._loop.time() >= self._queue.evidence.fallbacks_paused_until
         )
 
-    def _may_detour(self, course: Course, server: Server) -> bool:
-        return course.wants_preferred_server or (
-            course.wants_other_server
-            and self._queue.servers.has_other({*course.asked, server})
-            and (course.has_broken or self._loop.time() >= self._queue.evidence.detours_paused_until)
+    def _may_fall_back(self, fallback: ServerFallback, server: Server) -> bool:
+        return fallback.wants_preferred_server or (
+            fallback.wants_other_server
+            and self._queue.servers.has_other({*fallback.asked, server})
+            and (fallback.has_broken or self._loop.time() >= self._queue.evidence.fallbacks_paused_until)
         )
 
-    async def _detour(
-        self, job: Job, info: MessageInfo, text: AttemptText, course: Course, last: Server
+    async def _fall_back(
+        self, job: Job, info: MessageInfo, text: AttemptText, fallback: ServerFallback, last: Server
     ) -> Server | None:
         """Offer what `last` has postponed to another server. Return that server, or None if there is none.
 
@@ -399,44 +399,44 @@ class SmtpCourier:
         is available, the earlier answers stand, and that says nothing about the destination.
         """
         queue = self._queue
-        log.info("server unavailable destination=%s reason=%r", queue.destination, course.postponed[0][1].text)
-        peer = course.postponed[0][1].peer or self._peer
-        course.leave(last)
+        log.info("server unavailable destination=%s reason=%r", queue.destination, fallback.postponed[0][1].text)
+        peer = fallback.postponed[0][1].peer or self._peer
+        fallback.leave(last)
         self._leave()
-        queue.detours += 1
+        queue.fallbacks += 1
         self._source.kick(queue)
         server = None
         try:
-            server = await self._offer(job, info, text, course)
+            server = await self._offer(job, info, text, fallback)
         except SiteFull:
             return None
         except (DestinationFailed, Undeliverable):
-            course.arrive(None)
+            fallback.arrive(None)
         finally:
-            queue.detours -= 1
+            queue.fallbacks -= 1
             self._leave()
         if server is None:
             self._peer = peer
             queue.evidence.found_no_other(self._loop.time())
         return server
 
-    def _act(self, job: Job, info: MessageInfo, course: Course) -> None:
+    def _act(self, job: Job, info: MessageInfo, fallback: ServerFallback) -> None:
         """Do what `Evidence` says of a finished attempt's servers. `info` is the message as it was sent."""
-        queue, first = self._queue, course.first
+        queue, first = self._queue, fallback.first
         is_own_at_relay = self._is_own_at_relay(job)
-        concern, is_tried_last = queue.evidence.ended(
+        scope, is_tried_last = queue.evidence.ended(
             job.item.info if is_own_at_relay else info,
-            course,
+            fallback,
             self._loop.time(),
             is_down=queue.outage is not None,
             is_own_at_relay=is_own_at_relay,
         )
-        if concern is None:
+        if scope is None:
             self._source.session_worked(queue)
         if first is not None and is_tried_last:
             queue.servers.failed(first.server)
-        if first is not None and concern is Concern.SITE:
-            self._source.session_broke(queue, first.answer._replace(concern=concern))
+        if first is not None and scope is FailureScope.SITE:
+            self._source.session_broke(queue, first.answer._replace(scope=scope))
         if first is not None and first.answer.code == LOGIN_NEEDED:
             self._leave()  # a new login may help
 
@@ -500,14 +500,14 @@ class SmtpCourier:
             connection.abort()
 
 
-def _settle(answers: Mapping[int, Answer], pending: list[Recipient], answered: Answered) -> None:
+def _settle(answers: Mapping[int, RecipientResult], pending: list[Recipient], answered: Answered) -> None:
     """Move the recipients whose ordinals are in `answers` from `pending` to `answered`."""
     answered += [(recipient, answers[recipient.ordinal]) for recipient in pending if recipient.ordinal in answers]
     pending[:] = [recipient for recipient in pending if recipient.ordinal not in answers]
 
 
 def _deliveries(answered: Answered) -> Answered:
-    return [(recipient, answer) for recipient, answer in answered if answer.verdict is Verdict.DELIVERED]
+    return [(recipient, answer) for recipient, answer in answered if answer.verdict is DeliveryStatus.DELIVERED]
 
 
 def _first_batch(info: MessageInfo, pending: Sequence[Recipient]) -> Sequence[Recipient]:

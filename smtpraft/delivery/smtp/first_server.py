@@ -14,11 +14,11 @@ import logging
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from typing import Final, NamedTuple
 
-from smtpraft.delivery.attempt import TEXT_CHARS_MAX, Answer, Concern, DestinationFailed, Verdict
+from smtpraft.delivery.attempt import TEXT_CHARS_MAX, DeliveryStatus, DestinationFailed, FailureScope, RecipientResult
 from smtpraft.delivery.smtp.client import SmtpConnection
 from smtpraft.delivery.smtp.session import Server
 from smtpraft.delivery.smtp.source import BIND
-from smtpraft.delivery.tls.demand import IF_OFFERED, TlsDemand
+from smtpraft.delivery.tls.requirements import IF_OFFERED, TlsRequirements
 
 log = logging.getLogger(__name__)
 
@@ -31,7 +31,7 @@ class Candidate(NamedTuple):
     """A server to try."""
 
     server: Server
-    demand: TlsDemand = IF_OFFERED
+    requirements: TlsRequirements = IF_OFFERED
     host: str = ""
     """The host name, if it came from an MX lookup."""
 
@@ -73,7 +73,7 @@ async def first_session(
         DestinationFailed: all candidates failed.
     """
     trying: dict[asyncio.Task[SmtpConnection], Candidate] = {}
-    refusals: list[Answer] = []
+    refusals: list[RecipientResult] = []
     there_is_more = True
     try:
         while there_is_more or trying:
@@ -97,10 +97,10 @@ async def first_session(
                 if error.answer.command == BIND:
                     refusals += {error.answer}.difference(refusals)  # our own fault, and the same for each server
                     continue
-                failures.add(candidate.server, has_refused=error.answer.concern is not Concern.SITE)
+                failures.add(candidate.server, has_refused=error.answer.scope is not FailureScope.SITE)
                 log.info("server unavailable destination=%s reason=%r", destination, error.answer.text)
                 refusals.append(error.answer)
-                if sum(refusal.concern is Concern.SITE for refusal in refusals) >= LOGINS_REFUSED_MAX:
+                if sum(refusal.scope is FailureScope.SITE for refusal in refusals) >= LOGINS_REFUSED_MAX:
                     there_is_more = False
             if not done:
                 for candidate in trying.values():
@@ -114,8 +114,8 @@ async def first_session(
                 result.quit()
 
 
-def _summary(refusals: Sequence[Answer]) -> Answer:
+def _summary(refusals: Sequence[RecipientResult]) -> RecipientResult:
     text = "; ".join(refusal.text for refusal in refusals)
-    last = next((refusal for refusal in refusals if refusal.concern is Concern.SITE), refusals[-1])
-    answer = Answer(Verdict.DEFERRED, 0, last.status, text[:TEXT_CHARS_MAX], last.command, last.concern)
+    last = next((refusal for refusal in refusals if refusal.scope is FailureScope.SITE), refusals[-1])
+    answer = RecipientResult(DeliveryStatus.DEFERRED, 0, last.status, text[:TEXT_CHARS_MAX], last.command, last.scope)
     return answer._replace(no_way_out=all(refusal.no_way_out for refusal in refusals))

@@ -14,7 +14,16 @@ from collections.abc import Awaitable, Callable, Collection
 from typing import Final, NamedTuple
 
 from smtpraft.config import ConfigError
-from smtpraft.delivery.attempt import TEXT_CHARS_MAX, Answer, Concern, DestinationFailed, Reply, Verdict, deferred, gone
+from smtpraft.delivery.attempt import (
+    TEXT_CHARS_MAX,
+    DeliveryStatus,
+    DestinationFailed,
+    FailureScope,
+    RecipientResult,
+    Reply,
+    deferred,
+    gone,
+)
 from smtpraft.runtime.keyfiles import secrets
 from smtpraft.runtime.keyfiles.files import UnreadableFile, UnusableFile
 
@@ -136,8 +145,10 @@ async def log_in(
             sent = response, b64encode(password), password  # some servers quote the line that they refuse
             said = without_secrets(f"{reply.text} {details}", *sent, mask=MASK if login.is_token else "(password)")
             text = f"{peer} refused the login of {login.user!r}: {reply.code} {said}"[:TEXT_CHARS_MAX]
-            concern = Concern.SITE if reply.code >= 500 else Concern.SESSION
-            raise DestinationFailed(Answer(Verdict.DEFERRED, reply.code, REFUSED_STATUS, text, AUTH, concern))
+            scope = FailureScope.SITE if reply.code >= 500 else FailureScope.SESSION
+            raise DestinationFailed(
+                RecipientResult(DeliveryStatus.DEFERRED, reply.code, REFUSED_STATUS, text, AUTH, scope)
+            )
 
 
 def without_secrets(said: str, *sent: bytes, mask: str = MASK) -> str:

@@ -19,7 +19,7 @@ from smtpraft.delivery.smtp.session import Timeouts
 from smtpraft.spool.types import MessageId
 
 if TYPE_CHECKING:  # loaded only for `mx:` routes
-    from smtpraft.delivery.internet.policy import Policy
+    from smtpraft.delivery.internet.mtasts_policy import Policy
     from smtpraft.protocols.dns.message import DnsAnswer
     from smtpraft.protocols.dns.nameservers import NameServers
 

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from smtpraft.delivery.attempt import Answer, deferred
+from smtpraft.delivery.attempt import RecipientResult, deferred
 from smtpraft.delivery.routes import Destination, RouteKind, Routes
 from smtpraft.delivery.smtp.servers import OpenSession
 from smtpraft.protocols.mail.routemark import LEADS_BACK, LEADS_BACK_STATUS, route_mark
@@ -28,7 +28,7 @@ def marking(open_session: OpenSession, cluster_id: bytes, destination: Destinati
     return partial(open_session, route_mark=mark_of(cluster_id, destination))
 
 
-def _shows_loop(answer: Answer, cluster_id: bytes, destination: Destination) -> bool:
+def _shows_loop(answer: RecipientResult, cluster_id: bytes, destination: Destination) -> bool:
     """True if this cluster has refused mail that came by `destination`, and would leave by it again."""
     if not answer.status.endswith(".4.6"):
         return False
@@ -65,7 +65,7 @@ class LoopingRoutes:
         self._cluster_id = cluster_id
         self._until: dict[Destination, float] = {}
 
-    def heard(self, destination: Destination, answer: Answer) -> Answer:
+    def heard(self, destination: Destination, answer: RecipientResult) -> RecipientResult:
         """Return `answer`, or `LOOPED` in its place if it shows a loop."""
         if not _shows_loop(answer, self._cluster_id, destination):
             return answer

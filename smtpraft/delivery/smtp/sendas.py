@@ -25,7 +25,7 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from smtpraft.delivery.attempt import Answer, failed
+from smtpraft.delivery.attempt import RecipientResult, failed
 from smtpraft.delivery.content.author import UNSIGNED, with_author
 from smtpraft.delivery.content.marks import HeaderMarks
 from smtpraft.delivery.content.text import has_sound_header
@@ -76,7 +76,7 @@ class SenderRewriter:
         self._routes = routes
         self._wall_ms = wall_ms
 
-    def loops(self, info: MessageInfo, content: Sequence[bytes], address: str) -> dict[int, Answer]:
+    def loops(self, info: MessageInfo, content: Sequence[bytes], address: str) -> dict[int, RecipientResult]:
         """Return the result of `looping`."""
         return looping(info, content, address, self._routes(), is_own=self._is_own(info))
 

@@ -24,7 +24,7 @@ from functools import partial
 from typing import Final, Protocol
 
 from smtpraft.delivery.attempt import LOOKUP_STATUS, DestinationFailed, unreached
-from smtpraft.delivery.names import look_up
+from smtpraft.delivery.host_lookup import look_up
 from smtpraft.delivery.routes import Destination, RouteKind
 from smtpraft.delivery.smtp.client import SmtpConnection
 from smtpraft.delivery.smtp.first_server import Candidate, Failures, first_session
@@ -33,7 +33,7 @@ from smtpraft.delivery.smtp.session import Server, Timeouts, reason
 from smtpraft.delivery.smtp.source import ANY_SOURCE, SourceAddresses
 from smtpraft.delivery.smtp.watchdog import LMTP_PERIOD_S, SMTP_PERIOD_S, Watchdog
 from smtpraft.delivery.tls.client import TlsClient
-from smtpraft.delivery.tls.demand import TlsDemand
+from smtpraft.delivery.tls.requirements import TlsRequirements
 
 RETURN_S: Final = 30.0
 """How often a list's preferred server is tried while it refuses sessions, and how long a fallback's session is used."""
@@ -50,7 +50,7 @@ class OpenSession(Protocol):
         hostname: str,
         timeouts: Timeouts,
         tls: TlsClient,
-        demand: TlsDemand,
+        requirements: TlsRequirements,
         login: Login | None = None,
         source: SourceAddresses,
         route_mark: str = "",
@@ -214,7 +214,7 @@ class Servers:
             hostname=hostname,
             timeouts=timeouts,
             tls=tls,
-            demand=self._destination.demand,
+            requirements=self._destination.requirements,
             login=self._destination.login,
             source=self._source,
         )

@@ -25,11 +25,11 @@ from smtpraft.config import ConfigError
 from smtpraft.delivery.attempt import (
     CONNECT_STATUS,
     TEXT_CHARS_MAX,
-    Answer,
-    Concern,
+    DeliveryStatus,
     DestinationFailed,
+    FailureScope,
+    RecipientResult,
     Reply,
-    Verdict,
     deferred,
     gone,
     unreached,
@@ -39,8 +39,8 @@ from smtpraft.delivery.smtp.channel import ReplyParser, ServerChannel
 from smtpraft.delivery.smtp.login import AUTH, REFUSED_STATUS, Login, log_in
 from smtpraft.delivery.smtp.source import ANY_SOURCE, SourceAddresses
 from smtpraft.delivery.tls.client import SUCCESS, TlsClient
-from smtpraft.delivery.tls.demand import PLAIN, PLAIN_TEXT, PROOFS, TlsDemand, Use
 from smtpraft.delivery.tls.failure import NOT_OFFERED, GroupFailed, ResumptionFailed, TlsFailed
+from smtpraft.delivery.tls.requirements import PLAIN, PLAIN_TEXT, PROOFS, TlsRequirements, Use
 from smtpraft.protocols.mail.routemark import LEADS_BACK, OWN_ROUTE, XLOOP
 
 log = logging.getLogger(__name__)
@@ -90,25 +90,25 @@ class OutgoingSession(ServerChannel, asyncio.Protocol):
         hostname: str,
         timeouts: Timeouts,
         tls: TlsClient,
-        demand: TlsDemand = PLAIN,
+        requirements: TlsRequirements = PLAIN,
         login: Login | None = None,
         source: SourceAddresses = ANY_SOURCE,
         route_mark: str = "",
     ) -> Self:
-        """Connect, send EHLO as `hostname`, set up TLS as `demand` says, and log in. A `login` needs required TLS.
+        """Connect, send EHLO as `hostname`, set up TLS by `requirements`, and log in. A `login` needs required TLS.
 
         A server that offers XLOOP is given `route_mark`, if there is one.
 
         Raises:
             DestinationFailed: the connection, the greeting, EHLO, required TLS or the login failed.
         """
-        assert login is None or demand.use is Use.REQUIRED
+        assert login is None or requirements.use is Use.REQUIRED
         password = await _password(login)
         if tls.failed_at or not tls.offered:
-            demand = tls.demand(str(server), demand)
+            requirements = tls.requirements(str(server), requirements)
         session = await cls._connected(server, lmtp=lmtp, timeouts=timeouts, source=source)
         try:
-            await session._begin(hostname.encode("ascii"), tls, demand)
+            await session._begin(hostname.encode("ascii"), tls, requirements)
             if route_mark and session.extensions.xloop:
                 reply = await session._hello(XLOOP, f"{XLOOP} {route_mark}\r\n".encode())
                 session.is_own_cluster = reply.text == OWN_ROUTE
@@ -119,8 +119,8 @@ class OutgoingSession(ServerChannel, asyncio.Protocol):
         except TlsFailed as failure:
             session.abort()
             tls.results[failure.result] += 1
-            if demand.use is Use.REQUIRED:
-                text = f"{server}: TLS is required{_by(demand)}, but {failure.text}"[:TEXT_CHARS_MAX]
+            if requirements.use is Use.REQUIRED:
+                text = f"{server}: TLS is required{_by(requirements)}, but {failure.text}"[:TEXT_CHARS_MAX]
                 raise DestinationFailed(deferred(failure.status, text, STARTTLS)) from None
             session = await cls.open(
                 server, lmtp=lmtp, hostname=hostname, timeouts=timeouts, tls=tls, source=source, route_mark=route_mark
@@ -141,7 +141,7 @@ class OutgoingSession(ServerChannel, asyncio.Protocol):
                 hostname=hostname,
                 timeouts=timeouts,
                 tls=tls,
-                demand=demand,
+                requirements=requirements,
                 login=login,
                 source=source,
                 route_mark=route_mark,
@@ -176,30 +176,30 @@ class OutgoingSession(ServerChannel, asyncio.Protocol):
             raise DestinationFailed(unreached(CONNECT_STATUS, text, "connect")) from None
         return session
 
-    async def _begin(self, hostname: bytes, tls: TlsClient, demand: TlsDemand) -> None:
+    async def _begin(self, hostname: bytes, tls: TlsClient, requirements: TlsRequirements) -> None:
         try:
-            await self._greet(hostname, tls, demand)
+            await self._greet(hostname, tls, requirements)
         except (TlsFailed, DestinationFailed) as error:
             if not self._has_offered_session:
                 raise
-            tls.sessions.failed(self.peer, demand)
+            tls.sessions.failed(self.peer, requirements)
             raise ResumptionFailed(str(error)) from None
         if self._layer is not None:
-            tls.sessions.keep(self.peer, demand, self._layer)
+            tls.sessions.keep(self.peer, requirements, self._layer)
 
-    async def _greet(self, hostname: bytes, tls: TlsClient, demand: TlsDemand) -> None:
-        if demand.implicit:
-            await self._secure(tls, demand)
+    async def _greet(self, hostname: bytes, tls: TlsClient, requirements: TlsRequirements) -> None:
+        if requirements.implicit:
+            await self._secure(tls, requirements)
         reply = await self._hello("connect", b"")
         if not reply.is_positive:
             raise self._refused(reply, "connect")
         self.greeted_by = reply.text[:NAME_CHARS_MAX].partition("\n")[0].partition(" ")[0]
         await self._say_hello(hostname)
-        if demand.use is Use.NEVER or demand.implicit:
+        if requirements.use is Use.NEVER or requirements.implicit:
             return
         if self.extensions.starttls:
-            await self._start_tls(hostname, tls, demand)
-        elif demand.use is Use.REQUIRED:
+            await self._start_tls(hostname, tls, requirements)
+        elif requirements.use is Use.REQUIRED:
             if self._ehlo_deferral is not None:
                 raise self._refused(self._ehlo_deferral, "EHLO")
             self.quit()
@@ -207,7 +207,7 @@ class OutgoingSession(ServerChannel, asyncio.Protocol):
         else:
             tls.results[NOT_OFFERED] += 1
 
-    async def _start_tls(self, hostname: bytes, tls: TlsClient, demand: TlsDemand) -> None:
+    async def _start_tls(self, hostname: bytes, tls: TlsClient, requirements: TlsRequirements) -> None:
         reply = await self._ask(b"STARTTLS\r\n")
         if reply is None:
             raise TlsFailed(f"{self._why} while waiting for the answer to STARTTLS", is_lasting=False)
@@ -215,7 +215,7 @@ class OutgoingSession(ServerChannel, asyncio.Protocol):
             self.quit()
             text = f"it answered STARTTLS with {reply.code} {reply.text[:TEXT_CHARS_MAX]}"
             raise TlsFailed(text, is_lasting=reply.code >= 500)
-        await self._secure(tls, demand)
+        await self._secure(tls, requirements)
         try:
             await self._say_hello(hostname)  # RFC 3207 §4.2: the earlier EHLO reply is void
         except DestinationFailed as error:
@@ -224,7 +224,7 @@ class OutgoingSession(ServerChannel, asyncio.Protocol):
             # Some servers reject a handshake this way.
             raise TlsFailed(f"{self._why} after the TLS handshake", is_lasting=False) from None
 
-    async def _secure(self, tls: TlsClient, demand: TlsDemand) -> None:
+    async def _secure(self, tls: TlsClient, requirements: TlsRequirements) -> None:
         """Do the TLS handshake, and discard all state from before it."""
         assert self._socket is not None
         if self.replies or not self._parser.is_empty:
@@ -232,11 +232,11 @@ class OutgoingSession(ServerChannel, asyncio.Protocol):
             raise TlsFailed("it sent clear text where the TLS handshake begins")
         self.extensions = Extensions()
         self._parser = ReplyParser()
-        offer = tls.sessions.find(self.peer, demand)
+        offer = tls.sessions.find(self.peer, requirements)
         self._has_offered_session = offer is not None
-        layer = await tls.secure(self._socket, self, self.peer, demand, self.timeouts.connect_s, offer)
+        layer = await tls.secure(self._socket, self, self.peer, requirements, self.timeouts.connect_s, offer)
         self._transport = self._layer = layer
-        self.security = f"{layer.version} {PROOFS[demand.check]}"
+        self.security = f"{layer.version} {PROOFS[requirements.check]}"
         tls.results[SUCCESS] += 1
 
     async def _say_hello(self, hostname: bytes) -> None:
@@ -271,7 +271,9 @@ class OutgoingSession(ServerChannel, asyncio.Protocol):
 
     def _refused(self, reply: Reply, command: str) -> DestinationFailed:
         text = f"{self.peer} refused to talk to us: {reply.code} {reply.text}"[:TEXT_CHARS_MAX]
-        return DestinationFailed(Answer(Verdict.DEFERRED, reply.code, "4.3.2", text, command, Concern.SESSION))
+        return DestinationFailed(
+            RecipientResult(DeliveryStatus.DEFERRED, reply.code, "4.3.2", text, command, FailureScope.SESSION)
+        )
 
     # --- Waiting
 
@@ -321,8 +323,8 @@ async def _password(login: Login | None) -> bytes:
         raise DestinationFailed(deferred(REFUSED_STATUS, f"cannot log in: {error}", AUTH)) from None
 
 
-def _by(demand: TlsDemand) -> str:
-    return f" ({demand.source})" if demand.source else ""
+def _by(requirements: TlsRequirements) -> str:
+    return f" ({requirements.source})" if requirements.source else ""
 
 
 class Server(NamedTuple):

@@ -26,7 +26,7 @@ from smtpraft.config import DeliverySettings
 from smtpraft.delivery.attempt import DestinationFailed, unreached
 
 BIND: Final = "bind"
-"""The `Answer.command` of a connection that was not tried for lack of its source address. No server is at fault."""
+"""A result's `command` if no connection was tried for lack of its source address. No server is at fault."""
 MISSING_STATUS: Final = "4.3.5"  # RFC 3463: system incorrectly configured
 
 _PORT: Final = 25

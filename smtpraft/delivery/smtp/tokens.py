@@ -19,7 +19,7 @@ from typing import Any, Final
 from msgspec import Struct, msgpack
 
 from smtpraft.config import ConfigError
-from smtpraft.delivery.attempt import TEXT_CHARS_MAX, Answer, Concern, DestinationFailed, deferred
+from smtpraft.delivery.attempt import TEXT_CHARS_MAX, DestinationFailed, FailureScope, RecipientResult, deferred
 from smtpraft.delivery.smtp.client import SmtpConnection
 from smtpraft.delivery.smtp.login import AUTH, REFUSED_STATUS, Login, OAuthClient
 from smtpraft.delivery.smtp.servers import OpenSession, retire
@@ -60,7 +60,7 @@ class _Account:
     tokens: _Tokens | None = None
     refused: _Tokens | None = None
     """The last that the relay has refused."""
-    failure: Answer | None = None
+    failure: RecipientResult | None = None
     renewal: asyncio.Task[None] | None = None
     tried_at_ms: int = -EARLY_PAUSE_MS
     pause_ms: int = 0
@@ -166,8 +166,8 @@ class AccessTokens:
         )
 
 
-def _failure(error: Exception) -> Answer:
+def _failure(error: Exception) -> RecipientResult:
     answer = deferred(REFUSED_STATUS, f"no access token: {error}"[:TEXT_CHARS_MAX], AUTH)
     if isinstance(error, NoToken) and error.is_refusal:
-        return answer._replace(concern=Concern.SITE)
+        return answer._replace(scope=FailureScope.SITE)
     return answer if isinstance(error, ConfigError) else answer._replace(status=NO_TOKEN_STATUS)

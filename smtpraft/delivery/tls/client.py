@@ -18,9 +18,9 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
 from smtpraft.delivery.tls import fingerprints
-from smtpraft.delivery.tls.demand import PLAIN, Check, TlsDemand, Use
 from smtpraft.delivery.tls.failure import RESULTS, GroupFailed, failure_of, other_name
 from smtpraft.delivery.tls.layer import ClientLayer, Resumable, has_quick_hello
+from smtpraft.delivery.tls.requirements import PLAIN, Check, TlsRequirements, Use
 from smtpraft.delivery.tls.resumption import SessionCache
 from smtpraft.protocols.tls.certificate import is_for
 from smtpraft.protocols.tls.groups import restrict
@@ -61,11 +61,11 @@ class TlsClient:
 
     # --- Opportunistic TLS
 
-    def demand(self, peer: str, demand: TlsDemand) -> TlsDemand:
-        """Return `demand` for `peer` (address and port), or PLAIN if opportunistic TLS is off or recently failed."""
-        if demand.use is Use.OFFERED and (not self.offered or self.has_failed(peer)):
+    def requirements(self, peer: str, requirements: TlsRequirements) -> TlsRequirements:
+        """Return `requirements` for `peer` (address and port), or PLAIN if optional TLS is off or recently failed."""
+        if requirements.use is Use.OFFERED and (not self.offered or self.has_failed(peer)):
             return PLAIN
-        return demand
+        return requirements
 
     def failed(self, peer: str) -> None:
         """Record that TLS with `peer` is broken while plain text works. TLS is not tried there for an hour."""
@@ -89,11 +89,11 @@ class TlsClient:
         transport: asyncio.Transport,
         session: asyncio.Protocol,
         peer: str,
-        demand: TlsDemand,
+        requirements: TlsRequirements,
         timeout_s: float,
         offer: Resumable | None = None,
     ) -> ClientLayer:
-        """Do the handshake on `transport`, check the certificate as `demand` says, and return the new transport.
+        """Do the handshake on `transport`, check the certificate as `requirements` says, and return the new transport.
 
         `offer` is a session from `sessions` to resume. The certificate is checked in either case.
 
@@ -102,8 +102,8 @@ class TlsClient:
             GroupFailed: the caller must connect again. For an hour, `peer` is then offered the system's groups.
         """
         group = "" if self._is_recent(self._group_failed_at.get(peer)) else self._group
-        context, is_quick = await self._context(demand, group)
-        layer = ClientLayer(session, context, _server_name(demand), self._buffer, offer)
+        context, is_quick = await self._context(requirements, group)
+        layer = ClientLayer(session, context, _server_name(requirements), self._buffer, offer)
         try:
             async with asyncio.timeout(timeout_s):
                 await layer.shake_hands(transport, self._threads, self._turns if is_quick else None)
@@ -112,27 +112,32 @@ class TlsClient:
                 put_bounded(self._group_failed_at, peer, self._clock(), FAILED_MAX)
                 raise GroupFailed(failure_of(error).text) from None
             raise failure_of(error) from None
-        match demand.check:
+        match requirements.check:
             case Check.DANE:
                 from smtpraft.delivery.tls import dane  # slow to import, so `Domains` has preloaded it
 
                 # In a thread: the server chooses the keys, and one signature may take milliseconds to verify.
                 await asyncio.get_running_loop().run_in_executor(
-                    self._dane_threads, dane.check, demand.tlsa, layer.chain, demand.names, dt.datetime.now(dt.UTC)
+                    self._dane_threads,
+                    dane.check,
+                    requirements.tlsa,
+                    layer.chain,
+                    requirements.names,
+                    dt.datetime.now(dt.UTC),
                 )
             case Check.NAMES:
-                certified = layer.names(with_common_name=demand.accepts_common_name)
-                if not is_for(certified, demand.names):
-                    raise other_name(certified, demand.names)
+                certified = layer.names(with_common_name=requirements.accepts_common_name)
+                if not is_for(certified, requirements.names):
+                    raise other_name(certified, requirements.names)
             case Check.PINNED:
-                fingerprints.check(demand.fingerprints, layer.chain)
+                fingerprints.check(requirements.fingerprints, layer.chain)
             case Check.NOTHING:
                 pass
         return layer
 
-    async def _context(self, demand: TlsDemand, group: str) -> tuple[ssl.SSLContext, bool]:
-        """Return the cached context for `demand`, and `has_quick_hello`. It offers only `group`, unless that is ""."""
-        kind = None if demand.use is Use.OFFERED else demand.check
+    async def _context(self, requirements: TlsRequirements, group: str) -> tuple[ssl.SSLContext, bool]:
+        """Return the cached context for `requirements`, and `has_quick_hello`. It offers only `group`, if given."""
+        kind = None if requirements.use is Use.OFFERED else requirements.check
         context, is_quick, made_at = self._contexts.get((kind, group), (None, False, 0.0))
         if context is None or (kind is Check.NAMES and self._clock() - made_at > TRUST_KEPT_S):
             loop = asyncio.get_running_loop()
@@ -145,9 +150,9 @@ class TlsClient:
         return context, is_quick
 
 
-def _server_name(demand: TlsDemand) -> str:
+def _server_name(requirements: TlsRequirements) -> str:
     """Return the name to send as SNI, or "" if there is none: some names are valid in DNS but not in TLS."""
-    name = demand.names[0].removesuffix(".") if demand.names else ""
+    name = requirements.names[0].removesuffix(".") if requirements.names else ""
     return name if _SERVER_NAME.fullmatch(name) else ""
 
 

@@ -18,8 +18,8 @@ from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from smtpraft.delivery.tls.demand import NAMES_MAX
 from smtpraft.delivery.tls.failure import EXPIRED, NOT_TRUSTED, TlsFailed, other_name
+from smtpraft.delivery.tls.requirements import NAMES_MAX
 from smtpraft.protocols.dns.message import Tlsa
 from smtpraft.protocols.tls.certificate import is_for, names_of, public_key
 

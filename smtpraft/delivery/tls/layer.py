@@ -11,7 +11,7 @@ import time
 from functools import partial
 from typing import Any, Final, NamedTuple, cast
 
-from smtpraft.delivery.tls.demand import NAMES_MAX
+from smtpraft.delivery.tls.requirements import NAMES_MAX
 from smtpraft.protocols.tls.layer import RECORD_BYTES_MAX, TlsLayer
 from smtpraft.protocols.tls.threads import HandshakeThreads
 from smtpraft.runtime.turns import LoopBudget

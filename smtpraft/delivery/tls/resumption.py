@@ -1,6 +1,6 @@
 """The TLS sessions that outgoing connections can resume (RFC 8446 §2.2, RFC 5077). No I/O.
 
-A session is offered only to the same address and port, and only under an equal `TlsDemand`: the same policy, names,
+A session is offered only to the same address and port, and only under equal `TlsRequirements`: the same policy, names,
 TLSA records and fingerprints. It is stored with the server's certificates, which a resumed handshake does not repeat,
 so DANE, name and fingerprint checks run on every connection. Only OpenSSL's validation of the path to a CA does not
 run again; the session therefore ends with the certificate's validity, and with the context that validated it.
@@ -17,8 +17,8 @@ import ssl
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from smtpraft.delivery.tls.demand import TlsDemand
 from smtpraft.delivery.tls.layer import ClientLayer, Resumable
+from smtpraft.delivery.tls.requirements import TlsRequirements
 from smtpraft.runtime.cache import put_bounded
 
 KEPT_S: Final = 3600.0  # as Postfix: smtp_tls_session_cache_timeout
@@ -37,41 +37,41 @@ class SessionCache:
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
-        self._entries: dict[tuple[str, TlsDemand], _Entry] = {}
+        self._entries: dict[tuple[str, TlsRequirements], _Entry] = {}
 
     def __len__(self) -> int:
         return len(self._entries)
 
-    def find(self, peer: str, demand: TlsDemand) -> Resumable | None:
+    def find(self, peer: str, requirements: TlsRequirements) -> Resumable | None:
         """Return the session to offer to `peer` (address and port), if there is one."""
-        entry = self._entries.pop((peer, demand), None)
+        entry = self._entries.pop((peer, requirements), None)
         if entry is None or entry.until <= self._clock():
             return None
-        self._entries[peer, demand] = entry
+        self._entries[peer, requirements] = entry
         return entry.resumable
 
-    def keep(self, peer: str, demand: TlsDemand, layer: ClientLayer) -> None:
-        """Store the session of a connection that has met `demand`.
+    def keep(self, peer: str, requirements: TlsRequirements, layer: ClientLayer) -> None:
+        """Store the session of a connection that has met `requirements`.
 
         Call it after the first reply inside TLS, because TLS 1.3 sends its tickets after the handshake.
         """
-        entry = self._entries.get((peer, demand))
+        entry = self._entries.get((peer, requirements))
         if layer.connection.session_reused or (entry is not None and entry.resumable is None):
             return
         chain = layer.chain
         session = _session_of(layer) if sum(map(len, chain)) <= CHAIN_BYTES_MAX else None
         if session is None:
-            self._entries.pop((peer, demand), None)
+            self._entries.pop((peer, requirements), None)
         else:
             resumable = Resumable(session, layer.connection.context, chain)
-            self._store(peer, demand, resumable, min(KEPT_S, layer.valid_for_s))
+            self._store(peer, requirements, resumable, min(KEPT_S, layer.valid_for_s))
 
-    def failed(self, peer: str, demand: TlsDemand) -> None:
+    def failed(self, peer: str, requirements: TlsRequirements) -> None:
         """Record that a connection failed after a session was offered. None is offered there for `KEPT_S`."""
-        self._store(peer, demand, None, KEPT_S)
+        self._store(peer, requirements, None, KEPT_S)
 
-    def _store(self, peer: str, demand: TlsDemand, resumable: Resumable | None, kept_s: float) -> None:
-        put_bounded(self._entries, (peer, demand), _Entry(resumable, self._clock() + kept_s), SESSIONS_MAX)
+    def _store(self, peer: str, requirements: TlsRequirements, resumable: Resumable | None, kept_s: float) -> None:
+        put_bounded(self._entries, (peer, requirements), _Entry(resumable, self._clock() + kept_s), SESSIONS_MAX)
 
 
 def _session_of(layer: ClientLayer) -> ssl.SSLSession | None:

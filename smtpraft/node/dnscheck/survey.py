@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from smtpraft.admin.client.exits import CommandError, Exit
 from smtpraft.config import Config, ConfigError, parse_listener
-from smtpraft.delivery.internet.policy import Policy
+from smtpraft.delivery.internet.mtasts_policy import Policy
 from smtpraft.delivery.routes import RouteKind, Routes
 from smtpraft.delivery.smtp.source import internet_sources
 from smtpraft.node.dnscheck.certified import (
@@ -23,9 +23,9 @@ from smtpraft.node.dnscheck.certified import (
     check_tlsa,
     common_name,
 )
+from smtpraft.node.dnscheck.mtasts import check_policy
 from smtpraft.node.dnscheck.needed import MailDomain, RecordChecker
 from smtpraft.node.dnscheck.nodes import Nodes, nodes_of
-from smtpraft.node.dnscheck.policy import check_policy
 from smtpraft.node.dnscheck.presence import leads_to
 from smtpraft.node.dnscheck.record import DnsRecord
 from smtpraft.node.dnscheck.sources import source_notes, source_problems
@@ -251,7 +251,7 @@ async def _check_records(
 
 async def _check_domain(config: Config, needed: RecordChecker, domain: MailDomain) -> list[DnsRecord]:
     async def fetch(name: str) -> Policy:
-        from smtpraft.delivery.internet.policy_fetch import PolicyFetcher
+        from smtpraft.delivery.internet.mtasts_fetch import PolicyFetcher
 
         return await PolicyFetcher(needed.dns, private_destinations=config.delivery.private_destinations).fetch(name)
 

@@ -37,9 +37,9 @@ from smtpraft.node.document.queries import (
     STATE,
     TRY,
     DraftPurpose,
+    RolloutState,
     TrialRequest,
     TrialResult,
-    Uptake,
 )
 from smtpraft.node.document.verdict import MAKE_EQUAL, judge
 from smtpraft.node.settings.comparison.comparison import Comparison
@@ -205,12 +205,12 @@ class ClusterDocument:
 
         async def uses(member: NodeId) -> bool:
             while True:
-                uptake = Uptake.ABSENT
+                uptake = RolloutState.ABSENT
                 with contextlib.suppress(SmtpRaftError):
                     uptake = await self.node.ask(member, IN_USE, NO_ARGUMENTS)
-                if uptake in (Uptake.DONE, Uptake.FAILED):
-                    return uptake is Uptake.DONE
-                if self.clock() - began >= (BUSY_MAX_S if uptake is Uptake.BUSY else EXPIRED_S):
+                if uptake in (RolloutState.DONE, RolloutState.FAILED):
+                    return uptake is RolloutState.DONE
+                if self.clock() - began >= (BUSY_MAX_S if uptake is RolloutState.BUSY else EXPIRED_S):
                     return False
                 await asyncio.sleep(ASK_AGAIN_S)
 
@@ -286,14 +286,14 @@ class ClusterDocument:
             try:
                 while True:
                     result = await self.node.ask(member, TRY, request)
-                    if result.uptake is not Uptake.BUSY or self.clock() >= until:
+                    if result.uptake is not RolloutState.BUSY or self.clock() >= until:
                         return result
             except SmtpRaftError:
-                return TrialResult(Uptake.ABSENT)
+                return TrialResult(RolloutState.ABSENT)
 
         results = await self._each_member(result_of)
         refusals, warnings = judge(results, purpose, force=force)
-        if not refusals and any(result.uptake is Uptake.DONE for result in results.values()):
+        if not refusals and any(result.uptake is RolloutState.DONE for result in results.values()):
             return request.draft, warnings
         if not refusals:
             await self.revisions.text(request.draft)  # raises DocumentConflict if other drafts have displaced it

@@ -4,7 +4,7 @@
     a change          commit t1 ──────────── waits until t1 + EXPIRED_S for a node that does not answer ─┤
 
 A read that begins after t1 shows the change. So by the end of that wait, every node knows of it or has stopped.
-The read does not wait for mail (`spool/binding.py`), so a node that lags behind a large message keeps its lease.
+The read does not wait for mail (`spool/read_barrier.py`), so a node that lags behind a large message keeps its lease.
 
 A node without a document reads only after its start and after a lapse. In between, contact with the leader renews its
 lease, so a cluster that never adopts sends nothing more. That is enough, because adopting changes no setting.

@@ -2,7 +2,7 @@
 
 config-state    {} → DocumentState
 config-try      TrialRequest → TrialResult         could you use this draft?
-config-in-use   {} → Uptake                        do you use all that is committed?
+config-in-use   {} → RolloutState                        do you use all that is committed?
 
 Loading filters may take a minute, but a silent member must not cost that long. So a member that is still at work
 answers BUSY, and is asked again.
@@ -22,7 +22,7 @@ STEP_S: Final = 2.0  # a member takes this long at most to catch up, and as long
 BUSY_MAX_S: Final = 70.0
 
 
-class Uptake(enum.Enum):
+class RolloutState(enum.Enum):
     """How far a member has come with a draft or a revision."""
 
     DONE = "done"
@@ -52,7 +52,7 @@ class TrialRequest(Struct, frozen=True):
 class TrialResult(Struct, frozen=True):
     """What a member says to a draft."""
 
-    uptake: Uptake
+    uptake: RolloutState
     reasons: list[str] = []
     """Why it has FAILED."""
     warnings: list[str] = []
@@ -64,4 +64,4 @@ class TrialResult(Struct, frozen=True):
 
 STATE: Final = Query("config-state", NoArguments, DocumentState, timeout_s=1.0)
 TRY: Final = Query("config-try", TrialRequest, TrialResult, timeout_s=2 * STEP_S + 1, answer_bytes_max=512 * 1024)
-IN_USE: Final = Query("config-in-use", NoArguments, Uptake, timeout_s=2 * STEP_S + 1)
+IN_USE: Final = Query("config-in-use", NoArguments, RolloutState, timeout_s=2 * STEP_S + 1)

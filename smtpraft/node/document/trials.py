@@ -12,7 +12,16 @@ from smtpraft.control.document import DocumentConflict, DocumentRefused, Documen
 from smtpraft.errors import SmtpRaftError, Stopped
 from smtpraft.node.document.follower import DocumentFollower
 from smtpraft.node.document.preparation import Preparation, reasons_of, shortened
-from smtpraft.node.document.queries import IN_USE, STATE, STEP_S, TRY, DraftPurpose, TrialRequest, TrialResult, Uptake
+from smtpraft.node.document.queries import (
+    IN_USE,
+    STATE,
+    STEP_S,
+    TRY,
+    DraftPurpose,
+    RolloutState,
+    TrialRequest,
+    TrialResult,
+)
 from smtpraft.node.settings.reload import new_warnings
 from smtpraft.policy.rules.rule import named_lists
 from smtpraft.runtime.tasks import Tasks
@@ -54,30 +63,30 @@ class DraftTrials:
     async def _answer_state(self, _: NoArguments) -> DocumentState:
         return self._follower.state()
 
-    async def _answer_in_use(self, _: NoArguments) -> Uptake:
+    async def _answer_in_use(self, _: NoArguments) -> RolloutState:
         if not await self._catch_up():
-            return Uptake.ABSENT
+            return RolloutState.ABSENT
         try:
             async with asyncio.timeout(STEP_S):
                 await self._follower.wait_tried()
                 if not await self._wait_configured():
-                    return Uptake.BUSY
+                    return RolloutState.BUSY
         except TimeoutError:
-            return Uptake.BUSY
-        return Uptake.FAILED if self._follower.problem else Uptake.DONE
+            return RolloutState.BUSY
+        return RolloutState.FAILED if self._follower.problem else RolloutState.DONE
 
     async def _answer_try(self, request: TrialRequest) -> TrialResult:
         if request.draft not in self._trials and not await self._catch_up():
-            return TrialResult(Uptake.ABSENT)
+            return TrialResult(RolloutState.ABSENT)
         if (trial := self._trials.get(request.draft)) is None:
             trial = self._trials[request.draft] = self._tasks.start(self._try(request), "document-trial")
             if len(self._trials) > DRAFTS_KEPT:
                 self._trials.pop(min(self._trials)).cancel()
         await asyncio.wait([trial], timeout=STEP_S)
         if not trial.done():
-            return TrialResult(Uptake.BUSY, has_problem=bool(self._follower.problem))
+            return TrialResult(RolloutState.BUSY, has_problem=bool(self._follower.problem))
         self._trials.pop(request.draft, None)
-        return TrialResult(Uptake.ABSENT) if trial.cancelled() else trial.result()
+        return TrialResult(RolloutState.ABSENT) if trial.cancelled() else trial.result()
 
     async def _catch_up(self) -> bool:
         try:
@@ -95,9 +104,9 @@ class DraftTrials:
                     return await self._try_files()
                 return await self._try_text(request)
             except (DocumentConflict, Stopped):  # a draft that is gone cannot be activated
-                return TrialResult(Uptake.ABSENT)
+                return TrialResult(RolloutState.ABSENT)
             except Exception as error:
-                return TrialResult(Uptake.FAILED, reasons_of(error), has_problem=bool(self._follower.problem))
+                return TrialResult(RolloutState.FAILED, reasons_of(error), has_problem=bool(self._follower.problem))
 
     async def _try_text(self, request: TrialRequest) -> TrialResult:
         preparation = self._preparation
@@ -114,7 +123,7 @@ class DraftTrials:
                 warnings.append(f"there is no list {name}, so all mail that its rule might match gets 451; {advice}")
         is_adoption = request.purpose is DraftPurpose.ADOPT
         differences = await preparation.differences(running, preparation.keys, wanted) if is_adoption else []
-        return TrialResult(Uptake.DONE, warnings=shortened(warnings), differences=shortened(differences))
+        return TrialResult(RolloutState.DONE, warnings=shortened(warnings), differences=shortened(differences))
 
     async def _try_files(self) -> TrialResult:
         prepared = await self._preparation.from_files()
@@ -123,4 +132,4 @@ class DraftTrials:
             differences = await self._preparation.differences(prepared.change.merged, prepared.keys, document)
         except (ConfigError, DocumentRefused) as error:
             differences = [f"what cannot be compared ({error})"]
-        return TrialResult(Uptake.DONE, warnings=shortened(prepared.warnings), differences=shortened(differences))
+        return TrialResult(RolloutState.DONE, warnings=shortened(prepared.warnings), differences=shortened(differences))

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 from typing import Final
 
 from smtpraft.config import SETTINGS
-from smtpraft.node.document.queries import BUSY_MAX_S, DraftPurpose, TrialResult, Uptake
+from smtpraft.node.document.queries import BUSY_MAX_S, DraftPurpose, RolloutState, TrialResult
 from smtpraft.types import NodeId
 
 MAKE_EQUAL: Final = "make the nodes' files equal, reload or restart those nodes, and adopt again"
@@ -22,7 +22,7 @@ _COMPARED: Final = {name for name, setting in SETTINGS.items() if setting.shared
 
 def judge(results: Mapping[NodeId, TrialResult], purpose: DraftPurpose, *, force: bool) -> tuple[list[str], list[str]]:
     """Return the reasons to refuse the draft, and the warnings. Each line begins with the nodes that it concerns."""
-    is_usable = any(result.uptake is Uptake.DONE for result in results.values())
+    is_usable = any(result.uptake is RolloutState.DONE for result in results.values())
     nodes: dict[tuple[bool, str], list[NodeId]] = {}
     for node, result in results.items():
         for finding in dict.fromkeys(_findings(result, purpose, force=force, is_usable=is_usable)):
@@ -43,9 +43,9 @@ def _findings(
     has_veto = not (result.has_problem and is_usable and purpose is DraftPurpose.CHANGE)
     yield from ((has_veto, reason) for reason in result.reasons)
     yield from ((False, warning) for warning in result.warnings)
-    if result.uptake is Uptake.BUSY:
+    if result.uptake is RolloutState.BUSY:
         yield has_veto, f"has not prepared the settings within {BUSY_MAX_S:g} s; see its log"
-    elif result.uptake is Uptake.ABSENT and purpose is DraftPurpose.DETACH:
+    elif result.uptake is RolloutState.ABSENT and purpose is DraftPurpose.DETACH:
         advice = "check them before it starts" if force else "start it, or use --force"
         yield not force, f"does not answer, so its files may be out of date; {advice}"
     for name in result.differences:

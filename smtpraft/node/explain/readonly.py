@@ -9,7 +9,7 @@ from types import MappingProxyType
 from smtpraft.cluster.base.level import LEVEL
 from smtpraft.config import Config
 from smtpraft.delivery.smtp.lookup_queue import Answered
-from smtpraft.delivery.smtp.mailboxes import Mailboxes
+from smtpraft.delivery.smtp.verify import Mailboxes
 from smtpraft.policy.limits.interface import OVER_LIMIT
 from smtpraft.policy.limits.node import NodeLimits
 from smtpraft.policy.logins.conversation import LoginResult, Step

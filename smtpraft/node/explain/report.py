@@ -17,7 +17,7 @@ from smtpraft.config import Config
 from smtpraft.control.editing import as_toml
 from smtpraft.delivery.loops import returned_mail
 from smtpraft.delivery.routes import NO_ROUTE, Destination, Routes
-from smtpraft.delivery.tls.demand import Check, Use
+from smtpraft.delivery.tls.requirements import Check, Use
 from smtpraft.node.explain.dryrun import DryCommand, DryRun, filters_for
 from smtpraft.policy.rules.rule import ACTIONS, LIMITS, RECIPIENT_CHECKS
 from smtpraft.protocols.mail import header
@@ -171,11 +171,11 @@ class DryRunReport:
                 yield "warning", mail.recipients[ordinal], f"it fails: {answer.text}"
 
     def _tls(self, server: Destination) -> str:
-        demand = server.demand
-        if demand.use is Use.REQUIRED:
-            text = f"required, with {_CERTIFICATES[demand.check]}"
+        requirements = server.requirements
+        if requirements.use is Use.REQUIRED:
+            text = f"required, with {_CERTIFICATES[requirements.check]}"
         else:
-            text = "if offered" if demand.use is Use.OFFERED and self._config.delivery.tls != "off" else "none"
+            text = "if offered" if requirements.use is Use.OFFERED and self._config.delivery.tls != "off" else "none"
         if server.login is not None:
             text += f"; login as {server.login.user}{' by XOAUTH2' if server.login.oauth else ''}"
         return f"as its DANE or MTA-STS policy says; without one, {text}" if server.mx else text

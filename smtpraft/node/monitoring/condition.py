@@ -31,16 +31,16 @@ from smtpraft.cluster.base.queries import NoArguments
 from smtpraft.cluster.base.repairs import StateReport
 from smtpraft.config import Config, configured_filters
 from smtpraft.control.document import DocumentState
-from smtpraft.delivery.attempt import Answer, Concern
+from smtpraft.delivery.attempt import FailureScope, RecipientResult
 from smtpraft.delivery.delivery import Delivery
 from smtpraft.delivery.destination import DestinationQueue, Outage
 from smtpraft.delivery.judge.replies import Words, is_listed, is_untried, words_of
 from smtpraft.delivery.judge.troubles import NO_REPLY, RouteTrouble
 from smtpraft.delivery.routes import NO_ROUTE, Destination, RouteKind, Routes
 from smtpraft.delivery.smtp.login import AUTH, REFUSED_STATUS
-from smtpraft.delivery.smtp.mailboxes import Mailboxes
 from smtpraft.delivery.smtp.session import STARTTLS
 from smtpraft.delivery.smtp.tokens import NO_TOKEN_STATUS
+from smtpraft.delivery.smtp.verify import Mailboxes
 from smtpraft.node.preflight import source_problems
 from smtpraft.protocols.mail.mailbox import canonical_domain
 from smtpraft.protocols.mail.mailboxstate import MailboxState
@@ -224,7 +224,7 @@ class OwnCondition:
         chosen: list[RouteTrouble] = []
         counts: Counter[tuple[str, bool]] = Counter()
         for each in self._delivery.troubles.review(self._delivery.suspended):
-            if not self._delivery.moves.is_own_fault(each.route):
+            if not self._delivery.reassigner.is_own_fault(each.route):
                 kind = _trouble_cause(each), each.is_critical
                 counts[kind] += 1
                 if counts[kind] <= ROUTES_MAX:
@@ -284,7 +284,7 @@ class OwnCondition:
         for destination, reason, waiting in self._delivery.looping():
             down[destination] = reason, waiting, "loop"
         for destination, (reason, waiting, cause) in down.items():
-            if self._delivery.moves.is_own_fault(destination):
+            if self._delivery.reassigner.is_own_fault(destination):
                 continue
             if (kind := self._kind(destination)) and (name := str(destination)) not in self._delivery.suspended:
                 reason = cut(reason or "no connection", REASON_BYTES_MAX)
@@ -294,12 +294,12 @@ class OwnCondition:
     def _no_way_out(self) -> list[NoWayOut]:
         """Return the first destinations that only other nodes reach, the operator's own before other domains."""
         delivery = self._delivery
-        stranded = sorted(delivery.moves.stranded, key=lambda each: each.destination.mx)[:OUTAGES_MAX]
+        stranded = sorted(delivery.reassigner.stranded, key=lambda each: each.destination.mx)[:OUTAGES_MAX]
         found = [
             NoWayOut(cut(to.site, NAME_BYTES_MAX), cut(why, PROBLEM_BYTES_MAX), peer) for to, why, peer in stranded
         ]
         sends_smtp = any(each.transport is RouteKind.SMTP for each in delivery.routes.destinations)
-        if not found and sends_smtp and delivery.moves.others():
+        if not found and sends_smtp and delivery.reassigner.others():
             with contextlib.suppress(OSError):  # no descriptor is left for the test
                 return [NoWayOut("", problem) for problem in source_problems(delivery.settings)]
         return found
@@ -331,12 +331,12 @@ def _trouble_cause(trouble: RouteTrouble) -> str:
         return "no-route"
     if answer is NO_REPLY:
         return "silent"
-    if answer.concern is Concern.ACCOUNT or is_untried(answer) or is_listed(answer, trouble.route.defer_replies):
+    if answer.scope is FailureScope.ACCOUNT or is_untried(answer) or is_listed(answer, trouble.route.defer_replies):
         return "account"
     return "" if answer.code >= 500 or trouble.returned > trouble.waiting else "other"
 
 
-def _quoted(answer: Answer) -> str:
+def _quoted(answer: RecipientResult) -> str:
     return f"{answer.code or ''} {answer.text}".lstrip()
 
 
@@ -344,7 +344,7 @@ def _has_oauth(destination: Destination) -> bool:
     return destination.login is not None and destination.login.oauth is not None
 
 
-def _cause(answer: Answer) -> str:
+def _cause(answer: RecipientResult) -> str:
     """Return the `ServerOutage.cause` of the answer that made a destination count as down."""
     if answer.status == NO_TOKEN_STATUS and answer.command == AUTH and not answer.code:
         return "endpoint"

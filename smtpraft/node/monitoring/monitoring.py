@@ -40,7 +40,7 @@ from smtpraft.config import Config
 from smtpraft.control.document import DocumentState
 from smtpraft.control.keys import KeyState, StoredKey
 from smtpraft.delivery.delivery import Delivery
-from smtpraft.delivery.smtp.mailboxes import Mailboxes
+from smtpraft.delivery.smtp.verify import Mailboxes
 from smtpraft.errors import SmtpRaftError, Stopped
 from smtpraft.node import compiled_parts
 from smtpraft.node.monitoring.condition import OwnCondition
@@ -285,7 +285,7 @@ class Monitoring:
         return {str(queue.destination): queue.outage.retry_at + since for queue, _ in busiest if queue.outage}
 
     def _destinations(self) -> list[Destination]:
-        found, stranded = [], {each.destination for each in self._delivery.moves.stranded}
+        found, stranded = [], {each.destination for each in self._delivery.reassigner.stranded}
         refusing = {route.name: route.described for route in self._condition.failing_routes().listed}
         for queue, waiting in self._delivery.busiest(overview.DESTINATIONS_MAX):
             outage = queue.outage

@@ -49,8 +49,8 @@ from smtpraft.node.workers.frames import (
     settings_frames,
 )
 from smtpraft.node.workers.listeners import Listeners, close_listeners, open_listeners
+from smtpraft.node.workers.lookup_cache import Generation
 from smtpraft.node.workers.rpc import Responder
-from smtpraft.node.workers.verdicts import Generation
 from smtpraft.node.workers.worker import share
 from smtpraft.protocols.dkim.keys import DkimKey
 from smtpraft.protocols.tls.certificates import Certificates

@@ -5,7 +5,7 @@ is a subclass of `NodeCall`, and a method of `NodePeople` that asks it.
 
     REQUEST    number u64 | request       RESPONSE    number u64 | may_cache u8 | result
 
-`may_cache` marks a favourable verdict that holds until the node advances the generation (`verdicts`).
+`may_cache` marks a favourable verdict that holds until the node advances the generation (`lookup_cache`).
 
 A SASL exchange (`logins.conversation`) runs in the node, and is identified by a number that the worker chooses.
 """
@@ -22,7 +22,7 @@ from typing import Any, ClassVar, Final, Generic, Protocol, TypeVar, cast, get_a
 import msgspec
 
 from smtpraft.node.workers.frames import NUMBER, FrameKind, NodeState, encode
-from smtpraft.node.workers.verdicts import VerdictCache
+from smtpraft.node.workers.lookup_cache import VerdictCache
 from smtpraft.policy.limits.interface import Limits
 from smtpraft.policy.logins.bans import network_of
 from smtpraft.policy.logins.conversation import Conversation, LoginResult, Step

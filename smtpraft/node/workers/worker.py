@@ -42,8 +42,8 @@ from smtpraft.node.workers.frames import (
     error_of,
     report_frame,
 )
+from smtpraft.node.workers.lookup_cache import Generation, VerdictCache
 from smtpraft.node.workers.rpc import NodePeople
-from smtpraft.node.workers.verdicts import Generation, VerdictCache
 from smtpraft.policy.rules.listindex import ListIndex
 from smtpraft.runtime.frames import HEAD, FrameError, frame
 from smtpraft.runtime.link import Link

@@ -26,7 +26,7 @@ Answered = Callable[[MailboxState], None]
 
 
 class MailStore(Protocol):
-    """The interface to the local mailboxes, implemented by `delivery.smtp.mailboxes.Mailboxes`."""
+    """The interface to the local mailboxes, implemented by `delivery.smtp.verify.Mailboxes`."""
 
     def route_kind(self, domain: str) -> str:
         """Return the kind of a domain's route: `lmtp`, `maildir`, `smtp`, `mx`, `discard`, or "" if it has none.

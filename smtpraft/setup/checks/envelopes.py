@@ -23,11 +23,11 @@ from typing import Final, NamedTuple
 
 from smtpraft.admin.troubles.findings import CheckFinding, critical, ok, unknown, warning
 from smtpraft.config import Config, RouteSettings
-from smtpraft.delivery.attempt import MAIL, Answer, Verdict
+from smtpraft.delivery.attempt import MAIL, DeliveryStatus, RecipientResult
 from smtpraft.delivery.judge.replies import Words, words_of
 from smtpraft.delivery.routes import Destination, RouteKind, Routes, parse_destination
-from smtpraft.delivery.smtp.mailboxes import SMTP_PROBES_MAX, meaning
 from smtpraft.delivery.smtp.providers import RELAYING, provider_of
+from smtpraft.delivery.smtp.verify import SMTP_PROBES_MAX, meaning
 from smtpraft.policy.recipients.expansion import ExpansionError, expanded
 from smtpraft.protocols.mail.mailbox import canonical_address, canonical_domain, split, without_tag
 from smtpraft.protocols.mail.mailboxstate import MailboxState
@@ -214,7 +214,7 @@ def provider_findings(config: Config, key_domains: Sequence[str] = ()) -> Iterat
 
 
 def judged(
-    config: Config, server: Destination, answers: Mapping[TrialEnvelope, Answer], people: KnownAddresses
+    config: Config, server: Destination, answers: Mapping[TrialEnvelope, RecipientResult], people: KnownAddresses
 ) -> list[CheckFinding]:
     """Return the findings about a server that has given these answers."""
     relayed = {envelope: answer for envelope, answer in answers.items() if envelope.purpose is Purpose.RELAYED}
@@ -222,7 +222,7 @@ def judged(
     asked = {envelope: answer for envelope, answer in answers.items() if envelope not in relayed | inbound}
     found = [finding for each in relayed.items() if (finding := _relay_fault(server, *each))][:1]
     for envelope, answer in inbound.items():
-        if answer.verdict is Verdict.DELIVERED:  # the nodes may be a gateway that only receives
+        if answer.verdict is DeliveryStatus.DELIVERED:  # the nodes may be a gateway that only receives
             found = [warning(f"{finding.text}. It does take mail for {envelope.recipient}") for finding in found]
         elif not found:
             found.append(
@@ -234,7 +234,7 @@ def judged(
     found += _store_faults(config, server, asked, people)
     if found:
         return found
-    taken = [envelope.recipient for envelope, answer in answers.items() if answer.verdict is Verdict.DELIVERED]
+    taken = [envelope.recipient for envelope, answer in answers.items() if answer.verdict is DeliveryStatus.DELIVERED]
     if taken and (offered := next(iter(relayed | inbound), None)):
         return [
             ok(
@@ -245,8 +245,8 @@ def judged(
     return [ok(f"{server} answers" + (f", and takes mail for {_some(taken)}" if taken else ""))]
 
 
-def _relay_fault(server: Destination, envelope: TrialEnvelope, answer: Answer) -> CheckFinding | None:
-    if answer.verdict is Verdict.DELIVERED:
+def _relay_fault(server: Destination, envelope: TrialEnvelope, answer: RecipientResult) -> CheckFinding | None:
+    if answer.verdict is DeliveryStatus.DELIVERED:
         return None
     about = f"the relay {server} refuses mail from <{envelope.sender}> to <{envelope.recipient}>: {_reply(answer)}"
     if not answer.code:
@@ -268,7 +268,7 @@ def _relay_fault(server: Destination, envelope: TrialEnvelope, answer: Answer) -
 
 
 def _store_faults(
-    config: Config, server: Destination, answers: Mapping[TrialEnvelope, Answer], people: KnownAddresses
+    config: Config, server: Destination, answers: Mapping[TrialEnvelope, RecipientResult], people: KnownAddresses
 ) -> Iterator[CheckFinding]:
     about = f"the mail store {server}"
     for envelope, answer in answers.items():
@@ -278,7 +278,7 @@ def _store_faults(
             remedy = (
                 "let it take this domain's mail from the nodes" if is_denied else "see its log, and its user database"
             )
-            is_alone = any(other.verdict is Verdict.DELIVERED for other in answers.values())
+            is_alone = any(other.verdict is DeliveryStatus.DELIVERED for other in answers.values())
             level = warning if is_alone and not is_denied else critical
             yield level(f"{about} refuses {envelope.recipient}: {_reply(answer)}; {remedy}")
             return
@@ -326,7 +326,7 @@ def _is_last_postmaster(config: Config, people: KnownAddresses, roles: Sequence[
 
 
 def _knows_nobody(
-    config: Config, server: Destination, refused: Mapping[TrialEnvelope, Answer], people: KnownAddresses
+    config: Config, server: Destination, refused: Mapping[TrialEnvelope, RecipientResult], people: KnownAddresses
 ) -> Iterator[CheckFinding]:
     first, answer = next(iter(refused.items()))
     if first.purpose is Purpose.ROLE:
@@ -350,7 +350,7 @@ def _domain(envelope: TrialEnvelope) -> str:
     return canonical_domain(split(envelope.recipient)[1])
 
 
-def _reply(answer: Answer) -> str:
+def _reply(answer: RecipientResult) -> str:
     return " ".join(f"{answer.code or ''} {answer.text}".split())
 
 

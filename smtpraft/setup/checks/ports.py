@@ -21,7 +21,7 @@ from smtpraft.delivery.routes import SMTP_PORT
 from smtpraft.delivery.smtp.session import STARTTLS, OutgoingSession, Server, Timeouts, reason
 from smtpraft.delivery.smtp.source import is_local
 from smtpraft.delivery.tls.client import TlsClient
-from smtpraft.delivery.tls.demand import PLAIN, Check, TlsDemand, Use
+from smtpraft.delivery.tls.requirements import PLAIN, Check, TlsRequirements, Use
 from smtpraft.node.dnscheck.needed import MailHost
 from smtpraft.node.dnscheck.survey import DnsSurvey
 from smtpraft.protocols.mail.mailbox import canonical_domain
@@ -146,7 +146,7 @@ class _Probe(NamedTuple):
                 hostname=canonical_domain(self.config.smtp.hostname),
                 timeouts=TIMEOUTS,
                 tls=self.tls,
-                demand=self._demand(),
+                requirements=self._requirements(),
             )
         except DestinationFailed as error:
             why = error.answer.text.removeprefix("connect to ").removeprefix(str(server)).lstrip(": ")
@@ -166,11 +166,13 @@ class _Probe(NamedTuple):
             )
         return None
 
-    def _demand(self) -> TlsDemand:
+    def _requirements(self) -> TlsRequirements:
         if not self.config.has_certificate:
             return PLAIN
         check = Check.NAMES if self.verifies else Check.NOTHING
-        return TlsDemand(Use.REQUIRED, check, (self.host.name,), implicit=self.service.role is ListenerRole.SUBMISSIONS)
+        return TlsRequirements(
+            Use.REQUIRED, check, (self.host.name,), implicit=self.service.role is ListenerRole.SUBMISSIONS
+        )
 
     def _closed(self, about: str, why: str) -> CheckFinding:
         if why in (os.strerror(errno.ENETUNREACH), os.strerror(errno.EADDRNOTAVAIL)):

@@ -18,8 +18,15 @@ from typing import Final
 
 from smtpraft.admin.troubles.findings import CheckFinding, CheckLevel, critical, ok, unknown, warning, worst_level
 from smtpraft.config import Config
-from smtpraft.delivery.attempt import LOOKUP_STATUS, MAIL, Answer, DestinationFailed, Undeliverable, Verdict
-from smtpraft.delivery.internet.exchangers import plan
+from smtpraft.delivery.attempt import (
+    LOOKUP_STATUS,
+    MAIL,
+    DeliveryStatus,
+    DestinationFailed,
+    RecipientResult,
+    Undeliverable,
+)
+from smtpraft.delivery.internet.mx import plan
 from smtpraft.delivery.internet.reserved import is_reserved
 from smtpraft.delivery.routes import SMTP_PORT, Destination, RouteKind, Routes
 from smtpraft.delivery.smtp.client import SmtpConnection
@@ -30,7 +37,7 @@ from smtpraft.delivery.smtp.session import STARTTLS, Server
 from smtpraft.delivery.smtp.source import BIND, SourceAddresses
 from smtpraft.delivery.smtp.tokens import AccessTokens
 from smtpraft.delivery.tls.client import TlsClient
-from smtpraft.delivery.tls.demand import TlsDemand, Use
+from smtpraft.delivery.tls.requirements import TlsRequirements, Use
 from smtpraft.protocols.dns.resolver import Kind, Resolver
 from smtpraft.protocols.mail.mailbox import canonical_domain
 from smtpraft.protocols.mail.routemark import LEADS_BACK
@@ -99,7 +106,7 @@ async def _try_server(
         session = await servers.connect(hostname=canonical_domain(config.smtp.hostname), timeouts=TIMEOUTS, tls=tls)
     except DestinationFailed as error:
         return [critical(f"{about} takes no mail: {error.answer.text}; {_remedy(server, error.answer)}")]
-    wants_tls = tls.offered and server.demand.use is not Use.NEVER and session.extensions.starttls
+    wants_tls = tls.offered and server.requirements.use is not Use.NEVER and session.extensions.starttls
     has_failed_tls = wants_tls and not session.is_secure
     answers = {}
     try:
@@ -124,7 +131,7 @@ async def _try_server(
     return found
 
 
-def _remedy(server: Destination, answer: Answer) -> str:
+def _remedy(server: Destination, answer: RecipientResult) -> str:
     """Return what to do if no session with `server` can be opened."""
     command, text = answer.command, answer.text
     if text.startswith(LEADS_BACK):
@@ -241,7 +248,7 @@ async def _offer(config: Config, address: str, recipient: str) -> DestinationFai
             hostname=canonical_domain(config.smtp.hostname),
             timeouts=TIMEOUTS,
             tls=TlsClient(offered=config.delivery.tls != "off"),
-            demand=TlsDemand(),
+            requirements=TlsRequirements(),
             source=SourceAddresses(config.delivery.source_address),
         )
     except DestinationFailed as error:
@@ -250,6 +257,10 @@ async def _offer(config: Config, address: str, recipient: str) -> DestinationFai
         (answer,) = await session.verify([recipient], own_sender(config))
     finally:
         session.quit()
-    if answer.verdict is Verdict.FAILED and answer.code and (answer.command == MAIL or answer.status[2:3] == "7"):
+    if (
+        answer.verdict is DeliveryStatus.FAILED
+        and answer.code
+        and (answer.command == MAIL or answer.status[2:3] == "7")
+    ):
         return DestinationFailed(answer._replace(text=f"{address} refuses our mail: {answer.code} {answer.text}"))
     return None

@@ -23,7 +23,7 @@ from smtpraft.delivery.smtp.source import is_local
 from smtpraft.node.settings.loading import load
 from smtpraft.runtime.addresses import Address, parse_address
 from smtpraft.runtime.files import replace_file
-from smtpraft.runtime.manager import has_systemd, manager
+from smtpraft.runtime.service_manager import has_systemd, manager
 from smtpraft.setup.provision import units
 from smtpraft.setup.provision.folders import create_all
 from smtpraft.setup.provision.keys import SECRET_FILES, share_key_folder, share_with_unit

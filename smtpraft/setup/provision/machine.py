@@ -40,7 +40,7 @@ from smtpraft.control.bundle import Bundle
 from smtpraft.runtime.files import replace_file, sync_directory
 from smtpraft.runtime.keyfiles.files import UnusableFile
 from smtpraft.runtime.keyfiles.secrets import read_shared_secret
-from smtpraft.runtime.manager import has_systemd, manager
+from smtpraft.runtime.service_manager import has_systemd, manager
 from smtpraft.setup.checks.servers import route_findings
 from smtpraft.setup.provision import install, units
 from smtpraft.setup.provision.folders import aliases_file, config_of

@@ -8,8 +8,8 @@ from typing import Final
 
 from smtpraft.smtp.checks.authors import WrittenHeader
 from smtpraft.smtp.checks.chain import INTERNAL_ERROR, PASS, SmtpCheck, Verdict, after_lookup, is_true_at_once
+from smtpraft.smtp.checks.idempotency import RepeatKey
 from smtpraft.smtp.checks.limits import Greylist, RecipientLimit, RuleLimit
-from smtpraft.smtp.checks.repeats import RepeatKey
 from smtpraft.smtp.command import MailArguments
 from smtpraft.smtp.fastpath_limits import FastPathLimits
 from smtpraft.smtp.state import Client, Transaction

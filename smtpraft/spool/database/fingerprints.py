@@ -1,7 +1,7 @@
 """The fingerprints of recent mail with an `Idempotency-Key:`, by which the queue recognises a repeat.
 
-`smtp/checks/repeats.py` makes a fingerprint, and `Queue` decides which messages have a row. The bounds are part of the
-state machine: other values need a new level. A row that has expired counts for nothing, and later rows push it out.
+`smtp/checks/idempotency.py` makes a fingerprint, and `Queue` decides which messages have a row. The bounds are part of
+the state machine: other values need a new level. A row that has expired counts for nothing, and later rows push it out.
 """
 
 from __future__ import annotations

@@ -28,7 +28,7 @@ from smtpraft.spool.history.scanning import (
     terms_of,
 )
 from smtpraft.spool.history.story import FAILURES, Acceptance, Story, StoryEvent
-from smtpraft.spool.journal import EXPIRED, FATES, Fate, JournalBatch, JournalRecord
+from smtpraft.spool.history_journal import EXPIRED, FATES, Fate, JournalBatch, JournalRecord
 from smtpraft.spool.queue import EFFECT_BOUNCED, EFFECT_DONE
 from smtpraft.spool.selection import MailQuery
 from smtpraft.spool.types import ORDINAL_BITS, ORDINAL_MAX, RecipientState

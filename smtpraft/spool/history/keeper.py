@@ -33,7 +33,7 @@ from smtpraft.spool.history.refusals import RefusedMail, append_refusals, delete
 from smtpraft.spool.history.scanning import RECORD_BYTES, Position, Scan
 from smtpraft.spool.history.senders import TopSenders, top_senders
 from smtpraft.spool.history.story import Story
-from smtpraft.spool.journal import JournalBatch
+from smtpraft.spool.history_journal import JournalBatch
 from smtpraft.spool.selection import MailQuery
 from smtpraft.storage.disk_space import look
 

@@ -17,7 +17,7 @@ from smtpraft.spool.commands import ACCEPT
 from smtpraft.spool.history.accepted import blocks_about, header_of, outcomes_of, records_of
 from smtpraft.spool.history.archive import Archive, Span, joined
 from smtpraft.spool.history.story import StoryEvent
-from smtpraft.spool.journal import JournalRecord
+from smtpraft.spool.history_journal import JournalRecord
 from smtpraft.spool.types import ORDINAL_BITS, ORDINAL_MAX
 
 KINDS: Final = ("delivered", "deferred", "failed", "expired", "kept", "deleted")

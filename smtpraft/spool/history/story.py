@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from smtpraft.spool.commands import JudgedAcceptHeader
 from smtpraft.spool.history.scanning import Asked
-from smtpraft.spool.journal import REMARKS
+from smtpraft.spool.history_journal import REMARKS
 from smtpraft.spool.types import RecipientState
 
 EVENTS_MAX: Final = 200  # of one story; those in the middle are left out

@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from smtpraft.cluster.base import envelope
+from smtpraft.cluster.base import entry_format
 from smtpraft.cluster.base.settings import derive_cluster_id
 from smtpraft.cluster.state.applier import Applier, ApplyResult, Batch
 from smtpraft.fastlog import ENTRY_NORMAL, Log
@@ -130,13 +130,13 @@ def build(directory: Path, messages: int, log_bytes: int, progress: Callable[[st
                 results.clear()
             entries.evict(1 << 20, last + 1)
 
-    append([envelope.encode_open(bytes(envelope.NONCE_BYTES), NODE)])
+    append([entry_format.encode_open(bytes(entry_format.NONCE_BYTES), NODE)])
     sent = seq = held = 0
 
     def command(data: bytes) -> bytes:
         nonlocal seq
         seq += 1
-        return envelope.encode_command(1, seq, seq, data)
+        return entry_format.encode_command(1, seq, seq, data)
 
     while sent < messages:
         payloads = []

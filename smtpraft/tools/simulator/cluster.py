@@ -10,7 +10,7 @@ from contextlib import ExitStack
 from random import Random
 from typing import Final
 
-from smtpraft.cluster.base import envelope
+from smtpraft.cluster.base import entry_format
 from smtpraft.consensus import ConfState
 from smtpraft.fastlog import ENTRY_NORMAL
 from smtpraft.smtp import SmtpStatistics
@@ -179,13 +179,13 @@ class Cluster:
                 self.clocks.stamped(entry.at, entry.stamp, self.timeline.now, walls_s)
             if entry.at > new and entry.kind == ENTRY_NORMAL and entry.payload:
                 match entry.payload[0]:
-                    case envelope.DOWN:
-                        self._down(envelope.decode_down(entry.payload)[0])
-                    case envelope.COMMAND if self.mail_checker is not None:
-                        if entry.payload[envelope.COMMAND_HEADER_BYTES] == commands.MOVE:
-                            self.mail_checker.moved(envelope.unpack_command(entry.payload)[1])
-                    case envelope.OPEN if self.mail_checker is not None:
-                        nonce, node = envelope.decode_open(entry.payload)
+                    case entry_format.DOWN:
+                        self._down(entry_format.decode_down(entry.payload)[0])
+                    case entry_format.COMMAND if self.mail_checker is not None:
+                        if entry.payload[entry_format.COMMAND_HEADER_BYTES] == commands.MOVE:
+                            self.mail_checker.moved(entry_format.unpack_command(entry.payload)[1])
+                    case entry_format.OPEN if self.mail_checker is not None:
+                        nonce, node = entry_format.decode_open(entry.payload)
                         if self._opened.get(node, (b"", 0))[0] != nonce:  # Otherwise it is a duplicate OPEN.
                             self._opened[node] = nonce, entry.at
                             self.mail_checker.joined(node, entry.at)

@@ -16,7 +16,7 @@ from collections.abc import Callable
 from typing import Final
 
 from smtpraft.cluster.membership import placement
-from smtpraft.cluster.network import bodies
+from smtpraft.cluster.network import payload_cache
 from smtpraft.consensus import Role
 from smtpraft.tools.simulator.cluster import Cluster
 from smtpraft.tools.simulator.host import Host
@@ -153,13 +153,13 @@ class BodyDrills(Drills):
         return sum(each.misses for each in caches) - before
 
     def _rest(self) -> None:
-        self._wait(int(max(bodies.CACHE_S, bodies.PAUSE_S_MAX) * S) + S)
+        self._wait(int(max(payload_cache.CACHE_S, payload_cache.PAUSE_S_MAX) * S) + S)
         for host in self._world.hosts.values():
             kept = _bodies_of(host)
             if kept.cache.size_bytes or kept.holders or kept.waiting:
                 raise Violation("B3", f"{host.id} is idle, and keeps bodies, notes on them, or appends")
 
 
-def _bodies_of(host: Host) -> bodies.Bodies:
+def _bodies_of(host: Host) -> payload_cache.Bodies:
     assert host.process is not None
     return host.process.bodies

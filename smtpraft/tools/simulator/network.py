@@ -12,8 +12,8 @@ from random import Random
 from typing import Final, NamedTuple
 
 from smtpraft.cluster.network.body_frames import FRAME_CACHED_PROP, FRAME_SHORT_APP
-from smtpraft.cluster.network.progress import FRAME_PADDING
 from smtpraft.cluster.network.rpc import FRAME_ASK
+from smtpraft.cluster.network.stall_frames import FRAME_PADDING
 from smtpraft.cluster.network.wire import FRAME_APP, FRAME_PROP
 from smtpraft.fastlog import FRAME_HEADER_BYTES, FRAME_HEARTBEAT
 from smtpraft.tools.simulator.plan import Plan

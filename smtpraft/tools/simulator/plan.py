@@ -295,7 +295,7 @@ WITH_BODIES: Final[tuple[tuple[str, Choices], ...]] = (
     ("bodies late-mail usurp isolate-leader repeat", _NEAR),
     ("bodies membership snapshot lag loss", _NEAR),
 )
-"""As `TARGETED`, for clusters in which all commands count as large (`cluster.network.bodies`)."""
+"""As `TARGETED`, for clusters in which all commands count as large (`cluster.network.payload_cache`)."""
 
 WITH_KEYS: Final = (
     "keys crash isolate-leader pause",

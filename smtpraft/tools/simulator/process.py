@@ -16,7 +16,7 @@ from typing import Final, cast
 
 from smtpraft import fastlog
 from smtpraft.admin.troubles.readiness import Readiness
-from smtpraft.cluster.base import envelope
+from smtpraft.cluster.base import entry_format
 from smtpraft.cluster.base.settings import NodeOptions
 from smtpraft.cluster.membership.roster import Roster
 from smtpraft.cluster.network.rpc import Arguments
@@ -222,8 +222,8 @@ class Process(Driver):
         judge.handed_out(self, LogWrite(None, first, [mark for _, mark in records.marks(spans)]))
         if self.leads:
             for entry in records.committed(spans):
-                if entry.kind == fastlog.ENTRY_NORMAL and entry.payload[:1] == bytes((envelope.DOWN,)):
-                    self.world.leases.ends(entry.mark.term, envelope.decode_down(entry.payload)[0])
+                if entry.kind == fastlog.ENTRY_NORMAL and entry.payload[:1] == bytes((entry_format.DOWN,)):
+                    self.world.leases.ends(entry.mark.term, entry_format.decode_down(entry.payload)[0])
                 elif entry.kind == fastlog.ENTRY_NORMAL and self.plan.has("lost-commit"):
                     self._hide_commit(entry.payload)
         if self.plan.has("membership"):
@@ -234,12 +234,12 @@ class Process(Driver):
     def _hide_commit(self, payload: bytes) -> None:
         """If `payload` completes a follower's long message, drop all frames to that follower until the faults end."""
         world = self.world
-        if world.calm or world.network.cut or payload[:1] != bytes((envelope.COMMAND,)):
+        if world.calm or world.network.cut or payload[:1] != bytes((entry_format.COMMAND,)):
             return
-        match commands.decode(payload[envelope.COMMAND_HEADER_BYTES :]):
+        match commands.decode(payload[entry_format.COMMAND_HEADER_BYTES :]):
             case (_, commands.AcceptHeader() as header, *_) if header.chunk_bytes:
                 for node, session in self.heartbeats.sessions.items():
-                    if node != self.id and session == envelope.unpack_command(payload)[1]:
+                    if node != self.id and session == entry_format.unpack_command(payload)[1]:
                         world.network.separate(list(world.hosts), [node], both_ways=False)
                         world.fault(node, "lost-commit")
 
@@ -434,7 +434,7 @@ class Process(Driver):
 
     def _command_at(self, index: int) -> bytes:
         payload = fastlog.decode_entries(self.read_entries_blocking(index, index))[0][4]
-        return payload[envelope.COMMAND_HEADER_BYTES :]
+        return payload[entry_format.COMMAND_HEADER_BYTES :]
 
 
 def _runtime(host: Host, loop: VirtualLoop) -> Runtime:

@@ -14,7 +14,7 @@ from typing import Final
 
 import apsw
 
-from smtpraft.cluster.network import bodies, distance
+from smtpraft.cluster.network import distance, payload_cache
 from smtpraft.cluster.snapshot import sender as snapshot_sender
 from smtpraft.cluster.snapshot import snapshots
 from smtpraft.cluster.upkeep import retention
@@ -47,12 +47,12 @@ _SMALLER: Final = ((commands, "ONE_ENTRY_BYTES_MAX", 800), (uploads, "CHUNK_BYTE
 """Smaller size limits for runs with mail, so that one message in twelve is uploaded in chunks."""
 
 _BODIES: Final = (
-    (bodies, "BODY_BYTES_MIN", 26),
-    (bodies, "FANOUT_BYTES_MIN", 26),
-    (bodies, "CACHE_BYTES_MAX", 10_000),  # half of it holds the largest command
-    (bodies, "CACHE_S", 2.0),
-    (bodies, "PAUSE_S_MIN", 0.125),
-    (bodies, "PAUSE_S_MAX", 2.0),
+    (payload_cache, "BODY_BYTES_MIN", 26),
+    (payload_cache, "FANOUT_BYTES_MIN", 26),
+    (payload_cache, "CACHE_BYTES_MAX", 10_000),  # half of it holds the largest command
+    (payload_cache, "CACHE_S", 2.0),
+    (payload_cache, "PAUSE_S_MIN", 0.125),
+    (payload_cache, "PAUSE_S_MAX", 2.0),
     (distance, "NEAR_PING_S", 0.011),
 )
 """Limits with which the simulator's small commands go through the cache of bodies, and sometimes overflow it."""

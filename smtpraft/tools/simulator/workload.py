@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
-from smtpraft.cluster.base import envelope
+from smtpraft.cluster.base import entry_format
 from smtpraft.cluster.base.machine import Command
 from smtpraft.cluster.commands import lane
 from smtpraft.cluster.commands.proposals import PATIENCE_S
@@ -329,11 +329,11 @@ class Workload:
         for message in process.machine.reader.page(0, 1_000_000):
             for part in message.parts:
                 index = part.number >> ORDINAL_BITS
-                command = self.world.invariants.entry(index).payload[envelope.COMMAND_HEADER_BYTES :]
+                command = self.world.invariants.entry(index).payload[entry_format.COMMAND_HEADER_BYTES :]
                 expected = command[part.offset : part.offset + part.length]
                 if index > process.wal.first_index - 1 and index > process.log.prev_index:
                     stored = decode_entries(process.wal.read(index, index, None))[0][4]
-                    found = stored[envelope.COMMAND_HEADER_BYTES :][part.offset : part.offset + part.length]
+                    found = stored[entry_format.COMMAND_HEADER_BYTES :][part.offset : part.offset + part.length]
                 else:
                     found = process.machine.reader.bodies([part]).get(part.number, b"?")
                 if found != expected:

@@ -8,7 +8,7 @@ from __future__ import annotations
 from asyncio import _set_running_loop as set_running_loop
 from typing import Final
 
-from smtpraft.cluster.base import envelope
+from smtpraft.cluster.base import entry_format
 from smtpraft.cluster.base.machine import Command
 from smtpraft.cluster.state.sessions import Sessions
 from smtpraft.consensus import Role
@@ -143,7 +143,7 @@ class World(Cluster):
             if entry.kind == ENTRY_NORMAL:
                 item = sessions.admit(index, entry.mark.term, entry.stamp, entry.mark.crc, entry.payload)
                 if isinstance(item, Command):
-                    commands.append((envelope.unpack_command(entry.payload)[1], item))
+                    commands.append((entry_format.unpack_command(entry.payload)[1], item))
         return commands
 
     def close(self) -> None:

@@ -19,7 +19,7 @@ from smtpraft.admin.server import Admin
 from smtpraft.cli import main
 from smtpraft.cluster import Node, NodeId, NodeOptions, derive_cluster_id
 from smtpraft.config import AdminSettings
-from smtpraft.spool.keyclient import KeyValues
+from smtpraft.spool.kv_client import KeyValues
 from smtpraft.spool.machine import SpoolMachine
 
 

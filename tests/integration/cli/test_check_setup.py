@@ -22,7 +22,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from smtpraft.cli import main
 from smtpraft.config import AuthSettings, Config, DeliverySettings, RouteSettings, SmtpSettings
 from smtpraft.protocols.dkim.keys import record_of
-from smtpraft.runtime.manager import manager
+from smtpraft.runtime.service_manager import manager
 from smtpraft.setup.checks.logins import login_findings
 from smtpraft.setup.checks.servers import route_findings
 from tests.rig.certificates import Authority

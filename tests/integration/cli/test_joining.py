@@ -16,7 +16,7 @@ from smtpraft.admin.client.exits import CommandError, Exit
 from smtpraft.cli.members import join as joining
 from smtpraft.cluster.operations.identify import visit
 from smtpraft.control.invitation_text import InvitationText
-from smtpraft.control.reception import JoinRequest, guest_of
+from smtpraft.control.join_protocol import JoinRequest, guest_of
 from smtpraft.setup.provision.machine import NewMachine
 from smtpraft.setup.provision.text import CLUSTER_PORT
 from smtpraft.storage import MemberStatus, RealDisk, read_facts

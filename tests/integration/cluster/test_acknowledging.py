@@ -41,7 +41,7 @@ async def followers(cluster: Cluster) -> tuple[Node, list[Node]]:
 
 
 async def wait_connected(node: Node, leader: Node) -> None:
-    await until(lambda: node._driver.acknowledging.leader == leader.id)
+    await until(lambda: node._driver.writer_acks.leader == leader.id)
 
 
 @pytest.fixture
@@ -121,6 +121,6 @@ async def test_without_a_free_descriptor_the_loop_acknowledges(tmp_path: Path, m
         leader, others = await followers(cluster)
         for number in range(20):
             await leader.replicate(b"number=%d" % number)
-        assert all(node._driver.acknowledging.leader == "" and node._driver.running for node in others)
+        assert all(node._driver.writer_acks.leader == "" and node._driver.running for node in others)
     finally:
         await cluster.close()

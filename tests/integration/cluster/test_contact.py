@@ -11,7 +11,7 @@ import msgspec
 import pytest
 
 from smtpraft.cluster import Node
-from smtpraft.cluster.base import envelope
+from smtpraft.cluster.base import entry_format
 from smtpraft.cluster.base.queries import NO_ARGUMENTS, NoArguments, Query
 from smtpraft.cluster.network.rpc import Declined
 from smtpraft.errors import NotReplicated, OutcomeUnknown, Removed, Stopped
@@ -91,7 +91,7 @@ async def test_a_lease_or_contact_that_ends_early_is_reported(cluster: Cluster, 
             await leader.transfer_leadership(follower.id)
         case "session closed":
             session = driver.proposals.session
-            driver.proposals.propose_down(session, envelope.encode_down(session, [leader.id]))
+            driver.proposals.propose_down(session, entry_format.encode_down(session, [leader.id]))
             driver.want_turn()
         case "failure":
             driver.fail(Removed("by the test"))

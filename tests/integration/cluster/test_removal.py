@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from smtpraft.cluster import Node
-from smtpraft.cluster.base import envelope
+from smtpraft.cluster.base import entry_format
 from smtpraft.cluster.network.rpc import Declined
-from smtpraft.cluster.operations import changes, handover
+from smtpraft.cluster.operations import changes, leader_transfer
 from smtpraft.consensus import ChangeSingle, ChangeType, ConfChangeV2, ProposalDropped
 from smtpraft.errors import OutcomeUnknown
 from tests.integration.cluster.nodes import DISK_TIMEOUT_S, Cluster, SteadyCluster
@@ -147,7 +147,7 @@ async def test_a_change_that_is_only_late_is_not_reported_as_refused(
     """The leader's waits end at once. A follower gets that as text, like a refusal."""
     leader = await cluster.leader()
     follower, other = (node for node in cluster.nodes.values() if node is not leader)
-    for module, name in ((changes, "CARRY_OUT_S"), (handover, "REQUESTED_S_MAX")):
+    for module, name in ((changes, "CARRY_OUT_S"), (leader_transfer, "REQUESTED_S_MAX")):
         monkeypatch.setattr(module, name, 0.0)
     monkeypatch.setattr(changes, "COMMIT_S_MIN", -inf)
     monkeypatch.setattr(changes, "LEADER_S", 0.0)
@@ -181,7 +181,7 @@ async def test_a_lease_waits_until_the_loop_knows_what_was_applied(cluster: Clus
     await until(lambda: leader.lease_valid())
     held: list[object] = []
     driver.applier._deliver = held.append
-    driver.core.propose([envelope.encode_down(driver.proposals.session, [])])
+    driver.core.propose([entry_format.encode_down(driver.proposals.session, [])])
     driver.contact.leader_started_index = driver.entries.last_index  # as if a predecessor had left it
     driver.want_turn()
     driver.heartbeats.holder.give_up()

@@ -14,8 +14,8 @@ from collections import Counter
 from dataclasses import dataclass, field
 from functools import partial
 
-from smtpraft.delivery import names
-from smtpraft.delivery.smtp.mailboxes import Mailboxes
+from smtpraft.delivery import host_lookup
+from smtpraft.delivery.smtp.verify import Mailboxes
 from smtpraft.protocols.mail.mailboxstate import MailboxState
 from smtpraft.spool.types import RecipientState
 from tests.integration.delivery.office import STORE_DOMAIN, STRANGER, TRUSTED, office_of, status_of
@@ -192,7 +192,7 @@ class Day:
         mail = self.by_address.get(f"{host.partition('.')[0]}@{host}")
         if mail is not None and (mail.reply == DEAD or (self.event.fault == DEAD and self.meets_fault(mail))):
             await asyncio.sleep(HOUR)
-        return await names.look_up("127.0.0.1", port)
+        return await host_lookup.look_up("127.0.0.1", port)
 
     # --- The operator
 

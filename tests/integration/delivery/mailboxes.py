@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 from smtpraft.config import DeliverySettings, RouteSettings
-from smtpraft.delivery.smtp.mailboxes import Mailboxes
+from smtpraft.delivery.smtp.verify import Mailboxes
 from smtpraft.protocols.mail.mailboxstate import THIS_NODE, MailboxState, Requester
 from tests.rig.servers.smtp_server import OK
 

@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from smtpraft.config import Config, DeliverySettings, RouteSettings, SmtpSettings
-from smtpraft.delivery.smtp.mailboxes import SMTP_PROBES_MAX, Mailboxes
+from smtpraft.delivery.smtp.verify import SMTP_PROBES_MAX, Mailboxes
 from smtpraft.policy.recipients.lookup import AddressBook
 from smtpraft.policy.recipients.mailstore import YES_FRESH_S
 from smtpraft.policy.recipients.result import RecipientAnswer

@@ -14,7 +14,7 @@ import string
 
 import pytest
 
-from smtpraft.delivery import names
+from smtpraft.delivery import host_lookup
 from smtpraft.delivery.smtp import servers
 from tests.integration.delivery.office import ACCOUNT, KINDS, RELAYS, office_of
 from tests.rig.ports import refusing_port
@@ -72,7 +72,7 @@ async def test_the_rules_hold(rig, tmp_path, monkeypatch, kind, step, way, scope
         if is_failing and step == "lookup":
             await asyncio.sleep(3600 if way == "silence" else 0)
             raise socket.gaierror(socket.EAI_AGAIN if way == "4xx" else socket.EAI_NONAME, reply)
-        return await names.look_up("127.0.0.1", closed if is_failing and step == "connection" else port)
+        return await host_lookup.look_up("127.0.0.1", closed if is_failing and step == "connection" else port)
 
     monkeypatch.setattr(servers, "look_up", look_up)
     with refusing_port() as closed:

@@ -12,7 +12,7 @@ import pytest
 import uvloop
 
 from smtpraft.delivery import laststep
-from smtpraft.delivery.attempt import Abandoned, Verdict
+from smtpraft.delivery.attempt import Abandoned, DeliveryStatus
 from smtpraft.delivery.smtp.client import SmtpConnection
 from smtpraft.delivery.smtp.session import Server
 from tests.integration.delivery.transactions import (
@@ -55,7 +55,7 @@ async def test_the_dot_is_never_sent_once_the_right_to_send_is_gone(extensions: 
                 assert not connection.transmitted
                 assert b"\r\n.\r\n" not in sink.sessions[0].got
                 continue
-            assert answers[0].verdict is Verdict.DELIVERED
+            assert answers[0].verdict is DeliveryStatus.DELIVERED
             assert sink.received[0].content == b"".join(content)
             connection.quit()
             assert allowed >= (4 if sort == "slow" else 3)
@@ -95,7 +95,7 @@ async def test_a_message_leaves_in_one_write_with_its_dot() -> None:
     server = await asyncio.start_server(serve, "127.0.0.1")
     connection = await connected(f"smtp://127.0.0.1:{server.sockets[0].getsockname()[1]}")
     (answer,) = await connection.send(transaction(content=[b"Subject: x\r\n\r\none line\r\n"]))
-    assert answer.verdict is Verdict.DELIVERED
+    assert answer.verdict is DeliveryStatus.DELIVERED
     connection.quit()
     server.close()
     assert read == [b"Subject: x\r\n\r\none line\r\n.\r\n"]
@@ -130,7 +130,7 @@ async def test_no_byte_of_the_dot_waits_in_this_process(
             assert len(calls) == 3
             return
         (answer,) = await sending
-        assert answer.verdict is Verdict.DELIVERED
+        assert answer.verdict is DeliveryStatus.DELIVERED
         assert connection.transmitted
         assert sink.received[0].content == text
         assert len(calls) == (1 if taken == 3 else 4)
@@ -147,7 +147,7 @@ async def test_waiting_for_buffer_space_for_the_dot_times_out(monkeypatch: pytes
     monkeypatch.setattr(laststep, "write", write_now)
     async with Sink() as sink:
         (answer,) = await send(sink, transaction(content=[text]), IMPATIENT)
-        assert (answer.verdict, answer.status) == (Verdict.DEFERRED, "4.4.2")
+        assert (answer.verdict, answer.status) == (DeliveryStatus.DEFERRED, "4.4.2")
         assert "timed out while sending the message" in answer.text
         await sink.sessions[0].over.wait()
         assert not sink.received
@@ -187,7 +187,7 @@ async def test_the_permit_is_checked_only_when_the_write_buffer_is_empty() -> No
         await wait_stuck(connection)
         sink.reads_text.set()
         (answer,) = await sending
-        assert answer.verdict is Verdict.DELIVERED
+        assert answer.verdict is DeliveryStatus.DELIVERED
         assert waiting[-1] == 0
         connection.quit()
 
@@ -220,7 +220,7 @@ async def test_a_big_message_to_a_slow_reader_arrives() -> None:
         sink.reads_text.set()
         (answer,) = await sending
         connection.quit()
-        assert answer.verdict is Verdict.DELIVERED
+        assert answer.verdict is DeliveryStatus.DELIVERED
         assert sink.received[0].content == body
         assert sink.received[0].mail_parameters == f"SIZE={len(body)}"
 

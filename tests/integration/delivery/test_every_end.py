@@ -17,7 +17,7 @@ import pytest
 
 from smtpraft.config import Config, DeliverySettings, RouteSettings, RuleSettings, SmtpSettings
 from smtpraft.spool.ends import End
-from smtpraft.spool.journal import UNREPORTED
+from smtpraft.spool.history_journal import UNREPORTED
 from smtpraft.spool.types import MessageInfo, number_of
 from tests.integration.delivery.whole_path import WholePath, whole_path
 from tests.rig.long_forms import seeds

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from smtpraft.config import RouteSettings
-from smtpraft.delivery import names
+from smtpraft.delivery import host_lookup
 from smtpraft.delivery.smtp import servers
 from smtpraft.delivery.smtp.first_server import AVOIDED_S
 from smtpraft.delivery.smtp.servers import RETURN_S
@@ -136,7 +136,7 @@ async def test_a_name_that_does_not_resolve_counts_as_a_failed_server(
     async def look_up(host: str, port: int) -> Any:
         nonlocal lookups
         if host != "gone.example":
-            return await names.look_up(host, port)
+            return await host_lookup.look_up(host, port)
         lookups += 1
         await asyncio.sleep(LIMIT_S if hangs else 0)
         raise OSError("no such name")

@@ -8,7 +8,7 @@ import random
 import pytest
 
 from smtpraft.config import LimitSettings
-from smtpraft.delivery.smtp.mailboxes import CONNECTIONS_MAX, SMTP_WAITING_MAX, Mailboxes
+from smtpraft.delivery.smtp.verify import CONNECTIONS_MAX, SMTP_WAITING_MAX, Mailboxes
 from smtpraft.protocols.mail.mailboxstate import MailboxState, Requester
 from tests.integration.delivery.mailboxes import ANNA, EXISTS, MISSING, UNKNOWN, asking, known, knows_anna
 from tests.rig.servers.smtp_server import DISCONNECT, HANG, Sink

@@ -12,9 +12,9 @@ import pytest
 import trustme
 
 from smtpraft.config import Config, DeliverySettings
-from smtpraft.delivery.attempt import DestinationFailed, Verdict
+from smtpraft.delivery.attempt import DeliveryStatus, DestinationFailed
 from smtpraft.delivery.tls.client import FAILED_KEPT_S, TlsClient
-from smtpraft.delivery.tls.demand import IF_OFFERED, TlsDemand
+from smtpraft.delivery.tls.requirements import IF_OFFERED, TlsRequirements
 from smtpraft.node.settings.validation import find_problems
 from tests.integration.delivery.tls_sessions import BY_NAME, NAME, mail, opened
 from tests.rig.certificates import Authority, context
@@ -39,11 +39,11 @@ def serving(certificate: trustme.LeafCert, curve: str, version: ssl.TLSVersion) 
     return made
 
 
-async def deliver(sink: Sink, demand: TlsDemand, tls: TlsClient) -> ssl.SSLObject:
+async def deliver(sink: Sink, requirements: TlsRequirements, tls: TlsClient) -> ssl.SSLObject:
     """Deliver a message on a new connection, and return that connection's TLS."""
-    connection = await opened(sink, demand, tls)
+    connection = await opened(sink, requirements, tls)
     (answer,) = await connection.send(mail())
-    assert answer.verdict is Verdict.DELIVERED
+    assert answer.verdict is DeliveryStatus.DELIVERED
     assert connection._layer is not None
     connection.quit()
     return connection._layer.connection
@@ -52,23 +52,23 @@ async def deliver(sink: Sink, demand: TlsDemand, tls: TlsClient) -> ssl.SSLObjec
 @demands
 @versions
 async def test_a_server_with_the_group_needs_one_connection(
-    authority: Authority, demand: TlsDemand, version: ssl.TLSVersion
+    authority: Authority, requirements: TlsRequirements, version: ssl.TLSVersion
 ) -> None:
     async with Sink(tls=serving(authority.issue(NAME), "prime256v1", version)) as sink:
-        await deliver(sink, demand, TlsClient(group="P-256"))
+        await deliver(sink, requirements, TlsClient(group="P-256"))
         assert len(sink.sessions) == 1
 
 
 @demands
 @versions
 async def test_a_server_without_the_group_gets_tls_for_one_more_connection_an_hour(
-    authority: Authority, demand: TlsDemand, version: ssl.TLSVersion
+    authority: Authority, requirements: TlsRequirements, version: ssl.TLSVersion
 ) -> None:
     now = 0.0
     tls = TlsClient(group="P-384", clock=lambda: now)
     async with Sink(tls=serving(authority.issue(NAME), "prime256v1", version)) as sink:
         for sessions_count in (3, 6):
-            assert [(await deliver(sink, demand, tls)).session_reused for _ in range(2)] == [False, True]
+            assert [(await deliver(sink, requirements, tls)).session_reused for _ in range(2)] == [False, True]
             assert len(sink.sessions) == sessions_count
             now += FAILED_KEPT_S
     assert {result: count for result, count in tls.results.items() if count} == {"success": 4}

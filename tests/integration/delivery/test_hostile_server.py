@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 
 import pytest
 
-from smtpraft.delivery.attempt import Verdict
+from smtpraft.delivery.attempt import DeliveryStatus
 from smtpraft.delivery.smtp.channel import LINES_AT_ONCE_MAX, REPLY_LINES_MAX
 from smtpraft.delivery.smtp.client import SmtpConnection
 from smtpraft.delivery.smtp.session import NAME_CHARS_MAX
@@ -75,7 +75,7 @@ async def test_an_oversized_reply_defers_the_mail(pieces: list[bytes], reason: s
 
     async with session_with(flood) as connection:
         answers = await connection.send(transaction([f"u{number}@example.org" for number in range(100)]))
-    assert {answer.verdict for answer in answers} == {Verdict.DEFERRED}
+    assert {answer.verdict for answer in answers} == {DeliveryStatus.DEFERRED}
     assert reason in answers[-1].text
 
 

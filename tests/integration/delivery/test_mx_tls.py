@@ -8,7 +8,7 @@ import pytest
 
 from smtpraft.config import RouteSettings
 from smtpraft.delivery.internet.tls_policy import tightened
-from smtpraft.delivery.tls.demand import Check, TlsDemand, Use
+from smtpraft.delivery.tls.requirements import Check, TlsRequirements, Use
 from tests.integration.delivery.mx_routes import TwoHosts, lead_by_dns
 from tests.rig.certificates import Authority, context
 from tests.rig.parts.delivery import A, DeliveryRig
@@ -47,5 +47,5 @@ async def test_mail_waits_for_the_tls_that_the_route_asks_for(
 
 @pytest.mark.parametrize("check", [Check.DANE, Check.NAMES])
 def test_a_route_does_not_weaken_the_policy_of_a_domain(check: Check) -> None:
-    policy = TlsDemand(Use.REQUIRED, check, ("mx1",))
+    policy = TlsRequirements(Use.REQUIRED, check, ("mx1",))
     assert tightened(policy, Check.NOTHING, "mx1", "example.org") is policy

@@ -8,7 +8,7 @@ import pytest
 
 from smtpraft.delivery import bounce
 from smtpraft.delivery.destination import AWAITING_TRIAL_MAX
-from smtpraft.delivery.outcomes import UNREPORTED_MAX, Concluder
+from smtpraft.delivery.outcomes import UNREPORTED_MAX, OutcomeBuilder
 from smtpraft.errors import NotReplicated
 from smtpraft.features import Feature
 from smtpraft.runtime.sandbox import ForkServer, ProcessSandbox, StepKilled
@@ -199,7 +199,7 @@ async def test_notifications_that_are_being_written_count_as_unreported(rig: Del
 
 
 async def test_an_error_while_recording_holds_the_message_and_not_the_node(rig: DeliveryRig, monkeypatch) -> None:
-    monkeypatch.setattr(Concluder, "_delivered", lambda *_: 1 // 0)
+    monkeypatch.setattr(OutcomeBuilder, "_delivered", lambda *_: 1 // 0)
     async with Sink() as sink, rig.deliver(("*", sink.url)):
         poison = taken_over(rig)
         await wait_only_held(rig)

@@ -13,13 +13,13 @@ import pytest
 
 from benches.system.postfix import Instance, why_not
 from smtpraft.config import DeliverySettings, RouteSettings
-from smtpraft.delivery.attempt import DestinationFailed, OutgoingMail, Verdict
+from smtpraft.delivery.attempt import DeliveryStatus, DestinationFailed, OutgoingMail
 from smtpraft.delivery.content.text import MailText
 from smtpraft.delivery.smtp.client import SmtpConnection
-from smtpraft.delivery.smtp.mailboxes import Mailboxes
 from smtpraft.delivery.smtp.session import Server, Timeouts
+from smtpraft.delivery.smtp.verify import Mailboxes
 from smtpraft.delivery.tls.client import TlsClient
-from smtpraft.delivery.tls.demand import Check, TlsDemand, Use
+from smtpraft.delivery.tls.requirements import Check, TlsRequirements, Use
 from tests.integration.delivery.mailboxes import EXISTS, MISSING, known
 from tests.rig.certificates import Authority, tlsa
 from tests.rig.ports import PortBlock
@@ -87,10 +87,10 @@ async def test_postfix_takes_mail_inside_tls_and_passes_it_on_whole(
     relay.authority.trusted(tmp_path, monkeypatch)
     text = b".a line that begins with a dot\r\n" * (size_bytes // 32)
     server = Server(socket.AF_INET, "127.0.0.1", relay.smtps if smtps else relay.starttls)
-    demand = TlsDemand(Use.REQUIRED, Check.NAMES, (NAME,), implicit=smtps, source="route")
+    requirements = TlsRequirements(Use.REQUIRED, Check.NAMES, (NAME,), implicit=smtps, source="route")
     async with Sink(port=relay.sink) as sink:
         connection = await SmtpConnection.open(
-            server, lmtp=False, hostname="us.example.net", timeouts=TIMEOUTS, tls=TlsClient(), demand=demand
+            server, lmtp=False, hostname="us.example.net", timeouts=TIMEOUTS, tls=TlsClient(), requirements=requirements
         )
         assert connection.security == "TLSv1.3 verified"
         for _ in range(2):
@@ -103,7 +103,7 @@ async def test_postfix_takes_mail_inside_tls_and_passes_it_on_whole(
                 lambda: True,
             )
             (answer,) = await connection.send(mail)
-            assert answer.verdict is Verdict.DELIVERED
+            assert answer.verdict is DeliveryStatus.DELIVERED
         connection.quit()
         received = await sink.wait_received(2, 60.0)
         assert [mail.content.partition(b"\r\n\r\n")[2] == text for mail in received] == [True, True]
@@ -114,9 +114,9 @@ async def test_postfix_takes_mail_inside_tls_and_passes_it_on_whole(
 async def test_postfix_is_known_by_its_tlsa_record(relay: Relay) -> None:
     server = Server(socket.AF_INET, "127.0.0.1", relay.starttls)
     for record, reached in ((tlsa(relay.certificate), True), (tlsa(relay.authority.issue(NAME)), False)):
-        demand = TlsDemand(Use.REQUIRED, Check.DANE, (NAME,), (record,), source="dane")
+        requirements = TlsRequirements(Use.REQUIRED, Check.DANE, (NAME,), (record,), source="dane")
         opening = SmtpConnection.open(
-            server, lmtp=False, hostname="us.example.net", timeouts=TIMEOUTS, tls=TlsClient(), demand=demand
+            server, lmtp=False, hostname="us.example.net", timeouts=TIMEOUTS, tls=TlsClient(), requirements=requirements
         )
         if reached:
             connection = await opening

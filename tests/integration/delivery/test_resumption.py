@@ -12,12 +12,12 @@ from typing import Any
 import pytest
 import trustme
 
-from smtpraft.delivery.attempt import DestinationFailed, Verdict
+from smtpraft.delivery.attempt import DeliveryStatus, DestinationFailed
 from smtpraft.delivery.tls import dane, resumption
 from smtpraft.delivery.tls.client import TlsClient
-from smtpraft.delivery.tls.demand import IF_OFFERED, Check, TlsDemand, Use
 from smtpraft.delivery.tls.failure import TlsFailed
 from smtpraft.delivery.tls.layer import ClientLayer
+from smtpraft.delivery.tls.requirements import IF_OFFERED, Check, TlsRequirements, Use
 from tests.integration.delivery.tls_sessions import BY_NAME, NAME, by_dane, mail, opened
 from tests.rig.certificates import Authority, context, tlsa
 from tests.rig.servers.smtp_server import DISCONNECT, OK, Sink
@@ -33,16 +33,16 @@ def certificate(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> trustme.Leaf
     return authority.issue(NAME)
 
 
-def pinned(certificate: trustme.LeafCert) -> TlsDemand:
+def pinned(certificate: trustme.LeafCert) -> TlsRequirements:
     der = ssl.PEM_cert_to_DER_cert(certificate.cert_chain_pems[0].bytes().decode())
-    return TlsDemand(Use.REQUIRED, Check.PINNED, fingerprints=(hashlib.sha256(der).digest(),))
+    return TlsRequirements(Use.REQUIRED, Check.PINNED, fingerprints=(hashlib.sha256(der).digest(),))
 
 
-async def is_resumed(sink: Sink, demand: TlsDemand, tls: TlsClient) -> bool:
+async def is_resumed(sink: Sink, requirements: TlsRequirements, tls: TlsClient) -> bool:
     """Deliver a message inside TLS on a new connection. True if the TLS session was resumed."""
-    connection = await opened(sink, demand, tls)
+    connection = await opened(sink, requirements, tls)
     (answer,) = await connection.send(mail())
-    assert answer.verdict is Verdict.DELIVERED
+    assert answer.verdict is DeliveryStatus.DELIVERED
     assert connection._layer is not None
     connection.quit()
     return bool(connection._layer.connection.session_reused)
@@ -56,7 +56,7 @@ async def test_each_policy_resumes_only_its_own_session(certificate: trustme.Lea
     demands = (IF_OFFERED, BY_NAME, other_names, by_dane(tlsa(certificate)), pinned(certificate))
     async with Sink(tls=serving) as sink, Sink(tls=serving) as other_port:
         for expected in (False, True, True):
-            assert [await is_resumed(sink, demand, tls) for demand in demands] == [expected] * len(demands)
+            assert [await is_resumed(sink, requirements, tls) for requirements in demands] == [expected] * len(demands)
         assert not await is_resumed(other_port, BY_NAME, tls)
 
 
@@ -80,12 +80,12 @@ async def test_dane_is_checked_again_on_a_resumed_session(
     def expired(*_: object) -> None:
         raise TlsFailed("its certificate has expired")
 
-    demand, tls = by_dane(tlsa(certificate)), TlsClient()
+    requirements, tls = by_dane(tlsa(certificate)), TlsClient()
     async with Sink(tls=context(certificate)) as sink:
-        await is_resumed(sink, demand, tls)
+        await is_resumed(sink, requirements, tls)
         monkeypatch.setattr(dane, "check", expired)
         with pytest.raises(DestinationFailed, match="has expired"):
-            await opened(sink, demand, tls)
+            await opened(sink, requirements, tls)
 
 
 @pytest.mark.parametrize("valid_for_s", [None, 60.0])
@@ -111,7 +111,7 @@ async def test_the_least_recently_used_session_is_dropped(
     monkeypatch.setattr(resumption, "SESSIONS_MAX", 2)
     tls = TlsClient()
     async with Sink(tls=context(certificate)) as sink:
-        found = [await is_resumed(sink, TlsDemand(names=(name,)), tls) for name in "abacab"]
+        found = [await is_resumed(sink, TlsRequirements(names=(name,)), tls) for name in "abacab"]
     assert found == [False, False, True, False, True, False]
     assert len(tls.sessions) == 2
 
@@ -128,7 +128,7 @@ async def test_a_server_that_has_forgotten_the_session_does_a_full_handshake(cer
 @pytest.mark.parametrize("demand", [IF_OFFERED, BY_NAME], ids=["offered", "required"])
 @pytest.mark.parametrize("fault", ["in the handshake", DISCONNECT, "554 5.7.0 no"])
 async def test_a_server_that_fails_resumed_sessions_gets_its_mail_inside_tls(
-    certificate: trustme.LeafCert, monkeypatch: pytest.MonkeyPatch, demand: TlsDemand, fault: str
+    certificate: trustme.LeafCert, monkeypatch: pytest.MonkeyPatch, requirements: TlsRequirements, fault: str
 ) -> None:
     """It costs one more connection, once."""
     start_tls = asyncio.StreamWriter.start_tls
@@ -147,6 +147,6 @@ async def test_a_server_that_fails_resumed_sessions_gets_its_mail_inside_tls(
     monkeypatch.setattr(asyncio.StreamWriter, "start_tls", faulty)
     tls = TlsClient()
     async with Sink(rule, tls=context(certificate)) as sink:
-        assert [await is_resumed(sink, demand, tls) for _ in range(4)] == [False] * 4
+        assert [await is_resumed(sink, requirements, tls) for _ in range(4)] == [False] * 4
     assert [received.session for received in sink.received] == [0, 2, 3, 4]
     assert not tls.failed_at

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from smtpraft.delivery.attempt import DestinationFailed, Verdict
+from smtpraft.delivery.attempt import DeliveryStatus, DestinationFailed
 from smtpraft.delivery.routes import parse_destination
 from smtpraft.delivery.smtp import servers
 from smtpraft.delivery.smtp.servers import Servers
@@ -44,7 +44,7 @@ async def test_a_failure_to_open_a_session_is_not_blamed_on_the_message(rule: Ru
     async with Sink(rule) as sink:
         with pytest.raises(DestinationFailed) as failure:
             await send(sink, transaction(), IMPATIENT if "timed out" in text else TIMEOUTS)
-        assert failure.value.answer.verdict is Verdict.DEFERRED
+        assert failure.value.answer.verdict is DeliveryStatus.DEFERRED
         assert text in failure.value.answer.text
 
 
@@ -124,21 +124,21 @@ async def test_a_destination_whose_servers_all_fail_reports_each_reason(monkeypa
             await connected("smtp://relay.example:25")
         text = failure.value.answer.text
         assert f"127.0.0.1:{one.port} refused to talk to us: 421 4.3.2 busy; 127.0.0.1:{two.port}: lost" in text
-        assert failure.value.answer.verdict is Verdict.DEFERRED
+        assert failure.value.answer.verdict is DeliveryStatus.DEFERRED
 
 
 async def test_a_server_that_adds_lines_without_a_code_gets_its_mail() -> None:
     sloppy = {"connect": "Welcome\r\n220 far", "hello": "250-far\r\n\r\n250 PIPELINING\r\n"}
     async with Sink(lambda stage, said: sloppy.get(stage, OK)) as sink:
         (answer,) = await send(sink, transaction())
-        assert answer.verdict is Verdict.DELIVERED
+        assert answer.verdict is DeliveryStatus.DELIVERED
 
 
 async def test_a_server_without_extensions_is_greeted_with_helo() -> None:
     """RFC 5321 §3.2."""
     async with Sink(when("hello", "502 5.5.1 what?")) as sink:
         (answer,) = await send(sink, transaction())
-        assert answer.verdict is Verdict.DELIVERED
+        assert answer.verdict is DeliveryStatus.DELIVERED
         assert sink.sessions[0].commands[:3] == [
             "EHLO mx.example.org",
             "HELO mx.example.org",
@@ -149,14 +149,14 @@ async def test_a_server_without_extensions_is_greeted_with_helo() -> None:
 @pytest.mark.parametrize(
     ("recipient", "reply", "verdict"),
     [
-        ("u@example.org", OK, Verdict.DELIVERED),
-        ("u@example.org", "550 5.1.1 no such user", Verdict.FAILED),
-        ("u@example.org", "530 5.7.0 STARTTLS first", Verdict.DEFERRED),
-        ("\u00fc@example.org", OK, Verdict.DEFERRED),
+        ("u@example.org", OK, DeliveryStatus.DELIVERED),
+        ("u@example.org", "550 5.1.1 no such user", DeliveryStatus.FAILED),
+        ("u@example.org", "530 5.7.0 STARTTLS first", DeliveryStatus.DEFERRED),
+        ("\u00fc@example.org", OK, DeliveryStatus.DEFERRED),
     ],
 )
 async def test_a_deferred_ehlo_means_helo_for_one_message_and_no_bounce_for_want_of_an_extension(
-    recipient: str, reply: str, verdict: Verdict
+    recipient: str, reply: str, verdict: DeliveryStatus
 ) -> None:
     async with Sink(lambda stage, said: {"hello": "451 4.3.0 later", "rcpt": reply}.get(stage, OK)) as sink:
         connection = await connected(sink)
@@ -171,7 +171,7 @@ async def test_a_reply_of_the_wrong_class_around_the_text_ends_the_session(stage
     async with Sink(when(stage, reply)) as sink:
         connection = await connected(sink)
         (answer,) = await connection.send(transaction())
-        assert answer.verdict is Verdict.DEFERRED
+        assert answer.verdict is DeliveryStatus.DEFERRED
         assert connection.is_broken
 
 

@@ -11,7 +11,7 @@ import pytest
 from msgspec.structs import replace
 
 from smtpraft.config import RouteSettings
-from smtpraft.delivery.attempt import Concern
+from smtpraft.delivery.attempt import FailureScope
 from smtpraft.delivery.smtp.providers import provider_of
 from smtpraft.node.signing import DeliverySigner, signer_of
 from smtpraft.runtime.sandbox import InProcess, StepKilled
@@ -237,7 +237,7 @@ async def test_a_used_up_quota_slows_the_mail_until_it_is_renewed(signing: Deliv
         await rig.queue.wait(lambda: len(rig.queue.outcomes) >= 100, 3600)
         await delivery.waiting.scan()
         (trouble,) = delivery.troubles.review()
-        assert (trouble.answer.concern, trouble.waiting) == (Concern.ACCOUNT, 80)
+        assert (trouble.answer.scope, trouble.waiting) == (FailureScope.ACCOUNT, 80)
         assert len(refused) < 20, "most of the mail is deferred without being sent"
         quota = 100
         await sink.wait_received(100, 3600)

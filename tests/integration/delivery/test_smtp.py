@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 import uvloop
 
-from smtpraft.delivery.attempt import Verdict
+from smtpraft.delivery.attempt import DeliveryStatus
 from smtpraft.delivery.smtp.session import Timeouts
 from tests.integration.delivery.transactions import CONTENT, IMPATIENT, TIMEOUTS, connected, send, transaction, when
 from tests.rig.clock import Clock
@@ -24,7 +24,7 @@ pytestmark = pytest.mark.usefixtures("unhurried")
 async def test_a_message_arrives_byte_for_byte(extensions: tuple[str, ...]) -> None:
     async with Sink(extensions=extensions) as sink:
         (answer,) = await send(sink, transaction())
-        assert answer.verdict is Verdict.DELIVERED
+        assert answer.verdict is DeliveryStatus.DELIVERED
         assert (answer.code, answer.status, answer.text) == (250, "2.0.0", "2.0.0 Ok: queued")
         (received,) = sink.received
         assert received.content == CONTENT
@@ -48,36 +48,36 @@ async def test_the_null_sender_is_written_as_such() -> None:
 @pytest.mark.parametrize(
     ("stage", "reply", "verdict", "status"),
     [
-        ("mail", "451 4.3.0 later", Verdict.DEFERRED, "4.3.0"),
-        ("mail", "550 no", Verdict.FAILED, "5.0.0"),
-        ("mail", "421 4.3.2 closing", Verdict.DEFERRED, "4.3.2"),
-        ("mail", DISCONNECT, Verdict.DEFERRED, "4.4.2"),
-        ("mail", HANG, Verdict.DEFERRED, "4.4.2"),
-        ("mail", "nonsense", Verdict.DEFERRED, "4.4.2"),
-        ("mail", "354 what", Verdict.DEFERRED, "4.5.0"),
-        ("rcpt", "450 4.2.1 later", Verdict.DEFERRED, "4.2.1"),
-        ("rcpt", "550 5.1.1 nobody", Verdict.FAILED, "5.1.1"),
-        ("rcpt", "452 4.5.3 too many", Verdict.DEFERRED, "4.5.3"),
-        ("rcpt", DISCONNECT, Verdict.DEFERRED, "4.4.2"),
-        ("rcpt", HANG, Verdict.DEFERRED, "4.4.2"),
-        ("data", "451 4.3.0 later", Verdict.DEFERRED, "4.3.0"),
-        ("data", "554 5.7.1 no", Verdict.FAILED, "5.7.1"),
-        ("data", "250 2.0.0 what", Verdict.DEFERRED, "4.5.0"),
-        ("data", DISCONNECT, Verdict.DEFERRED, "4.4.2"),
-        ("data", HANG, Verdict.DEFERRED, "4.4.2"),
-        ("text", DISCONNECT, Verdict.DEFERRED, "4.4.2"),
-        ("dot", "451 4.3.0 later", Verdict.DEFERRED, "4.3.0"),
-        ("dot", "554 5.7.1 spam", Verdict.FAILED, "5.7.1"),
-        ("dot", "554 4.7.1 a class that does not match", Verdict.FAILED, "5.0.0"),
-        ("dot", "421 4.3.2 closing", Verdict.DEFERRED, "4.3.2"),
-        ("dot", DISCONNECT, Verdict.DEFERRED, "4.4.2"),
-        ("dot", HANG, Verdict.DEFERRED, "4.4.2"),
-        ("dot", "999 what", Verdict.DEFERRED, "4.4.2"),
+        ("mail", "451 4.3.0 later", DeliveryStatus.DEFERRED, "4.3.0"),
+        ("mail", "550 no", DeliveryStatus.FAILED, "5.0.0"),
+        ("mail", "421 4.3.2 closing", DeliveryStatus.DEFERRED, "4.3.2"),
+        ("mail", DISCONNECT, DeliveryStatus.DEFERRED, "4.4.2"),
+        ("mail", HANG, DeliveryStatus.DEFERRED, "4.4.2"),
+        ("mail", "nonsense", DeliveryStatus.DEFERRED, "4.4.2"),
+        ("mail", "354 what", DeliveryStatus.DEFERRED, "4.5.0"),
+        ("rcpt", "450 4.2.1 later", DeliveryStatus.DEFERRED, "4.2.1"),
+        ("rcpt", "550 5.1.1 nobody", DeliveryStatus.FAILED, "5.1.1"),
+        ("rcpt", "452 4.5.3 too many", DeliveryStatus.DEFERRED, "4.5.3"),
+        ("rcpt", DISCONNECT, DeliveryStatus.DEFERRED, "4.4.2"),
+        ("rcpt", HANG, DeliveryStatus.DEFERRED, "4.4.2"),
+        ("data", "451 4.3.0 later", DeliveryStatus.DEFERRED, "4.3.0"),
+        ("data", "554 5.7.1 no", DeliveryStatus.FAILED, "5.7.1"),
+        ("data", "250 2.0.0 what", DeliveryStatus.DEFERRED, "4.5.0"),
+        ("data", DISCONNECT, DeliveryStatus.DEFERRED, "4.4.2"),
+        ("data", HANG, DeliveryStatus.DEFERRED, "4.4.2"),
+        ("text", DISCONNECT, DeliveryStatus.DEFERRED, "4.4.2"),
+        ("dot", "451 4.3.0 later", DeliveryStatus.DEFERRED, "4.3.0"),
+        ("dot", "554 5.7.1 spam", DeliveryStatus.FAILED, "5.7.1"),
+        ("dot", "554 4.7.1 a class that does not match", DeliveryStatus.FAILED, "5.0.0"),
+        ("dot", "421 4.3.2 closing", DeliveryStatus.DEFERRED, "4.3.2"),
+        ("dot", DISCONNECT, DeliveryStatus.DEFERRED, "4.4.2"),
+        ("dot", HANG, DeliveryStatus.DEFERRED, "4.4.2"),
+        ("dot", "999 what", DeliveryStatus.DEFERRED, "4.4.2"),
     ],
 )
 @pytest.mark.virtual_time
 async def test_each_reply_maps_to_its_result(
-    extensions: tuple[str, ...], stage: str, reply: str, verdict: Verdict, status: str
+    extensions: tuple[str, ...], stage: str, reply: str, verdict: DeliveryStatus, status: str
 ) -> None:
     async with Sink(when(stage, reply), extensions=extensions) as sink:
         (answer,) = await send(sink, transaction(), IMPATIENT if reply is HANG else TIMEOUTS)
@@ -90,7 +90,7 @@ async def test_a_reply_that_comes_before_the_whole_message_is_the_answer() -> No
     async with Sink(lambda stage, said: "552 5.3.4 too big" if stage == "text" else OK) as sink:
         big = [b"Subject: x\r\n\r\n", *[b"x" * 70 + b"\r\n"] * 200_000]
         (answer,) = await send(sink, transaction(content=big))
-        assert (answer.verdict, answer.status, answer.command) == (Verdict.FAILED, "5.3.4", "DATA")
+        assert (answer.verdict, answer.status, answer.command) == (DeliveryStatus.FAILED, "5.3.4", "DATA")
         await sink.sessions[0].over.wait()
         assert not sink.received
 
@@ -102,10 +102,10 @@ async def test_each_recipient_has_its_own_answer(extensions: tuple[str, ...]) ->
     async with Sink(rule, extensions=extensions) as sink:
         answers = await send(sink, transaction([f"{name}@example.org" for name in "abcd"]))
         assert [answer.verdict for answer in answers] == [
-            Verdict.DELIVERED,
-            Verdict.FAILED,
-            Verdict.DEFERRED,
-            Verdict.DELIVERED,
+            DeliveryStatus.DELIVERED,
+            DeliveryStatus.FAILED,
+            DeliveryStatus.DEFERRED,
+            DeliveryStatus.DELIVERED,
         ]
         assert sink.received[0].recipients == ["a@example.org", "d@example.org"]
 
@@ -121,7 +121,11 @@ async def test_too_many_recipients_go_into_another_transaction(extensions: tuple
 
     async with Sink(rule, extensions=extensions) as sink:
         answers = await send(sink, transaction([f"{name}@example.org" for name in "abc"]))
-        assert [answer.verdict for answer in answers] == [Verdict.DELIVERED, Verdict.DELIVERED, Verdict.NOT_NOW]
+        assert [answer.verdict for answer in answers] == [
+            DeliveryStatus.DELIVERED,
+            DeliveryStatus.DELIVERED,
+            DeliveryStatus.NOT_NOW,
+        ]
 
 
 async def test_a_connection_is_used_again_after_every_kind_of_refusal(extensions: tuple[str, ...]) -> None:
@@ -132,7 +136,7 @@ async def test_a_connection_is_used_again_after_every_kind_of_refusal(extensions
             sink.rule = when(stage, reply)
             assert connection.usable
             (answer,) = await connection.send(transaction())
-        assert answer.verdict is Verdict.DELIVERED
+        assert answer.verdict is DeliveryStatus.DELIVERED
         assert len(sink.received) == 1
         assert len(sink.sessions) == 1
         connection.quit()
@@ -159,7 +163,7 @@ async def test_a_lone_dot_answers_a_354_without_accepted_recipients() -> None:
     port = server.sockets[0].getsockname()[1]
     connection = await connected(f"smtp://127.0.0.1:{port}")
     (answer,) = await connection.send(transaction())
-    assert (answer.verdict, answer.status) == (Verdict.FAILED, "5.1.1")
+    assert (answer.verdict, answer.status) == (DeliveryStatus.FAILED, "5.1.1")
     assert connection.usable
     connection.quit()
     server.close()
@@ -178,10 +182,10 @@ async def test_lmtp_answers_for_each_recipient_after_the_dot(path: bool, tmp_pat
     async with Sink(rule, lmtp=True, path=str(tmp_path / "lmtp") if path else "") as sink:
         answers = await send(sink, transaction([f"{name}@example.org" for name in "abcd"]))
         assert [(answer.verdict, answer.status) for answer in answers] == [
-            (Verdict.DELIVERED, "2.0.0"),
-            (Verdict.DEFERRED, "4.2.2"),
-            (Verdict.FAILED, "5.2.1"),
-            (Verdict.DELIVERED, "2.0.0"),
+            (DeliveryStatus.DELIVERED, "2.0.0"),
+            (DeliveryStatus.DEFERRED, "4.2.2"),
+            (DeliveryStatus.FAILED, "5.2.1"),
+            (DeliveryStatus.DELIVERED, "2.0.0"),
         ]
         assert sink.sessions[0].commands[0] == "LHLO mx.example.org"
 
@@ -193,10 +197,10 @@ async def test_lmtp_answers_that_came_before_the_connection_was_lost_count() -> 
     async with Sink(rule, lmtp=True) as sink:
         answers = await send(sink, transaction(["a@example.org", "x@example.org", "b@example.org", "c@example.org"]))
         assert [answer.verdict for answer in answers] == [
-            Verdict.DELIVERED,
-            Verdict.DELIVERED,
-            Verdict.DEFERRED,
-            Verdict.DEFERRED,
+            DeliveryStatus.DELIVERED,
+            DeliveryStatus.DELIVERED,
+            DeliveryStatus.DEFERRED,
+            DeliveryStatus.DEFERRED,
         ]
 
 
@@ -204,7 +208,7 @@ async def test_a_message_larger_than_the_server_takes_is_not_offered() -> None:
     """RFC 1870 §6.1."""
     async with Sink(extensions=("SIZE 10",)) as sink:
         (answer,) = await send(sink, transaction())
-        assert (answer.verdict, answer.status) == (Verdict.FAILED, "5.3.4")
+        assert (answer.verdict, answer.status) == (DeliveryStatus.FAILED, "5.3.4")
         assert not any(command.startswith("MAIL") for command in sink.sessions[0].commands)
 
 
@@ -220,7 +224,7 @@ async def test_eight_bit_text_is_converted_for_a_server_without_8bitmime(lmtp: b
         assert sink.received[0].content == text.encode()
     async with Sink(extensions=("PIPELINING", "SIZE"), lmtp=lmtp) as sink:
         (answer,) = await send(sink, transaction(content=[text.encode()]))
-        assert answer.verdict is Verdict.DELIVERED
+        assert answer.verdict is DeliveryStatus.DELIVERED
         received = sink.received[0]
         assert received.content.isascii()
         assert received.mail_parameters == f"SIZE={len(received.content)}"
@@ -231,7 +235,7 @@ async def test_text_that_only_grows_too_large_by_its_conversion_is_sent_as_it_is
     text = "Content-Type: text/plain; charset=utf-8\r\n\r\n" + "Grüße\r\n" * 50
     async with Sink(extensions=(f"SIZE {len(text.encode())}",)) as sink:
         (answer,) = await send(sink, transaction(content=[text.encode()]))
-        assert answer.verdict is Verdict.DELIVERED
+        assert answer.verdict is DeliveryStatus.DELIVERED
         assert sink.received[0].content == text.encode()
 
 
@@ -248,15 +252,15 @@ async def test_utf8_addresses_need_smtputf8() -> None:
     recipients = ["jürgen@example.org", "a@bücher.example", "plain@example.org"]
     async with Sink() as sink:
         answers = await send(sink, transaction(recipients, smtputf8=True))
-        assert {answer.verdict for answer in answers} == {Verdict.DELIVERED}
+        assert {answer.verdict for answer in answers} == {DeliveryStatus.DELIVERED}
         assert sink.received[0].recipients == recipients
         assert "SMTPUTF8" in sink.received[0].mail_parameters
     async with Sink(extensions=("PIPELINING", "8BITMIME")) as sink:
         answers = await send(sink, transaction(recipients, smtputf8=True))
         assert [(answer.verdict, answer.status) for answer in answers] == [
-            (Verdict.FAILED, "5.6.7"),
-            (Verdict.DELIVERED, "2.0.0"),
-            (Verdict.DELIVERED, "2.0.0"),
+            (DeliveryStatus.FAILED, "5.6.7"),
+            (DeliveryStatus.DELIVERED, "2.0.0"),
+            (DeliveryStatus.DELIVERED, "2.0.0"),
         ]
         assert sink.received[0].recipients == ["a@xn--bcher-kva.example", "plain@example.org"]
 
@@ -269,7 +273,7 @@ async def test_utf8_headers_are_written_in_ascii_for_a_server_without_smtputf8()
         assert sink.received[0].content == content[0]
     async with Sink(extensions=("8BITMIME",)) as sink:
         (answer,) = await send(sink, transaction(content=content, smtputf8=True))
-        assert answer.verdict is Verdict.DELIVERED
+        assert answer.verdict is DeliveryStatus.DELIVERED
         assert sink.received[0].mail_parameters == ""
         assert sink.received[0].content == b"Subject: =?utf-8?q?Gr=C3=BC=C3=9Fe?=\r\n\r\nx\r\n"
 
@@ -282,7 +286,7 @@ async def test_each_reply_has_its_own_timeout(extensions: tuple[str, ...], stage
     slow = Timeouts(connect_s=5.0, command_s=1.0 if stage == "rcpt" else 0.5)
     async with Sink(extensions=extensions, lmtp=True, delay_s={stage: 0.12}) as sink:
         answers = await send(sink, transaction(recipients), slow)
-        assert {answer.verdict for answer in answers} == {Verdict.DELIVERED}
+        assert {answer.verdict for answer in answers} == {DeliveryStatus.DELIVERED}
         assert len(sink.received) == len(recipients)
 
 
@@ -309,14 +313,14 @@ async def test_an_address_cannot_inject_a_command(address: str) -> None:
     async with Sink() as sink:
         answers = await send(sink, transaction([address, "good@example.org"], smtputf8=True))
         assert [(answer.verdict, answer.status) for answer in answers] == [
-            (Verdict.FAILED, "5.1.3"),
-            (Verdict.DELIVERED, "2.0.0"),
+            (DeliveryStatus.FAILED, "5.1.3"),
+            (DeliveryStatus.DELIVERED, "2.0.0"),
         ]
         commands = [c for c in sink.sessions[0].commands if c.startswith(("MAIL", "RCPT", "DATA"))]
         assert commands == [commands[0], "RCPT TO:<good@example.org>", "DATA"]
     async with Sink() as sink:
         (answer,) = await send(sink, transaction(sender=address))
-        assert (answer.verdict, answer.status) == (Verdict.FAILED, "5.1.7")
+        assert (answer.verdict, answer.status) == (DeliveryStatus.FAILED, "5.1.7")
 
 
 async def test_no_bare_cr_lf_or_nul_leaves() -> None:
@@ -359,7 +363,7 @@ async def test_a_recipient_that_a_confused_server_accepted_gets_no_empty_message
     """MAIL answered 354: the lone dot that RFC 2920 wants would be a message to whom RCPT accepted."""
     async with Sink(when("mail", "354 what")) as sink:
         (answer,) = await send(sink, transaction())
-        assert answer.verdict is Verdict.DEFERRED
+        assert answer.verdict is DeliveryStatus.DEFERRED
         await sink.sessions[0].over.wait()
         assert not sink.received
 
@@ -376,7 +380,7 @@ async def silence_is_given_up(stage: str) -> None:
 
     async with Sink(rule) as sink:
         (answer,) = await send(sink, transaction())
-        assert (answer.verdict, answer.status) == (Verdict.DEFERRED, "4.4.2")
+        assert (answer.verdict, answer.status) == (DeliveryStatus.DEFERRED, "4.4.2")
         assert not sink.received
 
 
@@ -387,7 +391,7 @@ async def silence_is_given_up(stage: str) -> None:
         test_an_idle_connection_reports_when_the_server_closes_it,
         test_no_bare_cr_lf_or_nul_leaves,
         partial(silence_is_given_up, "dot"),
-        partial(test_each_reply_maps_to_its_result, EXTENSIONS, "dot", DISCONNECT, Verdict.DEFERRED, "4.4.2"),
+        partial(test_each_reply_maps_to_its_result, EXTENSIONS, "dot", DISCONNECT, DeliveryStatus.DEFERRED, "4.4.2"),
     ],
 )
 def test_the_client_works_on_uvloop(check: Callable[[], Coroutine[None, None, None]]) -> None:

@@ -16,15 +16,15 @@ import pytest
 import uvloop
 
 from smtpraft.delivery import laststep
-from smtpraft.delivery.attempt import Abandoned, Concern, DestinationFailed, Verdict
-from smtpraft.delivery.internet.exchangers import HostOrder
-from smtpraft.delivery.internet.tls_policy import demand_of
+from smtpraft.delivery.attempt import Abandoned, DeliveryStatus, DestinationFailed, FailureScope
+from smtpraft.delivery.internet.mx import HostOrder
+from smtpraft.delivery.internet.tls_policy import requirements_of
 from smtpraft.delivery.smtp.client import SmtpConnection
 from smtpraft.delivery.smtp.first_server import Candidate, Failures, first_session
 from smtpraft.delivery.smtp.login import Login
 from smtpraft.delivery.smtp.session import Server, Timeouts
 from smtpraft.delivery.tls.client import TlsClient
-from smtpraft.delivery.tls.demand import IF_OFFERED, Check, TlsDemand, Use
+from smtpraft.delivery.tls.requirements import IF_OFFERED, Check, TlsRequirements, Use
 from smtpraft.protocols.dns.message import Tlsa
 from smtpraft.protocols.dns.resolver import Resolver
 from smtpraft.runtime.turns import PASS_S
@@ -43,13 +43,13 @@ def authority(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Authority:
     return made
 
 
-async def refused(sink: Sink, demand: TlsDemand, login: Login | None = None) -> str:
+async def refused(sink: Sink, requirements: TlsRequirements, login: Login | None = None) -> str:
     """Return why there is no session; nothing but what leads to TLS was said."""
     before = len(sink.sessions)
     with pytest.raises(DestinationFailed) as failure:
-        await opened(sink, demand, login=login)
+        await opened(sink, requirements, login=login)
     answer = failure.value.answer
-    assert answer.verdict is Verdict.DEFERRED
+    assert answer.verdict is DeliveryStatus.DEFERRED
     for session in sink.sessions[before:]:
         await session.over.wait()
         said = [command for command in session.commands if command != "QUIT"]
@@ -66,7 +66,7 @@ async def test_mail_goes_inside_tls_where_it_is_offered(authority: Authority) ->
     async with Sink(tls=context(authority.issue("elsewhere.example", expired=True))) as sink:
         connection = await opened(sink)
         (answer,) = await connection.send(mail())
-        assert answer.verdict is Verdict.DELIVERED
+        assert answer.verdict is DeliveryStatus.DELIVERED
         assert connection.security == "TLSv1.3 unverified"
         assert sink.sessions[0].commands[:4] == ["EHLO us.example.net", "STARTTLS", "EHLO us.example.net", MAIL]
         assert sink.received[0].content == TEXT
@@ -87,11 +87,11 @@ async def test_sni_has_the_servers_dns_name(authority: Authority, host: str) -> 
     async def no_policy(domain: str) -> None:
         return None
 
-    demand = await demand_of(
+    requirements = await requirements_of(
         Resolver(), host, 25, domain="example.org", order=HostOrder(()), addresses=(), policy_of=no_policy
     )
     async with Sink(tls=serving) as sink:
-        connection = await opened(sink, demand)
+        connection = await opened(sink, requirements)
         assert connection.security == "TLSv1.3 unverified"
         connection.quit()
     assert asked == [host if host == NAME else None]
@@ -132,7 +132,7 @@ async def test_mail_goes_without_tls_where_it_is_offered_and_fails(
             connection = await opened(sink, tls=tls)
             assert connection.security == "plain"
             (answer,) = await connection.send(mail())
-            assert answer.verdict is Verdict.DELIVERED
+            assert answer.verdict is DeliveryStatus.DELIVERED
             connection.quit()
         asked = [session.commands.count("STARTTLS") for session in sink.sessions]
         assert asked == ([1, 0, 0] if is_lasting else [1, 0, 1, 0])
@@ -145,14 +145,14 @@ async def test_mail_goes_without_tls_where_it_is_offered_and_fails(
 @pytest.mark.parametrize(
     ("refusal", "verdict"),
     [
-        ("451 5.7.3 STARTTLS is required", Verdict.DEFERRED),
-        ("451 4.7.1 policy", Verdict.DEFERRED),
-        ("550 this domain takes encrypted mail only", Verdict.DEFERRED),
-        ("554 5.7.1 you are listed", Verdict.FAILED),
+        ("451 5.7.3 STARTTLS is required", DeliveryStatus.DEFERRED),
+        ("451 4.7.1 policy", DeliveryStatus.DEFERRED),
+        ("550 this domain takes encrypted mail only", DeliveryStatus.DEFERRED),
+        ("554 5.7.1 you are listed", DeliveryStatus.FAILED),
     ],
 )
 async def test_after_a_refusal_in_plain_text_tls_is_tried_again(
-    authority: Authority, failure: str, refusal: str, verdict: Verdict
+    authority: Authority, failure: str, refusal: str, verdict: DeliveryStatus
 ) -> None:
     tls = TlsClient()
     rule = when("starttls", failure)
@@ -183,12 +183,12 @@ async def test_a_server_that_insists_on_tls_is_asked_for_it_again(authority: Aut
         connection = await opened(sink, tls=tls)
         rule = when("mail", "530 5.7.0 Must issue a STARTTLS command first")
         (answer,) = await connection.send(mail())
-        assert (answer.verdict, answer.code, answer.status) == (Verdict.DEFERRED, 530, "4.7.4")
+        assert (answer.verdict, answer.code, answer.status) == (DeliveryStatus.DEFERRED, 530, "4.7.4")
         assert not connection.usable
         connection = await opened(sink, tls=tls)
         assert connection.security == "TLSv1.3 unverified"
         (answer,) = await connection.send(mail())
-        assert answer.verdict is Verdict.FAILED, "inside TLS it means something else"
+        assert answer.verdict is DeliveryStatus.FAILED, "inside TLS it means something else"
         connection.quit()
 
 
@@ -211,7 +211,7 @@ async def test_dane_ee_needs_no_name_date_or_authority() -> None:
         connection = await opened(sink, by_dane(Tlsa(3, 1, 1, b"x" * 32), tlsa(certificate)))
         assert connection.security == "TLSv1.3 dane"
         (answer,) = await connection.send(mail())
-        assert answer.verdict is Verdict.DELIVERED
+        assert answer.verdict is DeliveryStatus.DELIVERED
         connection.quit()
 
 
@@ -237,13 +237,13 @@ async def test_a_certificate_that_matches_no_tlsa_record_gets_no_mail(authority:
 
 async def test_unusable_tlsa_records_still_require_tls() -> None:
     """RFC 7672 §2.2."""
-    demand = TlsDemand(Use.REQUIRED, source="dane")
+    requirements = TlsRequirements(Use.REQUIRED, source="dane")
     async with Sink(tls=context(Authority().issue("elsewhere.example"))) as sink:
-        connection = await opened(sink, demand)
+        connection = await opened(sink, requirements)
         assert connection.security == "TLSv1.3 unverified"
         connection.quit()
     async with Sink() as sink:
-        assert await refused(sink, demand) == (
+        assert await refused(sink, requirements) == (
             f"4.7.4 127.0.0.1:{sink.port}: TLS is required (dane), but it does not offer STARTTLS"
         )
 
@@ -304,10 +304,10 @@ async def test_the_login_at_a_smart_host_succeeds(
     file.write_bytes(b"\xef\xbb\xbf" + password.encode() + b"\r\n")
     tls = context(authority.issue(NAME))
     async with Sink(tls=tls, smtps=smtps, passwords={"me@example.net": password}, auth=auth) as sink:
-        demand = TlsDemand(Use.REQUIRED, Check.NAMES, (NAME,), implicit=smtps)
-        connection = await opened(sink, demand, login=Login("me@example.net", str(file)))
+        requirements = TlsRequirements(Use.REQUIRED, Check.NAMES, (NAME,), implicit=smtps)
+        connection = await opened(sink, requirements, login=Login("me@example.net", str(file)))
         (answer,) = await connection.send(mail())
-        assert answer.verdict is Verdict.DELIVERED
+        assert answer.verdict is DeliveryStatus.DELIVERED
         connection.quit()
 
 
@@ -322,7 +322,7 @@ async def test_a_smart_host_that_refuses_our_password_keeps_the_mail_waiting(
         with pytest.raises(DestinationFailed) as failure:
             await opened(sink, BY_NAME, login=login)
         answer = failure.value.answer
-        assert (answer.verdict, answer.code, answer.status) == (Verdict.DEFERRED, 535, "4.7.8")
+        assert (answer.verdict, answer.code, answer.status) == (DeliveryStatus.DEFERRED, 535, "4.7.8")
         assert "refused the login of 'me'" in answer.text
         assert "wrong-one" not in answer.text + caplog.text
         assert "MAIL" not in str(sink.sessions[0].commands)
@@ -344,7 +344,7 @@ async def test_a_wrong_password_is_tried_at_two_addresses_at_most(authority: Aut
             await first_session(
                 addresses(), lambda _: opened(sink, BY_NAME, login=Login("me", str(file))), Failures(), "relay"
             )
-        assert failure.value.answer.concern is Concern.SITE
+        assert failure.value.answer.scope is FailureScope.SITE
         assert len(sink.sessions) == 2
         await sink.sessions[0].over.wait()
         assert sink.sessions[0].commands[-1] == "QUIT"
@@ -353,11 +353,11 @@ async def test_a_wrong_password_is_tried_at_two_addresses_at_most(authority: Aut
 @pytest.mark.virtual_time
 async def test_implicit_tls_sends_nothing_to_a_plain_port(authority: Authority) -> None:
     """A wrong port in a route; the server may greet before our handshake, or after it has begun."""
-    demand = TlsDemand(Use.REQUIRED, Check.NAMES, (NAME,), implicit=True, source="route")
+    requirements = TlsRequirements(Use.REQUIRED, Check.NAMES, (NAME,), implicit=True, source="route")
     for delay_s in ({}, {"connect": 0.2}):
         async with Sink(delay_s=delay_s) as sink:
             with pytest.raises(DestinationFailed, match=r"TLS is required \(route\), but"):
-                await opened(sink, demand)
+                await opened(sink, requirements)
 
 
 # --- The text, and its end
@@ -388,7 +388,7 @@ async def test_a_big_message_arrives_inside_tls_and_the_loop_goes_on(authority: 
         turning = asyncio.create_task(turn())
         (answer,) = await sending
         turning.cancel()
-        assert answer.verdict is Verdict.DELIVERED
+        assert answer.verdict is DeliveryStatus.DELIVERED
         assert sink.received[0].content == b"".join(content)
         assert turns > 10
         connection.quit()
@@ -402,7 +402,7 @@ async def test_text_of_any_length_arrives_with_its_dot(authority: Authority, siz
         connection = await opened(sink)
         for _ in range(2):
             (answer,) = await connection.send(mail(content))
-            assert answer.verdict is Verdict.DELIVERED
+            assert answer.verdict is DeliveryStatus.DELIVERED
         assert [received.content for received in sink.received] == [content, content]
         connection.quit()
 
@@ -426,7 +426,7 @@ async def test_the_dot_is_not_sent_inside_tls_once_the_right_to_send_is_gone(aut
                 assert not sink.received
                 assert not connection.transmitted
                 continue
-            assert answer.verdict is Verdict.DELIVERED
+            assert answer.verdict is DeliveryStatus.DELIVERED
             connection.quit()
             break
     else:
@@ -458,7 +458,7 @@ async def test_the_permit_is_checked_again_after_a_partial_write_of_the_last_rec
             assert len(pieces) == 3
             return
         (answer,) = await sending
-        assert answer.verdict is Verdict.DELIVERED
+        assert answer.verdict is DeliveryStatus.DELIVERED
         assert pieces == list(range(pieces[0], 0, -20))
         assert sink.received[0].content == TEXT
         connection.quit()
@@ -476,7 +476,7 @@ async def test_a_silent_handshake_times_out(authority: Authority, monkeypatch: p
     async with Sink(tls=context(authority.issue(NAME))) as sink:
         server = Server(2, "127.0.0.1", sink.port)
         connection = await SmtpConnection.open(
-            server, lmtp=False, hostname="x", timeouts=timeouts, tls=TlsClient(), demand=IF_OFFERED
+            server, lmtp=False, hostname="x", timeouts=timeouts, tls=TlsClient(), requirements=IF_OFFERED
         )
         assert connection.security == "plain"
         connection.quit()
@@ -500,7 +500,7 @@ async def test_the_common_name_counts_for_a_smart_host_but_not_under_mta_sts(aut
     """RFC 8461 §4.2."""
     async with Sink(tls=context(authority.issue_by_common_name(NAME))) as sink:
         assert "its certificate is for no name" in await refused(sink, BY_NAME)
-        connection = await opened(sink, TlsDemand(Use.REQUIRED, Check.NAMES, (NAME,), source="route"))
+        connection = await opened(sink, TlsRequirements(Use.REQUIRED, Check.NAMES, (NAME,), source="route"))
         assert connection.security == "TLSv1.3 verified"
         connection.quit()
 

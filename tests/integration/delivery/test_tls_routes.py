@@ -15,7 +15,7 @@ import trustme
 
 from smtpraft.config import DeliverySettings, RouteSettings
 from smtpraft.delivery import Delivery
-from smtpraft.delivery.smtp.mailboxes import SILENT_S, Mailboxes
+from smtpraft.delivery.smtp.verify import SILENT_S, Mailboxes
 from tests.integration.delivery.mailboxes import UNKNOWN, known
 from tests.rig.certificates import Authority, context, tlsa
 from tests.rig.clock import Clock

@@ -10,27 +10,33 @@ from smtpraft.delivery.smtp.client import SmtpConnection
 from smtpraft.delivery.smtp.login import Login
 from smtpraft.delivery.smtp.session import Server
 from smtpraft.delivery.tls.client import TlsClient
-from smtpraft.delivery.tls.demand import IF_OFFERED, Check, TlsDemand, Use
+from smtpraft.delivery.tls.requirements import IF_OFFERED, Check, TlsRequirements, Use
 from smtpraft.protocols.dns.message import Tlsa
 from tests.integration.delivery.transactions import TIMEOUTS
 from tests.rig.servers.smtp_server import Sink
 
 NAME = "mx.example.org"
 TEXT = b"Subject: hello\r\n\r\n.a line with a dot\r\nend\r\n"
-BY_NAME = TlsDemand(Use.REQUIRED, Check.NAMES, (NAME,), source="mta-sts")
+BY_NAME = TlsRequirements(Use.REQUIRED, Check.NAMES, (NAME,), source="mta-sts")
 
 
-def by_dane(*records: Tlsa) -> TlsDemand:
-    return TlsDemand(Use.REQUIRED, Check.DANE, (NAME,), records, source="dane")
+def by_dane(*records: Tlsa) -> TlsRequirements:
+    return TlsRequirements(Use.REQUIRED, Check.DANE, (NAME,), records, source="dane")
 
 
 async def opened(
-    sink: Sink, demand: TlsDemand = IF_OFFERED, tls: TlsClient | None = None, login: Login | None = None
+    sink: Sink, requirements: TlsRequirements = IF_OFFERED, tls: TlsClient | None = None, login: Login | None = None
 ) -> SmtpConnection:
     server = Server(2, "127.0.0.1", sink.port)
     tls = tls or TlsClient()
     return await SmtpConnection.open(
-        server, lmtp=False, hostname="us.example.net", timeouts=TIMEOUTS, tls=tls, demand=demand, login=login
+        server,
+        lmtp=False,
+        hostname="us.example.net",
+        timeouts=TIMEOUTS,
+        tls=tls,
+        requirements=requirements,
+        login=login,
     )
 
 

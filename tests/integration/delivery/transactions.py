@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from smtpraft.delivery.attempt import Answer, OutgoingMail
+from smtpraft.delivery.attempt import OutgoingMail, RecipientResult
 from smtpraft.delivery.content.text import MailText
 from smtpraft.delivery.routes import parse_destination
 from smtpraft.delivery.smtp.client import SmtpConnection
@@ -46,7 +46,7 @@ def when(stage: str, reply: str, said: str | None = None) -> Rule:
     return lambda at, what: reply if at == stage and said in (None, what) else OK
 
 
-async def send(sink: Sink, what: OutgoingMail, timeouts: Timeouts = TIMEOUTS) -> list[Answer]:
+async def send(sink: Sink, what: OutgoingMail, timeouts: Timeouts = TIMEOUTS) -> list[RecipientResult]:
     connection = await connected(sink, timeouts)
     try:
         return await connection.send(what)

@@ -15,7 +15,7 @@ import msgspec
 from smtpraft.cluster.base.level import LEVEL
 from smtpraft.config import Config
 from smtpraft.delivery import Delivery
-from smtpraft.delivery.smtp.mailboxes import Mailboxes
+from smtpraft.delivery.smtp.verify import Mailboxes
 from smtpraft.node.corrections import Corrections
 from smtpraft.node.notices import NoticeRecipients
 from smtpraft.policy.recipients.confirmed import ConfirmedBook
@@ -24,7 +24,7 @@ from smtpraft.policy.rules.listindex import ListIndex
 from smtpraft.policy.rules.queued import AddressRules
 from smtpraft.smtp import People, Services, SmtpServer
 from smtpraft.spool.client import SpoolClient
-from smtpraft.spool.journal import FATES, Fate, JournalBatch
+from smtpraft.spool.history_journal import FATES, Fate, JournalBatch
 from smtpraft.spool.recordclient import Records
 from tests.rig.clock import HOUR_S
 from tests.rig.parts.fake_queue import FakeNode

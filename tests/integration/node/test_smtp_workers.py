@@ -35,7 +35,7 @@ from smtpraft.node.workers.frames import (
     decode_report,
     encode,
 )
-from smtpraft.node.workers.verdicts import Generation
+from smtpraft.node.workers.lookup_cache import Generation
 from smtpraft.runtime.frames import HEAD, frame
 from smtpraft.spool import commands
 from tests.rig.cluster.served import Served, metrics_of, refused, served

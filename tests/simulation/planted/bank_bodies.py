@@ -8,7 +8,7 @@ from typing import Final
 from .bug import Bug
 
 _bug = partial(Bug, needs="bodies")
-_CACHE, _FRAMES = "cluster/network/bodies.py", "cluster/network/body_frames.py"
+_CACHE, _FRAMES = "cluster/network/payload_cache.py", "cluster/network/body_frames.py"
 
 BODIES: Final = (
     _bug(

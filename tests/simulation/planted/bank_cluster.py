@@ -225,7 +225,7 @@ CLUSTER: Final = (
     # The disk's health.
     Bug(
         "a leader whose disk hangs leads on",
-        "cluster/replication/succession.py",
+        "cluster/health/succession.py",
         "(disk.hangs or penalty >= Penalty.FULL)",
         "False",
         needs="stall",
@@ -301,7 +301,8 @@ CLUSTER: Final = (
         "a server that leaves after the final dot has taken the message",
         "delivery/smtp/client.py",
         "            answers += [deferred(GONE_STATUS, text, END_OF_DATA)] * (wanted - len(answers))",
-        '            answers += [Answer(Verdict.DELIVERED, 250, "2.0.0", text)] * (wanted - len(answers))',
+        '            answers += [RecipientResult(DeliveryStatus.DELIVERED, 250, "2.0.0", text)]'
+        " * (wanted - len(answers))",
         needs="mail",
     ),
     Bug(

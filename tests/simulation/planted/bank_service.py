@@ -249,14 +249,14 @@ SERVICE: Final = (
     Bug("an unfit node keeps its mail", "spool/queue.py", "if owner in self._unfit or not", "if not", needs="document"),
     Bug(
         "a node gives its mail away during an attempt",
-        "control/handover.py",
+        "control/reassignment.py",
         " and not self._is_delivering()",
         "",
         needs="document",
     ),
     Bug(
         "no entry is binding",
-        "cluster/replication/binding.py",
+        "cluster/replication/read_barrier.py",
         "if session and self._is_binding(command):",
         "if False:",
         needs="document",

@@ -6,8 +6,8 @@ from typing import Final
 
 from .bug import Bug
 
-_STALLS, _READINESS = "cluster/replication/stalls.py", "admin/troubles/readiness.py"
-_SUCCESSION, _VERDICTS = "cluster/replication/succession.py", "cluster/replication/verdicts.py"
+_STALLS, _READINESS = "cluster/health/stalls.py", "admin/troubles/readiness.py"
+_SUCCESSION, _VERDICTS = "cluster/health/succession.py", "cluster/health/stall_rules.py"
 _DIGESTS, _REBUILD = "cluster/healing/digests.py", "cluster/healing/rebuild.py"
 
 SICK: Final = (
@@ -28,7 +28,7 @@ SICK: Final = (
     Bug("a leader whose appends are lost leads on", _SUCCESSION, "self._core.step_down()", "pass", needs="small-mtu"),
     Bug(
         "mail stays with an owner that has no way out",
-        "delivery/wayout/moves.py",
+        "delivery/reachability/reassignment.py",
         "if self._lacks_any_way(info, queue):",
         "if False:",
         needs="no-way-out",

@@ -16,19 +16,19 @@ from smtpraft.admin.client.exits import CommandError, Exit
 from smtpraft.admin.troubles.absence import EXITS, REFUSALS
 from smtpraft.admin.troubles.rules import ClusterFacts, TroublesView, judge
 from smtpraft.cluster.network.handshake import HandshakeRefused, Reason
-from smtpraft.cluster.network.sightings import OUTSIDERS_MAX, RECENT_S, RETURNED_S, Sighting, Sightings
+from smtpraft.cluster.network.handshake_results import OUTSIDERS_MAX, RECENT_S, RETURNED_S, Sighting, Sightings
 from smtpraft.config import ConfigError
 from smtpraft.consensus import LogConflict
 from smtpraft.errors import Fatal
 from smtpraft.node import exits
 from smtpraft.node.supervisor import PartDied
-from smtpraft.runtime.manager import manager
+from smtpraft.runtime.service_manager import manager
 from smtpraft.spool.errors import SpoolDamaged, SpoolNewer
 from smtpraft.types import NodeId
 from tests.manual import ROOT, read
 
 C = NodeId("c")
-ONLY_IN_THE_LIBRARY = ("cluster/memory.py", "cluster/healing/digests.py")
+ONLY_IN_THE_LIBRARY = ("cluster/memory_machine.py", "cluster/healing/digests.py")
 
 
 def judged(*sightings: Sighting, **facts: Any) -> TroublesView:

@@ -15,7 +15,7 @@ from smtpraft.admin.troubles.rules import KINDS, ClusterFacts, judge
 from smtpraft.admin.troubles.service import NextKey, RetiredKey, ServiceFacts
 from smtpraft.admin.views import DifferenceView
 from smtpraft.cluster.base.repairs import StateReport
-from smtpraft.cluster.network.sightings import Sighting
+from smtpraft.cluster.network.handshake_results import Sighting
 from tests.manual import ROOT, read
 
 pytestmark = pytest.mark.skipif(not (ROOT / "Makefile").exists(), reason="not in a tree of the source")

@@ -14,7 +14,7 @@ from smtpraft.admin.troubles.readiness import CHECKS
 from smtpraft.admin.troubles.rules import FILTER_WINDOW_S, LOAD_WINDOW_S, ClusterFacts, TroublesView, judge
 from smtpraft.admin.troubles.service import NextKey, RetiredKey, ServiceFacts
 from smtpraft.cluster.base.repairs import REQUESTED, StateReport
-from smtpraft.cluster.network.sightings import Sighting
+from smtpraft.cluster.network.handshake_results import Sighting
 from smtpraft.node.monitoring.condition import FilterFailures, LoopLoad
 from smtpraft.spool.types import Loss
 

@@ -13,7 +13,7 @@ from typing import Any
 import apsw
 import pytest
 
-from smtpraft.cluster.base.envelope import COMMAND_HEADER_BYTES
+from smtpraft.cluster.base.entry_format import COMMAND_HEADER_BYTES
 from smtpraft.cluster.base.level import LEVEL
 from smtpraft.cluster.base.settings import ENTRY_PAYLOAD_BYTES_MAX
 from smtpraft.control.document import DocumentConflict, DocumentRefused

@@ -8,7 +8,7 @@ from email.message import EmailMessage
 
 import pytest
 
-from smtpraft.delivery.attempt import Answer, Verdict, failed
+from smtpraft.delivery.attempt import DeliveryStatus, RecipientResult, failed
 from smtpraft.delivery.bounce import (
     HEADER_BYTES_MAX,
     RETURNED_BYTES_MAX,
@@ -18,12 +18,12 @@ from smtpraft.delivery.bounce import (
     notification,
 )
 
-NO_USER = Answer(Verdict.FAILED, 550, "5.1.1", "5.1.1 no such user", "RCPT TO")
+NO_USER = RecipientResult(DeliveryStatus.FAILED, 550, "5.1.1", "5.1.1 no such user", "RCPT TO")
 ORIGINAL = b"Received: by mx\r\nSubject: hello\r\nFrom: sender@example.net\r\n\r\nthe body\r\n"
 
 
 def undelivered(
-    address: str = "a@example.org", answer: Answer = NO_USER, *, expired: bool = False
+    address: str = "a@example.org", answer: RecipientResult = NO_USER, *, expired: bool = False
 ) -> ReportedRecipient:
     return ReportedRecipient(address, answer, "4.4.7" if expired else answer.status, expired, "mail.example.org")
 
@@ -79,7 +79,7 @@ def test_a_notification_is_a_report_of_three_parts() -> None:
 
 
 def test_lines_end_by_the_rules_and_are_short() -> None:
-    long = Answer(Verdict.FAILED, 550, "5.0.0", "word " * 200, "end of data")
+    long = RecipientResult(DeliveryStatus.FAILED, 550, "5.0.0", "word " * 200, "end of data")
     content = made(undelivered(answer=long), undelivered("b@example.org")).content
     assert content.count(b"\r") == content.count(b"\n") == content.count(b"\r\n")
     assert max(map(len, content.split(b"\r\n"))) <= 120
@@ -106,8 +106,8 @@ def test_a_null_sender_gets_no_notification() -> None:
 
 
 def test_a_servers_reply_cannot_break_the_report() -> None:
-    evil = Answer(
-        Verdict.FAILED, 550, "5.0.0", "no\r\n\r\n--00000000000A.abc123\r\nX: \x00\x85\u2028\udcff ü", "RCPT TO"
+    evil = RecipientResult(
+        DeliveryStatus.FAILED, 550, "5.0.0", "no\r\n\r\n--00000000000A.abc123\r\nX: \x00\x85\u2028\udcff ü", "RCPT TO"
     )
     what = made(undelivered(answer=evil))
     assert what.content.isascii()
@@ -214,7 +214,7 @@ def test_the_server_that_refused_is_named_by_its_type(remote: str, written: str)
 
 
 def test_a_thousand_recipients_make_less_than_a_log_entry() -> None:
-    long = Answer(Verdict.FAILED, 550, "5.0.0", "word " * 200, "RCPT TO")
+    long = RecipientResult(DeliveryStatus.FAILED, 550, "5.0.0", "word " * 200, "RCPT TO")
     recipients = [undelivered(f"{'u' * 60}{i}@{'d' * 60}.example.org", long) for i in range(1000)]
     assert len(made(*recipients).content) < 1024 * 1024
 

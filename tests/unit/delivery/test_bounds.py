@@ -11,9 +11,9 @@ import random
 import pytest
 
 from smtpraft.config import RouteSettings
-from smtpraft.delivery.attempt import Answer, RemoteHost, Verdict
+from smtpraft.delivery.attempt import DeliveryStatus, RecipientResult, RemoteHost
 from smtpraft.delivery.destination import DestinationQueue
-from smtpraft.delivery.outcomes import Concluder, DeliveryMetrics, notification
+from smtpraft.delivery.outcomes import DeliveryMetrics, OutcomeBuilder, notification
 from smtpraft.delivery.retry import RetrySchedule
 from smtpraft.delivery.routes import Routes, parse_destination
 from smtpraft.delivery.schedule import ATTEMPT_RECIPIENTS_MAX, Schedule
@@ -62,15 +62,15 @@ def test_an_attempt_of_the_most_recipients_with_the_longest_answers_fits_an_entr
     assert job is not None
     assert len(job.recipients) == ATTEMPT_RECIPIENTS_MAX
     rng = random.Random(1)
-    concluder = Concluder(
+    outcome_builder = OutcomeBuilder(
         node=ME,
         hostname="mx.example.org",
         retry=RetrySchedule([60], jitter_percent=0, expire_s=3600, rng=rng),
         metrics=DeliveryMetrics(),
         rng=rng,
     )
-    refused = Answer(Verdict.FAILED, 550, "5.1.1", words, "RCPT TO")
-    outcome, notice = concluder.outcome(
+    refused = RecipientResult(DeliveryStatus.FAILED, 550, "5.1.1", words, "RCPT TO")
+    outcome, notice = outcome_builder.outcome(
         job.item.info,
         1,
         [(recipient, refused) for recipient in job.recipients],
@@ -79,7 +79,7 @@ def test_an_attempt_of_the_most_recipients_with_the_longest_answers_fits_an_entr
         content=(b"Subject: x\r\n\r\n", "\u6728".encode() * 16_000),
         now_ms=1000,
     )
-    outcome = concluder.with_notification(job.item.info, outcome, notice, b"".join(notification(notice, ())))
+    outcome = outcome_builder.with_notification(job.item.info, outcome, notice, b"".join(notification(notice, ())))
     assert len(outcome.bounce) <= CHUNK_BYTES
     assert commands.outcome_bytes(commands.outcome_header(outcome)) <= COMMAND_BYTES_MAX
     readable = quopri.decodestring(outcome.bounce)
@@ -115,10 +115,12 @@ def test_the_other_recipients_are_next() -> None:
 def test_a_notification_names_the_server_of_each_answer() -> None:
     info, rng = message(2), random.Random(1)
     retry = RetrySchedule([60], jitter_percent=0, expire_s=3600, rng=rng)
-    concluder = Concluder(node=ME, hostname="mx.example.org", retry=retry, metrics=DeliveryMetrics(), rng=rng)
-    refused = Answer(Verdict.FAILED, 550, "5.1.1", "unknown", "RCPT TO")
+    outcome_builder = OutcomeBuilder(
+        node=ME, hostname="mx.example.org", retry=retry, metrics=DeliveryMetrics(), rng=rng
+    )
+    refused = RecipientResult(DeliveryStatus.FAILED, 550, "5.1.1", "unknown", "RCPT TO")
     answers = (refused._replace(peer=RemoteHost(host="mx1.example.net")), refused)
-    _, notice = concluder.outcome(
+    _, notice = outcome_builder.outcome(
         info,
         1,
         list(zip(info.recipients, answers, strict=True)),

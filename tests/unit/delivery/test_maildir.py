@@ -15,7 +15,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from smtpraft.delivery import laststep
-from smtpraft.delivery.attempt import OutgoingMail, Verdict
+from smtpraft.delivery.attempt import DeliveryStatus, OutgoingMail
 from smtpraft.delivery.content.text import MailText
 from smtpraft.delivery.maildir import Deposit, MaildirWriter, local_text, mailbox_path
 from smtpraft.delivery.routes import parse_destination
@@ -43,7 +43,7 @@ def delivered(path: Path) -> list[bytes]:
 def test_a_message_gets_its_trace_and_line_feeds(tmp_path: Path) -> None:
     (answer,) = MaildirWriter("node-1").deliver([deposit(tmp_path / "m")])
     assert answer is not None
-    assert answer.verdict is Verdict.DELIVERED
+    assert answer.verdict is DeliveryStatus.DELIVERED
     assert delivered(tmp_path / "m") == [
         b"Return-Path: <sender@example.net>\nDelivered-To: a@example.org\n" + CONTENT.replace(b"\r\n", b"\n")
     ]
@@ -157,7 +157,7 @@ def test_a_disk_error_defers_and_leaves_no_file(
         patch.setattr(laststep if call == "rename_before" else os, call, fail)
         (answer,) = MaildirWriter("n").deliver([deposit(tmp_path / "m")])
     assert answer is not None
-    assert (answer.verdict, answer.status) == (Verdict.DEFERRED, status)
+    assert (answer.verdict, answer.status) == (DeliveryStatus.DEFERRED, status)
     if call != "mkdir":
         assert len(delivered(tmp_path / "m")) == 1
         assert not list((tmp_path / "m" / "tmp").iterdir())
@@ -174,7 +174,7 @@ def test_a_directory_that_cannot_be_synced_is_no_delivery(tmp_path: Path, monkey
     monkeypatch.setattr(os, "fsync", sync)
     (answer,) = writer.deliver([deposit(tmp_path)])
     assert answer is not None
-    assert answer.verdict is Verdict.DEFERRED
+    assert answer.verdict is DeliveryStatus.DEFERRED
 
 
 def test_without_a_permit_no_file_appears(tmp_path: Path) -> None:
@@ -189,7 +189,7 @@ def test_without_a_permit_no_file_appears(tmp_path: Path) -> None:
 def test_an_address_that_would_inject_a_header_is_refused(tmp_path: Path) -> None:
     (answer,) = MaildirWriter("n").deliver([deposit(tmp_path, recipient="a\nBcc: x@example.org")])
     assert answer is not None
-    assert answer.verdict is Verdict.FAILED
+    assert answer.verdict is DeliveryStatus.FAILED
 
 
 def test_a_mailbox_that_was_removed_is_made_again(tmp_path: Path) -> None:

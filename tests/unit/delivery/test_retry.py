@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from smtpraft.delivery.attempt import Concern, deferred
+from smtpraft.delivery.attempt import FailureScope, deferred
 from smtpraft.delivery.destination import KEEP_WAITING_S, DestinationQueue, FailureEffect
 from smtpraft.delivery.retry import RetrySchedule
 from smtpraft.delivery.routes import parse_destination
@@ -73,7 +73,7 @@ def test_a_dead_destination_is_probed_less_and_less_often() -> None:
 
 def test_a_wrong_password_gets_the_longest_pause_at_once() -> None:
     relay = queue()
-    relay.session_failed(REFUSED._replace(command=AUTH, concern=Concern.SITE), 0)
+    relay.session_failed(REFUSED._replace(command=AUTH, scope=FailureScope.SITE), 0)
     assert relay.is_down(59)
     assert not relay.is_down(60)
 

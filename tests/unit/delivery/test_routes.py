@@ -22,7 +22,7 @@ from smtpraft.delivery.addresses import (
 )
 from smtpraft.delivery.routes import DISCARD, Destination, RouteKind, Routes, parse_destination
 from smtpraft.delivery.smtp.login import Login, read_password
-from smtpraft.delivery.tls.demand import Check, Use
+from smtpraft.delivery.tls.requirements import Check, Use
 
 
 def routes(*table: tuple[str, str]) -> Routes:
@@ -61,9 +61,9 @@ def test_a_route_sets_its_tls_requirements() -> None:
         ("lmtp://mx.example.org", None, Use.NEVER, Check.NOTHING, False),
     ):
         destination = parse_destination(url, who)
-        demand = destination.demand
-        assert (demand.use, demand.check, demand.implicit) == (use, proof, implicit)
-        assert demand.names == (() if use is Use.NEVER else ("mx.example.org",))
+        requirements = destination.requirements
+        assert (requirements.use, requirements.check, requirements.implicit) == (use, proof, implicit)
+        assert requirements.names == (() if use is Use.NEVER else ("mx.example.org",))
     assert str(parse_destination("smtps://mx.example.org", login)) == "smtps://me%40example.net@mx.example.org:465"
 
 
@@ -308,7 +308,7 @@ def test_a_list_of_urls_is_one_destination_and_a_list_of_one_keeps_its_name() ->
     assert one == parse_destination("lmtp://store:24")
     assert (str(one), str(two)) == ("lmtp://store:24", "lmtp+unix:///run/lmtp,lmtp://store:24")
     assert table.named(str(two)) is two
-    assert [server.demand.use for server in two.servers] == [Use.NEVER, Use.REQUIRED]
+    assert [server.requirements.use for server in two.servers] == [Use.NEVER, Use.REQUIRED]
 
 
 @pytest.mark.parametrize(
@@ -317,8 +317,12 @@ def test_a_list_of_urls_is_one_destination_and_a_list_of_one_keeps_its_name() ->
 )
 def test_a_fingerprint_is_read_as_openssl_and_postfix_print_it(text: str) -> None:
     (destination,) = Routes([RouteSettings("*", "smtps://relay", tls="required", tls_fingerprints=[text])]).destinations
-    demand = destination.demand
-    assert (demand.use, demand.check, demand.fingerprints) == (Use.REQUIRED, Check.PINNED, (b"\xab" * 32,))
+    requirements = destination.requirements
+    assert (requirements.use, requirements.check, requirements.fingerprints) == (
+        Use.REQUIRED,
+        Check.PINNED,
+        (b"\xab" * 32,),
+    )
 
 
 @pytest.mark.parametrize(

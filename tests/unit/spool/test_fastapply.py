@@ -18,7 +18,7 @@ import pytest
 from msgspec.structs import replace
 
 from smtpraft import fastlog
-from smtpraft.cluster.base import envelope
+from smtpraft.cluster.base import entry_format
 from smtpraft.cluster.base.level import LEVEL, Level, mark
 from smtpraft.cluster.base.machine import NoRoom
 from smtpraft.cluster.state.applier import LAZY_S, Applier, ApplyResult, Batch
@@ -26,7 +26,7 @@ from smtpraft.cluster.state.members import Member, encode_found
 from smtpraft.spool import commands, queue
 from smtpraft.spool import machine as spool_machine
 from smtpraft.spool.database import fingerprints
-from smtpraft.spool.journal import JournalBatch
+from smtpraft.spool.history_journal import JournalBatch
 from smtpraft.spool.machine import SpoolMachine
 from smtpraft.spool.records import Space
 from smtpraft.spool.types import (
@@ -114,14 +114,14 @@ class Writer:
         return index
 
     def open(self, node: NodeId) -> None:
-        nonce = (mark(Level(LEVEL, LEVEL)) + self.random.randbytes(16))[: envelope.NONCE_BYTES]
-        self.sessions[node] = self.put(envelope.encode_open(nonce, node))
+        nonce = (mark(Level(LEVEL, LEVEL)) + self.random.randbytes(16))[: entry_format.NONCE_BYTES]
+        self.sessions[node] = self.put(entry_format.encode_open(nonce, node))
         self.seqs[node] = 0
 
     def say(self, node: NodeId, command: bytes) -> int:
         self.seqs[node] += 1
         seq = self.seqs[node]
-        return self.put(envelope.encode_command(self.sessions[node], seq, max(0, seq - 3), command))
+        return self.put(entry_format.encode_command(self.sessions[node], seq, max(0, seq - 3), command))
 
     def accept(self, node: NodeId, mail: Envelope | None = None) -> None:
         mail = mail or self.random.choice(USUAL)
@@ -172,14 +172,14 @@ class Writer:
                 op = chance.choice(commands.OPERATOR_OPS)
                 self.say(node, commands.encode_operator(op, None, 0, len(self.blocks) << 12, 3))
             case 8:
-                self.put(envelope.encode_down(self.sessions[node], [other for other in NODES if other != node]))
+                self.put(entry_format.encode_down(self.sessions[node], [other for other in NODES if other != node]))
                 if chance.random() < 0.5:
                     self.say(node, commands.encode_accept(PLAIN, [b"too late"]))
                 self.open(node)
             case 9:
                 self.open(node)
             case 10:
-                self.put(chance.choice((b"", envelope.encode_cancel(self.sessions[node], self.seqs[node] + 1))))
+                self.put(chance.choice((b"", entry_format.encode_cancel(self.sessions[node], self.seqs[node] + 1))))
             case 11:
                 self.seqs[node] -= 1  # a number is said twice, or again
                 self.accept(node)
@@ -192,7 +192,7 @@ class Writer:
                 self.say(node, commands.encode_chunk(5, 0, [b"first"]))
                 self.say(node, commands.encode_accept(PLAIN, [b"rest"], upload=5, chunk_count=1, chunk_bytes=5))
             case _:
-                self.put(bytes((envelope.RAISE,)))
+                self.put(bytes((entry_format.RAISE,)))
 
     def write(self, steps: int) -> None:
         for _ in range(steps):
@@ -259,7 +259,7 @@ def test_both_implementations_keep_mail_alike(tmp_path: Path, seed: int, monkeyp
     """The ledger passes the delivery of a notification on to the queue, in the middle of a command of its own."""
     monkeypatch.setattr(queue, "KEPT_MESSAGES_MAX", 3)
     writer = Writer(str(tmp_path / "alone.db"), seed)
-    writer.put(bytes((envelope.RAISE,)))
+    writer.put(bytes((entry_format.RAISE,)))
     chance, reader = writer.random, writer.member.machine.reader
     for _ in range(60):
         writer.accept(A, chance.choice((PLAIN, JUDGED)))
@@ -288,7 +288,7 @@ def test_both_implementations_treat_keys_alike(tmp_path: Path, seed: int, monkey
     writer = Writer(str(tmp_path / "alone.db"), seed)
     writer.key_count = 20
     writer.write(3)
-    writer.put(bytes((envelope.RAISE,)))
+    writer.put(bytes((entry_format.RAISE,)))
     for disabled in (b"", b"\x01") * 3:
         writer.say(A, commands.encode_record(Space.DISABLED, LOGGED_IN.auth, disabled))
         writer.write(10)
@@ -329,7 +329,7 @@ def test_the_total_counts_the_messages_that_the_ledger_still_holds(tmp_path: Pat
     writer = Writer(str(tmp_path / "alone.db"), 0)
     for _ in range(4):
         writer.accept(A, PLAIN)
-    writer.put(bytes((envelope.RAISE,)))
+    writer.put(bytes((entry_format.RAISE,)))
     writer.deliver(2, ["250 ok"])
     node = Node(str(tmp_path / "compiled.db"), A, compiled=True)
     node.apply(writer.blocks)
@@ -343,7 +343,7 @@ def test_mail_that_is_delivered_at_once_is_never_stored_in_the_queue(
 ) -> None:
     """That is what the ledger is for: if it declined too early, all would be right, and slow."""
     writer = Writer(str(tmp_path / "alone.db"), 0)
-    writer.put(bytes((envelope.RAISE,)))
+    writer.put(bytes((entry_format.RAISE,)))
     writer.key_count = 1 << 64
     for _ in range(50):
         writer.accept(A)
@@ -418,7 +418,7 @@ def test_a_run_and_its_source_can_be_garbage_collected_together(tmp_path: Path) 
     read = node.machine.read_run
     assert read is not None
     for number in range(200):
-        command = envelope.encode_command(writer.sessions[A], 1 + number, 0, commands.encode_accept(PLAIN, [b"x"]))
+        command = entry_format.encode_command(writer.sessions[A], 1 + number, 0, commands.encode_accept(PLAIN, [b"x"]))
         block = memoryview(fastlog.encode_entries(3, 10 + number, START_MS, fastlog.ENTRY_NORMAL, [command]))
         found = read(block, 0, node.applier._sessions)
         assert found is not None
@@ -444,7 +444,7 @@ def test_operators_commands_are_applied_at_once_and_mail_is_not(tmp_path: Path) 
     urgent += [commands.encode_record(1, "user", b"x"), commands.encode_key(commands.KEY_DELETE, "key", None, b"")]
     for command in (*patient, *urgent, *patient):
         node.index += 1
-        payload = envelope.encode_command(9, node.index, 0, command)
+        payload = entry_format.encode_command(9, node.index, 0, command)
         block = fastlog.encode_entries(3, node.index, START_MS, fastlog.ENTRY_NORMAL, [payload])
         node.applier.submit(Batch(node.index, node.index, len(block), [memoryview(block)]), urgent=False)
     assert calls == list(range(5, 11))
@@ -465,7 +465,7 @@ def test_under_load_mail_waits_longer_for_its_transaction_but_within_bounds(tmp_
     node = Node(str(tmp_path / "compiled.db"), A, compiled=True)
     calls = []
     node.restart(lambda: calls.append(node.index))
-    payload = envelope.encode_command(9, 1, 0, commands.encode_accept(PLAIN, [b"x"]))
+    payload = entry_format.encode_command(9, 1, 0, commands.encode_accept(PLAIN, [b"x"]))
     for period, count in enumerate([1, *counts]):
         assert not calls
         for _ in range(count):
@@ -482,8 +482,8 @@ def test_both_implementations_treat_damaged_headers_alike(tmp_path: Path, seed: 
     chance = random.Random(seed)
     payloads = [
         encode_found([Member(A, 7, "10.0.0.1", 5000)]),
-        envelope.encode_open(mark(Level(LEVEL, LEVEL)).ljust(envelope.NONCE_BYTES), A),
-        bytes((envelope.RAISE,)),
+        entry_format.encode_open(mark(Level(LEVEL, LEVEL)).ljust(entry_format.NONCE_BYTES), A),
+        bytes((entry_format.RAISE,)),
     ]
     for number in range(1, 1500):
         index = len(payloads) + 1
@@ -500,7 +500,7 @@ def test_both_implementations_treat_damaged_headers_alike(tmp_path: Path, seed: 
         for _ in range(chance.choice((0, 0, 1, 1, 2))):
             at = chance.randrange(2, len(command))  # not the version: there a newer release would be seen
             command[at] = chance.choice((command[at] ^ 1 << chance.randrange(8), 0, 0x91, 0xC0, 0xCB, 0xDC, 0xFF))
-        payloads.append(envelope.encode_command(2, number, 0, bytes(command)))
+        payloads.append(entry_format.encode_command(2, number, 0, bytes(command)))
     blocks = [
         fastlog.encode_entries(1, index, START_MS, fastlog.ENTRY_NORMAL, [payload])
         for index, payload in enumerate(payloads, 1)

@@ -13,7 +13,7 @@ from smtpraft.cluster.base.level import LEVEL
 from smtpraft.features import Feature
 from smtpraft.spool import commands, quarantine
 from smtpraft.spool.client import SpoolClient, SubmissionCall, encode_message
-from smtpraft.spool.journal import EXPIRED, JournalBatch
+from smtpraft.spool.history_journal import EXPIRED, JournalBatch
 from smtpraft.spool.types import CHUNK_BYTES, Changes, DsnRequest, MessageId, MessageInfo, deferred, number_of
 from tests.rig.parts.spool import ENVELOPE, TWO, A, AppliedSpool, B, Single
 from tests.rig.waiting import until

@@ -21,7 +21,7 @@ from smtpraft.spool.database.fingerprints import REMEMBERED_S
 from smtpraft.spool.errors import SpoolDamaged, SpoolFull
 from smtpraft.spool.history import accepted
 from smtpraft.spool.history.story import Story
-from smtpraft.spool.journal import JournalRecord
+from smtpraft.spool.history_journal import JournalRecord
 from smtpraft.spool.machine import SpoolMachine
 from smtpraft.spool.records import Space
 from smtpraft.spool.types import CHUNK_BYTES, Envelope, MessageId, Outcome, RecipientState, Result, number_of

@@ -22,11 +22,11 @@ from typing import Final
 import msgspec
 
 from smtpraft.config import DeliverySettings
-from smtpraft.delivery.attempt import Answer
+from smtpraft.delivery.attempt import RecipientResult
 from smtpraft.delivery.smtp.client import Stage
 from smtpraft.delivery.smtp.login import Login
 from smtpraft.delivery.smtp.session import Server
-from smtpraft.delivery.tls.demand import TlsDemand
+from smtpraft.delivery.tls.requirements import TlsRequirements
 from smtpraft.node.workers.frames import FrameKind, encode
 from smtpraft.runtime.frames import frame
 from smtpraft.spool.types import DsnRequest, MessageInfo
@@ -49,7 +49,7 @@ class Open(_Frame, frozen=True):
     number: int
     server: Server
     lmtp: bool
-    demand: TlsDemand
+    requirements: TlsRequirements
     login: Login | None
     hostname: str
     route_mark: str
@@ -132,7 +132,7 @@ class Opened(msgspec.Struct, array_like=True, frozen=True):
     """The result of `Open`: a session, or the answer of `DestinationFailed`."""
 
     state: ConnectionFacts | None
-    failure: Answer | None
+    failure: RecipientResult | None
     tls_results: dict[str, int]
     """What the worker has added to `TlsClient.results` since its last `Opened`."""
     greeted_by: str = ""
@@ -143,7 +143,7 @@ class Sent(msgspec.Struct, array_like=True, frozen=True):
     """The result of `Transact`."""
 
     state: ConnectionFacts
-    answers: list[Answer]
+    answers: list[RecipientResult]
     taken_unchanged: bool | None
 
 
@@ -172,7 +172,7 @@ class Delivered(_Frame, frozen=True):
 
     session: int
     ticket: int
-    answers: list[Answer]
+    answers: list[RecipientResult]
     seconds: float
     state: ConnectionFacts
 

@@ -25,14 +25,14 @@ from smtpraft.delivery.smtp.login import Login
 from smtpraft.delivery.smtp.session import Server, Timeouts
 from smtpraft.delivery.smtp.source import SourceAddresses
 from smtpraft.delivery.tls.client import TlsClient
-from smtpraft.delivery.tls.demand import TlsDemand
+from smtpraft.delivery.tls.requirements import TlsRequirements
 from smtpraft.node.workers.outgoing import calls
 from smtpraft.node.workers.outgoing.links import LookupFailed, OutgoingLink, WorkerLost
 from smtpraft.node.workers.outgoing.permits import Permits
 from smtpraft.node.workers.outgoing.sessions import RemoteConnection, RemoteSmtpCourier
 
 if TYPE_CHECKING:  # loaded only for `mx:` routes
-    from smtpraft.delivery.internet.policy import Policy
+    from smtpraft.delivery.internet.mtasts_policy import Policy
     from smtpraft.protocols.dns.message import DnsAnswer
     from smtpraft.protocols.dns.nameservers import NameServers
 
@@ -121,7 +121,7 @@ class WorkerNetwork:
         hostname: str,
         timeouts: Timeouts,
         tls: TlsClient,
-        demand: TlsDemand,
+        requirements: TlsRequirements,
         login: Login | None = None,
         source: SourceAddresses,
         route_mark: str = "",
@@ -131,7 +131,7 @@ class WorkerNetwork:
         async def open_in(link: OutgoingLink) -> SmtpConnection:
             connection = RemoteConnection(link, self._permits, server, lmtp=lmtp, timeouts=timeouts)
             try:
-                link.tell(calls.Open(connection.number, server, lmtp, demand, login, hostname, route_mark))
+                link.tell(calls.Open(connection.number, server, lmtp, requirements, login, hostname, route_mark))
                 opened = _decode_opened(await link.wait_result(connection.number))
                 for result, count in opened.tls_results.items():
                     tls.results[result] += count
@@ -164,7 +164,7 @@ class WorkerNetwork:
 
     async def fetch_policy(self, domain: str) -> Policy:
         """As `PolicyFetcher.fetch`."""
-        from smtpraft.delivery.internet.policy import BadPolicy, Policy
+        from smtpraft.delivery.internet.mtasts_policy import BadPolicy, Policy
 
         try:
             value = await self._look_up(domain, lambda number: calls.Fetch(number, domain))

@@ -31,7 +31,7 @@ from smtpraft.runtime.sandbox import Sandbox, StepFailed, StepKilled
 from smtpraft.runtime.tasks import Tasks
 
 if TYPE_CHECKING:  # loaded only for `mx:` routes
-    from smtpraft.delivery.internet.policy_fetch import PolicyFetcher
+    from smtpraft.delivery.internet.mtasts_fetch import PolicyFetcher
 
 log = logging.getLogger("smtpraft.node.outgoing.service")
 
@@ -169,7 +169,7 @@ class OutgoingService(Link):
                 hostname=call.hostname,
                 timeouts=self._timeouts,
                 tls=self._tls,
-                demand=call.demand,
+                requirements=call.requirements,
                 login=call.login,
                 source=self._source,
                 route_mark=call.route_mark,
@@ -263,7 +263,7 @@ class OutgoingService(Link):
             raise LookupFailed(str(error) or type(error).__name__) from None
 
     async def _fetch(self, call: calls.Fetch) -> object:
-        from smtpraft.delivery.internet.policy import BadPolicy
+        from smtpraft.delivery.internet.mtasts_policy import BadPolicy
 
         self._fetcher.allow_private(self._setup.settings.private_destinations)
         try:
@@ -273,7 +273,7 @@ class OutgoingService(Link):
 
     @cached_property
     def _fetcher(self) -> PolicyFetcher:
-        from smtpraft.delivery.internet.policy_fetch import PolicyFetcher
+        from smtpraft.delivery.internet.mtasts_fetch import PolicyFetcher
         from smtpraft.protocols.dns.resolver import Resolver
 
         settings = self._setup.settings

@@ -1,7 +1,7 @@
 """The node's stand-ins for sessions in a worker, and the `SmtpCourier` that delivers over them.
 
-The node reads no message text here, and no reply: it gets each recipient's `Answer`. If the worker ends, its jobs go
-back to the schedule without a result, and their messages become suspect (`delivery.poison.guard`).
+The node reads no message text here, and no reply: it gets each recipient's `RecipientResult`. If the worker ends, its
+jobs go back to the schedule without a result, and their messages become suspect (`delivery.poison.guard`).
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Final
 
 import msgspec
 
-from smtpraft.delivery.attempt import Answer, OutgoingMail, RemoteHost
+from smtpraft.delivery.attempt import OutgoingMail, RecipientResult, RemoteHost
 from smtpraft.delivery.content.text import MailText
 from smtpraft.delivery.couriers import Answered, WorkSource
 from smtpraft.delivery.destination import DestinationQueue, Job
@@ -76,7 +76,9 @@ class RemoteConnection(SmtpConnection):
         """Adopt the state that the worker has reported."""
         self._is_usable, self._allows_fast_path, self.messages = state.usable, state.allows_fast_path, state.messages
 
-    async def send(self, transaction: OutgoingMail, stage: Stage = Stage.NEW, unsent: bytes = b"") -> list[Answer]:
+    async def send(
+        self, transaction: OutgoingMail, stage: Stage = Stage.NEW, unsent: bytes = b""
+    ) -> list[RecipientResult]:
         """As `SmtpConnection.send`. Also raises WorkerLost."""
         text, link = transaction.text, self.link
         assert isinstance(text, UnreadText)

@@ -5,8 +5,8 @@ from __future__ import annotations
 from math import inf
 from typing import Final
 
+from smtpraft.cluster.health.succession import PAUSE_TIMEOUTS
 from smtpraft.cluster.replication.driver import Driver
-from smtpraft.cluster.replication.succession import PAUSE_TIMEOUTS
 from smtpraft.consensus import Role
 from smtpraft.tools.simulator.checkers.specification_node import SpecifiedNode
 from smtpraft.tools.simulator.violation import Violation

@@ -23,7 +23,7 @@ from smtpraft.delivery.destination import DestinationQueue, Job
 from smtpraft.errors import Stopped
 from smtpraft.node.document.files import with_placeholders
 from smtpraft.node.document.host import DocumentHost
-from smtpraft.node.mail import MailService, Surroundings
+from smtpraft.node.mail import MailEnvironment, MailService
 from smtpraft.node.settings.reload import Reloads, prepare
 from smtpraft.runtime.tasks import Tasks, supervise
 from smtpraft.smtp import Services, SmtpServer
@@ -91,7 +91,7 @@ class MailSide:
         self.has_started = asyncio.Event()
         self.reloads: Reloads[None] = Reloads()
         self.workers = VirtualWorkers(host, loop, node, self.config.delivery) if plan.has("workers") else None
-        around = Surroundings(
+        around = MailEnvironment(
             data_dir=Path(host.directory),
             random=random,
             clock=host.monotonic_s,

@@ -20,8 +20,8 @@ from typing import Final, NamedTuple
 from smtpraft.cluster.base.machine import StateDamaged
 from smtpraft.cluster.base.queries import NO_ARGUMENTS
 from smtpraft.cluster.base.repairs import REBUILD
-from smtpraft.cluster.replication.link_test import TEST_S
-from smtpraft.cluster.upkeep.vitals import STARVED_REMEMBERED_S
+from smtpraft.cluster.health.link_probe import TEST_S
+from smtpraft.cluster.health.vitals import STARVED_REMEMBERED_S
 from smtpraft.tools.simulator.cluster import Cluster
 from smtpraft.tools.simulator.host import Host
 from smtpraft.tools.simulator.mail.checker import SentMessage

@@ -7,7 +7,7 @@ from random import Random
 import msgspec
 import pytest
 
-from smtpraft.cluster.base import envelope
+from smtpraft.cluster.base import entry_format
 from smtpraft.cluster.base.level import FIRST, LEVEL, Level, announced_by, mark
 from smtpraft.cluster.base.machine import Command, Item, NodeDown, NodeUp, Raised, Skipped
 from smtpraft.cluster.state.members import KnownMembers, Member, encode_context, encode_found
@@ -20,7 +20,7 @@ from smtpraft.types import NodeId
 A, B, C, D = (NodeId(f"node-{number}") for number in (1, 2, 3, 4))
 NOW = Level(LEVEL, LEVEL)
 NEXT = Level(LEVEL + 1, LEVEL + 1)
-RAISE = bytes((envelope.RAISE,))
+RAISE = bytes((entry_format.RAISE,))
 
 
 def member(node: NodeId, incarnation: int) -> Member:
@@ -42,9 +42,9 @@ class Log:
 
     def up(self, node: NodeId, known: Level | None) -> int:
         """`node` begins a session; None: as the first release does."""
-        random = Random(self.index).randbytes(envelope.NONCE_BYTES)
-        nonce = random if known is None else (mark(known) + random)[: envelope.NONCE_BYTES]
-        item = self.put(envelope.encode_open(nonce, node))
+        random = Random(self.index).randbytes(entry_format.NONCE_BYTES)
+        nonce = random if known is None else (mark(known) + random)[: entry_format.NONCE_BYTES]
+        item = self.put(entry_format.encode_open(nonce, node))
         assert isinstance(item, NodeUp)
         return self.index
 
@@ -72,9 +72,9 @@ def test_the_level_rises_when_all_members_support_it() -> None:
     log.up(B, NOW)
     assert type(log.put(RAISE)) is Skipped  # C has not said anything
     log.up(C, NOW)
-    before = log.put(envelope.encode_command(session, 1, 1, b"x"))
+    before = log.put(entry_format.encode_command(session, 1, 1, b"x"))
     raised = log.put(RAISE)
-    after = log.put(envelope.encode_command(session, 2, 1, b"x"))
+    after = log.put(entry_format.encode_command(session, 2, 1, b"x"))
     assert isinstance(before, Command)
     assert before.level == 0
     assert isinstance(raised, Raised)
@@ -99,7 +99,7 @@ def test_an_old_node_that_returns_in_between_keeps_the_level_down() -> None:
 def test_an_absent_member_keeps_the_level_down() -> None:
     log = Log()
     sessions = {node: log.up(node, NOW) for node in (A, B, C)}
-    assert isinstance(log.put(envelope.encode_down(sessions[C], [A, B])), NodeDown)
+    assert isinstance(log.put(entry_format.encode_down(sessions[C], [A, B])), NodeDown)
     assert type(log.put(RAISE)) is Skipped
     log.change((ChangeType.REMOVE_NODE, C))
     assert isinstance(log.put(RAISE), Raised)  # nobody waits for one that was removed
@@ -174,4 +174,4 @@ def test_each_change_of_the_supported_levels_is_reported_once() -> None:
 
 def test_an_unknown_kind_of_entry_stops_a_node() -> None:
     with pytest.raises(NewerFormat, match=r"entry 2 is of kind 6.*upgrade this node"):
-        Log().put(bytes((envelope.KINDS,)) + b"whatever a later release does")
+        Log().put(bytes((entry_format.KINDS,)) + b"whatever a later release does")

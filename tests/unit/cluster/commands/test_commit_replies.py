@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from smtpraft import fastlog
-from smtpraft.cluster.base import envelope
+from smtpraft.cluster.base import entry_format
 from smtpraft.cluster.base.machine import UNFORESEEN
 from smtpraft.cluster.commands.commit_replies import CommitReplies
 from smtpraft.cluster.commands.proposals import Proposals
@@ -123,7 +123,7 @@ async def test_a_committed_command_is_neither_resent_nor_withdrawn_while_it_wait
     assert (errors, len(desk.proposals), desk.proposals.pending_bytes) == ([], 1, 0)
     desk.proposals.propose(b"next", lambda *_: None, 1e9, 5.0)
     [payload] = desk.proposals.take(60.0)
-    assert envelope.unpack_command(payload)[3] == 2, "the sessions of all nodes would remember all that follows"
+    assert entry_format.unpack_command(payload)[3] == 2, "the sessions of all nodes would remember all that follows"
     desk.proposals.resolved(SESSION, 1, "by the machine")
     assert (errors, len(desk.proposals)) == ([None], 1)
 
@@ -154,7 +154,7 @@ async def test_a_node_that_stops_leaves_nobody_waiting_for_the_machine(desk: Des
 async def test_a_command_withdrawn_before_it_was_committed_is_not_answered(desk: Desk) -> None:
     """RFC 5321 §4.2.5: what is answered 4yz is never delivered, and what is answered 250 is."""
     future, payload = desk.submit()
-    desk.commit(envelope.encode_cancel(SESSION, 1), payload)
+    desk.commit(entry_format.encode_cancel(SESSION, 1), payload)
     assert not future.done()
     desk.proposals.cancelled(SESSION, 1)
     with pytest.raises(NotReplicated):
@@ -163,38 +163,38 @@ async def test_a_command_withdrawn_before_it_was_committed_is_not_answered(desk:
 
 async def test_a_command_behind_the_end_of_its_session_is_not_answered(desk: Desk) -> None:
     future, payload = desk.submit()
-    desk.commit(envelope.encode_down(SESSION, [OTHER]), payload)
+    desk.commit(entry_format.encode_down(SESSION, [OTHER]), payload)
     assert not future.done()
 
 
 async def test_a_command_before_the_end_of_its_session_is_answered(desk: Desk) -> None:
     future, payload = desk.submit()
-    desk.commit(payload, envelope.encode_down(SESSION, [OTHER]))
+    desk.commit(payload, entry_format.encode_down(SESSION, [OTHER]))
     assert future.result() == "id-10"
 
 
 async def test_the_end_of_another_session_changes_nothing(desk: Desk) -> None:
     future, payload = desk.submit()
-    desk.commit(envelope.encode_down(SESSION - 1, [OTHER]), payload)
+    desk.commit(entry_format.encode_down(SESSION - 1, [OTHER]), payload)
     assert future.result() == "id-11"
 
 
 async def test_a_command_behind_a_new_session_of_this_node_is_not_answered(desk: Desk) -> None:
     """A second process of this node, or a repeat of an older OPEN, takes the session away."""
     future, payload = desk.submit()
-    desk.commit(envelope.encode_open(b"x" * envelope.NONCE_BYTES, ME), payload)
+    desk.commit(entry_format.encode_open(b"x" * entry_format.NONCE_BYTES, ME), payload)
     assert not future.done()
 
 
 async def test_a_repeat_of_the_sessions_own_open_changes_nothing(desk: Desk) -> None:
     future, payload = desk.submit()
-    desk.commit(envelope.encode_open(desk.proposals.nonce, ME), payload)
+    desk.commit(entry_format.encode_open(desk.proposals.nonce, ME), payload)
     assert future.result() == "id-11"
 
 
 async def test_a_new_session_of_another_node_changes_nothing(desk: Desk) -> None:
     future, payload = desk.submit()
-    desk.commit(envelope.encode_open(b"x" * envelope.NONCE_BYTES, OTHER), payload)
+    desk.commit(entry_format.encode_open(b"x" * entry_format.NONCE_BYTES, OTHER), payload)
     assert future.result() == "id-11"
 
 
@@ -253,7 +253,7 @@ async def test_a_command_withdrawn_before_it_was_committed_is_not_said_to_be_com
     told: list[str] = []
     desk.proposals.propose(b"command", lambda *_: None, 1e9, 5.0, committed=lambda: told.append("committed"))
     [payload] = desk.proposals.take(0.0, in_company=True)
-    desk.commit(envelope.encode_cancel(SESSION, 1), payload)
+    desk.commit(entry_format.encode_cancel(SESSION, 1), payload)
     assert told == []
 
 
@@ -281,7 +281,7 @@ async def test_only_commands_not_answered_at_commit_wait_for_apply(desk: Desk) -
 async def test_a_committed_withdrawal_waits_for_apply(desk: Desk) -> None:
     proposals = desk.proposals
     desk.submit()
-    desk.commit(envelope.encode_cancel(SESSION, 1))
+    desk.commit(entry_format.encode_cancel(SESSION, 1))
     before = proposals.waiting
     proposals.cancelled(SESSION, 1)
     assert (before, proposals.waiting) == (True, False)
@@ -298,10 +298,10 @@ async def test_unseen_entries_are_answered_at_apply(desk: Desk) -> None:
 @pytest.mark.parametrize(
     ("payload", "kind", "more"),
     [
-        (envelope.encode_command(SESSION, 1, 1, b"command"), fastlog.ENTRY_NORMAL, False),
+        (entry_format.encode_command(SESSION, 1, 1, b"command"), fastlog.ENTRY_NORMAL, False),
         (b"", fastlog.ENTRY_NORMAL, True),  # a leader's first
-        (envelope.encode_down(SESSION, [OTHER]), fastlog.ENTRY_NORMAL, True),
-        (envelope.encode_open(b"n" * envelope.NONCE_BYTES, OTHER), fastlog.ENTRY_NORMAL, True),
+        (entry_format.encode_down(SESSION, [OTHER]), fastlog.ENTRY_NORMAL, True),
+        (entry_format.encode_open(b"n" * entry_format.NONCE_BYTES, OTHER), fastlog.ENTRY_NORMAL, True),
         (b"", fastlog.ENTRY_CONF_CHANGE_V2, True),
         (encode_found([Member(ME, 1, "127.0.0.1", 1)]), fastlog.ENTRY_NORMAL, True),
     ],

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from smtpraft.cluster.commands.forwarding import GATHER_BYTES_MAX, GATHER_S, HELD_BYTES_MAX, Proposing
+from smtpraft.cluster.commands.forwarding import GATHER_BYTES_MAX, GATHER_S, HELD_BYTES_MAX, ProposalBatcher
 from smtpraft.cluster.commands.proposals import Proposals
 from smtpraft.cluster.network.heartbeats import NEAR_S, Heartbeats
 from smtpraft.cluster.network.outbound import Outbound
@@ -50,13 +50,13 @@ class Bench:
         self.sent: list[Any] = []
         self.outbound: Any = Sending(self.sent.append)
         self.proposals = Proposals(N1, max_pending_bytes=1 << 20)
-        self.proposing = Proposing(
+        self.batcher = ProposalBatcher(
             self.core, self.proposals, self.beats, self.outbound, lambda peer: True, 1.0, clock=lambda: self.now
         )
 
     def forward(self, payload: bytes) -> None:
-        self.proposing.forwarded(N2, [(ENTRY_NORMAL, payload)])
-        self.proposing.turn(100.0)
+        self.batcher.forwarded(N2, [(ENTRY_NORMAL, payload)])
+        self.batcher.turn(100.0)
 
 
 @pytest.fixture
@@ -65,7 +65,7 @@ def bench() -> Bench:
 
 
 def test_a_forwarded_membership_change_does_not_become_a_command(bench: Bench) -> None:
-    bench.proposing.forwarded(N2, [(ENTRY_CONF_CHANGE_V2, b"change")])
+    bench.batcher.forwarded(N2, [(ENTRY_CONF_CHANGE_V2, b"change")])
     bench.forward(b"a")
     assert bench.proposed == [[b"a"]]
 
@@ -75,11 +75,11 @@ def test_proposals_held_during_a_transfer_are_appended_if_it_fails(bench: Bench)
     bench.forward(b"a")
     bench.forward(b"b")
     assert bench.proposed == []
-    assert bench.proposing.has_some
+    assert bench.batcher.has_some
     bench.core.transfer_in_progress = False
-    bench.proposing.turn(100.0)
+    bench.batcher.turn(100.0)
     assert bench.proposed == [[b"a", b"b"]]
-    assert not bench.proposing.has_some
+    assert not bench.batcher.has_some
 
 
 def test_proposals_held_during_a_transfer_are_left_to_their_senders_if_it_succeeds(bench: Bench) -> None:
@@ -87,7 +87,7 @@ def test_proposals_held_during_a_transfer_are_left_to_their_senders_if_it_succee
     bench.forward(b"a")
     bench.core.transfer_in_progress = False
     bench.core.role, bench.core.leader_id = Role.FOLLOWER, N2
-    bench.proposing.turn(100.0)
+    bench.batcher.turn(100.0)
     bench.core.role, bench.core.leader_id = Role.LEADER, N1
     bench.forward(b"b")
     assert bench.proposed == [[b"b"]]
@@ -99,7 +99,7 @@ def test_held_proposals_are_bounded(bench: Bench) -> None:
     for payload in (b"first", bytes(HELD_BYTES_MAX), b"too many"):
         bench.forward(payload)
     bench.core.transfer_in_progress = False
-    bench.proposing.turn(100.0)
+    bench.batcher.turn(100.0)
     assert [len(payload) for payload in bench.proposed[0]] == [5, HELD_BYTES_MAX]
     bench.forward(b"after")
     assert bench.proposed[1] == [b"after"]
@@ -121,7 +121,7 @@ def test_proposals_for_a_busy_leader_wait_in_order_and_are_appended_once(bench: 
     bench.forward(b"for 2")
     bench.core.propose = taken
     for _ in range(3):
-        bench.proposing.turn(100.0)
+        bench.batcher.turn(100.0)
     entries = [payload for batch in bench.proposed for payload in batch]
     assert [payload[-5:] for payload in entries] == [b"for 1", b"own 1", b"for 2", b"own 2"]
 
@@ -133,7 +133,7 @@ def test_a_follower_hands_out_no_more_than_its_link_takes(bench: Bench) -> None:
     answers: list[Exception | None] = []
     bench.proposals.propose(b"command", lambda _, error: answers.append(error), 110.0, 5.0)
     bench.outbound.has_room = lambda peer: False
-    bench.proposing.turn(100.0)
+    bench.batcher.turn(100.0)
     assert bench.sent == []
     bench.proposals.sweep(111.0)
     assert [type(error) for error in answers] == [NotReplicated]
@@ -143,8 +143,8 @@ def test_a_follower_hands_out_no_more_than_its_link_takes(bench: Bench) -> None:
 def test_only_a_far_follower_of_a_release_that_knows_how_commits_by_itself(bench, sender, knows, told) -> None:
     awaiting = []
     bench.core.await_commit, bench.outbound.knows_synced = awaiting.append, lambda peer: knows
-    bench.proposing.forwarded(sender, [(ENTRY_NORMAL, b"mail")])
-    bench.proposing.turn(100.0)
+    bench.batcher.forwarded(sender, [(ENTRY_NORMAL, b"mail")])
+    bench.batcher.turn(100.0)
     assert awaiting == ([sender] if told else [])
 
 
@@ -158,22 +158,22 @@ def under_way(bench: Bench) -> Bench:
 
 
 def test_proposals_during_a_batch_form_the_next_batch(under_way: Bench) -> None:
-    proposing = under_way.proposing
+    batcher = under_way.batcher
     under_way.forward(b"b")
     under_way.forward(b"c")
     assert under_way.proposed == [[b"a"]]
-    assert not proposing.has_gathered()
+    assert not batcher.has_gathered()
     under_way.core.commit_index = 10
-    assert proposing.has_gathered()
-    assert not proposing.has_gathered(), "one turn is wanted for it, or nothing else would be done while it is refused"
-    proposing.turn(100.0)
+    assert batcher.has_gathered()
+    assert not batcher.has_gathered(), "one turn is wanted for it, or nothing else would be done while it is refused"
+    batcher.turn(100.0)
     assert under_way.proposed == [[b"a"], [b"b", b"c"]]
 
 
 def test_a_commit_that_is_late_is_not_waited_for(under_way: Bench) -> None:
     under_way.forward(b"b")
     under_way.now += GATHER_S
-    under_way.proposing.turn(100.0)
+    under_way.batcher.turn(100.0)
     assert under_way.proposed == [[b"a"], [b"b"]]
 
 

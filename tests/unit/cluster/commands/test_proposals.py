@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from smtpraft.cluster.base import envelope
+from smtpraft.cluster.base import entry_format
 from smtpraft.cluster.commands.proposals import OPEN_RETRY_S, REPEAT_BYTES_MAX, Proposals
 from smtpraft.errors import NotReplicated, OutcomeUnknown, Stopped
 from smtpraft.types import NodeId
@@ -32,16 +32,16 @@ def proposals() -> Proposals:
 
 def open_session(proposals: Proposals, session: int, now: float = 0.0) -> None:
     payload = proposals.take(now)[0]
-    nonce, node = envelope.decode_open(payload)
+    nonce, node = entry_format.decode_open(payload)
     assert node == ME
     proposals.session_opened(session, nonce)
 
 
 def commands(payloads: list[bytes]) -> list[tuple[int, bytes]]:
     return [
-        (envelope.unpack_command(payload)[2], payload[envelope.COMMAND_HEADER_BYTES :])
+        (entry_format.unpack_command(payload)[2], payload[entry_format.COMMAND_HEADER_BYTES :])
         for payload in payloads
-        if payload[0] == envelope.COMMAND
+        if payload[0] == entry_format.COMMAND
     ]
 
 
@@ -79,7 +79,7 @@ def test_everything_unresolved_is_repeated_after_a_change_of_leader(
 
 
 def marks(payloads: list[bytes]) -> list[int]:
-    return [envelope.decode_cancel(payload)[1] for payload in payloads if payload[0] == envelope.CANCEL]
+    return [entry_format.decode_cancel(payload)[1] for payload in payloads if payload[0] == entry_format.CANCEL]
 
 
 def test_a_slow_commit_repeats_nothing(proposals: Proposals, loop: asyncio.AbstractEventLoop) -> None:
@@ -92,7 +92,7 @@ def test_a_slow_commit_repeats_nothing(proposals: Proposals, loop: asyncio.Abstr
         proposals.sweep(tenth / 10)
         payloads = proposals.take(tenth / 10)
         assert commands(payloads) == []
-        assert sum(map(len, payloads)) <= envelope.CANCEL_BYTES
+        assert sum(map(len, payloads)) <= entry_format.CANCEL_BYTES
         asked += marks(payloads)
     assert 1 <= len(asked) <= 9
     proposals.resolved(5, 1, "A")
@@ -150,7 +150,7 @@ def test_a_sent_proposal_is_withdrawn_through_the_log(proposals: Proposals, loop
     proposals.take(0.1)
     proposals.sweep(2.0)
     assert not future.done()
-    assert proposals.take(2.0)[-1] == envelope.encode_cancel(5, 1)
+    assert proposals.take(2.0)[-1] == entry_format.encode_cancel(5, 1)
     proposals.cancelled(5, 1)
     with pytest.raises(NotReplicated):
         future.result()
@@ -177,7 +177,7 @@ def test_if_neither_is_seen_the_outcome_is_unknown(proposals: Proposals, loop: a
     with pytest.raises(OutcomeUnknown):
         future.result()
     later = proposals.submit(b"b", loop, 20.0, 5.0)
-    _, _, seq, done_below = envelope.unpack_command(proposals.take(7.1)[-1])
+    _, _, seq, done_below = entry_format.unpack_command(proposals.take(7.1)[-1])
     assert (seq, done_below) == (2, 2), "a copy of the first that is still under way must come too late"
     assert not later.done()
 
@@ -200,7 +200,7 @@ def test_the_session_of_a_former_process_is_not_ours(proposals: Proposals) -> No
 
 def test_a_down_is_proposed_until_its_session_is_gone(proposals: Proposals) -> None:
     open_session(proposals, 5)
-    down = envelope.encode_down(3, [ME])
+    down = entry_format.encode_down(3, [ME])
     proposals.propose_down(3, down, leading_term=4)
     assert proposals.take(1.0, 4) == [down]
     assert proposals.take(1.1, 4) == []
@@ -212,14 +212,14 @@ def test_a_down_is_proposed_until_its_session_is_gone(proposals: Proposals) -> N
 def test_a_deposed_leader_never_forwards_its_down_proposal(proposals: Proposals) -> None:
     """Who is down is for the leader of the term to say: its successor may have granted that lease meanwhile."""
     open_session(proposals, 5)
-    proposals.propose_down(3, envelope.encode_down(3, [ME]), leading_term=4)
+    proposals.propose_down(3, entry_format.encode_down(3, [ME]), leading_term=4)
     assert proposals.take(1.0) == []
     assert proposals.take(1.0, 6) == [], "nor in a later term of its own"
 
 
 def test_a_node_ends_its_own_session_through_whoever_leads(proposals: Proposals) -> None:
     open_session(proposals, 5)
-    down = envelope.encode_down(5, [NodeId("node-2")])
+    down = entry_format.encode_down(5, [NodeId("node-2")])
     proposals.propose_down(5, down)
     assert proposals.take(1.0) == [down]
 

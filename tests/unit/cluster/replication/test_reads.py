@@ -9,8 +9,8 @@ from typing import Any, cast
 import pytest
 
 from smtpraft import fastlog
-from smtpraft.cluster.base import envelope
-from smtpraft.cluster.replication.binding import BindingEntries
+from smtpraft.cluster.base import entry_format
+from smtpraft.cluster.replication.read_barrier import BindingEntries
 from smtpraft.cluster.replication.reads import ROUND_RETRY_S, Reads
 from smtpraft.consensus import RawNode
 from smtpraft.consensus.messages import ReadState
@@ -30,7 +30,7 @@ class Member:
 
     def commit(self, *commands: bytes) -> None:
         for command in commands:
-            self.log.append(1, 0, fastlog.ENTRY_NORMAL, [envelope.encode_command(1, 1, 0, command)])
+            self.log.append(1, 0, fastlog.ENTRY_NORMAL, [entry_format.encode_command(1, 1, 0, command)])
         self.commit_index = self.log.last_index
 
     def read(self, *, only_binding: bool = True) -> asyncio.Future[int]:

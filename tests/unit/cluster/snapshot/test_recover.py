@@ -15,7 +15,7 @@ import pytest
 
 from smtpraft.cli import main
 from smtpraft.cli.backups.recover import _report
-from smtpraft.cluster.base import envelope
+from smtpraft.cluster.base import entry_format
 from smtpraft.cluster.snapshot.backup import check_file
 from smtpraft.cluster.snapshot.recover import CannotRecover, Salvage, SeveralHistories
 from smtpraft.cluster.state.applier import Applier, Batch
@@ -34,13 +34,13 @@ from tests.rig.parts.spool import outcomes_command
 CLUSTER = b"0123456789abcdef"
 VOTERS = [NodeId(f"n{number}") for number in range(1, 6)]
 FOUND = encode_found([Member(node, 1 << 40 | number, "127.0.0.1", 5000 + number) for number, node in enumerate(VOTERS)])
-OPEN = envelope.encode_open(bytes(16), NodeId("n1"))
+OPEN = entry_format.encode_open(bytes(16), NodeId("n1"))
 SESSION = 2  # the index of OPEN
 
 
 def accept(seq: int, body: bytes) -> bytes:
     command = commands.encode_accept(Envelope("a@example.org", ("b@example.org",)), [body])
-    return envelope.encode_command(SESSION, seq, 0, command)
+    return entry_format.encode_command(SESSION, seq, 0, command)
 
 
 COMMON = [(1, FOUND), (1, OPEN), (1, accept(1, b"all have it"))]
@@ -82,7 +82,7 @@ def node_directory(
     identity.record(MemberStatus.ADMITTED)
     identity.close()
     if applied:
-        start = envelope.COMMAND_HEADER_BYTES
+        start = entry_format.COMMAND_HEADER_BYTES
         with closing(make_machine(str(directory), NodeId(node), lambda at: entries[at - 1][1][start:])) as machine:
             applier = Applier(
                 machine, NodeId(node), deliver=id, on_result=id, on_failure=id, read_entries=lambda *_: b""
@@ -174,7 +174,7 @@ def test_a_damaged_database_is_replayed_from_a_complete_log(tmp_path: Path) -> N
 
 # Directories with which no cluster starts
 
-ACCOUNT = envelope.encode_command(SESSION, 1, 0, commands.encode_record(Space.USERS, "ann", b"her password"))
+ACCOUNT = entry_format.encode_command(SESSION, 1, 0, commands.encode_record(Space.USERS, "ann", b"her password"))
 BODIES = {4: b"the fourth", 5: b"the fifth", 6: b"the sixth", 7: b"the seventh"}
 LIFE = [(1, FOUND), (1, OPEN), (1, ACCOUNT), *((1, accept(index, body)) for index, body in BODIES.items())]
 
@@ -278,7 +278,7 @@ def test_one_damaged_body_does_not_cost_the_last_survivor_the_rest(tmp_path: Pat
 @pytest.mark.parametrize("applied", [0, 4])
 def test_the_mail_in_a_log_is_saved_although_no_database_reaches_its_beginning(tmp_path: Path, applied: int) -> None:
     outcome = Outcome(message_id(6), 6, (delivered(Recipient(0, "")),))
-    entries = [*LIFE, (1, envelope.encode_command(SESSION, 8, 0, outcomes_command(outcome)))]
+    entries = [*LIFE, (1, entry_format.encode_command(SESSION, 8, 0, outcomes_command(outcome)))]
     directory = node_directory(tmp_path, "n1", entries, 8, applied=applied, compacted=5)
     with closing(salvaged(tmp_path, directory)) as salvage:
         assert (salvage.last_index, salvage.gaps) == (8, [range(applied + 1, 6)])
@@ -317,7 +317,10 @@ def test_the_only_voter_is_saved_although_it_is_a_majority(tmp_path: Path) -> No
 
 @pytest.mark.parametrize("text", [b"her password", b"b@example.org"])
 def test_a_damaged_row_comes_from_a_database_that_is_behind(tmp_path: Path, text: bytes) -> None:
-    entries = [*LIFE, (1, envelope.encode_command(SESSION, 8, 0, commands.encode_record(Space.USERS, "bob", b"his")))]
+    entries = [
+        *LIFE,
+        (1, entry_format.encode_command(SESSION, 8, 0, commands.encode_record(Space.USERS, "bob", b"his"))),
+    ]
     ahead = node_directory(tmp_path, "n1", entries, 8, applied=8, compacted=8)
     behind = node_directory(tmp_path, "n2", LIFE, 7, applied=7, compacted=7)
     spoil(ahead, text)
@@ -328,7 +331,10 @@ def test_a_damaged_row_comes_from_a_database_that_is_behind(tmp_path: Path, text
 def test_a_loss_counts_by_its_rows_although_one_line_names_them(tmp_path: Path) -> None:
     """Databases are ranked by that count."""
     users = [commands.encode_record(Space.USERS, name, name.encode() * 9) for name in ("a", "b", "c")]
-    entries = [*LIFE[:2], *((1, envelope.encode_command(SESSION, seq, 0, each)) for seq, each in enumerate(users, 1))]
+    entries = [
+        *LIFE[:2],
+        *((1, entry_format.encode_command(SESSION, seq, 0, each)) for seq, each in enumerate(users, 1)),
+    ]
     directory = node_directory(tmp_path, "n1", entries, 5, applied=5, compacted=5)
     for name in (b"a", b"b", b"c"):
         spoil(directory, name * 9)
@@ -400,7 +406,7 @@ LOSSES = [[], [], ["wal/*.wal"], ["wal", "promises"], ["spool/*"], ["spool/*"], 
 def entry(draw: random.Random, term: int, index: int) -> tuple[int, bytes]:
     """Return a message or a new password, with a text that no other entry has."""
     seq, text = 100 * term + index, b"<text %d of term %d>" % (index, term)
-    password = envelope.encode_command(SESSION, seq, 0, commands.encode_record(Space.USERS, "ann", text))
+    password = entry_format.encode_command(SESSION, seq, 0, commands.encode_record(Space.USERS, "ann", text))
     return term, password if draw.random() < 0.25 else accept(seq, text)
 
 

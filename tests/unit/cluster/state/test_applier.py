@@ -11,7 +11,7 @@ import pytest
 
 from smtpraft import fastlog
 from smtpraft.cluster import Command, MemoryMachine, NodeId
-from smtpraft.cluster.base import envelope
+from smtpraft.cluster.base import entry_format
 from smtpraft.cluster.base.machine import Item, NoRoom
 from smtpraft.cluster.commands.commit_replies import CommitReplies
 from smtpraft.cluster.commands.proposals import Proposals
@@ -106,10 +106,10 @@ async def test_a_session_that_ended_before_its_node_heard_of_it_is_not_used(
     member = Member(str(tmp_path / "state"))
     [opening] = member.take(0.0)
     mail = submit(member)
-    member.commit(opening, envelope.encode_down(1, [OTHER]))
+    member.commit(opening, entry_format.encode_down(1, [OTHER]))
     member.apply()
     [again] = member.take(9.0)
-    assert envelope.decode_open(again) == (member.proposals.nonce, ME)
+    assert entry_format.decode_open(again) == (member.proposals.nonce, ME)
     member.commit(again)
     member.apply()
     member.commit(*member.take(9.0))
@@ -176,7 +176,7 @@ def test_lazy_entries_are_applied_by_age_by_size_or_on_demand(tmp_path: Path) ->
     applier.hurry()
     assert len(summons) == 3
     assert applier.work()
-    submit(6, bytes((envelope.COMMAND,)) * LAZY_BYTES_MAX)
+    submit(6, bytes((entry_format.COMMAND,)) * LAZY_BYTES_MAX)
     assert len(summons) == 4
     assert applier.work()
     assert not applier.work()

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smtpraft.cluster.base import envelope
+from smtpraft.cluster.base import entry_format
 from smtpraft.cluster.state.members import Member, Members, encode_context, encode_found
 from smtpraft.cluster.state.sessions import Sessions
 from smtpraft.consensus import ChangeSingle, ChangeType, ConfChangeV2, ConfState, encode_conf_change
@@ -117,7 +117,7 @@ def test_an_invalid_entry_is_skipped(payload: bytes) -> None:
 @given(st.binary(max_size=60))
 def test_arbitrary_bytes_in_a_bootstrap_entry_break_nothing(data: bytes) -> None:
     sessions = Sessions()
-    sessions.admit(1, 1, 1, 1, bytes((envelope.FOUND,)) + data)
+    sessions.admit(1, 1, 1, 1, bytes((entry_format.FOUND,)) + data)
     assert Sessions.decode(sessions.encode()).members.conf_state == sessions.members.conf_state
 
 

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 import pytest
 
 from smtpraft.delivery.attempt import DestinationFailed, Undeliverable
-from smtpraft.delivery.internet.exchangers import plan
+from smtpraft.delivery.internet.mx import plan
 from smtpraft.delivery.internet.servers import FAMILIES, DomainServers, Internet
 from smtpraft.protocols.dns.resolver import Exchanger, Found, Kind
 

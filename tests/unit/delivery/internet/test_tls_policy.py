@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 
 from smtpraft.delivery.attempt import DestinationFailed
-from smtpraft.delivery.internet.exchangers import plan
-from smtpraft.delivery.internet.policy import Mode, Policy
-from smtpraft.delivery.internet.tls_policy import demand_of
-from smtpraft.delivery.tls.demand import Check, TlsDemand, Use
+from smtpraft.delivery.internet.mtasts_policy import Mode, Policy
+from smtpraft.delivery.internet.mx import plan
+from smtpraft.delivery.internet.tls_policy import requirements_of
+from smtpraft.delivery.tls.requirements import Check, TlsRequirements, Use
 from smtpraft.protocols.dns.message import Tlsa
 from smtpraft.protocols.dns.resolver import Exchanger, Found, Kind
 
@@ -65,28 +65,28 @@ class Zones:
     async def policy_of(self, domain: str) -> Policy | None:
         return self.policy
 
-    async def demand(self, *more_addresses: Found[str]) -> TlsDemand:
+    async def requirements(self, *more_addresses: Found[str]) -> TlsRequirements:
         order = await plan(self, DOMAIN, is_us=lambda name: False, rng=random.Random(1))
         host = order.hosts[0].host
         addresses = [*more_addresses, await self.addresses(host, ipv6=False)]
-        return await demand_of(
+        return await requirements_of(
             self, host, 25, domain=DOMAIN, order=order, addresses=addresses, policy_of=self.policy_of
         )
 
 
-def by_dane(*names: str, key: Tlsa = KEY) -> TlsDemand:
-    return TlsDemand(Use.REQUIRED, Check.DANE, names, (key,), source="dane")
+def by_dane(*names: str, key: Tlsa = KEY) -> TlsRequirements:
+    return TlsRequirements(Use.REQUIRED, Check.DANE, names, (key,), source="dane")
 
 
 async def test_a_signed_alias_into_an_unsigned_zone_keeps_its_own_records() -> None:
     """§2.2.2."""
     zones = Zones({HOST: "mx.hoster.plain"}, {HOST: (KEY,), "mx.hoster.plain": (OTHER_KEY,)})
-    assert await zones.demand() == by_dane(HOST, DOMAIN)
+    assert await zones.requirements() == by_dane(HOST, DOMAIN)
     assert zones.asked_for_keys == [HOST]
 
 
 async def test_a_domain_without_mx_records_keeps_its_own_tlsa_records() -> None:
-    assert await Zones({DOMAIN: "hoster.plain"}, {DOMAIN: (KEY,)}, mx="").demand() == by_dane(DOMAIN)
+    assert await Zones({DOMAIN: "hoster.plain"}, {DOMAIN: (KEY,)}, mx="").requirements() == by_dane(DOMAIN)
 
 
 @pytest.mark.parametrize(
@@ -99,52 +99,52 @@ async def test_a_domain_without_mx_records_keeps_its_own_tlsa_records() -> None:
     ids=["unsigned host", "unsigned alias", "unsigned mx records"],
 )
 async def test_no_tlsa_records_are_asked_for_behind_an_unsigned_name(zones: Zones) -> None:
-    assert (await zones.demand()).use is Use.OFFERED
+    assert (await zones.requirements()).use is Use.OFFERED
     assert not zones.asked_for_keys
 
 
 async def test_the_name_that_has_the_records_is_the_one_for_sni() -> None:
     """§8.1; the end of the CNAMEs comes first, §2.2.2."""
     zones = Zones({HOST: "mx.hoster.signed"}, {HOST: (KEY,)})
-    assert await zones.demand() == by_dane(HOST, DOMAIN)
+    assert await zones.requirements() == by_dane(HOST, DOMAIN)
     zones.keys["mx.hoster.signed"] = (OTHER_KEY,)
-    assert await zones.demand() == by_dane("mx.hoster.signed", DOMAIN, key=OTHER_KEY)
+    assert await zones.requirements() == by_dane("mx.hoster.signed", DOMAIN, key=OTHER_KEY)
 
 
 async def test_the_expanded_recipient_domain_is_an_accepted_name() -> None:
     """§3.2.2."""
     zones = Zones({DOMAIN: "parent.signed"}, {HOST: (KEY,)})
-    assert await zones.demand() == by_dane(HOST, DOMAIN, "parent.signed")
+    assert await zones.requirements() == by_dane(HOST, DOMAIN, "parent.signed")
 
 
 async def test_an_unsigned_address_from_dns64_does_not_turn_dane_off() -> None:
     made_up = Found(Kind.FOUND, ("64:ff9b::c000:201",), False, HOST)
-    assert await Zones(keys={HOST: (KEY,)}).demand(made_up) == by_dane(HOST, DOMAIN)
+    assert await Zones(keys={HOST: (KEY,)}).requirements(made_up) == by_dane(HOST, DOMAIN)
 
 
 @pytest.mark.parametrize("type", ["CNAME", "TLSA"])
 async def test_a_failed_lookup_excludes_the_host(type: str) -> None:
     """§2.1.2."""
     with pytest.raises(DestinationFailed) as raised:
-        await Zones({HOST: "mx.hoster.plain"}, failing=(type,)).demand()
+        await Zones({HOST: "mx.hoster.plain"}, failing=(type,)).requirements()
     assert raised.value.answer.status == "4.4.3"
 
 
 async def test_unusable_records_leave_an_enforced_policy_in_force(caplog: pytest.LogCaptureFixture) -> None:
     zones = Zones(keys={HOST: (UNUSABLE,)}, policy=Policy(Mode.ENFORCE, (HOST,), 1000))
-    assert await zones.demand() == TlsDemand(Use.REQUIRED, Check.NAMES, (HOST,), source="mta-sts")
+    assert await zones.requirements() == TlsRequirements(Use.REQUIRED, Check.NAMES, (HOST,), source="mta-sts")
     zones.policy = Policy(Mode.ENFORCE, ("other.signed",), 1000)
     with pytest.raises(DestinationFailed, match="excludes"):
-        await zones.demand()
+        await zones.requirements()
     zones.policy = None
     with caplog.at_level(logging.INFO):
-        assert await zones.demand() == TlsDemand(Use.REQUIRED, names=(HOST,), source="dane")
+        assert await zones.requirements() == TlsRequirements(Use.REQUIRED, names=(HOST,), source="dane")
     assert "no TLSA record is usable" in caplog.text
 
 
 async def test_only_the_strongest_digest_of_a_kind_counts() -> None:
     """RFC 7671 §9."""
     stronger, authority = Tlsa(3, 1, 2, bytes(64)), Tlsa(2, 1, 1, bytes(32))
-    assert (await Zones(keys={HOST: (KEY, stronger, authority)}).demand()).tlsa == (stronger, authority)
+    assert (await Zones(keys={HOST: (KEY, stronger, authority)}).requirements()).tlsa == (stronger, authority)
     malformed = Tlsa(3, 1, 2, bytes(5))
-    assert (await Zones(keys={HOST: (KEY, malformed)}).demand()).tlsa == (KEY,)
+    assert (await Zones(keys={HOST: (KEY, malformed)}).requirements()).tlsa == (KEY,)

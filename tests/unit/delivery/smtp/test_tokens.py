@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from smtpraft.config import Config, ConfigError, DeliverySettings, RouteSettings
 from smtpraft.control.privileges import needs_socket
 from smtpraft.control.tokens import CLAIM_MS, SharedTokens
-from smtpraft.delivery.attempt import Answer, DestinationFailed, Reply, Verdict
+from smtpraft.delivery.attempt import DeliveryStatus, DestinationFailed, RecipientResult, Reply
 from smtpraft.delivery.routes import Routes
 from smtpraft.delivery.smtp.login import REFUSED_STATUS, Login, OAuthClient, log_in
 from smtpraft.delivery.smtp.session import Server
@@ -61,10 +61,10 @@ class Sender:
     async def failure(self) -> str:
         return (await self.deferral()).text
 
-    async def deferral(self) -> Answer:
+    async def deferral(self) -> RecipientResult:
         with pytest.raises(DestinationFailed) as caught:
             await self.token()
-        assert caught.value.answer.verdict is Verdict.DEFERRED
+        assert caught.value.answer.verdict is DeliveryStatus.DEFERRED
         return caught.value.answer
 
     async def wait_renewed(self) -> None:

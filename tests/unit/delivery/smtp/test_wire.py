@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smtpraft.delivery.attempt import Answer, OutgoingMail, Reply, Verdict, answer_of
+from smtpraft.delivery.attempt import DeliveryStatus, OutgoingMail, RecipientResult, Reply, answer_of
 from smtpraft.delivery.content.text import Form, MailText
 from smtpraft.delivery.smtp.channel import (
     REPLY_BYTES_MAX,
@@ -178,7 +178,9 @@ def test_codes_are_read_as_their_grammar_says() -> None:
 
 
 def test_a_positive_reply_gives_a_whole_answer() -> None:
-    assert answer_of(Reply(250, "2.6.0 Ok"), "DATA") == Answer(Verdict.DELIVERED, 250, "2.6.0", "2.6.0 Ok", "DATA")
+    assert answer_of(Reply(250, "2.6.0 Ok"), "DATA") == RecipientResult(
+        DeliveryStatus.DELIVERED, 250, "2.6.0", "2.6.0 Ok", "DATA"
+    )
 
 
 @pytest.mark.parametrize("extensions", [Extensions(), Extensions(True, True, True, True, 100, dsn=True)])

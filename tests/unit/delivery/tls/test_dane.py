@@ -14,8 +14,8 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from cryptography.x509.oid import NameOID
 
 from smtpraft.delivery.tls import dane
-from smtpraft.delivery.tls.demand import usable
 from smtpraft.delivery.tls.failure import EXPIRED, NOT_TRUSTED, OTHER, OTHER_NAME, TlsFailed
+from smtpraft.delivery.tls.requirements import usable
 from smtpraft.protocols.dns.message import Tlsa
 from smtpraft.protocols.tls.certificate import is_for, public_key
 

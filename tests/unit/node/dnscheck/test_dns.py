@@ -12,7 +12,7 @@ from smtpraft.admin.client import local_node
 from smtpraft.admin.troubles.findings import CheckLevel
 from smtpraft.cli.entry import main
 from smtpraft.config import ClusterSettings, Config, DeliverySettings, NodeSettings, RouteSettings, SmtpSettings
-from smtpraft.delivery.internet.policy import Policy, parse_policy
+from smtpraft.delivery.internet.mtasts_policy import Policy, parse_policy
 from smtpraft.delivery.smtp.source import Source
 from smtpraft.node.dnscheck import presence, survey
 from smtpraft.node.dnscheck.certified import (
@@ -22,16 +22,16 @@ from smtpraft.node.dnscheck.certified import (
     check_tlsa,
     common_name,
 )
+from smtpraft.node.dnscheck.mtasts import check_policy
 from smtpraft.node.dnscheck.needed import MailDomain, MailHost, RecordChecker
 from smtpraft.node.dnscheck.nodes import nodes_of
-from smtpraft.node.dnscheck.policy import check_policy
 from smtpraft.node.dnscheck.record import DnsRecord, RecordState, in_zone
 from smtpraft.node.dnscheck.sources import source_notes, source_problems
 from smtpraft.node.dnscheck.spf import unauthorized
 from smtpraft.protocols.dns.message import Tlsa
 from smtpraft.protocols.dns.resolver import Exchanger, Found, Kind
 from smtpraft.protocols.dns.spfrecord import SpfPermError
-from smtpraft.setup.checks import remaining
+from smtpraft.setup.checks import next_steps
 from smtpraft.setup.checks.records import record_findings
 from smtpraft.setup.checks.servers import dane_findings
 
@@ -627,7 +627,7 @@ async def test_the_former_address_of_a_node_with_a_smart_host_is_wrong(
     found = await after_a_move(monkeypatch, {"A mx2.example.org": published}, asked=asked)
     assert wrong(found) == {"A mx2.example.org": (NEW,)}
     assert found.addresses["mx2.example.org"] == [NEW]  # where `check setup` tries the ports
-    (step,) = remaining._dns_steps(found)
+    (step,) = next_steps._dns_steps(found)
     assert step.endswith(f"DNS has {OLD}, where the node does not answer: delete that record; publish {NEW}")
 
 

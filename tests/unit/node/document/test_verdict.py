@@ -4,18 +4,18 @@ from __future__ import annotations
 
 import pytest
 
-from smtpraft.node.document.queries import DraftPurpose, TrialResult, Uptake
+from smtpraft.node.document.queries import DraftPurpose, RolloutState, TrialResult
 from smtpraft.node.document.verdict import judge
 from tests.rig.parts.spool import A, B
 
 ADOPT, CHANGE, DETACH = DraftPurpose
-DONE, ABSENT, BUSY = map(TrialResult, (Uptake.DONE, Uptake.ABSENT, Uptake.BUSY))
-FAILED = TrialResult(Uptake.FAILED, ["no such file"])
-FAILED_AGAIN = TrialResult(Uptake.FAILED, ["no such file"], has_problem=True)
+DONE, ABSENT, BUSY = map(TrialResult, (RolloutState.DONE, RolloutState.ABSENT, RolloutState.BUSY))
+FAILED = TrialResult(RolloutState.FAILED, ["no such file"])
+FAILED_AGAIN = TrialResult(RolloutState.FAILED, ["no such file"], has_problem=True)
 
 
 def differs(name: str) -> TrialResult:
-    return TrialResult(Uptake.DONE, differences=[name])
+    return TrialResult(RolloutState.DONE, differences=[name])
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,1 @@
+"""Failure detection: which node is stalled, whether a majority can store, and who should lead."""
