@@ -493,13 +493,14 @@ class Node:
             SmtpRaftError: this node is not the leader, or reaches no other voter.
         """
         self._check_running()
-        self._driver.succession.stand_aside_until = self._driver.now() + seconds
+        succession = self._driver.health.succession
+        succession.stand_aside(self._driver.now() + seconds)
         try:
             to = await hand_over_on_request(self._driver, None)
             if to is None:
                 raise NotReplicated("nobody took leadership over; this node leads on")
         except SmtpRaftError:
-            self._driver.succession.stand_aside_until = 0.0
+            succession.stand_aside(0.0)
             raise
         return to
 
@@ -682,7 +683,7 @@ class Node:
             level_waits_for=driver.membership.leader_duties.known.waits_for,
             has_session=driver.proposals.session != 0,
             proposal_age_s=max(0.0, driver.now() - driver.proposals.first_began),
-            stalled=driver.stalls.causes(),
+            stalled=driver.health.stalls.causes(),
         )
 
     @contextmanager

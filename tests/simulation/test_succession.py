@@ -32,7 +32,7 @@ def make_unwilling(host, kind):
     node = host.process
     match kind:
         case "stands aside":
-            node.succession.stand_aside_until = node.now() + 60
+            node.health.succession.stand_aside(node.now() + 60)
         case "abstains":
             node.core.raft.abstains_through = node.core.term
         case "full":
@@ -40,7 +40,7 @@ def make_unwilling(host, kind):
         case "slow":
             host.slow_disk_us = 100 * MS
         case "gave up":
-            node.succession._gave_up_at = node.now()
+            node.health.succession._gave_up_at = node.now()
         case "priority 0":
             node.core.raft.config = replace(node.core.raft.config, priority=0)
 
@@ -100,7 +100,7 @@ def test_a_fault_that_all_voters_share_does_not_pass_leadership_around(calm, fau
             make_unwilling(host, fault)
             world.wait(1 * S)
         else:  # a verdict from before a repair
-            host.process.stalls._causes = {host.id: Cause.LINK}
+            host.process.health.stalls._causes = {host.id: Cause.LINK}
     leader.run(leader.process, leader.process.transfer, followers[0].id)
     writes = write(world, followers, 5)
     assert (world.elections, {each.outcome for each in writes}) == (2, {"done"})
@@ -157,8 +157,8 @@ def test_machines_that_are_all_short_of_processor_time_stall_nobody(calm):
     world, leader, followers = calm()
     for host in (leader, *followers):
         sicken(world, host, "starved")
-    write(world, followers, 8, lambda: any(host.process.stalls.causes() for host in (leader, *followers)))
-    assert [host.process.stalls.causes() for host in (leader, *followers)] == [{}] * 3
+    write(world, followers, 8, lambda: any(host.process.health.stalls.causes() for host in (leader, *followers)))
+    assert [host.process.health.stalls.causes() for host in (leader, *followers)] == [{}] * 3
 
 
 def test_the_appends_that_still_drain_from_a_deposed_leader_put_off_no_election(calm, monkeypatch):

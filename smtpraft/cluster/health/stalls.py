@@ -97,8 +97,6 @@ class Stalls:
         self._is_asked = False  # a report has arrived; the answer corrects a follower that has missed a verdict
         self._reported = _WELL
         self._arrived = (-1, 0)  # at the last step: this log's last index, and the leader's bulk bytes
-        self.gave_up = False
-        """True if this node gave up leading lately. `succession.py` sets it, and the reports carry it."""
         self.is_stalled = False
         self.blocks_commits = False
         """True if this node is stalled, or its leader cannot commit."""
@@ -144,8 +142,8 @@ class Stalls:
             # Test the link when it is back: a lost large packet ends a connection, even an idle cluster's.
             self._test.timed_out.add(peer)
 
-    def receive(self, peer: NodeId, kind: int, head: bytes, now: float) -> None:
-        """Process one of `PROGRESS_FRAMES`.
+    def receive(self, peer: NodeId, kind: int, head: bytes, now: float, *, gave_up: bool) -> None:
+        """Process one of `PROGRESS_FRAMES`. `gave_up` is as for `sweep`.
 
         Raises:
             CorruptFrame: the frame cannot be decoded.
@@ -165,22 +163,26 @@ class Stalls:
                 is_unheard = self._me in self._causes and not verdict.has_report
                 self._take(verdict.causes | ({self._me: self._causes[self._me]} if is_unheard else {}))
                 if verdict.wants_report:
-                    self._report(now, is_asked=True)
+                    self._report(self._own_report(now, gave_up), is_asked=True)
                 if verdict.wants_padding:
                     self._pad(peer)
 
-    def sweep(self, now: float) -> None:
-        """Report or judge, if that is due. Call this several times a second, after `Vitals.observe`."""
+    def sweep(self, now: float, *, gave_up: bool) -> None:
+        """Report or judge, if that is due. Call this several times a second, after `Vitals.observe`.
+
+        `gave_up` is true if this node gave up leading lately. Its reports carry that.
+        """
         if now - self._stepped_at < STEP_S:
             return
         if now - self._stepped_at > PAUSE_S:
             self._test.links.clear()  # this node was paused, and has not read what arrived meanwhile
         self._stepped_at = now
         self._follow_term()
+        own = self._own_report(now, gave_up)
         if self._core.role is Role.LEADER:
-            self._lead(now)
+            self._lead(now, own)
         else:
-            self._report(now, is_asked=False)
+            self._report(own, is_asked=False)
             self._note_arrival()
 
     def _follow_term(self) -> None:
@@ -204,10 +206,10 @@ class Stalls:
         self._heartbeats.stalled = stalled
         self._proposals.is_stalled = self.is_stalled
 
-    def _own_report(self, now: float) -> ProgressReport:
+    def _own_report(self, now: float, gave_up: bool) -> ProgressReport:
         own, cause = self._vitals, self._causes.get(self._me)
         is_waiting = now - self._proposals.first_began >= OVERDUE_S
-        return ProgressReport(own.stuck, own.is_slow, own.starved_s, is_waiting, self.gave_up, cause, 0, own.is_late)
+        return ProgressReport(own.stuck, own.is_slow, own.starved_s, is_waiting, gave_up, cause, 0, own.is_late)
 
     def _pad(self, peer: NodeId) -> None:
         if not self._transport.backlog_bytes(peer):
@@ -226,9 +228,9 @@ class Stalls:
         if self._arrived[0] == index and self._arrived[1] - size_bytes >= BYTES_MIN and not self.blocks_commits:
             self._proposals.note_arrival()
 
-    def _report(self, now: float, *, is_asked: bool) -> None:
+    def _report(self, report: ProgressReport, *, is_asked: bool) -> None:
         """Send a report, unless all is well and was so in the last report."""
-        report, leader = self._own_report(now), self._core.leader_id
+        leader = self._core.leader_id
         if report == _WELL and self._reported is _WELL and not (is_asked or self._causes):
             return
         self._reported = _WELL if report == _WELL else report
@@ -247,8 +249,8 @@ class Stalls:
         if node in self._test.links:
             self._test.links[node][0].count(report.received_bytes)
 
-    def _lead(self, now: float) -> None:
-        test, present = self._test, self._observe(now)
+    def _lead(self, now: float, own: ProgressReport) -> None:
+        test, present = self._test, self._observe(now, own)
         testable = {node for node in present if node != self._me and self._reads_frames(node)}
         late = {node for node, took_s in self._heartbeats.round_trip_s.items() if took_s > test.length_s}
         test.step(now, set(present), testable, set(filter(self._is_waiting, testable)), late)
@@ -268,7 +270,7 @@ class Stalls:
             self._take(causes)
             self._send_verdicts(now)
 
-    def _observe(self, now: float) -> dict[NodeId, Observation]:
+    def _observe(self, now: float, own: ProgressReport) -> dict[NodeId, Observation]:
         """Update `_members`, and return those that answer heartbeats, with this node."""
         core, beats = self._core, self._heartbeats
         members, present = {}, {}
@@ -276,7 +278,7 @@ class Stalls:
             node = row.id
             member = members[node] = self._members.get(node) or _Member()
             if node == self._me:
-                self._hear(node, member, self._own_report(now), now)
+                self._hear(node, member, own, now)
             elif (silent_s := now - beats.contact_at(node) - beats.round_trip_s.get(node, 0.0)) > FRESH_S:
                 if silent_s >= SILENT_S:
                     self._test.bad.discard(node)

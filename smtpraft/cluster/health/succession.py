@@ -66,8 +66,9 @@ class Succession:
         self._round_at = self._gave_up_at = -inf
         self._deposed_term = self._round_index = -1  # the second is the commit index at the last round
         self._deposed_s = 0.0  # the delay of the first campaign in `_deposed_term`
-        self.stand_aside_until = 0.0
-        """Until this time the node does not campaign, because it was asked to step down."""
+        self._aside_until = 0.0
+        self.gave_up = False
+        """True if this node gave up leading within `GAVE_UP_S` before the last `check`."""
         self.successor = NO_NODE
         """The voter that was last asked to take over."""
         self.is_quiet = True
@@ -76,8 +77,8 @@ class Succession:
     def check(self, now: float) -> None:
         """Act on the node's state. Call this several times per election timeout, unless `is_quiet`."""
         core, disk = self._core, self._disk
-        self._stalls.gave_up = now - self._gave_up_at < GAVE_UP_S
-        penalty = _penalty(self._stalls.is_stalled, disk.short_of_room, self._stalls.gave_up)
+        self.gave_up = now - self._gave_up_at < GAVE_UP_S
+        penalty = _penalty(self._stalls.is_stalled, disk.short_of_room, self.gave_up)
         delay_s = penalty * PENALTY_TIMEOUTS * self._timeout_s
         # A deposed leader delays only its first campaign. If no other node has won by then, perhaps none can.
         if core.term == self._deposed_term and now - self._gave_up_at < self._deposed_s + self._timeout_s:
@@ -85,7 +86,7 @@ class Succession:
         if disk.state is DiskState.SLOW:  # a timeout that is shorter than the vote would only spoil the election
             delay_s += min(disk.far_slower_s, self._pause_s)
         core.raft.delay_ticks = round(delay_s * 1000 / self._options.tick_ms)
-        core.barred = disk.hangs or disk.waits_for_room or now < self.stand_aside_until
+        core.barred = disk.hangs or disk.waits_for_room or self.stands_aside(now)
         if core.role is not Role.LEADER:  # a new leader must first learn whether the others share its fault
             self._untried, self._round_at, self._round_index = [], now + min(self._pause_s, TEST_S), -1
         elif self._stalls.is_blamed:
@@ -97,6 +98,14 @@ class Succession:
         ):
             self._make_way(better, now)
         self.is_quiet = not (penalty or core.barred or self._untried) and disk.state is DiskState.OK
+
+    def stand_aside(self, until: float) -> None:
+        """Do not campaign before `until`, because the operator has asked for that. 0 withdraws the request."""
+        self._aside_until = until
+
+    def stands_aside(self, now: float) -> bool:
+        """True if this node may not campaign, because of `stand_aside`."""
+        return now < self._aside_until
 
     def offer(self, node: NodeId, is_urgent: bool, now: float) -> bool:
         """As leader: hand over to the better placed `node`. Return False if a fault of its own outweighs that."""
@@ -132,10 +141,10 @@ class Succession:
             self._core.step_down()
 
     def _give_up(self, now: float) -> None:
-        if not self._stalls.gave_up:
+        if not self.gave_up:
             cause = self._stalls.causes().get(self._core.id, Cause.DISK.value)
             stalls_log.warning("giving up leadership cause=%s unfit_s=%d", cause, GAVE_UP_S)
-        self._gave_up_at, self._stalls.gave_up = now, True
+        self._gave_up_at, self.gave_up = now, True
 
     def ranked(self, now: float) -> list[NodeId]:
         """Return the other reachable voters, the best first. One that hangs, or does not answer, comes last."""

@@ -154,7 +154,7 @@ class MembershipChanges:
         while True:
             await asyncio.sleep(priority.LOOK_EVERY_S)
             now = self._driver.now()
-            able = driver.id in core.conf_state.voters and not core.abstains and driver.succession.is_quiet
+            able = driver.id in core.conf_state.voters and not core.abstains and driver.health.succession.is_quiet
             well = able and driver.applier.lag(core.commit_index) <= LAG_ENTRIES_MAX
             if seeker.due(now, core.leader_id, well=well):
                 await seeker.ask(now)

@@ -37,7 +37,7 @@ async def hand_over_on_request(driver: Driver, to: NodeId | None, wait_s_max: fl
         OutcomeUnknown: the successor has not taken over yet. TIMEOUT_NOW cannot be withdrawn, so it still can.
         SmtpRaftError: as for `hand_over`.
     """
-    core, succession = driver.core, driver.succession
+    core, succession = driver.core, driver.health.succession
     if core.role is not Role.LEADER:
         advice = f"{core.leader_id} does; ask there" if core.leader_id else "and knows no leader; try again later"
         raise SmtpRaftError(f"node {driver.id} does not lead, {advice}")

@@ -31,8 +31,7 @@ cdef class Driver:
     cdef public object transport
     cdef public object membership
     cdef public object disk
-    cdef public object stalls
-    cdef public object succession
+    cdef public object health
     cdef public RawNode core
     cdef public Proposals proposals
     cdef public Reads reads

@@ -25,7 +25,7 @@ from collections.abc import Callable
 from functools import partial
 from math import inf
 from random import Random
-from typing import Final, Protocol
+from typing import TYPE_CHECKING, Final, Protocol
 
 from smtpraft import compiled, fastlog
 from smtpraft.cluster.base.clock import newest_stamp
@@ -38,11 +38,7 @@ from smtpraft.cluster.commands.forwarding import ProposalBatcher
 from smtpraft.cluster.commands.proposals import Proposals
 from smtpraft.cluster.healing.healing import Healing
 from smtpraft.cluster.healing.rebuild import Rebuild
-from smtpraft.cluster.health.lost_heartbeats import LostHeartbeats
-from smtpraft.cluster.health.stalls import Stalls
-from smtpraft.cluster.health.succession import Succession
-from smtpraft.cluster.health.vitals import Vitals
-from smtpraft.cluster.health.write_quorum import StoringMajority
+from smtpraft.cluster.health.health import Health
 from smtpraft.cluster.membership.admission import first_members
 from smtpraft.cluster.membership.membership import OwnMembership
 from smtpraft.cluster.network.acknowledging import WriterAcks
@@ -82,6 +78,9 @@ from smtpraft.errors import Removed, Stopped
 from smtpraft.storage import HardState, Identity, Wal
 from smtpraft.storage.fastwriter import CompiledWalWriter
 from smtpraft.types import NodeId
+
+if TYPE_CHECKING:
+    from smtpraft.cluster.replication._fastready import FastReady
 
 log = logging.getLogger("smtpraft.cluster.driver")
 
@@ -227,12 +226,9 @@ class Driver:
             on_failure=self._fail_threadsafe,
             clock=self.now,
         )
-        self.transport = runtime.connections(options, identity, self, self.fail)
-        self._vitals = Vitals(options, self.writer, self.applier, runtime, self.now())
-        self.stalls = Stalls(options, core, beats, self.proposals, self.transport, self._vitals)
-        self.succession = Succession(options, core, beats, self.transport, self.disk, self.stalls)
-        self._storing_majority = StoringMajority(core, beats, self.stalls.causes, self._connected)
-        self._lost_heartbeats = LostHeartbeats(options, core, beats, self.transport.bulk_bytes)
+        incarnation = int.from_bytes(runtime.random_bytes(8)) >> 1
+        self.transport = runtime.transport(options, identity, self, incarnation, self.fail)
+        self.health = Health(self, runtime)
         self.idle = Idle(core, beats, self._beat_s, self.now())
         self.transport.is_idle = lambda: self.idle.is_steady(self.now())
         self.writer_acks = WriterAcks(self.transport, self.writer, self.waits_for_disk, self.fail)
@@ -246,7 +242,7 @@ class Driver:
             heartbeats=beats,
             transport=self.transport,
             slow_write_s=lambda: self.disk.far_slower_s,
-            offer=self.succession.offer,
+            offer=self.health.succession.offer,
             carry_out=carry_out,
             on_joined=self.proposals.open_wanted,
             on_failure=self.fail,
@@ -353,9 +349,9 @@ class Driver:
 
     def has_quorum(self) -> bool:
         """See `Node.has_quorum`."""
-        if self.failed.done() or self.writer.waiting_for_room or self.core.abstains or self.stalls.blocks_commits:
+        if self.failed.done() or self.writer.waiting_for_room or self.core.abstains or self.health.blocks_commits:
             return False
-        return self.membership.roster.is_member and self.contact.has_quorum() and not self._storing_majority.is_missing
+        return self.membership.roster.is_member and self.contact.has_quorum()
 
     def read_entries_blocking(self, first: int, last: int) -> bytes:
         """Read the encoded entries `first` to `last` from disk. Blocks, so never call this on the event loop.
@@ -447,13 +443,13 @@ class Driver:
         elif kind == FRAME_HEARTBEAT_RESP:
             term = core.raft.term if core.raft.role is LEADER else 0
             self.step(heartbeats.decode_response(peer, head, term, self.now()))
-        elif kind == FRAME_APP and self.stalls.blocks_commits and self.stalls.has_quit(peer, self.now()):
+        elif kind == FRAME_APP and (stalls := self.health.stalls).blocks_commits and stalls.has_quit(peer, self.now()):
             pass
         elif self.fast_path is not None and self.fast_path.take(peer, kind, head, tail):
             if kind == FRAME_APP and core.raft.leader_id == peer:
                 heartbeats.leader_heard(peer, self.now())
         elif kind in PROGRESS_FRAMES:
-            self.stalls.receive(peer, kind, head, self.now())
+            self.health.receive(peer, kind, head, self.now())
         elif kind in SNAPSHOT_FRAMES:
             self.snapshots.received(peer, kind, head, tail)
         else:
@@ -481,7 +477,7 @@ class Driver:
         log.info("lost peer=%s reset=%s", peer, reset)
         self.membership.lost(peer)
         self.bodies.lost(peer)
-        self.stalls.peer_lost(peer, reset)
+        self.health.peer_lost(peer, reset)
         if self._rests and self._running:
             self.guard(self._call_watchers)  # they date the last contact, which may end now
         self._changed()
@@ -752,7 +748,7 @@ class Driver:
                 self.core.beat()
             admission = self.membership.admission
             if admission.taking_part and not self._rests:
-                for message in self._lost_heartbeats.duplicates(self.now(), self.contact.silence_s()):
+                for message in self.health.stand_in_heartbeats(self.now(), self.contact.silence_s()):
                     self._run_guarded(partial(self.step, message))
             self._run_guarded(self.core.tick if admission.taking_part else admission.tick)
             self._upkeep(self.now())
@@ -793,11 +789,7 @@ class Driver:
 
     def _watches_disk(self) -> bool:
         """True if the disk must be checked every `JUDGE_S`. A healthy, idle one is checked only in the sweep."""
-        return not self.succession.is_quiet or self.writer.write_age_s() > 0
-
-    def _check(self, now: float) -> None:
-        self.disk.judge(now)
-        self.succession.check(now)
+        return self.health.needs_checks or self.writer.write_age_s() > 0
 
     def _upkeep(self, now: float) -> None:
         """Run the periodic work that is due, other than the core's."""
@@ -807,7 +799,7 @@ class Driver:
         self.applier.hurry_old(now)
         sweeps = self.ticker.sweep_due(now)
         if sweeps or (self.ticker.check_due(now) and self._watches_disk()):
-            self._run_guarded(partial(self._check, now))
+            self._run_guarded(partial(self.health.check, now))
         if sweeps:
             self.ticker.swept(now)
             self._run_guarded(lambda: self._sweep(now))
@@ -820,9 +812,7 @@ class Driver:
         self.core.stamp = self.clock.now_ms()  # for the entries that the core appends outside a turn
         self.proposals.sweep(now)
         self.reads.binding.inspect()
-        self._vitals.observe(now, min(self.core.commit_index, self.durable_index), self.ticker.late_s(now))
-        self.stalls.sweep(now)
-        self._storing_majority.sweep(now)
+        self.health.sweep(now, min(self.core.commit_index, self.durable_index), self.ticker.late_s(now))
         self.contact.judge_leases(now)
         self.snapshots.sweep(now)
         self.bodies.sweep(now)
@@ -834,7 +824,7 @@ class Driver:
         if self.clock.wants_saving(now):
             self.reader.submit(self.clock.save)
         is_well = self.contact.is_fresh() and self.contact.lease_expires_in_s(self.leads) > 0
-        self.idle.observe(now, is_well and self.succession.is_quiet and self.stalls.is_quiet)
+        self.idle.observe(now, is_well and self.health.is_quiet)
         for poll in self.pollers:
             poll()
         self._call_watchers()
@@ -859,9 +849,9 @@ class Driver:
     def _rests_on(self, now: float) -> bool:
         """True if the rest goes on. This also takes the result of the last sweep's look at the free space."""
         if self._awaits_room and now - self._swept_at >= JUDGE_S:
-            self._run_guarded(partial(self._check, now))
+            self._run_guarded(partial(self.health.check, now))
             self._awaits_room = self._rests and self.disk.is_looking
-        return self.idle.is_on_time(now) and not self.ticker.sweep_due(now) and self.succession.is_quiet
+        return self.idle.is_on_time(now) and not self.ticker.sweep_due(now) and not self.health.needs_checks
 
     def _end_rest(self) -> None:
         """Sweep every `SWEEP_S` again, counted from the last sweep."""
@@ -914,7 +904,7 @@ def load_fast_path(driver: Driver) -> FastPath | None:
     module = compiled.load("smtpraft.cluster.replication._fastready", fast_path=True)
     if module is None:
         return None
-    create: Callable[..., FastPath] = module.FastReady
+    create: type[FastReady] = module.FastReady
     if isinstance(driver.writer, CompiledWalWriter) and isinstance(driver.transport, Transport):
         return create(driver, driver.writer, driver.transport.links, watch)
     return create(driver, None, None, watch)

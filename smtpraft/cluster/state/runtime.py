@@ -7,23 +7,89 @@ simulator replaces too.
 
 from __future__ import annotations
 
+import asyncio
 import secrets
 import time
 from collections.abc import Callable
 from concurrent.futures import Executor
 from dataclasses import dataclass
-from typing import Final
+from random import Random
+from typing import Final, Protocol
 
 from smtpraft.cluster.base.clock import passed_s
+from smtpraft.cluster.base.machine import StateMachine
 from smtpraft.cluster.base.settings import NodeOptions
 from smtpraft.cluster.base.timekeeping import machine_start
 from smtpraft.cluster.network.transport import Receiver, Transport
-from smtpraft.cluster.state.applier import Applier
-from smtpraft.consensus import RawNode
+from smtpraft.cluster.state.applier import Applier, ApplyResult
+from smtpraft.consensus import Config, ConfState, HardState, RawNode, SnapshotMeta
+from smtpraft.fastlog import Log
 from smtpraft.runtime.child import children_cpu_s
 from smtpraft.runtime.threads import started_pool
-from smtpraft.storage import Identity, MemberStatus, WalWriter, begin_writing
+from smtpraft.storage import Identity, MemberStatus, Wal, WalWriter, begin_writing
 from smtpraft.storage.disk_space import Room, watch_room
+from smtpraft.types import NodeId
+
+OnFailure = Callable[[BaseException], None]
+
+
+class StartWriter(Protocol):
+    """The signature of `storage.begin_writing`."""
+
+    def __call__(self, wal: Wal, loop: asyncio.AbstractEventLoop, /, *, on_failure: OnFailure) -> WalWriter: ...
+
+
+class NewApplier(Protocol):
+    """The signature of `Applier`."""
+
+    def __call__(
+        self,
+        machine: StateMachine,
+        node: NodeId,
+        /,
+        *,
+        deliver: Callable[[Callable[[], None]], object],
+        on_result: Callable[[ApplyResult], None],
+        on_failure: OnFailure,
+        read_entries: Callable[[int, int], bytes],
+    ) -> Applier: ...
+
+
+class NewCore(Protocol):
+    """The signature of `RawNode`."""
+
+    def __call__(
+        self,
+        config: Config,
+        log: Log,
+        conf_state: ConfState,
+        hard_state: HardState,
+        applied: int,
+        random: Random,
+        snapshot_provider: Callable[[], SnapshotMeta | None],
+        /,
+        *,
+        abstains_through: int,
+    ) -> RawNode: ...
+
+
+def new_transport(
+    options: NodeOptions, identity: Identity, receiver: Receiver, incarnation: int, on_failure: OnFailure
+) -> Transport:
+    """Create the transport for a node with these options and this data directory. `incarnation` names the process."""
+    return Transport(
+        node_id=options.node_id,
+        cluster_id=options.cluster_id,
+        secret=options.secret,
+        requires_tls=options.requires_tls,
+        listen=options.listen,
+        advertise=options.advertise,
+        receiver=receiver,
+        incarnation=incarnation,
+        directory=identity.facts.incarnation,
+        takes_part=identity.facts.standing is not MemberStatus.FRESH,
+        on_failure=on_failure,
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,36 +111,14 @@ class Runtime:
     """Start a thread pool with the given size and name, for blocking jobs."""
     watch_room: Callable[[str], Callable[[int], Room]] = watch_room
     """Return a function that measures a data directory's free space; see `storage.disk_space.watch_room`. Blocks."""
-    begin_writing: Callable[..., WalWriter] = begin_writing
+    begin_writing: StartWriter = begin_writing
     """Start the WAL writer, which runs outside the event loop."""
-    applier: Callable[..., Applier] = Applier
+    applier: NewApplier = Applier
     """Create the `Applier`, which runs the state machine outside the event loop."""
-    transport: Callable[..., Transport] = Transport
+    transport: Callable[[NodeOptions, Identity, Receiver, int, OnFailure], Transport] = new_transport
     """Create the transport to the other nodes."""
-    core: Callable[..., RawNode] = RawNode
+    core: NewCore = RawNode
     """Create the consensus core."""
-
-    def connections(
-        self,
-        options: NodeOptions,
-        identity: Identity,
-        receiver: Receiver,
-        on_failure: Callable[[BaseException], None],
-    ) -> Transport:
-        """Create the transport for a node with these options and this data directory."""
-        return self.transport(
-            node_id=options.node_id,
-            cluster_id=options.cluster_id,
-            secret=options.secret,
-            requires_tls=options.requires_tls,
-            listen=options.listen,
-            advertise=options.advertise,
-            receiver=receiver,
-            incarnation=int.from_bytes(self.random_bytes(8)) >> 1,
-            directory=identity.facts.incarnation,
-            takes_part=identity.facts.standing is not MemberStatus.FRESH,
-            on_failure=on_failure,
-        )
 
 
 REAL: Final = Runtime()

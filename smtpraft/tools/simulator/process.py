@@ -20,7 +20,7 @@ from smtpraft.cluster.base import entry_format
 from smtpraft.cluster.base.settings import NodeOptions
 from smtpraft.cluster.membership.roster import Roster
 from smtpraft.cluster.network.rpc import Arguments
-from smtpraft.cluster.network.transport import Transport
+from smtpraft.cluster.network.transport import Receiver, Transport
 from smtpraft.cluster.node import Node
 from smtpraft.cluster.operations.changes import MembershipChanges
 from smtpraft.cluster.operations.identify import NodeAnswer, describe
@@ -29,7 +29,7 @@ from smtpraft.cluster.replication.driver import Driver
 from smtpraft.cluster.snapshot.snapshots import begin_at, complete
 from smtpraft.cluster.state.applier import ApplyResult
 from smtpraft.cluster.state.members import Changed
-from smtpraft.cluster.state.runtime import Runtime
+from smtpraft.cluster.state.runtime import OnFailure, Runtime
 from smtpraft.consensus import (
     ConfChangeV2,
     Config,
@@ -41,6 +41,7 @@ from smtpraft.consensus import (
 )
 from smtpraft.errors import SmtpRaftError
 from smtpraft.spool import commands
+from smtpraft.storage import Identity, MemberStatus
 from smtpraft.storage.disk_space import Room
 from smtpraft.storage.identity import check_identity
 from smtpraft.tools.simulator import records
@@ -450,6 +451,16 @@ def _runtime(host: Host, loop: VirtualLoop) -> Runtime:
     def watch_room(directory: str) -> Callable[[int], Room]:
         return lambda reserve_bytes: host.room()
 
+    def transport(
+        options: NodeOptions, identity: Identity, receiver: Receiver, incarnation: int, on_failure: OnFailure
+    ) -> Transport:
+        facts = identity.facts
+        takes_part = facts.standing is not MemberStatus.FRESH
+        wires = VirtualTransport(
+            host, receiver=cast(Driver, receiver), directory=facts.incarnation, takes_part=takes_part
+        )
+        return cast(Transport, wires)
+
     return Runtime(
         now=host.monotonic_s,
         wall=host.wall_s,
@@ -461,6 +472,6 @@ def _runtime(host: Host, loop: VirtualLoop) -> Runtime:
         watch_room=watch_room,
         begin_writing=lambda wal, _, on_failure: VirtualWriter(host, wal, loop, on_failure=on_failure),
         applier=partial(VirtualApplier, host, loop),
-        transport=cast(Callable[..., Transport], partial(VirtualTransport, host)),
+        transport=transport,
         core=partial(SpecifiedNode, host.mirror.hard_state),
     )

@@ -29,7 +29,7 @@ _KIND_AT: Final = 6  # the offset of a frame's type, after its length and the le
 class VirtualTransport:
     """All peer connections of one simulated node."""
 
-    def __init__(self, host: Host, *, receiver: Driver, directory: int, takes_part: bool, **_: object) -> None:
+    def __init__(self, host: Host, *, receiver: Driver, directory: int, takes_part: bool) -> None:
         self._host = host
         self._world = host.world
         self._network = host.world.network

@@ -261,5 +261,5 @@ def _was_just_starved(host: Host) -> bool:
     """True if the node may count as starved for some more seconds. As the leader, it would rightly hand over."""
     if host.process is None:
         return False
-    vitals = host.process.stalls._vitals
+    vitals = host.process.health.vitals
     return bool(vitals.starved_s or vitals._spell_s)

@@ -34,7 +34,7 @@ async def sole_candidate(cluster: Cluster) -> tuple[Node, list[Node]]:
     leader = await cluster.leader()
     others = [node for node in cluster.nodes.values() if node is not leader]
     for node in others:
-        node._driver.leadership.stand_aside_until = inf
+        node._driver.health.succession.stand_aside(inf)
         node._driver.core.barred = True
     return leader, others
 
@@ -55,7 +55,7 @@ async def test_remaining_members_learn_of_the_leaders_removal_without_a_new_lead
     await cluster.stop(leader.id)
     await until(lambda: all(leader.id not in node._driver.membership.roster.members for node in others))
     for node in others:
-        node._driver.leadership.stand_aside_until = 0.0
+        node._driver.health.succession.stand_aside(0.0)
     await (await cluster.leader()).replicate(b"colour=blue")
     await cluster.close()
 

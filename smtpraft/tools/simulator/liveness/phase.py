@@ -212,7 +212,7 @@ class Liveness:
         # The best log always wins a vote.
         best = max(((process.log.last_term, process.log.last_index) for process in processes), default=None)
         return bool(processes) and all(
-            process.now() < process.succession.stand_aside_until
+            process.health.succession.stands_aside(process.now())
             for process in processes
             if (process.log.last_term, process.log.last_index) == best
         )
@@ -220,7 +220,7 @@ class Liveness:
     def _states(self) -> str:
         return "; ".join(
             f"{host.id} {process.core.role.value} term {process.core.term} log {process.log.last_index} "
-            f"applied {process.applier.applied_index} {process.stalls.causes()} not ready: {failed_checks(host)}"
+            f"applied {process.applier.applied_index} {process.health.stalls.causes()} not ready: {failed_checks(host)}"
             for host in self._voters()
             if (process := host.process) is not None
         )

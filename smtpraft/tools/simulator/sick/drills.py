@@ -248,7 +248,7 @@ class SickDrills:
 
 
 def _counts_as_late(host: Host) -> bool:
-    return host.process is not None and host.process.stalls._vitals.is_late
+    return host.process is not None and host.process.health.vitals.is_late
 
 
 def _says_healthy(host: Host) -> bool:

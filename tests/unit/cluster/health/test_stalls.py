@@ -44,10 +44,10 @@ def lead_over_links(bytes_per_s, padding_bytes=0, ping_s=0.001):
     )
     stalls = leader_of(beats, transport, last_index=1)
     while (now := now + 0.25) <= 20:
-        stalls.sweep(now)
+        stalls.sweep(now, gave_up=False)
         report = stall_frames.encode(ProgressReport(received_bytes=int(now * 250_000)))
         for node in bytes_per_s:
-            stalls.receive(node, stall_frames.FRAME_REPORT, report[FRAME_HEADER_BYTES:], now)
+            stalls.receive(node, stall_frames.FRAME_REPORT, report[FRAME_HEADER_BYTES:], now, gave_up=False)
         verdicts = dict.fromkeys(stalls.causes(), now) | verdicts
     return verdicts, asked["b"]
 
@@ -89,8 +89,10 @@ def test_a_starved_node_stays_stalled_however_seldom_it_answers(report_s, heartb
             stalls.peer_lost("b", reset=True)
         if now >= 3 and now % report_s == 0 and (now <= 18 or end == "recovers"):
             report = ProgressReport(stuck, starved_s=4 if now <= 18 else 0, is_late=True)
-            stalls.receive("b", stall_frames.FRAME_REPORT, stall_frames.encode(report)[FRAME_HEADER_BYTES:], now)
-        stalls.sweep(now)
+            stalls.receive(
+                "b", stall_frames.FRAME_REPORT, stall_frames.encode(report)[FRAME_HEADER_BYTES:], now, gave_up=False
+            )
+        stalls.sweep(now, gave_up=False)
         if stalls.causes():
             assert stalls.causes() == {"b": "cpu"}
             stalled_at.append(now)
