@@ -12,7 +12,7 @@ import dataclasses
 import math
 import os
 import time
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Annotated, Final, Protocol
 
 import msgspec
@@ -57,6 +57,27 @@ class OverviewNode(Members, Protocol):
 
     @property
     def loop_lag_s(self) -> float: ...
+
+
+class OverviewReadings(Protocol):
+    """What `Overview` reads of this node's mail service."""
+
+    ack_bounds: Sequence[float]
+    sync_bounds: Sequence[float]
+    """The bounds of the histograms in the samples of `History`."""
+    data_dir: str
+    is_compiled: bool
+
+    def counts(self) -> dict[str, int]: ...
+    def losses(self) -> Losses: ...
+    async def oldest_age_s(self) -> float: ...
+    def destinations(self) -> Sequence[Destination]: ...
+    def next_tries(self) -> Mapping[str, float]: ...
+    def suspended(self) -> Mapping[str, str]: ...
+    def differences(self) -> Sequence[DifferenceView]: ...
+    def connections(self) -> int: ...
+    def service(self) -> ServiceFacts: ...
+    def may_operate(self, request: web.Request) -> bool: ...
 
 
 class NodeFacts(Struct, kw_only=True):
@@ -237,45 +258,13 @@ class Overview(Handlers):
     tag = "look"
 
     def __init__(
-        self,
-        node: OverviewNode,
-        watch: Watch,
-        history: History,
-        charts: Charts,
-        *,
-        counts: Callable[[], dict[str, int]],
-        losses: Callable[[], Losses],
-        oldest_age_s: Callable[[], Awaitable[float]],
-        destinations: Callable[[], Sequence[Destination]],
-        next_tries: Callable[[], Mapping[str, float]] = dict,
-        suspended: Callable[[], Mapping[str, str]] = dict,
-        differences: Callable[[], Sequence[DifferenceView]] = list,
-        connections: Callable[[], int],
-        ack_bounds: Sequence[float],
-        sync_bounds: Sequence[float],
-        data_dir: str,
-        compiled: bool,
-        service: Callable[[], ServiceFacts],
-        may_operate: Callable[[web.Request], bool],
+        self, node: OverviewNode, watch: Watch, history: History, charts: Charts, own: OverviewReadings
     ) -> None:
         self._node = node
         self._watch = watch
         self._history = history
         self._charts = charts
-        self._counts = counts
-        self._losses = losses
-        self._oldest_age_s = oldest_age_s
-        self._destinations = destinations
-        self._next_tries = next_tries
-        self._suspended = suspended
-        self._differences = differences
-        self._connections = connections
-        self._ack_bounds = ack_bounds
-        self._sync_bounds = sync_bounds
-        self._data_dir = data_dir
-        self._compiled = compiled
-        self._service = service
-        self._may_operate = may_operate
+        self._own = own
         self._started = Moment()
         self._disk_space = (0, 0)  # free and total bytes
         self._disk_space_at = -DISK_SPACE_S
@@ -292,7 +281,7 @@ class Overview(Handlers):
         status = self._node.status()
         recent = self._history.recent(RECENT_SLOTS)
         await self._refresh_disk_space()
-        waiting = sorted(self._destinations(), key=lambda found: (-found[1], found[0]))[:DESTINATIONS_MAX]
+        waiting = sorted(self._own.destinations(), key=lambda found: (-found[1], found[0]))[:DESTINATIONS_MAX]
         return NodeReport(
             id=status.node_id,
             version=__version__,
@@ -312,34 +301,34 @@ class Overview(Handlers):
             uptime_s=round(self._started.age_s, 1),
             free_bytes=self._disk_space[0],
             size_bytes=self._disk_space[1],
-            sync_p50_ms=quantile_ms(recent.syncs, self._sync_bounds, 0.5),
-            sync_p99_ms=quantile_ms(recent.syncs, self._sync_bounds, 0.99),
+            sync_p50_ms=quantile_ms(recent.syncs, self._own.sync_bounds, 0.5),
+            sync_p99_ms=quantile_ms(recent.syncs, self._own.sync_bounds, 0.99),
             loop_lag_ms=round(self._node.loop_lag_s * 1000, 2),
             clear_text_peers=[peer.id for peer in status.peers if peer.encrypted is False],
-            connections=self._connections(),
-            owned=self._counts().get("owned", 0),
+            connections=self._own.connections(),
+            owned=self._own.counts().get("owned", 0),
             clock=round(time.time(), 3),
             lease_ms=status.lease_expires_in_ms,
-            messages=self._counts().get("messages", 0),
-            compiled=self._compiled,
+            messages=self._own.counts().get("messages", 0),
+            compiled=self._own.is_compiled,
             round_trips={peer.id: peer.round_trip_ms for peer in status.peers if peer.round_trip_ms is not None},
             behind_bytes={peer.id: peer.behind_bytes for peer in status.peers if peer.behind_bytes},
             destinations=[(name[:TEXT_MAX], count, links, _shortened(why)) for name, count, links, why in waiting],
-            next_tries={name: round(at, 1) for name, at in self._next_tries().items()},
+            next_tries={name: round(at, 1) for name, at in self._own.next_tries().items()},
             slot=History.slot_now(),
             slots=[slot.packed() for slot in self._history.slots],
         )
 
     async def _refresh_disk_space(self) -> None:
         now = time.monotonic()
-        if self._data_dir and now - self._disk_space_at >= DISK_SPACE_S:
+        if self._own.data_dir and now - self._disk_space_at >= DISK_SPACE_S:
             self._disk_space_at = math.inf  # a disk that hangs takes only one thread
             # The node must answer even then, or it would count as missing.
             await asyncio.wait([asyncio.get_running_loop().run_in_executor(None, self._read_disk_space)], timeout=0.1)
 
     def _read_disk_space(self) -> None:
         with contextlib.suppress(OSError):  # the disk state reports such errors
-            facts = os.statvfs(self._data_dir)
+            facts = os.statvfs(self._own.data_dir)
             self._disk_space = facts.f_bavail * facts.f_frsize, facts.f_blocks * facts.f_frsize
         self._disk_space_at = time.monotonic()
 
@@ -364,7 +353,7 @@ class Overview(Handlers):
                 self._last = await self._make()
                 self._last_at = time.monotonic()
             for_reader, for_operator = self._last
-            return for_operator if self._may_operate(request) else for_reader
+            return for_operator if self._own.may_operate(request) else for_reader
 
     async def keep(self) -> None:
         """Collect the members' recent history, so that it is known if a member is lost."""
@@ -387,7 +376,7 @@ class Overview(Handlers):
         leader = next((each for each in facts.values() if each.role == "leader" and each.term >= status.term), None)
         trips = leader.round_trips if leader else {}
         destinations = self._merge(facts)
-        counts = self._counts()
+        counts = self._own.counts()
         conditions = {str(node): own for node, own in told.by_node.items() if node in facts}
         judged = ClusterFacts(
             now=now,
@@ -411,12 +400,12 @@ class Overview(Handlers):
             conditions=conditions,
             seen={str(node): own for node, own in seen.by_node.items()},
             certificates=msgspec.to_builtins(certificates.nodes),
-            differences=self._differences(),
-            suspended=self._suspended(),
+            differences=self._own.differences(),
+            suspended=self._own.suspended(),
             mail=_mail_summary(hour, counts, age_s),
             poison=counts.get("poison", 0),
-            losses=self._losses(),
-            service=self._service(),
+            losses=self._own.losses(),
+            service=self._own.service(),
         )
         view = OverviewView(
             time=round(now, 3),
@@ -445,7 +434,7 @@ class Overview(Handlers):
             },
             destinations=destinations,
             history=self._curves(self._cluster_history.total()),
-            settings_differences=list(self._differences()),
+            settings_differences=list(self._own.differences()),
             health=judge(judged),
             revision=judged.service.revision or None,
             last_backup=judged.service.backups.last,
@@ -484,14 +473,14 @@ class Overview(Handlers):
         """Return the age of the oldest message that is not held."""
         try:
             async with asyncio.timeout(ASK_S):
-                age_s = await self._oldest_age_s()
+                age_s = await self._own.oldest_age_s()
         except TimeoutError:
             return None  # if the disk hangs, still report the rest
         return round(age_s, 1)
 
     def _merge(self, reports: Mapping[NodeId, NodeReport]) -> list[DestinationView]:
         """Add the members' slots to the cluster's history, and return the sum of their destinations."""
-        suspended = self._suspended()
+        suspended = self._own.suspended()
         views = {name: DestinationView(name, 0, 0, None, None, why) for name, why in suspended.items()}
         next_tries: dict[str, float] = {}
         for node, report in reports.items():
@@ -522,15 +511,15 @@ class Overview(Handlers):
             accepted=[round(slot.accepted / SLOT_S, 2) for slot in rows],
             delivered=[round(slot.delivered / SLOT_S, 2) for slot in rows],
             failed=[round(slot.failed / SLOT_S, 2) for slot in rows],
-            ack_p50_ms=[quantile_ms(slot.acks, self._ack_bounds, 0.5) for slot in rows],
-            ack_p99_ms=[quantile_ms(slot.acks, self._ack_bounds, 0.99) for slot in rows],
+            ack_p50_ms=[quantile_ms(slot.acks, self._own.ack_bounds, 0.5) for slot in rows],
+            ack_p99_ms=[quantile_ms(slot.acks, self._own.ack_bounds, 0.99) for slot in rows],
             now=RecentRatesView(
                 seconds=seconds,
                 accepted=round(recent.accepted / seconds, 2),
                 delivered=round(recent.delivered / seconds, 2),
                 failed=round(recent.failed / seconds, 2),
-                ack_p50_ms=quantile_ms(recent.acks, self._ack_bounds, 0.5),
-                ack_p99_ms=quantile_ms(recent.acks, self._ack_bounds, 0.99),
+                ack_p50_ms=quantile_ms(recent.acks, self._own.ack_bounds, 0.5),
+                ack_p99_ms=quantile_ms(recent.acks, self._own.ack_bounds, 0.99),
             ),
         )
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable
-from typing import Any, Protocol
+from typing import Protocol
 
 from prometheus_client import Metric
 
@@ -34,7 +34,7 @@ from smtpraft.control.snapshot_room import SnapshotRoom
 from smtpraft.node import compiled_parts, logs
 from smtpraft.node.document.domains import edit_in_child
 from smtpraft.node.explain.explainer import Explainer
-from smtpraft.node.mail import MailService
+from smtpraft.node.mail import AnyMailService
 from smtpraft.node.metrics import lane_view
 from smtpraft.node.monitoring.monitoring import Monitoring
 from smtpraft.node.workers.pool import SmtpWorkers
@@ -54,7 +54,7 @@ class Daemon(Protocol):
     keys: KeyValues
     history: NodeHistory
     identities: Identities
-    mail: MailService[Any]
+    mail: AnyMailService
     monitoring: Monitoring
 
 

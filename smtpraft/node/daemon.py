@@ -21,8 +21,9 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
+from aiohttp import web
 from prometheus_client import Metric
 
 from smtpraft.admin.certificates import NodeCertificates
@@ -32,7 +33,7 @@ from smtpraft.admin.metrics import build_info, history_metrics, queue_metrics, r
 from smtpraft.admin.server import Admin
 from smtpraft.admin.settings import ReloadView
 from smtpraft.admin.troubles.service import ServiceFacts
-from smtpraft.admin.views import QUEUE_STATES
+from smtpraft.admin.views import QUEUE_STATES, DifferenceView
 from smtpraft.cluster import NodeStatus
 from smtpraft.cluster.base.clock import passed_s
 from smtpraft.cluster.node import Node
@@ -42,7 +43,6 @@ from smtpraft.control.bundle import Bundle, read_bundle
 from smtpraft.control.document import DocumentRefused, NotAdopted
 from smtpraft.control.invitations import Invitations
 from smtpraft.control.join_protocol import JoinResponder
-from smtpraft.delivery.delivery import Delivery
 from smtpraft.delivery.smtp.source import internet_sources
 from smtpraft.errors import Removed, SmtpRaftError, Stopped
 from smtpraft.node import compiled_parts, exits, garbage, logs, preflight, worker
@@ -260,7 +260,10 @@ class Daemon:
                 clock=passed_s,
                 sandbox=self._sandbox,
                 smtp=self._build_smtp,
-                delivery=self._build_delivery,
+                is_us=OwnAddresses(
+                    config.smtp, names=self.identities.names, addresses=lambda: self.mail.view.member_hosts()
+                ),
+                signer=self._signer,
                 on_failure=partial(self._supervisor.stop, "limits"),
                 network=self._network,
                 client_facing_name=self._certificates.client_facing_name,
@@ -271,33 +274,14 @@ class Daemon:
                 apply=self._apply,
             )
             self.mail = MailService(config, self.node, self.machine, self.client, around)
-            self.monitoring = Monitoring(
-                self.node,
-                self.client,
-                self.mail.smtp,
-                self.mail.delivery,
-                str(self._data_dir),
-                config=lambda: self.config,
-                differences=lambda: self.mail.comparison.differences,
-                history=self.history,
-                mailboxes=self.mail.accounts.mailboxes,
-                identities=self.identities,
-                idle_keys=lambda: self.mail.rotation.not_signing if self.mail.document.is_adopted else None,
-                failed_tasks=self._supervisor.failed_tasks,
-                not_ready=self.mail.readiness.failed,
-                admin_address=lambda: self.admin.address if self._serving else ("", 0),
-                service=self._service_facts,
-                document=self.mail.document.state,
-                login_problem=self.mail.accounts.logins.problem,
-                may_operate=lambda request: self.admin.may_operate(request),
-            )
+            self.monitoring = Monitoring(self, self.history, self.identities)
             invitations = Invitations(self.node, self.mail.records, self.client.now_ms)
             self._reception = JoinResponder(self.node, invitations, self.mail.document, self._join_bundle)
             routes = admin_routes(
                 self,
                 certificates,
                 invitations,
-                data_dir=str(self._data_dir),
+                data_dir=self.data_dir,
                 is_draining=lambda: self.admin.draining,
                 member_ids=self._member_ids,
                 metrics=self._metrics,
@@ -313,7 +297,7 @@ class Daemon:
                 lacks_state=self._lacks_state,
                 is_empty=self._is_empty,
                 catch_up=lambda seconds: self.mail.records.catch_up(deadline_s=seconds, with_mail=False),
-                data_dir=str(self._data_dir),
+                data_dir=self.data_dir,
                 on_change=self.monitoring.activity.observe_change,
                 wait_settings=self.mail.follower.wait_current,
                 wait_applied=self.node.wait_applied,
@@ -336,15 +320,6 @@ class Daemon:
 
     def _member_ids(self) -> list[str]:
         return [str(member["id"]) for member in self.node.members()]
-
-    def _service_facts(self) -> ServiceFacts:
-        return service_facts(self.mail, self.config, self.client.to_wall_ms, self._member_ids())
-
-    def _build_delivery(self, *arguments: Any, **options: Any) -> Delivery:
-        is_us = OwnAddresses(
-            self.config.smtp, names=self.identities.names, addresses=lambda: self.mail.view.member_hosts()
-        )
-        return Delivery(*arguments, **options, is_us=is_us, signer=self._signer)
 
     def _build_smtp(self, services: Services) -> SmtpServer | SmtpWorkers:
         """Return the SMTP server: in this process, or a pool of worker processes if `smtp.workers` is set."""
@@ -491,8 +466,39 @@ class Daemon:
         yield from self.mail.comparison.metrics()
         yield from self.mail.follower.metrics()
         yield from history_metrics(self.history.keeper)
-        yield from backup_metrics(self._service_facts().backups)
+        yield from backup_metrics(self.service_facts().backups)
         yield from self.monitoring.metrics()
+
+    # ---- what the monitoring reads (`MonitoredNode`) ----
+
+    @property
+    def data_dir(self) -> str:
+        """The absolute path of the data directory."""
+        return str(self._data_dir)
+
+    def admin_address(self) -> tuple[str, int]:
+        """Return where the admin API listens, or ("", 0) until it does."""
+        return self.admin.address if self._serving else ("", 0)
+
+    def may_operate(self, request: web.Request) -> bool:
+        """True if `request` has an operator's rights."""
+        return self.admin.may_operate(request)
+
+    def failed_tasks(self) -> Sequence[str]:
+        """Return the kinds of the tasks that have failed without stopping the node."""
+        return self._supervisor.failed_tasks()
+
+    def history_problem(self) -> str:
+        """Return why the history is not being written, or ""."""
+        return self.history.keeper.problem
+
+    def settings_differences(self) -> Sequence[DifferenceView]:
+        """Return the mail settings in which the members differ."""
+        return self.mail.comparison.differences
+
+    def service_facts(self) -> ServiceFacts:
+        """Return the state of the document, the keys and the backups."""
+        return service_facts(self.mail, self.config, self.client.to_wall_ms, self._member_ids())
 
     # ---- reload ----
 

@@ -20,7 +20,7 @@ from smtpraft.admin.troubles.readiness import Readiness
 from smtpraft.cluster import NodeStatus
 from smtpraft.cluster.node import Node, ServiceHooks
 from smtpraft.cluster.replication.driver import JUDGE_S
-from smtpraft.config import Config, configured_filters
+from smtpraft.config import Config, DeliverySettings, configured_filters
 from smtpraft.control.backups import awaits_old_cluster
 from smtpraft.control.keys import DkimKeys
 from smtpraft.control.reassignment import Handover
@@ -28,8 +28,10 @@ from smtpraft.control.revisions import Revisions
 from smtpraft.control.rotation import NewResolver, Rotation, new_resolver
 from smtpraft.control.secrets import Secrets
 from smtpraft.control.vault import Vault
-from smtpraft.delivery.delivery import Delivery
+from smtpraft.delivery.delivery import LOADED_MAX, Delivery
+from smtpraft.delivery.interfaces import QueueSigner
 from smtpraft.delivery.routes import MemberRoutes
+from smtpraft.delivery.services import DeliveryServices
 from smtpraft.node.accounts import Accounts
 from smtpraft.node.cluster_view import ClusterView
 from smtpraft.node.corrections import Corrections
@@ -64,11 +66,11 @@ log = logging.getLogger(__name__)
 
 DELIVERY_PREFIXES: Final = ("delivery.", "smtp.local_domains", "smtp.hostname", "smtp.recipient_delimiter")
 
-_Server = TypeVar("_Server", bound=SmtpServer | SmtpWorkers)
+_Server_co = TypeVar("_Server_co", bound=SmtpServer | SmtpWorkers, covariant=True)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class MailEnvironment(Generic[_Server]):
+class MailEnvironment(Generic[_Server_co]):
     """What the mail service needs from the process that runs it."""
 
     data_dir: Path
@@ -76,12 +78,14 @@ class MailEnvironment(Generic[_Server]):
     clock: Callable[[], float]
     """Monotonic time, in seconds."""
     sandbox: Sandbox
-    smtp: Callable[[Services], _Server]
+    smtp: Callable[[Services], _Server_co]
     """Builds the SMTP server. It may add to the services."""
-    delivery: Callable[..., Delivery]
-    """Builds delivery from the arguments of `Delivery`, to which it may add."""
     on_failure: Callable[[BaseException], None]
     """Stops the node."""
+    delivery: Callable[[DeliverySettings, DeliveryServices], Delivery] = Delivery
+    is_us: Callable[[str], bool] = lambda host: False
+    """Recognises the cluster's own names and addresses."""
+    signer: QueueSigner | None = None
     network: WorkerNetwork | None = None
     """Runs delivery's sessions in workers."""
     client_facing_name: Callable[[str], str] = lambda hostname: hostname
@@ -113,11 +117,16 @@ class _LeaseHolder:
         self.in_contact = self._node.in_contact
 
 
-class MailService(Generic[_Server]):
+class MailService(Generic[_Server_co]):
     """The parts of one node that receive and deliver mail. Create it before the node starts."""
 
     def __init__(
-        self, config: Config, node: Node, machine: SpoolMachine, client: SpoolClient, around: MailEnvironment[_Server]
+        self,
+        config: Config,
+        node: Node,
+        machine: SpoolMachine,
+        client: SpoolClient,
+        around: MailEnvironment[_Server_co],
     ) -> None:
         """Raises ConfigError if the users or a route are invalid."""
         self._config = config
@@ -180,8 +189,7 @@ class MailService(Generic[_Server]):
         self._rules = AddressRules(config.smtp, self.lists.index, self.accounts.book.main_addresses)
         self._corrections = Corrections(client, recipients, self.accounts.book.serves, self._rules, view.level)
         client.use_corrector(self._corrections)
-        self.delivery: Delivery = around.delivery(
-            config.delivery,
+        services = DeliveryServices(
             client=client,
             node=self._lease,
             hostname=config.smtp.hostname,
@@ -202,8 +210,14 @@ class MailService(Generic[_Server]):
             lease_s=node.options.lease_ms / 1000,
             peers=node,
             cluster_id=node.options.cluster_id,
+            is_us=around.is_us,
+            signer=around.signer,
+            loaded_max=LOADED_MAX,
+            on_failure=None,
         )
+        self.delivery: Delivery = around.delivery(config.delivery, services)
         self.delivery.origins.use(config.smtp.relay_networks)
+        self.accounts.mailboxes.on_deferred = self.delivery.route_records.lookup_deferred
         self.own_routes = self.delivery.routes
         """The routes of this node's settings, without those that it has learnt from other members."""
         self._handover = Handover(
@@ -422,3 +436,7 @@ class MailService(Generic[_Server]):
     def _configure_delivery(self) -> None:
         routes = self.own_routes.with_members(self._member_routes)
         self.delivery.configure(self._config.delivery, routes, is_first=not self.gate.has_opened)
+
+
+AnyMailService = MailService[SmtpServer | SmtpWorkers]
+"""The mail service of a node with or without workers."""

@@ -29,10 +29,8 @@ from smtpraft.admin.troubles.condition import (
 from smtpraft.admin.troubles.rules import FILTER_WINDOW_S, LOAD_WINDOW_S
 from smtpraft.cluster.base.queries import NoArguments
 from smtpraft.cluster.base.repairs import StateReport
-from smtpraft.config import Config, configured_filters
-from smtpraft.control.document import DocumentState
+from smtpraft.config import configured_filters
 from smtpraft.delivery.attempt import FailureScope, RecipientResult
-from smtpraft.delivery.delivery import Delivery
 from smtpraft.delivery.destination import DestinationQueue, Outage
 from smtpraft.delivery.judge.replies import Words, is_listed, is_untried, words_of
 from smtpraft.delivery.judge.troubles import NO_REPLY, RouteTrouble
@@ -40,7 +38,7 @@ from smtpraft.delivery.routes import NO_ROUTE, Destination, RouteKind, Routes
 from smtpraft.delivery.smtp.login import AUTH, REFUSED_STATUS
 from smtpraft.delivery.smtp.session import STARTTLS
 from smtpraft.delivery.smtp.tokens import NO_TOKEN_STATUS
-from smtpraft.delivery.smtp.verify import Mailboxes
+from smtpraft.node.monitoring.parts import MonitoredNode
 from smtpraft.node.preflight import source_problems
 from smtpraft.protocols.mail.mailbox import canonical_domain
 from smtpraft.protocols.mail.mailboxstate import MailboxState
@@ -111,40 +109,13 @@ def _busy_s() -> float:
 class OwnCondition:
     """Answers the RPC `condition`, and knows which destinations are the operator's own."""
 
-    def __init__(
-        self,
-        config: Callable[[], Config],
-        delivery: Delivery,
-        mailboxes: Mailboxes,
-        *,
-        history_problem: Callable[[], str],
-        broken_filters: Callable[[], Mapping[str, str]],
-        not_ready: Callable[[], Sequence[str]],
-        wall_ahead_ms: Callable[[], int],
-        admin_address: Callable[[], tuple[str, int]],
-        failed_tasks: Callable[[], Sequence[str]] = tuple,
-        database: Callable[[], StateReport] = StateReport,
-        document: Callable[[], DocumentState],
-        stall: Callable[[], str],
-        login_problem: Callable[[], str],
-        on_outages: Callable[[Sequence[ServerOutage]], None],
-    ) -> None:
-        self._config = config
-        self._delivery = delivery
-        self._mailboxes = mailboxes
+    def __init__(self, parts: MonitoredNode, on_outages: Callable[[Sequence[ServerOutage]], None]) -> None:
+        self._parts = parts
+        self._delivery = parts.mail.delivery
+        self._mailboxes = parts.mail.accounts.mailboxes
         self._probed_at = -PROBE_S
         self._ended: dict[Destination, Outage | None] = {}
         """The outage of each store that a lookup has shown to be over. Delivery learns that only with due mail."""
-        self._history_problem = history_problem
-        self._broken_filters = broken_filters
-        self._not_ready = not_ready
-        self._wall_ahead_ms = wall_ahead_ms
-        self._admin_address = admin_address
-        self._failed_tasks = failed_tasks
-        self._database = database
-        self._document = document
-        self._stall = stall
-        self.login_problem = login_problem
         self._on_outages = on_outages
         self._stores: tuple[Routes, dict[Destination, str]] | None = None
         self.filters = FilterFailures()
@@ -152,9 +123,12 @@ class OwnCondition:
 
     async def report(self, _: NoArguments) -> NodeCondition:
         """Answer `CONDITION`."""
-        config, document = self._config(), self._document()
-        host, port = self._admin_address()
-        failed, broken = self.filters.recent(time.monotonic()), self._broken_filters()
+        parts = self._parts
+        config, node, mail = parts.config, parts.node, parts.mail
+        document = mail.document.state()
+        host, port = parts.admin_address()
+        failed = self.filters.recent(time.monotonic())
+        broken: dict[str, str] = dict(mail.smtp.statistics.broken_filters.keys())
         filters = [
             FilterFailure(
                 cut(entry.use, NAME_BYTES_MAX),
@@ -172,23 +146,23 @@ class OwnCondition:
             outages=sorted(self.observe_outages(), key=lambda outage: -outage.waiting)[:OUTAGES_MAX],
             no_way_out=self._no_way_out(),
             filters=sorted(filters, key=lambda each: not each.problem)[:FILTERS_MAX],
-            not_ready=list(self._not_ready()),
-            wall_ahead_s=self._wall_ahead_ms() // 1000,
-            history_problem=cut(self._history_problem(), NAME_BYTES_MAX),
-            failed_tasks=[cut(kind, TASK_BYTES_MAX) for kind in self._failed_tasks()[:TASKS_MAX]],
+            not_ready=list(mail.readiness.failed()),
+            wall_ahead_s=parts.client.wall_ahead_ms() // 1000,
+            history_problem=cut(parts.history_problem(), NAME_BYTES_MAX),
+            failed_tasks=[cut(kind, TASK_BYTES_MAX) for kind in parts.failed_tasks()[:TASKS_MAX]],
             admin_host=host,
             admin_port=port,
             admin_tls=bool(config.admin.tls_cert_file),
             revision=document.revision,
             document_problem=cut(document.problem, REASON_BYTES_MAX),
             ignored_settings=document.ignored,
-            stall=self._stall(),
-            database=None if (database := self._database()) == StateReport() else database,
+            stall=node.status().stalled.get(node.id, ""),
+            database=None if (database := node.state_report()) == StateReport() else database,
             refusing=[route for route in routes if route.refuses_all],
             hindered=[route for route in routes if not route.refuses_all],
             aged_messages=aged_messages,
             aged_reply=cut(_quoted(aged_answer), REASON_BYTES_MAX) if aged_messages else "",
-            login_problem=cut(self.login_problem(), REASON_BYTES_MAX),
+            login_problem=cut(mail.accounts.logins.problem(), REASON_BYTES_MAX),
             stray_domains=[cut(domain, NAME_BYTES_MAX) for domain in self.stray_domains()[-DOMAINS_MAX:]],
             loop_percent=self.load.percent,
             workers=config.smtp.workers,
@@ -251,7 +225,7 @@ class OwnCondition:
         """Return the foreign domains whose mail has gone into the default Maildirs, the latest last."""
         if not (domains := self._delivery.maildir_domains):
             return []
-        smtp = self._config().smtp
+        smtp = self._parts.config.smtp
         local = {"", "localhost", *map(canonical_domain, (*smtp.local_domains, smtp.hostname))}
         return [domain for domain in domains if domain not in local]
 
@@ -263,7 +237,7 @@ class OwnCondition:
 
     def domains(self) -> Iterator[DomainView]:
         """Yield the local domains."""
-        for domain in self._config().smtp.local_domains:
+        for domain in self._parts.config.smtp.local_domains:
             yield DomainView(domain, str(self._delivery.routes.find(f"postmaster@{domain}") or NO_ROUTE))
 
     def _outages(self) -> Iterator[ServerOutage]:
@@ -313,7 +287,7 @@ class OwnCondition:
         """Return the destinations of the local domains, each with an address that is routed there."""
         routes = self._delivery.routes
         if self._stores is None or self._stores[0] is not routes:
-            addresses = (f"postmaster@{domain}" for domain in self._config().smtp.local_domains)
+            addresses = (f"postmaster@{domain}" for domain in self._parts.config.smtp.local_domains)
             self._stores = routes, {store: address for address in addresses if (store := routes.find(address))}
         return self._stores[1]
 

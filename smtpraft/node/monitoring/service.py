@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any
 
 from prometheus_client import Metric
 
@@ -14,11 +13,11 @@ from smtpraft.admin.troubles.service import NextKey, RetiredKey, ServiceFacts
 from smtpraft.config import Config
 from smtpraft.control.backups import awaits_old_cluster, last_backup, last_runs
 from smtpraft.control.keys import KeyState
-from smtpraft.node.mail import MailService
+from smtpraft.node.mail import AnyMailService
 
 
 def service_facts(
-    mail: MailService[Any], config: Config, to_wall_ms: Callable[[int], int], members: Iterable[str]
+    mail: AnyMailService, config: Config, to_wall_ms: Callable[[int], int], members: Iterable[str]
 ) -> ServiceFacts:
     """Return the facts as this node has them in memory."""
 

@@ -12,12 +12,14 @@ from msgspec.structs import replace
 
 from smtpraft.admin.troubles import rules
 from smtpraft.cluster.base.queries import NoArguments
+from smtpraft.cluster.base.repairs import StateReport
 from smtpraft.config import Config, DeliverySettings, RouteSettings, SmtpSettings
 from smtpraft.control.document import DocumentState
 from smtpraft.delivery.routes import Routes, parse_destination
 from smtpraft.delivery.smtp.servers import Servers
 from smtpraft.node.monitoring.condition import OwnCondition
 from smtpraft.node.monitoring.last_deliveries import LastDeliveries
+from smtpraft.smtp.statistics import SmtpStatistics
 from smtpraft.spool.types import RecipientState
 from tests.rig.certificates import Authority, context
 from tests.rig.parts.fake_queue import FakeQueue
@@ -152,20 +154,30 @@ async def _node(office, folder, url, routes, settings):
             delivery._queues._domains.servers = lambda to: Servers(parse_destination(url.format(domain=to.host)))
         config = Config(smtp=SmtpSettings(local_domains=local), delivery=delivery.settings)
         office.delivery = delivery
-        office.own = OwnCondition(
-            lambda: config,
-            delivery,
-            SimpleNamespace(unavailable=lambda _: {}),
-            **dict.fromkeys(("history_problem", "stall", "login_problem"), str),
-            broken_filters=dict,
-            not_ready=list,
-            wall_ahead_ms=int,
-            admin_address=lambda: ("", 0),
-            document=DocumentState,
-            on_outages=lambda _: None,
-        )
+        office.own = OwnCondition(_monitored(config, delivery), on_outages=lambda _: None)
         saved = LastDeliveries(folder, delivery.route_records.last_deliveries)
         await saved.load()
         yield
         await delivery.drain(1)
         await saved.save()
+
+
+def _monitored(config, delivery):
+    """Return a `MonitoredNode` in which all parts but `delivery` are well."""
+    accounts = SimpleNamespace(mailboxes=SimpleNamespace(unavailable=lambda _: {}), logins=SimpleNamespace(problem=str))
+    mail = SimpleNamespace(
+        delivery=delivery,
+        accounts=accounts,
+        smtp=SimpleNamespace(statistics=SmtpStatistics()),
+        readiness=SimpleNamespace(failed=list),
+        document=SimpleNamespace(state=DocumentState),
+    )
+    return SimpleNamespace(
+        config=config,
+        mail=mail,
+        node=SimpleNamespace(id="", status=lambda: SimpleNamespace(stalled={}), state_report=StateReport),
+        client=SimpleNamespace(wall_ahead_ms=int),
+        admin_address=lambda: ("", 0),
+        failed_tasks=tuple,
+        history_problem=str,
+    )

@@ -17,7 +17,6 @@ from msgspec.structs import replace
 
 from smtpraft.cluster.base.level import LEVEL
 from smtpraft.config import DeliverySettings, RouteSettings, RuleSettings, SmtpSettings
-from smtpraft.delivery import Delivery
 from smtpraft.features import Feature
 from smtpraft.policy.rules.listindex import ListIndex
 from smtpraft.policy.rules.queued import AddressRules
@@ -25,6 +24,7 @@ from smtpraft.spool.client import SpoolClient
 from smtpraft.spool.types import DsnRequest, Envelope, Forwarded, MessageId
 from tests.integration.delivery.mx_routes import lead_to
 from tests.rig.clock import HOUR_S
+from tests.rig.parts.delivery import new_delivery
 from tests.rig.parts.fake_queue import FakeNode
 from tests.rig.parts.spool import A, AppliedSpool, Single
 from tests.rig.servers.dns_table import Zone, serving
@@ -94,7 +94,7 @@ async def running(
             RouteSettings("example.org", store.url),
             RouteSettings("*", "mx:" if by_mx else outside.url, send_as=send_as),
         ]
-        delivery = Delivery(
+        delivery = new_delivery(
             DeliverySettings(
                 routes=routes, **{"nameservers": [nameserver], "retry_s": [1000], "expire_s": 1500, **settings}
             ),  # type: ignore[arg-type]

@@ -17,6 +17,7 @@ from smtpraft.delivery import Delivery
 from smtpraft.spool.client import SpoolClient
 from smtpraft.spool.types import CHUNK_BYTES, DsnRequest, Envelope
 from tests.rig.clock import HOUR_S, limit_s
+from tests.rig.parts.delivery import new_delivery
 from tests.rig.parts.fake_queue import FakeNode
 from tests.rig.parts.spool import START_MS, A, AppliedSpool, B, Single
 from tests.rig.servers.smtp_server import OK, Sink
@@ -41,7 +42,7 @@ class DeliveryRig:
         loop, machine = asyncio.get_running_loop(), self.bench.machine
         machine._monotonic, machine._clock = loop.time, (machine._clock[0], loop.time())  # which may be virtual
         self.client.attach(loop)
-        delivery = Delivery(
+        delivery = new_delivery(
             DeliverySettings(routes=[RouteSettings(domain="*", to=url)], **settings),  # type: ignore[arg-type]
             client=self.client,
             node=self.node,

@@ -19,6 +19,7 @@ from smtpraft.delivery.smtp.verify import SILENT_S, Mailboxes
 from tests.integration.delivery.mailboxes import UNKNOWN, known
 from tests.rig.certificates import Authority, context, tlsa
 from tests.rig.clock import Clock
+from tests.rig.parts.delivery import new_delivery
 from tests.rig.parts.fake_queue import FakeNode, FakeQueue
 from tests.rig.servers.smtp_server import Sink
 from tests.rig.waiting import until
@@ -49,7 +50,7 @@ def write(file: Path, password: str) -> None:
 
 @asynccontextmanager
 async def deliver(queue: FakeQueue, tmp_path: Path, route: RouteSettings, tls: str = "auto") -> AsyncIterator[Delivery]:
-    delivery = Delivery(
+    delivery = new_delivery(
         DeliverySettings(routes=[route], retry_s=[1.0], tls=tls),
         client=queue,
         node=FakeNode(),

@@ -14,7 +14,6 @@ import msgspec
 
 from smtpraft.cluster.base.level import LEVEL
 from smtpraft.config import Config
-from smtpraft.delivery import Delivery
 from smtpraft.delivery.smtp.verify import Mailboxes
 from smtpraft.node.corrections import Corrections
 from smtpraft.node.notices import NoticeRecipients
@@ -27,6 +26,7 @@ from smtpraft.spool.client import SpoolClient
 from smtpraft.spool.history_journal import FATES, Fate, JournalBatch
 from smtpraft.spool.recordclient import Records
 from tests.rig.clock import HOUR_S
+from tests.rig.parts.delivery import new_delivery
 from tests.rig.parts.fake_queue import FakeNode
 from tests.rig.parts.records import Node
 from tests.rig.parts.spool import A, AppliedSpool
@@ -88,7 +88,7 @@ async def whole_path(folder: Path, config: Config) -> AsyncIterator[WholePath]:
     client.use_corrector(corrections)
     lease = FakeNode()
     lease.node_id = A
-    delivery = Delivery(
+    delivery = new_delivery(
         config.delivery,
         client=client,
         node=lease,

@@ -13,21 +13,44 @@ from contextlib import asynccontextmanager
 from email.message import Message
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 from smtpraft.cluster.base.clock import passed_s
 from smtpraft.cluster.base.level import LEVEL
-from smtpraft.config import DeliverySettings, RouteSettings
-from smtpraft.delivery import Delivery
+from smtpraft.config import ClusterSettings, DeliverySettings, RouteSettings
+from smtpraft.delivery import Delivery, DeliveryServices
+from smtpraft.delivery.delivery import LOADED_MAX
 from smtpraft.delivery.interfaces import FindRecipients, Peers, QueueSigner
 from smtpraft.node.workers.outgoing.network import WorkerNetwork
 from smtpraft.node.workers.outgoing.permits import PermitReader, Permits
 from smtpraft.node.workers.outgoing.service import OutgoingService
+from smtpraft.protocols.mail.mailbox import TAG_DELIMITER
 from smtpraft.runtime.sandbox import InProcess, Sandbox
 from smtpraft.spool.types import MessageInfo, Recipient
 from tests.rig.parts.fake_queue import FakeNode, FakeQueue
 
 A = "a@example.org"
 LEASE_S = 1e9
+DEFAULT_LEASE_S = ClusterSettings().lease_ms / 1000
+
+
+def new_delivery(settings: DeliverySettings, **services: Any) -> Delivery:
+    """Return a delivery with these fields of `DeliveryServices`. The others are those of a node without a cluster."""
+    defaults = {
+        **dict.fromkeys(("records", "peers", "flush", "find_recipients", "signer", "tokens", "network", "on_failure")),
+        "lease_s": DEFAULT_LEASE_S,
+        "cluster_id": b"",
+        "nodes": lambda: 1,
+        "level": lambda: 1,
+        "local_domains": (),
+        "delimiters": TAG_DELIMITER,
+        "is_us": lambda host: False,
+        "discarding_rule": lambda address: "",
+        "on_store_refusal": lambda address: None,
+        "sandbox": InProcess(),
+        "loaded_max": LOADED_MAX,
+    }
+    return Delivery(settings, DeliveryServices(**defaults | services))
 
 
 class DeliveryRig:
@@ -56,7 +79,7 @@ class DeliveryRig:
         table = [route if isinstance(route, RouteSettings) else RouteSettings(*route) for route in routes]
         chosen = DeliverySettings(routes=table, **{"retry_s": [0.2], "idle_timeout_s": 2.0, **settings})  # type: ignore[arg-type]
         network = await self._worker_network(chosen) if self.has_worker else None
-        delivery = Delivery(
+        delivery = new_delivery(
             chosen,
             client=self.queue,
             node=self.node,
@@ -66,7 +89,7 @@ class DeliveryRig:
             on_failure=lambda _, error: self.failures.append(error),
             loaded_max=loaded_max,
             lease_s=self.lease_s,
-            sandbox=self.sandbox,
+            sandbox=self.sandbox or InProcess(),
             level=lambda: self.level,
             find_recipients=self.find_recipients,
             signer=self.signer,

@@ -16,10 +16,11 @@ import msgspec
 
 from smtpraft.cluster.commands.proposals import Proposals
 from smtpraft.cluster.node import Node
-from smtpraft.config import Config, ConfigError, SmtpSettings
+from smtpraft.config import Config, ConfigError, DeliverySettings, SmtpSettings
 from smtpraft.control.vault import LEAST_COST, Vault
 from smtpraft.delivery import Delivery
 from smtpraft.delivery.destination import DestinationQueue, Job
+from smtpraft.delivery.services import DeliveryServices
 from smtpraft.errors import Stopped
 from smtpraft.node.document.files import with_placeholders
 from smtpraft.node.document.host import DocumentHost
@@ -179,8 +180,8 @@ class MailSide:
         services = replace(services, submit=self._submit, ready_cache_s=0.0, clock=host.wall_s, instance=host.id)
         return _UnfilteredServer(self.config.smtp, services)
 
-    def _build_delivery(self, *arguments: Any, **options: Any) -> Delivery:
-        delivery = _CheckedDelivery(*arguments, **options)
+    def _build_delivery(self, settings: DeliverySettings, services: DeliveryServices) -> Delivery:
+        delivery = _CheckedDelivery(settings, services)
         delivery.bug = self._host.world.poison
         return delivery
 
