@@ -41,8 +41,8 @@ class _AwaitedThreads(HandshakeThreads):
 
 
 _ALSO_WITH_A_WORKER = {
-    "test_blame",
     "test_failover",
+    "test_failure_scope",
     "test_fairness",
     "test_forwarded",
     "test_outages",

@@ -21,7 +21,7 @@ from tests.rig.certificates import Authority, context
 from tests.rig.servers.smtp_server import Sink
 
 pytestmark = pytest.mark.usefixtures("unhurried")
-demands = pytest.mark.parametrize("demand", [IF_OFFERED, BY_NAME], ids=["offered", "required"])
+demands = pytest.mark.parametrize("requirements", [IF_OFFERED, BY_NAME], ids=["offered", "required"])
 versions = pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3], ids=["1.2", "1.3"])
 
 

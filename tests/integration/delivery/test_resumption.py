@@ -125,7 +125,7 @@ async def test_a_server_that_has_forgotten_the_session_does_a_full_handshake(cer
         assert len(sink.sessions) == 3
 
 
-@pytest.mark.parametrize("demand", [IF_OFFERED, BY_NAME], ids=["offered", "required"])
+@pytest.mark.parametrize("requirements", [IF_OFFERED, BY_NAME], ids=["offered", "required"])
 @pytest.mark.parametrize("fault", ["in the handshake", DISCONNECT, "554 5.7.0 no"])
 async def test_a_server_that_fails_resumed_sessions_gets_its_mail_inside_tls(
     certificate: trustme.LeafCert, monkeypatch: pytest.MonkeyPatch, requirements: TlsRequirements, fault: str
